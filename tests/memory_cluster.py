@@ -119,6 +119,8 @@ class Link:
     def send(self, peer: NodeId, message: Any, payload: Buffer = b"") -> None:
         self.cluster.post(self.me, peer, message, bytes(payload))
 
+    send_unhurried = send
+
     def beat(self, peer: NodeId, message: Any) -> None:
         self.cluster.post(self.me, peer, message, b"")
 

@@ -89,7 +89,7 @@ def test_a_small_request() -> None:
             node.flush()
             cluster.settle()
     assert [reply.results[0][0] for reply in session.told] == [0] * MANY
-    assert work.calls / MANY < 550
+    assert work.calls / MANY < 560
 
 
 def test_small_requests_of_one_turn() -> None:

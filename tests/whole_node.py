@@ -99,6 +99,8 @@ class Nowhere:
 
     def send(self, peer: NodeId, message: Any, payload: Buffer = b"") -> None: ...
 
+    send_unhurried = send
+
     def beat(self, peer: NodeId, message: Any) -> None: ...
 
 

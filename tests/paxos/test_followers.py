@@ -26,6 +26,8 @@ class World:
         self.sent: dict[NodeId, list[int]] = {FAST: [], SLOW: []}
         self.commits: list[tuple[NodeId, int]] = []
         self.unlinked: set[NodeId] = set()
+        self.spares: set[NodeId] = set()
+        self.unhurried: list[tuple[NodeId, int]] = []
         self.tenure = Tenure(Ballot(7), MEMBERS, Slot(1))
         self.followers = Followers(GroupId(0), ME, MEMBERS, self)  # type: ignore[arg-type]
         self.followers.window_bytes = 100
@@ -38,6 +40,10 @@ class World:
         return peer not in self.unlinked
 
     def count(self, name: str) -> None: ...
+
+    def send_unhurried(self, peer: NodeId, message: Any, payload: Buffer = b"") -> None:
+        self.unhurried.append((peer, message.slot))
+        self.send(peer, message, payload)
 
     def send(self, peer: NodeId, message: Any, payload: Buffer = b"") -> None:
         if isinstance(message, Accept):
@@ -138,3 +144,21 @@ def test_a_commit_is_told_once_unless_a_new_slot_tells_it(world: World) -> None:
     world.followers.broadcast_commit(Slot(3))
     world.followers.broadcast_commit(Slot(3))
     assert world.commits == [(FAST, 3), (SLOW, 3)]
+
+
+def test_a_follower_whose_vote_was_not_needed_gets_unhurried_accepts_until_it_is(world: World) -> None:
+    world.propose(1, size=1)
+    world.followers.chosen(MEMBERS.bit[ME] | MEMBERS.bit[FAST])
+    world.propose(1, size=1)
+    world.followers.chosen(MEMBERS.bit[ME] | MEMBERS.bit[SLOW])
+    world.propose(1, size=1)
+    world.followers.chosen(MEMBERS.bit[FAST] | MEMBERS.bit[SLOW])
+    world.propose(1, size=1)
+    assert world.unhurried == [(SLOW, 2), (FAST, 3)]
+    assert world.sent == {FAST: [1, 2, 3, 4], SLOW: [1, 2, 3, 4]}
+
+
+def test_a_majority_gets_its_accepts_at_once_even_if_other_groups_found_all_followers_spare(world: World) -> None:
+    world.spares |= {FAST, SLOW}
+    world.propose(1, size=1)
+    assert len(world.unhurried) == 1

@@ -18,7 +18,7 @@ from corgi.paxos.messages import PEER_VERSION, Accept, Commit, Gossip, Heartbeat
 from corgi.runtime import peers as peers_module
 from corgi.runtime.handshake import BEAT, DATA, check_hello, make_hello
 from corgi.runtime.net import Listener
-from corgi.runtime.peers import SILENT_WATCHES, PeerEnd, Peers
+from corgi.runtime.peers import GATHER_BYTES, SILENT_WATCHES, PeerEnd, Peers
 from corgi.runtime.platform import raise_file_limit
 from corgi.runtime.turn import Turn
 from corgi.wire.frame import encode_frame
@@ -101,6 +101,34 @@ async def test_every_pair_has_data_and_beat_links_and_messages_keep_their_order(
 
 
 @pytest.mark.long
+async def test_unhurried_messages_wait_for_each_other_and_keep_their_order(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with cluster(options(1, (1, 2)), options(2, (1, 2))) as machines:
+        await until(lambda: machines[1].up(2) and machines[2].up(1))
+        sender, received = machines[1].peers, machines[2].events.messages
+        monkeypatch.setattr("corgi.runtime.peers.GATHER_S", 3600.0)
+        sender.send_unhurried(NodeId(2), accept(1), b"isolated")
+        await until(lambda: len(received) == 1)
+        sender.send_unhurried(NodeId(2), accept(2), b"waits")
+        sender.beat(NodeId(2), BEATS)
+        await until(lambda: machines[2].events.beats)
+        assert sender.statistics()[0].output_bytes > 0
+        sender.send(NodeId(2), COMMIT)
+        await until(lambda: len(received) == 3)
+        sender.send_unhurried(NodeId(2), accept(3), bytes(GATHER_BYTES))
+        await until(lambda: len(received) == 4)
+        assert [message for _, message, _ in received] == [accept(1), accept(2), COMMIT, accept(3)]
+
+
+async def test_an_unhurried_message_is_sent_although_no_other_follows() -> None:
+    async with cluster(options(1, (1, 2)), options(2, (1, 2))) as machines:
+        await until(lambda: machines[1].up(2) and machines[2].up(1))
+        sender, received = machines[1].peers, machines[2].events.messages
+        sender.send_unhurried(NodeId(2), accept(1), b"isolated")
+        await asyncio.sleep(0)
+        sender.send_unhurried(NodeId(2), accept(2), b"waits")
+        await until(lambda: len(received) == 2)
+
+
 async def test_a_node_keeps_its_links_to_the_most_nodes_that_a_cluster_has() -> None:
     raise_file_limit()
     last, others = NODES_MAX, range(1, NODES_MAX)

@@ -52,8 +52,10 @@ LINK_BYTES_S = 32 * MIB  # assumed throughput of a slow peer link, for estimatin
 PRODUCER_IDLE_S = 86_400.0  # expiry of an idle idempotent producer (Kafka's producer.id.expiration.ms)
 TRANSACTION_IDLE_S = 7 * PRODUCER_IDLE_S  # the same for transactional ids (transactional.id.expiration.ms)
 SUSPICION_S = 0.150  # silence after which a peer is suspected
-HEARTBEAT_S = 0.030  # interval when idle; BUSY_HEARTBEAT_S applies under load
-BUSY_HEARTBEAT_S = 0.010
+HEARTBEAT_S = 0.030  # the normal interval
+URGENT_HEARTBEAT_S = 0.010  # while writes are waiting and a peer is not answering
+IDLE_PAUSE_S = 0.150  # added to the interval, and to the suspicion time, between idle nodes
+IDLE_AFTER_S = 0.250  # time without replication traffic before a node is idle
 ECHO_APART_S = 0.005  # minimum heartbeat interval while an echo is awaited
 RANK_DELAY_S = 0.008  # takeover delay per rank after the first successor
 RETRANSMIT_S = 0.300  # initial retransmission timeout of an Accept; rarely reached, since links are reliable
@@ -76,4 +78,4 @@ assert HELLO_BYTES_MAX < HEADER_BYTES_MAX < FRAME_BYTES_MAX
 assert CLIENT_OUTPUT_LOW < CLIENT_OUTPUT_HIGH < CLIENT_OUTPUT_MAX
 assert BATCH_BYTES_MAX < COMMAND_BYTES_MAX < SEGMENT_BYTES
 assert PROMISE_CHUNK_BYTES < FRAME_BYTES_MAX
-assert BUSY_HEARTBEAT_S < HEARTBEAT_S < SUSPICION_S / 3
+assert URGENT_HEARTBEAT_S < HEARTBEAT_S < SUSPICION_S / 3

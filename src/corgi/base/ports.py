@@ -282,6 +282,10 @@ class Network(Protocol):
 
     def send(self, peer: NodeId, message: Message, payload: Buffer = b"") -> None: ...
 
+    def send_unhurried(self, peer: NodeId, message: Message, payload: Buffer = b"") -> None:
+        """Like ``send``, but the message may wait a few milliseconds for others to share a write."""
+        ...
+
     def beat(self, peer: NodeId, message: Message) -> None:
         """Send on the heartbeat connection."""
         ...

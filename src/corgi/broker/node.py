@@ -21,7 +21,7 @@ from corgi.base import errors, levels
 from corgi.base.command import Buffer
 from corgi.base.errors import CorgiError, check
 from corgi.base.ids import GroupId, NodeId, TopicId
-from corgi.base.limits import GROUPS_MAX
+from corgi.base.limits import GROUPS_MAX, URGENT_HEARTBEAT_S
 from corgi.base.ports import (
     ClientSession,
     Clock,
@@ -81,7 +81,7 @@ from corgi.broker.storage.scrub import Scrubber
 from corgi.broker.storage.segment_rewriting import SegmentRewriter
 from corgi.broker.storage.snapshots import Snapshotter
 from corgi.broker.storage.values import Values
-from corgi.paxos.messages import PEER_VERSION, PeerMessage
+from corgi.paxos.messages import PEER_VERSION, Accepted, Gossip, PeerMessage
 from corgi.paxos.quorum import NOBODY, Members
 from corgi.paxos.replica import Replica
 from corgi.state.catalog import Catalog
@@ -108,6 +108,7 @@ class Node(NodeContext):
         self.group_added: Callable[[Group], None] = lambda _: None  # a hook for the driver
         self.steps = Steps(self.later)
         self._started_at = self._advanced_at = clock.now()
+        self._deadline = float("inf")  # the last result of ``next_deadline``
         self._written_to = 0  # position of the last record written for a memory group
         self._maintenance_left = False
         self._build_write_path()
@@ -384,6 +385,7 @@ class Node(NodeContext):
         """Handle a new data connection to ``peer``. ``version`` is the negotiated protocol version."""
         if peer not in self.detector.peers:
             return  # it has just been removed
+        self._heartbeats.active()
         self.incarnations[peer] = incarnation
         self.detector.connected(peer)
         self.announcements.send_to(peer)
@@ -403,6 +405,8 @@ class Node(NodeContext):
         if peer not in self.detector.peers:
             return
         self.note("peer-lost", GroupId(0), f"node {peer}")
+        self._heartbeats.active()
+        self.heartbeat_soon(URGENT_HEARTBEAT_S)
         self.detector.lost(peer)
         self.levels.peer_lost(peer)
         for group in self.groups:
@@ -410,25 +414,45 @@ class Node(NodeContext):
             group.replica.peer_lost(peer)
         self.services.queries.peer_lost(peer)
 
-    def peer_message(self, peer: NodeId, message: PeerMessage, payload: memoryview) -> None:
-        """Handle a message on a data connection. On CorgiError "malformed-frame", the driver drops the connection."""
-        if peer not in self.detector.peers:
-            return
-        self.detector.heard(peer)
-        self.dispatch.received(peer, message, payload)
+    def peer_message(self, peer: NodeId, message: PeerMessage, payload: memoryview) -> bool:
+        """Handle a message on a data connection. Return whether ``flush`` is needed.
 
-    def log_synced(self, records: Sequence[LogRecord]) -> None:
-        """Send the replies and count the votes of these records, which are durable along with all earlier ones."""
+        On CorgiError "malformed-frame", the driver drops the connection.
+        """
+        if peer not in self.detector.peers:
+            return False
+        kind = type(message)
+        if kind is not Gossip:
+            self._heartbeats.active()
+        news = self.detector.heard(peer)
+        self.dispatch.received(peer, message, payload)
+        return news or kind is not Accepted or self._vote_needs_flush()
+
+    def log_synced(self, records: Sequence[LogRecord]) -> bool:
+        """Send the replies and count the votes of these records, which are durable along with all earlier ones.
+
+        Return whether ``flush`` is needed.
+        """
         self.durable_to = max(self.durable_to, self._written_to)
+        news = not records
         for record in records:
+            news = news or record.kind is not RecordKind.ACCEPT
             if record.kind is RecordKind.NODE:
                 (self.meta_sync if record.group == OF_NODES else self.identity).durable(record)
                 continue
             self.durable_to = max(self.durable_to, record.position)
             if record.kind is RecordKind.STORE:
+                self._heartbeats.active()
                 self.maintenance.stored(record)
                 continue
             self._record_written(record)
+        return news or self._vote_needs_flush()
+
+    def _vote_needs_flush(self) -> bool:
+        """Return whether counting a vote has left any work. Most votes do not complete a majority, and leave none."""
+        waiting = self.applier.changed or self._later or self.apply_queue.waiting or self.flush_again
+        watching = self.backups.busy or self.snapshots.taking is not None or self.snapshots.due
+        return bool(waiting or watching) or self._wake < self._deadline or self._heartbeats.at < self._deadline
 
     def log_written(self, records: Sequence[LogRecord]) -> None:
         """Count these lazy records, which are written but not synced. That is enough for votes in memory groups."""
@@ -479,6 +503,7 @@ class Node(NodeContext):
             deadline = request_deadline
         if deadline < self._advanced_at:
             self._overdue.check(deadline, self._advanced_at)
+        self._deadline = deadline
         return deadline
 
     def advance(self) -> None:
@@ -486,6 +511,8 @@ class Node(NodeContext):
         now = self._advanced_at = self.clock.now()
         self.detector.own_disk(self.wal.unsynced_age())
         if now >= self._heartbeats.at:
+            if self.services.users.authority.timers:  # they run with the heartbeats
+                self._heartbeats.active()
             self.gossip.advance(now)
             self._heartbeats.send(now)
             self._wake = now
@@ -530,6 +557,7 @@ class Node(NodeContext):
             self.submitter.close()
         for group in self.outgoing.in_turn(self.groups):
             if group.proposals.queue.waiting or group.forwarded.queue.waiting:
+                self._heartbeats.active()
                 self.outgoing.move(group)
             if group.awaited_to:
                 self.outgoing.notify_origins(group)

@@ -12,6 +12,7 @@ from corgi.base.limits import (
     APPLY_PER_TURN,
     FLIGHT_BYTES_MAX,
     GROUPS_DEFAULT,
+    IDLE_AFTER_S,
     KEYS_BYTES_MAX,
     MIB,
     PRODUCER_IDLE_S,
@@ -41,6 +42,7 @@ class NodeOptions:
     groups: int = GROUPS_DEFAULT
     memory_groups: int = 0  # numbered after the durable groups
     suspicion_s: float = SUSPICION_S
+    idle_after_s: float = IDLE_AFTER_S
     recovering: bool = False
     memory_lost: str = ""  # the name of a power loss from which the memory groups have not recovered yet
     level: Level = levels.FIRST  # the feature level recorded in the data folder

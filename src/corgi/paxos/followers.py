@@ -5,6 +5,10 @@ bytes ahead of its acknowledgements. Sending then resumes where it stopped, and 
 chosen without it (``paxos.learner``). Invariant: per group and follower, at most ``window_bytes`` plus one value are in
 flight.
 
+A majority does not need every follower. Those whose votes came too late last time are spares, and their Accepts may
+wait a few milliseconds so that several share a write and a sync. If a spare's vote is needed after all, because another
+replica is slow, it stops being a spare.
+
 A slot is retransmitted only after a slow disk could have written everything in flight, with exponential backoff. A link
 loses nothing while it is up, so a missing acknowledgement is usually just late.
 """
@@ -106,6 +110,8 @@ class Followers:
         message = Accept(self._group, self._tenure.ballot, slot, commit)
         sent = _Sent(len(value), self._host.now(), 0)
         everybody = True
+        host, members = self._host, self._tenure.members
+        unneeded = len(members.nodes) - members.majority
         for peer, follower in self._followers.items():
             if follower.next < slot:
                 self._send(peer, follower, commit, slot)
@@ -114,9 +120,22 @@ class Followers:
                 continue
             follower.next = Slot(slot + 1)
             follower.sent(slot, sent)
-            self._host.send(peer, message, value)
+            if peer in host.spares and unneeded and follower.bit:
+                unneeded -= 1
+                host.send_unhurried(peer, message, value)
+            else:
+                host.send(peer, message, value)
         if everybody:
             self._commit_sent = commit
+
+    def chosen(self, voters: int) -> None:
+        """Note which followers were needed, given the mask of the members that have chosen a slot."""
+        spares = self._host.spares
+        for peer, follower in self._followers.items():
+            if follower.bit & voters:
+                spares.discard(peer)
+            elif follower.bit:
+                spares.add(peer)
 
     def broadcast_commit(self, commit: Slot) -> None:
         """Broadcast the commit index now, unless an Accept has already carried it."""

@@ -13,6 +13,8 @@ from corgi.paxos.messages import PeerMessage
 class Host(Protocol):
     """Implemented by the node. Only ``chosen`` may call back into the replica before it returns."""
 
+    spares: set[NodeId]  # the followers whose votes were not needed last time, shared by all groups
+
     def now(self) -> float: ...
 
     def jitter(self) -> float:
@@ -24,6 +26,10 @@ class Host(Protocol):
         ...
 
     def send(self, peer: NodeId, message: PeerMessage, payload: Buffer = b"") -> None: ...
+
+    def send_unhurried(self, peer: NodeId, message: PeerMessage, payload: Buffer = b"") -> None:
+        """Like ``send``, and in order with it, but the message may wait a few milliseconds."""
+        ...
 
     def persist(self, record: LogRecord) -> None:
         """Queue a record for the disk. Once it is durable, its release message is sent and ``Replica.durable`` runs."""

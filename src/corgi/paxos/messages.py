@@ -466,6 +466,8 @@ class Heartbeat(PeerMessage, frozen=True, array_like=True, gc=False):
     memory_unfit: bool = False  # ``unfit`` for memory groups; also set while they are in doubt
     memory_barred: bool = False  # ``barred`` for memory groups
     lacking: tuple[GroupId, ...] = ()  # groups whose values the sender is still fetching
+    idle: bool = False  # the sender has no work, and allows the receiver to pause. Since feature level 3
+    pause_ms: int = 0  # the next heartbeat comes this much later than usual
 
 
 class HeartbeatReply(Heartbeat, frozen=True, array_like=True, gc=False):

@@ -197,6 +197,7 @@ class Proposer:
 
     def _count_vote(self, node: NodeId, slot: Slot) -> None:
         if self.tenure is not None and self.tenure.vote(node, slot):
+            self.followers.chosen(self.tenure.flights[slot].mask)
             self._choose_in_order(self.tenure)
 
     def _choose_in_order(self, tenure: Tenure) -> None:

@@ -11,9 +11,7 @@ class MonotonicClock:
 
     __slots__ = ()
 
-    def now(self) -> float:
-        """Return monotonic seconds, from the same clock as the event loop's."""
-        return time.monotonic()
+    now = staticmethod(time.monotonic)  # the event loop's clock; a method would double the cost of a frequent call
 
     def wall_ms(self) -> int:
         """Return the wall clock time in ms since the Unix epoch."""

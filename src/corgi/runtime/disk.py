@@ -100,11 +100,13 @@ class DiskLog:
         *,
         on_full: Callable[[bool], None] | None = None,
         on_written: Callable[[Sequence[LogRecord]], None] | None = None,
+        request_flush: Callable[[], None] | None = None,
     ) -> None:
         """``folder`` is the node's data folder, locked by this process. All callbacks run on ``loop``.
 
         Lazy records may be reported to ``on_written``. The next ``on_synced`` call, even without records, means that
-        they are durable too.
+        they are durable too. ``request_flush`` must cause a call of ``flush`` at the end of the loop iteration; by
+        default, the log schedules that itself.
         """
         self._folder = folder / "wal"
         self._identity = LogIdentity(cluster, node)
@@ -113,6 +115,7 @@ class DiskLog:
         self._on_failed = on_failed
         self._on_full = on_full
         self._on_written = on_written or on_synced
+        self._schedule = request_flush or self._schedule_flush
         self._group_states = group_states
         self._options = options or DiskOptions()
         self._end: LogEnd | None = None
@@ -343,6 +346,7 @@ class DiskLog:
         """Write the queued records and a CLOSE batch, unless the log has failed or is full. Then stop the threads."""
         if self._journal is not None and self._failure is None and self._closing is None:
             self._closing = self._loop.create_future()
+            self._schedule = self._schedule_flush  # the driver has stopped
             self.flush()
             await self._closing
         if self._timer is not None:
@@ -356,16 +360,10 @@ class DiskLog:
             self._fd = -1
         self._closed = True
 
-    def _schedule(self) -> None:
+    def _schedule_flush(self) -> None:
         """Schedule a flush, so that the records of one loop iteration are written together.
 
-        The callback is deferred twice:
-
-        1. A record is appended, which calls this method.
-        2. The driver schedules its end-of-iteration pass.
-        3. Our callback would run before that pass and miss the records it appends, so it requeues itself.
-        4. The driver's pass runs and flushes the log.
-        5. Our callback finds nothing to do.
+        The callback is deferred twice, so that it also follows the callbacks that those records cause.
         """
         if not self._scheduled:
             self._scheduled = True

@@ -302,15 +302,10 @@ class Driver:
 
     def peer_message(self, peer: NodeId, message: PeerMessage, payload: memoryview) -> None:
         """Raises CorgiError for an invalid message, which closes the link."""
-        self._deliver(self.node.peer_message, peer, message, payload)
+        self._report(self.node.peer_message, peer, message, payload)
 
     def heartbeat(self, peer: NodeId, message: Heartbeat) -> None:
-        """Deliver a heartbeat. Most contain nothing new and need no flush."""
-        self._deliver_quietly(self._take_heartbeat, peer, message)
-
-    def _take_heartbeat(self, peer: NodeId, message: Heartbeat) -> None:
-        if self.node.heartbeat(peer, message):
-            self._turn.wake()
+        self._report(self.node.heartbeat, peer, message)
 
     def client_request(
         self, session: ClientSession, correlation: int, message: WireMessage, payload: memoryview
@@ -342,7 +337,10 @@ class Driver:
         self._deliver(self.node.client_drained, session)
 
     def _log_synced(self, records: Sequence[LogRecord]) -> None:
-        self._own(self.node.log_synced, records)
+        try:
+            self._report(self.node.log_synced, records)
+        except CorgiError as error:
+            self._fail(error)
 
     def _log_written(self, records: Sequence[LogRecord]) -> None:
         self._own(self.node.log_written, records)
@@ -368,6 +366,7 @@ class Driver:
             self._disk_options,
             on_full=self._log_full,
             on_written=self._log_written,
+            request_flush=self._turn.will_finish,
         )
         self._opened = True
         self.snapshots = SnapshotFiles(self._data, self._loop)
@@ -520,17 +519,19 @@ class Driver:
         if self.failure is not None or not self._started:
             return
         self._turn.wake()  # first, so that the flush precedes the callbacks this causes and the log writes once
-        self._deliver_quietly(callback, *arguments, **named)
+        self._report(callback, *arguments, **named)
 
-    def _deliver_quietly(self, callback: Callable[P, None], *arguments: P.args, **named: P.kwargs) -> None:
-        """Like ``_deliver``, without scheduling a flush."""
+    def _report(self, callback: Callable[P, bool | None], *arguments: P.args, **named: P.kwargs) -> None:
+        """Like ``_deliver``, but flush the node only if the callback returns True."""
         if self.failure is not None or not self._started:
             return
         try:
-            callback(*arguments, **named)
+            if callback(*arguments, **named):
+                self._turn.wake()
         except InvariantError as error:
             self._fail(error)
         except CorgiError:
+            self._turn.wake()
             raise
         except Exception as error:  # noqa: BLE001 - any internal error stops the node
             self._fail(fault_of(error))
@@ -558,11 +559,12 @@ class Driver:
             if self.node.stopped and self._stopped is not None:
                 self._stopped.set()
 
-    def _finish(self) -> None:
-        """End the iteration: write the appended records and set the timer."""
+    def _finish(self, flushed: bool) -> None:
+        """End the iteration: write the appended records, and set the timer if the node was flushed."""
         if self._started and self.failure is None:
             self.disk.flush()
-            self._arm()
+            if flushed:
+                self._arm()
 
     def _arm(self) -> None:
         """Set the timer to the node's next deadline. A timer that fires early is set again."""

@@ -43,7 +43,7 @@ WARNING_EVENTS = frozenset(
         "login-failed",
     }
 )
-EVENTS_S = 0.05  # interval for copying the node's events to the log
+EVENTS_S = 0.25  # interval for copying the node's events to the log
 ALONE_S = 0.7  # time without any reachable peer before a warning
 POLL_S = 0.1
 REMOVED_S = 1.0  # interval for checking that the node is still a member

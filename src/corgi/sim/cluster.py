@@ -30,6 +30,7 @@ from corgi.state.nodes import Nodes, View
 from corgi.wire.messages import Produce
 from corgi.wire.spool_messages import Spool
 
+IDLE_AFTER_S = 0.05  # short, so that nodes also pause between the clients' operations
 RETENTION_INTERVAL_S = 0.3
 COMPACTION_INTERVAL_S = 0.5
 NEVER_S = 1e6
@@ -235,6 +236,7 @@ class Cluster:
             accept_lost_memory=computer.accepts_loss,
             addresses={other: address_of(other) for other in computer.members},
             labels={other: f"host-{other}" for other in self.members},
+            idle_after_s=IDLE_AFTER_S,
             window_slots=self.options.window_slots,
             apply_per_turn=self.options.apply_per_turn,
             snapshot_segments=self.options.snapshot_segments,

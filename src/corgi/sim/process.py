@@ -347,8 +347,10 @@ class Process:
                 self.cluster.ledger.votes.heard(sender, message)
             elif isinstance(message, Rejoined) and self.node.identity.recovers(message.group):
                 self.cluster.ledger.granted(self.id, message)
-            self.node.peer_message(sender, message, payload)
-        elif isinstance(call, str):
+            return self.node.peer_message(sender, message, payload)
+        if call == "log_synced":  # it was recorded when it happened
+            return self.node.log_synced(*arguments)
+        if isinstance(call, str):
             if call == "client_request":
                 session, number, message = arguments[:3]
                 note(self.name, (session.listener.name, number, message))
@@ -356,7 +358,7 @@ class Process:
                     self.cluster.log_starts.asked(message)
                 elif isinstance(message, Produce | Spool):
                     self.cluster.on_batches(self.id, message, arguments[3])
-            elif call not in ("log_synced", "log_written"):  # those were recorded when they happened
+            elif call != "log_written":  # it was recorded when it happened
                 note(self.name, call)
             getattr(self.node, call)(*arguments)
         else:
@@ -446,6 +448,8 @@ class _Port:
         assert isinstance(message, PeerMessage)
         self._process.check_flushed()
         self._network.send(self._process, peer, message, payload)
+
+    send_unhurried = send  # any message may be delayed here
 
     def beat(self, peer: NodeId, message: Message) -> None:
         assert isinstance(message, Heartbeat | Gossip)

@@ -5,6 +5,9 @@ silence makes them suspect. The other peers are distant. They count as alive whi
 does not report them dead. Two nodes may disagree on whether they are neighbours, so a node answers any heartbeats that
 it receives, with replies that request none in return.
 
+An idle peer may announce a pause before its next heartbeat (``heartbeat_pace``). The pause counts as contact, but only
+while this node is idle too.
+
 Safety does not depend on the detector: a false suspicion costs a round, never a message. A peer's disk is suspected
 only while this node's own disk makes progress, and silence counts only while this node's event loop is on time
 (``loop_lagged``). A sync can take hundreds of milliseconds on a busy machine, so a disk is suspected only when it is
@@ -16,7 +19,7 @@ from __future__ import annotations
 from collections import deque
 
 from corgi.base.ids import Ballot, GroupId, NodeId, ballot_node
-from corgi.base.limits import CLOCK_SKEW_MS_MAX, HEARTBEAT_S
+from corgi.base.limits import CLOCK_SKEW_MS_MAX, HEARTBEAT_S, IDLE_PAUSE_S
 from corgi.base.ports import Clock
 from corgi.paxos.messages import Gossip, Heartbeat, Lead
 from corgi.paxos.quorum import Members
@@ -47,17 +50,20 @@ class PeerView:
         "dead",
         "disk_age_ms",
         "echoed",
+        "echoed_at",
         "full",
         "gap_s",
         "has_heartbeat",
         "heard_at",
         "heartbeat_at",
+        "idle",
         "lacking",
         "leads",
         "memory_barred",
         "memory_unfit",
         "number",
         "patience_s",
+        "pause_s",
         "trip_s",
         "unfit",
         "wants_until",
@@ -78,7 +84,10 @@ class PeerView:
         self.has_heartbeat = False  # a heartbeat has arrived on the current connection
         self.number = 0  # highest heartbeat number received, echoed back
         self.echoed = 0  # highest number of our heartbeats that the peer has echoed
-        self.acknowledged_at = NEVER  # when communication was last known to work in both directions
+        self.echoed_at = NEVER  # when that heartbeat was sent, plus its pause and the usual round trip
+        self.acknowledged_at = NEVER  # when communication last worked in both directions; pauses put it in the future
+        self.idle = False  # it allows this node to pause
+        self.pause_s = 0.0  # the pause that it has announced, which ``patience_s`` includes
         self.trip_s = 0.0  # the usual round-trip time of a heartbeat's echo
         self.clock_ms = 0  # its wall clock at the zero of this node's monotonic clock
         self.disk_age_ms = 0
@@ -103,9 +112,10 @@ class FailureDetector:
         self._temporary: dict[NodeId, PeerView] = {}  # distant peers that exchange heartbeats for a while
         self._gossiped: dict[NodeId, PeerView] = {}  # the distant peers that gossiped most recently
         self.own_disk_age_s = 0.0
+        self.idle = False  # this node's last heartbeat allowed its peers to pause
         self._own_sync_s = 0.0  # the longest recent local write, decaying
         self._number = 0
-        self._sent: deque[tuple[int, float]] = deque(maxlen=512)
+        self._sent: deque[tuple[int, float, float]] = deque(maxlen=512)  # number, time and pause of heartbeats
 
     @property
     def majority(self) -> int:
@@ -193,7 +203,7 @@ class FailureDetector:
     def connected(self, peer: NodeId) -> None:
         view = self.peers[peer]
         view.connected = True
-        view.has_heartbeat = False
+        view.has_heartbeat = view.idle = False
         view.number = 0  # a restarted peer counts from zero; echoing its old numbers would be false proof
         view.heard_at = view.connected_at = self.clock.now()
         if peer in self.distant:
@@ -205,8 +215,12 @@ class FailureDetector:
         view.leads = {}
         self._gossiped.pop(peer, None)
 
-    def heard(self, peer: NodeId) -> None:
-        self.peers[peer].heard_at = self.clock.now()
+    def heard(self, peer: NodeId) -> bool:
+        """Record a message from the peer. Return whether it ends a suspicious silence."""
+        view, now = self.peers[peer], self.clock.now()
+        silent = now - view.heard_at > view.patience_s
+        view.heard_at = now
+        return silent
 
     def on_heartbeat(self, peer: NodeId, message: Heartbeat) -> None:
         """Record a heartbeat, unless a newer one has overtaken it."""
@@ -220,10 +234,13 @@ class FailureDetector:
         if not view.watched:
             self._temporary[peer] = view
         view.number = message.number
-        self._take_echo(view, message.echo, now)
-        gap = now - view.heartbeat_at if view.has_heartbeat else 0.0
+        gap = now - view.heartbeat_at - view.pause_s if view.has_heartbeat else 0.0
         view.gap_s = max(gap, view.gap_s * GAP_DECAY)
-        view.patience_s = self._patience_s(view.gap_s)
+        view.idle = message.idle
+        view.pause_s = min(message.pause_ms / 1000, IDLE_PAUSE_S) if self.idle and message.pause_ms > 0 else 0.0
+        view.patience_s = self._patience_s(view.gap_s) + view.pause_s
+        self._take_echo(view, message.echo, now)
+        view.acknowledged_at = max(view.acknowledged_at, view.echoed_at + view.pause_s)
         view.heartbeat_at = now
         view.has_heartbeat = True
         view.disk_age_ms = message.disk_age_ms
@@ -246,12 +263,25 @@ class FailureDetector:
         if echo <= view.echoed:
             return
         view.echoed = echo
-        sent_at = next((sent_at for number, sent_at in reversed(self._sent) if number <= echo), NEVER)
-        if sent_at == NEVER:
-            return
-        trip_s = now - sent_at
-        view.trip_s = min(trip_s, view.trip_s + TRIP_LEARNED * (trip_s - view.trip_s))
-        view.acknowledged_at = max(view.acknowledged_at, sent_at + view.trip_s)
+        for number, sent_at, pause_s in reversed(self._sent):
+            if number <= echo:
+                if not pause_s:  # during a pause, an echo waits for much longer than a round trip
+                    trip_s = now - sent_at
+                    view.trip_s = min(trip_s, view.trip_s + TRIP_LEARNED * (trip_s - view.trip_s))
+                view.echoed_at = sent_at + view.trip_s + (pause_s if self.idle else 0.0)
+                return
+
+    def end_idle(self) -> None:
+        """Stop allowing pauses. The part of a peer's pause that has passed is not held against it."""
+        self.idle = False
+        now = self.clock.now()
+        for view in self.peers.values():
+            view.heard_at = min(view.heard_at + view.pause_s, now)
+            view.heartbeat_at = min(view.heartbeat_at + view.pause_s, now)
+            view.acknowledged_at = min(view.acknowledged_at, now)
+            view.echoed_at = min(view.echoed_at, now)
+            view.patience_s -= view.pause_s
+            view.pause_s = 0.0
 
     def acknowledged(self, peer: NodeId) -> None:
         """Record that the peer has answered a recent request."""
@@ -267,11 +297,11 @@ class FailureDetector:
         """When the newest heartbeat was sent."""
         return self._sent[-1][1] if self._sent else NEVER
 
-    def next_heartbeat(self) -> int:
-        """Allocate the number of a heartbeat that is sent now."""
+    def next_heartbeat(self, pause_s: float = 0.0) -> int:
+        """Allocate the number of a heartbeat that is sent now and announces this pause."""
         self._number += 1
         self._own_sync_s *= SYNC_DECAY
-        self._sent.append((self._number, self.clock.now()))
+        self._sent.append((self._number, self.clock.now(), pause_s))
         return self._number
 
     def own_disk(self, age_s: float) -> None:
@@ -290,13 +320,13 @@ class FailureDetector:
     def loop_lagged(self, seconds: float) -> None:
         """Discount silence during a stall of this node's own event loop.
 
-        Times are capped at the present, because a majority dated in the future would count as no leader.
+        No time is moved into the future.
         """
         now = self.clock.now()
         for view in self.peers.values():
             view.heard_at = min(view.heard_at + seconds, now)
             view.heartbeat_at = min(view.heartbeat_at + seconds, now)
-            view.acknowledged_at = min(view.acknowledged_at + seconds, now)
+            view.acknowledged_at = max(view.acknowledged_at, min(view.acknowledged_at + seconds, now))
 
     def linked(self, peer: NodeId) -> bool:
         """Return whether the peer is connected, recently heard or alive by gossip, and its disk is not stuck."""
@@ -323,7 +353,7 @@ class FailureDetector:
         peers = self.peers
         voters = peers if members is None else members.nodes
         latest = sorted([peers[peer].acknowledged_at for peer in voters if peer in peers], reverse=True)
-        return self.clock.now() - (latest[needed - 1] if len(latest) >= needed else NEVER)
+        return max(0.0, self.clock.now() - (latest[needed - 1] if len(latest) >= needed else NEVER))
 
     def quorum_age_ms(self, members: Members | None = None) -> int:
         """Return ``quorum_age_s`` in the form that heartbeats carry."""
@@ -350,12 +380,11 @@ class FailureDetector:
         if view is None or not view.has_heartbeat or not self.linked(leader):
             return -1
         lead = view.leads.get(group)
-        since_heartbeat = self.clock.now() - view.heartbeat_at
         if lead is None or lead.ballot < ballot:
             return 0 if view.heartbeat_at < heard_at + 2 * HEARTBEAT_S else -1  # it won after its last heartbeat
         if lead.ballot > ballot or lead.quorum_age_ms < 0:
             return -1
-        age_ms = lead.quorum_age_ms + int(since_heartbeat * 1000)
+        age_ms = lead.quorum_age_ms + int(max(0.0, self.clock.now() - view.heartbeat_at - view.pause_s) * 1000)
         return age_ms if self.fresh(age_ms) else -1
 
     def leader_age_of(self, replica: Replica) -> int:

@@ -11,9 +11,10 @@ from __future__ import annotations
 from collections.abc import Sized
 
 from corgi.base.ids import NodeId, Slot, ballot_node
-from corgi.base.limits import BUSY_HEARTBEAT_S, ECHO_APART_S, HEARTBEAT_S
+from corgi.base.limits import ECHO_APART_S
 from corgi.broker.context import NodeContext
 from corgi.broker.election.failure_detector import FailureDetector
+from corgi.broker.election.heartbeat_pace import HeartbeatPace
 from corgi.broker.election.leadership import Leadership
 from corgi.broker.membership.local_groups import LocalGroups
 from corgi.broker.recovery.backfill import Backfill
@@ -22,8 +23,6 @@ from corgi.broker.recovery.peer_disks import PeerDisks
 from corgi.broker.replication.group import Group
 from corgi.broker.storage.disk_space import DiskSpace
 from corgi.paxos.messages import Heartbeat, HeartbeatReply, Lead
-
-QUICK_NEIGHBOURS_MAX = 2  # with more neighbours, a busy node's faster heartbeats cost as much as a light load
 
 
 class Heartbeats:
@@ -50,7 +49,15 @@ class Heartbeats:
         self._backfill = backfill
         self._leadership = leadership
         self._liveness = liveness
+        self._pace = HeartbeatPace(ctx, detector)
         self.at = ctx.clock.now()
+
+    def active(self) -> None:
+        """Record that the node has work, which ends the pauses of idle nodes."""
+        self._pace.active = True
+        if self._detector.idle:
+            self._detector.end_idle()
+            self.soon(0.0)
 
     def soon(self, apart_s: float) -> None:
         """Send the next heartbeat as soon as possible, but at least ``apart_s`` after the last one."""
@@ -64,7 +71,6 @@ class Heartbeats:
         ages_ms: dict[tuple[NodeId, ...], int] = {}
         here = self._local_groups.here
         leads = tuple([self._lead(group, ages_ms) for group in here])
-        number = detector.next_heartbeat()
         disk_age_ms = int(detector.own_disk_age_s * 1000)
         leadership = self._leadership
         unfit, barred = not leadership.fit, leadership.barred
@@ -74,25 +80,28 @@ class Heartbeats:
         memory = (not leadership.memory_fit, leadership.memory_barred)
         asks = len(self._liveness) > 0
         lacking = tuple(self._backfill.lacking())
-        facts = (disk_age_ms, leads, unfit, durable_to, self._disk_space.full, barred, asks, *memory, lacking)
-        for peer, view in detector.heartbeat_targets().items():
+        targets = detector.heartbeat_targets()
+        led = all([detector.fresh(lead.quorum_age_ms) for lead in leads])  # noqa: C419 - faster than a generator
+        self.at = now + self._pace.decide(now, targets.values(), here, healthy=led and not (unfit or lacking))
+        number = detector.next_heartbeat(self._pace.pause_s)
+        pace = (detector.idle, round(self._pace.pause_s * 1000))
+        facts = (disk_age_ms, leads, unfit, durable_to, self._disk_space.full, barred, asks, *memory, lacking, *pace)
+        for peer, view in targets.items():
             if view.connected:
                 kind = Heartbeat if view.watched else HeartbeatReply
                 ctx.network.beat(peer, kind(number, view.number, wall_ms, *facts))
-        many = ctx.spread and len(self._local_groups.neighbours) > QUICK_NEIGHBOURS_MAX
-        busy = not many and any(group.busy for group in here)
-        self.at = now + min(BUSY_HEARTBEAT_S if busy else HEARTBEAT_S, ctx.options.suspicion_s / 5)
 
     def received(self, peer: NodeId, message: Heartbeat) -> bool:
         """Process a heartbeat. Return whether the driver must ``flush`` and read the next deadline; usually not."""
         if peer not in self._detector.peers:
             return False
-        news = message.asks or not self._detector.linked(peer)
+        news = not self._detector.linked(peer)
         self._detector.on_heartbeat(peer, message)
         if self._peer_disks.on_heartbeat(peer, message.durable_to):
             news = True
-        if message.asks:
+        if message.asks or (self._pace.pause_s and not message.idle):
             self.soon(ECHO_APART_S)
+            news = True
         for lead in message.leads:
             if not 0 <= lead.group < len(self._ctx.groups):
                 continue

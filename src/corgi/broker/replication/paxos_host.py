@@ -46,15 +46,15 @@ class PaxosHost:
         self.count = ctx.count
         self.note = ctx.note
         self.wake_at = ctx.wake_at
+        self.now = ctx.clock.now
+        self.linked = detector.linked
+        self.spares: set[NodeId] = set()
 
     def send(self, peer: NodeId, message: PeerMessage, payload: Buffer = b"") -> None:
         self._ctx.network.send(peer, message, payload)
 
-    def linked(self, peer: NodeId) -> bool:
-        return self._detector.linked(peer)
-
-    def now(self) -> float:
-        return self._ctx.clock.now()
+    def send_unhurried(self, peer: NodeId, message: PeerMessage, payload: Buffer = b"") -> None:
+        self._ctx.network.send_unhurried(peer, message, payload)
 
     def jitter(self) -> float:
         return self._ctx.random.random()

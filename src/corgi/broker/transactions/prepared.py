@@ -219,6 +219,8 @@ class Prepared:
             return
         self._scan_at = now + SCAN_S
         for group in self._host.groups:
+            if not (self._watchers or self._settled[group.id] or group.id in self._remote):
+                continue
             now_ms = self._now_ms(group)
             if self._watchers and not group.held:
                 self._learn(group.id, now)
