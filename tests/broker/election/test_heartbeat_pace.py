@@ -34,7 +34,7 @@ def silence(cluster: Cluster, node: NodeId) -> None:
 
 def write(cluster: Cluster, node: NodeId) -> list:
     outcomes = []
-    cluster.nodes[node].submit(0, CommandKind.NOOP, b"", outcomes.append, timeout_s=2.0)
+    cluster.nodes[node].submit(0, CommandKind.BARRIER, b"", outcomes.append, timeout_s=2.0)
     return outcomes
 
 
