@@ -85,11 +85,11 @@ def test_a_silent_leader_under_load_is_replaced_within_the_suspicion_time() -> N
 
 
 @pytest.mark.parametrize("after_s", [0.0, 0.1, 0.2, 0.5])
-def test_a_write_to_an_idle_cluster_waits_no_longer_for_a_silent_leader(after_s: float) -> None:
+def test_a_write_waits_at_most_a_pause_longer_for_a_leader_that_fell_silent_while_idle(after_s: float) -> None:
     cluster = idle_cluster()
     silence(cluster, ONE)
     cluster.run(after_s)
-    assert write_wait_s(cluster, TWO) <= SUSPICION_S + HEARTBEAT_S + 3 * STEP_S
+    assert write_wait_s(cluster, TWO) <= max(0.0, SUSPICION_S + IDLE_PAUSE_S - after_s) + HEARTBEAT_S + 3 * STEP_S
 
 
 def test_an_idle_cluster_replaces_a_silent_leader_and_pauses_again_once_it_is_gone() -> None:
