@@ -141,8 +141,11 @@ def test_priorities_expiry_and_revocation_without_a_running_worker(idle: Celery)
     ranked = [echo.apply_async([priority], priority=priority) for priority in (0, 9, 3)]
     expired, revoked = echo.apply_async([1], expires=0.001), echo.apply_async([2], countdown=1)
     revoked.revoke()
+    revoked_with_pickle = echo.apply_async([3], countdown=1)
+    idle.control.mailbox.serializer = "pickle"  # as with task_serializer="pickle"
+    revoked_with_pickle.revoke()
     with worker(idle, "solo", 1):
-        for result in (expired, revoked):
+        for result in (expired, revoked, revoked_with_pickle):
             with pytest.raises(TaskRevokedError):
                 result.get(WAIT_S)
         assert [result.get(WAIT_S) for result in ranked] == [0, 9, 3]

@@ -49,7 +49,8 @@ def revoked_by(command: Envelope) -> list[str]:
     ):
         return []
     try:
-        body = serialization.loads(command.body, command.content_type, command.content_encoding)
+        # This process has just encoded the command, so it is safe to decode even if it is a pickle.
+        body = serialization.loads(command.body, command.content_type, command.content_encoding, force=True)
         if body["method"] not in ("revoke", "terminate") or body["destination"] or body.get("pattern"):
             return []
         task_ids = body["arguments"]["task_id"]
