@@ -14,6 +14,7 @@ from celery import maybe_signature, states
 from celery.backends.base import KeyValueStoreBackend
 from celery.exceptions import BackendStoreError, ChordError, TimeoutError
 from celery.result import GroupResult, allow_join_result
+from celery.utils.time import get_exponential_backoff_interval
 
 from corgi.base.errors import CorgiError
 from corgi.client.corgi import Corgi
@@ -225,7 +226,7 @@ class CorgiBackend(KeyValueStoreBackend):  # type: ignore[misc]
         if not chord or not task_id:
             return
         part = _bytes(self.encode([task_id, request.group_index, state, self.encode_result(result, state)]))
-        parts = self._ensure_retryable(self._call, lambda mq: chords.finish_part(mq, chord, task_id, part))
+        parts = self._call_with_retries(lambda mq: chords.finish_part(mq, chord, task_id, part))
         if parts is None:
             return
         body = maybe_signature(request.chord, app=self.app)
@@ -236,7 +237,7 @@ class CorgiBackend(KeyValueStoreBackend):  # type: ignore[misc]
             if not isinstance(error, ChordError):
                 error = _chord_error(f"Callback error: {error!r}", error)
             self.chord_error_from_stack(body, error)
-        self._ensure_retryable(self._call, lambda mq: chords.end(mq, chord))
+        self._call_with_retries(lambda mq: chords.end(mq, chord))
 
     def _header_results(self, chord: str, parts: list[bytes]) -> list[Any]:
         """Return the argument of a chord's body. Raises ChordError if a header task has failed."""
@@ -271,6 +272,19 @@ class CorgiBackend(KeyValueStoreBackend):  # type: ignore[misc]
 
     def _call(self, function: Callable[[Corgi], Awaitable[T]]) -> T:
         return self._cluster.client.call(function)
+
+    def _call_with_retries(self, function: Callable[[Corgi], Awaitable[T]]) -> T:
+        """Apply `result_backend_always_retry`. Celery 5.5 has no method for that."""
+        retries = 0
+        while True:
+            try:
+                return self._call(function)
+            except CorgiError as error:
+                retries += 1
+                if not (self.always_retry and is_transient(error)) or retries > self.max_retries:
+                    raise
+            first_ms, limit_ms = self.base_sleep_between_retries_ms, self.max_sleep_between_retries_ms
+            time.sleep(get_exponential_backoff_interval(first_ms, retries, limit_ms, full_jitter=True) / 1000)
 
 
 def _unfinished(result: Any) -> Iterator[str]:
