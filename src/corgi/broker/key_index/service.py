@@ -187,6 +187,7 @@ class KeyIndexes(Service):
         If the partition is deleted or moved away first, ``done`` receives no offsets.
         """
         end = log.end
+        self.of(group, log)  # an index that lags catches up before the search starts
 
         def steps(task: Task) -> Steps[None]:
             found: list[int] | None = None
