@@ -38,7 +38,8 @@ PIECE_BITS = 16
 PIECE = 1 << PIECE_BITS
 FULL = (1 << PIECE) - 1  # shared by all pieces that are completely settled
 _IN_PIECE = PIECE - 1
-SHORT = 64  # ranges up to this length are added bit by bit
+SHORT = 64  # ranges up to this length are added bit by bit,
+FEW_RANGES = 4  # unless a settlement has at most this many
 TRIES_MAX = 2_000_000  # entries in the retry table of one group in one partition
 WORKERS_MAX = 50_000  # client sessions of one group in one partition
 LEVEL_2_TRIES_MAX = 10_000
@@ -355,7 +356,7 @@ def _add_done(settled: Settled, settlement: Settlement, pieces: dict[int, int], 
             raise CorgiError("checkpoint-moved", f"some messages from {first} to {stop} are already settled")
         last = stop
         first = max(first, settled.floor)
-        if stop - first > SHORT:
+        if stop - first > SHORT or len(settlement.done) <= FEW_RANGES:
             _add(pieces, first, stop)
             continue
         for offset in range(first, stop):
