@@ -2,7 +2,7 @@
 
     python benchmarks/job_queues.py [--cluster HOST:PORT] [--jobs 1000000] [--seconds 10]
 
-Without --cluster, a single node runs in this process.
+Without --cluster, a single node runs in this process. A round is as many jobs as all workers prefetch together.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ from contextlib import asynccontextmanager
 from typing import Any
 
 import corgi
+from corgi.client.consume.prefetch import prefetch_limit
 
 GROUP = "bench"
 RATE = 200
@@ -60,7 +61,7 @@ async def measured_rate(mq: corgi.Corgi, seconds: float, partitions: int, limit:
     return sum(at - starts[0] < seconds for at in starts) / seconds
 
 
-async def jobs_ahead(mq: corgi.Corgi, jobs: int) -> int:
+async def jobs_ahead(mq: corgi.Corgi, jobs: int, workers: int, key_concurrency: int) -> int:
     """Return how many of a large tenant's jobs start between the receipt for another tenant's job and its start."""
     started, running = [0], asyncio.Event()
 
@@ -72,9 +73,10 @@ async def jobs_ahead(mq: corgi.Corgi, jobs: int) -> int:
         return message.key == b"small"
 
     async with topic(mq) as name:
+        await mq.queues.configure(name, group=GROUP, key_concurrency=key_concurrency)
         await mq.publish_many(name, [(b"large", b"job")] * jobs)
         await mq.queues.describe(name, "large", group=GROUP)  # returns when the backlog is indexed
-        worker = asyncio.create_task(work(mq, name, finished, 1, 1))
+        worker = asyncio.create_task(work(mq, name, finished, workers, 1))
         await running.wait()
         await mq.publish(name, b"job", key="small")
         before = started[0]
@@ -103,10 +105,12 @@ async def main(arguments: argparse.Namespace) -> None:
             print(
                 f"{limit}={RATE}/s, {partitions} partitions, {WORKERS} workers: {rate:.1f}/s ({rate / RATE - 1:+.1%})"
             )
-        ahead = await jobs_ahead(mq, arguments.jobs)
-        print(
-            f"beside {arguments.jobs:,} jobs of one tenant, another's starts after {ahead} jobs (a round is up to 17)"
-        )
+        for workers, key_concurrency in ((1, 1), (WORKERS, 100)):
+            ahead = await jobs_ahead(mq, arguments.jobs, workers, key_concurrency)
+            print(
+                f"beside {arguments.jobs:,} jobs of one tenant, {workers} workers, key_concurrency={key_concurrency}:"
+                f" another's starts after {ahead} jobs ({ahead / (workers * prefetch_limit(1)):.1f} rounds)"
+            )
         keyless, keyed = [await drain_rate(mq, arguments.jobs // 20, keyed=keyed) for keyed in (False, True)]
         print(f"drain: {keyless:,.0f}/s without keys, {keyed:,.0f}/s with a key each")
 
