@@ -21,6 +21,7 @@ from corgi.server.local import LocalCluster, LocalOptions
 from corgi.server.ports import reserve_free
 
 S3_CREDENTIALS = {"AWS_ACCESS_KEY_ID": "corgi", "AWS_SECRET_ACCESS_KEY": "corgi-secret", "AWS_REGION": "us-east-1"}
+LOG_CHARACTERS = 6_000
 S3_START_POLLS = 120
 
 
@@ -50,6 +51,12 @@ class RestoredCluster(LocalCluster):
         for node in self.nodes if self._words else ():
             succeeds("restore", *self._words, "--config", node.config)
         self._words = ()
+
+    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: Any) -> None:
+        """Add the end of each node's log to a failure."""
+        super().__exit__(kind, error, trace)
+        for node in self.nodes if error is not None else ():
+            error.add_note(f"node {node.node}:\n{node.log.read_text()[-LOG_CHARACTERS:]}")
 
 
 @contextlib.contextmanager

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import shutil
+import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -52,6 +53,14 @@ def contents(cluster: LocalCluster, topic: str) -> list[bytes]:
     return asyncio.run(work())
 
 
+async def until_safe_to_stop(cluster: LocalCluster, node: int) -> None:
+    deadline = time.monotonic() + 60
+    async with corgi.connect(cluster.native) as mq:
+        while not (check := await mq.nodes.safe_to_stop(node)):
+            assert time.monotonic() < deadline, check.reasons
+            await asyncio.sleep(0.05)
+
+
 def take(cluster: LocalCluster, *words: object) -> dict[str, int]:
     document: dict[str, int] = succeeds(*words, "--cluster", cluster.native, "--max-pause", 2000)
     return document
@@ -70,16 +79,11 @@ def test_an_incremental_backup_restores_and_a_lost_disk_rejoins(source: LocalClu
     with RestoredCluster(options, store, "--id", second["id"]) as restored:
         assert contents(restored, "later") == values
         more = fill(restored, "new", 5)
+        asyncio.run(until_safe_to_stop(restored, 3))  # a start waits only for a majority
         restored.kill(3)
         shutil.rmtree(restored.node(3).folder)
         restored.start_nodes([restored.node(3)])
-
-        async def replace_majority() -> None:
-            async with corgi.connect(restored.native) as mq, asyncio.timeout(60):
-                while not (await mq.nodes.safe_to_stop(1)).safe:
-                    await mq.nodes.list()
-
-        asyncio.run(replace_majority())
+        asyncio.run(until_safe_to_stop(restored, 1))
         restored.kill(1)
         assert (contents(restored, "later"), contents(restored, "new")) == (values, more)
 
