@@ -17,7 +17,7 @@ import pytest
 from joining_support import PATIENCE_S, wait_until
 
 import corgi
-from corgi.auth.tokens import RECOVERY_FILE
+from corgi.auth.tokens import RECOVERY_FILE, RECOVERY_PREFIX
 from corgi.base.errors import CorgiError
 from corgi.cli.main import main
 from corgi.server.joining import Entry
@@ -126,6 +126,15 @@ def test_the_processes_of_a_secure_machine_share_its_certificate(
             await mq.topics.create("orders", partitions=1, exist_ok=True)
             return (await mq.publish("orders", b"x")).offset
 
+    async def log_in(password: str) -> str:
+        """Use the recovered administrator, also with its password in the wrong field. Return a new token."""
+        address, tls = f"127.0.0.1:{ports.ports[0]}", corgi.TLS(ca=tmp_path / "pki" / "admin" / "ca.crt")
+        with pytest.raises(CorgiError, match="authentication-failed"):
+            await corgi.connect(address, tls=tls, user=password, password="rescue")
+        async with corgi.connect(address, tls=tls, user="rescue", password=password) as mq:
+            assert (await mq.whoami()).admin
+            return (await mq.tokens.create()).secret
+
     with ports_in_a_row(3) as ports:
         machine = ("--nodes", f"127.0.0.1:{ports.ports[0]}", "--kafka-port=0", "--metrics-port=0")
         assert main(["cluster", "init", *machine, f"--dir={tmp_path / 'pki'}"]) == 0
@@ -139,4 +148,11 @@ def test_the_processes_of_a_secure_machine_share_its_certificate(
                 wait_until(lambda: not command("cluster", "plan")["moves"])
                 assert asyncio.run(publish()) == start
                 assert command("status")["groups"][0]["replicas"] == [1, 2, 3]
+                if start:
+                    third = (f"--cluster=127.0.0.1:{ports.ports[2]}", f"--data={tmp_path / 'data' / 'process-3'}")
+                    password = command("user", "recover", "rescue", *third)["password"]
+                    token = asyncio.run(log_in(password))
     assert not list((tmp_path / "data").rglob(RECOVERY_FILE))
+    log = (tmp_path / "log").read_text()
+    assert "login-failed" in log
+    assert not any(secret in log for secret in (password, token, RECOVERY_PREFIX, "PRIVATE KEY"))
