@@ -39,6 +39,7 @@ REST_S = 1.0
 HOME_S = 40.0  # time limit for groups to reach their preferred leaders
 PATIENCE_S = 600.0
 POLL_S = 0.1
+REPAIR_POLL_S = 0.5  # each poll costs a write and a plan, which must not disturb the latency that is measured
 REPLACE_AFTER_MS = 5_000
 STORED_MEGABYTES = 3_000  # large enough to dwarf the segments that every node keeps
 MOVED_MEGABYTES = 400
@@ -168,7 +169,10 @@ async def resize(options: GrowthOptions) -> Figures:
 
 
 async def repair(options: GrowthOptions) -> Figures:
-    """Kill one of 4 nodes permanently under load. Measure the time to re-replicate, and the publish latency."""
+    """Kill one of 4 nodes permanently under load. Measure the time to re-replicate, and the publish latency.
+
+    "degraded" is the latency without the node, before copying starts: a write then needs both remaining replicas.
+    """
     async with _cluster(options, 4, f"replace_after_ms = {REPLACE_AFTER_MS}") as (local, mq):
         stored = await _fill(mq, options.megabytes or MOVED_MEGABYTES)
         async with _load(mq, options) as published:
@@ -176,10 +180,11 @@ async def repair(options: GrowthOptions) -> Figures:
             plan = await mq.nodes.plan(drain=[4])
             killed = await asyncio.to_thread(local.kill, 4)
             given_up = killed + REPLACE_AFTER_MS / 1000
+            await asyncio.sleep(REPLACE_AFTER_MS / 1000)
             while any(one.node == 4 and one.groups for one in await mq.nodes.list()):
                 if time.monotonic() > killed + PATIENCE_S:
                     raise CorgiError("timeout", "the replicas of the dead node were not replaced")
-                await asyncio.sleep(POLL_S)
+                await asyncio.sleep(REPAIR_POLL_S)
             whole = time.monotonic()
         before, meanwhile = _waits(published, 0, killed), _waits(published, given_up, whole)
         takers = len({move.target for move in plan.moves})
@@ -190,6 +195,7 @@ async def repair(options: GrowthOptions) -> Figures:
             "copied_mb": round(plan.bytes / 1e6, 1),
             "bytes_per_s_of_a_node": round(plan.bytes / takers / max(whole - given_up, POLL_S)),
             "before": before,
+            "degraded": _waits(published, killed + REST_S, given_up),
             "meanwhile": meanwhile,
             "p99_ratio": round(meanwhile["p99_ms"] / before["p99_ms"], 2),
             **await _audited(mq, published, stored),
