@@ -265,7 +265,7 @@ def test_retention_by_age_empties_a_quiet_partition() -> None:
     """Nobody writes any more; the leader's clock is what moves log time."""
     scene = Scene(config={"retention_ms": "4000"})
     scene.write(1, 20, trim=False)
-    assert scene.log(2).count == 20
+    assert scene.log(1).count == 20
     scene.run(6.0)
     for node in (1, 2, 3):
         assert (scene.log(node).count, scene.log(node).start) == (0, 20)

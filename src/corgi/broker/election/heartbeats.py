@@ -96,7 +96,11 @@ class Heartbeats:
         if peer not in self._detector.peers:
             return False
         news = not self._detector.linked(peer)
+        was_full = peer in self._detector.full
         self._detector.on_heartbeat(peer, message)
+        if message.full != was_full:
+            self._disk_space.refresh()
+            news = True
         if self._peer_disks.on_heartbeat(peer, message.durable_to):
             news = True
         if message.asks or (self._pace.pause_s and not message.idle):
