@@ -2,6 +2,7 @@
 
 A member fetches as fast as it can write. A group that is moving here is limited to ``move_bytes_per_s``. Each value is
 charged more than its length, because a thousand small values are few bytes but much work for both nodes.
+Nothing is fetched while the disk is full: the last segment is needed to learn the log starts that free space.
 
 Invariant: a group counts as lacking while any of its missing values has not been requested.
 """
@@ -86,7 +87,7 @@ class Backfill:
     def _ask(self, group: Group) -> bool:
         """Request some missing values. Return whether all of them are now requested."""
         ctx, values = self._ctx, self._values
-        if values.unwritten_bytes > UNWRITTEN_BYTES_MAX or not self._disk_space.for_copies():
+        if values.unwritten_bytes > UNWRITTEN_BYTES_MAX or self._disk_space.full:
             return False
         for _ in range(VALUES_MAX - self._repairs.recoverable):
             if self._credit_bytes <= 0 and not group.held:

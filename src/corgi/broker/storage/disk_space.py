@@ -71,7 +71,7 @@ class DiskSpace:
         return self.full if node == self._ctx.options.node else view is not None and view.full
 
     def for_copies(self, length: int = 0) -> bool:
-        """Return whether already chosen values may be written: moved, learned or missing ones."""
+        """Return whether already chosen values may be written: moved or learned ones."""
         return not self.full or self._left() - length > FLIGHT_SHARE * self._ctx.wal.segment_bytes
 
     def takes(self, value: Buffer) -> bool:
