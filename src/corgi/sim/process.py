@@ -48,6 +48,7 @@ FACT_COST_S = 0.000_02
 WAKE_AFTER_S = 0.000_07  # timers fire a little late, as real ones do
 INTERNAL_REBUILDS = "queue_state_rebuilds"  # a real node survives these errors, but they are still bugs
 RESTLESS_TURNS = 100  # consecutive turns that end with an expired deadline; in 60 seeds the most was 2
+WORKING_TURNS = 3_000  # the same with work left for the next turn, which is common with shrunken steps
 NOT_ARMED = float("inf")
 
 _KIND_NAMES = {kind: kind.name for kind in RecordKind}
@@ -377,9 +378,9 @@ class Process:
     def _check_spinning(self, deadline: float) -> None:
         """Report a deadline that stays in the past, or endless work, which would make a real node spin."""
         self._hurried += 1
-        if self._hurried == RESTLESS_TURNS:
+        if self._hurried >= (WORKING_TURNS if deadline == self._armed_at else RESTLESS_TURNS):
             owner, ago_s = self.node.requests.owner_of(deadline), self._armed_at - deadline
-            text = f"node {self.id}: {RESTLESS_TURNS} turns with an expired deadline of {owner}, {ago_s:.3f} s ago"
+            text = f"node {self.id}: {self._hurried} turns with an expired deadline of {owner}, {ago_s:.3f} s ago"
             self.cluster.findings.violate("restless", text, Focus(self.id))
 
     def _end_turn(self) -> None:
