@@ -20,6 +20,7 @@ from corgi.base.dead_letters import dead_topic
 from corgi.base.directory import EMPTY, Directory, Edit, TokenRecord, UserRecord
 from corgi.base.errors import BY_NUMBER, CorgiError
 from corgi.base.ids import NodeId, Offset, TopicId
+from corgi.base.trace_records import FailedAttempt
 from corgi.broker.users.attempts import FAILURE_S, FAILURES_FREE, Attempts
 from corgi.broker.users.table import TABLE
 from corgi.server.config import check
@@ -30,6 +31,7 @@ from corgi.state.snapshot import Capture, Restorer
 from corgi.wire import messages as m
 from corgi.wire import user_messages as u
 from corgi.wire.catalog import REQUESTS
+from corgi.wire.trace_messages import ReadEvents, RecordTrace
 from corgi.wire.transaction_messages import Watch, WatchReply
 from memory_cluster import Cluster
 
@@ -67,6 +69,9 @@ class Client:
 
     def reply(self, _correlation: int, response: Any, _payload: Sequence[Any] = ()) -> None:
         self.replies.append(response)
+
+    def buffered(self) -> int:
+        return 0
 
     def admit(self) -> None:
         self.admitted = True
@@ -240,6 +245,38 @@ def test_losing_a_right_ends_a_watch_on_every_node() -> None:
     assert not admin.change(Edit("revoke", rules=rules))
     assert all(one.closed for one in watchers)
     assert BY_NUMBER[Client(cluster, 2, "app").ask(Watch(("shop",))).error].code == "permission-denied"
+
+
+def test_a_cursor_of_events_continues_on_another_node_after_a_failover() -> None:
+    cluster = started()
+    admin, rules = Client(cluster, 2, "admin"), tuple(map(record_of, expand("app", consume=["own"], groups=["g"])))
+    assert not admin.change(Edit("add-user", "app"), Edit("grant", rules=rules))
+    topic = admin.ask(m.CreateTopic("own", 1)).topic.topic
+
+    def fail(text: str, group: str = "g") -> None:
+        assert not admin.ask(RecordTrace(text, group, "", topic, 0, (FailedAttempt(0, 1, text),))).error
+
+    fail("first")
+    cursor = Client(cluster, 1, "app").ask(ReadEvents(0, follow=True)).cursor
+    cluster.kill(NodeId(1))
+    fail("hidden", "other")
+    fail("second")
+    [(_, _, value)] = Client(cluster, 3, "app").ask(ReadEvents(0, cursor=cursor)).records
+    assert b"second" in value
+
+
+@pytest.mark.parametrize(("request_", "allowed"), [(m.Ping(), 1_024), (m.ListOffsets(()), 64)])
+def test_a_quota_limits_the_rate_of_requests(request_: Any, allowed: int) -> None:
+    cluster = started(1)
+    assert not Client(cluster, 1, "admin").change(Edit("add-user", "app", bytes_per_s=2**20))
+    client, holds = Client(cluster, 1, "app"), []
+    client.throttle, client.push = holds.append, lambda *_: None
+    for _ in range(allowed - 1):
+        client.guard.authorize(1, request_, memoryview(b""))
+    assert not holds
+    for _ in range(2):
+        client.guard.authorize(1, request_, memoryview(b""))
+    assert holds == [True]
 
 
 def test_settings_do_not_fail_open() -> None:

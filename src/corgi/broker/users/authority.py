@@ -23,6 +23,8 @@ from corgi.broker.users.denials import LOGIN, Denial, Denials, RateLimitedLog
 
 BURST_S = 1.0  # a user may save up this many seconds of its byte quota
 REQUEST_BYTES = 1_024  # what each request counts beside its payload, so that a quota also limits small requests
+QUERY_BYTES = 16_384  # the same for a request that may involve every Paxos group
+QUERIES_PER_S_MIN = 32  # QUERY_BYTES is reduced to allow this many, so that a client with a small quota still starts
 THROTTLE_STEP_S = 0.5  # how often a throttled client hears from the node
 ATTEMPT_WAIT_S = 3.0  # how long a login step waits for its address's budget; clients give up after 5 s
 _OF_QUEUE_TOKEN = 1 << Operation.READ | 1 << Operation.DESCRIBE
@@ -123,6 +125,11 @@ class Caller:
         """Record a denial."""
         denial = Denial(self.principal.user, self.address, request, operation, resource, name, enforced)
         self._authority.denials.record(denial)
+
+    @property
+    def query_bytes(self) -> int:
+        """What a query or an administrative request counts against the quota."""
+        return max(REQUEST_BYTES, min(QUERY_BYTES, self.bytes_per_s // QUERIES_PER_S_MIN))
 
     def charge(self, size: int) -> None:
         """Count bytes in either direction against the quota, and throttle the connection if the user is over it."""

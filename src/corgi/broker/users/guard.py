@@ -18,7 +18,7 @@ from corgi.broker.users.authority import REQUEST_BYTES, Authority, Caller
 from corgi.broker.users.check import Check, Filtered
 from corgi.broker.users.filters import FILTERS
 from corgi.broker.users.login import NativeLogin
-from corgi.broker.users.table import AUDITED, BEFORE_LOGIN, TABLE, Row
+from corgi.broker.users.table import AUDITED, BEFORE_LOGIN, MESSAGING, TABLE, Row
 from corgi.wire import messages as m
 from corgi.wire.queue_messages import SettleMessages
 from corgi.wire.user_messages import Login, LoginReply, Throttled
@@ -88,7 +88,7 @@ class Guard:
         if message is self._cleared:
             return message, payload
         if caller.bytes_per_s:
-            caller.charge(REQUEST_BYTES + len(payload))
+            caller.charge((REQUEST_BYTES if kind in MESSAGING else caller.query_bytes) + len(payload))
         row = TABLE.get(kind)
         if row is None:
             raise CorgiError("permission-denied", f"no permission covers the request {kind.__name__}")

@@ -332,6 +332,13 @@ TABLE: dict[type, Row] = {
 # The requests that need no login. JoinCluster is authenticated by its join token.
 BEFORE_LOGIN: frozenset[type] = frozenset({u.Login, m.Ping, n.JoinCluster})
 
+# The requests that publish and consume. All others count more against a quota.
+MESSAGING: frozenset[type] = frozenset({
+    m.Ping, m.Produce, Spool, PublishOnce, d.PublishLater, d.CancelTimer, m.Fetch, m.Subscribe, m.Credit, m.Unsubscribe,
+    LookUpKey, g.GroupHeartbeat, g.Commit, q.Work, q.SettleMessages, q.StopWork, q.StillWorking, t.OpenTransaction,
+    t.EndTransaction, t.Transact, t.Atomic, t.Prepare, t.Settle, r.RecordTrace, r.ReadEvents,
+})  # fmt: skip
+
 # The requests that are recorded in `__audit` when they succeed, with the field that names their subject.
 AUDITED: dict[type, str] = {
     m.CreateTopic: "name",
