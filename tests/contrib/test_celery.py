@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import celery_tasks
 import kombu
@@ -158,6 +159,15 @@ def test_a_deduplication_id_publishes_once_and_a_key_is_stored(idle: Celery, ser
     with corgi.connect_sync(servers) as mq:
         topic = f"{idle.conf.broker_url.rpartition('/')[2]}.celery"
         assert [(message.key, message.header("task")) for message in mq.replay(topic)] == [(b"42", b"echo")]
+
+
+@pytest.mark.parametrize("backend", [None, "rpc://"])
+def test_a_call_waits_only_for_its_publish(idle: Celery, backend: str | None) -> None:
+    with celery_tasks.create(idle.conf.broker_url, backend) as own:
+        own.tasks["echo"].delay(1)  # declares the queue
+        with mock.patch.object(jobs.ProcessClient, "call", autospec=True, side_effect=jobs.ProcessClient.call) as calls:
+            own.tasks["echo"].delay(2)
+    assert calls.call_count == 1
 
 
 def test_purge_includes_delayed_tasks(idle: Celery) -> None:
