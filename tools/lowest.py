@@ -13,8 +13,8 @@ from pathlib import Path
 
 from tools.lock import ROOT, install_resolver
 
-TOOLS = ("hypothesis", "psycopg", "psycopg-binary", "pydantic", "pytest", "pytest-asyncio", "pytest-randomly",
-         "pytest-timeout", "pytest-xdist")  # fmt: skip
+TOOLS = ("gevent", "hypothesis", "psycopg", "psycopg-binary", "pydantic", "pytest", "pytest-asyncio",
+         "pytest-randomly", "pytest-timeout", "pytest-xdist")  # fmt: skip
 TESTS = ("tests/base", "tests/cli/test_command_line.py", "tests/cli/test_commands.py", "tests/client/test_typed.py",
          "tests/contrib", "tests/server/test_metrics.py", "tests/wire")  # fmt: skip
 
@@ -30,7 +30,7 @@ def main() -> int:
             subprocess.run([resolver, "pip", "install", "--quiet", *words], check=True, cwd=ROOT, env=environment)
 
         subprocess.run([resolver, "venv", "--quiet", "--python", sys.executable, place], check=True)
-        install("--resolution", "lowest-direct", "--editable", ".[otel,sqlalchemy]")
+        install("--resolution", "lowest-direct", "--editable", ".[celery,django,dramatiq,otel,sqlalchemy,taskiq]")
         install(*[name + pin for name, pin in pins if name in TOOLS])
         command: list[str | Path] = [
             place / "bin" / "python",
