@@ -50,6 +50,7 @@ PATIENCE_MAX_S = 8.0
 UNANSWERED_MAX = 5  # unanswered requests before waiting for another offer
 READS_MAX = 8  # concurrent reads for peers
 SLOT_WORTH_BYTES = KIB  # reading, sending, learning and applying one slot costs about this many snapshot bytes
+RENEW_AFTER_S = 10.0  # the minimum interval between snapshots that are taken for a peer with a full disk
 NO_SNAPSHOT_S = 10.0  # after a failed download, values are requested instead for this long
 
 NOWHERE = Position(-1)
@@ -176,6 +177,8 @@ class SnapshotInstaller:
         """
         name = self._snapshots.durable[group]
         values = self._values
+        if lean and (name is None or slot > name.slot):
+            self._renew_for_full_peer(group, slot)
         if name is None or slot > name.slot or (values.is_local(group, slot) and not lean):
             return False
         if values.counting or group in self._backfill.unasked or self._repairs.may_fetch_from(peer, group, name.slot):
@@ -202,6 +205,12 @@ class SnapshotInstaller:
             self._ctx.network.send(peer, SnapshotOffer(group.id, name.slot, self._snapshots.sizes[group.id]))
         elif group.machine.applied >= slot:
             self._snapshots.demand(group.id)
+
+    def _renew_for_full_peer(self, group: GroupId, slot: Slot) -> None:
+        """Take a snapshot beyond ``slot``: a peer that cannot store that value needs one to reach a log start."""
+        old = self._ctx.clock.now() - self._snapshots.taken_at[group] > RENEW_AFTER_S
+        if old and self._ctx.groups[group].machine.applied >= slot:
+            self._snapshots.demand(group)
 
     def on_ask(self, sender: NodeId, message: AskSnapshot, group: Group) -> None:
         name = self._snapshots.durable[group.id]

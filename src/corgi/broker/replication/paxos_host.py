@@ -118,6 +118,9 @@ class PaxosHost:
         self._identity.unsynced_votes.used(group, first)
 
     def may_copy(self) -> bool:
+        """Return False if a snapshot is preferred. A full node that already lacks values can only gain from one."""
+        if self._disk_space.full and any(group.slots.missing for group in self._ctx.groups):
+            return False
         return self._disk_space.for_copies()
 
     def writes_copies(self) -> bool:
