@@ -10,6 +10,7 @@ import pytest
 
 from corgi.base.command import Buffer, CommandKind, encode_command, encode_value
 from corgi.base.ids import Ballot, GroupId, NodeId, Position, Slot, make_ballot, make_origin, next_boot, origin_boot
+from corgi.base.limits import IDLE_PAUSE_S
 from corgi.base.ports import Hole, LogRecord, RecordKind
 from corgi.base.replica_sets import ReplicaSet
 from corgi.broker.election.failure_detector import FailureDetector
@@ -53,6 +54,7 @@ class Host:
     def __init__(self) -> None:
         self.records: list[LogRecord] = []
         self.sent: list[Any] = []
+        self.spares: set[NodeId] = set()
         self.values: dict[Slot, Buffer] = {}
 
     def now(self) -> float:
@@ -505,7 +507,7 @@ def test_two_starts_from_the_same_disk_with_the_clock_behind_do_not_take_the_sam
 def test_a_leader_that_is_half_cut_off_is_succeeded(deaf: bool) -> None:
     """It hears nobody, and its heartbeats still arrive, telling how long ago it had a majority; or the other way round.
 
-    Nobody waits for the end of the partition: 400 ms after it began another node leads.
+    Nobody waits for the end of the partition: another node leads after 400 ms and the pause of idle nodes.
     """
     world = World(1)
     cluster = Cluster(world, ClusterOptions(nodes=3, groups=1))
@@ -520,7 +522,7 @@ def test_a_leader_that_is_half_cut_off_is_succeeded(deaf: bool) -> None:
     for other in cluster.members:
         if other != leader:
             cluster.network.block(*((other, leader) if deaf else (leader, other)))
-    world.run(2.4)
+    world.run(2.4 + IDLE_PAUSE_S)
     assert leaders() - {leader}
 
 

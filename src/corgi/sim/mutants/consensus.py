@@ -222,7 +222,9 @@ CONSENSUS_MUTANTS: dict[str, Mutant] = {
     "adopt-wrong-value": Mutant(
         "the value of the highest ballot is proposed again", (adopt_the_lowest,), SAFETY, rate=0.18, options=ROUGH
     ),
-    "apply-past-gap": Mutant("slots are applied in order", (apply_past_a_gap,), ("node-failed", *SAFETY)),
+    "apply-past-gap": Mutant(
+        "slots are applied in order", (apply_past_a_gap,), ("node-failed", "left-waiting", *SAFETY)
+    ),
     "commit-in-any-ballot": Mutant(
         "a commit index counts for votes of its own ballot", (commit_in_any_ballot,), SAFETY, rate=0.73, options=ROUGH
     ),
