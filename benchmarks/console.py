@@ -2,7 +2,7 @@
 
 Prints, per page, the first response, the time until the page is complete, and the median and maximum of later
 responses. "cpu" is the mean CPU time of the gateway and the nodes during a later response, including their background
-work. The exit code is 1 if a median exceeds the target.
+work. The exit code is 1 if any response exceeds the target.
 """
 
 import argparse
@@ -91,7 +91,7 @@ async def measure(console: str, pids: list[int], repeats: int) -> bool:
                 later.append((await load(path))[0])
                 used_ms += cpu_ms(pids) - before_ms
             median = statistics.median(later)
-            met &= complete and median < TARGET_MS
+            met &= complete and max(first_ms, *later) < TARGET_MS
             times = f"{first_ms:8.0f} {complete_ms:9.0f} {median:8.0f} {max(later):8.0f} {used_ms / repeats:8.0f}"
             print(f"{path:45.45} {times}", flush=True)
     return met

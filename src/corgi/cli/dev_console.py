@@ -68,8 +68,9 @@ async def _serve(servers: str, listener: socket.socket, *, demo: bool) -> None:
             await connected.wait()
         finally:
             loop.remove_reader(listener)
-    from corgi.gateway.serving import serve
+    from corgi.gateway.serving import prepare_process, serve
 
+    prepare_process()
     listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     async with serve(GatewayOptions(servers), sock=listener) as running:
         if demo:

@@ -15,10 +15,6 @@ from corgi.server.address import LOOPBACK, parse_address
 if TYPE_CHECKING:
     from corgi.gateway.options import GatewayOptions
 
-# Net allocations between garbage collections. With Python's default of 700, the objects of every request that waits for
-# the cluster are scanned several times.
-GC_OBJECTS = 50_000
-
 Switch = Annotated[bool, Parameter(negative=())]
 Names = Annotated[tuple[str, ...], Parameter(negative=(), show_default=False)]
 
@@ -95,13 +91,11 @@ def gateway(
 
 async def _serve(options: GatewayOptions) -> None:
     import asyncio
-    import gc
 
-    from corgi.gateway.serving import serve
+    from corgi.gateway.serving import prepare_process, serve
 
+    prepare_process()
     async with serve(options) as running:
-        gc.freeze()
-        gc.set_threshold(GC_OBJECTS)
         print(running.url, flush=True)
         await asyncio.Event().wait()
 

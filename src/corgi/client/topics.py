@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 from collections.abc import Callable, Mapping, Sequence
+from operator import attrgetter
 from typing import TypedDict, TypeVar, Unpack
 
 from corgi.base.command import Buffer
@@ -277,8 +278,11 @@ class Topics:
             system: Include Corgi's internal topics.
         """
         reply = await self._metadata(None)
-        topics = [_description(info, reply.groups) for info in reply.topics if not info.error]
-        return sorted([topic for topic in topics if system or topic.name not in RESERVED_NAMES], key=lambda t: t.name)
+        infos = [info for info in reply.topics if not info.error and (system or info.name not in RESERVED_NAMES)]
+        infos.sort(key=attrgetter("name"))
+        placements = {info.groups: info for info in infos}  # thousands of topics have only a few different ones
+        partitions = {groups: _description(info, reply.groups).partitions for groups, info in placements.items()}
+        return [TopicDescription(info.name, info.topic, partitions[info.groups], info.config) for info in infos]
 
     async def describe(self, name: str) -> TopicDescription:
         """Return a topic with the start and end offsets of its partitions.

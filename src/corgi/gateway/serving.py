@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import errno
+import gc
 import socket
 from collections.abc import AsyncIterator, Iterator
 from typing import NamedTuple
@@ -13,6 +14,7 @@ import uvicorn
 
 from corgi.base.errors import CorgiError
 from corgi.gateway.app import create_app
+from corgi.gateway.console.rendering import compile_templates
 from corgi.gateway.context import Gateway
 from corgi.gateway.guard import Guard
 from corgi.gateway.limits import BODY_BYTES_MAX, HEAD_TIMEOUT_S
@@ -23,6 +25,9 @@ from corgi.server.address import Address
 BACKLOG = 4_096
 KEEP_ALIVE_S = 25  # of an idle connection
 SHUTDOWN_S = 5  # for requests in progress
+# Net allocations between garbage collections. With Python's default of 700, the objects of every request that waits for
+# the cluster are scanned several times.
+GC_OBJECTS = 50_000
 
 assert KEEP_ALIVE_S < HEAD_TIMEOUT_S
 
@@ -69,6 +74,13 @@ async def serve(options: GatewayOptions, *, sock: socket.socket | None = None) -
             server.should_exit = True
             await asyncio.wait([serving])
         serving.result()
+
+
+def prepare_process() -> None:
+    """Reduce the latency of a gateway that has a process of its own. Call it once, before ``serve``."""
+    compile_templates()
+    gc.freeze()
+    gc.set_threshold(GC_OBJECTS)
 
 
 def listen(host: str, port: int) -> socket.socket:

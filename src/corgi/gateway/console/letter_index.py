@@ -25,7 +25,8 @@ from corgi.client.messages import TopicDescription
 
 PATTERNS_MAX = 100  # further patterns are counted together
 LETTERS_MAX = 2_000_000
-READ_BYTES = 256 * KIB
+READ_BYTES = 64 * KIB
+LETTERS_AT_ONCE = 200  # grouped in one event loop iteration
 OTHER = "other"
 
 
@@ -141,9 +142,12 @@ class LetterIndex:
             piece = await mq.open_inspector().read(topic, partition, offset, bytes_max=READ_BYTES)
             if piece.onward <= offset:
                 return  # an open transaction
-            for letter in piece.messages:
-                if letter.offset < end:
-                    self._add(letter)
+            letters = [letter for letter in piece.messages if letter.offset < end]
+            for at, letter in enumerate(letters, 1):
+                self._add(letter)
+                if at % LETTERS_AT_ONCE == 0:
+                    self.read_to[partition] = letter.offset + 1
+                    await asyncio.sleep(0)
             self.read_to[partition] = min(piece.onward, end)
             self._count_unread()
 

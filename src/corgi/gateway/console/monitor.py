@@ -34,6 +34,7 @@ TOPIC_SERIES_MAX = 200
 SOURCES_MAX = 100
 FEEDS_MAX = 256
 AT_ONCE = 8
+TOPICS_AT_ONCE = 1_000  # per event loop iteration
 
 
 class TopicTotals(NamedTuple):
@@ -156,7 +157,9 @@ class Monitor:
         now, (then, before), previous = time.time(), self._ends, self.totals.value or {}
         due = now - then >= FINE_S
         totals = {}
-        for name, topic in topics.items():
+        for at, (name, topic) in enumerate(topics.items(), 1):
+            if at % TOPICS_AT_ONCE == 0:
+                await asyncio.sleep(0)
             if topic.id in offsets:
                 start, end = offsets[topic.id]
                 rate = previous[name].rate if name in previous else None

@@ -48,5 +48,11 @@ def environment() -> jinja2.Environment:
     return templates
 
 
+def compile_templates() -> None:
+    """Compile all templates now, which would otherwise delay the first view of each page."""
+    for name in environment().list_templates():
+        environment().get_template(name)
+
+
 def _finalize(value: object) -> object:
     return formats.visible(value) if isinstance(value, str) and not isinstance(value, Markup) else value

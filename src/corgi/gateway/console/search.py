@@ -18,8 +18,8 @@ from corgi.client.inspection import Inspector
 from corgi.client.messages import Message, TopicDescription
 
 PARTITIONS_AT_ONCE = 32
-STEP_S = 0.1
-ROUND_BYTES = 1_024 * KIB  # of one read from each partition
+STEP_S = 0.05
+ROUND_BYTES = 512 * KIB  # of one read from each partition
 READ_BYTES_MAX = 256 * KIB
 SPAN_MAX = 20_000
 

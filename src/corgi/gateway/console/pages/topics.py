@@ -16,11 +16,12 @@ from corgi.client.messages import Message, TopicDescription
 from corgi.client.topics import TopicSettings
 from corgi.gateway.console.downloads import as_csv
 from corgi.gateway.console.formats import count, iso, message_url, url
+from corgi.gateway.console.monitor import TopicTotals
 from corgi.gateway.console.search import Filter, Step, cursor_at, search
 from corgi.gateway.console.visit import Download, Fields, Redirect, Result, View, Visit, confirm, page
 
 MESSAGES = 25  # per page
-CSV_MESSAGES_MAX, CSV_STEPS_MAX = 10_000, 300
+CSV_MESSAGES_MAX, CSV_STEPS_MAX = 10_000, 600
 FILTERS = ("key", "header", "text", "since", "until", "partition")
 FIXED_SETTINGS = ("replicas", "queues", "durability", "priorities")
 SETTINGS = tuple(name for name in TopicSettings.__annotations__ if name not in FIXED_SETTINGS)
@@ -38,7 +39,8 @@ async def topics(visit: Visit) -> Result:
     known, totals, part = monitor.topics.value or {}, monitor.totals.value or {}, visit.query["q"].strip().lower()
     names = [name for name in known if part in name.lower()]
     if visit.query["sort"] in ("stored", "rate"):
-        names.sort(key=lambda name: -(getattr(totals.get(name), visit.query["sort"], 0) or 0))
+        column = TopicTotals._fields.index(visit.query["sort"])
+        names.sort(key=lambda name: (name in totals and totals[name][column]) or 0, reverse=True)
     shown = visit.slice(names)
     users = {name: consumers_of(visit, name) for name in shown.rows}
     return page(
