@@ -1,6 +1,6 @@
 """Measure one gateway process against an empty handler and against the SDK, and its memory with idle streams.
 
-Usage: python benchmarks/gateway.py [--rounds 5] [--streams 10000]
+Usage: python benchmarks/gateway.py [--rounds 5] [--streams 10000] [--only rates|streams|inboxes]
 
 The cluster has three nodes on this machine. Rounds are interleaved, and the medians of their ratios are reported. The
 load generator and the nodes compete with the gateway for cores, so each rate is also given per second of CPU time.
@@ -26,6 +26,9 @@ from corgi.server.local import LocalCluster, LocalOptions
 
 VALUE = b"x" * 100
 BATCH = 1_000
+AT_ONCE = 50
+IDLE_S = 7
+PARTS = ("rates", "streams", "inboxes")
 
 
 def request(method: str, path: str, body: bytes = b"", content_type: str = "text/plain") -> bytes:
@@ -71,7 +74,7 @@ def report(name: str, pairs: list[tuple[tuple[float, float], tuple[float, float]
         print(f"{name}: {ours:,.0f} against {theirs:,.0f} per {unit}, ratio {ratio:.0%}")
 
 
-async def measure(servers: str, port: int, pid: int, rounds: int, streams: int) -> None:
+async def measure_rates(servers: str, port: int, pid: int, rounds: int) -> None:
     single = request("POST", "/v1/topics/bench/messages", VALUE)
     document = json.dumps({"messages": [{"value": VALUE.decode()}] * BATCH}).encode()
     batch = request("POST", "/v1/topics/bench/batch", document, "application/json")
@@ -92,21 +95,53 @@ async def measure(servers: str, port: int, pid: int, rounds: int, streams: int) 
         report("single publishes against an empty handler", singles)
         report("batched messages against the SDK", batches)
 
-        async def follow() -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-            reader, writer = await asyncio.open_connection("127.0.0.1", port)
-            writer.write(request("GET", "/v1/topics/bench/stream"))
-            await reader.readuntil(b"event: ready")
-            return reader, writer
 
-        opened = []
-        while len(opened) < streams:
-            opened += await asyncio.gather(*[follow() for _ in range(min(200, streams - len(opened)))])
-        print(f"{streams:,} idle event streams of one caller: {resident_mb(pid):.0f} MB resident")
+async def follow(port: int, paths: list[str]) -> list[tuple[asyncio.StreamReader, asyncio.StreamWriter]]:
+    """Open an event stream for each path."""
+
+    async def one(path: str) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+        reader, writer = await asyncio.open_connection("127.0.0.1", port)
+        writer.write(request("GET", path))
+        assert (line := await reader.readline()).startswith(b"HTTP/1.1 200"), line + await reader.read(1_000)
+        await reader.readuntil(b"event: ready")
+        return reader, writer
+
+    opened = []
+    for first in range(0, len(paths), AT_ONCE):
+        opened += await asyncio.gather(*map(one, paths[first : first + AT_ONCE]))
+    return opened
+
+
+async def measure_streams(servers: str, port: int, pid: int, count: int, *, inboxes: bool) -> None:
+    """Measure streams of one topic by one caller, or of one queue and token each."""
+    async with corgi.connect(servers, request_timeout="60s") as mq:
+        topic = "inboxes" if inboxes else "news"
+        await mq.topics.create(topic, partitions=4, queues=inboxes or None)
+        keys = [f"user-{number}" for number in range(count if inboxes else 1)]
+        paths = [] if inboxes else [f"/v1/topics/{topic}/stream"] * count
+        if inboxes:
+            await mq.users.add("backend", admin=True)
+        while len(paths) < count:
+            some = keys[len(paths) : len(paths) + AT_ONCE]
+            tokens = await asyncio.gather(
+                *[mq.tokens.create("backend", topic=topic, key=key, group="web") for key in some]
+            )
+            path = f"/v1/topics/{topic}/queue/stream?group=web&key={{}}&access_token={{}}"
+            paths += [path.format(key, token.secret) for key, token in zip(some, tokens, strict=True)]
         started = time.perf_counter()
-        await mq.publish("bench", b"to everyone")
+        opened = await follow(port, paths)
+        opening_s, used = time.perf_counter() - started, cpu_s(pid)
+        await asyncio.sleep(IDLE_S)
+        callers = "one token each" if inboxes else "one caller"
+        print(
+            f"{count:,} idle event streams of {callers}: {resident_mb(pid):.0f} MB "
+            f"resident, {(cpu_s(pid) - used) / IDLE_S:.0%} of a core, opened in {opening_s:.0f} s"
+        )
+        started = time.perf_counter()
+        await mq.publish_many(topic, [(key, "to everyone") for key in keys])
         for reader, _ in opened:
             await reader.readuntil(b"to everyone")
-        print(f"one message reached all of them in {time.perf_counter() - started:.2f} s")
+        print(f"a message reached each of them within {time.perf_counter() - started:.2f} s")
         for _, writer in opened:
             writer.close()
 
@@ -115,17 +150,23 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--streams", type=int, default=10_000)
+    parser.add_argument("--only", choices=PARTS)
     arguments = parser.parse_args()
     _, files_max = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))
     with tempfile.TemporaryDirectory() as folder, LocalCluster(LocalOptions(Path(folder), groups=2)) as cluster:
         command = [sys.executable, "-m", "corgi", "gateway", "--listen", "127.0.0.1:0", "--cluster", cluster.native]
-        with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as gateway:
-            try:
-                port = int(gateway.stdout.readline().rpartition(":")[2])
-                uvloop.run(measure(cluster.native, port, gateway.pid, arguments.rounds, arguments.streams))
-            finally:
-                gateway.terminate()
+        for part in [arguments.only] if arguments.only else PARTS:
+            with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as gateway:
+                try:
+                    target = cluster.native, int(gateway.stdout.readline().rpartition(":")[2]), gateway.pid
+                    if part == "rates":
+                        uvloop.run(measure_rates(*target, arguments.rounds))
+                    else:
+                        count = min(arguments.streams, (files_max - 100) // (2 if part == "inboxes" else 1))  # sockets
+                        uvloop.run(measure_streams(*target, count, inboxes=part == "inboxes"))
+                finally:
+                    gateway.terminate()
 
 
 if __name__ == "__main__":

@@ -290,6 +290,7 @@ def test_a_failure_of_the_demo_leaves_the_console_running(monkeypatch: pytest.Mo
 
     monkeypatch.setattr(demo_traffic, "run_demo", fail)
     monkeypatch.setattr(dev_console, "say", say)
+    monkeypatch.setattr("corgi.gateway.serving.prepare_process", lambda: None)  # this process is shared
     with dev("--nodes", 1) as (process, cluster):
         with dev_console.console(cluster["native"], 0, demo=True) as address:
             assert reported.wait(PATIENCE_S)

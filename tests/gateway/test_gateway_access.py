@@ -128,3 +128,23 @@ async def test_quotas_are_changed_by_administrators_and_audited(site: Site) -> N
     oldest = await site.mq.users.audit(1_000)  # an entry is written after its reply, so more may have followed
     assert [one["time_ms"] for one in entries] == [one.time_ms for one in oldest[-len(entries) :]]
     assert any("metered" in one["subject"] for one in entries)
+
+
+async def test_a_stream_of_one_queue_reports_why_it_cannot_start(site: Site) -> None:
+    await site.mq.topics.create("plain")
+    token = (await new_token(site))["secret"]
+    for topic, secret, expected in [
+        ("jobs", "wrong", (401, "authentication-failed")),
+        ("missing", token, (404, "unknown-topic")),
+        ("plain", token, (400, "invalid-argument")),
+    ]:
+        parameters = {"group": "web", "key": "k", "access_token": secret}
+        assert problem(await site.http.get(f"/v1/topics/{topic}/queue/stream", params=parameters)) == expected
+
+
+async def test_an_expired_lease_of_a_queue_token_is_delivered_again(site: Site) -> None:
+    token = await new_token(site, topic="jobs", key="slow", group="web")
+    await site.mq.publish("jobs", b"", key="slow")
+    path = "/v1/topics/jobs/queue/stream?group=web&key=slow&lease=100ms"
+    async with events_of(site.http, path, headers=bearer(token)) as events:
+        assert [(await anext(events)).data.get("attempt") for _ in range(3)] == [None, 1, 2]

@@ -163,3 +163,24 @@ async def test_a_stream_has_no_gap_after_a_node_and_a_gateway_are_killed(tmp_pat
         async with gateway_for(cluster.native, timeout_s=2) as (_, http):
             assert (await http.get("/v1/status")).json()["problems"]
             assert problem(await http.post("/v1/topics/news/messages"))[0] in (503, 504)
+
+
+async def test_an_inbox_follows_the_leader_and_its_receipts_stay_valid(tmp_path: Path) -> None:
+    cluster = LocalCluster(LocalOptions(tmp_path, groups=1))
+    with contextlib.ExitStack() as stack:
+        stack.callback(cluster.stop)
+        await asyncio.to_thread(cluster.start)
+        async with corgi.connect(cluster.native) as mq, gateway_for(cluster.native, timeout_s=60) as (running, http):
+            await mq.topics.create("inbox", queues=True)
+            await mq.users.add("backend", admin=True)
+            token = await mq.tokens.create("backend", topic="inbox", key="anna", group="web")
+            await mq.publish_many("inbox", [("anna", "1"), ("anna", "2")])
+            queue = {"group": "web", "key": "anna", "prefetch": 1, "lease": "1h", "access_token": token.secret}
+            async with events_of(http, "/v1/topics/inbox/queue/stream", params=queue) as events:
+                _, first = await anext(events), await anext(events)
+                assert len(running.gateway.pool) == 0, "an inbox needs no full client"
+                cluster.kill((await mq.topics.describe("inbox")).partitions[0].leader or 1)
+                (await http.post("/v1/topics/inbox/settle", json={"ack": [first.data["receipt"]]})).raise_for_status()
+                while (event := await anext(events)).data["value"] == "1":  # a slow failover may deliver it again
+                    pass
+                assert event.data["value"] == "2"

@@ -14,9 +14,8 @@ from typing import Protocol, cast
 from corgi.base.command import Buffer
 from corgi.base.errors import CorgiError, error_from_number
 from corgi.base.limits import KIB, MIB
-from corgi.client.core.client import Client
-from corgi.client.core.links import Address, Done
-from corgi.client.core.login import ClientLogin
+from corgi.client.core.links import Address, Done, Link
+from corgi.client.core.login import ClientLogin, Credentials
 from corgi.client.core.options import ClientOptions
 from corgi.client.faults import guarded
 from corgi.wire.client_session import CallerSession
@@ -33,13 +32,31 @@ NO_HANDSHAKE = "closed before the handshake; by default, port 7450 is Corgi's na
 _NOTHING = memoryview(b"")
 
 
+class Core(Protocol):
+    """The part of ``core.client.Client`` that receives the events of links."""
+
+    credentials: Credentials
+
+    def link_up(self, link: Link, hello: HelloReply, address: Address) -> None: ...
+
+    def link_lost(self, link: Link, error: CorgiError) -> None: ...
+
+    def link_drained(self, link: Link) -> None: ...
+
+    def dial_failed(self, address: Address, error: CorgiError) -> None: ...
+
+    def pushed(self, link: Link, message: WireMessage, payload: memoryview) -> None: ...
+
+
 class Owner(Protocol):
-    """The ``shell.Shell`` that a connection reports to."""
+    """The ``shell.Shell`` or ``queue_client.QueueClient`` that a connection reports to."""
 
     loop: asyncio.AbstractEventLoop
     options: ClientOptions
-    core: Client
     dirty: dict[Connection, None]
+
+    @property
+    def core(self) -> Core: ...
 
     def opened(self, connection: Connection) -> None: ...
 
@@ -212,6 +229,7 @@ class Connection(asyncio.BufferedProtocol):
             return
         if self._handshake_timer is not None:
             self._handshake_timer.cancel()
+        self._handshake_timer = self._login = None
         assert self._session.greeting is not None
         self._up = True
         self._error = CorgiError("unreachable", "the connection was closed by the node")

@@ -15,7 +15,7 @@ from corgi.gateway.feeds import Feeds
 from corgi.gateway.leases import Worker
 from corgi.gateway.options import GatewayOptions
 from corgi.gateway.pool import Caller, ClientPool
-from corgi.gateway.protocol import ABORT
+from corgi.gateway.protocol import CONNECTION
 from corgi.gateway.streams import Stream, Streams
 
 GATEWAY, CALLER, STREAM = "corgi_gateway", "corgi_caller", "corgi_stream"  # keys in scope["state"]
@@ -63,7 +63,11 @@ class Gateway:
 
     def open_stream(self, scope: Scope) -> Stream:
         """Register the request as a stream until it has finished. Raises CorgiError "overloaded"."""
-        stream = scope["state"][STREAM] = self.streams.open(scope["state"][ABORT])
+        connection = scope["state"][CONNECTION]
+        stream = scope["state"][STREAM] = self.streams.open(connection.transport.abort)
+        connection.on_lost = stream.end
+        if connection.transport.is_closing():
+            stream.end()
         return stream
 
     def adopt(self, worker: Worker, caller: Caller) -> None:

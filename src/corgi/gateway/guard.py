@@ -19,8 +19,9 @@ from litestar.types import ASGIApp, Receive, Scope, Send
 
 from corgi.base.errors import CorgiError
 from corgi.gateway.bodies import protect_slashes
-from corgi.gateway.context import GATEWAY, Gateway
+from corgi.gateway.context import CALLER, GATEWAY, STREAM, Gateway
 from corgi.gateway.problems import PROBLEM_JSON, problem_headers, problem_of
+from corgi.gateway.responses import BODY
 
 API_PREFIX = "/v1/"
 _OWN_SITE = (b"same-origin", b"none")  # values of Sec-Fetch-Site; "none" is a typed or bookmarked address
@@ -45,6 +46,10 @@ class Guard:
         protect_slashes(scope)
         try:
             await self._app(scope, receive, send)
+            if BODY in scope["state"]:
+                send_body = scope["state"][BODY]
+                _keep_only_own_state(scope)
+                await send_body(send)
         finally:
             self._gateway.finish(scope)
 
@@ -81,6 +86,14 @@ class Guard:
         except ValueError:
             return False
         return True
+
+
+def _keep_only_own_state(scope: Any) -> None:
+    """Free the request's headers and parameters, and what the framework has derived from them."""
+    scope["state"] = {name: value for name, value in scope["state"].items() if name in (CALLER, STREAM)}
+    scope["headers"].clear()
+    for name in [name for name in scope if name not in ("type", "method", "state")]:
+        del scope[name]
 
 
 def _is_link(scope: Scope) -> bool:

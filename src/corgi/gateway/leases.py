@@ -12,9 +12,12 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Callable, Iterator, Sequence
+import os
+import secrets
+import socket
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from itertools import islice, zip_longest
-from typing import NamedTuple
+from typing import NamedTuple, Protocol
 
 import msgspec
 
@@ -22,11 +25,10 @@ from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset
 from corgi.base.limits import MIB
 from corgi.base.records import read_batch
-from corgi.client.core.queue_workers import WorkerSpec
-from corgi.client.core.routing import NO_NODE, TopicRoute
+from corgi.client.core.queue_workers import QueueWorkers, WorkerSpec
+from corgi.client.core.routing import NO_NODE, Routing, TopicRoute
 from corgi.client.messages import Message
-from corgi.client.shell import Shell
-from corgi.gateway.receipts import Receipt, Verdict, settle
+from corgi.gateway.receipts import Receipt, Verdict
 from corgi.gateway.streams import Signal
 from corgi.wire.queue_messages import Taken
 
@@ -34,6 +36,7 @@ SESSION_MS = 10_000
 TAKE_BYTES = 4 * MIB  # of the values in one response, beyond its first message
 EXPIRED = "the HTTP consumer did not settle the message before its lease expired"
 STOPPED = "the gateway stopped while an HTTP consumer held the message"
+_PROCESS = f"{socket.gethostname()}-{os.getpid()}".encode(errors="replace").decode()[:40]
 
 
 class Terms(NamedTuple):
@@ -51,26 +54,42 @@ class Leased(NamedTuple):
     receipt: Receipt
 
 
+class Core(Protocol):
+    """The part of a full client, or of a ``QueueClient``, that workers use."""
+
+    routing: Routing
+    queue_workers: QueueWorkers
+
+    @property
+    def refusal(self) -> CorgiError | None: ...
+
+
+Settle = Callable[[str, Sequence[Verdict]], Awaitable[list[CorgiError | None]]]  # as ``receipts.settle``
+
+
 class Worker:
     """One consumer's attachments to the partitions of a topic.
 
     Attributes:
+        settle: Stores verdicts with the consumer's credentials.
         error: Why the worker has ended, such as revoked rights or a newer reader of its queue.
         on_close: Called once, when it has closed.
     """
 
-    def __init__(self, shell: Shell, route: TopicRoute, terms: Terms, *, credit: int) -> None:
+    def __init__(self, core: Core, settle: Settle, route: TopicRoute, terms: Terms, *, credit: int) -> None:
         """Attach with ``credit`` messages for each partition."""
-        self.shell = shell
+        self.core = core
+        self.settle = settle
+        self.loop = asyncio.get_running_loop()
         self.topic = route.name
         self.terms = terms
-        self.error = shell.core.refusal
+        self.error = core.refusal
         self.on_close: Callable[[], None] = lambda: None
         self.changed = Signal()
         self._frozen = self._closed = False
         self._timer: asyncio.TimerHandle | None = None
         self._expiring: asyncio.Task[None] | None = None
-        name = f"{shell.process_name[:40]}-{shell.token()}"
+        name = f"{_PROCESS}-{secrets.token_hex(8)}"
         specs = [
             WorkerSpec(
                 route.topic, number, route.groups[number], terms.group, name, credit, terms.key, SESSION_MS,
@@ -82,26 +101,26 @@ class Worker:
 
     async def attached(self, timeout_s: float) -> int:
         """Wait until every partition's leader has confirmed the worker, and return how many have. Raises CorgiError."""
-        deadline = self.shell.loop.time() + timeout_s
+        deadline = self.loop.time() + timeout_s
         while True:
             if self.error is not None:
                 raise self.error
             count = sum([partition.work.node != NO_NODE for partition in self._partitions])
-            if count == len(self._partitions) or self.shell.loop.time() >= deadline:
+            if count == len(self._partitions) or self.loop.time() >= deadline:
                 return count
-            await self.changed.wait(deadline - self.shell.loop.time())
+            await self.changed.wait(deadline - self.loop.time())
 
     async def ready(self, wait_s: float) -> bool:
         """Wait until ``take`` would return a message, and return whether it would. Raises CorgiError."""
-        deadline = self.shell.loop.time() + wait_s
+        deadline = self.loop.time() + wait_s
         while True:
             if self.error is not None:
                 raise self.error
             if self._room() and any(next(partition.available(), None) for partition in self._partitions):
                 return True
-            if self.shell.loop.time() >= deadline:
+            if self.loop.time() >= deadline:
                 return False
-            await self.changed.wait(deadline - self.shell.loop.time())
+            await self.changed.wait(deadline - self.loop.time())
 
     def take(self) -> list[Leased]:
         """Start the leases of the next messages. Partitions take turns."""
@@ -117,7 +136,7 @@ class Worker:
             if taken and size > TAKE_BYTES:
                 break
             del partition.waiting[leased.message.offset]
-            expires_at = self.shell.loop.time() + self.terms.lease_s
+            expires_at = self.loop.time() + self.terms.lease_s
             partition.out[leased.message.offset] = _Lease(leased.receipt, leased.message.key, expires_at)
             taken.append(leased)
         self._arm()
@@ -130,7 +149,7 @@ class Worker:
             partition.waiting.clear()
             partition.work.spec = partition.work.spec._replace(room=0)
             if partition.out:
-                self.shell.core.queue_workers.renew(partition.work)
+                self.core.queue_workers.renew(partition.work)
         self.update()
 
     def update(self) -> None:
@@ -139,7 +158,7 @@ class Worker:
         if self._frozen:
             for partition in [partition for partition in self._partitions if not partition.out]:
                 self._partitions.remove(partition)
-                self.shell.core.queue_workers.end(partition.work)
+                self.core.queue_workers.end(partition.work)
             if not self._partitions:
                 self.close()
 
@@ -149,20 +168,20 @@ class Worker:
             return
         self._closed = True
         for partition in self._partitions:
-            self.shell.core.queue_workers.end(partition.work)
+            self.core.queue_workers.end(partition.work)
         if self._timer is not None:
             self._timer.cancel()
         self.on_close()
 
     async def hand_over(self) -> None:
         """Close, but have the leader withhold each leased message for the rest of its lease."""
-        now = self.shell.loop.time()
+        now = self.loop.time()
         verdicts = [
             Verdict(_with_attempts_left(lease.receipt), "retry", STOPPED, max(lease.expires_at - now, 0))
             for lease in self._first_leases()
         ]
         with contextlib.suppress(CorgiError):
-            await settle(self.shell, self.topic, verdicts)
+            await self.settle(self.topic, verdicts)
         self.close()
 
     def _room(self) -> int:
@@ -175,16 +194,16 @@ class Worker:
 
     def _arm(self) -> None:
         if self._timer is None and not self._closed and (leases := self._first_leases()):
-            self._timer = self.shell.loop.call_at(min([lease.expires_at for lease in leases]), self._due)
+            self._timer = self.loop.call_at(min([lease.expires_at for lease in leases]), self._due)
 
     def _due(self) -> None:
-        self._expiring = self.shell.loop.create_task(self._expire())
+        self._expiring = self.loop.create_task(self._expire())
 
     async def _expire(self) -> None:
-        now = self.shell.loop.time()
+        now = self.loop.time()
         overdue = [lease for lease in self._first_leases() if lease.expires_at <= now]
         with contextlib.suppress(CorgiError):
-            await settle(self.shell, self.topic, [Verdict(lease.receipt, "retry", EXPIRED, 0) for lease in overdue])
+            await self.settle(self.topic, [Verdict(lease.receipt, "retry", EXPIRED, 0) for lease in overdue])
         for partition in self._partitions:
             if any(partition.out.get(lease.receipt.offset) is lease for lease in overdue):  # it was not recorded
                 partition.drop([lease.receipt.offset for lease in overdue if lease.receipt.offset in partition.out])
@@ -206,11 +225,11 @@ class _Partition:
         self.waiting: dict[int, Leased] = {}
         self.out: dict[int, _Lease] = {}
         self._worker = worker
-        self.work = worker.shell.core.queue_workers.begin(spec, self)
+        self.work = worker.core.queue_workers.begin(spec, self)
 
     def available(self) -> Iterator[Leased]:
         """Yield the waiting messages that may be delivered now, in order."""
-        if not self.waiting or not self._worker.shell.core.queue_workers.holds(self.work):
+        if not self.waiting or not self._worker.core.queue_workers.holds(self.work):
             return
         busy = {lease.key for lease in self.out.values()}
         for leased in self.waiting.values():
@@ -224,7 +243,7 @@ class _Partition:
         keys = {self.out.pop(offset).key for offset in offsets} - {None}
         self.out = {offset: lease for offset, lease in self.out.items() if lease.key not in keys}
         self.waiting = {offset: one for offset, one in self.waiting.items() if one.message.key not in keys}
-        self._worker.shell.core.queue_workers.renew(self.work)
+        self._worker.core.queue_workers.renew(self.work)
 
     def held(self) -> Sequence[Offset]:
         return [Offset(offset) for offset in (*self.out, *self.waiting)]
@@ -255,7 +274,7 @@ class _Partition:
 
     def lost(self) -> None:
         self.waiting, self.out = {}, {}
-        self._worker.shell.loop.call_soon(self._worker.update)  # the core may be about to reattach it
+        self._worker.loop.call_soon(self._worker.update)  # the core may be about to reattach it
 
     def failed(self, error: CorgiError) -> None:
         self._worker.error = self._worker.error or error

@@ -1,4 +1,4 @@
-"""SDK clients, one for each distinct set of credentials.
+"""SDK clients, one for each distinct set of credentials, and a small one for each token that streams one queue.
 
 Invariant: a client is only ever used for requests that presented exactly the credentials with which it logged in.
 """
@@ -8,20 +8,27 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import math
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable, Sequence
+from functools import partial
 
 from corgi.base.errors import CorgiError
 from corgi.base.limits import MIB
+from corgi.client.core.options import ClientOptions
+from corgi.client.core.routing import TopicRoute
 from corgi.client.corgi import Corgi, connect
-from corgi.client.endpoint import TLS
+from corgi.client.endpoint import TLS, resolve
+from corgi.client.queue_client import QueueClient, QueueClients
 from corgi.gateway.callers import ANONYMOUS, Credentials
 from corgi.gateway.options import GatewayOptions
+from corgi.gateway.receipts import Verdict, settle
 
 CONNECT_TIMEOUT_S = 3.0
 CLOSE_TIMEOUT_S = 3.0
 IDLE_S = 60.0  # an unused client is closed after this time
 PASSWORD_S = 60.0  # a password is checked again after this time
 PREFETCH_BYTES = 1 * MIB  # per subscription
+
+Queue = tuple[str, bytes]  # topic and key
 
 
 class Caller:
@@ -50,6 +57,8 @@ class ClientPool:
         self._options = options
         self._current: dict[Credentials, Caller] = {}
         self._callers: dict[Caller, None] = {}  # also those that were replaced and are still in use
+        self._queue_clients: QueueClients | None = None
+        self._followed: dict[str, tuple[Queue, int]] = {}  # by token: the queue of its queue clients, and their number
         self._closing: set[asyncio.Task[None]] = set()
 
     def __len__(self) -> int:
@@ -86,6 +95,46 @@ class ClientPool:
             raise
         return caller
 
+    def uses_full_client(self, credentials: Credentials, queue: Queue) -> bool:
+        """Return whether a stream of one queue needs ``acquire``, as opposed to ``connect_to_queue``.
+
+        A token that follows several queues belongs to a backend, whose streams are cheaper on one shared client.
+        """
+        followed = self._followed.get(credentials.token)
+        return not credentials.token or (followed is not None and followed[0] != queue)
+
+    async def connect_to_queue(self, token: str, queue: Queue) -> tuple[QueueClient, TopicRoute, Callable[[], None]]:
+        """Return a client for one stream, the topic's route, and a function that closes the client.
+
+        Raises:
+            CorgiError: `unreachable`, `authentication-failed` or `unknown-topic`.
+        """
+        if self._queue_clients is None:
+            timeout_s = self._options.timeout_s
+            options = ClientOptions(connect_timeout_s=min(CONNECT_TIMEOUT_S, timeout_s), request_timeout_s=timeout_s)
+            self._queue_clients = QueueClients(resolve(self._options.servers, tls=self._tls()), options)
+        self._followed[token] = queue, self._followed.get(token, (queue, 0))[1] + 1
+        try:
+            client, route = await self._queue_clients.connect(token, *queue)
+        except BaseException:
+            self._unfollow(token, None)
+            raise
+        return client, route, partial(self._unfollow, token, client)
+
+    def _unfollow(self, token: str, client: QueueClient | None) -> None:
+        queue, streams = self._followed.pop(token)
+        if streams > 1:
+            self._followed[token] = queue, streams - 1
+        if client is not None:
+            client.close()
+
+    async def settle(
+        self, credentials: Credentials, topic: str, verdicts: Sequence[Verdict]
+    ) -> list[CorgiError | None]:
+        """Call ``receipts.settle`` with a borrowed client."""
+        async with self.lease(credentials) as mq:
+            return await settle(mq._shell, topic, verdicts)
+
     def release(self, caller: Caller) -> None:
         caller.uses -= 1
         caller.used_at = math.inf  # `sweep` fills in the time
@@ -120,10 +169,10 @@ class ClientPool:
         return caller
 
     async def _connect(self, caller: Caller) -> None:
-        options, credentials, tls = self._options, caller.credentials, self._options.cluster_tls
+        options, credentials = self._options, caller.credentials
         caller.mq = await connect(
             options.servers,
-            tls=None if tls is None else TLS(ca=tls.ca, server_name=tls.server_name),
+            tls=self._tls(),
             user=credentials.user or None,
             password=credentials.password or None,
             token=credentials.token or None,
@@ -132,6 +181,10 @@ class ClientPool:
             publish_timeout=options.timeout_s,
             prefetch_bytes=PREFETCH_BYTES,
         )
+
+    def _tls(self) -> TLS | None:
+        tls = self._options.cluster_tls
+        return None if tls is None else TLS(ca=tls.ca, server_name=tls.server_name)
 
     def _connected(self, caller: Caller, task: asyncio.Task[None]) -> None:
         if task.cancelled() or task.exception() is not None:

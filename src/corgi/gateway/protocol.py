@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 
 import msgspec
 from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol
@@ -11,19 +12,28 @@ from corgi.base.errors import CorgiError
 from corgi.gateway.limits import HEAD_BYTES_MAX
 from corgi.gateway.problems import PROBLEM_JSON, problem_of
 
-ABORT = "corgi_abort"  # the key in scope["state"] of a function that drops the connection and its unsent output
+CONNECTION = "corgi_connection"  # the key in scope["state"] of the request's protocol
 _PIECE_BYTES = HEAD_BYTES_MAX // 4
 
 
 class LimitedProtocol(HttpToolsProtocol):
-    """See the module."""
+    """See the module. ``on_lost`` is called when the connection ends, unless it has become a WebSocket."""
 
-    _head_bytes: int | None = 0  # None while a body is being received
-    _overdue = False  # the last call of `expire` found the connection waiting for its client
+    # Some of uvicorn's attributes are listed too: with more than 30 others, each instance would need a 1.6 kB dict.
+    __slots__ = ("_head_bytes", "_overdue", "app_state", "cycle", "headers", "on_lost", "scope", "transport", "url")
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
         super().connection_made(transport)
-        self.app_state = {**self.app_state, ABORT: transport.abort}
+        self.on_lost: Callable[[], None] | None = None
+        self._head_bytes: int | None = 0  # None while a body is being received
+        self._overdue = False  # the last call of `expire` found the connection waiting for its client
+        self.app_state = {**self.app_state, CONNECTION: self}
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        super().connection_lost(exc)
+        self.app_state = {}
+        if self.on_lost is not None:
+            self.on_lost()
 
     def data_received(self, data: bytes) -> None:
         # A head is fed in pieces, so that a large read does not count the body that follows it.

@@ -8,7 +8,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Callable, Iterator
-from typing import Any
 
 from corgi.base.errors import CorgiError
 from corgi.gateway.options import GatewayOptions
@@ -61,9 +60,8 @@ class Stream:
         self._ended = True
 
     @contextlib.asynccontextmanager
-    async def running(self, receive: Any = None) -> AsyncIterator[None]:
-        """Run a block until it returns or the stream ends. ``receive`` is watched for an HTTP disconnect."""
-        watcher = None if receive is None else asyncio.create_task(self._watch(receive))
+    async def running(self) -> AsyncIterator[None]:
+        """Run a block until it returns or the stream ends."""
         interrupt = self._interrupt = asyncio.timeout(0 if self._ended else None)
         try:
             async with interrupt:
@@ -73,8 +71,6 @@ class Stream:
                 raise
         finally:
             self._interrupt = None
-            if watcher is not None:
-                watcher.cancel()
 
     @contextlib.contextmanager
     def writing(self) -> Iterator[None]:
@@ -84,11 +80,6 @@ class Stream:
             yield
         finally:
             timer.cancel()
-
-    async def _watch(self, receive: Any) -> None:
-        while (await receive())["type"] != "http.disconnect":
-            pass
-        self.end()
 
 
 class Streams:
@@ -117,6 +108,7 @@ class Streams:
         self._open.remove(stream)
         for cleanup in stream.cleanups:
             cleanup()
+        stream.cleanups.clear()
 
     def stop(self) -> None:
         """End all current and future streams."""

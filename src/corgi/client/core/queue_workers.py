@@ -275,6 +275,10 @@ class QueueWorkers:
             return None
         return min([self._check_at, *[work.retry_at for work in self._due], *self._heartbeat_at.values()])
 
+    def next_request_at(self) -> float | None:
+        """Like ``next_deadline``, for a caller that relies on ``holds`` to notice an expired lease."""
+        return min([*[work.retry_at for work in self._due], *self._heartbeat_at.values()], default=None)
+
     def close(self, error: CorgiError) -> None:
         for work in list(self._all):
             self._drop(work)

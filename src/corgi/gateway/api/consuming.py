@@ -4,18 +4,21 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+from functools import partial
 from typing import Annotated, Any
 
 import msgspec
 from litestar import WebSocket, get, post, websocket
 from litestar.exceptions import WebSocketDisconnect
 from litestar.params import JSONBody, QueryParameter
+from litestar.types import Scope
 from msgspec import Meta
 
 from corgi.base.errors import CorgiError
 from corgi.client.consume.queue_reader import check_queues
 from corgi.client.consume.retry_policy import ATTEMPTS_MAX
-from corgi.client.corgi import Corgi
+from corgi.client.core.routing import TopicRoute
+from corgi.client.queue_client import QueueClient
 from corgi.client.topics import route_of
 from corgi.gateway.api.common import (
     DURATION_PATTERN,
@@ -33,7 +36,9 @@ from corgi.gateway.api.common import (
 )
 from corgi.gateway.api.reading import Wait
 from corgi.gateway.bodies import GatewayRequest, decode_json
-from corgi.gateway.leases import Leased, Terms, Worker
+from corgi.gateway.callers import credentials_of
+from corgi.gateway.context import Gateway
+from corgi.gateway.leases import Core, Leased, Settle, Terms, Worker
 from corgi.gateway.limits import LEASE_S_MAX, PAGE_ITEMS_MAX, WAIT_S_MAX
 from corgi.gateway.messages import StoredMessage, to_json
 from corgi.gateway.problems import Problem, error_of, problem_of
@@ -172,10 +177,11 @@ async def receive_messages(
     wait_s = max(seconds_of(wait, "wait", WAIT_S_MAX), WAIT_S_MIN)
     terms = Terms(group, bytes_of(key, key_base64, "key"), limit, _lease_s(lease), attempts)
     stream = gateway.open_stream(request.scope)
-    worker = await _attach(mq, topic, terms, stream, share_limit=False)
+    route = await route_of(mq._shell, topic)
+    worker = _start(mq._shell.core, partial(settle, mq._shell), route, terms, stream, shares=1)
     taken: list[Leased] = []
-    async with stream.running(request.receive):
-        if await worker.ready(wait_s) or (await _confirm(worker) and await worker.ready(0)):
+    async with stream.running():
+        if await worker.ready(wait_s) or (await _confirm(worker, gateway.options.timeout_s) and await worker.ready(0)):
             if limit > 1:
                 await worker.attached(STRAGGLERS_S)
             taken = worker.take()
@@ -194,7 +200,7 @@ async def settle_messages(mq: Client, topic: TopicPath, data: JSONBody[Settlemen
     Acknowledges, retries or rejects messages by their receipts, through any gateway. The status is 207 if only some
     were settled, and that of the first error if none was.
     """
-    outcomes = await _settle(mq, topic, data)
+    outcomes = await _settle(partial(settle, mq._shell), topic, data)
     errors = [error for _, error in outcomes if error is not None]
     if errors and len(errors) == len(outcomes):
         raise errors[0]
@@ -205,7 +211,6 @@ async def settle_messages(mq: Client, topic: TopicPath, data: JSONBody[Settlemen
 async def stream_queue(
     request: GatewayRequest,
     gateway: Shared,
-    mq: Client,
     topic: TopicPath,
     group: Group,
     key: Key = None,
@@ -221,8 +226,7 @@ async def stream_queue(
     """
     terms = Terms(group, required_key(key, key_base64), prefetch, _lease_s(lease), attempts)
     stream = gateway.open_stream(request.scope)
-    worker = await _attach(mq, topic, terms, stream)
-    await _confirm(worker)
+    worker = await _attach(gateway, request.scope, topic, terms, stream)
 
     async def read(wait_s: float) -> bytes:
         taken = worker.take() if await worker.ready(wait_s) else []
@@ -248,10 +252,9 @@ async def consume_socket(
         await socket.accept()
         try:
             terms = Terms(group, bytes_of(key, key_base64, "key"), prefetch, _lease_s(lease), attempts)
-            mq, stream = await gateway.client(socket), gateway.open_stream(socket.scope)
-            worker = await _attach(mq, topic, terms, stream)
-            await _confirm(worker)
-            await _Conversation(socket, stream, mq, worker).run()
+            stream = gateway.open_stream(socket.scope)
+            worker = await _attach(gateway, socket.scope, topic, terms, stream)
+            await _Conversation(socket, stream, worker).run()
             await socket.close(SERVICE_RESTART)
         except CorgiError as error:
             problem = problem_of(error)
@@ -262,10 +265,9 @@ async def consume_socket(
 class _Conversation:
     """One WebSocket. Each frame is a JSON object, and each settlement gets one ``result``, in order."""
 
-    def __init__(self, socket: WebSocket[Any, Any, Any], stream: Stream, mq: Corgi, worker: Worker) -> None:
+    def __init__(self, socket: WebSocket[Any, Any, Any], stream: Stream, worker: Worker) -> None:
         self._socket = socket
         self._stream = stream
-        self._mq = mq
         self._worker = worker
 
     async def run(self) -> None:
@@ -295,29 +297,45 @@ class _Conversation:
             if frame["type"] == "websocket.disconnect":
                 raise WebSocketDisconnect(detail="the client has disconnected")
             settlement = decode_json(frame.get("bytes") or (frame.get("text") or "").encode(), Settlement)
-            await self._send({"result": _summary(await _settle(self._mq, self._worker.topic, settlement))})
+            await self._send({"result": _summary(await _settle(self._worker.settle, self._worker.topic, settlement))})
 
     async def _send(self, frame: dict[str, Any]) -> None:
         with self._stream.writing():
             await self._socket.send_text(msgspec.json.encode(frame))
 
 
-async def _attach(mq: Corgi, topic: str, terms: Terms, stream: Stream, *, share_limit: bool = True) -> Worker:
-    """Start a worker that lasts as long as the stream. ``share_limit`` divides its credit among the partitions."""
-    route = await route_of(mq._shell, topic)
-    check_queues(route.info.config, topic)
-    shares = route.partitions if share_limit and terms.key is None else 1
-    worker = Worker(mq._shell, route, terms, credit=-(-terms.limit // shares))
-    stream.cleanups.append(worker.close)
+def _start(core: Core, settling: Settle, route: TopicRoute, terms: Terms, stream: Stream, *, shares: int) -> Worker:
+    """Start a worker that lasts as long as the stream. Each partition gets one of ``shares`` parts of its limit."""
+    check_queues(route.info.config, route.name)
+    worker = Worker(core, settling, route, terms, credit=-(-terms.limit // shares))
+    stream.cleanups.insert(0, worker.close)
     return worker
 
 
-async def _confirm(worker: Worker) -> bool:
+async def _attach(gateway: Gateway, scope: Scope, topic: str, terms: Terms, stream: Stream) -> Worker:
+    """Return the confirmed worker of an event stream or a WebSocket."""
+    credentials, pool = credentials_of(scope), gateway.pool
+    if terms.key is None or pool.uses_full_client(credentials, (topic, terms.key)):
+        shell = (await gateway.caller(scope)).mq._shell
+        route = await route_of(shell, topic)
+        shares = route.partitions if terms.key is None else 1
+        worker = _start(shell.core, partial(settle, shell), route, terms, stream, shares=shares)
+    else:
+        client, route, close = await pool.connect_to_queue(credentials.token, (topic, terms.key))
+        stream.cleanups.append(close)
+        worker = _start(client, partial(pool.settle, credentials), route, terms, stream, shares=1)
+    await _confirm(worker, gateway.options.timeout_s)
+    return worker
+
+
+async def _confirm(worker: Worker, timeout_s: float) -> bool:
     """Raise an error if no partition accepts the worker, so that an outage does not look like an empty queue."""
-    if not (await worker.attached(0) or await worker.attached(worker.shell.options.request_timeout_s)):
-        routing = worker.shell.core.routing
+    if not (await worker.attached(0) or await worker.attached(timeout_s)):
+        routing = worker.core.routing
         no_quorum = routing.no_majority(routing.group_of(worker.topic, 0), "no message was received")
-        raise no_quorum or CorgiError("timeout", f"no leader of {worker.topic!r} has answered", hint="try again")
+        if no_quorum is not None and not isinstance(worker.core, QueueClient):  # that connects to one node only
+            raise no_quorum
+        raise CorgiError("timeout", f"no leader of {worker.topic!r} has answered", hint="try again")
     return True
 
 
@@ -329,7 +347,7 @@ def _leased_json(leased: Leased) -> LeasedMessage:
     return to_json(leased.message, LeasedMessage, attempt=leased.receipt.attempt, receipt=str(leased.receipt))
 
 
-async def _settle(mq: Corgi, topic: str, settlement: Settlement) -> list[tuple[str, CorgiError | None]]:
+async def _settle(settling: Settle, topic: str, settlement: Settlement) -> list[tuple[str, CorgiError | None]]:
     """Return each receipt with its error. An invalid entry does not affect the others."""
     entries: list[tuple[str, str, str, str | None]] = [(text, "ack", "", None) for text in settlement.ack]
     entries += [(one.receipt, "retry", one.reason, one.delay) for one in settlement.retry]
@@ -343,7 +361,7 @@ async def _settle(mq: Corgi, topic: str, settlement: Settlement) -> list[tuple[s
             texts.append(text)
         except CorgiError as error:
             invalid.append((text, error))
-    return [*invalid, *zip(texts, await settle(mq._shell, topic, verdicts), strict=True)]
+    return [*invalid, *zip(texts, await settling(topic, verdicts), strict=True)]
 
 
 def _summary(outcomes: list[tuple[str, CorgiError | None]]) -> Settled:

@@ -70,7 +70,7 @@ async def read_messages(
     stream.cleanups.append(reader.close)
     await reader.seek(start)
     runs: list[Run] = []
-    async with stream.running(request.receive):
+    async with stream.running():
         runs = await reader.read(limit, wait_s)
     messages = [msgspec.Raw(entry.document) for run in runs for entry in run.entries]
     return Encoded({"messages": messages, "cursor": reader.cursor})
