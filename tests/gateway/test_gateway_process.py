@@ -181,6 +181,6 @@ async def test_an_inbox_follows_the_leader_and_its_receipts_stay_valid(tmp_path:
                 assert len(running.gateway.pool) == 0, "an inbox needs no full client"
                 cluster.kill((await mq.topics.describe("inbox")).partitions[0].leader or 1)
                 (await http.post("/v1/topics/inbox/settle", json={"ack": [first.data["receipt"]]})).raise_for_status()
-                while (event := await anext(events)).data["value"] == "1":  # a slow failover may deliver it again
+                while (event := await anext(events)).data["value"] == "1":  # it may be delivered again first
                     pass
                 assert event.data["value"] == "2"

@@ -76,8 +76,15 @@ class Worker:
         on_close: Called once, when it has closed.
     """
 
-    def __init__(self, core: Core, settle: Settle, route: TopicRoute, terms: Terms, *, credit: int) -> None:
-        """Attach with ``credit`` messages for each partition."""
+    def __init__(
+        self, core: Core, settle: Settle, route: TopicRoute, terms: Terms, *, credit: int, claims: bool
+    ) -> None:
+        """Attach with ``credit`` messages for each partition.
+
+        Without ``claims``, a worker that attaches again receives its unsettled messages again. Leaders treat every
+        token for one queue like that.
+        """
+        self.claims = claims
         self.core = core
         self.settle = settle
         self.loop = asyncio.get_running_loop()
@@ -246,7 +253,7 @@ class _Partition:
         self._worker.core.queue_workers.renew(self.work)
 
     def held(self) -> Sequence[Offset]:
-        return [Offset(offset) for offset in (*self.out, *self.waiting)]
+        return [Offset(offset) for offset in (*self.out, *self.waiting)] if self._worker.claims else ()
 
     def taken(self, message: Taken, payload: memoryview) -> None:
         for offset in message.settled:
@@ -270,6 +277,8 @@ class _Partition:
         self._worker.update()
 
     def attached(self) -> None:
+        if not self._worker.claims:
+            self.waiting, self.out = {}, {}
         self._worker.changed.notify()
 
     def lost(self) -> None:

@@ -307,7 +307,9 @@ class _Conversation:
 def _start(core: Core, settling: Settle, route: TopicRoute, terms: Terms, stream: Stream, *, shares: int) -> Worker:
     """Start a worker that lasts as long as the stream. Each partition gets one of ``shares`` parts of its limit."""
     check_queues(route.info.config, route.name)
-    worker = Worker(core, settling, route, terms, credit=-(-terms.limit // shares))
+    worker = Worker(
+        core, settling, route, terms, credit=-(-terms.limit // shares), claims=not isinstance(core, QueueClient)
+    )
     stream.cleanups.insert(0, worker.close)
     return worker
 
