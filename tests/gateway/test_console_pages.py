@@ -180,3 +180,9 @@ async def test_a_consumer_retries_its_dead_letters_with_its_own_permissions(queu
         assert ("Retried 1 dead letter." if allowed else "permission-denied") in done.text
         assert len([one async for one in mq.open_dead_letters("a", "g").unresolved()]) == (0 if allowed else 1)
         assert (await mq.groups.describe("g")).lag == (1 if allowed else 0)
+
+
+async def test_jobs_without_a_key_are_listed_among_the_queues(site: Site) -> None:
+    await site.mq.topics.create("a", queues=True, priorities=2)
+    await site.mq.publish("a", b"", priority=1)
+    await page_with(site.http, "/queues?topic=a&group=g", "(without a key)")

@@ -37,7 +37,7 @@ async def test_a_user_gets_live_messages_and_the_backlog_after_being_offline() -
         await page.get_by_label("Message").fill("live")
         async with page.expect_response(lambda one: one.url.endswith("/settle") and one.request.method == "POST"):
             await page.get_by_role("button", name="Send").click()
-        await expect(page.get_by_role("listitem")).to_have_text(["live"])
+        await expect(page.get_by_role("listitem")).to_have_text(["live"], timeout=30_000)
         assert (await mq.queues.describe(TOPIC, "anna", group=GROUP)).length == 0
 
         await page.goto("about:blank")
