@@ -15,6 +15,7 @@ from corgi.base.errors import NOT_LEADER
 from corgi.base.ids import NodeId, TopicId
 from corgi.base.records import decode_batch, encode_batch, sign
 from corgi.kafka.apis import find_coordinator
+from corgi.kafka.context import LISTED_DEAD_S
 from corgi.kafka.table import APIS
 from one_node import START_MS
 
@@ -516,3 +517,16 @@ def test_what_is_no_request_ends_the_connection(world: KafkaNode, client: KafkaC
     assert client.failure is not None
     assert client.failure.code == code
     assert client.answers() == []
+
+
+def test_a_node_that_has_just_died_leads_nothing_but_stays_listed(world: KafkaNode, client: KafkaClient) -> None:
+    """librdkafka loses a partition's new leader if the same response removes the old one."""
+    world.node.create("a", 1)
+    world.context.alive = lambda: frozenset((NodeId(1), NodeId(2)))  # type: ignore[method-assign]
+    world.context.node.detector.heard(NodeId(3))
+    everything = asking(request(METADATA, 12), None, create=False)
+    answer = client.call(everything)
+    assert [int(one.node_id) for one in answer.brokers] == [1, 2, 3]
+    assert answer.topics[0].partitions[0].offline_replicas == (3,)
+    world.context.node.detector.peers[NodeId(3)].heard_at -= LISTED_DEAD_S
+    assert [int(one.node_id) for one in client.call(everything).brokers] == [1, 2]

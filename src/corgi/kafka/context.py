@@ -48,6 +48,9 @@ class KafkaOptions:
     partitions: int = 3
 
 
+LISTED_DEAD_S = 2.0  # how long a dead node stays in the list of brokers
+
+
 class Lead(NamedTuple):
     """The leader of a Paxos group, with the newest leader epoch that this node knows."""
 
@@ -91,14 +94,27 @@ class KafkaContext:
         return {node: at for node, at in known.items() if node in (*self.node.options.members, self.node.options.node)}
 
     def brokers_alive(self, listener: str) -> dict[NodeId, Address]:
-        """Return the addresses of live nodes.
+        """Return the addresses of live nodes, and of those that have just died.
 
         A node that sees no majority may be the one cut off, so it returns all.
         """
         alive = self.alive()
         if 2 * len(alive) <= len(self.node.options.members):
             return self.brokers(listener)
-        return {node: address for node, address in self.brokers(listener).items() if node in alive}
+        listed = alive | self.just_died()
+        return {node: address for node, address in self.brokers(listener).items() if node in listed}
+
+    def just_died(self) -> frozenset[NodeId]:
+        """Return the peers whose connections broke in the last LISTED_DEAD_S. They stay listed, for librdkafka:
+
+        1. One response names a partition's new leader and omits the old one.
+        2. The client starts to move the partition, and also to remove the old broker.
+        3. The removal cancels the move, and leaves the partition without a leader.
+        4. The client asks again only at its next scan, up to a second later.
+        """
+        since = self.node.clock.now() - LISTED_DEAD_S
+        peers = self.node.detector.peers
+        return frozenset([peer for peer, view in peers.items() if not view.connected and view.heard_at > since])
 
     def alive(self) -> frozenset[NodeId]:
         """Return this node and the peers heard from recently. A crash is noticed at once, and a hang by its silence."""

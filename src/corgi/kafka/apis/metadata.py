@@ -60,7 +60,7 @@ def stamp_of(context: KafkaContext) -> tuple[int, object]:
     alive = context.alive()
     leads = tuple([(context.lead(group.id, alive), context.order(group.id)) for group in context.node.groups])
     addresses = (context.node.options.kafka, context.node.meta.nodes.view.version)
-    return context.services.router.topics.end, (alive, leads, addresses)
+    return context.services.router.topics.end, (alive, context.just_died(), leads, addresses)
 
 
 def handle(call: Call[memoryview]) -> None:
