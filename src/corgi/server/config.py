@@ -105,7 +105,7 @@ class ServerConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_o
         memory_groups: Additional Paxos groups for topics with durability memory, 2 if unset; 0 disables such topics.
             Fixed like groups. A cluster created without them has 0; set that when one of its nodes rejoins.
         suspicion_ms: How long another node may be silent before it is suspected to have failed. A killed process is
-            detected immediately.
+            detected immediately. Idle nodes wait up to 150 ms longer.
         stop_timeout_ms: How long a stopping node waits to hand over leadership and finish pending writes.
         tail_bytes: The size of the cache of recent messages, which serves consumers that keep up.
         scrub_bytes_per_s: The read rate of the scrubber, which checks the log for corruption; 0 disables it. It
