@@ -167,7 +167,7 @@ class OneNode:
         self.origin = make_origin(self.options.node, 1)
         self.slots: dict[tuple[int, int], bytes] = {}
         self.values = SimpleNamespace(
-            read=self.read_value, read_cached=lambda _group, _slot: None, in_memory=self.value_in_memory
+            counting=False, read=self.read_value, read_cached=lambda _group, _slot: None, in_memory=self.value_in_memory
         )
         self.snapshots = SimpleNamespace(gauges=dict)
         self.cold: set[tuple[int, int]] = set()
