@@ -144,6 +144,7 @@ class World:
 
     def owners(self) -> dict[int, tuple[str, int]]:
         """(member, generation) of each partition, the same at every node."""
+        self.cluster.run(0.05)  # followers learn of the last claim after the response
         found = [
             {
                 key.partition: (cursor.member, cursor.owner_epoch >> GENERATION_BITS)

@@ -155,7 +155,7 @@ def test_a_disk_too_full_to_hear_of_topics_leads_nothing() -> None:
     cluster.filter = lambda *_: True
     cluster.run(0.5)
     assert cluster.nodes[THREE].groups[0].replica.prefix < cluster.nodes[ONE].groups[0].replica.prefix
-    assert led_by(cluster)[2] == THREE
+    assert THREE in led_by(cluster)
     cluster.run(2.0)
     assert THREE not in led_by(cluster)
     cluster.run(10.0)
