@@ -51,7 +51,9 @@ def _happened(history: QueueHistory, place: MessageId, value: bytes, outcomes: s
             return history.was_purged(place.group, value)
         case "skipped":
             return history.skipped(place) or (history.rewound(place) and history.was_deleted(place))
-        case "in_flight" | "scheduled" | "cancelled" | "aborted" | "uncommitted":
+        case "in_flight":  # the run does not wait for a deleted message, whose lease may outlast its worker
+            return history.was_deleted(place) and place not in history.settled
+        case "scheduled" | "cancelled" | "aborted" | "uncommitted":
             return False  # the message was stored, and every worker has left
     return True
 
