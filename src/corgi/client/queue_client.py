@@ -21,7 +21,7 @@ from corgi.client.core.links import Address, Answer, Link
 from corgi.client.core.login import Credentials
 from corgi.client.core.names import name_error
 from corgi.client.core.options import ClientOptions
-from corgi.client.core.queue_workers import QueueWorkers
+from corgi.client.core.queue_workers import HEARTBEATS_PER_SESSION, QueueWorkers
 from corgi.client.core.requests import RequestTracker
 from corgi.client.core.routing import NO_NODE, Routing, TopicRoute
 from corgi.client.dialing import Connector
@@ -33,7 +33,8 @@ from corgi.wire.queue_messages import Taken, WorkEnded
 from corgi.wire.receiver import Scratch
 
 logger = logging.getLogger("corgi.client")
-SILENCE_S = 8.0  # more than two heartbeat intervals of a worker with the default session
+SESSION_MS = 30_000  # of its workers; long, because the heartbeats of thousands of these clients add up
+SILENCE_S = SESSION_MS / 1000 / HEARTBEATS_PER_SESSION + 4.0  # then the node is given up
 REDIAL_MAX_S = 5.0
 AVOID_S = 1.0  # a leader that could not be reached is tried again after this time
 HINTS_MAX = 1_000

@@ -25,6 +25,7 @@ from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset
 from corgi.base.limits import MIB
 from corgi.base.records import read_batch
+from corgi.client import queue_client
 from corgi.client.core.queue_workers import QueueWorkers, WorkerSpec
 from corgi.client.core.routing import NO_NODE, Routing, TopicRoute
 from corgi.client.messages import Message
@@ -97,9 +98,10 @@ class Worker:
         self._timer: asyncio.TimerHandle | None = None
         self._expiring: asyncio.Task[None] | None = None
         name = f"{_PROCESS}-{secrets.token_hex(8)}"
+        session_ms = queue_client.SESSION_MS if isinstance(core, queue_client.QueueClient) else SESSION_MS
         specs = [
             WorkerSpec(
-                route.topic, number, route.groups[number], terms.group, name, credit, terms.key, SESSION_MS,
+                route.topic, number, route.groups[number], terms.group, name, credit, terms.key, session_ms,
                 delegated=True,
             )
             for number in (range(route.partitions) if terms.key is None else [route.keyed[terms.key]])

@@ -12,10 +12,12 @@ from corgi.base.command import CommandKind, encode_command, encode_data, encode_
 from corgi.base.ids import CHECKPOINTS, Ballot, GroupId, Offset, Slot, TopicId, make_origin
 from corgi.base.records import encode_batch
 from corgi.broker.key_index.service import KeyIndexes
+from corgi.broker.queues.heartbeat_barriers import PROMPT_PER_TICK
 from corgi.broker.queues.led_partitions import LedPartitions
 from corgi.broker.queues.queue_files import QueueFiles
 from corgi.broker.queues.sessions import CLOSED_GRACE_S, WorkerSessions
 from corgi.broker.queues.settling import Settling
+from corgi.broker.service.steps import Steps
 from corgi.delivery.turns import Turn
 from corgi.state.commands import encode_feature_level, encode_partition_open
 from corgi.state.machine import Machine
@@ -25,6 +27,7 @@ from corgi.wire.queue_messages import (
     SettleMessages,
     SettleMessagesReply,
     StillWorking,
+    StillWorkingReply,
     StopWork,
     Taken,
     Work,
@@ -66,6 +69,7 @@ class Host:
         self.values: dict[Slot, bytes] = {}
         self.awake: dict[Any, None] = {}
         self.counter = 0
+        self.steps = Steps(self.later)
         self.alone = False  # no majority hears of it
         router = SimpleNamespace(to_read=lambda topic, partition: (GROUP, self.machine.partitions[topic, partition]))
         values = SimpleNamespace(get=lambda group, slot, job, urgent, held: self.values[slot])
@@ -334,3 +338,20 @@ def test_a_worker_that_its_client_has_forgotten_does_not_live_on_the_signs_of_ot
         inbox.queues.still_working(client, 1, StillWorking((2,)))
         inbox.wait(0.3)
     assert [one.number for one in client.told if isinstance(one, Taken)] == [2]
+
+
+@pytest.mark.parametrize("majority", [True, False])
+def test_many_heartbeats_share_a_barrier_that_follows_them(inbox: Host, majority: bool) -> None:
+    clients = [Client() for _ in range(100)]
+    for number, client in enumerate(clients):
+        assert attach(inbox, client, work(f"reader-{number}", queue=b"%d" % number)) == [WorkReply]
+    inbox.wait(1)
+    commands = inbox.counter
+    for client in clients:
+        client.told.clear()
+        inbox.queues.still_working(client, 2, StillWorking((1,)))
+    inbox.alone = not majority
+    inbox.wait(1)
+    answered = sum(client.told == [StillWorkingReply(())] for client in clients)
+    assert answered == (len(clients) if majority else PROMPT_PER_TICK)
+    assert inbox.counter - commands == PROMPT_PER_TICK + majority

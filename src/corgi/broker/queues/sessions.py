@@ -23,6 +23,7 @@ from corgi.base.errors import CONSUMER_FENCED, NOT_LEADER, OK, CorgiError
 from corgi.base.ids import GroupId
 from corgi.base.ports import ClientSession
 from corgi.broker.key_index.index import KeyIndex
+from corgi.broker.queues.heartbeat_barriers import HeartbeatBarriers
 from corgi.broker.queues.led_partitions import BEGIN_S, CHECK_S, REQUEST_WEIGHT, LedPartitions
 from corgi.broker.queues.partition import GroupConsumers, Partition
 from corgi.broker.queues.workers import Attachment, Worker
@@ -37,6 +38,7 @@ CLOSED_GRACE_S = 3.0  # a worker whose connection broke may attach on another on
 WORKERS_MAX = 100_000  # of one connection
 GONE = "its consumer is gone"  # the recorded reason of an attempt whose worker died
 RECENT_SHARE = 1 / 3  # for this fraction of a session timeout, a confirmation of leadership need not be repeated
+PATIENT_SESSION_MS = 3_000  # with such a session timeout, the answer to a heartbeat may wait for a tick
 EXPIRIES_AT_ONCE = 1_000
 RECONFIRM_S = 0.5  # after this, a worker that claims a settled message is asked whether it still has it
 
@@ -56,6 +58,7 @@ class WorkerSessions(Service):
         self._expiry_check_at: dict[ClientSession, float] = {}  # none of the client's workers times out before then
         self._lost: dict[Worker, float] = {}  # workers without a connection, and until when they are waited for
         self._reconfirm_at: dict[Worker, float] = {}
+        self._heartbeat_barriers = HeartbeatBarriers(host)
         led.when_ticked.append(self._tick)
         led.when_ended.append(self._ended)
         led.when_reset.append(self._reset)
@@ -233,8 +236,10 @@ class WorkerSessions(Service):
 
         if not left:
             client.reply(correlation, q.StillWorkingReply(ended))
+        patient = all(worker.attachment.timeout_ms >= PATIENT_SESSION_MS for worker in named)
+        urgent = bool(message.begun or message.whole) or not patient
         for group in sorted(left):
-            self._barrier(group, partial(passed, group=group))
+            self._heartbeat_barriers.confirm(group, partial(passed, group=group), urgent=urgent)
 
     def client_closed(self, client: ClientSession) -> None:
         self._heard.pop(client, None)
@@ -306,6 +311,7 @@ class WorkerSessions(Service):
             )
 
     def _ended(self, part: Partition, error: int, text: str) -> None:
+        self._heartbeat_barriers.tick()  # the ticks stop with the last partition
         for work in part.works.values():
             for worker in cast("Iterable[Worker]", work.workers.values()):
                 worker.end(error, text)
@@ -328,6 +334,7 @@ class WorkerSessions(Service):
 
     def _tick(self, now: float) -> None:
         """Expire workers that are dead, or that their client no longer names in its heartbeats."""
+        self._heartbeat_barriers.tick()
         for client in [client for client, at in self._expiry_check_at.items() if now >= at]:
             self._check_client(client, now)
         for worker in [worker for worker, at in self._reconfirm_at.items() if now >= at]:

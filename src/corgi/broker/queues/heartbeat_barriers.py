@@ -1,0 +1,52 @@
+"""The barriers that confirm a leader before it answers its workers' heartbeats.
+
+Thousands of idle readers would otherwise keep the log syncing. Beyond a few per tick, heartbeats share one barrier.
+
+Invariant: a heartbeat is answered only by a barrier that was submitted after it arrived.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+
+from corgi.base.command import CommandKind
+from corgi.base.ids import GroupId
+from corgi.broker.queues.led_partitions import BEGIN_S
+from corgi.broker.service.host import ServiceHost
+from corgi.broker.service.steps import in_steps
+from corgi.state.outcomes import Outcome
+
+PROMPT_PER_TICK = 4  # heartbeats that get a barrier of their own
+
+Done = Callable[[Outcome], None]
+
+
+class HeartbeatBarriers:
+    """Call ``tick`` regularly while any partition is led."""
+
+    def __init__(self, host: ServiceHost) -> None:
+        self._host = host
+        self._prompt = PROMPT_PER_TICK
+        self._waiting: dict[GroupId, list[Done]] = {}
+
+    def confirm(self, group: GroupId, done: Done, *, urgent: bool) -> None:
+        """Call ``done`` with the outcome of a barrier, which is submitted now or at the next tick."""
+        if urgent or self._prompt > 0:
+            self._prompt -= 1
+            self._submit(group, done)
+        else:
+            self._waiting.setdefault(group, []).append(done)
+
+    def tick(self) -> None:
+        """Submit one barrier for the waiting heartbeats of each Paxos group."""
+        waiting, self._waiting = self._waiting, {}
+        self._prompt = 0 if waiting else PROMPT_PER_TICK
+        for group, callbacks in waiting.items():
+            self._submit(group, partial(self._passed, callbacks))
+
+    def _passed(self, callbacks: list[Done], outcome: Outcome) -> None:
+        self._host.steps.run(in_steps(callbacks, lambda done: done(outcome)))
+
+    def _submit(self, group: GroupId, done: Done) -> None:
+        self._host.submit(group, CommandKind.BARRIER, b"", done, timeout_s=BEGIN_S)
