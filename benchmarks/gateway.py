@@ -116,7 +116,7 @@ async def measure_streams(servers: str, port: int, pid: int, count: int, *, inbo
     """Measure streams of one topic by one caller, or of one queue and token each."""
     async with corgi.connect(servers, request_timeout="60s") as mq:
         topic = "inboxes" if inboxes else "news"
-        await mq.topics.create(topic, partitions=4, queues=inboxes or None)
+        await mq.topics.create(topic, partitions=6, queues=inboxes or None)
         keys = [f"user-{number}" for number in range(count if inboxes else 1)]
         paths = [] if inboxes else [f"/v1/topics/{topic}/stream"] * count
         if inboxes:
@@ -154,7 +154,7 @@ def main() -> None:
     arguments = parser.parse_args()
     _, files_max = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))
-    with tempfile.TemporaryDirectory() as folder, LocalCluster(LocalOptions(Path(folder), groups=2)) as cluster:
+    with tempfile.TemporaryDirectory() as folder, LocalCluster(LocalOptions(Path(folder))) as cluster:
         command = [sys.executable, "-m", "corgi", "gateway", "--listen", "127.0.0.1:0", "--cluster", cluster.native]
         for part in [arguments.only] if arguments.only else PARTS:
             with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as gateway:
