@@ -16,9 +16,10 @@ from corgi.base.limits import MIB, NODES_MAX
 from corgi.broker.options import NodeOptions
 from corgi.paxos.messages import PEER_VERSION, Accept, Commit, Gossip, Heartbeat, HeartbeatReply, PeerHello, PeerMessage
 from corgi.runtime import peers as peers_module
+from corgi.runtime.gathering import GATHER_BYTES
 from corgi.runtime.handshake import BEAT, DATA, check_hello, make_hello
 from corgi.runtime.net import Listener
-from corgi.runtime.peers import GATHER_BYTES, SILENT_WATCHES, PeerEnd, Peers
+from corgi.runtime.peers import SILENT_WATCHES, PeerEnd, Peers
 from corgi.runtime.platform import raise_file_limit
 from corgi.runtime.turn import Turn
 from corgi.wire.frame import encode_frame
@@ -105,7 +106,7 @@ async def test_unhurried_messages_wait_for_each_other_and_keep_their_order(monke
     async with cluster(options(1, (1, 2)), options(2, (1, 2))) as machines:
         await until(lambda: machines[1].up(2) and machines[2].up(1))
         sender, received = machines[1].peers, machines[2].events.messages
-        monkeypatch.setattr("corgi.runtime.peers.GATHER_S", 3600.0)
+        monkeypatch.setattr("corgi.runtime.gathering.QUIET_S", 3600.0)
         sender.send_unhurried(NodeId(2), accept(1), b"isolated")
         await until(lambda: len(received) == 1)
         sender.send_unhurried(NodeId(2), accept(2), b"waits")

@@ -27,7 +27,6 @@ from __future__ import annotations
 import asyncio
 import logging
 import random
-import time
 from collections import deque
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
@@ -41,13 +40,14 @@ from corgi.base.errors import CorgiError, error_from_number
 from corgi.base.gossip import Kind
 from corgi.base.ids import NodeId
 from corgi.base.levels import Level
-from corgi.base.limits import FRAME_BYTES_MAX, KIB, MIB
+from corgi.base.limits import FRAME_BYTES_MAX, MIB
 from corgi.base.ports import Message
 from corgi.broker.membership.node_names import NodeNames
 from corgi.broker.options import NodeOptions
 from corgi.client.dialing import Connector
 from corgi.paxos.messages import PEER_TYPES, Gossip, Heartbeat, Knock, PeerHello, PeerMessage
 from corgi.runtime.connection import FrameConnection
+from corgi.runtime.gathering import Gatherer
 from corgi.runtime.handshake import DATA, KNOCK, PURPOSES, check_hello, make_hello, same_process
 from corgi.runtime.tls import NodeTls
 from corgi.runtime.turn import Turn
@@ -66,8 +66,6 @@ WATCH_S = 1.0
 SILENT_WATCHES = 5  # checks without a response, or without any pending output being read, before disconnecting
 OUTPUT_MAX = 2**62  # effectively unlimited: a peer that reads is never disconnected
 EAGER_BYTES = 4 * MIB  # a peer's frame is allocated in full up to this size
-GATHER_S = 0.008  # unhurried messages that follow each other within this time wait for as long
-GATHER_BYTES = 32 * KIB  # they are sent once this much is waiting
 LOG_AGAIN_S = 60.0  # a repeated refusal is logged at this interval
 LOGGED_MAX = 1000
 
@@ -105,14 +103,13 @@ class PeerEnd:
     """This node's end of one peer connection, and the owner of its frames."""
 
     __slots__ = (
-        "_gather_until",
-        "_gathering",
         "_peers",
         "_rivals",
         "_sent",
         "_stuck",
         "asked",
         "connection",
+        "gatherer",
         "greeted",
         "hello",
         "lost",
@@ -134,8 +131,7 @@ class PeerEnd:
         self.silent = 0  # checks since then
         self._sent = 0  # bytes sent as of the last check
         self._stuck = 0
-        self._gather_until = 0.0  # an unhurried message before this time waits
-        self._gathering = False  # the timer for such messages is set
+        self.gatherer = Gatherer(connection)
         self._rivals: deque[PeerEnd] = deque()  # competing connections, each waiting for a Pong on this link
         loop = asyncio.get_running_loop()
         self.greeted: asyncio.Future[CorgiError | None] = loop.create_future()
@@ -146,22 +142,6 @@ class PeerEnd:
         size = len(payload)
         frame = encode_frame(message.TYPE, message, 0, size)  # type: ignore[arg-type]
         self.connection.outbox.put(frame, (payload,) if size else ())
-        self.connection.written()
-
-    def put_unhurried(self, message: Message, payload: Buffer) -> None:
-        """Queue a message, to be sent with the next ``put`` or after GATHER_S. An isolated one does not wait."""
-        size, outbox = len(payload), self.connection.outbox
-        outbox.put(encode_frame(message.TYPE, message, 0, size), (payload,))  # type: ignore[arg-type]
-        now = time.monotonic()
-        if outbox.bytes >= GATHER_BYTES or now >= self._gather_until:
-            self.connection.written()
-        elif not self._gathering:
-            self._gathering = True
-            asyncio.get_running_loop().call_later(GATHER_S, self._gathered)
-        self._gather_until = now + GATHER_S
-
-    def _gathered(self) -> None:
-        self._gathering = False
         self.connection.written()
 
     def frame_received(self, frame: Frame) -> None:
@@ -408,12 +388,12 @@ class Peers:
             end.put(message, payload)
 
     def send_unhurried(self, peer: NodeId, message: Message, payload: Buffer = b"") -> None:
-        """Like ``send``, but the message may wait up to GATHER_S for others."""
+        """Like ``send``, but the message may wait for others (``gathering``)."""
         end = self._data.get(peer)
         if end is None:
             self.send(peer, message, payload)
         else:
-            end.put_unhurried(message, payload)
+            end.gatherer.put(encode_frame(message.TYPE, message, 0, len(payload)), payload)  # type: ignore[arg-type]
 
     def beat(self, peer: NodeId, message: Message) -> None:
         """Queue a message on the heartbeat link, or drop it if the link is down."""
