@@ -24,6 +24,7 @@ from corgi.state.commands import (
     encode_partition_close,
     encode_partition_open,
     encode_producers_expired,
+    guard_leader_at,
 )
 from corgi.state.fingerprint import fingerprint
 from corgi.state.machine import Machine
@@ -160,6 +161,19 @@ def test_system_partitions_are_there_from_the_start() -> None:
     driver = Driver()
     outcome = driver.run(DATA, encode_data([(EVENTS, 3, batch(1)), (CHECKPOINTS, 2, batch(1)), (META, 0, batch(1))]))
     assert [result.error for result in outcome.appends] == [0, errors.PARTITION_NOT_OPEN, errors.PARTITION_NOT_OPEN]
+
+
+def test_a_leader_guard_needs_level_3_and_fails_once_a_successor_has_begun() -> None:
+    driver = Driver(3)
+    ballot = Ballot(3 << 16 | 2)
+    guarded = data((3, batch(1)), guards=[guard_leader_at(ballot)])
+    driver.run(CommandKind.EPOCH, encode_epoch(NodeId(2), ballot))
+    assert driver.run(DATA, guarded).error == MALFORMED
+    driver.run(CommandKind.FEATURE_LEVEL, encode_feature_level(levels.LEADER_GUARDS))
+    assert driver.run(DATA, guarded).error == errors.OK
+    driver.run(CommandKind.EPOCH, encode_epoch(NodeId(1), Ballot(4 << 16 | 1)))
+    assert driver.run(DATA, guarded).error == errors.NOT_LEADER
+    assert driver.machine.partitions[TOPIC, 3].end == 1
 
 
 def test_each_epoch_record_begins_an_epoch() -> None:

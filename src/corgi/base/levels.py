@@ -42,6 +42,7 @@ BACKUPS = Level(3)  # cuts for backups, and the pause after a restore
 ADVERTISED_ADDRESSES = Level(3)  # a node tells its peers where clients reach it
 GROUP_SETTINGS = Level(3)  # all of Kafka's group settings, pattern subscriptions and the range assignor
 IDLE_HEARTBEATS = Level(3)  # idle nodes agree to send fewer heartbeats
+LEADER_GUARDS = Level(3)  # a command may require that its leader has not been replaced
 USERS = Level(3)  # the replicated directory of users, rules and tokens, and `__audit`
 
 # The peer protocol version of the first release of each level.

@@ -35,6 +35,7 @@ class GuardKind(IntEnum):
     RECORD_AT = 5  # the record with this key in `__transactions` has this version
     PRODUCER_AT = 6  # no newer producer with the same transactional id is known here
     TIMERS_AT = 30  # these timers are pending, with these offsets in `__delay` (feature level 3)
+    LEADER_AT = 31  # no leader with a higher ballot has begun (feature level 3)
 
 
 class Epoch(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -167,6 +168,7 @@ _cursor_guard = msgspec.msgpack.Decoder(CursorGuard).decode
 _record_guard = msgspec.msgpack.Decoder(RecordGuard).decode
 _producer_guard = msgspec.msgpack.Decoder(ProducerGuard).decode
 _timers_guard = msgspec.msgpack.Decoder(list[tuple[bytes, int]]).decode
+_leader_guard = msgspec.msgpack.Decoder(tuple[Natural]).decode
 _topic_guard = msgspec.msgpack.Decoder(TopicGuard).decode
 
 
@@ -228,6 +230,18 @@ def guard_timers_at(timers: Sequence[tuple[bytes, Offset]]) -> tuple[int, bytes]
 def decode_timers_guard(body: Buffer) -> list[tuple[bytes, int]] | None:
     try:
         return _timers_guard(body)
+    except (msgspec.DecodeError, ValueError):
+        return None
+
+
+def guard_leader_at(ballot: Ballot) -> tuple[int, bytes]:
+    """Return a guard that fails with "not-leader"."""
+    return GuardKind.LEADER_AT, _encode((ballot,))
+
+
+def decode_leader_guard(body: Buffer) -> Ballot | None:
+    try:
+        return Ballot(_leader_guard(body)[0])
     except (msgspec.DecodeError, ValueError):
         return None
 

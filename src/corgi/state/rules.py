@@ -22,6 +22,7 @@ from corgi.state.commands import (
     decode_epoch,
     decode_feature_level,
     decode_group_guard,
+    decode_leader_guard,
     decode_log_start,
     decode_log_time,
     decode_owner,
@@ -178,6 +179,15 @@ def _check_timers(state: GroupState, guard: Item) -> Verdict:
     return _DONE
 
 
+def _check_leader(state: GroupState, guard: Item) -> Verdict:
+    ballot = decode_leader_guard(guard.body) if state.level >= levels.LEADER_GUARDS else None
+    if ballot is None:
+        return MALFORMED, "a guard on the leader is malformed"
+    if state.leader_ballot > ballot:
+        return errors.NOT_LEADER, "another leader has taken over"
+    return _DONE
+
+
 def _check_topic(state: GroupState, guard: Item) -> Verdict:
     wanted = decode_topic_guard(guard.body)
     if wanted is None or state.topics is None:
@@ -202,6 +212,7 @@ _GUARDS: dict[int, Callable[[GroupState, Item], Verdict | None]] = {
     int(GuardKind.RECORD_AT): _check_record,
     int(GuardKind.PRODUCER_AT): _check_producer,
     int(GuardKind.TIMERS_AT): _check_timers,
+    int(GuardKind.LEADER_AT): _check_leader,
 }
 
 

@@ -103,6 +103,32 @@ def test_the_next_leader_gives_nobody_what_is_locked(inbox: World) -> None:
     assert (two.ask(), two.has) == ("", {7: 2, 0: 2, 2: 2, 4: 2})
 
 
+@pytest.mark.parametrize("late", ["close", "release", "renew"])
+def test_a_replaced_leader_cannot_shorten_the_locks_of_its_successor(inbox: World, late: str) -> None:
+    one, two, three = (Member(inbox, name) for name in ("one", "two", "three"))
+    assert inbox.configure({LOCK: "15000"}) == ""
+    one.ask()
+    inbox.run(14.0, step=0.1)
+    old = inbox.leader()
+    others = [node for node in inbox.nodes if node != old]
+    for other in others:
+        inbox.partition(old, other)
+    request = one.request({0: RELEASE if late == "release" else RENEW}, fetch=False)
+    if late == "close":
+        request = one.request(fetch=False, epoch=-1)
+    inbox.nodes[old].services.shares.exchange(one.client, request, one.answered.append)  # type: ignore[arg-type]
+    inbox.run(3.0)
+    assert inbox.leader() != old
+    assert (two.ask(wait_s=1.0), two.has) == ("", {0: 2, 2: 2, 4: 2})
+    for other in others:  # the old leader now forwards what it could not log
+        inbox.heal(old, other)
+    inbox.run(1.0)
+    inbox.kill(inbox.leader())
+    inbox.run(12.5, step=0.05)  # past the renewed lock of `one`, but not past those of `two`
+    inbox.publish(b"d")
+    assert (three.ask(wait_s=1.0), three.has) == ("", {6: 1})
+
+
 def test_answers_are_taken_all_or_none(inbox: World) -> None:
     one = Member(inbox, "one")
     one.ask()

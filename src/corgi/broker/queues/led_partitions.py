@@ -29,6 +29,7 @@ from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.service import Service
 from corgi.broker.service.steps import STEP
+from corgi.state.commands import guard_leader_at
 from corgi.state.outcomes import Outcome
 from corgi.state.settings import compacted, has_queues
 from corgi.state.settled import RANGES_MAX, Settled, SettledKey, Settlement, tries_max
@@ -218,8 +219,14 @@ class LedPartitions(Service):
         """Return the time of the monotonic clock, so that a backoff is not affected when the wall clock steps."""
         return int(self._host.clock.now() * 1000)
 
-    def write_settlement(self, part: Partition, group: str, settlement: Settlement, then: Answer | None = None) -> None:
-        """Write a settlement for a consumer group."""
+    def write_settlement(
+        self, part: Partition, group: str, settlement: Settlement, then: Answer | None = None, *, fenced: bool = False
+    ) -> None:
+        """Write a settlement for a consumer group.
+
+        If this node is replaced as the leader, it forwards the settlement to its successor. From level 3 on, one that
+        is ``fenced`` then fails with "not-leader".
+        """
 
         def applied(outcome: Outcome) -> None:
             work = part.works.get(group)
@@ -229,7 +236,9 @@ class LedPartitions(Service):
                 then(outcome.error, outcome.detail)
 
         key = SettledKey(group, part.log.topic, part.log.partition)
-        submit_settlement(self._host, part.group, key, settlement, applied)
+        guarded = fenced and self._host.groups[part.group].machine.level >= levels.LEADER_GUARDS
+        guards = [guard_leader_at(part.ballot)] if guarded else []
+        submit_settlement(self._host, part.group, key, settlement, applied, guards)
 
     def find_consumers(self, key: SettledKey) -> GroupConsumers | None:
         """Return the state of a group, with its newest settled set, if this node dispatches for it."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 from corgi.base.command import CommandKind, encode_data
 from corgi.base.ids import CHECKPOINTS, GroupId
@@ -14,7 +14,12 @@ SUBMIT_S = 5.0
 
 
 def submit_settlement(
-    host: ServiceHost, group: GroupId, key: SettledKey, settlement: Settlement, done: Callable[[Outcome], None]
+    host: ServiceHost,
+    group: GroupId,
+    key: SettledKey,
+    settlement: Settlement,
+    done: Callable[[Outcome], None],
+    guards: Sequence[tuple[int, bytes]] = (),
 ) -> None:
-    body = encode_data([(CHECKPOINTS, int(group), encode_settlement(key, settlement, host.wall_ms()))])
+    body = encode_data([(CHECKPOINTS, int(group), encode_settlement(key, settlement, host.wall_ms()))], guards)
     host.submit(group, CommandKind.DATA, body, done, timeout_s=SUBMIT_S)

@@ -7,8 +7,15 @@ still count.
 
     request ─▶ apply acknowledgements, take messages ─▶ read them ─▶ write to the log ─▶ response
 
-Invariant: while a lock lasts, only one member holds its message, even if the leader changes. The exception is a
-full retry table, which omits new locks: a new leader does not know those.
+A settlement that sets or ends a lock is fenced by its leader's ballot, because otherwise:
+
+1. A leader that is cut off decides to lock or release a message, and cannot log that.
+2. Its successor locks the message for another member.
+3. The old leader forwards its settlement, which replaces that lock with an earlier expiry.
+4. A third leader delivers the message while the member still holds it.
+
+Invariant: while a lock lasts, only one member holds its message, even if the leader changes. The exceptions are feature
+level 2, which has no fence, and a full retry table, which omits new locks: a new leader does not know those.
 """
 
 from __future__ import annotations
@@ -185,7 +192,8 @@ class Shares(Service):
         if left := sorted(self._bury_exhausted(share, held)):  # end the locks in the log, for the next leader
             tries = tuple([(offset, 0, share.deliveries(offset)) for offset in left])
             why = tuple([(offset, SESSION_ENDED) for offset in left])
-            self._led.write_settlement(work.part, work.name, Settlement(tries=tries, by=share.session.by, why=why))
+            settlement = Settlement(tries=tries, by=share.session.by, why=why)
+            self._led.write_settlement(work.part, work.name, settlement, fenced=True)
         work.wake_consumers()
 
     def _bury_exhausted(self, share: Share, offsets: list[Offset]) -> list[Offset]:
@@ -313,7 +321,9 @@ class Shares(Service):
                 released, locked = tuple(sorted(part.released)), tuple(sorted(part.locked))
                 settlement = Settlement(ranges_of(part.accepted), released, given=locked, by=share.session.by)
                 written = partial(self._written, exchange, part, share)
-                self._led.write_settlement(share.at.part, share.at.name, settlement, written)
+                self._led.write_settlement(
+                    share.at.part, share.at.name, settlement, written, fenced=bool(released or locked)
+                )
         self._write_finished(exchange)
 
     def _written(self, exchange: Exchange, part: SharePart, share: Share, error: int, text: str) -> None:
