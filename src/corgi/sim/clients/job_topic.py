@@ -15,6 +15,7 @@ from math import inf
 from typing import Any, TypeVar
 
 from corgi.base.errors import CorgiError
+from corgi.broker.queues import led_partitions, scanner
 from corgi.client.consume.run import run_handler
 from corgi.client.core.links import Answer
 from corgi.client.publish.publishing import Publisher
@@ -32,6 +33,8 @@ PER_SECOND, BURST, CONCURRENCY, KEY_CONCURRENCY = 10, 3, 6, 2
 KEY_INTERVAL_S = 0.4
 JOB_S = 1.0
 POLLS_MAX = 50  # for the worker to attach, and to start a job
+QUEUES = 4  # one for each combination of key and priority that is published
+CROWDED_MAX = 1_000  # no node of a run has more ready queues
 _LONG_AGO = datetime(1971, 1, 1, tzinfo=UTC)
 
 T = TypeVar("T")
@@ -138,13 +141,21 @@ class JobTopic:
         first = self._attachments == 1
         failed = {
             "job-paused": elapsed_s < 0 or (message.key == PAUSED and PAUSED not in self._resumed_at),
-            "job-priority": first and self._starts == 1 and message.priority != 2,
+            "job-priority": first and self._starts == 1 and message.priority != 2 and not _scan_may_pause(),
             "job-rate": first and self._starts > 1.05 * PER_SECOND * elapsed_s + BURST,
             "job-key-rate": first and self._tenant_starts > 1.05 * elapsed_s / KEY_INTERVAL_S + 1,
             "job-concurrency": first and len(self._running) > CONCURRENCY,
             "job-key-concurrency": first and self._running.count(TENANT) > KEY_CONCURRENCY,
         }
         return self._forbidden.get(message.value) or next(filter(failed.__getitem__, failed), None)
+
+
+def _scan_may_pause() -> bool:
+    """Return whether shrunken limits can stop the scan before the last queue, which has the highest priority.
+
+    Priorities order only the queues that the scan has admitted, and it pauses while the node has too many ready.
+    """
+    return scanner.READY_MIN < QUEUES and led_partitions.READY_QUEUES_MAX <= CROWDED_MAX
 
 
 async def _repeat(call: Callable[[], Awaitable[T]]) -> T:
