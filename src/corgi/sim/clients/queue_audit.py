@@ -23,9 +23,7 @@ TRACED = 5  # messages of each partition that every group handled, and as many t
 async def audit(topic: QueueContext, machine: Machine) -> None:
     """Add everything that can be read back to the topic's history."""
     history = topic.history
-    history.left = {partition: [] for partition in range(topic.partitions)}
-    async for message in replay(machine.shell, Topics(machine.shell), TOPIC, "earliest", "latest", None, True):
-        history.left[message.partition].append((message.offset, message.value or b""))
+    history.left = await _stored(topic, machine)
     for group in topic.all_groups:
         history.dead[group] = await _values(machine, dead_topic(TOPIC, group))
     results = await _values(machine, RESULTS)
@@ -36,6 +34,20 @@ async def audit(topic: QueueContext, machine: Machine) -> None:
             history.made[group] = Counter(own)
     sampled = iter([(number, offset) for number in range(topic.partitions) for offset in _sample(topic, number)])
     await asyncio.gather(*[_trace(topic, machine, sampled) for _ in range(TRACES_AT_ONCE)])
+
+
+async def _stored(topic: QueueContext, machine: Machine) -> dict[int, list[tuple[int, bytes]]]:
+    """Read the offsets and values of each partition. Start again if retention or cleanup overtakes the read."""
+    while True:
+        found: dict[int, list[tuple[int, bytes]]] = {partition: [] for partition in range(topic.partitions)}
+        try:
+            async for message in replay(machine.shell, Topics(machine.shell), TOPIC, "earliest", "latest", None, True):
+                found[message.partition].append((message.offset, message.value or b""))
+        except CorgiError as error:
+            if error.code != "offset-out-of-range" or not any(topic.record(partition).start for partition in found):
+                raise
+        else:
+            return found
 
 
 async def _trace(topic: QueueContext, machine: Machine, positions: Iterator[tuple[int, int]]) -> None:
