@@ -109,6 +109,7 @@ def test_a_node_joins_moves_and_is_removed_without_a_warning(tmp_path: Path) -> 
         with server(log, *data, "--listen", new) as process:
             wait_until(lambda: advertised_by(cluster.native, 3) == new)
             wait_until(lambda: len(mq.status()) == 3)  # a client that was connected all along follows it
+            cluster.settle()
             mq.nodes.drain(3, force=True)
             cluster.settle()
             mq.nodes.remove(3)

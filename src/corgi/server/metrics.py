@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import NamedTuple
 
 from prometheus_client import CollectorRegistry, generate_latest
-from prometheus_client.core import Metric
+from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.exposition import CONTENT_TYPE_LATEST
 from prometheus_client.registry import Collector
 
@@ -65,9 +65,10 @@ class NodeCollector(Collector):
         for name, value, labels, counter in self._samples():
             family = families.get(name)
             if family is None:
-                kind = "counter" if counter else "summary" if "quantile" in dict(labels) else "gauge"
-                family = families[name] = Metric(f"corgi_{name}", METRICS[name].help if name in METRICS else "", kind)
-            family.add_sample(f"corgi_{name}_total" if counter else f"corgi_{name}", dict(labels), value)
+                kind = CounterMetricFamily if counter else GaugeMetricFamily
+                description = METRICS[name].help if name in METRICS else ""
+                family = families[name] = kind(f"corgi_{name}", description, labels=[k for k, _ in labels])
+            family.add_metric([text for _, text in labels], value)  # type: ignore[attr-defined]
         yield from families.values()
 
 

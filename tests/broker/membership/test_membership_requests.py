@@ -7,8 +7,9 @@ from typing import Any
 
 import pytest
 
+from corgi.base.errors import UNSETTLED
 from corgi.base.ids import NodeId
-from corgi.broker.membership.moves import AWAY_S, QUIET_S
+from corgi.broker.membership.moves import AWAY_S, QUIET_S, ReplicaMover
 from corgi.broker.spool.spools import Spools
 from corgi.client.nodes import digest_of
 from corgi.wire.node_messages import DrainNode, InviteNode, JoinCluster, ListNodes, PauseMoves, RemoveNode, SetReplicas
@@ -129,3 +130,15 @@ def test_a_replaced_node_is_removed_when_its_spool_is_empty_or_it_is_away(
         spool["spool_bytes"] = 0.0
     cluster.run(AWAY_S + 1 if dies else 1.0, STEP_S)
     assert cluster.nodes[ONE].options.members == (1, 2, 3, 5)
+
+
+def test_removal_is_retryable_while_only_an_abandoned_move_names_the_drained_node(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    ask(cluster, DrainNode(FOUR))
+    cluster.run(2.0, STEP_S)
+    assert not held(cluster, FOUR)
+    with monkeypatch.context() as patch:
+        patch.setattr(ReplicaMover, "holds", lambda _self, _node: 1)
+        assert ask(cluster, RemoveNode(FOUR)).error == UNSETTLED
+    assert not ask(cluster, RemoveNode(FOUR)).error

@@ -94,6 +94,9 @@ class World(Cluster):
     def stored(self) -> list[int]:
         """Return the readable offsets, after checking that all replicas agree and each record is at its offset."""
         self.wait(0.1)
+        for _ in range(20):  # the followers learn of the last command with the next heartbeat
+            if len({self.machine(member).applied for member in self.nodes}) > 1:
+                self.wait(0.01)
         assert len({fingerprint(self.machine(member)) for member in self.nodes}) == 1
         log, offsets = self.partition_log(), []
         for entry in map(log.entry, range(log.count)):

@@ -35,7 +35,7 @@ from corgi.broker.membership.node_names import NodeNames
 from corgi.broker.membership.placement import Requirement, place
 from corgi.broker.service.barriers import Barriers
 from corgi.broker.service.bounds import timeout_s
-from corgi.broker.service.host import ServiceHost
+from corgi.broker.service.host import ServiceHost, replicas_of
 from corgi.broker.service.service import Handler, Service, plain
 from corgi.state.nodes import (
     Change,
@@ -244,8 +244,10 @@ class MembershipRequests(Service):
         def make(view: View) -> list[Change]:
             if message.node <= view.highest and message.node not in view.nodes:
                 return []  # a repeated request: the reply may have been lost with the node
-            _known(self._recorded(view), message.node)
+            record = _known(self._recorded(view), message.node)
             if held := self._movers.holds(message.node):
+                if record.leaving and not any(message.node in replicas_of(group) for group in self._host.groups):
+                    raise CorgiError("unsettled", f"a move to node {message.node} is still being cancelled")
                 what = f"node {message.node} still hosts {held} Paxos groups: drain it first"
                 raise CorgiError("invalid-argument", what)
             return [node_change(message.node, None)]
