@@ -98,17 +98,17 @@ def unpacked(release: Path, folder: Path) -> Path:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("old", type=Path, help="the wheel or source folder of the old release")
-    parser.add_argument("--rounds", type=int, default=5)
+    parser.add_argument("--rounds", type=int, default=7)
     parser.add_argument("--messages", type=int, default=1000, help="publishes per round")
     parser.add_argument("--idle-seconds", type=float, default=3.0)
-    parser.add_argument("--only", nargs="+", choices=["publish", "queue", "idle", "failover"])
+    parser.add_argument("--only", nargs="+", choices=["idle", "publish", "queue", "failover"])
     options = parser.parse_args()
     if not options.old.exists():
         parser.error(f"{options.old} does not exist")
     parts = {
+        "idle": partial(idle, seconds=options.idle_seconds),
         "publish": partial(publish, count=options.messages, queues=False),
         "queue": partial(publish, count=options.messages, queues=True),
-        "idle": partial(idle, seconds=options.idle_seconds),
         "failover": kill,
     }
     with ExitStack() as stack:
