@@ -185,7 +185,8 @@ async def tls_cluster(path: Path, nodes: int = 3, **changes: Any) -> AsyncIterat
         try:
             changes = {key: cluster.free_address() if value is ... else value for key, value in changes.items()}
             await cluster.start(*cluster.ports, **changes)
-            await until(lambda: all(one.node.meta.level == levels.NEWEST for one in cluster.drivers.values()))
+            nodes_started = [driver.node for driver in cluster.drivers.values()]
+            await until(lambda: all(group.level == levels.NEWEST for node in nodes_started for group in node.groups))
             yield cluster
         finally:
             await cluster.stop(*cluster.drivers, timeout_s=0.0)
