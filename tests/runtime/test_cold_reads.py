@@ -176,7 +176,7 @@ async def test_an_answer_that_fails_costs_no_other_its_own(reads: Reads, memory:
     assert [type(failure) for failure in failures] == [IndexError]
 
 
-async def test_what_follows_is_fetched_by_a_thread_before_it_is_wanted(
+async def test_a_miss_starts_read_ahead_in_a_thread(
     reads: Reads, memory: Memory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     loop = asyncio.get_running_loop()
@@ -186,33 +186,50 @@ async def test_what_follows_is_fetched_by_a_thread_before_it_is_wanted(
         assert threading.current_thread() is not threading.main_thread()
         assert advice == os.POSIX_FADV_WILLNEED
         number = int(Path(os.readlink(f"/proc/self/fd/{fd}")).stem, 16)
-        loop.call_soon_threadsafe(fetched.put_nowait, (number, offset))
+        if length == reads_module.AHEAD_BYTES:  # not a thread's own read
+            loop.call_soon_threadsafe(fetched.put_nowait, (number, offset))
 
     await read(reads, 0)
     monkeypatch.setattr(reads_module, "AHEAD_BYTES", SEGMENT_BYTES // 4)
     monkeypatch.setattr(os, "posix_fadvise", advise)
-    for offset in (10, 20, SEGMENT_BYTES // 4, SEGMENT_BYTES - 100):
+    await miss(reads, memory, 5)
+    for offset in (10, 20, SEGMENT_BYTES // 4, SEGMENT_BYTES // 2, SEGMENT_BYTES - 100):
         await read(reads, offset)
-    told = [await asyncio.wait_for(fetched.get(), 20) for _ in range(3)]
-    assert sorted(told) == [(1, SEGMENT_BYTES // 4), (1, SEGMENT_BYTES // 2), (2, 0)]
-    memory.answer = failing(errno.EAGAIN)
-    await read(reads, 30)
-    memory.answer = lambda length: length
+    requests = [await asyncio.wait_for(fetched.get(), 20) for _ in range(4)]
+    assert sorted(requests) == [*[(1, n * SEGMENT_BYTES // 4) for n in (1, 2, 3)], (2, 0)]
+    await miss(reads, memory, 30)
     await read(reads, 40)
-    async with asyncio.timeout(20):  # what was not in memory any more is fetched again
-        while await fetched.get() != (1, SEGMENT_BYTES // 4):
-            pass
+    assert await asyncio.wait_for(fetched.get(), 20) == (1, SEGMENT_BYTES // 4), "it may have been evicted too"
 
 
-async def test_a_cached_window_costs_no_thread_switch(
+async def miss(reads: Reads, memory: Memory, offset: int) -> None:
+    memory.answer = failing(errno.EAGAIN)
+    assert await read(reads, offset) == CONTENT[offset : offset + 10]
+    memory.answer = lambda length: length
+
+
+async def test_a_cached_window_ends_the_read_ahead(
     reads: Reads, memory: Memory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await read(reads, 0)
     monkeypatch.setattr(reads_module, "AHEAD_BYTES", SEGMENT_BYTES // 4)
+    await miss(reads, memory, 5)
     monkeypatch.setattr(reads, "_submit", lambda *_: pytest.fail("a thread was used"))
     memory.windows_cached = True
     assert reads.read_cached(Position(AT + 100), 50) == CONTENT[100:150]
-    assert (reads.reads, reads.bytes) == (2, 60)
+    assert (reads.reads, reads.bytes) == (3, 70)
+    memory.windows_cached = False
+    assert reads.read_cached(Position(AT + SEGMENT_BYTES // 4), 50) is not None
+
+
+async def test_cache_hits_do_not_fetch_the_evicted_data_between_them(
+    reads: Reads, memory: Memory, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(reads_module, "AHEAD_BYTES", SEGMENT_BYTES // 4)
+    await read(reads, 0)
+    monkeypatch.setattr(reads, "_submit", lambda *_: pytest.fail("a thread was used"))
+    for offset in range(0, SEGMENT_BYTES, SEGMENT_BYTES // 8):
+        assert await read(reads, offset) == CONTENT[offset : offset + 10]
 
 
 async def test_an_immediate_read_misses_if_the_file_is_unopened_uncached_truncated_or_freed(

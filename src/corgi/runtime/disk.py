@@ -29,6 +29,7 @@ from corgi.log.writer import BATCH_BYTES_MAX, CLOSE_AFTER_S, Journal, LogEnd, Wr
 from corgi.runtime import platform
 from corgi.runtime.client_limit import FILES_RETRY_S, NO_FILES
 from corgi.runtime.durable import UNFINISHED, make_folder, sync_folder
+from corgi.runtime.eviction import RUN_BYTES_MIN, Evictor
 from corgi.runtime.preparer import FillOptions, Preparer
 from corgi.runtime.reads import Done, Reads
 from corgi.runtime.segments import (
@@ -122,6 +123,7 @@ class DiskLog:
         self._journal: Journal | None = None
         self._syncer: Syncer | None = None
         self._reads = Reads(self._folder, self._options.segment_bytes, loop)
+        self._evictor = Evictor(self._folder, self._options.segment_bytes, self._reads.call)
         self._preparer = Preparer(
             self._folder,
             self._identity,
@@ -438,6 +440,8 @@ class DiskLog:
         self._journal.synced(batch)
         if news:
             self._on_synced(batch.late)
+        if batch.length >= RUN_BYTES_MIN:
+            self._evictor.synced(batch.records)
         self._prepare()
         self._schedule()
 

@@ -43,6 +43,9 @@ class CachedSegments:
             return None
         return data if found == length else None
 
+    def is_open(self, number: int) -> bool:
+        return number in self._files
+
     def open(self, number: int) -> None:
         """Open a segment that a thread has just read, so that the open does not block."""
         if not self.usable or number in self._files or number in self._freed:

@@ -1,9 +1,11 @@
 """Reads from the log files that never block the event loop.
 
 Data in the page cache is read on the loop, a bounded amount per iteration. Two threads read the rest, each with a
-bounded number of open files. Sequential reads trigger kernel read-ahead, because backlogs are read in write order.
-Results are delivered on the loop. Values are copied out of the page cache instead of being mapped or sent with
-sendfile, so the bytes that pass the checksum are the bytes that are sent (ADR 30).
+bounded number of open files. Results are delivered on the loop. Values are copied out of the page cache instead of
+being mapped or sent with sendfile, so the bytes that pass the checksum are the bytes that are sent (ADR 30).
+
+A cache miss starts read-ahead, because backlogs are read in write order. Hits alone do not: the gaps between cached
+values are what this node wrote as a follower, and was evicted on purpose (``runtime.eviction``).
 """
 
 from __future__ import annotations
@@ -31,7 +33,7 @@ THREADS = 2
 OPEN_MAX = 32  # open files per thread
 IDLE_S = 1.0  # an idle thread closes its files, because an open file keeps its space after deletion
 AHEAD_BYTES = 2 * MIB  # size of a read-ahead window
-AHEAD_WINDOWS = 1024  # windows remembered as already requested
+AHEAD_WINDOWS = 1024  # windows remembered as already checked
 TURN_BYTES = 1 * MIB  # read on the loop per iteration: about 0.3 ms
 TURN_READS = 64  # the same by count, since small reads have a fixed cost
 
@@ -57,7 +59,7 @@ class Reads:
         self._cached = CachedSegments(folder, self._freed)
         self._wanted: deque[tuple[Position, int, Done]] = deque()  # reads to try from the page cache
         self._reading_cached = False  # a pass over ``_wanted`` is running or scheduled
-        self._ahead: set[int] = set()  # windows for which read-ahead was requested
+        self._windows: dict[int, bool] = {}  # the windows that were checked, and whether each had to come from disk
         self.reads = 0
         self.bytes = 0
 
@@ -137,13 +139,19 @@ class Reads:
                 self._loop.call_soon(self._read_cached)
 
     def _from_cache(self, position: Position, length: int) -> bytearray | None:
-        data = self._cached.read(*divmod(position, self._segment_bytes), length)
-        window = position // AHEAD_BYTES + 1
-        if data is None:
-            self._ahead.discard(window)  # the next window may have been evicted too
-        elif window not in self._ahead:
-            self._fetch(window)
+        number, offset = divmod(position, self._segment_bytes)
+        data, window = self._cached.read(number, offset, length), position // AHEAD_BYTES
+        if data is None and self._cached.is_open(number):
+            self._remember(window, cold=True)
+            self._windows.pop(window + 1, None)  # the next window may have been evicted too
+        elif data is not None and self._windows.get(window) and window + 1 not in self._windows:
+            self._fetch(window + 1)
         return data
+
+    def _remember(self, window: int, *, cold: bool) -> None:
+        if len(self._windows) >= AHEAD_WINDOWS:
+            self._windows.clear()
+        self._windows[window] = cold
 
     def _read_in_thread(self, position: Position, length: int, done: Done) -> None:
         def read(result: bytes | CorgiError) -> None:
@@ -154,11 +162,10 @@ class Reads:
 
     def _fetch(self, window: int) -> None:
         """Request read-ahead of a window, unless its end is cached. The request may block, so a thread makes it."""
-        if len(self._ahead) >= AHEAD_WINDOWS:
-            self._ahead.clear()
-        self._ahead.add(window)
         number, offset = divmod(window * AHEAD_BYTES, self._segment_bytes)
-        if self._cached.read(number, offset + AHEAD_BYTES - 1, 1) is not None:
+        cold = self._cached.read(number, offset + AHEAD_BYTES - 1, 1) is None
+        self._remember(window, cold=cold)
+        if not cold:
             return
 
         def fetch(files: _Files) -> bytes:
