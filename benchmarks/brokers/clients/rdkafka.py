@@ -25,7 +25,10 @@ class Client:
             "log_level": 0,
         }
         self._administrator = AdminClient(self._common)
-        self._prompt = Producer({**self._common, "acks": "all", "enable.idempotence": True, "linger.ms": 0})
+        # A new producer waits about 500 ms before it asks for its producer id, so none starts during a measurement.
+        durable = {**self._common, "acks": "all", "enable.idempotence": True}
+        self._bulk = Producer({**durable, "linger.ms": 5, "delivery.report.only.error": True})
+        self._prompt = Producer({**durable, "linger.ms": 0})
         self._failed: list[KafkaError] = []
 
     @classmethod
@@ -44,9 +47,7 @@ class Client:
         return f"{broker.host}:{broker.port}"
 
     async def publish(self, topic: str, values: Sequence[bytes], until: float) -> int:
-        settings = {"acks": "all", "enable.idempotence": True, "linger.ms": 5, "delivery.report.only.error": True}
-        producer = Producer({**self._common, **settings})
-        count = 0
+        producer, count = self._bulk, 0
         while time.monotonic() < until:
             for value in values:
                 while True:
