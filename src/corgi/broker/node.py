@@ -81,7 +81,7 @@ from corgi.broker.storage.scrub import Scrubber
 from corgi.broker.storage.segment_rewriting import SegmentRewriter
 from corgi.broker.storage.snapshots import Snapshotter
 from corgi.broker.storage.values import Values
-from corgi.paxos.messages import PEER_VERSION, Accepted, Gossip, PeerMessage
+from corgi.paxos.messages import PEER_VERSION, Accept, Accepted, Gossip, PeerMessage
 from corgi.paxos.quorum import NOBODY, Members
 from corgi.paxos.replica import Replica
 from corgi.state.catalog import Catalog
@@ -425,8 +425,19 @@ class Node(NodeContext):
         if kind is not Gossip:
             self._heartbeats.active()
         news = self.detector.heard(peer)
-        self.dispatch.received(peer, message, payload)
-        return news or kind is not Accepted or self._vote_needs_flush()
+        routine = self.apply_queue.deferring = type(message) is Accept and self._only_votes(message)
+        try:
+            self.dispatch.received(peer, message, payload)
+        finally:
+            self.apply_queue.deferring = False
+        return news or not (routine or kind is Accepted) or self._vote_needs_flush()
+
+    def _only_votes(self, accept: Accept) -> bool:
+        """Return whether this node merely follows the group's known leader, and has no command of its own in it."""
+        if not META_GROUP < accept.group < len(self.groups):
+            return False
+        group = self.groups[accept.group]
+        return accept.ballot == group.replica.view.ballot and not len(group.proposals)
 
     def log_synced(self, records: Sequence[LogRecord]) -> bool:
         """Send the replies and count the votes of these records, which are durable along with all earlier ones.
@@ -450,7 +461,7 @@ class Node(NodeContext):
 
     def _vote_needs_flush(self) -> bool:
         """Return whether counting a vote has left any work. Most votes do not complete a majority, and leave none."""
-        waiting = self.applier.changed or self._later or self.apply_queue.waiting or self.flush_again
+        waiting = self.applier.changed or self._later or self.apply_queue.urgent or self.flush_again
         watching = self.backups.busy or self.snapshots.taking is not None or self.snapshots.due
         return bool(waiting or watching) or self._wake < self._deadline or self._heartbeats.at < self._deadline
 
@@ -553,6 +564,8 @@ class Node(NodeContext):
         """Propose or forward the waiting commands, apply chosen values, and send replies and deliveries."""
         self.turns_ended += 1
         self.flush_again = False
+        if self.apply_queue.deferred:
+            self.apply_queue.resume()
         if self.submitter.shared:
             self.submitter.close()
         for group in self.outgoing.in_turn(self.groups):
@@ -572,13 +585,16 @@ class Node(NodeContext):
         for call in later:
             call()
         if self.applier.changed:
-            applied, self.applier.changed = self.applier.changed, set()
-            if META_GROUP in applied:
-                self.roster.refresh()
-            for number in sorted(applied):
-                self.requests.applied(self.groups[number])
+            self._report_applied()
         self.requests.flush()
         self._maintenance_left = self.maintenance.flush()
+
+    def _report_applied(self) -> None:
+        applied, self.applier.changed = self.applier.changed, set()
+        if META_GROUP in applied:
+            self.roster.refresh()
+        for number in sorted(applied):
+            self.requests.applied(self.groups[number])
 
     def _send_remote_outcomes(self) -> None:
         """Send outcomes to the origins that do not host the group."""
@@ -590,7 +606,7 @@ class Node(NodeContext):
     @property
     def unflushed(self) -> bool:
         """Whether ``flush`` must be called again in the next iteration, because it has left or caused more work."""
-        return self.flush_again or self._maintenance_left or bool(self._later or self.apply_queue.waiting)
+        return self.flush_again or self._maintenance_left or self.apply_queue.urgent or bool(self._later)
 
     # -- for services and drivers --------------------------------------------------------------------------------------
 

@@ -71,11 +71,6 @@ class Replica:
         return self.view.ballot
 
     @property
-    def leader_heard_at(self) -> float:
-        """When the leader first acted as leader on its current link, in seconds, or minus infinity."""
-        return self.view.heard_at
-
-    @property
     def leadership_changes(self) -> int:
         return self.view.changes
 
@@ -361,6 +356,13 @@ class Replica:
 
         ``lives`` means that the sender leads in ``ballot`` or hears its leader.
         """
+        view, proposer = self.view, self.proposer
+        if ballot == view.ballot and prefix <= self.learner.prefix:  # the common case: nothing new
+            if proposer.tenure is not None:
+                return False
+            follows = view.heard_at > UNHEARD and proposer.candidate is None
+            if follows and (not lives or sender == view.leader or view.relay or self.host.linked(view.leader)):
+                return False
         if ballot_node(ballot) in self.members.bit or not ballot:
             return self._on_leader_heartbeat(sender, ballot, prefix, lives=lives)
         if prefix > self.prefix:
@@ -370,12 +372,6 @@ class Replica:
     def _on_leader_heartbeat(self, sender: NodeId, ballot: Ballot, prefix: Slot, *, lives: bool) -> bool:
         """Implement ``on_heartbeat_entry`` for a ballot that belongs to a member."""
         view, proposer = self.view, self.proposer
-        if ballot == view.ballot and prefix <= self.learner.prefix:  # the common case: nothing new
-            if proposer.tenure is not None:
-                return False
-            follows = view.heard_at > UNHEARD and proposer.candidate is None
-            if follows and (not lives or sender == view.leader or view.relay or self.host.linked(view.leader)):
-                return False
         proposer.saw(ballot)
         leader = ballot_node(ballot)
         if proposer.tenure is not None and ballot > proposer.tenure.ballot:  # a majority now refuses our Accepts
@@ -447,7 +443,7 @@ class Replica:
         follows = proposer.tenure is None and proposer.candidate is None
         if follows and self.takeover.at is None and view.route() == 0:
             self._leader_lost()
-        if self.learner.known > self.prefix and view.leader not in (0, self.me):
+        if self.learner.known > self.learner.prefix and view.leader not in (0, self.me):
             self.learner.note_chosen(view.relay or view.leader, self.learner.known)
 
     def _follow(self, ballot: Ballot) -> None:

@@ -1,8 +1,8 @@
 """A simulated computer (disk, clock, identity), and the successive processes that run a node on it.
 
 A process works in turns, like the iterations of an event loop. Events accumulate while a turn is due; then all are
-passed to the node, which is advanced and flushed once. A killed process receives and sends nothing more. A paused one
-finds the accumulated events when it resumes.
+passed to the node, which is advanced and flushed once if it needs that. A killed process receives and sends nothing
+more. A paused one finds the accumulated events when it resumes.
 """
 
 from __future__ import annotations
@@ -49,6 +49,7 @@ WAKE_AFTER_S = 0.000_07  # timers fire a little late, as real ones do
 INTERNAL_REBUILDS = "queue_state_rebuilds"  # a real node survives these errors, but they are still bugs
 RESTLESS_TURNS = 100  # consecutive turns that end with an expired deadline; in 60 seeds the most was 2
 WORKING_TURNS = 3_000  # the same with work left for the next turn, which is common with shrunken steps
+CHECKED_TURNS = 4  # of the turns that need no flush, one in this many is flushed to check that
 NOT_ARMED = float("inf")
 
 _KIND_NAMES = {kind: kind.name for kind in RecordKind}
@@ -315,10 +316,11 @@ class Process:
                 news |= self._handle(call, arguments)
             if late >= 0.0 and deadline is not None:
                 node.advance()
-            self._idle = not news
-            node.flush()
-            self._idle = False
-            deadline = self._deadline = node.next_deadline()
+            if news or not (self.turns % CHECKED_TURNS or node.apply_queue.deferred):
+                self._idle = not news
+                node.flush()
+                self._idle = False
+                deadline = self._deadline = node.next_deadline()
             self._armed_at = now
         except Exception:  # noqa: BLE001 - whatever a node raises is a finding
             self._failed()

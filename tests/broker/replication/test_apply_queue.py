@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from corgi.base.command import CommandKind, encode_command, encode_value
 from corgi.base.ids import GroupId, Slot
 from corgi.broker.replication import apply_queue as applying
 from corgi.broker.replication.apply_queue import ApplyQueue
@@ -92,3 +93,41 @@ def test_what_is_behind_a_value_that_cannot_be_read_is_left_alone() -> None:
     host.chosen(0, 2, 3)
     assert host.done == []
     assert not host.applying.waiting
+
+
+def test_deferred_values_wait_for_the_next_flush_without_requesting_one() -> None:
+    host = Host()
+    host.applying.deferring = True
+    host.chosen(0, 1, 2)
+    assert (host.done, host.applying.urgent) == ([], False)
+    assert host.turn() == [(0, 1), (0, 2)]
+    assert (host.applying.deferred, host.applying.urgent) == (0, False)
+
+
+def test_a_value_that_is_not_deferred_follows_the_deferred_ones_and_requests_a_flush() -> None:
+    host = Host()
+    host.applying.deferring = True
+    host.chosen(0, 1)
+    host.applying.deferring = False
+    host.chosen(0, 2)
+    assert (host.done, host.applying.urgent) == ([], True)
+    assert host.turn() == [(0, 1), (0, 2)]
+
+
+def test_too_many_deferred_values_request_flushes_until_all_are_applied() -> None:
+    host = Host()
+    host.applying.deferring = True
+    host.chosen(0, *range(1, applying.APPLY_DEFERRED_MAX + 1))
+    assert not host.applying.urgent
+    host.chosen(0, applying.APPLY_DEFERRED_MAX + 1)
+    while host.applying.urgent:
+        assert host.turn()
+    assert host.groups[0].machine.applied == applying.APPLY_DEFERRED_MAX + 1
+
+
+def test_a_replica_set_change_is_never_deferred() -> None:
+    host = Host()
+    host.applying.deferring = True
+    change = encode_value(0, [encode_command(CommandKind.RECONFIGURE, 1, 1, 0, b"")])
+    host.applying.chosen(GroupId(0), Slot(1), change)
+    assert host.done == [(0, 1)]

@@ -105,6 +105,7 @@ class FailureDetector:
         self.me = me
         self.clock = clock
         self.suspicion_s = suspicion_s
+        self.fresh_ms = 2000 * suspicion_s  # a leader whose last majority is older does not count as alive
         self.peers: dict[NodeId, PeerView] = {node: PeerView(suspicion_s) for node in members if node != me}
         self.neighbours = dict(self.peers)
         self.distant: frozenset[NodeId] = frozenset()
@@ -385,29 +386,24 @@ class FailureDetector:
         if lead.ballot > ballot or lead.quorum_age_ms < 0:
             return -1
         age_ms = lead.quorum_age_ms + int(max(0.0, self.clock.now() - view.heartbeat_at - view.pause_s) * 1000)
-        return age_ms if self.fresh(age_ms) else -1
+        return age_ms if age_ms < self.fresh_ms else -1
 
     def leader_age_of(self, replica: Replica) -> int:
         """Return ``leader_age_ms`` for the leader that ``replica`` follows."""
-        leads, heard_at = replica.tenure is not None, replica.leader_heard_at
+        leads, view = replica.proposer.tenure is not None, replica.view
         return self.leader_age_ms(
-            replica.group, replica.ballot, self_leads=leads, heard_at=heard_at, members=replica.members
+            replica.group, view.ballot, self_leads=leads, heard_at=view.heard_at, members=replica.members
         )
 
     def fresh(self, age_ms: int) -> bool:
         """Return whether a leader whose last majority is this old counts as alive. -1 means no leader."""
-        return 0 <= age_ms < 2000 * self.suspicion_s
+        return 0 <= age_ms < self.fresh_ms
 
     def reports_stale_quorum(self, leader: NodeId, group: GroupId, ballot: Ballot) -> bool:
         """Return whether the leader of ``ballot`` itself reports that its last majority is too old."""
         view = self.peers.get(leader)
         lead = view.leads.get(group) if view is not None and view.has_heartbeat else None
-        return (
-            lead is not None
-            and lead.ballot == ballot
-            and lead.quorum_age_ms >= 0
-            and not self.fresh(lead.quorum_age_ms)
-        )
+        return lead is not None and lead.ballot == ballot and lead.quorum_age_ms >= self.fresh_ms
 
     def doubt(self, leader: NodeId, group: GroupId, ballot: Ballot) -> tuple[str, str]:
         """Return why the leader of ``ballot`` is suspected, as a counter suffix and as text for the log."""
@@ -456,14 +452,21 @@ class FailureDetector:
         one is always trusted, however far apart their clocks are.
         """
         own_ms = self._own_clock_ms()
+        if self._clocks_agree(own_ms):
+            return True
         seen = [view for view in self.neighbours.values() if view.connected and view.has_heartbeat]
-        if all(abs(view.clock_ms - own_ms) <= CLOCK_SKEW_MS_MAX for view in seen):
-            return True  # the median is one of these clocks
         clocks = sorted((own_ms, *(view.clock_ms for view in seen)))
         median = clocks[len(clocks) // 2]
         others = [abs(view.clock_ms - median) for view in seen if not (view.memory_barred if memory else view.barred)]
         apart_ms = abs(median - own_ms)
         return apart_ms <= max(CLOCK_SKEW_MS_MAX, min(others, default=apart_ms))
+
+    def _clocks_agree(self, own_ms: int) -> bool:
+        """Return whether the neighbours' clocks are all close to ``own_ms``. Their median is then close too."""
+        for view in self.neighbours.values():
+            if view.connected and view.has_heartbeat and abs(view.clock_ms - own_ms) > CLOCK_SKEW_MS_MAX:
+                return False
+        return True
 
     def _own_clock_ms(self) -> int:
         return self.clock.wall_ms() - int(self.clock.now() * 1000)

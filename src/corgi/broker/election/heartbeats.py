@@ -8,7 +8,7 @@ Invariant: a heartbeat describes the node at the moment it is sent.
 
 from __future__ import annotations
 
-from collections.abc import Sized
+from collections.abc import Sequence, Sized
 
 from corgi.base.ids import NodeId, Slot, ballot_node
 from corgi.base.limits import ECHO_APART_S
@@ -81,7 +81,8 @@ class Heartbeats:
         asks = len(self._liveness) > 0
         lacking = tuple(self._backfill.lacking())
         targets = detector.heartbeat_targets()
-        led = all([detector.fresh(lead.quorum_age_ms) for lead in leads])  # noqa: C419 - faster than a generator
+        ages = [lead.quorum_age_ms for lead in leads] or [0]
+        led = detector.fresh(min(ages)) and detector.fresh(max(ages))
         self.at = now + self._pace.decide(now, targets.values(), here, healthy=led and not (unfit or lacking))
         number = detector.next_heartbeat(self._pace.pause_s)
         pace = (detector.idle, round(self._pace.pause_s * 1000))
@@ -106,18 +107,21 @@ class Heartbeats:
         if message.asks or (self._pace.pause_s and not message.idle):
             self.soon(ECHO_APART_S)
             news = True
-        for lead in message.leads:
-            if not 0 <= lead.group < len(self._ctx.groups):
+        return self._take_leads(peer, message.leads) or news
+
+    def _take_leads(self, peer: NodeId, leads: Sequence[Lead]) -> bool:
+        """Pass a heartbeat's entries to the replicas. Return whether any was news."""
+        groups, fresh_ms, news = self._ctx.groups, self._detector.fresh_ms, False
+        for lead in leads:
+            if not 0 <= lead.group < len(groups):
                 continue
-            group = self._ctx.groups[lead.group]
-            if group.proposals.queued:  # a leader that had lost its majority may be usable again
+            group = groups[lead.group]
+            if group.proposals.queue.waiting:  # a leader that had lost its majority may be usable again
                 news = True
             replica = group.replica
             if group.absent or (lead.learner and replica.acceptor.lazy):  # it may know slots that members gave up
                 continue
-            if replica.on_heartbeat_entry(
-                peer, lead.ballot, lead.prefix, lives=self._detector.fresh(lead.quorum_age_ms)
-            ):
+            if replica.on_heartbeat_entry(peer, lead.ballot, lead.prefix, lives=0 <= lead.quorum_age_ms < fresh_ms):
                 news = True
             if lead.quorum_age_ms < 0 and replica.leader == peer:
                 news = True

@@ -165,6 +165,8 @@ class Leadership:
         """Hand over the first group whose preferred leader is ready."""
         for group in self._local_groups.here:
             replica = group.replica
+            if replica.proposer.tenure is None:
+                continue
             preferred = self._roster.preferred(group)
             if preferred == self._ctx.options.node or not (replica.leading and replica.proposing):
                 continue

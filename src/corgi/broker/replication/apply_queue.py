@@ -1,9 +1,12 @@
-"""A limit on the apply work per event loop iteration.
+"""The timing of applies: a limit on the work per event loop iteration, and batching on followers.
 
 Chosen values are applied immediately until the iteration's budget is spent, and are queued after that. An expensive
 command, such as a deletion or a checkpoint of thousands of partitions, therefore does not block other groups: each
 iteration takes one value from each waiting group in turn. A leader proposes nothing in a group that has a backlog,
 which bounds its queue. On followers, APPLY_WAITING_BYTES bounds it.
+
+A follower also defers the values that nobody waits for, until its next flush. That comes with the next heartbeat at the
+latest. Its vote then does not wait for the previous value to be applied, and several applies share one flush.
 
 Invariant: the values of a group are applied in slot order, each exactly once.
 """
@@ -14,18 +17,28 @@ from collections import deque
 
 from corgi.base.command import Buffer
 from corgi.base.ids import GroupId, Slot
-from corgi.base.limits import APPLY_WAITING_BYTES
+from corgi.base.limits import APPLY_DEFERRED_MAX, APPLY_WAITING_BYTES
+from corgi.base.replica_sets import may_change_set
 from corgi.broker.context import NodeContext
 from corgi.broker.replication.applier import Applier
 
 
 class ApplyQueue:
-    """The values of all groups that are chosen but not yet applied."""
+    """The values of all groups that are chosen but not yet applied.
+
+    Attributes:
+        deferring: Set by the node while the values that become chosen may be deferred.
+        deferred: The number of values deferred since the last flush.
+        urgent: Whether the waiting values need a flush in this iteration.
+    """
 
     def __init__(self, ctx: NodeContext, applier: Applier) -> None:
         self._ctx = ctx
         self._applier = applier
         self.waiting: dict[GroupId, deque[tuple[Slot, Buffer]]] = {}
+        self.deferring = False
+        self.deferred = 0
+        self.urgent = False
         self._bytes = 0
         self._budget = float("inf")  # unlimited during the startup scan
 
@@ -34,14 +47,19 @@ class ApplyQueue:
 
     def chosen(self, group: GroupId, slot: Slot, value: Buffer) -> None:
         """Apply a group's next value now or soon. Values after an unreadable one are left to ``Replay``."""
+        defer = self.deferring and self.deferred < APPLY_DEFERRED_MAX and not may_change_set(value)
         waiting = self.waiting.get(group)
         if waiting is None:
             if self._ctx.groups[group].machine.applied + 1 != slot:
                 return
-            if self._budget > 0:
+            if self._budget > 0 and not defer:
                 self._apply(group, slot, value)
                 return
             waiting = self.waiting[group] = deque()
+        if defer:
+            self.deferred += 1
+        else:
+            self.urgent = True
         waiting.append((slot, value))
         self._bytes += len(value)
         while self._bytes > APPLY_WAITING_BYTES:
@@ -50,8 +68,15 @@ class ApplyQueue:
     def flush(self) -> None:
         """Renew the budget and apply queued values, at the end of an iteration or of the startup scan."""
         self._budget = self._ctx.options.apply_per_turn
+        if self.waiting or self.urgent:
+            self.resume()
+
+    def resume(self) -> None:
+        """Apply queued values with what is left of the budget."""
         while self.waiting and self._budget > 0:
             self._next()
+        self.deferred = 0
+        self.urgent = bool(self.waiting)
 
     def forget(self, group: GroupId) -> None:
         """Drop the queued values of a group that is being reset."""

@@ -225,13 +225,14 @@ class Administration(Service):
             self._reconciler.partitions_changed(group, opened)
             for topic in opened:
                 self._check_group(topic, group)
-        self._reconciler.drive(group, self._host.clock.now())
+        if self._reconciler.work:
+            self._reconciler.drive(group, self._host.clock.now())
 
     def leader_changed(self, group: PaxosGroup) -> None:
         self._reconciler.leader_changed(group)
 
     def next_deadline(self) -> float | None:
-        deadline = self._reconciler.next_deadline()
+        deadline = self._reconciler.next_deadline() if self._reconciler.work else None
         if self._asking:
             deadline = self._ask_at if deadline is None else min(deadline, self._ask_at)
         if self._rising:

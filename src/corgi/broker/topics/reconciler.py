@@ -43,7 +43,7 @@ class PartitionReconciler:
 
     def __init__(self, host: ServiceHost) -> None:
         self._host = host
-        self._work: dict[GroupId, _Work] = {}  # only groups with pending work
+        self.work: dict[GroupId, _Work] = {}  # only groups with pending work
 
     def topics_changed(self, topics: Iterable[TopicId]) -> None:
         """Schedule a check of topics that changed in `__meta`."""
@@ -63,7 +63,7 @@ class PartitionReconciler:
     def next_deadline(self) -> float | None:
         """Return when ``drive`` must be called next."""
         deadlines = []
-        for group, work in self._work.items():
+        for group, work in self.work.items():
             if self._host.groups[group].replica.leading:
                 if work.sweep_at is not None:
                     deadlines.append(work.sweep_at)
@@ -72,12 +72,12 @@ class PartitionReconciler:
         return min(deadlines, default=None)
 
     def drive_all(self, now: float) -> None:
-        for group in list(self._work):
+        for group in list(self.work):
             self.drive(self._host.groups[group], now)
 
     def drive(self, group: PaxosGroup, now: float) -> None:
         """Submit the due commands of one Paxos group."""
-        work = self._work.get(group.id)
+        work = self.work.get(group.id)
         if work is None:
             return
         if not group.replica.leading:
@@ -98,7 +98,7 @@ class PartitionReconciler:
             if topic not in work.busy:  # a busy topic is checked again when its outcome arrives
                 checked += self._reconcile(group, work, topic)
         if not (work.to_check or work.busy or work.sweep_at):
-            del self._work[group.id]
+            del self.work[group.id]
 
     def _reconcile(self, group: PaxosGroup, work: _Work, topic: TopicId) -> int:
         """Submit the next command for one topic, if it needs one. Return the number of partitions checked."""
@@ -134,9 +134,9 @@ class PartitionReconciler:
         self._host.submit(group.id, kind, body, done, timeout_s=SUBMIT_TIMEOUT_S, frees_space=True)
 
     def _of(self, group: PaxosGroup) -> _Work:
-        work = self._work.get(group.id)
+        work = self.work.get(group.id)
         if work is None:
-            work = self._work[group.id] = _Work()
+            work = self.work[group.id] = _Work()
         return work
 
     def _topics(self) -> Topics:

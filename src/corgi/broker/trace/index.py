@@ -27,7 +27,7 @@ from corgi.state.trace_notes import DetailedCheckpoint, HistoryRecord, TraceNote
 SEGMENT_POSTINGS = 8_192  # sorting them takes about a millisecond
 POSTINGS_MAX = 3_000_000  # of one node, 8 bytes each; older history is scanned instead
 FOLLOW_POSTINGS_MAX = 2_000  # in one event loop iteration: about 5 ms
-INLINE_POSTINGS_MAX = 200  # in the iteration that applies the records, which has other work to do
+INLINE_POSTINGS_MAX = 200  # in the iteration that runs the timers, which has other work to do
 CURSORS_MAX = 50_000  # whose previous checkpoint one builder remembers
 
 _POSITION_BITS = 16
@@ -270,7 +270,7 @@ class HistoryIndexes:
         return index
 
     def appended(self, group: GroupId, log: PartitionLog, budget: int) -> bool:
-        """Index some new records, and return whether more are left. It runs after every value that a group applies."""
+        """Index some new records, and return whether more are left."""
         index = self._by_group.get(group)
         if (
             index is None

@@ -65,6 +65,7 @@ class Traces(Service):
         self._in_flight = in_flight
         self._search_key = search_key
         self.indexes = HistoryIndexes(in_memory)
+        self._changed: dict[GroupId, PaxosGroup] = {}  # that have applied values since they were last indexed
         self._behind: set[GroupId] = set()  # whose history index continues in the next event loop iteration
         self._running = 0
         self._waiting: deque[Callable[[], None]] = deque()
@@ -76,7 +77,15 @@ class Traces(Service):
             t.RecordTrace: plain(self.record),
         }
 
-    def applied(self, group: PaxosGroup, budget: int = INLINE_POSTINGS_MAX) -> None:
+    def applied(self, group: PaxosGroup) -> None:
+        self._changed[group.id] = group
+
+    def advance(self, now: float) -> None:
+        """Index the new history records. This runs with the heartbeats, so that no reply waits for it."""
+        while self._changed:
+            self._index(self._changed.popitem()[1], INLINE_POSTINGS_MAX)
+
+    def _index(self, group: PaxosGroup, budget: int) -> None:
         history = log_in(group, CHECKPOINTS, int(group.id))
         if history is None:
             self.indexes.drop(group.id)
@@ -87,7 +96,7 @@ class Traces(Service):
     def _catch_up(self, group: PaxosGroup) -> None:
         budget = FOLLOW_POSTINGS_MAX // len(self._behind) + 1
         self._behind.remove(group.id)
-        self.applied(group, budget)
+        self._index(group, budget)
 
     def leader_changed(self, group: PaxosGroup) -> None:
         if not group.held:

@@ -1,0 +1,59 @@
+"""A follower votes without a flush, and applies the chosen values when somebody needs them or with its heartbeat."""
+
+from __future__ import annotations
+
+from corgi.base.command import CommandKind, encode_value
+from corgi.base.ids import GroupId, Slot
+from corgi.base.limits import HEARTBEAT_S
+from corgi.paxos.messages import Accept
+from memory_cluster import Cluster
+
+
+class Follower:
+    """A follower of one Paxos group in a cluster at rest. The test plays its leader."""
+
+    def __init__(self, group: int) -> None:
+        self.cluster = Cluster(groups=2)
+        self.cluster.run(1.0)
+        self.leader = self.cluster.leader(group)
+        self.node = next(node for member, node in self.cluster.nodes.items() if member != self.leader)
+        self.group = self.node.groups[group]
+        self.slot = self.group.replica.prefix
+        self.accept()  # ends the idle state, which needs a flush
+        self.node.advance()
+        self.node.flush()
+        self.node.next_deadline()
+
+    def accept(self) -> bool:
+        """Propose the next slot and commit the previous one. Return whether the follower requests a flush."""
+        commit, self.slot = self.slot, Slot(self.slot + 1)
+        message = Accept(self.group.id, self.group.replica.ballot, self.slot, commit)
+        return self.node.peer_message(self.leader, message, memoryview(encode_value(self.node.wall_ms(), [])))
+
+    @property
+    def unapplied(self) -> int:
+        return self.group.replica.prefix - self.group.machine.applied
+
+
+def test_votes_need_no_flush_and_the_next_heartbeat_applies_the_values() -> None:
+    follower = Follower(1)
+    assert [follower.accept() for _ in range(5)] == [False] * 5
+    assert follower.unapplied == 5
+    assert follower.node.next_deadline() <= follower.cluster.clock.time + HEARTBEAT_S
+    follower.node.flush()
+    assert follower.unapplied == 0
+    assert not follower.node.unflushed
+
+
+def test_a_follower_that_waits_for_its_own_command_applies_at_once() -> None:
+    follower = Follower(1)
+    follower.node.submit(GroupId(1), CommandKind.BARRIER, b"", lambda _: None, timeout_s=1.0)
+    follower.node.flush()
+    assert follower.accept()
+    assert follower.unapplied == 0
+
+
+def test_topic_metadata_is_applied_at_once() -> None:
+    follower = Follower(0)
+    assert follower.accept()
+    assert follower.unapplied == 0
