@@ -36,6 +36,18 @@ def test_a_deadline_that_nobody_clears_is_told_once(monkeypatch: pytest.MonkeyPa
     assert told[0].startswith("of ClassicGroups, ")
 
 
+def test_two_timers_that_start_with_the_same_past_deadline_are_not_reported(monkeypatch: pytest.MonkeyPatch) -> None:
+    due: list[float] = []
+    monkeypatch.setattr(ClassicGroups, "next_deadline", lambda _: due[0] if due else None)
+    monkeypatch.setattr(ClassicGroups, "advance", lambda *_: due.clear())
+    cluster = Cluster(groups=1)
+    for _ in range(2):
+        cluster.run(0.5)
+        due.append(0.0)
+        assert cluster.nodes[ONE].next_deadline() == 0.0
+    assert turns(cluster, 0.5) == ([], 0)
+
+
 def test_work_that_goes_on_from_turn_to_turn_is_no_overdue_deadline(monkeypatch: pytest.MonkeyPatch) -> None:
     clocks: list[Callable[[], float]] = []
     monkeypatch.setattr(ClassicGroups, "next_deadline", lambda _: clocks[0]() if clocks else None)

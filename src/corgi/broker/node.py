@@ -513,7 +513,7 @@ class Node(NodeContext):
         if request_deadline is not None and request_deadline < deadline:
             deadline = request_deadline
         if deadline < self._advanced_at:
-            self._overdue.check(deadline, self._advanced_at)
+            self._overdue.check(deadline, self._deadline, self._advanced_at)
         self._deadline = deadline
         return deadline
 

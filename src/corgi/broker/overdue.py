@@ -16,20 +16,20 @@ from corgi.broker.context import NodeContext
 class OverdueDeadlines:
     """Checks the deadlines that are earlier than the node's last ``advance``."""
 
-    __slots__ = ("_ctx", "_deadline", "_owner_of", "_seen_at")
+    __slots__ = ("_ctx", "_owner_of", "_seen_at")
 
     def __init__(self, ctx: NodeContext, owner_of: Callable[[float], str]) -> None:
         self._ctx = ctx
         self._owner_of = owner_of
-        self._deadline = float("-inf")
         self._seen_at = 0.0  # the time of the last ``advance`` when this deadline was first seen
 
-    def check(self, deadline: float, advanced_at: float) -> None:
-        """Check a next deadline that is before ``advanced_at``. A new one gets one more ``advance`` before it is
-        reported.
+    def check(self, deadline: float, previous: float, advanced_at: float) -> None:
+        """Check a next deadline that is before ``advanced_at``.
+
+        If it differs from the ``previous`` one, it gets one more ``advance`` before it is reported.
         """
-        if deadline != self._deadline:
-            self._deadline, self._seen_at = deadline, advanced_at
+        if deadline != previous:
+            self._seen_at = advanced_at
         elif advanced_at > self._seen_at:
             self._seen_at = float("inf")
             self._ctx.count("overdue_deadlines")
