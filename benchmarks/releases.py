@@ -29,7 +29,7 @@ from corgi.server.local import LocalCluster, LocalOptions
 VALUE = bytes(100)
 WARM_UP = 100  # publishes
 SETTLE_S = 1.5  # for background work to end before idle nodes are measured
-RETURN_S = 7.0  # for leadership to return to a restarted node
+RETURN_S = 7.0  # for leadership to return to a node that has restarted, or was the last to start
 
 Figures = dict[str, float]
 
@@ -116,6 +116,7 @@ def main() -> None:
         environment = {**os.environ, "PYTHONPATH": str(unpacked(options.old.resolve(), folder / "release"))}
         old = stack.enter_context(LocalCluster(LocalOptions(folder / "old", environment=environment)))
         new = stack.enter_context(LocalCluster(LocalOptions(folder / "new")))
+        time.sleep(RETURN_S)
         print(f"{'':<30} {'old':>8} {'new':>8}   new / old")
         for name in options.only or parts:
             compare(old, new, parts[name], options.rounds)

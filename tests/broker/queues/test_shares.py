@@ -259,3 +259,19 @@ def test_members_observe_priorities_expiry_and_pauses() -> None:
     assert (one.has, world.left()) == ({}, [0, 4])
     world.ask(ControlQueues(TOPIC, 0, "app", ControlChange(paused=False)))
     assert (one.ask(), one.has) == ("", {0: 1, 4: 1})
+
+
+def test_key_concurrency_gives_a_member_several_messages_of_a_key_and_their_locks_survive_a_failover() -> None:
+    world = World(queues="true")
+    world.publish(*[b"a"] * 8)
+    world.read_keys()
+    world.ask(ControlQueues(TOPIC, 0, "app", ControlChange(key_concurrency=3)))
+    one = Member(world, "one")
+    assert (one.ask(), one.has) == ("", {0: 1, 1: 1, 2: 1})
+    assert (one.ask({0: ACCEPT, 1: RELEASE, 2: ACCEPT}), one.has) == ("", {1: 2, 3: 1, 4: 1})
+    world.kill(world.leader())
+    world.run(2.0)
+    two = Member(world, "two")
+    assert two.ask() == ""
+    assert not two.has.keys() & one.has.keys()
+    assert world.left() == [1, 3, 4, 5, 6, 7]
