@@ -43,7 +43,7 @@ class KeyIndexes(Service):
 
     Attributes:
         when_dropped: Receive each index that must not be used any more.
-        when_ticked: Receive the time, every TICK_S while there is an index.
+        when_ticked: Receive the time, about every TICK_S while there is an index.
         when_appended: Receive each partition that has changed and is read by key.
     """
 
@@ -259,7 +259,8 @@ class KeyIndexes(Service):
         return True
 
     def next_deadline(self) -> float | None:
-        return self._due_at if self.indexers or self._paused or self._sleeping else None
+        """The ticks run with the heartbeats, so that they do not wake an idle node."""
+        return self._due_at if self._sleeping or (self._due_at != self._tick_at and self.indexers) else None
 
     def gauges(self) -> dict[str, float]:
         indexes = [indexer.index for indexer in self.indexers.values()]

@@ -48,7 +48,7 @@ Ended = Callable[[Partition, int, str], None]
 
 
 class LedPartitions(Service):
-    """Other services register callbacks in the ``when_`` lists. ``when_ticked`` is called every CHECK_S."""
+    """Other services register callbacks in the ``when_`` lists. ``when_ticked`` is called about every CHECK_S."""
 
     def __init__(
         self,
@@ -81,6 +81,7 @@ class LedPartitions(Service):
         self._unkeyed: dict[GroupId, dict[Partition, Offset]] = {}  # plain topics, and their ends when last applied
         self._paused: dict[tuple[TopicId, int], float] = {}
         self._check_at = 0.0
+        self._punctual = False  # a consumer group had a timer at the last check
         indexes.when_dropped.append(self._index_dropped)
 
     # -- partitions ---------------------------------------------------------------------------------------------------
@@ -305,10 +306,12 @@ class LedPartitions(Service):
         for ticked in self.when_ticked:
             ticked(now)
         ready = unpacked = 0
+        self._punctual = False
         for part in self.partitions.values():
             ready += sum([work.dispatch.ready_count for work in part.following])
             unpacked += sum([work.dispatch.unpacked for work in part.following])
             for work in list(part.timed):
+                self._punctual = True
                 self._check(work, now)
         capacity = self._shared.capacity
         capacity.packing = unpacked >= UNPACKED_QUEUES_MAX
@@ -342,7 +345,8 @@ class LedPartitions(Service):
             del work.part.timed[work]
 
     def next_deadline(self) -> float | None:
-        return self._check_at if self.partitions else None
+        """Without timers, the check runs with the heartbeats, so that it does not wake an idle node."""
+        return self._check_at if self._punctual and self.partitions else None
 
     def gauges(self) -> dict[str, float]:
         parts = self.partitions.values()
