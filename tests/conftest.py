@@ -1,7 +1,6 @@
-"""What all tests share: how hard hypothesis tries, which tests are long, and the fixtures that users get from
-`corgi.testing`.
+"""Shared test configuration: Hypothesis profiles, the `long` marker, and the public fixtures of `corgi.testing`.
 
-HYPOTHESIS_PROFILE chooses the effort: `quick` while writing, `default`, `ci`, and `deep` for a night.
+HYPOTHESIS_PROFILE selects the profile: `quick` during development, `default`, `ci`, or `deep` for overnight runs.
 """
 
 import gc
@@ -23,20 +22,21 @@ _PLACES = {name: place for place, name in enumerate(LONG)}
 
 settings.register_profile("quick", max_examples=20, deadline=None)
 settings.register_profile("default", max_examples=100, deadline=None)
-# A shared machine may pause for long, so time says nothing about health there.
-# A failure prints how to repeat it.
+# A shared machine may pause for a long time, so the timing health check is disabled in CI. A failing test prints how to
+# reproduce the failure.
 settings.register_profile(
     "ci", max_examples=100, deadline=None, print_blob=True, suppress_health_check=[HealthCheck.too_slow]
 )
 settings.register_profile("deep", parent=settings.get_profile("ci"), max_examples=5_000)
 settings.load_profile(PROFILE)
 
-# A shell that starts the tests in the background lets SIGINT be ignored, also by the commands that they interrupt.
+# A shell ignores SIGINT in background jobs. The commands that the tests interrupt would inherit that, so restore the
+# default handler.
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
 
-# Nodes, commands and clients are processes. Where the environment forbids to keep what is compiled, as images of
-# containers often do, each of them would compile Corgi anew: half a second before it begins.
+# Nodes, commands and clients run as subprocesses. If the environment disables bytecode caching, as container images
+# often do, each of them would recompile Corgi, which adds half a second to its startup.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 sys.dont_write_bytecode = False
 
@@ -47,7 +47,7 @@ def pytest_collection() -> None:
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
-    """Do not even import the long modules if they are deselected."""
+    """Skip importing the long test modules if they are deselected."""
     return True if config.option.markexpr == "not long" and collection_path.stem in _PLACES else None
 
 
@@ -56,13 +56,13 @@ def pytest_itemcollected(item: pytest.Item) -> None:
         item.add_marker("long")
 
 
-@pytest.hookimpl(trylast=True)  # behind the shuffling
+@pytest.hookimpl(trylast=True)  # runs after the tests are shuffled
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     items.sort(key=lambda item: _PLACES.get(item.path.stem, len(LONG)))
 
 
 def pytest_collection_finish() -> None:
-    """All modules and tests stay until the end: the collector of garbage need not walk through them again and again."""
+    """Freeze the modules and tests, which live until exit, so that the garbage collector does not rescan them."""
     gc.freeze()
     gc.set_threshold(YOUNG_OBJECTS)
     gc.enable()

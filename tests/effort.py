@@ -1,4 +1,4 @@
-"""How many random cases a test tries: few in `make check`, and all in `make test`."""
+"""The number of random cases per test: reduced in `make check`, full in `make test`."""
 
 import os
 

@@ -1,4 +1,4 @@
-"""A member of a consumer group at the level of messages, over a real connection: it beats, holds, commits."""
+"""A protocol-level consumer group member that sends heartbeats and commits over a real connection."""
 
 from __future__ import annotations
 
@@ -17,8 +17,10 @@ BEAT_S = 0.05
 
 
 class GroupMember:
-    """Lets go at once of what it is no longer shown. ``held``: what it was shown last; ``taken`` counts what it got
-    that it had not held before."""
+    """A member that releases a unit as soon as it leaves its assignment.
+
+    ``held`` is the latest assignment. ``taken`` counts the units that were newly assigned to the member.
+    """
 
     def __init__(self, mq: corgi.Corgi, group: str, name: str, *topics: str, slices: int = 1) -> None:
         self.mq = mq
@@ -37,7 +39,7 @@ class GroupMember:
         return answer
 
     async def beat(self, *, leave: bool = False) -> None:
-        """Raises CorgiError "unknown-member" …"""
+        """Send a heartbeat and adopt the assignment. Raise CorgiError for a permanent error ("unknown-member")."""
         owned = tuple((*unit, one.owner_epoch) for unit, one in self.held.items())
         message = g.GroupHeartbeat(
             self.group, self.name, self.epoch, self.topics, slices=self.slices, owned=owned, leave=leave
@@ -59,7 +61,7 @@ class GroupMember:
             self.held = given
 
     async def until(self, condition: Callable[[], bool], *others: GroupMember) -> None:
-        """Beat, and have others beat, until something is so."""
+        """Send heartbeats for this member and ``others`` until ``condition`` holds."""
         async with asyncio.timeout(30):
             while not condition():
                 for member in (self, *others):
@@ -67,7 +69,7 @@ class GroupMember:
                 await asyncio.sleep(BEAT_S)
 
     async def commit(self, unit: g.Unit, offset: int) -> str:
-        """The code of the error, "" if it was done."""
+        """Commit an offset. Return the error code, or "" on success."""
         entry = g.CommitEntry(*unit, self.held[unit].owner_epoch, -1, Offset(offset))
 
         def judge(answer: WireMessage) -> CorgiError | None:

@@ -1,6 +1,7 @@
-"""What there can be much of in a cluster, and what is done with it: each step tells its name, and what it does.
+"""Large-scale workloads for a single node. Each workload yields its steps as (name, action) pairs.
 
-``size``: of topics, partitions, consumer groups and tenths of producers. Ten times the usual is 10,000.
+``size`` is the number of topics, partitions or consumer groups, or a tenth of the number of producers. A size of 10,000
+is ten times a typical cluster.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ from whole_node import Client, KafkaClient, WholeNode
 
 DAY_S = 86_400.0
 PATIENCE_MS = 600_000
-UNITS_MAX = 5_000  # of one group of Corgi's own consumers
+UNITS_MAX = 5_000  # per native consumer group
 PER_PRODUCE = 500
 
 Steps = Iterator[tuple[str, Callable[[], Any]]]
@@ -81,7 +82,7 @@ def partitions(node: WholeNode, size: int) -> Steps:
 
 
 def groups(node: WholeNode, size: int) -> Steps:
-    """One of Corgi's own consumers and one of Kafka's on all partitions, then one for each partition."""
+    """Run one native and one Kafka consumer group on all partitions, then one group per partition."""
     units = min(size, UNITS_MAX)
     node.call(m.CreateTopic("units", units, timeout_ms=PATIENCE_MS))
     node.call(m.CreateTopic("large", size, timeout_ms=PATIENCE_MS))
@@ -152,7 +153,7 @@ def _id(node: WholeNode, name: str) -> Any:
 
 
 def _fill(node: WholeNode, topic: Any, count: int, first_producer: int = -1) -> None:
-    """A batch to each partition, or one of each producer to the first."""
+    """Produce one batch to each partition or, with ``first_producer``, one batch per producer to partition 0."""
     for first in range(0, count, PER_PRODUCE):
         numbers = range(first, min(first + PER_PRODUCE, count))
         records = [(None, b"x" * 100, (), node.clock.wall_ms())]
@@ -168,14 +169,14 @@ def _fill(node: WholeNode, topic: Any, count: int, first_producer: int = -1) -> 
 
 
 def _snapshots(node: WholeNode) -> None:
-    """Of all groups."""
+    """Trigger a snapshot of every Paxos group and wait for all of them."""
     before = node.node.counters.get("snapshots", 0)
     node.wal.fill(3)
     node.until(lambda: node.node.counters.get("snapshots", 0) >= before + len(node.node.groups))
 
 
 def _kafka_group(kafka: KafkaClient, size: int) -> None:
-    """One member of Kafka's joins, assigns itself everything and commits."""
+    """Join as a single Kafka member, assign all partitions to that member, and commit."""
     subscription = consumer_protocol.encode_subscription(["large"])
     protocols = (join_group.Protocol("range", subscription),)
     join = join_group.Request("kafka", 10_000, 30_000, "", None, "consumer", protocols)

@@ -1,7 +1,7 @@
-"""Modules of tests that start nodes or simulate whole clusters.
+"""The test modules that start nodes or simulate whole clusters.
 
-They begin before all others, those with the longest tests first, so that no worker is busy long after the others.
-`make check` leaves them out.
+They run before all others, those with the longest tests first, so that the pytest workers finish at about the same
+time. `make check` skips them.
 """
 
 LONG = (

@@ -1,4 +1,4 @@
-"""A small cluster in memory for protocol tests: FIFO links, virtual time, disks that sync when told or at once."""
+"""A small in-memory cluster for protocol tests: FIFO links, virtual time, and disks that sync at once or on demand."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ class TestClock:
 
 
 class WrongClock(TestClock):
-    """A node's own clock, which is wrong by so much and goes as the others do."""
+    """A node's clock that runs at the shared rate, with its wall time offset by ``wrong_ms``."""
 
     def __init__(self, clock: TestClock, wrong_ms: int) -> None:
         self._clock = clock
@@ -50,7 +50,7 @@ class WrongClock(TestClock):
 
 
 class MemoryWal:
-    """Keeps records; ``held`` stops syncing."""
+    """An in-memory write-ahead log. Setting ``held`` suspends syncing."""
 
     def __init__(self) -> None:
         self.node: Node | None = None
@@ -76,7 +76,7 @@ class MemoryWal:
         read_each(self.read, places, done)
 
     def repair(self, position: Position, payload: bytes, done: Callable[[CorgiError | None], None]) -> None:
-        named = self.bytes.get(position) == payload  # nothing is damaged here: what is there is what the header names
+        named = self.bytes.get(position) == payload  # nothing is corrupt here, so the stored bytes are the reference
         done(None if named else CorgiError("record-damaged"))
 
     def unsynced_age(self) -> float:
@@ -126,7 +126,10 @@ class Link:
 
 
 class Cluster:
-    """``cut`` holds ordered pairs whose messages are dropped; ``dead`` nodes neither run nor receive."""
+    """A cluster of in-memory nodes.
+
+    ``cut`` holds the (sender, receiver) pairs whose messages are dropped. ``dead`` nodes neither run nor receive.
+    """
 
     def __init__(
         self,
@@ -140,19 +143,19 @@ class Cluster:
         founders: int = 0,
         retention_interval_s: float = 1.0,
     ) -> None:
-        """``retention_interval_s``: of `__events`, where tests store messages, nothing is kept for longer."""
+        """Start the nodes. Messages that tests store in `__events` are kept for at most ``retention_interval_s``."""
         self.clock = TestClock()
         self.wrong_ms = wrong_ms or {}
-        self.versions = dict(versions or {})  # of nodes that run an older release, as their peers see them
-        self.levels: dict[NodeId, tuple[Level, frozenset[NodeId]]] = {}  # the feature level that a folder tells
+        self.versions = dict(versions or {})  # the versions that nodes on an older release present to their peers
+        self.levels: dict[NodeId, tuple[Level, frozenset[NodeId]]] = {}  # the feature level in each data folder
         self.rise_after_s = rise_after_s
         self.members = tuple(NodeId(n) for n in range(1, nodes + 1))
         self.founders = self.members[:founders]
         self.retention_interval_s = retention_interval_s
         self.group_count = groups
         self.memory_groups = memory_groups
-        self.accepting: set[NodeId] = set()  # who is started with the loss of votes in memory groups accepted
-        self.memory_lost: dict[NodeId, str] = {}  # the loss of power that a folder tells
+        self.accepting: set[NodeId] = set()  # nodes started with accept_lost_memory
+        self.memory_lost: dict[NodeId, str] = {}  # the power loss recorded in each data folder
         self.random = random.Random(seed)
         self.nodes: dict[NodeId, Node] = {}
         self.wals: dict[NodeId, MemoryWal] = {}
@@ -237,7 +240,7 @@ class Cluster:
         self.nodes[b].peer_connected(a, self.incarnations[a], version)
 
     def partition(self, a: NodeId, b: NodeId) -> None:
-        """Break the link between two nodes, both ways."""
+        """Break the link between two nodes in both directions."""
         self.cut |= {(a, b), (b, a)}
         self.links -= {(a, b), (b, a)}
         self.posted = deque(p for p in self.posted if {p[0], p[1]} != {a, b})
@@ -249,7 +252,7 @@ class Cluster:
         self.connect(a, b)
 
     def settle(self) -> None:
-        """Deliver messages and sync disks until nothing moves, without time passing."""
+        """Deliver messages and sync disks until the cluster is idle, without advancing time."""
         for _ in range(10_000):
             moved = False
             while self.posted:
@@ -291,11 +294,11 @@ class Cluster:
 
     def leader(self, group: int = 0) -> NodeId:
         leaders = [m for m, n in self.nodes.items() if n.groups[group].replica.leading]
-        assert leaders, "nobody leads"
+        assert leaders, "the group has no leader"
         return max(leaders, key=lambda m: self.nodes[m].groups[group].replica.ballot)
 
     def submit(self, member: NodeId, batch: bytes, group: int = 0, topic: int = 5) -> list[Outcome]:
-        """Append to a system partition; the returned list fills when the outcome is known."""
+        """Append a batch to a system partition. Return a list that receives the outcome once it is known."""
         out: list[Outcome] = []
         body = encode_data([(topic, group, batch)])  # type: ignore[list-item]
         self.nodes[member].submit(GroupId(group), CommandKind.DATA, body, out.append, timeout_s=30.0)

@@ -1,4 +1,4 @@
-"""One node for tests of requests: real state machines, no consensus; time and what is in memory are the test's."""
+"""A single node for request tests: real state machines, no consensus. The test controls time and the value cache."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ ALL = 2**20
 
 
 class Client:
-    """A connection that remembers what it was told. ``backlog`` is what it pretends not to have read."""
+    """A connection that records replies and pushes. ``backlog`` simulates output that the client has not read."""
 
     def __init__(self, node: OneNode) -> None:
         self.node = node
@@ -74,13 +74,13 @@ class Client:
         self.holds.append("resume")
 
     def ask(self, message: Message, payload: bytes = b"") -> int:
-        """Send a request; its correlation."""
+        """Send a request and return its correlation ID."""
         self.correlation += 1
         self.node.requests.received(self, self.correlation, message, memoryview(payload))
         return self.correlation
 
     def answer(self, correlation: int) -> Any:
-        """The one answer to a request."""
+        """Return the reply to a request, asserting that there is exactly one."""
         answers = self.replies.get(correlation, [])
         assert len(answers) == 1, f"{len(answers)} answers to {correlation}"
         return answers[0][0]
@@ -89,7 +89,7 @@ class Client:
         return self.replies[correlation][0][1]
 
     def call(self, message: Message, payload: bytes = b"") -> Any:
-        """Send a request and run turns until it is answered."""
+        """Send a request, run the node until it is idle, and return the reply."""
         correlation = self.ask(message, payload)
         self.node.turns()
         return self.answer(correlation)
@@ -99,13 +99,13 @@ class Client:
         self.node.requests.session_closed(self)
 
     def take(self, kind: type) -> list[Any]:
-        """Pushed messages of a kind; they are forgotten."""
+        """Remove and return the pushed messages of one type."""
         found = [message for message, _ in self.pushes if isinstance(message, kind)]
         self.pushes = [push for push in self.pushes if not isinstance(push[0], kind)]
         return found
 
     def delivered(self, subscription: int) -> list[Record]:
-        """All records pushed to a subscription."""
+        """Return all records pushed to a subscription."""
         records: list[Record] = []
         for message, payload in self.pushes:
             if isinstance(message, m.Deliver) and message.subscription == subscription:
@@ -115,7 +115,7 @@ class Client:
 
 
 class Replica:
-    """What requests see of consensus."""
+    """A stub of the consensus state that request handlers read."""
 
     def __init__(self, node: NodeId, replicas: tuple[NodeId, ...]) -> None:
         self.leader = node
@@ -136,7 +136,7 @@ START_S = 100.0
 
 
 class HeldGroup(SimpleNamespace):
-    """A Paxos group that lies on this node."""
+    """A Paxos group that is hosted on this node."""
 
     held = True
     level = property(lambda self: self.machine.level)
@@ -144,7 +144,7 @@ class HeldGroup(SimpleNamespace):
 
 
 class OneNode:
-    """A node whose commands are applied when ``turn`` says so."""
+    """A node that applies submitted commands only when ``turn`` is called."""
 
     def __init__(self, groups: int = 4, node: int = 1, members: tuple[int, ...] = (1, 2, 3)) -> None:
         self.options = NodeOptions(
@@ -208,7 +208,7 @@ class OneNode:
             self.requests.leader_changed(group)
         self.wait(1.0)
 
-    # ---- the node's surface
+    # ---- the Node interface
 
     def linked(self, peer: NodeId) -> bool:
         return self.detector.linked(peer)
@@ -223,7 +223,7 @@ class OneNode:
         self.counters[name] = self.counters.get(name, 0) + by
 
     def heartbeat_soon(self, apart_s: float = 0.0) -> None:
-        """Nobody hears of it."""
+        """Do nothing: no peer receives heartbeats."""
 
     def status(self) -> StatusReply:
         return status_reply(self, self.time - START_S, self.requests.counters())  # type: ignore[arg-type]
@@ -232,10 +232,10 @@ class OneNode:
         require(active, self.recorded_level, needed, feature)
 
     def note(self, name: str, group: GroupId, detail: str = "") -> None:
-        """What happened is of no interest here."""
+        """Discard the event."""
 
     def send(self, peer: NodeId, message: PeerMessage, payload: Buffer = b"") -> None:
-        """To another node."""
+        """Record a message to a peer in ``sent``."""
         self.sent.append((peer, message, bytes(payload)))
 
     def peer_status(self) -> list[tuple[NodeId, bool, float, float]]:
@@ -251,7 +251,7 @@ class OneNode:
         *,
         timeout_s: float,
     ) -> None:
-        """Each in a command of its own."""
+        """Submit the batch as a separate command."""
         body = encode_append(topic, partition, batch)
         self.submit(group, CommandKind.DATA, body, lambda outcome: receiver.appended(outcome, 0), timeout_s=timeout_s)
 
@@ -285,7 +285,7 @@ class OneNode:
             return None
         return self.slots[group, slot]
 
-    # ---- what a test does
+    # ---- test controls
 
     def client(self) -> Client:
         return Client(self)
@@ -295,7 +295,7 @@ class OneNode:
         return encode_command(kind, self.origin, self.counter, 0, body)
 
     def apply(self, group: Any, commands: Sequence[bytes]) -> list[Outcome]:
-        """One value with these commands is chosen and applied."""
+        """Choose and apply one value that contains these commands."""
         value = encode_value(self.wall_ms(), commands)
         slot = Slot(group.machine.applied + 1)
         self.slots[group.id, slot] = value
@@ -303,7 +303,7 @@ class OneNode:
         return group.machine.apply(slot, value)
 
     def turn(self) -> None:
-        """What was submitted is applied, one value per group; then the turn ends."""
+        """Run one event loop iteration: apply the submitted commands, one value per group, then finish it."""
         self.turns_ended += 1
         submitted, self.submitted = self.submitted, []
         by_group: dict[int, list[tuple[bytes, Callable[[Outcome], None]]]] = {}
@@ -326,7 +326,7 @@ class OneNode:
         self.requests.flush()
 
     def turns(self, most: int = 200) -> None:
-        """Run turns until nothing is left to do now."""
+        """Run event loop iterations until the node is idle."""
         for _ in range(most):
             self.turn()
             deadline = self.requests.next_deadline()
@@ -335,7 +335,7 @@ class OneNode:
         raise AssertionError("the node does not come to rest")
 
     def wait(self, seconds: float) -> None:
-        """Time passes."""
+        """Advance time and run the node until it is idle."""
         self.time += seconds
         self.turns()
 
@@ -362,11 +362,11 @@ class OneNode:
         assert reply.results[0][0] == 0, reply
 
     def chill(self) -> None:
-        """Everything stored so far has left memory."""
+        """Evict all stored values from memory, so that reading them needs the disk."""
         self.cold |= set(self.slots)
 
     def thaw(self, count: int = 1, *, last: bool = False) -> None:
-        """The disk answers ``count`` reads, the oldest first unless ``last``."""
+        """Complete ``count`` disk reads, oldest first, or newest first if ``last`` is set."""
         for _ in range(count):
             key, done = self.reads.pop(-1 if last else 0)
             done(self.slots[key])
@@ -378,7 +378,7 @@ def a_batch(*values: bytes, **fields: Any) -> bytes:
 
 
 def produce_of(acks: int, *entries: tuple[TopicId, int, bytes], timeout_ms: int = 1000) -> tuple[m.Produce, bytes]:
-    """The message and payload of a produce request."""
+    """Return the message and payload of a produce request."""
     message = m.Produce(
         acks, timeout_ms, tuple([(topic, partition, len(batch)) for topic, partition, batch in entries])
     )

@@ -1,4 +1,7 @@
-"""Run ``corgi`` as another release: ``python -m release_node SOURCE ARGUMENTS…``, with the folder of its package."""
+"""Run another release of ``corgi``: ``python -m release_node SOURCE ARGUMENTS…``.
+
+SOURCE is the folder that contains that release's package.
+"""
 
 import sys
 

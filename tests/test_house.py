@@ -1,7 +1,7 @@
-"""Rules of the house that no linter checks.
+"""Project conventions that no linter checks.
 
-Each rule is a function from a file's text to complaints; it is tried on a text that breaks it, and on
-the tree.
+Each rule is a function that takes a file's text and yields violations. It is tested on a text that breaks the rule, and
+then run on the repository.
 """
 
 import ast
@@ -22,7 +22,7 @@ from long_tests import LONG
 ROOT = Path(__file__).resolve().parent.parent
 SOURCE = ROOT / "src" / "corgi"
 
-# Spelled in pieces, because this file is held to the rule as well.
+# The names are split because the rule also applies to this file.
 REGISTRY_HOSTS = [
     "py" + "pi.org",
     "python" + "hosted.org",
@@ -35,7 +35,7 @@ REGISTRY_HOSTS = [
 NAMES_A_REGISTRY = re.compile("|".join(map(re.escape, REGISTRY_HOSTS)), re.IGNORECASE)
 NAMES_A_MACHINE = re.compile(r"(?<![\w.~/<>-])/(?:work|root|home/\w[\w.-]*)(?![\w.-])")
 
-# Cheap filters, which spare most files the parser and the slow patterns.
+# Cheap prefilters, so that most files need neither the parser nor the slow patterns.
 MACHINE_FOLDERS = ["/" + name for name in ("work", "root", "home/")]
 DOCUMENTED = re.compile(r'r?"""\w')
 MAY_SLEEP = re.compile(r"time\.sleep|from time ")
@@ -43,7 +43,7 @@ MAY_NAME_A_TEST_MODULE = re.compile(r"test_(?<!def test_)(?<!\wtest_)")
 
 
 def complaints_about_module(text: str) -> Iterator[str]:
-    """A module says what it is for."""
+    """Check that a module has a docstring."""
     if DOCUMENTED.match(text):
         return
     try:
@@ -56,7 +56,7 @@ def complaints_about_module(text: str) -> Iterator[str]:
 
 
 def complaints_about_test(text: str) -> Iterator[str]:
-    """A test waits for an event, not for a while."""
+    """Check that a test does not call ``time.sleep``. Tests wait for events instead."""
     if not MAY_SLEEP.search(text):
         return
     try:
@@ -73,7 +73,7 @@ def complaints_about_test(text: str) -> Iterator[str]:
 
 
 def complaints_about_imports(text: str) -> Iterator[str]:
-    """Shared helpers live in support modules: nothing imports a test module."""
+    """Check that no test module is imported. Shared helpers belong in support modules."""
     if not MAY_NAME_A_TEST_MODULE.search(text):
         return
     for node in ast.walk(ast.parse(text)):
@@ -85,7 +85,7 @@ def complaints_about_imports(text: str) -> Iterator[str]:
 
 
 def complaints_about_text(text: str) -> Iterator[str]:
-    """No file knows the machine or the registry of the one who wrote it."""
+    """Check that a file names no package registry and no machine-specific path."""
     lower = text.lower()
     if not any(part in lower for part in (*REGISTRY_HOSTS, *MACHINE_FOLDERS)):
         return
@@ -101,7 +101,7 @@ NAMES_A_MODULE = re.compile(r"`(?:corgi[./])?([a-z]+(?:[./][a-z_]+)+)`")
 
 
 def complaints_about_names(text: str) -> Iterator[str]:
-    """A name with its package (`paxos/replica`, `corgi.sim.run`) is that of a module that there is, or in one."""
+    """Check that each qualified name (`paxos/replica`, `corgi.sim.run`) refers to an existing module or is in one."""
     for name in NAMES_A_MODULE.findall(text):
         parts = re.split(r"[./]", name)
         if parts[-1] in FILE_TYPES or not (SOURCE / parts[0]).is_dir():
@@ -112,11 +112,11 @@ def complaints_about_names(text: str) -> Iterator[str]:
 
 
 REPLICA_PACKAGES = ("replication", "election", "storage", "recovery", "membership", "backup")
-LED = ("term.group", "part.group", "partition.group")  # of a coordinator's term, and of a queue's partition
+LED = ("term.group", "part.group", "partition.group")  # groups that this node is known to lead
 
 
 def complaints_about_reaching(text: str) -> Iterator[str]:
-    """Who takes a Paxos group by its number and reads its state leads it, or looks whether it lies on this node."""
+    """Check that a function that reads a Paxos group's state by number leads the group or checks that it is local."""
     for function in ast.walk(ast.parse(text)):
         if isinstance(function, ast.FunctionDef):
             code = ast.unparse(function)
@@ -126,7 +126,7 @@ def complaints_about_reaching(text: str) -> Iterator[str]:
 
 
 def complaints_about_pins(text: str) -> Iterator[str]:
-    """Every requirement has one version and at least one hash, and no line says where to get it."""
+    """Check that every requirement has an exact version and at least one hash, and that no line names an index."""
     for entry in re.sub(r"\\\n", " ", text).splitlines():
         line = entry.strip()
         if not line or line.startswith("#"):
@@ -138,7 +138,7 @@ def complaints_about_pins(text: str) -> Iterator[str]:
 
 
 def committed_files() -> list[Path]:
-    """The files that git knows; the whole tree in an unpacked release, which has no git."""
+    """Return the files tracked by git, or all files in an unpacked release, which is not a git repository."""
     if not (ROOT / ".git").exists():
         return [path for path in ROOT.rglob("*") if path.is_file() and ".venv" not in path.parts]
     listing = subprocess.run(["git", "ls-files", "-z"], cwd=ROOT, capture_output=True, check=True, text=True)
@@ -146,7 +146,7 @@ def committed_files() -> list[Path]:
 
 
 def text_of(path: Path) -> str:
-    """The text of a file, or nothing when it holds no text."""
+    """Return the text of a file, or "" if the file is binary or missing."""
     try:
         return path.read_text(encoding="utf-8")
     except (UnicodeDecodeError, FileNotFoundError):
@@ -304,7 +304,7 @@ def test_every_decision_is_in_the_index() -> None:
 
 
 def test_test_modules_have_names_of_their_own() -> None:
-    """pytest imports them by their names alone: two of one name cannot be collected together."""
+    """pytest imports test modules by base name, so it cannot collect two with the same name."""
     counts = Counter(path.name for path in (ROOT / "tests").rglob("test_*.py"))
     assert [name for name, count in counts.items() if count > 1] == []
 

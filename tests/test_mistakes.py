@@ -1,4 +1,4 @@
-"""The mistakes by which `make check` is tried can still be made: their lines are where they were."""
+"""The mutations that test `make check` still apply: the source lines that they replace still exist."""
 
 import ast
 
@@ -15,7 +15,7 @@ def test_a_mistake_can_be_made(mistake: Mistake) -> None:
     assert ast.dump(ast.parse(broken)) != ast.dump(ast.parse(sound))
     where = ROOT / mistake.noticed_by
     assert where.exists()
-    assert where.stem not in LONG, "`make check` does not run it"
+    assert where.stem not in LONG, "`make check` does not run the test that catches this mutation"
 
 
 def test_a_line_that_is_gone_or_not_alone_is_told() -> None:

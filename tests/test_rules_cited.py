@@ -1,4 +1,4 @@
-"""Whoever cites a rule of consensus says its title, so that a number cannot name another rule."""
+"""Every citation of a consensus rule includes the rule's title, so that a stale number cannot refer to another rule."""
 
 from __future__ import annotations
 

@@ -1,6 +1,7 @@
-"""How much Python runs for a message on the ways that every message takes: counted, whatever else the machine does.
+"""Python function calls per message on the hot paths. Unlike timings, the counts do not depend on machine load.
 
-A figure that rises is speed lost. Raise a bound only for what is worth it, and lower it when there is less to do.
+A higher count is a performance regression. Raise a bound only for a change that is worth the cost, and lower it after
+an optimization.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ SOURCE = str(Path(corgi.__file__).parent)
 
 
 class Work:
-    """Calls of the project's own functions."""
+    """A counter of calls to Corgi's own functions."""
 
     def __init__(self) -> None:
         self.calls = 0
@@ -49,7 +50,7 @@ class Work:
 
 
 class Session:
-    """A client that keeps what it is told."""
+    """A client that records its replies and counts pushed batches."""
 
     closed = False
 
@@ -68,7 +69,7 @@ class Session:
 
 
 def three_nodes() -> tuple[Cluster, Any, int, Any]:
-    """A cluster at rest, its first leader, a topic with one partition there, and a client."""
+    """Return an idle cluster, its leader, a topic with one partition on that leader, and a client."""
     cluster = Cluster(groups=1)
     cluster.run(1.0)
     node, session = cluster.nodes[cluster.leader()], Session()
@@ -78,7 +79,7 @@ def three_nodes() -> tuple[Cluster, Any, int, Any]:
 
 
 def test_a_small_request() -> None:
-    """One message, from the leader's first look at it until it has answered; votes of the others included."""
+    """Count the calls for one message, from its arrival at the leader to the reply, including the followers' votes."""
     cluster, node, topic, session = three_nodes()
     batch = a_batch(b"x" * 100)
     work = Work()
@@ -93,7 +94,7 @@ def test_a_small_request() -> None:
 
 
 def test_small_requests_of_one_turn() -> None:
-    """As above for each of those that come together, as they do when many clients publish."""
+    """Count the calls per request when many arrive in one event loop iteration, as with many publishing clients."""
     cluster, node, topic, session = three_nodes()
     batch = a_batch(b"x" * 100)
     work = Work()
@@ -132,7 +133,7 @@ def test_a_message_on_its_way_to_a_consumer() -> None:
 
 
 def test_a_second_in_which_nothing_happens() -> None:
-    """Of three nodes: heartbeats, and what looks whether something is due."""
+    """Count the calls of three idle nodes: heartbeats and deadline checks."""
     cluster, *_ = three_nodes()
     cluster.run(1.0)
     work = Work()
@@ -142,7 +143,7 @@ def test_a_second_in_which_nothing_happens() -> None:
 
 
 def of_the_client(publish: Callable[[Any, list[bytes]], Any]) -> float:
-    """Calls for each message that is published."""
+    """Return the number of client-side calls per published message."""
     values = [b"x" * 100] * MANY * 10
     work = Work()
 

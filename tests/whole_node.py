@@ -1,4 +1,7 @@
-"""One whole node, alone in its cluster and without sockets, whose turns are measured: a fact and what it causes."""
+"""A complete single-node cluster without sockets, for measuring the cost of each event loop iteration.
+
+An iteration ("turn") handles one event and all the work that it causes.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +32,7 @@ STEP_S = 0.0005
 
 
 class Clock(TestClock):
-    """Goes on while the node works, as far as the processor does."""
+    """A virtual clock that also advances by the CPU time that the node uses."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -46,7 +49,7 @@ class Clock(TestClock):
 
 
 class Wal(MemoryWal):
-    """Has segments, so that snapshots become due."""
+    """An in-memory write-ahead log with segments, so that snapshots become due."""
 
     segment_bytes = 2**20
 
@@ -65,12 +68,12 @@ class Wal(MemoryWal):
         self.freed.update(segments)
 
     def fill(self, segments: int) -> None:
-        """As if so much had been written."""
+        """Advance the write position as if this many segments had been written."""
         self._position = Position((self.segment + segments) * self.segment_bytes)
 
 
 class Files:
-    """Snapshots in memory; each call is done in a turn of its own."""
+    """An in-memory snapshot store. Each call completes in a separate event loop iteration."""
 
     def __init__(self) -> None:
         self.done: list[Callable[[], None]] = []
@@ -95,7 +98,7 @@ class Files:
 
 
 class Nowhere:
-    """Nobody else is there."""
+    """A network without peers, which discards every message."""
 
     def send(self, peer: NodeId, message: Any, payload: Buffer = b"") -> None: ...
 
@@ -105,7 +108,7 @@ class Nowhere:
 
 
 class Client:
-    """A connection of Corgi's protocol that keeps the answers; encoding them is part of the turn."""
+    """A native-protocol connection that records replies. It encodes them, so that encoding is measured too."""
 
     def __init__(self) -> None:
         self.closed = False
@@ -126,7 +129,7 @@ class Client:
 
 
 class KafkaClient:
-    """A connection of Kafka's protocol."""
+    """A Kafka-protocol connection."""
 
     remote = "test:1"
 
@@ -149,7 +152,7 @@ class KafkaClient:
         raise error
 
     def call(self, api: int, version: int, body: Body) -> bytes:
-        """The answer behind its length and correlation id."""
+        """Send a request and return the response without its length and correlation ID."""
         out = bytearray(struct.pack(">hhih", api, version, 1, -1))
         flexible = version >= APIS[api].flexible
         out += b"\0" * flexible
@@ -161,14 +164,14 @@ class KafkaClient:
 
 
 def milliseconds(turn: Callable[[], Any]) -> tuple[float, Any]:
-    """What a turn takes of the processor."""
+    """Run one iteration. Return its CPU time in milliseconds and its result."""
     began = time.thread_time()
     found = turn()
     return (time.thread_time() - began) * 1000, found
 
 
 def lines(turn: Callable[[], Any]) -> tuple[float, Any]:
-    """How many lines of Python a turn runs: the same on every machine."""
+    """Run one iteration. Return the number of Python lines executed, which is machine-independent, and its result."""
     count = 0
 
     def trace(_frame: Any, event: str, _argument: Any) -> Any:
@@ -186,7 +189,7 @@ def lines(turn: Callable[[], Any]) -> tuple[float, Any]:
 
 
 class WholeNode:
-    """``longest``: the turn that took most since ``measure`` began, as ``cost`` tells."""
+    """A node under measurement. ``longest`` is the highest ``cost`` of an iteration since ``measure`` began."""
 
     def __init__(self, cost: Callable[[Callable[[], Any]], tuple[float, Any]] = milliseconds, groups: int = 8) -> None:
         self.clock = Clock()
@@ -205,7 +208,7 @@ class WholeNode:
         self.run(2.0)
 
     def measure(self, work: Callable[[], Any]) -> float:
-        """What the longest turn took; the collector of garbage has its own time."""
+        """Run ``work`` and return the cost of its longest iteration, excluding garbage collection."""
         gc.collect()
         gc.disable()
         self.longest, self._cost = 0.0, self._chosen_cost
@@ -231,7 +234,7 @@ class WholeNode:
         return found
 
     def next_turn(self) -> bool:
-        """What the driver would do next without time passing; False if there is nothing."""
+        """Run the iteration that the driver would run next without waiting. Return False if there is none."""
         if self.wal.waiting:
             self.turn(self.wal.sync)
         elif self.files.done:
@@ -249,14 +252,14 @@ class WholeNode:
         return True
 
     def run(self, seconds: float) -> None:
-        """Let time pass."""
+        """Run the node for ``seconds`` of virtual time."""
         end = self.clock.time + seconds
         while self.clock.time < end:
             if not self.next_turn():
                 self.clock.time = min(end, self.node.next_deadline() or end)
 
     def until(self, done: Callable[[], bool]) -> None:
-        """Go on until this is so."""
+        """Run the node until ``done`` returns True."""
         for _ in range(1_000_000):
             if done():
                 return
@@ -265,20 +268,20 @@ class WholeNode:
         raise AssertionError("it never comes to that")
 
     def ask(self, client: Client, message: Message, payload: bytes = b"") -> int:
-        """Send a request; its correlation."""
+        """Send a request and return its correlation ID."""
         self._correlation += 1
         self.turn(self.node.client_request, client, self._correlation, message, memoryview(payload))
         return self._correlation
 
     def call(self, message: Message, payload: bytes = b"", client: Client | None = None) -> Any:
-        """Send a request and wait for the answer."""
+        """Send a request and return its reply."""
         client = client or Client()
         correlation = self.ask(client, message, payload)
         self.until(lambda: correlation in client.replies)
         return client.replies.pop(correlation)
 
     def call_all(self, messages: Sequence[Message], at_once: int = 100) -> None:
-        """Many requests of one client, so many at a time."""
+        """Send many requests from one client, ``at_once`` at a time."""
         client = Client()
         for first in range(0, len(messages), at_once):
             asked = [self.ask(client, message) for message in messages[first : first + at_once]]
