@@ -1,4 +1,4 @@
-"""Numbers that make no sense are refused by name, every request is answered once, and nobody else is touched."""
+"""An invalid number gets an error that names it, every request gets one reply, and other clients are unaffected."""
 
 from __future__ import annotations
 

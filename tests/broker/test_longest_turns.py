@@ -1,4 +1,4 @@
-"""No turn of a node does everything at once, however much of it there is: others wait as long as the longest takes."""
+"""The work per event loop iteration is bounded at any scale, because the longest iteration delays all other work."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from large_worlds import WORLDS
 from whole_node import WholeNode, lines
 
 SIZE = 500
-LINES_MAX = 112_000  # of Python in one turn: about five milliseconds
+LINES_MAX = 112_000  # Python lines per iteration: about five milliseconds
 
 
 @pytest.mark.parametrize("world", WORLDS)

@@ -1,4 +1,4 @@
-"""A deadline that stays in the past is noticed; and what may take long holds none."""
+"""A deadline that stays in the past is reported, and operations that may take long do not hold one."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ ONE = NodeId(1)
 
 
 def turns(cluster: Cluster, seconds: float) -> tuple[list[str], float]:
-    """What node 1 notes of overdue deadlines in that time, and how many it counts."""
+    """Run the cluster. Return the details of node 1's overdue-deadline events, and its counter of them."""
     node = cluster.nodes[ONE]
     cluster.run(seconds)
     told = [detail for _, name, _, detail in node.events if name == "overdue-deadline"]

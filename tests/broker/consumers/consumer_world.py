@@ -18,7 +18,7 @@ SESSION_MS = 2_000
 
 
 class Connection:
-    """A connection to a node that remembers answers and pushes."""
+    """A connection to a node that records replies and pushes."""
 
     def __init__(self) -> None:
         self.closed = False
@@ -57,7 +57,7 @@ class World:
         return min(self.cluster.nodes)
 
     def take_turns(self) -> None:
-        """Every Paxos group has a leader."""
+        """Submit a barrier to every Paxos group, so that each has a leader."""
         for group in range(4):
             self.cluster.nodes[self.any()].submit(
                 GroupId(group), CommandKind.BARRIER, b"", lambda _: None, timeout_s=5.0
@@ -79,7 +79,7 @@ class World:
         return None
 
     def owners(self) -> dict[int, tuple[str, int]]:
-        """(member, owner epoch) of each partition, the same at every node."""
+        """Return the (member, owner epoch) of each partition, asserting that all nodes agree."""
         found: list[dict[int, tuple[str, int]]] = []
         for node in self.cluster.nodes.values():
             cursors = {
@@ -93,7 +93,7 @@ class World:
 
 
 class Member:
-    """Beats at whoever coordinates; lets go at once unless ``busy``."""
+    """A member that sends heartbeats to the current coordinator. It releases revoked units at once unless ``busy``."""
 
     def __init__(self, world: World, name: str, *, busy: bool = False) -> None:
         self.world = world

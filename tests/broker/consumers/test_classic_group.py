@@ -1,4 +1,4 @@
-"""Kafka's classic groups: joining, assigning, staying and leaving, one group without a node."""
+"""Kafka's classic group protocol (join, sync, heartbeat, leave), tested on one group without a node."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ SESSION_S, REBALANCE_S, DELAY_S = 10.0, 60.0, 0.25
 
 
 class Log:
-    """What became of one request; complains when it is answered twice."""
+    """A callback that records the response to one request, and fails on a second response."""
 
     def __init__(self) -> None:
         self.answers: list[Any] = []
@@ -48,7 +48,7 @@ class Log:
 
 
 class World:
-    """A group, its record, and time; ``crash`` puts another coordinator in its place."""
+    """A group with its stored record and a clock. ``crash`` replaces the coordinator."""
 
     def __init__(self, delay_s: float = 0.0) -> None:
         self.now = 100.0
@@ -78,7 +78,7 @@ class World:
             self.save()
         self.group.settled()
         self.group.release(self.now)
-        assert self.group.due_at > self.now, "a deadline stays in the past"
+        assert self.group.due_at > self.now, "an expired deadline was not cleared"
 
     def wait(self, seconds: float) -> None:
         end = self.now + seconds
@@ -122,12 +122,12 @@ class World:
         return BY_NUMBER[error].code if error else ""
 
     def stable(self, count: int, *, instances: bool = False) -> list[str]:
-        """That many members in a stable group; the first leads."""
+        """Form a stable group of ``count`` members and return their IDs, the leader first."""
         first = self.join("", "i0" if instances else "")
         joined = [first]
         for number in range(1, count):
             joined.append(self.join("", f"i{number}" if instances else ""))
-            for log in joined[:-1]:  # those before join again
+            for log in joined[:-1]:  # the earlier members rejoin
                 self.join(log.answers[0].member, f"i{joined.index(log)}" if instances else "")
         names = [log.answer.member for log in joined]
         synced = [
@@ -141,7 +141,7 @@ class World:
 
 
 def test_a_stable_group_waits_for_nothing_but_its_members() -> None:
-    """The time that its leader had to assign is over one day, and was kept."""
+    """Regression test: the leader's deadline for sending assignments was kept, and eventually expired."""
     world = World()
     (name,) = world.stable(1)
     for _ in range(int(2 * REBALANCE_S / SESSION_S) + 1):
@@ -172,7 +172,7 @@ def test_an_id_that_nobody_comes_back_with_is_forgotten() -> None:
     world = World()
     given_id = world.join(takes_ids=True).answer.member
     other = world.join()
-    assert not other.answers, "the other one is waited for"
+    assert not other.answers, "the group waits for the member that was given an ID"
     world.wait(SESSION_S)
     assert other.answer.generation == 1
     assert world.join(given_id, takes_ids=True).error == "unknown-member"
@@ -236,7 +236,7 @@ def test_nothing_of_a_generation_is_told_before_it_is_in_the_record() -> None:
     assert not synced.answers
     world.save()
     world.group.release(world.now)
-    assert not synced.answers, "units are claimed first"
+    assert not synced.answers, "the units must be claimed before the response"
     world.group.settled()
     world.group.release(world.now)
     assert synced.answer.assignment == b"a"
@@ -246,7 +246,7 @@ def test_who_does_not_join_again_in_time_is_no_member_any_more() -> None:
     world = World()
     leader, follower = world.stable(2)
     again = world.join(leader)
-    for _ in range(int(REBALANCE_S)):  # the other one lives, and does nothing
+    for _ in range(int(REBALANCE_S)):  # the follower sends heartbeats but does not rejoin
         assert world.beat(follower) == "rebalancing"
         world.wait(1.0)
     assert again.answer.generation == 3
@@ -295,9 +295,9 @@ def test_the_record_of_members_with_long_names_stays_within_its_bound() -> None:
         log = Log()
         request = Join("", "", client, "/host", 10_000, 60_000, "consumer", (("range", b"m" * 100),), takes_ids=False)
         world.group.join(request, f"{client[:200]}-{number:032x}", log, world.now)
-    world.wait(REBALANCE_S)  # the first one is asked to join again, and does not
+    world.wait(REBALANCE_S)  # the first member is asked to rejoin, but does not
     members = dict(world.group.members)
-    assert 400 < len(members) < 800, "what does not fit is refused"
+    assert 400 < len(members) < 800, "members that do not fit in the record are refused"
     assert len(world.group.record()[1]) <= GROUP_BYTES_MAX
     leader = world.group.leader
     shares = dict.fromkeys(members, b"a" * 230)
@@ -387,7 +387,7 @@ def test_commits_are_for_members_of_the_generation_or_for_anybody_in_an_empty_gr
     ]
     assert codes == ["unknown-member", "unknown-member", "generation-over"]
     late = world.join()
-    assert world.group.may_commit(member, "", 1, world.now) == 0, "a member commits before it joins again"
+    assert world.group.may_commit(member, "", 1, world.now) == 0, "a member may commit before it rejoins"
     world.join(member)
     assert BY_NUMBER[world.group.may_commit(member, "", 2, world.now)].code == "rebalancing"
     assert world.group.may_commit("", "", -1, world.now, in_transaction=True) == 0
@@ -405,7 +405,7 @@ def test_bytes_of_consumers_are_read_as_far_as_they_make_sense() -> None:
 
 
 class Clients:
-    """Members that do what a drawn list of steps says, right or wrong."""
+    """Members that follow a generated list of steps, valid or not."""
 
     def __init__(self, world: World) -> None:
         self.world = world
@@ -413,7 +413,7 @@ class Clients:
         self.joins: list[Log] = []
         self.syncs: list[Log] = []
         self.generations: dict[int, set[tuple[str, str]]] = {}
-        self.instances: dict[str, str] = {}  # a process follows another under the same instance
+        self.instances: dict[str, str] = {}  # a process may replace another with the same instance ID
 
     def look(self) -> None:
         for log in self.joins:
@@ -481,7 +481,7 @@ def test_of_one_generation_all_know_the_same_leader_and_everybody_is_answered(
         clients.step(*step)
     world.drive()
     world.wait(1_000.0)
-    assert all(log.answers for log in (*clients.joins, *clients.syncs)), "somebody waits for ever"
-    assert world.group.state is State.EMPTY, "all fell silent"
+    assert all(log.answers for log in (*clients.joins, *clients.syncs)), "a request was never answered"
+    assert world.group.state is State.EMPTY, "all sessions have expired"
     clients.look()
     assert all(len(views) == 1 for views in clients.generations.values()), clients.generations

@@ -1,4 +1,4 @@
-"""Classic groups on three nodes in memory: checkpoints, fences, other kinds of groups, and coordinators that die."""
+"""Classic groups on three in-memory nodes: checkpoints, fencing, other group types, and coordinator failover."""
 
 from __future__ import annotations
 
@@ -112,10 +112,10 @@ class World:
         return code(self.wait(answers))
 
     def stable(self) -> tuple[str, str, int]:
-        """Two members that share the partitions: the leader, the other, their generation."""
+        """Form a group of two members that share the partitions. Return the leader, the follower and the generation."""
         answers = [self.ask_join(), self.ask_join()]
         first, second = self.wait(answers[0]), self.wait(answers[1])
-        assert first.generation == second.generation, "both started together"
+        assert first.generation == second.generation, "both members joined the same generation"
         leader, other = (first, second) if first.leader == first.member else (second, first)
         shares = {leader.member: [0, 1], other.member: [2, 3]}
         waiting = self.ask_sync(other.member, first.generation, {})
@@ -143,7 +143,7 @@ class World:
         return {partition: one for (_, partition), one in found.items()}
 
     def owners(self) -> dict[int, tuple[str, int]]:
-        """(member, generation) of each partition, the same at every node."""
+        """Return the (member, generation) of each partition, asserting that all nodes agree."""
         self.cluster.run(0.05)  # followers learn of the last claim after the response
         found = [
             {
@@ -207,7 +207,7 @@ def test_without_members_anybody_commits_and_native_tools_reset_and_delete(world
         (0, leader, 4), (1, leader, 10), (2, other, 10), (3, other, 10),
     }  # fmt: skip
     assert [one.kind for one in world.call(g.ListGroups()).groups] == ["classic"]
-    world.cluster.run(6.0)  # both fall silent
+    world.cluster.run(6.0)  # both sessions expire
     assert world.call(g.DescribeGroup(GROUP)).state == "empty"
     assert world.call(g.ResetGroup(GROUP, ((world.topic, 0, 1),))).error == 0
     assert world.commit("", -1, 1, 3) == ""
@@ -230,7 +230,7 @@ def test_a_name_belongs_to_one_kind_of_group_while_it_has_members(world: World) 
     epochs = max(generation for _, generation in world.owners().values())
     world.cluster.run(4.0)
     _, _, generation = world.stable()
-    assert generation > epochs, "who was an owner before is none any more"
+    assert generation > epochs, "the new generation fences the previous owners"
     assert all(one == generation for _, one in world.owners().values())
 
 
@@ -258,7 +258,7 @@ def test_a_name_goes_to_another_kind_of_group_only_when_everybody_is_answered(wo
         coordinated = node.services.terms.begun(GROUP).classic[GROUP]
         if coordinated.busy:
             break
-    assert coordinated.busy, "the record of the first generation is under way"
+    assert coordinated.busy, "the record of the first generation is being written"
     assert coordinated.group.leave(next(iter(coordinated.group.members)), "", node.clock.now()) == 0
     native = g.GroupHeartbeat(GROUP, "n", 0, ("t",), session_ms=2_000)
     node.client_request(world.client, 9_999, native, memoryview(b""))
@@ -273,7 +273,7 @@ def test_a_group_in_which_nobody_stayed_takes_no_room(world: World, monkeypatch:
     for name in names[:2]:
         assert code(world.wait(world.ask_join(group=name, takes_ids=True)).error) == "member-id-required"
     assert code(world.wait(world.ask_join(group=names[2], takes_ids=True)).error) == "overloaded"
-    world.cluster.run(6.0)  # none of them comes back
+    world.cluster.run(6.0)  # none of the clients rejoins with its ID
     for name in names[2:4]:
         assert not world.wait(world.ask_join(group=name)).error
     assert code(world.wait(world.ask_join(group=names[4])).error) == "overloaded"
@@ -298,7 +298,7 @@ def test_a_coordinator_that_is_none_any_more_moves_no_checkpoint(world: World) -
     leader, _, generation = world.stable()
     assert world.commit(leader, generation, 0, 4) == ""
     old = world.home
-    for other in world.cluster.members:  # it hears of nobody, and takes itself for the coordinator
+    for other in world.cluster.members:  # isolate the coordinator, which still believes that it leads
         if other != old:
             world.cluster.partition(old, other)
     answers: list[list[int]] = []
@@ -313,7 +313,7 @@ def test_a_coordinator_that_is_none_any_more_moves_no_checkpoint(world: World) -
     world.cluster.run(1.0)
     assert world.home != old
     assert world.beat(leader, generation) == ""
-    world.cluster.run(6.0)  # at the new one both members fall silent, and others come
+    world.cluster.run(6.0)  # both sessions expire at the new coordinator, and new members join
     new_leader, _, new_generation = world.stable()
     assert new_generation > generation
     for other in world.cluster.members:

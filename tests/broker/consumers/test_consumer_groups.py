@@ -1,4 +1,4 @@
-"""Consumer groups at their coordinator: who gets what, when it moves, and what a commit may do."""
+"""The consumer group coordinator: assignment, rebalancing, and the rules for commits."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from one_node import Client, OneNode, a_batch
 
 
 class Consumer:
-    """A member as the SDK is one: it takes what it is shown, and lets go at once unless told to be ``slow``."""
+    """A member that behaves like the SDK. It takes its assignment and, unless ``slow``, releases units at once."""
 
     def __init__(
         self, node: OneNode, name: str, *topics: str, slices: int = 1, instance: str = "", slow: bool = False
@@ -56,7 +56,7 @@ class Consumer:
         self.epoch = reply.epoch
 
     def told(self) -> bool:
-        """Whether it was pushed that something changed since last asked."""
+        """Return whether a GroupChanged push has arrived since the last call."""
         pushes = [message for message, _ in self.client.pushes if isinstance(message, g.GroupChanged)]
         news, self.read = len(pushes) > self.read, len(pushes)
         return news
@@ -69,7 +69,7 @@ class Consumer:
 
 
 def settle(*consumers: Consumer) -> None:
-    """Heartbeats for whoever is told of news, until nobody is."""
+    """Send heartbeats for the consumers that were notified of a change, until there are no more notifications."""
     for consumer in consumers:
         consumer.beat()
     for _ in range(20):
@@ -77,8 +77,8 @@ def settle(*consumers: Consumer) -> None:
         if not busy:
             return
         for consumer in busy:
-            consumer.beat()  # takes the new assignment
-            consumer.beat()  # tells what is held now
+            consumer.beat()  # receives the new assignment
+            consumer.beat()  # reports the units that it now holds
     raise AssertionError("the group does not come to rest")
 
 
@@ -91,7 +91,7 @@ def describe(node: OneNode) -> Any:
     return node.client().call(g.DescribeGroup("billing"))
 
 
-# -- who gets what ----------------------------------------------------------------------------------------------------
+# -- assignment -------------------------------------------------------------------------------------------------------
 
 members = st.sets(st.sampled_from("abcdefgh"), min_size=1)
 
@@ -159,7 +159,7 @@ def test_what_is_claimed_for_the_first_member_is_shown_when_it_is_written_down()
     cursors[unit] = Cursor(owner_epoch=1, member="a")
     group.claimed(unit, known=True)
     assert group.claims(0.0) == []
-    assert group.show() == []  # another coordinator would not know of it, and give the unit away
+    assert group.show() == []  # not saved yet, so a new coordinator would reassign the unit
     group.saved(*group.roster(), 1)
     assert go_on() == []
     assert [member.shown for member in group.show()] == [{unit: 1}]
@@ -173,7 +173,7 @@ def test_a_second_member_gets_half_and_the_rest_never_pauses() -> None:
     settle(one, two)
     assert len(one.held) == len(two.held) == 3
     assert not set(one.held) & set(two.held)
-    assert all(kept[unit] == assigned for unit, assigned in one.held.items()), "no new owner epoch: nothing happened"
+    assert all(kept[unit] == assigned for unit, assigned in one.held.items()), "retained units keep their owner epoch"
     assert {assigned.owner_epoch for assigned in two.held.values()} == {2}
 
 
@@ -189,7 +189,7 @@ def test_a_unit_moves_when_its_holder_has_let_go() -> None:
     assert not two.held
     assert describe(node).state == "rebalancing"
     one.slow = False
-    one.epoch = 0  # asks anew
+    one.epoch = 0  # requests the assignment again
     settle(one, two)
     assert len(one.held) == len(two.held) == 1
 
@@ -214,7 +214,7 @@ def test_a_holder_has_its_time_from_when_it_knows_what_it_has_to_let_go() -> Non
     settle(one)
     two.beat()
     known = one.epoch
-    for _ in range(7):  # 35 s, more than its rebalance time, and no answer reaches it
+    for _ in range(7):  # 35 s, longer than its rebalance timeout, during which all replies are lost
         node.wait(5.0)
         one.beat()
         one.epoch = known
@@ -224,7 +224,7 @@ def test_a_holder_has_its_time_from_when_it_knows_what_it_has_to_let_go() -> Non
         node.wait(4.0)
         one.beat()
         two.beat()
-    assert len(two.held) == 1  # nor may it ignore its answers for ever
+    assert len(two.held) == 1  # but it cannot ignore the replies forever
 
 
 def test_a_silent_member_loses_everything() -> None:
@@ -400,7 +400,7 @@ def test_results_elsewhere_are_refused_with_the_way_out() -> None:
     assert "Paxos group" in reply.message
 
 
-# -- people and tools -------------------------------------------------------------------------------------------------
+# -- administration ---------------------------------------------------------------------------------------------------
 
 
 def test_a_group_is_listed_described_and_deleted() -> None:
@@ -455,12 +455,12 @@ def test_sessions_tell_whose_they_are_and_how_they_are_served() -> None:
 @pytest.mark.parametrize("name", ["unknown", "nobody"])
 def test_what_does_not_exist_is_said_to(name: str) -> None:
     node, _ = world(1)
-    assert BY_NUMBER[node.client().call(g.DescribeGroup(name)).error].retryable, "its coordinator has just begun"
+    assert BY_NUMBER[node.client().call(g.DescribeGroup(name)).error].retryable, "the coordinator has only just started"
     for message in (g.DescribeGroup(name), g.DeleteGroup(name), g.ResetGroup(name, ((TopicId(16), 0, 0),))):
         assert BY_NUMBER[node.client().call(message).error].code == "unknown-group"
 
 
-# -- holes ------------------------------------------------------------------------------------------------------------
+# -- edge cases -------------------------------------------------------------------------------------------------------
 
 
 def elect(node: OneNode) -> None:
@@ -477,7 +477,7 @@ def test_a_new_coordinator_does_not_take_silence_for_having_let_go() -> None:
     two.beat()
     for _ in range(4):
         reply: Any = one.client.call(g.GroupHeartbeat("billing", "one", one.epoch, ("t",), client="test"))
-        one.epoch = reply.epoch  # owned: as told last, but to whom?
+        one.epoch = reply.epoch  # no `owned` means "unchanged", but this coordinator never got a report
         two.beat()
     assert not two.held
     one.slow = False
@@ -494,7 +494,7 @@ def test_what_an_instance_held_waits_for_its_new_process_however_often_it_is_rep
     kept = set(one.held)
     first = Consumer(node, "first", instance="rack-1")
     second = Consumer(node, "second", instance="rack-1")
-    for again in (first, second):  # both before anything of it is written down
+    for again in (first, second):  # both join before either is recorded in the log
         again.client.ask(g.GroupHeartbeat("billing", again.name, 0, ("t",), "rack-1"))
     settle(second, two)
     assert set(second.held) == kept
@@ -550,7 +550,7 @@ def test_a_plan_takes_several_turns_and_is_begun_anew_when_a_member_leaves_meanw
     (group,) = [group for term in node.services.terms.all() for group in term.groups.values()]
     before = dict(stays.held)
 
-    def now() -> float:  # whatever is done takes as long as a turn may
+    def now() -> float:  # every step uses up the time budget of an event loop iteration
         node.time += TURN_S
         return node.time
 
@@ -563,12 +563,12 @@ def test_a_plan_takes_several_turns_and_is_begun_anew_when_a_member_leaves_meanw
         turns += 1
         assert not group.claiming
         node.turn()
-    assert turns == 7, "to look at the owners alone takes six steps"
+    assert turns == 7, "scanning the owners alone takes six steps"
     leaves.client.ask(g.GroupHeartbeat("billing", "leaves", 0, ("t",), "", "test", 1, leave=True))
     monkeypatch.undo()
     settle(stays)
     assert group.state == "stable"
-    assert stays.held == before, "nothing moved for who had gone again"
+    assert stays.held == before, "no unit moved for the member that left again"
 
 
 def test_a_topic_that_nobody_wants_any_more_does_not_keep_the_group_busy() -> None:

@@ -1,7 +1,7 @@
-"""Members of Kafka's consumer protocol on three nodes in memory, which behave as Kafka's clients do.
+"""Kafka's consumer protocol on three in-memory nodes, with members that behave like Kafka's clients.
 
-A member says what it holds only when it has taken or let go something, and what it asks for only when it joins; its
-answers may get lost. Whatever happens, no partition is in two hands, and a new holder goes on from the checkpoint.
+A member reports its partitions only after it has acquired or released one, and its subscription only when it joins.
+Responses may be lost. In every case, no partition has two holders, and a new holder resumes from the checkpoint.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ def code(error: int) -> str:
 
 
 class Asking(Connection):
-    """A connection of Kafka's protocol, which asks the node as any client does."""
+    """A Kafka-protocol connection, which sends requests to the node like any other client."""
 
     def __init__(self, world: World, node: NodeId) -> None:
         super().__init__()
@@ -58,7 +58,7 @@ class Asking(Connection):
 
 
 class KafkaMember:
-    """``held``: partition -> the next offset. ``busy``: it lets nothing go."""
+    """A Kafka consumer. ``held`` maps each partition to its next offset. While ``busy``, it releases nothing."""
 
     def __init__(self, world: World, name: str, instance: str | None = None) -> None:
         self.world = world
@@ -67,16 +67,16 @@ class KafkaMember:
         self.busy = False
         self.epoch = JOINS
         self.held: dict[int, int] = {}
-        self.target: frozenset[int] | None = None  # assigned, and not yet taken
-        self.changed = False  # since it last said what it holds
+        self.target: frozenset[int] | None = None  # assigned, but not yet applied
+        self.changed = False  # whether `held` has changed since the last report
         self.error = ""
         self.heard_at = world.cluster.clock.time
         self.connections: dict[NodeId, Asking] = {}
 
-    # what a client sends
+    # client requests
 
     def beat(self, epoch: int | None = None, *, lost: bool = False) -> None:
-        """A sign of life to whoever coordinates; then work on what it was told. ``lost``: the answer is."""
+        """Send a heartbeat to the coordinator and apply the response. If ``lost`` is set, drop the response."""
         epoch = self.epoch if epoch is None else epoch
         joins = epoch == JOINS
         owned = [(self.world.topic, partition) for partition in self.held] if joins or self.changed else None
@@ -93,7 +93,7 @@ class KafkaMember:
         if self.error in FENCED:
             self.epoch, self.held, self.target, self.changed = JOINS, {}, None, False
         if self.error:
-            self.changed = True  # and says everything anew
+            self.changed = True  # the next heartbeat carries a full report
             return
         assert 0 < told.interval_ms <= INTERVAL_MS
         self.epoch = told.epoch
@@ -102,7 +102,7 @@ class KafkaMember:
         self.work()
 
     def work(self) -> None:
-        """Let go first, and commit before; then take."""
+        """Commit and release the revoked partitions, then acquire the new ones."""
         if self.target is None or (self.busy and self.held.keys() - self.target):
             return
         for partition in self.held.keys() - self.target:
@@ -125,7 +125,7 @@ class KafkaMember:
         return code(errors[0]) if errors else "timeout"
 
     def committed(self, partition: int) -> int:
-        """-1: there is none, or nobody tells."""
+        """Return the committed offset, or -1 if there is none or no coordinator responds."""
         unit = self.world.topic, partition
 
         def fetch(node: NodeId, done: Any) -> None:
@@ -147,7 +147,7 @@ class KafkaMember:
         return self.connections.setdefault(node, Asking(self.world, node))
 
     def _at_coordinator(self, ask: Any) -> Any:
-        """The first answer that is not that of another node."""
+        """Try each node, and return the first response that is not a "not-leader" error."""
         for node in sorted(self.world.cluster.nodes):
             answers: list[Any] = []
             ask(node, answers.append)
@@ -180,7 +180,7 @@ def check(*members: KafkaMember | Member) -> None:
 
 
 def vanish(member: KafkaMember | Member) -> None:
-    """Its process is killed."""
+    """Close the member's connections, as if its process were killed."""
     for node, connection in member.connections.items():
         connection.closed = True
         if node in member.world.cluster.nodes:
@@ -193,7 +193,7 @@ def even(*members: KafkaMember | Member) -> bool:
 
 
 def a_world() -> World:
-    """With records, for checkpoints lie where there are some."""
+    """Return a world with records in every partition, because a checkpoint must be within the log."""
     world = World()
     batch = encode_batch([(None, b"x", (), 0)] * 100)
     for partition in range(PARTITIONS):
@@ -219,17 +219,17 @@ def test_partitions_move_when_their_holder_has_let_them_go(world: World) -> None
     rounds(4, two, one)
     assert not two.held
     one.held = dict.fromkeys(one.held, 0)
-    assert {one.commit(partition) for partition in one.held} == {""}, "it moves what it has not let go"
+    assert {one.commit(partition) for partition in one.held} == {""}, "it can commit until it releases them"
     one.busy = False
     one.work()
     rounds(2, one, two)
     assert even(one, two)
-    assert set(two.held.values()) == {0}, "and the next one goes on from there"
+    assert set(two.held.values()) == {0}, "the next holder resumes from that commit"
     assert {one.commit(partition) for partition in two.held} == {"unknown-member"}
 
 
 def test_a_sign_of_life_without_news_names_no_partition(world: World) -> None:
-    """So it costs as much in a group of any size."""
+    """The cost of such a heartbeat is therefore independent of the group's size."""
     one = KafkaMember(world, "one")
     rounds(4, one)
     connection = one.connections[world.cluster.leader(world.home)]
@@ -251,7 +251,7 @@ def test_a_coordinator_that_dies_moves_nothing(world: World) -> None:
     before, held = world.owners(), (set(one.held), set(two.held))
     world.cluster.kill(world.cluster.leader(world.home))
     world.cluster.run(0.5)
-    assert not [partition for partition in one.held if one.commit(partition)], "before it is heard there"
+    assert not [partition for partition in one.held if one.commit(partition)], "even before its first heartbeat there"
     rounds(4, one, two)
     assert (one.error, two.error) == ("", "")
     assert (world.owners(), (set(one.held), set(two.held))) == (before, held)
@@ -264,8 +264,8 @@ def test_a_reset_is_heard_by_members_that_are_there(world: World) -> None:
     reply = world.call(world.cluster.leader(world.home), g.ResetGroup(GROUP, ((world.topic, 2, 0),)))  # type: ignore[arg-type]
     assert reply.error == 0
     one.held[2] = 0
-    assert one.commit(2) == "unknown-member", "it does not undo the reset"
-    one.held[2] = 77  # where it was
+    assert one.commit(2) == "unknown-member", "a stale commit does not undo the reset"
+    one.held[2] = 77  # its position before the reset
     rounds(4, one)
     assert one.held[2] == 0
     assert one.commit(2) == ""
@@ -280,7 +280,7 @@ def test_an_instance_goes_on_in_its_next_process(world: World) -> None:
     assert double.error == "instance-fenced"
     old.beat(PAUSES)
     rounds(2, other)
-    assert not held & set(other.held), "kept for the next process"
+    assert not held & set(other.held), "the partitions are reserved for the instance's next process"
     heir = KafkaMember(world, "heir", "i")
     rounds(3, heir, other)
     assert set(heir.held) == held
@@ -311,7 +311,7 @@ def _join(world: World, node: NodeId, done: Any) -> None:
 
 @pytest.mark.parametrize("seed", range(cases(4)))
 def test_whatever_happens_no_partition_is_in_two_hands(seed: int) -> None:
-    """Every second member is one of Corgi's own; what is committed stays so."""
+    """About half of the members are native ones. A committed offset is never lost."""
     world, chance = a_world(), random.Random(seed)
     members: list[KafkaMember | Member] = [KafkaMember(world, f"{seed}-0")]
     committed = dict.fromkeys(range(PARTITIONS), -1)
@@ -341,11 +341,11 @@ def test_whatever_happens_no_partition_is_in_two_hands(seed: int) -> None:
         if isinstance(member, KafkaMember):
             member.beat(lost=chance.random() < 0.2)
             for partition, offset in member.held.items():
-                assert offset >= committed[partition], "it goes on from the checkpoint"
+                assert offset >= committed[partition], "the holder resumes from the checkpoint"
                 member.held[partition] = offset + 1
                 if not member.commit(partition):
                     committed[partition] = offset + 1
-        for other in members:  # nobody is silent for as long as its session lasts
+        for other in members:  # no session may expire
             if isinstance(other, Member) or world.cluster.clock.time > other.heard_at + SESSION_MS / 3000:
                 other.beat()
         check(*members)
@@ -354,10 +354,10 @@ def test_whatever_happens_no_partition_is_in_two_hands(seed: int) -> None:
         for member in members:
             member.busy = False
         for one in kafka:
-            one.changed = True  # who never says what it holds is waited for as long as its rebalance time-out
+            one.changed = True  # without a report, the coordinator would wait for the rebalance timeout
         world.cluster.run(0.4)
         rounds(1, *members)
     held = {partition for member in members for partition in member.held}
     late = {partition for partition, (owner, _) in world.owners().items() if owner in gone}
-    assert held | late == set(range(PARTITIONS)), "killed beside the coordinator, who is gone is missed 45 s later"
+    assert held | late == set(range(PARTITIONS)), "a member killed along with the coordinator expires after 45 s"
     assert not [partition for member in kafka for partition in member.held if member.commit(partition)]

@@ -1,4 +1,4 @@
-"""Consumer groups on three nodes in memory: coordinators and members die in the middle of a move."""
+"""Consumer groups on three in-memory nodes, where coordinators and members fail during a rebalance."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def test_a_coordinator_that_dies_loses_no_member_and_moves_nothing(world: World)
     world.cluster.run(0.5)
     rounds(4, one, two)
     assert even(one, two)
-    assert (one.taken, two.taken) == taken, "nobody was told even for a moment that it holds nothing"
+    assert (one.taken, two.taken) == taken, "no member lost its assignment, even briefly"
     assert (one.error, two.error) == ("", "")
     assert world.owners() == before
     assert all(not member.commit(p) for member in (one, two) for p in member.held)
@@ -54,17 +54,17 @@ def test_a_coordinator_that_dies_in_the_middle_of_a_move_is_replaced_and_the_mov
     rounds(2, one)
     assert len(one.held) == PARTITIONS
     two = Member(world, "two")
-    rounds(2, two, one)  # what must move is revoked, and still held
+    rounds(2, two, one)  # the partitions to move are revoked, but not yet released
     assert not two.held
     world.cluster.kill(world.cluster.leader(world.home))
     world.cluster.run(0.5)
     rounds(3, two, one)
-    assert not two.held, "the new coordinator waits for it too"
+    assert not two.held, "the new coordinator also waits for the release"
     one.busy, one.epoch = False, 0
     rounds(4, one, two)
     assert even(one, two)
     kept = {p for p, (_, epoch) in world.owners().items() if epoch == 1}
-    assert kept == set(one.held), "what did not have to move was never touched"
+    assert kept == set(one.held), "partitions that did not move kept their owner epoch"
     assert not [p for p in two.held if two.commit(p)]
 
 
@@ -75,7 +75,7 @@ def test_claims_under_way_when_the_coordinator_dies_give_no_unit_to_two(world: W
     home = world.cluster.leader(world.home)
     message = g.GroupHeartbeat(GROUP, "two", 0, ("t",), session_ms=SESSION_MS)
     world.cluster.nodes[home].client_request(Connection(), 1, message, memoryview(b""))  # type: ignore[arg-type]
-    world.cluster.nodes[home].flush()  # on its way: nobody was answered
+    world.cluster.nodes[home].flush()  # the write is in flight, and no reply has been sent
     world.cluster.kill(home)
     world.cluster.run(0.5)
     rounds(5, one, two, three)
@@ -128,7 +128,7 @@ def test_a_coordinator_cut_off_gives_nothing_away(world: World) -> None:
     assert not any(isinstance(a, g.GroupHeartbeatReply) and a.assignment for a in alone.answers.values())
     for other in others:
         world.cluster.heal(home, other)
-    for _ in range(8):  # "three" may have become a member after all, and dies of silence
+    for _ in range(8):  # "three" may have joined after all; if so, its session expires
         world.cluster.run(SESSION_MS / 5000)
         rounds(1, one, two)
     owners = world.owners()

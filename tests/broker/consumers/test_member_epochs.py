@@ -1,4 +1,4 @@
-"""What members of Kafka's consumer protocol are told, and when they are believed."""
+"""Member epochs in Kafka's consumer protocol: which assignments are sent, and which reports are trusted."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ A, B = unit(0), unit(1)
 
 
 def a_member(**assignment: int) -> MemberEpochs:
-    """In epoch 1, with the assignment of serial 10, which it has confirmed."""
+    """Return a member in epoch 1 that has confirmed the assignment with serial 10."""
     member = MemberEpochs(0, {})
     units = {{"a": A, "b": B}[name]: owner for name, owner in assignment.items()}
     assert member.next_assignment(10, units, 0.0) == tuple(sorted(units))
@@ -33,14 +33,14 @@ def test_an_assignment_is_told_again_until_the_member_says_what_it_holds() -> No
     member = a_member(a=1, b=1)
     assert member.next_assignment(11, {A: 1}, 0.0) == (A,)
     assert member.epoch == 2
-    assert member.heard(1, None, 0.0, PATIENCE_S) == UNKNOWN, "the answer was lost"
+    assert member.heard(1, None, 0.0, PATIENCE_S) == UNKNOWN, "the response was lost"
     assert member.next_assignment(11, {A: 1}, 0.0) == (A,)
-    assert member.epoch == 2, "the same assignment, the same epoch"
+    assert member.epoch == 2, "an unchanged assignment keeps its epoch"
     assert member.heard(2, None, 0.0, PATIENCE_S) == 11
-    assert set(member.held) == {A, B}, "it knows, and is still at it"
+    assert set(member.held) == {A, B}, "the member has seen the revocation, but not released B yet"
     assert member.next_assignment(11, None, 0.0) == (A,)
     member.heard(2, [B], 0.0, PATIENCE_S)
-    assert member.next_assignment(11, None, 0.0) == (A,), "it lacks something"
+    assert member.next_assignment(11, None, 0.0) == (A,), "the member has not reported A"
     assert member.heard(2, [A], 0.0, PATIENCE_S) == 11
     assert set(member.held) == {A}
     assert member.next_assignment(11, None, 0.0) is None
@@ -76,16 +76,16 @@ def test_a_member_holds_a_unit_until_it_says_that_it_does_not() -> None:
     member = a_member(a=1, b=1)
     member.next_assignment(11, {A: 1}, 0.0)
     member.check(1)
-    assert member.holds(B, 1), "it commits before it lets go"
+    assert member.holds(B, 1), "the member may commit before it releases the unit"
     member.heard(2, [A], 0.0, PATIENCE_S)
     assert not member.holds(B, 1)
-    assert not member.holds(A, 2), "somebody else had it in between"
+    assert not member.holds(A, 2), "another member owned the unit in between"
     with pytest.raises(CorgiError):
         member.check(1)
 
 
 def test_what_was_taken_from_a_member_it_lets_go_before_it_has_it_again() -> None:
-    """So that it goes on from the checkpoint, which may have been reset."""
+    """The member then resumes from the checkpoint, which may have been reset."""
     member = a_member(a=1, b=1)
     assert member.next_assignment(11, {A: 1, B: 3}, 0.0) == (A,)
     member.heard(2, None, 0.0, PATIENCE_S)
@@ -103,6 +103,6 @@ def test_a_new_coordinator_goes_on_from_what_the_member_says() -> None:
     assert member.heard(5, [A, B], 0.0, PATIENCE_S) == UNKNOWN
     assert member.holds(A, 2)
     assert member.next_assignment(20, {A: 2, B: 4}, 0.0) == (A,), (
-        "B was given anew since, and it may hold it from before"
+        "B has been reassigned since, and the member may still hold it from before"
     )
     assert member.epoch == 6

@@ -1,4 +1,4 @@
-"""Two Paxos groups that share no node: one loses its majority, and consumers go on in the other."""
+"""Two Paxos groups that share no node: one loses its majority, and consumers continue in the other."""
 
 from __future__ import annotations
 
@@ -14,7 +14,11 @@ from memory_cluster import Cluster
 
 
 class Halves(World):
-    """``living``: the partitions that lie where the consumer group is kept; ``others``: the nodes of the rest."""
+    """Six nodes with two disjoint Paxos groups.
+
+    ``living`` lists the partitions in the Paxos group that stores the consumer group. ``others`` lists the nodes of the
+    other Paxos group.
+    """
 
     def __init__(self) -> None:
         self.cluster = Cluster(6, 2, rise_after_s=0.0)
@@ -49,7 +53,7 @@ def test_a_member_takes_over_the_partitions_that_have_a_majority(coordinator_die
     if coordinator_dies:
         world.cluster.kill(world.cluster.leader(world.home))
     else:
-        world.cluster.kill(world.others[2])  # so that nobody tells what was held there
+        world.cluster.kill(world.others[2])  # so that no node can report the previous owners
     world.beat_until(lambda: sorted(one.held) == world.living, one)
     assert [one.commit(partition) for partition in world.living] == [""] * 3
     for number in world.others[:2]:

@@ -1,4 +1,4 @@
-"""Messages that are published together share batches, and lose nothing by it."""
+"""Delayed messages that are published together share batches, and keep their keys, values, headers and timestamps."""
 
 from corgi.base.batch import parse_header
 from corgi.base.ids import TopicId

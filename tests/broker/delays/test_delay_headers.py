@@ -1,4 +1,4 @@
-"""Headers that delay messages: one batch becomes several, and is stored once whatever its client repeats."""
+"""Delay headers: a batch is split by due time, and is stored once however often the client retries."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ HOUR_MS = 3_600_000
 
 
 class World:
-    """A topic with delays, and a producer that numbers what it sends."""
+    """A topic with delays enabled, and an idempotent producer."""
 
     def __init__(self, **config: str) -> None:
         self.node = OneNode()
@@ -32,7 +32,7 @@ class World:
         self.group = self.node.groups[self.node.group_of(self.topic, 0)]
 
     def batch(self, *delays: int | None, sequence: int = -1, **more: object) -> bytes:
-        """A record for each delay (ms), None: without the header."""
+        """Return a batch with one record per delay in milliseconds. For None, the record has no delay header."""
         records = [
             (b"k", b"%d" % i, [] if delay is None else [("corgi-delay-ms", b"%d" % delay)], 5)
             for i, delay in enumerate(delays)
@@ -41,14 +41,14 @@ class World:
         return encode_batch(records, **producer, **more)  # type: ignore[arg-type]
 
     def send(self, batch: bytes) -> tuple[int, int]:
-        """(error, offset)."""
+        """Produce a batch and return (error, offset)."""
         reply = self.client.call(*produce_of(2, (self.topic, 0, batch)))
         (result,) = reply.results
         return result[:2]
 
     @property
     def stored(self) -> tuple[int, int]:
-        """Messages that are published, and timers."""
+        """The number of published messages and the number of timers."""
         return self.node.log(self.topic, 0).end, len(self.group.machine.timers.by_id)
 
     def published(self) -> list[bytes | None]:
@@ -78,17 +78,17 @@ def test_a_message_that_arrives_after_its_time_does_not_overtake_those_waiting_f
     send(b"second", due_ms)
     world.node.wait(1.0)
     assert world.published() == [b"first", b"second"]
-    assert send(b"third", due_ms - 1) == 2, "no timer had this time"
+    assert send(b"third", due_ms - 1) == 2, "no timer had this due time"
 
 
 @pytest.mark.parametrize("codec", ["none", "zstd"])
 def test_of_a_batch_of_mixed_times_what_is_due_is_stored_and_the_rest_comes_later(codec: str) -> None:
     world = World()
     batch = world.batch(None, HOUR_MS, 0, 2 * HOUR_MS, HOUR_MS, sequence=0, codec=codec)
-    assert world.send(batch) == (0, -1), "one number cannot tell where they are"
+    assert world.send(batch) == (0, -1), "a split batch has no single base offset"
     assert world.stored == (2, 2)
     assert world.published() == [b"0", b"2"]
-    assert world.headers() == 1, "of the message without a delay"
+    assert world.headers() == 1, "only the message with a zero delay keeps its header"
     world.node.wait(HOUR_MS / 1000 + 1)
     assert world.published() == [b"0", b"2", b"1", b"4"]
     world.node.wait(HOUR_MS / 1000)
@@ -105,7 +105,7 @@ def test_a_batch_that_is_sent_again_doubles_neither_messages_nor_timers() -> Non
         assert world.stored[0] == 1
     assert world.stored == (1, 2)
     world.node.wait(HOUR_MS / 1000 + 1)
-    assert world.send(later) == (0, -1), "its delay counts anew, and yet it is known"
+    assert world.send(later) == (0, -1), "the retry has a later due time, but is still deduplicated"
     assert world.stored == (4, 0)
 
 
@@ -150,7 +150,7 @@ def test_nothing_of_a_transaction_is_delayed() -> None:
     place = world.node.services.router.to_write(world.topic, 0)
     with pytest.raises(CorgiError, match="in a transaction cannot be delayed"):
         check_writable(place, memoryview(world.batch(None, HOUR_MS)))
-    check_writable(place, memoryview(world.batch(None, 0)))  # it was delayed before, perhaps, and is put back
+    check_writable(place, memoryview(world.batch(None, 0)))  # a zero delay, as on a republished message, is allowed
 
 
 def test_a_batch_has_so_many_times() -> None:

@@ -1,4 +1,4 @@
-"""Three nodes publish what is due: once, whoever leads, and never early."""
+"""Delayed messages on three nodes: each is published exactly once and never early, whichever node leads."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ ONE = NodeId(1)
 
 
 class Session:
-    """A client that keeps what it is told."""
+    """A client that records its replies."""
 
     closed = False
 
@@ -47,7 +47,7 @@ class World(Cluster):
         return answer
 
     def later(self, id_: bytes, after_ms: int, value: bytes = b"x", *, member: NodeId = ONE) -> int:
-        """When it is due."""
+        """Publish a delayed message and return its due time."""
         batch = encode_batch([(b"key", value, (), 5)])
         answer = self.ask(d.PublishLater(id_, TOPIC, 0, len(batch), delay_ms=after_ms), batch, member=member)
         assert not answer.error, answer
@@ -82,7 +82,7 @@ def test_a_message_is_published_when_it_is_due() -> None:
     world.run_to(due_ms + 50)
     assert set(world.published().values()) == {1}
     log = world.nodes[ONE].groups[GROUP].machine.partitions[TOPIC, 0]
-    assert log.entry(0).max_timestamp >= due_ms, "by that its age is judged"
+    assert log.entry(0).max_timestamp >= due_ms, "retention measures the age from this timestamp"
 
 
 def test_the_schedule_is_refilled_when_its_window_is_empty(monkeypatch: Any) -> None:
@@ -153,10 +153,10 @@ def test_whoever_is_first_wins() -> None:
     due_ms = world.later(b"a", 1_000)
     world.later(b"b", 600_000)
     assert world.cancel(b"b", member=NodeId(2)) == ""
-    assert world.cancel(b"b", member=NodeId(3)) == "", "it may be repeated"
+    assert world.cancel(b"b", member=NodeId(3)) == "", "cancelling is idempotent"
     world.run_to(due_ms + 100)
     assert world.cancel(b"a") == "timer-over"
-    world.later(b"a", 1_000)  # its answer was lost, and the client asks again
+    world.later(b"a", 1_000)  # the reply was lost, and the client retries
     world.run(2.0)
     assert set(world.published().values()) == {1}
     assert world.ask(d.ListTimers()).total == 0
@@ -176,7 +176,7 @@ def test_what_waits_for_long_is_moved_away_from_its_neighbours(monkeypatch: Any)
         entries = [log.entry(log.find(timer.offset)) for _, timer in machine.timers.by_id.items()]
         assert len(entries) == 10
         assert len({entry.slot for entry in entries[:9]}) == 1, f"on node {member} they lie together"
-        assert log.count < 15, "of the others hardly anything is left"
+        assert log.count < 15, "almost all of the other batches are deleted"
 
 
 def test_a_list_tells_what_comes_next() -> None:

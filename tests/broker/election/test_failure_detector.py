@@ -1,4 +1,4 @@
-"""Liveness as one node sees it."""
+"""The failure detector: one node's view of which peers are alive."""
 
 from __future__ import annotations
 
@@ -73,8 +73,10 @@ def test_own_lag_is_not_their_silence(detector: FailureDetector, clock: TestCloc
 
 
 def test_own_lag_makes_no_majority_of_the_future(detector: FailureDetector, clock: TestClock) -> None:
-    """A stall ends, a beat is read, and only then the timer tells of the stall. With an age below zero a leader would
-    say that it leads no more."""
+    """The event loop stalls, a heartbeat is read, and only then does the timer report the stall.
+
+    The quorum age must not become negative, because a negative age announces that the node no longer leads.
+    """
     number = detector.next_heartbeat()
     clock.time += 0.4
     detector.on_heartbeat(PEER, beat(clock, 1, echo=number))
@@ -83,7 +85,7 @@ def test_own_lag_makes_no_majority_of_the_future(detector: FailureDetector, cloc
     assert detector.quorum_age_s() == 0.0
     assert detector.leader_age_ms(GroupId(0), make_ballot(4, ME), self_leads=True) == 0
     clock.time += 0.4 * PATIENCE_MAX
-    assert not detector.linked(PEER), "silence counts again from then on"
+    assert not detector.linked(PEER), "the timeout runs again after the stall"
 
 
 def test_a_peer_that_pauses_gets_patience_within_bounds(detector: FailureDetector, clock: TestClock) -> None:
@@ -125,7 +127,7 @@ def test_the_age_of_the_quorum_is_that_of_the_echo(detector: FailureDetector, cl
 
 
 def test_a_way_that_is_always_long_makes_no_majority_old(detector: FailureDetector, clock: TestClock) -> None:
-    """250 ms there and back, a heartbeat every 30 ms."""
+    """The round trip takes 250 ms, and a heartbeat is sent every 30 ms."""
     sent = []
     for number in range(1, 400):
         sent.append((detector.next_heartbeat(), clock.time))
@@ -135,18 +137,18 @@ def test_a_way_that_is_always_long_makes_no_majority_old(detector: FailureDetect
     assert detector.quorum_age_s() < 0.05
     assert detector.round_s() == pytest.approx(0.25 - HEARTBEAT_S, abs=0.03)
     clock.time += 0.3
-    assert detector.quorum_age_s() > 0.3, "silence counts in full"
+    assert detector.quorum_age_s() > 0.3, "time without heartbeats counts in full"
 
 
 def test_a_round_takes_no_time_worth_telling_on_a_quick_machine(detector: FailureDetector, clock: TestClock) -> None:
     for number in range(1, 400):
         echo = detector.next_heartbeat()
-        clock.time += 0.02  # until the next heartbeat of the other
+        clock.time += 0.02  # until the peer's next heartbeat
         detector.on_heartbeat(PEER, beat(clock, number, echo=echo))
         detector.own_disk(0.001)
     assert detector.round_s() == pytest.approx(0.001)
     detector.own_disk(0.3)
-    assert detector.round_s() == pytest.approx(0.3), "a sync that has just been slow may be so again"
+    assert detector.round_s() == pytest.approx(0.3), "after a slow sync, the next may be slow too"
 
 
 def test_an_answer_vouches_for_the_quorum_too(detector: FailureDetector, clock: TestClock) -> None:
@@ -210,7 +212,7 @@ def test_clocks_far_apart_are_not_trusted(detector: FailureDetector, clock: Test
 
 @pytest.mark.parametrize("clocks_ms", [(0, -61_000, -81_000), (0, 7_000, 60_000), (0, 60_000, 60_100)])
 def test_if_nobody_near_the_median_may_lead_the_nearest_does(clock: TestClock, clocks_ms: tuple[int, ...]) -> None:
-    """The one in the middle recovers and waits for a leader itself."""
+    """The node with the median clock is recovering, and is itself waiting for a leader."""
     trusted = []
     barred = sorted(clocks_ms)[1]
     for mine in clocks_ms:
@@ -249,14 +251,12 @@ def test_a_restarted_peer_is_listened_to_first(detector: FailureDetector, clock:
 
 def test_a_leader_that_is_heard_and_hears_nobody_tells_so_itself(detector: FailureDetector, clock: TestClock) -> None:
     group = GroupId(0)
-    assert not detector.reports_stale_quorum(PEER, group, BALLOT), "nothing was heard: silence is judged elsewhere"
+    assert not detector.reports_stale_quorum(PEER, group, BALLOT), "no heartbeat yet; timeouts are checked elsewhere"
     detector.on_heartbeat(PEER, beat(clock, 1, age=299))
     assert not detector.reports_stale_quorum(PEER, group, BALLOT)
     detector.on_heartbeat(PEER, beat(clock, 2, age=300))
     assert detector.reports_stale_quorum(PEER, group, BALLOT)
     assert detector.linked(PEER)
-    assert not detector.reports_stale_quorum(PEER, group, make_ballot(5, PEER)), (
-        "that was said of an earlier leadership"
-    )
+    assert not detector.reports_stale_quorum(PEER, group, make_ballot(5, PEER)), "the report was for an earlier ballot"
     detector.on_heartbeat(PEER, beat(clock, 3, age=-1))
-    assert not detector.reports_stale_quorum(PEER, group, BALLOT), "it does not lead, which is told otherwise"
+    assert not detector.reports_stale_quorum(PEER, group, BALLOT), "not leading is reported separately"

@@ -1,4 +1,4 @@
-"""Who should lead: groups go home to the node that is preferred, and only when that is sure to help."""
+"""Leadership transfer: a group returns to its preferred leader, but only when that is certain to help."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def led_by(cluster: Cluster) -> list[NodeId]:
 
 
 def cluster_without_one_at_home() -> Cluster:
-    """Node 1 was away: its group is led by another, it has come back just now."""
+    """Return a cluster in which node 1 has just restarted, and another node still leads its group."""
     cluster = Cluster(groups=3)
     cluster.run(0.3)
     cluster.kill(ONE)
@@ -54,7 +54,7 @@ def test_what_is_written_while_a_group_goes_home_is_stored_once() -> None:
 
 
 def test_writes_go_on_while_the_disk_of_their_leader_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The votes of the others are a majority: a slow sync is no reason to replace a leader, one that never ends is."""
+    """The followers' votes form a majority, so a slow sync does not replace the leader. A sync that hangs does."""
     cluster = Cluster(groups=1)
     cluster.run(1.0)
     assert cluster.leader() == ONE
@@ -120,7 +120,7 @@ def test_a_leader_that_has_a_majority_again_is_given_at_once_what_waits_for_it()
     cluster = Cluster(groups=1)
     cluster.run(0.3)
     leader = cluster.leader(0)
-    follower = max(node for node in cluster.members if node != leader)  # not the first in the line of succession
+    follower = max(node for node in cluster.members if node != leader)  # not the first in line to take over
     node = cluster.nodes[follower]
     beats = [message for sender, to, message in cluster.log if (sender, to) == (leader, follower)]
     last = next(message for message in reversed(beats) if isinstance(message, Heartbeat))
@@ -134,14 +134,17 @@ def test_a_leader_that_has_a_majority_again_is_given_at_once_what_waits_for_it()
     cluster.submit(follower, encode_batch([(b"k", b"v", (), 1)]))
     node.flush()
     assert node.groups[0].proposals.queued
-    assert beat(2, 0)  # there are news: the turn has to be ended
+    assert beat(2, 0)  # the heartbeat changes the state, so a flush is needed
     node.flush()
     assert not node.groups[0].proposals.queued
 
 
 def test_a_disk_too_full_to_hear_of_topics_leads_nothing() -> None:
-    """All disks are full, and so nobody is better; but who cannot take what is decided about topics would never make
-    the room in its groups that a shorter retention asks for."""
+    """All disks are full, so no other node is a better leader on that count.
+
+    But a node that cannot store topic changes would never see a shorter retention, and so would never free space in the
+    groups that it leads.
+    """
     cluster = Cluster(groups=3)
     cluster.run(RETURN_AFTER_S + 1.0)
     assert led_by(cluster) == [ONE, TWO, THREE]

@@ -1,4 +1,4 @@
-"""Questions that wait for a sign of life of other nodes: who answers them, and when."""
+"""Liveness checks: requests that wait for a heartbeat echo from other nodes, and when they are answered."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ ME, OTHER, THIRD = NodeId(1), NodeId(2), NodeId(3)
 
 @dataclass
 class World:
-    """A node with a clock, a detector and nothing else."""
+    """A stub node with only a clock and a failure detector."""
 
     time: float = 100.0
     answered: list[str] = field(default_factory=list)
@@ -88,7 +88,7 @@ def test_who_names_nobody_else_is_answered_at_once(world: World) -> None:
     assert world.answered == ["client"]
     world.detector.lost(OTHER)
     world.ask(OTHER, client="another")
-    assert world.answered == ["client", "another"], "of one that is gone nothing is waited for"
+    assert world.answered == ["client", "another"], "a disconnected node is not waited for"
 
 
 def test_silence_ends_by_suspicion_and_the_wait_in_any_case(world: World) -> None:
@@ -117,7 +117,7 @@ def test_nothing_stays_of_a_client_that_is_gone(world: World) -> None:
 
 
 def hear(cluster: Cluster, node: NodeId, *asking: NodeId) -> float:
-    """How long the last of those that ask for a node waits, in seconds."""
+    """Start a liveness check of ``node`` on each of the ``asking`` nodes. Return the longest wait in seconds."""
     told: list[NodeId] = []
     began = cluster.clock.time
     for one in asking:
@@ -140,7 +140,7 @@ def test_an_echo_comes_sooner_than_heartbeats_do() -> None:
 def test_nodes_that_wait_for_one_that_hangs_do_not_drive_each_other() -> None:
     cluster = Cluster()
     cluster.run(1.0)
-    cluster.cut |= {(THIRD, ME), (THIRD, OTHER)}  # its connections stay
+    cluster.cut |= {(THIRD, ME), (THIRD, OTHER)}  # its connections stay open
     cluster.log.clear()
     waited_s = hear(cluster, THIRD, ME, OTHER)
     beats = [message for sender, to, message in cluster.log if (sender, to, type(message)) == (ME, OTHER, Heartbeat)]
@@ -149,11 +149,11 @@ def test_nodes_that_wait_for_one_that_hangs_do_not_drive_each_other() -> None:
 
 
 def test_an_echo_of_an_earlier_life_is_no_proof() -> None:
-    """A node that restarts counts its heartbeats from one; its peers have seen higher numbers."""
+    """A restarted node numbers its heartbeats from 1 again, but its peers have seen higher numbers."""
     cluster = Cluster(groups=1)
     cluster.run(2.0)
     cluster.kill(ME)
-    cluster.filter = lambda sender, to, _: sender != ME  # what it sends is on its way for a while
+    cluster.filter = lambda sender, to, _: sender != ME  # its messages do not arrive for a while
     node = cluster.start(ME)
     cluster.run(0.02)
     answered: list[str] = []

@@ -1,4 +1,4 @@
-"""Which clocks count, and when: what is stamped, and by what messages grow old."""
+"""The timekeeper: which clocks are trusted, and when, for timestamps and for the age of messages."""
 
 from __future__ import annotations
 
@@ -33,8 +33,8 @@ HOLD_MS = int(CLOCK_HOLD_S * 1000)
 
 def test_a_step_ahead_counts_when_it_has_held() -> None:
     clock = SteadyClock()
-    assert clock.judge(1000, 0) == 1000, "what it shows first is right"
-    assert clock.judge(1000 + CLOCK_STEP_MS, 1) == 1000 + CLOCK_STEP_MS, "so small a step counts at once"
+    assert clock.judge(1000, 0) == 1000, "the first reading is trusted"
+    assert clock.judge(1000 + CLOCK_STEP_MS, 1) == 1000 + CLOCK_STEP_MS, "a small step is accepted at once"
     assert clock.judge(YEAR_MS, 2) == 1000 + CLOCK_STEP_MS
     assert clock.judge(YEAR_MS, 1 + HOLD_MS) == 1000 + CLOCK_STEP_MS
     assert clock.judge(YEAR_MS, 2 + HOLD_MS) == YEAR_MS
@@ -44,7 +44,7 @@ def test_a_step_that_is_taken_back_leaves_nothing() -> None:
     clock = SteadyClock(0)
     assert clock.judge(YEAR_MS, 0) == 0
     assert clock.judge(7, 1) == 7
-    assert clock.judge(YEAR_MS, HOLD_MS) == 7, "it has to hold anew"
+    assert clock.judge(YEAR_MS, HOLD_MS) == 7, "the hold period starts again"
     assert clock.judge(YEAR_MS, 2 * HOLD_MS - 1) == 7
 
 
@@ -62,18 +62,18 @@ def test_a_step_back_counts_at_once_and_can_be_taken_back() -> None:
     assert clock.judge(3, HOLD_MS + 1) == 3
     clock.judge(-YEAR_MS, HOLD_MS + 2)
     assert clock.judge(-YEAR_MS, 2 * HOLD_MS + 2) == -YEAR_MS
-    assert clock.judge(0, 2 * HOLD_MS + 3) == -YEAR_MS, "the way back is a step ahead by now"
+    assert clock.judge(0, 2 * HOLD_MS + 3) == -YEAR_MS, "by now, undoing it is a forward step"
 
 
 def test_what_a_clock_shows_first_gives_way_to_what_is_earlier() -> None:
-    """As when a machine starts with a wrong clock, and a time service or the other nodes set it right."""
+    """For example, a machine boots with a wrong clock, and a time service or the other nodes correct it."""
     clock = SteadyClock()
     clock.judge(YEAR_MS, 0)
     clock.judge(0, 1)
     assert clock.judge(YEAR_MS, 2) == 0
 
 
-# ---- a cluster whose clocks are wrong
+# ---- a cluster with wrong clocks
 
 
 def cluster_of(nodes: int) -> Cluster:
@@ -93,7 +93,7 @@ def submit(cluster: Cluster, kind: CommandKind, body: bytes) -> Outcome:
 
 
 def put(cluster: Cluster, ahead_ms: int = 0) -> Outcome:
-    """A message of a producer whose clock is so much ahead."""
+    """Append a message from a producer whose clock is ``ahead_ms`` ahead."""
     batch = encode_batch([(None, b"message", (), cluster.clock.wall_ms() + ahead_ms)])
     outcome = submit(cluster, CommandKind.DATA, encode_append(TOPIC, 0, batch))
     assert outcome.error == errors.OK
@@ -107,7 +107,7 @@ def set_clock(cluster: Cluster, node: NodeId, wrong_ms: int) -> None:
 
 
 def pass_time(cluster: Cluster, seconds: float) -> None:
-    """Much of it, in steps in which every node lives on."""
+    """Advance time by a long period, in steps between which every node runs."""
     for _ in range(10):
         cluster.clock.time += seconds / 10
         cluster.run(1.1, step=0.1)
@@ -119,7 +119,7 @@ def held(cluster: Cluster) -> set[tuple[int, int]]:
 
 
 def ahead_ms(cluster: Cluster) -> int:
-    """How far log time is ahead of what is true."""
+    """Return how far log time is ahead of the true time."""
     return max(node.groups[GROUP].machine.log_time_ms for node in cluster.nodes.values()) - cluster.clock.wall_ms()
 
 
@@ -145,7 +145,7 @@ def test_a_leader_whose_clock_jumps_for_a_moment_moves_no_time_and_takes_no_mess
 
 
 def test_clocks_that_jump_together_are_believed_when_it_has_held() -> None:
-    """As those of nodes on one machine do."""
+    """The clocks of nodes that share a machine jump together."""
     cluster = cluster_of(3)
     put(cluster)
     for node in cluster.members:
@@ -156,7 +156,7 @@ def test_clocks_that_jump_together_are_believed_when_it_has_held() -> None:
     assert ahead_ms(cluster) <= 0
     pass_time(cluster, CLOCK_HOLD_S)
     cluster.run(3.0)
-    assert held(cluster) == {(2, 2)}, "so much time has passed, as far as anybody can tell"
+    assert held(cluster) == {(2, 2)}, "as far as any node knows, a year has passed"
 
 
 @pytest.mark.parametrize("starts", [1, 2])
@@ -173,7 +173,7 @@ def test_a_clock_that_is_wrong_when_the_only_node_starts_deletes_nothing_until_i
     cluster.run(3.0)
     assert held(cluster) == {(0, 2)}
     pass_time(cluster, CLOCK_HOLD_S)
-    assert held(cluster) == {(2, 2)}, "so much time has passed, as far as anybody can tell"
+    assert held(cluster) == {(2, 2)}, "as far as any node knows, that much time has passed"
 
 
 def test_people_are_told_of_a_clock_that_is_not_followed() -> None:
@@ -204,7 +204,7 @@ def test_a_message_from_the_future_is_kept_no_longer_than_others_nor_is_what_lie
 
 
 def test_what_came_before_a_step_was_believed_is_not_taken_for_as_old_as_the_step() -> None:
-    """A closed laptop is opened after eight days; its log has a message from the future."""
+    """A laptop wakes up after eight days, and its log contains a message with a future timestamp."""
     cluster = cluster_of(1)
     put(cluster, ahead_ms=100 * YEAR_MS)
     cluster.run(3.0)
@@ -216,15 +216,15 @@ def test_what_came_before_a_step_was_believed_is_not_taken_for_as_old_as_the_ste
     pass_time(cluster, 2 * CLOCK_HOLD_S)
     put(cluster, ahead_ms=8 * DAY_MS)
     cluster.run(2.0)
-    assert ahead_ms(cluster) > 7 * DAY_MS, "the step is believed"
-    assert held(cluster) == {(1, 5)}, "only the first is eight days old"
+    assert ahead_ms(cluster) > 7 * DAY_MS, "the step is accepted"
+    assert held(cluster) == {(1, 5)}, "only the first message is eight days old"
 
 
-# ---- the way back
+# ---- setting log time back
 
 
 def store_as_the_first_release_did(cluster: Cluster, ahead_ms: int) -> None:
-    """A message in a value that is stamped by a clock so much ahead."""
+    """Append a message in a value that is stamped by a clock ``ahead_ms`` ahead."""
     node = cluster.nodes[cluster.leader()]
     node.wall_ms = lambda: cluster.clock.wall_ms() + ahead_ms
     put(cluster)
@@ -252,7 +252,7 @@ def test_log_time_that_ran_ahead_takes_no_message_and_is_set_back_once_the_level
 
 
 def test_log_time_that_is_ahead_for_a_while_only_stays() -> None:
-    """It has to hold: a clock that is behind looks the same."""
+    """The difference must last for the hold period, because a clock that is briefly behind looks the same."""
     cluster = cluster_of(1)
     submit(cluster, CommandKind.FEATURE_LEVEL, encode_feature_level(levels.NEWEST))
     put(cluster)
@@ -267,7 +267,7 @@ def test_log_time_that_is_ahead_for_a_while_only_stays() -> None:
 
 
 class Asker:
-    """A client that asks for ids of producers."""
+    """A client that requests producer IDs."""
 
     closed = False
 
@@ -295,7 +295,7 @@ def test_ids_of_producers_that_were_made_by_a_wrong_time_are_not_made_again() ->
 
 
 def test_nobody_reads_a_machines_clock_but_who_judges_it() -> None:
-    """All others ask the node, which compares."""
+    """All other modules get the time from the node, which compares its clock with those of its peers."""
     root = Path(corgi.__file__).parent
     reads = [
         str(path.relative_to(root))

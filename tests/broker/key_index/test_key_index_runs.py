@@ -1,4 +1,4 @@
-"""Runs, merges and counts of the key index, against a plain list of postings."""
+"""Runs, merges and counts of the key index, checked against a plain list of postings."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A cluster rises to a new feature level when no member can go back to a release that does not know it."""
+"""Feature levels: a cluster raises its level once no member can be downgraded to a release that lacks it."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from corgi.paxos.messages import FeatureLevel
 from memory_cluster import Cluster
 
 ONE, TWO, THREE = NodeId(1), NodeId(2), NodeId(3)
-OLD_RELEASE = 2  # what 0.1.0 speaks between nodes
+OLD_RELEASE = 2  # the peer protocol version of 0.1.0
 RELEASE_0_2 = 4
 
 
@@ -32,7 +32,7 @@ def test_a_cluster_rises_by_itself_when_all_have_run_the_release_for_long_enough
     cluster.run(10.0)
     assert noted(cluster) == [levels.NEWEST] * 3
     assert applied(cluster) == {levels.NEWEST}
-    assert {level for level, _ in cluster.levels.values()} == {levels.NEWEST}, "all folders tell it"
+    assert {level for level, _ in cluster.levels.values()} == {levels.NEWEST}, "every data folder records it"
 
 
 def test_a_node_of_the_old_release_holds_the_level_back_and_is_named() -> None:
@@ -56,7 +56,7 @@ def test_a_member_that_is_gone_for_good_is_not_waited_for() -> None:
     cluster.run(3.0)
     assert noted(cluster) == [levels.NEWEST, levels.NEWEST, 0]
     assert applied(cluster) == {levels.NEWEST}
-    cluster.start(THREE)  # it comes back all the same, with the new release
+    cluster.start(THREE)  # it returns after all, running the new release
     cluster.run(2.0)
     assert noted(cluster) == [levels.NEWEST] * 3
     assert applied(cluster) == {levels.NEWEST}
@@ -136,7 +136,7 @@ def test_groups_finish_rising_to_a_level_that_is_not_the_newest() -> None:
 
 
 def test_a_member_named_as_gone_for_one_level_is_awaited_for_the_next() -> None:
-    """It has come back with the older release, and raising the level would lock it out."""
+    """The member has returned with the older release, and raising the level would lock it out."""
     cluster = at_level_2(Cluster(rise_after_s=2.0, versions={THREE: RELEASE_0_2}), gone=(THREE,))
     cluster.run(10.0)
     assert noted(cluster) == [2] * 3
@@ -163,7 +163,7 @@ def test_a_node_that_hosts_no_group_learns_the_level_of_each() -> None:
 
 
 def bootstrapped(*members: NodeId) -> Cluster:
-    """A new cluster of three, of which only ``members`` have been started."""
+    """Return a new three-node cluster in which only ``members`` have been started."""
     cluster = Cluster()
     for member in cluster.members:
         cluster.kill(member)

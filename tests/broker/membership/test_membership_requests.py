@@ -1,4 +1,4 @@
-"""What operators ask about nodes, and the moves that follow, in a cluster in memory."""
+"""Operators' membership requests, and the replica moves that they cause, in an in-memory cluster."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ STEP_S = 0.03
 
 
 class Asker:
-    """A connection that has made one request."""
+    """A connection that sends one request and records the reply."""
 
     closed = False
     backlog = 0
@@ -50,7 +50,7 @@ def held(cluster: Cluster, node: NodeId) -> int:
 
 @pytest.fixture
 def cluster() -> Cluster:
-    """Four groups on three of four nodes each."""
+    """Return a four-node cluster with four groups of three replicas each."""
     cluster = Cluster(nodes=4, groups=4, rise_after_s=0.0)
     cluster.run(1.0, STEP_S)
     assert not ask(cluster, SetReplicas(3)).error

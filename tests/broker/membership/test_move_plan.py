@@ -1,4 +1,4 @@
-"""The steps by which groups move: few at a time, the urgent ones first, and never to a node that is of no use."""
+"""The plan for moving replicas: few moves at a time, urgent ones first, and never to an unusable node."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def ids(*nodes: int) -> frozenset[NodeId]:
 
 
 def founded(nodes: int, founders: int = 3, replicas: int = 3) -> Facts:
-    """Eight durable groups and two memory groups, all on the founders."""
+    """Return the facts for eight durable groups and two memory groups, all hosted on the founding nodes."""
     sets = [tuple(NodeId(1 + (g + i) % founders) for i in range(founders)) for g in range(10)]
     groups = {GroupId(g): GroupFacts(found, GroupPlacement(found), replicas, g >= 8) for g, found in enumerate(sets)}
     return Facts(groups, {NodeId(node): f"host-{node}" for node in range(1, nodes + 1)})
@@ -43,11 +43,11 @@ def newcomers(facts: Facts) -> Counter[NodeId]:
 
 
 def carried_out(facts: Facts, chance: random.Random, changes: int = 500) -> tuple[Facts, int]:
-    """Leaders change their sets in any order. Returns where that ends, and how many replicas were copied."""
+    """Apply the planned replica set changes in random order. Return the final facts and the number of copies made."""
     copied = 0
     for _ in range(changes):
         facts = decided(facts)
-        assert set(newcomers(facts).values()) <= {1}, "one group at a time"
+        assert set(newcomers(facts).values()) <= {1}, "a node receives one group at a time"
         assert not newcomers(facts).keys() & (facts.away | facts.full | facts.leaving)
         moving = [n for n, group in facts.groups.items() if {*group.present} != {*group.place.nodes}]
         if not moving:
@@ -120,7 +120,7 @@ def test_whatever_happens_on_the_way_it_comes_to_rest(seed: int) -> None:
         leaving, full, away, lost = (ids(*chance.sample(list(facts.labels), chance.randint(0, 1))) for _ in range(4))
         facts, _ = carried_out(replace(facts, leaving=leaving, full=full, away=away | lost, lost=lost), chance, changes)
     assert not planned(facts).moves
-    assert decided(facts) == facts, "nothing more is recorded"
+    assert decided(facts) == facts, "no further placement is recorded"
 
 
 def test_many_small_values_take_longer_than_their_bytes() -> None:

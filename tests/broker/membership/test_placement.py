@@ -1,4 +1,4 @@
-"""Where groups should lie: enough replicas, apart from each other, evenly, and moved as little as possible."""
+"""Replica placement: enough replicas, in separate failure domains, evenly spread, and with as few moves as possible."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ from corgi.broker.membership.placement import Placement, Requirement
 
 
 def place(present: Placement, nodes: dict[NodeId, str], replicas: int) -> Placement:
-    """Groups from 8 on are memory groups."""
+    """Compute a placement. Groups 8 and above are memory groups."""
     return placement.place({group: Requirement(found, replicas, group >= 8) for group, found in present.items()}, nodes)
 
 
 def spread(groups: int, nodes: int) -> Placement:
-    """As a cluster begins: everything on all nodes."""
+    """Return the initial placement of a cluster: every group on every node."""
     return {GroupId(g): tuple(NodeId(1 + (g + i) % nodes) for i in range(nodes)) for g in range(groups)}
 
 
@@ -52,7 +52,7 @@ def test_a_node_that_leaves_holds_nothing() -> None:
 
 
 def test_replicas_of_a_group_lie_under_different_labels() -> None:
-    """Two nodes share each of three machines."""
+    """Six nodes run on three machines, two on each."""
     machines = {NodeId(node): f"machine-{node % 3}" for node in range(1, 7)}
     after = place(spread(8, 6), machines, 3)
     assert all(len({machines[node] for node in nodes}) == 3 for nodes in after.values())
@@ -97,4 +97,4 @@ def test_places_are_whole_even_and_stable(
     domains = {node: label or node for node, label in nodes.items()}
     apart = min(replicas, len(set(domains.values())))
     assert all(len({domains[node] for node in found}) == apart for found in after.values())
-    assert place(after, nodes, replicas) == after, "nothing moves twice"
+    assert place(after, nodes, replicas) == after, "placing again moves nothing"

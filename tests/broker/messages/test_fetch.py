@@ -1,4 +1,4 @@
-"""Fetch: a long poll over applied batches; errors per partition; ends confirmed before they are denied."""
+"""Fetch: long polling of applied batches, per-partition errors, and confirming the end before refusing an offset."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from one_node import ALL, OneNode, records_of, values_of
 
 
 def fetch(topic: TopicId, *offsets: int, wait_ms: int = 0, bytes_min: int = 1, bytes_max: int = ALL) -> m.Fetch:
-    """Partition p from offset p."""
+    """Return a request that fetches partition p from ``offsets[p]``."""
     return m.Fetch(wait_ms, bytes_min, bytes_max, tuple([(topic, p, o, ALL) for p, o in enumerate(offsets)]))
 
 
@@ -109,7 +109,7 @@ def test_an_offset_beyond_the_end_is_denied_only_after_the_log_confirmed_the_end
     topic = node.create()
     client = node.client()
     correlation = client.ask(fetch(topic, 1, wait_ms=0))
-    assert len(node.submitted) == 1, "a barrier"
+    assert len(node.submitted) == 1, "a barrier was submitted"
     assert not client.replies
     node.turns()
     assert client.answer(correlation).partitions[0][0] == errors.OFFSET_OUT_OF_RANGE

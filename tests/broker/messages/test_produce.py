@@ -1,4 +1,4 @@
-"""Produce: one command per group, one answer per request, a result of its own for every batch."""
+"""Produce: one command per group, one reply per request, and a separate result for each batch."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from one_node import START_MS, OneNode, a_batch, produce_of
 
 
 def appends_of(body: bytes) -> list[tuple[int, int]]:
-    """(topic, partition) of each batch in a submitted DATA body."""
+    """Return the (topic, partition) of each batch in a submitted DATA body."""
     command = Command(1, Origin(0), 0, 0, memoryview(body), COMMAND_HEADER.size)
     return [(append.topic, append.partition) for append in decode_data(command.body, command.body_at).appends]
 
@@ -163,7 +163,7 @@ def test_a_gap_that_this_node_made_is_told_as_retryable_until_it_is_filled() -> 
         assert client.call(*produce_of(2, (topic, 0, later))).results[0][0] == errors.UNSETTLED
     for batch in batches:
         assert client.call(*produce_of(2, (topic, 0, batch))).results[0][0] == 0
-        assert not node.services.produces.gaps, "the first of them fills it"
+        assert not node.services.produces.gaps, "the first batch fills the gap"
     far = a_batch(b"v", producer_id=7, producer_epoch=0, base_sequence=9)
     assert client.call(*produce_of(2, (topic, 0, far))).results[0][0] == errors.OUT_OF_ORDER_SEQUENCE
 
@@ -231,11 +231,11 @@ def test_more_than_the_node_may_hold_is_refused_as_overloaded(monkeypatch) -> No
     first = a_batch(b"x" * 2000, producer_id=7, producer_epoch=0, base_sequence=0)
     second = a_batch(b"y", producer_id=7, producer_epoch=0, base_sequence=1)
     client = node.client()
-    taken = client.ask(*produce_of(2, (topic, 0, first)))  # alone it is taken whatever its size
+    taken = client.ask(*produce_of(2, (topic, 0, first)))  # with nothing else pending, any size is accepted
     assert node.services.produces.busy
     refused = client.ask(*produce_of(2, (topic, 0, second)))
     assert client.answer(refused).results == ((errors.OVERLOADED, -1, -1),)
-    assert node.services.produces.gaps, "what follows the refused batch is not the producer's fault"
+    assert node.services.produces.gaps, "the gap after the refused batch is not the producer's fault"
     node.turns()
     assert client.answer(taken).results[0][0] == 0
     assert not node.services.produces.busy
@@ -254,7 +254,7 @@ def test_a_client_that_waits_for_no_answers_is_read_no_faster_than_it_is_served(
     assert client.holds == []
     client.ask(*produce_of(0, (topic, 0, batch)))
     assert client.holds == ["pause"]
-    for _ in range(20):  # it does not heed the pause
+    for _ in range(20):  # the client ignores the pause
         client.ask(*produce_of(0, (topic, 0, batch)))
     assert len(node.submitted) == 8_000 // len(batch)
     node.turns()

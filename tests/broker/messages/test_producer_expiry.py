@@ -1,4 +1,4 @@
-"""Producers that stored nothing for a day are forgotten, some at a time, and one that comes back goes on in order."""
+"""Producer expiry: producers idle for a day are removed a few at a time, and one that returns continues in order."""
 
 from __future__ import annotations
 
@@ -26,14 +26,14 @@ def a_node(level: int = 2) -> tuple[OneNode, TopicId]:
 
 
 def send(node: OneNode, topic: TopicId, sequence: int, producer: int = OLD, client: Client | None = None) -> int:
-    """The error that the batch is answered with."""
+    """Produce one batch and return its error number."""
     batch = a_batch(b"v", producer_id=producer, producer_epoch=0, base_sequence=sequence)
     reply = (client or node.client()).call(*produce_of(2, (topic, 0, batch)))
     return int(reply.results[0][0])
 
 
 def days(node: OneNode, count: float) -> None:
-    """Time passes, and the node looks now and then."""
+    """Advance time by ``count`` days, in steps that let the node run its periodic checks."""
     for _ in range(int(count * 100)):
         node.wait(DAY_S / 100)
 
@@ -46,7 +46,7 @@ def test_a_producer_is_forgotten_after_a_day_and_goes_on_when_it_comes_back() ->
     days(node, 0.2)
     assert node.log(topic, 0).producers == {}
     assert send(node, topic, 3) == 0
-    assert send(node, topic, 3) == 0, "twice, and stored once"
+    assert send(node, topic, 3) == 0, "the retry is deduplicated"
     assert send(node, topic, 5) == errors.OUT_OF_ORDER_SEQUENCE
     assert node.log(topic, 0).end == 4
 
@@ -89,13 +89,13 @@ def test_a_clock_that_jumps_makes_nobody_idle() -> None:
     node.wall_ms = lambda: wall_ms() + 3 * 86_400_000  # type: ignore[method-assign]
     node.wait(100.0)
     node.wait(100.0)
-    assert OLD in node.log(topic, 0).producers, "its client may be about to repeat its last batch"
+    assert OLD in node.log(topic, 0).producers, "the client may be about to retry its last batch"
     days(node, 0.05)
     assert node.log(topic, 0).producers == {}
 
 
 def test_what_follows_the_first_batch_of_a_forgotten_producer_waits_for_it() -> None:
-    """Else the second is stored if the first is lost, and the first is refused for good."""
+    """Otherwise, if the first batch were lost, the second would be stored and the first permanently refused."""
     node, topic = a_node()
     assert send(node, topic, 0) == 0
     days(node, 1.2)
@@ -110,7 +110,7 @@ def test_what_follows_the_first_batch_of_a_forgotten_producer_waits_for_it() -> 
     node.turns()
     assert client.answer(asked[0]).results[0][0] == errors.TIMEOUT
     node.answer_instead = lambda group, kind: 0
-    assert send(node, topic, 2, client=client) == errors.UNSETTLED, "the first one is still to come"
+    assert send(node, topic, 2, client=client) == errors.UNSETTLED, "the first batch is still missing"
     assert [send(node, topic, i, client=client) for i in (1, 2, 3)] == [0, 0, 0]
     assert node.log(topic, 0).end == 4
     assert not node.services.produces.gaps.first

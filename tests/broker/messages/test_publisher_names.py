@@ -24,7 +24,7 @@ def node() -> OneNode:
 
 
 def publish(client: Client, topic: TopicId, producer_id: int, epoch: int = 0, sequence: int = 0) -> FindTogetherReply:
-    """What is told of the message."""
+    """Publish a message and return the node's report on its publisher."""
     batch = a_batch(b"soup") if producer_id < 0 else bytes(restamped(a_batch(b"soup"), producer_id, epoch, sequence))
     [(error, offset, _)] = client.call(Produce(2, 1000, ((topic, 0, len(batch)),)), batch).results
     assert not error
@@ -37,7 +37,7 @@ def test_who_published_a_message(node: OneNode) -> None:
     topic, client = node.create(), node.client()
     web = client.call(InitProducer("web-3")).producer_id
     assert publish(client, topic, web) == FindTogetherReply(0, node=2, by="web-3")
-    assert publish(client, topic, web, epoch=1).by == "web-3", "Java's producers raise their epoch by themselves"
+    assert publish(client, topic, web, epoch=1).by == "web-3", "Java producers bump their own epoch"
     assert publish(client, topic, client.call(InitProducer()).producer_id) == FindTogetherReply(0, node=2)
     assert publish(client, topic, -1) == FindTogetherReply(0, node=2)
 

@@ -1,4 +1,4 @@
-"""Subscriptions: pushed in the turn of apply, within credit, to slow and fast clients, until they end."""
+"""Subscriptions: pushes in the iteration that applies a batch, credit, slow and fast clients, and termination."""
 
 from __future__ import annotations
 
@@ -69,12 +69,12 @@ def test_nothing_is_pushed_without_credit_and_a_batch_may_overdraw_it() -> None:
     client.call(m.Subscribe(1, topic, 0, 0, 10))
     for i in range(3):
         node.produce(topic, 0, b"%d" % i)
-    assert values(client.delivered(1)) == [b"0"], "larger than the whole credit, but it passes"
+    assert values(client.delivered(1)) == [b"0"], "the batch exceeds the whole credit, but is delivered"
     size = len(client.pushes[0][1])
     client.call(m.Ping())
     client.ask(m.Credit(((1, size - 10),)))
     node.turns()
-    assert values(client.delivered(1)) == [b"0"], "the debt is only just paid"
+    assert values(client.delivered(1)) == [b"0"], "the credit is only back to zero"
     client.ask(m.Credit(((1, 2 * size), (77, 5))))
     node.turns()
     assert values(client.delivered(1)) == [b"0", b"1", b"2"]
@@ -161,7 +161,7 @@ def test_a_client_that_does_not_read_holds_up_nobody_and_costs_no_reads() -> Non
     assert node.requests.counters()["delivery_clients_parked"] == 1
     node.chill()
     node.produce(topic, 0, b"5")
-    assert not node.reads, "nothing is read for a client that does not take it"
+    assert not node.reads, "nothing is read for a client with a full send buffer"
     slow.backlog = 0
     node.requests.session_drained(slow)
     node.turns()
@@ -199,8 +199,8 @@ def test_a_long_backlog_is_pushed_in_bounded_turns_and_does_not_delay_the_tail(m
     node.client().ask(*produce_of(2, (topic, 1, a_batch(b"news"))))
     node.turn()
     assert len(tail.delivered(1)) == 1
-    assert (len(behind.delivered(1)), len(also_behind.delivered(1))) == (4, 4), "in turn"
-    assert node.requests.next_deadline() == node.time, "the rest goes on at once"
+    assert (len(behind.delivered(1)), len(also_behind.delivered(1))) == (4, 4), "they take turns"
+    assert node.requests.next_deadline() == node.time, "the rest follows without delay"
     node.turns()
     assert len(behind.delivered(1)) == len(also_behind.delivered(1)) == 100
 

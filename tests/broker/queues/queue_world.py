@@ -72,7 +72,7 @@ class World(Cluster):
         self.ask(Work(number, TOPIC, 0, "app", "worker", room, held=held, session_ms=3_600_000, unordered=True))
 
     def read(self, key: bytes, group: str = "app") -> Client:
-        """Attach a reader of one queue on a connection of its own."""
+        """Attach a reader of one queue on a separate connection."""
         client = Client()
         work = Work(1, TOPIC, 0, group, f"reader of {key}", 1_000, key, session_ms=3_600_000, unordered=True)
         self.ask(work, client=client)

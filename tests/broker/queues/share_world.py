@@ -24,7 +24,7 @@ GROUP = GroupId(0)
 
 
 class Client:
-    """A connection that keeps what it is told."""
+    """A connection that records its replies."""
 
     def __init__(self) -> None:
         self.closed = False
@@ -40,7 +40,7 @@ class Client:
 
 
 class Member:
-    """Asks the leader, and keeps what it has in hand with the number of the try."""
+    """A share group member that talks to the leader. ``has`` maps its in-flight offsets to their delivery counts."""
 
     def __init__(self, world: World, name: str, group: str = "app") -> None:
         self.group = group
@@ -55,7 +55,7 @@ class Member:
     def ask(
         self, kinds: dict[int, int] | None = None, *, fetch: bool = True, epoch: int = -2, wait_s: float = 0.0
     ) -> str:
-        """Answer for messages, and take others; what was wrong with the answers."""
+        """Acknowledge messages and fetch more. Return the error code, if any, or "nothing yet" if unanswered."""
         request = self.request(kinds, fetch=fetch, epoch=epoch, wait_s=wait_s)
         self.answered.clear()
         node = self.world.nodes[self.world.leader()]
@@ -147,13 +147,13 @@ class World(Cluster):
         return records
 
     def read_keys(self) -> None:
-        """The leader reads them when the first member comes."""
+        """Make the leader read the keys, which it does when the first member joins."""
         first = Member(self, "first")
         first.ask(fetch=False)
         first.ask(fetch=False, epoch=-1)
 
     def left(self, group: str = "app") -> list[int]:
-        """What the group has not done, as every node says."""
+        """Return the group's unsettled offsets, on which all nodes must agree."""
         self.run(0.3)
         told = set()
         for node in self.nodes.values():

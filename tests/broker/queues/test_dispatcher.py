@@ -133,7 +133,7 @@ def test_a_queue_does_not_wait_for_a_message_that_is_done() -> None:
     partition.dispatch.failed(Offset(0), 5000)
     partition.drop(worker)
     assert partition.take(worker, 10) == []
-    partition.done(0)  # somebody purged the queue
+    partition.done(0)  # the queue was purged
     assert partition.take(worker, 10) == [1]
 
 
@@ -153,7 +153,7 @@ def test_a_reader_has_its_queue_for_itself() -> None:
     partition.publish(2, 1, 2)
     assert partition.take(worker, 1) == [0]
     assert partition.dispatch.read(reader) is None
-    assert partition.take(reader, 9) == []  # the worker has one of it
+    assert partition.take(reader, 9) == []  # the worker holds a message of that queue
     partition.done(0)
     assert partition.take(worker, 9) == [1]
     assert partition.take(reader, 9) == [2]
@@ -204,7 +204,7 @@ def test_what_a_worker_kept_over_a_change_of_leaders_is_given_to_nobody_else() -
 
 
 def test_what_failed_after_a_change_of_leaders_is_not_in_hand_any_more() -> None:
-    """Its worker says so before the new leader has come across it."""
+    """The worker reports the failure before the new leader has indexed the message."""
     partition, old, new = Partition(), Worker("old"), Worker("new")
     partition.publish(1, indexed=False)
     partition.dispatch.keep(old, [Offset(0)])
@@ -227,7 +227,7 @@ def test_a_late_settlement_frees_no_queue_that_somebody_else_works_on() -> None:
 
 
 def test_a_message_that_was_tried_before_is_given_out_alone() -> None:
-    """If its worker dies, nobody has to guess what it died of."""
+    """If the worker then dies, it is clear which message caused that."""
     partition, worker = Partition(), Worker("one")
     partition.publish(1, 1, 1)
     partition.dispatch.settled = settle(Settled(), Settlement(tries=((0, 0, 1),)), Offset(3))
@@ -358,7 +358,7 @@ def test_a_worker_tells_anew_what_it_has_when_a_message_fails_that_was_not_come_
     partition.publish(1, 1, indexed=False)
     partition.dispatch.keep(worker, [Offset(0), Offset(1)])
     assert partition.dispatch.failed(Offset(0), 50) is worker
-    partition.dispatch.give_back(worker)  # it has nothing of the queue any more
+    partition.dispatch.give_back(worker)  # the worker no longer holds any message of the queue
     partition.catch_up()
     partition.advance(49)
     assert partition.take(worker, 10) == []

@@ -1,4 +1,4 @@
-"""The queues that got most messages lately are found among any number, and old messages do not count."""
+"""Hot queue detection: the queues with the most recent messages are found among any number, ignoring old messages."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from corgi.state.index import PartitionLog
 
 
 class Partition:
-    """Messages of queues whose names are their numbers."""
+    """A partition whose queues are named by numbers."""
 
     def __init__(self, *names: int) -> None:
         self.index = KeyIndex(PartitionLog(TopicId(20), 0), MemoryFiles(lambda _: None), 0)
@@ -45,7 +45,7 @@ def test_counts_are_too_low_by_little_and_take_little_room() -> None:
 
 def test_messages_of_the_last_seconds_count() -> None:
     partition = Partition(7, 7, 7, 7)
-    assert partition.look(0.1) == [], "they were there before"
+    assert partition.look(0.1) == [], "messages from before tracking began do not count"
     partition.publish(1, 2, 1)
     assert partition.look(1.0) == [(1, 2), (2, 1)]
     partition.publish(2, 2)

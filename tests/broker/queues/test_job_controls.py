@@ -49,7 +49,7 @@ class Jobs(World):
         return taken
 
     def drain(self, rounds: int) -> list[int]:
-        """Acknowledge whatever arrives, for 0.1 s per round."""
+        """Acknowledge every delivered message, for 0.1 s per round."""
         handled: list[int] = []
         for _ in range(rounds):
             if taken := self.new():

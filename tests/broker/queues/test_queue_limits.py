@@ -1,4 +1,4 @@
-"""Limits of queues at three nodes: the oldest messages go, whoever leads, and never what a worker has in hand."""
+"""Queue limits on three nodes: the oldest messages expire, whichever node leads, but in-flight messages never do."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from corgi.wire.queue_messages import SettleMessages
 def test_of_a_queue_with_too_many_messages_the_oldest_go() -> None:
     world = World(queue_messages_max="2")
     world.publish(b"done", b"a", b"b", b"a", b"a", b"b", b"a")
-    world.done(0)  # nobody works on the queues
+    world.done(0)  # no worker is attached
     world.run(2.0)
     assert (world.left(), world.expired()) == ([2, 4, 5, 6], 2)
     world.publish(b"b", b"c")

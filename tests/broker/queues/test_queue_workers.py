@@ -1,4 +1,4 @@
-"""Workers of queues at three nodes: who leads gives them messages, and who cannot know that it does gives none."""
+"""Queue workers on three nodes: the leader delivers messages, but not while it cannot confirm its leadership."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ SESSION_MS = 3_000
 
 
 class Client:
-    """A connection that keeps what it is told."""
+    """A connection that records replies and pushes."""
 
     closed = False
 

@@ -80,7 +80,7 @@ def test_only_the_first_batch_may_exceed_the_byte_limit(bytes_max: int, rounds: 
     for expected in rounds:
         member.ask(dict.fromkeys(member.has, ACCEPT))
         assert len(member.has) == len(expected)
-        assert set(member.has.values()) == {1}, "what did not fit was not delivered"
+        assert set(member.has.values()) == {1}, "messages that did not fit do not count as delivered"
         seen += member.has
     assert sorted(seen) == list(range(5))
 
@@ -155,7 +155,7 @@ def test_an_internal_error_while_reading_does_not_stall_the_fetch(monkeypatch: p
     world = world_with(2)
     member = Member(world, "one")
     with monkeypatch.context() as patched:
-        patched.setattr(share_acquisition, "pick", lambda *_: Picked())  # what pick returns after containing one
+        patched.setattr(share_acquisition, "pick", lambda *_: Picked())  # what pick returns after an internal error
         assert (member.ask(), member.has) == ("", {})
     assert (member.ask(), member.has) == ("", {0: 1, 1: 1})
 

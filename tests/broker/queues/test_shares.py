@@ -1,4 +1,4 @@
-"""Share groups of Kafka's protocol at three nodes: who gets which message, and for how long."""
+"""Kafka share groups on three nodes: which member gets which message, and how long it stays locked."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def test_who_has_messages_gets_an_answer_soon_and_others_wait_for_news(inbox: Wo
     one, two = Member(inbox, "one"), Member(inbox, "two")
     one.ask()
     assert two.ask(wait_s=5.0) == "nothing yet"
-    assert one.ask(wait_s=5.0) == "", "some clients answer for what they have only then"
+    assert one.ask(wait_s=5.0) == "", "some clients acknowledge only after this response"
     inbox.publish(b"d")
     assert (two.taken(), two.has) == ("", {6: 1})
 
@@ -172,11 +172,11 @@ def test_without_queues_each_message_is_one() -> None:
     world = World()
     world.publish(None, b"a", b"a")
     one, two = Member(world, "one"), Member(world, "two")
-    assert (one.ask(), one.has) == ("", {}), "a group begins with new messages"
+    assert (one.ask(), one.has) == ("", {}), "a new group starts at the end of the log"
     world.publish(None, b"a", b"a")
     assert (one.ask(), one.has) == ("", {3: 1, 4: 1, 5: 1})
     assert (two.ask(), two.has) == ("", {})
-    assert (one.ask({4: ACCEPT, 3: RELEASE}), one.has) == ("", {3: 2, 5: 1}), "again at once"
+    assert (one.ask({4: ACCEPT, 3: RELEASE}), one.has) == ("", {3: 2, 5: 1}), "redelivered at once"
 
 
 def test_who_begins_a_new_session_keeps_what_he_has_and_may_answer_for_it(inbox: World) -> None:
@@ -209,7 +209,7 @@ def test_who_was_cut_off_gives_nothing_out_by_what_is_stored_too_late(inbox: Wor
 
 @pytest.mark.parametrize("second", [1, -1], ids=["asks again", "leaves"])
 def test_a_member_whose_next_request_overtakes_its_joining_keeps_nothing_for_ever(inbox: World, second: int) -> None:
-    """The log has to tell of a new group first: meanwhile the member has no place at the partition."""
+    """A new group must first be recorded in the log. Until then, the member is not registered at the partition."""
     told: list[Sequence[SharePart]] = []
     shares = inbox.nodes[inbox.leader()].services.shares
 
@@ -237,7 +237,7 @@ def test_answers_that_a_leader_has_not_written_down_when_it_stops_are_not_told_a
     member.ask()
     shares = inbox.nodes[inbox.leader()].services.shares
     with monkeypatch.context() as patched:
-        patched.setattr(shares._acquisition, "read", lambda *_: False)  # the next messages come from the disk
+        patched.setattr(shares._acquisition, "read", lambda *_: False)  # the next messages need a disk read
         shares.exchange(member.client, member.request({0: ACCEPT}), member.answered.append)  # type: ignore[arg-type]
     member.answered.clear()
     shares._led.stopping()

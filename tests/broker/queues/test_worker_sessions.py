@@ -40,7 +40,7 @@ SESSION_MS = 1_000
 
 
 class Client:
-    """Keeps what it is told."""
+    """A connection that records replies and pushes."""
 
     def __init__(self) -> None:
         self.closed = False
@@ -57,7 +57,7 @@ class Client:
 
 
 class Host:
-    """Applies each command at once. Its services run what they wake in ``turn``."""
+    """A stub node that applies each command at once. ``turn`` runs the jobs that its services have woken."""
 
     def __init__(self) -> None:
         self.now = 10.0
@@ -70,7 +70,7 @@ class Host:
         self.awake: dict[Any, None] = {}
         self.counter = 0
         self.steps = Steps(self.later)
-        self.alone = False  # no majority hears of it
+        self.alone = False  # if set, the node cannot reach a majority
         router = SimpleNamespace(to_read=lambda topic, partition: (GROUP, self.machine.partitions[topic, partition]))
         values = SimpleNamespace(get=lambda group, slot, job, urgent, held: self.values[slot])
         schedule = SimpleNamespace(wake=lambda job: self.awake.update({job: None}))
@@ -119,7 +119,7 @@ class Host:
         self.submit(0, CommandKind.DATA, encode_data([(CHECKPOINTS, 0, batch)]), _ignore)
 
     def turn(self) -> None:
-        """Until nobody has anything to do."""
+        """Run the woken jobs until none is left."""
         for _ in range(100):
             awake, self.awake = self.awake, {}
             for job in awake:
@@ -145,20 +145,20 @@ def work(
 
 @pytest.fixture
 def host() -> Host:
-    """Its Paxos group has yet to rise to the newest feature level."""
+    """Return a host whose Paxos group has not yet reached the newest feature level."""
     return Host()
 
 
 @pytest.fixture
 def inbox(host: Host) -> Host:
-    """With two messages for Anna."""
+    """Return a host with two messages in the queue "anna"."""
     host.submit(0, CommandKind.FEATURE_LEVEL, encode_feature_level(levels.QUEUES), _ignore)
     host.open(b"anna", b"anna")
     return host
 
 
 def attach(host: Host, client: Client, message: Work) -> list[Any]:
-    """What the client is told because of it."""
+    """Send a Work request. Return the error number, or else the type, of each message that the client receives."""
     client.told.clear()
     host.queues.work(client, 1, message)  # type: ignore[arg-type]
     host.turn()
@@ -166,7 +166,7 @@ def attach(host: Host, client: Client, message: Work) -> list[Any]:
 
 
 def test_workers_wait_until_the_paxos_group_has_risen(host: Host) -> None:
-    """Groups rise one after the other: that of the topics was first."""
+    """Paxos groups reach a feature level one at a time. Here the group that stores the topics was first."""
     host.open(b"anna")
     client = Client()
     host.queues.work(client, 1, work("new"))  # type: ignore[arg-type]
@@ -184,7 +184,7 @@ def test_who_waited_for_an_absent_worker_goes_on_when_that_is_over(inbox: Host) 
 
 
 def test_a_queue_goes_on_when_results_come_for_what_another_has_done(inbox: Host) -> None:
-    """The other had lost the messages, and its settlement was on its way."""
+    """The other worker had lost the messages, but its settlement was already in flight."""
     inbox.settling._results = lambda *_: [(INBOX, 0, encode_batch([(b"ben", b"result", (), 1)]))]
     client = Client()
     assert attach(inbox, client, work("new")) == [WorkReply, Taken]
@@ -197,7 +197,10 @@ def test_a_queue_goes_on_when_results_come_for_what_another_has_done(inbox: Host
 
 
 def test_who_dies_is_blamed_for_what_it_had_begun(host: Host) -> None:
-    """All that the first one had, for it does not say. Of that the next one says what it begins."""
+    """The first worker does not report what it starts, so all its messages count as attempted.
+
+    The next worker reports which of those it starts, and only they count again.
+    """
     host.submit(0, CommandKind.FEATURE_LEVEL, encode_feature_level(levels.QUEUES), _ignore)
     host.open(b"anna", b"ben", b"carl")
     for name, begun, tries in (("one", (), {0: 1, 1: 1, 2: 1}), ("two", (1,), {0: 1, 1: 2, 2: 1})):
@@ -221,8 +224,13 @@ def test_a_client_that_is_gone_when_its_request_is_looked_at_has_nothing(inbox: 
 
 
 def test_a_request_that_was_slow_hides_nothing_that_its_worker_got_since(inbox: Host) -> None:
-    """(1) A worker asks to be attached, and the request is slow; (2) it is attached to the leader and gets messages;
-    (3) this node leads, and the request comes; (4) the worker attaches here and tells what it has."""
+    """A delayed attach request arrives before the worker's current one.
+
+    1. A worker sends an attach request to this node, and the request is delayed.
+    2. The worker attaches to the leader and receives messages.
+    3. This node becomes the leader, and the delayed request arrives.
+    4. The worker attaches to this node and reports the messages that it holds.
+    """
     inbox.settle(Settlement(joined=(("one", 60_000),)))
     one, other = Client(), Client()
     assert attach(inbox, one, work("one", number=1)) == [WorkReply]
@@ -241,7 +249,7 @@ def test_a_request_that_was_slow_hides_nothing_that_its_worker_got_since(inbox: 
 
 @pytest.mark.parametrize("first", ["lost", "has"])
 def test_what_two_say_that_they_have_is_free_when_both_have_let_go(inbox: Host, first: str) -> None:
-    """One of them has lost it, and its request was on its way for long."""
+    """One of the workers has lost the messages, and its request was delayed for a long time."""
     inbox.settle(Settlement(joined=(("lost", 60_000), ("has", 60_000))))
     clients = {name: Client() for name in ("lost", "has", "other")}
     assert attach(inbox, clients["other"], work("other")) == [WorkReply]
@@ -257,7 +265,7 @@ def test_what_two_say_that_they_have_is_free_when_both_have_let_go(inbox: Host, 
 
 
 def test_a_leader_that_is_none_any_more_keeps_no_worker(inbox: Host) -> None:
-    """The log knows the worker, so nothing has to be written; but another node may wait for it to be silent."""
+    """The worker is already in the log, so no write is needed. But a new leader may be waiting for it to time out."""
     client, again = Client(), Client()
     assert attach(inbox, client, work("one")) == [WorkReply, Taken]
     client.closed = True
@@ -282,7 +290,7 @@ def test_what_went_back_with_a_failed_message_is_not_sent_any_more(inbox: Host) 
 
 
 def test_a_worker_that_comes_back_is_given_nothing_before_it_is_confirmed(inbox: Host) -> None:
-    """It would not tell of it, if it had to ask again."""
+    """If the worker had to attach again, it would not report those messages as held."""
     client, again = Client(), Client()
     assert attach(inbox, client, work("one")) == [WorkReply, Taken]
     client.closed = True
@@ -316,7 +324,7 @@ def test_a_reader_that_was_fenced_and_cannot_be_told_keeps_its_queue_for_a_while
 
 
 def test_a_death_counts_as_a_try_though_the_log_takes_nothing_for_a_while(inbox: Host) -> None:
-    """Its disk is full, perhaps."""
+    """For example, the disk is full."""
     one, other = Client(), Client()
     assert attach(inbox, one, work("one")) == [WorkReply, Taken]
     assert attach(inbox, other, work("other")) == [WorkReply]

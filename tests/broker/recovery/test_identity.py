@@ -1,4 +1,4 @@
-"""Which disks are in doubt, and when a node that runs makes up for records that its log has lost."""
+"""Which disks are in doubt, and when a running node rewrites the records that its log has lost."""
 
 from corgi.base.ids import Ballot, GroupId, NodeId, Slot
 from corgi.base.ports import LogRecord, RecordKind
@@ -31,8 +31,11 @@ def test_promises_and_open_votes_are_written_again_behind_lost_records() -> None
 
 
 def test_they_are_written_again_only_when_the_value_of_every_open_vote_is_known() -> None:
-    """A vote whose record is damaged cannot be written again. Once the log says that nothing before is in doubt, a
-    restart that does not find the record at all would take the slot for one without a vote."""
+    """A vote whose record is damaged cannot be rewritten.
+
+    Once the log states that no earlier record is in doubt, a restart that does not find the damaged record would
+    conclude that the node never voted in that slot.
+    """
     cluster = Cluster(groups=1)
     cluster.run(0.3)
     node = cluster.nodes[TWO]
@@ -49,7 +52,7 @@ def test_they_are_written_again_only_when_the_value_of_every_open_vote_is_known(
 
 
 def replaced(cluster: Cluster) -> tuple[list[LogRecord], list[LogRecord]]:
-    """The disk of node 2 is another one from now on. What was on the disks of the first two before."""
+    """Replace the disk of node 2. Return the records that nodes 1 and 2 had on disk before."""
     cluster.run(1.5)
     before = list(cluster.wals[ONE].durable), list(cluster.wals[TWO].durable)
     cluster.kill(TWO)
@@ -68,7 +71,7 @@ def restart(cluster: Cluster, *members: NodeId) -> None:
 
 
 def test_who_has_an_old_disk_makes_nobody_doubt_a_newer_one() -> None:
-    """It knows the disk that the other had before, and would have both in doubt: too many to go on."""
+    """The old disk remembers the peer's previous disk. With both nodes in doubt, no majority would be left."""
     cluster = Cluster(groups=1)
     old, _ = replaced(cluster)
     for order in ((ONE, TWO, THREE), (THREE, TWO, ONE), (ONE, THREE, TWO)):
@@ -106,7 +109,7 @@ def test_the_disk_that_was_replaced_is_found_out_also_by_nodes_that_start_with_i
 
 
 def know_other_disks(cluster: Cluster, *members: NodeId) -> None:
-    """Each of these has just started, and remembers another disk of the others."""
+    """Make each of these newly started nodes remember a different disk for the others."""
     for one in members:
         for other in members:
             if one != other:
@@ -132,14 +135,14 @@ def test_the_one_of_two_whose_disk_is_an_old_one_recovers() -> None:
         cluster.kill(member)
         cluster.start(member)
     know_other_disks(cluster, ONE, TWO)
-    cluster.nodes[THREE].identity.peer_disks.of[TWO].incarnation = b""  # it was never told
+    cluster.nodes[THREE].identity.peer_disks.of[TWO].incarnation = b""  # node 3 never learned which disk it has
     cluster.run(12.0)
     assert [cluster.nodes[member].counters.get("recoveries", 0) for member in (ONE, TWO)] == [0, 1]
     assert all(node.identity.voting for node in cluster.nodes.values())
 
 
 def test_a_damaged_vote_of_a_group_that_recovers_is_not_waited_for() -> None:
-    """Its recovery settles it; meanwhile it would keep the other groups from being written again."""
+    """The group's recovery resolves the vote. Waiting would block rewriting the votes of the other groups."""
     cluster = Cluster(groups=1, memory_groups=1)
     cluster.run(0.3)
     node = cluster.nodes[TWO]

@@ -1,4 +1,4 @@
-"""Memory groups in doubt beside others: in which ballots a node with a lost disk votes, and what an old disk does."""
+"""Recovery of memory groups: the ballots in which a node with a lost disk votes, and the return of an old disk."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def batch(value: bytes) -> bytes:
 
 
 def cluster() -> tuple[Cluster, NodeId, NodeId, NodeId]:
-    """Three nodes with one group of either kind; the leader of the memory group is told first."""
+    """Return three nodes with one durable and one memory group: the cluster, the memory group's leader, the others."""
     made = Cluster(nodes=3, groups=1, memory_groups=1, retention_interval_s=1e9)
     made.run(2.0)
     leader = made.leader(MEMORY)
@@ -29,7 +29,7 @@ def cluster() -> tuple[Cluster, NodeId, NodeId, NodeId]:
 
 
 def put(made: Cluster, node: NodeId, value: bytes, seconds: float = 0.5) -> bool:
-    """Whether the value was acknowledged in that time."""
+    """Submit a value and return whether it was acknowledged within ``seconds``."""
     outcomes = made.submit(node, batch(value), MEMORY)
     made.nodes[node].flush()
     made.run(seconds)
@@ -42,7 +42,7 @@ def replace_disk(made: Cluster, node: NodeId) -> None:
 
 
 def test_a_lossy_vote_is_given_in_no_ballot_that_the_lost_disk_may_have_promised_past() -> None:
-    """The leader was cut off, and what the others acknowledged since lay on the lost disk and on one that is away."""
+    """The leader was isolated. The value acknowledged since was only on the lost disk and on an unreachable node."""
     made, leader, other, lost = cluster()
     for node in (other, lost):
         made.partition(leader, node)
@@ -72,7 +72,7 @@ def test_a_lossy_vote_is_given_in_no_ballot_that_the_lost_disk_may_have_promised
 
 @pytest.mark.parametrize("lost", [1, 2])
 def test_members_whose_disks_were_lost_go_on_together_with_the_others(lost: int) -> None:
-    """Also where no majority is left that remembers."""
+    """This also holds if no majority has kept its data."""
     made, leader, first, second = cluster()
     assert put(made, leader, b"before")
     replaced = (first, second)[:lost]
@@ -100,7 +100,7 @@ def snapshot_of(made: Cluster, group: Group) -> dict[SnapshotName, bytes]:
 
 
 def test_what_was_given_up_is_not_applied_behind_a_snapshot_that_was_taken_since() -> None:
-    """The log still says that it was chosen, and its values can be read."""
+    """The log still records the abandoned slots as chosen, and their values are still readable."""
     made, one = Cluster(nodes=1, groups=1, memory_groups=1), NodeId(1)
     made.run(0.5)
     for number in range(8):
@@ -108,7 +108,7 @@ def test_what_was_given_up_is_not_applied_behind_a_snapshot_that_was_taken_since
     wal = made.wals[one]
     replica = made.nodes[one].groups[MEMORY].replica
     prefix = replica.prefix
-    wal.append(LogRecord(RecordKind.PROMISE, MEMORY, replica.acceptor.promised, Slot(0), prefix))  # tells all chosen
+    wal.append(LogRecord(RecordKind.PROMISE, MEMORY, replica.acceptor.promised, Slot(0), prefix))  # marks all chosen
     wal.sync()
     made.kill(one)
 
@@ -135,7 +135,7 @@ def test_what_was_given_up_is_not_applied_behind_a_snapshot_that_was_taken_since
 
 
 def values(made: Cluster, node: NodeId) -> list[bytes]:
-    """The messages in the memory group as this node applied them, those that are still in its memory."""
+    """Return the memory group's messages that this node has applied and still holds in memory."""
     group = made.nodes[node].groups[MEMORY]
     told = [bytes(group.values.in_memory(MEMORY, Slot(slot)) or b"") for slot in range(1, group.machine.applied + 1)]
     return [value[value.rindex(b"<") : value.rindex(b">")] for value in told if b">" in value]
@@ -143,8 +143,11 @@ def values(made: Cluster, node: NodeId) -> list[bytes]:
 
 @pytest.mark.parametrize(("longer", "crash"), [(False, False), (True, False), (True, True)])
 def test_what_an_old_disk_of_a_replaced_member_knows_of_memory_groups_is_given_up(longer: bool, crash: bool) -> None:
-    """It comes back after the others, with a new disk in its place, went on without what only it knows; also where it
-    knows more slots than they do, by which they would take what it knows for what they have missed."""
+    """An old disk returns after the cluster, with a replacement disk, continued without data that only it has.
+
+    With ``longer``, it has more slots than the others, which could make them mistake its data for slots that they
+    missed.
+    """
     made, a, b, c = cluster()
     made.partition(a, c)
     made.partition(b, c)
@@ -154,7 +157,7 @@ def test_what_an_old_disk_of_a_replaced_member_knows_of_memory_groups_is_given_u
     snapshot = snapshot_of(made, made.nodes[a].groups[MEMORY])
     for node in (a, b, c):
         made.kill(node)
-    # The power is lost. What was not synced at one is gone, the other never had it, and the third has a broken disk.
+    # Power loss: one node loses its unsynced records, another never had them, and the disk of the third fails.
     old, incarnation = list(made.wals[a].durable), made.incarnations[a]
     made.wals[b].durable = [
         record
@@ -172,7 +175,7 @@ def test_what_an_old_disk_of_a_replaced_member_knows_of_memory_groups_is_given_u
     told = values(made, b)
     assert told == [b"<new"]
 
-    # What is left of the old disk is built in again.
+    # The old disk is reinstalled with its remaining data.
     made.accepting.clear()
     made.memory_lost.clear()
     made.kill(a)
@@ -193,7 +196,7 @@ def test_what_an_old_disk_of_a_replaced_member_knows_of_memory_groups_is_given_u
     assert len(made.prefixes(MEMORY)) == 1
     assert values(made, a) == values(made, b) == values(made, c) == told
 
-    # Later starts find the old records and the old snapshot, or one that was taken since.
+    # Later restarts find the old records, together with the old snapshot or a newer one.
     for found in (snapshot, {}, snapshot_of(made, made.nodes[a].groups[MEMORY]), {}):
         made.kill(a)
         made.start(a, snapshots=found)
@@ -205,7 +208,7 @@ def test_what_an_old_disk_of_a_replaced_member_knows_of_memory_groups_is_given_u
 
 
 def test_a_disk_keeps_what_it_knows_until_the_others_can_do_without_it() -> None:
-    """The one that knows another disk may be an old disk itself."""
+    """The peer that remembers a different disk may itself be running on an old disk."""
     made, a, b, c = cluster()
     for number in range(3):
         assert put(made, a, b"<old %d>" % number)
@@ -236,7 +239,7 @@ def test_if_the_one_whose_clock_is_right_is_in_doubt_another_leads_its_memory_gr
     one, two, three = members = [NodeId(number) for number in (1, 2, 3)]
     made = Cluster(nodes=3, groups=1, memory_groups=1, wrong_ms={one: 60_000, three: -17_000})
     made.run(2.0)
-    assert made.leader(MEMORY) == two, "the clocks of the others are wrong"
+    assert made.leader(MEMORY) == two, "the other nodes' clocks are wrong"
     assert put(made, two, b"before")
     made.kill(two)
     made.memory_lost[two] = "a loss of power"
@@ -245,14 +248,14 @@ def test_if_the_one_whose_clock_is_right_is_in_doubt_another_leads_its_memory_gr
     assert put(made, two, b"behind")
     assert [made.nodes[node].identity.unsynced_votes.bars for node in members] == [False] * 3
     made.run(5.0)
-    assert made.leader(MEMORY) == two, "it is in doubt no more, and the others give up what they led"
+    assert made.leader(MEMORY) == two, "it has recovered, and the interim leader has handed over"
 
 
 @pytest.mark.parametrize("lost", [(1, 2, 3), (1, 3)])
 def test_a_wrong_clock_does_not_lead_while_those_in_doubt_take_part_with_the_loss_accepted(
     lost: tuple[int, ...],
 ) -> None:
-    """Log time would run ahead with it, and never goes back: retention would follow it."""
+    """Log time would follow that clock ahead and never go back, and retention would follow log time."""
     one, two, three = (NodeId(number) for number in (1, 2, 3))
     made = Cluster(nodes=3, groups=1, memory_groups=1, wrong_ms={two: 60_000})
     made.run(2.0)
@@ -278,10 +281,10 @@ def test_a_memory_group_is_given_to_the_one_whose_clock_is_the_nearest_of_those_
     made.kill(two)
     made.start(two)
     made.run(3.0)
-    assert made.leader(MEMORY) == three, "of two the clock that is ahead counts"
+    assert made.leader(MEMORY) == three, "of two clocks, the one that is ahead is used"
     made.kill(two)
     made.memory_lost[two] = "a loss of power"
-    made.filter = lambda _, to, message: not (isinstance(message, Rejoined) and to == two)  # its recovery takes long
+    made.filter = lambda _, to, message: not (isinstance(message, Rejoined) and to == two)  # delays its recovery
     made.start(one)
     made.start(two)
     made.run(3.0)

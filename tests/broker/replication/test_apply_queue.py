@@ -1,4 +1,4 @@
-"""A turn applies a bounded part of what is chosen; the rest follows in order, and no group waits for another."""
+"""The apply queue: each event loop iteration applies a bounded number of values, in order, and no group starves."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ ROOM = 10
 
 
 class Host:
-    """Two groups whose values take 4 of a turn's 10."""
+    """Two groups in which each value costs 4 units of an iteration's budget of 10."""
 
     def __init__(self) -> None:
         self.options = SimpleNamespace(apply_per_turn=ROOM)
@@ -27,7 +27,7 @@ class Host:
 
     def apply(self, group: int, slot: int, value: Any) -> None:
         machine = self.groups[group].machine
-        assert machine.applied + 1 == slot, "in order, each once"
+        assert machine.applied + 1 == slot, "slots are applied in order, exactly once"
         machine.applied = slot
         self.done.append((group, slot))
 
@@ -36,7 +36,7 @@ class Host:
             self.applying.chosen(GroupId(group), Slot(slot), b"x" * 100)
 
     def turn(self) -> list[tuple[int, int]]:
-        """What the end of a turn applies."""
+        """End an event loop iteration and return the (group, slot) pairs that it applied."""
         self.done.clear()
         self.applying.flush()
         return self.done[:]
@@ -45,14 +45,14 @@ class Host:
 def test_a_turn_applies_until_it_has_done_enough() -> None:
     host = Host()
     host.chosen(0, *range(1, 11))
-    assert host.done == [(0, 1), (0, 2), (0, 3)], "the third begins while there is room"
+    assert host.done == [(0, 1), (0, 2), (0, 3)], "the third starts while some budget is left"
     assert host.applying.behind(GroupId(0))
     assert host.turn() == [(0, 4), (0, 5), (0, 6)]
     assert host.turn() == [(0, 7), (0, 8), (0, 9)]
     assert host.turn() == [(0, 10)]
     assert not host.applying.waiting
     host.chosen(0, 11)
-    assert host.done[-1] == (0, 11), "at once again"
+    assert host.done[-1] == (0, 11), "without a backlog, a value is applied at once"
 
 
 def test_a_group_does_not_wait_until_another_is_done() -> None:

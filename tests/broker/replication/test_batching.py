@@ -1,4 +1,4 @@
-"""Small requests that come in one turn: they share a command, and each has an answer of its own."""
+"""Small requests that arrive in one event loop iteration share a command, and each gets its own reply."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ class World:
         self.ask(number, m.Produce(acks, timeout_ms, ((self.topic, partition, len(batch)),)), batch)
 
     def end_turn(self) -> int:
-        """How many commands it made."""
+        """End the event loop iteration and return the number of pending commands."""
         self.node.flush()
         return len(self.proposals)
 

@@ -1,4 +1,4 @@
-"""Who may pass whom on the way into a group, and what forwarded commands are taken once."""
+"""The command queue of a group: which commands may overtake which, and deduplication of forwarded commands."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ def test_what_has_left_holds_up_nobody_although_large_ones_still_wait() -> None:
     waiting = line(data(1, 1, 5000), barrier(2), data(3, 1), data(4, 2, 5000), data(5, 3))
     assert waiting.take(10**6, 100, large=False) == []
     assert numbers(waiting.take(LARGE_BYTES, 100, large=True)) == [1]
-    assert numbers(waiting.take(10**6, 100, large=False)) == [2, 3], "they waited for the large one that has left"
+    assert numbers(waiting.take(10**6, 100, large=False)) == [2, 3], "they were blocked by the large command just taken"
     for number, partition in ((6, 1), (7, 2)):
         waiting.put(data(number, partition))
     assert numbers(waiting.take(10**6, 100, large=False)) == [6]
@@ -75,12 +75,12 @@ def test_a_large_one_is_taken_alone_or_with_what_fits() -> None:
 def test_a_forwarded_command_is_taken_once_in_a_ballot() -> None:
     foreign = ForwardedCommands(LARGE_BYTES)
     assert foreign.put(data(1, 0), OLD)
-    assert not foreign.put(data(1, 0), OLD), "it waits"
+    assert not foreign.put(data(1, 0), OLD), "the command is already queued"
     assert numbers(foreign.take(10**6, 100, large=True)) == [1]
-    assert not foreign.put(data(1, 0), OLD), "it is on its way"
-    assert foreign.put(data(1, 0), NEW), "what was on its way in an older ballot may be lost"
+    assert not foreign.put(data(1, 0), OLD), "the command is already proposed"
+    assert foreign.put(data(1, 0), NEW), "a proposal of an older ballot may be lost"
     foreign.applied(ORIGIN, 1)
-    assert foreign.put(data(1, 0), NEW), "the state machine knows, and drops the copy"
+    assert foreign.put(data(1, 0), NEW), "the state machine detects and drops the duplicate"
 
 
 def test_forwarded_commands_that_are_given_up_may_come_again() -> None:

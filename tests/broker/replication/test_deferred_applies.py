@@ -1,4 +1,4 @@
-"""A follower votes without a flush, and applies the chosen values when somebody needs them or with its heartbeat."""
+"""A follower votes without a flush, and applies the chosen values when they are needed or at its next heartbeat."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from memory_cluster import Cluster
 
 
 class Follower:
-    """A follower of one Paxos group in a cluster at rest. The test plays its leader."""
+    """A follower of one Paxos group in an idle cluster. The test acts as its leader."""
 
     def __init__(self, group: int) -> None:
         self.cluster = Cluster(groups=2)

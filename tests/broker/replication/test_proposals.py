@@ -37,7 +37,7 @@ class Harness:
         self.proposals.submit(kind, body, lambda outcome: self.done.update({name: outcome}), deadline)
 
     def data(self, name: str, *batches: tuple[int, int, int]) -> None:
-        """(partition, producer, sequence) of one-record batches."""
+        """Submit a DATA command with a one-record batch for each (partition, producer, sequence)."""
         body = encode_data([(TOPIC, partition, batch(producer, sequence)) for partition, producer, sequence in batches])
         self.submit(name, body, kind=CommandKind.DATA)
 
@@ -113,7 +113,7 @@ def test_a_forward_without_outcome_is_sent_again_after_a_while(harness: Harness)
 
 
 def test_repeated_forwards_take_ever_longer(harness: Harness) -> None:
-    """A slow leader is late, and what it lost is rare."""
+    """Retries back off, because a missing outcome usually means a slow leader and rarely a lost command."""
     harness.submit("a", deadline=100.0)
     harness.take(OLD, now=0.0)
     again = []
@@ -194,9 +194,9 @@ def test_an_own_gap_goes_out_again_behind_its_predecessor(harness: Harness) -> N
     harness.take()
     harness.proposals.settle(outcome(2, (errors.OUT_OF_ORDER_SEQUENCE, -1)))
     assert not harness.done
-    assert harness.take() == [], "not before its predecessor"
+    assert harness.take() == [], "it is not resent before its predecessor"
     harness.proposals.new_leader(NEW)
-    assert counters(harness.take(NEW)) == [1, 3], "in the old order, under a new id"
+    assert counters(harness.take(NEW)) == [1, 3], "in the original order, with a new ID"
     harness.proposals.settle(outcome(1, (0, 40)))
     harness.proposals.settle(outcome(3, (0, 41)))
     assert harness.done["first"].appends[0].base_offset == 40
@@ -204,7 +204,7 @@ def test_an_own_gap_goes_out_again_behind_its_predecessor(harness: Harness) -> N
 
 
 def test_a_gap_is_an_own_one_when_its_predecessor_was_told_of_out_of_turn(harness: Harness) -> None:
-    """A learner is told outcomes by the leader, and applies the log as well, behind that."""
+    """A learner receives outcomes from the leader, and also applies the same commands from the log later."""
     harness.data("first", (0, 7, 0))
     harness.data("second", (0, 7, 1))
     harness.take()
@@ -215,7 +215,7 @@ def test_a_gap_is_an_own_one_when_its_predecessor_was_told_of_out_of_turn(harnes
 
 
 def test_an_own_gap_in_the_new_ballot_follows_its_predecessor_at_once(harness: Harness) -> None:
-    """No newer leader comes that would ask for it again: its predecessor was asked for when this one began."""
+    """No later leader change will trigger a resend: the predecessor was requeued when this leader took over."""
     harness.data("first", (0, 7, 0))
     harness.take()
     harness.data("second", (0, 7, 1))
@@ -237,7 +237,7 @@ def test_an_own_gap_follows_a_predecessor_that_was_given_again_already(harness: 
     assert counters(harness.take(NEW)) == [1]
     harness.data("third", (0, 7, 2))
     harness.proposals.settle(outcome(2, (errors.OUT_OF_ORDER_SEQUENCE, -1)))
-    assert counters(harness.take(NEW)) == [4, 3], "in the old order"
+    assert counters(harness.take(NEW)) == [4, 3], "in the original order"
 
 
 def test_only_the_refused_appends_of_a_command_go_out_again(harness: Harness) -> None:
@@ -305,7 +305,7 @@ def test_bytes_held_follow_what_is_unsettled(harness: Harness) -> None:
 
 
 def test_what_was_given_to_nobody_is_not_queued_twice(harness: Harness) -> None:
-    """While no leader is known, the queue is what is to be sent, however much time passes."""
+    """While no leader is known, commands stay queued and are not retried, however much time passes."""
     harness.submit("a")
     assert not harness.proposals.retry_forwards(Ballot(0), 1e6)
     assert counters(harness.take()) == [1]
@@ -316,7 +316,7 @@ def test_messages_are_refused_where_they_wait_and_the_rest_goes_on(harness: Harn
     harness.take(OLD, now=1.0)
     harness.data("waiting", (0, 7, 1))
     harness.submit("settings")
-    harness.proposals.new_leader(NEW)  # "sent" goes out again: it may be stored
+    harness.proposals.new_leader(NEW)  # "sent" is requeued, but may already be stored
     refused = harness.proposals.refuse(is_message, errors.DISK_FULL)
     assert {pending.counter: outcome.error for pending, outcome in refused} == {1: errors.TIMEOUT, 2: errors.DISK_FULL}
     assert counters(harness.take(NEW)) == [3]

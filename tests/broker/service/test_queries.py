@@ -1,4 +1,4 @@
-"""Questions about the state of Paxos groups: their leaders answer, wherever they are, with what was known before."""
+"""Queries of Paxos group state: the leader answers, on any node, and includes every earlier acknowledged write."""
 
 from __future__ import annotations
 
@@ -23,11 +23,11 @@ from one_node import OneNode, a_batch
 
 ONE, TWO, THREE = NodeId(1), NodeId(2), NodeId(3)
 ALL = NamesOf(2)
-WITHOUT_QUESTIONS = 3  # a version between nodes
+WITHOUT_QUESTIONS = 3  # a peer protocol version that predates queries
 
 
 class Heard:
-    """What came of a question."""
+    """The results of a query."""
 
     def __init__(self) -> None:
         self.all: list[QueryResults[Any]] = []
@@ -40,7 +40,7 @@ class Heard:
 
 
 class Connection:
-    """A client of one node that asks one thing after the other."""
+    """A client of one node that sends one request at a time."""
 
     closed = False
 
@@ -72,7 +72,7 @@ def ask(cluster: Cluster, node: NodeId, group: int = 0, timeout_s: float = 5.0, 
 
 
 def keep(cluster: Cluster, name: str, group: int = 0, body: bytes = b"") -> None:
-    """A consumer group is known in this Paxos group."""
+    """Record a consumer group in this Paxos group."""
     out = cluster.submit(ONE, encode_group(name, body, 1), group, GROUPS)
     cluster.run(0.1)
     assert [outcome.error for outcome in out] == [0]
@@ -95,11 +95,11 @@ def test_the_leader_of_a_group_is_asked_by_nodes_that_do_not_lead_it() -> None:
     told = [ask(cluster, node) for node in (ONE, TWO, THREE)]
     cluster.run(0.05)
     assert [one.names for one in told] == [["billing"]] * 3
-    assert sent(cluster, Question) == [(TWO, ONE), (THREE, ONE)], "who leads asks nobody"
+    assert sent(cluster, Question) == [(TWO, ONE), (THREE, ONE)], "the leader sends no query"
 
 
 def test_an_answer_tells_all_that_was_acknowledged_before_the_question() -> None:
-    """Also if the one who is asked has been replaced, and has not heard of it."""
+    """This also holds if the queried leader has been replaced and does not know it yet."""
     cluster = started()
     keep(cluster, "billing")
     cluster.partition(ONE, TWO)
@@ -110,7 +110,7 @@ def test_an_answer_tells_all_that_was_acknowledged_before_the_question() -> None
     assert cluster.nodes[ONE].groups[0].replica.leading
     told = ask(cluster, ONE)
     cluster.run(0.3)
-    assert not told.all, "it takes itself for the leader, and cannot prove it"
+    assert not told.all, "the old leader cannot confirm its leadership"
     cluster.heal(ONE, TWO)
     cluster.run(1.0)
     assert told.names == ["billing", "mail"]
@@ -198,7 +198,7 @@ def test_questions_of_one_turn_share_a_barrier() -> None:
     node.turn()
     assert [sorted(told.rows) for told in found] == [[1, 2]] * 3
     node.services.queries.ask(None, NAMES, {GroupId(1): ALL}, 5.0, found.append)
-    assert len(node.submitted) == 1, "that barrier was passed before"
+    assert len(node.submitted) == 1, "the earlier barrier has completed and cannot be reused"
 
 
 def test_a_client_takes_its_questions_along_and_has_so_many_at_most() -> None:
@@ -233,7 +233,7 @@ def test_a_kind_of_question_that_is_not_known_yet_is_refused_and_read_by_who_ask
 
 
 def test_producer_ids_begin_above_the_log_times_of_groups_that_others_lead() -> None:
-    """They tell of the ids of earlier lives, also when this node's clock was set back and its disk is new."""
+    """Log times bound the IDs issued before a restart, even if this node's clock was set back and its disk is new."""
     cluster = started(groups=2)
     for group in cluster.nodes[TWO].groups:
         group.machine.log_time_ms = 0
@@ -244,7 +244,7 @@ def test_producer_ids_begin_above_the_log_times_of_groups_that_others_lead() -> 
     first, second = [asker.call(m.InitProducer()).producer_id for _ in range(2)]
     assert first >> (NODE_BITS + COUNTER_BITS) > ahead_ms - EPOCH_MS
     assert second > first
-    assert len(sent(cluster, Question)) == 1, "it is asked once, of the group that node 1 leads"
+    assert len(sent(cluster, Question)) == 1, "only one query, for the group that node 1 leads"
 
 
 def test_any_node_tells_the_end_of_a_partition_that_it_has_yet_to_hear_of() -> None:
@@ -265,7 +265,7 @@ def test_any_node_tells_the_end_of_a_partition_that_it_has_yet_to_hear_of() -> N
 def test_an_answer_to_an_earlier_life_of_a_node_is_not_taken_for_another() -> None:
     cluster = started()
     keep(cluster, "billing")
-    cluster.wals[ONE].held = cluster.wals[THREE].held = True  # the barrier behind which it is answered waits
+    cluster.wals[ONE].held = cluster.wals[THREE].held = True  # stalls the barrier that the answer waits for
     ask(cluster, TWO)
     cluster.settle()
     cluster.kill(TWO)

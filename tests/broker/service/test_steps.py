@@ -1,4 +1,4 @@
-"""Long work is done in steps, a bounded number of them in a turn, whoever asks for it."""
+"""Long-running work is split into steps, with a bound on the total number of steps per event loop iteration."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from corgi.broker.service.steps import STEP, STEPS_PER_TURN, Steps, in_steps
 
 
 class Loop:
-    """What was put off to the end of the turn."""
+    """A stub event loop that collects the calls deferred to the end of an iteration."""
 
     def __init__(self) -> None:
         self.calls: list[Callable[[], None]] = []
@@ -22,7 +22,7 @@ class Loop:
         self.done.append(name)
 
     def turn(self) -> int:
-        """The end of one; how many steps were done in it."""
+        """End an iteration and return the number of steps that it ran."""
         before = len(self.done)
         calls, self.calls[:] = self.calls[:], []
         for call in calls:

@@ -1,4 +1,4 @@
-"""Which damaged values are asked for, and which are missed no more."""
+"""Repair of damaged values: which are requested from peers, and which are no longer needed."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def test_a_missing_value_that_a_restart_begins_with_is_asked_for() -> None:
 
 
 def test_a_missing_value_that_a_snapshot_made_needless_is_missed_no_more() -> None:
-    """Everybody may have freed it: it was told as lost, and the node as incomplete, for ever."""
+    """Regression test: a value that all nodes had freed stayed reported as lost, and the node as incomplete."""
     cluster = cluster_with_a_missing_value(covered=S)
     cluster.run(0.3)
     assert not asked(cluster)
@@ -52,8 +52,10 @@ def test_a_missing_value_that_a_snapshot_made_needless_is_missed_no_more() -> No
 
 
 def test_a_snapshot_is_offered_only_to_who_has_nothing_that_is_missing_here() -> None:
-    """Installing it lets go of votes: one for a value that is damaged here may be the last copy, whatever other slot
-    the peer asked for."""
+    """Installing a snapshot discards the peer's votes.
+
+    A vote for a value that is damaged on this node may be the last copy, whichever slot the peer requested.
+    """
     cluster = Cluster(groups=1)
     cluster.run(0.3)
     cluster.filter = lambda _, to, message: to != TWO
@@ -99,14 +101,14 @@ def test_values_that_are_missing_together_are_asked_for_together() -> None:
     questions = [message for _, _, message in cluster.log if isinstance(message, ReadSlots)]
     assert [slot for question in questions[:3] for slot in question.slots] == slots
     assert max(len(question.slots) for question in questions) == 64
-    assert not asked(cluster), "none one by one"
+    assert not asked(cluster), "no value is requested individually"
     stored = cluster.wals[TWO].bytes
     assert {slot: stored[node.values.tables[G].position(slot)] for slot in slots} == values
     assert node.repairs.wanted == 0
 
 
 class _Missing:
-    """A node that misses many values, whose questions reach nobody: the test answers them, or not."""
+    """A node that is missing many values. Its requests are intercepted, and the test decides whether to answer them."""
 
     def __init__(self, count: int) -> None:
         self.cluster = cluster = Cluster(groups=1)
@@ -143,7 +145,7 @@ class _Missing:
 
 
 def test_what_comes_slowly_is_not_asked_for_again() -> None:
-    """On a slow link answers come one behind the other; each question asked again would put one more on the link."""
+    """On a slow link, responses arrive one after another. Each repeated request would add another to the backlog."""
     missing = _Missing(256)
     missing.lose()
     missing.cluster.run(0.1)
@@ -155,7 +157,7 @@ def test_what_comes_slowly_is_not_asked_for_again() -> None:
         missing.answer(peer, question.slots)
     assert missing.asked == questions
     missing.cluster.run(0.6)
-    assert len(missing.asked) == 5, "silence means that it is lost"
+    assert len(missing.asked) == 5, "without a response, the request counts as lost"
     assert missing.asked[4][0] != questions[3][0], "another peer is asked"
 
 
@@ -222,7 +224,7 @@ def test_an_answer_of_several_values_that_makes_no_sense_is_refused(message: Slo
 
 
 def test_votes_in_one_ballot_prove_nothing() -> None:
-    """Where the value should be lies a vote: another node's in the same ballot is for the same, and may have lost."""
+    """This node has only a vote for the slot. A peer's vote in the same ballot has the same, maybe unchosen, value."""
     cluster = Cluster(groups=1)
     cluster.run(0.3)
     cluster.filter = lambda _, to, message: to != TWO

@@ -1,4 +1,4 @@
-"""When snapshots are due for the sake of a short start: by values and commands, not by bytes."""
+"""Snapshots that keep restarts short are triggered by the number of values and commands, not by bytes."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ def test_nothing_is_due_while_a_start_has_little_to_do() -> None:
         work.applied(0, 1)
     assert work.due(1, [1, 1]) == []
     work.applied(1, 1)
-    assert work.due(1, [1, 1]) == [0, 1], "whose snapshot spares the most comes first"
+    assert work.due(1, [1, 1]) == [0, 1], "the group whose snapshot saves the most comes first"
 
 
 def test_a_snapshot_holds_what_was_done_when_it_began() -> None:
@@ -29,13 +29,13 @@ def test_a_snapshot_holds_what_was_done_when_it_began() -> None:
 
 
 def test_what_snapshots_hold_is_still_read() -> None:
-    """An idle group whose scan begins far back has the start read everything that the others wrote since."""
+    """If an idle group's scan starts far back, a restart reads everything that the other groups have written since."""
     work = RestartWork(2, limit=10 * ONE)
     assert work.due(1, [1, 1]) == []
     for _ in range(12 * READ_SHARE):
         work.applied(0, 1)
     work.held(0, work.done(0))
-    assert work.due(1, [1, 1]) == [], "in the present segment nothing is won"
+    assert work.due(1, [1, 1]) == [], "within the current segment, a snapshot saves nothing"
     assert work.due(2, [2, 1]) == [1, 0]
     assert work.due(3, [2, 2]) == []
     assert work.due(9, [3, 3]) == []
@@ -43,7 +43,7 @@ def test_what_snapshots_hold_is_still_read() -> None:
 
 
 def test_after_a_start_everything_applied_counts() -> None:
-    """Where in the log that lay is not known any more."""
+    """The log positions of the applied values are no longer known."""
     work = RestartWork(1, limit=ONE)
     work.applied(0, 1)
     work.applied(0, 1)

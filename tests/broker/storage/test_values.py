@@ -1,4 +1,4 @@
-"""Chosen values are read from the place where the chosen bytes lie, in whatever order the disk and the quorum speak."""
+"""Chosen values are read from the record with the chosen bytes, whether the disk write or the quorum comes first."""
 
 from array import array
 from collections.abc import Callable, Sequence
@@ -20,7 +20,7 @@ CHOSEN = encode_value(2, [])
 
 
 class Disk:
-    """Holds records by position and answers reads at once."""
+    """A stub disk that stores records by position and completes reads at once."""
 
     def __init__(self) -> None:
         self.bytes: dict[int, bytes] = {}
@@ -56,7 +56,7 @@ class Disk:
 
 
 class Story:
-    """A slot's records and its choice, told step by step; nothing stays in the tail."""
+    """A scripted history of one slot: its records and its chosen value. Nothing is kept in the in-memory tail."""
 
     def __init__(self) -> None:
         self.disk = Disk()
@@ -134,7 +134,7 @@ def test_what_waits_for_the_disk_is_counted() -> None:
 
 
 def test_every_bit_of_a_value_is_checked_when_it_is_read() -> None:
-    """Also those of its header: a reader of the disk has nothing else to check it by."""
+    """This includes the bits of the value's header, which a disk read has no other way to verify."""
     for bit in range(len(CHOSEN) * 8):
         story = Story()
         story.placed(CHOSEN)
@@ -166,7 +166,7 @@ def test_a_value_on_its_way_to_the_disk_is_not_missing() -> None:
 
 
 def dropped(count: int) -> Dropped:
-    """So many batches of slot S."""
+    """Return ``count`` batches of slot S."""
     log = PartitionLog(TopicId(16), 0)
     for number in range(count):
         log.append(S, number * 100, 100, 1, 0, LeaderEpoch(1))
@@ -175,7 +175,7 @@ def dropped(count: int) -> Dropped:
 
 
 def damaged_story(*, covered: Slot) -> Story:
-    """The value of S is on disk, and no index is known to name it."""
+    """Return a history in which the value of S is on disk, and no known index entry refers to it."""
     story = Story()
     story.placed(CHOSEN)
     story.chosen(CHOSEN)
@@ -184,12 +184,12 @@ def damaged_story(*, covered: Slot) -> Story:
 
 
 def test_damage_of_a_value_that_nobody_can_ask_for_any_more_is_no_loss() -> None:
-    """The other nodes may have let go of it: asked for, it was told as lost for ever."""
+    """Regression test: the other nodes may have freed the value, so requesting it reported it as permanently lost."""
     story = damaged_story(covered=S)
     story.values.damaged(G, S, Position(200))
     assert not story.wanted
     assert not story.values.faulty[G]
-    assert not story.values.is_local(G, S), "who wants to learn it gets a snapshot"
+    assert not story.values.is_local(G, S), "a peer that needs the slot gets a snapshot"
 
 
 def test_a_damaged_value_that_a_restart_begins_with_is_wanted() -> None:
@@ -199,11 +199,11 @@ def test_a_damaged_value_that_a_restart_begins_with_is_wanted() -> None:
     assert not story.values.forget_unneeded(G, S)
     assert story.values.readable(G) == 0
     story.values.covered[G] = S
-    assert story.values.forget_unneeded(G, S), "a snapshot made it needless"
+    assert story.values.forget_unneeded(G, S), "a snapshot now covers the slot"
 
 
 def test_nothing_is_let_go_before_all_that_lives_is_counted() -> None:
-    """After a restart nothing is counted: a count of zero proves nothing until the whole index was gone through."""
+    """Reference counts are rebuilt after a restart. A count of zero proves nothing until the whole index is scanned."""
     story = damaged_story(covered=S)
     story.values.begin_from(G, S, [dropped(3)])
     story.values.damaged(G, S, Position(200))
@@ -212,7 +212,7 @@ def test_nothing_is_let_go_before_all_that_lives_is_counted() -> None:
     assert not story.values.forget_unneeded(G, S)
     story.values.recount(1)
     assert not story.values.counting
-    assert not story.values.forget_unneeded(G, S), "an index names it"
+    assert not story.values.forget_unneeded(G, S), "an index refers to it"
     assert story.values.tables[G].missing == 1
 
 
@@ -223,13 +223,13 @@ def test_a_damaged_value_goes_with_its_last_batch_if_a_restart_does_not_need_it(
     story.values.applied(G, S, 2, [])
     story.values.damaged(G, S, Position(200))
     story.values.applied(G, Slot(2), 0, [part])
-    assert S in story.values.faulty[G], "it is taken back in the next turn"
+    assert S in story.values.faulty[G], "the reference is released in the next iteration"
     story.values.recount(100)
     assert (S in story.values.faulty[G]) == (covered < S)
 
 
 def test_a_value_that_is_not_here_is_fetched_by_whoever_meets_that() -> None:
-    """A peer's question noted it as missing, and nobody asked for it then."""
+    """Regression test: a peer's request marked the value as missing, but no repair was requested."""
     story = Story()
     story.values.begin_from(G, S, [dropped(1)])
     story.values.recount(1)
@@ -239,7 +239,7 @@ def test_a_value_that_is_not_here_is_fetched_by_whoever_meets_that() -> None:
 
 
 def test_a_value_behind_a_snapshot_that_was_known_chosen_before_is_placed_when_it_is_fetched() -> None:
-    """As long as one waits for its place on the disk, no snapshot is finished, and no peer's is taken."""
+    """While a value has no position on disk, no snapshot can be finished, and none can be installed from a peer."""
     story = Story()
     story.values.chosen_unread(G, S)
     story.values.chosen_unread(G, Slot(2))
@@ -254,7 +254,7 @@ def test_a_value_behind_a_snapshot_that_was_known_chosen_before_is_placed_when_i
 
 
 def overtaken(vote: bytes) -> Story:
-    """This node had voted in S when the state of a snapshot took the place of its own; an index names S."""
+    """Return a history in which this node voted in S, then installed a snapshot whose index refers to S."""
     story = Story()
     story.placed(vote)
     values = story.values
@@ -270,10 +270,10 @@ def test_a_vote_that_a_snapshot_overtakes_is_kept_and_is_not_the_value() -> None
     story = overtaken(REJECTED)
     assert len(REJECTED) == len(CHOSEN)
     assert story.values.read(G, S, lambda _: None) is None
-    assert story.wanted == [S], "a peer has to tell"
+    assert story.wanted == [S], "the value must come from a peer"
     assert not story.values.is_local(G, S)
     assert story.values.tables[G].missing == 1
-    assert story.values.damaged_segments() == {0}, "and its segment stays"
+    assert story.values.damaged_segments() == {0}, "the vote's segment is kept"
     story.values.fetched(G, S, CHOSEN)
     story.placed(CHOSEN, RecordKind.LEARNED)
     assert story.read() == CHOSEN
@@ -292,7 +292,7 @@ def test_a_vote_is_given_up_with_the_value() -> None:
 
 
 def test_a_vote_that_reaches_the_disk_after_a_snapshot_overtook_it_is_kept() -> None:
-    """Also when a restart finds it."""
+    """This also holds when the vote is found during a restart."""
     story = overtaken(REJECTED + b"x")
     story.placed(CHOSEN)
     assert story.values.faulty[G] == {S: Faulty(Position(300), len(CHOSEN), Ballot(1), proven=False)}
@@ -302,7 +302,7 @@ def test_a_vote_that_reaches_the_disk_after_a_snapshot_overtook_it_is_kept() -> 
 
 @pytest.mark.parametrize("again", [True, False])
 def test_a_vote_that_was_written_again_is_read_where_it_is_whole(again: bool) -> None:
-    """The second copy is damaged: the value seemed to be on its way to the disk for ever, and all snapshots waited."""
+    """Regression test: with the second copy damaged, the write seemed pending forever, which blocked all snapshots."""
     story = Story()
     story.placed(CHOSEN if again else REJECTED)
     copy = FaultyRecord(RecordKind.ACCEPT, G, Ballot(1 if again else 2), S, Slot(0), b"")

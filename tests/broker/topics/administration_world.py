@@ -1,4 +1,4 @@
-"""Two nodes and their groups' logs without consensus: a test decides what is chosen when, and who applies it when."""
+"""Two nodes and their groups' logs, without consensus. The test controls when commands are chosen and applied."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ class Group:
 
 
 class Submitted:
-    """A command on its way."""
+    """A submitted command that awaits its outcome."""
 
     def __init__(
         self, node: Node, group: int, kind: int, counter: int, body: bytes, done: Any, deadline: float
@@ -69,8 +69,8 @@ class Node:
         self.meta = self.groups[0].machine
         self.counter = 0
         self.waiting: dict[tuple[int, int], Submitted] = {}
-        self.frozen: set[int] = set()  # groups that it does not apply
-        self.administration = Administration(self, None)  # type: ignore[arg-type] # all groups lie here
+        self.frozen: set[int] = set()  # groups whose chosen values this node does not apply
+        self.administration = Administration(self, None)  # type: ignore[arg-type] # all groups are local
 
     def submit(
         self,
@@ -90,7 +90,7 @@ class Node:
         self.world.history.append(submitted)
 
     def apply(self, group: int) -> bool:
-        """Apply what is chosen; a turn of the loop. True if there was anything."""
+        """Apply a group's chosen values, as one event loop iteration would. Return whether there were any."""
         here, log = self.groups[group], self.world.logs[group]
         if group in self.frozen or here.machine.applied == len(log):
             return False
@@ -105,7 +105,7 @@ class Node:
 
 
 class World:
-    """``leaders[g]`` is the node (0 or 1) that leads group g; ``held`` groups decide nothing."""
+    """Two nodes with shared logs. ``lead`` makes node 0 or 1 a group's leader. ``held`` groups choose nothing."""
 
     def __init__(self) -> None:
         self.clock = Clock()
@@ -123,7 +123,7 @@ class World:
             node.administration.leader_changed(node.groups[group])
 
     def decide(self) -> bool:
-        """Choose what was submitted to groups that are not held, one value per group."""
+        """Choose the commands submitted to groups that are not held, one value per group."""
         ready = [submitted for submitted in self.submitted if submitted.group not in self.held]
         self.submitted = [submitted for submitted in self.submitted if submitted.group in self.held]
         for group in sorted({submitted.group for submitted in ready}):
@@ -139,7 +139,7 @@ class World:
         return moved
 
     def due(self) -> bool:
-        """Let time pass up to the next deadline, if there is one."""
+        """Advance time to the next deadline. Return False if there is none."""
         deadlines = [node.administration.next_deadline() for node in self.nodes]
         deadlines += [submitted.deadline for submitted in self.submitted]
         times = [deadline for deadline in deadlines if deadline is not None]
@@ -158,7 +158,7 @@ class World:
             node.administration.advance(self.clock.seconds)
 
     def settle(self, seconds: float = 1.0) -> None:
-        """Let that much time pass."""
+        """Run both nodes for ``seconds`` of virtual time."""
         end = self.clock.seconds + seconds
         for _ in range(10_000):
             while self.turn():
@@ -175,7 +175,7 @@ class World:
         return [submitted for submitted in self.history if submitted.kind in kinds]
 
     def check_partitions(self) -> None:
-        """Every group holds exactly the partitions that the topics have there, with their settings."""
+        """Assert that every group holds exactly the partitions that the topics assign to it, with their settings."""
         for node in self.nodes:
             topics = node.groups[0].machine.topics
             assert topics is not None
@@ -192,7 +192,7 @@ class World:
 
 
 class Answers:
-    """What became of a request; complains when it is answered twice."""
+    """A callback that records the response to one request, and fails on a second response."""
 
     def __init__(self) -> None:
         self.answer: tuple[int, str, TopicInfo | None] | None = None

@@ -1,4 +1,4 @@
-"""Creating, changing and deleting topics: what is answered when, and that every group ends up as `__meta` says."""
+"""Creating, altering and deleting topics: when each request is answered, and that every group converges on `__meta`."""
 
 from __future__ import annotations
 
@@ -234,7 +234,7 @@ def test_a_deleted_topic_is_gone_everywhere(world: World) -> None:
     again = ask(world.nodes[0], DeleteTopic("orders"))
     world.settle()
     assert again.error == errors.UNKNOWN_TOPIC
-    assert create(world).topic.topic == 18, "a new topic, although of the same name"
+    assert create(world).topic.topic == 18, "the same name gets a new topic ID"
     world.check_partitions()
 
 
@@ -269,7 +269,7 @@ def test_system_topics_can_be_looked_up(world: World) -> None:
     assert administration.topic_infos() == []
 
 
-# -- time and trouble -----------------------------------------------------------------------------------------------
+# -- timeouts and failures ------------------------------------------------------------------------------------------
 
 
 def test_time_is_up_when_a_group_stands_still(world: World) -> None:
@@ -279,7 +279,7 @@ def test_time_is_up_when_a_group_stands_still(world: World) -> None:
     assert answers.answer is None
     world.settle(0.2)
     assert answers.error == errors.TIMEOUT
-    assert answers.topic.name == "orders", "it was decided"
+    assert answers.topic.name == "orders", "the topic was created despite the timeout"
     world.held = set()
     world.settle()
     world.check_partitions()
@@ -320,7 +320,7 @@ def test_a_new_leader_finishes_what_the_old_one_left(world: World) -> None:
     answers = ask(world.nodes[0], CreateTopic("orders", 6))
     world.settle()
     assert [submitted.node for submitted in world.submitted] == [world.nodes[1]]
-    world.submitted.clear()  # it dies with its leader
+    world.submitted.clear()  # the command is lost with its leader
     world.lead(3, 0)
     world.held = set()
     world.settle()
@@ -357,7 +357,7 @@ def test_a_leader_that_comes_back_does_not_send_what_is_still_under_way(world: W
 
 
 def test_an_opening_that_arrives_after_the_deletion_is_closed_again(world: World) -> None:
-    """Of a topic that the group never opened: no closing has raised its mark, so the late command gets through."""
+    """The group never opened the topic, so no close command raised its mark, and the late open command succeeds."""
     world.held = {3}
     create(world)
     (late,) = [submitted for submitted in world.submitted if submitted.kind is OPEN]
@@ -375,7 +375,7 @@ def test_an_opening_that_arrives_after_the_deletion_is_closed_again(world: World
 
 
 def test_a_group_leader_that_knows_less_of_meta_closes_nothing(world: World) -> None:
-    """The partitions are there before it has heard of the topic: somebody else knew."""
+    """Another node opens the partitions before this leader has learned of the topic."""
     behind = world.nodes[1]
     behind.frozen = {0}
     create(world, "other", 1, node=0)
@@ -394,7 +394,7 @@ def test_a_large_topic_is_opened_in_pieces(world: World) -> None:
     assert answers.error == 0
     openings = [decode_partition_open(submitted.encoded[32:]) for submitted in world.sent(OPEN)]
     sizes = [len(opening.partitions) for opening in openings if opening]
-    assert sum(sizes) == 10_000, "each partition once"
+    assert sum(sizes) == 10_000, "each partition is opened once"
     assert max(sizes) == PARTITIONS_PER_COMMAND
     world.check_partitions()
     ask(world.nodes[0], DeleteTopic("orders"))
@@ -429,13 +429,13 @@ def test_a_new_leader_looks_at_everything_in_slices(world: World) -> None:
     node.administration.advance(world.clock.seconds)
     deadline = node.administration.next_deadline()
     assert deadline is not None
-    assert deadline <= world.clock.seconds, "there is more to look at"
+    assert deadline <= world.clock.seconds, "the scan is not finished"
     node.administration.advance(world.clock.seconds)
     assert node.administration.next_deadline() is None
-    assert len(world.history) == before, "nothing was to be done"
+    assert len(world.history) == before, "the scan submitted no command"
 
 
-# -- everything at once ---------------------------------------------------------------------------------------------
+# -- random histories -----------------------------------------------------------------------------------------------
 
 STEP = st.one_of(
     st.tuples(st.just("create"), st.integers(0, 1), st.sampled_from("abc"), st.integers(1, 6)),
@@ -452,7 +452,7 @@ STEP = st.one_of(
 
 @given(st.lists(STEP, max_size=60))
 def test_whatever_happens_all_are_answered_and_the_groups_follow(steps: list[tuple[str, int, str, int]]) -> None:
-    """Requests at both nodes, changing leaders, groups that stand still, nodes that lag, commands that get lost."""
+    """Mix requests at both nodes, leader changes, stalled groups, lagging nodes and lost commands."""
     world, answers = World(), []
     for what, number, name, amount in steps:
         node = world.nodes[number]

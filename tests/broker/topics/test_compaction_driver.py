@@ -1,4 +1,4 @@
-"""Three nodes compact a partition: the leader reads and proposes, all apply the same, readers see what is left."""
+"""Compaction on three nodes: the leader reads and proposes, all replicas apply it, and readers see the result."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ CONFIG = {"cleanup": "compact", "min_cleanable_dirty_ratio": "0", "delete_retent
 
 
 class Session:
-    """A client that keeps what it is told."""
+    """A client that records its replies."""
 
     closed = False
 
@@ -49,7 +49,7 @@ class Session:
 
 
 class World(Cluster):
-    """``bytes_min`` small, so that everything is compacted at once."""
+    """A cluster with ``compaction_bytes_min=1``, so that everything is compacted at once."""
 
     def __init__(self, **options: Any) -> None:
         super().__init__(nodes=3, groups=1)
@@ -113,13 +113,13 @@ def test_what_is_superseded_goes_on_all_nodes() -> None:
         assert world.read(member) == expected
         assert world.partition_log(member).cleaned.to == 60
     world.check_equal()
-    for member in world.nodes:  # what is no longer named is no longer counted
+    for member in world.nodes:  # slots that the index no longer refers to have a reference count of zero
         table = world.nodes[member].groups[GROUP].slots
         named = [world.partition_log(member).entry(i).slot for i in range(world.partition_log(member).count)]
         assert all(table.count(slot) == named.count(slot) for slot in named)
         gone = {Slot(slot) for slot in range(1, world.nodes[member].groups[GROUP].machine.applied + 1)} - set(named)
         others = {entry for entry in gone if table.count(entry)}
-        assert len(others) <= 3, "only those of the system's own partitions"
+        assert len(others) <= 3, "only slots of system partitions are still referenced"
 
 
 def test_a_deleted_key_is_forgotten_after_a_while() -> None:
@@ -196,7 +196,7 @@ def test_a_log_start_in_the_middle_is_no_harm() -> None:
 
 
 def log_of(config: dict[str, str], cleaned: Cleaned = Cleaned(), topic: int = 16) -> PartitionLog:  # noqa: B008
-    """Ten batches of three records and 100 bytes, a second apart, the newest at 10 s."""
+    """Return a log of ten batches, each of three records and 100 bytes, a second apart, the newest at 10 s."""
     log = PartitionLog(TopicId(topic), 0)
     log.config = config
     log.cleaned = cleaned
@@ -248,7 +248,7 @@ def test_keys_are_let_go_in_pieces() -> None:
 
 
 def test_a_full_disk_takes_it_for_messages() -> None:
-    """What it leaves is written before anything can be freed."""
+    """Compaction writes the surviving records before it can free anything."""
     body = encode_compacted(Compacted(TOPIC, 0, 0, Offset(0), Offset(0), tombstones_left=False, changes=[]))
     command = encode_command(CommandKind.COMPACTED, Origin(1), 1, 0, body)
     other = encode_command(CommandKind.LOG_START, Origin(1), 1, 0, encode_log_start([(TOPIC, 0, Offset(1))]))

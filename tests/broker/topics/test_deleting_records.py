@@ -8,7 +8,7 @@ from corgi.wire.messages import DeleteRecords
 
 
 def test_the_start_that_is_told_is_never_before_the_one_that_was_asked_for() -> None:
-    """The leader says that it is deleted already. Its next answer is lost, and the node reads what it has."""
+    """The leader reports the records as already deleted. Its next response is lost, so the node reads its own state."""
     answers = iter([{(16, 0, END): (0, 9, 0), (16, 0, START): (0, 4, 0)}, {(16, 0, START): (0, 0, 0)}])
     offsets = SimpleNamespace(find=lambda _client, _wanted, _patience_s, then: then(next(answers)))
     told = []

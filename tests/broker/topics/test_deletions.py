@@ -1,4 +1,4 @@
-"""DeleteRecords: log starts moved on request, whose offsets are checked against a confirmed end."""
+"""DeleteRecords: advancing the log start on request, with offsets checked against a confirmed log end."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from one_node import START_MS, OneNode, produce_of
 
 
 def filled(node: OneNode, partitions: int = 1) -> TopicId:
-    """Two batches of two records in each partition."""
+    """Create a topic with two batches of two records in each partition."""
     topic = node.create("t", partitions)
     for partition in range(partitions):
         for i in range(2):
@@ -32,7 +32,7 @@ def test_what_lies_before_an_offset_is_gone_exactly() -> None:
     assert client.call(m.ListOffsets(((topic, 0, -2), (topic, 0, -1)))).partitions == ((0, 3, -1), (0, 4, -1))
     assert client.call(m.Fetch(0, 1, 1000, ((topic, 0, 2, 1000),))).partitions[0][0] == errors.OFFSET_OUT_OF_RANGE
     ((error, end, start, lengths),) = client.call(m.Fetch(0, 1, 1000, ((topic, 0, 3, 1000),))).partitions
-    assert (error, end, start, len(lengths)) == (0, 4, 3, 1), "the batch that holds it comes as a whole"
+    assert (error, end, start, len(lengths)) == (0, 4, 3, 1), "the batch that contains the offset is served whole"
     assert client.call(m.ListOffsets(((topic, 0, START_MS),))).partitions == ((0, 3, START_MS + 11),)
 
 
@@ -41,7 +41,7 @@ def test_the_end_means_all_that_is_there() -> None:
     topic = filled(node, 3)
     assert delete(node, *[(topic, p, -1) for p in range(3)]) == ((0, 4),) * 3
     node.produce(topic, 1, b"later")
-    assert delete(node, (topic, 1, 0), (topic, 1, 2)) == ((0, 4), (0, 4)), "a start never goes back"
+    assert delete(node, (topic, 1, 0), (topic, 1, 2)) == ((0, 4), (0, 4)), "the log start never decreases"
 
 
 def test_what_cannot_be_is_told_per_partition_and_nothing_is_moved() -> None:

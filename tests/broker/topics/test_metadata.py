@@ -156,7 +156,7 @@ def test_producer_ids_go_out_until_2089() -> None:
 
 
 def test_a_clock_beyond_2089_makes_ids_as_well() -> None:
-    """Log time may have been there for a moment, and with it every later id."""
+    """Log time may have jumped past 2089 briefly, and every later ID is based on it."""
     ids = ProducerIds(NodeId(1))
     given = [ids.next(EPOCH_MS + 5, [EPOCH_MS + 2**41 + ahead_ms]) for ahead_ms in (0, 2**40, 2**41)]
     assert all(number is not None and 0 < number < 2**63 for number in given)

@@ -1,4 +1,4 @@
-"""ListOffsets: ends through the log, starts and times from what is applied."""
+"""ListOffsets: end offsets are confirmed through the log; start offsets and times come from the applied state."""
 
 from __future__ import annotations
 

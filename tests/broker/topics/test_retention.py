@@ -1,4 +1,4 @@
-"""What a partition keeps, by age and by size."""
+"""Retention of a partition, by age and by size."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from one_node import OneNode
 
 
 def log_of(config: dict[str, str], topic: int = 16) -> PartitionLog:
-    """Ten batches of three records and 100 bytes, a second apart, the newest at 10 s."""
+    """Return a log of ten batches, each of three records and 100 bytes, a second apart, the newest at 10 s."""
     log = PartitionLog(TopicId(topic), 0)
     log.config = config
     for i in range(10):
@@ -44,11 +44,11 @@ def test_all_may_be_too_old() -> None:
     log = log_of({"retention_ms": "500"})
     assert due(log, 10_501) == log.end == 30
     log.trim(log.end)
-    assert due(log, 20_000) == 30, "there is nothing more to forget"
+    assert due(log, 20_000) == 30, "there is nothing more to delete"
 
 
 def test_the_newest_time_so_far_counts() -> None:
-    """A batch that tells an early time is kept as long as those before it."""
+    """A batch with an early timestamp is retained as long as the batches before it."""
     log = log_of({"retention_ms": "500"})
     log.append(Slot(11), 0, 100, 1, 3, LeaderEpoch(1))
     assert due(log, 10_500) == 27
@@ -63,8 +63,8 @@ def test_a_start_never_goes_back() -> None:
 
 def test_what_is_not_a_users_is_left_alone() -> None:
     assert due(log_of({"retention_bytes": "1"}, META), 10_000) == 0
-    assert due(log_of({"retention_bytes": "1"}, CHECKPOINTS), 10_000) == 0  # far from what is kept of them
-    assert due(log_of({}, EVENTS), 10_000) == 27  # what it says is in the state
+    assert due(log_of({"retention_bytes": "1"}, CHECKPOINTS), 10_000) == 0  # far below this topic's own limit
+    assert due(log_of({}, EVENTS), 10_000) == 27  # its content is already in the state machine
     closed = log_of({"retention_bytes": "1"})
     closed.close()
     assert due(closed, 10_000) == closed.start
@@ -80,4 +80,4 @@ def test_a_leader_looks_again_when_what_it_proposed_was_applied() -> None:
         node.wait(2.0)
         retention.advance(node.now())
         node.turns()
-        assert node.log(topic, 0).start == start, "all but the newest batch"
+        assert node.log(topic, 0).start == start, "all but the newest batch are deleted"

@@ -1,4 +1,4 @@
-"""A trace states what is recorded, and nothing else."""
+"""A trace reports the recorded events, and nothing else."""
 
 from __future__ import annotations
 

@@ -74,7 +74,7 @@ class TraceWorld:
         self.apply(CommandKind.LOG_START, encode_log_start([(self.topic, 0, Offset(before))]))
 
     def restart(self) -> None:
-        """Lose the index, and have every value read from the disk."""
+        """Drop the index and evict all values from memory, as a restart would."""
         self.node.services.traces.indexes.drop(self.group.id)
         self.node.chill()
 

@@ -17,7 +17,7 @@ LIFE_MS = 2_000
 
 
 class RisenWorld(World):
-    """As the other, at the newest feature level."""
+    """A ``World`` at the newest feature level."""
 
     def __init__(self, nodes: int = 3) -> None:
         self.cluster = Cluster(nodes, 4, rise_after_s=0.0)
@@ -37,7 +37,7 @@ class RisenWorld(World):
 
 
 class Sender:
-    """A producer that sends its transactions whole: ``value`` to partitions 0 and 1."""
+    """A producer that sends each transaction in one request, which writes ``value`` to partitions 0 and 1."""
 
     def __init__(self, world: RisenWorld, node: int, name: str) -> None:
         self.world = world

@@ -1,4 +1,4 @@
-"""Requests at a node on which no Paxos group lies: they are answered as at any other, or the client is sent on."""
+"""Requests at a node that hosts no Paxos group: they are answered as at any other node, or the client is redirected."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ OUTSIDE = NodeId(4)
 
 
 class Watcher(Caller):
-    """Keeps what is pushed to it."""
+    """A client that records pushes."""
 
     def __init__(self, cluster: Cluster, node: int) -> None:
         super().__init__(cluster, node)
@@ -38,7 +38,7 @@ class Watcher(Caller):
 
 
 class DrainedWorld(RisenWorld):
-    """Node 4 was drained before the topic was made; ``outside`` is its client."""
+    """A cluster whose node 4 was drained before the topic was created. ``outside`` is a client of that node."""
 
     def __init__(self) -> None:
         self.cluster = Cluster(4, 2, rise_after_s=0.0)

@@ -1,4 +1,4 @@
-"""Transactions that are sent whole: all of them is there or nothing, wherever their coordinator dies."""
+"""Staged transactions, which are sent in one request, are atomic at whichever point their coordinator dies."""
 
 from __future__ import annotations
 
@@ -40,7 +40,12 @@ def test_a_repetition_is_answered_alike_by_every_node_and_stores_nothing() -> No
 
 
 def test_who_knows_less_than_the_coordinator_does_not_abort_what_is_committed(monkeypatch: pytest.MonkeyPatch) -> None:
-    """1. All is stored, and one group has its marker. 2. The coordinator dies. 3. A node that lags asks the groups."""
+    """A lagging node resolves a transaction that is already committed.
+
+    1. All parts are stored, and one group has its marker.
+    2. The coordinator dies.
+    3. A lagging node queries the groups.
+    """
     world = RisenWorld()
     sender = world.begin(2)
     coordinator, other = world.decisions(2), world.decisions(3)
@@ -64,7 +69,7 @@ def test_a_part_that_is_refused_takes_back_the_others_and_says_why() -> None:
     reply = sender.caller.call(*sender.message(b"x", checkpoints=(moved,)))
     assert (code(reply), reply.aborted) == ("checkpoint-moved", True)
     assert world.everywhere() == [[[], []]] * 3
-    assert sender.send(b"y") == "transaction-aborted"  # until it begins anew
+    assert sender.send(b"y") == "transaction-aborted"  # until the producer initializes again
     newer = Sender(world, 2, sender.name)
     assert newer.send(b"z") == "ok"
     assert world.everywhere() == [[[b"z"]] * 2] * 3
@@ -72,7 +77,7 @@ def test_a_part_that_is_refused_takes_back_the_others_and_says_why() -> None:
 
 @pytest.mark.parametrize("again", [False, True])
 def test_wherever_its_coordinator_dies_all_of_it_is_there_or_nothing(again: bool) -> None:
-    """A part of what it says and hears is lost, and then it dies; ``again``: the client asks another node."""
+    """Some of the coordinator's messages are lost, and then it dies. With ``again``, the client retries elsewhere."""
     world = RisenWorld()
     cluster, outcomes, chance = world.cluster, set(), Random(1)
     for count in range(12 if again else 36):
@@ -105,7 +110,7 @@ def test_wherever_its_coordinator_dies_all_of_it_is_there_or_nothing(again: bool
         assert found[0][0] or not answered
         assert found[0][0] == answered or not again
         outcomes.add(found[0][0])
-        plain = a_batch(b"plain")  # nobody waits any longer for what had begun
+        plain = a_batch(b"plain")  # the unfinished transaction no longer blocks readers
         for partition in (0, 1):
             Caller(cluster, other).call(m.Produce(2, 5000, ((world.topic, partition, len(plain)),)), plain)
             assert world.read(other, partition)[-1] == b"plain"

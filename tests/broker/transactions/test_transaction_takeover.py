@@ -1,4 +1,4 @@
-"""Transactions on three nodes: nodes die between any two steps, and the outcome is one."""
+"""Transactions on three nodes: a node may die between any two steps, and all nodes still reach the same outcome."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from one_node import a_batch
 
 
 def mute(world: World, *nodes: int) -> None:
-    """These nodes propose no markers until they are started again."""
+    """Stop these nodes from proposing markers until they restart."""
     for node in nodes:
         decisions = world.cluster.nodes[NodeId(node)].services.transactions.decisions
         decisions.mark = lambda *_args, **_more: None  # type: ignore[method-assign]
@@ -97,7 +97,7 @@ def test_a_zombie_behind_a_partition_does_not_write() -> None:
 
 
 def test_who_ends_the_last_transaction_at_a_node_that_lags_ends_the_one_that_is_open() -> None:
-    """Kafka's producers name no transaction, and may ask another node when a leader changes."""
+    """Kafka producers do not identify the transaction, and may switch to another node after a leader change."""
     world = World()
     caller, who = opened(world, 1)
     home = world.cluster.nodes[NodeId(1)].services.transactions.decisions.home("p")

@@ -1,4 +1,4 @@
-"""Transactions through a node's requests: who may begin, what readers see, how they end, and who is fenced."""
+"""Transactions through a node's request API: who may begin one, what readers see, how they end, and fencing."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def code(reply: Any) -> str:
 
 
 class Producer:
-    """A transactional producer as the SDK is one."""
+    """A transactional producer that behaves like the SDK's."""
 
     def __init__(self, node: OneNode, name: str = "payments") -> None:
         self.node = node
@@ -58,7 +58,7 @@ class Producer:
 
 
 def fetch(node: OneNode, topic: TopicId, partition: int, offset: int = 0, *, committed: bool = True) -> list[Any]:
-    """Everything a reader finds, and where it ends up."""
+    """Fetch from ``offset`` until the position stops advancing, and return the values."""
     found: list[Any] = []
     client = node.client()
     while True:
@@ -77,7 +77,7 @@ def two_partitions() -> tuple[OneNode, TopicId]:
     return node, node.create("t", 4)
 
 
-# -- what readers see -------------------------------------------------------------------------------------------------
+# -- visibility -------------------------------------------------------------------------------------------------------
 
 
 def test_nothing_is_seen_before_the_commit_and_all_of_it_after() -> None:
@@ -129,7 +129,7 @@ def test_a_subscriber_is_pushed_what_is_committed_and_told_of_no_gap(chilled: bo
     node.produce(topic, 0, b"30")
     node.turns()
     position = 0
-    for message, payload in reader.pushes:  # what a client that tracks offsets concludes
+    for message, payload in reader.pushes:  # track the position as a client would
         assert message.start <= position
         for record in values_and_offsets(payload, message.lengths):
             assert record >= position
@@ -212,7 +212,7 @@ def test_the_next_transaction_follows_without_a_record_of_the_end(monkeypatch: p
         assert producer.begin((topic, 0)) == "ok"
         assert producer.put(topic, 0, value) == "ok"
         assert producer.end(commit=True) == "ok"
-        assert producer.end(commit=True) == "ok"  # asked again: the answer was lost
+        assert producer.end(commit=True) == "ok"  # a retry after a lost reply
     assert written == [Phase.OPEN, Phase.COMMIT, Phase.OPEN, Phase.COMMIT]
     assert fetch(node, topic, 0) == [b"a", b"b"]
 
@@ -261,7 +261,7 @@ def test_an_abandoned_transaction_is_aborted_by_log_time() -> None:
 def test_an_abandoned_transaction_is_aborted_in_time_also_when_the_clock_was_ahead_and_is_set_back(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Log time, which never goes back, stands still until the clock has caught up."""
+    """Log time never goes back, so it stalls until the clock has caught up."""
     node, topic = two_partitions()
     producer = Producer(node)
     wall_ms = OneNode.wall_ms
@@ -270,7 +270,7 @@ def test_an_abandoned_transaction_is_aborted_in_time_also_when_the_clock_was_ahe
         producer.begin((topic, 0), life_ms=5_000)
         producer.put(topic, 0, b"x")
         node.produce(topic, 0, b"held up")
-    node.wait(0.3)  # until the leader has looked
+    node.wait(0.3)  # until the leader's next check
     node.wait(4.0)
     assert fetch(node, topic, 0) == []
     node.wait(2.0)
@@ -344,7 +344,7 @@ def test_a_decision_left_behind_is_carried_out() -> None:
     producer.put(topic, 0, b"a")
     producer.put(topic, 1, b"b")
     marker = 8
-    node.answer_instead = lambda group, kind: 13 if kind == marker else 0  # nobody hears what became of markers
+    node.answer_instead = lambda group, kind: 13 if kind == marker else 0  # marker commands time out
     assert producer.end(commit=True) == "timeout"
     node.answer_instead = lambda group, kind: 0
     assert fetch(node, topic, 0) == []
@@ -416,7 +416,7 @@ def test_a_prepared_message_is_seen_when_it_is_committed_and_holds_up_nobody() -
     node, topic = two_partitions()
     client = node.client()
     assert prepare(client, topic, "one") == "ok"
-    assert prepare(client, topic, "one") == "ok"  # sent again
+    assert prepare(client, topic, "one") == "ok"  # a retry
     assert prepare(client, topic, "one", b"other") == "unknown-transaction"
     node.produce(topic, 0, b"plain")
     assert fetch(node, topic, 0) == [b"plain"]

@@ -73,7 +73,7 @@ class World:
         return values_of(body, reply.partitions[0][3])
 
     def everywhere(self) -> list[list[list[bytes | None]]]:
-        """What committed readers find in partitions 0 and 1, at each living node."""
+        """Return the values that read-committed readers see in partitions 0 and 1, at each live node."""
         return [[self.read(node, 0), self.read(node, 1)] for node in sorted(self.cluster.nodes)]
 
     def kill_and_start(self, member: NodeId) -> None:
@@ -88,7 +88,7 @@ def code(reply: Any) -> str:
 
 
 def opened(world: World, node: int, name: str = "p", life_ms: int = 60_000) -> tuple[Caller, Any]:
-    """A transaction with a batch in partition 0 and one in partition 1."""
+    """Open a transaction with a batch in partitions 0 and 1. Return the client and the producer's identity."""
     caller = Caller(world.cluster, node)
     who = caller.call(t.InitTransactions(name))
     places = ((world.topic, 0), (world.topic, 1))

@@ -1,4 +1,4 @@
-"""The directory and the guard in a cluster in memory: replication, failover, file users, and the table."""
+"""The user directory and the guard in an in-memory cluster: replication, failover, file users, authorization."""
 
 import contextlib
 import itertools
