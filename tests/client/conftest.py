@@ -1,4 +1,4 @@
-"""One embedded broker for the tests of a module; each test takes a topic of its own."""
+"""One embedded broker per test module. Each test uses its own topic."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from corgi.testing.embedded import Broker
 
 @pytest.fixture(scope="module")
 def servers() -> Iterator[str]:
-    """The address of a broker that lives as long as the module's tests."""
+    """The address of a broker that runs for all tests of the module."""
     thread = LoopThread()
     broker = Broker()
     try:
@@ -37,7 +37,7 @@ async def _risen(servers: str) -> None:
 
 @pytest.fixture
 def step_by_step(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Transactions go out as to a cluster that does not take whole ones."""
+    """Force step-by-step transactions, as on a cluster that does not support single-request transactions."""
 
     async def refused(*_: object) -> None:
         return None
@@ -47,5 +47,5 @@ def step_by_step(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture
 def name(request: pytest.FixtureRequest) -> str:
-    """A topic's name that no other test uses."""
+    """A topic name that no other test uses."""
     return "".join(c if c.isalnum() else "-" for c in request.node.name)

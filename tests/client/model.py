@@ -1,8 +1,11 @@
-"""A cluster for tests of the client core: links whose every request the test processes, answers, delays or loses.
+"""A model cluster for tests of the client core. The test executes, answers, delays or drops every request.
 
-The log follows the rules that brokers promise an idempotent producer (KIP-98): the next sequence is appended, one of
-the last five batches is recognised, a higher epoch begins at 0 and shuts out the lower ones, everything else is refused
-and leaves no trace.
+The log follows the broker's rules for an idempotent producer (KIP-98):
+
+- The batch with the next sequence number is appended.
+- A duplicate of one of the last five batches is recognised.
+- A higher epoch starts at sequence 0 and fences the lower epochs.
+- Everything else is rejected without side effects.
 """
 
 from __future__ import annotations
@@ -45,7 +48,7 @@ class Request:
         self.answer: Any = None
 
     def reply(self, answer: Any, payload: bytes = b"") -> None:
-        """Answer it, unless the link has gone."""
+        """Send the response, unless the link is down."""
         if self in self.link.open:
             self.link.open.remove(self)
             self.link.heard = self.link.cluster.clock.time
@@ -93,7 +96,7 @@ class ModelLog:
         self.window: dict[int, deque[tuple[int, int, int]]] = {}
 
     def append(self, batch: bytes) -> tuple[int, int, int]:
-        """(error, base offset, time), as a node answers."""
+        """Append a batch, and return (error, base offset, time) as a node would."""
         header: BatchHeader = check_batch(batch)
         producer = header.producer_id
         if producer >= 0:
@@ -122,7 +125,7 @@ class ModelLog:
 
 
 class ModelCluster:
-    """Nodes 1 to 3, groups 0 to 3, a topic "t" whose partition p lies in group p % 4."""
+    """Nodes 1 to 3, Paxos groups 0 to 3, and a topic "t" whose partition p is in group p % 4."""
 
     def __init__(self, partitions: int = 2, options: ClientOptions | None = None, *, connect: bool = True) -> None:
         self.clock = ManualClock()
@@ -130,7 +133,7 @@ class ModelCluster:
         self.logs = [ModelLog() for _ in range(partitions)]
         self.links: dict[int, ModelLink] = {}
         self.dials: list[Address] = []
-        self.produces: list[Request] = []  # received and not yet looked at, in order
+        self.produces: list[Request] = []  # received but not yet processed, in order
         self.others: list[Request] = []
         self.leaders = [1, 2, 3, 1]
         self.terms = [1, 1, 1, 1]
@@ -138,7 +141,7 @@ class ModelCluster:
         self.wakes = 0
         self.cut_later: list[ModelLink] = []
         self.topics = {"t": TOPIC}
-        self.unknown = "unknown-topic"  # what nodes say of topics that they do not know
+        self.unknown = "unknown-topic"  # the error that nodes return for unknown topics
         self.config: dict[str, str] = {}
         self.client = Client(
             options or ClientOptions(requests_in_flight=3),
@@ -166,13 +169,13 @@ class ModelCluster:
         self.wakes += 1
 
     def received(self, request: Request) -> None:
-        """What is not a Produce is answered when ``settle`` is called."""
+        """Queue a request. Requests other than Produce are answered by ``settle``."""
         if isinstance(request.message, m.Produce):
             self.produces.append(request)
         else:
             self.others.append(request)
 
-    # What the test does
+    # Test controls
 
     def connect_all(self) -> None:
         while self.dials:
@@ -188,7 +191,7 @@ class ModelCluster:
         return link
 
     def cut(self, node: int) -> None:
-        """The connection breaks; what the node has received it may still carry out (``produces`` keeps it)."""
+        """Break the connection. Requests that the node received stay in ``produces``, and may still be executed."""
         link = self.links.pop(node)
         link.up = False
         self.client.link_lost(link, CorgiError("unreachable"))
@@ -198,7 +201,7 @@ class ModelCluster:
         self.client.flush()
 
     def settle(self) -> None:
-        """Answer everything but Produce; flush until nothing more happens."""
+        """Answer all requests except Produce, and flush until the client is idle."""
         while True:
             self.client.flush()
             if not self.others:
@@ -235,7 +238,7 @@ class ModelCluster:
         return m.TopicInfo(name, self.topics[name], groups, self.config)
 
     def lead(self, group: int, node: int) -> None:
-        """Another node leads; every connected node tells."""
+        """Change the leader. Every connected node notifies the client."""
         self.leaders[group] = node
         self.terms[group] += 1
         for link in list(self.links.values()):
@@ -244,7 +247,7 @@ class ModelCluster:
         self.client.flush()
 
     def apply(self, request: Request, *, skip: int = 0) -> Any:
-        """Carry out a Produce but its first ``skip`` batches: the answer, which ``reply`` or nobody sends."""
+        """Execute a Produce except for its first ``skip`` batches. Return the response without sending it."""
         results = []
         at = sum([length for _, _, length in request.message.batches[:skip]])
         for topic, partition, length in request.message.batches[skip:]:
@@ -255,7 +258,7 @@ class ModelCluster:
         return m.ProduceReply(tuple(results))
 
     def serve(self) -> int:
-        """Carry out and answer all produces, until the client has nothing more to send; returns how many."""
+        """Execute and answer Produce requests until the client has nothing more to send. Return their number."""
         count = 0
         while self.produces:
             request = self.produces.pop(0)
@@ -270,7 +273,7 @@ class ModelCluster:
         request.reply(m.ProduceReply(((number, Offset(-1), -1),) * len(request.message.batches), code))
 
     def pass_time(self, seconds: float) -> None:
-        """Let time pass deadline by deadline; the nodes are heard all the while."""
+        """Advance time from deadline to deadline. The nodes stay responsive throughout."""
         end = self.clock.time + seconds
         while True:
             due = self.client.next_deadline()

@@ -1,4 +1,4 @@
-"""Durations, times and modes as users write them."""
+"""Parsing of user-supplied durations, times and modes."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ def test_headers_are_pairs_in_order() -> None:
 
 
 def test_half_a_letter_names_no_header() -> None:
-    """No batch could tell it, and by then nobody would know whose it was."""
+    """A lone surrogate cannot be encoded in a batch, and by then the error could not be traced to its message."""
     with pytest.raises(CorgiError, match="UTF-8") as caught:
         header_list({"\ud800": b"1"})
     assert caught.value.code == "invalid-argument"

@@ -55,7 +55,7 @@ async def admin(broker: Broker) -> AsyncIterator[corgi.Corgi]:
 
 @pytest.fixture
 async def login(broker: Broker, admin: corgi.Corgi) -> AsyncIterator[Login]:
-    """Adds a user with these roles, and connects as it."""
+    """Add a user with these roles, and connect as that user."""
     async with AsyncExitStack() as stack:
 
         async def add(name: str, **roles: Any) -> corgi.Corgi:

@@ -1,4 +1,4 @@
-"""What a client does in one turn of its loop leaves together at the end of it."""
+"""Everything that a client sends in one event loop iteration is flushed together at its end."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def shell_of(mq: corgi.Corgi) -> Shell:
 
 
 async def test_what_is_asked_for_before_the_end_of_a_turn_leaves_with_it(servers: str) -> None:
-    """Also if something else had asked for the end before."""
+    """This also holds if the flush was already scheduled by something else."""
     async with corgi.connect(servers) as mq:
         shell = shell_of(mq)
         told: list[str] = []
@@ -41,7 +41,7 @@ async def test_what_is_asked_for_before_the_end_of_a_turn_leaves_with_it(servers
         await asyncio.sleep(0)
         assert told == ["first", "second", "flush"]
         await asyncio.sleep(0)
-        assert told == ["first", "second", "flush", "third", "flush"], "one turn never goes on for ever"
+        assert told == ["first", "second", "flush", "third", "flush"], "an iteration always ends"
 
 
 async def test_a_fault_before_the_end_of_a_turn_breaks_the_client_and_is_told(servers: str) -> None:
@@ -60,7 +60,7 @@ async def test_a_fault_before_the_end_of_a_turn_breaks_the_client_and_is_told(se
 async def test_a_result_leaves_in_the_turn_in_which_its_handler_has_ended(
     servers: str, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Each turn more costs the latency of everything that is processed exactly once."""
+    """Each extra event loop iteration adds latency to all exactly-once processing."""
     async with corgi.connect(servers) as mq:
         await mq.topics.create(name, partitions=1)
         out = f"{name}-out"

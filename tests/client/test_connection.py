@@ -1,4 +1,4 @@
-"""The client against ports that are no node, nodes that say no, and nodes that lose answers."""
+"""The client against ports that are not Corgi nodes, nodes that reject it, and nodes that lose responses."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ GREETING = m.HelloReply(1, "c" * 32, NodeId(1), 2**26)
 
 @asynccontextmanager
 async def port(serve: Serve) -> AsyncIterator[str]:
-    """Something that listens; ``serve`` is what it does with a connection."""
+    """Listen on a port, and handle each connection with ``serve``."""
 
     writers: list[asyncio.StreamWriter] = []
 
@@ -53,7 +53,7 @@ async def port(serve: Serve) -> AsyncIterator[str]:
 
 
 async def receive(reader: asyncio.StreamReader) -> tuple[m.WireMessage, int]:
-    """The next request and its correlation."""
+    """Read the next request and its correlation ID."""
     head = await reader.readexactly(FRAME.size)
     length, correlation, header_bytes, kind, _, _ = FRAME.unpack(head)
     body = await reader.readexactly(length - (FRAME.size - LENGTH_BYTES))
@@ -65,7 +65,10 @@ def frame(message: m.WireMessage, correlation: int) -> bytes:
 
 
 class ScriptedNode:
-    """Greets and tells metadata; ``answers`` gives the rest: an answer, None to close, ... to say nothing."""
+    """A fake node that answers Hello and Metadata itself.
+
+    For other requests, ``answers`` returns a response, ``None`` to close the connection, or ``...`` to stay silent.
+    """
 
     def __init__(self, answers: Callable[[m.WireMessage, int], Any]) -> None:
         self.answers = answers
@@ -169,7 +172,7 @@ async def test_a_node_that_answers_the_greeting_with_something_else() -> None:
     assert (await error_of_connecting(rude)).code == "malformed-frame"
 
 
-# A node that loses answers
+# A node that loses responses
 
 
 async def test_a_time_out_of_ones_own_is_kept() -> None:
@@ -179,10 +182,10 @@ async def test_a_time_out_of_ones_own_is_kept() -> None:
     async with port(ScriptedNode(answer)) as address:
         mq = await corgi.connect(address)
         with pytest.raises(CorgiError) as caught:
-            await mq.publish("t", b"x", timeout="1s")  # long enough for the request to leave
+            await mq.publish("t", b"x", timeout="1s")  # long enough for the request to be sent
         assert caught.value.code == "timeout"
         assert "stored or not" in str(caught.value)
-        async with asyncio.timeout(5):  # and not the time that messages usually have
+        async with asyncio.timeout(5):  # much shorter than the default publish timeout
             await mq.close()
 
 
@@ -197,7 +200,7 @@ async def test_creating_a_topic_again_because_the_answer_was_lost_is_no_error() 
     node = ScriptedNode(answer)
     async with port(node) as address, corgi.connect(address) as mq:
         assert (await mq.topics.create("t")).name == "t"
-        with pytest.raises(CorgiError) as caught:  # but a topic of another shape is somebody else's
+        with pytest.raises(CorgiError) as caught:  # a topic with other settings was created by another client
             await mq.topics.create("t", partitions=2)
         assert caught.value.code == "topic-exists"
 
@@ -241,7 +244,7 @@ async def test_a_busy_node_is_asked_again() -> None:
 
 
 async def test_an_error_that_closes_the_connection_is_survived() -> None:
-    """The node calls our request malformed and closes; the client connects anew and says what was lost."""
+    """The node rejects a request as malformed and disconnects. The client reconnects and reports what was lost."""
 
     def answer(request: m.WireMessage, count: int) -> Any:
         if isinstance(request, m.InitProducer):
@@ -307,7 +310,7 @@ def test_a_client_ends_although_one_of_its_connections_was_only_just_made(
         mq._shell.dial(address)
         async with asyncio.timeout(5):
             await made.wait()
-            await mq.close()  # in the same turn
+            await mq.close()  # in the same event loop iteration
 
     with asyncio.Runner(loop_factory=factory) as runner:
         runner.run(work())

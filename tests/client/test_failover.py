@@ -1,4 +1,4 @@
-"""Three node processes, and a client that goes on whatever happens to one of them: nothing lost, doubled, reordered."""
+"""Client failover on three node processes: no message is lost, duplicated or reordered when one node fails."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ async def mq(cluster: LocalCluster) -> AsyncIterator[corgi.Corgi]:
 
 
 class Traffic:
-    """Numbered messages to every partition, read back by a subscription meanwhile."""
+    """Publishes numbered messages to every partition while a subscription reads them back."""
 
     def __init__(self, mq: corgi.Corgi, topic: str) -> None:
         self.mq = mq
@@ -44,7 +44,7 @@ class Traffic:
         self.subscription = mq.subscribe(topic, start="earliest")
 
     async def publish(self, partition: int) -> None:
-        """Several in flight at any time."""
+        """Publish continuously, with several messages in flight."""
         window: list[tuple[bytes, corgi.PendingReceipt]] = []
         while not self.stopped or window:
             if not self.stopped:
@@ -67,7 +67,7 @@ class Traffic:
         return [len(messages) for messages in self.read.values()] == self.sent
 
     async def run(self, disturb: Any) -> None:
-        """Traffic while ``disturb`` happens, then everything is read and compared."""
+        """Generate traffic while ``disturb`` runs, then read everything and compare."""
         async with asyncio.timeout(60), asyncio.TaskGroup() as group:
             reader = group.create_task(self.consume())
             writers = [group.create_task(self.publish(partition)) for partition in range(PARTITIONS)]
@@ -84,7 +84,7 @@ class Traffic:
         assert self.receipts == stored
 
     async def progress(self, records: int) -> None:
-        """Until so many more are acknowledged in every partition."""
+        """Wait until the given number of additional messages is acknowledged in every partition."""
         before = Counter(partition for partition, _ in self.receipts)
         while True:
             now = Counter(partition for partition, _ in self.receipts)
@@ -113,7 +113,7 @@ async def test_a_leader_is_killed(mq: corgi.Corgi, cluster: LocalCluster, name: 
 
 
 async def test_a_leader_is_stopped_and_goes_on_later(mq: corgi.Corgi, cluster: LocalCluster, name: str) -> None:
-    """Its connections stay open: nothing but silence tells."""
+    """Its connections stay open, so silence is the only sign of the failure."""
     await mq.topics.create(name, partitions=PARTITIONS)
     victim = cluster.node(await busiest_leader(mq, name)).pid
 

@@ -1,4 +1,4 @@
-"""A client that meets a fault of its own: nobody waits for what will not come, and it takes no more calls."""
+"""Internal errors in the client: pending calls fail instead of hanging, and new calls are rejected."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from corgi import CorgiError
 from corgi.base.records import BatchBuilder
 from corgi.client.shell import Shell
 
-SOON_S = 5.0  # far below the time-outs of the calls, 60 s here
+SOON_S = 5.0  # far below the call timeouts, which are 60 s here
 
 
 def broken(*_: Any, **__: Any) -> Any:
@@ -70,7 +70,7 @@ async def test_every_open_call_ends_with_what_broke_the_client_and_every_later_o
             mq.publish(name, b"1"),
             mq.publish_nowait(name, b"2"),
         ]
-        if spoil is spoil_flush:  # with the others these may be answered before the fault is met
+        if spoil is spoil_flush:  # with the other faults, these calls may complete before the fault occurs
             calls += [mq.publish("unheard-of", b"3"), mq.publish_many("unheard-of-too", [b"4"]), mq.topics.list()]
         assert await asyncio.gather(*(code_of(call) for call in calls)) == ["internal-error"] * len(calls)
         later: list[Awaitable[Any]] = [

@@ -1,4 +1,4 @@
-"""``mq.groups`` and `corgi group` against a real node: what people see of a group and do to it."""
+"""``mq.groups`` and `corgi group` against a real node: inspecting and managing consumer groups."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ async def mq(servers: str) -> AsyncIterator[corgi.Corgi]:
 
 
 async def consuming(mq: corgi.Corgi, name: str, *, messages: int = 10) -> GroupMember:
-    """A member that holds all two partitions of the topic ``name``, in a group of the same name."""
+    """Run a member that owns both partitions of the topic ``name``, in a group of the same name."""
     await mq.topics.create(name, partitions=2)
     for i in range(messages):
         await mq.publish(name, b"%d" % i, partition=0)

@@ -1,4 +1,4 @@
-"""Offsets that no reader gets, as transactions end there, and batches, which nobody sees from outside."""
+"""Transaction marker offsets, which readers never receive, and batch boundaries, which are invisible to users."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ async def in_two_phases(mq: corgi.Corgi, name: str) -> None:
 
 
 async def described(mq: corgi.Corgi, group: str, lag: int) -> corgi.GroupDescription:
-    """When it has come to that lag: a node tells what it has applied."""
+    """Poll until the group has this lag, because a node reports only the state that it has applied."""
     async with asyncio.timeout(20):
         while (found := await mq.groups.describe(group)).lag != lag:
             pass

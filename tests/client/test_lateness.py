@@ -1,4 +1,4 @@
-"""How late a consumer group is, as users see it."""
+"""Consumer group lateness, as reported to users."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""``mq.prepare()`` against a real node: settled by its producer, or by whoever answers for it."""
+"""``mq.prepare()`` against a real node: messages settled by their producer, or by another client on its behalf."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Topics with queues as users see them: one queue read in order, handlers for all of them, retries and dead letters."""
+"""Topics with queues through the SDK: reading one queue in order, handlers for all queues, retries and dead letters."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ async def mq(servers: str) -> AsyncIterator[corgi.Corgi]:
 
 
 async def inbox(mq: corgi.Corgi, name: str, queues: int = 3, messages: int = 4) -> str:
-    """A topic of two partitions in which each of some users has messages."""
+    """A topic with two partitions and messages for each of several users."""
     await mq.topics.create(name, partitions=2, queues=True)
     await mq.publish_many(name, [(f"user-{i % queues}", b"%d" % (i // queues)) for i in range(queues * messages)])
     return name
@@ -207,7 +207,7 @@ async def test_a_newer_reader_takes_the_queue_over(mq: corgi.Corgi, name: str, s
     async with corgi.connect(servers) as other, other.queue(name, "user-0", group="app") as new:
         await new.ready()
         async with asyncio.timeout(20):
-            assert (await anext(new)).value == b"0"  # the old one has let it go
+            assert (await anext(new)).value == b"0"  # the old consumer has released it
         with pytest.raises(CorgiError) as taken:
             (await anext(old)).ack()
         assert taken.value.code in ("consumer-fenced", "invalid-argument")
@@ -222,7 +222,7 @@ async def test_handlers_get_messages_of_all_queues_each_in_order(mq: corgi.Corgi
 
     async def handle(message: corgi.Delivered[bytes]) -> None:
         running[message.key] += 1
-        assert running[message.key] == 1, "one at a time of each queue"
+        assert running[message.key] == 1, "one message at a time per queue"
         await asyncio.sleep(0)
         running[message.key] -= 1
         if message.key == b"user-3" and message.value == b"5" and message.attempt == 1:
@@ -303,7 +303,7 @@ async def test_a_message_that_kills_its_consumers_goes_to_the_dead_letters(
     for _ in range(2):
         dying = await corgi.connect(servers)
         assert (await anext(dying.queue(name, "user-0", group="app"))).value == b"0"
-        await dying._shell.close()  # no goodbye
+        await dying._shell.close()  # close without notifying the cluster
     async with mq.queue(name, "user-0", group="app", attempts=2) as reader:
         assert await values(reader, 1) == [b"1"]
     [dead] = [message async for message in mq.replay(f"{name}.dead.app")]

@@ -1,5 +1,4 @@
-"""Workers of a topic with queues while leaders are killed: nothing is lost, and no queue is in two hands or out of
-order."""
+"""Queue workers while leaders are killed: no message is lost or reordered, and no queue has two workers at once."""
 
 from __future__ import annotations
 

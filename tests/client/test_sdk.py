@@ -1,4 +1,4 @@
-"""The SDK against a real node: what a user writes, and what a user gets."""
+"""The public SDK against a real node."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ async def mq(servers: str) -> AsyncIterator[corgi.Corgi]:
 
 
 async def read(subscription: Any, count: int) -> list[Message[Any]]:
-    """The next ``count`` messages."""
+    """Read the next ``count`` messages."""
     out = []
     async with asyncio.timeout(10):
         async for message in subscription:
@@ -216,7 +216,7 @@ async def test_back_pressure_refuses_nowait_and_holds_the_others(servers: str, n
     async with corgi.connect(servers, buffer_bytes=65_536, batch_bytes=16_384) as mq:
         await mq.topics.create(name)
         pending = []
-        with pytest.raises(CorgiError) as caught:  # noqa: PT012 - which of them is refused is not the point
+        with pytest.raises(CorgiError) as caught:  # noqa: PT012 - either call may be the one that fails
             while True:
                 pending.append(mq.publish_nowait(name, b"x" * 1_000))
         assert caught.value.code == "overloaded"
@@ -250,7 +250,7 @@ async def test_a_bulk_load_larger_than_the_buffer_is_stored_whole_whoever_else_p
         ({"headers": 5}, "invalid-argument"),
         ({"timestamp": -1}, "invalid-argument"),
         ({"timestamp": 2**63}, "invalid-argument"),
-        ({"timestamp": datetime(2020, 1, 1)}, "invalid-argument"),  # noqa: DTZ001 - a naive one is the point
+        ({"timestamp": datetime(2020, 1, 1)}, "invalid-argument"),  # noqa: DTZ001 - deliberately naive
         ({"partition": 7}, "unknown-partition"),
         ({"partition": -1}, "unknown-partition"),
         ({"acks": "all"}, "invalid-argument"),
@@ -271,7 +271,7 @@ async def test_bad_arguments_are_told(mq: corgi.Corgi, name: str, arguments: dic
 @pytest.mark.parametrize("bad", ["\udcff", 5, None, "x" * 250], ids=["no text", "number", "nothing", "long"])
 async def test_what_cannot_name_a_topic_is_told_and_spoils_nothing_else(mq: corgi.Corgi, name: str, bad: Any) -> None:
     await mq.topics.create(name)
-    good = mq.publish_nowait(name, "x")  # its topic is asked for in the same frame
+    good = mq.publish_nowait(name, "x")  # its topic is looked up in the same frame
     calls: list[Any] = [
         mq.publish(bad, "x"),
         mq.publish_many(bad, ["x"]),
@@ -640,7 +640,7 @@ async def test_a_compacted_topic_is_read_in_order_though_offsets_have_holes(mq: 
     last = await mq.publish(name, b"head", key=b"head")
     async with asyncio.timeout(20):
         while (await mq.topics.describe(name)).partitions[0].compacted_to < count // 2:
-            pass  # each question is a round trip
+            pass  # each poll is a round trip
     [partition] = (await mq.topics.describe(name)).partitions
     assert (partition.start, partition.end) == (0, count + 1)
     assert 0 < partition.dirty_ratio <= 1

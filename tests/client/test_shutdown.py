@@ -35,7 +35,7 @@ def topic(servers: str, name: str) -> str:
     return name
 
 
-# What is on its way
+# In-flight messages
 
 
 async def test_closing_waits_for_what_is_on_its_way(servers: str, topic: str) -> None:
@@ -105,7 +105,7 @@ async def test_a_failure_that_nobody_asks_about_is_told(servers: str, caplog: py
     assert "unknown-topic" in told
 
 
-# Who is waiting
+# Waiting calls
 
 
 @pytest.fixture
@@ -141,7 +141,7 @@ async def test_whoever_waits_when_a_client_closes_is_told(waiting: corgi.Corgi, 
             mq.topic(topic, dict).run(handle, group="typed"),
         )
     ]
-    await mq.topics.offsets(topic)  # all of them have begun
+    await mq.topics.offsets(topic)  # all calls have started
     async with asyncio.timeout(SOON_S):
         await mq.close()
         ends = await asyncio.gather(*waits, return_exceptions=True)
@@ -181,7 +181,7 @@ async def test_what_was_acknowledged_is_stored_when_the_client_closes(servers: s
 
 
 def ended_hard(work: Coroutine[Any, Any, None]) -> None:
-    """An event loop that is closed without a last turn."""
+    """Run ``work`` in an event loop that is then closed without a final iteration."""
     loop = asyncio.new_event_loop()
     loop.run_until_complete(work)
     loop.close()
@@ -233,15 +233,15 @@ def test_a_client_in_another_event_loop_than_its_own_says_so(servers: str, topic
     with asyncio.Runner() as runner:
         mq = runner.run(connect())
         asyncio.run(use(mq))
-        runner.run(mq.publish(topic, b"x"))  # its own still serves it
+        runner.run(mq.publish(topic, b"x"))  # the client still works in its own loop
 
 
-# A cluster that is away
+# An unavailable cluster
 
 
 @pytest.fixture
 async def left(name: str) -> AsyncIterator[corgi.Corgi]:
-    """A client whose cluster has gone."""
+    """Yield a client whose cluster has stopped."""
     thread = LoopThread()
     broker = Broker()
     try:

@@ -1,4 +1,4 @@
-"""Messages that are published later, as users see them."""
+"""Delayed messages through the SDK."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ async def mq(servers: str, name: str) -> AsyncIterator[corgi.Corgi]:
 
 
 async def read(mq: corgi.Corgi, topic: str, count: int) -> list[tuple[bytes | None, float]]:
-    """The values of the first messages, and when each came."""
+    """Return the values of the first messages, and the arrival time of each."""
     found: list[tuple[bytes | None, float]] = []
     async with asyncio.timeout(20):
         async for message in mq.subscribe(topic, start="earliest"):
@@ -153,7 +153,7 @@ async def test_typed_topics_and_synchronous_programs_have_them(mq: corgi.Corgi, 
         {"delay": -1},
         {"delay": "soon"},
         {"delay": 1, "deliver_at": 5},
-        {"deliver_at": datetime(2030, 1, 1)},  # noqa: DTZ001 - that is what is wrong with it
+        {"deliver_at": datetime(2030, 1, 1)},  # noqa: DTZ001 - deliberately naive
         {"delay": 1, "acks": "leader"},
         {"delay": 1, "partition": 7},
     ],

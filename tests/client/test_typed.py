@@ -1,4 +1,4 @@
-"""Topics whose values have a type."""
+"""Topics with typed values."""
 
 from __future__ import annotations
 

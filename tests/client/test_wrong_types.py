@@ -1,5 +1,7 @@
-"""Every argument of the SDK with values of every wrong type: an error that names it; never a hang, a bare TypeError, or
-a client that does not work afterwards."""
+"""Every SDK argument with values of every wrong type.
+
+Each call must raise an error that names the argument. It must not hang, raise a bare TypeError, or break the client.
+"""
 
 from __future__ import annotations
 
@@ -13,14 +15,14 @@ import pytest
 import corgi
 from corgi import CorgiError, Message, Outcomes
 
-SOON_S = 10.0  # below every time-out of a call
+SOON_S = 10.0  # below every call timeout
 REFUSED = {"invalid-argument", "invalid-topic-name"}
 THING = object()
 ANY: tuple[Any, ...] = (None, 7, -1, 2**70, 1.5, True, "", "\ud800", b"x", THING, [], [1], {}, {1: 2})
 
 
 def but(*allowed: Any) -> tuple[Any, ...]:
-    """Everything except these; 1, True and 1.0 are different things here."""
+    """Return all test values except these. 1, True and 1.0 count as distinct."""
     return tuple(v for v in ANY if not any(type(v) is type(a) and v == a for a in allowed))
 
 
@@ -153,7 +155,7 @@ CALLS: dict[str, tuple[tuple[Any, ...], Call]] = {
 
 
 async def code_of(make: Callable[[], Any]) -> str:
-    """The code of the error that a call ends with, soon."""
+    """Return the error code of a call, which must fail promptly."""
     try:
         async with asyncio.timeout(SOON_S):
             made = make()

@@ -1,6 +1,6 @@
-"""What type checkers say of programs: mypy reads this file, and nobody runs it.
+"""Type-checking tests. This file is checked by mypy and never run.
 
-A line that has to be refused says so; where it is not, mypy tells of an unused comment.
+Each line that must be rejected has an ignore comment. If mypy accepts the line, it reports the comment as unused.
 """
 
 from __future__ import annotations

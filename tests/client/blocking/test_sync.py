@@ -1,4 +1,4 @@
-"""The synchronous face: the same names, from threads that know no event loop."""
+"""The synchronous API: the same method names, called from threads without an event loop."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The synchronous face where it settles messages, acts and prepares."""
+"""Settling messages, transactions and prepared messages in the synchronous API."""
 
 from __future__ import annotations
 
@@ -161,7 +161,7 @@ def test_acts_and_prepared_messages(mq: corgi.sync.Corgi, name: str) -> None:
         forgotten = mq.prepare(name, b"d", producer=name, partition=1, check_after="100ms")
         assert settled.wait(20)
         assert asked[0] == forgotten.id
-        forgotten.commit()  # may be repeated
+        forgotten.commit()  # idempotent
     left = mq.prepare(name, b"e", producer=name, partition=1)
     [told] = [one for one in mq.transactions() if one.id == left.id]
     mq.settle(told, commit=True)

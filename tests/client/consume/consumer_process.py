@@ -1,4 +1,4 @@
-"""A consumer in a process of its own, to be killed: writes "partition offset" of each message it handles to stdout."""
+"""A consumer process for tests to kill. It prints "partition offset" to stdout for each message that it handles."""
 
 from __future__ import annotations
 

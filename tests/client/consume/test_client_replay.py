@@ -1,4 +1,4 @@
-"""``mq.replay`` and ``read="uncommitted"``: what is stored between two places, and what is not decided."""
+"""``mq.replay`` and ``read="uncommitted"``: reading between two positions, and reading from open transactions."""
 
 from __future__ import annotations
 
@@ -24,7 +24,10 @@ async def mq(servers: str) -> AsyncIterator[corgi.Corgi]:
 
 @pytest.fixture(params=["asked for", "streamed", "streamed to a late end"], autouse=True)
 def ways(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
-    """What is short is asked for, what is long comes as a stream: here all but the first batch does."""
+    """Select the read path.
+
+    Short ranges are fetched and long ones are streamed. The streamed variants fetch only the first batch.
+    """
     if request.param != "asked for":
         monkeypatch.setattr(range_reader, "FIRST_BYTES", 1)
     if request.param == "streamed to a late end":
@@ -91,7 +94,7 @@ async def test_it_ends_where_the_last_offsets_are_for_no_reader(
     async with mq.atomic() as tx:
         tx.publish(name, b"a", partition=0)
         tx.publish(name, b"b", partition=1)
-    assert tx.receipt.two_phase  # a control batch is the last one of each partition
+    assert tx.receipt.two_phase  # each partition ends with a control batch
 
     async def undecided(self: TwoPhases, identity: Identity, *, timeout_s: float) -> None:
         await self._abort(self._next(identity))

@@ -51,11 +51,11 @@ async def test_a_checkpoint_under_a_stale_owner_epoch_is_fenced(mq: corgi.Corgi,
         assert await refused(moved(mq, name, name, 2, member=unit.member, owner_epoch=unit.owner_epoch - 1)) == (
             "consumer-fenced"
         )
-        await mq.groups.reset(name, name, "earliest")  # the unit goes to nobody, and comes back under another epoch
+        await mq.groups.reset(name, name, "earliest")  # the unit is revoked, then reassigned under a new epoch
         assert await refused(moved(mq, name, name, 3, **mine)) == "consumer-fenced"
         async with asyncio.timeout(20):
             while message.held.state is not UnitState.GONE:
-                await mq.topics.offsets(name)  # time passes
+                await mq.topics.offsets(name)  # let time pass
         with pytest.raises(CorgiError) as late:
             message.ack()
         assert late.value.code == "not-delivered"
@@ -67,7 +67,7 @@ async def test_a_checkpoint_of_an_offset_that_was_not_delivered(mq: corgi.Corgi,
     assert await refused(moved(mq, "nobody", name, 11)) == "offset-out-of-range"
     assert await refused(moved(mq, "nobody", name, 5, ranges=[(7, 12)])) == "offset-out-of-range"
     await moved(mq, "nobody", name, 10)
-    assert await refused(moved(mq, "nobody", name, 3)) == "checkpoint-moved"  # back only by a reset
+    assert await refused(moved(mq, "nobody", name, 3)) == "checkpoint-moved"  # only a reset can rewind
     async with mq.subscribe(name, group=name, start="earliest") as messages:
         message = await anext(messages)
         message.ack()
@@ -110,7 +110,7 @@ async def test_a_handler_that_hangs_through_a_rebalance_is_cancelled_and_its_mes
     assert cancelled.is_set()
     assert "was reassigned while handlers were running" in caplog.text
     first_stop.set()
-    await asyncio.wait_for(first, 30)  # it does not wait longer for the other one than for a rebalance
+    await asyncio.wait_for(first, 30)  # it waits for the other member no longer than a rebalance
 
 
 async def test_retention_that_overtakes_a_group_is_told_and_it_goes_on_at_the_oldest(
@@ -129,7 +129,7 @@ async def test_retention_that_overtakes_a_group_is_told_and_it_goes_on_at_the_ol
         await mq.publish(name, bytes(5_000))
     async with asyncio.timeout(30):
         while (await mq.topics.offsets(name, "earliest"))[0] <= 1:
-            await mq.topics.describe(name)  # time passes
+            await mq.topics.describe(name)  # let time pass
     oldest = (await mq.topics.offsets(name, "earliest"))[0]
     seen: list[int] = []
     stop.clear()
@@ -176,7 +176,7 @@ async def test_a_handler_that_renews_its_time_may_take_longer(mq: corgi.Corgi, n
     sums = await mq.run(
         renews, name, group=f"{name}-2", start="earliest", handler_timeout="60s", backoff="1ms", stop=stop
     )
-    assert (sums.failed, sums.handled) == (1, 1)  # the shorter time counts from when it was asked for
+    assert (sums.failed, sums.handled) == (1, 1)  # the shorter timeout counts from when it was requested
 
 
 async def test_a_handler_that_is_cancelled_from_outside_is_tried_again(mq: corgi.Corgi, name: str) -> None:
@@ -237,7 +237,7 @@ async def test_a_backlog_of_retries_does_not_stop_the_reading(
     )
     async with asyncio.timeout(30):
         while failed < 400:
-            await mq.topics.offsets(name)  # time passes
+            await mq.topics.offsets(name)  # let time pass
         await mq.publish(name, b"good")
         sums = await run
     assert (sums.handled, sums.retried) == (1, 400)

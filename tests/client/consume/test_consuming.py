@@ -1,4 +1,4 @@
-"""Consuming in groups against a real node: what is handled, in which order, how often, and what becomes of the rest."""
+"""Consumer groups against a real node: which messages are handled, in what order and how often, and which are not."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ async def mq(servers: str) -> AsyncIterator[corgi.Corgi]:
 
 
 class Until:
-    """Stops a run when so many messages were handled."""
+    """Stops a run after ``count`` messages have been handled."""
 
     def __init__(self, count: int) -> None:
         self.event = asyncio.Event()
@@ -39,7 +39,7 @@ class Until:
 
 
 async def checkpoints(mq: corgi.Corgi, group: str) -> dict[int, int]:
-    """Sum of what is done, by partition."""
+    """Return the group's checkpoint for each partition."""
     return {unit.partition: unit.checkpoint for unit in (await mq.groups.describe(group)).units if unit.topic == group}
 
 
@@ -70,7 +70,7 @@ async def test_run_handles_every_message_once_and_the_next_run_goes_on_behind(mq
 async def test_blocking_handlers_do_not_all_start_in_one_loop_iteration(
     mq: corgi.Corgi, name: str, monkeypatch: pytest.MonkeyPatch, keys: int
 ) -> None:
-    """However many are at work: the group's heartbeats would wait for all of them."""
+    """This holds at any concurrency. Otherwise the group's heartbeats would wait for all the handlers."""
     await fill(mq, name, 50, keys=keys, partitions=1)
     loop = asyncio.get_running_loop()
     blocked_s, clock = 0.0, loop.time
@@ -150,7 +150,7 @@ async def test_a_blocked_key_holds_back_only_itself_and_is_done_again_after_a_re
         until.one()
 
     await mq.run(second, name, group=name, stop=until.event)
-    assert again == list(range(3, 1000, 10))  # ranges above the checkpoint were stored: nothing is done twice
+    assert again == list(range(3, 1000, 10))  # ranges above the checkpoint were stored, so nothing is handled twice
 
 
 async def test_a_handler_that_raises_is_tried_again_in_place_and_its_key_waits(mq: corgi.Corgi, name: str) -> None:
@@ -191,7 +191,7 @@ async def test_a_poison_message_ends_among_the_dead_with_its_story(mq: corgi.Cor
     await asyncio.wait_for(until.event.wait(), 10)
     async with asyncio.timeout(10):
         while not any(topic.name == f"{name}.dead.{name}" for topic in await mq.topics.list()):
-            await mq.publish(name, b"9", key=b"k0")  # time passes
+            await mq.publish(name, b"9", key=b"k0")  # let time pass
         dead = await anext(mq.subscribe(f"{name}.dead.{name}", start="earliest"))
     stop.set()
     await run
@@ -340,7 +340,7 @@ async def test_an_iterator_that_nobody_holds_leaves_the_group_when_its_messages_
         message.ack()
     async with asyncio.timeout(20):
         while (await mq.groups.describe(name)).members:
-            pass  # each question is a round trip
+            pass  # each poll is a round trip
         async with mq.subscribe(name, group=name) as others:
             assert (await anext(others)).offset == 1
 
@@ -463,7 +463,7 @@ async def test_sharing_by_key_lets_consumers_work_on_one_partition(servers: str,
     assert all(one.handled > 100 for one in statistics)
 
 
-# By iteration
+# Consuming with an iterator
 
 
 async def test_a_subscription_in_a_group_settles_messages_one_by_one(mq: corgi.Corgi, name: str) -> None:
@@ -506,7 +506,10 @@ async def test_what_was_not_acknowledged_is_delivered_to_the_next(mq: corgi.Corg
 async def test_who_settles_nothing_is_told(
     mq: corgi.Corgi, name: str, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """By a consumer that gets no more, and by one that ends; who comes from other brokers takes reading for enough."""
+    """The warning is logged when delivery stops and when the consumer closes.
+
+    Users of other brokers may assume that reading a message is enough to acknowledge it.
+    """
     monkeypatch.setattr(streams, "OPEN_MAX", 20)
     await fill(mq, name, 100)
     subscription = mq.subscribe(name, group=name, start="earliest")
@@ -518,7 +521,7 @@ async def test_who_settles_nothing_is_told(
     reading = asyncio.ensure_future(only_read())
     async with asyncio.timeout(20):
         while "none acknowledged, so it receives no more; acknowledge each message with ack()" not in caplog.text:
-            await mq.topics.offsets(name)  # time passes
+            await mq.topics.offsets(name)  # let time pass
         await subscription.close()
         await reading
     assert len(caplog.messages) == 1
@@ -541,7 +544,7 @@ async def test_a_member_whose_event_loop_stands_still_is_told(
     await mq.topics.create(name)
     async with asyncio.timeout(20), mq.subscribe(name, group=name):
         while "the event loop was blocked for " not in caplog.text:
-            await mq.topics.offsets(name)  # time passes
+            await mq.topics.offsets(name)  # let time pass
 
 
 async def test_batches_are_acknowledged_as_a_whole(mq: corgi.Corgi, name: str) -> None:
@@ -772,7 +775,7 @@ async def test_a_group_that_begins_at_latest_passes_over_what_was_there_in_every
         for partition in range(8):
             await mq.publish(name, b"new", partition=partition)
         while sum((await checkpoints(mq, name)).values()) < 108:
-            pass  # each question is a round trip
+            pass  # each poll is a round trip
         for member in members:
             await member.close()
         await asyncio.gather(*readers)
@@ -805,7 +808,7 @@ async def test_what_is_published_when_a_consumer_is_ready_is_delivered(mq: corgi
 async def test_a_consumer_is_not_ready_while_what_it_was_given_is_on_its_way(
     mq: corgi.Corgi, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The group is at rest, the coordinator has decided, and its answer to the last heartbeat has not come."""
+    """The group is stable and the coordinator has assigned units, but the last heartbeat's response has not arrived."""
     await mq.topics.create(name)
     messages = mq.subscribe(name, group=name)
     await messages.ready()
@@ -816,7 +819,7 @@ async def test_a_consumer_is_not_ready_while_what_it_was_given_is_on_its_way(
     await messages.close()
     async with mq.subscribe(name, group=name) as first, mq.subscribe(name, group=name) as spare:
         await first.ready()
-        await spare.ready()  # which gets nothing
+        await spare.ready()  # it is assigned no partition
         assert not (first._member.units and spare._member.units)
 
 
@@ -841,7 +844,7 @@ async def test_a_worker_without_partitions_says_who_holds_them_and_when_it_goes_
     holder = first.statistics().member
     async with asyncio.timeout(20), mq.subscribe(name, group=name, start="earliest") as second:
         while f"consumer group {name!r}: is idle because other members own all partitions" not in caplog.text:
-            await mq.topics.offsets(name)  # time passes
+            await mq.topics.offsets(name)  # let time pass
         assert f"{holder} (last heartbeat" in caplog.text
         await first.close()
         await mq.publish(name, b"x")

@@ -1,4 +1,4 @@
-"""Messages handled inside a store's own transactions: what the partitions of one consumer may do to each other."""
+"""Handling messages inside a store's own transactions: how the partitions of one consumer may affect each other."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ from corgi.client.topics import Topics
 
 
 class Memory:
-    """A store that keeps what it did. ``handler`` may raise."""
+    """An in-memory store that records its commits. ``handler`` may raise."""
 
     concurrency = 4
 
     def __init__(self, handler: Callable[[Delivered[Any]], None] = lambda _: None) -> None:
         self.next: dict[LocalUnit, int] = {}
         self.values: list[bytes | None] = []
-        self.lost_answers = 0  # of commits that happen
+        self.lost_answers = 0  # responses to drop although the commit succeeds
         self._handler = handler
 
     async def claim(self, unit: LocalUnit, owner_epoch: int) -> int:

@@ -1,4 +1,7 @@
-"""Exactly once with results in other Paxos groups than their input: a transaction holds them and the checkpoint."""
+"""Exactly-once processing with input and output in different Paxos groups.
+
+One transaction contains both the results and the checkpoint.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +28,10 @@ async def mq(servers: str) -> AsyncIterator[corgi.Corgi]:
 
 @pytest.fixture
 async def out(mq: corgi.Corgi, name: str) -> str:
-    """Where the results go; partition p + 1 of it lies elsewhere than partition p of the input, which is filled."""
+    """Fill the input topic, and return the name of the output topic.
+
+    Output partition p + 1 is in a different Paxos group than input partition p.
+    """
     await mq.topics.create(name, partitions=PARTITIONS)
     await mq.topics.create(f"{name}-out", partitions=PARTITIONS + 1, max_batch_bytes=2_000)
     await mq.publish_many(name, [(b"k%d" % (n % 10), b"%d" % n) for n in range(COUNT)])
@@ -33,14 +39,14 @@ async def out(mq: corgi.Corgi, name: str) -> str:
 
 
 async def away(mq: corgi.Corgi, name: str, out: str) -> list[int]:
-    """A partition of ``out`` for each one of the input, which lies in another Paxos group."""
+    """Map each input partition to a partition of ``out`` in a different Paxos group."""
     homes = [told.group for told in (await mq.topics.describe(name)).partitions]
     theirs = (await mq.topics.describe(out)).partitions
     return [next(told.partition for told in theirs if told.group != home) for home in homes]
 
 
 async def all_values(mq: corgi.Corgi, topic: str) -> Counter[bytes | None]:
-    """Everything that a reader of committed data may see: behind it a mark in each partition."""
+    """Count all committed values, reading up to an end marker that is published to each partition."""
     found: Counter[bytes | None] = Counter()
     partitions = len((await mq.topics.describe(topic)).partitions)
     for partition in range(partitions):
@@ -55,7 +61,7 @@ async def all_values(mq: corgi.Corgi, topic: str) -> Counter[bytes | None]:
 
 
 async def run_to_the_end(mq: corgi.Corgi, name: str, handler: Any) -> corgi.RunStatistics:
-    """Until the group's checkpoints are at the end of the input."""
+    """Run the handler until the group's checkpoints reach the end of the input."""
     stop = asyncio.Event()
     run = asyncio.ensure_future(
         mq.run(handler, name, group=name, semantics="exactly_once", start="earliest", stop=stop)
@@ -101,7 +107,7 @@ async def test_a_key_chooses_the_partition_of_a_result_and_without_one_it_stays_
 
 async def test_where_everything_is_near_one_round_does(mq: corgi.Corgi, name: str) -> None:
     await mq.topics.create(name, partitions=PARTITIONS)
-    await mq.topics.create(f"{name}-out", partitions=64)  # some partition of it lies in each group
+    await mq.topics.create(f"{name}-out", partitions=64)  # every Paxos group hosts one of its partitions
     await mq.publish_many(name, [b"%d" % n for n in range(COUNT)])
 
     async def handler(m: Message[bytes]) -> tuple[str, bytes | None]:
@@ -162,7 +168,7 @@ async def test_a_decision_whose_answer_is_lost_is_resolved_by_the_version_of_the
 
     statistics = await run_to_the_end(mq, name, handler)
     assert asked >= 2
-    assert statistics.handled == COUNT  # what became of it was found out, so nothing was handled again
+    assert statistics.handled == COUNT  # the outcome was resolved, so nothing was handled again
     assert await all_values(mq, out) == Counter(b"%d" % n for n in range(COUNT))
 
 
@@ -170,7 +176,7 @@ async def test_a_decision_whose_answer_is_lost_is_resolved_by_the_version_of_the
 async def test_a_whole_transaction_whose_answer_is_lost_is_resolved_as_well(
     mq: corgi.Corgi, name: str, out: str, happens: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    await mq.topics.alter(out, max_batch_bytes=None)  # one batch for a partition
+    await mq.topics.alter(out, max_batch_bytes=None)  # one batch per partition
     where = await away(mq, name, out)
     at_once = TwoPhases._in_one_request
     asked = 0

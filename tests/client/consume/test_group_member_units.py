@@ -1,4 +1,4 @@
-"""What a consumer does when it learns from two sides that a unit is gone."""
+"""Consumer behavior when two sources report the loss of the same unit."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def test_a_unit_that_a_refused_checkpoint_took_is_given_back_when_it_is_revoked(
 def test_a_unit_that_has_to_go_is_given_away_when_its_last_checkpoint_is_refused(
     verdict: Callable[[GroupMember, AssignedUnit], None],
 ) -> None:
-    """It once began anew at the cursor, was reported as gone when its time was up, and was consumed here for ever."""
+    """Regression: the unit restarted at the cursor, was reported as gone on timeout, but was consumed here forever."""
     told: list[tuple[str, Unit]] = []
     member = object.__new__(GroupMember)
     key = (TopicId(1), 0, 0)
@@ -80,7 +80,7 @@ async def test_a_unit_that_is_given_back_begins_at_its_cursor_and_not_where_it_w
 
 
 def test_nothing_is_stored_for_a_unit_that_is_gone_though_a_handler_of_it_ends_only_then() -> None:
-    """The checkpoint would pass what the handler had in work: until the next owner is known, it would be accepted."""
+    """The checkpoint would skip the handler's in-flight message, and be accepted until the next owner is known."""
     flushes: list[Any] = []
     shell = cast(Any, SimpleNamespace(before_end=flushes.append))
     committer = Committer(shell, "g", lambda: "me", 0.0, cast(Any, None))
@@ -95,7 +95,7 @@ def test_nothing_is_stored_for_a_unit_that_is_gone_though_a_handler_of_it_ends_o
 
 
 def test_who_keeps_a_message_of_a_unit_that_is_gone_does_not_keep_its_consumer() -> None:
-    """The garbage collector does not look into messages: a circle through one would be kept for ever."""
+    """The garbage collector does not traverse messages, so a reference cycle through one would never be freed."""
 
     class Settler:
         at_most_once = False

@@ -1,5 +1,7 @@
-"""Three node processes and consumers in processes of their own: members join, move and are killed, as is the
-coordinator; every message is handled, and the group comes to rest."""
+"""Consumer groups with three node processes and separate consumer processes.
+
+Members join, move and are killed, and so is the coordinator. Every message is handled, and the group becomes stable.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +28,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
 
 
 class Consumers:
-    """Processes, and what each has handled."""
+    """Consumer processes, and the messages that each has handled."""
 
     def __init__(self, servers: str, topic: str, group: str) -> None:
         self._words = (sys.executable, str(PROGRAM), servers, topic, group)
@@ -71,7 +73,7 @@ async def mq(cluster: LocalCluster) -> AsyncIterator[corgi.Corgi]:
 
 
 async def resting(mq: corgi.Corgi, group: str, fine: Callable[[GroupDescription], bool]) -> GroupDescription:
-    """The group once it is stable and ``fine``."""
+    """Wait until the group is stable and satisfies ``fine``, and return its description."""
     async with asyncio.timeout(60):
         while True:
             try:
@@ -113,7 +115,7 @@ async def test_members_and_their_coordinator_die_and_every_message_is_handled(
         joined = await resting(mq, "g", lambda told: shares(told) == [3, 3])
         epochs = {unit.partition: unit.owner_epoch for unit in before.units}
         moved = [unit for unit in joined.units if unit.owner_epoch != epochs[unit.partition]]
-        assert len(moved) == 3, "what did not have to move has the owner epoch that it had"
+        assert len(moved) == 3, "units that did not have to move keep their owner epoch"
 
         (home,) = {told.coordinator for told in await mq.groups.list() if told.name == "g"}
         cluster.kill(home)

@@ -1,4 +1,4 @@
-"""What a consumer takes out of a partition that it shares by key with others."""
+"""The messages that a consumer reads from a partition that it shares by key with other consumers."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ assert slice_of(OTHERS, 0, SLICES_SHARED) != SLICE
 
 
 def stream_of(keys: list[bytes]) -> tuple[PartitionStream, AssignedUnit]:
-    """A feed whose stream has a batch for each of these keys."""
+    """Return a stream with one batch for each of these keys, and its assigned unit."""
     deliveries = []
     for offset, key in enumerate(keys):
         batch = encode_batch([(key, b"v", [], 1)])
@@ -49,7 +49,7 @@ def test_batches_with_nothing_for_this_consumer_are_passed_over_whatever_bounds_
 
 @pytest.mark.parametrize("open_max", [0, 10])
 def test_a_unit_that_comes_is_read_from_where_it_is_though_another_that_has_to_go_stands_there(open_max: int) -> None:
-    """The stream had passed that place, was taken to be where the other unit stands, and the message was lost."""
+    """Regression: the stream had passed that offset but was assumed to be at the other unit's, losing a message."""
     stream, going = stream_of([OTHERS, OTHERS])
     going.state = UnitState.DRAINING
     for _ in range(3):

@@ -1,4 +1,4 @@
-"""What a consumer of queues makes of what comes in, and when its work is lost, without a cluster."""
+"""The queue consumer without a cluster: handling of incoming messages and of lost worker sessions."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ INBOX = TopicId(20)
 
 
 class Shell:
-    """Keeps what is asked, and ends its turns when it is told to."""
+    """A fake shell that records requests and ends an event loop iteration on demand."""
 
     def __init__(self) -> None:
         self.core = self
@@ -85,7 +85,7 @@ async def test_what_was_on_its_way_behind_a_failed_message_waits_for_it() -> Non
     first = consumer.take()
     assert first is not None
     consumer.requeue(first, 0.1, "failed")
-    place.taken(*taken(1, b"anna", b"ben"))  # sent before the cluster heard of it
+    place.taken(*taken(1, b"anna", b"ben"))  # sent before the cluster learned of the requeue
     ben = consumer.take()
     assert ben is not None
     assert ben.key == b"ben"
@@ -188,7 +188,7 @@ async def test_unstarted_messages_are_returned_and_started_ones_are_kept() -> No
 
 
 async def test_what_may_have_killed_a_consumer_is_tried_alone_the_last_time() -> None:
-    """And the cluster hears of it, as well as the next leader."""
+    """The cluster is notified of the attempt, and so is the next leader."""
     shell: Any = Shell()
     consumer = begin(shell)
     [place] = consumer.partitions
@@ -197,7 +197,7 @@ async def test_what_may_have_killed_a_consumer_is_tried_alone_the_last_time() ->
     place.taken(msgspec.structs.replace(message, tries=tries, orphans=(0, 1, 2)), payload)
 
     async def next_ones() -> list[int]:
-        """Those that may be handled when everything has had its turn."""
+        """Let pending tasks run, and return the offsets that are ready to be handled."""
         for _ in range(5):
             await asyncio.sleep(0)
         return [one.offset for one in iter(consumer.take, None)]
@@ -216,7 +216,7 @@ async def test_what_may_have_killed_a_consumer_is_tried_alone_the_last_time() ->
     consumer.ack(place.open[0])
     shell.turn()
     assert await next_ones() == []
-    assert shell.begun_ones[-1][0] == 0, "the cluster has yet to hear that it is done"
+    assert shell.begun_ones[-1][0] == 0, "the cluster has not received the acknowledgement yet"
     shell.asked[-1][1](None, SettleMessagesReply(0, "", (), 1), memoryview(b""))
     assert await next_ones() == []
     assert shell.begun_ones[-1][0] == 1
@@ -227,7 +227,7 @@ async def test_what_may_have_killed_a_consumer_is_tried_alone_the_last_time() ->
 
 
 class Consumer:
-    """The listener of one work."""
+    """The listener of one worker session."""
 
     def __init__(self) -> None:
         self.in_hand: tuple[Offset, ...] = ()
@@ -247,7 +247,7 @@ class Consumer:
 
 
 class Core:
-    """Works on a clock that is moved, and what they ask."""
+    """Queue workers on a manual clock. Their requests are recorded."""
 
     def __init__(self, session_ms: int = 1000) -> None:
         self.time = 0.0
@@ -269,13 +269,13 @@ class Core:
         self.queue_workers.flush(self.time)
 
     def attach(self, at: int = -1, *, term: int = 0, awaited: bool = False) -> None:
-        """The last one asked for is answered, or another one."""
+        """Answer the attach request at index ``at``, by default the latest."""
         reply = WorkReply(0, "", 0, term, awaited)
         self.asked[at][1](SimpleNamespace(node=NodeId(1), sent_at=self.time), reply, memoryview(b""))
 
 
 def test_a_work_that_is_lost_while_it_is_attached_is_attached_anew() -> None:
-    """Else the leader would go on to believe that it has what it named."""
+    """Otherwise the leader would still assume that the worker holds the messages listed in its attach request."""
     core = Core()
     core.go(0.0)
     core.attach()
@@ -295,7 +295,7 @@ def test_a_new_leader_hears_when_all_works_are_attached_and_older_ones_give_noth
     core.attach(0, term=1)
     core.attach(1, term=2, awaited=True)
     assert core.beats == []
-    core.go(0.0)  # the first one attaches anew
+    core.go(0.0)  # the first one attaches again
     core.attach(term=1)
     assert core.beats == []
     core.go(0.1)
@@ -329,7 +329,7 @@ def test_messages_that_waited_for_a_process_that_stood_still_are_not_taken() -> 
     core = Core()
     core.go(0.0)
     core.attach()
-    core.time += 3.0  # and what has come meanwhile is read first
+    core.time += 3.0  # messages that arrived during the stall are read first
     core.queue_workers.pushed(*taken(0, b"anna"))
     assert core.consumer.losses == 1
     core.go(0.0)
@@ -346,7 +346,7 @@ def test_who_ends_while_he_is_attached_says_so() -> None:
 
 
 def test_a_node_that_refuses_a_credit_of_zero_is_asked_for_one() -> None:
-    """Release 0.2.0 does."""
+    """Release 0.2.0 rejects a credit of zero."""
     core = Core()
     core.work.spec = core.work.spec._replace(room=0)
     core.go(0.0)

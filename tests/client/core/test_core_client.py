@@ -1,4 +1,4 @@
-"""The client's core as a whole: links, leaders, topics, questions; with nodes that come, go, lie and fall silent."""
+"""The client core: links, leaders, topics and requests, with nodes that join, leave, misreport or go silent."""
 
 from __future__ import annotations
 
@@ -168,7 +168,7 @@ def test_a_link_that_answers_is_kept() -> None:
 def test_our_own_absence_is_not_held_against_the_others() -> None:
     cluster = ModelCluster(options=ClientOptions(ping_s=1.0, silence_s=4.0))
     for _ in range(5):
-        cluster.clock.time += 60.0  # the program was stopped, or computed
+        cluster.clock.time += 60.0  # the process was suspended or busy
         cluster.client.advance()
         cluster.client.flush()
     assert cluster.cut_later == []
@@ -186,7 +186,7 @@ def test_the_highest_term_is_believed_whoever_tells() -> None:
     assert routing.leaders[0] == 2
     assert not routing.leader_changed(99, NodeId(3), 9)
     assert routing.leader_changed(0, NO_NODE, 6)
-    assert routing.leader_changed(0, NodeId(1), 6)  # the same term, now with a name
+    assert routing.leader_changed(0, NodeId(1), 6)  # the same term, now with a known leader
 
 
 def test_without_the_leader_the_next_in_takeover_order_is_asked() -> None:
@@ -211,7 +211,7 @@ def test_who_reaches_no_majority_and_gets_no_answer_says_so() -> None:
     assert alone is not None
     assert (alone.code, alone.message) == ("no-quorum", "only 1 of 3 nodes can be reached; it may be stored")
     cluster.cut(2)
-    assert routing.no_majority(2, "") is None  # that is "unreachable"
+    assert routing.no_majority(2, "") is None  # this case is reported as "unreachable"
 
 
 def test_a_suspected_node_is_asked_only_when_there_is_no_other() -> None:
@@ -225,8 +225,11 @@ def test_a_suspected_node_is_asked_only_when_there_is_no_other() -> None:
 
 
 def test_a_node_is_suspected_until_it_says_anything() -> None:
-    """Also what it was not asked: a node that was silent once and leads nothing is asked nothing, so only answers to
-    pings show that it is well again. A client that did not see that went on asking a leader that nobody heard."""
+    """Any traffic clears the suspicion, not only a response to a request.
+
+    A suspected node that leads nothing receives no requests, so only its ping responses show that it has recovered. A
+    client that ignored them kept sending requests to a leader that no other node could hear.
+    """
     cluster = ModelCluster()
     routing = cluster.client.routing
     for node in (NodeId(2), NodeId(3)):
@@ -283,10 +286,10 @@ def test_a_node_that_does_not_know_the_topic_makes_us_ask_anew() -> None:
     outcome, _ = cluster.publish(b"x")
     cluster.settle()
     del cluster.topics["t"]
-    cluster.refuse(cluster.produces.pop(), "unknown-topic")  # it may just lag ...
+    cluster.refuse(cluster.produces.pop(), "unknown-topic")  # this node may only be lagging ...
     cluster.settle()
     assert not outcome.done
-    assert "t" not in cluster.client.routing.topics  # ... but the others say so too
+    assert "t" not in cluster.client.routing.topics  # ... but the other nodes agree
     cluster.pass_time(0.1)
     cluster.refuse(cluster.produces.pop(), "unknown-topic")
     assert outcome.error.code == "unknown-topic"
@@ -323,7 +326,7 @@ def test_a_topic_without_a_readable_limit_has_the_default() -> None:
     assert cluster.client.routing.topics["t"].batch_bytes_max == 5_000
 
 
-# Questions
+# Requests
 
 
 class Question:
@@ -342,7 +345,7 @@ class Question:
         return CorgiError("overloaded") if answer.error else None
 
     def open(self) -> Any:
-        """The request that is out."""
+        """Return the outstanding request."""
         [request] = [
             r for link in self.cluster.links.values() for r in link.open if isinstance(r.message, m.DeleteTopic)
         ]

@@ -1,4 +1,4 @@
-"""A consumer's membership, message by message, against a coordinator that says what the test wants."""
+"""The group membership protocol of a consumer, message by message, against a scripted coordinator."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def assigned(partition: int, owner_epoch: int = 1, offset: int = -1) -> Assigned
 
 
 class Member:
-    """A membership, what its listener was told, and the coordinator's side."""
+    """A membership, the events that its listener received, and the coordinator's side of the exchange."""
 
     def __init__(self, **options: Any) -> None:
         self.cluster = ModelCluster()
@@ -98,10 +98,10 @@ class Member:
         message = request.message
         assert isinstance(message, GroupHeartbeat)
         if units is not None and not error:
-            [known] = self.heartbeats()  # at once: the coordinator waits to hear that the assignment is known
+            [known] = self.heartbeats()  # sent at once: the coordinator waits for the assignment to be confirmed
             assert known.message.epoch == epoch
             held = tuple([(*one, number) for one, number in self.membership.held.items()])
-            assert known.message.owned == held  # told anew behind each assignment: its coordinator may be another
+            assert known.message.owned == held  # resent after each assignment: the coordinator may have changed
             known.reply(GroupHeartbeatReply(0, "", epoch, 3_000))
             self.turn()
         return message
@@ -123,7 +123,7 @@ def test_it_joins_and_gets_units_and_sends_heartbeats_in_time() -> None:
     assert not member.heartbeats()
     member.after(0.2)
     second = member.answer(1)
-    assert (second.epoch, second.owned) == (1, None)  # as told last
+    assert (second.epoch, second.owned) == (1, None)  # unchanged since the last report
     assert member.membership.held == {unit(0): 1, unit(1): 1}
 
 
@@ -134,9 +134,9 @@ def test_a_unit_that_has_to_go_is_held_until_it_is_released() -> None:
     member.answer(2, [assigned(0)])
     assert member.told[2:] == [("revoked", 1)]
     member.after(3.1)
-    assert member.answer(2).owned is None  # the same as before: it is held
+    assert member.answer(2).owned is None  # unchanged: the unit is still held
     member.after(3.1)
-    assert member.answer(2).owned is None  # the same as before: it is held
+    assert member.answer(2).owned is None  # unchanged: the unit is still held
     member.membership.released(unit(1))
     member.turn()
     released = member.answer(2)
@@ -153,7 +153,7 @@ def test_a_unit_that_comes_back_while_it_is_wound_down_is_given_back_after_its_r
     assert member.told == [("gained", 0), ("revoked", 0)]
     member.membership.released(unit(0))
     assert member.told[2:] == [("given back", 0)]
-    member.membership.released(unit(0))  # once is enough
+    member.membership.released(unit(0))  # a second release has no effect
     assert member.membership.held == {unit(0): 1}
 
 
@@ -178,7 +178,7 @@ def test_silence_for_the_session_time_means_that_everything_is_lost_and_it_joins
         if message.member == "m1":
             request.reply(GroupHeartbeatReply(0, "", 9, 3_000, (assigned(0),)))
     member.turn()
-    assert member.told[-1] == ("lost", 0)  # what the dead one was answered counts for nothing
+    assert member.told[-1] == ("lost", 0)  # the response to the expired member is ignored
     assert member.answer(5, [assigned(0, 2)]).member == "m2"
     assert member.told[-1] == ("gained", 0)
 
@@ -255,7 +255,7 @@ def test_a_member_whose_connection_broke_knows_before_its_coordinator_gives_its_
     member.answer(1, [assigned(0)])
     member.membership.link_lost()
     member.turn()
-    assert member.heartbeats(), "on another connection, at once"
+    assert member.heartbeats(), "sent immediately on another connection"
     member.after(CUT_S - 0.1)
     assert member.membership.held
     member.after(0.2)

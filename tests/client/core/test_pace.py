@@ -1,4 +1,4 @@
-"""How many batches are on their way to a node, near and far."""
+"""The number of batches in flight to a node, at low and high latency."""
 
 from __future__ import annotations
 
@@ -10,9 +10,9 @@ TICK_S = 0.001
 
 
 def stream(trip_s: float, ticks: int, options: ClientOptions) -> tuple[int, float]:
-    """Publish a message each ms, to a node that answers after ``trip_s``.
+    """Publish one message per millisecond to a node that responds after ``trip_s``.
 
-    Returns how many requests were ever out at once, and how long a message took on average.
+    Return the peak number of requests in flight and the mean latency of a message.
     """
     cluster = ModelCluster(options=options)
     clock = cluster.clock
@@ -23,7 +23,7 @@ def stream(trip_s: float, ticks: int, options: ClientOptions) -> tuple[int, floa
         began = clock.time
         outcome, _ = cluster.publish(b"value")
         outcome.when_done(lambda began=began: took.append(clock.time - began))
-        for _ in range(10):  # of them a message comes in each
+        for _ in range(10):  # ten time steps per published message
             cluster.pass_time(TICK_S / 10)
             out += [(clock.time + trip_s, request) for request in cluster.produces]
             cluster.produces.clear()
@@ -43,7 +43,7 @@ def test_a_near_node_gets_two_requests_at_once() -> None:
 def test_a_far_node_gets_as_many_as_a_partition_may_have_out_and_nothing_waits_for_its_answers() -> None:
     most, took_s = stream(0.020, 400, ClientOptions())
     assert most == 5
-    assert took_s < 0.024  # 0.030 with two
+    assert took_s < 0.024  # 0.030 with two requests in flight
 
 
 def test_one_request_at_once_stays_one() -> None:

@@ -1,4 +1,4 @@
-"""Partitions as Kafka's Java client chooses them."""
+"""Partition selection, which must match Kafka's Java client."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def test_the_hash_is_javas(key: bytes, java: int) -> None:
 
 
 def slow_murmur2(data: bytes) -> int:
-    """Byte by byte, as the reference has it."""
+    """Compute the hash byte by byte, like the reference implementation."""
     m, mask = 0x5BD1E995, 0xFFFFFFFF
     h = 0x9747B28C ^ len(data)
     at = 0

@@ -1,4 +1,4 @@
-"""The client's producer against nodes that die, refuse, forget to answer and disagree about who leads."""
+"""The client's producer against nodes that crash, reject requests, fail to respond or disagree about the leader."""
 
 from __future__ import annotations
 
@@ -96,7 +96,7 @@ def test_what_the_dead_node_had_stored_is_not_stored_twice() -> None:
     cluster = ModelCluster()
     handles = one_flight_each(cluster, numbered(3))
     for request in cluster.produces:
-        cluster.apply(request)  # chosen, but the answer dies with the connection
+        cluster.apply(request)  # committed, but the response is lost with the connection
     cluster.produces.clear()
     cluster.cut(1)
     cluster.settle()
@@ -110,13 +110,13 @@ def test_a_gap_left_by_the_dead_node_is_closed_by_resending() -> None:
     handles = one_flight_each(cluster, numbered(3))
     first, second, third = cluster.produces
     cluster.produces.clear()
-    second.reply(cluster.apply(second))  # the first was lost between nodes: a gap
+    second.reply(cluster.apply(second))  # the first was lost between nodes, which leaves a sequence gap
     third.reply(cluster.apply(third))
     cluster.settle()
     assert cluster.values() == []
     cluster.publish(b"3")
     cluster.settle()
-    assert cluster.produces == []  # nothing is sent while a sending is unanswered
+    assert cluster.produces == []  # nothing is sent while an earlier attempt is unanswered
     cluster.refuse(first, "unsettled")
     cluster.settle()
     cluster.pass_time(1.0)
@@ -191,13 +191,13 @@ def test_a_silent_node_is_not_waited_for() -> None:
     cluster.settle()
     (stuck,) = cluster.produces
     cluster.produces.clear()
-    cluster.clock.time += 0.3  # and nothing was heard of it
+    cluster.clock.time += 0.3  # the node stays silent
     cluster.client.advance()
     cluster.settle()
     assert [request.link.node for request in cluster.produces] == [2]
     cluster.serve()
     assert outcome_of(handle) == 0
-    stuck.reply(cluster.apply(stuck))  # it wakes up: recognised, and no harm done
+    stuck.reply(cluster.apply(stuck))  # the node resumes; the duplicate is detected and harmless
     cluster.settle()
     assert cluster.values() == [b"a"]
     assert cluster.client.producer.buffered == 0
@@ -232,7 +232,7 @@ def test_a_slow_node_that_is_heard_is_waited_for() -> None:
 
 
 def test_who_was_asked_because_the_leader_refused_is_not_waited_for() -> None:
-    """The leader refuses while it takes over; the next node answers pings and nothing else, for nobody hears it."""
+    """The leader rejects requests during its takeover. The next node only answers pings, as no other node hears it."""
     cluster = ModelCluster()
     handle = cluster.publish(b"a")
     cluster.settle()
@@ -268,7 +268,7 @@ def test_a_node_that_leads_no_longer_is_not_waited_for() -> None:
 
 
 def test_nothing_is_left_at_a_node_that_was_not_waited_for() -> None:
-    """One look moves all that it should answer no more: patience doubles with each."""
+    """A single check must move all of the node's abandoned requests, because the timeout doubles with each check."""
     cluster = ModelCluster(partitions=4)
     handles = []
     for partition in (0, 3, 0, 3):
@@ -302,7 +302,7 @@ def test_an_unknown_outcome_is_told_in_time_and_later_records_keep_their_place()
     cluster.pass_time(0.5)
     cluster.connect(2)
     cluster.serve()
-    # The first one may be stored or not; here it is, and in its place.
+    # The first record may or may not be stored. Here it is stored, in the right order.
     assert cluster.values() == [b"lost", b"later"]
     assert outcome_of(later) == 1
     assert cluster.client.producer.buffered == 0
@@ -337,7 +337,7 @@ def test_after_a_refusal_for_good_the_others_go_on_under_a_new_identity() -> Non
     assert caught.value.code == "record-too-large"
     assert cluster.values() == [b"1", b"2"]
     assert [outcome_of(handle) for handle in handles[1:]] == [0, 1]
-    assert cluster.producer_ids == 1  # the same id in its next epoch: nobody has to be asked
+    assert cluster.producer_ids == 1  # the same ID with the next epoch, which needs no request
 
 
 def test_a_late_copy_of_a_refused_batch_is_shut_out_by_what_came_after_it() -> None:
@@ -345,7 +345,7 @@ def test_a_late_copy_of_a_refused_batch_is_shut_out_by_what_came_after_it() -> N
     (refused,) = one_flight_each(cluster, [b"refused"])
     (late,) = cluster.produces
     cluster.produces.clear()
-    cluster.cut(1)  # it is still on its way
+    cluster.cut(1)  # the request is still in flight
     cluster.settle()
     (again,) = cluster.produces
     cluster.produces.clear()
@@ -387,7 +387,7 @@ def test_a_refusal_after_an_unknown_outcome_leaves_what_may_depend_on_it_unknown
     cluster = ModelCluster()
     handles = one_flight_each(cluster, numbered(2))
     cluster.produces.clear()
-    cluster.cut(1)  # both unknown now
+    cluster.cut(1)  # both outcomes are now unknown
     cluster.settle()
     (again,) = cluster.produces
     cluster.produces.clear()
@@ -410,7 +410,7 @@ def test_what_may_be_stored_lands_under_its_old_identity_before_the_others_get_a
     (stored,) = cluster.produces
     cluster.produces.clear()
     cluster.apply(stored)
-    cluster.cut(1)  # unknown, though stored
+    cluster.cut(1)  # stored, but the client does not know
     handles += one_flight_each(cluster, [b"1", b"2"])
     first, second, third = cluster.produces
     cluster.produces.clear()
@@ -486,7 +486,7 @@ def test_what_is_buffered_is_bounded_and_room_is_told() -> None:
 
 @pytest.mark.parametrize("many", [False, True])
 def test_records_without_a_key_take_no_place_from_those_with_one(many: bool) -> None:
-    """When their batch is full they go on in another partition, where a batch may be filling already."""
+    """When their batch is full, keyless records move to another partition, which may already have an open batch."""
     cluster = ModelCluster(options=ClientOptions(batch_bytes=1_024))
     producer = cluster.client.producer
     keyed = [producer.publish("t", None, b"placed", None, 0, partition) for partition in range(2)]
@@ -537,7 +537,7 @@ def test_a_record_larger_than_the_topic_allows_is_refused_at_once() -> None:
     with pytest.raises(CorgiError) as caught:
         cluster.publish(b"x" * 2**21)
     assert caught.value.code == "record-too-large"
-    handle = cluster.publish(b"x" * (2**20 - 100))  # larger than a batch usually gets, but allowed
+    handle = cluster.publish(b"x" * (2**20 - 100))  # above the usual batch size, but allowed
     cluster.settle()
     cluster.serve()
     assert outcome_of(handle) == 0
@@ -554,7 +554,7 @@ def test_records_of_an_unknown_topic_wait_for_its_metadata() -> None:
 
 
 def test_a_record_waits_for_its_topic_until_its_own_time_is_up() -> None:
-    """The question about the topic gives up earlier than the record does; it is asked again."""
+    """The metadata request times out before the record does, and is retried."""
     cluster = ModelCluster(connect=False, options=ClientOptions(request_timeout_s=3.0, publish_timeout_s=30.0))
     early, late = cluster.publish(b"early"), None
     cluster.pass_time(10.0)

@@ -1,7 +1,8 @@
-"""Whatever happens between client and nodes, the log holds each record once, in order, where its receipt says.
+"""Model-based test of the producer: the log holds each record once, in order, at the offset in its receipt.
 
-Random schedules: publishing, carrying out requests early, late or never, losing answers and connections, refusing,
-moving leaders, letting time pass. In the end all is healed, and the log is compared with what was published.
+Random schedules publish records, execute requests early, late or never, lose responses and connections, reject
+requests, move leaders and advance time. Finally all faults are healed, and the log is compared with the published
+records.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ class ProducerMachine(RuleBasedStateMachine):
         super().__init__()
         self.cluster = ModelCluster(PARTITIONS, ClientOptions(publish_timeout_s=10_000.0, batch_bytes=1_024))
         self.published: list[list[tuple[bytes, Any]]] = [[] for _ in range(PARTITIONS)]
-        self.zombies: list[Request] = []  # given up by the client, perhaps still carried out
+        self.zombies: list[Request] = []  # abandoned by the client, but may still be executed
         self.count = 0
 
     @rule(partition=st.integers(0, PARTITIONS - 1), size=st.sampled_from([0, 0, 400]), flush=st.booleans())
@@ -63,7 +64,7 @@ class ProducerMachine(RuleBasedStateMachine):
         request = self.pick(data)
         if request is not None:
             if stored and code in ("timeout", "no-quorum"):
-                self.cluster.apply(request)  # such an answer promises nothing
+                self.cluster.apply(request)  # these errors do not rule out that the batch was stored
             self.cluster.refuse(request, code)
             self.cluster.settle()
 
@@ -147,7 +148,7 @@ class ProducerMachine(RuleBasedStateMachine):
         assert self.cluster.client.producer.buffered == 0
 
     def pick(self, data: st.DataObject) -> Request | None:
-        """Any request: nodes are not bound to answer in order of arrival."""
+        """Pick any request, because nodes need not respond in order of arrival."""
         if not self.cluster.produces:
             return None
         return self.cluster.produces.pop(data.draw(st.integers(0, len(self.cluster.produces) - 1)))

@@ -1,4 +1,4 @@
-"""Progress against a list that is searched from end to end, and lanes against what order by key means."""
+"""Progress tracking compared with a linearly searched list, and lanes checked against the rules of per-key order."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def covered(checkpoint: tuple[int, tuple[tuple[int, int], ...]], offset: int) ->
 
 
 def well_formed(checkpoint: tuple[int, tuple[tuple[int, int], ...]]) -> bool:
-    """As the cluster demands it: sorted, not empty, apart, above the offset."""
+    """Check the cluster's rules for ranges: sorted, non-empty, not touching, and above the offset."""
     below, ranges = checkpoint
     for first, end in ranges:
         if not below < first < end:
@@ -30,7 +30,7 @@ def well_formed(checkpoint: tuple[int, tuple[tuple[int, int], ...]]) -> bool:
 
 @st.composite
 def histories(draw: st.DrawFn) -> tuple[list[list[int]], list[int], list[bool]]:
-    """Batches of offsets with holes, an order of finishing, and where a restart happens."""
+    """Generate batches of offsets with gaps, a completion order, and a restart point."""
     offsets = sorted(draw(st.sets(st.integers(0, 60), min_size=1, max_size=40)))
     cuts = sorted(draw(st.sets(st.integers(1, len(offsets)), max_size=5)))
     batches = [offsets[a:b] for a, b in zip([0, *cuts], [*cuts, len(offsets)], strict=True) if a < b]

@@ -1,4 +1,4 @@
-"""The client's consumer: each record once and in order, whatever nodes push, repeat, damage or leave out."""
+"""The client's subscriber delivers each record once and in order, even if nodes repeat, corrupt or omit data."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ EARLIEST = Start("earliest")
 
 
 class Reader:
-    """A subscription of partition 0 and the node's side of it."""
+    """A subscription to partition 0, and the node's side of it."""
 
     def __init__(self, start: Start = EARLIEST, **options: Any) -> None:
         self.cluster = ModelCluster(1, ClientOptions(**options))
@@ -75,7 +75,7 @@ class Reader:
 @pytest.mark.parametrize("start", [EARLIEST, Start("latest")])
 def test_attaching_twice_as_many_partitions_is_twice_the_work(start: Start) -> None:
     def calls(partitions: int) -> int:
-        """How many Python functions are called, and generators resumed, until all are attached."""
+        """Count Python function calls and generator resumptions until all subscriptions are attached."""
         cluster = ModelCluster(partitions)
         count = 0
 
@@ -112,7 +112,7 @@ def test_a_partition_for_which_no_connection_has_a_place_is_told_after_a_while()
         request.reply(refusal)
         reader.cluster.pass_time(1.1)
     assert reader.subscription.error.code == "too-many-subscriptions"
-    assert len(asked) > 1  # others may have had one
+    assert len(asked) > 1  # another node might have had capacity
     assert LIMIT_WAIT_S <= reader.cluster.clock.time - began <= LIMIT_WAIT_S + 4
 
 
@@ -134,7 +134,8 @@ def test_after_a_lost_connection_it_goes_on_at_the_next_offset_elsewhere() -> No
     subscribe = reader.attach()
     assert reader.node.node == 2
     assert subscribe.offset == 2
-    reader.push(batch_of(0, b"a", b"b", b"c"), batch_of(3, b"d"))  # whole batches: the start of the first is known
+    # Whole batches, so the first one starts with duplicates.
+    reader.push(batch_of(0, b"a", b"b", b"c"), batch_of(3, b"d"))
     assert reader.read() == [(0, b"a"), (1, b"b"), (2, b"c"), (3, b"d")]
     assert reader.subscription.dropped == 2
 
@@ -170,7 +171,7 @@ def test_a_gap_is_believed_only_when_another_node_shows_it_too() -> None:
     subscribe = reader.attach()
     assert reader.node.node != 1
     assert subscribe.offset == 1
-    reader.push(batch_of(5, b"f"))  # retention took what was between
+    reader.push(batch_of(5, b"f"))  # retention deleted the offsets in between
     assert reader.read() == [(5, b"f")]
     assert reader.subscription.gaps == 1
 
@@ -182,7 +183,7 @@ def test_holes_are_believed_when_the_node_says_where_a_push_begins() -> None:
     reader.push(batch_of(20, b"u"), start=10)
     assert reader.read() == [(3, b"d"), (9, b"j"), (20, b"u")]
     assert reader.subscription.gaps == 0
-    reader.push(batch_of(30, b"z"), start=25)  # what came before it was lost on the way
+    reader.push(batch_of(30, b"z"), start=25)  # the preceding push was lost in transit
     assert reader.read() == []
     assert reader.attach().offset == 21
     assert reader.subscription.gaps == 1
@@ -387,7 +388,7 @@ def test_after_closing_nothing_is_attached() -> None:
 
 
 class ConsumerMachine(RuleBasedStateMachine):
-    """Nodes that serve the same log push any slices of it, from any attachment; the reader sees it once, in order."""
+    """Nodes push arbitrary slices of one log, on any attachment. The reader must see each record once, in order."""
 
     def __init__(self) -> None:
         super().__init__()

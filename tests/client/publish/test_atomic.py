@@ -23,7 +23,7 @@ async def mq(servers: str) -> AsyncIterator[corgi.Corgi]:
 
 
 async def read(mq: corgi.Corgi, topic: str, count: int) -> list[tuple[int, bytes]]:
-    """(partition, value) of the first messages, in the order of arrival."""
+    """Return (partition, value) of the first messages, in order of arrival."""
     found = []
     async with asyncio.timeout(10):
         async for message in mq.subscribe(topic, start="earliest"):
@@ -128,7 +128,7 @@ async def test_the_newest_client_of_a_name_goes_on(servers: str, mq: corgi.Corgi
 async def test_an_act_that_took_too_long_says_so_and_the_next_of_its_name_goes_on(
     mq: corgi.Corgi, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The cluster has aborted it under a new epoch; nobody else has taken over."""
+    """The cluster aborted the transaction under a new epoch, but no other producer took over the name."""
     await mq.topics.create(name, partitions=3)
     append = TwoPhases._append
 
@@ -150,7 +150,10 @@ async def test_an_act_that_took_too_long_says_so_and_the_next_of_its_name_goes_o
 async def test_an_act_that_cannot_ask_why_it_was_refused_locks_nobody_out(
     mq: corgi.Corgi, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The link is broken that made it late: whether somebody has taken the name is asked before the next one."""
+    """The broken link that delayed the transaction also hides the cause.
+
+    Before the next transaction, the client checks whether another producer has taken over the name.
+    """
     await mq.topics.create(name, partitions=3)
 
     async def fenced(*_: object) -> list[Stored]:
@@ -190,7 +193,7 @@ async def test_a_fault_beside_a_refusal_is_the_one_that_is_told(
 async def test_what_the_cluster_gives_up_before_its_time_is_tried_step_by_step(
     mq: corgi.Corgi, name: str, code: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """One of its groups had no leader for a moment, say, or somebody else held a checkpoint."""
+    """For example, one of its Paxos groups briefly had no leader, or another transaction held a checkpoint."""
     await mq.topics.create(name, partitions=3)
     asked = []
 
@@ -205,7 +208,7 @@ async def test_what_the_cluster_gives_up_before_its_time_is_tried_step_by_step(
 
 
 async def both(tx: corgi.Atomic, topic: str) -> None:
-    """An act in several Paxos groups."""
+    """Run a transaction that spans several Paxos groups."""
     async with tx:
         tx.publish(topic, b"a", partition=0)
         tx.publish(topic, b"b", partition=1)

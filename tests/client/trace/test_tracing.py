@@ -1,4 +1,4 @@
-"""What became of messages, as users see it."""
+"""Message traces through the SDK."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ async def mq(servers: str, name: str) -> AsyncIterator[corgi.Corgi]:
 
 
 async def handle(mq: corgi.Corgi, topic: str, count: int) -> None:
-    """Make a result of each message; some fail once, and some always."""
+    """Produce a result for each message. Some messages fail once, and some always fail."""
     stop = asyncio.Event()
     left = count
 
@@ -179,7 +179,7 @@ async def test_a_key_is_found_among_others(servers: str, mq: corgi.Corgi, name: 
 async def test_a_name_that_utf_8_cannot_tell_keeps_nobody_from_publishing(
     servers: str, mq: corgi.Corgi, name: str
 ) -> None:
-    """The name of a computer may be any bytes."""
+    """A host name may contain arbitrary bytes."""
     async with corgi.connect(servers, name="web-\udc80") as other:
         await other.publish(name, b"x", key="a")
     [found] = await mq.trace(name)
