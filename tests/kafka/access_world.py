@@ -1,4 +1,4 @@
-"""Users, what is theirs and what is not, and what they are told by each API."""
+"""Helpers for access control tests: users, their resources, and the responses that they get from each API."""
 
 from __future__ import annotations
 
@@ -34,7 +34,10 @@ def a_world(rules: Sequence[Rule]) -> KafkaNode:
 
 
 def with_and_without(operation: Operation, kind: Kind, name: str = THEIRS) -> tuple[KafkaNode, KafkaNode]:
-    """Where alice has this right alone to something, and where she has all others; to what is hers she has all."""
+    """Return two nodes: on one alice has only this permission on the resource, on the other all permissions but this.
+
+    On both she has full access to her own resources.
+    """
     hers = [Rule("alice", True, Operation.ALL, each, MINE) for each in (Kind.TOPIC, Kind.GROUP, Kind.TRANSACTIONAL_ID)]
     alone, everything = (Rule("alice", True, one, kind, name) for one in (operation, Operation.ALL))
     return a_world([*hers, alone]), a_world([*hers, everything, Rule("alice", False, operation, kind, name)])
@@ -48,7 +51,7 @@ def come(world: KafkaNode, name: str) -> KafkaClient:
 
 
 def put(client: KafkaClient, module: Any, body: Body, version: int | None = None) -> Any:
-    """The answer, or None if it does not come at once."""
+    """Send a request, and return the response, or None if there is no immediate response."""
     api = module.API
     version = api.versions[1] if version is None else version
     out = bytearray()
@@ -68,7 +71,7 @@ def put(client: KafkaClient, module: Any, body: Body, version: int | None = None
 
 
 def codes(found: Any) -> set[int]:
-    """All error codes anywhere in an answer."""
+    """Return all error codes found anywhere in a response."""
     if isinstance(found, tuple | list):
         return set().union(*map(codes, found)) if found else set()
     if not isinstance(found, Body):
@@ -104,7 +107,7 @@ def produced(client: KafkaClient, *arguments: Any) -> int:
 
 
 def fetched(client: KafkaClient, name: str, version: int, topic_id: UUID | None = None) -> tuple[int, bytes]:
-    """The error code and the records of the first partition, from the beginning. By its id since version 13."""
+    """Fetch the first partition from the start, by topic ID from version 13. Return the error code and records."""
     cls = request(1, version)
     kind = nested(cls, "topics")
     part = fields_of(

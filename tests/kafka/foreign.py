@@ -1,6 +1,6 @@
-"""Programs of Kafka's clients in other languages: how each is started, and how a test talks with it.
+"""Test programs for Kafka clients in other languages: how to start them and communicate with them.
 
-What the programs do is told in clients/README.md. `make clients` builds those that are not Python.
+clients/README.md describes the programs. `make clients` builds those that are not written in Python.
 """
 
 from __future__ import annotations
@@ -23,11 +23,11 @@ SOURCES = Path(__file__).parent / "clients"
 BUILT = SOURCES.parents[2] / ".clients"
 WAIT_S = 60.0
 _FOLDERS = {"kafkajs": "node", "java": "java", "franz-go": "go"}
-_JVM = ["java", "-Xmx192m", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1"]  # small, and soon there
+_JVM = ["java", "-Xmx192m", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1"]  # low memory use, fast startup
 
 
 def command(client: str) -> list[str]:
-    """The program and its first arguments. Skips the test where it is not built."""
+    """Return the program and its first arguments. Skip the test if the program is not built."""
     if client == "librdkafka":
         return [sys.executable, "-W", "ignore", str(SOURCES / "librdkafka_client.py")]
     if client == "kafka-python":
@@ -43,14 +43,16 @@ def command(client: str) -> list[str]:
 
 
 def environment(sasl: str = "") -> dict[str, str]:
-    """Where Node.js finds kafkajs, and nothing that a client would say beside its answer. ``sasl``: "MECHANISM USER
-    PASSWORD", by which it comes in."""
+    """Return the environment for a client: the path where Node.js finds kafkajs, and nothing that causes extra output.
+
+    ``sasl`` holds the login credentials as "MECHANISM USER PASSWORD".
+    """
     found = {**os.environ, "NODE_PATH": str(BUILT / "node" / "node_modules")}
     return {**found, "CLIENT_SASL": sasl} if sasl else found
 
 
 def run(client: str, *words: str, sasl: str = "") -> dict[str, Any]:
-    """What a program that ends by itself tells at last."""
+    """Run a program that must succeed, and return its last line of output, parsed as JSON."""
     ran = ending(client, *words, sasl=sasl)
     assert ran.returncode == 0, ran.stderr
     found: dict[str, Any] = json.loads(ran.stdout.splitlines()[-1])
@@ -58,15 +60,19 @@ def run(client: str, *words: str, sasl: str = "") -> dict[str, Any]:
 
 
 def ending(client: str, *words: str, sasl: str = "") -> subprocess.CompletedProcess[str]:
-    """A program that has ended by itself, in whatever way."""
+    """Run a program to completion, whatever its exit code."""
     return subprocess.run(
         [*command(client), *words], check=False, capture_output=True, text=True, timeout=WAIT_S, env=environment(sasl)
     )
 
 
 class Member:
-    """A running member of a group. ``held``: the partitions that it holds; ``read``: (partition, offset) of what it has
-    read, in order; ``moves``: (time, partition, whether it was gained)."""
+    """A running consumer group member.
+
+    - ``held``: its assigned partitions.
+    - ``read``: (partition, offset) of each record that it has read, in order.
+    - ``moves``: (time, partition, whether it was gained) of each assignment change.
+    """
 
     def __init__(self, client: str, servers: str, topic: str, group: str, word: str = "member") -> None:
         self.held: tuple[int, ...] = ()
@@ -81,13 +87,13 @@ class Member:
         self._listening.start()
 
     def leave(self) -> None:
-        """End, and say so to the group."""
+        """Leave the group gracefully and exit."""
         assert self._process.stdin is not None
         self._process.stdin.close()
         assert self._process.wait(WAIT_S) == 0, self._process.stderr.read() if self._process.stderr else ""
 
     def kill(self) -> None:
-        """It ends without a word, and holds nothing."""
+        """Kill the member without notifying the group. It then holds no partitions."""
         self._process.kill()
         self._process.wait()
         self._listening.join()
@@ -97,7 +103,7 @@ class Member:
         self.held = ()
 
     def take(self, wait_s: float) -> None:
-        """What it has said, waiting for something so long."""
+        """Process the member's next line of output, waiting up to ``wait_s`` for it."""
         try:
             line = self._lines.get(timeout=wait_s)
         except queue.Empty:
@@ -128,7 +134,7 @@ class Member:
 
 
 def until(members: list[Member], holds: Callable[[], bool]) -> None:
-    """Listen to the members until it is so."""
+    """Process the members' output until the condition holds."""
     deadline = time.monotonic() + WAIT_S
     while not holds():
         assert time.monotonic() < deadline, f"it did not come to that: {[one.held for one in members]}"

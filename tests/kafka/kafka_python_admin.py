@@ -1,4 +1,4 @@
-"""A program that administers by kafka-python: SERVERS TOPIC; prints what it saw as JSON."""
+"""A program that runs admin operations with kafka-python: SERVERS TOPIC. Prints the results as JSON."""
 
 import json
 import sys

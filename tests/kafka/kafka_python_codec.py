@@ -1,4 +1,4 @@
-"""Kafka's messages as kafka-python reads and writes them, from Kafka's schemas: a second opinion beside kio."""
+"""kafka-python's codec for Kafka messages, built from Kafka's schemas. It is a second reference in addition to kio."""
 
 from __future__ import annotations
 
@@ -11,9 +11,9 @@ REQUEST, RESPONSE = "Request", "Response"
 
 
 def _messages() -> dict[tuple[int, str], Any]:
-    """By API and side."""
+    """Return the message classes by API key and direction."""
     with warnings.catch_warnings():
-        warnings.simplefilter("ignore", DeprecationWarning)  # of the way in which it finds the schemas
+        warnings.simplefilter("ignore", DeprecationWarning)  # caused by how it loads the schemas
         protocol = importlib.import_module("kafka.protocol")
         for module in pkgutil.walk_packages(protocol.__path__, "kafka.protocol."):
             if ".old" not in module.name and "stubs" not in module.name:
@@ -27,13 +27,14 @@ _API_VERSIONS = 18
 
 
 def there_and_back(key: int, side: str, version: int, data: bytes) -> bytes:
-    """A body, read and written again: the same bytes, if nothing of it is strange or left over.
+    """Decode and re-encode a body. The result equals the input unless it has unexpected or trailing data.
 
-    What it reads lacks what its constructor would have set. It takes any answer to ApiVersions that begins with an
-    error for one of version 0, which only that of an unknown version is (KIP-511): of others nothing is said.
+    A message decoded by kafka-python lacks the attributes that its constructor would set. kafka-python also treats
+    every ApiVersions response that starts with an error as version 0, although that applies only to the response to an
+    unknown version (KIP-511). Other such responses are returned unchecked.
     """
     if (key, side) not in _MESSAGES:
-        return data  # it knows nothing of share groups
+        return data  # kafka-python does not support share groups
     if (key, side) == (_API_VERSIONS, RESPONSE) and data[:2] != b"\0\0" and version:
         return data
     read = _MESSAGES[key, side].decode(data, version=version)

@@ -1,4 +1,4 @@
-"""One node with a Kafka client that writes bytes, and Kafka's own schemas (kio) to read and write them by."""
+"""A single node and a byte-level Kafka client, which uses Kafka's own schemas (kio) for encoding and decoding."""
 
 from __future__ import annotations
 
@@ -26,21 +26,21 @@ NONCE = "the-nodes-own-nonce"
 
 
 class KafkaClient:
-    """A connection: what was written to it, cut into answers."""
+    """A client connection that splits the node's output into responses."""
 
     remote = "test:1"
 
     def __init__(self, world: KafkaNode, listener: str = LISTENER) -> None:
         self.world = world
         self.admitted = False
-        self.later: list[tuple[float, Callable[[], None]]] = []  # what was put off, and for how long
+        self.later: list[tuple[float, Callable[[], None]]] = []  # deferred calls and their delays
         self.session = KafkaSession(world.context, self, listener)
         self.output = b""
         self.failure: CorgiError | None = None
         self.held = False
         self.correlation = 0
 
-    # the transport
+    # Transport interface
 
     def write(self, buffers: Sequence[Buffer]) -> None:
         self.output += b"".join(buffers)
@@ -73,10 +73,10 @@ class KafkaClient:
         self.failure = error
         self.session.lost()
 
-    # what a test does
+    # Test controls
 
     def send(self, key: int, version: int, body: bytes, client_id: str = "test") -> int:
-        """A request with an encoded body; its correlation id."""
+        """Send a request with an encoded body, and return its correlation ID."""
         self.correlation += 1
         name = client_id.encode()
         head = struct.pack(">hhih", key, version, self.correlation, len(name)) + name
@@ -86,14 +86,14 @@ class KafkaClient:
         return self.correlation
 
     def take(self, request: bytes) -> None:
-        """A request as bytes."""
+        """Pass the raw bytes of a request to the session."""
         try:
             self.session.received(memoryview(request))
         except CorgiError as error:
             self.session.fail(error)
 
     def answers(self) -> list[tuple[int, bytes]]:
-        """(correlation id, what follows) of every answer so far; they are forgotten."""
+        """Remove and return (correlation ID, remaining bytes) of every response received so far."""
         found = []
         while self.output:
             (size,) = struct.unpack_from(">i", self.output)
@@ -103,7 +103,7 @@ class KafkaClient:
         return found
 
     def call(self, request: Any, wait_s: float = 0.0) -> Any:
-        """Send one of kio's requests, run the node until it is answered, and read the answer by kio, to its end."""
+        """Send a kio request, run the node until it responds, and decode the whole response with kio."""
         cls = type(request)
         key, version = int(cls.__api_key__), int(cls.__version__)
         body = encoded(request)
@@ -118,7 +118,7 @@ class KafkaClient:
 
 
 class KafkaNode:
-    """One node, no consensus, with a Kafka side."""
+    """A single node with the Kafka API and without consensus."""
 
     def __init__(self, **options: Any) -> None:
         self.node = OneNode()
@@ -135,45 +135,47 @@ class KafkaNode:
 
 
 def encoded(body: Any) -> bytes:
-    """By kio."""
+    """Encode with kio."""
     out = io.BytesIO()
     entity_writer(type(body))(out, body)
     return out.getvalue()
 
 
 def decoded(key: int, version: int, answer: bytes) -> Any:
-    """By kio, and judged by kafka-python as well: the body of an answer, of which nothing may be left over; the header
-    is checked on the way."""
+    """Decode a response body with kio, and cross-check it with kafka-python.
+
+    The header is checked too, and there must be no trailing bytes.
+    """
     cls = load_response_schema(key, version)
     at = 0
     if cls.__header_schema__.__flexible__:
         assert answer[0] == 0, "no tagged fields in a header"
         at = 1
     body, size = entity_reader(cls)(answer, at)
-    assert at + size == len(answer), "bytes are left over"
+    assert at + size == len(answer), "the response has trailing bytes"
     assert there_and_back(key, RESPONSE, version, bytes(answer[at:])) == answer[at:]
     return body
 
 
 def request(key: int, version: int) -> Any:
-    """The class of kio's request."""
+    """Return kio's request class."""
     return load_request_schema(key, version)
 
 
 def versions(key: int) -> range:
-    """Those of an API that are served."""
+    """Return the supported versions of an API."""
     lowest, highest = APIS[key].versions
     return range(lowest, highest + 1)
 
 
 def fields_of(cls: Any, **fields: Any) -> Any:
-    """An instance of one of kio's structs with those of ``fields`` that its version has."""
+    """Create a kio struct from those ``fields`` that exist in its version."""
     return cls(**{name: value for name, value in fields.items() if name in cls.__dataclass_fields__})
 
 
 def nested(cls: Any, field: str) -> Any:
-    """The class of the elements of an array field."""
+    """Return the element class of an array field."""
     kind = cls.__annotations__[field]
-    if get_origin(kind) is not tuple:  # or null
+    if get_origin(kind) is not tuple:  # the array is nullable
         kind = get_args(kind)[0]
     return get_args(kind)[0]

@@ -1,4 +1,4 @@
-"""Users with known passwords, and SCRAM's other side as aiokafka has it."""
+"""Users with known passwords, and aiokafka's SCRAM client."""
 
 from __future__ import annotations
 
@@ -22,19 +22,19 @@ _BOTH = {mechanism: credential(mechanism) for mechanism in (SCRAM_SHA_256, SCRAM
 
 
 def user(name: str, *, superuser: bool = False) -> User:
-    """With PASSWORD."""
+    """Return a user whose password is PASSWORD."""
     return User(name, _BOTH, superuser)
 
 
 def scram_client(mechanism: str, name: str, password: str = PASSWORD) -> Any:
-    """Somebody else's client: first_message, process_server_first_message, final_message, …"""
+    """Return a third-party SCRAM client, with first_message, process_server_first_message, final_message, …"""
     return ScramAuthenticator(
         loop=None, sasl_plain_password=password, sasl_plain_username=name, sasl_mechanism=mechanism
     )
 
 
 class SaslRuntime:
-    """A nonce that is known, and derivations at once or when ``wait`` is over."""
+    """A SASL runtime with a fixed nonce that runs key derivations immediately."""
 
     def __init__(self, nonce: str = "servers-nonce") -> None:
         self._nonce = nonce
@@ -49,7 +49,7 @@ class SaslRuntime:
 
 
 def put(exchange: Exchange, token: bytes) -> Outcome:
-    """One token and what comes of it."""
+    """Pass one token to the exchange, and return the outcome."""
     found: list[Outcome] = []
     exchange.take(token, found.append)
     (outcome,) = found

@@ -1,4 +1,4 @@
-"""Rules of who may do what, by themselves."""
+"""Unit tests of access control rules."""
 
 from __future__ import annotations
 
@@ -148,7 +148,7 @@ def test_a_name_is_looked_up_and_not_compared_with_every_rule() -> None:
         name for name in ("4444", "4444.x", "4445", "4445.x", "1244") if access.may("a", READ, TOPIC, Counted(name))
     ]
     assert found == ["4444", "4444.x", "4445"]
-    assert Counted.slices == 10, "one for each length of a prefix"
+    assert Counted.slices == 10, "one for each prefix length"
 
 
 SHOWN = Access(

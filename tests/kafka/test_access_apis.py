@@ -1,4 +1,4 @@
-"""Every API asks whether it may: what a user may not is refused by the code of its kind, what it may is not."""
+"""Authorization in every API: forbidden requests get the error code of their resource type, and allowed ones pass."""
 
 from __future__ import annotations
 
@@ -92,15 +92,15 @@ RULES = [
     Rule("admin", True, Operation.ALL, Kind.CLUSTER, "kafka-cluster"),
 ]
 FREE = {18, 17, 36, 60}  # ApiVersions, logins, DescribeCluster
-BY_HAND = {0, 1}  # tested by themselves below
-NOTHING_NAMED = {16, 66}  # what may not be seen is left out
+BY_HAND = {0, 1}  # tested separately below
+NOTHING_NAMED = {16, 66}  # unauthorized resources are omitted from the response
 
 Case = tuple[Any, Callable[[str], Body], int, Operation]
 P = transactional.TopicPartitions
 
 
 def by_name() -> Iterator[Case]:
-    """Requests that name a resource, the code by which it is refused, and what Kafka's node asks for."""
+    """Yield the requests that name a resource, each with its denial code and the operation that Kafka requires."""
     yield metadata, lambda n: metadata.Request((metadata.Wanted(name=n),)), TOPIC, Operation.DESCRIBE
     yield (
         list_offsets,
@@ -254,7 +254,7 @@ def by_name() -> Iterator[Case]:
 
 
 def of_the_cluster() -> Iterator[tuple[Any, Body, Operation]]:
-    """Requests for which one must be trusted with the cluster, and what Kafka's node asks for."""
+    """Yield the requests that need a cluster permission, each with the operation that Kafka requires."""
     yield describe_acls, describe_acls.Request(1, None, 1, None, None, 1, 1), Operation.DESCRIBE
     yield create_acls, create_acls.Request((create_acls.Wanted(2, "x", 3, "User:bob", "*", 3, 3),)), Operation.ALTER
     yield delete_acls, delete_acls.Request((delete_acls.Filter(1, None, 1, None, None, 1, 1),)), Operation.ALTER
@@ -289,12 +289,12 @@ def test_what_is_anothers_is_refused_and_ones_own_is_not(
     alice = come(world, "alice")
     for version in {*module.API.versions} if module is not find_coordinator else {module.API.versions[1]}:
         if module in (delete_topics, offset_fetch, leave_group) and version < module.API.versions[1]:
-            continue  # other fields then
+            continue  # older versions have different fields
         assert codes(put(alice, module, make(THEIRS), version)) & DENIED == {code}
-        assert codes(put(come(world, "bob"), module, make(MINE), version)) & DENIED != set(), "one without any rule"
+        assert codes(put(come(world, "bob"), module, make(MINE), version)) & DENIED != set(), "bob has no rules"
         assert not codes(put(alice, module, make(MINE), version)) & DENIED
         if module in (init_producer_id, create_topics, delete_topics, delete_groups):
-            break  # has changed the world
+            break  # the request changed the node's state
 
 
 @pytest.mark.parametrize(
@@ -334,7 +334,7 @@ def test_no_api_is_forgotten() -> None:
 def test_who_may_not_write_does_not(world: KafkaNode) -> None:
     alice = come(world, "alice")
     assert produced(alice, THEIRS, BATCH) == TOPIC
-    assert produced(alice, "not-there", BATCH) == TOPIC, "and does not hear whether it is there"
+    assert produced(alice, "not-there", BATCH) == TOPIC, "the error does not reveal whether the topic exists"
     assert world.node.log(world.context.topic(THEIRS).topic, 0).end == 0  # type: ignore[union-attr]
     assert produced(alice, MINE, BATCH) == 0
     assert produced(come(world, "bob"), MINE, BATCH) == TOPIC
@@ -346,7 +346,7 @@ def test_a_transaction_is_its_owners(world: KafkaNode, name: str | None, code: i
     alice = come(world, "alice")
     assert produced(alice, MINE, batch, name) == code
     assert produced(alice, MINE, batch, MINE) not in DENIED
-    assert produced(alice, MINE, BATCH, name) == 0, "what is in no transaction is judged by its topic"
+    assert produced(alice, MINE, BATCH, name) == 0, "a non-transactional batch needs only the topic permission"
 
 
 @pytest.mark.parametrize("version", [4, 12])
@@ -361,7 +361,7 @@ def test_who_may_not_read_gets_nothing(world: KafkaNode, version: int) -> None:
 
 def test_metadata_shows_what_may_be_seen(world: KafkaNode) -> None:
     alice, bob = come(world, "alice"), come(world, "bob")
-    for _ in range(2):  # made, then kept
+    for _ in range(2):  # built first, then cached
         assert [topic.name for topic in topic_of_metadata(alice, 12, None)] == [MINE]
         assert topic_of_metadata(bob, 12, None) == []
         for client, name, code in ((alice, THEIRS, TOPIC), (alice, MINE, 0), (bob, MINE, TOPIC), (bob, "none", TOPIC)):
@@ -392,7 +392,7 @@ def test_a_topic_is_made_for_who_may_make_it(world: KafkaNode) -> None:
     rules = [Rule("carol", True, operation, Kind.TOPIC, "new", True) for operation in (Operation.READ,)]
     other = KafkaNode(security=Security([], access=Access(rules)))
     (refused,) = topic_of_metadata(come(other, "carol"), 9, "new-1", create=True)
-    assert int(refused.error_code) == TOPIC, "seen, but not to be made"
+    assert int(refused.error_code) == TOPIC, "carol may describe the topic, but not create it"
     assert other.context.topic("new-1") is None
     rules += [Rule("carol", True, Operation.CREATE, Kind.TOPIC, "new", True)]
     other = KafkaNode(security=Security([], access=Access(rules)))
@@ -404,7 +404,7 @@ def test_who_may_make_topics_anywhere_may_make_one(world: KafkaNode) -> None:
     wanted = create_topics.Request((create_topics.Wanted("new", 1, 1),), 1000)
     (made,) = put(come(world, "admin"), create_topics, wanted).topics
     assert made.error == 0
-    assert (made.config_error, made.configs) == (TOPIC, None), "its configuration is not the admin's to see"
+    assert (made.config_error, made.configs) == (TOPIC, None), "the admin may not see its configuration"
 
 
 @pytest.mark.parametrize(
@@ -456,14 +456,14 @@ def test_groups_and_their_commits_are_listed_for_who_may_see_them(world: KafkaNo
     assert commits("alice") == [MINE]
 
 
-ALICES = {Kind.TOPIC: 0b1101_1111_1000, Kind.GROUP: 0b1_0100_1000}  # by Kafka's numbers of operations
-EVERYTHING = 0b1_1111_1010_0000  # of a cluster
+ALICES = {Kind.TOPIC: 0b1101_1111_1000, Kind.GROUP: 0b1_0100_1000}  # bits are Kafka's operation codes
+EVERYTHING = 0b1_1111_1010_0000  # all cluster operations
 
 
 @pytest.mark.parametrize("version", [8, 10, 12])
 def test_who_asks_is_told_what_it_may_do(world: KafkaNode, version: int) -> None:
     def told(name: str) -> tuple[int, int]:
-        """Of the cluster, where this version has it, and of the topic."""
+        """Return the authorized operations on the cluster, if this version reports them, and on the topic."""
         client = come(world, name)
         for asked in (False, True):
             body = metadata.Request((metadata.Wanted(name=MINE),), False, asked, asked)
@@ -480,7 +480,7 @@ def test_who_asks_is_told_what_it_may_do(world: KafkaNode, version: int) -> None
     assert topic == ALICES[Kind.TOPIC]
     assert cluster == (0 if version <= 10 else -1)
     assert told("admin")[0] == (EVERYTHING if version <= 10 else -1)
-    assert told("admin")[1] == -(2**31), "of what is refused nothing is told"
+    assert told("admin")[1] == -(2**31), "no operations are reported for a denied topic"
 
 
 def test_operations_of_groups_and_the_cluster_are_told(world: KafkaNode) -> None:

@@ -1,4 +1,4 @@
-"""Which of Kafka's operations decides where an answer leaves things out, or is written by hand."""
+"""The Kafka operation that is required by APIs that filter their responses or have handwritten codecs."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def uuid_of(world: KafkaNode, name: str) -> bytes:
 
 
 def prepared(world: KafkaNode) -> None:
-    """Root has used both groups and both transactional ids, each with both topics."""
+    """As root, use both groups and both transactional IDs, each with both topics."""
     root = come(world, "root")
     topics = tuple([offset_commit.Topic(topic, (offset_commit.RequestPartition(0, 0),)) for topic in (MINE, THEIRS)])
     for name in (MINE, THEIRS):

@@ -1,4 +1,4 @@
-"""Which rules a filter of Kafka's administrators means."""
+"""Matching of rules by Kafka's ACL filters."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""The administrators' APIs in every version, written and read by Kafka's own schemas."""
+"""The admin APIs in every version, encoded and decoded with Kafka's own schemas."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def client(world: KafkaNode) -> KafkaClient:
 
 
 def create(version: int, *topics: dict[str, Any], validate_only: bool = False) -> Any:
-    """Topics as {name, partitions, replicas, assignments, configs}."""
+    """Create topics, each given as {name, partitions, replicas, assignments, configs}."""
     cls = request(CREATE, version)
     kind = nested(cls, "topics")
     made = []
@@ -61,7 +61,7 @@ def describe(version: int, kind: int, name: str, keys: tuple[str, ...] | None = 
 
 
 def told(client: KafkaClient, kind: int, name: str) -> dict[str, tuple[str, int, bool]]:
-    """Value, source and whether it is read-only, of every key."""
+    """Return the value, source and read-only flag of every key."""
     (result,) = client.call(describe(4, kind, name)).results
     assert result.error_code == 0, result.error_message
     return {one.name: (one.value, int(one.config_source), one.read_only) for one in result.configs}
@@ -270,7 +270,7 @@ def test_a_nodes_keys_are_told_read_only(client: KafkaClient) -> None:
 
 
 def alter(key: int, version: int, kind: int, name: str, *configs: tuple[Any, ...], validate_only: bool = False) -> Any:
-    """Keys as (name, value) or (name, operation, value)."""
+    """Alter keys, each given as (name, value) or (name, operation, value)."""
     cls = request(key, version)
     resource = nested(cls, "resources")
     config = nested(resource, "configs")

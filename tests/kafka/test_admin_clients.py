@@ -23,7 +23,7 @@ WAIT_S = 20
 
 
 def result(futures: dict[Any, Any]) -> Any:
-    """The one result."""
+    """Return the only result."""
     (future,) = futures.values()
     return future.result(WAIT_S)
 
@@ -106,7 +106,7 @@ async def test_aiokafka_administers_topics(cluster: LocalCluster, topic: str) ->
 
 
 def test_kafka_python_administers_topics(cluster: LocalCluster, topic: str) -> None:
-    """In a process of its own: that client leaves sockets open, and warns of itself."""
+    """Runs in a separate process, because kafka-python leaks sockets and emits warnings."""
     program = [sys.executable, "-W", "ignore", str(Path(__file__).with_name("kafka_python_admin.py"))]
     ran = subprocess.run([*program, cluster.kafka, topic], check=False, capture_output=True, text=True, timeout=60)
     assert ran.returncode == 0, ran.stderr

@@ -1,4 +1,4 @@
-"""Kafka's own clients, unmodified, against three nodes: each reads what the others publish, and so does Corgi's own."""
+"""Unmodified Kafka clients against three nodes. Each of them, and Corgi's SDK, reads what the others publish."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ CODECS = ["none", "gzip", "snappy", "lz4", "zstd"]
 
 
 def publish_by_confluent(servers: str, topic: str, codec: str = "none", **more: Any) -> list[tuple[int, int]]:
-    """Where each record went: (partition, offset)."""
+    """Publish with confluent-kafka, and return (partition, offset) of each record."""
     told: list[tuple[int, int]] = []
     failed: list[Any] = []
 
@@ -69,11 +69,11 @@ async def test_what_librdkafka_publishes_corgi_reads_and_the_other_way_round(clu
 
 async def test_traces_name_kafkas_clients(cluster: LocalCluster, topic: str) -> None:
     async with asyncio.timeout(30), connect(cluster.native) as mq:
-        await mq.topics.create(topic, queues=True)  # when the cluster has risen to the feature level for it
+        await mq.topics.create(topic, queues=True)  # waits until the cluster reaches the required feature level
         words = {"client.id": "web-3", "enable.idempotence": True, "partitioner": "murmur2_random"}
         await asyncio.to_thread(publish_by_confluent, cluster.kafka, topic, **words)
         while not (told := (await mq.trace(topic, most=1))[0].events[0]).by:
-            continue  # the name is on its way through another Paxos group
+            continue  # the client name is still being replicated in another Paxos group
     assert (told.kind, told.by) == ("published", "web-3")
     assert told.node in (1, 2, 3)
 
@@ -130,7 +130,7 @@ async def test_aiokafka_publishes_and_reads(cluster: LocalCluster, topic: str, c
 
 
 def test_an_idempotent_producer_goes_on_when_its_topic_is_made_again(cluster: LocalCluster, topic: str) -> None:
-    """Its sequence goes on where it was, and the new partition knows nothing of it."""
+    """The producer continues its sequence numbers, but the new partition has no state for it."""
     fast = {"topic.metadata.refresh.interval.ms": 100, "allow.auto.create.topics": False, "message.timeout.ms": 3000}
     producer = Producer({"bootstrap.servers": cluster.kafka, "enable.idempotence": True, **fast})
 
@@ -154,7 +154,7 @@ def test_an_idempotent_producer_goes_on_when_its_topic_is_made_again(cluster: Lo
 
 
 async def test_kafka_clients_delay_messages_by_a_header(cluster: LocalCluster, topic: str) -> None:
-    """Idempotent producers go on behind batches of which nothing is published yet."""
+    """Idempotent producers can continue after batches whose records are all still delayed."""
     await asyncio.to_thread(create, cluster, topic, "corgi.delays")
     producer = Producer({"bootstrap.servers": cluster.kafka, "enable.idempotence": True, "linger.ms": 20})
     told: list[Any] = []
@@ -168,7 +168,7 @@ async def test_kafka_clients_delay_messages_by_a_header(cluster: LocalCluster, t
 
     sent_at = time.time()
     publish(b"2", corgi_delay_ms="1500")
-    assert (await asyncio.to_thread(producer.flush, 20), told) == (0, [None]), "nobody can tell its offset yet"
+    assert (await asyncio.to_thread(producer.flush, 20), told) == (0, [None]), "its offset is not known yet"
     began = time.time()
     publish(b"0")
     publish(b"3", corgi_deliver_at=str(int((began + 2.5) * 1000)))

@@ -1,4 +1,4 @@
-"""Our declarations of Kafka's messages against Kafka's own schemas: what one writes, the other reads."""
+"""Corgi's Kafka message declarations against Kafka's own schemas: each side must decode what the other encodes."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from corgi.kafka.primitives import Reader, put_uvarint
 from corgi.kafka.table import APIS
 from effort import cases
 
-HOT = {"Produce", "Fetch"}  # by hand; tests/kafka/test_hot_apis.py
+HOT = {"Produce", "Fetch"}  # handwritten codecs; see tests/kafka/test_hot_apis.py
 KNOWN_ERRORS = [-1, 0, 1, 3, 15, 22, 35, 79]
 
 
@@ -47,7 +47,7 @@ def messages() -> list[Any]:
 
 
 def values(hint: Any, name: str, version: int) -> st.SearchStrategy[Any]:
-    """Values of a field that both sides can express: kio has enums, durations and dates where the wire has numbers."""
+    """Generate field values that both sides can represent. kio maps some integers to enums, durations and dates."""
     if get_origin(hint) is Annotated:
         base, *marks = get_args(hint)
         for mark in marks:

@@ -1,4 +1,4 @@
-"""ConsumerGroupHeartbeat and ConsumerGroupDescribe, and what other APIs tell of such groups."""
+"""ConsumerGroupHeartbeat and ConsumerGroupDescribe, and how other APIs report these groups."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def beat(client: KafkaClient, request: Request, version: int = 1) -> Any:
 
 
 def join(client: KafkaClient) -> Any:
-    """A member that has taken what it was given."""
+    """Join the group and confirm the assignment. Return the last heartbeat response."""
     topics = ("orders",)
     told = beat(client, Request("billing", "m", 0, rebalance_ms=60_000, topics=topics, assignor="uniform", owned=()))
     while told is None or told.assignment is None or not told.assignment.topics:

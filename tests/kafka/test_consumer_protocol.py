@@ -18,7 +18,7 @@ CLIENTS = ("librdkafka", "java", "franz-go")
 
 
 def there(client: str) -> str:
-    """The client, or librdkafka where it is not built."""
+    """Return ``client``, or "librdkafka" if that client is not built."""
     try:
         command(client)
     except pytest.skip.Exception:
@@ -42,7 +42,7 @@ def test_clients_of_all_kinds_share_a_topic_while_members_and_the_coordinator_di
             until(members, lambda: _read(members) == 2 * RECORDS)
         finally:
             cluster.start_nodes([cluster.node(node)])
-        assert [len(one.moves) for one in members] == moved, "nobody has to join again"
+        assert [len(one.moves) for one in members] == moved, "no member has to rejoin"
         second.kill()
         until(members, lambda: len(first.held) + len(third.held) == PARTITIONS)
         publish(cluster.kafka, topic, range(2 * RECORDS, 3 * RECORDS))

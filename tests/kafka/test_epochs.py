@@ -41,7 +41,7 @@ def test_the_end_of_each_epoch_is_told(world: KafkaNode, version: int) -> None:
     def elect(ballot: int) -> None:
         node.apply(group, [node.command(CommandKind.EPOCH, encode_epoch(node.options.node, Ballot(ballot)))])
 
-    assert ask(client, version, "a", 0, 1) == (0, 1, 0), "nothing is there yet"
+    assert ask(client, version, "a", 0, 1) == (0, 1, 0), "the partition is still empty"
     node.produce(topic, 0, b"x", b"y")
     elect(2 << 16)
     elect(3 << 16)
@@ -54,7 +54,7 @@ def test_the_end_of_each_epoch_is_told(world: KafkaNode, version: int) -> None:
     assert ask(client, version, "a", 0, last + 1) == (75, -1, -1)
     assert ask(client, version, "a", 0, first, current=last + 1) == (75, -1, -1)
     told = ask(client, version, "a", 0, first)
-    assert ask(client, version, "a", 0, first, current=first) == told, "who was told of the heir before its epoch began"
+    assert ask(client, version, "a", 0, first, current=first) == told, "the new leader was announced before its epoch"
     assert ask(client, version, "a", 0, -1) == (0, -1, -1)
     assert ask(client, version, "a", 5, first) == (3, -1, -1)
     assert ask(client, version, "b", 0, first) == (3, -1, -1)

@@ -1,7 +1,7 @@
-"""What Kafka's clients do with each code, API by API, and that what passes never ends them.
+"""How Kafka clients react to each error code, per API. A transient failure must never be fatal to them.
 
-The sets hold the codes after which the Java client, librdkafka, aiokafka and franz-go all ask again. Anything else is
-final for at least one of them: it throws, fails the consumer, or has a transaction aborted whose commit was under way.
+The sets hold the codes that the Java client, librdkafka, aiokafka and franz-go all retry. Any other code is fatal for
+at least one of them: it throws, fails the consumer, or aborts a transaction whose commit was in progress.
 """
 
 from __future__ import annotations

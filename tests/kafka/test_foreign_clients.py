@@ -1,4 +1,4 @@
-"""Kafka's clients of other languages, unmodified, against three nodes; those that are not built are skipped."""
+"""Unmodified Kafka clients in other languages against three nodes. Clients that are not built are skipped."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from corgi.server.local import LocalCluster
 CODECS = [
     ("kafkajs", "none"), ("kafkajs", "gzip"), ("kafka-python", "none"), ("kafka-python", "gzip"),
     *[(client, codec) for client in ("java", "franz-go") for codec in ("none", "gzip", "snappy", "lz4", "zstd")],
-]  # fmt: skip  # others would need more packages
-PLACES = {"kafkajs"}  # it tells the place of a batch's first record only
+]  # fmt: skip  # other codecs would need more packages
+PLACES = {"kafkajs"}  # it reports only the offset of a batch's first record
 
 
 @pytest.mark.parametrize(("client", "codec"), CODECS)
@@ -30,7 +30,7 @@ def test_its_transactions_become_visible_together_or_never(cluster: LocalCluster
     told = run(client, "transact", cluster.kafka, topic, f"group-{topic}", "4")
     committed = sorted([f"{number}-{partition}" for number in (0, 2) for partition in range(PARTITIONS)] + ["heir"])
     assert sorted(told["read"]) == committed
-    assert told["offset"] == 2, "that of an aborted transaction does not count"
+    assert told["offset"] == 2, "the offset of an aborted transaction is ignored"
     assert told["fenced"]
 
 
@@ -69,4 +69,4 @@ def test_its_members_share_a_topic_and_go_on_when_their_coordinator_is_killed(
         publish(cluster.kafka, topic, range(60, 90))
         until(both, lambda: len({*one.read, *two.read}) == 90)
         one.leave()
-    assert len(one.read) + len(two.read) < 180, "what is committed is not read again and again"
+    assert len(one.read) + len(two.read) < 180, "committed records are not read repeatedly"

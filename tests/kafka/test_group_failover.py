@@ -1,4 +1,4 @@
-"""The coordinator of a group of Kafka clients is killed: they go on, and nobody has to join again."""
+"""Coordinator failover in a group of Kafka clients: the members continue without rejoining."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ COUNT = 60
 
 
 async def coordinator_of(cluster: LocalCluster, group: str) -> tuple[int, int]:
-    """(node, generation)."""
+    """Return (node, generation)."""
     async with connect(cluster.native) as mq:
         described = await mq.groups.describe(group)
         (summary,) = [one for one in await mq.groups.list() if one.name == group]

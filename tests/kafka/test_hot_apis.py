@@ -1,4 +1,4 @@
-"""ApiVersions, Metadata, Produce, Fetch and ListOffsets in every version, written and read by Kafka's own schemas."""
+"""ApiVersions, Metadata, Produce, Fetch and ListOffsets in every version, encoded and decoded with Kafka's schemas."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ def id_of(world: KafkaNode, topic: TopicId) -> uuid.UUID:
 
 
 def asking(cls: Any, name: str | None, *, create: bool = False) -> Any:
-    """A Metadata request for one topic, or all."""
+    """Return a Metadata request for one topic, or for all topics."""
     kind = nested(cls, "topics")
     topics: Any = (kind(name=name),) if name is not None else None if cls.__version__ else ()
     return fields_of(
@@ -93,7 +93,7 @@ def test_a_client_is_told_what_is_served(client: KafkaClient, version: int) -> N
     assert answer.error_code == 0
     told = {int(one.api_key): (int(one.min_version), int(one.max_version)) for one in answer.api_keys}
     assert told == {key: api.advertised for key, api in APIS.items()}
-    assert told[PRODUCE][0] == 0, "older librdkafka tests for it"
+    assert told[PRODUCE][0] == 0, "older librdkafka versions check for it"
 
 
 def test_a_version_that_is_not_known_is_answered_with_the_list_in_version_0(client: KafkaClient) -> None:
@@ -115,7 +115,7 @@ def test_the_topic_of_offsets_is_described_to_who_names_it(world: KafkaNode, cli
     (topic,) = client.call(asking(cls, "__consumer_offsets")).topics
     assert (topic.error_code, topic.name, topic.is_internal) == (0, "__consumer_offsets", True)
     assert len(topic.partitions) == len(world.context.node.groups)
-    assert client.call(asking(cls, None)).topics == (), "a pattern that takes every topic leaves it out"
+    assert client.call(asking(cls, None)).topics == (), "a pattern that matches every topic omits it"
 
 
 @pytest.mark.parametrize("version", versions(METADATA))
@@ -141,7 +141,7 @@ def test_metadata_names_nodes_topics_and_leaders(world: KafkaNode, client: Kafka
     if version >= 10:
         assert topic.topic_id is not None
     again = client.call(everything)
-    assert again == answer, "and from what is kept"
+    assert again == answer, "the cached response is the same"
 
 
 def test_metadata_is_asked_for_by_id(world: KafkaNode, client: KafkaClient) -> None:
@@ -165,7 +165,7 @@ def test_who_asks_when_a_leader_has_died_is_told_of_its_heir(world: KafkaNode, c
     cls = request(METADATA, 9)
     client.send(METADATA, 9, encoded(asking(cls, "a")))
     world.node.turns()
-    assert client.answers() == [], "node 2 seems to live, but was not heard of since"
+    assert client.answers() == [], "node 2 appears alive, but has been silent since the request"
     detector.lost(NodeId(2))
     world.node.wait(0.01)
     ((_, body),) = client.answers()
@@ -424,7 +424,7 @@ def test_answers_leave_in_the_order_of_the_requests(world: KafkaNode, client: Ka
     written = client.send(PRODUCE, 9, encoded(produce(9, "a", {0: batch_of(b"x")})))
     asked = client.send(API_VERSIONS, 0, b"")
     world.node.turns()
-    assert world.node.log(topic, 0).end == 1, "worked on side by side"
+    assert world.node.log(topic, 0).end == 1, "the requests are processed concurrently"
     assert [correlation for correlation, _ in client.answers()] == [waiting, written, asked]
 
 

@@ -1,7 +1,7 @@
-"""A leader dies under Kafka's own clients: nothing is lost, nothing doubled, and the pause is short.
+"""Leader failover with real Kafka clients: no record is lost or duplicated, and the pause is short.
 
-Each client runs in a process of its own, with the settings that the Kafka guide recommends; the longest pauses
-are told in the test's properties.
+Each client runs in its own process, with the settings that the Kafka guide recommends. The longest pauses are recorded
+in the test's properties.
 """
 
 from __future__ import annotations
@@ -25,8 +25,9 @@ STEADY = Path(__file__).parent / "clients" / "steady.py"
 IN_PYTHON = ["confluent", "aiokafka", "kafka-python"]
 CLIENTS = [*IN_PYTHON, *[client for client in foreign.CLIENTS if client not in IN_PYTHON]]
 BEFORE_S, AFTER_S = 1.0, 2.5
-PAUSE_S_MAX = 3.0  # of a machine that does much else; pytest -s shows the pauses
-SLOW_READERS = {"kafkajs": 30.0}  # it reads in groups only; of a dead coordinator it asks nobody else (Kafka guide)
+PAUSE_S_MAX = 3.0  # allows for a busy machine; pytest -s shows the pauses
+# It reads only in consumer groups, and does not ask other nodes about a dead coordinator (see the Kafka guide).
+SLOW_READERS = {"kafkajs": 30.0}
 
 
 @pytest.fixture
@@ -36,7 +37,7 @@ def cluster(tmp_path: Path) -> Iterator[LocalCluster]:
 
 
 class Steady:
-    """One running client. ``seen``: number, offset and monotonic time of what it told so far."""
+    """One running client. ``seen`` holds the number, offset and monotonic time of each record reported so far."""
 
     def __init__(self, client: str, what: str, cluster: LocalCluster, topic: str) -> None:
         python = [sys.executable, "-W", "ignore", str(STEADY), client]
@@ -48,13 +49,13 @@ class Steady:
         self.seen: list[tuple[int, int, float]] = []
 
     def run_until(self, at: float) -> None:
-        """Until it has seen something later than this time."""
+        """Wait until the client reports a record later than this time."""
         assert self.process.stdout is not None
         while not self.seen or self.seen[-1][2] < at:
             self._take(self.process.stdout.readline())
 
     def end(self) -> dict[str, Any]:
-        """Let it end; what it told at the end."""
+        """Stop the client, and return its final report."""
         assert self.process.stdin is not None
         assert self.process.stdout is not None
         self.process.stdin.close()
@@ -98,7 +99,7 @@ def test_nothing_is_lost_or_doubled_when_the_leader_is_killed(
         writer.run_until(time.monotonic() + BEFORE_S)
         killed_at = cluster.kill(leader)
         servers = ",".join(node.kafka for node in cluster.nodes if node.pid)
-        assert leader_of(servers, topic) != leader, "told at once"
+        assert leader_of(servers, topic) != leader, "the leader change is reported immediately"
         writer.run_until(killed_at + AFTER_S)
         told = writer.end()
         own = Producer({"bootstrap.servers": servers})

@@ -53,7 +53,7 @@ def read(consumer: Consumer, count: int, wait_s: float = 30.0) -> list[bytes]:
 def poll_until(consumers: list[Consumer], holds: Callable[[], bool], wait_s: float = 30.0) -> None:
     until = time.monotonic() + wait_s
     while not holds():
-        assert time.monotonic() < until, "it did not come to that"
+        assert time.monotonic() < until, "timed out waiting for the condition"
         for consumer in consumers:
             consumer.poll(0.05)
 

@@ -1,4 +1,4 @@
-"""The port for Kafka's clients with real sockets: what a connection may cost, and when it ends."""
+"""The Kafka listener over real sockets: the resources that a connection may use, and when it is closed."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ async def dial(broker: Broker) -> tuple[asyncio.StreamReader, asyncio.StreamWrit
 
 
 def a_fetch(topic: str, wait_ms: int) -> bytes:
-    """Version 4, of one partition from its start."""
+    """Return a version 4 Fetch request for one partition from its start."""
     name = struct.pack(">h", len(topic)) + topic.encode()
     body = struct.pack(">iiiib", -1, wait_ms, 1, 1 << 20, 0)
     body += struct.pack(">i", 1) + name + struct.pack(">iiqi", 1, 0, 0, 1 << 20)
@@ -90,7 +90,7 @@ async def test_many_that_announce_much_and_dribble_cost_little(broker: Broker, s
     assert driver is not None
     (listener,) = driver.kafka._listeners
     arrived = (4 + sent) * len(writers)
-    while sum(one.bytes_received for one in listener.connections) < arrived:  # noqa: ASYNC110 - nobody signals it
+    while sum(one.bytes_received for one in listener.connections) < arrived:  # noqa: ASYNC110 - no event
         await asyncio.sleep(0)
     held = [connection.receiver.held() for connection in listener.connections]
     assert len(held) == len(writers)
@@ -100,7 +100,7 @@ async def test_many_that_announce_much_and_dribble_cost_little(broker: Broker, s
 
 
 async def test_idle_connections_cost_little(broker: Broker) -> None:
-    """Of Python's memory, in which the test itself holds a socket each; benchmarks/kafka.py measures the process."""
+    """Measures Python memory, including the test's own client sockets. benchmarks/kafka.py measures the process."""
     host, _, port = broker.kafka_servers.partition(":")
     driver = broker._driver
     assert driver is not None
@@ -111,7 +111,7 @@ async def test_idle_connections_cost_little(broker: Broker) -> None:
         plugs = [socket.create_connection((host, int(port))) for _ in range(IDLE)]
         for plug in plugs:
             plug.sendall(ASK_VERSIONS)
-        while sum(one.bytes_queued > 0 for one in listener.connections) < IDLE:  # noqa: ASYNC110 - nobody signals it
+        while sum(one.bytes_queued > 0 for one in listener.connections) < IDLE:  # noqa: ASYNC110 - no event
             await asyncio.sleep(0)
         after, _ = tracemalloc.get_traced_memory()
     finally:

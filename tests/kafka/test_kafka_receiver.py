@@ -1,4 +1,4 @@
-"""Kafka's framing: any cut of the stream gives the same requests, and memory follows what arrived."""
+"""Kafka framing: any split of the stream yields the same requests, and memory use follows the bytes received."""
 
 from __future__ import annotations
 

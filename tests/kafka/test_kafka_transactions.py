@@ -1,4 +1,4 @@
-"""Transactions of Kafka's own clients against three nodes: what becomes visible together, and who is fenced."""
+"""Transactions of real Kafka clients against three nodes: atomic visibility and fencing."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def publish(producer: Producer, topic: str, values: range) -> None:
 
 
 def read(servers: str, topic: str, isolation: str) -> list[int]:
-    """Everything up to the ends, which for read_committed are the last stable offsets."""
+    """Read up to the end offsets, which for read_committed are the last stable offsets."""
     consumer = Consumer(
         {
             "bootstrap.servers": servers,
@@ -56,7 +56,7 @@ def read(servers: str, topic: str, isolation: str) -> list[int]:
 
 @pytest.fixture
 def made(cluster: LocalCluster, topic: str) -> str:
-    """A topic with partitions in several Paxos groups."""
+    """Create a topic with partitions in several Paxos groups."""
     consumer = Consumer({"bootstrap.servers": cluster.kafka, "group.id": "none"})
     consumer.list_topics(topic, 10)
     Producer({"bootstrap.servers": cluster.kafka}).list_topics(topic, 10)
@@ -76,7 +76,7 @@ def test_what_is_committed_is_seen_and_what_is_aborted_is_not(cluster: LocalClus
     committed = [*range(10), *range(20, 30)]
     assert read(cluster.kafka, made, "read_committed") == committed
     everything = read(cluster.kafka, made, "read_uncommitted")
-    assert set(committed) <= set(everything)  # what librdkafka had not sent yet when it aborted was never there
+    assert set(committed) <= set(everything)  # records that librdkafka had not sent before the abort were never stored
     assert set(everything) <= set(range(40))
 
 
@@ -160,7 +160,7 @@ async def test_aiokafka_commits_and_aborts(cluster: LocalCluster, made: str) -> 
 
 
 def consume_and_publish(servers: str, group: str, source: str, target: str, name: str, until: int) -> None:
-    """Copy records exactly once, until the group's checkpoints say that ``until`` were."""
+    """Copy records exactly once, until the group's checkpoints show that ``until`` records were copied."""
     producer = transactional(servers, name)
     consumer = Consumer(
         {
@@ -195,7 +195,7 @@ def consume_and_publish(servers: str, group: str, source: str, target: str, name
 
 
 def commit(producer: Producer) -> None:
-    """Until it is told what became of it."""
+    """Commit, retrying until the outcome is known."""
     while True:
         try:
             producer.commit_transaction(30)
@@ -211,7 +211,7 @@ def done(consumer: Consumer, topic: str) -> int:
 
 
 def committed(consumer: Consumer, topic: str) -> list[TopicPartition]:
-    """Asked again when the coordinator has moved: librdkafka looks for the new one, but tells the application."""
+    """Return the committed offsets. Retry if the coordinator moved: librdkafka finds the new one, but still raises."""
     while True:
         try:
             return consumer.committed([TopicPartition(topic, i) for i in range(PARTITIONS)], 30)

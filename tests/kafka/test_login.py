@@ -1,4 +1,4 @@
-"""A connection until it is known who is there: what is taken in which order, and how it ends."""
+"""A Kafka connection before authentication: which requests are accepted in which order, and how it is closed."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def say(client: KafkaClient, token: bytes, version: int = 2) -> Any:
 
 
 def raw(client: KafkaClient, token: bytes) -> bytes:
-    """A bare token; what is answered, bare as well."""
+    """Send a token without a Kafka header, and return the response, which has no header either."""
     client.take(token)
     (size,) = struct.unpack_from(">i", client.output)
     answer, client.output = client.output[4:], b""
@@ -103,7 +103,7 @@ def test_bare_tokens_may_be_short_and_so_may_answers(client: KafkaClient) -> Non
 
 
 def run_later(client: KafkaClient, expected_s: float = FAILURE_DELAY_S) -> None:
-    """What was put off, which is one thing."""
+    """Run the only deferred call, after checking its delay."""
     ((delay_s, call),) = client.later
     assert delay_s == expected_s
     client.later.clear()
@@ -118,7 +118,7 @@ def test_a_wrong_password_is_told_late_and_ends_the_connection(client: KafkaClie
     assert client.failure is None
     run_later(client)
     ((_, answer),) = client.answers()
-    assert client.failure is None, "the client has a moment to read it"
+    assert client.failure is None, "the client gets time to read the response"
     run_later(client, GOODBYE_S)
     assert int.from_bytes(answer[:2]) == Code.SASL_AUTHENTICATION_FAILED
     assert b"the user or the password is wrong" in answer

@@ -1,4 +1,4 @@
-"""Logins over real sockets: what a stranger may cost and for how long; passwords are checked beside the loop."""
+"""Logins over real sockets: resource and time limits before authentication, and password checks off the event loop."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ async def dial(broker: Broker) -> Wire:
 
 
 async def ask(wire: Wire, key: int, version: int, body: bytes) -> bytes:
-    """What follows the correlation id."""
+    """Send a request, and return the response after its correlation ID."""
     reader, writer = wire
     frame = struct.pack(">hhih", key, version, 7, -1) + body
     writer.write(len(frame).to_bytes(4) + frame)
@@ -61,7 +61,7 @@ async def shake(wire: Wire, version: int = 1) -> None:
 
 
 async def login(wire: Wire, token: bytes) -> int:
-    """The error code."""
+    """Log in, and return the error code."""
     return int.from_bytes((await ask(wire, AUTHENTICATE, 0, len(token).to_bytes(4) + token))[:2])
 
 
@@ -85,7 +85,7 @@ async def test_bare_tokens_after_the_old_handshake(broker: Broker) -> None:
     wire = await dial(broker)
     await shake(wire, 0)
     wire[1].write(len(WRONG).to_bytes(4) + WRONG)
-    assert await wire[0].read() == b"", "the end, and nothing that could be taken for a token"
+    assert await wire[0].read() == b"", "closed without data that could be mistaken for a token"
     wire[1].close()
 
 
@@ -133,7 +133,7 @@ async def test_where_too_many_wait_the_next_is_closed(broker: Broker, monkeypatc
     wire = await dial(broker)
     await shake(wire)
     wire[1].write(struct.pack(">ihhihi", 14 + len(TOKEN), AUTHENTICATE, 0, 7, -1, len(TOKEN)) + TOKEN)
-    assert await wire[0].read() == b"", "no answer that says the password is wrong"
+    assert await wire[0].read() == b"", "no response claims that the password is wrong"
     wire[1].close()
 
 
@@ -156,7 +156,7 @@ async def test_passwords_are_checked_one_by_one_beside_the_loop() -> None:
 
     class Slow(Derivation):
         def run(self) -> bytes:
-            assert not begun.is_set(), "one by one"
+            assert not begun.is_set(), "derivations run one at a time"
             begun.set()
             held_up = not go_on.wait(10)
             begun.clear()

@@ -1,4 +1,4 @@
-"""Answers that tell of everything are made in steps between the turns, and not twice."""
+"""Responses that list everything are built in steps across event loop iterations, and are not built twice."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def send(client: KafkaClient, module: Any, body: Body) -> None:
 
 
 def answered(client: KafkaClient, turn: Callable[[], None]) -> tuple[int, bytes]:
-    """How many turns the answer took, and what it is."""
+    """Return the number of event loop iterations that the response took, and the response."""
     for turns in range(1000):
         answers = client.answers()
         if answers:
@@ -74,7 +74,7 @@ def test_others_are_served_while_a_long_answer_is_made(
     world.node.turn()
     assert not asking.answers()
     send(other, api_versions, api_versions.Request("test", "1"))
-    assert other.answers(), "it does not wait"
+    assert other.answers(), "the other client is not blocked"
     turns, in_steps = answered(asking, world.node.turn)
     assert turns >= 1
     assert in_steps == at_once

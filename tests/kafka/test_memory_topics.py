@@ -1,4 +1,4 @@
-"""Topics with durability memory, for Kafka's clients: made and described by a key of ours, used like any other."""
+"""In-memory topics through Kafka clients: created and described with a Corgi-specific key, and used like any topic."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ PARTITIONS = 3
 
 
 def result(futures: dict[Any, Any]) -> Any:
-    """The one result."""
+    """Return the only result."""
     (future,) = futures.values()
     return future.result(WAIT_S)
 
 
 @pytest.fixture
 def made(cluster: LocalCluster, topic: str) -> str:
-    """A topic in memory."""
+    """An in-memory topic."""
     admin = AdminClient({"bootstrap.servers": cluster.kafka})
     new = NewTopic(topic, PARTITIONS, replication_factor=3, config={"corgi.durability": "memory"})
     result(admin.create_topics([new]))
@@ -50,7 +50,7 @@ async def test_durability_is_told_and_never_changes(cluster: LocalCluster, made:
         change(admin, made, "corgi.durability", "fsync")
     change(admin, made, "corgi.durability", "memory")
     change(admin, made, "retention.ms", "60000")
-    # The older request names all keys anew: one that it leaves out goes back to its default, but for this one.
+    # The older request replaces the whole configuration: omitted keys revert to their defaults, except this one.
     with pytest.warns(DeprecationWarning, match="alter_configs"):
         altered = admin.alter_configs([ConfigResource(ResourceType.TOPIC, made, {"cleanup.policy": "compact"})])
     result(altered)

@@ -1,4 +1,4 @@
-"""The mechanisms without a connection: the RFC's own example, another's client, and whatever else may come."""
+"""The SASL mechanisms without a connection: the RFC's example, a third-party client, and unexpected input."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ BOTH = [SCRAM_SHA_256, SCRAM_SHA_512]
 
 
 def test_the_example_of_rfc_7677() -> None:
-    """Section 3."""
+    """See section 3 of the RFC."""
     salt = base64.b64decode("W22ZaJ0SNY7soEsUEjb6gQ==")
     kept = credential_of(Derivation(SCRAM_SHA_256, b"pencil", salt, 4096))
     exchange = Scram(SCRAM_SHA_256, lambda _mechanism, _user: kept, SaslRuntime("%hvYDpWUa2RaTCAfuxFIlj)hNlF$k0"))
@@ -74,7 +74,7 @@ def test_who_is_not_there_is_told_the_same_as_who_has_a_wrong_password(mechanism
         told.append((len(salt), iterations, last, salt))
     assert told[0][:3] == told[1][:3]
     assert isinstance(told[0][2], Refused)
-    assert told[1] == told[2], "the same salt at every try"
+    assert told[1] == told[2], "the salt is the same on every attempt"
     assert told[0][3] != told[1][3]
 
 
@@ -173,7 +173,7 @@ def test_a_proof_is_good_for_its_own_exchange_only() -> None:
 
 
 def proof(password: str, salt: bytes, message: bytes) -> bytes:
-    """SHA-256's, by the RFC's formulas."""
+    """Compute the SCRAM-SHA-256 client proof with the RFC's formulas."""
     salted = hashlib.pbkdf2_hmac("sha256", password.encode(), salt, ITERATIONS_MIN)
     key = hmac.digest(salted, b"Client Key", "sha256")
     signature = hmac.digest(hashlib.sha256(key).digest(), message, "sha256")
@@ -182,7 +182,7 @@ def proof(password: str, salt: bytes, message: bytes) -> bytes:
 
 @pytest.mark.parametrize(("nonce", "known"), [(b"abcN", True), (b"abcabcN", True), (b"abcNx", False), (b"abc", False)])
 def test_a_client_may_put_its_own_nonce_before_the_one_that_both_made(nonce: bytes, known: bool) -> None:
-    """librdkafka did so until 2.6.1, and Kafka looks at the end only: what the server added is in the proof anyway."""
+    """librdkafka did this until 2.6.1, and Kafka checks only the suffix. The proof still covers the server's nonce."""
     exchange = Scram(SCRAM_SHA_256, SECURITY.credential, SaslRuntime("N"))
     first = put(exchange, b"n,,n=alice,r=abc")
     assert isinstance(first, Challenge)

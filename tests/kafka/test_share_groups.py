@@ -33,7 +33,7 @@ class Line(NamedTuple):
 
 
 class Sharer:
-    """A member, and what it has said. ``said`` wakes who waits for that."""
+    """A share group member and its output. The ``said`` condition is notified for each new line."""
 
     def __init__(self, client: str, servers: str, topic: str, number: int, said: threading.Condition) -> None:
         self.name = f"{client} {number}"
@@ -155,21 +155,21 @@ async def _publish(cluster: LocalCluster, topic: str, values: range) -> None:
 
 
 async def _until_settled(cluster: LocalCluster, topic: str) -> None:
-    """A member says what it answers before its client sends that, with its next fetch."""
+    """Wait until all messages are settled. A member prints an acknowledgement before its next fetch sends it."""
     async with asyncio.timeout(WAIT_S), connect(cluster.native) as mq:
-        while (await mq.queues.list(topic, group="app")).total:  # noqa: ASYNC110 - nodes tell only who asks
+        while (await mq.queues.list(topic, group="app")).total:  # noqa: ASYNC110 - nodes must be polled
             await asyncio.sleep(POLL_S)
 
 
 async def _rejected(cluster: LocalCluster, topic: str) -> None:
-    """They lie in the dead letters, and only they."""
+    """Check that the dead-letter topic holds exactly the rejected messages."""
     async with connect(cluster.native) as mq:
         dead = [int(message.value) async for message in mq.replay(f"{topic}.dead.app", end="latest")]
         assert sorted(dead) == list(range(13, MESSAGES, 50))
 
 
 def _wait(said: threading.Condition, sharers: list[Sharer], count: int) -> None:
-    """Until so many messages were answered for, for good."""
+    """Wait until ``count`` messages have been accepted or rejected."""
 
     def done() -> int:
         lines = [line for sharer in sharers for line in sharer.lines]
@@ -180,7 +180,7 @@ def _wait(said: threading.Condition, sharers: list[Sharer], count: int) -> None:
 
 
 def _check_order(sharers: list[Sharer]) -> None:
-    """Of one key a message comes when the one before it is answered for."""
+    """Check that each message is delivered only after the previous one with the same key was settled."""
     lines = sorted(line for sharer in sharers for line in sharer.lines)
     key_of = {line.place: line.key for line in lines if line.word == "took"}
     last: dict[str, int] = defaultdict(lambda: -1)

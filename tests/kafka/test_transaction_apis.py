@@ -1,4 +1,4 @@
-"""The APIs of transactions in every version on one node, written and read by Kafka's own schemas."""
+"""The transaction APIs in every version on one node, encoded and decoded with Kafka's own schemas."""
 
 from __future__ import annotations
 
@@ -105,7 +105,7 @@ def test_a_transaction_in_every_version(world: KafkaNode, version: int) -> None:
         assert producer.put(topic, 0, b"x") == 0
         assert stable_end(world, topic, 0) == 2 * number
         assert producer.end(commit=commit, version=version) == 0
-        assert producer.end(commit=commit, version=version) == 0, "it may be repeated"
+        assert producer.end(commit=commit, version=version) == 0, "the request is idempotent"
         assert producer.end(commit=not commit, version=version) == 48
         assert stable_end(world, topic, 0) == 2 * number + 2, "the record and the control batch"
     assert len(world.node.log(topic, 0).transactions.aborted()) == 1
@@ -119,7 +119,7 @@ def test_who_was_fenced_is_told_in_the_words_of_the_version(world: KafkaNode, ve
     assert old.put(topic, 0, b"x") == 0
     new = Producer(world)
     assert (new.id, new.epoch > old.epoch) == (old.id, True)
-    assert stable_end(world, topic, 0) == 2, "what it left open is aborted"
+    assert stable_end(world, topic, 0) == 2, "its open transaction is aborted"
     assert old.add("a", 0, version=version) == [code]
     assert old.add_offsets("readers", version) == code
     assert old.end(commit=True, version=version) == code
@@ -161,7 +161,7 @@ def test_the_life_of_a_transaction_is_what_its_producer_told_at_the_beginning(wo
     assert producer.end(commit=True) == 90
     assert producer.add("a", 0) == [90]
     again = producer.init(producer_id=producer.id, producer_epoch=producer.epoch)
-    assert again.error_code == 0, "nobody else has begun"
+    assert again.error_code == 0, "no other producer has taken over"
 
 
 def test_a_partition_that_is_not_there_is_told_and_the_others_are_not_tried(world: KafkaNode) -> None:
@@ -169,7 +169,7 @@ def test_a_partition_that_is_not_there_is_told_and_the_others_are_not_tried(worl
     producer = Producer(world)
     assert producer.add("a", 0, 7) == [55, 3]
     assert producer.add("b", 0) == [3]
-    assert producer.end(commit=True) in (0, 48), "nothing was open"
+    assert producer.end(commit=True) in (0, 48), "no transaction was open"
 
 
 def test_who_never_began_has_no_id(world: KafkaNode) -> None:
@@ -246,7 +246,7 @@ def test_a_partition_tells_of_its_producers(world: KafkaNode) -> None:
 
 
 def describe(client: KafkaClient, *names: str) -> tuple[Any, ...]:
-    """Read by our own declaration: kio does not take the time of -1 that Kafka tells where nothing has begun."""
+    """Decode with Corgi's declaration, because kio rejects the start time of -1 that means no transaction has begun."""
     client.send(DESCRIBE, 0, encoded(request(DESCRIBE, 0)(transactional_ids=names)))
     client.world.node.turns()
     ((_, body),) = client.answers()

@@ -1,7 +1,7 @@
-"""Transactions of Kafka's clients while each node is killed in turn, judged by the checks over histories.
+"""Transactions of Kafka clients while each node is killed in turn, verified by the history checkers.
 
-Three transactional producers of librdkafka commit and abort all the time; a reader of committed data looks on; at the
-end everything is read once more, by another client.
+Three transactional librdkafka producers commit and abort continuously while a read_committed consumer reads. Finally a
+different client reads everything again.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from corgi.server.local import LocalCluster, LocalOptions
 TOPIC = "acts"
 PARTITIONS = 3
 PRODUCERS = 3
-CALM_S, WITHOUT_S = 1.0, 1.5  # with all nodes, and with one of them killed
+CALM_S, WITHOUT_S = 1.0, 1.5  # seconds with all nodes up, and with one node killed
 PATIENCE_S = 30
 
 
@@ -34,7 +34,7 @@ def cluster(tmp_path: Path) -> Iterator[LocalCluster]:
 
 
 class Actor(threading.Thread):
-    """One producer: transactions of two messages in each partition, every fourth of them aborted."""
+    """One producer. Each transaction writes two messages to every partition, and every fourth one is aborted."""
 
     def __init__(self, name: str, servers: str, over: threading.Event) -> None:
         super().__init__(name=name)
@@ -64,7 +64,7 @@ class Actor(threading.Thread):
         return producer
 
     def _live(self, producer: Producer) -> None:
-        """Until it is over, or this producer can do no more."""
+        """Run transactions until the test ends or this producer fails permanently."""
         while not self._over.is_set():
             number, invoked = len(self.told), time.monotonic()
             messages = tuple(
@@ -102,7 +102,7 @@ class Actor(threading.Thread):
                 return
 
     def _give_up(self, producer: Producer, error: KafkaException) -> str:
-        """What became of a transaction that had an error."""
+        """Abort a failed transaction if required, and return its outcome."""
         if error.args[0].txn_requires_abort():
             producer.abort_transaction(PATIENCE_S)
             return FAILED
@@ -112,7 +112,7 @@ class Actor(threading.Thread):
 
 
 class Onlooker(threading.Thread):
-    """Reads what is committed, as it comes."""
+    """Reads committed records as they arrive."""
 
     def __init__(self, servers: str, over: threading.Event) -> None:
         super().__init__(name="onlooker")
@@ -139,7 +139,7 @@ class Onlooker(threading.Thread):
 
 
 async def drained(servers: str) -> dict[Partition, list[tuple[int, str]]]:
-    """Everything that is committed, by aiokafka."""
+    """Read all committed records with aiokafka."""
     consumer = aiokafka.AIOKafkaConsumer(
         bootstrap_servers=servers, isolation_level="read_committed", auto_offset_reset="earliest"
     )

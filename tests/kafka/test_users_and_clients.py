@@ -1,4 +1,4 @@
-"""Kafka's own clients as users of three nodes: who comes in, by which mechanism, and what each may do."""
+"""Authentication and authorization of real Kafka clients on three nodes, for each SASL mechanism."""
 
 from __future__ import annotations
 
@@ -78,14 +78,14 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
 
 @pytest.fixture
 def mine() -> str:
-    """A name that alice may use, and no other test does."""
+    """A name that alice may use and that no other test uses."""
     return f"alice.{next(_numbers)}"
 
 
 def as_user(
     cluster: LocalCluster, user: str = "alice", password: str = PASSWORD, mechanism: str = SCRAM_SHA_256
 ) -> dict[str, Any]:
-    """Configuration of librdkafka."""
+    """Return the librdkafka configuration for a user."""
     return {
         "bootstrap.servers": cluster.kafka,
         "security.protocol": "SASL_PLAINTEXT",
@@ -105,7 +105,7 @@ def publish(configuration: dict[str, Any], topic: str, value: bytes = b"hello") 
 
 
 def read(configuration: dict[str, Any], topic: str, group: str) -> bytes | KafkaError:
-    """The first record, or the error that ends the search."""
+    """Return the first record, or the error that the consumer reports instead."""
     consumer = Consumer({**configuration, "group.id": group, "auto.offset.reset": "earliest"})
     try:
         consumer.subscribe([topic])
@@ -118,7 +118,7 @@ def read(configuration: dict[str, Any], topic: str, group: str) -> bytes | Kafka
 
 
 def first_error(configuration: dict[str, Any]) -> int:
-    """Which one a client tells of that cannot come in."""
+    """Return the first error code reported by a client that cannot log in."""
     told: list[KafkaError] = []
     client = AdminClient({**configuration, "error_cb": told.append})
     for _ in range(WAIT_S * 10):
@@ -201,7 +201,7 @@ def test_administrators_see_rules_and_credentials(cluster: LocalCluster, mine: s
     credentials = root.describe_user_scram_credentials().result(WAIT_S)
     assert sorted(credentials) == ["alice", "root"]
     assert {info.iterations for info in credentials["alice"].scram_credential_infos} == {4096}
-    assert alice.describe_acls(every).result(WAIT_S) == [], "librdkafka passes over the refusal"
+    assert alice.describe_acls(every).result(WAIT_S) == [], "librdkafka ignores the authorization error"
     rule = AclBinding(
         ResourceType.TOPIC, "x", ResourcePatternType.LITERAL, "User:alice", "*", AclOperation.READ,
         AclPermissionType.ALLOW,
@@ -270,7 +270,7 @@ async def test_aiokafka_is_told_what_it_may_not(cluster: LocalCluster, mine: str
 def by_kafka_python(
     cluster: LocalCluster, topic: str, group: str, *who: str, wait_ms: int = 20_000
 ) -> tuple[dict[str, Any], str]:
-    """What it saw, and its log."""
+    """Run the kafka-python program, and return its result and its log."""
     program = [sys.executable, "-W", "ignore", str(Path(__file__).parent / "clients" / "kafka_python_with_sasl.py")]
     ran = subprocess.run(
         [*program, cluster.kafka, topic, group, *who, str(wait_ms)],
@@ -290,7 +290,7 @@ def test_kafka_python_comes_in_and_does_its_work(cluster: LocalCluster, mine: st
 
 
 def test_kafka_python_is_told_that_it_does_not_come_in(cluster: LocalCluster, mine: str) -> None:
-    """It goes on trying until its time is over, and says why in its log."""
+    """It retries until its timeout, and logs the reason."""
     found, log = by_kafka_python(cluster, mine, mine, SCRAM_SHA_256, "alice", "wrong", wait_ms=1_000)
     assert found == {"failed": "KafkaTimeoutError"}
     assert "SaslAuthenticationFailedError: authentication failed: the user or the password is wrong" in log
@@ -320,7 +320,7 @@ def test_clients_of_other_languages_come_in(cluster: LocalCluster, mine: str, cl
 def test_clients_of_other_languages_are_told_that_they_do_not(
     cluster: LocalCluster, mine: str, client: str, mechanism: str
 ) -> None:
-    """franz-go goes on trying for ever, as it is made to."""
+    """franz-go retries forever, by design."""
     ran = ending(client, "copy", cluster.kafka, mine, "none", "20", sasl=f"{mechanism} root wrong")
     assert ran.returncode != 0
     assert "the user or the password is wrong" in ran.stderr

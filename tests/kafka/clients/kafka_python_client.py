@@ -1,4 +1,4 @@
-"""What README.md tells of these programs, by kafka-python; what it publishes and reads all the time is in steady.py."""
+"""The test programs described in README.md, for kafka-python. Continuous publishing and reading is in steady.py."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def copy(servers: str, topic: str, codec: str, count: str) -> None:
 
 
 def everything(servers: str, topic: str, count: int) -> list[Any]:
-    """So many records of the topic, from its start."""
+    """Read the given number of records from the start of the topic."""
     consumer = kafka.KafkaConsumer(bootstrap_servers=servers, isolation_level="read_committed")
     consumer.assign([kafka.TopicPartition(topic, i) for i in range(PARTITIONS)])
     consumer.seek_to_beginning()

@@ -1,6 +1,6 @@
-"""A program that publishes and reads by kafka-python as a user: SERVERS TOPIC GROUP MECHANISM USER PASSWORD WAIT_MS.
+"""A kafka-python program that logs in, publishes and reads: SERVERS TOPIC GROUP MECHANISM USER PASSWORD WAIT_MS.
 
-Prints what it saw as JSON: {"read": [...]}, or {"failed": the name of the error}. Its log goes to stderr.
+Prints the result as JSON: {"read": [...]}, or {"failed": the name of the error}. Logs to stderr.
 """
 
 import json

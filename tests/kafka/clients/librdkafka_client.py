@@ -1,4 +1,4 @@
-"""What README.md tells of ``share`` and ``assigned``, by librdkafka."""
+"""The ``share`` and ``assigned`` programs described in README.md, for librdkafka."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""A program that publishes or reads one partition all the time: CLIENT publish|read SERVERS TOPIC.
+"""A program that continuously publishes to or reads one partition: CLIENT publish|read SERVERS TOPIC.
 
-It publishes "0", "1", … to partition 0 until its standard input ends, or reads until it has seen "end". Each record
-that was acknowledged or read is a line "number offset time", with the monotonic time; the last line is JSON.
+It publishes "0", "1", … to partition 0 until its standard input closes, or reads until it receives "end". For each
+record that was acknowledged or read, it prints a line "number offset time", with monotonic time. The last line is JSON.
 """
 
 from __future__ import annotations
@@ -14,11 +14,11 @@ import time
 from typing import Any
 
 PAUSE_S = 0.005
-LIBRDKAFKA = {"retry.backoff.ms": 100, "enable.sparse.connections": False}  # else it may lose all connections at once
+LIBRDKAFKA = {"retry.backoff.ms": 100, "enable.sparse.connections": False}  # or all connections may drop at once
 
 
 class Told:
-    """What became of what was published."""
+    """The outcomes of the published records."""
 
     def __init__(self) -> None:
         self.failed: list[str] = []
