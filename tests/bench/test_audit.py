@@ -1,4 +1,4 @@
-"""Hand-made bad histories, each of which the audit must reject by its name."""
+"""The benchmark audit, on invalid histories: it must report each violation under the right name."""
 
 import pytest
 
@@ -19,7 +19,7 @@ SENT: list[Item] = [("a", 1), ("b", 1), ("a", 2), ("a", 3)]
         ([*SENT, ("a", 4)], Verdict(0, 0, 0, 1)),
         ([*SENT, ("b", 2)], Verdict(0, 0, 0, 1)),
         ([*SENT, ("c", 1)], Verdict(0, 0, 0, 1)),
-        ([("a", 1), ("a", 2), ("a", 3), ("a", 1.5)], Verdict(1, 0, 0, 1)),  # one was damaged
+        ([("a", 1), ("a", 2), ("a", 3), ("a", 1.5)], Verdict(1, 0, 0, 1)),  # one record was corrupted
         ([], Verdict(4, 0, 0, 0)),
     ],
 )

@@ -1,4 +1,4 @@
-"""A picture of figures: both axes from 0, every value where it belongs, names that are text."""
+"""Benchmark charts: both axes start at 0, values are plotted at the right position, and labels are rendered as text."""
 
 from itertools import pairwise
 from xml.etree import ElementTree

@@ -1,4 +1,4 @@
-"""The histogram against sorting, which cannot be wrong."""
+"""The histogram, compared with exact results from sorted samples."""
 
 import math
 

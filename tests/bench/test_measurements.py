@@ -1,4 +1,4 @@
-"""Each measurement, small, on one cluster of three processes: it measures what it says, and finds what is wrong."""
+"""Small runs of each benchmark on one cluster of three processes, to check its measurements and error detection."""
 
 import asyncio
 import json
@@ -44,7 +44,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Target]:
 def test_throughput(cluster: Target, via: Via) -> None:
     options = ThroughputOptions(size=100, records=600, via=via, tasks=20, warm_up=50)
     told = asyncio.run(throughput(cluster, options))
-    assert 600 / told["records_per_s"] == pytest.approx(told["seconds"], abs=0.001)  # told to the millisecond
+    assert 600 / told["records_per_s"] == pytest.approx(told["seconds"], abs=0.001)  # reported to the millisecond
     assert ("acknowledgement" in told) == (via != "publish_many")
 
 
@@ -84,7 +84,7 @@ def test_gaps(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert main([*words, "--output", "json"]) == 0
     deaf, restart = json.loads(capsys.readouterr().out)["medians"]
     assert (deaf["fault"], restart["fault"]) == ("deaf", "restart")
-    assert deaf["gap_ms"] < 2_900, "another node led before the end of the partition"
+    assert deaf["gap_ms"] < 2_900, "another node took over before the network partition ended"
     assert deaf["changes"] >= deaf["groups_led"]
     assert restart["changes"] >= restart["groups_led"]
     assert not deaf["lost"] + restart["lost"] + deaf["duplicated"] + restart["duplicated"]
@@ -123,7 +123,7 @@ def test_a_blocked_key_is_measured_beside_a_free_run(cluster: Target) -> None:
     options = BacklogOptions(records=500, keys=50, partitions=2, concurrency=16, blocked_s=1.0, rate=200)
     told = asyncio.run(blocked_key(cluster, options))
     for kind in ("free", "blocked"):
-        assert told[kind]["latency"]["samples"] == 200 - 4, "the blocked key's are not counted"
+        assert told[kind]["latency"]["samples"] == 200 - 4, "the blocked key's messages are not counted"
         assert told[kind]["records_per_s"] > 0
     assert told["p50_ratio"] == pytest.approx(
         told["blocked"]["latency"]["p50_ms"] / told["free"]["latency"]["p50_ms"], abs=0.001
@@ -132,7 +132,7 @@ def test_a_blocked_key_is_measured_beside_a_free_run(cluster: Target) -> None:
 
 
 class Disorderly:
-    """A cluster that hands out what is there as ``numbers`` say."""
+    """A fake cluster that delivers messages in the order given by ``numbers``."""
 
     def __init__(self, *numbers: int) -> None:
         self.numbers = numbers
@@ -261,7 +261,7 @@ def test_a_stamp_is_read_back() -> None:
 
 
 def test_a_gap_is_the_longest_wait_of_one_partition() -> None:
-    """All partitions together never pause for 0.1 s here, yet partition 1 stood still for 0.9 s."""
+    """The partitions taken together never pause for 0.1 s here, but partition 1 stalls for 0.9 s."""
     published = Publishes(waits=[(0, t / 10, t / 10 + 0.01) for t in range(20)] + [(1, 0.55, 1.45), (1, 1.5, 1.51)])
     assert published.gaps_s(0.5, float("inf")) == {0: pytest.approx(0.01), 1: pytest.approx(0.9)}
     assert published.gaps_s(1.46, float("inf"))[1] == pytest.approx(0.01)

@@ -1,5 +1,7 @@
-"""The comparison with other brokers, without any: its tables, its part of a document, and what is said of a program
-that is not there."""
+"""The comparison with other brokers, tested without running them.
+
+Covers its tables, its generated section of the documentation, and the error for a missing program.
+"""
 
 from pathlib import Path
 from typing import Any

@@ -1,4 +1,4 @@
-"""Nodes that start in interpreters which were waiting."""
+"""Nodes that start in pre-started Python interpreters."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""``corgi check``: verdicts, exit codes, and what it says of a history that is none."""
+"""``corgi check``: verdicts, exit codes, and errors for malformed histories."""
 
 import gzip
 import json

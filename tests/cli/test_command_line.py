@@ -1,4 +1,4 @@
-"""The frame of the command line: help, usage, errors as words, exit codes, and how fast it answers."""
+"""The command-line framework: help, usage, error messages, exit codes and startup time."""
 
 import json
 import os
@@ -39,7 +39,7 @@ signal.setitimer(signal.ITIMER_REAL, 0)
 
 
 def test_unbuffered_output_is_whole_although_signals_come() -> None:
-    """Each ends a write to a full pipe early, and Python writes the rest only where there is a buffer."""
+    """Each signal interrupts a write to a full pipe, and Python writes the remainder only if the stream is buffered."""
     done = subprocess.run([sys.executable, "-u", "-c", SIGNALLED], capture_output=True, timeout=PATIENCE_S, check=True)
     assert len(done.stdout) == 5_000_003
 
@@ -77,7 +77,7 @@ print(json.dumps(loaded), file=sys.stderr)
 
 @pytest.fixture(scope="module")
 def loaded_by_help() -> dict[str, list[str]]:
-    """The modules that each command's help is the first to load. `server` comes last, because it may load more."""
+    """Return the modules that each command's help loads first. `server` comes last, because it may load more."""
     line = [sys.executable, "-c", HELP_OF_EACH, *sorted(COMMANDS, key=lambda command: command == "server")]
     loaded: dict[str, list[str]] = json.loads(subprocess.run(line, capture_output=True, check=True).stderr)
     return loaded
@@ -185,7 +185,7 @@ def test_what_commands_of_other_brokers_are_called_here_exists() -> None:
     "words", [["-o", "json", "errors"], ["--output=json", "errors"], ["-c", "x:1", "-o", "json", "errors", "no-quorum"]]
 )
 def test_what_all_commands_take_may_stand_first(words: list[str], capsys: pytest.CaptureFixture[str]) -> None:
-    if "-c" in words:  # which this command does not take: it is told so, as behind the command
+    if "-c" in words:  # this command has no -c, and reports the same error as when -c follows the command
         assert main(words) == Exit.USAGE
         assert "hint: see: corgi errors --help" in capsys.readouterr().err
     else:

@@ -1,4 +1,4 @@
-"""The commands that talk to a cluster, against a broker of the test's own: what they print, and how they end."""
+"""Output and exit codes of the commands that connect to a cluster, tested against a dedicated broker."""
 
 import json
 import os
@@ -60,7 +60,7 @@ def corgi(corgi_embedded: RunningBroker, monkeypatch: pytest.MonkeyPatch, capsys
 
 @pytest.fixture(scope="module")
 def shared_broker() -> Iterator[str]:
-    """One broker with an empty topic "t" for all tests that only ask what is refused."""
+    """One broker with an empty topic "t", shared by the tests that only check rejected commands."""
     thread, broker = LoopThread(), Broker()
     try:
         thread.call(broker.start)
@@ -218,7 +218,7 @@ def test_every_part_of_a_message_is_shown(corgi: Shell, tmp_path: Path) -> None:
 
 
 def test_lines_are_published_as_they_come(corgi: Shell, corgi_embedded: RunningBroker) -> None:
-    """A message is there while stdin is still open."""
+    """A message is published while stdin is still open."""
     corgi("topic", "create", "t")
     command = [sys.executable, "-m", "corgi", "pub", "t", "--key", "k"]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stderr=subprocess.PIPE) as process:
@@ -235,7 +235,7 @@ def test_lines_are_published_as_they_come(corgi: Shell, corgi_embedded: RunningB
 
 
 def test_an_interrupted_pub_tells_what_is_stored(corgi: Shell) -> None:
-    """Also while it waits for lines."""
+    """This also holds while the command is waiting for input."""
     corgi("topic", "create", "t", "--partitions", "2")
     with subprocess.Popen(
         [sys.executable, "-m", "corgi", "pub", "t"], stdin=subprocess.PIPE, stderr=subprocess.PIPE
@@ -262,7 +262,7 @@ def test_a_pub_that_is_interrupted_in_full_flight_counts_everything_that_is_stor
     ):
         assert lines.stdout is not None
         assert process.stderr is not None
-        lines.stdout.close()  # it is the other process's alone
+        lines.stdout.close()  # only the child process keeps the pipe open
         assert corgi("sub", "t", "--start", "earliest", "--count", "1")[1] == "line\n"
         process.send_signal(signal.SIGINT)
         assert process.wait(PATIENCE_S) == 130
@@ -449,12 +449,12 @@ def test_too_large_a_record_is_told_and_nothing_else_is_lost(corgi: Shell, tmp_p
     assert code == Exit.FAILURE
     assert "published 1 message, 1 has no acknowledgement, from line 2 on\nerror: line 2: " in err
     assert "[record-too-large]" in err
-    path.write_bytes(b'1,"a\nb"\n\n' + b"2," + b"x" * 5000 + b"\n")  # its first row has two lines
+    path.write_bytes(b'1,"a\nb"\n\n' + b"2," + b"x" * 5000 + b"\n")  # the first row spans two lines
     assert "error: line 4: " in corgi("pub", "t", str(path), "--key-column", "1")[2]
 
 
 def test_one_look_at_a_cluster(corgi: Shell) -> None:
-    corgi("topic", "create", "t")  # by then every group has its leader
+    corgi("topic", "create", "t")  # afterwards, every Paxos group has a leader
     told = corgi.json("status")
     assert told["healthy"]
     (node,) = told["nodes"]
@@ -469,7 +469,7 @@ def test_one_look_at_a_cluster(corgi: Shell) -> None:
 def test_an_unreachable_cluster_has_its_exit_code(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """And is told at once where all addresses refuse: nothing here would last as long as the time for connecting."""
+    """If every address refuses the connection, the command fails at once, without waiting for the connect timeout."""
     monkeypatch.setattr(connection, "CONNECT_S", 3600.0)
     with reserve_free(2) as free:
         addresses = [f"127.0.0.1:{port}" for port in free.ports]
@@ -482,14 +482,14 @@ def test_an_unreachable_cluster_has_its_exit_code(
 def test_without_a_name_it_is_the_cluster_of_dev_also_when_one_of_its_nodes_is_dead(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """The tutorial kills the first node and goes on."""
+    """The tutorial kills the first node and then continues."""
     monkeypatch.delenv("CORGI_CLUSTER", raising=False)
     assert endpoint_of(None).servers == DEFAULT_SERVERS == "127.0.0.1:7450,127.0.0.1:7451,127.0.0.1:7452"
 
 
 @pytest.fixture
 def hosts(monkeypatch: pytest.MonkeyPatch) -> set[str]:
-    """The names that can be resolved; no server of names is asked."""
+    """Fake the resolvable host names, so that no DNS server is queried."""
     known: set[str] = set()
 
     def resolve(host: str, *_: object, **__: object) -> list[object]:

@@ -1,4 +1,4 @@
-"""CSV files as people and spreadsheets write them give the keys of the clean file, or an error that names the cause."""
+"""CSV variants from editors and spreadsheets yield the keys of the clean file, or an error that names the cause."""
 
 import csv
 import io

@@ -1,4 +1,4 @@
-"""`corgi dev` as another program uses it: one JSON line, a cluster that serves, and nothing left behind."""
+"""`corgi dev` as used by another program: one line of JSON output, a working cluster, and a complete cleanup."""
 
 import json
 import os
@@ -27,7 +27,7 @@ PATIENCE_S = 30.0
 
 @contextmanager
 def dev(*arguments: object) -> Iterator[tuple[subprocess.Popen[str], dict[str, Any]]]:
-    """`corgi dev` while it runs, and what its first line told."""
+    """Run `corgi dev`, and yield the process and its parsed first line of output."""
     process = subprocess.Popen(
         [sys.executable, "-m", "corgi", "dev", "--port", "0", "--output", "json", *map(str, arguments)],
         stdout=subprocess.PIPE,
@@ -57,7 +57,7 @@ def answers(native: str) -> bool:
 
 
 def wait_until_gone(pids: list[int]) -> None:
-    """Until none of these processes runs (they may be zombies of whoever inherited them)."""
+    """Wait until none of these processes is running. They may remain as zombies of the process that adopted them."""
     for pid in pids:
         try:
             fd = os.pidfd_open(pid)
@@ -77,7 +77,7 @@ def test_three_nodes_serve_and_leave_nothing_behind() -> None:
         assert len(told["cluster"]) == 32
         assert all(answers(node["native"]) for node in told["nodes"])
         with connect_sync(told["native"]) as mq:
-            replies = [(reply.node, reply.counters["process_id"]) for reply in mq.status()]  # of those linked so far
+            replies = [(reply.node, reply.counters["process_id"]) for reply in mq.status()]  # nodes connected so far
         assert replies
         assert set(replies) <= {(node["id"], node["pid"]) for node in told["nodes"]}
         folder = Path(told["nodes"][0]["dir"]).parent
@@ -138,7 +138,7 @@ def test_a_node_that_was_started_again_by_hand_ends_with_the_others() -> None:
         try:
             assert again.stdout is not None
             assert json.loads(again.stdout.readline())["native"] == killed["native"]
-            os.kill(other["pid"], signal.SIGKILL)  # one is left, although it is no child
+            os.kill(other["pid"], signal.SIGKILL)  # one node remains, although it is not a child process
             next(line for line in process.stderr if "node 2 ended" in line)
             process.send_signal(signal.SIGINT)
             assert process.wait(PATIENCE_S) == 0
@@ -290,7 +290,7 @@ def test_a_failure_of_the_demo_leaves_the_console_running(monkeypatch: pytest.Mo
 
     monkeypatch.setattr(demo_traffic, "run_demo", fail)
     monkeypatch.setattr(dev_console, "say", say)
-    monkeypatch.setattr("corgi.gateway.serving.prepare_process", lambda: None)  # this process is shared
+    monkeypatch.setattr("corgi.gateway.serving.prepare_process", lambda: None)  # other tests share this process
     with dev("--nodes", 1) as (process, cluster):
         with dev_console.console(cluster["native"], 0, demo=True) as address:
             assert reported.wait(PATIENCE_S)

@@ -1,4 +1,4 @@
-"""What people are told of feature levels."""
+"""How feature levels are reported to users."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ NODES = [NodeDescription(number, "127.0.0.1", 7449 + number, "", connected=True)
 
 def reply(number: int, *, known: int = 2, noted: int = 1, level: int = 1, rises_in_s: float = -1.0) -> StatusReply:
     told = {"feature_level_known": known, "feature_level_noted": noted, "feature_level": level}
-    gauges = {**told, "feature_level_rises_in_s": rises_in_s} if known > 1 else {}  # 0.1.0 says nothing
+    gauges = {**told, "feature_level_rises_in_s": rises_in_s} if known > 1 else {}  # 0.1.0 reports none
     return StatusReply("c", NodeId(number), "corgi", 1.0, True, (), (), gauges)
 
 

@@ -1,4 +1,4 @@
-"""Keys of lines, and messages as text."""
+"""Key extraction from input lines, and text formats for messages."""
 
 import bz2
 import gzip
@@ -22,7 +22,7 @@ from corgi.cli.message_format import PLACEHOLDERS, as_json, compile_format, harm
 
 
 class Message(NamedTuple):
-    """A message to show."""
+    """A sample message for formatting."""
 
     topic: str = "flights"
     partition: int = 3
@@ -134,7 +134,7 @@ def test_a_row_of_csv_goes_on_behind_a_line_break_in_quotes(tmp_path: Path, text
     path = tmp_path / "rows.csv"
     path.write_bytes(text)
     assert lines(path, ",") == expected
-    assert b"".join(lines(path)).count(b"\n") == 0, "without a key column a line is a message, whatever it holds"
+    assert b"".join(lines(path)).count(b"\n") == 0, "without a key column, every line is a message"
 
 
 def test_a_quote_without_an_end_is_named(tmp_path: Path) -> None:

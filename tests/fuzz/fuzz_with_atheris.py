@@ -1,9 +1,11 @@
-"""Fuzz one target, guided by coverage: ``python tests/fuzz/fuzz_with_atheris.py TARGET [folder…] [-option=value…]``.
+"""Coverage-guided fuzzing of one target: ``python tests/fuzz/fuzz_with_atheris.py TARGET [folder…] [-option=value…]``.
 
-Needs atheris, which is no dependency of the project: install it beside. Folders are corpora as libFuzzer knows them,
-the first one takes new inputs; without one only ``corpus/TARGET`` is read. Options are libFuzzer's, such as
-``-max_total_time=60``. An input that breaks the target is written as ``crash-…`` into the current folder: give it a
-name and put it into ``corpus/TARGET``, where the tests try it for ever.
+Requires atheris, which is not a project dependency and must be installed separately. The folders are libFuzzer corpora,
+and new inputs are written to the first one. Without a folder, only ``corpus/TARGET`` is read. Options are passed to
+libFuzzer, for example ``-max_total_time=60``.
+
+An input that breaks the target is written to ``crash-…`` in the current folder. Rename it and move it to
+``corpus/TARGET``, where it becomes a permanent regression test.
 """
 
 from __future__ import annotations
@@ -17,7 +19,7 @@ sys.path.insert(0, str(HERE.parent))
 
 
 def main(words: list[str]) -> int:
-    """The exit code, when there is nothing to fuzz; otherwise libFuzzer ends the process."""
+    """Return an exit code if there is nothing to fuzz. Otherwise libFuzzer ends the process."""
     try:
         import atheris
     except ImportError:

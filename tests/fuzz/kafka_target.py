@@ -1,7 +1,7 @@
-"""A Kafka client's bytes, as a node takes them: frames, requests of every API, and what they make the node do.
+"""Fuzz targets for the bytes that a Kafka client sends to a node: framing, requests of every API, and their effects.
 
-The node is real but for consensus, and has one topic. Each request is worked on until nothing is left to do, and at the
-end time passes, so that what waits for news, members or a time-out ends as well.
+The node is real except for consensus, and has one topic. Each request is processed until the node is idle. Finally the
+clock advances, so that requests waiting for new data, group members or a timeout also complete.
 """
 
 from __future__ import annotations
@@ -39,19 +39,19 @@ RULES = [
 ]
 CLIENT_ID = b"fuzz"
 REQUEST_BYTES_MAX = 256 * KIB
-PASSES_S = (0.3, 3.0, 60.0, 301.0, 3_601.0)  # first members of a group wait; polls; sessions; the longest of each
+PASSES_S = (0.3, 3.0, 60.0, 301.0, 3_601.0)  # initial rebalance delay; polls; sessions; the maximum of each
 ANSWER_BYTES_MAX = 4096 * KIB
 PRODUCE, FETCH = 0, 1
 
 
 def run(data: bytes) -> None:
-    """Raises the CorgiError that ends the connection."""
+    """Feed ``data`` to a node. Raise the CorgiError that closes the connection, if any."""
     world = KafkaNode()
     _take(world, world.client(), data)
 
 
 def run_as_user(data: bytes) -> None:
-    """As ``run`` for one that has to say who it is, and may do little."""
+    """Like ``run``, for a client that must authenticate and has few permissions."""
     world = KafkaNode(security=Security([user(USER)], {ASKING: MECHANISMS}, Access(RULES)))
     _take(world, world.client(ASKING), data)
 
@@ -76,15 +76,15 @@ def _take(world: KafkaNode, client: KafkaClient, data: bytes) -> None:
     failure = client.failure or receiver.failure
     if failure is not None:
         raise failure
-    assert not unanswered, "a request is never answered"
-    client.answers()  # each is framed
+    assert not unanswered, "a request was never answered"
+    client.answers()  # checks the framing of each response
 
 
-# ---- sound requests
+# ---- valid requests
 
 
 def logins() -> list[bytes]:
-    """A stream for each way to come in, and one for each API by who came in."""
+    """Return a stream for each way to log in, and one for each API after a login."""
     first = f"n,,n={USER},r=nonce".encode()
     told = [framed(APIS[HANDSHAKE], 1, _text(SCRAM_SHA_256)), framed(APIS[AUTHENTICATE], 1, _token(first))]
     token = b"\0" + USER.encode() + b"\0" + PASSWORD.encode()
@@ -102,7 +102,7 @@ def _token(token: bytes) -> bytes:
 
 
 def samples() -> list[bytes]:
-    """A stream for each API, with the lowest and the highest version of its requests."""
+    """Return a stream for each API, with requests of its lowest and highest version."""
     return [
         b"".join(framed(api, version, body(api, version)) for version in sorted(set(api.versions)))
         for _, api in sorted(APIS.items())
@@ -130,7 +130,7 @@ def body(api: AnyApi, version: int) -> bytes:
 
 
 def example(kind: type[Body]) -> Body:
-    """One with something in every field."""
+    """Return an instance with every field set."""
     hints = get_type_hints(kind, include_extras=True)
     return kind(**{info.name: value(hints[info.name], info.name) for info in msgspec.structs.fields(kind)})
 
@@ -170,7 +170,10 @@ def a_produce(version: int, compact: bool) -> bytes:
 
 
 def a_fetch(version: int, compact: bool) -> bytes:
-    """With compact fields of two partitions: one by a leader epoch that is over, which is answered by who leads."""
+    """Encode a Fetch request.
+
+    The compact form has two partitions. One has a stale leader epoch, so the response names the current leader.
+    """
     out = bytearray(struct.pack(">i", -1) if version < 15 else b"")
     out += struct.pack(">iiib", 500, 1, 1 << 20, 1)
     out += struct.pack(">ii", 0, -1) if version >= 7 else b""

@@ -1,4 +1,4 @@
-"""The native login under any bytes: a stranger's frames at a node, and a node's challenge at a client."""
+"""Fuzz targets for the native login: unauthenticated frames sent to a node, and a node's challenge to a client."""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
-"""Hostile bytes made from sound ones: a few edits of bits, lengths, order and size, drawn by hypothesis.
+"""Malformed inputs derived from valid ones by a few hypothesis-generated edits of bits, lengths, order and size.
 
-So a failure shrinks to the edits that matter.
+A failure therefore shrinks to the edits that cause it.
 
-An edit names its place as a share of the input (in 65,536ths), so it means something for an input of any size.
+An edit's position is a fraction of the input length (in 65,536ths), so it applies to an input of any size.
 """
 
 from __future__ import annotations
@@ -18,8 +18,13 @@ LENGTHS = (0, 1, 0x7F, 0x80, 0xFF, 0x7FFF, 0xFFFF, 0x7FFF_FFFF, 0x8000_0000, 0xF
 
 @dataclass(frozen=True)
 class Edit:
-    """What is done ``at`` a place: ``flip`` bit ``value``, ``set`` the big-endian integer of ``width`` bytes to
-    ``value``, ``add`` ``value`` to it, ``cut`` all behind it, ``drop``, ``repeat`` or ``insert`` ``width`` bytes."""
+    """One edit at position ``at``.
+
+    - ``flip`` inverts bit ``value``.
+    - ``set`` sets the big-endian integer of ``width`` bytes to ``value``, and ``add`` adds ``value`` to it.
+    - ``cut`` removes everything after the position.
+    - ``drop``, ``repeat`` and ``insert`` act on ``width`` bytes.
+    """
 
     kind: str
     at: int
@@ -49,7 +54,7 @@ EDITS = st.lists(
     st.builds(
         Edit,
         st.sampled_from(("flip", "flip", "set", "set", "add", "cut", "drop", "repeat", "insert")),
-        st.one_of(st.integers(0, SHARE), st.integers(0, 600)),  # heads of inputs decide the most
+        st.one_of(st.integers(0, SHARE), st.integers(0, 600)),  # the start of an input matters most
         st.sampled_from((1, 1, 2, 4, 4, 8, 16)),
         st.one_of(st.sampled_from(LENGTHS), st.integers(-8, 255)),
     ),

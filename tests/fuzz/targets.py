@@ -1,7 +1,7 @@
-"""What takes bytes from outside, each as a target: sound samples to start from, and what errors its user is told of.
+"""Fuzz targets for the code that reads external input, each with valid seed samples and its documented errors.
 
-A target's ``run`` takes any bytes and returns, or raises an error that is documented for it; anything else is a fault
-of ours. Checksums keep most mutations from ever reaching what lies behind them, so some targets sign their input anew.
+A target's ``run`` takes arbitrary bytes and either returns or raises one of its documented errors. Anything else is a
+bug. Checksums stop most mutations before they reach the parser, so some targets recompute the checksums of their input.
 """
 
 from __future__ import annotations
@@ -81,7 +81,7 @@ from fuzz import kafka_target, tls_target
 from log.log_world import IDENTITY, Log, accept, state
 
 CLUSTER = b"c" * 16
-BATCH_BYTES_MAX = 256 * KIB  # what a batch may decompress to here
+BATCH_BYTES_MAX = 256 * KIB  # limit on the decompressed size of a batch
 SEGMENT_BYTES = 8 * KIB
 CSV_FILES = [
     b'id,user,note\n1,u1,"two\nlines, ""quoted"""\n,,\n2, "u 2" ,\xff\n',
@@ -99,7 +99,7 @@ STREAM_ERRORS = (
 
 @dataclass(frozen=True)
 class Target:
-    """``codes``: the errors that ``run`` may raise; ``memory``: bytes it may use beyond 64 times its input."""
+    """A fuzz target. ``run`` may raise the errors in ``codes``, and use ``memory`` bytes plus 64 times its input."""
 
     name: str
     samples: Callable[[], list[bytes]]
@@ -138,7 +138,7 @@ def client_streams() -> list[bytes]:
 
 
 def serve(data: bytes) -> None:
-    """A client's bytes, as a node takes them: frames, requests in range, sound batches."""
+    """Process a client's bytes as a node does: decode frames, check request ranges and validate batches."""
     receiver = Receiver(Scratch())
     session = ServerSession(CLUSTER, NodeId(1))
     for frame in receiver.feed(data):
@@ -162,7 +162,7 @@ def node_streams() -> list[bytes]:
 
 
 def call(data: bytes) -> None:
-    """A node's bytes, as the SDK takes them."""
+    """Process a node's bytes as the SDK does."""
     session = CallerSession(Scratch())
     view = memoryview(data)
     while view and session.failure is None:
@@ -207,7 +207,7 @@ def peer_streams() -> list[bytes]:
 
 
 class Void:
-    """Ports that lead nowhere: what is written never becomes durable, and nobody hears what is said."""
+    """No-op ports: writes never become durable, and sent messages are dropped."""
 
     def __getattr__(self, name: str) -> Callable[..., Any]:
         return lambda *_, **__: 0.0
@@ -221,7 +221,7 @@ def node() -> Node:
 
 
 def hear(data: bytes) -> None:
-    """A peer's bytes, as a node takes them, and what they make it do."""
+    """Process a peer's bytes as a node does, including their effects."""
     receiver, codec, one = Receiver(Scratch()), Codec(p.PEER_TYPES), node()
     one.start()
     one.peer_connected(NodeId(2), b"j" * 16)
@@ -246,7 +246,7 @@ def read_batch(data: bytes) -> None:
 
 
 def read_signed_batch(data: bytes) -> None:
-    """With a checksum and a length that hold."""
+    """Read a batch after correcting its checksum and length."""
     signed = bytearray(data)
     if len(signed) > CRC_FROM:
         signed[8:12] = (len(signed) - 12).to_bytes(4)
@@ -266,7 +266,7 @@ VALUE_CRC_AT = 16
 
 
 def read_value(data: bytes) -> None:
-    """With a checksum that holds."""
+    """Read a value after correcting its checksum."""
     signed = bytearray(data)
     if len(signed) >= VALUE_HEADER_BYTES:
         start_crc = crc32c.crc32c(bytes(signed[:VALUE_CRC_AT]))
@@ -286,7 +286,10 @@ def cut_forward(data: bytes) -> None:
 
 
 def snapshots() -> list[bytes]:
-    """Of a group with a topic, a partition, a producer, commands in doubt and places of slots; and of an empty one."""
+    """Return snapshots of a populated Paxos group and of an empty one.
+
+    The populated group has a topic, a partition, a producer, in-doubt commands and slot locations.
+    """
     found = []
     for filled in (True, False):
         machine = Machine(GroupId(0), 2)
@@ -350,7 +353,7 @@ def read_csv(data: bytes) -> None:
 
 
 def restore_signed(data: bytes) -> None:
-    """With checksums that hold."""
+    """Restore a snapshot after correcting its checksums."""
     sections, at = [], HEADER_BYTES
     while at + SECTION_HEADER_BYTES <= len(data):
         kind, length = int.from_bytes(data[at : at + 2]), int.from_bytes(data[at + 4 : at + 12])
@@ -377,7 +380,7 @@ def _take(sections: list[tuple[int, memoryview]]) -> None:
 
 
 def logs() -> list[bytes]:
-    """Segments one behind the other."""
+    """Return sample logs as concatenated segments."""
     log = Log(SEGMENT_BYTES, lambda: [state()])
     for slot in range(1, 40):
         log.journal.append(accept(slot, bytes([slot]) * (slot * 3)))
@@ -396,11 +399,11 @@ def scan(data: bytes) -> None:
 
 
 KINDS = frozenset(int(kind) for kind in RecordKind)
-RECORD = 27  # bytes in front of a payload, in the input of ``recover``
+RECORD = 27  # header bytes before each payload in the input of ``recover``
 
 
 def log_records() -> list[bytes]:
-    """A record a line of fields: kind, group, ballot, slot, commit, length of the payload."""
+    """Return sample records, each a sequence of fields: kind, group, ballot, slot, commit and payload length."""
 
     def of(kind: int, group: int, ballot: int, slot: int, commit: int, payload: bytes) -> bytes:
         head = bytes([kind]) + b"".join(
@@ -417,7 +420,7 @@ def log_records() -> list[bytes]:
 
 
 def recover(data: bytes) -> None:
-    """Records whose checksums hold, whatever they say."""
+    """Recover from records with valid checksums and arbitrary content."""
     one = node()
     at = 0
     while at + RECORD <= len(data):
@@ -439,14 +442,14 @@ def spools() -> list[bytes]:
 
 
 def drain(data: bytes) -> None:
-    """Whatever is damaged, what is found are sound batches."""
+    """Decode a spool file. Every recovered batch must be valid, however corrupt the file is."""
     entries, unreadable = spool.decode_file(CLUSTER, data)
     for _, _, found in entries:
         check_batch(memoryview(found))
     assert 0 <= unreadable <= len(data)
 
 
-# ---- what an operator writes
+# ---- operator input
 
 
 CONFIGURATION = b"""
@@ -518,7 +521,7 @@ TARGETS = {
         ),
         Target("native-logins", login_target.streams, login_target.log_in, STREAM_ERRORS, memory=8 * MIB),
         Target("scram-challenge", login_target.challenges, login_target.answer, ("authentication-failed",)),
-        Target("node-frames", node_streams, call, tuple(BY_CODE)),  # a node may tell of any error
+        Target("node-frames", node_streams, call, tuple(BY_CODE)),  # a node may report any error
         Target("peer-frames", peer_streams, hear, (*STREAM_ERRORS, "record-damaged")),
         Target("batch", batches, read_batch, ("corrupt-batch",)),
         Target("signed-batch", batches, read_signed_batch, ("corrupt-batch",)),
@@ -572,7 +575,7 @@ TARGETS = {
 
 
 def probe(target: Target, data: bytes) -> CorgiError | None:
-    """Run a target on any bytes: the documented error that it raised, if any. Raises whatever else it does."""
+    """Run a target on arbitrary bytes, and return its documented error, if any. Other errors propagate."""
     try:
         target.run(data)
     except CorgiError as error:

@@ -1,7 +1,8 @@
-"""No bytes from outside crash, hang or bloat what reads them: hypothesis edits sound inputs, and a corpus is kept.
+"""Fuzz tests: no external input may cause a crash, a hang or excessive memory use.
 
-Each file of ``corpus/TARGET`` is hostile on purpose or was found by fuzzing; it is tried always. Longer runs, guided by
-coverage: ``python tests/fuzz/fuzz_with_atheris.py TARGET`` (CONTRIBUTING).
+Hypothesis mutates valid inputs. The files in ``corpus/TARGET`` are deliberately malformed or were found by fuzzing, and
+are tested on every run. For longer, coverage-guided runs, use ``python tests/fuzz/fuzz_with_atheris.py TARGET`` (see
+CONTRIBUTING).
 """
 
 import time
@@ -18,7 +19,7 @@ from fuzz.mutations import EDITS, Edit, mutated
 from fuzz.targets import TARGETS, Target, probe
 
 CORPUS = Path(__file__).parent / "corpus"
-CPU_S_MAX = 3.0  # for one input, on a slow machine that counts every allocation
+CPU_S_MAX = 3.0  # per input, on a slow machine with allocation tracing
 FILES = sorted(path for path in CORPUS.glob("*/*") if path.is_file())
 FILE_BYTES_MAX = 64 * 1024
 
@@ -29,11 +30,11 @@ def samples(name: str) -> list[bytes]:
 
 
 def bounded(target: Target, data: bytes) -> CorgiError | None:
-    """``probe``, with a limit on time and memory: what a length claims is never allocated."""
+    """Run ``probe`` with time and memory limits. A length field must never cause an allocation of the claimed size."""
     began = time.process_time()
     bytes_max = target.memory + 64 * len(data)
     found, peak = probed(target, data)
-    if peak > bytes_max:  # what is imported by the first that needs it is not counted
+    if peak > bytes_max:  # measure again, to exclude modules that were imported on first use
         found, peak = probed(target, data)
     assert peak <= bytes_max, f"{peak} bytes for an input of {len(data)}"
     assert time.process_time() - began < CPU_S_MAX
@@ -41,7 +42,7 @@ def bounded(target: Target, data: bytes) -> CorgiError | None:
 
 
 def probed(target: Target, data: bytes) -> tuple[CorgiError | None, int]:
-    """What was said of it, and the most memory that it took."""
+    """Return the result of ``probe`` and its peak memory use."""
     tracemalloc.start()
     try:
         return probe(target, data), tracemalloc.get_traced_memory()[1]

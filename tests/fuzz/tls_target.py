@@ -1,4 +1,4 @@
-"""Fuzz targets for connection URLs, invitation files, and the bytes that a stranger sends to a TLS port."""
+"""Fuzz targets for connection URLs, invitation files, and unauthenticated bytes sent to a TLS port."""
 
 from __future__ import annotations
 

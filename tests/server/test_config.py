@@ -1,4 +1,4 @@
-"""What an operator may write, and what is refused with which words."""
+"""Configuration validation: accepted values, and the error messages for rejected ones."""
 
 import tomllib
 from pathlib import Path

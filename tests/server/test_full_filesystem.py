@@ -1,4 +1,4 @@
-"""A cluster of real processes on a file system that is really full, freed without anybody deleting a file."""
+"""A cluster of real processes on a full file system, which recovers without any file being deleted manually."""
 
 import os
 import subprocess
@@ -20,7 +20,7 @@ VALUE = os.urandom(100_000)
 
 @pytest.fixture
 def disk(tmp_path: Path) -> Iterator[Path]:
-    """A small file system in memory."""
+    """A small in-memory file system."""
     folder = tmp_path / "disk"
     folder.mkdir()
     options = ["-t", "tmpfs", "-o", f"size={ROOM_MIB}m", "corgi-test", str(folder)]
@@ -45,7 +45,7 @@ def until(condition: Callable[[], bool]) -> None:
 
 
 def publish(mq: Corgi, times: int) -> str:
-    """The code of the first error; "" if there was none."""
+    """Publish ``times`` messages, and return the first error code, or "" if there was no error."""
     try:
         for _ in range(times):
             mq.publish("t", VALUE)
@@ -63,16 +63,16 @@ def test_a_full_file_system_is_freed_by_shortening_retention(disk: Path) -> None
     with LocalCluster(options) as cluster, connect(cluster.native, publish_timeout="2s") as mq:
         mq.topics.create("t", partitions=2)
         assert publish(mq, 1000) == "disk-full"
-        until(lambda: full_nodes(mq) >= 2)  # the third may have room left that nothing can be put into
+        until(lambda: full_nodes(mq) >= 2)  # the third node may have free space left that it cannot use
         assert publish(mq, 1) == "disk-full"
         with pytest.raises(CorgiError, match="disk-full"):
             mq.topics.create("more", timeout="2s")
-        cluster.kill(2)  # also while the disk is full a node comes back
+        cluster.kill(2)  # a node can restart even while the disk is full
         cluster.start_nodes([cluster.node(2)])
         until(lambda: len(mq.status()) == 3)
         mq.topics.alter("t", retention_bytes=1_000_000)
         until(lambda: full_nodes(mq) == 0)
-        for _ in range(60):  # more than the disk had room for behind what filled it
+        for _ in range(60):  # more than would fit unless space was freed
             until(lambda: publish(mq, 1) == "")
         assert sum(mq.topics.offsets("t").values()) > 160
         assert not cluster.ended()

@@ -1,6 +1,6 @@
-"""Every feature on real nodes of which none holds everything, by clients that began when the cluster was another one.
+"""Every feature on real nodes, none of which hosts all the data, with clients that connected before the cluster grew.
 
-It is one test, since the cluster is what takes the time.
+This is a single test, because setting up the cluster takes most of the time.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from corgi.server.local import LocalCluster, LocalOptions
 
 PATIENCE_S = 60.0
 PARTITIONS = (0, 1)  # one in each Paxos group
-NAMES = ("a", "d")  # whose records are kept in the one and in the other
+NAMES = ("a", "d")  # their records are stored in different Paxos groups
 VALUES = [b"0", b"1"]
 
 
@@ -32,7 +32,7 @@ def test_three_nodes_become_six_and_three_others_while_everything_is_used(tmp_pa
 
 async def use(cluster: LocalCluster) -> None:
     async with corgi.connect(cluster.native, name="tester") as mq:
-        await mq.topics.create("inbox", partitions=2, queues=True)  # waits for the feature level, as names need it
+        await mq.topics.create("inbox", partitions=2, queues=True)  # waits for the feature level that names need
         async with steady_stream(mq, "growing"):
             await asyncio.to_thread(cluster.grow, 3)
         await mq.topics.create("orders", partitions=2)
@@ -61,7 +61,7 @@ async def use(cluster: LocalCluster) -> None:
 
 @asynccontextmanager
 async def steady_stream(mq: corgi.Corgi, topic: str) -> AsyncIterator[None]:
-    """One message after the other is published and received, until after the block."""
+    """Publish and receive one message at a time, until one round after the block ends."""
     await mq.topics.create(topic, partitions=2)
     over = asyncio.get_running_loop().create_future()
 
@@ -96,7 +96,7 @@ async def arriving(mq: corgi.Corgi, topic: str) -> list[bytes]:
 
 
 async def groups(mq: corgi.Corgi) -> None:
-    """Exactly once into both Paxos groups, and once more after a reset."""
+    """Process exactly once into both Paxos groups, and again after a reset."""
     await mq.topics.create("invoices", partitions=2)
     seen: set[bytes] = set()
     done = asyncio.Event()
@@ -166,7 +166,7 @@ async def traces(mq: corgi.Corgi) -> None:
 
 
 async def further_groups(mq: corgi.Corgi) -> None:
-    """They are made after the client, its transactional name and the coordinators began."""
+    """Use Paxos groups that are created after the client, its transactional name and the coordinators."""
     await mq.topics.create("precious", partitions=2, replicas=4)
     async with mq.atomic("mover") as tx:
         for partition in PARTITIONS:
@@ -192,7 +192,7 @@ def polled(poll: Callable[[], Any]) -> list[bytes]:
 
 
 def kafka_transactions(servers: str, name: str) -> None:
-    """The group's coordinator, to which offsets are sent, does not hold the record of the transaction."""
+    """Commit offsets through a group coordinator that does not store the transaction's record."""
     group, protocol = (NAMES[1], "classic") if name == NAMES[0] else (NAMES[0], "consumer")
     settings = {"group.id": group, "group.protocol": protocol, "auto.offset.reset": "earliest"}
     with closing(kafka.Consumer({"bootstrap.servers": servers, "enable.auto.commit": False, **settings})) as consumer:
@@ -213,7 +213,7 @@ def kafka_transactions(servers: str, name: str) -> None:
 
 
 def kafka_shares(servers: str) -> None:
-    """Both leaders know that the group begins at the start, and make dead letters of what is rejected."""
+    """Check that both leaders start the share group at the earliest offset and dead-letter rejected messages."""
     admin, group = AdminClient({"bootstrap.servers": servers}), ConfigResource(ConfigResource.Type.GROUP, "sharing")
     key = "share.auto.offset.reset"
     group.add_incremental_config(ConfigEntry(key, "earliest", incremental_operation=AlterConfigOpType.SET))
@@ -244,7 +244,7 @@ def kafka_administration(cluster: LocalCluster, replicas: list[set[int]]) -> Non
 
 
 def kafka_factor(servers: str) -> None:
-    """A factor above the cluster's has its own majority."""
+    """Check that a replication factor above the cluster's has its own majority size."""
     admin, key = AdminClient({"bootstrap.servers": servers}), "min.insync.replicas"
     admin.create_topics([NewTopic("ledger", 1, 4, config={key: "3"})])["ledger"].result(PATIENCE_S)
     topic = ConfigResource(ConfigResource.Type.TOPIC, "ledger")

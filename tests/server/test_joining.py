@@ -1,4 +1,4 @@
-"""One more machine joins a running cluster and takes over from another one, which leaves; nothing is lost."""
+"""A new node joins a running cluster and replaces a node that leaves, without data loss."""
 
 from __future__ import annotations
 
@@ -20,14 +20,14 @@ from corgi.server.ports import reserve_free
 
 @contextmanager
 def server(*flags: str) -> Iterator[dict[str, object]]:
-    """A node in a process of its own; what it says when it listens."""
+    """Run a node in its own process, and yield the JSON line that it prints once it is listening."""
     command = [sys.executable, "-m", "corgi", "server", *flags, "--output", "json", "--stop-with-stdin"]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
         assert process.stdin is not None
         assert process.stdout is not None
         try:
             told = process.stdout.readline()
-            assert told, "it ended at once"
+            assert told, "the node exited immediately"
             yield json.loads(told)
         finally:
             process.stdin.close()
@@ -65,7 +65,7 @@ def test_a_machine_joins_and_another_one_leaves(tmp_path: Path) -> None:
 
 
 def join_again(mq: object, word: str) -> None:
-    """As a second machine would, by a word that was used."""
+    """Try to join with a token that was already used, as a second machine would."""
     from corgi.wire.node_messages import JoinCluster
 
     place = ("127.0.0.1", 9)

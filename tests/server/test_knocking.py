@@ -1,4 +1,4 @@
-"""Real processes that nobody dials: a copy of a node, and newcomers that a node has never heard of."""
+"""Real node processes that no peer dials: a copy of a node, and new nodes that an existing node does not know."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ from corgi.server.ports import reserve_free
 def test_a_copied_node_is_refused_and_the_original_goes_on(tmp_path: Path) -> None:
     ports = reserve_free(1)
     with LocalCluster(LocalOptions(folder=tmp_path / "c", nodes=2, groups=1)) as cluster, connect(cluster.native) as mq:
-        for node in cluster.nodes:  # the first one dials, the second one knocks
+        for node in cluster.nodes:  # the first node dials; the second asks to be dialled (a knock)
             cluster.kill(node.node)
             copy = shutil.copytree(node.folder, tmp_path / f"copy-{node.node}")
             cluster.start_nodes([node])
-            mq.topics.create(f"t{node.node}", partitions=1)  # which takes both: a restart is not refused
+            mq.topics.create(f"t{node.node}", partitions=1)  # needs both nodes, so the restart was accepted
             flags = ["--config", str(node.config), "--data", str(copy), "--listen", f"127.0.0.1:{ports.ports[0]}"]
             command = [sys.executable, "-m", "corgi", "server", *flags, "--kafka-listen", ""]
             done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)

@@ -1,4 +1,4 @@
-"""A cluster of local processes: killed, restarted, continued, and refused in words."""
+"""A cluster of local processes: killed and restarted nodes, recovery, and startup error messages."""
 
 import json
 import os
@@ -18,7 +18,7 @@ PATIENCE_S = 30.0
 
 
 def wait_until(condition: Callable[[], bool]) -> None:
-    """Ask again and again; fails when it takes too long."""
+    """Poll until the condition holds, and fail on timeout."""
     deadline = time.monotonic() + PATIENCE_S
     pause = threading.Event()
     while not condition():
@@ -46,7 +46,7 @@ def test_a_killed_node_comes_back_where_it_was(tmp_path: Path) -> None:
 
 
 def test_a_node_that_lost_its_disk_rejoins_and_holds_everything_again(tmp_path: Path) -> None:
-    """It must not be bootstrapped anew: a node that forgot its votes may not vote."""
+    """It must not be bootstrapped again, because a node that has lost its votes must not vote."""
     with LocalCluster(LocalOptions(folder=tmp_path, nodes=3, groups=2)) as cluster:
         with connect(cluster.native) as mq:
             mq.topics.create("t", partitions=2)

@@ -1,4 +1,4 @@
-"""Reserved ports belong to one cluster, and to its nodes again and again."""
+"""Reserved ports belong to one cluster, whose nodes can bind them repeatedly."""
 
 import socket
 
@@ -9,7 +9,7 @@ from corgi.server.ports import PORT_MAX, reserve_free, reserve_from
 
 
 def listener(port: int) -> socket.socket:
-    """As a node listens."""
+    """Listen on a port in the same way as a node."""
     sock = socket.socket()
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
     sock.bind(("127.0.0.1", port))

@@ -1,4 +1,4 @@
-"""A scrape over a real socket, and strangers on the port."""
+"""The metrics endpoint over a real socket: scrapes, malformed requests and floods."""
 
 import asyncio
 import contextlib

@@ -1,4 +1,4 @@
-"""A node as an operator starts it: what it refuses, in words and exit codes, and how it ends."""
+"""A node process as an operator starts it: startup errors, exit codes and shutdown."""
 
 import contextlib
 import http.client
@@ -39,7 +39,7 @@ def command(*arguments: object) -> list[str]:
 
 
 def refusal(*arguments: object, **environment: str) -> tuple[int, str]:
-    """Exit code and stderr of a node that cannot start."""
+    """Return the exit code and stderr of a node that cannot start."""
     done = subprocess.run(
         command(*arguments), capture_output=True, text=True, timeout=PATIENCE_S, check=False,
         env={**os.environ, **environment},
@@ -51,7 +51,7 @@ def refusal(*arguments: object, **environment: str) -> tuple[int, str]:
 
 
 class Running:
-    """A node of its own in a process, from its first line to its end."""
+    """A standalone node process, from its first line of output until it exits."""
 
     def __init__(self, folder: Path, port: int, *arguments: object) -> None:
         line = command("--node", 1, "--data", folder, "--listen", f"127.0.0.1:{port}", "--output", "json", *arguments)
@@ -94,7 +94,7 @@ def test_a_node_is_made_started_again_and_stopped(tmp_path: Path, port: int) -> 
     with Running(folder, port) as node:
         assert node.told["cluster"] == cluster
         assert node.end(signal.SIGINT) == 0
-        events = node.events()  # what the node noted of itself just before may come in between
+        events = node.events()  # the node may log other recent events in between
         assert events[-1] == "stopped"
         assert "stopping" in events
 
@@ -133,7 +133,7 @@ def test_garbage_on_the_port_harms_nobody(tmp_path: Path, port: int) -> None:
                 while stranger.recv(4096):
                     pass
         assert node.end() == 0
-    assert "net" in node.events(), "a refused connection is in the log"
+    assert "net" in node.events(), "a refused connection is logged"
 
 
 @pytest.mark.parametrize("made", [False, True])
@@ -146,7 +146,7 @@ def test_an_empty_folder_does_not_become_a_node(tmp_path: Path, made: bool) -> N
     assert "[data-folder-empty]" in words
     assert "--bootstrap" in words
     assert "--rejoin" in words
-    assert folder.exists() == made, "a refusal leaves nothing behind"
+    assert folder.exists() == made, "a failed start leaves nothing behind"
 
 
 def test_a_folder_belongs_to_its_cluster_and_node(tmp_path: Path, port: int) -> None:

@@ -1,4 +1,4 @@
-"""`corgi server --processes`, and the commands of an operator on the cluster that it makes."""
+"""`corgi server --processes`, and operator commands on the resulting cluster."""
 
 from __future__ import annotations
 

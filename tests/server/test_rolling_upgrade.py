@@ -27,7 +27,7 @@ HERE = Path(__file__).resolve().parent.parent
 PATIENCE_S = 60.0
 LOOK_S = 0.05
 KEYS = 16
-ROUND_S = 0.01  # between as many messages as there are keys
+ROUND_S = 0.01  # pause between rounds of one message per key
 
 
 def source_of(commit: str, folder: Path) -> Path:
@@ -42,7 +42,7 @@ def source_of(commit: str, folder: Path) -> Path:
 
 
 class MixedCluster(LocalCluster):
-    """Each node runs the release that ``old`` says."""
+    """A cluster in which ``old`` determines the release that each node runs."""
 
     def __init__(self, folder: Path, source: Path) -> None:
         environment = {**os.environ, "PYTHONPATH": str(HERE)}
@@ -54,7 +54,7 @@ class MixedCluster(LocalCluster):
         return ("release_node", str(self.source), "server") if node.node in self.old else super().program(node)
 
     def change(self, number: int, *, old: bool) -> None:
-        """Stop a node in good order and start it with the other release."""
+        """Stop a node gracefully, and restart it with the other release."""
         process = self.node(number).process
         assert process is not None
         process.send_signal(signal.SIGTERM)
@@ -65,7 +65,7 @@ class MixedCluster(LocalCluster):
 
 
 async def look_until(mq: Corgi, good: Callable[[dict[str, Any]], bool]) -> dict[str, Any]:
-    """What `corgi status` tells, once it is good."""
+    """Poll the `corgi status` report until it satisfies ``good``, and return it."""
     async with asyncio.timeout(PATIENCE_S):
         while True:
             told = survey(mq.cluster, await mq.topics.nodes(), await mq.status())
@@ -102,7 +102,7 @@ async def test_nothing_is_lost_doubled_or_differs_while_a_cluster_is_upgraded(tm
             await look_until(mq, lambda told: told["feature_level"]["level"] == old_level)
             publishing = asyncio.create_task(publish(mq))
             working = asyncio.create_task(mq.run(double, "in", group="g", semantics="exactly_once", start="earliest"))
-            for number, old in ((1, False), (1, True), (2, False), (3, False), (1, False)):  # node 1 goes back once
+            for number, old in ((1, False), (1, True), (2, False), (3, False), (1, False)):  # node 1 is downgraded once
                 await asyncio.to_thread(cluster.change, number, old=old)
                 told = await look_until(mq, lambda told: bool(told["healthy"]))
                 assert told["feature_level"]["level"] == old_level
@@ -121,7 +121,7 @@ async def test_nothing_is_lost_doubled_or_differs_while_a_cluster_is_upgraded(tm
             assert dict(results) == {f"k{n}": [2 * m for m in range(n, published, KEYS)] for n in range(KEYS)}
             told = await look_until(mq, lambda told: bool(told["healthy"]))
             assert [group["differing"] for group in told["groups"]] == [[]] * len(told["groups"])
-        # The old release refuses the folder from now on, and leaves it as it is.
+        # From now on, the old release refuses the data folder and leaves it unchanged.
         with pytest.raises(corgi.CorgiError) as refused:
             await asyncio.to_thread(cluster.change, 3, old=True)
         assert refused.value.code == "unsupported-version"

@@ -1,4 +1,4 @@
-"""What a node tells Prometheus of its consumer groups."""
+"""The consumer group metrics that a node exports to Prometheus."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Log lines: one line each, whatever is logged."""
+"""Server logs: every event is exactly one line, whatever it contains."""
 
 import io
 import json
@@ -31,7 +31,7 @@ def test_json_lines_carry_event_facts_and_both_clocks() -> None:
     logs.warning("peer-lost", node=2, groups=[1, 2], monotonic_s=12.5)
     line = json.loads(stream.getvalue())
     assert (line["event"], line["level"], line["node"], line["groups"]) == ("peer-lost", "warning", 2, [1, 2])
-    assert line["monotonic_s"] == 12.5, "an event that tells when it happened is believed"
+    assert line["monotonic_s"] == 12.5, "an event's own timestamp is kept"
     assert line["time"].endswith("Z")
 
 

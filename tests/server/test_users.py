@@ -1,4 +1,4 @@
-"""Users and rules in the configuration: what is taken, what is refused with which words, and what they become."""
+"""Users and access rules in the configuration: accepted values, error messages, and the parsed result."""
 
 from __future__ import annotations
 
@@ -139,7 +139,7 @@ def test_a_listener_that_asks_may_be_reached_by_others() -> None:
     assert caught.value.code == "unsafe-listener"
     with pytest.raises(CorgiError) as caught:
         check({**LEAST, "users": [ALICE], "listen": "10.0.0.1:7450"})
-    assert caught.value.code == "unsafe-listener", "the native listener asks nobody"
+    assert caught.value.code == "unsafe-listener", "the native listener does not require authentication"
     mixed = "in=10.0.0.1:9092,out=10.0.0.1:9093"
     with pytest.raises(CorgiError) as caught:
         check({**LEAST, "kafka_listen": mixed, "users": [ALICE], "kafka_security": "in=plaintext,out=sasl_plaintext"})

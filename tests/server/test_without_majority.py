@@ -1,4 +1,4 @@
-"""Real processes lose their majority, and a topic with availability=available goes on taking messages."""
+"""A topic with availability=available keeps accepting messages when a cluster of real processes loses its majority."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""docs/internals/protocol.md cannot drift from the code: its tables and its example are read and compared."""
+"""Checks that the tables and the example in docs/internals/protocol.md match the code."""
 
 import re
 import types
@@ -50,20 +50,20 @@ MESSAGES: dict[str, type[m.WireMessage]] = {
 
 
 def section(title: str) -> str:
-    """The text from a heading to the next one."""
+    """Return the text between a heading and the next one."""
     found = re.search(rf"^#+ {re.escape(title)}\n(.*?)(?=^#|\Z)", TEXT, re.MULTILINE | re.DOTALL)
     assert found, f"there is no section {title!r}"
     return found.group(1)
 
 
 def rows(text: str) -> list[list[str]]:
-    """The cells of a section's first table without its two head lines."""
+    """Return the cells of a section's first table, without its two header lines."""
     lines = [line for line in text.splitlines() if line.startswith("|")]
     return [[cell.strip() for cell in re.split(r"(?<!\\)\|", line)[1:-1]] for line in lines[2:]]
 
 
 def told(kind: Any) -> str:
-    """A type as the document names it."""
+    """Return the name that the document uses for a type."""
     if kind is type(None):
         return "nil"
     if kind in (int, str, bytes, bool, float):
@@ -214,7 +214,7 @@ EXAMPLE: dict[str, tuple[m.WireMessage, int, bytes]] = {
 
 
 def example(name: str) -> bytes:
-    """The bytes of one block: the pairs of hex digits at the start of each line."""
+    """Return the bytes of one block, parsed from the hex digit pairs at the start of each line."""
     found = re.search(rf"^```hex {name}\n(.*?)^```", TEXT, re.MULTILINE | re.DOTALL)
     assert found, f"there is no example of {name}"
     digits = [re.match(r"(?:[0-9a-f]{2} ?)+", line) for line in found.group(1).splitlines()]

@@ -1,4 +1,7 @@
-"""The receiver: the same frames however the bytes are cut, bounded memory whatever is claimed, broken stays broken."""
+"""The frame receiver: any split of the bytes yields the same frames, memory is bounded, and errors are permanent.
+
+The memory bound holds whatever length a frame claims.
+"""
 
 import random
 import tracemalloc
@@ -20,7 +23,7 @@ def frame(payload: bytes, correlation: int = 1, kind: int = 14) -> bytes:
 
 
 def greeted(scratch: Scratch | None = None) -> Receiver:
-    """A receiver that has its first frame behind it."""
+    """Return a receiver that has already received its first frame."""
     receiver = Receiver(scratch or Scratch())
     assert len(receiver.feed(frame(b""))) == 1
     return receiver
@@ -99,14 +102,14 @@ def test_garbage_never_raises_anything_but_the_failure(garbage: bytes, after_hel
     ("prefix", "code"),
     [
         (b"GET / HTTP/1.1\r\n", "frame-too-large"),
-        (b"\x16\x03\x01\x02\x00\x01", "frame-too-large"),  # a TLS greeting
-        (b"\x00\x00\x00\x00", "malformed-frame"),  # shorter than a frame can be
+        (b"\x16\x03\x01\x02\x00\x01", "frame-too-large"),  # a TLS ClientHello
+        (b"\x00\x00\x00\x00", "malformed-frame"),  # shorter than the minimum frame
         (b"\x00\x00\x00\x0b", "malformed-frame"),
         (b"\xff\xff\xff\xff", "frame-too-large"),
         (b"\x80\x00\x00\x00", "frame-too-large"),
         (FRAME.pack(12, 1, 1, 14, 0, 0), "malformed-frame"),  # a header longer than the frame
         (FRAME.pack(12, 1, 2**32 - 1, 14, 0, 0), "malformed-frame"),
-        (FRAME.pack(13, 1, 1, 14, 1, 0) + b"\x90", "malformed-frame"),  # a flag nobody knows
+        (FRAME.pack(13, 1, 1, 14, 1, 0) + b"\x90", "malformed-frame"),  # an unknown flag
         (FRAME.pack(13, 1, 1, 14, 0, 1) + b"\x90", "malformed-frame"),
         (FRAME.pack(FRAME_BYTES_MAX - 4, 1, HEADER_BYTES_MAX + 1, 14, 0, 0), "frame-too-large"),
         (FRAME.pack(FRAME_BYTES_MAX - 3, 1, 1, 14, 0, 0), "frame-too-large"),
@@ -143,7 +146,7 @@ def test_the_first_frame_is_small() -> None:
 
 
 def traced(receivers: int, bytes_each: bytes, *, hello: bool) -> float:
-    """Bytes of memory that each of many connections costs after ``bytes_each`` arrived one by one."""
+    """Return the memory in bytes per connection after ``bytes_each`` has arrived in small pieces."""
     scratch = Scratch()
     tracemalloc.start()
     try:

@@ -1,4 +1,4 @@
-"""Both ends of a client conversation, connected by bytes alone; and everything a client may get wrong."""
+"""The client and server sessions, connected only by bytes, and the protocol errors that a client can make."""
 
 import msgspec
 import pytest
@@ -33,7 +33,7 @@ class Pair:
             self.down()
 
     def up(self) -> list[Request]:
-        """Carry what the client wrote to the node: the requests it sees."""
+        """Pass the client's output to the node, and return the requests that the node receives."""
         requests = []
         for buffer in self.client.outbox.take():
             for frame in self._receiver.feed(buffer):
@@ -61,7 +61,7 @@ def frame_of(message: msgspec.Struct, correlation: int = 7, payload: bytes = b""
 
 
 def refusal(pair: Pair, frame: Frame) -> m.ErrorReply:
-    """The error with which the node answers a request, going on afterwards."""
+    """Return the node's error response to a request, and check that the connection remains usable."""
     assert pair.server.request(frame) is None
     (answer,) = pair.down()
     assert answer.correlation == frame.correlation
@@ -169,9 +169,9 @@ def test_an_unknown_request_is_refused_and_the_next_one_served() -> None:
         b"\x90",
         b"\x93\x02\x00\xdd\xff\xff\xff\xff",  # four billion batches in five bytes
         b"\x93\x02\x00\xdc\xff\xff",
-        b"\x93\xa1x\x00\x90",  # text for a number
+        b"\x93\xa1x\x00\x90",  # a string instead of a number
         b"\x93\xcf\xff\xff\xff\xff\xff\xff\xff\xff\x00\x90",  # 2^64 - 1
-        b"\x94\x02\x00\x90" + b"\x91" * 100_000,  # nested beyond any sense, in a field that is skipped
+        b"\x94\x02\x00\x90" + b"\x91" * 100_000,  # extremely deep nesting in a skipped field
     ],
 )
 def test_a_header_that_is_not_the_message_is_refused(header: bytes) -> None:
@@ -289,7 +289,7 @@ def test_a_request_that_an_older_node_does_not_know_is_named(text: str) -> None:
         "node 3 runs an older release (corgi test), which does not support the Produce request; upgrade that node"
     )
     assert [answer.message for answer in pair.down()] == [m.ErrorReply(refusal.kind.number, expected)]
-    pair.server.fail(refusal)  # the answer to a one-way request
+    pair.server.fail(refusal)  # the response to a one-way request
     pair.down()
     assert pair.client.failure is not None
     assert (pair.client.failure.code, pair.client.failure.message) == ("unsupported-version", expected)
