@@ -1,4 +1,4 @@
-"""How much the tests simulate: little with each run of all tests, much by `make campaign`."""
+"""How many seeds the tests simulate: few in a normal test run, many under `make campaign`."""
 
 import os
 

@@ -15,7 +15,7 @@ SEGMENTS = 6
 
 
 class FullScene(Scene):
-    """Disks with room for a few segments."""
+    """A scene whose disks can be limited to a few segments."""
 
     def limit(self, *nodes: NodeId, segments: int = SEGMENTS) -> None:
         for node in nodes:
@@ -26,7 +26,7 @@ class FullScene(Scene):
         return process is not None and process.node.disk_space.full
 
     def try_write(self, node: int) -> int:
-        """One batch of 2 KiB; the error."""
+        """Write one batch of 2 KiB and return the error code."""
         self.number += 1
         batch = encode_batch([(None, self.number.to_bytes(4, "big") * 512, (), WALL_MS + int(self.world.now * 1000))])
         outcomes: list[Outcome] = []
@@ -39,7 +39,7 @@ class FullScene(Scene):
         return outcomes[0].error
 
     def write_until_full(self, node: int = 1) -> int:
-        """Messages until they are refused; the error of the refusal."""
+        """Write batches until one is refused, and return its error code."""
         for _ in range(2000):
             error = self.try_write(node)
             if error:
@@ -47,12 +47,12 @@ class FullScene(Scene):
         raise AssertionError("the disks took everything")
 
     def write_on(self, node: int, batches: int) -> None:
-        """Messages, each again for as long as it is refused: small disks are full now and then."""
+        """Write batches and retry each until it is accepted, since small disks are sometimes full."""
         for _ in range(batches):
             self.until(lambda: self.try_write(node) == errors.OK)
 
     def alter(self, node: int, config: dict[str, str | None]) -> list[tuple[int, str]]:
-        """Ask for other settings; where the answer will be."""
+        """Request a change of the topic's settings. Return a list that will receive the response."""
         told: list[tuple[int, str]] = []
         services = self.cluster.process_of(NodeId(node)).node.services
         message = AlterTopic("busy", 0, config)

@@ -19,8 +19,8 @@ from corgi.wire.messages import CreateTopic, DeleteRecords
 GROUPS = 8
 BUSY = GroupId(3)
 TOPIC = TopicId(16)
-WALL_MS = 1_700_000_000_000  # at the beginning of a world
-KEPT = 40  # batches that a log start leaves
+WALL_MS = 1_700_000_000_000  # wall-clock time at the start of a simulation
+KEPT = 40  # batches retained when the log start advances
 
 
 class Scene:
@@ -62,7 +62,7 @@ class Scene:
         process.call(call)
 
     def submit(self, node: int, group: GroupId, kind: CommandKind, body: bytes) -> None:
-        """Have a command applied, however often it takes."""
+        """Submit a command and wait until it has been applied."""
         outcomes: list[Outcome] = []
         process = self.cluster.process_of(NodeId(node))
         assert process is not None
@@ -71,7 +71,7 @@ class Scene:
         assert outcomes[0].error == 0
 
     def write(self, node: int, batches: int, *, trim: bool) -> None:
-        """Batches of 2 KiB into the busy group, and log starts behind them."""
+        """Write batches of 2 KiB to the busy group. With ``trim``, advance the log start periodically."""
         for _ in range(batches):
             self.number += 1
             batch = encode_batch(
@@ -102,11 +102,11 @@ class Scene:
         return [{fingerprint(node.groups[group].machine) for node in nodes} for group in range(GROUPS)]
 
     def stored(self, node: int) -> list[int]:
-        """The numbers in the values that the index of the node names."""
+        """Return the sequence numbers in the batches that the node's index refers to."""
         return [int.from_bytes(batch[-5:-1], "big") for batch in self.read(node, self.log(node))]
 
     def read(self, node: int, log: PartitionLog) -> list[bytes]:
-        """Every batch of a partition, from the node's disk or memory."""
+        """Read every batch of a partition from the node's disk or memory."""
         process = self.cluster.process_of(NodeId(node))
         assert process is not None
         found: dict[Offset, bytes] = {}

@@ -1,4 +1,4 @@
-"""Cuts for backups in the simulator, under all faults."""
+"""Backup cuts in the simulator, with all faults enabled."""
 
 from __future__ import annotations
 

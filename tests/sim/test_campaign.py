@@ -1,4 +1,4 @@
-"""Many seeds: told, kept in a file, taken up again, spread over processes; and what a failure says."""
+"""Simulation campaigns: reporting, journaling, resuming, parallel processes, and failure reports."""
 
 import json
 import os
@@ -24,13 +24,13 @@ SMALL = ("--nodes", "1", "--short", "--no-groups", "--no-transactions", "--no-cl
 
 
 def outcome_of(task: Task, seed: int) -> SeedOutcome:
-    """Instead of a run."""
+    """Return a stub outcome without running the seed."""
     return SeedOutcome(seed, f"hash {seed}", 30.0, 1000, 3, {"takeovers": 2}, f"seed {seed}: ok")
 
 
 @pytest.fixture
 def runs(monkeypatch: pytest.MonkeyPatch) -> list[int]:
-    """Which seeds were run."""
+    """Replace simulation runs with a stub, and record which seeds were run."""
     ran: list[int] = []
 
     def run(task: Task, seed: int) -> SeedOutcome:
@@ -53,7 +53,7 @@ def test_a_campaign_goes_on_where_it_was_interrupted(tmp_path: Path, runs: list[
             if outcome.seed == 13:
                 break
     assert seeds_of(journal, range(10, 20)) == list(range(10, 20))
-    assert runs == list(range(10, 20)), "no seed twice"
+    assert runs == list(range(10, 20)), "no seed runs twice"
 
 
 def test_a_torn_last_line_is_cut_and_its_seed_runs_again(tmp_path: Path, runs: list[int]) -> None:
@@ -102,7 +102,7 @@ def test_processes_that_run_seeds_end_with_their_parent() -> None:
         assert parent.stdout is not None
         assert parent.stdout.readline().startswith(b"seed ")
         parent.kill()
-        parent.stdout.read()  # ends when nobody is left who could write
+        parent.stdout.read()  # returns when every process has closed the pipe
 
 
 def test_a_run_that_hangs_ends_as_a_broken_rule(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -160,7 +160,7 @@ def test_the_command_repeats_a_failure_and_traces_it(failed: Result, capsys: pyt
     assert main(["sim", *flags]) == 1
     words = capsys.readouterr()
     assert f"seed {failed.seed}: chosen-without-quorum at " in words.out
-    assert "enabled " in words.out.splitlines()[0], "the whole transcript comes first"
+    assert "enabled " in words.out.splitlines()[0], "the full transcript is printed first"
     assert words.err.endswith(f"failed: {failed.seed}\n")
 
 

@@ -1,7 +1,7 @@
-"""Bytes between nodes whose disks and links take time for them: what waits is bounded, and large values hold up nobody.
+"""Flow control between nodes with limited bandwidth: backlogs are bounded, and large values do not block small ones.
 
-All sizes are a hundredth of real ones, and so are the speeds: times are those of disks with 500 MB/s and links with 10
-Gbit/s. A value of 75 kB stands for a message of 7.5 MB.
+Sizes and speeds are scaled to one hundredth, so timings match disks with 500 MB/s and links with 10 Gbit/s. A value of
+75 kB represents a message of 7.5 MB.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ GROUPS = 8
 
 
 class Load:
-    """A cluster, and commands given to its nodes; ``took`` are the times until each was stored, by its size."""
+    """A cluster and its workload. ``took`` maps each message size to the observed commit latencies."""
 
     def __init__(self, *, link_bytes_s: float = LINK_BYTES_S, disk_bytes_s: float = DISK_BYTES_S) -> None:
         self.world = World(3)
@@ -65,13 +65,13 @@ class Load:
         self.world.run(self.world.now + 0.5)
 
     def leader(self, group: int) -> NodeId:
-        """Who leads the group; anybody who runs while nobody does."""
+        """Return the group's leader, or any running node if there is no leader."""
         processes = [process for node in self.cluster.members if (process := self.cluster.process_of(node)) is not None]
         leaders = [process for process in processes if process.node.groups[group].replica.leading]
         return max(leaders or processes, key=lambda process: process.node.groups[group].replica.ballot).id
 
     def submit(self, node: NodeId, group: int, size: int, then: Callable[[], None] = lambda: None) -> None:
-        """Give a message to a node; ``then`` is called when it is stored."""
+        """Submit a message to a node, and call ``then`` when it is stored."""
         topic = LARGE_TOPIC if size > VALUE_BYTES_MAX else SMALL_TOPIC
         body = encode_data([(topic, group, encode_batch([(None, self.chance.randbytes(size), (), 1)]))])
         began = self.world.now
@@ -94,7 +94,7 @@ class Load:
     def clients(
         self, count: int, each: int, *, at: Callable[[int], NodeId], groups: Sequence[int] = range(GROUPS)
     ) -> None:
-        """So many clients store ``each`` large messages, one behind the other; ``at`` tells by which node."""
+        """Start ``count`` clients that each store ``each`` large messages in sequence. ``at`` selects the node."""
 
         def next_one(client: int, left: int) -> None:
             if left:
@@ -120,12 +120,12 @@ class Load:
         assert condition(), f"{self.took}, {self.cluster.describe()}"
 
     def check(self) -> None:
-        """Nothing failed, and no rule of the protocol was broken."""
+        """Assert that no command failed and no protocol invariant was violated."""
         assert not self.failed
         assert not self.cluster.findings.violations
 
     def counted(self, *names: str) -> int:
-        """The sum of these counters, over all nodes. The cluster is at its end."""
+        """Finish the cluster's run and return the sum of these counters over all nodes."""
         self.cluster.finish()
         return sum(self.cluster.coverage[name] for name in names)
 
@@ -135,7 +135,7 @@ class Load:
 
 @pytest.fixture(autouse=True)
 def scaled(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A hundredth of what is not an option of the node."""
+    """Scale the constants that are not node options to one hundredth."""
     monkeypatch.setattr(acceptor, "LINK_BYTES_S", acceptor.LINK_BYTES_S / 100)
     monkeypatch.setattr(followers, "SLOW_BYTES_S", followers.SLOW_BYTES_S / 100)
     monkeypatch.setattr(proposals, "SLOW_BYTES_S", proposals.SLOW_BYTES_S / 100)
@@ -201,14 +201,16 @@ def test_a_follower_with_a_slow_disk_gets_no_more_than_it_writes_and_holds_up_no
         30, 1, at=lambda _: load.leader(0), groups=[g for g in range(GROUPS) if load.leader(g) == load.leader(0)]
     )
     load.run_until(look, 10.0)
-    assert max(waits) < 3 * (2 * FLIGHT_BYTES_MAX + LARGE) + 3 * LARGE, "a window for each group, and what is learned"
+    assert max(waits) < 3 * (2 * FLIGHT_BYTES_MAX + LARGE) + 3 * LARGE, "one window per group, plus learned values"
     load.run_until(load.cluster.replicas_equal, 10.0)
     load.check()
 
 
 def test_a_takeover_ends_however_much_is_open_and_however_slow_the_links_are() -> None:
-    """A leader without a window has nine large values of one group open when it dies. Telling them takes longer than a
-    candidate waits for a first word."""
+    """A leader with an unlimited window dies with nine large values in flight in one group.
+
+    Transferring them in a promise takes longer than a candidate waits for the first response.
+    """
     load = Load()
     leader = load.leader(0)
     process = load.cluster.process_of(leader)

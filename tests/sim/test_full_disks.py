@@ -1,4 +1,4 @@
-"""Full disks, on whole simulated nodes: messages are refused early, and what makes room goes on."""
+"""Full disks on simulated nodes: messages are refused early, and operations that free space still succeed."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def full_scene() -> FullScene:
 
 @pytest.mark.parametrize("node", NODES)
 def test_a_full_cluster_is_freed_by_shortening_retention(node: NodeId) -> None:
-    """Through any node, without anybody deleting a file; then messages are taken again."""
+    """The change works through any node, without deleting files manually. Messages are then accepted again."""
     scene = full_scene()
     assert scene.write_until_full() == errors.DISK_FULL
     scene.run(3.0)
@@ -46,7 +46,7 @@ def test_a_full_cluster_frees_itself_when_retention_passes() -> None:
 
 
 def test_a_full_cluster_restarts_and_is_freed() -> None:
-    """All nodes die while their disks are full: somebody leads all the same, and the last segment serves it."""
+    """All nodes die with full disks. A leader is still elected, using the reserved last segment."""
     scene = full_scene()
     scene.write_until_full()
     scene.run(3.0)
@@ -76,8 +76,10 @@ def test_a_topic_that_is_deleted_frees_a_full_cluster_and_none_is_created_meanwh
 
 
 def test_one_full_disk_stops_nobody_and_is_freed() -> None:
-    """The others go on without its votes, past all that it could hold. When retention is shortened, it takes a snapshot
-    in place of what lies between."""
+    """The other nodes continue without the full node and write more than it could hold.
+
+    When retention is shortened, it installs a snapshot instead of learning the slots that it missed.
+    """
     scene = FullScene()
     scene.limit(NodeId(1), segments=4)
     scene.write(2, 400, trim=False)
@@ -92,7 +94,7 @@ def test_one_full_disk_stops_nobody_and_is_freed() -> None:
 
 
 def test_messages_in_flight_do_not_take_the_reserve() -> None:
-    """However long clients go on trying, there is room for the settings that make room."""
+    """However long clients keep retrying, space remains for the settings change that frees the disk."""
     scene = full_scene()
     scene.write_until_full()
     for _ in range(300):

@@ -1,4 +1,4 @@
-"""The ledger reckons for itself what is chosen; where it could err, it would accuse the innocent or miss a fault."""
+"""The simulator's ledger, which computes independently what is chosen: no false alarms, and no missed violations."""
 
 from types import SimpleNamespace
 from typing import cast
@@ -42,7 +42,7 @@ def learned() -> LogRecord:
 
 
 def recovery(*, begins: bool, memory: str = "") -> LogRecord:
-    """The node tells that it begins to recover, or that it has recovered."""
+    """Return the record that marks the start or the end of a node's recovery."""
     return told(NodeRecord(0, recovering=begins, memory=memory))
 
 
@@ -52,7 +52,7 @@ def told(what: NodeRecord) -> LogRecord:
 
 
 def test_a_vote_that_an_old_disk_has_lost_counts_once_a_peer_hears_of_it(ledger: Ledger) -> None:
-    """It was on its way when the disk was replaced."""
+    """The Accepted message was in flight when the disk was replaced."""
     ledger.synced(A, DiskMemory(), [vote()])
     ledger.votes.forget_unheard(A, DiskMemory())
     ledger.synced(B, DiskMemory(), [vote()])
@@ -80,22 +80,22 @@ def test_a_vote_against_what_is_chosen_is_seen_whichever_comes_first(ledger: Led
 
 
 def test_a_vote_synced_together_with_the_recovery_that_makes_up_for_it_may_be_answered(ledger: Ledger) -> None:
-    """A restart need not find it any more, but it is durable."""
+    """The vote is durable, although a restart is no longer required to find it."""
     memory = DiskMemory()
     ledger.synced(A, memory, [vote(), recovery(begins=True), recovery(begins=False)])
     process = cast("Process", SimpleNamespace(id=A, memory=memory, doubted=0))
     ledger.messages.sent(process, B, Accepted(G, BALLOT, SLOT), b"")
     assert not broken(ledger)
     ledger.recovered(A, memory, [], holes=1)
-    assert not broken(ledger), "it is made up for"
+    assert not broken(ledger), "the recovery covers the lost vote"
     ledger.messages.sent(process, B, Accepted(G, BALLOT, SLOT), b"")
-    assert broken(ledger) == ["answer-not-durable"], "and was not found"
+    assert broken(ledger) == ["answer-not-durable"], "the restart did not find the vote"
 
 
 def test_a_vote_from_before_a_recovery_may_lie_behind_a_higher_promise_where_it_was_copied_forward_to(
     ledger: Ledger,
 ) -> None:
-    """The segment where it lay first was freed."""
+    """The segment that originally held the vote was freed."""
     memory = DiskMemory()
     promise = LogRecord(RecordKind.PROMISE, G, Ballot(BALLOT + 65536), Slot(0), Slot(0), b"")
     ledger.synced(A, memory, [vote(), promise, vote(), recovery(begins=True), recovery(begins=False)])
@@ -107,7 +107,7 @@ def test_a_vote_from_before_a_recovery_may_lie_behind_a_higher_promise_where_it_
 
 
 def test_a_recovery_of_the_durable_groups_makes_up_for_no_vote_of_a_memory_group() -> None:
-    """It may be copied forward behind a promise, and a restart has to find it."""
+    """The vote may be copied forward past a promise, and a restart must find it."""
     higher = LogRecord(RecordKind.PROMISE, G, Ballot(BALLOT + 65536), Slot(0), Slot(0), b"")
     for memory in ("", "-"):
         ledger = Ledger(Findings(World(1)), 3, groups=0)
@@ -122,7 +122,7 @@ def test_a_recovery_of_the_durable_groups_makes_up_for_no_vote_of_a_memory_group
 
 @pytest.mark.parametrize("synced", [True, False])
 def test_a_damaged_vote_is_given_up_with_the_loss_that_the_operator_accepts(*, synced: bool) -> None:
-    """Also if that was written, and nobody knew it to be durable before the next restart."""
+    """This also holds if the acceptance was written, but not known to be durable before the next restart."""
     ledger = Ledger(Findings(World(1)), 3, groups=0)
     disk = DiskMemory()
     damaged = FaultyRecord(RecordKind.ACCEPT, G, BALLOT, SLOT, Slot(0), 5)
@@ -139,7 +139,7 @@ def test_a_damaged_vote_is_given_up_with_the_loss_that_the_operator_accepts(*, s
 
 @pytest.mark.parametrize("known", [0, 1])
 def test_a_vote_in_a_slot_known_chosen_is_given_up_with_the_loss_of_one_before_it(known: int) -> None:
-    """The node keeps no votes where it knows what is chosen, and what it knows there it has given up."""
+    """A node keeps no votes for slots that it knows to be chosen, and accepting the loss discards those slots."""
     ledger = Ledger(Findings(World(1)), 3, groups=0)
     disk = DiskMemory()
     state = LogRecord(RecordKind.STATE, G, BALLOT, Slot(known), Slot(known), b"")
@@ -151,7 +151,7 @@ def test_a_vote_in_a_slot_known_chosen_is_given_up_with_the_loss_of_one_before_i
 
 @pytest.mark.parametrize("memory", ["", "-"])
 def test_a_vote_given_anew_below_a_promise_is_seen_though_a_recovery_made_up_for_the_first(memory: str) -> None:
-    """A copy is told to nobody; this one is."""
+    """A vote that is copied forward sends no Accepted message. This one does, so it is a new vote."""
     ledger = Ledger(Findings(World(1)), 3, groups=0 if memory else 1)
     disk = DiskMemory()
     promise = LogRecord(RecordKind.PROMISE, G, Ballot(BALLOT + 65536), Slot(0), Slot(0), b"")
@@ -191,7 +191,7 @@ def test_a_lost_tail_is_seen_though_what_it_held_lies_before_it_as_well(ledger: 
 
 
 def test_a_vote_that_a_lossy_restart_went_past_counts_no_more_when_it_is_read_again() -> None:
-    """It lies in the log still. One that is given now in so old a ballot breaks a promise, and counts."""
+    """The vote is still in the log. A new vote in the same old ballot would break a promise, and does count."""
     for again in (True, False):
         ledger = Ledger(Findings(World(1)), 1)
         ledger.restarted[G] = [(SLOT, Ballot(2 * BALLOT))]
@@ -208,13 +208,13 @@ def test_a_vote_that_a_lossy_restart_went_past_counts_no_more_when_it_is_read_ag
 def test_a_proposal_counts_when_its_leader_has_voted_for_it_although_it_was_sent_to_nobody(
     ledger: Ledger, forwarded: bool, restarted: bool
 ) -> None:
-    """A follower is behind, so the Accept waits; the leader dies, and the next one proposes the value again."""
+    """The Accept is delayed because a follower lags. The leader dies, and its successor re-proposes the value."""
     command = encode_command(CommandKind.BARRIER, make_origin(B, 1), 1, 1, b"")
     value = encode_value(3, [command])
     leader, heir = (cast(Process, SimpleNamespace(id=node, doubted=0, forgotten=0)) for node in (A, NodeId(3)))
     if forwarded:
         ledger.messages.sent(cast(Process, SimpleNamespace(id=B)), leader.id, Forward(G, BALLOT), command)
-    if restarted:  # it was killed between write and sync
+    if restarted:  # killed between the write and the sync
         ledger.recovered(leader.id, DiskMemory(), [vote(BALLOT, value)], holes=0)
     else:
         ledger.synced(leader.id, DiskMemory(), [vote(BALLOT, value)])

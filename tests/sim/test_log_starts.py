@@ -1,4 +1,4 @@
-"""Where partitions may begin is judged from what was asked for, and alike for every replica."""
+"""The log start check: a start must be justified by a request or by retention, and be equal on all replicas."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from state.state_values import TOPIC, Driver, batch
 
 
 class Replica(Driver):
-    """One node's copy of a partition, with a check that writes down what is wrong."""
+    """One node's replica of a partition, with a check that records violations."""
 
     def __init__(self, starts: LogStarts, node: int, **config: str) -> None:
         super().__init__()
@@ -64,7 +64,7 @@ def test_every_replica_begins_where_the_first_did(starts: LogStarts, found: list
     first, second = Replica(starts, 1), Replica(starts, 2)
     first.begin_at(4)
     starts.compare(NodeId(2), second.machine)
-    assert not found, "it has not applied it yet"
+    assert not found, "the second replica has not applied the command yet"
     second.begin_at(3)
     assert len(found) == 1
     assert "begins at 3" in found[0]

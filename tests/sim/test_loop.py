@@ -1,4 +1,4 @@
-"""The event loop in virtual time is one for asyncio, and a function of the world alone."""
+"""The virtual-time event loop: compatible with asyncio, and determined only by the simulated world."""
 
 import asyncio
 from collections.abc import Awaitable, Callable
@@ -11,7 +11,7 @@ from corgi.sim.world import World
 
 
 class Bench:
-    """A loop in a world; ``faults`` is what nobody caught."""
+    """An event loop in a simulated world. ``faults`` collects uncaught exceptions."""
 
     def __init__(self) -> None:
         self.world = World(1)
@@ -85,7 +85,7 @@ def test_a_loop_that_stands_still_runs_nothing_and_then_everything() -> None:
 
 
 def test_tasks_that_are_kept_in_sets_come_in_one_order() -> None:
-    """asyncio cancels the tasks of a group as its set gives them."""
+    """asyncio cancels the tasks of a task group in the iteration order of a set."""
 
     def order() -> list[int]:
         bench = Bench()
@@ -106,14 +106,14 @@ def test_tasks_that_are_kept_in_sets_come_in_one_order() -> None:
                     await asyncio.sleep(1)
                     raise ValueError
             except* ValueError:
-                pass  # that one
+                pass  # raised above on purpose
 
         bench.begin(program)
         bench.world.run(10)
         return cancelled
 
     first = order()
-    padding = [object() for _ in range(1_000)]  # other objects, other addresses
+    padding = [object() for _ in range(1_000)]  # shifts the addresses of later objects
     assert len(first) == 40
     assert all(order() == first for _ in range(3))
     del padding
@@ -146,7 +146,7 @@ def test_winding_up_brings_coroutines_to_their_end_behind_the_end_of_the_world()
 
 
 def test_a_loop_is_closed_when_its_world_is_over() -> None:
-    """The SDK does nothing more in a loop that is."""
+    """The SDK does no further work in a closed loop."""
     bench = Bench()
     task = bench.begin(lambda: asyncio.sleep(1.0))
     assert not bench.loop.is_closed()

@@ -1,4 +1,4 @@
-"""Paxos groups that move between whole simulated nodes: what a node keeps, forgets, and may vote for afterwards."""
+"""Moves of Paxos groups between simulated nodes: what a node keeps, what it drops, and when it may vote afterwards."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def nobody_plans(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 class Moves(FullScene):
-    """All groups lie on nodes 1 to 3, and move only as the test has it."""
+    """A cluster whose groups start on nodes 1 to 3 and move only when the test moves them."""
 
     def __init__(self, nodes: int = 4, **options) -> None:
         self.world = World(1)
@@ -111,7 +111,7 @@ def test_the_power_fails_while_a_group_is_given_up(after_s: float) -> None:
 
 
 def test_who_gave_a_group_up_helps_no_laggard_to_lead_it() -> None:
-    """Node 2 knows only the first set, of which node 3 would make it a majority that has heard of nothing since."""
+    """Node 2 knows only the first replica set. With node 3 it would form a majority that missed all later changes."""
     scene = Moves(5)
     scene.cluster.kill(2)
     scene.write(1, 5, trim=False)
@@ -127,7 +127,10 @@ def test_who_gave_a_group_up_helps_no_laggard_to_lead_it() -> None:
 
 
 def old_disk_votes() -> bool:
-    """The group has gone to 1, 4 and 5. Nodes 2 and 3 have new disks, and are all that an old one of node 1 reaches."""
+    """Return whether node 1 votes after it is restored from an old disk.
+
+    The group has moved to nodes 1, 4 and 5. The old disk reaches only nodes 2 and 3, which have new disks.
+    """
     scene = Moves(5)
     image = scene.cluster.image(1)
     for group in range(BUSY + 1):
@@ -155,7 +158,7 @@ def old_disk_votes() -> bool:
 def test_an_old_disk_is_not_trusted_by_those_who_know_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
     assert not old_disk_votes()
     monkeypatch.setattr(Identity, "_form_majorities", lambda self, peers: len(peers) >= 2)
-    assert old_disk_votes(), "the story does not catch who asks just anybody"
+    assert old_disk_votes(), "the scenario must detect a node that accepts any peers as a majority"
 
 
 def test_a_node_without_group_0_knows_topics_and_nodes() -> None:
@@ -166,7 +169,7 @@ def test_a_node_without_group_0_knows_topics_and_nodes() -> None:
     scene.cluster.kill(3, power=True)
     assert scene.create(1, "meanwhile")[0] == errors.OK
     scene.cluster.start(3)
-    assert scene.node(3).options.members == (1, 2, 3, 4), "from its own disk"
+    assert scene.node(3).options.members == (1, 2, 3, 4), "read from its own disk"
     scene.until(lambda: set(scene.node(3).meta.topics.by_name) == {"busy", "there", "meanwhile"})
     assert scene.node(3).groups[0].machine.applied == 0
 
@@ -230,7 +233,7 @@ def test_numbers_of_replicas_that_cannot_be_are_refused() -> None:
 
 
 def test_nobody_takes_over_from_a_leader_that_prepares_anew() -> None:
-    """As it does three times in a move. Its promise takes long enough for a heartbeat and a forward to meet it."""
+    """A move makes the leader prepare three times. Its promise is delayed here to overlap a heartbeat and a forward."""
     scene = Moves(3)
     leader = scene.node(1).groups[BUSY].replica.leader
     others = [node for node in (1, 2, 3) if node != leader]
@@ -243,7 +246,7 @@ def test_nobody_takes_over_from_a_leader_that_prepares_anew() -> None:
 
 
 def test_no_write_waits_long_while_groups_move_and_their_leaders_are_killed() -> None:
-    """From three nodes to six, and on to the three others, where each node has a machine of its own."""
+    """Groups grow from three nodes to six, then shrink to the three new ones. Each node has its own machine."""
     scene, waits, asked = Moves(7), [], []
     groups = range(BUSY + 1)
 
@@ -295,7 +298,7 @@ def test_a_candidate_is_not_put_off_by_a_member_that_has_yet_to_hear_of_it() -> 
 
 
 def test_a_leader_that_has_just_won_is_followed_at_once_when_it_dies() -> None:
-    """The others leave a candidate time to win, the more the slower their disks have been. That ends when it has."""
+    """Peers give a candidate time to win, and more if their disks were slow. That wait ends once it has won."""
     scene = Moves(3)
     leader = scene.node(1).groups[BUSY].replica.leader
     for node in (1, 2, 3):
@@ -320,7 +323,7 @@ def test_a_leader_that_is_taken_out_hands_over_to_one_that_may_lead() -> None:
 
 
 def test_a_write_at_a_node_without_the_group_has_a_replica_take_over() -> None:
-    """The first in line does not, and the second would wait a quarter of a second as long as nobody writes."""
+    """The first successor cannot lead, and without a write the second would wait for 250 ms."""
     scene, told = Moves(4), []
     leader = scene.node(1).groups[BUSY].replica.leader
     scene.node(leader % 3 + 1).may_lead = lambda _: False
@@ -342,7 +345,7 @@ def test_an_outcome_that_comes_before_the_news_of_meta_is_taken_behind_it() -> N
 
 
 def test_who_was_just_taken_out_is_not_taken_in_again_before_it_knows_that_it_is_wanted() -> None:
-    """It is about to give the group up, and would be a member without a vote."""
+    """The node is about to drop the group, and would become a member that cannot vote."""
     scene = Moves(4)
     scene.move(BUSY, 1, 2, 3, 4)
     leader = scene.node(scene.node(1).groups[BUSY].replica.leader)

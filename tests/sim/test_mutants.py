@@ -1,4 +1,4 @@
-"""The simulator is able to fail: each way to break the protocol is noticed, by name, within so many seeds."""
+"""Mutation tests: the simulator detects each deliberate protocol bug, by name, within a given number of seeds."""
 
 import pytest
 from breadth import CAMPAIGN
@@ -11,7 +11,7 @@ from corgi.sim.run import run_seed
 pytestmark = pytest.mark.timeout(900)
 
 
-# What takes longer than a few seconds to notice is left to campaigns, with all that is noticed rarely.
+# Mutants that take more than a few seconds to detect, or are rarely detected, run only in campaigns.
 SLOW = {
     "two-changes-open",
     "skip-noops",

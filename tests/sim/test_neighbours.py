@@ -1,4 +1,4 @@
-"""Whole nodes in a cluster that has spread: heartbeats between neighbours, gossip for the rest."""
+"""Failure detection in a spread cluster: heartbeats between neighbours, and gossip between all other nodes."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from corgi.wire.node_messages import DrainNode, RemoveNode
 
 
 class Spread:
-    """Nodes at rest, on some of which the groups lie. It is the session of their operator too."""
+    """An idle cluster in which only some nodes host groups. It also acts as the operator's session."""
 
     closed = False
 
@@ -30,7 +30,7 @@ class Spread:
         self.cluster.network.beat = self._count  # type: ignore[method-assign]
         self.cluster.start_all()
         self.run(3.0)
-        assert {kind for kind, _, _ in self.sent} == {"Heartbeat"}, "nothing is new before the cluster spreads"
+        assert {kind for kind, _, _ in self.sent} == {"Heartbeat"}, "only heartbeats before the cluster spreads"
         self.drain(NodeId(1), stay=True)
         self.run(5.0)
 
@@ -55,7 +55,7 @@ class Spread:
         return [process.node for _, process in sorted(self.cluster.network.processes.items())]
 
     def distant_pair(self) -> tuple[Node, NodeId]:
-        """A node without a group, and the leader of one."""
+        """Return a node that hosts no group, and the leader of a group."""
         empty = next(node for node in self.nodes if not any(group.held for group in node.groups))
         return empty, empty.groups[0].replica.leader
 
@@ -117,7 +117,7 @@ def test_a_liveness_check_of_a_distant_leader_is_quick_and_its_heartbeats_end() 
     process.call(*check)
     spread.run(WATCH_S + 0.2)
     assert found == [True, False]
-    assert not empty.linked(leader), "also before gossip knows"
+    assert not empty.linked(leader), "even before gossip detects it"
 
 
 def test_a_removed_node_that_knocks_is_refused_and_a_newer_one_is_no_member_yet() -> None:

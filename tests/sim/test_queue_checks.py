@@ -1,4 +1,4 @@
-"""Each check of a topic with queues rejects a bad history, by name, and lets a good one pass."""
+"""Queue history checks: each rejects a bad history with a named violation, and accepts a good one."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def handled(offset: int, at: float, outcome: str = HANDLING_DONE, worker: str = 
 
 
 def good() -> QueueHistory:
-    """Two messages: the second one failed once."""
+    """Return a valid history of two messages, of which the second failed once."""
     history = QueueHistory(attempts=3, semantics={"app": EXACTLY_ONCE})
     history.sends = [
         Send("p", stored_in(0), 0, (value,), 0.5, False, 0.6, OK, offset) for offset, value in enumerate((b"a", b"b"))

@@ -1,4 +1,4 @@
-"""A seed says everything: the same run again, in another process, under another hash seed, traced or not."""
+"""Determinism: a seed reproduces its run in another process, under another hash seed, and with or without tracing."""
 
 import gc
 import os
@@ -11,7 +11,7 @@ from corgi.sim.run import Options, run_seed
 from corgi.sim.world import World
 
 SEED = 6
-# So that there are clients of every kind.
+# Enable every kind of client.
 GROUPS = Options(groups=True, transactions=True, classic=True, queues=True, short=True)
 PROGRAM = f"from corgi.sim.run import *; print(run_seed({SEED}, {GROUPS}).trace_hash)"
 
@@ -37,8 +37,8 @@ def test_other_seeds_give_other_traces() -> None:
 
 @in_campaigns
 def test_a_run_leaves_nothing_behind() -> None:
-    """Thousands of seeds run in one process."""
-    before = {id(one): one for one in gc.get_objects() if isinstance(one, World)}  # of other tests
+    """A leak would add up, because thousands of seeds run in one process."""
+    before = {id(one): one for one in gc.get_objects() if isinstance(one, World)}  # left by other tests
     for seed in (21, 23):
         run_seed(seed, GROUPS)
         gc.collect()

@@ -1,4 +1,4 @@
-"""How many round trips between distant nodes it takes to do what users do: counted in virtual time, so exactly."""
+"""Round trips between distant nodes per user operation. They are counted in virtual time, so the counts are exact."""
 
 from __future__ import annotations
 
@@ -25,20 +25,20 @@ from corgi.sim.cluster import Cluster, ClusterOptions
 from corgi.sim.network import NetworkOptions
 from corgi.sim.world import World
 
-TRIP_S = 0.020  # between two nodes and back
-HERE = NodeId(1)  # the client's neighbour
+TRIP_S = 0.020  # round-trip time between two nodes
+HERE = NodeId(1)  # the node next to the client
 GROUPS = 8
-SETTLED_S = 8.0  # by then each group is led by the node that is preferred
+SETTLED_S = 8.0  # by then each group has its preferred leader
 
 Program = Callable[[Machine], Awaitable[None]]
 
 
 def run(monkeypatch: pytest.MonkeyPatch, program: Program, *, users: int = 1) -> None:
-    """Have users beside one of three distant nodes run this."""
+    """Run ``program`` on clients that are located next to one of three distant nodes."""
     away_s = {HERE: 0.0}
     monkeypatch.setattr(SimSession, "_delay", lambda session: away_s.get(session.node, TRIP_S / 2))
-    monkeypatch.setattr(SimSession, "buffered", lambda _: 0)  # what is on its way fills no buffer of the node
-    for name in ("batch_bytes", "request_bytes", "prefetch_bytes"):  # as large as users have them, not as the simulator
+    monkeypatch.setattr(SimSession, "buffered", lambda _: 0)  # data in transit does not fill the node's buffers
+    for name in ("batch_bytes", "request_bytes", "prefetch_bytes"):  # the real defaults, not the simulator's
         monkeypatch.setattr(machines, name.upper(), getattr(ClientOptions(), name))
     world = World(1)
     links = NetworkOptions(delay_min=TRIP_S / 2, delay_mean=0.0, spike_chance=0.0)
@@ -67,13 +67,13 @@ def run(monkeypatch: pytest.MonkeyPatch, program: Program, *, users: int = 1) ->
     world.run(SETTLED_S)
     at_work |= {f"user-{number}" for number in range(users)}
     started = [Machine(context, name, program, ended) for name in sorted(at_work)]
-    assert world.run(SETTLED_S + 20.0), "the program did not come to its end"
+    assert world.run(SETTLED_S + 20.0), "the program did not finish"
     for machine in started:
         machine.wind_up()
 
 
 async def led_here(machine: Machine, publisher: Publisher) -> tuple[list[int], list[int]]:
-    """The partitions of the topic "t", one in each group: those that the neighbour leads, and the others."""
+    """Create the topic "t" with one partition per group. Return the locally led partitions, and the others."""
     shell = machine.shell
     await Topics(shell).create("t", partitions=GROUPS, exist_ok=True)
     await publisher.topic_known("t")
@@ -84,7 +84,7 @@ async def led_here(machine: Machine, publisher: Publisher) -> tuple[list[int], l
 
 
 async def stream(machine: Machine, publisher: Publisher, partition: int, every_s: float, count: int) -> float:
-    """Publish steadily; how many round trips a message takes on average once that flows."""
+    """Publish at a steady rate, and return the mean number of round trips per message in the steady state."""
     took: list[float] = []
 
     async def publish() -> None:
@@ -122,7 +122,7 @@ def test_what_a_transaction_takes(monkeypatch: pytest.MonkeyPatch) -> None:
             "all": list(range(GROUPS)),
         }
         for name, places in ways.items():
-            for _ in range(3):  # the producer begins with the first, and is used again
+            for _ in range(3):  # the first iteration initializes the producer, the others reuse it
                 began = machine.world.now
                 async with blocks.block("", "10s") as block:
                     for partition in places:
@@ -147,8 +147,8 @@ def test_a_steady_stream_to_one_partition_hardly_waits_for_answers(monkeypatch: 
         trips["far"] = await stream(machine, publisher, far[0], 0.002, 200)
 
     run(monkeypatch, program)
-    assert trips["near"] < 1.2  # 1 is the way of the votes
-    assert trips["far"] < 2.4  # 2: there, and the votes
+    assert trips["near"] < 1.2  # 1 round trip for the votes
+    assert trips["far"] < 2.4  # 1 round trip to the leader and 1 for the votes
 
 
 def test_messages_of_many_clients_hardly_wait_for_votes(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -180,7 +180,7 @@ def test_many_messages_for_one_partition_fill_the_line(monkeypatch: pytest.Monke
             a_trip[name] = megabytes / ((machine.world.now - began) / TRIP_S)
 
     run(monkeypatch, program)
-    assert a_trip["near"] > 1.0  # MiB: five batches of 256 KiB are on their way
+    assert a_trip["near"] > 1.0  # MiB; five batches of 256 KiB are in flight
     assert a_trip["far"] > 0.5
 
 
@@ -207,7 +207,7 @@ def test_a_long_backlog_takes_few_round_trips(monkeypatch: pytest.MonkeyPatch) -
 
 def test_joining_a_group(monkeypatch: pytest.MonkeyPatch) -> None:
     trips: dict[str, float] = {}
-    opened = []  # until the loop is over
+    opened = []  # kept open until the event loop ends
 
     async def program(machine: Machine) -> None:
         shell = machine.shell
@@ -231,7 +231,7 @@ def test_joining_a_group(monkeypatch: pytest.MonkeyPatch) -> None:
                     trips[f"{what}, {place}"] = (machine.world.now - began) / TRIP_S
 
     run(monkeypatch, program)
-    assert trips["first, near"] < 3.5  # of which 2 are for the coordinator to learn what there is
-    assert trips["another, near"] < 1.5  # its record is written, and the partitions that are led there are taken
+    assert trips["first, near"] < 3.5  # includes 2 for the coordinator to load the existing state
+    assert trips["another, near"] < 1.5  # writes the group record and acquires the locally led partitions
     assert trips["first, far"] < 5.5
-    assert trips["another, far"] < 3.5  # one more to the coordinator, and one to the partitions' leaders
+    assert trips["another, far"] < 3.5  # plus 1 to the coordinator and 1 to the partition leaders

@@ -49,7 +49,7 @@ CHOSEN, REJECTED, EPOCH = (encode_value(number, []) for number in (1, 2, 3))
 
 
 class Host:
-    """The node around one replica: keeps what it is asked to do, and believes everybody."""
+    """A stub node around one replica. It records the replica's requests and trusts every peer."""
 
     def __init__(self) -> None:
         self.records: list[LogRecord] = []
@@ -108,24 +108,24 @@ def test_a_segment_claims_only_a_prefix_whose_values_lie_before_it(replica: Repl
     replica.on_accept(LEADER, Accept(G, OLD, Slot(1), Slot(0)), CHOSEN)
     replica.on_accept(LEADER, Accept(G, OLD, Slot(2), Slot(1)), CHOSEN)
     assert replica.prefix == 1
-    assert replica.state_record().slot == 0, "both votes still wait for their place in the log"
+    assert replica.state_record().slot == 0, "neither vote has a position in the log yet"
     for record in host.records:
         replica.durable(record)
-    assert replica.state_record().slot == 1, "the second vote told of the first one's choice"
+    assert replica.state_record().slot == 1, "the second vote records that the first slot is chosen"
 
 
 def test_no_vote_against_what_is_chosen(replica: Replica, host: Host) -> None:
-    """A leader that was cut off proposes in a slot that a higher ballot has chosen since, without this node."""
+    """An isolated leader proposes in a slot that a higher ballot has since chosen without this node."""
     replica.learner.choose(Slot(1), CHOSEN)
     replica.on_accept(LEADER, Accept(G, OLD, Slot(1), Slot(0)), REJECTED)
     assert host.records == []
     assert not [message for message in host.sent if isinstance(message, Accepted)]
     replica.on_accept(OTHER, Accept(G, NEW, Slot(1), Slot(0)), CHOSEN)
-    assert [record.slot for record in host.records] == [1], "the same value may have a vote"
+    assert [record.slot for record in host.records] == [1], "a vote for the chosen value is allowed"
 
 
 def test_a_leader_that_learns_another_value_than_it_proposed_leads_no_more(replica: Replica, host: Host) -> None:
-    """Its commit index would make followers choose what they had voted for in its ballot."""
+    """Its commit index would make followers choose the values that they accepted in its ballot."""
     replica.on_handover(LEADER, Handover(G, Ballot(0)))
     ballot = replica.acceptor.promised
     replica.durable(host.records.pop())
@@ -143,7 +143,7 @@ def test_a_leader_that_learns_another_value_than_it_proposed_leads_no_more(repli
 
 
 def test_a_leader_is_believed_in_the_ballot_in_which_it_lives(replica: Replica, host: Host) -> None:
-    """Forwards named the higher ballot of a leader that was gone; the living one refused them for ever."""
+    """Regression: forwards named the higher ballot of a dead leader, and the live leader refused them forever."""
     replica.on_heartbeat_entry(OTHER, NEW, Slot(0), lives=True)
     assert (replica.leader, replica.ballot) == (OTHER, NEW)
     replica.prepare_fresh_ballot()
@@ -155,7 +155,7 @@ def test_a_leader_is_believed_in_the_ballot_in_which_it_lives(replica: Replica, 
 
 @pytest.mark.parametrize("lives", [True, False])
 def test_a_leader_that_hears_of_a_higher_ballot_leads_no_more(replica: Replica, host: Host, lives: bool) -> None:
-    """Who follows a higher ballot would refuse its Accepts; without writes nobody would have told it so."""
+    """Followers of the higher ballot would refuse its Accepts, but without writes it would never find out."""
     replica.on_handover(LEADER, Handover(G, Ballot(0)))
     replica.durable(host.records.pop())
     replica.on_promise(LEADER, Promise(G, replica.acceptor.promised, Slot(0), ()), memoryview(b""))
@@ -163,13 +163,13 @@ def test_a_leader_that_hears_of_a_higher_ballot_leads_no_more(replica: Replica, 
     higher = make_ballot(9, OTHER)
     replica.on_heartbeat_entry(LEADER, higher, Slot(0), lives=lives)
     assert replica.tenure is None
-    assert (replica.takeover.at is None) == lives, "it prepares anew unless that leader lives"
+    assert (replica.takeover.at is None) == lives, "it prepares again unless that leader is alive"
     if lives:
         assert (replica.leader, replica.view.relay) == (OTHER, LEADER)
 
 
 def test_a_leader_that_learns_what_it_proposed_goes_on_with_the_slots_behind(replica: Replica, host: Host) -> None:
-    """They may have their majority already: nobody would tell of them again."""
+    """Later slots may already have a majority, and no further message would trigger their commit."""
     replica.on_handover(LEADER, Handover(G, Ballot(0)))
     ballot = replica.acceptor.promised
     replica.durable(host.records.pop())
@@ -224,7 +224,7 @@ def test_somebody_is_trusted_to_lead_however_far_the_clocks_are_apart(offsets_ms
 
 
 class LoneNode:
-    """What an identity sees of its node while the log is read."""
+    """A stub of the node as an Identity sees it during log recovery."""
 
     options = NodeOptions(ME, bytes(16), bytes(16), 1, (ME, LEADER, OTHER), groups=1)
     local_groups = SimpleNamespace(here=(), absent=set())
@@ -251,7 +251,7 @@ def test_the_last_record_about_itself_tells_a_node_whether_it_is_in_doubt() -> N
 
 
 def test_a_node_that_asks_again_tells_what_its_disk_held_at_the_start() -> None:
-    """What it is told of meanwhile makes its log longer: an old disk would look as if it had forgotten nothing."""
+    """Values learned since the start extend its log, which would make an old disk look up to date."""
     node = LoneNode()
     sent: list[Recall] = []
     node.network = SimpleNamespace(send=lambda _peer, message: sent.append(message))  # type: ignore[attr-defined]
@@ -266,7 +266,7 @@ def test_a_node_that_asks_again_tells_what_its_disk_held_at_the_start() -> None:
 
 @pytest.mark.parametrize("doubtful", [(ME,), (ME, LEADER), (ME, LEADER, OTHER)])
 def test_a_leader_in_doubt_has_recovered_by_its_own_ballot(doubtful: tuple[NodeId, ...]) -> None:
-    """Also when the others were a majority without it: they follow it, so nobody can tell it of another ballot."""
+    """This also holds if the others formed a majority without it: they follow it, so there is no other ballot."""
     members, nonce, epoch = Members((ME, LEADER, OTHER)), 77, Slot(5)
     candidate = Candidate(make_ballot(3, ME), epoch, members, forced=False, now=0.0)
     candidate.own_promise(ME, Slot(4), {}, lossy=nonce)
@@ -306,7 +306,7 @@ BEGUN, REPEATED, ENDED, HOLE, NAMED = "begun", "repeated", "ended", "hole", "nam
         ([HOLE, BEGUN, ENDED], False),
         ([HOLE, BEGUN, REPEATED, ENDED], False),
         ([HOLE, BEGUN, HOLE, ENDED], True),
-        ([HOLE, BEGUN, HOLE, REPEATED, ENDED], True),  # told again at the start of a segment
+        ([HOLE, BEGUN, HOLE, REPEATED, ENDED], True),  # repeated at the start of a segment
         ([HOLE, BEGUN, HOLE, BEGUN, ENDED], False),
         ([HOLE, BEGUN, ENDED, HOLE], True),
         ([HOLE, ENDED], True),
@@ -315,7 +315,7 @@ BEGUN, REPEATED, ENDED, HOLE, NAMED = "begun", "repeated", "ended", "hole", "nam
     ],
 )
 def test_a_recovery_makes_up_for_holes_before_its_beginning(log: list[str], doubted: bool) -> None:
-    """A group votes as soon as it has recovered: its votes lay in a hole before the end of the whole recovery."""
+    """A group votes as soon as it has recovered, so a hole before the end of the whole recovery can hide votes."""
     identity = identity_of(LoneNode())
     for what in log:
         if what is HOLE:
@@ -328,7 +328,7 @@ def test_a_recovery_makes_up_for_holes_before_its_beginning(log: list[str], doub
 
 
 class MemoryNode(LoneNode):
-    """One group of either kind; the computer has lost its power, and named that."""
+    """A stub node with one durable group and one memory group, after a power loss named "the loss"."""
 
     options = replace(LoneNode.options, memory_groups=1, memory_lost="the loss")
 
@@ -366,7 +366,7 @@ class _Member:
 def test_a_lazy_hole_puts_memory_groups_in_doubt_until_they_have_recovered(
     log: list[str], doubted: bool, settled: bool, lazy: bool
 ) -> None:
-    """They alone; and a power loss, which the log does not tell, is settled only by a recovery of its own name."""
+    """Only memory groups are affected. A power loss is not in the log, so only a recovery that names it resolves it."""
     identity = identity_of(MemoryNode())
     for what in log:
         if what is HOLE:
@@ -382,7 +382,7 @@ def test_a_lazy_hole_puts_memory_groups_in_doubt_until_they_have_recovered(
 
 
 def test_a_node_that_restarted_still_objects_to_an_old_disk_of_a_peer() -> None:
-    """Twice the same old disk came back: the peer that knew better had restarted meanwhile."""
+    """Regression: the same old disk came back twice, and the peer that could detect it had restarted in between."""
     appended: list[LogRecord] = []
     answers: list[Remembered] = []
 
@@ -417,13 +417,16 @@ def test_a_node_that_restarted_still_objects_to_an_old_disk_of_a_peer() -> None:
     assert asked(first, 100)
     first.peer_disks.on_heartbeat(LEADER, 5_000)
     first.peer_disks.on_heartbeat(LEADER, 6_000)
-    assert len(appended) == 2, "its identity, and one mark a second"
+    assert len(appended) == 2, "the peer's identity, and one mark per second"
     assert not asked(life(), 4_000)
-    assert asked(life(), 5_500), "younger than the mark: nobody can tell"
+    assert asked(life(), 5_500), "newer than the mark, so it cannot be detected"
 
 
 def test_a_process_that_was_stopped_writes_what_waited_when_it_goes_on() -> None:
-    """Its disk finished meanwhile; the simulator waited for another append, which a full window never made."""
+    """Regression: the disk finished during the pause, and the simulator waited for an append that never came.
+
+    The window was full, so the node had nothing more to append.
+    """
     world = World(1)
     cluster = Cluster(world, ClusterOptions(nodes=1))
     cluster.start(ME)
@@ -446,7 +449,7 @@ def test_a_process_that_was_stopped_writes_what_waited_when_it_goes_on() -> None
 
 
 def lone_node(boot: int, chance: int = 1) -> Node:
-    """A node that nobody hears."""
+    """Return a node with stub ports, whose messages go nowhere."""
     world = World(chance)
     options = NodeOptions(node=ME, cluster=bytes(16), incarnation=bytes(16), boot=boot, members=(ME, LEADER), groups=1)
     ports = LoneNode()
@@ -454,12 +457,12 @@ def lone_node(boot: int, chance: int = 1) -> Node:
 
 
 def of_earlier_life(boot: int) -> bytes:
-    """A value with a command of this node."""
+    """Return a value that contains a command from the given boot of this node."""
     return encode_value(1, [encode_command(CommandKind.BARRIER, make_origin(ME, boot), 1, 1, b"")])
 
 
 def test_two_lives_that_go_on_above_the_same_one_do_not_take_the_same_number() -> None:
-    """The second of two wiped disks issued command ids of the first, and a delete was answered without being done."""
+    """Regression: a second wiped disk reused command IDs of the first, so a delete was confirmed but not executed."""
     lives = [lone_node(100, chance) for chance in (1, 2)]
     for node in lives:
         node.start()
@@ -484,7 +487,10 @@ def test_a_boot_number_is_above_the_last_one_and_above_those_of_a_lost_disk() ->
 
 
 def test_two_starts_from_the_same_disk_with_the_clock_behind_do_not_take_the_same_number() -> None:
-    """The second answered a batch with the place of another, which the first had stored: it was told stored, lost."""
+    """Regression: the second start acknowledged a batch with the offset of one that the first start had stored.
+
+    The acknowledged batch was lost.
+    """
     world = World(1)
     cluster = Cluster(world, ClusterOptions(nodes=1))
     computer = cluster.computers[ME]
@@ -505,9 +511,10 @@ def test_two_starts_from_the_same_disk_with_the_clock_behind_do_not_take_the_sam
 
 @pytest.mark.parametrize("deaf", [True, False])
 def test_a_leader_that_is_half_cut_off_is_succeeded(deaf: bool) -> None:
-    """It hears nobody, and its heartbeats still arrive, telling how long ago it had a majority; or the other way round.
+    """The leader is partitioned in one direction.
 
-    Nobody waits for the end of the partition: another node leads after 400 ms and the pause of idle nodes.
+    Either it receives nothing while its heartbeats still report the age of its last majority, or the reverse. Another
+    node takes over after 400 ms plus the delay of idle nodes, without waiting for the partition to heal.
     """
     world = World(1)
     cluster = Cluster(world, ClusterOptions(nodes=3, groups=1))
@@ -528,8 +535,11 @@ def test_a_leader_that_is_half_cut_off_is_succeeded(deaf: bool) -> None:
 
 @pytest.mark.parametrize("kind", [RecordKind.STORE, RecordKind.LEARNED])
 def test_a_place_that_only_the_log_tells_is_told_by_the_next_snapshot(kind: RecordKind) -> None:
-    """A group at rest: its node was started anew, found there where values had been moved to, and kept the snapshot
-    with their old places for a scan that began behind those records."""
+    """Regression: an idle group kept a snapshot with outdated value positions.
+
+    After a restart, the node found the new positions of moved values in the log. It then reused the old snapshot for a
+    scan that began after those records.
+    """
     node = lone_node(boot=1)
     node.values.space.segment_bytes = 64 * 1024
     node.values.begin_from(GroupId(0), Slot(9), [])
@@ -541,4 +551,4 @@ def test_a_place_that_only_the_log_tells_is_told_by_the_next_snapshot(kind: Reco
     assert not node.snapshots._moved[0]
     node.recover(record)
     assert node.groups[0].slots.position(Slot(3)) == 70_000
-    assert node.snapshots._moved[0], "the next one is written anew"
+    assert node.snapshots._moved[0], "the next snapshot is rewritten"

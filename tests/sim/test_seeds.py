@@ -1,4 +1,4 @@
-"""Whole clusters in virtual time: short runs, what they must have met, and the seeds that once failed."""
+"""Simulations of whole clusters: short runs, their required coverage, and the seeds that once failed."""
 
 import json
 import os
@@ -23,11 +23,11 @@ FAILED_ONCE = [
     line.split()[0]
     for line in (Path(__file__).parent / "seeds.txt").read_text().splitlines()
     if line and not line.startswith("#")
-][0 if CAMPAIGN else -2 :]  # the newest: a change of the code gives the others another meaning
+][0 if CAMPAIGN else -2 :]  # only the newest, since code changes alter what older seeds exercise
 
 
 def run(first: int, count: int, options: Options | None = None) -> Counter[str]:
-    """All seeds hold; what they covered together."""
+    """Assert that all seeds pass, and return their combined coverage."""
     coverage: Counter[str] = Counter()
     for result in run_suite(first, count, options=options):
         assert result.ok, explain(result)
@@ -42,8 +42,10 @@ def run(first: int, count: int, options: Options | None = None) -> Counter[str]:
 
 
 def run_until_met(counters: Collection[str], first: int, least: int, most: int, options: Options) -> None:
-    """All seeds hold, ``least`` of them or as many as it takes to meet everything that is counted here. A short one
-    has to do where this is no campaign."""
+    """Run at least ``least`` seeds, and up to ``most``, until all ``counters`` are covered. Every seed must pass.
+
+    Outside a campaign, run only one short seed.
+    """
     if not CAMPAIGN:
         run(first, 1, replace(options, short=True))
         return
@@ -55,7 +57,7 @@ def run_until_met(counters: Collection[str], first: int, least: int, most: int, 
     assert not [name for name in counters if not coverage[name]]
 
 
-# What 20 seeds must have met, or they prove less than it seems …
+# Events that 20 seeds must cover for their result to be meaningful.
 COVERED = (
     "takeovers",
     "reproposals",
@@ -69,7 +71,7 @@ COVERED = (
     "compaction_commands",
     "levels_noted",
 )
-# … and all of them together, besides what is sought below.
+# Events that all seeds together must cover, in addition to those in SOUGHT.
 RARE_FAULTS = {"mumble", "clock-jump", "header-flip", "old-disk", "outvote"}
 COVERED_BY_ALL = (
     *COVERED,
@@ -110,7 +112,7 @@ COVERED_BY_ALL = (
 
 @pytest.fixture
 def suite(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A folder that all processes of this run of the tests share."""
+    """Return a folder that all processes of this test run share."""
     base = tmp_path_factory.getbasetemp()
     folder = (base.parent if "PYTEST_XDIST_WORKER" in os.environ else base) / "sim-coverage"
     folder.mkdir(exist_ok=True)
@@ -119,7 +121,7 @@ def suite(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.mark.parametrize("first", range(1, SEEDS + 1, CHUNK))
 def test_seeds(first: int, suite: Path) -> None:
-    """The last of these to end looks at what all of them have covered."""
+    """The last chunk to finish checks the combined coverage of all chunks."""
     coverage = run(first, CHUNK, Options(short=True))
     assert not [name for name in COVERED if not coverage[name]]
     if not CAMPAIGN:
@@ -133,8 +135,8 @@ def test_seeds(first: int, suite: Path) -> None:
         assert not [name for name in COVERED_BY_ALL if not total[name]]
 
 
-FIRST_SOUGHT = 317  # it and the next three look for cold damage, as one seed in three does
-# What the seeds seldom meet by themselves: options under which it happens, and how it is counted.
+FIRST_SOUGHT = 317  # this seed and the next three check for cold damage, as one seed in three does
+# Events that random seeds rarely cover: the options that provoke each, and the counters that show it.
 SOUGHT = {
     "gaps are filled with no-ops": (Options(rough=True, faults=("mumble",)), ("fault mumble", "noop_fills")),
     "torn tails are cut": (Options(faults=("power", "power-all")), ("torn_writes", "tail_cuts")),
@@ -206,7 +208,7 @@ def recorded_options(seed: int, how: str) -> Options:
     return replace(options, backups=False, queue_features=tuple(sorted(features)))
 
 
-# What consumer groups and transactions must have met in a few seeds that have them.
+# Events that a few seeds with consumer groups and transactions must cover.
 OF_GROUPS = (
     "rebalances",
     "units_moved",

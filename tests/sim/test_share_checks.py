@@ -1,4 +1,4 @@
-"""What a simulated share group takes for a queue in two hands."""
+"""The simulator's check that a share group never leases a queue to two members at once."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from corgi.state.settled import TRIES_MAX
 
 @pytest.fixture
 def group() -> Any:
-    """Without members; ``found`` are the violations."""
+    """Return a share group without members. Its ``found`` attribute collects the violations."""
     found: list[str] = []
     world = SimpleNamespace(now=10.0, stream=lambda _: None)
     cluster = SimpleNamespace(count=lambda _: None)

@@ -1,4 +1,4 @@
-"""Leaders stay where messages and disks are slow; where one dies the others agree on the next without a long duel."""
+"""Slow links and disks: leadership stays stable, and a dead leader is replaced without prolonged duelling."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from corgi.sim.world import World
 
 GROUPS = 4
 EVERY_S = 0.03
-START_S = RETURN_AFTER_S + 3.0  # then groups are led by those who are preferred
+START_S = RETURN_AFTER_S + 3.0  # by then each group has its preferred leader
 
 
 class Busy:
@@ -48,7 +48,7 @@ class Busy:
         self.outcomes[getattr(outcome, "error", -1)] += 1
 
     def counted(self, name: str) -> float:
-        """Of all nodes that live."""
+        """Return the sum of a counter over all running nodes."""
         processes = [self.cluster.process_of(node) for node in self.cluster.members]
         return sum(process.node.counters.get(name, 0) for process in processes if process is not None)
 

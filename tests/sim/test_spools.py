@@ -1,4 +1,4 @@
-"""Stories of spools, told with the SDK in a simulated cluster of three."""
+"""Spool scenarios, driven through the SDK in a simulated cluster of three nodes."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from corgi.wire.spool_messages import Spool, SpoolReply
 
 
 class Story:
-    """The topic "t" holds the message 0."""
+    """A cluster and a client. The topic "t" initially holds message 0."""
 
     def __init__(self) -> None:
         self.world = World(1)
@@ -63,7 +63,7 @@ class Story:
         return task.result()
 
     def publish(self, number: int) -> NodeId:
-        """On which node it was spooled."""
+        """Publish a message and return the node that spooled it, or 0 if it was not spooled."""
         return NodeId(self.do(self.publisher.publish("t", b"%d" % number, timestamp=1)).spooled_on)
 
     def node(self, number: NodeId) -> Node:
@@ -72,14 +72,14 @@ class Story:
         return process.node
 
     def cut(self, only: int = 0) -> None:
-        """No node hears another; or ``only`` this one is alone."""
+        """Isolate all nodes from each other, or just the node ``only``."""
         self.cluster.network.unblock_all()
         for pair in permutations(self.cluster.members, 2):
             if only in (0, *pair):
                 self.cluster.network.block(*pair, reset=True)
 
     def end(self) -> list[int]:
-        """Heal, and read the topic when all is drained."""
+        """Heal the cluster, wait until all spools are drained, and return the topic's messages."""
 
         async def read() -> list[int]:
             found = replay(self.machine.shell, self.topics, "t", "earliest", "latest", None, committed=True)
@@ -113,7 +113,7 @@ def test_a_publisher_keeps_its_order_through_an_outage_and_then_spools_no_more(s
 
 
 def test_a_batch_whose_answer_is_lost_goes_on_elsewhere_and_is_stored_once(story: Story) -> None:
-    (first,) = {story.publish(-1), story.publish(1)}  # of the first one other nodes may have had a Produce
+    (first,) = {story.publish(-1), story.publish(1)}  # the first message may also have been sent to other nodes
     spool = story.cluster.computers[first].disk.spool
     before = dict(spool)
     with story.machine.loop.running():

@@ -1,4 +1,4 @@
-"""Those who check a run change nothing in it and draw no chance: a run is the same without them."""
+"""The checkers have no side effects and use no randomness: a run is identical without them."""
 
 import ast
 import inspect

@@ -1,4 +1,4 @@
-"""What is kept of a log and what is let go, on whole simulated nodes: segments are freed, laggards catch up."""
+"""Log storage on simulated nodes: retention, freeing of segments, and catch-up of lagging nodes."""
 
 from __future__ import annotations
 
@@ -23,13 +23,13 @@ from corgi.wire.messages import CreateTopic
 
 
 def test_one_busy_and_seven_idle_groups() -> None:
-    """Idle groups pin no segment, and forget neither promise nor vote: the checks look after each restart."""
+    """Idle groups pin no segment and lose no promise or vote. The checkers verify this after each restart."""
     scene = Scene()
     scene.write(1, 300, trim=True)
     scene.run(1.0)
     for node in scene.cluster.members:
         disk = scene.cluster.computers[node].disk
-        assert min(disk.segments) > 3, "the first segments are gone, what lived in them was moved"
+        assert min(disk.segments) > 3, "the first segments were freed after their live values were moved"
         assert len(disk.segments) <= 8
         assert len(disk.snapshots) == GROUPS
     assert scene.cluster.coverage["snapshots"] == 0, "counted when a process ends"
@@ -65,7 +65,7 @@ def test_a_node_that_was_away_catches_up_by_snapshot() -> None:
 
 
 def test_what_was_fetched_is_found_again() -> None:
-    """Also when the snapshot of an idle group is only named anew: the places of fetched values must outlast it."""
+    """The positions of fetched values must also survive when an idle group's snapshot is only renamed."""
     scene = Scene()
     scene.cluster.kill(NodeId(3))
     scene.write(1, 300, trim=True)
@@ -87,8 +87,10 @@ def test_what_was_fetched_is_found_again() -> None:
 
 
 def test_what_replaces_a_lost_segment_is_found_again() -> None:
-    """The snapshot still tells the old places; only the log tells where the fetched values lie. They were asked for
-    again after each restart, and were gone when the peers had lost theirs meanwhile."""
+    """The snapshot still has the old positions, and only the log records where the fetched values are.
+
+    Regression: the values were fetched again after each restart, and were lost if the peers had lost their copies.
+    """
     scene = Scene()
     scene.write(1, 200, trim=False)
     node = scene.cluster.process_of(NodeId(3)).node
@@ -123,7 +125,7 @@ def test_a_node_that_dies_before_its_values_have_come_goes_on_fetching() -> None
     scene.cluster.kill(NodeId(3))
     scene.run(0.2)
     scene.cluster.start(NodeId(3))
-    assert scene.log(3).count > 0, "the snapshot was durable before it counted"
+    assert scene.log(3).count > 0, "the snapshot was durable before it took effect"
     scene.until(lambda: scene.equal() and not scene.missing(3))
     assert scene.stored(3) == scene.stored(1)
 
@@ -139,7 +141,7 @@ def test_a_wiped_node_gets_the_state_and_the_values() -> None:
 
 
 def test_who_lags_far_takes_a_snapshot_instead_of_the_values() -> None:
-    """All of them could be told: a node that lags that far would learn and apply each of them before it votes."""
+    """Peers still have all values, but the node would have to learn and apply each one before it could vote."""
     scene = Scene(far_slots=50)
     scene.write(1, 200, trim=False)
     scene.cluster.kill(NodeId(2))
@@ -155,7 +157,7 @@ def test_who_lags_far_takes_a_snapshot_instead_of_the_values() -> None:
 
 
 class _Parts:
-    """The parts of snapshots that node 2 gets come as ``come`` has them, and what it asks for is counted."""
+    """Routes the snapshot parts for node 2 through ``come``, and counts its requests."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch, come: Callable[[int, Callable[[], None]], None]) -> None:
         self.asked: Counter[int] = Counter()
@@ -194,11 +196,11 @@ def test_parts_of_a_snapshot_may_be_lost_and_doubled(monkeypatch: pytest.MonkeyP
     scene.until(scene.equal, limit=60.0)
     assert scene.cluster.process_of(NodeId(2)).node.counters["snapshot_installs"] == 1
     assert parts.asked.total() == parts.came
-    assert parts.asked.total() <= len(parts.asked) + parts.came / 5 + 1, "only what was lost is asked for again"
+    assert parts.asked.total() <= len(parts.asked) + parts.came / 5 + 1, "only lost parts are requested again"
 
 
 def test_parts_that_come_slowly_are_not_asked_for_again_and_again(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A part takes longer than it is waited for, and each one that is asked for again comes behind the others."""
+    """Each part takes longer than the request timeout, and a repeated part queues up after the others."""
     scene = Scene(far_slots=50)
     free_at = 0.0
 
@@ -233,7 +235,7 @@ def test_who_cannot_have_a_snapshot_learns_the_values(monkeypatch: pytest.Monkey
 
 
 def test_retention_bounds_the_disk() -> None:
-    """By size: what is kept is what was asked for, and the disk holds little more."""
+    """Retention by size keeps the requested amount, and the disk holds little more."""
     scene = Scene(config={"retention_bytes": str(40 * 2048)})
     scene.write(1, 400, trim=False)
     scene.run(2.0)
@@ -262,7 +264,7 @@ def test_an_emptied_log_keeps_no_dead_segment(batches: int) -> None:
 
 
 def test_retention_by_age_empties_a_quiet_partition() -> None:
-    """Nobody writes any more; the leader's clock is what moves log time."""
+    """Without writes, the leader's clock advances log time."""
     scene = Scene(config={"retention_ms": "4000"})
     scene.write(1, 20, trim=False)
     assert scene.log(1).count == 20
@@ -274,7 +276,7 @@ def test_retention_by_age_empties_a_quiet_partition() -> None:
 
 
 def test_what_lives_in_sparse_segments_is_moved_and_found_again() -> None:
-    """A few lasting batches among many brief ones: the segments go, the batches stay, over restarts and installs."""
+    """A few long-lived batches among many short-lived ones outlast freed segments, restarts and snapshot installs."""
     scene = Scene(config={"retention_bytes": str(20 * 2048)})
     done: list[object] = []
     services = scene.cluster.process_of(NodeId(1)).node.services
@@ -307,7 +309,7 @@ def test_what_lives_in_sparse_segments_is_moved_and_found_again() -> None:
 
 
 def dead_below_the_snapshot(scene: Scene, node: int) -> dict[Slot, Position]:
-    """Slots of the busy group that no index names, that a snapshot covers and that still lie in the node's log."""
+    """Return the busy group's unreferenced slots that a snapshot covers and that are still in the node's log."""
     held = scene.cluster.process_of(NodeId(node)).node
     slots = held.groups[BUSY].slots
     return {
@@ -318,8 +320,10 @@ def dead_below_the_snapshot(scene: Scene, node: int) -> dict[Slot, Position]:
 
 
 def test_damage_of_what_nobody_wants_is_missed_by_nobody_and_stops_nobody() -> None:
-    """A damaged value that had died below the snapshot was asked for, told as lost and missed for ever. Not asked for,
-    it must not seem to be there either: a node that lags waits for it, or for a snapshot."""
+    """Regression: a damaged, unreferenced value below the snapshot was requested and reported as lost forever.
+
+    It must not be requested, but must not appear to be present either: a lagging node waits for it or for a snapshot.
+    """
     scene = Scene()
     scene.write(1, 30, trim=True)
     prefix = scene.cluster.process_of(NodeId(3)).node.groups[BUSY].replica.prefix
@@ -348,8 +352,10 @@ def test_damage_of_what_nobody_wants_is_missed_by_nobody_and_stops_nobody() -> N
 
 @pytest.mark.parametrize("restarted", [False, True])
 def test_a_vote_that_a_snapshot_overtakes_still_heals_a_peer(restarted: bool) -> None:
-    """Two nodes hold a value, one as a vote. That one gets the state by a snapshot, and before the values have followed
-    the other's copy is damaged."""
+    """Two nodes hold a value, one of them only as a vote.
+
+    That node installs a snapshot, and the other node's copy is damaged before the values have been backfilled.
+    """
     scene = Scene()
     one = scene.cluster.process_of(NodeId(1)).node
     scene.cluster.kill(NodeId(3))

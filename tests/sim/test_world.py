@@ -1,4 +1,4 @@
-"""Virtual time, clocks, links and disks of the simulator do what they say: the ground that every run stands on."""
+"""The foundations of the simulator: virtual time, clocks, links and disks."""
 
 from collections.abc import Callable
 from random import Random
@@ -73,7 +73,7 @@ def test_a_clock_drifts_and_its_wall_time_jumps_without_the_monotonic_time() -> 
 
 
 class Listener:
-    """A process as the network sees it."""
+    """A stub process, as the network sees it."""
 
     def __init__(self, node: NodeId, world: World) -> None:
         self.id = node
@@ -87,7 +87,7 @@ class Listener:
         self.facts.append((name, arguments))
 
     def heard(self) -> list[int]:
-        """Slots of the messages that arrived, in order."""
+        """Return the slots of the received messages, in order."""
         return [arguments[1].slot for name, arguments in self.facts if name == "peer_message"]
 
     def told(self) -> list[str]:
@@ -191,7 +191,7 @@ def test_one_direction_of_a_link_can_be_in_trouble(trouble: Trouble, holds: Call
     links.b.facts.clear()
     links.send(*range(200))
     links.after(1.0)
-    assert links.b.heard() == list(range(200)), "the other direction is sound"
+    assert links.b.heard() == list(range(200)), "the other direction is unaffected"
 
 
 def test_heartbeats_have_a_way_of_their_own_that_a_block_stops() -> None:
@@ -207,7 +207,7 @@ def test_heartbeats_have_a_way_of_their_own_that_a_block_stops() -> None:
 
 
 def disk_with(*writes: bytes) -> SimDisk:
-    """Writes of one sector each, none of them synced."""
+    """Return a disk with unsynced writes of one sector each."""
     disk = SimDisk(Random(3), LogIdentity(bytes(16), A), 64 * 1024)
     disk.prepare(1)
     for number, data in enumerate(writes):
@@ -242,7 +242,7 @@ def content(disk: SimDisk, at: int, length: int = SECTOR) -> bytes:
 
 
 def after_a_failed_sync(seed: int) -> SimDisk:
-    """A sector was written, and its sync failed."""
+    """Return a disk on which a sector was written and its sync failed."""
     disk = disk_with()
     disk.chance = Random(seed)
     disk.write(1, 8192, b"x" * SECTOR)
@@ -253,7 +253,7 @@ def after_a_failed_sync(seed: int) -> SimDisk:
 def test_what_a_failed_sync_left_can_often_be_read_and_no_later_sync_makes_it_durable() -> None:
     lost = 0
     readable = [seed for seed in range(60) if content(after_a_failed_sync(seed), 8192) == b"x" * SECTOR]
-    assert 30 < len(readable) < 60, "some of it is read back as it was before"
+    assert 30 < len(readable) < 60, "some disks return the old content"
     for seed in readable:
         disk = after_a_failed_sync(seed)
         disk.write(1, 16384, b"y" * SECTOR)
@@ -282,7 +282,7 @@ def test_what_is_written_again_in_part_is_durable_in_that_part() -> None:
 
 
 def test_a_disk_knows_whether_a_power_loss_would_take_something_that_can_be_read() -> None:
-    """Damage is done only where something lies behind it that stays."""
+    """Damage is injected only where durable data follows it."""
     disk = disk_with(b"x" * SECTOR)
     assert disk.undoable
     disk.sync()
@@ -302,7 +302,7 @@ def test_an_image_holds_what_a_power_loss_leaves_at_the_least() -> None:
 
 @pytest.mark.parametrize("spoiled", [False, True])
 def test_a_hole_that_puts_all_groups_in_doubt_is_excused_by_damage_alone(spoiled: bool) -> None:
-    """A power loss makes lazy ones at most: those of a disk that was never damaged break a rule."""
+    """A power loss can cause only lazy holes. Any other hole on an undamaged disk is a violation."""
     world = World(1)
     cluster = Cluster(world, ClusterOptions(nodes=1))
     node = cluster.members[0]
