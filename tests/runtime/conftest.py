@@ -1,4 +1,4 @@
-"""The tests of sockets run on both event loops: uvloop's, the server's, and asyncio's, where the SDK may live."""
+"""Runs the socket tests on both event loops: uvloop, which the server uses, and asyncio, which the SDK may use."""
 
 import asyncio
 from collections.abc import Callable, Mapping

@@ -1,5 +1,8 @@
-"""What the tests of the log on real files share: a log with its releases collected, syncers in the test's hand, and a
-witness that asks the kernel whether bytes are on the disk."""
+"""Helpers for tests of the log on real files.
+
+They include a log that records its releases, manually controlled syncers, and a probe that asks the kernel whether data
+has reached the disk.
+"""
 
 from __future__ import annotations
 
@@ -39,7 +42,7 @@ def states() -> list[LogRecord]:
 
 
 class World:
-    """A DiskLog and everything it told."""
+    """A DiskLog and a record of all its callbacks."""
 
     def __init__(self, folder: Path, options: DiskOptions = SMALL) -> None:
         self.folder = folder
@@ -65,7 +68,7 @@ class World:
         )
 
     def recover(self, first_segment: int = 1) -> list[int]:
-        """The slots of the accepts that are found whole; ``faulty`` and ``holes`` tell what else."""
+        """Recover the log and return the slots of intact accepts. Damage is recorded in ``faulty`` and ``holes``."""
         found = list(self.log.recover(first_segment))
         self.holes = [item for item in found if isinstance(item, Hole)]
         self.faulty = [item.slot for item in found if isinstance(item, FaultyRecord)]
@@ -79,7 +82,7 @@ class World:
         return [record.slot for record in self.released]
 
     async def until(self, condition: Callable[[], bool]) -> None:
-        """Wait for what the log tells to make ``condition`` true."""
+        """Wait until ``condition`` holds, checking it after each callback of the log."""
         async with asyncio.timeout(20):
             while not condition():
                 self._changed.clear()
@@ -114,7 +117,7 @@ class World:
 
 @contextlib.asynccontextmanager
 async def running(folder: Path, options: DiskOptions = SMALL) -> AsyncIterator[World]:
-    """A log that was recovered and started, and is closed in the end."""
+    """Yield a recovered and started log, and close it on exit."""
     world = World(folder, options)
     try:
         world.recover()
@@ -128,7 +131,7 @@ async def running(folder: Path, options: DiskOptions = SMALL) -> AsyncIterator[W
 async def in_hand(
     folder: Path, *, fill: FillOptions = NO_FILL, recovered: Sequence[int] | None = None
 ) -> AsyncIterator[tuple[World, ManualSyncer]]:
-    """A started log whose syncs end when the test says so. It ends as if its process were killed."""
+    """Yield a started log whose syncs the test completes manually. On exit it stops as if killed."""
     made: list[ManualSyncer] = []
 
     def make(loop: asyncio.AbstractEventLoop) -> ManualSyncer:
@@ -147,7 +150,7 @@ async def in_hand(
 
 
 async def eventually(condition: Callable[[], bool]) -> None:
-    """Wait for something that nobody tells."""
+    """Poll for a condition that no callback signals."""
     for _ in range(10_000):
         if condition():
             return
@@ -156,26 +159,26 @@ async def eventually(condition: Callable[[], bool]) -> None:
 
 
 async def turns(count: int = 5) -> None:
-    """Let the loop go round, so that whatever would happen by itself has happened."""
+    """Run a few event loop iterations so that pending callbacks execute."""
     for _ in range(count):
         await asyncio.sleep(0)
 
 
 class ManualSyncer:
-    """Writes at once, syncs never: the test says when a sync is done, and with which error."""
+    """A syncer that writes immediately and never syncs. The test completes each sync, optionally with an error."""
 
     name = "manual"
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self.writes: list[tuple[int, int]] = []  # offset, bytes
-        self.syncs: list[bool] = []  # whether each is to be synced
+        self.syncs: list[bool] = []  # whether each write requested a sync
         self.written: Written = None
         self._done: Done | None = None
 
     def write(
         self, fd: int, buffers: Sequence[Buffer], offset: int, done: Done, *, sync: bool = True, written: Written = None
     ) -> None:
-        assert self._done is None, "two writes are under way"
+        assert self._done is None, "two writes are in progress"
         write_fully(fd, buffers, offset)
         self.writes.append((offset, sum(map(len, buffers))))
         self.syncs.append(sync)
@@ -183,7 +186,7 @@ class ManualSyncer:
 
     def finish(self, error: OSError | None = None) -> None:
         done, self._done = self._done, None
-        assert done is not None, "nothing is under way"
+        assert done is not None, "no write is in progress"
         done(error, None)
 
     def close(self) -> None:
@@ -191,7 +194,7 @@ class ManualSyncer:
 
 
 class NoSync:
-    """What a syncer must not be: it writes, and says that it synced."""
+    """A deliberately broken syncer that reports success without syncing."""
 
     name = "none"
 
@@ -224,7 +227,7 @@ class _Pages(ctypes.Structure):
 
 
 def unwritten_pages(path: Path) -> int:
-    """Pages of the file that are in memory only, as the kernel counts them. Raises OSError where it does not."""
+    """Return the number of the file's pages that are not on disk yet. Raise OSError if the kernel cannot count them."""
     libc = ctypes.CDLL(None, use_errno=True)
     fd = os.open(path, os.O_RDONLY)
     try:
@@ -239,7 +242,7 @@ def unwritten_pages(path: Path) -> int:
 
 
 def kernel_counts_pages(folder: Path) -> bool:
-    """Whether the kernel and the file system under ``folder`` tell which pages are not on the disk."""
+    """Return whether the kernel and the file system under ``folder`` report unwritten pages."""
     probe = folder / "probe"
     try:
         probe.write_bytes(b"x" * 8192)
@@ -251,8 +254,10 @@ def kernel_counts_pages(folder: Path) -> bool:
 
 
 async def told_by_killed(folder: Path, body: str, lines: int) -> list[int]:
-    """What a child process printed, numbers, before it was killed behind so many lines. ``body`` is what it does with
-    its World of this folder, recovered and started, without end."""
+    """Run ``body`` in a child process, kill it after ``lines`` lines of output, and return the numbers that it printed.
+
+    ``body`` is an endless program that uses ``world``, a recovered and started World in ``folder``.
+    """
     head = (
         "import asyncio, sys\nfrom pathlib import Path\nsys.path.insert(0, sys.argv[2])\nfrom disk_world import World\n"
     )

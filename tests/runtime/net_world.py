@@ -1,4 +1,4 @@
-"""What the tests of sockets share: a client on plain streams, a node that only listens, a way to wait for a fact."""
+"""Helpers for socket tests: a client on plain streams, a stub node that records events, and a polling wait."""
 
 import asyncio
 from collections.abc import Callable, Sequence
@@ -28,12 +28,12 @@ def options(node: int = 1, members: Sequence[int] = (1, 2, 3), **changes: Any) -
 async def until(condition: Callable[[], object], turns_s: float = 0.001) -> None:
     """Let the loop run until the condition holds."""
     async with asyncio.timeout(PATIENCE_S):
-        while not condition():  # noqa: ASYNC110 - whatever the condition is about, nobody signals it
+        while not condition():  # noqa: ASYNC110 - no event signals an arbitrary condition
             await asyncio.sleep(turns_s)
 
 
 class Witness:
-    """Takes the facts of a listener or of links; answers requests as ``answer`` says."""
+    """Records the events of a listener or of peer links, and passes requests to ``answer``."""
 
     def __init__(self) -> None:
         self.requests: list[tuple[ClientSession, int, WireMessage, memoryview]] = []
@@ -81,7 +81,7 @@ class FakeIdentity:
 
 
 class FakeNode(Witness):
-    """Stands where ``broker.node.Node`` stands; keeps what it is told, and in which order it is called."""
+    """A stand-in for ``broker.node.Node`` that records its events and the order of its calls."""
 
     def __init__(self, node_options: NodeOptions, clock: Any, chance: Any, wal: Any, network: Any, snaps: Any) -> None:
         super().__init__()
@@ -154,7 +154,7 @@ class FakeNode(Witness):
 
 
 class Probe:
-    """A client on plain streams, so that nothing of the server's own code is at this end but the session."""
+    """A client on plain asyncio streams. It shares no code with the server except the wire session."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self.reader = reader
@@ -187,7 +187,7 @@ class Probe:
         return answer
 
     async def take(self) -> Answer:
-        """The next answer or push."""
+        """Return the next response or push."""
         async with asyncio.timeout(PATIENCE_S):
             while not self.answers:
                 if self.session.failure is not None:
@@ -203,7 +203,7 @@ class Probe:
         return self.answers.pop(0)
 
     async def rest(self) -> bytes:
-        """Everything until the node closes."""
+        """Read until the node closes the connection."""
         async with asyncio.timeout(PATIENCE_S):
             return await self.reader.read(-1)
 

@@ -1,7 +1,6 @@
-"""No acknowledgement leaves before the fdatasync that covers it has returned on two of three nodes.
+"""No acknowledgement is sent before the fdatasync that covers it has returned on two of three nodes.
 
-Three real nodes on real sockets; only the syncers are ours: they note what was synced, hold syncs back, or leave them
-out.
+The tests run three real nodes on real sockets. Only the syncers are replaced, to record, delay or skip syncs.
 """
 
 import asyncio
@@ -28,7 +27,7 @@ MARK = b"the record to be found on disks"
 
 
 class Sync:
-    """Writes, and syncs through ``fdatasync``, at once unless ``held``; keeps the bytes that a sync has covered."""
+    """A syncer that records the synced bytes. It calls ``fdatasync`` immediately unless ``held`` is set."""
 
     name = "test"
 
@@ -128,7 +127,7 @@ async def test_every_acknowledged_record_is_synced_on_two_disks_first(tmp_path: 
 
 
 async def test_the_proof_notices_a_sync_that_is_left_out(tmp_path: Path) -> None:
-    """The same count on a cluster whose fdatasync does nothing and fails to vouch: nothing counts as durable."""
+    """Control test: if fdatasync does nothing and confirms nothing, no record counts as durable."""
     syncers: dict[int, Sync] = {}
     synced: list[int] = []
 

@@ -1,4 +1,4 @@
-"""Three real nodes: one that lost its disk gets the state from a peer's snapshot over real links, then the values."""
+"""Catch-up on three real nodes: a node that lost its disk installs a peer's snapshot, then backfills the values."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ async def test_a_lost_disk_is_made_good_by_snapshot_and_backfill(tmp_path: Path)
                 await mq.publish("brief", b"%06d" % number + b"x" * 8000)
                 number += 1
         await nodes.stop(3, 2, 1)
-        await nodes.start(1, 2)  # what they had in memory is gone
+        await nodes.start(1, 2)  # drops their in-memory values
         shutil.rmtree(nodes.path / "3")
         folder = Folder.rejoin(nodes.path / "3", CLUSTER, NodeId(3), 1, segment_bytes=SEGMENT_BYTES)
         nodes._assemble(3, folder)

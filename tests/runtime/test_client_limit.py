@@ -1,4 +1,4 @@
-"""What clients use up is not the node's: files for its log and its peers stay free; who finds no place is told why."""
+"""The client limit: file descriptors stay reserved for the log and peers, and rejected clients get a clear error."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def few(limit: int) -> ClientLimit:
 
 @contextlib.contextmanager
 def no_files_left() -> Iterator[None]:
-    """The process may open no file more."""
+    """Prevent the process from opening any more files."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     lowest = os.open("/", os.O_RDONLY)
     os.close(lowest)
@@ -65,10 +65,10 @@ def no_files_left() -> Iterator[None]:
 def test_places_are_what_the_files_allow() -> None:
     opened = len(os.listdir("/proc/self/fd"))
     assert 700 <= ClientLimit(files=1024 + opened).limit <= 768 + 1
-    assert ClientLimit(files=200 + opened).limit == 50, "also where there are few, some are kept"
+    assert ClientLimit(files=200 + opened).limit == 50, "a low file limit still admits some clients"
     client_limit = ClientLimit(files=1024 + opened)
     before, client_limit.peers = client_limit.limit, range(132)
-    assert client_limit.limit == before - 200, "the links of a large cluster come first"
+    assert client_limit.limit == before - 200, "peer links take priority in a large cluster"
 
 
 def test_the_oldest_newcomer_goes_when_there_are_many() -> None:
@@ -136,12 +136,12 @@ async def test_a_kafka_client_too_many_is_told_why() -> None:
         reader, writer = await asyncio.open_connection(host, int(port))
         writer.write(struct.pack(">ihhih", 10, 18, 0, 7, -1))  # ApiVersions
         answer = await reader.read()
-        assert struct.unpack_from(">iih", answer)[1:] == (7, 89), "THROTTLING_QUOTA_EXCEEDED, then the end"
+        assert struct.unpack_from(">iih", answer)[1:] == (7, 89), "THROTTLING_QUOTA_EXCEEDED, then EOF"
         writer.close()
 
 
 async def test_a_log_goes_on_when_files_are_there_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The next segment is there, but cannot be opened. A node used to end there and to say that its disk was broken."""
+    """The next segment exists but cannot be opened. Regression: the node exited and reported a failed disk."""
     refused: list[str] = []
     really = os.open
 
@@ -155,7 +155,7 @@ async def test_a_log_goes_on_when_files_are_there_again(tmp_path: Path, monkeypa
     async with running(tmp_path) as world:
         world.append(1)
         await world.until_released(1)
-        await until(lambda: world.log.statistics().segments_made == 2)  # the next one is there
+        await until(lambda: world.log.statistics().segments_made == 2)  # the next segment exists
         monkeypatch.setattr(os, "open", opened)
         with no_files_left():
             world.append(*range(2, 20), size=SEGMENT_BYTES // 10)

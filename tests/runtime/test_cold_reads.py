@@ -1,6 +1,6 @@
-"""Cold reads: on the loop where the system has the bytes in memory, by threads everywhere else.
+"""Cold reads: served on the event loop if the data is in the page cache, and by threads otherwise.
 
-Whether this machine's file system can tell what is in memory does not matter: the tests answer in its place.
+The tests mock the page cache, so they do not depend on this machine's file system.
 """
 
 from __future__ import annotations
@@ -25,11 +25,11 @@ SEGMENT_BYTES = 64 * 1024
 CONTENT = os.urandom(SEGMENT_BYTES)
 AT = Position(SEGMENT_BYTES)  # where segment 1 begins
 
-Answer = Callable[[int], int]  # from how many bytes are asked for to how many are in memory
+Answer = Callable[[int], int]  # maps the bytes requested to the bytes cached
 
 
 class Memory:
-    """What the system answers about its memory; ``asked`` are the offsets."""
+    """A mock of the page cache. ``asked`` records the requested offsets."""
 
     def __init__(self) -> None:
         self.answer: Answer = lambda length: length
@@ -58,7 +58,7 @@ def memory(monkeypatch: pytest.MonkeyPatch) -> Memory:
 
 @pytest.fixture
 async def reads(tmp_path: Path, memory: Memory) -> AsyncIterator[Reads]:
-    """Of a log of two segments with the same content."""
+    """Yield a reader for a log of two segments with the same content."""
     for number in (1, 2):
         segment_path(tmp_path, number).write_bytes(CONTENT)
     reads = Reads(tmp_path, SEGMENT_BYTES, asyncio.get_running_loop())
@@ -69,7 +69,7 @@ async def reads(tmp_path: Path, memory: Memory) -> AsyncIterator[Reads]:
 async def read(reads: Reads, offset: int, length: int = 10) -> bytes | CorgiError:
     answer: asyncio.Future[bytes | CorgiError] = asyncio.get_running_loop().create_future()
     reads.read(Position(AT + offset), length, answer.set_result)
-    assert not answer.done(), "never before read returns"
+    assert not answer.done(), "the callback never runs before read returns"
     return await asyncio.wait_for(answer, 20)
 
 
@@ -81,12 +81,12 @@ def failing(code: int) -> Answer:
 
 
 def open_files(folder: Path) -> list[str]:
-    """Names of the files in there that this process has open."""
+    """Return the files under ``folder`` that this process has open."""
     names = []
     for fd in os.listdir("/proc/self/fd"):
         try:
             name = os.readlink(f"/proc/self/fd/{fd}")
-        except OSError:  # that of the listing itself
+        except OSError:  # the descriptor of the directory listing itself
             continue
         if name.startswith(str(folder)):
             names.append(name)
@@ -111,7 +111,7 @@ async def test_what_is_not_all_in_memory_is_read_by_a_thread(reads: Reads, memor
     assert await read(reads, 100) == CONTENT[100:110]
     memory.answer = lambda length: length
     assert await read(reads, 200) == CONTENT[200:210]
-    assert memory.asked == [100, 200], "the next read may find its bytes there"
+    assert memory.asked == [100, 200], "the next read tries the page cache again"
 
 
 async def test_a_file_system_that_cannot_tell_is_asked_once(reads: Reads, memory: Memory, tmp_path: Path) -> None:
@@ -120,7 +120,7 @@ async def test_a_file_system_that_cannot_tell_is_asked_once(reads: Reads, memory
     for offset in (100, 200, 300):
         assert await read(reads, offset) == CONTENT[offset : offset + 10]
     assert memory.asked == [100]
-    assert len(open_files(tmp_path)) <= reads_module.THREADS, "the loop keeps none open"
+    assert len(open_files(tmp_path)) <= reads_module.THREADS, "the event loop keeps no file open"
 
 
 async def test_a_system_without_such_reads_is_never_asked(

@@ -1,4 +1,4 @@
-"""The log on real files: nothing is released before it is durable, whatever the disk does."""
+"""The log on real files: no record is released before it is durable, even when the disk fails."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ needs_io_uring = pytest.mark.skipif(not io_uring_is_there(), reason="needs a ker
 
 @pytest.fixture(params=[pytest.param(UringSyncer, marks=needs_io_uring), ThreadSyncer])
 def options(request: pytest.FixtureRequest) -> DiskOptions:
-    """Small segments, with each way of syncing in turn."""
+    """Return options with small segments, once for each kind of syncer."""
     return replace(SMALL, make_syncer=request.param)
 
 
@@ -120,7 +120,7 @@ async def test_what_a_release_appends_goes_into_the_next_write(tmp_path: Path) -
         world.append(2)
 
         def answer(records: Sequence[LogRecord]) -> None:
-            asyncio.get_running_loop().call_soon(world.append, 3)  # as a driver does at the end of its turn
+            asyncio.get_running_loop().call_soon(world.append, 3)  # as a driver does at the end of an iteration
 
         world.on_release = answer
         syncer.finish()
@@ -131,7 +131,7 @@ async def test_what_a_release_appends_goes_into_the_next_write(tmp_path: Path) -
 
 
 async def dirty_at_release(folder: Path, settings: DiskOptions) -> list[int]:
-    """For each release, the pages of the log that are not on the disk at that moment."""
+    """Return, for each release, the number of log pages that were not on disk at that moment."""
     found: list[int] = []
     async with running(folder, settings) as world:
         world.on_release = lambda records: found.append(
@@ -251,7 +251,7 @@ async def test_a_fault_in_the_states_of_the_groups_stops_the_log(
 
 
 class FullDisk:
-    """No room for a new segment until the test says so."""
+    """Makes the creation of segments fail with ENOSPC while ``full`` is set."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.full = False
@@ -392,7 +392,7 @@ async def test_many_reads_at_once_all_come_back(tmp_path: Path) -> None:
 
 
 async def test_several_values_are_read_at_once_and_come_back_in_their_order(tmp_path: Path) -> None:
-    """Over segments, in any order, near and far; what is not there spoils nothing else."""
+    """Reads may span segments, in any order and at any distance. A missing value does not affect the others."""
     async with running(tmp_path) as world:
         world.append(*range(60), size=3000)
         await world.until_released(60)
@@ -457,7 +457,7 @@ async def test_a_write_waits_for_the_zeros_that_it_would_overtake(
         await turns()
         assert len(syncer.writes) == 1
         syncer.finish()
-        world.append(2, size=8000)  # reaches into them
+        world.append(2, size=8000)  # overlaps the zeros
         await turns()
         assert len(syncer.writes) == 1
         finish.set()

@@ -1,4 +1,4 @@
-"""Starting on what a disk holds: damage is found and told, a torn tail is cut, nothing unsynced is relied upon."""
+"""Log recovery on real files: damage is reported, a torn tail is truncated, and unsynced data is not trusted."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ from corgi.runtime.segments import segment_path
 
 
 async def written(folder: Path, settings: DiskOptions = SMALL, *, size: int = 2000) -> list[LogRecord]:
-    """A closed log of 100 records over several segments."""
+    """Write and close a log of 100 records that spans several segments."""
     async with running(folder, settings) as world:
         for slot in range(100):
             world.append(slot, size=size)
@@ -48,7 +48,7 @@ async def failing_scan(folder: Path) -> CorgiError:
 
 
 async def damaged_scan(folder: Path) -> tuple[list[int], World]:
-    """The slots that are whole, and what else was found; the log goes on behind it."""
+    """Recover a damaged log and check that it accepts new writes. Return the intact slots and the World."""
     world = World(folder)
     found = world.recover()
     world.log.start()
@@ -96,7 +96,7 @@ async def test_a_repair_makes_the_segment_what_it_was(tmp_path: Path) -> None:
         error = await answer
         assert error is not None
         assert error.code == "record-damaged"
-        assert path.read_bytes() == damaged, "nothing is written but what the header names"
+        assert path.read_bytes() == damaged, "only a payload that matches the header is written"
     done: asyncio.Future[CorgiError | None] = asyncio.get_running_loop().create_future()
     world.log.repair(record.position, payload, done.set_result)
     assert await done is None
@@ -148,7 +148,7 @@ async def test_a_deleted_segment_is_a_hole(tmp_path: Path, number: int) -> None:
 
 
 async def test_a_log_goes_on_behind_the_lost_segment_that_a_restart_needs(tmp_path: Path) -> None:
-    """Nothing that a scan looks at is there any more: the segments before it are not written over."""
+    """All segments that the scan needs are missing. The earlier segments must not be overwritten."""
     records = await written(tmp_path)
     wal = tmp_path / "wal"
     last = records[-1].position // SEGMENT_BYTES
@@ -218,7 +218,7 @@ async def test_what_a_killed_process_left_in_memory_is_on_the_disk_before_it_is_
 
 
 def test_rewriting_makes_pages_dirty_that_the_kernel_thinks_are_written(tmp_path: Path) -> None:
-    """After a failed sync the kernel forgets that pages are dirty: reading them proves nothing, writing anew does."""
+    """After a failed sync the kernel marks pages as clean. Reading them proves nothing, so they must be rewritten."""
     if not kernel_counts_pages(tmp_path):
         pytest.skip("needs cachestat(2) and a file system on a disk")
     path = tmp_path / "file"
@@ -244,4 +244,4 @@ async def test_an_idle_log_states_everything_as_synced(tmp_path: Path) -> None:
         image[world.released[0].position % SEGMENT_BYTES] ^= 1
         segment_path(tmp_path / "wal", 1).write_bytes(image)
     _, scanned = await damaged_scan(tmp_path)
-    assert scanned.faulty == [1], "a closing batch lies behind it"
+    assert scanned.faulty == [1], "a closing batch follows the record"

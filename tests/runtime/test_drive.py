@@ -1,4 +1,4 @@
-"""The driver: facts in, one flush a turn, time watched, and a node that fails stops for good."""
+"""The node driver: event delivery, one flush per event loop iteration, timers, and permanent shutdown on failure."""
 
 import asyncio
 import errno
@@ -241,7 +241,7 @@ async def test_an_earlier_deadline_moves_the_timer_and_a_later_one_does_not(driv
 
 
 async def test_after_a_stall_what_had_arrived_is_read_before_the_clock_is_looked_at(driver: Driver) -> None:
-    """Else a node whose own loop stood still would suspect its peers, whose beats lie unread in its sockets."""
+    """Otherwise a node whose event loop stalled would suspect peers whose heartbeats are unread in its sockets."""
     node = fake(driver)
     probe = await Probe.connect(driver.port)
     node.calls.clear()
@@ -252,7 +252,7 @@ async def test_after_a_stall_what_had_arrived_is_read_before_the_clock_is_looked
     since = time.monotonic()
     probe.request(m.Ping())
     while time.monotonic() < since + 0.010 + 2 * LATE_S:
-        pass  # the loop stands still
+        pass  # block the event loop
     await until(lambda: "advance" in node.calls, 0)
     assert node.calls.index("lag") < node.calls.index("advance")
     assert node.calls.index("request") < node.calls.index("advance")
@@ -365,7 +365,7 @@ async def real_cluster(tmp_path: Path, count: int) -> AsyncIterator[dict[int, Dr
 
 
 async def answered(probe: Probe, message: m.WireMessage) -> Any:
-    """Ask until the answer is no retriable error: a young cluster has no leaders yet."""
+    """Repeat a request until it succeeds, since a new cluster has no leaders yet."""
     async with asyncio.timeout(20):
         while True:
             reply = (await probe.ask(message)).message
@@ -375,7 +375,7 @@ async def answered(probe: Probe, message: m.WireMessage) -> Any:
 
 
 async def known(probe: Probe, name: str) -> Any:
-    """Metadata of a node that has heard of the topic."""
+    """Wait until the node knows the topic, and return its metadata."""
     async with asyncio.timeout(20):
         while True:
             reply = cast(m.MetadataReply, (await probe.ask(m.Metadata((name,)))).message)
@@ -399,7 +399,7 @@ async def test_real_nodes_on_real_sockets_take_a_topic(tmp_path: Path, count: in
 
 
 class Noted:
-    """A folder that keeps what it was asked to note, and what is then done."""
+    """A stub data folder that records the notes written to it, and calls ``done`` for each."""
 
     def __init__(self, done: Callable[[], None] = lambda: None) -> None:
         self.calls: list[str] = []
@@ -458,7 +458,7 @@ async def test_without_memory_groups_nothing_is_noted(tmp_path: Path) -> None:
 
 
 async def test_a_sync_that_fails_in_the_start_is_noted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """What it was to repair may be lost with the power, and the next life could read it."""
+    """The data that the sync was meant to repair could be read by the next start, and then lost in a power loss."""
     first = Noted().driver(tmp_path)
     await first.start()
     first.disk.append(record(1))
@@ -483,7 +483,7 @@ async def test_a_sync_that_fails_in_the_start_is_noted(tmp_path: Path, monkeypat
 async def test_a_disk_that_failed_is_noted_when_no_link_is_left(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, noting: Callable[[], None]
 ) -> None:
-    """The note goes to the same disk, which may hang: nobody must wait for this node meanwhile."""
+    """The note is written to the same disk, which may hang. Peers must not wait for this node in the meantime."""
     link: list[str] = []
 
     def look() -> None:

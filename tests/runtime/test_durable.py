@@ -1,4 +1,4 @@
-"""What must outlive a power loss has its name synced in the folder above, also where a killed process did not do so."""
+"""Directory syncs: entries that must survive a power loss are synced, even those that a killed process left."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ NAME = SnapshotName(GroupId(0), Slot(7), 1)
 
 
 class Names:
-    """Folders in which a name was made, changed or removed since their last sync."""
+    """Tracks the directories in which an entry was created, renamed or removed since their last sync."""
 
     def __init__(self, patch: pytest.MonkeyPatch) -> None:
         self.unsynced: set[Path] = set()
@@ -68,7 +68,7 @@ def test_a_new_data_folder_lasts_with_all_that_lead_to_it(tmp_path: Path, names:
 
 
 async def test_snapshots_last_with_their_folder(tmp_path: Path, names: Names) -> None:
-    """Else a power loss takes all of them, and the log that they stand for was freed."""
+    """Otherwise a power loss removes all snapshots, after the log segments that they replace were freed."""
     files = SnapshotFiles(tmp_path / "node", asyncio.get_running_loop())
     try:
         assert files.names() == []
@@ -81,8 +81,13 @@ async def test_snapshots_last_with_their_folder(tmp_path: Path, names: Names) ->
 
 
 async def test_names_that_a_killed_process_left_are_synced_before_they_count(tmp_path: Path, names: Names) -> None:
-    """1. A segment or snapshot gets its name. 2. The process is killed before it syncs the folder. 3. The next one
-    finds the name, writes votes there or frees what it stands for. 4. The power goes."""
+    """A rename by a killed process is not durable yet.
+
+    1. A segment or snapshot gets its final name.
+    2. The process is killed before it syncs the directory.
+    3. The next process finds the file, and writes votes to it or frees the segments that it replaces.
+    4. The power fails.
+    """
     async with running(tmp_path) as world:
         world.append(1)
         await world.until_released(1)

@@ -1,4 +1,4 @@
-"""The data folder: made by an explicit act, used by one process, and never taken for another's."""
+"""The data folder: created explicitly, locked by one process, and never mistaken for that of another node."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ def test_the_boot_counter_does_not_go_back_with_the_clock(tmp_path: Path, monkey
 def test_two_copies_of_a_folder_started_with_the_clock_behind_count_differently(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """As when a disk is put back: else the later life would take the ids of commands that the other gave."""
+    """This happens when an old disk is restored. With equal boot numbers, the later start would reuse command IDs."""
     bootstrap(tmp_path / "disk").close()
     shutil.copytree(tmp_path / "disk", tmp_path / "copy")
     monkeypatch.setattr(folder_module.time, "time_ns", lambda: 0)
@@ -235,7 +235,7 @@ def test_another_boot_id_without_a_clean_end_is_a_power_loss_until_the_groups_ha
     assert lost(tmp_path, BOOT_ID) == "", "killed"
     name = lost(tmp_path, ANOTHER)
     assert name
-    assert lost(tmp_path, ANOTHER) == name, "a kill settles nothing"
+    assert lost(tmp_path, ANOTHER) == name, "a kill does not resolve the loss"
     assert lost(tmp_path, BOOT_ID) not in ("", name), "another loss"
     with Folder.open(tmp_path, NODE, kernel=BOOT_ID) as folder:
         folder.mark_memory_recovered()
@@ -263,7 +263,7 @@ def test_a_failed_sync_counts_as_a_power_loss(tmp_path: Path) -> None:
 
 
 def test_a_folder_of_a_build_without_memory_groups_has_none_and_loses_none(tmp_path: Path) -> None:
-    """And goes on to be one of such a build, which may open it again."""
+    """The folder keeps its old format, so that the older build can open it again."""
     with bootstrap(tmp_path) as folder:
         folder.mark_level(levels.FIRST)
     path = tmp_path / "node.json"
@@ -279,12 +279,12 @@ def test_a_folder_of_a_build_without_memory_groups_has_none_and_loses_none(tmp_p
 
 def test_a_folder_keeps_its_feature_level_and_older_releases_refuse_it(tmp_path: Path) -> None:
     with bootstrap(tmp_path) as folder:
-        assert folder.level == levels.NEWEST, "a new cluster has nothing to go back to"
+        assert folder.level == levels.NEWEST, "a new cluster has no release to downgrade to"
         folder.mark_level(levels.FIRST)
     with Folder.open(tmp_path, NODE) as folder:
         assert (folder.level, folder.gone) == (levels.FIRST, ())
         folder.mark_level(levels.NEWEST, [NodeId(3), NodeId(2)])
-    assert json.loads((tmp_path / "node.json").read_text())["format"] == 2, "0.1.0 knows 1"
+    assert json.loads((tmp_path / "node.json").read_text())["format"] == 2, "0.1.0 reads only format 1"
     with Folder.open(tmp_path, NODE) as folder:
         assert (folder.level, folder.gone) == (levels.NEWEST, (2, 3))
 
@@ -346,7 +346,7 @@ def test_behind_a_lost_log_a_node_begins_anew_and_in_doubt(tmp_path: Path, whole
 
 
 def test_an_interrupted_bootstrap_can_be_repeated(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """It ends behind any of its steps; no node exists before the last, and the next try makes one."""
+    """Bootstrap may be interrupted after any step. No node exists before the last step, and a retry creates one."""
     for step in ("make_segment", "_write"):
         path = tmp_path / step
         real = getattr(folder_module, step)

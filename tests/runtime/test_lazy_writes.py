@@ -1,4 +1,4 @@
-"""Lazy records on real files: told when they are written, synced a little later, never taken for durable before."""
+"""Lazy records on real files: reported when written, synced shortly after, and not treated as durable until then."""
 
 from __future__ import annotations
 
@@ -68,17 +68,17 @@ async def test_of_a_mixed_write_lazy_records_are_told_before_its_sync(tmp_path: 
         world.append(2, lazy=True)
         world.append(3)
         await turns()
-        assert not world.written, "not before it is written"
+        assert not world.written, "not reported before it is written"
         assert syncer.written is not None
         syncer.written()
         assert [record.slot for record in world.written] == [2]
         assert world.slots() == []
         world.append(4, lazy=True)
         await turns()
-        assert len(syncer.writes) == 1, "one write at a time: what it does not state as synced would be taken for lazy"
+        assert len(syncer.writes) == 1, "one write at a time, or data not stated as synced would be mistaken for lazy"
         syncer.finish()
         assert world.slots() == [1, 3]
-        assert [record.slot for record in world.written] == [2], "nothing is told twice"
+        assert [record.slot for record in world.written] == [2], "no record is reported twice"
 
 
 async def test_both_ways_of_syncing_tell_of_the_write_and_then_of_the_sync(
@@ -94,7 +94,7 @@ async def test_both_ways_of_syncing_tell_of_the_write_and_then_of_the_sync(
         await world.until(lambda: world.written[-1].slot == 100)
         assert world.slots() == list(range(1, 61, 2))
         await eventually(lambda: world.log.at_rest)
-        assert world.log.synced_position > world.written[-1].position, "a quiet log is synced"
+        assert world.log.synced_position > world.written[-1].position, "an idle log is synced"
     again = World(tmp_path)
     assert sorted(again.recover()) == [*range(1, 61), 100]
 

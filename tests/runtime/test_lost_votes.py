@@ -1,4 +1,4 @@
-"""A node that is alone in its cluster and whose log has lost records: in doubt, until the operator accepts the loss."""
+"""A single-node cluster whose log has lost records: the node stays in doubt until the operator accepts the loss."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ MESSAGES = 20
 
 @asynccontextmanager
 async def alone(path: Path, *, accept: bool = False, bootstrap: bool = False) -> AsyncIterator[tuple[Driver, str]]:
-    """The only node of its cluster, for one life, and its address."""
+    """Run a single-node cluster once, and yield its driver and address."""
     if bootstrap:
         folder = Folder.bootstrap(path, CLUSTER, NodeId(1), 2, segment_bytes=SEGMENT_BYTES)
     else:
@@ -47,9 +47,9 @@ async def alone(path: Path, *, accept: bool = False, bootstrap: bool = False) ->
 
 
 async def lose_a_record(path: Path) -> int:
-    """Fill a node, and make an end of the header of a record in the middle; the group that this befell.
+    """Fill a node and destroy the header of a record in the middle of its log. Return the affected group.
 
-    The name of the topic is such that partition p lies in group p.
+    The topic name is chosen so that partition p is in group p.
     """
     async with alone(path, bootstrap=True) as (driver, server):
         async with corgi.connect(server) as mq:
@@ -70,8 +70,11 @@ async def lose_a_record(path: Path) -> int:
 
 
 async def test_lost_votes_are_accepted_by_name_and_told_from_then_on(tmp_path: Path) -> None:
-    """What the record held is not known. What apply needs of it is waited for all the same: nothing else takes its
-    place; the other group goes on, for good."""
+    """The content of the lost record is unknown.
+
+    The affected group still waits for the value that it must apply, and nothing replaces it. The other group continues
+    permanently.
+    """
     hit = await lose_a_record(tmp_path)
     async with alone(tmp_path) as (driver, _):
         node = driver.node
@@ -93,7 +96,7 @@ async def test_lost_votes_are_accepted_by_name_and_told_from_then_on(tmp_path: P
             await mq.publish("t", b"more", partition=part[1])
         assert whole.machine.applied > before
     async with alone(tmp_path) as (driver, _):
-        assert driver.node.identity.voting, "the same loss is no doubt any more"
+        assert driver.node.identity.voting, "an accepted loss causes no further doubt"
         assert driver.node.identity.given_up == [loss]
         assert driver.node.counters["losses_accepted"] == 1
 

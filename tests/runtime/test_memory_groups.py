@@ -1,4 +1,4 @@
-"""Topics with durability memory on real files: what a kill and what a power loss leave of them."""
+"""Topics with ``durability="memory"`` on real files: what survives a kill, and what survives a power loss."""
 
 from __future__ import annotations
 
@@ -48,8 +48,10 @@ Done = Callable[[Outcome], None]
 async def alone(
     path: Path, *, kernel: str | None = None, accept: str = "", bootstrap: bool = False, kill: bool = False
 ) -> AsyncIterator[tuple[Driver, str]]:
-    """The only node of its cluster, for one life that ends in order or by ``kill``; ``kernel`` is the computer's,
-    ``accept`` what the operator says."""
+    """Run a single-node cluster once, and stop it gracefully unless ``kill`` is set.
+
+    ``kernel`` is the machine's boot ID. ``accept`` is the kind of loss that the operator accepts.
+    """
     if bootstrap:
         folder = Folder.bootstrap(
             path, CLUSTER, NodeId(1), GROUPS, memory_groups=MEMORY_GROUPS, segment_bytes=SEGMENT_BYTES
@@ -63,7 +65,7 @@ async def alone(
 
 @asynccontextmanager
 async def served(folder: Folder, *, accept: str = "", kill: bool = False) -> AsyncIterator[tuple[Driver, str]]:
-    """The node of an open folder and its address."""
+    """Run the node of an open folder, and yield its driver and address."""
     told = options(
         1, (1,), incarnation=folder.incarnation, boot=folder.boot, groups=folder.groups, scrub_bytes_s=0,
         memory_groups=folder.memory_groups, memory_lost=folder.memory_lost,
@@ -106,7 +108,7 @@ async def make(path: Path, *, kill: bool = False) -> None:
         before = driver.disk.statistics().syncs
         await publish(server, "quick", 0, MESSAGES)
         spared = driver.disk.statistics().syncs - before
-        assert spared < MESSAGES // 2, "votes in memory groups wait for no sync"
+        assert spared < MESSAGES // 2, "votes in memory groups do not wait for a sync"
         groups = [group.id for group in driver.node.groups if group.machine.partitions]
         assert any(group >= GROUPS for group in groups)
 
@@ -138,7 +140,7 @@ async def test_after_a_power_loss_memory_groups_stand_still_and_others_go_on(tmp
         assert roles == ["leader"] * GROUPS + ["recovering"] * MEMORY_GROUPS
         assert any(name == "memory-in-doubt" for _, name, _, _ in driver.node.events)
     async with alone(tmp_path, kernel="another life", kill=True) as (driver, _):
-        assert driver.node.identity.unsynced_votes.reason, "a doubt outlasts the life in which it came up"
+        assert driver.node.identity.unsynced_votes.reason, "the doubt survives a restart"
     async with alone(tmp_path, kernel="another life", accept="memory", kill=True) as (driver, server):
         await publish(server, "quick", MESSAGES, 2)
         (loss,) = driver.node.identity.given_up
@@ -146,13 +148,13 @@ async def test_after_a_power_loss_memory_groups_stand_still_and_others_go_on(tmp
         assert driver.node.counters["lossy_restarts"] == MEMORY_GROUPS
         await until(lambda: not driver.node.identity.unsynced_votes.reason)
     async with alone(tmp_path, kernel="another life") as (driver, server):
-        assert not driver.node.identity.unsynced_votes.reason, "the doubt is settled for good"
+        assert not driver.node.identity.unsynced_votes.reason, "the doubt is resolved permanently"
         assert driver.node.identity.given_up == [loss]
         assert await ends(server, "quick") == [MESSAGES // 2 + 1] * 2
 
 
 async def test_memory_groups_that_stand_still_stop_nothing_else(tmp_path: Path) -> None:
-    """Coordinators of consumers and of transactions look at every group in which there may be something."""
+    """Consumer group and transaction coordinators scan every Paxos group that may hold relevant state."""
     await make(tmp_path, kill=True)
     async with (
         alone(tmp_path, kernel="another life", kill=True) as (driver, server),
@@ -171,7 +173,7 @@ async def test_memory_groups_that_stand_still_stop_nothing_else(tmp_path: Path) 
                     break
         assert driver.node.identity.unsynced_votes.reason
         with pytest.raises(CorgiError):
-            await mq.groups.list(timeout="200ms")  # there may be checkpoints that nobody can tell of
+            await mq.groups.list(timeout="200ms")  # the blocked groups may hold checkpoints
 
 
 async def test_a_consumer_group_takes_up_what_memory_groups_tell_when_they_go_on(
@@ -207,7 +209,7 @@ async def test_a_consumer_group_takes_up_what_memory_groups_tell_when_they_go_on
             (again,) = node.services.terms.all()
             assert not again.unseen
             assert again.ballot == begun[0].ballot
-            assert again.serial >= begun[0].serial, "a member would take another assignment for the one that it has"
+            assert again.serial >= begun[0].serial, "a member could mistake a new assignment for its current one"
 
 
 async def test_without_topics_in_them_memory_groups_are_not_asked(tmp_path: Path) -> None:
@@ -243,7 +245,7 @@ async def test_transactions_leave_topics_in_memory_alone_and_one_command_does_no
 
 
 async def test_no_topic_is_made_in_memory_groups_that_stand_still(tmp_path: Path) -> None:
-    """Nobody could open it, and lists of consumer groups would wait for it."""
+    """The topic could not be opened, and listing consumer groups would block on it."""
     async with alone(tmp_path, bootstrap=True, kill=True) as (_, server), corgi.connect(server) as mq:
         await mq.topics.create("sure")
     async with alone(tmp_path, kernel="another life", kill=True) as (_, server), corgi.connect(server) as mq:
@@ -300,7 +302,7 @@ async def test_damage_on_the_only_node_puts_groups_of_both_kinds_in_doubt_and_on
 
 
 def lose_a_lazy_batch(path: Path) -> None:
-    """Of the first segment, one that is not the last and that the next does not state as synced."""
+    """Destroy a batch of the first segment that is not the last, and that the next batch does not state as synced."""
     file = segment_path(path / "wal", 1)
     data = bytearray(file.read_bytes())
     seed = segment_seed(1, decode_segment_header(bytes(data[:DATA_FROM]), LogIdentity(CLUSTER, NodeId(1))).salt)

@@ -1,4 +1,4 @@
-"""The port on real sockets: good clients are served whatever the bad ones do, and the bad ones cost little."""
+"""The listener on real sockets: misbehaving clients cost little and do not affect well-behaved ones."""
 
 import asyncio
 import logging
@@ -36,7 +36,7 @@ BATCH = b"b" * 61
 
 
 class Port:
-    """A listener with witnesses behind it."""
+    """A listener whose handlers record their events."""
 
     def __init__(self) -> None:
         self.events = Witness()
@@ -168,7 +168,7 @@ async def test_garbage_after_good_requests_is_answered_after_them(port: Port) ->
 
 
 async def test_the_error_arrives_although_the_client_is_in_the_middle_of_sending(port: Port) -> None:
-    """Closing with unread bytes would reset the connection, and the reset would destroy the error on its way."""
+    """Closing with unread data would reset the connection, and the reset would discard the error in transit."""
     probe = await Probe.connect(port.port)
     probe.writer.write(FRAME.pack(2**31, 1, 1, 2, 0, 0) + b"x" * (4 * MIB))
     with pytest.raises(CorgiError, match="frame-too-large"):
@@ -305,7 +305,7 @@ async def test_a_slow_reader_is_waited_for_and_told_when_it_drained(port: Port) 
     await quick.ask(m.Ping())
     for _ in range(20):
         await quick.ask(m.Ping())
-    # One request more is taken, then the client is not read before it reads.
+    # One more request is accepted. After that, the node stops reading until the client reads its responses.
     assert sum(request[0] is session for request in port.events.requests) <= 2
     slow.writer.transport.resume_reading()  # type: ignore[attr-defined]
     for _ in range(pushed):
@@ -433,7 +433,7 @@ async def test_closing_tells_every_client_and_waits_for_none() -> None:
 
 
 async def test_a_connection_that_comes_while_the_port_is_closed_is_not_waited_for() -> None:
-    """asyncio asks for its protocol, makes nothing of it, and tells nobody."""
+    """asyncio creates the protocol object, then discards it without any callback."""
     port = Port()
     await port.open()
     port.listener.stop_listening()

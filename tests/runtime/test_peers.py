@@ -1,4 +1,4 @@
-"""Links between nodes over real loopback sockets: introduced, refused, broken, brought back."""
+"""Peer links over real loopback sockets: handshake, rejection, failure and reconnection."""
 
 import asyncio
 import logging
@@ -35,7 +35,7 @@ def accept(slot: int) -> Accept:
 
 
 class Machine:
-    """The sockets of one node with a witness instead of the node."""
+    """The sockets of one node, with an event recorder in place of the node."""
 
     def __init__(self, node_options: NodeOptions) -> None:
         self.options = node_options
@@ -58,7 +58,7 @@ class Machine:
         await self.peers.close()
 
     def kill(self) -> None:
-        """As a dead process would: all sockets close at once."""
+        """Close all sockets at once, as the death of the process would."""
         self.listener.abort()
         self.peers.abort()
 
@@ -169,7 +169,7 @@ async def test_a_broken_link_is_back_within_twenty_milliseconds() -> None:
     async with cluster(options(1, (1, 2)), options(2, (1, 2))) as machines:
         await until(lambda: machines[1].up(2) and machines[2].up(1))
         loop = asyncio.get_running_loop()
-        for _ in range(100):  # most of them tell of a busy machine
+        for _ in range(100):  # on a busy machine most attempts are too slow
             machines[2].peers._data[NodeId(1)].connection.abort()
             since = loop.time()
             await until(lambda: not machines[1].up(2), 0)
@@ -257,7 +257,7 @@ async def test_what_does_not_belong_together_is_refused_in_words_once(
         one.peers.start({NodeId(2): (HOST, port)})
         await until(lambda: two.listener.statistics().accepted >= 8)
         assert one.events.events == []
-        assert two.events.events == [] or other.node == 3  # node 3 knows node 1, which called a wrong number
+        assert two.events.events == [] or other.node == 3  # node 3 knows node 1, which dialled the wrong address
         assert code in caplog.text
         told = [record.getMessage() for record in caplog.records]
         assert len(told) == len(set(told)) <= 4
@@ -369,7 +369,7 @@ async def test_much_in_one_turn_is_no_reason_to_cut_a_link_to_a_node_that_reads(
 
 
 async def test_a_node_that_reads_nothing_for_long_loses_its_link(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A look at a link on which nothing waits, or of which something was read, does not count."""
+    """A check does not count as a stall if the link has no pending data, or if the peer has read some of it."""
     monkeypatch.setattr(peers_module, "WATCH_S", 0.005)
     async with cluster(options(3, (2, 3))) as machines:
         probe = await dial(machines[3], encode_frame(PeerHello.TYPE, hello(), 0, 0))
@@ -414,7 +414,7 @@ async def test_silence_on_the_heartbeat_link_cuts_both(asking: PeerMessage, monk
         monkeypatch.setattr(PeerEnd, "count_stalls", lambda _: looks.append(None) or 0)
         machines[3].peers.beat(NodeId(2), HeartbeatReply(1, 0, 0, 0, ()))
         await until(lambda: len(looks) > 2 * SILENT_WATCHES)
-        assert machines[3].up(2), "who is asked nothing may be silent"
+        assert machines[3].up(2), "a peer may be silent if no reply is expected"
         machines[3].peers.beat(NodeId(2), asking)
         await until(lambda: ("lost", 2) in machines[3].events.events)
         assert not machines[3].peers._beat

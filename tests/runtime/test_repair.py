@@ -1,6 +1,6 @@
-"""Three real nodes on real files: what is damaged on one is made good from the others, byte for byte.
+"""Repair on three real nodes: data that is damaged on one node is restored from its peers, byte for byte.
 
-No client reads while a repair is under way, so it is the nodes' own doing.
+No client reads during a repair, which shows that the nodes start it themselves.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ def content(wal: Path, position: int, length: int) -> bytes:
 
 
 async def everything(nodes: Trio, messages: int) -> list[int]:
-    """The numbers of all messages, as a consumer gets them."""
+    """Consume the topic and return the numbers of all messages."""
     async with corgi.connect(nodes.servers) as mq, mq.subscribe("t", start="earliest") as subscription:
         found: list[int] = []
         async with asyncio.timeout(PATIENCE_S):
@@ -62,11 +62,11 @@ async def test_a_flipped_bit_is_written_back_as_the_peers_have_it(tmp_path: Path
         await nodes.until(lambda: nodes.applied(2) == nodes.applied(3))
         await nodes.stop(2)
         await nodes.start(2)
-        assert nodes.counted(2, "damaged_records") == 0, "the segment is as it was"
+        assert nodes.counted(2, "damaged_records") == 0, "the segment is fully restored"
 
 
 async def test_another_entry_damaged_on_every_node_loses_nothing(tmp_path: Path) -> None:
-    """All three restart at once: each has what the others lack, and none of them leads before it can."""
+    """All three nodes restart at once. Each has what the others lack, and none leads before it is able to."""
     async with trio(tmp_path, 90, 500) as nodes:
         places = {node: [nodes.positions(node)[Slot(slot)] for slot in (20 * node, 20 * node + 7)] for node in NODES}
         expected = [await nodes.value(1, Slot(slot)) for slot in range(1, nodes.applied(1) + 1)]
@@ -84,8 +84,10 @@ async def test_another_entry_damaged_on_every_node_loses_nothing(tmp_path: Path)
 
 @pytest.mark.parametrize("newest", [True, False])
 async def test_a_deleted_segment_is_learned_anew(tmp_path: Path, newest: bool) -> None:
-    """The newest held votes: the node does not vote before it recovered. An old one, which a snapshot covers, held
-    nothing but values."""
+    """The newest segment held votes, so the node must recover before it votes.
+
+    An old segment that a snapshot covers held only values.
+    """
     async with trio(tmp_path, 120, 8000) as nodes:
         await nodes.until(lambda: all(name is not None for name in nodes.drivers[2].node.snapshots.durable))
         segment = nodes.drivers[2].disk.segment if newest else 1
@@ -107,7 +109,7 @@ async def test_a_deleted_segment_is_learned_anew(tmp_path: Path, newest: bool) -
         await nodes.stop(2)
         await nodes.start(2)
         await nodes.until(lambda: nodes.drivers[2].node.identity.voting)
-        assert nodes.counted(2, "recoveries") == 0, "the recovery behind the hole settles it"
+        assert nodes.counted(2, "recoveries") == 0, "the recovery recorded after the hole resolves it"
         await nodes.until(lambda: nodes.applied(2) >= last)
         await nodes.stop(1)
         assert await everything(nodes, 120) == list(range(120))
@@ -129,7 +131,7 @@ async def test_a_deleted_log_is_as_a_replaced_disk(tmp_path: Path) -> None:
 async def test_the_scrubber_repairs_what_nobody_reads(tmp_path: Path) -> None:
     async with trio(tmp_path, 90, 8000, scrub_bytes_s=64 * MIB) as nodes:
         position, length = nodes.positions(3)[Slot(12)]
-        assert position // SEGMENT_BYTES < nodes.drivers[3].disk.segment, "it lies in a sealed segment"
+        assert position // SEGMENT_BYTES < nodes.drivers[3].disk.segment, "the value is in a sealed segment"
         before = content(nodes.wal(3), position, length)
         flip(nodes.wal(3), position + 4000)
         await nodes.until(lambda: nodes.counted(3, "repaired_in_place") == 1)
@@ -140,7 +142,7 @@ async def test_the_scrubber_repairs_what_nobody_reads(tmp_path: Path) -> None:
 async def test_what_is_lost_everywhere_is_told_exactly_and_nothing_else(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A reader gets on to it, is told its range, and goes on behind it; a copy that comes back ends the loss."""
+    """A reader gets an error with the lost range, and continues after it. A restored copy ends the loss."""
     monkeypatch.setattr(repair, "LOST_RETRY_S", 0.05)
     async with trio(tmp_path, 60, 500, tail_bytes_max=0) as nodes:
         machine = nodes.drivers[1].node.groups[0].machine

@@ -1,4 +1,4 @@
-"""Putting a payload back where it lay: what is not there any more is told, and no reader dies of it."""
+"""In-place repair of a payload: a missing location is reported as an error, and does not kill a reader thread."""
 
 import asyncio
 from pathlib import Path
@@ -17,7 +17,7 @@ SEGMENT_BYTES = 64 * 1024
 
 @pytest.mark.parametrize("size", [0, 100, DATA_FROM, DATA_FROM + 10, DATA_FROM + RECORD_HEADER_BYTES])
 def test_a_segment_that_was_cut_short_has_no_place_for_the_record(tmp_path: Path, size: int) -> None:
-    """Found by a run with cut segments: the reader's thread ended, and with the last of them every cold read."""
+    """Regression: a truncated segment killed a reader thread. Once all threads were dead, cold reads stopped."""
     make_segment(tmp_path, IDENTITY, 1, SEGMENT_BYTES, 7)
     with segment_path(tmp_path, 1).open("r+b") as file:
         file.truncate(size)

@@ -1,4 +1,4 @@
-"""A real node begins again from its snapshots and the end of its log; damage and full disks are told as such."""
+"""Restart of a real node from its snapshots and log tail, and the errors for damage and full disks."""
 
 import asyncio
 import errno
@@ -43,7 +43,7 @@ async def node(path: Path, *, new: bool = False, **changes: int) -> AsyncIterato
 
 
 async def fill(driver: Driver, first: int = 0) -> int:
-    """Publish records of 4 KiB to both groups until each has a new snapshot; the number behind the last record."""
+    """Publish records of 4 KiB until both groups have a new snapshot. Return the number of the next record."""
     before = list(driver.node.snapshots.durable)
     async with corgi.connect(f"{HOST}:{driver.port}") as mq:
         if not first:
@@ -56,7 +56,7 @@ async def fill(driver: Driver, first: int = 0) -> int:
 
 
 async def read(driver: Driver, count: int) -> set[int]:
-    """The numbers of so many records from the beginning on."""
+    """Return the numbers of the first ``count`` records."""
     found: list[int] = []
     async with corgi.connect(f"{HOST}:{driver.port}") as mq:
         async for message in mq.subscribe("t", start="earliest"):
@@ -112,7 +112,7 @@ async def test_files(tmp_path: Path) -> None:
         assert await asked(files.write, one, [b"abc", b"de"]) is None
         assert await asked(files.write, one, [b"f"]) is None
         if one == newer:
-            assert files.names() == [other, name], "an unfinished one is not there, and removed at a start"
+            assert files.names() == [other, name], "an unfinished snapshot is not listed, and is removed at startup"
             assert await asked(files.write, one, [b"g"]) is None
             with pytest.raises(FileNotFoundError):
                 files._commit(one)
@@ -128,7 +128,7 @@ async def test_files(tmp_path: Path) -> None:
     assert gone.code == "disk-failed"
     assert await asked(files.write, newer, [b"new"]) is None
     assert await asked(files.commit, newer) is None
-    assert files.names() == [other, newer], "an older one of its group is deleted, no other"
+    assert files.names() == [other, newer], "only the older snapshot of the same group is deleted"
     files.close()
 
 
@@ -142,7 +142,7 @@ async def test_a_snapshot_is_durable_before_it_has_its_name_and_then_so_is_that(
     loop = asyncio.get_running_loop()
     files = SnapshotFiles(tmp_path, loop)
     name = SnapshotName(GroupId(0), Slot(1), 1)
-    synced: list[tuple[bool, bool]] = []  # a file, not a folder; is the name there?
+    synced: list[tuple[bool, bool]] = []  # (is a regular file, the final name exists)
     sync = os.fsync
 
     def watched(fd: int) -> None:
@@ -182,7 +182,7 @@ async def test_a_full_disk_is_told(tmp_path: Path, monkeypatch: pytest.MonkeyPat
 
 
 async def test_many_small_values_are_not_left_to_the_next_start(tmp_path: Path) -> None:
-    """They fill no segment; a snapshot is taken all the same."""
+    """The values do not fill a segment, but a snapshot is still taken."""
     async with node(tmp_path / "node", new=True, restart_work_max=300) as driver:
         async with corgi.connect(f"{HOST}:{driver.port}") as mq:
             await mq.topics.create("t", partitions=2)

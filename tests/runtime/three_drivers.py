@@ -83,13 +83,13 @@ class Trio:
                 await turn.wait()
 
     def positions(self, node: int) -> dict[Slot, tuple[Position, int]]:
-        """Where the values lie in the node's log, and how long they are."""
+        """Return the position and length of each value in the node's log."""
         group = self.drivers[node].node.groups[0]
         slots = [Slot(slot) for slot in range(1, group.replica.prefix + 1)]
         return {s: (group.slots.position(s), group.slots.length(s)) for s in slots if group.slots.position(s) >= 0}
 
     async def value(self, node: int, slot: Slot) -> bytes:
-        """The value as the node itself has it, without asking another."""
+        """Read a value from the node's own storage, without fetching it from a peer."""
         answer: asyncio.Future[bytes | CorgiError] = asyncio.get_running_loop().create_future()
         found = self.drivers[node].node.values.read_here(G, slot, answer.set_result)
         result = found if found is not None else await asyncio.wait_for(answer, PATIENCE_S)
@@ -105,7 +105,7 @@ class Trio:
 
 @asynccontextmanager
 async def trio(path: Path, messages: int, size: int, **changes: int) -> AsyncIterator[Trio]:
-    """Three nodes with ``messages`` acknowledged ones, applied everywhere; ``changes`` of their options."""
+    """Yield three nodes that have all applied ``messages`` messages. ``changes`` overrides node options."""
     nodes = Trio(path, **changes)
     try:
         await nodes.bootstrap()
