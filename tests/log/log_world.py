@@ -1,4 +1,4 @@
-"""A log in byte arrays for tests: segments by number, the journal driven by hand, crashes at will."""
+"""An in-memory log for tests, with segments in byte arrays, a manually driven journal, and simulated crashes."""
 
 from __future__ import annotations
 
@@ -26,12 +26,12 @@ def state(group: int = 0) -> LogRecord:
 
 
 def fields(record: LogRecord) -> Fields:
-    """What a record means, its position apart."""
+    """Return the fields of a record, except its position."""
     return (record.kind, record.group, record.ballot, record.slot, record.commit, bytes(record.payload))
 
 
 class Log:
-    """Byte arrays in the place of files."""
+    """A log that uses byte arrays instead of files."""
 
     def __init__(
         self,
@@ -49,7 +49,7 @@ class Log:
         return Journal(self.states, end, segment_bytes=self.segment_bytes, batch_bytes_max=self.batch_bytes_max)
 
     def prepare(self) -> None:
-        """Make the segment that the journal wants next."""
+        """Create the segment that the journal needs next."""
         number = self.journal.next_segment
         salt = 0xFEED_0000_0000_0000 | number
         file = bytearray(self.segment_bytes)
@@ -63,7 +63,7 @@ class Log:
         self.segments[batch.segment][batch.offset : batch.offset + len(data)] = data
 
     def write(self) -> WriteBatch | None:
-        """Prepare ahead, write and sync one batch."""
+        """Write and sync one batch, after preparing the next segment if necessary."""
         if not self.journal.segments_ahead:
             self.prepare()
         batch = self.journal.take(0.0)
@@ -81,20 +81,20 @@ class Log:
         return batches
 
     def items(self) -> tuple[list[LogRecord | Hole], LogEnd]:
-        """What a scan finds, holes and faulty records among it."""
+        """Scan the log and return all items, including holes and faulty records."""
         scan = Scan(IDENTITY, segment_bytes=self.segment_bytes)
         items = list(scan.records(sorted(self.segments.items())))
         return items, scan.end
 
     def scan(self) -> tuple[list[LogRecord], LogEnd]:
-        """The same for a log without damage."""
+        """Scan a log that must be undamaged, and return its records."""
         items, end = self.items()
         records = [item for item in items if isinstance(item, LogRecord) and not isinstance(item, FaultyRecord)]
         assert len(records) == len(items), items
         return records, end
 
     def restart(self) -> list[LogRecord]:
-        """What a new process does: scan, clear the torn tail, go on."""
+        """Simulate a restart: scan the log, clear the torn tail, and open a new journal."""
         items, end = self.items()
         if end.torn is not None:
             segment, start, stop = end.torn

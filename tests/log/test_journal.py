@@ -1,4 +1,4 @@
-"""The plan of the log: what goes into which batch and segment, and when nothing may be written."""
+"""The journal's write planning: how records are assigned to batches and segments, and when writes are blocked."""
 
 import pytest
 from log_world import SEGMENT_BYTES, Log, accept, fields, state
@@ -64,7 +64,7 @@ def test_no_second_batch_is_given_out_before_the_first_is_synced() -> None:
 
 
 def test_a_segment_counts_as_written_when_its_first_batch_is_durable() -> None:
-    """A snapshot that names it as the first to scan may be durable before: then the states in it must be."""
+    """A snapshot that starts its scan at this segment may be synced first, so the state records must be durable."""
     log = Log(states=lambda: [state()])
     assert log.journal.synced_segment == 0
     slot = 0

@@ -1,4 +1,4 @@
-"""Lazy records: which batches need no sync, who is told when, and what a power loss leaves of them."""
+"""Lazy records: which batches need no sync, when records are reported, and what survives a power loss."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def lazy(slot: int, payload: bytes = b"value", group: int = FLEETING) -> LogReco
 
 
 def begun() -> Log:
-    """A log whose first batch, which is always synced, is behind."""
+    """Return a log that has already written its first batch, which is always synced."""
     log = Log(states=lambda: [state(0)])
     log.prepare()
     log.prepare()
@@ -43,7 +43,7 @@ def take(log: Log, now: float = 0.0) -> WriteBatch:
 
 
 def stated(log: Log, batch: WriteBatch) -> int:
-    """Which position the header of the batch tells to be synced."""
+    """Return the position that the batch's header states as synced."""
     seed = segment_seed(batch.segment, 0xFEED_0000_0000_0000 | batch.segment)
     return decode_batch_header(log.segments[batch.segment], batch.offset, seed).synced
 
@@ -64,7 +64,7 @@ def test_a_batch_of_lazy_records_needs_no_sync_and_is_not_stated_as_synced() -> 
     log.journal.append(accept(4, group=SURE))
     sure = take(log)
     assert sure.sync
-    assert stated(log, sure) == synced, "what is before it becomes durable only with it"
+    assert stated(log, sure) == synced, "earlier lazy batches become durable only with this one"
     assert log.journal.synced_position == place(sure, end=True)
     assert log.journal.at_rest
 
@@ -77,7 +77,7 @@ def test_lazy_records_are_synced_after_a_while_by_what_follows_them() -> None:
 
 
 def test_lazy_records_are_synced_when_they_are_many() -> None:
-    """Whatever is synced behind them flushes them too."""
+    """The backlog is bounded because any later sync has to flush it too."""
     log = Log(LAZY_BYTES_MAX * 8, lambda: [state(0)], BATCH_BYTES_MAX)
     log.prepare()
     log.journal.append(accept(1, group=SURE))
@@ -90,7 +90,7 @@ def test_lazy_records_are_synced_when_they_are_many() -> None:
         assert unsynced <= LAZY_BYTES_MAX
     assert [batch.sync for batch in batches].count(True) == len(batches) // 8
     log.journal.append(lazy(31, bytes(LAZY_BYTES_MAX + 1)))
-    assert take(log).sync, "more at once"
+    assert take(log).sync, "a single record above the limit"
 
 
 def test_at_rest_lazy_records_are_synced_and_stated_so() -> None:
@@ -117,14 +117,17 @@ def test_the_last_batch_of_a_segment_is_synced() -> None:
         if not log.journal.segments_ahead:
             log.prepare()
         batches.append(take(log))
-    assert [batch.sync for batch in batches].count(True) == 2, "the seal, and the states of the next one"
+    assert [batch.sync for batch in batches].count(True) == 2, "the sealing batch, and the states in the next segment"
     first = next(batch for batch in batches if batch.segment == 2)
     assert stated(log, first) == place(batches[batches.index(first) - 1], end=True)
 
 
 @pytest.mark.parametrize("left", [0, BATCH_HEADER_BYTES, 600])
 def test_when_no_segment_is_left_lazy_records_are_synced_all_the_same(left: int) -> None:
-    """What waits for it may be what frees one: a snapshot of their group. ``left``: room in the segment behind them."""
+    """A snapshot of their group may be waiting for the sync, and may be what frees a segment.
+
+    ``left`` is the free space in the segment after the lazy records.
+    """
     log = Log(states=lambda: [state(0)])
     log.prepare()
     log.journal.append(accept(1, group=SURE))
@@ -159,7 +162,7 @@ def test_in_a_mixed_batch_lazy_records_are_told_early_unless_their_group_waits_f
     batch = take(log)
     assert batch.sync
     assert [record.slot for record in batch.early] == [3, 5]
-    assert batch.late == [sure, promise, held], "a group is told of its records in their order"
+    assert batch.late == [sure, promise, held], "a group's records are reported in order"
 
 
 def spoil(log: Log, batch: WriteBatch) -> None:
@@ -183,7 +186,7 @@ def test_only_what_was_never_stated_as_synced_is_a_lazy_hole() -> None:
         log.segments[batch.segment][:] = kept
     for batch in batches[1:3]:
         spoil(log, batch)
-    assert [hole.lazy for hole in damage(log)] == [False], "it may have held anything"
+    assert [hole.lazy for hole in damage(log)] == [False], "the hole may have held any record"
 
 
 def test_headers_of_lazy_batches_that_are_lost_leave_lazy_holes() -> None:
@@ -200,7 +203,7 @@ def test_headers_of_lazy_batches_that_are_lost_leave_lazy_holes() -> None:
 @given(data=st.data())
 @settings(max_examples=cases(100), deadline=None)
 def test_a_lazy_batch_torn_anywhere_puts_nothing_else_in_doubt(data: st.DataObject) -> None:
-    """Its header may be there, and batches behind it, and sectors in the middle of it not."""
+    """Its header and later batches may survive while sectors in its middle are lost."""
     log = begun()
     for slot in range(2, 9):
         log.journal.append(lazy(slot, b"x" * 300))
@@ -232,7 +235,7 @@ def test_a_hole_in_the_middle_of_a_batch_is_lazy_if_that_was_never_stated_as_syn
 
 
 def two_lazy_batches(log: Log) -> tuple[WriteBatch, WriteBatch]:
-    """Of seven records and of one; the end of the second is lost with the power."""
+    """Write a batch of seven records and a batch of one. The end of the second is lost, as in a power loss."""
     for slot in range(2, 9):
         log.journal.append(lazy(slot, bytes([slot]) * 300))
     first = take(log)
@@ -244,8 +247,11 @@ def two_lazy_batches(log: Log) -> tuple[WriteBatch, WriteBatch]:
 
 
 def test_what_was_cut_stays_away() -> None:
-    """A power loss takes the header of one lazy batch and the end of the next: both are cut. Another takes what was
-    written over them: what was left of the first must not come back."""
+    """Truncated batches must not reappear after a second power loss.
+
+    1. A power loss destroys the header of one lazy batch and the end of the next. Both are truncated.
+    2. Another power loss destroys the data that overwrote them. The remains of the first batch must stay invisible.
+    """
     log = begun()
     first, _ = two_lazy_batches(log)
     file = log.segments[first.segment]
@@ -263,8 +269,12 @@ def test_what_was_cut_stays_away() -> None:
 
 @pytest.mark.parametrize("lost", [False, True])
 def test_a_lazy_hole_stays_one_when_the_batch_that_told_so_is_cut(*, lost: bool) -> None:
-    """A power loss takes the middle of one lazy batch and the end of the next, whose header states what was synced. The
-    log goes on in its place, and perhaps another power loss takes the first batch there."""
+    """A hole stays lazy after the batch that proved it lazy is truncated.
+
+    1. A power loss destroys the middle of one lazy batch and the end of the next, whose header states what was synced.
+    2. The log continues at the position of the second batch.
+    3. Optionally, another power loss destroys the first batch written there.
+    """
     log = begun()
     first, second = two_lazy_batches(log)
     file = log.segments[first.segment]
@@ -285,11 +295,11 @@ def test_a_lazy_hole_stays_one_when_the_batch_that_told_so_is_cut(*, lost: bool)
     log.restart()
     log.journal.append(accept(23, group=SURE))
     last = take(log)
-    assert stated(log, last) == place(last), "all before is synced by now"
+    assert stated(log, last) == place(last), "all earlier batches are synced by now"
 
 
 class LazyLife(RuleBasedStateMachine):
-    """One log with records of both kinds through kills and power losses."""
+    """A state machine that runs a log with lazy and durable records through kills and power losses."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -297,9 +307,9 @@ class LazyLife(RuleBasedStateMachine):
         self.now = 0.0
         self.slot = 0
         self.durable: list[Fields] = []
-        self.unsynced: list[WriteBatch] = []  # written, or under way
+        self.unsynced: list[WriteBatch] = []  # written or in progress
         self.under_way: WriteBatch | None = None
-        self.told: list[Fields] = []  # early
+        self.told: list[Fields] = []  # reported before their sync
 
     @initialize()
     def first_segment(self) -> None:
@@ -346,7 +356,7 @@ class LazyLife(RuleBasedStateMachine):
 
     @rule()
     def killed(self) -> None:
-        """What was told early must be there: the page cache outlives the process."""
+        """Kill the process. Records that were reported early must survive, because the page cache does."""
         written = [fields(record) for batch in self.unsynced for record in batch.records]
         found, holes, _ = self.look()
         assert not holes
@@ -356,7 +366,7 @@ class LazyLife(RuleBasedStateMachine):
 
     @rule(data=st.data())
     def power_lost(self, data: st.DataObject) -> None:
-        """Of all that is not synced any sectors reach the disk."""
+        """Simulate a power loss in which any subset of the unsynced sectors reaches the disk."""
         for batch in self.unsynced:
             file = self.log.segments[batch.segment]
             at, end = batch.offset, batch.offset + batch.length
@@ -368,19 +378,19 @@ class LazyLife(RuleBasedStateMachine):
                 at = until
         found, holes, faulty = self.look()
         written = {fields(record): record.lazy for batch in self.unsynced for record in batch.records}
-        assert [record for record in found if record not in written] == self.durable, "what was synced is there"
-        assert all(hole.lazy for hole in holes), "nothing but lazy records is in doubt"
+        assert [record for record in found if record not in written] == self.durable, "synced records survive"
+        assert all(hole.lazy for hole in holes), "only lazy records are in doubt"
         for record in set(written) - set(found):
             assert written[record] or (self.under_way is not None and record in map(fields, self.under_way.records))
         known = {(item.group, item.slot) for item in faulty}
         last = max((record[3] for record in found), default=0)
         for record, is_lazy in written.items():
             if record not in found and record[3] < last and is_lazy:
-                assert holes or (record[1], record[3]) in known, "a loss in front of something that is there is told"
+                assert holes or (record[1], record[3]) in known, "a loss before a surviving record is reported"
         self.go_on(found)
 
     def look(self) -> tuple[list[Fields], list[Hole], list[FaultyRecord]]:
-        """All but the states and what earlier power losses have left."""
+        """Scan the log, ignoring state records and the damage from earlier power losses."""
         items, _ = self.log.items()
         records = [item for item in items if type(item) is LogRecord and item.kind is not RecordKind.STATE]
         places = [place(batch) for batch in self.unsynced]

@@ -1,4 +1,4 @@
-"""Random lives of a log against a list: what was synced comes back whatever crashes do, and nothing else does."""
+"""Model-based tests of the log: synced records survive any crash, and recovery never invents a record."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ SIZES = st.one_of(st.integers(0, 64), st.integers(0, 1500), st.sampled_from([409
 
 
 class LogLife(RuleBasedStateMachine):
-    """One log through appends, syncs, full disks, kills and power losses."""
+    """A state machine that runs a log through appends, syncs, full disks, kills and power losses."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -26,7 +26,7 @@ class LogLife(RuleBasedStateMachine):
         self.durable: list[Fields] = []  # synced, or found by a restart
         self.slot = 0
         self.under_way: WriteBatch | None = None
-        self.before = b""  # what lay where the batch under way was written
+        self.before = b""  # the bytes that the batch in progress overwrote
 
     @initialize()
     def first_segment(self) -> None:
@@ -63,12 +63,12 @@ class LogLife(RuleBasedStateMachine):
 
     @rule()
     def killed(self) -> None:
-        """The process dies; what it wrote stays in the page cache, and is written again at the restart."""
+        """Kill the process. Its writes stay in the page cache, and are rewritten at the restart."""
         self.come_back()
 
     @rule(data=st.data())
     def power_lost(self, data: st.DataObject) -> None:
-        """Of the write under way any sectors reach the disk, and one of them may be garbage."""
+        """Simulate a power loss. Any sectors of the current write may reach the disk, and one may be corrupt."""
         batch = self.under_way
         if batch is not None:
             file = self.log.segments[batch.segment]
@@ -116,7 +116,7 @@ def a_log(sizes: list[int]) -> tuple[Log, list[WriteBatch]]:
 
 
 def lost(intact: list[LogRecord], items: list[LogRecord | Hole]) -> list[LogRecord]:
-    """The records that are not given as they were; each must be known as faulty, or lie in a hole."""
+    """Return the records that the scan did not recover intact. Each must be reported as faulty or be in a hole."""
     whole = {item.position: fields(item) for item in items if type(item) is LogRecord}
     faulty = {item.position: item for item in items if isinstance(item, FaultyRecord)}
     holes = [item for item in items if isinstance(item, Hole)]
@@ -129,7 +129,7 @@ def lost(intact: list[LogRecord], items: list[LogRecord | Hole]) -> list[LogReco
             assert known.length == len(record.payload)
         else:
             assert any(hole.segment == segment and hole.start <= offset <= hole.end for hole in holes), record
-    assert set(whole) <= {record.position for record in intact}, "nothing is made up"
+    assert set(whole) <= {record.position for record in intact}, "the scan invents no records"
     return missing
 
 
@@ -167,7 +167,7 @@ def test_garbage_is_never_taken_for_records(sizes: list[int], garbage: bytes, da
 @given(sizes=st.lists(SIZES, min_size=5, max_size=40), data=st.data())
 @settings(max_examples=cases(150), deadline=None)
 def test_a_log_goes_on_behind_any_damage(sizes: list[int], data: st.DataObject) -> None:
-    """Delete, truncate, empty or spoil any segments; what is written then is found by the next scan."""
+    """After any segments are deleted, truncated, zeroed or corrupted, the next scan finds all new writes."""
     log, _ = a_log(sizes)
     for segment in data.draw(st.lists(st.sampled_from(sorted(log.segments)), max_size=3, unique=True)):
         how = data.draw(st.sampled_from(["delete", "truncate", "header", "zero"]))
@@ -191,7 +191,7 @@ def test_a_log_goes_on_behind_any_damage(sizes: list[int], data: st.DataObject) 
 
 
 def test_the_model_can_fail() -> None:
-    """A log that loses a synced record, or makes one up, is not accepted by the comparison above."""
+    """The model check above fails for a log that loses a synced record or invents one."""
     life = LogLife()
     life.first_segment()
     life.append(10, 2)

@@ -1,4 +1,4 @@
-"""The bytes of the log are those of docs/adr/0001-formats.md, and every one of them is checked."""
+"""The log's binary format: it matches docs/adr/0001-formats.md, and every byte is verified."""
 
 import struct
 
@@ -124,7 +124,7 @@ def test_a_segment_of_another_log_is_told(identity: LogIdentity, told: str) -> N
 
 
 def with_version(encoded: bytes, at: int, size: int, crc_at: int, seed: int) -> bytes:
-    """The same header in format 9, with a good checksum."""
+    """Return the header with format version 9 and a valid checksum."""
     changed = bytearray(encoded)
     changed[at : at + size] = (9).to_bytes(size, "big")
     changed[crc_at : crc_at + 4] = crc32c.crc32c(bytes(changed[:crc_at]), seed).to_bytes(4, "big")

@@ -1,4 +1,4 @@
-"""Reading a log back: a torn tail is cut, everything else that is wrong is damage and told with its place."""
+"""Log recovery: a torn tail is truncated, and any other defect is reported as damage with its location."""
 
 import re
 from collections.abc import Callable
@@ -22,7 +22,7 @@ from corgi.log.writer import Journal, LogEnd, WriteBatch
 
 
 def filled(batches: int = 3, each: int = 4, size: int = 50) -> tuple[Log, list[WriteBatch]]:
-    """A log of some batches in its first segment, the second one prepared."""
+    """Return a log with several batches in its first segment, and its second segment prepared."""
     log = Log(segment_bytes=1 << 16)
     log.prepare()
     log.prepare()
@@ -37,7 +37,7 @@ def filled(batches: int = 3, each: int = 4, size: int = 50) -> tuple[Log, list[W
 
 
 def rolled(segments: int = 3) -> tuple[Log, list[WriteBatch]]:
-    """A log over several segments."""
+    """Return a log that spans several segments."""
     log = Log(states=lambda: [state()])
     batches: list[WriteBatch] = []
     slot = 0
@@ -57,7 +57,7 @@ def slots(records: list[LogRecord]) -> list[int]:
 
 
 def contradiction(log: Log) -> CorgiError:
-    """The error that the scan must raise."""
+    """Assert that the scan fails with "log-damaged", and return the error."""
     with pytest.raises(CorgiError) as caught:
         log.items()
     assert caught.value.code == "log-damaged"
@@ -65,13 +65,13 @@ def contradiction(log: Log) -> CorgiError:
 
 
 def damage(log: Log) -> tuple[list[FaultyRecord], list[Hole]]:
-    """What the scan tells of damage."""
+    """Return the faulty records and the holes that a scan reports."""
     items = log.items()[0]
     return [i for i in items if isinstance(i, FaultyRecord)], [i for i in items if isinstance(i, Hole)]
 
 
 def known(log: Log) -> list[int]:
-    """Slots whose records are whole, in order."""
+    """Return the slots of the intact records, in order."""
     return slots([item for item in log.items()[0] if type(item) is LogRecord])
 
 
@@ -144,7 +144,7 @@ def test_every_flipped_bit_of_a_batch_with_another_behind_it_is_told_and_nothing
         told.append((slots(faulty), len(holes), known(log)))
         log.segments[1][bit // 8] ^= 1 << bit % 8
     header, record, payload = told[: 48 * 8], told[48 * 8 : 88 * 8], told[88 * 8 :]
-    assert {str(found) for found in header} == {"([], 0, [1, 2, 3])"}, "a batch header tells nothing of its own"
+    assert {str(found) for found in header} == {"([], 0, [1, 2, 3])"}, "a damaged batch header loses no data"
     assert {str(found) for found in record} == {"([], 1, [1, 3])"}
     assert {str(found) for found in payload} == {"([2], 0, [1, 3])"}
 
@@ -186,7 +186,7 @@ def test_a_bad_end_of_a_segment_is_damage_when_the_next_one_is_written() -> None
     log.segments[1][sealing.offset + 60] ^= 1
     faulty, holes = damage(log)
     assert (faulty, [hole.segment for hole in holes]) == ([], [1])
-    assert (sealing.records, known(log)) == ([], before), "it only sealed the segment"
+    assert (sealing.records, known(log)) == ([], before), "the batch only sealed the segment"
 
 
 def test_a_first_batch_that_is_torn_is_cut_and_the_segment_begun_anew() -> None:
@@ -244,7 +244,7 @@ def test_a_segment_missing_at_the_end_is_a_hole_and_never_the_end() -> None:
     assert damage(log) == ([], [Hole(3, 0, SEGMENT_BYTES, "the segment is missing")])
     end = log.items()[1]
     assert (end.segment, end.offset, end.sealed, end.salts, end.torn) == (3, SEGMENT_BYTES, True, (), None)
-    assert end.batch > batches[-1].number, "a number that the lost segment may have used is not used again"
+    assert end.batch > batches[-1].number, "batch numbers that the lost segment may have used are skipped"
     log.restart()
     log.journal.append(accept(500))
     batch = log.write()
@@ -391,7 +391,7 @@ def test_a_log_may_begin_behind_recycled_segments() -> None:
 
 @pytest.mark.parametrize("left", ["nothing", "an empty file", "a header", "garbage"])
 def test_a_log_that_has_lost_all_that_a_scan_needs_is_not_an_empty_one(left: str) -> None:
-    """Segments before are there, and are not written over."""
+    """Earlier segments still exist, and must not be overwritten."""
     log, _ = rolled()
     for number in [number for number in log.segments if number > 3]:
         del log.segments[number]
@@ -430,7 +430,7 @@ def test_a_scan_lets_go_of_a_segment_before_it_asks_for_the_next() -> None:
         for number, content in sorted(log.segments.items()):
             with memoryview(content) as view:
                 yield number, view
-            content.append(0)  # raises BufferError while anybody holds a view
+            content.append(0)  # raises BufferError while a view is still held
             content.pop()
 
     scan = Scan(IDENTITY, segment_bytes=SEGMENT_BYTES)

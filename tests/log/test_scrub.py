@@ -1,4 +1,4 @@
-"""The scrubber finds what a scan finds, whatever is damaged, and reads no more at once than it says."""
+"""The scrubber: it finds the same damage as a recovery scan, and keeps each read within its size limit."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def a_log(size: int = 900, count: int = 60) -> Log:
 
 
 def scrubbed(log: Log, number: int) -> list[LogRecord | Hole]:
-    """What is found in a sealed segment."""
+    """Scrub a sealed segment and return the findings."""
     found: list[LogRecord | Hole] = []
     scrub = scrub_segment(number, SEGMENT_BYTES, IDENTITY, found.append)
     wanted = next(scrub, None)
@@ -61,7 +61,7 @@ def test_it_finds_what_a_scan_finds(data: st.DataObject) -> None:
     scanned = shown([item for item in log.items()[0] if not isinstance(item, Hole) or item.segment == number])
     found = shown(scrubbed(log, number))
     if scanned and all(isinstance(item, Hole) for item in scanned):
-        assert found, "a scan is in doubt of what the scrubber does not see"
+        assert found, "the scan reports damage that the scrubber missed"
     else:
         assert [item for item in found if not isinstance(item, Hole)] == scanned
 

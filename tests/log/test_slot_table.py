@@ -1,4 +1,4 @@
-"""Where slots lie, against a dict."""
+"""The slot table, which maps slots to log positions, compared with a dict."""
 
 from random import Random
 
@@ -52,13 +52,13 @@ SEGMENT = 1000
 
 
 class Model:
-    """A table as a dict, with what its space must tell."""
+    """A dict model of the slot table and of its space accounting."""
 
     def __init__(self) -> None:
         self.cells: dict[int, list[int]] = {}  # slot to position, length, count
 
     def live(self) -> dict[int, tuple[int, int]]:
-        """Segment to live values and bytes."""
+        """Return the number of live values and live bytes per segment."""
         found: dict[int, tuple[int, int]] = {}
         for position, length, count in self.cells.values():
             if count and position >= 0:
@@ -69,7 +69,7 @@ class Model:
 
 @pytest.mark.parametrize("seed", range(cases(20)))
 def test_what_lives_where(seed: int) -> None:
-    """Random lives of slots; now and then old blocks shrink, and the whole is loaded into another table."""
+    """Apply random operations to slots. Occasionally shrink old blocks and reload everything into a new table."""
     random = Random(seed)
     space = Space(SEGMENT)
     table, model, last = SlotTable(space), Model(), 0

@@ -1,4 +1,4 @@
-"""The cache of recent values stays within its bound and lets the oldest go first."""
+"""The tail cache of recent values: it stays within its size limit and evicts the oldest values first."""
 
 from hypothesis import given
 from hypothesis import strategies as st

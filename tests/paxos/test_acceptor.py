@@ -1,4 +1,4 @@
-"""The acceptor by itself: it answers what is on its disk."""
+"""The acceptor in isolation: it answers only with state that is durable."""
 
 from typing import Any
 
@@ -14,7 +14,7 @@ VALUE = encode_value(1, [])
 
 
 class Host:
-    """Keeps what the acceptor asks for."""
+    """A stub host that records the acceptor's writes and messages."""
 
     def __init__(self) -> None:
         self.records: list[LogRecord] = []
@@ -34,7 +34,7 @@ def test_a_vote_that_is_asked_for_again_is_told_when_it_is_durable() -> None:
         acceptor.accept(BALLOT, Slot(1), VALUE, Slot(0))
     (record,) = host.records
     told = (LEADER, Accepted(GroupId(0), BALLOT, Slot(1)))
-    assert record.release == told, "it leaves with the sync"
+    assert record.release == told, "the answer is sent after the sync"
     assert host.sent == []
     acceptor.durable(record)
     acceptor.accept(BALLOT, Slot(1), VALUE, Slot(0))

@@ -1,4 +1,4 @@
-"""A candidate and the answers of one acceptor that tells its promise in several chunks, perhaps more than once."""
+"""A candidate's handling of a promise that arrives in several chunks, possibly more than once."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ Chunk = tuple[Promise, memoryview]
 
 
 class Voter:
-    """An acceptor with open votes in slots 1 to 10, three of them in a chunk."""
+    """An acceptor with open votes in slots 1 to 10, which sends three votes per chunk."""
 
     def __init__(self) -> None:
         self._sent: list[Chunk] = []
@@ -35,7 +35,7 @@ class Voter:
         self._sent.append((message, memoryview(payload)))
 
     def answer(self, prefix: int) -> list[Chunk]:
-        """Its promise, at a time when it knows slots up to ``prefix`` chosen."""
+        """Return the chunks of the promise when the slots up to ``prefix`` are known to be chosen."""
         for slot in range(1, prefix + 1):
             self._acceptor.forget_chosen(Slot(slot))
         self._sent = []
@@ -55,7 +55,7 @@ def heard(found: Candidate, chunks: list[Chunk]) -> None:
 
 
 def proposed_again(found: Candidate, prefix: int) -> list[int]:
-    """The slots of ``plan``; none of them may be taken for empty here."""
+    """Return the slots that the candidate plans to re-propose, and assert that none is treated as a gap."""
     plan = found.plan(Slot(prefix), lambda: b"")
     assert not isinstance(plan, Undecided)
     assert not any(gap for _, _, gap in plan)
@@ -64,7 +64,7 @@ def proposed_again(found: Candidate, prefix: int) -> list[int]:
 
 @pytest.mark.parametrize("taken", [1, 2, 3])
 def test_parts_of_two_answers_are_no_whole_one(taken: int) -> None:
-    """What was chosen between the answers is cut away in front, so equal numbers do not stand for equal votes."""
+    """Slots chosen between two answers are omitted from the second, so equal chunk numbers can hold different votes."""
     voter = Voter()
     first, second = voter.answer(prefix=0), voter.answer(prefix=4)
     assert (len(first), len(second)) == (4, 2)
@@ -77,7 +77,7 @@ def test_parts_of_two_answers_are_no_whole_one(taken: int) -> None:
 
 
 def test_an_answer_that_broke_off_does_not_spoil_a_shorter_one() -> None:
-    """The link broke in the middle of the first answer; the second one has fewer chunks than had arrived."""
+    """The link broke during the first answer. The second answer has fewer chunks than had already arrived."""
     voter = Voter()
     first, second = voter.answer(prefix=0), voter.answer(prefix=4)
     found = candidate(prefix=4)
@@ -87,7 +87,7 @@ def test_an_answer_that_broke_off_does_not_spoil_a_shorter_one() -> None:
 
 
 def test_the_same_answer_twice_may_complete_itself() -> None:
-    """Chunks that tell the same are the same: what one answer lost the next one brings."""
+    """Chunks of identical answers are interchangeable, so the second answer supplies what the first one lost."""
     voter = Voter()
     first, second = voter.answer(prefix=0), voter.answer(prefix=0)
     found = candidate(prefix=0)

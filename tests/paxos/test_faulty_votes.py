@@ -1,4 +1,4 @@
-"""A vote whose record is damaged is not an absent one (docs/adr/0005-storage-that-heals.md)."""
+"""Faulty votes: a vote with a damaged record is not treated as absent (docs/adr/0005-storage-that-heals.md)."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ Told = list[tuple[Ballot, bytes | None]]
 
 
 class Host:
-    """The node around one replica: keeps what it is asked to do."""
+    """A stub node around one replica, which records the replica's requests."""
 
     def __init__(self) -> None:
         self.records: list[LogRecord] = []
@@ -72,7 +72,7 @@ def faulty(slot: int, ballot: Ballot, commit: int = 0, kind: RecordKind = Record
 
 
 def candidate_of(told: dict[NodeId, Told], nodes: tuple[NodeId, ...] = (A, B, C)) -> Candidate:
-    """Who told which votes in slot 1; those who are not named did not answer."""
+    """Return a candidate that has received these votes for slot 1. Nodes missing from ``told`` did not answer."""
     candidate = Candidate(NOW, S, Members(nodes), forced=False, now=0.0)
     for node, votes in told.items():
         entries = tuple((S, ballot, -1 if value is None else len(value)) for ballot, value in votes)
@@ -113,14 +113,14 @@ def test_a_faulty_vote_is_given_again_when_its_leader_repeats_itself(replica: Re
 @pytest.mark.parametrize(
     ("told", "value"),
     [
-        ({A: [(HIGH, None)], B: [(HIGH, X)]}, X),  # one value per slot and ballot: any readable vote tells it
-        ({A: [(HIGH, None)], B: []}, "wait"),  # C may have voted, with A that is a majority
-        ({A: [(HIGH, None)], B: [], C: []}, b"nothing"),  # A alone is none
+        ({A: [(HIGH, None)], B: [(HIGH, X)]}, X),  # one value per slot and ballot, so any readable vote supplies it
+        ({A: [(HIGH, None)], B: []}, "wait"),  # C may have voted, which makes a majority with A
+        ({A: [(HIGH, None)], B: [], C: []}, b"nothing"),  # A alone is not a majority
         ({A: [(HIGH, None)], B: [(LOW, X)], C: []}, X),
-        ({A: [(HIGH, None), (LOW, Y)], B: [], C: []}, Y),  # what may be chosen below must not hide behind it
-        ({A: [(HIGH, None)], B: [(HIGH, None)], C: []}, "wait"),  # as far as anybody knows it is chosen
+        ({A: [(HIGH, None), (LOW, Y)], B: [], C: []}, Y),  # the faulty vote must not hide a possibly chosen lower one
+        ({A: [(HIGH, None)], B: [(HIGH, None)], C: []}, "wait"),  # the value must be presumed chosen
         ({A: [(HIGH, None)], B: [(HIGH, None)], C: [(HIGH, Y)]}, Y),
-        ({A: [(HIGH, None), (LOW, None)], B: [(LOW, None)], C: []}, "wait"),  # not HIGH, but maybe LOW
+        ({A: [(HIGH, None), (LOW, None)], B: [(LOW, None)], C: []}, "wait"),  # HIGH was not chosen, but LOW may be
         ({A: [(LOW, None)], B: [(HIGH, Y)]}, Y),
     ],
 )
@@ -129,11 +129,11 @@ def test_the_value_of_a_slot_with_faulty_votes(told: dict[NodeId, Told], value: 
 
 
 def test_what_was_chosen_is_proposed_again_whatever_minority_is_damaged() -> None:
-    """All ways in which three acceptors can have voted in two ballots and damaged records: never another value."""
+    """For all combinations of votes and damage among three acceptors and two ballots, no other value is proposed."""
     nodes = (A, B, C)
     for low in product((0, 1), repeat=3):
         for high in product((0, 1), repeat=3):
-            second = X if sum(low) >= 2 else Y  # the second proposer keeps to what may be chosen
+            second = X if sum(low) >= 2 else Y  # the second proposer preserves a possibly chosen value
             for bad_low, bad_high, silent in product((None, *nodes), (None, *nodes), (None, *nodes)):
                 told: dict[NodeId, Told] = {}
                 for i, node in enumerate(nodes):
@@ -170,7 +170,7 @@ def test_a_chosen_slot_whose_record_is_damaged_is_chosen_without_a_value(replica
 
 
 def test_the_last_value_before_a_hole_is_not_taken_for_the_chosen_one(replica: Replica, host: Host) -> None:
-    """The vote that counted may lie in the hole; one behind it is the last one for certain."""
+    """The deciding vote may be in the hole. Only a vote after the hole is certain to be the latest."""
     replica.recover(accept(1, LOW, X))
     replica.recover(accept(2, LOW, X))
     replica.learner.recover_hole()

@@ -1,4 +1,4 @@
-"""What a leader sends its followers: in order, within the window, and again only what is late beyond reason."""
+"""Replication from a leader to its followers: ordering, the send window, and retransmission of overdue Accepts."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ MEMBERS = Members((ME, FAST, SLOW))
 
 
 class World:
-    """A leader without a node around it. ``sent`` are the slots of the Accepts to each peer."""
+    """A leader without a node. ``sent`` records the slots of the Accepts sent to each peer."""
 
     def __init__(self) -> None:
         self.time = 100.0
@@ -77,7 +77,7 @@ def world() -> World:
 
 def test_a_follower_is_sent_so_much_ahead_of_its_answers_and_goes_on_where_it_stopped(world: World) -> None:
     world.propose(6)
-    assert world.sent == {FAST: [1, 2, 3], SLOW: [1, 2, 3]}, "a window, and what reaches beyond it"
+    assert world.sent == {FAST: [1, 2, 3], SLOW: [1, 2, 3]}, "one window, including the value that crosses its limit"
     world.answer(FAST, 1, 2, 3)
     assert world.sent == {FAST: [1, 2, 3, 4, 5, 6], SLOW: [1, 2, 3]}
     world.answer(SLOW, 1)
@@ -99,7 +99,7 @@ def test_a_new_link_gets_what_is_open_within_the_window(world: World) -> None:
     world.answer(SLOW, 1)
     world.sent[SLOW].clear()
     world.followers.connected(SLOW, Slot(0))
-    assert world.sent[SLOW] == [2, 3, 4], "not what it has voted for"
+    assert world.sent[SLOW] == [2, 3, 4], "the slot that it has accepted is not resent"
     assert world.commits == [(SLOW, 0)]
 
 
@@ -124,7 +124,7 @@ def test_much_on_its_way_has_the_time_that_a_slow_disk_needs(world: World) -> No
 
 
 def test_a_follower_that_never_answers_does_not_stop_its_stream_for_good(world: World) -> None:
-    """It does not vote, or refused: when it has been silent for long, what was chosen without it counts no more."""
+    """The follower does not vote, or has refused. After a long silence, slots chosen without it leave its window."""
     world.propose(5)
     world.answer(FAST, 1, 2, 3, 4, 5)
     world.choose(1, 2, 3, 4)

@@ -1,4 +1,4 @@
-"""When a follower asks for what is chosen, and for how much of it: what comes by itself is not asked for."""
+"""When a follower requests chosen values, and how many. It does not request values that will arrive anyway."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ VALUES = {slot: encode_value(slot, []) for slot in range(1, 20)}
 
 
 class World:
-    """A learner without a node around it; ``asked`` are the questions that left."""
+    """A learner without a node. ``asked`` records the requests that it sent."""
 
     def __init__(self) -> None:
         self.time = 100.0
@@ -105,8 +105,11 @@ def test_a_question_is_repeated_ever_later(world: World) -> None:
 
 
 def test_a_second_answer_leads_to_no_second_question(world: World) -> None:
-    """A slow link: what was asked for twice comes twice, part by part. Each part asked for the next one, so that there
-    were twice as many questions with each that was repeated, until the node did nothing else."""
+    """On a slow link, a repeated request is answered twice, part by part.
+
+    Regression: each part triggered a request for the next, so every retry doubled the number of requests until the node
+    did nothing else.
+    """
     world.learner.request(LEADER, Slot(9))
     world.time += LEARN_RETRY_S
     world.learner.request(LEADER, Slot(9))
@@ -119,7 +122,7 @@ def test_a_second_answer_leads_to_no_second_question(world: World) -> None:
 
 
 def test_a_full_disk_does_not_ask_in_a_circle(world: World) -> None:
-    """There is room for copies, but not for this value: the answer would be the same, as fast as the links are."""
+    """There is space for copies, but not for this value. An immediate retry would spin at the speed of the link."""
     world.learner.request(LEADER, Slot(3))
     world.room = False
     world.tell(1, 3, prefix=3)
@@ -145,4 +148,4 @@ def test_a_commit_index_is_forgotten_with_what_it_told_when_the_loss_of_that_is_
     world.learner.commit(BALLOT, Slot(2), LEADER)
     world.learner.cut(Slot(0))
     world.tell(1, 1, prefix=1)
-    assert world.learner.prefix == 1, "slot 2 may be decided anew"
+    assert world.learner.prefix == 1, "slot 2 may be decided again"

@@ -1,4 +1,4 @@
-"""Promises of a lost disk that are still on their way: nobody may count them once the node votes again."""
+"""In-flight promises of a lost disk: they must not lead to a conflicting election once the node votes again."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def batch(value: bytes) -> bytes:
 
 
 def stopped(cluster: Cluster, member: NodeId) -> Any:
-    """The process stands still; its peers lose it."""
+    """Pause a node and disconnect it from its peers. Return the node."""
     node = cluster.nodes.pop(member)
     for other in cluster.nodes:
         cluster.links -= {(member, other), (other, member)}
@@ -27,12 +27,15 @@ def stopped(cluster: Cluster, member: NodeId) -> Any:
 
 
 def test_a_promise_that_was_on_its_way_when_its_disk_was_lost_elects_nobody() -> None:
-    """(1) A candidate has the promise of a node on its way to it, in a ballot that no other has heard of, and stops.
-    (2) The node loses its disk and asks for a fresh ballot: a majority of the others prepares a lower one. (3) Its vote
-    makes a value chosen. (4) The candidate goes on, counts the old promise and another one, and finds no vote.
+    """A stale promise must not override a value that was chosen after the disk was lost.
 
-    So it waits for what the candidate has promised to itself, and asks for a ballot above. In a cluster of three that
-    cannot be: the majority without the lost disk has the candidate in it.
+    1. A candidate pauses while a node's promise is in flight to it, in a ballot that no other node has seen.
+    2. That node loses its disk and requests a fresh ballot. A majority of the others prepares a lower one.
+    3. The node's vote gets a value chosen.
+    4. The candidate resumes, counts the old promise and one more, and finds no vote.
+
+    The recovering node therefore waits to learn the candidate's own promise, and requests a higher ballot. This race is
+    impossible with three nodes, where the majority without the lost disk includes the candidate.
     """
     cluster = Cluster(nodes=5, groups=1)
     cluster.run(1.0)
@@ -66,13 +69,13 @@ def test_a_promise_that_was_on_its_way_when_its_disk_was_lost_elects_nobody() ->
     cluster.cut = {way for other in (LEADER, CALM, FAR) for way in ((PAUSED, other), (other, PAUSED))}
     cluster.connect(PAUSED, LOST)
     cluster.run(3.0)
-    assert lost.identity.state == "voting", "the leader was told of the higher ballot, which it has never heard of"
+    assert lost.identity.state == "voting", "the leader was notified of the higher ballot, which it had never seen"
     assert lost.groups[0].replica.acceptor.promised > promise.ballot
 
     far = stopped(cluster, FAR)
     outcome = cluster.submit(LEADER, batch(b"acknowledged"))
     cluster.run(0.5)
-    assert [told.error for told in outcome] == [0], "with the vote of the node that lost its disk"
+    assert [told.error for told in outcome] == [0], "chosen with the vote of the node that lost its disk"
     for member in (LEADER, CALM, LOST):
         stopped(cluster, member)
     cluster.nodes[FAR] = far
@@ -80,4 +83,4 @@ def test_a_promise_that_was_on_its_way_when_its_disk_was_lost_elects_nobody() ->
     paused.peer_message(LOST, promise, memoryview(b""))
     cluster.connect(PAUSED, FAR)
     cluster.run(3.0)
-    assert not paused.groups[0].replica.proposing, "two of five"
+    assert not paused.groups[0].replica.proposing, "two of five are not a majority"

@@ -1,4 +1,4 @@
-"""Who votes in a group changes while it goes on; each test is a way in which replicated logs were lost elsewhere."""
+"""Replica set changes in a running Paxos group. The tests reproduce ways in which other systems lost data."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def change(cluster: Cluster, *numbers: int, leader: NodeId | None = None) -> Non
 
 
 def sets(cluster: Cluster) -> set[tuple[NodeId, ...]]:
-    """The replica set as each node knows it."""
+    """Return the distinct replica sets that the nodes know."""
     return {node.groups[0].replica.members.nodes for node in cluster.nodes.values()}
 
 
@@ -65,7 +65,7 @@ def stored(outs: Sequence[list]) -> list[bool]:  # type: ignore[type-arg]
     return [bool(out) and out[0].error == errors.OK for out in outs]
 
 
-# -- what a change is ------------------------------------------------------------------------------------------------
+# -- the change command ----------------------------------------------------------------------------------------------
 
 
 def test_a_change_takes_one_node_in_or_out() -> None:
@@ -87,7 +87,7 @@ def test_other_steps_change_nothing(before: tuple[int, ...], after: tuple[int, .
 
 
 def test_a_late_change_changes_nothing() -> None:
-    """A mover that was replaced still has "remove 3" on its way; meanwhile somebody else has gone."""
+    """A delayed "remove 3" from a replaced mover arrives after another member has already been removed."""
     present = ReplicaSet(Slot(9), nodes_of(1, 2, 3))
     late = value_of(encode_change(ReplicaSet(Slot(4), nodes_of(1, 2, 3)), nodes_of(1, 2, 3), nodes_of(1, 2)))
     assert changed(present, Slot(12), late) is present
@@ -105,7 +105,7 @@ def test_a_cluster_that_has_yet_to_rise_changes_no_set() -> None:
     assert machine.replica_set == ReplicaSet()
 
 
-# -- a cluster -------------------------------------------------------------------------------------------------------
+# -- changes in a cluster --------------------------------------------------------------------------------------------
 
 
 def test_a_group_moves_to_other_nodes_while_messages_are_stored() -> None:
@@ -120,7 +120,7 @@ def test_a_group_moves_to_other_nodes_while_messages_are_stored() -> None:
         assert cluster.leader() in step
     cluster.run(0.5)
     assert all(stored(outs))
-    assert len(cluster.prefixes()) == 1, "who does not vote follows all the same"
+    assert len(cluster.prefixes()) == 1, "non-voting nodes still follow the log"
     cluster.kill(NodeId(1))
     cluster.kill(NodeId(2))
     cluster.run(0.3)
@@ -129,7 +129,7 @@ def test_a_group_moves_to_other_nodes_while_messages_are_stored() -> None:
 
 
 def test_an_observer_chooses_nothing() -> None:
-    """Three of five nodes live, and only one of them votes."""
+    """Three of five nodes are alive, and only one of them is a voter."""
     cluster = cluster_of(5, 3)
     cluster.kill(NodeId(2))
     cluster.kill(NodeId(3))
@@ -143,9 +143,15 @@ def test_an_observer_chooses_nothing() -> None:
 
 
 def test_a_takeover_does_not_pass_over_a_change() -> None:
-    """(1) 4 is added by votes of 1 and 3, and 1 hears no more; (2) 2 is removed by votes of 2, 3 and 4, and 2 never
-    heard of (1); (3) a message is chosen by 3 and 4. Now 1 and 2 are alone. Who proposed all again that they tell, and
-    went on behind it, would decide the slot of the message once more: they were a majority before (1)."""
+    """A new leader must stop re-proposing at a replica set change.
+
+    1. Node 4 is added by the votes of 1 and 3. Node 1 receives nothing after that.
+    2. Node 2 is removed by the votes of 2, 3 and 4. Node 2 never saw step 1.
+    3. A message is chosen by 3 and 4.
+
+    Nodes 1 and 2, which were a majority before step 1, are now isolated. A leader that re-proposed all their votes and
+    then continued would decide the message's slot a second time.
+    """
     cluster = cluster_of(4, 3)
     cluster.nodes[cluster.leader()].groups[0].replica.handover(NodeId(3))
     cluster.run(0.02)
@@ -184,7 +190,7 @@ def test_a_takeover_does_not_pass_over_a_change() -> None:
     cluster.run(2.0)
     assert stored([other]) == [True]
     assert len(cluster.prefixes()) == 1
-    assert {node.groups[0].machine.partitions[TOPIC, 0].end for node in cluster.nodes.values()} == {2}, "both are there"
+    assert {node.groups[0].machine.partitions[TOPIC, 0].end for node in cluster.nodes.values()} == {2}, "both stored"
 
 
 def tells_of(message: object, slot: int) -> bool:
@@ -192,9 +198,13 @@ def tells_of(message: object, slot: int) -> bool:
 
 
 def test_a_leader_that_was_cut_off_tells_nobody_what_it_learns() -> None:
-    """(1) Node 1 leads, and only node 5 votes for its last value. (2) The others choose something else in that slot,
-    and have node 1 leave. (3) Node 1 learns both at once from node 6, which does not vote and knows of no leader since
-    it was started again. (4) What node 1 then told as chosen in its old ballot, node 5 would take its own vote for."""
+    """A deposed leader must not announce learned slots as chosen in its old ballot.
+
+    1. Node 1 leads, and only node 5 votes for its last value.
+    2. The others choose a different value in that slot, and remove node 1.
+    3. Node 1 learns both at once from node 6, a non-voter that has known no leader since its restart.
+    4. If node 1 sent a commit index in its old ballot, node 5 would treat its own vote as chosen.
+    """
     cluster = cluster_of(6, 5)
     assert cluster.leader() == 1
     for one in nodes_of(1, 5):
@@ -221,8 +231,12 @@ def test_a_leader_that_was_cut_off_tells_nobody_what_it_learns() -> None:
 
 
 def test_who_is_about_to_lead_begins_again_when_a_snapshot_tells_of_another_set() -> None:
-    """(1) Node 4 was away while the group moved, and prepares with the set of old. (2) A snapshot tells it of the
-    present set at once, without the change. (3) Votes for its ballot are not counted by the old set."""
+    """A snapshot can change the replica set during an election.
+
+    1. Node 4 was disconnected while the group moved, and prepares with the old set.
+    2. A snapshot gives it the current set directly, without the change command.
+    3. Votes for its ballot must not be counted against the old set.
+    """
     cluster = cluster_of(5, 5)
     for other in nodes_of(1, 2, 3, 5):
         cluster.partition(NodeId(4), other)
@@ -235,7 +249,7 @@ def test_who_is_about_to_lead_begins_again_when_a_snapshot_tells_of_another_set(
 
 
 def test_a_change_waits_for_the_leaders_own_epoch_record() -> None:
-    """Else a change of an earlier leader that nobody has seen may meet it, with two majorities that share no node."""
+    """Otherwise it could race with an unseen change of an earlier leader, and produce two disjoint majorities."""
     cluster = cluster_of(4, 3)
     leader = cluster.leader()
     cluster.filter = lambda sender, to, message: not isinstance(message, Accepted)
@@ -277,14 +291,14 @@ def test_a_leader_that_is_taken_out_hands_over() -> None:
     others = [node for node in cluster.members if node != leader]
     change(cluster, *others)
     cluster.settle()
-    assert cluster.leader() in others, "at once, without waiting for a suspicion"
+    assert cluster.leader() in others, "immediately, without waiting for failure detection"
     out = publish(cluster, leader, 0)
     cluster.run(0.1)
     assert stored([out]) == [True]
 
 
 def test_who_was_taken_out_disturbs_nobody() -> None:
-    """It was away when that happened, and tries to lead as before."""
+    """The node was disconnected when it was removed, and still tries to lead."""
     cluster = cluster_of(4, 0)
     gone = next(node for node in cluster.members if node != cluster.leader())
     for other in cluster.members:
@@ -307,7 +321,7 @@ def test_who_was_taken_out_disturbs_nobody() -> None:
 
 
 def test_who_was_taken_out_has_commands_chosen_whatever_it_prepared() -> None:
-    """Cut off, it prepares ballots above all that come; taken out meanwhile, it can have none of them won."""
+    """While isolated, the node prepares ballots above all later ones. It is removed meanwhile, so it can win none."""
     cluster = cluster_of(5, 5)
     for other in nodes_of(1, 2, 3, 4):
         cluster.partition(NodeId(5), other)
@@ -345,7 +359,7 @@ def test_a_restart_knows_the_set() -> None:
     ("wanted", "code"), [((1, 2, 3, 9), "invalid-argument"), ((1, 2), "no-quorum"), ((1, 2, 3, 4), "overloaded")]
 )
 def test_what_cannot_be_done_is_refused(wanted: tuple[int, ...], code: str) -> None:
-    """A node that is not there; a set without a majority in touch; a node that is dead."""
+    """The cases are an unknown node, a set without a reachable majority, and a dead node."""
     cluster = cluster_of(4, 3)
     leader = cluster.leader()
     assert leader == 1
@@ -357,8 +371,11 @@ def test_what_cannot_be_done_is_refused(wanted: tuple[int, ...], code: str) -> N
 
 
 def test_who_lacks_values_is_no_copy() -> None:
-    """A newcomer has a group's state from a snapshot, and its values are on their way. It is not taken in before they
-    are there, and nobody who holds them leaves for its sake: soon it could be the only one left."""
+    """A new replica has the group's state from a snapshot, but is still fetching the values.
+
+    It is not added before it has them, and no node that holds them is removed in its favour. Otherwise it could end up
+    as the only replica.
+    """
     cluster = cluster_of(4, 3)
     out = publish(cluster, NodeId(1), 0)
     cluster.run(0.2)
@@ -385,8 +402,10 @@ def test_who_lacks_values_is_no_copy() -> None:
 
 
 def test_a_disk_is_trusted_by_those_who_vote_now() -> None:
-    """The group has moved from 1, 2 and 3 to 1, 4 and 5. What 2 and 3 remember of node 1 may be nothing: their disks
-    are new, say. They alone do not let it vote."""
+    """The group has moved from nodes 1, 2 and 3 to nodes 1, 4 and 5.
+
+    Nodes 2 and 3 may remember nothing about node 1, for example if their disks are new. They cannot vouch for it alone.
+    """
     cluster = cluster_of(5, 3)
     for step in [(1, 2, 3, 4), (1, 3, 4), (1, 3, 4, 5), (1, 4, 5)]:
         change(cluster, *step)

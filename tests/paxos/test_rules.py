@@ -53,7 +53,7 @@ def push(cluster: Cluster, member: NodeId, data: bytes) -> Any:
 
 
 def test_every_group_has_its_preferred_leader_after_the_start() -> None:
-    """Leaders are spread over the nodes when everything is in order."""
+    """In a healthy cluster, leaders are spread over the nodes."""
     cluster = settled_cluster(groups=3)
     assert [cluster.leader(g) for g in range(3)] == [1, 2, 3]
 
@@ -74,7 +74,7 @@ def test_a_vote_is_answered_only_when_it_is_durable() -> None:
 
 
 def test_a_leader_with_a_held_disk_does_not_count_its_own_vote() -> None:
-    """A vote counts when it is durable, the leader's own as well."""
+    """A vote counts only when it is durable, including the leader's own."""
     cluster = settled_cluster()
     leader, (_a, b) = cluster.leader(), followers(cluster)
     cluster.wals[leader].held = cluster.wals[b].held = True
@@ -86,7 +86,7 @@ def test_a_leader_with_a_held_disk_does_not_count_its_own_vote() -> None:
 
 
 def test_prepare_leaves_after_the_proposers_own_promise_is_durable() -> None:
-    """A proposer's own promise is durable before its Prepare leaves."""
+    """A proposer's own promise is durable before it sends its Prepare."""
     cluster = settled_cluster()
     successor = followers(cluster)[0]
     cluster.wals[successor].held = True
@@ -103,7 +103,7 @@ def test_prepare_leaves_after_the_proposers_own_promise_is_durable() -> None:
 
 
 def test_takeover_needs_no_time() -> None:
-    """When the link to the leader breaks, a replica with a write prepares at once: no timer runs."""
+    """When the link to the leader breaks, a replica with a pending write prepares immediately, without a timer."""
     cluster = settled_cluster()
     successor = followers(cluster)[0]
     cluster.kill(cluster.leader())
@@ -114,7 +114,7 @@ def test_takeover_needs_no_time() -> None:
 
 
 def test_a_laggard_never_proposes_below_a_chosen_prefix() -> None:
-    """No slot at or below the highest prefix among the promises is ever proposed in."""
+    """A leader never proposes in a slot at or below the highest prefix among its promises."""
     cluster = settled_cluster()
     leader, (a, b) = cluster.leader(), followers(cluster)
     cluster.partition(leader, b)
@@ -123,7 +123,7 @@ def test_a_laggard_never_proposes_below_a_chosen_prefix() -> None:
         push(cluster, leader, batch(7, i))
     cluster.run(0.1)
     chosen = cluster.nodes[leader].groups[0].replica.prefix
-    # a has everything; the laggard b returns when the leader is gone and must take over with a's promise
+    # Node a has every slot. The lagging b returns after the leader dies, and must take over with a's promise.
     cluster.kill(leader)
     cluster.log.clear()
     cluster.heal(a, b)
@@ -177,7 +177,7 @@ def test_gaps_become_no_ops() -> None:
 
 
 def test_order_survives_a_takeover() -> None:
-    """Sequences 10-19 may be chosen while 0-9 became a no-op: refused as a gap, both go out again in order."""
+    """If sequences 10-19 are chosen and 0-9 become a no-op, the gap is refused and both are resent in order."""
     cluster = settled_cluster()
     leader, (_a, b) = cluster.leader(), followers(cluster)
     # b forwards three commands; the first Accept is lost, the others are voted for, then the leader dies
@@ -200,7 +200,7 @@ def test_order_survives_a_takeover() -> None:
 
 
 def test_the_epoch_in_force_at_apply_counts() -> None:
-    """A batch's leader epoch is the one in force when it is applied, alike on every replica."""
+    """A batch's leader epoch is the one in effect when it is applied, and is the same on every replica."""
     cluster = settled_cluster()
     push(cluster, cluster.leader(), batch(7, 0))
     cluster.kill(cluster.leader())
@@ -238,7 +238,7 @@ def test_only_the_named_ballots_leader_proposes_a_forward() -> None:
 
 
 def test_a_chained_partition_neither_stops_nor_flaps() -> None:
-    """Prepare is polite: in A-B-C without A-C the node that lost the leader writes through the one that hears it."""
+    """Prepare does not disrupt a live leader. In a chain A-B-C, the node that lost the leader writes through B."""
     cluster = settled_cluster()
     leader, (a, _b) = cluster.leader(), followers(cluster)
     changes = _changes(cluster)
@@ -259,7 +259,7 @@ def test_a_chained_partition_neither_stops_nor_flaps() -> None:
 
 
 def test_a_declined_prepare_is_answered_when_the_leader_is_lost() -> None:
-    """kill -9 breaks all links, not all at the same instant: whoever declined a moment too early promises then."""
+    """kill -9 does not break all links at once. A node that declined just before its link broke promises then."""
     cluster = settled_cluster()
     leader, (a, _b) = cluster.leader(), followers(cluster)
     cluster.partition(leader, a)
@@ -280,7 +280,7 @@ def _changes(cluster: Cluster) -> int:
 
 
 def test_restart_of_a_follower_changes_no_leadership() -> None:
-    """A node that comes back listens before it prepares."""
+    """A restarted node listens for a leader before it prepares."""
     cluster = settled_cluster(groups=3)
     leader = cluster.leader(0)
     idle = next(m for m in cluster.nodes if m != leader)
@@ -299,7 +299,7 @@ def test_restart_of_a_follower_changes_no_leadership() -> None:
 
 
 def test_a_graceful_stop_hands_leadership_over() -> None:
-    """A node that stops leads no more, and nobody waits for a suspicion."""
+    """A stopping node gives up leadership, so its peers do not have to wait for failure detection."""
     cluster = settled_cluster()
     leader = cluster.leader()
     cluster.nodes[leader].stop()
@@ -323,7 +323,7 @@ def test_a_restart_keeps_promises_and_values() -> None:
     assert len(cluster.prefixes()) == 1
     assert cluster.nodes[NodeId(1)].groups[0].machine.partitions[TopicId(5), 0].end == 1
     out = push(cluster, cluster.leader(), batch(7, 0))
-    assert out[0].appends[0].base_offset == 0, "the producer's window survived: a duplicate"
+    assert out[0].appends[0].base_offset == 0, "the producer's window survived, so this is a duplicate"
 
 
 def test_a_wiped_disk_does_not_vote_until_it_recovered() -> None:
@@ -350,8 +350,10 @@ def test_a_wiped_disk_does_not_vote_until_it_recovered() -> None:
 
 @pytest.mark.parametrize(("state", "lost"), [("asking", Remembered), ("recovering", Rejoined)])
 def test_a_node_in_doubt_leads_in_no_way_and_recovers(state: str, lost: type) -> None:
-    """It prepares nothing while it is in doubt: not for a command, a lost leader, a handover or a refusal. So there is
-    always another node's ballot to recover by; as leader of its own it would ask for one for ever."""
+    """A node in doubt never prepares, whether for a command, a lost leader, a handover or a refusal.
+
+    It can therefore always recover in another node's ballot. As the leader, it would request one forever.
+    """
     cluster = settled_cluster()
     leader, (a, b) = cluster.leader(), followers(cluster)
     cluster.kill(a)
@@ -402,7 +404,7 @@ def test_an_old_disk_put_back_is_noticed() -> None:
 
 
 def test_a_refused_leader_falls_back_to_prepare() -> None:
-    """Only the owner of the highest ballot promised by a quorum may skip Prepare; on any refusal it falls back."""
+    """Only the owner of the highest ballot promised by a quorum may skip Prepare. Any refusal forces a new Prepare."""
     cluster = settled_cluster()
     leader, (a, b) = cluster.leader(), followers(cluster)
     ballot = cluster.nodes[leader].groups[0].replica.ballot
@@ -418,7 +420,7 @@ def test_a_refused_leader_falls_back_to_prepare() -> None:
 
 
 def test_duelling_proposers_part() -> None:
-    """A candidate that is overtaken by a higher ballot does not prepare again at once, though it has a command."""
+    """A candidate preempted by a higher ballot backs off, even if it has a pending command."""
     cluster = settled_cluster()
     a, b = followers(cluster)
     cluster.kill(cluster.leader())
@@ -435,7 +437,7 @@ def test_duelling_proposers_part() -> None:
 
 
 def test_without_a_majority_writes_are_refused_clearly() -> None:
-    """Without a quorum: refuse clearly."""
+    """Without a quorum, writes fail with a clear error."""
     cluster = settled_cluster()
     leader = cluster.leader()
     for member in followers(cluster):
@@ -448,7 +450,7 @@ def test_without_a_majority_writes_are_refused_clearly() -> None:
 
 
 def test_no_slot_is_chosen_twice_over_many_takeovers() -> None:
-    """One value per slot, equal prefixes, whoever leads."""
+    """Each slot has one value and all prefixes are equal, whichever node leads."""
     cluster = settled_cluster(seed=5)
     for i in range(12):
         leader = cluster.leader()
@@ -495,7 +497,7 @@ def cluster_group() -> Any:
 
 
 def test_re_proposal_below_a_chosen_prefix_is_an_invariant() -> None:
-    """A proposer that has not learned the highest prefix among its promises stops rather than proposes."""
+    """A proposer that has not learned the highest prefix among its promises raises an error instead of proposing."""
     from corgi.paxos.leader import Candidate
     from corgi.paxos.quorum import Members
 
@@ -507,7 +509,7 @@ def test_re_proposal_below_a_chosen_prefix_is_an_invariant() -> None:
 
 
 def test_a_cluster_that_stops_as_a_whole_does_not_wait() -> None:
-    """A node that stops hands over only to one that does not stop as well."""
+    """A stopping node hands over only to a node that is not stopping too."""
     cluster = settled_cluster()
     for node in cluster.nodes.values():
         node.stop()
@@ -516,7 +518,7 @@ def test_a_cluster_that_stops_as_a_whole_does_not_wait() -> None:
 
 
 def test_a_node_whose_disk_is_full_learns_nothing_until_there_is_room() -> None:
-    """What is learned is written down; on a full disk it would wait in memory, without bound."""
+    """Learned values must be persisted. With a full disk they would accumulate in memory without bound."""
     cluster = settled_cluster(groups=1)
     leader, (full, _) = cluster.leader(), followers(cluster)
     cluster.wals[full].unused_bytes = 0
@@ -534,11 +536,11 @@ def test_a_node_whose_disk_is_full_learns_nothing_until_there_is_room() -> None:
 
 
 def test_a_node_that_can_neither_follow_nor_lead_tells_the_leader_without_writes() -> None:
-    """A node that promised more than a leader has, knows no leader and may not lead refuses the leader's heartbeats."""
+    """A node refuses the leader's heartbeats if it has promised a higher ballot, knows no leader and may not lead."""
     cluster = settled_cluster()
     leader, (a, b) = cluster.leader(), followers(cluster)
     ballot = cluster.nodes[leader].groups[0].replica.ballot
-    cluster.nodes[a].groups[0].replica.acceptor.promise(make_ballot(50, b), Slot(0))  # b was not heard of again
+    cluster.nodes[a].groups[0].replica.acceptor.promise(make_ballot(50, b), Slot(0))  # b never follows up
     cluster.settle()
     cluster.kill(a)
     cluster.start(a)

@@ -1,4 +1,4 @@
-"""When a replica tries to lead."""
+"""The timing of a replica's attempts to take over leadership."""
 
 import pytest
 
@@ -9,7 +9,7 @@ from corgi.paxos.takeover import BACKOFF_MAX_S, Takeover
 
 
 class Host:
-    """A clock that stands still, and the mean of all chance."""
+    """A stub host with a frozen clock, whose jitter is always the mean value."""
 
     def __init__(self, round_s: float = 0.0) -> None:
         self._round_s = round_s

@@ -1,4 +1,4 @@
-"""A leader's window by itself: which slots are in flight, and when one is chosen."""
+"""A leader's window in isolation: which slots are in flight, and when a slot is chosen."""
 
 import pytest
 
@@ -11,7 +11,7 @@ A, B, C = map(NodeId, (1, 2, 3))
 
 @pytest.fixture
 def tenure() -> Tenure:
-    """Slots 5, 6 and 7 are in flight."""
+    """Return a tenure with slots 5, 6 and 7 in flight."""
     tenure = Tenure(make_ballot(1, A), Members((A, B, C)), Slot(5))
     assert [tenure.open(b"value") for _ in range(3)] == [5, 6, 7]
     return tenure
@@ -28,4 +28,4 @@ def test_what_is_learned_from_others_is_not_in_flight_any_more(tenure: Tenure) -
     assert tenure.learned_to(Slot(6))
     assert list(tenure.flights) == [7]
     assert tenure.learned_to(Slot(7))
-    assert not tenure.learned_to(Slot(8)), "somebody else has used a slot that was to be next"
+    assert not tenure.learned_to(Slot(8)), "another leader has used this leader's next slot"

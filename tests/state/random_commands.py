@@ -30,7 +30,7 @@ def random_batch(random: Random, time_ms: int) -> bytes:
 
 
 def random_body(random: Random) -> tuple[CommandKind, bytes]:
-    """A command as nodes send them, and sometimes one that will be refused."""
+    """Return a random, realistic command. Some of the commands will be refused."""
     choice = random.random()
     name = random.choice(["orders", "bills", "flights"])
     version = random.randrange(20)
@@ -64,7 +64,7 @@ def random_body(random: Random) -> tuple[CommandKind, bytes]:
 
 
 def random_values(seed: int, count: int = 60) -> list[bytes]:
-    """A run of values, with duplicates from several starts of several nodes."""
+    """Return a sequence of values, with duplicate commands from several boots of several nodes."""
     random = Random(seed)
     values, sent, counter = [], [], 0
     for slot in range(count):

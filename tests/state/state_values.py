@@ -24,18 +24,18 @@ def batch(
     attributes: int = 0,
     payload: bytes = b"",
 ) -> bytes:
-    """A batch whose header is true; the state machine does not look at the records."""
+    """Return a batch with a valid header. The state machine does not parse the records."""
     fields = (0, 49 + len(payload), -1, 2, 0, attributes, records - 1, 0, time_ms, producer, epoch, sequence, records)
     return HEADER.pack(*fields) + payload
 
 
 def data(*batches: tuple[int, bytes], guards: Sequence[tuple[int, bytes]] = (), topic: TopicId = TOPIC) -> bytes:
-    """The body of a DATA command: (partition, batch)…"""
+    """Return the body of a DATA command for the given (partition, batch) pairs."""
     return encode_data([(topic, partition, body) for partition, body in batches], guards)
 
 
 class Driver:
-    """A machine of group 3 with open partitions, and an origin that counts its commands."""
+    """A state machine (group 3 by default) with open partitions, and an origin that numbers its commands."""
 
     def __init__(self, *partitions: int, group: int = 3, node: int = 1, boot: int = 1) -> None:
         self.machine = Machine(GroupId(group), GROUPS)
@@ -59,7 +59,7 @@ class Driver:
         return outcome
 
     def append(self, partition: int, body: bytes) -> tuple[int, int]:
-        """(error, base offset) of one batch in a command of its own."""
+        """Append one batch in its own command, and return (error, base offset)."""
         outcome = self.run(CommandKind.DATA, data((partition, body)))
         (result,) = outcome.appends
         assert outcome.error == result.error

@@ -1,4 +1,4 @@
-"""What each kind of command does, what is refused, and that a refusal leaves nothing behind."""
+"""The effect of each kind of command, the reasons for refusal, and the absence of side effects after a refusal."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ CLOSE = CommandKind.PARTITION_CLOSE
 
 
 def atomic(driver: Driver, body: bytes) -> bytes:
-    """A DATA command that wants all or nothing."""
+    """Return an atomic (all-or-nothing) DATA command."""
     command = bytearray(driver.command(DATA, body))
     fields = list(COMMAND_HEADER.unpack_from(command))
     fields[2] = FLAG_ATOMIC
@@ -146,11 +146,11 @@ def test_atomic_commands_are_refused_whole() -> None:
     assert [tuple(result) for result in outcome.appends] == [(errors.OUT_OF_ORDER_SEQUENCE, -1)] * 4
     del driver.machine.windows[1].outcomes[driver.counter]
     driver.machine.applied = Slot(driver.machine.applied - 1)
-    assert fingerprint(driver.machine) == before, "nothing but its outcome is left"
+    assert fingerprint(driver.machine) == before, "only the command's outcome is stored"
     assert driver.append(3, batch(1, 7, 0, 2)) == (0, 4)
 
 
-# -- the other kinds ------------------------------------------------------------------------------------------------
+# -- other commands -------------------------------------------------------------------------------------------------
 
 
 def test_system_partitions_are_there_from_the_start() -> None:
@@ -273,7 +273,7 @@ def test_what_was_appended_is_told_once() -> None:
     assert driver.machine.take_opened() == []
 
 
-# -- what is refused ------------------------------------------------------------------------------------------------
+# -- refusals -------------------------------------------------------------------------------------------------------
 
 KINDS_WITHOUT_RULE = [kind for kind in range(256) if kind not in {*range(1, 9), *range(10, 15)}]
 

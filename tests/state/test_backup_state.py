@@ -1,4 +1,4 @@
-"""The barriers of a cut, and captures that overlap."""
+"""Backup state: the barriers of a cut, and overlapping captures."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Whoever tells whom, in whatever order: a catalog is what `__meta/0` was at its end, and never goes back."""
+"""Catalog propagation: in any order of updates, a catalog matches `__meta/0` at its end offset and never regresses."""
 
 import msgspec
 import pytest

@@ -1,4 +1,4 @@
-"""Duplicates are recognised by the command's id, exactly, in memory bounded by what is in flight."""
+"""Exact deduplication by command ID, with memory bounded by the number of commands in flight."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def test_a_duplicate_in_the_same_value() -> None:
 
 
 def test_a_refused_command_stays_refused() -> None:
-    """Its origin was told so, and may have told a client: a second copy must not succeed behind their back."""
+    """The origin may already have reported the refusal to a client, so a duplicate must not succeed later."""
     driver = Driver(3)
     gap = driver.command(DATA, data((3, batch(1, 7, 0, 1))))
     (refused,) = driver.apply(gap)
@@ -109,7 +109,7 @@ def test_outcomes_held_are_those_in_flight() -> None:
 
 
 def test_settled_may_jump_far() -> None:
-    """The jump costs what is held, not what is skipped."""
+    """The cost depends on the number of stored outcomes, not on the size of the jump."""
     driver = Driver(3)
     driver.counter = driver.settled = 2**63
     driver.append(3, batch(1))
@@ -120,7 +120,7 @@ def test_settled_may_jump_far() -> None:
     st.lists(st.tuples(st.integers(1, 2), st.integers(1, 3), st.integers(0, 12), st.integers(0, 12)), max_size=80),
 )
 def test_against_a_twin_that_forgets_nothing(steps: list[tuple[int, int, int, int]]) -> None:
-    """Commands of two nodes with several starts, in any order, over and over: each is applied at most once."""
+    """Commands from several boots of two nodes are each applied at most once, however reordered or repeated."""
     driver = Driver(3)
     first_outcomes: dict[tuple[int, int], Outcome] = {}
     settled_of: dict[int, int] = {}

@@ -1,4 +1,4 @@
-"""Compaction by key: what is left of batches, the command that says so, and a model of what readers see."""
+"""Compaction by key: the rewriting of batches, the compaction command, and a model of what readers see."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def made(*pairs: Pair, codec: str = "none", **identity: int) -> bytes:
 
 
 class Compacting(Driver):
-    """A machine with one compacted partition, whose values are kept; and a leader who compacts it."""
+    """A state machine with one compacted partition. It keeps the applied values and acts as the compacting leader."""
 
     def __init__(self, config: dict[str, str] | None = None) -> None:
         super().__init__()
@@ -67,7 +67,7 @@ class Compacting(Driver):
         return bytes(self.values[entry.slot][entry.at : entry.at + entry.length])
 
     def read(self) -> list[tuple[int, str | None, str | None]]:
-        """(offset, key, value) of everything stored."""
+        """Return (offset, key, value) for every stored record."""
         found = []
         for i in range(self.log.count):
             entry, batch = self.log.entry(i), self.stored(i)
@@ -81,7 +81,7 @@ class Compacting(Driver):
         return found
 
     def plan(self, to: int | None = None, horizon: int | None = None) -> Compacted:
-        """What a pass up to the batch before ``to`` (the newest) does, as one command."""
+        """Plan a compaction pass as one command. It stops before the batch at ``to``, by default the newest."""
         log = self.log
         last = log.count - 1 if to is None else log.find(Offset(to))
         done_to = log.entry(last).base_offset
@@ -114,7 +114,7 @@ def test_of_each_key_the_newest_stays_where_it_was() -> None:
     assert world.compact(world.plan()).error == errors.OK
     assert world.read() == [(2, "a", "2"), (4, "b", "2"), (5, "c", "2"), (6, "head", "x")]
     assert world.log.end == 7
-    assert [world.log.entry(i) for i in (1, 2)] == before[2:], "a batch that stays whole is not copied"
+    assert [world.log.entry(i) for i in (1, 2)] == before[2:], "an unchanged batch is not copied"
     assert world.log.entry(0).slot == world.machine.applied
     assert world.machine.stored == 1
     (dropped,) = world.machine.take_dropped()
@@ -128,7 +128,7 @@ def test_the_newest_batch_is_never_touched() -> None:
     world.put(("a", "1"))
     world.put(("a", "2"), ("a", "3"))
     plan = world.plan()
-    assert plan.changes == [], "what supersedes it is not old enough"
+    assert plan.changes == [], "the superseding record is in the newest batch"
     outcome = world.compact(plan._replace(changes=[(Offset(1), None)]))
     assert outcome.error == errors.INVALID_ARGUMENT
     assert len(world.read()) == 3
@@ -202,7 +202,7 @@ def test_a_tombstone_goes_when_its_time_has_come() -> None:
     assert world.compact(early).error == errors.INVALID_ARGUMENT
     assert world.plan().horizon == 0
     assert world.compact(world.plan()).error == errors.OK
-    assert world.log.cleaned == (2, 3, 3, 5_000), "a pass in between does not put it off"
+    assert world.log.cleaned == (2, 3, 3, 5_000), "an intermediate pass does not postpone it"
     world.time_ms = 6_000
     assert world.plan().horizon == 3
     assert world.compact(world.plan()).error == errors.OK
@@ -246,7 +246,7 @@ def test_a_command_that_comes_too_late_changes_nothing() -> None:
 
 
 def _wrong(body: bytes) -> Sequence[bytes]:
-    """What cannot be the body of the command."""
+    """Return malformed variants of the command's body."""
     return [
         b"",
         body[:20],
@@ -316,7 +316,7 @@ def test_the_memory_for_keys_is_bounded() -> None:
 
 
 def restored(machine: Machine) -> Machine:
-    """What a snapshot of the machine gives back."""
+    """Return a state machine restored from a snapshot of this one."""
     machine.take_appended()
     capture = Capture(machine)
     restorer = Restorer(machine.group, GROUPS)
@@ -331,13 +331,16 @@ def restored(machine: Machine) -> Machine:
 
 @given(st.integers(0, 2**32))
 def test_against_a_model(seed: int) -> None:
-    """Whatever is stored and compacted in whatever order: of each key the newest is left, at its offset, and nothing
-    appears that was not there; a tombstone goes no earlier than promised, and its key stays deleted. Replicas, and one
-    that began from a snapshot in between, are equal."""
+    """Check these properties for any order of appends and compactions.
+
+    - The newest record of each key remains at its offset, and no record appears that was not stored.
+    - A tombstone is not removed before its retention ends, and its key stays deleted.
+    - Replicas are equal, including one that was restored from an intermediate snapshot.
+    """
     random = Random(seed)
     world = Compacting({"cleanup": "compact,delete", "delete_retention_ms": "50"})
     model: dict[int, tuple[str, str | None]] = {}
-    superseded_at: dict[int, int] = {}  # when a pass had left nothing older of a tombstone's key
+    superseded_at: dict[int, int] = {}  # when a pass had removed all older records of a tombstone's key
     twin: Machine | None = None
     for number in range(random.randrange(1, 25)):
         world.time_ms += random.randrange(30)
@@ -369,7 +372,7 @@ def test_against_a_model(seed: int) -> None:
             for slot in range(twin.applied + 1, world.machine.applied + 1):
                 twin.apply(Slot(slot), world.values[slot])
             assert (twin.digest, fingerprint(twin)) == (world.machine.digest, fingerprint(world.machine))
-        start = world.log.start  # readers leave out what its batch holds before it
+        start = world.log.start  # readers skip the batch's records before this offset
         stored = {offset: (key, value) for offset, key, value in world.read() if offset >= start}
         assert list(stored) == sorted(stored)
         assert stored.items() <= model.items()

@@ -1,4 +1,4 @@
-"""Cursors of consumer groups: who may move them, what a checkpoint may say, results and checkpoint as one act."""
+"""Consumer group cursors: ownership, checkpoint validation, and the atomic commit of results with a checkpoint."""
 
 from __future__ import annotations
 
@@ -99,7 +99,7 @@ def test_a_checkpoint_is_moved_by_who_holds_the_cursor() -> None:
     own(machine, 2, "b")
     assert commit(machine, 1, "a", 9) == "consumer-fenced"
     assert commit(machine, 2, "a", 9) == "consumer-fenced"
-    assert cursor(machine)[:4] == (2, "b", 1, 5)  # the new owner goes on where the old one was
+    assert cursor(machine)[:4] == (2, "b", 1, 5)  # the new owner resumes at the old owner's checkpoint
     assert commit(machine, 2, "b", 9) == "ok"
     assert machine.machine.partitions[CHECKPOINTS, 3].end == 2  # each checkpoint is a message
 
@@ -135,7 +135,7 @@ def test_one_of_kafkas_clients_may_lie_beyond_the_end_once_every_node_knows_it()
     machine.run(CommandKind.FEATURE_LEVEL, encode_feature_level(levels.NEWEST))
     assert code(machine.run(CommandKind.DATA, body).error) == "ok"
     assert cursor(machine).offset == 101
-    assert commit(machine, 0, "", 102, reset=True) == "offset-out-of-range", "Corgi's own may not"
+    assert commit(machine, 0, "", 102, reset=True) == "offset-out-of-range", "only Kafka clients may do this"
 
 
 @pytest.mark.parametrize("ranges", [((50, 60),), ((60, 60),), ((70, 80), (60, 65)), ((60, 70), (70, 80)), ((55, 50),)])
@@ -190,7 +190,7 @@ def test_what_was_done_before_is_not_done_again() -> None:
 
 
 def test_a_cursor_that_somebody_else_moved_as_far_does_not_stand_for_other_results() -> None:
-    """Without membership nothing but the producers of the results tells two commands apart."""
+    """Without group membership, only the producer IDs of the results distinguish two commands."""
     machine = driver()
 
     def act(producer: int, sequence: int, version: int, offset: int) -> tuple[str, list[int]]:

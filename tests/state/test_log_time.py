@@ -1,4 +1,4 @@
-"""Log time: by when slots were decided, and the record that sets it back."""
+"""Log time: the timeline of when slots were decided, and the command that sets the time back."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ NOW_MS, AHEAD_MS = 10**12, 2 * 10**12
 
 
 def driver_ahead() -> Driver:
-    """A group of the level that knows how to go back, whose log time has run ahead."""
+    """Return a group whose log time has run ahead, at a feature level that supports setting it back."""
     driver = Driver(3)
     driver.run(CommandKind.FEATURE_LEVEL, encode_feature_level(levels.LOG_TIME))
     driver.apply(driver.command(CommandKind.TICK, b""), timestamp_ms=AHEAD_MS)
@@ -33,9 +33,9 @@ def test_log_time_goes_back_once() -> None:
     driver = driver_ahead()
     back = encode_log_time(AHEAD_MS, NOW_MS)
     assert driver.run(LOG_TIME, back).timestamp_ms == NOW_MS
-    assert driver.machine.log_time_was_ms == AHEAD_MS, "ids of producers were made by it"
+    assert driver.machine.log_time_was_ms == AHEAD_MS, "producer IDs were derived from the old time"
     driver.apply(driver.command(CommandKind.TICK, b""), timestamp_ms=NOW_MS + 5000)
-    assert driver.run(LOG_TIME, back).timestamp_ms == NOW_MS + 5000, "a late copy finds it right"
+    assert driver.run(LOG_TIME, back).timestamp_ms == NOW_MS + 5000, "a late duplicate has no effect"
     assert driver.run(LOG_TIME, b"\x91\x01").error == MALFORMED
     assert driver.machine.log_time_ms == NOW_MS + 5000
 
@@ -65,7 +65,7 @@ def test_what_was_noted_by_the_wrong_time_grows_old_again() -> None:
     touched = []
     machine.before_change = touched.append
     driver.run(LOG_TIME, encode_log_time(AHEAD_MS, NOW_MS))
-    assert touched == [log], "a snapshot under way sees it as it was"
+    assert touched == [log], "a snapshot in progress sees the old state"
     assert log.producers[7].log_time_ms == log.cleaned.horizon_ms == NOW_MS
     assert machine.cursors.get(key).log_time_ms == NOW_MS
     assert machine.transaction_records.by_key[PREPARED + b"one"].log_time_ms == NOW_MS
@@ -77,7 +77,7 @@ def test_what_was_noted_by_the_wrong_time_grows_old_again() -> None:
     st.integers(0, 100 * MARK_MS),
 )
 def test_nothing_is_taken_for_older_than_it_is(steps: list[tuple[int, int, bool]], asked_ms: int) -> None:
-    """Against a list of what each slot was decided by."""
+    """Compare the timeline with a list of the decision time of each slot."""
     timeline, decided = Timeline(), list[int]()
     time_ms = 0
     for slots, by_ms, back in steps:
@@ -101,7 +101,7 @@ def test_of_the_log_time_found_at_a_start_only_that_counts_which_has_held() -> N
     assert Timeline(steady).held_ms() == steady[-1][1]
     ahead = [(10, AHEAD_MS), (11, AHEAD_MS + 2_000)]
     assert Timeline([*steady, *ahead]).held_ms() == steady[-1][1] + 2_000
-    assert Timeline([*steady, *ahead][1:]).held_ms() == 0, "nobody knows what was before"
+    assert Timeline([*steady, *ahead][1:]).held_ms() == 0, "the earlier history is unknown"
     longer = [(12 + i, AHEAD_MS + 2_000 + i * CLOCK_STEP_MS) for i in range(hold_ms // CLOCK_STEP_MS + 1)]
     assert Timeline([*ahead, *longer]).held_ms() == longer[-1][1]
 

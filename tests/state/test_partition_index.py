@@ -1,4 +1,4 @@
-"""The compact index of a partition against a list, over block borders, and with wild numbers."""
+"""The compact partition index, compared with a list, across block boundaries and with extreme values."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from effort import cases
 
 @pytest.fixture
 def small_blocks(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    """Blocks of four batches, so that short runs cross many borders."""
+    """Use blocks of four batches, so that short runs cross many block boundaries."""
     for module in (blocks, index):
         monkeypatch.setattr(module, "BLOCK_BATCHES", 4)
     return
@@ -125,7 +125,7 @@ def test_a_closed_partition_holds_nothing() -> None:
 def test_a_log_start_is_exact_and_forgets_whole_batches(seed: int) -> None:
     random = Random(seed)
     log = PartitionLog(TopicId(16), 0)
-    model: list[tuple[int, int, int, int]] = []  # base offset, slot, length, newest time so far
+    model: list[tuple[int, int, int, int]] = []  # base offset, slot, length, maximum timestamp so far
     gone = 0
     begin = 0
     newest = 0
@@ -165,7 +165,7 @@ def test_a_log_start_is_exact_and_forgets_whole_batches(seed: int) -> None:
 @settings(suppress_health_check=[HealthCheck.function_scoped_fixture], max_examples=cases(200))
 @given(st.integers(0, 2**32))
 def test_compaction_leaves_holes(seed: int) -> None:
-    """Against a list: batches appended, replaced, removed and trimmed in any order."""
+    """Compare with a list while batches are appended, replaced, removed and trimmed in any order."""
     random = Random(seed)
     log, twin = PartitionLog(TopicId(16), 0), list[Entry]()
     slot = 1
@@ -183,7 +183,7 @@ def test_compaction_leaves_holes(seed: int) -> None:
             log.roll_back(mark)
             twin = kept
         elif step == "trim":
-            offset = random.randrange(log.end)  # the newest stays, and with it the newest time
+            offset = random.randrange(log.end)  # keeps the newest batch, and thus the maximum timestamp
             dropped = log.trim(Offset(offset))
             kept = [entry for entry in twin if entry.base_offset + entry.records > offset]
             assert sum(stop - start for _, start, stop in dropped) == len(twin) - len(kept)

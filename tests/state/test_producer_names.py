@@ -1,4 +1,4 @@
-"""Names of producers as every replica sees them: bounded, never part of a transaction, the same from a snapshot."""
+"""Replicated producer names: bounded in number, never part of a transaction, and preserved by snapshots."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ class Names(Driver):
             self.run(CommandKind.FEATURE_LEVEL, encode_feature_level(level))
 
     def tell(self, batch: bytes) -> str:
-        """The code of the error, or ""."""
+        """Append the batch and return the error code, or "" on success."""
         [result] = self.run(CommandKind.DATA, encode_data([(EVENTS, 0, batch)])).appends
         return BY_NUMBER[result.error].code if result.error else ""
 

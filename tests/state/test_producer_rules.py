@@ -1,4 +1,4 @@
-"""Idempotent producers, rule by rule (KIP-98 and docs on what differs), and all of them against a naive twin."""
+"""Idempotent producers: each rule (KIP-98 and the documented differences), and a comparison with a naive model."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ FENCED = (errors.PRODUCER_FENCED, -1)
 CORRUPT = (errors.CORRUPT_BATCH, -1)
 LAST = 2**31 - 1
 
-# Steps are (epoch, first sequence, records) of producer 7 and what becomes of the batch: (error, base offset).
+# A step is (epoch, first sequence, records) for producer 7, and the expected (error, base offset).
 RULES = {
     "the first batch begins at 0": [((0, 0, 3), (0, 0)), ((0, 3, 2), (0, 3)), ((0, 5, 1), (0, 5))],
     "without state no other sequence is taken": [((0, 1, 1), GAP), ((0, 5, 1), GAP), ((0, 0, 1), (0, 0))],
@@ -80,7 +80,7 @@ def test_an_expired_producer_goes_on_where_it_was() -> None:
     assert driver.append(3, batch(5, 8, 0, 0)) == (0, 10)
     driver.run(CommandKind.PRODUCERS_EXPIRED, encode_producers_expired(9, 5000))
     producers = driver.machine.partitions[16, 3].producers
-    assert sorted(producers) == [8, 9], "7 was silent; 8 was not; 9 is not below the mark"
+    assert sorted(producers) == [8, 9], "7 was idle, 8 was active, and 9 is not below the mark"
     assert driver.append(3, batch(1, 7, 0, 5)) == (0, 15), "its state was forgotten on purpose"
     assert driver.append(3, batch(1, 9, 0, 6)) == GAP, "above the mark a missing sequence is a gap"
     assert driver.append(3, batch(1, 10, 0, 1)) == GAP
@@ -103,7 +103,7 @@ def test_producers_and_partitions_do_not_mix() -> None:
 
 
 class Twin:
-    """The rules as they are told, with lists of everything."""
+    """A naive model of the rules that keeps its state in plain lists."""
 
     def __init__(self) -> None:
         self.end = 0
@@ -137,7 +137,7 @@ STEPS = st.lists(
 
 @given(STEPS, st.lists(st.integers(0, 100), max_size=30))
 def test_against_the_twin(steps: list[tuple[int, int, int, int]], repeats: list[int]) -> None:
-    """Random batches, then some of them again: duplicates, gaps, fences and overlaps."""
+    """Append random batches and repeat some, to produce duplicates, gaps, fencing and overlaps."""
     driver, twin = Driver(3), Twin()
     for producer, epoch, first, records in [*steps, *(steps[i % len(steps)] for i in repeats)]:
         expected = twin.append(producer, epoch, first, records)
@@ -152,7 +152,7 @@ def test_against_the_twin(steps: list[tuple[int, int, int, int]], repeats: list[
 
 @given(st.lists(st.tuples(st.integers(0, 1), st.booleans()), min_size=20, max_size=200))
 def test_long_honest_runs_against_the_twin(steps: list[tuple[int, bool]]) -> None:
-    """Mostly the next batch, sometimes one that was sent before: the window turns over many times."""
+    """Send mostly new batches and some retries, so that the window wraps many times."""
     driver, twin = Driver(3), Twin()
     sent: dict[int, list[tuple[int, int]]] = {0: [], 1: []}
     for step, (producer, again) in enumerate(steps):

@@ -1,4 +1,4 @@
-"""The same values leave the same state and digest: in two machines, in another process, and for values gone wrong."""
+"""Determinism: equal values give equal state and digests across replicas and processes, even if they are corrupt."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def test_two_machines(seed: int) -> None:
 
 
 def test_the_runs_reach_the_rules() -> None:
-    """What the comparison is worth: every kind of outcome occurs in these runs."""
+    """Check that the comparison is meaningful: every kind of outcome occurs in these runs."""
     seen = {outcome.error for seed in range(40) for outcomes in run(random_values(seed))[1] for outcome in outcomes}
     assert {0, 1, 3, 5, 6, 9, 10, 29, 32} <= seen
 
@@ -45,7 +45,7 @@ def test_the_digest_tells_runs_apart() -> None:
     assert len(digests) == len(values) + 1
     machine, _ = run(values)
     other = Machine(GroupId(0), GROUPS)
-    other.producers_expired_below = 3  # a replica that differs: its outcomes will, although the values are the same
+    other.producers_expired_below = 3  # a diverged replica: the same values give different outcomes
     for slot, value in enumerate(values, 1):
         other.apply(Slot(slot), value)
     assert other.digest != machine.digest
@@ -71,7 +71,7 @@ def test_another_hash_seed_and_another_process() -> None:
 
 @given(st.integers(0, 2**32), st.lists(st.tuples(st.integers(0, 2**16), st.integers(0, 255)), min_size=1, max_size=8))
 def test_bytes_gone_wrong(seed: int, changes: list[tuple[int, int]]) -> None:
-    """No bytes make apply raise, and replicas agree on all of them."""
+    """Corrupt values never make apply raise, and replicas agree on the results."""
     values = [bytearray(value) for value in random_values(seed, 12)]
     for at, byte in changes:
         value = values[at % len(values)]

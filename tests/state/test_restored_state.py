@@ -1,4 +1,4 @@
-"""Groups, transactions and deletions through a snapshot: a replica that begins from one goes on as the others."""
+"""Snapshots of consumer groups, transactions and deletions: a restored replica behaves like the others."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ PARTITIONS = (3, 11, 19)
 
 
 def restarted(machine: Machine) -> Machine:
-    """What another process makes of the machine's snapshot."""
+    """Return the state machine that another process would restore from a snapshot of this one."""
     machine.take_appended()
     capture = Capture(machine)
     sections = joined(list(capture.sections()))
@@ -42,8 +42,13 @@ def restarted(machine: Machine) -> Machine:
 
 
 def test_a_deleted_partition_holds_no_cursor_behind_a_restart() -> None:
-    """1. A transaction holds a checkpoint. 2. The partition is deleted. 3. One replica restarts from a snapshot. 4. The
-    transaction is still open when somebody ends what the consumer group had there."""
+    """A restored replica must agree with the others about the cursors of a deleted partition.
+
+    1. A transaction holds a checkpoint.
+    2. The partition is deleted.
+    3. One replica restarts from a snapshot.
+    4. The consumer group's checkpoint for the partition is deleted while the transaction is still open.
+    """
     driver = owned()
     assert begin(driver, 1, 11, staged=(checkpoint(5),)) == "ok"
     assert driver.run(CommandKind.PARTITION_CLOSE, encode_partition_close(TOPIC, [3], 9)).error == 0
@@ -57,7 +62,7 @@ def test_a_deleted_partition_holds_no_cursor_behind_a_restart() -> None:
 
 
 def test_a_snapshot_that_names_a_checkpoint_of_a_deleted_partition_holds_nothing_there() -> None:
-    """As release 0.1.0 wrote them."""
+    """Release 0.1.0 wrote such snapshots."""
     driver = owned()
     begin(driver, 1, 11, staged=(checkpoint(5),))
     staged = dict(driver.machine.transactions.fences[PID].staged)
@@ -92,7 +97,7 @@ def test_the_fingerprint_sees_every_part_of_the_state() -> None:
 
 
 def random_command(random: Random, machine: Machine, number: int) -> tuple[CommandKind, bytes]:
-    """One that mostly succeeds, of any kind that leaves something in a group but compaction."""
+    """Return a command that usually succeeds, of any kind that changes a group's state except compaction."""
     partition = random.choice(PARTITIONS)
     group, member, pid = random.choice("ab"), random.choice("mn"), random.choice((1, 2, 3))
     key = CursorKey(group, TOPIC, partition, random.randrange(2))
@@ -158,7 +163,7 @@ def test_a_replica_that_restarted_goes_on_as_the_others(seed: int) -> None:
 
 
 def test_the_runs_reach_every_rule() -> None:
-    """What the comparison is worth."""
+    """Check that the comparison is meaningful: the random runs cover these commands and refusals."""
     done: Counter[tuple[CommandKind, str]] = Counter()
     for seed in range(20):
         random, driver = Random(seed), Driver(*PARTITIONS)

@@ -1,4 +1,4 @@
-"""The retry table, against a plain dictionary."""
+"""The retry table, compared with a plain dictionary."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Settled sets against a plain set of offsets, and what snapshots make of them."""
+"""Settled sets, compared with a plain set of offsets, and their snapshots."""
 
 from __future__ import annotations
 
@@ -96,7 +96,7 @@ def test_a_full_retry_table_rejects_a_settlement_only_at_level_2(monkeypatch: py
 
 
 class Applied:
-    """A machine, and commands for it."""
+    """A state machine with helpers that apply commands to it."""
 
     def __init__(self, **config: str) -> None:
         self.machine = Machine(GroupId(1), 2)
@@ -117,7 +117,7 @@ class Applied:
         return self.apply(CommandKind.DATA, encode_data([*more, (CHECKPOINTS, 1, batch)], [] if not more else GUARD))
 
 
-GUARD = [(6, b"\x92\x00\x00")]  # of a producer that nobody has fenced: the command is whole or not at all
+GUARD = [(6, b"\x92\x00\x00")]  # the guard of an unfenced producer, which makes the command atomic
 
 
 def test_a_settlement_is_a_record_in_the_log() -> None:

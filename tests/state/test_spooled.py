@@ -1,4 +1,4 @@
-"""Batches from spools: each is stored once, in whatever order and however often its copies come."""
+"""Spooled batches: each is stored exactly once, however its copies are reordered or repeated."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ PRODUCER = 7
 
 
 def numbered(number: int, *, transactional: bool = False) -> bytes:
-    """The producer's batch of this number; each has two records."""
+    """Return the producer's batch with this number. Each batch has two records."""
     return bytes(
         restamped(encode_batch([(None, b"x", (), 1)] * 2), PRODUCER, 0, 2 * number, transactional=transactional)
     )

@@ -1,4 +1,4 @@
-"""A snapshot taken piece by piece holds the state of its slot, whatever is applied meanwhile."""
+"""Incremental snapshots: a snapshot holds the state at its slot, even if later values are applied during capture."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from corgi.state.snapshot import Capture, SectionKind
 
 
 def capture_at(values: list[bytes], at: int, random: Random) -> tuple[Machine, str, list[tuple[int, bytes]]]:
-    """Apply all values and capture at slot ``at`` in pieces between the later ones."""
+    """Apply all values. Start a snapshot at slot ``at``, and capture its pieces between the later values."""
     machine = Machine(GroupId(0), GROUPS)
     expected, sections = "", []
     pieces = iter(())
@@ -49,7 +49,7 @@ def test_the_feature_level_is_kept_and_the_first_one_written_as_its_release_did(
 
 
 @given(st.integers(0, 2**32), st.integers(1, 60))
-@example(4568344, 45)  # log time is set back behind producers while the snapshot is taken
+@example(4568344, 45)  # log time is set back below the producers' times during the snapshot
 def test_what_is_restored_is_what_was(seed: int, at: int) -> None:
     values = random_values(seed)
     machine, expected, sections = capture_at(values, at, Random(seed))
@@ -62,7 +62,7 @@ def test_what_is_restored_is_what_was(seed: int, at: int) -> None:
 
 @given(st.integers(0, 2**32), st.integers(1, 59))
 def test_a_lagging_state_becomes_a_later_one(seed: int, at: int) -> None:
-    """Whoever held a partition goes on with it, and is told."""
+    """Existing references to a partition stay valid, and their holders are notified."""
     values = random_values(seed)
     machine, _, sections = capture_at(values, len(values), Random(seed))
     late = Machine(GroupId(0), GROUPS)
@@ -96,7 +96,7 @@ def test_blocks_in_the_making_and_after_a_log_start() -> None:
     log = restored.partitions[TopicId(16), 0]
     assert log.start == 2 * BLOCK_BATCHES + 7
     assert log.bytes == log.count * len(body)
-    assert log.entry(0).base_offset == log.start - 1, "the batch that holds the start stays"
+    assert log.entry(0).base_offset == log.start - 1, "the batch that contains the log start is kept"
 
 
 def test_what_is_no_snapshot_is_refused() -> None:

@@ -1,4 +1,4 @@
-"""Timers as every replica sees them: set once, over once, taken back whole, the same from a snapshot."""
+"""Replicated timers: each is set once and ends once, is rolled back completely, and is preserved by snapshots."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ class Group:
         self.run(CommandKind.PARTITION_OPEN, encode_partition_open(ORDERS, [0], 0, {}))
 
     def run(self, kind: CommandKind, body: Buffer) -> str:
-        """The code of the command's error, or of the first of its appends; "" for none."""
+        """Apply a command. Return its error code, that of its first failed append, or "" on success."""
         self.slot += 1
         command = encode_command(kind, make_origin(1, 1), self.slot, self.slot, body)
         [outcome] = self.machine.apply(Slot(self.slot), encode_value(self.now_ms, [command]))
@@ -101,7 +101,7 @@ def test_a_request_that_is_repeated_sets_nothing_anew() -> None:
     group.release(b"one")
     assert group.set(b"one") == "unsettled"
     group.now_ms += REMEMBERED_MS
-    assert group.set(b"one") == "", "it is forgotten"
+    assert group.set(b"one") == "", "the ID has expired from the history"
 
 
 def test_their_number_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -110,7 +110,7 @@ def test_their_number_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     assert group.set(b"1", b"2", b"3") == ""
     assert group.set(b"4") == "overloaded"
     assert group.release(b"1") == ""
-    assert group.set(b"4") == "overloaded", "what is remembered counts too"
+    assert group.set(b"4") == "overloaded", "remembered IDs count towards the limit"
     group.now_ms += REMEMBERED_MS
     assert group.set(b"4") == ""
 
@@ -132,7 +132,7 @@ def test_a_producer_moves_on_with_the_parts_of_its_batch_or_not_at_all(monkeypat
     assert (send(0, b"1", b"2", b"3"), state()) == ("overloaded", (0, [], -1))
     assert (send(3, b"1"), state()) == ("out-of-order-sequence", (0, [], -1))
     assert (send(0, b"1"), state()) == ("", (1, [b"1"], 3))
-    assert (send(0, b"other"), state()) == ("", (1, [b"1"], 3)), "it is the same batch"
+    assert (send(0, b"other"), state()) == ("", (1, [b"1"], 3)), "a duplicate of the previous batch"
     assert (send(3, b"2", b"3"), state()) == ("overloaded", (1, [b"1"], 3))
     assert (send(3, b"2"), state()) == ("", (2, [b"1", b"2"], 6))
 

@@ -1,4 +1,4 @@
-"""The view of `__meta/0`: what changes it, what does not get in, and that it can be made again from what is there."""
+"""The view of `__meta/0`: valid changes, rejected changes, and rebuilding it from the stored records."""
 
 from __future__ import annotations
 
@@ -134,7 +134,7 @@ def test_guards_decide_between_two_who_change(driver: Driver) -> None:
     assert meta(driver, "orders", None, guards).error == errors.UNKNOWN_TOPIC
     meta(driver, "orders", record())
     anew = meta(driver, "orders", None, guards)
-    assert anew.error == errors.UNSETTLED, "another topic of the same name: who lagged behind looks again"
+    assert anew.error == errors.UNSETTLED, "a different topic has the same name, so the stale caller must retry"
 
 
 def test_guards_on_topics_belong_to_group_0(driver: Driver) -> None:
@@ -178,7 +178,7 @@ def test_where_partitions_lie() -> None:
     for group in range(8):
         here = list(topic.partitions_in(GroupId(group)))
         assert here == [partition for partition in range(20) if topic.group_of(partition) == group]
-    assert default_anchor("orders", 8) == 2, "must never change: it places what is on the disks"
+    assert default_anchor("orders", 8) == 2, "must never change, since it determines where stored data is"
 
 
 def test_groups_of_partitions(driver: Driver) -> None:
@@ -284,7 +284,7 @@ STEP = st.tuples(st.sampled_from("abc"), st.sampled_from(["create", "alter", "de
 
 @given(st.lists(STEP, max_size=40))
 def test_the_view_is_a_function_of_what_meta_holds(steps: list[tuple[str, str, int]]) -> None:
-    """Random valid and invalid changes; a fresh view made from the batches that got in is the same."""
+    """After random valid and invalid changes, a view rebuilt from the accepted batches is identical."""
     driver = Driver(group=0)
     twin: dict[str, tuple[int, int]] = {}
     stored: list[bytes] = []

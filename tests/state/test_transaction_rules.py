@@ -1,4 +1,4 @@
-"""Transactions in one group: openings, transactional appends, markers, what a committed reader may see."""
+"""Transactions within one Paxos group: openings, transactional appends, markers, and read-committed visibility."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ from corgi.state.transaction_rules import (
 
 
 def end_unless_whole(driver: Driver, number: int, *, epoch: int = 0) -> str:
-    """As who finds a transaction of this epoch without its coordinator."""
+    """Apply the conditional abort that is sent for a transaction of this epoch that has lost its coordinator."""
     body = encode_marker(PID, epoch + 1, number, 5, commit=False, unless_whole=True)
     return code(driver.run(CommandKind.MARKER, body).error)
 
@@ -70,7 +70,7 @@ def test_a_transactional_batch_needs_an_open_transaction_with_its_partition() ->
     assert begin(driver, 1, 3) == "ok"
     assert put(driver, 11, 0) == "transaction-ended"
     assert put(driver, 3, 0) == "ok"
-    assert put(driver, 3, 0) == "ok"  # a duplicate has the first offset
+    assert put(driver, 3, 0) == "ok"  # a duplicate gets the original offset
     assert driver.machine.partitions[TOPIC, 3].end == 1
     assert put(driver, 3, 1, epoch=1) == "transaction-ended"
 
@@ -97,7 +97,7 @@ def test_a_group_that_has_its_part_waits_for_the_outcome() -> None:
     assert end(driver, 1, commit=True) == "ok"
     assert end_unless_whole(driver, 1) == "transaction-ended"
     begin(driver, 2, 3)
-    assert end_unless_whole(driver, 1) == "transaction-ended"  # late: the next one goes on
+    assert end_unless_whole(driver, 1) == "transaction-ended"  # a late marker does not affect the next one
     assert put(driver, 3, 1) == "ok"
 
 
@@ -150,7 +150,7 @@ def test_a_marker_repeated_changes_nothing() -> None:
 
 def test_an_opening_behind_its_marker_is_refused() -> None:
     driver = Driver(3)
-    assert end(driver, 4, commit=False) == "ok"  # the opening is still on its way
+    assert end(driver, 4, commit=False) == "ok"  # the opening is still in flight
     assert begin(driver, 4, 3) == "transaction-ended"
     assert begin(driver, 3, 3) == "transaction-ended"
     assert put(driver, 3, 0) == "transaction-ended"
@@ -161,7 +161,7 @@ def test_a_lower_epoch_is_fenced() -> None:
     driver = Driver(3)
     begin(driver, 1, 3)
     put(driver, 3, 0)
-    assert end(driver, 1, commit=False, epoch=1) == "ok"  # the same name began anew elsewhere
+    assert end(driver, 1, commit=False, epoch=1) == "ok"  # the same name was restarted elsewhere
     assert begin(driver, 2, 3) == "transaction-fenced"
     assert put(driver, 3, 1) == "transaction-fenced"
     assert begin(driver, 2, 3, epoch=1) == "ok"
@@ -325,7 +325,7 @@ def test_records_are_written_by_who_knows_their_version() -> None:
 
 
 class Model:
-    """One list of (what, transaction) per partition; what became of each transaction. The naive twin."""
+    """A naive model: the transaction of each offset per partition, and the outcome of each transaction."""
 
     def __init__(self) -> None:
         self.logs: dict[int, list[tuple[int, int] | None]] = {3: [], 11: []}  # None: a control batch
@@ -347,7 +347,10 @@ PLAIN = (-1, -1)
 
 
 def really_visible(machine: Machine, partition: int, producers: list[int]) -> list[int]:
-    """What the index tells a committed reader; ``producers``: of each offset, -1 plain, -2 control."""
+    """Return the offsets that the index shows to a read-committed reader.
+
+    ``producers`` holds the producer of each offset, with -1 for a plain batch and -2 for a control batch.
+    """
     log = machine.partitions[TOPIC, partition]
     found = log.transactions
     end = log.end if found is None else found.stable_end(log.end)
@@ -398,7 +401,7 @@ def test_a_committed_reader_sees_what_the_model_says(seed: int) -> None:
                     producers[part].append(-2)
             model.ended[pid, numbers[pid]] = commit
         elif act == 9 and pid not in running and numbers[pid]:
-            assert begin(driver, numbers[pid], partition, pid=pid) == "transaction-ended"  # it comes late
+            assert begin(driver, numbers[pid], partition, pid=pid) == "transaction-ended"  # a late opening
         machine = driver.machine
         for part in (3, 11):
             assert machine.partitions[TopicId(TOPIC), part].end == len(producers[part])
