@@ -1,6 +1,6 @@
-"""A node of ``corgi chaos`` that takes one vote too few for a majority.
+"""A deliberately broken node for ``corgi chaos``, whose quorum is one vote too small.
 
-With "run FOLDER" a whole short run of such nodes, which prints the names of the checks that are not clean.
+With the arguments "run FOLDER", it performs a short chaos run on such nodes and prints the names of the failed checks.
 """
 
 import asyncio

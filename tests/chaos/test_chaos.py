@@ -1,4 +1,4 @@
-"""Short runs with real processes: one that is clean, one that is stopped early and has lost something."""
+"""Short chaos runs with real processes: a clean run, and a run that is stopped early and has lost data."""
 
 import asyncio
 import errno
@@ -106,7 +106,7 @@ def test_the_spool_of_a_wiped_disk_is_drained_by_the_first_node(tmp_path: Path) 
 @pytest.mark.skipif(os.environ.get("CAMPAIGN") != "1", reason="takes more than a minute: make campaign")
 @pytest.mark.timeout(300)
 def test_a_broker_whose_quorum_is_too_small_is_found_out(tmp_path: Path) -> None:
-    """Its leader goes on acknowledging while it is cut off; what it acknowledged is gone afterwards."""
+    """The leader keeps acknowledging writes while it is isolated, and those writes are lost afterwards."""
     here = Path(__file__).parent
     command = [sys.executable, str(here / "mutant_node.py"), "run", str(tmp_path / "run")]
     environment = os.environ | {"PYTHONPATH": str(here)}

@@ -1,4 +1,4 @@
-"""What is done to a log is what it is called: a torn write is cut, a flipped bit found, a lost tail gone."""
+"""Disk fault injection: a torn write is truncated, a flipped bit is detected, and a lost tail is gone."""
 
 import asyncio
 import os
@@ -37,7 +37,7 @@ def record(slot: int) -> LogRecord:
 
 
 def write_log(folder: Path, batches: int = BATCHES, segments: int = 1) -> None:
-    """A log as the writer would leave it after a kill."""
+    """Write a log as the writer would leave it after a kill."""
     slot = 0
     for number in range(1, segments + 1):
         salt = 77 + number
@@ -90,7 +90,7 @@ def test_flipped_bits_are_found(tmp_path: Path, seed: int, sealed: bool) -> None
     assert ("sealed segment 1" if sealed else "current segment 2") in told
     found = slots(tmp_path)
     whole = list(range(1, 2 * BATCHES + 1))
-    assert found == whole or 0 in found  # it hit what no checksum covers, which is padding, or was found
+    assert found == whole or 0 in found  # the flip hit padding, which has no checksum, or was detected
     assert set(found) <= {0, *whole}
 
 
@@ -112,7 +112,7 @@ def test_a_log_without_a_batch_is_told(tmp_path: Path) -> None:
 
 
 class Inner:
-    """Writes at once."""
+    """A stub syncer that completes writes immediately."""
 
     name = "inner"
 

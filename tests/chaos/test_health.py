@@ -1,4 +1,4 @@
-"""When a chaos run takes its cluster for healed, and how long it waits for that."""
+"""When a chaos run considers its cluster healed, and how long it waits for that."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def reply(node: int, *, voting: bool = True, **counters: float) -> StatusReply:
 
 
 class Told:
-    """A cluster whose third node tells one thing after the other, and a clock that its questions move by a second."""
+    """A stub cluster whose third node returns scripted replies. Each status request advances the clock by a second."""
 
     def __init__(self, third: Iterator[StatusReply], monkeypatch: pytest.MonkeyPatch) -> None:
         self.third = third
@@ -41,7 +41,10 @@ class Told:
 
 
 async def test_values_may_take_their_time_while_they_come(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Far longer than a node has to vote; it is told when it voted and held everything, and what it got for that."""
+    """Backfill may take far longer than the deadline for voting.
+
+    The result reports when the node voted, when it had all values, and how much data it received.
+    """
 
     def third() -> Iterator[StatusReply]:
         for _ in range(3):
@@ -90,7 +93,7 @@ async def test_values_that_come_do_not_excuse_a_node_that_does_not_vote(monkeypa
 
 
 async def test_a_node_that_answers_now_and_then_brings_no_values(monkeypatch: pytest.MonkeyPatch) -> None:
-    """What it has got before it fell silent has not come when it answers again."""
+    """Values that the node received before it went silent do not count as progress when it answers again."""
     told = Told(iter([]), monkeypatch)
     third = reply(3, values_to_come=7, repaired_values=9)
 
@@ -105,7 +108,7 @@ async def test_a_node_that_answers_now_and_then_brings_no_values(monkeypatch: py
 
 
 async def test_values_that_come_for_ever_are_not_waited_for(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The same ones, again and again."""
+    """The node keeps repairing the same values without ever finishing."""
     third = (reply(3, values_to_come=7, repaired_values=n) for n in range(5 * health.PATIENCE_MAX + 9))
     with pytest.raises(CorgiError, match="node 3 misses 7 values"):
         await Told(third, monkeypatch).healed(5.0)

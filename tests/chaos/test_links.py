@@ -1,4 +1,4 @@
-"""Links between processes: what they pass on, hold, delay and break."""
+"""Proxied links between processes: forwarding, holding, delaying and breaking connections."""
 
 import asyncio
 import contextlib
@@ -14,7 +14,7 @@ CALM = {"held": [False, False], "delay_s": [0.0, 0.0], "refused": False}
 
 
 class Sides:
-    """Both sides of a link: ``dial`` from one, ``connected`` on the other."""
+    """Both ends of a link: ``dial`` connects from one end, and ``connected`` yields the connections at the other."""
 
     def __init__(self) -> None:
         self.port = 0
@@ -53,7 +53,7 @@ async def linked() -> AsyncIterator[tuple[Link, Sides]]:
 
 
 async def turns(count: int = 20) -> None:
-    """Long enough on the loopback for everything that can arrive; it is no proof of absence, only fair to it."""
+    """Wait long enough for loopback data to arrive. This makes a check for absence reasonable, but not a proof."""
     for _ in range(count):
         await asyncio.get_running_loop().run_in_executor(None, lambda: None)
 

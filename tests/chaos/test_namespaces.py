@@ -1,4 +1,4 @@
-"""A network of namespaces with real TCP across it. Where they cannot be made, the tests are skipped and say why."""
+"""Network namespaces with real TCP between them. The tests are skipped, with the reason, if none can be created."""
 
 import asyncio
 import contextlib
@@ -21,11 +21,11 @@ from corgi.cli.main import main
 
 PATIENCE_S = 20.0
 PORT = 7450
-SIZE = 200_000  # bytes, fewer than the kernel takes while nobody reads
+SIZE = 200_000  # bytes; fits into the kernel's buffers without a reader
 
 
 def why_not() -> str:
-    """Empty where namespaces can be made."""
+    """Return the reason why namespaces cannot be created, or "" if they can."""
     try:
         Namespaces(1).close()
     except CorgiError as error:
@@ -51,7 +51,7 @@ def listening(network: Namespaces, node: int) -> socket.socket:
 
 
 def dialled(network: Namespaces, end: int, node: int) -> socket.socket:
-    """A socket keeps the namespace in which it was made."""
+    """Connect to a node from the namespace ``end``. A socket stays in the namespace in which it was created."""
     with standing_in(network.path(end)):
         sock = socket.socket()
     sock.settimeout(PATIENCE_S)
@@ -155,7 +155,7 @@ def test_a_slow_way_and_a_lossy_one_deliver_everything_in_order(network: Namespa
 
 
 def test_namespaces_end_with_a_process_that_is_killed() -> None:
-    """Its switch ends with it, and the namespaces with the switch."""
+    """The switch exits with the process, and the namespaces disappear with the switch."""
     script = (
         "import json, sys\n"
         "from corgi.chaos.namespaces import Namespaces\n"

@@ -1,4 +1,4 @@
-"""The schedule is a function of its seed, and every kind takes its turn."""
+"""The fault schedule: it is determined by its seed, and includes every kind of fault."""
 
 import re
 from itertools import islice

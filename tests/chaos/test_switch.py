@@ -1,4 +1,4 @@
-"""The switch between namespaces, packet by packet: what arrives where and when, what is lost, what breaks."""
+"""The packet switch between namespaces: routing, delays, packet loss and broken connections."""
 
 import random
 import socket
@@ -14,7 +14,7 @@ PORTS = (40_000, 7_450)
 
 
 def checksum(data: bytes) -> int:
-    """As whoever receives it sums it up: 0 if it is right."""
+    """Compute the checksum as a receiver does. The result is 0 for valid data."""
     total = sum(struct.unpack(f"!{len(data) // 2}H", data))
     while total > 0xFFFF:
         total = (total & 0xFFFF) + (total >> 16)
@@ -24,7 +24,7 @@ def checksum(data: bytes) -> int:
 def segment(
     source: int, target: int, flags: int = ACK, *, ports: tuple[int, int] = PORTS, seq: int = 100, data: bytes = b"data"
 ) -> bytes:
-    """A TCP segment between two ends; its checksums are nobody's business here."""
+    """Return a TCP segment between two endpoints. Its checksums are not set, since nothing verifies them here."""
     tcp = struct.pack("!HHIIBBHHH", *ports, seq, 7_000, 5 << 4, flags, 65_535, 0, 0) + data
     return struct.pack("!BBHHHBBH4s4s", 0x45, 0, 20 + len(tcp), 0, 0, 64, 6, 0, ENDS[source], ENDS[target]) + tcp
 

@@ -1,4 +1,4 @@
-"""What chaos finds missing in traces."""
+"""The chaos run's check for events that are missing from traces."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ async def test_a_message_that_a_group_has_not_done_is_found(corgi_embedded: Runn
             await mq.publish(name, key, key=key)
         async with asyncio.timeout(20), mq.queue(name, "a", group="inbox") as queue:
             (await anext(queue)).ack()
-        while (await mq.groups.describe("inbox")).lag != 1:  # noqa: ASYNC110 - nobody signals it
+        while (await mq.groups.describe("inbox")).lag != 1:  # noqa: ASYNC110 - there is no event to await
             await asyncio.sleep(0.01)
         found = await missing_in_traces(mq, name, ["inbox"], random.Random(1), 10.0)
         assert found == [f"the trace of {name} 0@1 has no outcome for inbox"]

@@ -1,7 +1,8 @@
-"""Hundreds of members in virtual time: their packets are lost, late, blocked one way; they die, stand still, return.
+"""A simulator for hundreds of gossip members in virtual time.
 
-Members are the product's; only time, links and processes are simulated. The world knows the truth, so it can tell how
-long a death takes to be known to all, and who is taken for dead and lives.
+Packets can be lost, delayed or blocked in one direction. Members can die, pause and restart. The members run production
+code; only time, links and processes are simulated. The simulator knows the true state, so it can measure how long a
+death takes to reach all members, and detect live members that are declared dead.
 """
 
 from __future__ import annotations
@@ -19,13 +20,13 @@ from corgi.paxos.messages import Gossip
 from corgi.sim.world import WALL_AT_ZERO_MS, World
 from corgi.wire.frame import encode_frame
 
-HEADERS_BYTES = 52  # of IPv4 and TCP with time stamps
-EXCUSED_S = 10.0  # for which a node may still be taken for dead that was dead, cut off or standing still
+HEADERS_BYTES = 52  # IPv4 and TCP headers, with timestamps
+EXCUSED_S = 10.0  # how long a node may still be considered dead after a restart, partition or pause
 
 
 @dataclass
 class Links:
-    """What all links are like: chance of a packet to be lost, seconds that it takes."""
+    """The packet loss probability and the delays (in seconds) of all links."""
 
     loss: float = 0.0
     delay_s: float = 0.000_5
@@ -35,21 +36,21 @@ class Links:
 
 @dataclass
 class Machine:
-    """A computer with one member, while its process runs.
+    """A computer that runs one member.
 
-    ``slow_s``: until it reads what has arrived, at most.
+    ``slow_s`` is the maximum delay before it reads a packet that has arrived.
     """
 
     node: NodeId
     process: Membership | None = None
     excused_until: float = 0.0
     slow_s: float = 0.0
-    wakes_at: float = 0.0  # it stands still until then
-    sent: Counter[int] = field(default_factory=Counter)  # bytes in each second
+    wakes_at: float = 0.0  # paused until this time
+    sent: Counter[int] = field(default_factory=Counter)  # bytes sent in each second
 
 
 class GossipWorld:
-    """A cluster of members, all distant from each other. No link tells of a death: it is found by silence alone."""
+    """A cluster in which no members are neighbours. Links do not signal a death, so only silence reveals it."""
 
     def __init__(self, seed: int, count: int, links: Links | None = None) -> None:
         self.world = World(seed)
@@ -57,13 +58,13 @@ class GossipWorld:
         self.chance = self.world.stream("links")
         self.machines = {place: Machine(NodeId(place)) for place in range(1, count + 1)}
         self.blocked: set[tuple[int, int]] = set()
-        self.false_deaths: list[tuple[float, NodeId, NodeId]] = []  # when, who thought so, of whom
-        self.suspected = 0  # how often anybody began to suspect anybody
+        self.false_deaths: list[tuple[float, NodeId, NodeId]] = []  # (time, observer, node declared dead)
+        self.suspected = 0  # total number of suspicions raised
         self.died: dict[NodeId, float] = {}
-        self.known_after: list[float] = []  # seconds, of each death
+        self.known_after: list[float] = []  # seconds until each death was known to all
         self._unaware: dict[NodeId, set[NodeId]] = {}
         self._starts = 0
-        self._apart: set[tuple[int, int]] = set()  # by a partition, until that has healed and a little longer
+        self._apart: set[tuple[int, int]] = set()  # pairs separated by a partition, until shortly after it heals
         self._apart_until = 0.0
 
     @property
@@ -76,7 +77,7 @@ class GossipWorld:
     # ---- processes
 
     def start(self, *places: int) -> None:
-        """Start processes; their links come up."""
+        """Start processes and bring their links up."""
         for place in places or self.machines:
             machine = self.machines[place]
             self._starts += 1
@@ -91,7 +92,7 @@ class GossipWorld:
             self.world.at(first, self._advance, machine, process, first)
 
     def kill(self, *places: int) -> None:
-        """End processes without a word."""
+        """Kill processes without notifying their peers."""
         for place in places:
             machine = self.machines[place]
             machine.process = None
@@ -101,13 +102,13 @@ class GossipWorld:
                 unaware.discard(machine.node)
 
     def pause(self, place: int, seconds: float) -> None:
-        """Let a process stand still; what arrives meanwhile waits."""
+        """Pause a process. Packets that arrive in the meantime are queued."""
         self.machines[place].wakes_at = self.now + seconds
 
     # ---- links
 
     def part(self, one: set[int], other: set[int]) -> None:
-        """Let nothing pass between two sets of places."""
+        """Partition two sets of members from each other."""
         self._apart = {(a, b) for a in one for b in other} | {(b, a) for a in one for b in other}
         self._apart_until = float("inf")
         self.blocked |= self._apart
@@ -138,7 +139,7 @@ class GossipWorld:
             machine.process.received(sender, packet, self.now)
 
     def _advance(self, machine: Machine, process: Membership, due: float) -> None:
-        """As in a node: with the first heartbeat after it is due."""
+        """Advance a member as a node does: at the first heartbeat after the probe is due."""
         if machine.process is not process:
             return
         if machine.wakes_at <= self.now:
@@ -146,7 +147,7 @@ class GossipWorld:
         late = (HEARTBEAT_S + machine.slow_s) * self.chance.random()
         self.world.at(max(self.now, due + PROBE_S + late), self._advance, machine, process, due + PROBE_S)
 
-    # ---- the truth
+    # ---- ground truth
 
     def _note(self, observer: Machine, node: NodeId, status: Status) -> None:
         self.suspected += status == Status.SUSPECT
@@ -169,14 +170,14 @@ class GossipWorld:
                 self.known_after.append(self.now - self.died[dead])
 
     def all_aware(self) -> bool:
-        """Every death is known to every member."""
+        """Return whether every member knows of every death."""
         return not self._unaware
 
     def running(self) -> dict[NodeId, Membership]:
         return {machine.node: machine.process for machine in self.machines.values() if machine.process is not None}
 
     def disagreement(self) -> list[str]:
-        """Who does not know exactly those that run, as they are."""
+        """Describe each member whose view differs from the set of running members."""
         running = self.running()
         found = []
         for node, process in running.items():
@@ -188,7 +189,7 @@ class GossipWorld:
         return found
 
     def agree_within(self, seconds: float, step: float = 0.25) -> float | None:
-        """Run until all know exactly those that run; after how long, or None."""
+        """Run until all views match the running members. Return the elapsed time, or None on timeout."""
         began = self.now
         while self.disagreement():
             if self.now - began >= seconds:
@@ -197,7 +198,7 @@ class GossipWorld:
         return self.now - began
 
     def bytes_per_s(self, first: int) -> tuple[float, int]:
-        """Sent since the second ``first``: by a member on average, and by any in its busiest second."""
+        """Return the mean and the peak bytes per second that a member has sent since the second ``first``."""
         last = int(self.now)
         running = [machine for machine in self.machines.values() if machine.process is not None]
         sums = [sum(machine.sent[second] for second in range(first, last)) for machine in running]

@@ -1,4 +1,4 @@
-"""200 members: how soon a death is known, what it costs, and that nobody who lives is taken for dead."""
+"""Gossip with 200 members: detection time, bandwidth, and the absence of false positives."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def test_a_death_is_known_to_all_within_5_s() -> None:
 @pytest.mark.parametrize("count", [40, pytest.param(NODES, marks=in_campaigns)])
 @pytest.mark.parametrize("seconds", [3.0, 30.0])
 def test_both_sides_of_a_partition_find_each_other(count: int, seconds: float) -> None:
-    """None of one side is taken for dead there because the other side says so, be it suspected or given up."""
+    """No member is declared dead on its own side because the other side suspects it or considers it dead."""
     world = cluster(1, Links(loss=0.01), count)
     world.run(10.0)
     world.part(set(range(1, count // 3)), set(range(count // 3, count + 1)))
@@ -47,7 +47,7 @@ def test_both_sides_of_a_partition_find_each_other(count: int, seconds: float) -
 
 @in_campaigns
 def test_an_hour_without_a_false_death() -> None:
-    """5 % of all packets are lost; a few members are slow, a few links work one way only."""
+    """The links lose 5% of all packets, a few members are slow, and a few links work in only one direction."""
     world = cluster(2, Links(loss=0.05))
     for place in range(1, 11):
         world.machines[place].slow_s = 0.2

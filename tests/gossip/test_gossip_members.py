@@ -1,4 +1,4 @@
-"""A few members: dying, standing still, coming back, being removed."""
+"""Gossip with a few members that die, pause, restart or are removed."""
 
 from __future__ import annotations
 

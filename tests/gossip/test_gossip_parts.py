@@ -1,4 +1,4 @@
-"""The parts of a member, each by itself: questions, suspicions, rumours, and the bytes that they may take."""
+"""The components of a gossip member in isolation: probes, suspicions, rumours, and their byte budget."""
 
 from __future__ import annotations
 
@@ -74,7 +74,7 @@ def test_further_accusers_shorten_a_suspicion_and_a_large_cluster_has_more_time(
     assert waits == sorted(waits, reverse=True)
     assert waits[0] == pytest.approx(5 * waits[3])
     assert waits[3] == waits[4]
-    assert timeout_s(1, 2) < timeout_s(1, 3), "nobody else could confirm it"
+    assert timeout_s(1, 2) < timeout_s(1, 3), "with two members, no third can confirm the suspicion"
     assert timeout_s(4, 20) < timeout_s(4, 2_000)
 
 

@@ -1,6 +1,7 @@
-"""Make the stored data of a release: ``python tests/stored/make.py FILE.tar.xz``, by the Python that has it installed.
+"""Generator of a release's stored data, which ``test_stored_data.py`` opens.
 
-It is made once, before the release; what a release has stored is never made anew. ``test_stored_data.py`` opens it.
+Run ``python tests/stored/make.py FILE.tar.xz`` with the Python that has the release installed. Run it once, before the
+release. Never regenerate the data of a past release.
 """
 
 import asyncio
@@ -14,11 +15,11 @@ import corgi
 MESSAGES = 300
 KEYS = 7
 DONE = 120  # messages that the group "worker" has handled
-SEGMENTS = 3  # so that there are snapshots, and the scan begins behind the first segment
+SEGMENTS = 3  # enough for snapshots, so that the scan starts after the first segment
 
 
 async def fill(mq: corgi.Corgi) -> None:
-    """One of everything that lasts."""
+    """Store one example of every kind of persistent state."""
     await mq.topics.create("numbers", partitions=3)
     await mq.topics.create("doubled", partitions=3, colocate_with="numbers")
     await mq.topics.create("newest", partitions=1, cleanup="compact")
@@ -44,7 +45,7 @@ async def fill(mq: corgi.Corgi) -> None:
         tx.publish("numbers", b"together", key="a")
         tx.publish("newest", b"together", key="a")
     for _ in range(SEGMENTS * 64 // 4 + 4):
-        await mq.publish("filler", bytes(4 * 2**20))  # zeros, which take no room in the archive
+        await mq.publish("filler", bytes(4 * 2**20))  # zeros compress to almost nothing in the archive
     await mq.topics.delete("filler")
 
 

@@ -1,4 +1,4 @@
-"""What a release has stored opens whole, and goes on where it was; ``make.py`` tells what lies there."""
+"""Compatibility with data folders of earlier releases: they open intact and keep working. See ``make.py``."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ HERE = Path(__file__).resolve().parent
 
 
 async def everything(mq: corgi.Corgi, topic: str) -> dict[str, list[bytes]]:
-    """What a topic holds, by key in its order."""
+    """Return the values in a topic, grouped by key and in order."""
     found = defaultdict(list)
     async for message in mq.replay(topic):
         found[(message.key or b"").decode()].append(message.value)
@@ -29,7 +29,7 @@ async def everything(mq: corgi.Corgi, topic: str) -> dict[str, list[bytes]]:
 
 @pytest.fixture(params=sorted(HERE.glob("*.tar.xz")), ids=lambda archive: archive.name.removesuffix(".tar.xz"))
 def folder(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
-    """That of a node, as a release has left it."""
+    """Unpack and return a node's data folder as a release left it."""
     subprocess.run(["tar", "-xf", str(request.param), "-C", str(tmp_path)], check=True)
     return tmp_path / "node"
 
@@ -50,7 +50,7 @@ async def test_a_folder_of_a_release_opens_whole_and_goes_on(folder: Path) -> No
         before = await everything(mq, "doubled")
         assert sum(map(len, before.values())) == DONE
         told = (await mq.status())[0].counters
-        assert told["feature_level"] == levels.FIRST, "the node can go back to its release"
+        assert told["feature_level"] == levels.FIRST, "the node can still be downgraded"
         assert await mq.raise_level() == levels.NEWEST
 
     async with corgi.embedded(folder) as mq:
