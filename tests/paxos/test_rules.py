@@ -454,14 +454,14 @@ def test_no_slot_is_chosen_twice_over_many_takeovers() -> None:
     cluster = settled_cluster(seed=5)
     for i in range(12):
         leader = cluster.leader()
-        outs = [cluster.submit(m, batch(100 + m, i)) for m in cluster.nodes]
+        outs = {m: cluster.submit(m, batch(100 + 3 * i + m, 0)) for m in cluster.nodes}
         cluster.nodes[leader].flush()
         cluster.kill(leader)
         cluster.run(0.6)
         cluster.start(leader)
         cluster.run(0.6)
         assert len(cluster.prefixes()) == 1
-        assert all(o and o[0].error == 0 for m, o in zip(cluster.members, outs, strict=False) if m != leader) or outs
+        assert [[one.error for one in out] for m, out in outs.items() if m != leader] == [[0], [0]]
     epochs = [n.groups[0].machine.epoch for n in cluster.nodes.values()]
     assert len(set(epochs)) == 1
     assert epochs[0] >= 12

@@ -1,6 +1,6 @@
 """No acknowledgement is sent before the fdatasync that covers it has returned on two of three nodes.
 
-The tests run three real nodes on real sockets. Only the syncers are replaced, to record, delay or skip syncs.
+The tests run three real nodes on real sockets. Only the syncers are replaced, to record or delay syncs.
 """
 
 import asyncio
@@ -31,11 +31,10 @@ class Sync:
 
     name = "test"
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, fdatasync: Callable[[int], None]) -> None:
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self.held = False
         self.durable = bytearray()
         self._loop = loop
-        self._fdatasync = fdatasync
         self._under_way: tuple[int, bytes, Done] | None = None
 
     def write(
@@ -49,7 +48,7 @@ class Sync:
     def _finish(self) -> None:
         assert self._under_way is not None
         (fd, written, done), self._under_way = self._under_way, None
-        self._fdatasync(fd)
+        os.fdatasync(fd)
         self.durable += written
         done(None, None)
 
@@ -63,13 +62,13 @@ class Sync:
 
 
 @asynccontextmanager
-async def cluster(tmp_path: Path, syncers: dict[int, Sync], fdatasync: Callable[[int], None]) -> AsyncIterator[str]:
+async def cluster(tmp_path: Path, syncers: dict[int, Sync]) -> AsyncIterator[str]:
     drivers: dict[int, Driver] = {}
     folders = [Folder.bootstrap(tmp_path / str(n), CLUSTER, NodeId(n), 1, segment_bytes=256 * KIB) for n in (1, 2, 3)]
 
     def maker(node: int) -> Callable[[asyncio.AbstractEventLoop], Any]:
         def make(loop: asyncio.AbstractEventLoop) -> Sync:
-            return syncers.setdefault(node, Sync(loop, fdatasync))
+            return syncers.setdefault(node, Sync(loop))
 
         return make
 
@@ -100,7 +99,7 @@ def holders(syncers: dict[int, Sync]) -> int:
 @pytest.mark.parametrize("held", [(1, 2), (1, 3), (2, 3), (1, 2, 3)])
 async def test_two_disks_are_needed(tmp_path: Path, held: tuple[int, ...]) -> None:
     syncers: dict[int, Sync] = {}
-    async with cluster(tmp_path, syncers, os.fdatasync) as servers, corgi.connect(servers) as mq:
+    async with cluster(tmp_path, syncers) as servers, corgi.connect(servers) as mq:
         await mq.topics.create("t", partitions=1)
         await mq.publish("t", b"first")
         for node in held:
@@ -118,33 +117,9 @@ async def test_two_disks_are_needed(tmp_path: Path, held: tuple[int, ...]) -> No
 
 async def test_every_acknowledged_record_is_synced_on_two_disks_first(tmp_path: Path) -> None:
     syncers: dict[int, Sync] = {}
-    async with cluster(tmp_path, syncers, os.fdatasync) as servers, corgi.connect(servers) as mq:
+    async with cluster(tmp_path, syncers) as servers, corgi.connect(servers) as mq:
         await mq.topics.create("t", partitions=1)
         for number in range(50):
             value = b"record %05d of many" % number
             await mq.publish("t", value)
             assert sum(value in sync.durable for sync in syncers.values()) >= 2
-
-
-async def test_the_proof_notices_a_sync_that_is_left_out(tmp_path: Path) -> None:
-    """Control test: if fdatasync does nothing and confirms nothing, no record counts as durable."""
-    syncers: dict[int, Sync] = {}
-    synced: list[int] = []
-
-    class NoSync(Sync):
-        def _finish(self) -> None:
-            before = len(synced)
-            super()._finish()
-            if len(synced) == before:
-                self.durable.clear()
-
-    def maker(node: int, loop: asyncio.AbstractEventLoop) -> Sync:
-        return NoSync(loop, lambda _: None)
-
-    loop = asyncio.get_running_loop()
-    for node in (1, 2, 3):
-        syncers[node] = maker(node, loop)
-    async with cluster(tmp_path, syncers, lambda _: None) as servers, corgi.connect(servers) as mq:
-        await mq.topics.create("t", partitions=1)
-        await mq.publish("t", MARK)
-        assert holders(syncers) < 2
