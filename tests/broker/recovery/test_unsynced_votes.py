@@ -290,3 +290,24 @@ def test_a_memory_group_is_given_to_the_one_whose_clock_is_the_nearest_of_those_
     made.run(3.0)
     assert made.nodes[two].identity.recovers(MEMORY)
     assert made.leader(MEMORY) == one
+
+
+def test_a_trusted_member_whose_disk_lacks_the_group_takes_part_once_the_loss_is_accepted() -> None:
+    """The group moved to the node after its old disk was copied, and only its durable groups have recovered since."""
+    made, leader, other, lacking = cluster()
+    assert put(made, leader, b"before")
+    for node in made.members:
+        made.kill(node)
+        made.memory_lost[node] = "power loss"
+    made.accepting.update(made.members)
+    for node in (leader, other):
+        made.start(node)
+    made.cut = {(lacking, leader), (lacking, other), (leader, lacking), (other, lacking)}
+    restarted = made.start(lacking)
+    restarted.local_groups.set_absent(restarted.groups[MEMORY], absent=True)
+    for node in (leader, other):
+        made.heal(lacking, node)
+    made.run(5.0)
+    assert all(node.groups[MEMORY].replica.acceptor.voting for node in made.nodes.values())
+    assert put(made, lacking, b"after")
+    assert len(made.prefixes(MEMORY)) == 1

@@ -269,6 +269,7 @@ class Identity:
         self._become(VotingStatus.VOTING)
         self._set_voting(True)
         self.unsynced_votes.asked(self._nonces)
+        self._release_memory_groups()  # those that this disk lacks need the members' promises
 
     def _set_voting(self, voting: bool) -> None:
         for group in self._ctx.groups:
