@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import gc
+import weakref
 from collections import Counter, defaultdict
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -556,3 +558,22 @@ async def test_a_failure_to_dead_letter_blocks_only_that_key_until_it_is_resolve
     await consumer.start(handler, attempts=1, concurrency=1)
     assert list(dict.fromkeys(seen)) == [b"bad", b"other", b"next"]
     assert seen.count(b"bad") == len(await consumer.dead_letters(1)) == 1
+
+
+@variants(["partitions-async", "queues-async"])
+async def test_the_locals_of_a_handler_whose_message_block_failed_are_freed(consumer: Consumer) -> None:
+    """The garbage collector does not traverse messages, so it cannot free a cycle through the message's exception."""
+    await consumer.publish(b"x")
+    handler_locals: weakref.WeakSet[asyncio.Event] = weakref.WeakSet()
+
+    async def handler(message: Any) -> None:
+        local = asyncio.Event()
+        handler_locals.add(local)
+        async with message:
+            if message.attempt < 3:
+                raise ValueError("try again")
+        consumer.stop.set()
+
+    await consumer.start(handler)
+    gc.collect()
+    assert not handler_locals

@@ -17,6 +17,7 @@ from corgi.client.consume.delivered import Delivered, not_delivered
 from corgi.client.consume.retry_policy import Rejected, retry_request
 
 ACKNOWLEDGED: Final = "acknowledged"
+SETTLED: Final = "settled"  # replaces the verdict once the runner has read it
 
 
 class Attempt:
@@ -45,10 +46,14 @@ class Attempt:
         self.timeout: asyncio.Timeout | None = None
         self.revoked = False
         self.checked_at = 0.0
-        self._loop = loop
+        self._loop: asyncio.AbstractEventLoop | None = loop
         self._timeout_s = timeout_s
         self._delay_max_s = delay_max_s
         self._at_most_once = at_most_once
+
+    def end(self) -> None:
+        """Drop the event loop, which may lead back to a copy. The garbage collector does not traverse messages."""
+        self._loop = None
 
     def ack(self, message: Delivered[Any]) -> None:
         if not self._at_most_once:
@@ -73,12 +78,12 @@ class Attempt:
         if not self._at_most_once:
             self._check(message)
         by_s = self._timeout_s if by is None else seconds(by, "by")
-        if self._timeout_s and message is self.copy:
-            self._loop.call_soon_threadsafe(self._reschedule, message, by_s)
+        if self._timeout_s and message is self.copy and (loop := self._loop) is not None:
+            loop.call_soon_threadsafe(self._reschedule, message, by_s)
 
     def _reschedule(self, message: Delivered[Any], by_s: float) -> None:
         if message is self.copy and self.timeout is not None and not self.timeout.expired():
-            self.timeout.reschedule(self._loop.time() + by_s)
+            self.timeout.reschedule(asyncio.get_running_loop().time() + by_s)
 
     def _check(self, message: Delivered[Any]) -> None:
         if message is not self.copy or self.revoked:

@@ -20,7 +20,7 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple, TypeVar
 
 from corgi.base.errors import CorgiError
-from corgi.client.consume.attempt import ACKNOWLEDGED, Attempt
+from corgi.client.consume.attempt import ACKNOWLEDGED, SETTLED, Attempt
 from corgi.client.consume.delivered import BlockingDelivered, Delivered, blocking_copy
 from corgi.client.consume.event_loop import BlockingMonitor, StartGate, observed, precise_clock
 from corgi.client.consume.failures import FailureHandler
@@ -215,6 +215,8 @@ class HandlerRunner:
             raise
         except BaseException as fault:  # noqa: BLE001 - raised by run()
             self.abort(fault)
+        finally:
+            attempt.end()
 
     async def _work(self, attempt: Attempt) -> None:
         task, gate, take = self._workers[attempt], self._gate, self._source.take
@@ -267,7 +269,9 @@ class HandlerRunner:
             self._monitor.blocked(message, now - attempt.checked_at)
         attempt.checked_at = now
         if error is not None or copy.verdict is not None:
-            error = self._apply_verdict(attempt, message, copy.verdict, error)
+            # An exception's traceback refers to the copy, and the garbage collector cannot free a cycle through that.
+            verdict, copy.verdict = copy.verdict, None if copy.verdict is None else SETTLED
+            error = self._apply_verdict(attempt, message, verdict, error)
         if error is None:
             self._handled += 1
             if self._monitor.attempts:
