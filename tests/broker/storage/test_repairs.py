@@ -9,7 +9,7 @@ from corgi.base.errors import CorgiError
 from corgi.base.ids import Ballot, GroupId, NodeId, Position, Slot
 from corgi.base.limits import KIB
 from corgi.base.ports import SnapshotName
-from corgi.broker.storage.repair import ASKED_BYTES_MAX, UNKNOWN_BYTES
+from corgi.broker.storage.repair import ASK_RETRY_S, ASKED_BYTES_MAX, UNKNOWN_BYTES
 from corgi.broker.storage.values import Faulty
 from corgi.paxos.messages import ReadSlot, ReadSlots, SlotRead, SlotsRead, SnapshotOffer
 from corgi.state.commands import encode_log_start
@@ -77,7 +77,8 @@ def test_a_snapshot_is_offered_only_to_who_has_nothing_that_is_missing_here() ->
     node.repairs.on_slot_read(ONE, SlotRead(G, damaged, found=False), memoryview(b""))
     assert offered(ONE)
     assert not offered(THREE)
-    node.repairs.on_slot_read(THREE, SlotRead(G, damaged, found=False), memoryview(b""))
+    for peer in (THREE, ONE, THREE):
+        node.repairs.on_slot_read(peer, SlotRead(G, damaged, found=False), memoryview(b""))
     assert offered(THREE)
     assert node.repairs.lost == [(G, damaged)]
 
@@ -239,3 +240,30 @@ def test_votes_in_one_ballot_prove_nothing() -> None:
     node.repairs.on_slot_read(THREE, SlotRead(G, S, True, Ballot(0)), memoryview(other))
     assert node.repairs.wanted == 0
     assert node.values.in_memory(G, S) == other
+
+
+@pytest.mark.parametrize("repaired_meanwhile", [False, True])
+def test_a_value_is_lost_only_after_two_rounds_of_denials(repaired_meanwhile: bool) -> None:
+    """The first peer may obtain the value between its own denial and that of the last peer."""
+    missing = _Missing(1)
+    [slot], cluster, repairs = missing.slots, missing.cluster, missing.node.repairs
+    missing.lose()
+    outcomes: list[object] = []
+    repairs.want(G, slot, outcomes.append)
+
+    def deny_everywhere() -> None:
+        for _ in (ONE, THREE):
+            cluster.run(0.01)
+            repairs.on_slot_read(missing.asked.pop()[0], SlotRead(G, slot, found=False), memoryview(b""))
+        cluster.run(0.01)
+
+    deny_everywhere()
+    assert (repairs.lost, outcomes) == ([], [])
+    if repaired_meanwhile:
+        cluster.filter = lambda *_: True
+        cluster.run(ASK_RETRY_S + 0.1)
+        assert (repairs.wanted, outcomes) == (0, [missing.values[slot]])
+    else:
+        cluster.run(ASK_RETRY_S)
+        deny_everywhere()
+        assert (repairs.lost, [error.code for error in outcomes]) == ([(G, slot)], ["record-lost"])

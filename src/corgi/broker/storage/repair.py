@@ -4,8 +4,13 @@ A value is requested from one peer after another until one has it, batched with 
 record's header is intact, the value is written back in place, which restores the segment byte for byte. Otherwise it
 goes into a new LEARNED record, which is not a vote.
 
-If every other member reports that it cannot read the value either, the value counts as lost. The loss is logged,
-waiting readers get "record-lost", and the value is requested again periodically.
+If every other member reports that it cannot read the value either, in two consecutive rounds, the value counts as lost.
+The loss is logged, waiting readers get "record-lost", and the value is requested again periodically. One round is not
+enough, because its denials are not simultaneous:
+
+1. The first peer denies the value, because its copy is damaged.
+2. It repairs that copy from the second peer's vote, which only it can verify.
+3. The second peer denies the value, because it cannot tell that its vote is the chosen value.
 
 Invariant: a value is written only if it matches its own checksum and, when written in place, the header's checksum.
 """
@@ -52,7 +57,7 @@ _Key = tuple[GroupId, Slot]
 class _MissingValue:
     """The repair state of one value."""
 
-    __slots__ = ("asked", "at", "denied", "length", "lost", "since", "waiters")
+    __slots__ = ("asked", "at", "denied", "denied_before", "length", "lost", "since", "waiters")
 
     def __init__(self, now: float) -> None:
         self.waiters: list[Done] = []
@@ -61,6 +66,7 @@ class _MissingValue:
         self.at = now  # the time of the request, or of the next attempt if none is outstanding
         self.since = now
         self.denied: set[NodeId] = set()
+        self.denied_before = False  # every member denied it in the previous round
         self.lost = False
 
 
@@ -385,14 +391,19 @@ class Repairs:
         return NodeId(0)
 
     def _rest(self, key: _Key, want: _MissingValue, now: float) -> None:
-        want.at = now + (LOST_RETRY_S if want.denied else ASK_RETRY_S)
-        if want.denied.issuperset(self._members(key[0])):
+        members = self._members(key[0])
+        denied = want.denied.issuperset(members)
+        if denied and members and not (want.denied_before or want.lost):
+            want.denied.clear()
+        elif denied:
             if not want.lost:
                 want.lost = True
                 self._values.give_up_vote(*key)
                 self._ctx.count("lost_values")
                 self._note("value-lost", key)
             self._ctx.later(partial(self._fail_waiters, key, want))
+        want.denied_before = denied
+        want.at = now + (LOST_RETRY_S if want.denied else ASK_RETRY_S)
         self._resting[key] = want
         self._ctx.wake_at(want.at)
 
