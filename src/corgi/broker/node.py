@@ -408,6 +408,7 @@ class Node(NodeContext):
         self._heartbeats.active()
         self.heartbeat_soon(URGENT_HEARTBEAT_S)
         self.detector.lost(peer)
+        self._paxos_host.spares.clear()  # their votes are needed now
         self.levels.peer_lost(peer)
         for group in self.groups:
             group.proposals.peer_lost(peer)

@@ -487,6 +487,8 @@ class Peers:
             if end.purpose == DATA:
                 logger.info("lost node %d", end.peer)
                 self.events.peer_lost(end.peer)
+                for other in self._data.values():
+                    other.connection.written()  # the gathered Accepts are urgent now
 
     def refused(self, end: PeerEnd, error: CorgiError, *, by_other: bool = False) -> None:
         """Log a refusal. Refused nodes retry quickly, so each reason is logged once per LOG_AGAIN_S."""

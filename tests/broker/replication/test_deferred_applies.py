@@ -1,4 +1,4 @@
-"""A follower votes without a flush, and applies the chosen values when they are needed or at its next heartbeat."""
+"""Work that followers defer: applying chosen values and, for spares, receiving Accepts."""
 
 from __future__ import annotations
 
@@ -57,3 +57,14 @@ def test_topic_metadata_is_applied_at_once() -> None:
     follower = Follower(0)
     assert follower.accept()
     assert follower.unapplied == 0
+
+
+def test_no_follower_is_a_spare_after_a_peer_is_lost() -> None:
+    """Otherwise the first write of a failover would wait for other writes that cannot come."""
+    cluster = Cluster(groups=1)
+    cluster.run(1.0)
+    leader = cluster.leader()
+    spares = cluster.nodes[leader].groups[0].replica.host.spares
+    [needed] = set(cluster.members) - {leader} - spares
+    cluster.kill(needed)
+    assert not spares
