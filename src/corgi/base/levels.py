@@ -16,7 +16,7 @@ from corgi.base.errors import CorgiError
 Level = NewType("Level", int)
 
 FIRST = Level(1)  # release 0.1.0
-NEWEST = Level(3)  # release 0.3.0
+NEWEST = Level(4)  # release 0.4.0
 
 # Level 2, release 0.2.0
 LOG_TIME = Level(2)  # log time can be set back
@@ -45,8 +45,13 @@ IDLE_HEARTBEATS = Level(3)  # idle nodes agree to send fewer heartbeats
 LEADER_GUARDS = Level(3)  # a command may require that its leader has not been replaced
 USERS = Level(3)  # the replicated directory of users, rules and tokens, and `__audit`
 
+# Level 4, release 0.4.0
+CLUSTER_INCARNATIONS = Level(4)  # every node stores the ID of its cluster's founding, and checks it in handshakes
+FENCED_WRITES = Level(4)  # any command may require that its leader has not been replaced; settlements are idempotent
+COMPACTED_TRANSACTIONS = Level(4)  # compaction covers transactional records and their markers
+
 # The peer protocol version of the first release of each level.
-PEER_VERSIONS = {FIRST: 1, Level(2): 4, Level(3): 5}
+PEER_VERSIONS = {FIRST: 1, Level(2): 4, Level(3): 5, Level(4): 6}
 
 assert list(PEER_VERSIONS) == list(range(FIRST, NEWEST + 1))
 

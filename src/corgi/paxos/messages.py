@@ -555,5 +555,5 @@ PEER_TYPES: dict[int, type[PeerMessage]] = {
         DirectorySync,
     )
 }  # fmt: skip
-# Versions 2 to 4 added message types; 5 adds feature level 3. A node closes the link when it receives an unknown type.
-PEER_VERSION = 5
+# Versions 2 to 4 added message types; 5 and 6 add feature levels 3 and 4. An unknown type closes the link.
+PEER_VERSION = 6

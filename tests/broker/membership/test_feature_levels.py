@@ -113,7 +113,7 @@ def test_a_node_does_not_go_on_at_a_level_that_it_does_not_know(monkeypatch: pyt
     cluster.run(1.0)
     cluster.nodes[ONE].levels.raise_now(())
     monkeypatch.setattr(levels, "NEWEST", levels.FIRST)
-    with pytest.raises(CorgiError, match="is at feature level 3") as stopped:
+    with pytest.raises(CorgiError, match="is at feature level 4") as stopped:
         cluster.run(3.0)
     assert stopped.value.code == "unsupported-version"
 
