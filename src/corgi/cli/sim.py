@@ -31,6 +31,7 @@ def sim(
     seed: int | None = None,
     jobs: int = 1,
     journal: Path | None = None,
+    focus: str = "",
     nodes: int | None = None,
     faults: str = "",
     rough: Annotated[bool | None, Parameter(negative="--smooth")] = None,
@@ -65,6 +66,9 @@ def sim(
     # Reproduce one seed with its full transcript
     corgi sim --seed 4711 --trace
 
+    # Short runs of one workload
+    corgi sim --focus compaction --seeds 200
+
     # A campaign that resumes after an interruption
     corgi sim --seed 1 --seeds 10000 --jobs 2 --keep-going --journal night.jsonl
 
@@ -84,6 +88,8 @@ def sim(
         The number of parallel processes.
     journal
         Record outcomes in this file, skip the seeds already in it, and print only failures.
+    focus
+        Run only this workload, for a few virtual seconds. An unknown name lists them all.
     nodes
         The number of nodes. Default: chosen by the seed.
     faults
@@ -128,7 +134,7 @@ def sim(
     population = {"groups": groups, "transactions": transactions, "years": years, "classic": classic, "queues": queues}
     population |= {"sets": sets, "available": available, "shrink": shrink, "background": background}
     asked: dict[str, Any] = {"nodes": nodes, "rough": rough, **population, "short": short or None}
-    asked["backups"] = backups
+    asked |= {"backups": backups, "focus": focus or None}
     asked["queue_features"] = _queue_features(queue_features)
     task = _task(faults, asked, mutant, trace=trace)
     _check(count, first, jobs)
@@ -175,6 +181,7 @@ def _task(faults: str, asked: dict[str, Any], mutant: str, *, trace: bool) -> Ta
 
     from corgi.sim.campaign import Task
     from corgi.sim.faults import KINDS
+    from corgi.sim.focus import FOCUSES
     from corgi.sim.mutants import MUTANTS
     from corgi.sim.run import Options
 
@@ -182,6 +189,8 @@ def _task(faults: str, asked: dict[str, Any], mutant: str, *, trace: bool) -> Ta
         raise CorgiError("invalid-argument", f"--nodes {asked['nodes']}: expected 1 to 9")
     if mutant and mutant not in MUTANTS:
         raise CorgiError("invalid-argument", f"unknown mutant {mutant!r}", hint="use one of " + ", ".join(MUTANTS))
+    if (focus := asked["focus"]) is not None and focus not in FOCUSES:
+        raise CorgiError("invalid-argument", f"unknown focus {focus!r}", hint="use one of " + ", ".join(FOCUSES))
     kinds = tuple(filter(None, (kind.strip() for kind in faults.split(","))))
     for kind in kinds:
         if kind not in KINDS:

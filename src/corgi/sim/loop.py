@@ -49,6 +49,7 @@ class SimLoop(asyncio.BaseEventLoop):
         self._armed_at = NOT_ARMED
         self._still_until = 0.0
         self._number = 0
+        self._tasks: list[SimTask[Any]] = []
         self._over = False
         self._beyond_s = 0.0  # how far this loop has advanced since the run ended
 
@@ -82,6 +83,10 @@ class SimLoop(asyncio.BaseEventLoop):
                 self._beyond_s = max(self._beyond_s, self._timers[0][0] - self._world.now)
             self._run_ready()
         return False
+
+    def unretrieved(self) -> list[BaseException | None]:
+        """Return the exceptions of tasks that nobody awaited. asyncio reports them only in a garbage collection."""
+        return [task.exception() for task in self._tasks if task._log_traceback]
 
     @property
     def still_until(self) -> float:
@@ -130,6 +135,7 @@ class SimLoop(asyncio.BaseEventLoop):
         task = SimTask(coro, loop=self, name=str(name), context=context)
         self._number += 1
         task.number = self._number
+        self._tasks.append(task)
         return task
 
     def get_debug(self) -> bool:

@@ -5,9 +5,11 @@ from __future__ import annotations
 import gc
 import logging
 import math
+import traceback
 from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
+from typing import Any
 
 from corgi.base.limits import PROMISE_CHUNK_BYTES, RESTART_WORK_MAX
 from corgi.history.checks import check_history
@@ -28,6 +30,7 @@ from corgi.sim.clients.sessions import Connections
 from corgi.sim.clients.workload import Workload
 from corgi.sim.cluster import Cluster, ClusterOptions
 from corgi.sim.faults import Faults
+from corgi.sim.focus import FOCUSES, Scenario
 from corgi.sim.network import NetworkOptions
 from corgi.sim.replica_sets import SetChanges
 from corgi.sim.replica_sets import wanted as sets_wanted
@@ -43,15 +46,19 @@ OPERATIONS_PER_S = 20
 SPREAD_SHARE = 0.6  # of the runs with replica set changes host each Paxos group on only some nodes
 EVENTS_MAX = 5_000_000  # in a run; fifty times the need of a busy one
 RUNAWAY = "runaway"
+WORKLOADS = ("groups", "transactions", "years", "classic", "queues", "sets", "available", "backups")
+FOCUS_PACES_S = (0.3, 0.6)  # mean time between faults in a focused run
+FOCUS_LENGTHS_S = (0.1, 0.4)  # their mean duration
 
 
 @dataclass(frozen=True, slots=True)
 class Phases:
-    """When the faults heal, when producers stop, and the minimum length of a run."""
+    """When the faults heal, when producers stop, the minimum length of a run, and the minimum pause before its end."""
 
     heal_at_s: float
     stop_at_s: float
     seconds_min: float
+    rest_s: float = REST_S
 
 
 LONG = Phases(24.0, 28.0, 30.0)
@@ -82,14 +89,20 @@ class Options:
     background: bool = True  # producers and readers of plain topics
     short: bool = False  # a third of the time under faults
     minimum: bool = True  # fail a run that has too few operations to prove anything
+    focus: str = ""  # a short run of only this workload; see ``sim.focus``
 
     @property
     def phases(self) -> Phases:
+        if self.focus:
+            scenario = FOCUSES[self.focus]
+            return Phases(scenario.faults_s, scenario.faults_s + scenario.calm_s, 0.0, 0.0)
         return SHORT if self.short else LONG
 
     def flags(self) -> str:
         """Return the ``corgi sim`` flags for these options."""
         flags = [f"--faults {','.join(self.faults)}"] if self.faults is not None else []
+        if self.focus:
+            flags.append(f"--focus {self.focus}")
         if self.nodes is not None:
             flags.append(f"--nodes {self.nodes}")
         if self.rough is not None:
@@ -143,7 +156,7 @@ def run_seed(seed: int, options: Options | None = None, *, trace: bool = False) 
     gc.disable()  # a run's objects live until it ends
     logger.disabled = True  # the transcript already has the clients' events
     options = options or Options()
-    chosen = limits.choose(World(seed).stream("limits"), options.shrink)
+    chosen = limits.choose(World(seed).stream("limits"), _focused(seed, options).shrink)
     try:
         with limits.shrunk(chosen):
             run = _Run(seed, options, trace)
@@ -170,12 +183,26 @@ def run_suite(
     return results
 
 
+def _focused(seed: int, options: Options) -> Options:
+    """Fill in the options that a focus determines."""
+    if not options.focus:
+        return options
+    scenario, chance = FOCUSES[options.focus], World(seed).stream("focus")
+    kinds = chance.sample(scenario.fault_kinds, min(len(scenario.fault_kinds), chance.randint(1, 3)))
+    preset: dict[str, Any] = {**dict.fromkeys(WORKLOADS, False), "faults": tuple(kinds), "rough": False}
+    preset |= {"background": False, **scenario.workloads}
+    default = Options()
+    return replace(options, **{k: v for k, v in preset.items() if getattr(options, k) == getattr(default, k)})
+
+
 class _Run:
     """The phases of one run."""
 
     def __init__(self, seed: int, options: Options, trace: bool) -> None:
         self.seed = seed
-        self.options = options
+        self.asked = options
+        self.options = options = _focused(seed, options)
+        scenario = FOCUSES.get(options.focus, Scenario)
         self.phases = options.phases
         self.trace = trace
         self.world = World(seed, keep_transcript=trace)
@@ -199,6 +226,11 @@ class _Run:
             chance = self.world.stream("sets shape")
             nodes = options.nodes or chance.choice((4, 5, 5))
             shape = replace(shape, nodes=nodes, founders=chance.choice((0, 3)))
+        if options.focus:
+            small = replace(
+                shape, nodes=options.nodes or 3, groups=2, memory_groups=0, rise_after_s=0.0, scrub_bytes_s=0
+            )
+            shape = scenario.shape(small, self.world.stream("focus shape"))
         self.cluster = Cluster(self.world, shape)
         self.cluster.sets_change = sets
         self.connections = Connections(self.cluster)
@@ -221,6 +253,10 @@ class _Run:
         self.memory_topic = MemoryTopicWriter(self.context, lambda group: group in ledger.restarted)
         self.years = Years(self.cluster, self.context, wanted=options.years)
         self.faults = Faults(self.cluster, self.connections, only=options.faults, until=self.phases.heal_at_s)
+        if options.focus:
+            chance = self.world.stream("focus faults")
+            self.faults.pace, self.faults.length = chance.choice(FOCUS_PACES_S), chance.choice(FOCUS_LENGTHS_S)
+        self.scenario = scenario(self.context, self.faults)
         self.set_changes = SetChanges(self.cluster) if sets and not spread else None
         self.operator = Operator(self.context, self.phases.heal_at_s) if spread else None
         self.violations = self.cluster.findings.violations
@@ -277,6 +313,7 @@ class _Run:
             self.workload.available.start()
         if self.backups:
             BackupClient(self.context, self.cluster).start()
+        self.scenario.start()
         self.faults.start(at=1.0)
         if self.set_changes is not None:
             self.set_changes.start(self.phases.heal_at_s)
@@ -285,6 +322,7 @@ class _Run:
         if not (self._until(self.phases.heal_at_s) or self._heal() or self._finish() or self._drain()):
             self.cluster.compare_states()
             self.years.verify()
+            self.scenario.verify()
             if self.workload.queues is not None:
                 self.violations.extend(self.workload.queues.verify())
             self.replicas = self.cluster.describe()
@@ -292,13 +330,21 @@ class _Run:
             self.workload.record_results()
             self.violations.extend(check_history(self.history))
             self._check_size()
+            self._check_progress()
         result = self._result()
         self.workload.wind_up()
+        self.scenario.wind_up()
         return result
 
     def _until(self, when: float) -> bool:
         """Run until ``when``. Return whether there was a violation."""
-        broke = self.world.run(when, EVENTS_MAX)
+        try:
+            broke = self.world.run(when, EVENTS_MAX)
+        except TimeoutError:
+            raise  # a campaign's limit on real time
+        except Exception:  # noqa: BLE001 - nodes report their own exceptions, so this is a client, a fault or a check
+            self.context.violate("workload-failed", traceback.format_exc())
+            return True
         if self.world.events >= EVENTS_MAX and not self.violations:
             text = f"{EVENTS_MAX} events in {self.world.now:.3f} s: the run is in a loop"
             self.violations.append(Violation(RUNAWAY, text, self.world.now))
@@ -307,12 +353,14 @@ class _Run:
     def _heal(self) -> bool:
         self.faults.heal()
         self.workload.heal()
+        self.scenario.heal()
         return self._until(self.phases.stop_at_s)
 
     def _finish(self) -> bool:
         """Stop producing, and wait until every operation has ended and the replicas are equal."""
         self.context.producing = False
-        limit, rest = self.phases.stop_at_s + SETTLE_S, self.phases.stop_at_s + REST_S
+        limit = self.phases.stop_at_s + SETTLE_S + self.scenario.settle_s
+        rest = self.phases.stop_at_s + self.phases.rest_s
         if self.workload.queues is not None:
             limit += QUEUES_SETTLE_S
         if self.operator is not None:
@@ -322,6 +370,7 @@ class _Run:
             lambda: (
                 self.world.now >= rest
                 and self.workload.idle()
+                and not self.scenario.unfinished()
                 and self.memory_topic.idle()
                 and self.cluster.replicas_equal()
                 and self.cluster.rest_compaction()
@@ -330,7 +379,7 @@ class _Run:
             return True
         if not self.cluster.rest_compaction():
             self.history.unfinished.append("compaction does not finish")
-        self.history.unfinished.extend(self.workload.unfinished())
+        self.history.unfinished.extend([*self.workload.unfinished(), *self.scenario.unfinished()])
         if not self.cluster.replicas_equal():
             self.history.unfinished.extend(["replicas differ", *self.cluster.describe()])
         return self._until(max(self.world.now + 0.5, self.phases.seconds_min - 1.0))
@@ -366,6 +415,16 @@ class _Run:
             text = f"{operations} operations and {self.faults.injected} faults are too few to prove anything"
             self.violations.append(Violation("too-small", text, self.world.now))
 
+    def _check_progress(self) -> None:
+        """Fail a run in which an enabled workload did nothing, because its checks then pass trivially."""
+        coverage = self.cluster.coverage
+        done = self.workload.progress() | {name: coverage[name] for name in self.scenario.required}
+        if self.backups:
+            done["backups"] = coverage["backup_cuts"]
+        idle = [name for name, count in done.items() if not count]
+        if idle and self.options.minimum and not self.violations:
+            self.violations.append(Violation("idle-workload", f"no progress in: {', '.join(idle)}", self.world.now))
+
     def _result(self) -> Result:
         coverage = self.cluster.coverage
         coverage["chosen_slots"] = self.cluster.ledger.votes.chosen_slots
@@ -381,7 +440,7 @@ class _Run:
             self.history.operations(),
             self.faults.injected,
             coverage,
-            self.options,
+            self.asked,
             self.cluster.findings.focus,
             (self.replicas or self.cluster.describe()) if failed else [],
             self.world.transcript if failed or self.trace else (),

@@ -225,10 +225,13 @@ class Machine:
 
     def _over(self, task: asyncio.Task[None]) -> None:
         if task.cancelled():
+            self.failed("its program was cancelled")
             return
         error = task.exception()
         if error is not None:
             self.failed(f"its program raised {error!r}")
+        for lost in self.loop.unretrieved():
+            self.failed(f"one of its tasks raised {lost!r}")
         if self.alive:
             self.alive = False
             self._ended(self)

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Collection
 
 from corgi.base import errors
-from corgi.history.model import Partition
-from corgi.sim.clients import classic_members
+from corgi.history.model import OK, Partition
+from corgi.sim.clients import available_topic, classic_members
 from corgi.sim.clients.available_topic import AvailableTopic
 from corgi.sim.clients.classic_members import ClassicGroup
 from corgi.sim.clients.client import TRANSIENT, Client, failure
@@ -301,6 +301,25 @@ class Workload:
             return False
         loads = (self.population, self.classic, self.queues, self.available)
         return all(load.idle() for load in loads if load is not None)
+
+    def progress(self) -> dict[str, int]:
+        """Return the amount of work that each enabled workload has done, at the end of a run."""
+        history, coverage = self.context.history, self.context.connections.cluster.coverage
+        done = {}
+        if self._background:
+            done["producers"] = sum(send.status == OK for send in history.sends)
+            done["readers"] = sum(len(read.records) for read in history.reads)
+        if self._background and self.population.groups:  # they consume what the producers write
+            done["consumer groups"] = coverage["group_attempts"]
+        if self.population.transactional:
+            done["transactions"] = len(history.transactions) + len(history.results)
+        if self.classic is not None:
+            done["classic group"] = coverage["classic_generations"]
+        if self.queues is not None:
+            done["queues"] = len(self.queues.history.sends)
+        if self.available is not None:
+            done["spools"] = sum(send.partition.topic == available_topic.TOPIC for send in history.sends)
+        return done
 
     def unfinished(self) -> list[str]:
         classic = self.classic.unfinished() if self.classic is not None else []

@@ -1,0 +1,84 @@
+"""The base class of a focus: a short run of one workload on a small cluster."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Mapping
+from random import Random
+from typing import ClassVar, TypeVar
+
+from corgi.base.errors import CorgiError
+from corgi.sim.clients.context import RunContext
+from corgi.sim.clients.machines import Machine, Program
+from corgi.sim.cluster import ClusterOptions
+from corgi.sim.faults import Faults
+
+T = TypeVar("T")
+RETRY_S = 0.1
+
+
+class Scenario:
+    """A focused workload and its checks. Every attribute and method has a default, so override only what differs.
+
+    Attributes:
+        workloads: Values for fields of ``run.Options``, such as ``{"queues": True}``. The general workloads are
+            otherwise off. A flag on the command line takes precedence.
+        fault_kinds: The kinds from which a seed draws one to three.
+        faults_s: The virtual time under faults, including the first second, in which the cluster starts.
+        calm_s: How long the clients continue after the faults have healed.
+        settle_s: Extra time for ``unfinished`` to become empty.
+        required: Coverage counters that every run must raise. Otherwise it fails as ``idle-workload``.
+    """
+
+    workloads: ClassVar[Mapping[str, object]] = {}
+    fault_kinds: ClassVar[tuple[str, ...]] = ("kill", "power", "pause", "isolate", "client-cut")
+    faults_s: ClassVar[float] = 3.0
+    calm_s: ClassVar[float] = 0.5
+    settle_s: ClassVar[float] = 0.0
+    required: ClassVar[tuple[str, ...]] = ()
+
+    def __init__(self, context: RunContext, faults: Faults) -> None:
+        self.context = context
+        self.faults = faults
+        self.world = context.world
+        self.cluster = context.connections.cluster
+        self.chance = context.world.stream("scenario")
+        self.machines: list[Machine] = []
+
+    @classmethod
+    def shape(cls, drawn: ClusterOptions, chance: Random) -> ClusterOptions:
+        """Adjust the cluster. By default it has three nodes and two Paxos groups, at the newest feature level."""
+        return drawn
+
+    def start(self) -> None:
+        """Start the clients. They work while ``context.producing`` is true."""
+
+    def heal(self) -> None:
+        """Stop injecting the scenario's own faults."""
+
+    def unfinished(self) -> list[str]:
+        """Describe the work that the run still waits for. Polled after producing has stopped."""
+        return [f"{machine.name} is running" for machine in self.machines if machine.alive]
+
+    def verify(self) -> None:
+        """Report violations to ``context.violate``. The nodes are still running, and their replicas are equal."""
+
+    def spawn(self, name: str, program: Program) -> Machine:
+        """Start a client process with the whole SDK."""
+        self.machines.append(Machine(self.context, name, program, lambda _: None))
+        return self.machines[-1]
+
+    def wind_up(self) -> None:
+        for machine in self.machines:
+            machine.wind_up()
+
+
+async def until_done(call: Callable[[], Awaitable[T]]) -> T:
+    """Repeat an idempotent call until it succeeds or fails permanently."""
+    while True:
+        try:
+            return await call()
+        except CorgiError as error:
+            if not error.retryable and error.code not in ("outcome-unknown", "unsupported-version"):
+                raise
+            await asyncio.sleep(RETRY_S)
