@@ -63,6 +63,10 @@ class AvailableTopic:
         self._topic = -1
         self._audited = False
 
+    @property
+    def published(self) -> int:
+        return len(self._sent)
+
     def start(self) -> None:
         self._cluster.on_batches = self._asked
         self._begin("early publisher")

@@ -6,7 +6,7 @@ from collections.abc import Collection
 
 from corgi.base import errors
 from corgi.history.model import OK, Partition
-from corgi.sim.clients import available_topic, classic_members
+from corgi.sim.clients import classic_members
 from corgi.sim.clients.available_topic import AvailableTopic
 from corgi.sim.clients.classic_members import ClassicGroup
 from corgi.sim.clients.client import TRANSIENT, Client, failure
@@ -318,7 +318,7 @@ class Workload:
         if self.queues is not None:
             done["queues"] = len(self.queues.history.sends)
         if self.available is not None:
-            done["spools"] = sum(send.partition.topic == available_topic.TOPIC for send in history.sends)
+            done["spools"] = self.available.published
         return done
 
     def unfinished(self) -> list[str]:
