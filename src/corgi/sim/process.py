@@ -49,7 +49,6 @@ WAKE_AFTER_S = 0.000_07  # timers fire a little late, as real ones do
 INTERNAL_REBUILDS = "queue_state_rebuilds"  # a real node survives these errors, but they are still bugs
 RESTLESS_TURNS = 100  # consecutive turns that end with an expired deadline; in 60 seeds the most was 2
 WORKING_TURNS = 3_000  # the same with work left for the next turn, which is common with shrunken steps
-CHECKED_TURNS = 4  # of the turns that need no flush, one in this many is flushed to check that
 NOT_ARMED = float("inf")
 
 _KIND_NAMES = {kind: kind.name for kind in RecordKind}
@@ -316,11 +315,11 @@ class Process:
                 news |= self._handle(call, arguments)
             if late >= 0.0 and deadline is not None:
                 node.advance()
-            if news or not (self.turns % CHECKED_TURNS or node.apply_queue.deferred):
-                self._idle = not news
+            if news:
                 node.flush()
-                self._idle = False
-                deadline = self._deadline = node.next_deadline()
+            else:
+                self._flush_idle()
+            deadline = self._deadline = node.next_deadline()
             self._armed_at = now
         except Exception:  # noqa: BLE001 - whatever a node raises is a finding
             self._failed()
@@ -368,6 +367,17 @@ class Process:
             note(self.name, "callback")
             call(*arguments)
         return True
+
+    def _flush_idle(self) -> None:
+        """Flush a node that reported no need for it, so that ``check_flushed`` sees any work that it has left.
+
+        Its deferred values are hidden meanwhile. They may wait, and must stay deferred as on a real node.
+        """
+        queue = self.node.apply_queue
+        waiting, deferred = queue.waiting, queue.deferred
+        queue.waiting, queue.deferred, self._idle = {}, 0, True
+        self.node.flush()
+        queue.waiting, queue.deferred, self._idle = waiting, deferred, False
 
     def check_flushed(self) -> None:
         """Check that the node sends or writes only in a turn that a real node would have flushed."""
