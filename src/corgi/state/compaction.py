@@ -2,23 +2,28 @@
 
 Only the newest record of each key is guaranteed to stay. A record without a value is a tombstone: it deletes the key's
 older records, and is itself deleted some time later. Offsets and order never change. Records without a key predate
-compaction and are kept. Transactional and control batches are kept too, and supersede nothing, because compaction does
-not look up the outcome of transactions.
+compaction and are kept.
+
+Compaction stays below the last stable offset, where every transaction has ended. From levels.COMPACTED_TRANSACTIONS on,
+committed records count like any others, aborted batches are dropped, and markers expire like tombstones. Below that
+level transactional batches are left alone, and so a partition that has had transactions keeps all its tombstones.
 
 A COMPACTED command names batches by base offset, each with its replacement. It also says how many such commands the
 partition had applied when the batches were read. Apart from these commands, the index changes only at its two ends. So
 if that count still holds and the batches still exist, they are the ones that the sender read.
 
-Invariant: a record is dropped only if a newer one with its key is stored, or it is an expired tombstone.
+Invariants: a committed record is dropped only if a newer one with its key is stored, or it is an expired tombstone
+without an older record of its key. An aborted range is known for exactly as long as its marker is stored.
 """
 
 from __future__ import annotations
 
 import struct
 from collections.abc import Sequence
+from enum import Enum, auto
 from typing import NamedTuple
 
-from corgi.base import errors
+from corgi.base import errors, levels
 from corgi.base.batch import (
     ATTRIBUTE_CONTROL,
     ATTRIBUTE_TRANSACTIONAL,
@@ -31,11 +36,13 @@ from corgi.base.command import Buffer
 from corgi.base.compiled_codec import DecodedRecord
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset, TopicId
+from corgi.base.levels import Level
 from corgi.base.limits import KEYS_BYTES_MAX, KIB
 from corgi.base.records import OpenBatch
 from corgi.state.group_state import GroupState
 from corgi.state.index import Change, Cleaned, PartitionLog
-from corgi.state.settings import compacted, delete_retention_ms
+from corgi.state.partition_transactions import PartitionTransactions
+from corgi.state.settings import compacted, delete_retention_ms, has_queues
 
 KEY_OVERHEAD_BYTES = 180  # per key in a dictionary: the bytes object, the offset, and the table entry
 SHARDS = 128  # dictionaries, so that resizing or freeing one takes under a millisecond
@@ -59,8 +66,8 @@ class Compacted(NamedTuple):
     Attributes:
         before: The number of such commands that the partition had applied.
         done_to: In the last command of a pass, the offset up to which the pass has read. Otherwise 0.
-        horizon: The offset below which tombstones were dropped, or 0.
-        tombstones_left: Whether tombstones remain below ``done_to``.
+        horizon: The offset below which tombstones and markers were dropped, or 0.
+        tombstones_left: Whether tombstones or markers remain below ``done_to``.
     """
 
     topic: TopicId
@@ -105,6 +112,13 @@ def apply_compacted(state: GroupState, value: Buffer, at: int, end: int) -> Verd
     verdict = _check_changes(log, value, changes)
     if verdict[0]:
         return verdict
+    transactions = outcomes(log, state.level)
+    if transactions is not None:
+        verdict = _check_transactions(log, transactions, changes, Offset(done_to), Offset(horizon))
+        if verdict[0]:
+            return verdict
+        for change in changes:
+            transactions.forget(change.base_offset)
     state.touch(log)
     if changes:
         state.dropped.extend(log.replace(state.applied, changes))
@@ -141,6 +155,19 @@ def _check_changes(log: PartitionLog, value: Buffer, changes: list[Change]) -> V
     return _DONE
 
 
+def _check_transactions(
+    log: PartitionLog, transactions: PartitionTransactions, changes: list[Change], done_to: Offset, horizon: Offset
+) -> Verdict:
+    """Check that the command stays below the open transactions, and only drops abort markers that have expired."""
+    stable = transactions.stable_end(log.end)
+    if done_to > stable or (changes and changes[-1].base_offset >= stable):
+        return errors.INVALID_ARGUMENT, "the command reaches into an open transaction"
+    for change in changes:
+        if transactions.is_abort_marker(change.base_offset) and (change.length or change.base_offset >= horizon):
+            return errors.INVALID_ARGUMENT, "an abort marker was changed before it expired"
+    return _DONE
+
+
 def fits_span(value: Buffer, change: Change, span: int) -> bool:
     """Return whether a replacement is a batch that covers ``span`` offsets."""
     if change.length < HEADER_BYTES:
@@ -165,9 +192,28 @@ def _after(cleaned: Cleaned, log_time_ms: int, done_to: Offset, horizon: Offset,
     return Cleaned(commands, done_to, done_to, log_time_ms)
 
 
-def horizon_due(log: PartitionLog, log_time_ms: int) -> Offset:
-    """Return the offset below which tombstones may be dropped at this log time, or 0 if there is none."""
+def outcomes(log: PartitionLog, level: Level) -> PartitionTransactions | None:
+    """Return the outcomes of the partition's transactions, or None if there are no transactional batches to compact."""
+    return log.transactions if level >= levels.COMPACTED_TRANSACTIONS else None
+
+
+def include_transactions(state: GroupState) -> None:
+    """Restart the compaction of partitions that have had transactions, on reaching levels.COMPACTED_TRANSACTIONS.
+
+    Earlier passes skipped transactional batches, so their progress and their horizon no longer hold. Counting this as a
+    command also refuses the rest of a running pass. A topic that is not compacted now may be so later.
+    """
+    for log in state.partitions.values():
+        if log.transactions is not None and not has_queues(log.config):
+            state.touch(log)
+            log.cleaned = Cleaned(log.cleaned.commands + 1)
+
+
+def horizon_due(log: PartitionLog, log_time_ms: int, level: Level = levels.NEWEST) -> Offset:
+    """Return the offset below which tombstones and markers may be dropped at this log time, or 0 if there is none."""
     cleaned = log.cleaned
+    if log.transactions is not None and outcomes(log, level) is None:
+        return Offset(0)  # a tombstone may be all that hides a transactional record
     if cleaned.horizon and log_time_ms >= cleaned.horizon_ms + delete_retention_ms(log.config):
         return cleaned.horizon
     return Offset(0)
@@ -191,9 +237,9 @@ class NewestOffsets:
         """Return the key's newest offset, or -1 if the key was not seen."""
         return self._shards[hash(key) % SHARDS].get(key, -1)
 
-    def add(self, batch: Buffer, base_offset: Offset) -> int:
-        """Add the records of a batch, and return their number. Batches must be added in offset order."""
-        found = _opened(batch)
+    def add(self, batch: Buffer, base_offset: Offset, transactions: PartitionTransactions | None = None) -> int:
+        """Add the committed records of a batch, and return their number. Batches must be added in offset order."""
+        found = _opened(batch) if _kind(batch, base_offset, transactions) is _Kind.RECORDS else None
         if found is None:
             return 0
         opened, records = found
@@ -233,38 +279,71 @@ class PendingTimers(NewestOffsets):
 
 
 class Survivors(NamedTuple):
-    """The result of compacting a batch: the batch itself, a smaller one, or None; and whether it has tombstones."""
+    """The result of compacting a batch: the batch itself, a smaller one, or None."""
 
     batch: Buffer | None
-    tombstones: bool
+    tombstones: bool  # it has tombstones, or is a marker, that a later pass can drop
     records: int  # the number of dropped records
+    opaque: bool = False  # its records cannot be decoded, so any later tombstone may hide one of them
 
 
-def survivors(batch: Buffer, base_offset: Offset, newest: NewestOffsets, horizon: Offset) -> Survivors:
-    """Compact a batch: keep only the newest record of each key, and no tombstone below ``horizon``."""
-    found = _opened(batch)
+def survivors(
+    batch: Buffer,
+    base_offset: Offset,
+    newest: NewestOffsets,
+    horizon: Offset,
+    transactions: PartitionTransactions | None = None,
+    *,
+    after_opaque: bool = False,
+) -> Survivors:
+    """Compact a batch: keep only the newest committed record of each key, and no tombstone or marker below ``horizon``.
+
+    ``transactions`` is the result of ``outcomes``. With ``after_opaque``, tombstones do not expire.
+    """
+    kind = _kind(batch, base_offset, transactions)
+    if kind is _Kind.ABORTED or (kind is _Kind.MARKER and base_offset < horizon):
+        return Survivors(None, tombstones=False, records=parse_header(batch).record_count)
+    found = _opened(batch) if kind is _Kind.RECORDS else None
     if found is None:
-        return Survivors(batch, tombstones=False, records=0)
+        return Survivors(batch, tombstones=kind is _Kind.MARKER, records=0, opaque=kind is _Kind.RECORDS)
     opened, records = found
     shift = base_offset - opened.header.base_offset
+    kept_from = 0 if after_opaque else horizon
     kept: list[bool] = []
     tombstones = False
     for record in records:
         key, offset = record.key, record.offset + shift
-        keep = key is None or (newest.get(key) <= offset and (record.value is not None or offset >= horizon))
+        keep = key is None or (newest.get(key) <= offset and (record.value is not None or offset >= kept_from))
         kept.append(keep)
         if keep and key is not None and record.value is None:
-            tombstones = True
+            tombstones = not after_opaque
     dropped = kept.count(False)
     if not dropped:
         return Survivors(batch, tombstones, 0)
     return Survivors(opened.only(kept) if dropped < len(kept) else None, tombstones, dropped)
 
 
+class _Kind(Enum):
+    RECORDS = auto()  # plain or committed
+    ABORTED = auto()
+    MARKER = auto()
+    EXEMPT = auto()  # transactional, below levels.COMPACTED_TRANSACTIONS
+
+
+def _kind(batch: Buffer, base_offset: Offset, transactions: PartitionTransactions | None) -> _Kind:
+    """Classify a batch below the last stable offset."""
+    header = parse_header(batch)
+    if not header.attributes & (ATTRIBUTE_CONTROL | ATTRIBUTE_TRANSACTIONAL):
+        return _Kind.RECORDS
+    if transactions is None:
+        return _Kind.EXEMPT
+    if header.attributes & ATTRIBUTE_CONTROL:
+        return _Kind.MARKER
+    return _Kind.ABORTED if transactions.hides(header.producer_id, base_offset) else _Kind.RECORDS
+
+
 def _opened(batch: Buffer) -> tuple[OpenBatch, list[DecodedRecord]] | None:
-    """Return the opened batch and its records, or None if compaction must leave it alone."""
-    if parse_header(batch).attributes & (ATTRIBUTE_CONTROL | ATTRIBUTE_TRANSACTIONAL):
-        return None
+    """Return the opened batch and its records, or None if they cannot be decoded."""
     try:
         opened = OpenBatch(batch)
         return opened, list(opened)

@@ -5,7 +5,7 @@ Invariant: a producer's aborted ranges are in offset order and do not overlap.
 
 from __future__ import annotations
 
-from bisect import bisect_right
+from bisect import bisect_left, bisect_right
 from collections.abc import Iterable
 from typing import NamedTuple
 
@@ -28,7 +28,7 @@ class PartitionTransactions:
     def __init__(self, aborted: Iterable[Aborted] = ()) -> None:
         self.open: dict[int, Offset] = {}
         self._aborted: dict[int, list[tuple[Offset, Offset]]] = {}  # (first, last) by producer, ascending
-        self._markers: dict[Offset, None] = {}  # the last offset of each aborted range
+        self._markers: dict[Offset, int] = {}  # the producer of each aborted range, by its last offset
         for one in aborted:
             self.abort(*one)
 
@@ -62,7 +62,20 @@ class PartitionTransactions:
 
     def abort(self, producer_id: int, first: Offset, last: Offset) -> None:
         self._aborted.setdefault(producer_id, []).append((first, last))
-        self._markers[last] = None
+        self._markers[last] = producer_id
+
+    def forget(self, marker: Offset) -> None:
+        """Forget the aborted transaction that ends at this offset, if any, because its marker is being removed.
+
+        A Kafka client skips a producer's batches from the start of an aborted range until it sees the marker. A range
+        that outlived its marker would therefore hide the producer's later transactions.
+        """
+        producer_id = self._markers.pop(marker, None)
+        if producer_id is not None:
+            ranges = self._aborted[producer_id]
+            del ranges[bisect_left(ranges, marker, key=_last)]
+            if not ranges:
+                del self._aborted[producer_id]
 
     def trim(self, start: Offset) -> None:
         """Forget the transactions that ended below the log start."""
@@ -80,3 +93,7 @@ class PartitionTransactions:
 
 def _first(pair: tuple[Offset, Offset]) -> Offset:
     return pair[0]
+
+
+def _last(pair: tuple[Offset, Offset]) -> Offset:
+    return pair[1]

@@ -1,8 +1,9 @@
 """The driver of compaction by key, for the Paxos groups that this node leads.
 
 A pass over one partition has four steps:
-1. It starts when enough of the partition is new since the last pass, or when tombstones have expired.
-2. It reads the new part and notes each key's newest offset, up to the compaction lag or the memory limit.
+1. It starts when enough of the partition is new since the last pass, or when tombstones or markers have expired.
+2. It reads the new part and notes each key's newest offset, up to the compaction lag, the last stable offset or
+   the memory limit.
 3. It reads everything up to that point and proposes replacements, one command at a time.
 4. Its last command records how far the pass went.
 A pass is abandoned if the leader changes, another node has compacted, or a value cannot be read. What it has applied
@@ -21,12 +22,14 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from corgi.base import errors
+from corgi.base import errors, levels
 from corgi.base.command import Buffer, CommandKind
 from corgi.base.errors import CorgiError
 from corgi.base.ids import DELAY, FIRST_USER_TOPIC, Offset, Slot
+from corgi.base.levels import Level
 from corgi.base.limits import KIB
 from corgi.broker.service.host import PaxosGroup, ServiceHost
+from corgi.delivery.committed import readable_end
 from corgi.delivery.ports import ReadValue
 from corgi.state.compaction import (
     CHANGES_MAX,
@@ -37,6 +40,7 @@ from corgi.state.compaction import (
     PendingTimers,
     encode_compacted,
     horizon_due,
+    outcomes,
     survivors,
 )
 from corgi.state.index import PartitionLog
@@ -76,6 +80,7 @@ class _Pass:
         "moved_from",
         "newest",
         "noting",
+        "opaque",
         "position",
         "size",
         "slot",
@@ -96,7 +101,8 @@ class _Pass:
         self.position = log.start if timers else max(log.cleaned.to, log.start)
         self.moved_from = max(log.cleaned.to, log.start) if timers else log.end
         self.before = log.cleaned.commands
-        self.left = False  # whether tombstones remain
+        self.left = False  # whether tombstones or markers remain
+        self.opaque = False  # whether a batch so far could not be decoded
         self.changes: list[tuple[Offset, Buffer | None]] = []
         self.size = 0
         self.entries = 0
@@ -158,7 +164,9 @@ class Compaction:
         now_ms = self._host.wall_ms()
         for group, log in self._round:
             if group.replica.leading:
-                work = due(log, now_ms, self._host.options.compaction_bytes_min, group.machine.timeline)
+                work = due(
+                    log, now_ms, self._host.options.compaction_bytes_min, group.machine.timeline, group.machine.level
+                )
                 if work is not None:
                     self._pass = _Pass(group, log, work, self._host.options.compaction_keys_bytes_max)
                     self._host.count("compaction_passes")
@@ -200,12 +208,16 @@ class Compaction:
         timers = log.topic == DELAY
         if timers:
             self._budget -= TIMER_BYTES
+        transactions = outcomes(log, found.group.machine.level)
         if found.noting:
-            found.newest.add(batch, entry.base_offset)
+            found.newest.add(batch, entry.base_offset, transactions)
             return entry.length
         found.entries += 1
-        rest = survivors(batch, entry.base_offset, found.newest, found.work.horizon)
+        rest = survivors(
+            batch, entry.base_offset, found.newest, found.work.horizon, transactions, after_opaque=found.opaque
+        )
         found.left |= rest.tombstones
+        found.opaque |= rest.opaque
         if rest.batch is not batch or entry.base_offset >= found.moved_from:
             found.changes.append((entry.base_offset, rest.batch))
             found.size += 0 if rest.batch is None else len(rest.batch)
@@ -292,7 +304,9 @@ class Compaction:
         self._pass = None
 
 
-def due(log: PartitionLog, now_ms: int, bytes_min: int, timeline: Timeline = UNKNOWN) -> Work | None:
+def due(
+    log: PartitionLog, now_ms: int, bytes_min: int, timeline: Timeline = UNKNOWN, level: Level = levels.NEWEST
+) -> Work | None:
     """Return the pass that a partition needs at ``now_ms``, or None."""
     if not log.open or log.count < 2 or not compacted(log.config):
         return None
@@ -301,12 +315,13 @@ def due(log: PartitionLog, now_ms: int, bytes_min: int, timeline: Timeline = UNK
             return None
         bytes_min = min(bytes_min, TIMERS_BYTES_MIN)
     cleaned = log.cleaned
-    until = log.count - 1  # the newest batch is never compacted
+    # The last batch that a read-committed reader can see stays, because it takes such a reader to the end.
+    until = log.find(readable_end(log, committed=True)) - 1
     lag_ms = min_compaction_lag_ms(log.config)
     if lag_ms:
         until = min(until, log.find_since(now_ms - lag_ms + 1, now_ms, timeline))
     first = log.find(cleaned.to)
-    horizon = horizon_due(log, now_ms)
+    horizon = horizon_due(log, now_ms, level)
     if until < first or (until == first and not horizon):
         return None
     to = max(cleaned.to, log.entry(until).base_offset)
