@@ -4,10 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 import shutil
+import subprocess
+import sys
 import time
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 import pytest
 from backup_support import S3_CREDENTIALS, RestoredCluster, command, s3_server, succeeds
@@ -61,8 +65,8 @@ async def until_safe_to_stop(cluster: LocalCluster, node: int) -> None:
             await asyncio.sleep(0.05)
 
 
-def take(cluster: LocalCluster, *words: object) -> dict[str, int]:
-    document: dict[str, int] = succeeds(*words, "--cluster", cluster.native, "--max-pause", 2000)
+def take(cluster: LocalCluster, *words: object) -> dict[str, Any]:
+    document: dict[str, Any] = succeeds(*words, "--cluster", cluster.native, "--max-pause", 2000)
     return document
 
 
@@ -178,7 +182,9 @@ def test_damage_is_found(source: LocalCluster, tmp_path: Path, pattern: str, dam
         assert code == 1
         assert victim.name in messages or (pattern, damage) == ("*.json", "deleted")
     assert not (tmp_path / "data" / "node.json").exists()
-    take(source, store, *(["--full"] if (pattern, damage) == ("*.pack", "flipped") else []))
+    reported = [victim.relative_to(store).as_posix()] if pattern in ("*.pack", "*.index") else []
+    assert take(source, store)["damaged"] == reported
+    assert take(source, store)["damaged"] == []
     newest = succeeds("list", store)["backups"][-1]["id"]
     assert succeeds("restore", store, "--config", config, "--id", newest)["node"] == 1
 
@@ -190,8 +196,106 @@ def test_unsafe_restores_are_refused(source: LocalCluster, tmp_path: Path) -> No
     assert "cluster that was backed up" in command("restore", store, "--config", config)[2]
     config.write_text(f'node = 1\ndata = "{store}"\n')
     assert "is not empty" in command("restore", store, "--config", config)[2]
-    take(source, store)
-    assert "same one" in command("restore", store, "--config", source.node(1).config)[2]
+    assert "is not empty" in command("restore", store, "--config", config, "--replace")[2], "it holds no node"
+    assert "data-folder-in-use" in command("restore", store, "--config", source.node(1).config, "--replace")[2]
+    assert "cannot be combined" in command("restore", store, "--config", config, "--replace", "--if-empty")[2]
+    config.write_text(f'node = 1\ndata = "{tmp_path / "data"}"\n')
+    succeeds("restore", store, "--config", config)
+    assert "--replace" in command("restore", store, "--config", config)[2]
+    inside = store.rename(tmp_path / "data" / "backups")
+    assert "inside the data folder" in command("restore", inside, "--config", config, "--replace")[2]
+
+
+def test_no_verify_checks_only_the_size_of_reused_packs(source: LocalCluster, tmp_path: Path) -> None:
+    take(source, tmp_path)
+    flipped, truncated = sorted(tmp_path.rglob("*.pack"))[:2]
+    flipped.write_bytes(bytes(flipped.stat().st_size))
+    truncated.write_bytes(b"")
+    assert take(source, tmp_path, "--no-verify")["damaged"] == [truncated.relative_to(tmp_path).as_posix()]
+    assert flipped.name in command("verify", tmp_path)[2]
+
+
+@pytest.mark.parametrize("mistake", ["no id", "unknown id", "misspelled location", "damaged"])
+def test_no_cluster_is_founded_after_a_failed_restore(
+    source: LocalCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, mistake: str
+) -> None:
+    store = tmp_path / "store"
+    newest = [take(source, store)["id"] for _ in range(2)][-1]
+    if mistake == "damaged":
+        max(store.rglob("*.pack")).unlink()
+    words, expected = {
+        "no id": ((store,), "same one"),
+        "unknown id": ((store, "--id", "yesterday"), "has no backup"),
+        "misspelled location": ((tmp_path / "stor", "--id", newest), "does not exist"),
+        "damaged": ((store, "--id", newest), "is missing"),
+    }[mistake]
+    monkeypatch.setenv("CORGI_DATA", str(tmp_path / "data"))
+    monkeypatch.setenv("CORGI_CLUSTER_ID", "ab" * 16)
+    config = source.node(1).config
+    assert expected in command("restore", *words, "--config", config)[2]
+    server = [sys.executable, "-m", "corgi", "server", "--config", config, "--bootstrap-if-empty"]
+    refused = subprocess.run(server, capture_output=True, text=True, timeout=60, check=False)
+    assert refused.returncode != 0
+    assert "restor" in refused.stderr.replace(str(tmp_path), "")
+
+
+def files_in(folder: Path) -> dict[str, bytes]:
+    """Return the start of each file; the rest of a new segment is zeros."""
+    found = {}
+    for path in folder.rglob("*"):
+        if path.is_file() and path.name != "lock":
+            with path.open("rb") as file:
+                found[path.relative_to(folder).as_posix()] = file.read(65536)
+    return found
+
+
+def old_node(source: LocalCluster, folder: Path) -> tuple[tuple[object, ...], dict[str, bytes]]:
+    """Put a node in ``folder / "data"``. Return the arguments that replace it, and its files."""
+    take(source, folder / "store")
+    (folder / "node.toml").write_text(f'node = 1\ndata = "{folder / "data"}"\n')
+    words = ("restore", folder / "store", "--config", folder / "node.toml", "--replace")
+    assert succeeds(*words)["replaced"] is None
+    return words, files_in(folder / "data")
+
+
+def test_replace_keeps_the_old_data_in_subfolders(source: LocalCluster, tmp_path: Path) -> None:
+    words, old = old_node(source, tmp_path)
+    first, second = (Path(succeeds(*words)["replaced"]) for _ in range(2))
+    assert (first.name, second.name) == ("replaced-1", "replaced-2")
+    assert files_in(first) == old
+    assert files_in(second).keys() == old.keys()
+
+
+def test_a_damaged_backup_replaces_nothing(source: LocalCluster, tmp_path: Path) -> None:
+    words, old = old_node(source, tmp_path)
+    max((tmp_path / "store").rglob("*.pack")).write_bytes(b"")
+    assert "backup-damaged" in command(*words)[2]
+    assert files_in(tmp_path / "data") == old
+    assert not (tmp_path / "data" / "restoring").exists()
+
+
+def test_a_replacement_survives_interruption_at_every_step(source: LocalCluster, tmp_path: Path) -> None:
+    words, old = old_node(source, tmp_path)
+    data, rename = tmp_path / "data", Path.rename
+    for step in itertools.count():
+        moves = itertools.count()
+
+        def interrupted(path: Path, target: Path, step: int = step, moves: Iterator[int] = moves) -> Path:
+            if data in (path.parent, target.parent) and next(moves) == step:
+                raise OSError("interrupted")
+            return rename(path, target)
+
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(Path, "rename", interrupted)
+            if command(*words)[0] == 0:
+                break
+        assert files_in(data) == old or ((data / "restoring").exists() and not (data / "node.json").exists())
+        succeeds(*words)
+        assert files_in(data / "replaced-1") == old
+        for aside in list(data.glob("replaced-*")):
+            shutil.rmtree(aside)
+        old = files_in(data)
+    assert step == 7
 
 
 def test_a_backup_in_s3(source: LocalCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -205,5 +309,6 @@ def test_a_backup_in_s3(source: LocalCluster, tmp_path: Path, monkeypatch: pytes
         assert succeeds("verify", *where)["ok"]
         with RestoredCluster(LocalOptions(tmp_path / "new", nodes=1, groups=GROUPS), *where) as restored:
             assert contents(restored, "base") == contents(source, "base")
+        assert "does not exist" in command("list", "s3://backups/corg", "--endpoint", endpoint)[2]
         monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "wrong")
         assert "backup-store-failed" in command("list", *where)[2]

@@ -98,7 +98,8 @@ def guide_as_script() -> str:
     steps = []
     for language, code in re.findall(r"^```(sh|python)\n(.*?)^```", text, re.MULTILINE | re.DOTALL):
         steps += [LOSE_A_MACHINE] * ("node replace" in code)
-        steps += [VERIFY.replace("THIRD", "4")] * ("./backups" in code)
+        steps += [VERIFY.replace("THIRD", "4")] * ("corgi backup ./backups" in code)
+        code = re.sub(r"^backup=.*", "backup=$(corgi backup ./backups)", code)  # a second one, so that --id is needed
         steps.append(code if language == "sh" else f"python - <<'END'\n{code}END")
     return "\n".join([*steps, VERIFY.replace("THIRD", "3")])
 
@@ -121,3 +122,4 @@ def test_the_production_guide_works_as_written(tmp_path: Path, prefix: str) -> N
             os.killpg(shell.pid, signal.SIGKILL)
         shell.wait()
     assert output.read_text().count("[b'from librdkafka', b'from the SDK']") == 2, "after the replacement and restore"
+    assert len(list(tmp_path.glob("*/data/replaced-1/node.json"))) == 3

@@ -101,6 +101,8 @@ class Archive:
         backups, unreadable = self.listing()
         for name, error in unreadable.items():
             raise CorgiError(error.code, error.message, hint=f"nothing was deleted; remove {name} if it is not needed")
+        if not backups:
+            raise CorgiError("unknown-backup", f"{self.store.location} has no complete backup")
         newer: Counter[str] = Counter()
         deleted, needed = [], set()
         for manifest in reversed(backups):
@@ -114,7 +116,7 @@ class Archive:
         for manifest in deleted:
             self.store.delete(layout.manifest_name(manifest.id))
         freed = 0
-        for name, size in self.store.sizes(layout.GROUPS).items() if backups else ():
+        for name, size in self.store.sizes(layout.GROUPS).items():
             cut = layout.cut_of(name)
             if name not in needed and cut is not None and cut < backups[-1].cut:
                 self.store.delete(name)

@@ -3,14 +3,21 @@
 Every founder of the new cluster does this on its own. The result depends only on the backup and the list of founders,
 so they start as equal replicas of every Paxos group.
 
-Invariant: the folder gets its identity last. An interrupted restore leaves a folder that no node starts from.
+Invariants:
+
+- Existing data is never deleted. It is moved aside, and only after the whole backup has been read and verified.
+- The folder loses its old identity first and gets the new one last, so no node starts from a mixture of the two.
+- After a failed restore, the folder holds either its old node or ``STAGING``. It never looks empty, so
+  ``--bootstrap-if-empty`` cannot found an empty cluster in it.
 """
 
 from __future__ import annotations
 
+import contextlib
+import itertools
 import os
 import shutil
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 
 from corgi.backup.archive import Archive
@@ -34,6 +41,39 @@ from corgi.state.nodes import GroupPlacement, Nodes
 from corgi.state.snapshot import Capture
 
 STAGING = "restoring"  # the subfolder in which the node is built
+REPLACING = "replacing"  # the subfolder into which the old data is being moved
+REPLACED = "replaced-"  # its name afterwards, followed by a number
+
+
+@contextlib.contextmanager
+def restoring(path: Path, *, replace: bool = False) -> Iterator[None]:
+    """Lock and mark a data folder for ``restore``. Enter this first, so that every later failure leaves the mark.
+
+    Args:
+        replace: Accept a folder that holds a node.
+
+    Raises:
+        CorgiError: "invalid-configuration", "data-folder-in-use" or "disk-full".
+    """
+    try:
+        make_folder(path)
+        lock = lock_folder(path)
+        try:
+            _check_usable(path, replace)
+            make_folder(path / STAGING)
+            _empty(path / STAGING)
+            try:
+                yield
+            finally:
+                _empty(path / STAGING)
+                if (path / IDENTITY).exists():
+                    (path / STAGING).rmdir()
+        finally:
+            os.close(lock)
+    except OSError as error:
+        if error.errno in NO_SPACE:
+            raise CorgiError("disk-full", f"{path} has no space for the backup", hint="use a larger disk") from None
+        raise CorgiError("invalid-configuration", f"the data folder {path} cannot be used: {error}") from None
 
 
 def restore(
@@ -45,11 +85,14 @@ def restore(
     node: NodeId,
     founders: Sequence[NodeId],
     segment_bytes: int = SEGMENT_BYTES,
-) -> None:
-    """Make the empty folder ``path`` a node of a new cluster that has the backup's data.
+) -> Path | None:
+    """Make ``path`` a node of a new cluster that has the backup's data. Call it within ``restoring(path)``.
+
+    Returns:
+        The subfolder to which the folder's old contents were moved, if it had any.
 
     Raises:
-        CorgiError: "invalid-configuration", "data-folder-in-use", "disk-full", or the errors of ``Archive``.
+        CorgiError: "invalid-configuration", or the errors of ``Archive``.
     """
     if cluster.hex() == manifest.cluster:
         what = f"cluster_id {manifest.cluster} is that of the cluster that was backed up, whose nodes could connect"
@@ -58,22 +101,12 @@ def restore(
     if len(founders) > FOUNDERS_MAX:
         what = f"members: a backup can be restored onto at most {FOUNDERS_MAX} nodes, not {len(founders)}"
         raise CorgiError("invalid-configuration", what, hint="add the others afterwards with: corgi node invite")
-    try:
-        make_folder(path)
-        lock = lock_folder(path)
-        try:
-            _clear(path)
-            _build(archive, manifest, path / STAGING, LogIdentity(cluster, node), sorted(founders), segment_bytes)
-            for name in (WAL, SNAPSHOTS, IDENTITY):
-                (path / STAGING / name).rename(path / name)
-                sync_folder(path)
-            shutil.rmtree(path / STAGING)
-        finally:
-            os.close(lock)
-    except OSError as error:
-        if error.errno in NO_SPACE:
-            raise CorgiError("disk-full", f"{path} has no space for the backup", hint="use a larger disk") from None
-        raise CorgiError("invalid-configuration", f"the data folder {path} cannot be used: {error}") from None
+    _build(archive, manifest, path / STAGING, LogIdentity(cluster, node), sorted(founders), segment_bytes)
+    aside = _move_aside(path)
+    for name in (WAL, SNAPSHOTS, IDENTITY):
+        (path / STAGING / name).rename(path / name)
+        sync_folder(path)
+    return aside
 
 
 def prepare_state(machine: Machine, founders: Sequence[NodeId], added_replicas: int = 0) -> None:
@@ -92,15 +125,44 @@ def prepare_state(machine: Machine, founders: Sequence[NodeId], added_replicas: 
     machine.backups = machine.backups._replace(paused=True)
 
 
-def _clear(path: Path) -> None:
-    """Remove the remains of an interrupted restore, and refuse a folder that holds anything else."""
-    names = {entry.name for entry in path.iterdir()} - {LOCK, "lost+found"}
-    ours = {STAGING, WAL, SNAPSHOTS} if STAGING in names else set()
-    if names - ours:
-        what = f"the data folder {path} is not empty: it contains {min(names - ours)!r}"
-        raise CorgiError("invalid-configuration", what, hint="restore into an empty folder")
-    for name in sorted(names, reverse=True):  # STAGING goes last
-        shutil.rmtree(path / name)
+def _old_contents(path: Path) -> set[str]:
+    names = {entry.name for entry in path.iterdir() if not entry.name.startswith(REPLACED)}
+    return names - {LOCK, "lost+found", STAGING, REPLACING}
+
+
+def _check_usable(path: Path, replace: bool) -> None:
+    """Refuse a folder unless it is empty, holds the remains of an interrupted restore, or a node to be replaced."""
+    names = _old_contents(path)
+    interrupted = (path / STAGING).exists() and IDENTITY not in names
+    of_node = bool(names & {IDENTITY, WAL})
+    if names and not interrupted and not (replace and of_node):
+        what = f"the data folder {path} is not empty: it contains {min(names)!r}"
+        hint = "stop the node and add --replace, which moves its data aside" if of_node else "use an empty folder"
+        raise CorgiError("invalid-configuration", what, hint=hint)
+
+
+def _empty(folder: Path) -> None:
+    for entry in folder.iterdir():
+        if entry.is_dir():
+            shutil.rmtree(entry)
+        else:
+            entry.unlink()
+
+
+def _move_aside(path: Path) -> Path | None:
+    """Move the old contents into a new subfolder; the data folder may be a mount point, so it cannot be renamed."""
+    moving = path / REPLACING
+    for name in sorted(_old_contents(path), key=lambda name: (name != IDENTITY, name)):
+        make_folder(moving)
+        (path / name).rename(moving / name)
+        sync_folder(moving)
+        sync_folder(path)
+    if not moving.exists():
+        return None
+    candidates = (path / f"{REPLACED}{number}" for number in itertools.count(1))
+    aside = moving.rename(next(one for one in candidates if not one.exists()))
+    sync_folder(path)
+    return aside
 
 
 def _build(

@@ -17,12 +17,17 @@ from corgi.runtime.durable import UNFINISHED, make_folder, replace_file
 
 S3_RETRIES = 5
 S3_TIMEOUT = timedelta(minutes=5)  # per request
+ENDPOINT_VARIABLES = ("AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT")  # the first that is set applies
 
 
 class Store(Protocol):
     """Objects by name. Every method raises CorgiError "backup-store-failed"."""
 
     location: str
+
+    def exists(self) -> bool:
+        """Return whether the folder exists, or the prefix has any object."""
+        ...
 
     def put(self, name: str, content: bytes) -> None: ...
 
@@ -54,6 +59,10 @@ class FolderStore:
     def __init__(self, location: str) -> None:
         self.location = location
         self._root = Path(location)
+
+    def exists(self) -> bool:
+        with self._errors():
+            return self._root.exists()
 
     def put(self, name: str, content: bytes) -> None:
         path = self._root / name
@@ -105,10 +114,11 @@ class BucketStore:
         bucket, _, prefix = location.removeprefix("s3://").partition("/")
         if not bucket:
             raise CorgiError("invalid-argument", f"{location!r} names no bucket", hint="use s3://BUCKET/PREFIX")
-        endpoint = endpoint or os.environ.get("AWS_ENDPOINT_URL", "")
+        endpoint = endpoint or next(filter(None, map(os.environ.get, ENDPOINT_VARIABLES)), "")
         if endpoint and not endpoint.startswith(("http://", "https://")):
             raise CorgiError("invalid-argument", f"the endpoint {endpoint!r} must start with http:// or https://")
-        settings: dict[str, Any] = {"endpoint": endpoint} if endpoint else {}
+        # obstore also reads the variables. Only its S3-specific setting overrides all of them.
+        settings: dict[str, Any] = {"aws_endpoint_url_s3": endpoint} if endpoint else {}
         with self._errors():
             self._store = S3Store(
                 bucket,
@@ -117,6 +127,10 @@ class BucketStore:
                 retry_config={"max_retries": S3_RETRIES},
                 **settings,
             )
+
+    def exists(self) -> bool:
+        with self._errors():
+            return any(self._store.list(chunk_size=1))
 
     def put(self, name: str, content: bytes) -> None:
         with self._errors():

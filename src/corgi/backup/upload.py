@@ -8,6 +8,7 @@ Invariant: the manifest is written last, after a listing has shown every object 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 
@@ -38,6 +39,7 @@ class Progress:
     uploaded_bytes: int = 0
     cuts: int = 0
     paused_ms: float = 0.0  # the longest pause of writes
+    damaged: dict[str, str] = field(default_factory=dict)  # why each stored object could not be reused, by name
 
 
 @dataclass(slots=True)
@@ -58,6 +60,7 @@ class Upload:
 
     Args:
         full: Reuse nothing from earlier runs.
+        verify: Download each pack before reusing it, and check its checksum. Otherwise only its size is checked.
         pause_ms: The longest pause of writes per attempt at a cut.
         report: Called with ``progress`` whenever it changes.
     """
@@ -68,12 +71,15 @@ class Upload:
         store: Store,
         *,
         full: bool = False,
+        verify: bool = True,
         pause_ms: int = PAUSE_MS,
         report: Callable[[Progress], None] = lambda _: None,
     ) -> None:
         self._shell = shell
         self._store = store
         self._full = full
+        self._verify = verify
+        self._intact: set[Stored] = set()  # packs that this run has written or verified
         self._pause_ms = pause_ms
         self._report = report
         self._own_cuts: set[int] = set()
@@ -120,7 +126,7 @@ class Upload:
             missing = layout.live_slots(machine)
             for stored, index in self._reusable(machine, earlier, sizes):
                 live = sum(n for slot, n in zip(index.slots, index.lengths, strict=True) if slot in missing)
-                if live >= REUSED_SHARE * index.pack.size:
+                if live >= REUSED_SHARE * index.pack.size and self._is_intact(index.pack, sizes):
                     missing.difference_update(index.slots)
                     made.indexes.append(stored)
                     made.packs.append(index.pack)
@@ -140,19 +146,32 @@ class Upload:
         last = next((manifest for manifest in reversed(earlier) if manifest.cut in cuts), None)
         later = {cut for cut in cuts if last is None or cut > last.cut}
         parts = [part for part in (last.parts if last else ()) if part.group == machine.group]
-        names = {stored.name for part in parts for stored in part.indexes if stored.name in sizes}
+        names = {stored.name for part in parts for stored in part.indexes}
         folder = f"{layout.GROUPS}/{machine.group}/"
         names |= {n for n in sizes if n.startswith(folder) and n.endswith(layout.INDEX) and layout.cut_of(n) in later}
         for name in sorted(names, reverse=True):
-            try:
+            with self._skipping_damaged(name):
                 content = self._store.get(name)
-                index = layout.decode_index(name, content)
-            except CorgiError as error:
-                if error.code != "backup-damaged":
-                    raise
-                continue  # its values are uploaded again
-            if sizes.get(index.pack.name) == index.pack.size:
-                yield Stored.of(name, content), index
+                yield Stored.of(name, content), layout.decode_index(name, content)
+
+    def _is_intact(self, pack: Stored, sizes: dict[str, int]) -> bool:
+        if sizes.get(pack.name) == pack.size and (not self._verify or pack in self._intact):
+            return True
+        with self._skipping_damaged(pack.name):
+            pack.check(self._store.get(pack.name))
+            self._intact.add(pack)
+            return True
+        return False
+
+    @contextlib.contextmanager
+    def _skipping_damaged(self, name: str) -> Iterator[None]:
+        """Record and suppress damage to a stored object. Its values are then uploaded again."""
+        try:
+            yield
+        except CorgiError as error:
+            if error.code != "backup-damaged":
+                raise
+            self.progress.damaged[name] = error.message
 
     async def _copy_values(self, cut: Cut, plan: _Plan) -> None:
         async with self._turns:
@@ -180,6 +199,7 @@ class Upload:
         index = PackIndex(pack, list(values), [len(value) for value in values.values()])
         plan.indexes.append(self._put(stem + layout.INDEX, layout.encode_index(index)))
         plan.packs.append(pack)
+        self._intact.add(pack)
 
     def _put(self, name: str, content: bytes) -> Stored:
         self._store.put(name, content)

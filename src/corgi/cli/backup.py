@@ -21,11 +21,11 @@ from corgi.cli.terminal import format_bytes, plural, printable, say
 if TYPE_CHECKING:
     from corgi.backup.archive import Archive
     from corgi.backup.layout import Manifest
+    from corgi.server.config import ServerConfig
 
 Location = Annotated[str, Parameter(help="A folder, or s3://BUCKET/PREFIX.")]
-Endpoint = Annotated[
-    str, Parameter(show_default=False, help="The URL of an S3-compatible server. Default: AWS_ENDPOINT_URL, then AWS.")
-]
+_ENDPOINT_HELP = "The URL of an S3-compatible server. Default: AWS_ENDPOINT_URL_S3, AWS_ENDPOINT_URL, then AWS."
+Endpoint = Annotated[str, Parameter(show_default=False, help=_ENDPOINT_HELP)]
 BackupId = Annotated[str | None, Parameter(name="--id", help="A backup from corgi backup list. Default: the newest.")]
 
 app = App(
@@ -48,6 +48,7 @@ def take(
     /,
     *,
     full: Annotated[bool, Parameter(negative=())] = False,
+    no_verify: Annotated[bool, Parameter(negative=())] = False,
     max_pause: int = 80,
     endpoint: Endpoint = "",
     cluster: ClusterOption = None,
@@ -55,12 +56,14 @@ def take(
 ) -> int:
     """Back up a running cluster. Only the data that the location lacks is uploaded.
 
-    JSON: {"id", "time_ms", "cluster", "bytes", "uploaded_bytes", "lost_values", "paused_ms", "cuts"}
+    JSON: {"id", "time_ms", "cluster", "bytes", "uploaded_bytes", "lost_values", "paused_ms", "cuts", "damaged"}
 
     Parameters
     ----------
     full
         Upload everything, without reusing earlier backups.
+    no_verify
+        Reuse stored data without downloading it to check its checksums. Run corgi backup verify regularly instead.
     max_pause
         The longest pause of writes in milliseconds, up to 5,000. Raise it for clusters that span regions.
     """
@@ -83,13 +86,16 @@ def take(
                 def report(now: Progress) -> None:
                     show(now.copied, now.values, now.uploaded_bytes)
 
-                upload = Upload(mq._shell, store, full=full, pause_ms=max_pause, report=report)
+                upload = Upload(mq._shell, store, full=full, verify=not no_verify, pause_ms=max_pause, report=report)
                 return await upload.run(), upload.progress
 
     manifest, progress = run(work(), until_terminated=True)
     _warn_of_lost(manifest)
+    for problem in progress.damaged.values():
+        say(f"warning: {problem}; this backup does not need it, but earlier backups that do are damaged")
     if output == "json":
-        print_json(_document(manifest) | {"paused_ms": round(progress.paused_ms, 1), "cuts": progress.cuts})
+        details = {"paused_ms": round(progress.paused_ms, 1), "cuts": progress.cuts}
+        print_json(_document(manifest) | details | {"damaged": sorted(progress.damaged)})
     else:
         print(manifest.id)
         sizes = f"{format_bytes(manifest.size)}, of which {format_bytes(manifest.uploaded)} was uploaded"
@@ -174,17 +180,19 @@ def restore(
     *,
     config: Path | None = None,
     if_empty: Annotated[bool, Parameter(negative=())] = False,
+    replace: Annotated[bool, Parameter(negative=())] = False,
     backup_id: BackupId = None,
     endpoint: Endpoint = "",
     output: OutputOption = "table",
 ) -> int:
-    """Fill the empty data folder of one node of a new cluster from a backup.
+    """Fill the data folder of one node of a new cluster from a backup.
 
-    Run it for every node in members, with the same backup, before starting any of them.
+    Run it for every node in members, with the same backup, before starting any of them. After a failure, the folder
+    keeps its old data; if it had none, the node refuses to start until a restore succeeds.
 
     Example: corgi backup restore s3://bucket/corgi --config node-1.toml
 
-    JSON: {"id", "node", "cluster", "dir"}
+    JSON: {"id", "node", "cluster", "dir", "replaced"}
 
     Parameters
     ----------
@@ -192,38 +200,40 @@ def restore(
         The node's configuration, with a new cluster_id. CORGI_* variables apply as for corgi server.
     if_empty
         Do nothing if the data folder already holds a node. For a command that runs at every start.
+    replace
+        Replace the stopped node in the data folder. Its data moves to a subfolder once the backup is verified.
     """
     from corgi.backup.restore import restore as restore_folder
+    from corgi.backup.restore import restoring
     from corgi.base.ids import NodeId
     from corgi.runtime.folder import IDENTITY
     from corgi.server.config import load
 
+    if if_empty and replace:
+        raise CorgiError("invalid-argument", "--if-empty and --replace cannot be combined")
     settings, _ = load(config, os.environ)
-    if if_empty and Path(settings.data, IDENTITY).exists():
+    path, node = Path(settings.data), NodeId(settings.node)
+    if if_empty and (path / IDENTITY).exists():
         say(f"{settings.data} already holds a node; nothing was restored")
         return Exit.OK
     founders = [NodeId(member.node) for member in settings.everyone]
-    archive = _archive(location, endpoint)
-    manifest = archive.select(backup_id)
-    if len(founders) > 1 and backup_id is None and len(archive.listing().backups) > 1:
-        what = f"{location} has several backups, and all nodes must be restored from the same one"
-        raise CorgiError("invalid-argument", what, hint=f"for the newest, add --id {manifest.id} on every node")
-    if len(founders) > 1 and not settings.cluster_id:
-        hint = f'set cluster_id = "{os.urandom(16).hex()}" (or 32 other random hex digits) on all nodes'
-        raise CorgiError("invalid-configuration", "a restored cluster needs a new cluster_id", hint=hint)
-    for key in ("groups", "memory_groups"):
-        if getattr(settings, key) not in (None, getattr(manifest, key)):
-            what = f"{key} = {getattr(settings, key)}: the backup has {getattr(manifest, key)}"
-            raise CorgiError("invalid-configuration", what, hint="remove the key")
     cluster = bytes.fromhex(settings.cluster_id) or os.urandom(16)
-    with _reading(archive, manifest, "restoring") as reader:
-        node = NodeId(settings.node)
-        restore_folder(reader, manifest, Path(settings.data), cluster=cluster, node=node, founders=founders)
+    with restoring(path, replace=replace):
+        if "://" not in location and Path(location).resolve().is_relative_to(path.resolve()):
+            what = f"the backups in {location} are inside the data folder {path}"
+            raise CorgiError("invalid-argument", what, hint="move them out of it")
+        archive = _archive(location, endpoint)
+        manifest = _select(archive, backup_id, settings)
+        with _reading(archive, manifest, "restoring") as reader:
+            aside = restore_folder(reader, manifest, path, cluster=cluster, node=node, founders=founders)
     _warn_of_lost(manifest)
     if output == "json":
-        print_json({"id": manifest.id, "node": node, "cluster": cluster.hex(), "dir": settings.data})
+        document = {"id": manifest.id, "node": node, "cluster": cluster.hex(), "dir": settings.data}
+        print_json(document | {"replaced": aside and str(aside)})
     else:
         say(f"restored the backup {manifest.id} of {_time(manifest)} into {settings.data}")
+        if aside is not None:
+            say(f"the old data is in {aside}; delete it once you have checked the new cluster")
         say("next: restore the other nodes, start all of them without --bootstrap, and run: corgi backup resume")
     return Exit.OK
 
@@ -256,7 +266,28 @@ def _archive(location: str, endpoint: str) -> Archive:
     from corgi.backup.archive import Archive
     from corgi.backup.stores import open_store
 
-    return Archive(open_store(location, endpoint=endpoint))
+    store = open_store(location, endpoint=endpoint)
+    if not store.exists():
+        hint = "check its spelling; only taking a backup creates a location"
+        raise CorgiError("unknown-backup", f"the backup location {location} does not exist", hint=hint)
+    return Archive(store)
+
+
+def _select(archive: Archive, backup_id: str | None, settings: ServerConfig) -> Manifest:
+    """Return the backup to restore, after checking that it suits the node's configuration."""
+    manifest = archive.select(backup_id)
+    clustered = len(settings.everyone) > 1
+    if clustered and backup_id is None and len(archive.listing().backups) > 1:
+        what = f"{archive.store.location} has several backups, and all nodes must be restored from the same one"
+        raise CorgiError("invalid-argument", what, hint=f"for the newest, add --id {manifest.id} on every node")
+    if clustered and not settings.cluster_id:
+        hint = f'set cluster_id = "{os.urandom(16).hex()}" (or 32 other random hex digits) on all nodes'
+        raise CorgiError("invalid-configuration", "a restored cluster needs a new cluster_id", hint=hint)
+    for key in ("groups", "memory_groups"):
+        if getattr(settings, key) not in (None, getattr(manifest, key)):
+            what = f"{key} = {getattr(settings, key)}: the backup has {getattr(manifest, key)}"
+            raise CorgiError("invalid-configuration", what, hint="remove the key")
+    return manifest
 
 
 @contextlib.contextmanager
