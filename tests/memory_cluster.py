@@ -16,6 +16,7 @@ from corgi.base.limits import RISE_AFTER_S
 from corgi.base.ports import Hole, LogRecord, RecordKind, SnapshotName
 from corgi.broker.node import Node
 from corgi.broker.options import NodeOptions
+from corgi.broker.service.fence import Unfenced
 from corgi.paxos.messages import PEER_VERSION
 from corgi.sim.disk import read_each
 from corgi.state.outcomes import Outcome
@@ -251,6 +252,28 @@ class Cluster:
         self.cut -= {(a, b), (b, a)}
         self.connect(a, b)
 
+    def isolate_leader(self) -> NodeId:
+        """Cut off the leader of Paxos group 0 until another node has taken over, and return it."""
+        old = self.leader()
+        for other in self.nodes.keys() - {old}:
+            self.partition(old, other)
+        self.run(0.6, 0.02)
+        assert self.leader() != old
+        return old
+
+    def reconnect(self, member: NodeId) -> None:
+        for other in self.nodes.keys() - {member}:
+            self.heal(member, other)
+        self.run(1.0, 0.02)
+
+    def hand_over(self, to: NodeId | None = None) -> NodeId:
+        """Move the leadership of Paxos group 0 gracefully, and return the previous leader."""
+        old = self.leader()
+        self.nodes[old].groups[0].replica.handover(to or min(self.nodes.keys() - {old}))
+        self.run(0.1, 0.02)
+        assert self.leader() != old
+        return old
+
     def settle(self) -> None:
         """Deliver messages and sync disks until the cluster is idle, without advancing time."""
         for _ in range(10_000):
@@ -301,7 +324,9 @@ class Cluster:
         """Append a batch to a system partition. Return a list that receives the outcome once it is known."""
         out: list[Outcome] = []
         body = encode_data([(topic, group, batch)])  # type: ignore[list-item]
-        self.nodes[member].submit(GroupId(group), CommandKind.DATA, body, out.append, timeout_s=30.0)
+        self.nodes[member].submit(
+            GroupId(group), CommandKind.DATA, body, out.append, timeout_s=30.0, fence=Unfenced.REQUEST
+        )
         return out
 
     def prefixes(self, group: int = 0) -> set[tuple[int, int]]:

@@ -265,6 +265,7 @@ class OneNode:
         timeout_s: float,
         leader_ack: Callable[[], None] | None = None,
         frees_space: bool = False,
+        fence: object = None,
     ) -> None:
         assert 0 < timeout_s <= 600
         self.submitted.append((group, int(kind), bytes(body), done, leader_ack))

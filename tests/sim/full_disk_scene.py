@@ -8,6 +8,7 @@ from corgi.base import errors
 from corgi.base.command import CommandKind, encode_data
 from corgi.base.ids import NodeId
 from corgi.base.records import encode_batch
+from corgi.broker.service.fence import Unfenced
 from corgi.state.outcomes import Outcome
 from corgi.wire.messages import AlterTopic
 
@@ -32,7 +33,12 @@ class FullScene(Scene):
         outcomes: list[Outcome] = []
         process = self.cluster.process_of(NodeId(node))
         body = encode_data([(TOPIC, 0, batch)])
-        self.call(node, lambda: process.node.submit(BUSY, CommandKind.DATA, body, outcomes.append, timeout_s=2.0))
+        self.call(
+            node,
+            lambda: process.node.submit(
+                BUSY, CommandKind.DATA, body, outcomes.append, timeout_s=2.0, fence=Unfenced.REQUEST
+            ),
+        )
         self.until(lambda: bool(outcomes))
         if outcomes[0].error:
             self.number -= 1

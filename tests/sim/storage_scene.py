@@ -8,6 +8,7 @@ from corgi.base.command import CommandKind, encode_data
 from corgi.base.ids import GroupId, NodeId, Offset, TopicId
 from corgi.base.limits import KIB
 from corgi.base.records import encode_batch
+from corgi.broker.service.fence import Unfenced
 from corgi.sim.cluster import Cluster, ClusterOptions
 from corgi.sim.world import World
 from corgi.state.commands import encode_log_start
@@ -66,7 +67,10 @@ class Scene:
         outcomes: list[Outcome] = []
         process = self.cluster.process_of(NodeId(node))
         assert process is not None
-        self.call(node, lambda: process.node.submit(group, kind, body, outcomes.append, timeout_s=10.0))
+        self.call(
+            node,
+            lambda: process.node.submit(group, kind, body, outcomes.append, timeout_s=10.0, fence=Unfenced.REQUEST),
+        )
         self.until(lambda: bool(outcomes))
         assert outcomes[0].error == 0
 

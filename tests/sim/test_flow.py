@@ -19,6 +19,7 @@ from corgi.base.ids import GroupId, NodeId, TopicId
 from corgi.base.records import encode_batch
 from corgi.broker.recovery import catch_up
 from corgi.broker.replication import paxos_host, proposals
+from corgi.broker.service.fence import Unfenced
 from corgi.paxos import acceptor, followers
 from corgi.sim.cluster import Cluster, ClusterOptions
 from corgi.sim.network import NetworkOptions
@@ -89,7 +90,9 @@ class Load:
     ) -> None:
         process = self.cluster.process_of(node)
         assert process is not None
-        process.call(lambda: process.node.submit(GroupId(group), kind, body, done, timeout_s=30.0))
+        process.call(
+            lambda: process.node.submit(GroupId(group), kind, body, done, timeout_s=30.0, fence=Unfenced.REQUEST)
+        )
 
     def clients(
         self, count: int, each: int, *, at: Callable[[int], NodeId], groups: Sequence[int] = range(GROUPS)

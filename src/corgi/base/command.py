@@ -8,6 +8,7 @@ atomicity, rejection and deduplication. Format version 1, all integers big-endia
     command  version u8 | kind u8 | flags u16 | length u32 | origin u64 | counter u64 | settled u64 | body
     DATA     guards u16 | records u16 | appends u32 | guards… | records… | (topic u32, partition u32, length u32)… |
              batches…
+    fenced   a command with FLAG_FENCED ends with its leader's ballot u64, after the body (feature level 4)
     guard, record   kind u8 | version u8 | reserved u16 | length u32 | msgpack
 
 The CRC covers the whole value except the CRC field. It protects the value end to end, from the proposing node to every
@@ -42,6 +43,8 @@ ITEM_HEADER = struct.Struct(">BBHI")
 ITEM_HEADER_BYTES = ITEM_HEADER.size
 _ONE_APPEND = struct.Struct(">HHIIII")  # DATA header and a table of one entry
 FORMAT_VERSION = 1
+FLAG_FENCED = 2  # command flag: refuse the command if a leader with a higher ballot has begun
+FENCE = struct.Struct(">Q")
 
 
 class CommandKind(IntEnum):
@@ -111,8 +114,9 @@ def same_bytes(one: Buffer, other: Buffer) -> bool:
     return len(one) == len(other) and (one if isinstance(one, bytes) else bytes(one)).startswith(other)
 
 
-def encode_command(kind: int, origin: Origin, counter: int, settled: int, body: Buffer) -> bytes:
-    header = COMMAND_HEADER.pack(FORMAT_VERSION, kind, 0, COMMAND_HEADER_BYTES + len(body), origin, counter, settled)
+def encode_command(kind: int, origin: Origin, counter: int, settled: int, body: Buffer, flags: int = 0) -> bytes:
+    length = COMMAND_HEADER_BYTES + len(body)
+    header = COMMAND_HEADER.pack(FORMAT_VERSION, kind, flags, length, origin, counter, settled)
     return b"".join((header, body))
 
 
@@ -133,6 +137,13 @@ def encode_data(
     parts.extend([pack(topic, partition, len(batch)) for topic, partition, batch in appends])
     parts.extend([batch for _, _, batch in appends])
     return b"".join(parts)
+
+
+def with_guard(body: Buffer, guard: tuple[int, bytes]) -> bytes:
+    """Return the body of a DATA command with one more guard, which is checked first."""
+    guards, records, appends = DATA_HEADER.unpack_from(body)
+    item = ITEM_HEADER.pack(guard[0], FORMAT_VERSION, 0, len(guard[1]))
+    return b"".join((DATA_HEADER.pack(guards + 1, records, appends), item, guard[1], body[DATA_HEADER.size :]))
 
 
 def encode_append(topic: TopicId, partition: int, batch: Buffer) -> bytes:
@@ -184,13 +195,15 @@ def iter_commands(value: Buffer) -> Iterator[Command]:
     for _ in range(count):
         if at + COMMAND_HEADER_BYTES > end:
             raise CorgiError("record-damaged", "a value ends inside a command header")
-        version, kind, _, length, origin, counter, settled = COMMAND_HEADER.unpack_from(view, at)
+        version, kind, flags, length, origin, counter, settled = COMMAND_HEADER.unpack_from(view, at)
         if version != FORMAT_VERSION:
             raise CorgiError("unsupported-version", f"command format {version} is not supported by this release")
         if length < COMMAND_HEADER_BYTES or at + length > end:
             raise CorgiError("record-damaged", "a value ends inside a command")
         body_at = at + COMMAND_HEADER_BYTES
-        yield Command(kind, Origin(origin), counter, settled, view[body_at : at + length], body_at)
+        yield Command(
+            kind, Origin(origin), counter, settled, view[body_at : at + length - _fence_bytes(flags)], body_at
+        )
         at += length
     if at != end:
         raise CorgiError("record-damaged", "a value has trailing bytes after its last command")
@@ -252,13 +265,18 @@ def split_commands(payload: Buffer) -> list[memoryview]:
 
 
 def is_atomic(encoded: Buffer) -> bool:
-    """Return whether an encoded DATA command is all-or-nothing, which it is if it has guards, records or flags."""
+    """Return whether an encoded DATA command is all-or-nothing, which it is if it has guards, records or its flag."""
     guards, records, _ = DATA_HEADER.unpack_from(encoded, COMMAND_HEADER_BYTES)
-    return bool(guards or records or COMMAND_HEADER.unpack_from(encoded)[2])
+    return bool(guards or records or COMMAND_HEADER.unpack_from(encoded)[2] & ~FLAG_FENCED)
 
 
 def iter_data(encoded: Buffer) -> Iterator[tuple[TopicId, int, memoryview]]:
     """Yield (topic, partition, batch) for each append in an encoded DATA command."""
     view = memoryview(encoded)
-    for topic, partition, at, length in decode_data(view[COMMAND_HEADER_BYTES:], COMMAND_HEADER_BYTES).appends:
+    end = len(view) - _fence_bytes(COMMAND_HEADER.unpack_from(view)[2])
+    for topic, partition, at, length in decode_data(view[COMMAND_HEADER_BYTES:end], COMMAND_HEADER_BYTES).appends:
         yield topic, partition, view[at : at + length]
+
+
+def _fence_bytes(flags: int) -> int:
+    return FENCE.size if flags & FLAG_FENCED else 0

@@ -19,6 +19,8 @@ from corgi.base.command import (
     COMMAND_HEADER,
     COMMAND_HEADER_BYTES,
     DATA_HEADER,
+    FENCE,
+    FLAG_FENCED,
     FORMAT_VERSION,
     VALUE_HEADER,
     VALUE_HEADER_BYTES,
@@ -156,8 +158,14 @@ class Machine(GroupState):
         outcome = window.outcomes.get(counter)
         if outcome is not None:
             return outcome
+        deposed = False
+        if flags & FLAG_FENCED and self.level >= levels.FENCED_WRITES and end - at >= FENCE.size:
+            flags, end = flags ^ FLAG_FENCED, end - FENCE.size
+            deposed = self.leader_ballot > FENCE.unpack_from(value, end)[0]
         if version != FORMAT_VERSION or flags & ~FLAG_ATOMIC:
             outcome = self._refused(origin, counter, rules.UNSUPPORTED, f"command format {version}, flags {flags:#x}")
+        elif deposed:
+            outcome = self._refused(origin, counter, errors.NOT_LEADER, "another leader has taken over")
         elif kind == _DATA:
             outcome = self._data(value, at, end, flags, origin, counter)
         elif kind == CommandKind.SPOOLED:

@@ -27,6 +27,7 @@ from corgi.broker.consumers.consumer_members import (
     ConsumerHeartbeat,
     ConsumerHeartbeatResult,
 )
+from corgi.broker.service.fence import Unfenced
 from corgi.wire import group_messages as g
 from effort import cases
 
@@ -200,7 +201,7 @@ def a_world() -> World:
         answered: list[Any] = []
         places = (CommandKind.DATA, encode_data([(world.topic, partition, batch)]), answered.append)
         group = world.cluster.nodes[world.any()].groups[0].machine.topics.group_of(world.topic, partition)  # type: ignore[union-attr]
-        world.cluster.nodes[world.any()].submit(group, *places, timeout_s=5.0)
+        world.cluster.nodes[world.any()].submit(group, *places, timeout_s=5.0, fence=Unfenced.REQUEST)
         world.cluster.run(0.2)
         assert not answered[0].error
     return world

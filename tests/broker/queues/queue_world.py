@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from typing import Any
 
-from corgi.base.ids import GroupId, Offset, TopicId
+from corgi.base.ids import GroupId, NodeId, Offset, TopicId
 from corgi.base.records import encode_batch, read_batch
 from corgi.state.settled import Settled, SettledKey
 from corgi.wire.messages import CreateTopic, Produce
-from corgi.wire.queue_messages import PurgeQueues, SettleMessages, Taken, Work
+from corgi.wire.queue_messages import PurgeQueues, SettleMessages, StillWorking, Taken, Work
 from memory_cluster import Cluster
 
 TOPIC = TopicId(16)
@@ -77,6 +77,26 @@ class World(Cluster):
         work = Work(1, TOPIC, 0, group, f"reader of {key}", 1_000, key, session_ms=3_600_000, unordered=True)
         self.ask(work, client=client)
         return client
+
+    def attach(self, name: str, number: int = 1, held: tuple[int, ...] = (), **fields: Any) -> Client:
+        """Attach a worker on a new connection, as the only one of its session."""
+        client = Client()
+        self.ask(Work(number, TOPIC, 0, "app", name, 10, None, held, 60_000, unordered=True, **fields), client=client)
+        self.ask(StillWorking((), (number,)), client=client)
+        return client
+
+    def send(self, node: NodeId, client: Client, message: Any) -> None:
+        """Send a request to any node."""
+        self.nodes[node].client_request(client, 1, message, memoryview(b""))
+        self.run(0.05, 0.025)
+
+    def disconnect(self, node: NodeId, client: Client) -> None:
+        client.closed = True
+        self.nodes[node].client_closed(client)
+
+    @staticmethod
+    def retry(offset: int, delay_ms: int, **fields: Any) -> SettleMessages:
+        return SettleMessages(TOPIC, 0, "app", (), ((Offset(offset), delay_ms),), **fields)
 
     def done(self, *offsets: int) -> None:
         self.ask(SettleMessages(TOPIC, 0, "app", tuple(map(Offset, offsets))))

@@ -92,7 +92,7 @@ class Host:
 
     def count(self, _name: str, _by: int = 1) -> None: ...
 
-    def submit(self, _group: int, kind: CommandKind, body: bytes, done: Any, timeout_s: float = 0.0) -> None:
+    def submit(self, _group: int, kind: CommandKind, body: bytes, done: Any, **_options: Any) -> None:
         if self.alone:
             done(Outcome(0, 0, errors.TIMEOUT, (), 0))
             return

@@ -81,6 +81,7 @@ class Node:
         *,
         timeout_s: float,
         frees_space: bool = False,
+        fence: object = None,
     ) -> None:
         self.counter += 1
         deadline = self.clock.now() + timeout_s

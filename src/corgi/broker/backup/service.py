@@ -22,6 +22,7 @@ from corgi.broker.context import NodeContext
 from corgi.broker.replication.submitter import Submitter
 from corgi.broker.service.all_of import AllOf
 from corgi.broker.service.bounds import timeout_s
+from corgi.broker.service.fence import Unfenced
 from corgi.broker.service.service import Handler, Service, plain
 from corgi.paxos.messages import CutReply, CutRequest
 from corgi.wire.backup_messages import (
@@ -157,7 +158,13 @@ class Backups(Service):
         outcomes, patience_s = AllOf(len(groups), done), timeout_s(message.timeout_ms)
         for group in groups:
             self._submitter.submit(
-                group, CommandKind.RESUME, b"", outcomes.ended, timeout_s=patience_s, frees_space=True
+                group,
+                CommandKind.RESUME,
+                b"",
+                outcomes.ended,
+                timeout_s=patience_s,
+                frees_space=True,
+                fence=Unfenced.REQUEST,
             )
 
     def _require_level(self) -> None:

@@ -19,6 +19,7 @@ from corgi.broker.consumers.coordinator import Coordinator
 from corgi.broker.consumers.queries import GroupProgress
 from corgi.broker.consumers.terms import Term, Terms
 from corgi.broker.service.all_of import AllOf, Done
+from corgi.broker.service.fence import Unfenced
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.steps import in_steps
@@ -165,7 +166,7 @@ class GroupChanges:
 
     def _append(self, number: GroupId, batch: bytes, count: AllOf, timeout_s: float) -> None:
         body = encode_data([(CHECKPOINTS, int(number), batch)])
-        self._host.submit(number, CommandKind.DATA, body, count.ended, timeout_s=timeout_s)
+        self._host.submit(number, CommandKind.DATA, body, count.ended, timeout_s=timeout_s, fence=Unfenced.REQUEST)
 
     def _forget(self, term: Term, name: str, version: int, timeout_s: float, done: Done) -> None:
         def decided(outcome: Outcome) -> None:

@@ -18,6 +18,7 @@ from corgi.base.ids import CHECKPOINTS, GroupId, Offset, TopicId
 from corgi.base.limits import COMMAND_BYTES_MAX
 from corgi.base.ports import ClientSession
 from corgi.broker.service.bounds import timeout_s
+from corgi.broker.service.fence import Unfenced
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.service import Handler, Service
@@ -130,7 +131,7 @@ class Commits(Service):
             answer.done()
 
         answer.waiting += 1
-        self._host.submit(group, CommandKind.DATA, body, applied, timeout_s=patience_s)
+        self._host.submit(group, CommandKind.DATA, body, applied, timeout_s=patience_s, fence=Unfenced.REQUEST)
 
     def _results(self, message: Commit, payload: memoryview) -> tuple[GroupId, list[_Append]]:
         """Validate the results. Return their common Paxos group and their batches."""
@@ -160,7 +161,7 @@ class Commits(Service):
             answer.done()
 
         answer.waiting += 1
-        self._host.submit(group, CommandKind.DATA, body, applied, timeout_s=patience_s)
+        self._host.submit(group, CommandKind.DATA, body, applied, timeout_s=patience_s, fence=Unfenced.REQUEST)
 
     def _batch(self, message: Commit, entry: CommitEntry, group: GroupId) -> bytes:
         key = CursorKey(message.group, entry.topic, entry.partition, entry.slice)

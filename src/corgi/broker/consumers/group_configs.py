@@ -21,6 +21,7 @@ from corgi.broker.consumers.owners import SUBMIT_TIMEOUT_S
 from corgi.broker.consumers.queries import SHARES, ShareRecord
 from corgi.broker.consumers.records import StoredShare, check_group_name, encode_record, kept_in, settings_key
 from corgi.broker.service.expiring_cache import ExpiringCache
+from corgi.broker.service.fence import Unfenced
 from corgi.broker.service.group_settings import (
     CONSUMER,
     MemberTiming,
@@ -153,7 +154,12 @@ class GroupConfigs(Service):
                 done(OK, "")
                 return
             self._host.submit(
-                home, CommandKind.DATA, body, lambda end: done(end.error, end.detail), timeout_s=SUBMIT_TIMEOUT_S
+                home,
+                CommandKind.DATA,
+                body,
+                lambda end: done(end.error, end.detail),
+                timeout_s=SUBMIT_TIMEOUT_S,
+                fence=Unfenced.GUARDED,
             )
 
         try:

@@ -16,6 +16,7 @@ from corgi.base.errors import CONSUMER_FENCED, TIMEOUT
 from corgi.base.ids import GroupId, TopicId
 from corgi.broker.consumers.assignment import Unit
 from corgi.broker.consumers.queries import CURSORS, HELD, CursorsOf, Held, NamesOf, Partition, PartitionCursors
+from corgi.broker.service.fence import Unfenced
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.queries import Queries, QueryResults
 from corgi.broker.service.steps import in_steps
@@ -112,7 +113,9 @@ class Owners:
                 self._learn(name, unit, Cursor(wanted.owner_epoch, wanted.member))
             then(outcome.error)
 
-        self._host.submit(number, CommandKind.OWNER, encode_owner(wanted), decided, timeout_s=timeout_s)
+        self._host.submit(
+            number, CommandKind.OWNER, encode_owner(wanted), decided, timeout_s=timeout_s, fence=Unfenced.GUARDED
+        )
 
     def refresh(self, name: str, units: Collection[Unit], then: Callable[[bool], None]) -> None:
         """Query the owners of these units, and pass ``then`` whether all are now known."""

@@ -16,6 +16,7 @@ from corgi.base.ports import ClientSession
 from corgi.broker.consumers.group_configs import GroupConfigs, StoredSettings
 from corgi.broker.consumers.queries import SETTLED, SettledIn
 from corgi.broker.consumers.share_groups import ShareGroups
+from corgi.broker.service.fence import Unfenced
 from corgi.broker.service.group_settings import CONSUMER
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.queries import Queries, QueryResults
@@ -115,4 +116,4 @@ class ShareOffsets:
     ) -> None:
         batch = encode_settlement(key, settlement, self._host.wall_ms())
         body = encode_data([(CHECKPOINTS, int(number), batch)])
-        self._host.submit(number, CommandKind.DATA, body, then, timeout_s=CONFIRM_S)
+        self._host.submit(number, CommandKind.DATA, body, then, timeout_s=CONFIRM_S, fence=Unfenced.REQUEST)

@@ -17,7 +17,7 @@ from typing import NamedTuple
 
 from corgi.base.command import CommandKind, encode_data
 from corgi.base.errors import CorgiError
-from corgi.base.ids import GROUPS, GroupId
+from corgi.base.ids import GROUPS, Ballot, GroupId
 from corgi.base.ports import ClientSession
 from corgi.broker.consumers.classic.claims import Claims
 from corgi.broker.consumers.classic.group import ClassicGroup
@@ -230,7 +230,7 @@ class Terms(Service):
         """Replace the group's record if it still has ``version``. A body of None deletes it."""
         batch = encode_group(name, body, self._host.wall_ms())
         command = encode_data([(GROUPS, int(term.group), batch)], [guard_group_at(name, version)])
-        self._host.submit(term.group, CommandKind.DATA, command, done, timeout_s=timeout_s)
+        self._host.submit(term.group, CommandKind.DATA, command, done, timeout_s=timeout_s, fence=Ballot(term.ballot))
 
     # -- events --------------------------------------------------------------------------------------------------------
 

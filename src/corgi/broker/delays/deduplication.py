@@ -15,6 +15,7 @@ from corgi.base.ports import ClientSession
 from corgi.broker.delays.requests import TIMER, TimerStatus, check_plain_batch, meaning, reply
 from corgi.broker.service.answers import QueryKind
 from corgi.broker.service.bounds import timeout_s
+from corgi.broker.service.fence import Unfenced
 from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.service.queries import Queries
 from corgi.broker.service.router import PartitionRouter
@@ -80,7 +81,7 @@ class Deduplication(Service):
         else:
             timer = encode_timer(named or message.token, due_ms, message.topic, message.partition, payload, now_ms)
             body = encode_data([(DELAY, int(route.group), timer)], records=[data_record(claim)])
-        self._host.submit(route.group, CommandKind.DATA, body, applied, timeout_s=wait_s)
+        self._host.submit(route.group, CommandKind.DATA, body, applied, timeout_s=wait_s, fence=Unfenced.REQUEST)
 
     def gauges(self) -> dict[str, float]:
         return {"dedup_ids": sum([len(group.machine.dedup_ids) for group in self._host.groups if group.held])}

@@ -22,6 +22,7 @@ from corgi.base.origin_headers import is_named, named_timer_id
 from corgi.base.ports import ClientSession, Message
 from corgi.broker.service.answers import QueryKind
 from corgi.broker.service.bounds import GATHERED_BYTES_MAX, timeout_s
+from corgi.broker.service.fence import Unfenced
 from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.service.permissions import is_restricted
 from corgi.broker.service.queries import Queries, QueryResults
@@ -167,7 +168,7 @@ class DelayRequests(Service):
             claim_id = blake2b(b"cancel/%d/%b" % (offset, message.id), digest_size=ID_BYTES).digest()
             records = [data_record(Claim(claim_id, bytes(TOKEN_BYTES), 0))] if claim else []
             body = encode_data([(DELAY, int(group), ended)], [guard_timers_at([(message.id, Offset(offset))])], records)
-            self._host.submit(group, CommandKind.DATA, body, applied, timeout_s=wait_s)
+            self._host.submit(group, CommandKind.DATA, body, applied, timeout_s=wait_s, fence=Unfenced.REQUEST)
 
         if message.find or message.offset < 0:
             self._queries.ask_one(TIMER, group, message.id, wait_s, found)
@@ -182,7 +183,7 @@ class DelayRequests(Service):
         else:
             body = encode_append(DELAY, int(group), batch)
             done = partial(waiting.appended, at=0)
-            self._host.submit(group, CommandKind.DATA, body, done, timeout_s=wait_s)
+            self._host.submit(group, CommandKind.DATA, body, done, timeout_s=wait_s, fence=Unfenced.REQUEST)
 
     def list_timers(self, client: ClientSession, correlation: int, message: d.ListTimers) -> None:
         """List the next timers of all Paxos groups. Raises CorgiError "overloaded"."""

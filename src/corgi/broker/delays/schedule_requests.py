@@ -19,6 +19,7 @@ from corgi.broker.delays.requests import check_plain_batch, meaning, reply
 from corgi.broker.delays.scheduler import scheduled_batch
 from corgi.broker.service.answers import QueryKind
 from corgi.broker.service.bounds import timeout_s
+from corgi.broker.service.fence import Unfenced
 from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.service.queries import Queries, QueryResults
 from corgi.broker.service.router import PartitionRouter
@@ -61,7 +62,15 @@ class ScheduleRequests(Service):
 
         body = encode_data([], records=[data_record(record)])
         wait_s = timeout_s(message.timeout_ms)
-        self._host.submit(route.group, CommandKind.DATA, body, applied, timeout_s=wait_s, frees_space=not payload)
+        self._host.submit(
+            route.group,
+            CommandKind.DATA,
+            body,
+            applied,
+            timeout_s=wait_s,
+            frees_space=not payload,
+            fence=Unfenced.REQUEST,
+        )
 
     def list_schedules(self, client: ClientSession, correlation: int, message: s.ListSchedules) -> None:
         def answered(found: QueryResults[s.ScheduleInfo]) -> None:

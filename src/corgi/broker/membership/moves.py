@@ -18,6 +18,7 @@ from corgi.base.errors import CorgiError
 from corgi.base.ids import META, GroupId, NodeId
 from corgi.base.replica_sets import REPLICAS_MAX
 from corgi.broker.membership.move_plan import REASONS, Facts, GroupFacts, Plan
+from corgi.broker.service.fence import Fence, Unfenced
 from corgi.broker.service.host import PaxosGroup, ServiceHost, replicas_of
 from corgi.broker.service.service import Service
 from corgi.state.nodes import (
@@ -134,7 +135,7 @@ class ReplicaMover(Service):
         self._notice(now)
         own = self._host.options.node
         if self._is_replaced(own) and not self._spooling() and not self._deciding:
-            self._record([node_change(own, None)])
+            self._record([node_change(own, None)], Unfenced.GUARDED)
         if self._host.groups[META_GROUP].replica.leading and not self._deciding:
             self._decide(now)
         for group in self._host.groups:
@@ -207,12 +208,14 @@ class ReplicaMover(Service):
         record = self._view.nodes.get(node)
         return record is not None and record.replaced and not self.holds(node)
 
-    def _record(self, changes: list[Change]) -> None:
+    def _record(self, changes: list[Change], fence: Fence = None) -> None:
         if not changes:
             return
         self._deciding = True
         body = encode_data([(META, 0, encode_changes([unchanged_since(self._view), *changes], self._host.wall_ms()))])
-        self._host.submit(META_GROUP, CommandKind.DATA, body, self._decided, timeout_s=SUBMIT_S, frees_space=True)
+        self._host.submit(
+            META_GROUP, CommandKind.DATA, body, self._decided, timeout_s=SUBMIT_S, frees_space=True, fence=fence
+        )
 
     def _decided(self, _: object) -> None:
         self._deciding = False

@@ -35,6 +35,7 @@ from corgi.broker.membership.node_names import NodeNames
 from corgi.broker.membership.placement import Requirement, place
 from corgi.broker.service.barriers import Barriers
 from corgi.broker.service.bounds import timeout_s
+from corgi.broker.service.fence import Unfenced
 from corgi.broker.service.host import ServiceHost, replicas_of
 from corgi.broker.service.service import Handler, Service, plain
 from corgi.state.nodes import (
@@ -353,7 +354,9 @@ class MembershipRequests(Service):
 
     def _submit(self, changes: list[Change], patience_s: float, decided: Callable[[Outcome], None]) -> None:
         body = encode_data([(META, 0, encode_changes([unchanged_since(self._view), *changes], self._host.wall_ms()))])
-        self._host.submit(META_GROUP, CommandKind.DATA, body, decided, timeout_s=patience_s, frees_space=True)
+        self._host.submit(
+            META_GROUP, CommandKind.DATA, body, decided, timeout_s=patience_s, frees_space=True, fence=Unfenced.GUARDED
+        )
 
     def _decide(self, client: ClientSession, until: float, make: Make, then: Then) -> None:
         rounds = 0

@@ -40,6 +40,7 @@ from corgi.broker.service.bounds import (
 )
 from corgi.broker.service.delay_headers import Append, DelayedTimes, divide
 from corgi.broker.service.expiring_cache import ExpiringCache
+from corgi.broker.service.fence import Unfenced
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.service import Handler, Service
@@ -305,7 +306,15 @@ class Produces(Service):
 
     def _submit_part(self, part: _Part, group: GroupId, body: bytes, patience_s: float) -> None:
         leader_ack = part.on_leader_disk if part.request.message.acks == ACKS_LEADER else None
-        self._host.submit(group, CommandKind.DATA, body, part.applied, timeout_s=patience_s, leader_ack=leader_ack)
+        self._host.submit(
+            group,
+            CommandKind.DATA,
+            body,
+            part.applied,
+            timeout_s=patience_s,
+            leader_ack=leader_ack,
+            fence=Unfenced.REQUEST,
+        )
 
     def _split(self, request: _Request, payload: memoryview) -> list[tuple[GroupId, list[int], list[_Append]]]:
         """Return (group, indexes, batches) for each command, keeping the request's order within each group."""

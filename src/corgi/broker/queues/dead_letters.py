@@ -19,11 +19,12 @@ from corgi.base import dead_letters as d
 from corgi.base import levels, settled_by
 from corgi.base.batch import parse_header
 from corgi.base.command import Buffer, CommandKind, encode_data
-from corgi.base.errors import BY_NUMBER, OK, RECORD_TOO_LARGE, TOPIC_EXISTS, UNSETTLED, CorgiError
+from corgi.base.errors import BY_NUMBER, NOT_LEADER, OK, RECORD_TOO_LARGE, TOPIC_EXISTS, UNSETTLED, CorgiError
 from corgi.base.ids import CHECKPOINTS, GroupId, Offset, TopicId
 from corgi.base.limits import BATCH_BYTES_MAX, MIB
 from corgi.base.records import RecordFields, iter_batch
 from corgi.broker.queues.partition import Partition
+from corgi.broker.service.fence import Unfenced
 from corgi.broker.service.host import ServiceHost
 from corgi.delivery.ports import ReadValue
 from corgi.state.commands import guard_producer_at
@@ -249,8 +250,14 @@ class DeadLetters:
             else:
                 self._written(job)
 
+        if job.part.ended:  # the next leader would store the same letters
+            job.done(NOT_LEADER)
+            return
         group, appends = commands.popleft()
-        self._host.submit(group, CommandKind.DATA, encode_data(appends, _ATOMIC), applied, timeout_s=SUBMIT_S)
+        fence = Unfenced.COPY if commands else job.part.ballot
+        self._host.submit(
+            group, CommandKind.DATA, encode_data(appends, _ATOMIC), applied, timeout_s=SUBMIT_S, fence=fence
+        )
 
     def _written(self, job: _Job) -> None:
         if job.unread or job.letters:

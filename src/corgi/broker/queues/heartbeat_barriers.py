@@ -2,16 +2,17 @@
 
 Thousands of idle readers would otherwise keep the log syncing. Beyond a few per tick, heartbeats share one barrier.
 
-Invariant: a heartbeat is answered only by a barrier that was submitted after it arrived.
+Invariant: a heartbeat is answered only by a barrier that was submitted after it arrived, in its workers' ballot.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
+from typing import NamedTuple
 
 from corgi.base.command import CommandKind
-from corgi.base.ids import GroupId
+from corgi.base.ids import Ballot, GroupId
 from corgi.broker.queues.led_partitions import BEGIN_S
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.steps import in_steps
@@ -22,31 +23,38 @@ PROMPT_PER_TICK = 4  # heartbeats that get a barrier of their own
 Done = Callable[[Outcome], None]
 
 
+class Tenure(NamedTuple):
+    """The leadership that a barrier confirms."""
+
+    group: GroupId
+    ballot: Ballot
+
+
 class HeartbeatBarriers:
     """Call ``tick`` regularly while any partition is led."""
 
     def __init__(self, host: ServiceHost) -> None:
         self._host = host
         self._prompt = PROMPT_PER_TICK
-        self._waiting: dict[GroupId, list[Done]] = {}
+        self._waiting: dict[Tenure, list[Done]] = {}
 
-    def confirm(self, group: GroupId, done: Done, *, urgent: bool) -> None:
+    def confirm(self, tenure: Tenure, done: Done, *, urgent: bool) -> None:
         """Call ``done`` with the outcome of a barrier, which is submitted now or at the next tick."""
         if urgent or self._prompt > 0:
             self._prompt -= 1
-            self._submit(group, done)
+            self._submit(tenure, done)
         else:
-            self._waiting.setdefault(group, []).append(done)
+            self._waiting.setdefault(tenure, []).append(done)
 
     def tick(self) -> None:
         """Submit one barrier for the waiting heartbeats of each Paxos group."""
         waiting, self._waiting = self._waiting, {}
         self._prompt = 0 if waiting else PROMPT_PER_TICK
-        for group, callbacks in waiting.items():
-            self._submit(group, partial(self._passed, callbacks))
+        for tenure, callbacks in waiting.items():
+            self._submit(tenure, partial(self._passed, callbacks))
 
     def _passed(self, callbacks: list[Done], outcome: Outcome) -> None:
         self._host.steps.run(in_steps(callbacks, lambda done: done(outcome)))
 
-    def _submit(self, group: GroupId, done: Done) -> None:
-        self._host.submit(group, CommandKind.BARRIER, b"", done, timeout_s=BEGIN_S)
+    def _submit(self, tenure: Tenure, done: Done) -> None:
+        self._host.submit(tenure.group, CommandKind.BARRIER, b"", done, timeout_s=BEGIN_S, fence=tenure.ballot)

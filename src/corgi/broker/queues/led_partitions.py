@@ -29,7 +29,6 @@ from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.service import Service
 from corgi.broker.service.steps import STEP
-from corgi.state.commands import guard_leader_at
 from corgi.state.outcomes import Outcome
 from corgi.state.settings import compacted, has_queues
 from corgi.state.settled import RANGES_MAX, Settled, SettledKey, Settlement, tries_max
@@ -135,7 +134,9 @@ class LedPartitions(Service):
                 index.grown = part.grown
             else:
                 self._unkeyed.setdefault(number, {})[part] = log.end
-            self._host.submit(number, CommandKind.BARRIER, b"", partial(self._passed, part), timeout_s=BEGIN_S)
+            self._host.submit(
+                number, CommandKind.BARRIER, b"", partial(self._passed, part), timeout_s=BEGIN_S, fence=part.ballot
+            )
         return part
 
     def _passed(self, part: Partition, outcome: Outcome) -> None:
@@ -220,14 +221,8 @@ class LedPartitions(Service):
         """Return the time of the monotonic clock, so that a backoff is not affected when the wall clock steps."""
         return int(self._host.clock.now() * 1000)
 
-    def write_settlement(
-        self, part: Partition, group: str, settlement: Settlement, then: Answer | None = None, *, fenced: bool = False
-    ) -> None:
-        """Write a settlement for a consumer group.
-
-        If this node is replaced as the leader, it forwards the settlement to its successor. From level 3 on, one that
-        is ``fenced`` then fails with "not-leader".
-        """
+    def write_settlement(self, part: Partition, group: str, settlement: Settlement, then: Answer | None = None) -> None:
+        """Write a settlement for a consumer group. It fails with "not-leader" once the partition's ballot has ended."""
 
         def applied(outcome: Outcome) -> None:
             work = part.works.get(group)
@@ -237,9 +232,7 @@ class LedPartitions(Service):
                 then(outcome.error, outcome.detail)
 
         key = SettledKey(group, part.log.topic, part.log.partition)
-        guarded = fenced and self._host.groups[part.group].machine.level >= levels.LEADER_GUARDS
-        guards = [guard_leader_at(part.ballot)] if guarded else []
-        submit_settlement(self._host, part.group, key, settlement, applied, guards)
+        submit_settlement(self._host, part.group, key, settlement, applied, part.ballot)
 
     def find_consumers(self, key: SettledKey) -> GroupConsumers | None:
         """Return the state of a group, with its newest settled set, if this node dispatches for it."""

@@ -74,7 +74,7 @@ class Management(Service):
         self._led.with_partition(message.topic, message.partition, go, answer)
 
     def _after_barrier(self, part: Partition, then: Callable[[], None], answer: Answer) -> None:
-        """Call ``then`` once every earlier write is applied here, even if this node has lost its leadership."""
+        """Call ``then`` once every earlier write is applied here, if this node still leads."""
 
         def passed(outcome: Outcome) -> None:
             if outcome.error or part.ended:
@@ -82,7 +82,7 @@ class Management(Service):
             else:
                 self._led.with_partition(part.log.topic, part.log.partition, lambda _: then(), answer)
 
-        self._host.submit(part.group, CommandKind.BARRIER, b"", passed, timeout_s=SUBMIT_S)
+        self._host.submit(part.group, CommandKind.BARRIER, b"", passed, timeout_s=SUBMIT_S, fence=part.ballot)
 
     def control(self, client: ClientSession, correlation: int, message: q.ControlQueues) -> None:
         """Reply once the change is in force."""
@@ -206,7 +206,14 @@ class _TimerPurge:
         ended = encode_ended(ids, self._host.wall_ms(), cancelled=True)
         guards = [guard_timers_at(named)] if named else []  # a name may have been used again
         body = encode_data([(DELAY, int(self._part.group), ended)], guards)
-        self._host.submit(self._part.group, CommandKind.DATA, body, partial(self._applied, ids), timeout_s=SUBMIT_S)
+        self._host.submit(
+            self._part.group,
+            CommandKind.DATA,
+            body,
+            partial(self._applied, ids),
+            timeout_s=SUBMIT_S,
+            fence=self._part.ballot,
+        )
 
     def _applied(self, ids: list[bytes], outcome: Outcome) -> None:
         error = outcome.appends[0].error if outcome.appends else outcome.error

@@ -20,10 +20,9 @@ from typing import Protocol, cast
 
 from corgi.base.command import CommandKind
 from corgi.base.errors import CONSUMER_FENCED, NOT_LEADER, OK, CorgiError
-from corgi.base.ids import GroupId
 from corgi.base.ports import ClientSession
 from corgi.broker.key_index.index import KeyIndex
-from corgi.broker.queues.heartbeat_barriers import HeartbeatBarriers
+from corgi.broker.queues.heartbeat_barriers import HeartbeatBarriers, Tenure
 from corgi.broker.queues.led_partitions import BEGIN_S, CHECK_S, REQUEST_WEIGHT, LedPartitions
 from corgi.broker.queues.partition import GroupConsumers, Partition
 from corgi.broker.queues.workers import Attachment, Worker
@@ -166,14 +165,14 @@ class WorkerSessions(Service):
                 self._host.steps.run(in_steps(waiting, partial(_resume, error, text, now)))
 
         if in_log:
-            self._barrier(work.part.group, lambda outcome: confirmed(outcome.error, outcome.detail))
+            self._barrier(work.part, lambda outcome: confirmed(outcome.error, outcome.detail))
         else:
             work.leaving.discard(session)
             joined = Settlement(joined=((session, attachment.timeout_ms),), start=start)
             self._led.write_settlement(work.part, work.name, joined, confirmed)
 
-    def _barrier(self, group: GroupId, done: Callable[[Outcome], None]) -> None:
-        self._host.submit(group, CommandKind.BARRIER, b"", done, timeout_s=BEGIN_S)
+    def _barrier(self, part: Partition, done: Callable[[Outcome], None]) -> None:
+        self._host.submit(part.group, CommandKind.BARRIER, b"", done, timeout_s=BEGIN_S, fence=part.ballot)
 
     def _welcome(self, work: GroupConsumers, message: q.Work, queue: int | None, attachment: Attachment) -> Worker:
         """Return the worker, new or attached again. Raises CorgiError if it cannot be attached."""
@@ -218,15 +217,15 @@ class WorkerSessions(Service):
                 workers[number].begins(offset)
         ended = tuple([number for number in message.numbers if number not in workers or workers[number].ended])
         named = list(filter(None, map(workers.get, message.numbers)))
-        left = {worker.at.part.group for worker in named}
+        left = {Tenure(worker.at.part.group, worker.at.part.ballot) for worker in named}
         failed, now = False, self._host.clock.now()
         for worker in named:
             worker.named_at = now
 
-        def passed(outcome: Outcome, group: GroupId) -> None:
+        def passed(outcome: Outcome, tenure: Tenure) -> None:
             nonlocal failed
             failed = failed or bool(outcome.error)
-            left.discard(group)
+            left.discard(tenure)
             if not left and not client.closed and not failed:
                 self.heard(client)
                 for worker in named:
@@ -238,8 +237,8 @@ class WorkerSessions(Service):
             client.reply(correlation, q.StillWorkingReply(ended))
         patient = all(worker.attachment.timeout_ms >= PATIENT_SESSION_MS for worker in named)
         urgent = bool(message.begun or message.whole) or not patient
-        for group in sorted(left):
-            self._heartbeat_barriers.confirm(group, partial(passed, group=group), urgent=urgent)
+        for tenure in sorted(left):
+            self._heartbeat_barriers.confirm(tenure, partial(passed, tenure=tenure), urgent=urgent)
 
     def client_closed(self, client: ClientSession) -> None:
         self._heard.pop(client, None)

@@ -161,7 +161,9 @@ class Settling(Service):
             )
         if worker is not None:
             worker.refill(message.done)
-        self._host.submit(part.group, CommandKind.DATA, body, applied, timeout_s=timeout_s(message.timeout_ms))
+        self._host.submit(
+            part.group, CommandKind.DATA, body, applied, timeout_s=timeout_s(message.timeout_ms), fence=part.ballot
+        )
 
     def _retries(
         self, part: Partition, message: SettleMessages, settled: Settled, now_ms: int

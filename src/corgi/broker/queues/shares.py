@@ -193,7 +193,7 @@ class Shares(Service):
             tries = tuple([(offset, 0, share.deliveries(offset)) for offset in left])
             why = tuple([(offset, SESSION_ENDED) for offset in left])
             settlement = Settlement(tries=tries, by=share.session.by, why=why)
-            self._led.write_settlement(work.part, work.name, settlement, fenced=True)
+            self._led.write_settlement(work.part, work.name, settlement)
         work.wake_consumers()
 
     def _bury_exhausted(self, share: Share, offsets: list[Offset]) -> list[Offset]:
@@ -321,9 +321,7 @@ class Shares(Service):
                 released, locked = tuple(sorted(part.released)), tuple(sorted(part.locked))
                 settlement = Settlement(ranges_of(part.accepted), released, given=locked, by=share.session.by)
                 written = partial(self._written, exchange, part, share)
-                self._led.write_settlement(
-                    share.at.part, share.at.name, settlement, written, fenced=bool(released or locked)
-                )
+                self._led.write_settlement(share.at.part, share.at.name, settlement, written)
         self._write_finished(exchange)
 
     def _written(self, exchange: Exchange, part: SharePart, share: Share, error: int, text: str) -> None:

@@ -17,7 +17,7 @@ from corgi.broker.context import NodeContext
 from corgi.broker.election.failure_detector import FailureDetector
 from corgi.broker.replication.apply_queue import ApplyQueue
 from corgi.broker.replication.group import Group
-from corgi.broker.replication.proposals import Pending
+from corgi.broker.replication.proposals import NO_FENCE, Pending
 from corgi.broker.storage.disk_space import DiskSpace, is_message
 from corgi.paxos.leader import Tenure
 from corgi.paxos.messages import Forward, WantLeader
@@ -39,6 +39,11 @@ class Outgoing:
     def move(self, group: Group) -> None:
         """Send the group's waiting commands, as far as flow control allows."""
         tenure = group.replica.proposer.tenure
+        ballot = NO_FENCE if tenure is None else tenure.ballot
+        if group.proposals.fence not in (NO_FENCE, ballot):
+            group.proposals.depose(ballot)
+            if not (group.proposals.queued or group.forwarded.waiting):
+                return
         disk_space = self._disk_space
         if group.id in disk_space.restricted or (tenure is not None and not disk_space.for_messages):
             self._refuse_messages(group)

@@ -3,7 +3,7 @@
 The rules (docs/internals/consensus.md): a forward names its ballot. Only the origin resubmits a command. It does so
 after applying the first slot of a newer leader without having seen the command, or to the same leader if a forward may
 have been lost. The state machine drops the second copy by its command id. Success is reported only after the command is
-applied here.
+applied here. A fenced command (``service.fence``) is proposed only in its ballot, and never forwarded or resubmitted.
 
 How order survives a takeover:
 
@@ -35,8 +35,10 @@ from corgi.broker.replication.batching import SharedCommand
 from corgi.broker.replication.command_queue import CommandQueue
 from corgi.state.outcomes import AppendResult, Outcome
 
+DEPOSED = "another leader has taken over"
 GAP_RETRIES_MAX = 20
 LATE_RETRIES_MAX = 3  # for a gap that was reported late, and so may not be the producer's fault
+NO_FENCE = Ballot(0)
 
 Done = Callable[[Outcome], None]
 
@@ -45,8 +47,8 @@ class Pending:
     """A command without an outcome. ``ballot`` is that of the leader it was sent to, or 0 while it is queued."""
 
     __slots__ = (
-        "attempts", "ballot", "counter", "deadline", "done", "encoded", "given_at", "kind", "leader_ack", "lost",
-        "order", "partial", "repeats", "settled", "turn",
+        "attempts", "ballot", "counter", "deadline", "done", "encoded", "fence", "given_at", "kind", "leader_ack",
+        "lost", "order", "partial", "repeats", "settled", "turn",
     )  # fmt: skip
 
     def __init__(
@@ -66,6 +68,7 @@ class Pending:
         self.deadline = deadline
         self.leader_ack = leader_ack
         self.ballot = Ballot(0)
+        self.fence = Ballot(0)  # the only ballot that may propose it, or 0
         self.given_at = 0.0
         self.repeats = 0  # times it was resent because the outcome was overdue
         self.lost = False  # the connection on which it was forwarded broke
@@ -99,6 +102,7 @@ class Proposals:
         self._soonest = float("inf")
         self._turn = 0
         self._settled_early_to = 0  # commands up to this counter were unsettled when one was settled out of order
+        self.fence = Ballot(0)  # the oldest ballot that fences a queued command, or 0; see ``depose``
         self.shared: SharedCommand | None = None  # this iteration's small batches; goes after everything queued
 
     def __len__(self) -> int:
@@ -113,13 +117,23 @@ class Proposals:
         return self.bytes_held >= PENDING_BYTES_MAX
 
     def submit(
-        self, kind: CommandKind, body: Buffer, done: Done, deadline: float, leader_ack: Callable[[], None] | None = None
+        self,
+        kind: CommandKind,
+        body: Buffer,
+        done: Done,
+        deadline: float,
+        leader_ack: Callable[[], None] | None = None,
+        *,
+        fence: Ballot = NO_FENCE,
+        flags: int = 0,
     ) -> None:
         """Queue a command; ``done`` is called exactly once."""
         if self.shared is not None:
             self.close()
         pending = Pending(kind, self._next(), b"", done, deadline, leader_ack)
-        self._add(pending, body)
+        if fence:
+            pending.fence, self.fence = fence, self.fence or fence
+        self._add(pending, body, flags)
         self.queue.put(pending)
 
     def open_shared(self, timeout_s: float, deadline: float) -> SharedCommand:
@@ -150,9 +164,9 @@ class Proposals:
         self._counter += 1
         return self._counter
 
-    def _add(self, pending: Pending, body: Buffer) -> None:
+    def _add(self, pending: Pending, body: Buffer, flags: int = 0) -> None:
         counter = pending.counter
-        pending.encoded = encode_command(pending.kind, self.origin, counter, self.settled_mark(), body)
+        pending.encoded = encode_command(pending.kind, self.origin, counter, self.settled_mark(), body, flags)
         self._unsettled[counter] = pending
         self.bytes_held += len(pending.encoded)
         if pending.deadline < self._soonest:
@@ -224,7 +238,7 @@ class Proposals:
     def _own_gaps(self, pending: Pending, outcome: Outcome, *, late: bool) -> tuple[int, ...]:
         """Return the appends rejected for a gap whose missing predecessor is, or may have been, unsettled here."""
         refused = [i for i, result in enumerate(outcome.appends) if result.error == errors.OUT_OF_ORDER_SEQUENCE]
-        if not refused:
+        if not refused or pending.fence:
             return ()
         whole = is_atomic(pending.encoded)
         if whole and not _has_claim(pending.encoded):
@@ -266,7 +280,26 @@ class Proposals:
 
     def new_leader(self, ballot: Ballot) -> None:
         """Resubmit the commands sent to older leaders, now that the epoch record of ``ballot`` is applied."""
-        self._again([p for p in self._unsettled.values() if 0 < p.ballot < ballot])
+        overtaken = [pending for pending in self._unsettled.values() if 0 < pending.ballot < ballot]
+        self._again([pending for pending in overtaken if not pending.fence])
+        self._fail_fenced([pending for pending in overtaken if pending.fence])
+
+    def depose(self, ballot: Ballot) -> None:
+        """Fail the queued commands that another ballot fences. This node leads in ``ballot``, or not at all if 0."""
+        stale = [pending for pending in self.queue if pending.fence not in (0, ballot) and not pending.settled]
+        self.fence = ballot
+        self._fail_fenced(stale)
+
+    def _fail_fenced(self, stale: list[Pending]) -> None:
+        """Report "not-leader". A command that was proposed may have been applied in its ballot, unseen by this node."""
+        if not stale:
+            return
+        self._count("commands_fenced", len(stale))
+        for pending in stale:
+            self._drop(pending)
+        self.queue = self._make_queue(self.queue)
+        for pending in stale:
+            pending.done(Outcome(self.origin, pending.counter, errors.NOT_LEADER, (), -1, DEPOSED))
 
     def peer_lost(self, peer: NodeId) -> None:
         """Mark the commands forwarded to a peer as possibly lost, because its connection broke."""
@@ -288,6 +321,7 @@ class Proposals:
             pending
             for pending in self._unsettled.values()
             if pending.ballot == ballot
+            and not pending.fence
             and ((linked and pending.lost) or now - pending.given_at > _patience_s(pending) + written_s)
         ]
         for pending in doubtful:

@@ -10,8 +10,10 @@ from corgi.base.command import Buffer, CommandKind
 from corgi.base.errors import TIMEOUT
 from corgi.base.ids import Ballot, GroupId, Origin, TopicId, make_origin, next_boot, origin_boot
 from corgi.broker.context import NodeContext
+from corgi.broker.replication.fencing import seal
 from corgi.broker.replication.group import Group
-from corgi.broker.replication.proposals import Proposals
+from corgi.broker.replication.proposals import NO_FENCE, Proposals
+from corgi.broker.service.fence import Fence, Unfenced
 from corgi.broker.service.host import AppendReceiver
 from corgi.broker.storage.disk_space import DiskSpace
 from corgi.state.outcomes import Outcome
@@ -35,24 +37,37 @@ class Submitter:
         timeout_s: float,
         leader_ack: Callable[[], None] | None = None,
         frees_space: bool = False,
+        fence: Fence = None,
     ) -> None:
         """Queue a command to be chosen and applied. ``done`` is called exactly once, and never before this returns.
 
         The outcome's error is 0, the error from applying the command, TIMEOUT (outcome unknown), NO_QUORUM, OVERLOADED
         or DISK_FULL. ``leader_ack`` is called if this node leads, once the command is on its own disk. A command that
         ``frees_space`` is accepted even when the disks are full.
+
+        The command is fenced unless ``fence`` gives a reason not to (``service.fence``). It then fails with NOT_LEADER
+        if this node does not lead in that ballot, or is replaced before it learns the outcome.
         """
-        proposals = self._ctx.groups[group].proposals
+        found = self._ctx.groups[group]
+        proposals = found.proposals
         self._ctx.flush_again = True
-        error = errors.OK
-        if group in self._disk_space.restricted and not (frees_space and self._disk_space.any):
+        error, ballot, flags = errors.OK, NO_FENCE, 0
+        if type(fence) is not Unfenced and (fence is not None or kind is not CommandKind.BARRIER):
+            ballot = found.replica.ballot
+            if found.replica.leading and fence in (None, ballot):
+                flags, body = seal(kind, body, ballot, found.machine.level)
+            else:
+                error = errors.NOT_LEADER
+        if error:
+            self._ctx.count("commands_fenced")
+        elif group in self._disk_space.restricted and not (frees_space and self._disk_space.any):
             error = errors.DISK_FULL
         elif proposals.full:
             error = errors.OVERLOADED
         if error:
             self._ctx.later(lambda: done(Outcome(self._ctx.origin, 0, error, (), -1)))
             return
-        proposals.submit(kind, body, done, self._ctx.clock.now() + timeout_s, leader_ack)
+        proposals.submit(kind, body, done, self._ctx.clock.now() + timeout_s, leader_ack, fence=ballot, flags=flags)
 
     def append(
         self,
@@ -64,12 +79,13 @@ class Submitter:
         *,
         timeout_s: float,
     ) -> None:
-        """Like ``submit``, for a small batch that shares a command with others from this iteration."""
+        """Like ``submit`` without a fence, for a small batch that shares a command with others of this iteration."""
         proposals = self._ctx.groups[group].proposals
         shared = proposals.shared
         if shared is None or not shared.takes(timeout_s):
             if group in self._disk_space.restricted or proposals.full:  # submit reports the error
-                self.submit(group, CommandKind.DATA, b"", partial(receiver.appended, at=0), timeout_s=timeout_s)
+                done = partial(receiver.appended, at=0)
+                self.submit(group, CommandKind.DATA, b"", done, timeout_s=timeout_s, fence=Unfenced.REQUEST)
                 return
             self._ctx.flush_again = True
             shared = proposals.open_shared(timeout_s, self._ctx.clock.now() + timeout_s)

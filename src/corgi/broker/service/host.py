@@ -11,6 +11,7 @@ from corgi.base.levels import Level
 from corgi.base.ports import Clock, Random
 from corgi.base.replica_sets import ReplicaSet
 from corgi.broker.options import NodeOptions
+from corgi.broker.service.fence import Fence
 from corgi.broker.service.steps import Steps
 from corgi.state.catalog import Catalog
 from corgi.state.index import PartitionLog
@@ -124,6 +125,7 @@ class ServiceHost(Protocol):
         timeout_s: float,
         leader_ack: Callable[[], None] | None = None,
         frees_space: bool = False,
+        fence: Fence = None,
     ) -> None: ...
 
     def append(

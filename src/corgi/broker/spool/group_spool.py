@@ -20,6 +20,7 @@ from corgi.base.command import CommandKind, encode_data
 from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId, Offset
 from corgi.base.ports import SpoolFiles, SpoolName
+from corgi.broker.service.fence import Unfenced
 from corgi.broker.service.host import ServiceHost
 from corgi.log.spool import Entry, decode_file, encode_frame, file_name
 from corgi.state.outcomes import Outcome
@@ -202,7 +203,9 @@ class GroupSpool:
         elif self._left:
             body = encode_data(_portion(self._left, host.options.value_bytes_max))
             done = partial(self._decided, file)
-            host.submit(self._group, CommandKind.SPOOLED, body, done, timeout_s=SUBMIT_TIMEOUT_S)
+            host.submit(
+                self._group, CommandKind.SPOOLED, body, done, timeout_s=SUBMIT_TIMEOUT_S, fence=Unfenced.GUARDED
+            )
         else:
             self._disk.delete(file.name, self._deleted, keep=file.damaged)
 

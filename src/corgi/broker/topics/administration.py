@@ -21,6 +21,7 @@ from corgi.base.errors import BY_NUMBER, CorgiError
 from corgi.base.ids import AUDIT, AUDIT_NAME, META, SYSTEM_TOPIC_NAMES, GroupId, TopicId
 from corgi.base.levels import Level
 from corgi.broker.service.answers import QueryKind
+from corgi.broker.service.fence import Unfenced
 from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.service.queries import Queries, QueryResults
 from corgi.broker.service.service import Service
@@ -335,7 +336,9 @@ class Administration(Service):
         if not batch:
             return first
         body = encode_data([(META, 0, batch)])
-        self._host.submit(_META_GROUP, CommandKind.DATA, body, made, timeout_s=self._left_s(request))
+        self._host.submit(
+            _META_GROUP, CommandKind.DATA, body, made, timeout_s=self._left_s(request), fence=Unfenced.GUARDED
+        )
         return None
 
     def _when_memory_groups_respond(self, request: _Request, then: Callable[[], None]) -> None:
@@ -449,7 +452,15 @@ class Administration(Service):
         body = encode_data([(META, 0, batch)], guards)
         left_s = self._left_s(request)
         frees_space = deleted is not None or bool(record and record.topic)  # only creation is refused on a full disk
-        self._host.submit(_META_GROUP, CommandKind.DATA, body, decided, timeout_s=left_s, frees_space=frees_space)
+        self._host.submit(
+            _META_GROUP,
+            CommandKind.DATA,
+            body,
+            decided,
+            timeout_s=left_s,
+            frees_space=frees_space,
+            fence=Unfenced.GUARDED,
+        )
 
     def _again(self, request: _Request) -> None:
         request.rounds += 1

@@ -13,6 +13,7 @@ from corgi.base.errors import OFFSET_OUT_OF_RANGE, OK, UNKNOWN_TOPIC, CorgiError
 from corgi.base.ids import FIRST_USER_TOPIC, GroupId, Offset, TopicId
 from corgi.base.ports import ClientSession
 from corgi.broker.service.bounds import INT64_MAX, REQUEST_PARTITIONS_MAX, check_count, check_range, timeout_s
+from corgi.broker.service.fence import Unfenced
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.service import Handler, Service, plain
@@ -106,7 +107,15 @@ class _Deletion:
 
         self._waiting += 1
         body = encode_log_start(starts)
-        self._host.submit(group, CommandKind.LOG_START, body, applied, timeout_s=self._left_s(), frees_space=True)
+        self._host.submit(
+            group,
+            CommandKind.LOG_START,
+            body,
+            applied,
+            timeout_s=self._left_s(),
+            frees_space=True,
+            fence=Unfenced.REQUEST,
+        )
 
     def _ended(self) -> None:
         self._waiting -= 1

@@ -167,7 +167,13 @@ class Reclaiming(Service):
         body = encode_log_start(starts[:PARTITIONS_PER_COMMAND])
         self._host.count("reclaim_commands")
         self._host.submit(
-            term.group.id, CommandKind.TRIM_SETTLED, body, applied, timeout_s=SUBMIT_TIMEOUT_S, frees_space=True
+            term.group.id,
+            CommandKind.TRIM_SETTLED,
+            body,
+            applied,
+            timeout_s=SUBMIT_TIMEOUT_S,
+            frees_space=True,
+            fence=term.ballot,
         )
 
     # -- passes -------------------------------------------------------------------------------------------------------
@@ -259,6 +265,7 @@ class Reclaiming(Service):
             partial(self._proposed, running),
             timeout_s=SUBMIT_TIMEOUT_S,
             frees_space=not request.copied_bytes,
+            fence=running.term.ballot,
         )
 
     def _proposed(self, running: _Running, outcome: Outcome) -> None:

@@ -16,6 +16,7 @@ from corgi.base.ids import CHECKPOINTS, GroupId, Offset
 from corgi.base.ports import ClientSession, Message
 from corgi.broker.service.barriers import Barriers
 from corgi.broker.service.bounds import timeout_s
+from corgi.broker.service.fence import Unfenced
 from corgi.broker.service.host import PaxosGroup, ServiceHost, log_in
 from corgi.broker.service.permissions import check_readable
 from corgi.broker.service.producer_names import ProducerNameLog
@@ -145,7 +146,9 @@ class Traces(Service):
         key = CursorKey(request.group, request.topic, request.partition, request.slice)
         note = TraceNote(request.id, request.by, request.failures, request.commit)
         body = encode_append(CHECKPOINTS, int(group), encode_note(key, note, self._host.wall_ms()))
-        self._host.submit(group, CommandKind.DATA, body, applied, timeout_s=timeout_s(request.timeout_ms))
+        self._host.submit(
+            group, CommandKind.DATA, body, applied, timeout_s=timeout_s(request.timeout_ms), fence=Unfenced.REQUEST
+        )
 
     def _start(
         self,

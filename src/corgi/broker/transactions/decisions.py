@@ -26,6 +26,7 @@ from corgi.base.ids import GroupId
 from corgi.base.limits import TRANSACTION_IDLE_S
 from corgi.base.ports import ClientSession
 from corgi.broker.service.all_of import AllOf
+from corgi.broker.service.fence import Unfenced
 from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.service.queries import Queries, QueryResults
 from corgi.broker.transactions.in_doubt import InDoubt
@@ -177,7 +178,15 @@ class Decisions:
         now_ms = self._host.wall_ms()
         body = encode_marker(found.producer_id, found.epoch, found.number, now_ms, commit=commit)
         for group in groups:
-            self._host.submit(group, CommandKind.MARKER, body, marks.ended, timeout_s=remaining_s, frees_space=True)
+            self._host.submit(
+                group,
+                CommandKind.MARKER,
+                body,
+                marks.ended,
+                timeout_s=remaining_s,
+                frees_space=True,
+                fence=Unfenced.GUARDED,
+            )
 
     # -- background work of the leader of a record's group ------------------------------------------------------------
 

@@ -27,6 +27,7 @@ from corgi.base.command import CommandKind
 from corgi.base.errors import OK, TRANSACTION_ENDED, UNSETTLED
 from corgi.base.ids import GroupId
 from corgi.broker.service.expiring_cache import ExpiringCache
+from corgi.broker.service.fence import Unfenced
 from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.service.queries import Queries, QueryResults
 from corgi.broker.transactions.queries import FENCE, NAMES, FenceInfo, NamedState
@@ -187,7 +188,15 @@ class InDoubt:
             found.producer_id, epoch, found.number, self._host.wall_ms(), commit=False, unless_whole=True
         )
         for group in found.groups:
-            self._host.submit(group, CommandKind.MARKER, body, on_reply, timeout_s=remaining_s, frees_space=True)
+            self._host.submit(
+                group,
+                CommandKind.MARKER,
+                body,
+                on_reply,
+                timeout_s=remaining_s,
+                frees_space=True,
+                fence=Unfenced.GUARDED,
+            )
 
     # -- parts without a record ---------------------------------------------------------------------------------------
 

@@ -25,6 +25,7 @@ from corgi.base.ids import TRANSACTIONS, GroupId, Offset, TopicId
 from corgi.base.ports import ClientSession, Message
 from corgi.base.records import encode_batch
 from corgi.broker.service.bounds import timeout_s
+from corgi.broker.service.fence import Unfenced
 from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.service.permissions import permits
 from corgi.broker.service.queries import Queries, QueryResults
@@ -117,7 +118,14 @@ class Prepared:
 
         batch = encode_record(key, _encode(kept), self._host.wall_ms())
         body = encode_data([(TRANSACTIONS, int(place.group), batch)], [guard_record_at(key, ABSENT)])
-        self._host.submit(place.group, CommandKind.DATA, body, applied, timeout_s=timeout_s(message.timeout_ms))
+        self._host.submit(
+            place.group,
+            CommandKind.DATA,
+            body,
+            applied,
+            timeout_s=timeout_s(message.timeout_ms),
+            fence=Unfenced.GUARDED,
+        )
 
     def settle(self, client: ClientSession, correlation: int, message: t.Settle) -> None:
         """Commit or roll back a prepared message. If this raises CorgiError, nothing was written."""
@@ -153,7 +161,9 @@ class Prepared:
                 answer(OK if same else BY_CODE[code].number)
             else:
                 body = _settling(place.group, key, kept, stored.version, self._host.wall_ms(), commit=message.commit)
-                self._host.submit(place.group, CommandKind.DATA, body, applied, timeout_s=left_s())
+                self._host.submit(
+                    place.group, CommandKind.DATA, body, applied, timeout_s=left_s(), fence=Unfenced.GUARDED
+                )
 
         def applied(outcome: Outcome) -> None:
             if outcome.error == UNSETTLED:  # a concurrent request won, so read its outcome

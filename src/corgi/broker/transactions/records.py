@@ -14,6 +14,7 @@ from corgi.base.command import CommandKind, encode_data
 from corgi.base.errors import UNSETTLED
 from corgi.base.ids import TRANSACTIONS, GroupId, Offset
 from corgi.broker.service.expiring_cache import ExpiringCache
+from corgi.broker.service.fence import Unfenced
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.queries import Queries
 from corgi.broker.transactions.queries import RECORD
@@ -96,7 +97,9 @@ class Records:
         home, key = self.home(name), key_of(name)
         batch = encode_record(key, body, self._host.wall_ms())
         command = encode_data([(TRANSACTIONS, int(home), batch)], [guard_record_at(key, version)])
-        self._host.submit(home, CommandKind.DATA, command, written, timeout_s=remaining_s, frees_space=True)
+        self._host.submit(
+            home, CommandKind.DATA, command, written, timeout_s=remaining_s, frees_space=True, fence=Unfenced.GUARDED
+        )
 
     def _cache(self, name: str, found: StoredRecord) -> None:
         self._reported.put(name, max(found, self._reported.get(name) or NO_RECORD))

@@ -29,6 +29,7 @@ from corgi.base.errors import (
 )
 from corgi.base.ids import GroupId, Offset, TopicId
 from corgi.base.ports import ClientSession
+from corgi.broker.service.fence import Unfenced
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.queries import Queries, QueryResults
 from corgi.broker.service.router import PartitionRouter
@@ -236,7 +237,7 @@ class _Request:
                 self._stored[number] = outcome.appends[0].base_offset, outcome.timestamp_ms
             self._ended(call)
 
-        self._host.submit(group, kind, body, ended, timeout_s=call.remaining_s)
+        self._host.submit(group, kind, body, ended, timeout_s=call.remaining_s, fence=Unfenced.REQUEST)
 
     def _ended(self, call: Call) -> None:
         self._waiting -= 1

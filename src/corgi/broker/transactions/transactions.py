@@ -24,6 +24,7 @@ from corgi.base.limits import COMMAND_BYTES_MAX
 from corgi.base.ports import ClientSession, Message
 from corgi.broker.service.all_of import AllOf
 from corgi.broker.service.bounds import timeout_s
+from corgi.broker.service.fence import Unfenced
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.new_producers import NewProducers
 from corgi.broker.service.producer_names import ProducerNameLog
@@ -338,7 +339,14 @@ class Transactions:
                 partitions.get(group, []),
                 checkpoints.get(group, []),
             )
-            self._host.submit(group, CommandKind.TRANSACTION_OPEN, body, openings.ended, timeout_s=call.remaining_s)
+            self._host.submit(
+                group,
+                CommandKind.TRANSACTION_OPEN,
+                body,
+                openings.ended,
+                timeout_s=call.remaining_s,
+                fence=Unfenced.REQUEST,
+            )
 
     # -- end ----------------------------------------------------------------------------------------------------------
 
@@ -462,7 +470,7 @@ class Transactions:
             if error:
                 _reply(client, correlation, t.AtomicReply(error, text or _meaning(error)))
             else:
-                self._host.submit(group, CommandKind.DATA, body, applied, timeout_s=remaining_s)
+                self._host.submit(group, CommandKind.DATA, body, applied, timeout_s=remaining_s, fence=Unfenced.REQUEST)
 
         [group] = groups
         self.fencing.admit((message.producer_id, max(message.producer_epoch, 0)), group, remaining_s, admitted)

@@ -22,6 +22,7 @@ from corgi.base.directory import UNCHANGED, Edit, RuleRecord, TokenRecord, mecha
 from corgi.base.errors import BY_NUMBER, OK, CorgiError
 from corgi.base.ids import GroupId
 from corgi.broker.service.bounds import check_range
+from corgi.broker.service.fence import Unfenced
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.users.audit import Entry, audit_batch, entry_of
 from corgi.broker.users.authority import Authority, Caller
@@ -98,7 +99,15 @@ class Changes:
         """Record a change that is not one of the directory, if the cluster has users."""
         if self._authority.directory.version:
             body = encode_change(Change(), audit_batch(caller, [entry], self._host.wall_ms()))
-            self._host.submit(META_GROUP, CommandKind.USERS, body, self._audited, timeout_s=SUBMIT_S, frees_space=True)
+            self._host.submit(
+                META_GROUP,
+                CommandKind.USERS,
+                body,
+                self._audited,
+                timeout_s=SUBMIT_S,
+                frees_space=True,
+                fence=Unfenced.COPY,
+            )
 
     def seed(self) -> None:
         """Copy the first administrator into an empty directory, so that nodes that join later know it."""
@@ -202,7 +211,9 @@ class Changes:
                 self._copy.spread(int(outcome.detail), SPREAD_S, lambda: done(OK, ""))
 
         body = encode_change(change, audit_batch(caller, entries, host.wall_ms()))
-        host.submit(META_GROUP, CommandKind.USERS, body, applied, timeout_s=timeout_s, frees_space=True)
+        host.submit(
+            META_GROUP, CommandKind.USERS, body, applied, timeout_s=timeout_s, frees_space=True, fence=Unfenced.REQUEST
+        )
 
     def _audited(self, outcome: Outcome) -> None:
         if outcome.error:

@@ -24,6 +24,7 @@ from corgi.broker.consumers.group import ConsumerGroup
 from corgi.broker.consumers.queries import CURSORS, CursorsOf, Partition, PartitionCursors
 from corgi.broker.consumers.terms import CoordinatedGroup, Term
 from corgi.broker.service.all_of import AllOf
+from corgi.broker.service.fence import Unfenced
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.queries import Queries, QueryResults
 from corgi.broker.service.router import PartitionRouter
@@ -287,7 +288,7 @@ class ClassicCommits:
                 count.ended(outcome)
 
             body = encode_data([(CHECKPOINTS, int(group), batch) for _, batch in batches])
-            self._host.submit(group, CommandKind.DATA, body, applied, timeout_s=patience_s)
+            self._host.submit(group, CommandKind.DATA, body, applied, timeout_s=patience_s, fence=Unfenced.GUARDED)
 
     # -- reading --------------------------------------------------------------------------------------------------
 

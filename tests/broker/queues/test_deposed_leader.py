@@ -1,0 +1,96 @@
+"""What a deposed leader decided about queues does not reach its successor."""
+
+from __future__ import annotations
+
+from queue_world import GROUP, TOPIC, Client, World
+
+from corgi.base.errors import NOT_LEADER
+from corgi.base.queue_controls import ControlChange
+from corgi.wire.queue_messages import ControlQueues, PurgeQueues, StillWorking, StillWorkingReply
+
+HOUR_MS = 3_600_000
+
+
+def test_a_stale_departure_keeps_the_session() -> None:
+    world = World()
+    first = world.attach("A")
+    old = world.isolate_leader()
+    world.disconnect(old, first)
+    again = world.attach("A", 2)
+    world.publish(b"k")
+    world.run(3.2, 0.05)
+    world.reconnect(old)
+    assert (again.taken, list(world.settled().workers)) == ([0], ["A"])
+    world.hand_over(old)
+    assert world.attach("B").taken == []
+
+
+def test_a_stale_retry_keeps_attempts_and_backoff() -> None:
+    world = World()
+    world.publish(b"k")
+    first = world.attach("A")
+    old = world.isolate_leader()
+    world.send(old, first, world.retry(0, 0))
+    again = world.attach("A", 2, held=(0,))
+    for delay_ms in (0, 0, HOUR_MS):
+        world.ask(world.retry(0, delay_ms), client=again)
+    tried = world.settled().tries[0]
+    world.reconnect(old)
+    assert (world.settled().tries[0], tried.attempts) == (tried, 3)
+    assert first.told[-1].error == NOT_LEADER
+
+
+def test_a_stale_death_charges_no_attempt() -> None:
+    world = World()
+    world.publish(b"k")
+    first = world.attach("A")
+    old = world.isolate_leader()
+    world.disconnect(old, first)
+    world.attach("A", 2, held=(0,))
+    world.run(3.2, 0.05)
+    world.reconnect(old)
+    assert not world.settled().tries
+
+
+def test_a_stale_purge_spares_messages_in_flight() -> None:
+    world = World()
+    world.publish(b"k")
+    before = world.ask(PurgeQueues(TOPIC, 0, "app")).before
+    old = world.isolate_leader()
+    world.send(old, Client(), PurgeQueues(TOPIC, 0, "app", before=before))
+    assert world.attach("A").taken == [0]
+    world.reconnect(old)
+    assert world.left() == [0]
+
+
+def test_a_stale_limit_spares_messages_in_flight() -> None:
+    world = World(queue_age_ms="2000")
+    world.ask(ControlQueues(TOPIC, 0, "app", ControlChange(paused=False)))
+    world.publish(b"k")
+    old = world.isolate_leader()
+    assert world.attach("A").taken == [0]
+    world.run(3.0, 0.05)
+    assert len(world.nodes[old].groups[GROUP].proposals)
+    world.reconnect(old)
+    assert world.left() == [0]
+
+
+def test_a_stale_pause_does_not_undo_a_resume() -> None:
+    world = World()
+    world.ask(ControlQueues(TOPIC, 0, "app", ControlChange(paused=False)))
+    old = world.isolate_leader()
+    world.send(old, Client(), ControlQueues(TOPIC, 0, "app", ControlChange(paused=True)))
+    world.ask(ControlQueues(TOPIC, 0, "app", ControlChange(paused=False)))
+    world.reconnect(old)
+    assert not world.settled().controls.paused
+
+
+def test_a_successor_does_not_confirm_the_heartbeats_of_a_deposed_leader() -> None:
+    world = World()
+    worker = world.attach("A")
+    old = world.isolate_leader()
+    worker.told.clear()
+    for _ in range(20):
+        world.send(old, worker, StillWorking((1,)))
+    world.reconnect(old)
+    assert StillWorkingReply() not in worker.told
