@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import re
 from collections.abc import Iterator
 from datetime import UTC, datetime
 from typing import Annotated
@@ -24,7 +25,8 @@ GROUPS = "groups"
 INDEX = ".index"
 _DIGEST_BYTES = 32
 
-_Name = Annotated[str, Meta(pattern=r"^groups/\d{1,4}/[0-9a-f]{16}(-\d{1,9})?\.[a-z]{1,10}\Z")]
+_NAME = re.compile(r"^groups/\d{1,4}/([0-9a-f]{16})(-\d{1,9})?\.[a-z]{1,10}\Z")
+_Name = Annotated[str, Meta(pattern=_NAME.pattern)]
 _Count = Annotated[int, Meta(ge=0)]
 
 
@@ -63,6 +65,9 @@ class PackIndex(msgspec.Struct, frozen=True, array_like=True):
             at += length
 
 
+_decode_pack_index = msgspec.msgpack.Decoder(PackIndex).decode
+
+
 class GroupBackup(msgspec.Struct, frozen=True):
     """One Paxos group. ``lost`` are the slots whose values were already corrupt on every replica."""
 
@@ -92,10 +97,16 @@ class Manifest(msgspec.Struct, frozen=True):
         return f"{datetime.fromtimestamp(self.time_ms // 1000, UTC):%Y%m%dT%H%M%SZ}-{self.cut & 0xFFFF_FFFF:08x}"
 
 
+_decode_manifest = msgspec.json.Decoder(Manifest).decode
+
+
 class _Envelope(msgspec.Struct, frozen=True):
     format: int
     sha256: str
     manifest: msgspec.Raw
+
+
+_decode_envelope = msgspec.json.Decoder(_Envelope).decode
 
 
 def manifest_name(backup_id: str) -> str:
@@ -108,10 +119,8 @@ def object_name(group: int, cut: int, suffix: str) -> str:
 
 def cut_of(name: str) -> int | None:
     """Return the cut that an object was copied from, or None if the name is not one of ours."""
-    try:
-        return int(msgspec.convert(name, _Name).rpartition("/")[2][:16], 16)
-    except msgspec.ValidationError:
-        return None
+    found = _NAME.match(name)
+    return int(found[1], 16) if found else None
 
 
 def encode_manifest(manifest: Manifest) -> bytes:
@@ -122,12 +131,12 @@ def encode_manifest(manifest: Manifest) -> bytes:
 def decode_manifest(name: str, content: bytes) -> Manifest:
     """Decode a manifest. Also raises "unsupported-version" for one from a newer release."""
     try:
-        envelope = msgspec.json.decode(content, type=_Envelope)
+        envelope = _decode_envelope(content)
         if envelope.format != FORMAT:
             raise _too_new(name)
         if hashlib.sha256(envelope.manifest).hexdigest() != envelope.sha256:
             raise CorgiError("backup-damaged", f"{name} fails its checksum")
-        manifest = msgspec.json.decode(envelope.manifest, type=Manifest)
+        manifest = _decode_manifest(envelope.manifest)
     except (msgspec.DecodeError, ValueError, RecursionError) as error:
         raise CorgiError("backup-damaged", f"{name} is not a valid manifest: {error}") from None
     if manifest.level > levels.NEWEST:
@@ -149,7 +158,7 @@ def decode_index(name: str, content: bytes) -> PackIndex:
     if hashlib.sha256(body).digest() != content[:_DIGEST_BYTES]:
         raise CorgiError("backup-damaged", f"{name} fails its checksum")
     try:
-        index = msgspec.msgpack.decode(body, type=PackIndex)
+        index = _decode_pack_index(body)
     except (msgspec.DecodeError, ValueError, RecursionError) as error:
         raise CorgiError("backup-damaged", f"{name} is not a valid pack index: {error}") from None
     if len(index.slots) != len(index.lengths) or sum(index.lengths) != index.pack.size:

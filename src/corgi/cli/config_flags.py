@@ -9,6 +9,7 @@ import msgspec
 from cyclopts import Group, Parameter
 from msgspec import inspect as types
 
+from corgi.client.decoding import DECODER_LOCK
 from corgi.server.config import ServerConfig
 from corgi.server.config_keys import Key, describe_keys
 
@@ -27,7 +28,8 @@ def flags_class(struct: type[msgspec.Struct]) -> type:
 
 
 def _is_integer(annotation: Any) -> bool:
-    kind = types.type_info(annotation)
+    with DECODER_LOCK:
+        kind = types.type_info(annotation)
     return isinstance(kind.types[0] if isinstance(kind, types.UnionType) else kind, types.IntType)
 
 

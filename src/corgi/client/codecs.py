@@ -8,6 +8,7 @@ from typing import Any, Generic, Literal, TypeVar, cast
 import msgspec
 
 from corgi.base.errors import CorgiError
+from corgi.client.decoding import DECODER_LOCK
 
 V = TypeVar("V")
 Format = Literal["json", "msgpack"]
@@ -59,10 +60,12 @@ def codec_for(type_: type[V], format_: Format) -> Codec[V]:
     try:
         _check(type_)
         if format_ == "json":
-            json = msgspec.json.Decoder(type_, dec_hook=_read_model)
+            with DECODER_LOCK:
+                json = msgspec.json.Decoder(type_, dec_hook=_read_model)
             return Codec(f"{name} in JSON", msgspec.json.Encoder(enc_hook=_write_model).encode, json.decode)
         if format_ == "msgpack":
-            msgpack: Any = msgspec.msgpack.Decoder(type_, dec_hook=_read_model)
+            with DECODER_LOCK:
+                msgpack: Any = msgspec.msgpack.Decoder(type_, dec_hook=_read_model)
             return Codec(f"{name} in msgpack", msgspec.msgpack.Encoder(enc_hook=_write_model).encode, msgpack.decode)
     except TypeError as error:
         raise CorgiError("codec", f"msgspec cannot handle {name}: {error}") from error
@@ -71,7 +74,8 @@ def codec_for(type_: type[V], format_: Format) -> Codec[V]:
 
 def _check(type_: object) -> None:
     """Raise TypeError now, instead of at the first message, for a class that msgspec does not support."""
-    info = msgspec.inspect.type_info(type_)
+    with DECODER_LOCK:
+        info = msgspec.inspect.type_info(type_)
     custom = info.cls if isinstance(info, msgspec.inspect.CustomType) else object
     if custom is not object and not _is_model(custom) and not issubclass(custom, _WRITTEN):
         raise TypeError("make it a msgspec.Struct, a dataclass or a pydantic model, or pass codec=corgi.Codec(...)")

@@ -149,6 +149,9 @@ class AuditEntry(msgspec.Struct, frozen=True):
     detail: str
 
 
+_decode_audit_entry = msgspec.json.Decoder(AuditEntry).decode
+
+
 class Users:
     """Administration of users and their permissions, available as ``mq.users``.
 
@@ -271,7 +274,7 @@ class Users:
         end = end if before is None else max(min(before, end), start)
         first = max(start, end - limit)
         records = replay(self._shell, topics, AUDIT_NAME, first, end, None, committed=False)
-        entries = [msgspec.json.decode(one.value or b"", type=AuditEntry) async for one in records]
+        entries = [_decode_audit_entry(one.value or b"") async for one in records]
         return entries[::-1], first if first > start else None
 
     async def _list(self, name: str) -> builtins.list[UserInfo]:

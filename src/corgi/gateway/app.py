@@ -14,6 +14,7 @@ from litestar.di import Provide
 from litestar.types import ControllerRouterHandler, Scope
 
 from corgi.client.corgi import Corgi
+from corgi.client.decoding import DECODER_LOCK
 from corgi.gateway.api.routes import api_router
 from corgi.gateway.bodies import GatewayRequest
 from corgi.gateway.console.routes import Console
@@ -52,7 +53,8 @@ def create_app(gateway: Gateway) -> Litestar:
 @functools.cache
 def api_schema() -> dict[str, Any]:
     """Return the OpenAPI document."""
-    return build_schema(api_router(), _dependencies())
+    with DECODER_LOCK:  # this runs in a thread, and describes the types of request bodies
+        return build_schema(api_router(), _dependencies())
 
 
 def _dependencies() -> dict[str, Provide]:

@@ -13,6 +13,7 @@ from litestar import Request
 from litestar.types import Scope
 
 from corgi.base.errors import CorgiError
+from corgi.client.decoding import DECODER_LOCK
 from corgi.gateway.limits import BODY_BYTES_MAX, JSON_DEPTH_MAX
 from corgi.gateway.problems import body_too_large
 
@@ -49,8 +50,9 @@ class GatewayRequest(Request[Any, Any, Any]):
             message = f"the body must be uncompressed JSON, not {self.content_type[0] or 'without a type'!r}"
             raise CorgiError("unsupported-media-type", message, hint=f"send the header 'Content-Type: {JSON}'")
         if flat := self.route_handler.opt.get("flat_body"):  # a common form that cannot nest, and so needs no scan
-            with contextlib.suppress(msgspec.DecodeError, UnicodeDecodeError):
-                return msgspec.json.decode(await self.body(), type=flat)
+            body = await self.body()
+            with contextlib.suppress(msgspec.DecodeError, UnicodeDecodeError), DECODER_LOCK:
+                return msgspec.json.decode(body, type=flat)
         declared = self.route_handler.parsed_data_field
         return decode_json(await self.body(), Any if declared is None else declared.annotation)
 
@@ -86,7 +88,8 @@ def decode_json(body: bytes, kind: type[T]) -> T:
     try:
         if not body.isascii():
             body.decode()  # the decoder does not check the text of values that it only skips
-        return msgspec.json.decode(body, type=kind)
+        with DECODER_LOCK:
+            return msgspec.json.decode(body, type=kind)
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
         raise CorgiError("invalid-argument", f"the body is invalid: {error}") from None
 

@@ -51,10 +51,13 @@ class Receipt(msgspec.Struct, array_like=True, frozen=True, gc=False):
         return base64.urlsafe_b64encode(msgspec.msgpack.encode(self)).rstrip(b"=").decode()
 
 
+_decode_receipt = msgspec.msgpack.Decoder(Receipt).decode
+
+
 def parse_receipt(text: str) -> Receipt:
     """Raises CorgiError "invalid-argument"."""
     try:
-        return msgspec.msgpack.decode(base64.urlsafe_b64decode(text + "=="), type=Receipt)
+        return _decode_receipt(base64.urlsafe_b64decode(text + "=="))
     except (ValueError, msgspec.DecodeError, RecursionError):
         raise CorgiError("invalid-argument", "the receipt is malformed", hint="send it unchanged") from None
 

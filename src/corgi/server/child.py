@@ -28,6 +28,9 @@ class ChildSpec(msgspec.Struct, frozen=True):
     accept_loss: Loss | None
 
 
+_decode_child_spec = msgspec.json.Decoder(ChildSpec).decode
+
+
 class Report(msgspec.Struct, frozen=True):
     """The node's readiness information, or the error that stopped it."""
 
@@ -38,7 +41,7 @@ class Report(msgspec.Struct, frozen=True):
 
 
 def main() -> int:
-    order = msgspec.json.decode(sys.stdin.buffer.readline(), type=ChildSpec)
+    order = _decode_child_spec(sys.stdin.buffer.readline())
     try:
         return run_node(
             order.config,

@@ -33,6 +33,7 @@ ADMIN = "admin"
 CLIENT_CERT, CLIENT_KEY = "client.crt", "client.key"
 _CA, _SITE, _CA_KEY, _ISSUED = "ca", "cluster.json", "ca.key", "issued"
 _CLIENT_NAME = re.compile(r"[\w@][\w.@-]{0,63}", re.ASCII)
+_decode_site = msgspec.json.Decoder(Site).decode
 
 
 class Issued(NamedTuple):
@@ -50,7 +51,7 @@ class ClusterFolder:
         self.path = path
         self._ca = path / _CA
         try:
-            self.site = msgspec.json.decode((self._ca / _SITE).read_bytes(), type=Site)
+            self.site = _decode_site((self._ca / _SITE).read_bytes())
         except (OSError, msgspec.DecodeError) as error:
             why = getattr(error, "strerror", None) or error
             hint = "pass the folder that corgi cluster init or corgi cluster tls init created"

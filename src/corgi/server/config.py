@@ -33,6 +33,7 @@ from corgi.base.limits import (
     TAIL_BYTES_MAX,
 )
 from corgi.base.node_names import NAME_MAX
+from corgi.client.decoding import DECODER_LOCK
 from corgi.server.address import LOOPBACK, NATIVE_PORT, Address, is_loopback, is_wildcard, parse_address
 from corgi.server.config_keys import describe_keys
 from corgi.server.config_sources import SECRET_KEYS, from_environment, from_flags, refuse_if_empty
@@ -313,7 +314,8 @@ def check(values: Mapping[str, Any]) -> ServerConfig:
         if key not in values:
             raise _refuse(f"the key {key!r} is missing", hint="see: corgi server --example-config")
     try:
-        config = msgspec.convert(values, ServerConfig)
+        with DECODER_LOCK:
+            config = msgspec.convert(values, ServerConfig)
     except msgspec.ValidationError as error:
         raise _refuse(_explain(error, values)) from None
     _check_tls(config)

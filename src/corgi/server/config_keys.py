@@ -9,6 +9,8 @@ from typing import NamedTuple
 import msgspec
 from msgspec import inspect as types
 
+from corgi.client.decoding import DECODER_LOCK
+
 
 class Key(NamedTuple):
     """A configuration key. ``default`` is ``msgspec.NODEFAULT`` if the key is required."""
@@ -23,7 +25,8 @@ def describe_keys(struct: type[msgspec.Struct]) -> dict[str, Key]:
     """Describe the fields of a struct from their types and the Attributes section of its docstring."""
     section = (inspect.getdoc(struct) or "").partition("Attributes:\n")[2]
     texts = dict(re.findall(r"^ {4}(\w+): (.*(?:\n {8}.*)*)", section, re.MULTILINE))
-    info = types.type_info(struct)
+    with DECODER_LOCK:
+        info = types.type_info(struct)
     assert isinstance(info, types.StructType)
     return {
         field.name: Key(field.name, field.default, _accepts(field.type), " ".join(texts.get(field.name, "").split()))

@@ -15,6 +15,7 @@ import msgspec
 from msgspec import inspect as types
 
 from corgi.base.errors import CorgiError
+from corgi.client.decoding import DECODER_LOCK
 from corgi.server.config_keys import describe_keys
 
 ENVIRONMENT_PREFIX = "CORGI_"
@@ -118,7 +119,8 @@ def _parse(struct: type[msgspec.Struct], key: str, text: str, source: str) -> An
     """Convert text to the value that the key would have in a TOML file."""
     refuse_if_empty(key, text, source)
     annotation = next(field.type for field in msgspec.structs.fields(struct) if field.name == key)
-    kind = types.type_info(annotation)
+    with DECODER_LOCK:
+        kind = types.type_info(annotation)
     if isinstance(kind, types.UnionType):
         kind = kind.types[0]
     try:
@@ -126,7 +128,8 @@ def _parse(struct: type[msgspec.Struct], key: str, text: str, source: str) -> An
             return _BOOLEANS[text.strip().lower()]
         if isinstance(kind, types.VarTupleType):
             return _parse_list(key, kind, text)
-        return msgspec.convert(text, annotation, strict=False)
+        with DECODER_LOCK:
+            return msgspec.convert(text, annotation, strict=False)
     except (msgspec.DecodeError, KeyError, RecursionError, UnicodeError):
         shown = source if key in SECRET_KEYS else f"{source} = {text!r}"
         form = ", written as a JSON array" if isinstance(kind, types.VarTupleType) else ""

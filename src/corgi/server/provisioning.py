@@ -42,6 +42,9 @@ class Invitation(msgspec.Struct, frozen=True, kw_only=True):
     files: dict[str, str]
 
 
+_decode_invitation = msgspec.json.Decoder(Invitation).decode
+
+
 def parse_machine(text: str, *, what: str) -> Address:
     """Parse ``host`` or ``host:port``, where the host also names a folder. Raises CorgiError "invalid-argument"."""
     text = text.strip()
@@ -116,7 +119,7 @@ def read_invitation(file: Path) -> Invitation:
 def parse_invitation(content: bytes) -> Invitation:
     """Decode an invitation. It can name only the expected files. Raises CorgiError "invalid-argument"."""
     try:
-        invitation = msgspec.json.decode(content, type=Invitation)
+        invitation = _decode_invitation(content)
     except (msgspec.DecodeError, UnicodeError, RecursionError):
         invitation = None
     if invitation is None or invitation.files.keys() != _INVITATION_FILES:

@@ -70,12 +70,18 @@ class SeedOutcome(msgspec.Struct, frozen=True, omit_defaults=True):
         return not self.violations
 
 
+_decode_seed_outcome = msgspec.json.Decoder(SeedOutcome).decode
+
+
 class Head(msgspec.Struct, frozen=True):
     """The first line of a journal."""
 
     corgi_sim: int
     code: str
     task: str
+
+
+_decode_head = msgspec.json.Decoder(Head).decode
 
 
 def run_one(task: Task, seed: int) -> SeedOutcome:
@@ -155,8 +161,8 @@ class Campaign:
             os.write(self._file, msgspec.json.encode(head) + b"\n")
             return
         try:
-            found = msgspec.json.decode(lines[0], type=Head)
-            self.known = {one.seed: one for one in (msgspec.json.decode(line, type=SeedOutcome) for line in lines[1:])}
+            found = _decode_head(lines[0])
+            self.known = {one.seed: one for one in (_decode_seed_outcome(line) for line in lines[1:])}
         except msgspec.MsgspecError as error:
             raise CorgiError("invalid-argument", f"--journal {path} is not a campaign journal: {error}") from error
         if found != head:

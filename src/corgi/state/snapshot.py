@@ -443,8 +443,8 @@ class Restorer:
         if kind is SectionKind.BLOCK:
             self._wanted[0][0].blocks.append(_block(memoryview(body)))
             return
-        form, take = _TAKERS[kind]
-        take(self, msgspec.msgpack.decode(body, type=form))
+        _, take = _TAKERS[kind]
+        take(self, _DECODERS[kind].decode(body))
 
     def _take_level(self, level: int) -> None:
         self.state.level = Level(level)
@@ -583,6 +583,7 @@ _TAKERS: dict[SectionKind, tuple[Any, Callable[[Restorer, Any], None]]] = {
     SectionKind.PARTITION: (_Partition, Restorer._take_partition),
     SectionKind.PRODUCERS: (list[_ProducerWithHoles], Restorer._take_producers),
 }
+_DECODERS = {kind: msgspec.msgpack.Decoder(form) for kind, (form, _) in _TAKERS.items()}  # at import: threads use them
 
 
 def _block(body: memoryview) -> Block:

@@ -79,6 +79,9 @@ class Footer(msgspec.Struct, frozen=True, array_like=True):
     expiring: bool = False
 
 
+_decode_footer = msgspec.msgpack.Decoder(Footer).decode
+
+
 class DamagedRun(Exception):
     """A block of the run could not be read, or failed its checksum."""
 
@@ -226,7 +229,7 @@ class Run:
         if crc32c(data) != checksum:
             return None
         try:
-            footer = msgspec.msgpack.decode(data[directory_bytes:], type=Footer)
+            footer = _decode_footer(data[directory_bytes:])
         except msgspec.DecodeError:
             return None
         return cls(name, size, read, footer, data[:directory_bytes])

@@ -30,6 +30,8 @@ OF_NODES = GroupId(0xFFFE)  # the group field of a NODE record that holds the no
 ASK_AGAIN_S = 0.1
 
 _encode = msgspec.msgpack.Encoder().encode
+_decode_update = msgspec.msgpack.Decoder(Update).decode
+_decode_view = msgspec.msgpack.Decoder(tuple[Offset, View]).decode
 
 
 class MetaSync:
@@ -72,7 +74,7 @@ class MetaSync:
     def on_update(self, sender: NodeId, payload: memoryview) -> None:
         """Apply a peer's update. Raises CorgiError "malformed-frame"."""
         try:
-            update = msgspec.msgpack.decode(payload, type=Update)
+            update = _decode_update(payload)
         except (msgspec.DecodeError, ValueError, RecursionError) as error:
             raise CorgiError("malformed-frame", f"a __meta update is malformed: {error}") from None
         self._ask_at = 0.0
@@ -119,7 +121,7 @@ class MetaSync:
     def recover(self, record: LogRecord) -> None:
         """Process a record from the startup scan. Raises CorgiError "log-damaged"."""
         try:
-            end, view = msgspec.msgpack.decode(record.payload, type=tuple[Offset, View])
+            end, view = _decode_view(record.payload)
         except (msgspec.DecodeError, ValueError) as error:
             raise CorgiError("log-damaged", f"the list of nodes at {record.position} is malformed: {error}") from None
         self._ctx.meta.take_nodes(view, end)

@@ -52,6 +52,7 @@ RECALL_PATIENCE_S = 0.15  # how long a peer that has not answered yet may still 
 ACCEPTED_MAX = 100  # accepted losses that are repeated in each new segment
 CONFIRM_S = 2.0
 REAFFIRM_RETRY_S = 1.0
+_decode_node_record = msgspec.msgpack.Decoder(NodeRecord).decode
 
 
 class VotingStatus(StrEnum):
@@ -146,7 +147,7 @@ class Identity:
     def recover(self, record: LogRecord) -> None:
         """Process a NODE record from the scan. The last one about this node wins. Raises CorgiError "log-damaged"."""
         try:
-            found = msgspec.msgpack.decode(record.payload, type=NodeRecord)
+            found = _decode_node_record(record.payload)
         except (msgspec.DecodeError, ValueError) as error:
             what = f"the node record at {record.position} is malformed: {error}"
             raise CorgiError("log-damaged", what) from None
@@ -538,7 +539,7 @@ class Identity:
 
     def durable(self, record: LogRecord) -> None:
         """Process a NODE record that became durable. The last one of a recovery clears the folder's recovery flag."""
-        found = msgspec.msgpack.decode(record.payload, type=NodeRecord)
+        found = _decode_node_record(record.payload)
         if found.peer != 0 or found.accepted or found.cut or found.emptied:
             return
         if found.recovering:

@@ -40,6 +40,9 @@ class Update(msgspec.Struct, frozen=True, array_like=True):
     tokens: dict[bytes, TokenRecord | None]
 
 
+_decode_update = msgspec.msgpack.Decoder(Update).decode
+
+
 class _Awaited:
     """A version that a client waits for, and the peers that have not confirmed it yet."""
 
@@ -127,7 +130,7 @@ class DirectoryCopy:
 
     def _take(self, payload: memoryview) -> None:
         try:
-            update = msgspec.msgpack.decode(payload, type=Update)
+            update = _decode_update(payload)
         except (msgspec.DecodeError, ValueError, RecursionError) as error:
             raise CorgiError("malformed-frame", f"an update of the user directory is malformed: {error}") from None
         if update.since in (0, self.directory.version):

@@ -17,6 +17,7 @@ from msgspec import Meta
 
 from corgi.base.errors import CorgiError
 from corgi.client.corgi import Corgi
+from corgi.client.decoding import DECODER_LOCK
 from corgi.client.messages import Receipt
 from corgi.client.timers import Timer
 from corgi.gateway.api.common import Client, Duration, PartitionNumber, TopicPath, bytes_of, seconds_of
@@ -240,7 +241,9 @@ async def _publish_each(
 def _query_arguments(query: bytes) -> dict[str, Any]:
     try:
         pairs = parse_qsl(query.decode(), keep_blank_values=True, errors="strict")
-        options = msgspec.convert({name: text for name, text in pairs if name != "header"}, Options, strict=False)
+        given = {name: text for name, text in pairs if name != "header"}
+        with DECODER_LOCK:
+            options = msgspec.convert(given, Options, strict=False)
     except (msgspec.ValidationError, ValueError) as error:
         raise CorgiError("invalid-argument", f"the query is invalid: {error}") from None
     arguments = _arguments(options)

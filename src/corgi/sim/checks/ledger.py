@@ -29,6 +29,7 @@ _CHOSEN_VALUES = (RecordKind.LEARNED, RecordKind.STORE)
 _CHOSEN_SLOTS = (_STATE, RecordKind.LEARNED)
 
 N = TypeVar("N", Slot, Ballot)
+_decode_node_record = msgspec.msgpack.Decoder(NodeRecord).decode
 
 
 class Ledger:
@@ -180,7 +181,7 @@ class Ledger:
         """Add a record to ``memory``. ``before`` is the earlier view of the disk if a restart is rereading it."""
         kind, group, ballot = record.kind, record.group, record.ballot
         if kind is _NODE and group == NO_GROUP:
-            self._node_record(memory, msgspec.msgpack.decode(record.payload, type=NodeRecord))
+            self._node_record(memory, _decode_node_record(record.payload))
         _raise_to(memory.known, group, record.slot if kind in _CHOSEN_SLOTS else record.commit)
         if kind not in _PROMISING:
             return

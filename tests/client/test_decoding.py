@@ -1,0 +1,37 @@
+"""The first use of a type in two threads at once."""
+
+import subprocess
+import sys
+
+# The first thread stops while msgspec resolves the nested type for the decoder, and the second one decodes meanwhile.
+RACE = """
+import sys, threading, msgspec
+from corgi.client import codecs
+
+class Inner(msgspec.Struct):
+    number: "int"
+
+class Outer(msgspec.Struct):
+    inner: "Inner"
+
+stopped, decoded = threading.Event(), threading.Event()
+
+def stop_inside(frame, event, _):
+    if event == "call" and Inner in frame.f_locals.values():
+        stopped.set()
+        decoded.wait(0.1)
+
+def first():
+    sys.setprofile(stop_inside)
+    codecs.codec_for(Outer, "json")
+
+threading.Thread(target=first).start()
+assert stopped.wait(30)
+print(codecs.codec_for(Outer, "json").decode(b'{"inner": {"number": 7}}').inner.number)
+decoded.set()
+"""
+
+
+def test_two_threads_create_the_first_codec_of_a_type() -> None:
+    done = subprocess.run([sys.executable, "-c", RACE], capture_output=True, text=True, timeout=60, check=False)
+    assert (done.returncode, done.stdout) == (0, "7\n"), done.stderr
