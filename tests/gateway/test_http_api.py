@@ -15,6 +15,7 @@ import pytest_asyncio
 from gateway_support import Site, embedded_site, events_of, gateway_for, pages_of, problem
 from websockets.asyncio.client import connect
 
+from corgi.gateway import readers
 from corgi.gateway.limits import BODY_BYTES_MAX, JSON_DEPTH_MAX
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
@@ -351,3 +352,18 @@ async def test_a_stream_continues_after_a_settlement_that_it_missed(
                 link.close()
         message = (await anext(events)).data
     assert (message["value"], message["attempt"]) == following
+
+
+async def test_read_from_earliest_follows_the_log_start(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    topic = await new_topic(site, partitions=1)
+    for value in "abc":
+        await publish(site.http, topic, ("k", value))
+    fetch = readers.fetch
+
+    async def overtaken(*arguments: Any, **named: Any) -> Any:
+        await site.mq.topics.trim(topic.rpartition("/")[2], {0: 2})
+        return await fetch(*arguments, **named)
+
+    monkeypatch.setattr(readers, "fetch", overtaken)
+    response = await site.http.get(f"{topic}/messages", params={"start": "earliest"})
+    assert [message["offset"] for message in response.json()["messages"]] == [2]

@@ -170,6 +170,8 @@ async def _stored(
         if partition not in ends:
             message = f"the topic {topic!r} has partitions 0 to {len(ends) - 1}, not {partition}"
             raise CorgiError("unknown-partition", message)
+    if start == "earliest":  # the replay follows the log start if retention moves it meanwhile
+        return mq.replay_batches(topic, "earliest", ends, partitions=partitions or None)
     if isinstance(start, str | datetime):
         begin = await mq.topics.offsets(topic, start)
     elif isinstance(start, int):

@@ -45,6 +45,8 @@ class TopicReader:
         self._topic = topic
         self._key = key
         self._ends: dict[int, int] = {}  # as last looked up; the feed knows the messages since
+        self._follows_start = False  # whether a partition begins at its log start if that has passed the position
+        self._begun: set[int] = set()  # the partitions from which messages have been read
         self._feed: Feed | None = None
         self._news = Signal()
 
@@ -59,6 +61,7 @@ class TopicReader:
             CorgiError: `invalid-argument`, `unknown-topic`, or `offset-out-of-range` if the cursor's messages are gone.
         """
         time = _time_in(start)
+        self._follows_start = start == "earliest" or time is not None
         if time is None and start not in ("earliest", "latest"):
             self.topic_id, self.offsets = parse_cursor(start)
         described = await self._mq.topics.describe(self._topic)
@@ -127,6 +130,7 @@ class TopicReader:
                 break
             entries, onward[partition] = await self._next_in(partition, -(-limit // (len(partitions) - at)))
             if entries:
+                self._begun.add(partition)
                 runs.append(Run(partition, entries))
                 limit -= len(entries)
                 size += sum([len(entry.document) for entry in entries])
@@ -144,7 +148,16 @@ class TopicReader:
         if route.topic != self.topic_id:
             raise CorgiError("unknown-topic", f"the topic {self._topic!r} was deleted")
         target = FetchTarget(self._topic, route.topic, partition, int(route.groups[partition]))
-        piece = await fetch(shell, target, offset, committed=True, bytes_max=FETCH_BYTES, wait_ms=0)
+        while True:
+            try:
+                piece = await fetch(shell, target, offset, committed=True, bytes_max=FETCH_BYTES, wait_ms=0)
+                break
+            except CorgiError as error:
+                if error.code != "offset-out-of-range" or not self._follows_start or partition in self._begun:
+                    raise
+                refused, offset = offset, (await self._mq.topics.offsets(self._topic, "earliest"))[partition]
+                if offset <= refused:
+                    raise
         found = [message for message in piece.messages if key is None or message.key == key]
         onward = found[limit].offset if len(found) > limit else max(piece.onward, offset)
         return [entry_of(message) for message in found[:limit]], onward

@@ -57,6 +57,26 @@ async def test_everything_between_two_places_and_then_it_ends(mq: corgi.Corgi, n
     assert await values(mq.replay(name, "earliest", "earliest")) == []
 
 
+@pytest.mark.parametrize("start", ["earliest", at(0)])
+async def test_replay_follows_the_log_start_until_it_has_a_message(
+    mq: corgi.Corgi, name: str, monkeypatch: pytest.MonkeyPatch, start: Any
+) -> None:
+    await mq.topics.create(name, partitions=2)
+    for number in range(10):
+        await mq.publish(name, b"%d" % number, partition=number % 2, timestamp=at(number))
+    fetch, starts = range_reader.fetch, {0: [2, 3], 1: [5]}
+
+    async def overtaken(shell: Any, place: Any, *rest: Any, **named: Any) -> Any:
+        if starts[place.partition]:
+            await mq.topics.trim(name, {place.partition: starts[place.partition].pop(0)})
+        return await fetch(shell, place, *rest, **named)
+
+    monkeypatch.setattr(range_reader, "fetch", overtaken)
+    assert await values(mq.replay(name, start)) == [b"6", b"8"]
+    with pytest.raises(CorgiError, match="offset 0"):
+        await values(mq.replay(name, 0))
+
+
 async def test_what_no_stream_brings_is_asked_for(mq: corgi.Corgi, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     await mq.topics.create(name)
     for number in range(10):

@@ -302,6 +302,34 @@ def test_earliest_looks_up_where_the_log_starts_when_it_is_not_zero() -> None:
     assert reader.attach(900).offset == 700
 
 
+def test_earliest_follows_the_log_start_until_a_batch_arrives() -> None:
+    reader, gone = Reader(), BY_CODE["offset-out-of-range"].number
+
+    def overtake() -> None:
+        reader.cluster.client.pushed(reader.node, m.SubscriptionEnded(reader.id, gone, ""), memoryview(b""))
+        reader.cluster.settle()
+
+    for start in (700, 800):
+        reader.attach(900)
+        overtake()
+        reader.request(m.ListOffsets).reply(m.ListOffsetsReply(((0, Offset(start), -1),)))
+        reader.cluster.settle()
+    assert reader.attach(900).offset == 800
+    reader.push(batch_of(800, b"first"))
+    overtake()
+    assert reader.subscription.error is not None
+    assert reader.subscription.error.code == "offset-out-of-range"
+
+
+def test_a_time_that_finds_a_marker_skips_nothing_after_it() -> None:
+    reader = Reader(Start("time", 50))
+    reader.request(m.ListOffsets).reply(m.ListOffsetsReply(((0, Offset(10), 60),)))
+    reader.cluster.settle()
+    reader.attach()
+    reader.push(batch_of(11, b"late", timestamp=30), start=10)
+    assert reader.read() == [(11, b"late")]
+
+
 def test_an_offset_that_is_not_stored_is_told() -> None:
     reader = Reader(Start("offset", 5))
     reader.request(m.Subscribe).reply(m.SubscribeReply(BY_CODE["offset-out-of-range"].number, Offset(-1), Offset(-1)))

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Mapping
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable, Mapping
 from contextlib import aclosing
 from datetime import datetime
+from functools import partial
 from typing import Literal, NamedTuple
 
 from corgi.base.errors import CorgiError
@@ -20,6 +21,8 @@ from corgi.client.topics import Topics, route_of
 ReplayFrom = Literal["earliest", "latest"] | int | datetime | Mapping[int, int]
 ReplayTo = ReplayFrom
 PARTITIONS_AHEAD = 4  # partitions whose first piece is fetched in advance
+STALE_STARTS_MAX = 10  # lookups of the log start that do not explain a refused fetch
+STALE_START_S = 0.1  # the pause after one
 
 
 class _Bound(NamedTuple):
@@ -74,9 +77,10 @@ async def replay_pieces(
         for at, place in enumerate(places):
             for coming in places[at + len(fetches) : at + PARTITIONS_AHEAD]:
                 fetches.append(start_fetch(shell, coming, first.offsets[coming.partition], committed=committed))
-            piece = await fetches.popleft()
             position, stop = first.offsets[place.partition], last.offsets[place.partition]
-            async with aclosing(read_range(shell, place, piece, position, stop, committed=committed)) as pieces:
+            restart = partial(_log_start, topics, place) if start == "earliest" or first.time_ms >= 0 else None
+            reader = _read(shell, place, fetches.popleft(), position, stop, restart, committed=committed)
+            async with aclosing(reader) as pieces:
                 async for found in pieces:
                     fitting = [
                         message
@@ -88,6 +92,45 @@ async def replay_pieces(
     finally:
         for task in fetches:
             cancel_fetch(task)
+
+
+async def _read(
+    shell: Shell,
+    place: FetchTarget,
+    fetching: asyncio.Task[Piece],
+    position: int,
+    stop: int,
+    restart: Callable[[], Awaitable[int]] | None,
+    *,
+    committed: bool,
+) -> AsyncGenerator[list[Message[bytes]], None]:
+    """Read a range. If its beginning is deleted before a message is read, continue at the offset from ``restart``."""
+    stale = 0
+    while True:
+        try:
+            async with aclosing(
+                read_range(shell, place, await fetching, position, stop, committed=committed)
+            ) as pieces:
+                async for found in pieces:
+                    if found:
+                        restart = None
+                        yield found
+        except CorgiError as error:
+            if error.code != "offset-out-of-range" or restart is None or stale == STALE_STARTS_MAX:
+                raise
+            start = await restart()
+            if start <= position:  # the node that answered has not applied the deletion yet
+                stale += 1
+                await asyncio.sleep(STALE_START_S)
+            position = max(position, start)
+            if position < stop:
+                fetching = start_fetch(shell, place, position, committed=committed)
+                continue
+        return
+
+
+async def _log_start(topics: Topics, place: FetchTarget) -> int:
+    return (await topics.offsets(place.name, "earliest"))[place.partition]
 
 
 def _or_raise(bound: _Bound | BaseException) -> _Bound:

@@ -263,9 +263,6 @@ class Consumer:
             stream.subscription.on_attached(stream)
         elif isinstance(answer, SubscribeReply):
             error = error_from_number(answer.error, answer.message)
-            if error.code == "offset-out-of-range" and stream.start.kind == "earliest" and stream.position == 0:
-                self._look_up_start(stream)
-                return
             lags = self._routing.lags(answer.error, stream.subscription.topic, stream.topic, stream.partition)
             if lags:
                 self._need_topic(stream.subscription.topic)  # fails the subscription if the topic was deleted
@@ -275,13 +272,17 @@ class Consumer:
             self._refused(stream, error)
 
     def _look_up_start(self, stream: Stream) -> None:
-        """Look up the log start. "earliest" first tries offset 0, which usually saves a request."""
+        """Look up the start again, because it is no longer stored. "earliest" first tries 0, which saves a request."""
         self._attachments.pop(stream.id, None)
+        self._owing.pop(stream, None)
         stream.state = StreamState.UNPLACED
         self._look_up((stream,))
 
     def _refused(self, stream: Stream, error: CorgiError, *, lags: bool = False) -> None:
         """Handle a node rejecting or ending a stream: retry, or fail the subscription."""
+        if error.code == "offset-out-of-range" and stream.start.kind in ("earliest", "time") and not stream.received:
+            self._look_up_start(stream)
+            return
         node = stream.node
         full = error.code == "too-many-subscriptions"
         again = lags or error.retryable or error.code in ("outcome-unknown", "closed")

@@ -77,6 +77,7 @@ class Stream:
         "owed",
         "partition",
         "position",
+        "received",
         "retry_at",
         "start",
         "state",
@@ -95,6 +96,7 @@ class Stream:
         self.backoff = backoff
         self.state = StreamState.UNPLACED
         self.position = Offset(-1)
+        self.received = False  # whether a batch has been queued for the consumer
         self.not_before_ms = -1
         self.id = 0  # unique per attachment, so that late pushes for an earlier one are ignored
         self.node = NO_NODE
@@ -252,6 +254,8 @@ class Subscription:
             return False
         wanted = Offset(max(stream.position, first))
         self.dropped += wanted - first
+        if first > stream.position:
+            stream.not_before_ms = -1  # it applies only to the batch in which the lookup ended
         stream.position = Offset(last + 1)
         stream.damaged = 0
         if header.attributes & ATTRIBUTE_CONTROL:
@@ -261,6 +265,7 @@ class Subscription:
         self.deliveries += 1
         self._ready.append(Delivery(stream.partition, batch, wanted, stream.position, stream.not_before_ms, end))
         stream.not_before_ms = -1
+        stream.received = True
         return True
 
     def _consumed(self, stream: Stream, size: int) -> None:
