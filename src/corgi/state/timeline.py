@@ -41,6 +41,10 @@ class Timeline:
         self._times.append(log_time_ms)
         self.next_ms = log_time_ms + MARK_MS
 
+    def dates(self, slot: Slot) -> bool:
+        """Return whether a mark gives this slot a minimum age."""
+        return bool(self._slots) and slot <= self._slots[-1]
+
     def marks(self) -> list[tuple[int, int]]:
         """Return each mark as (slot, log time), in the form that the constructor takes."""
         return list(zip(self._slots, self._times, strict=True))

@@ -5,9 +5,10 @@ from __future__ import annotations
 import pytest
 
 from corgi.base.ids import CHECKPOINTS, EVENTS, META, LeaderEpoch, Offset, Slot, TopicId
+from corgi.base.records import encode_batch
 from corgi.broker.topics.retention import Retention, due
 from corgi.state.index import PartitionLog
-from one_node import OneNode
+from one_node import OneNode, produce_of
 
 
 def log_of(config: dict[str, str], topic: int = 16) -> PartitionLog:
@@ -81,3 +82,28 @@ def test_a_leader_looks_again_when_what_it_proposed_was_applied() -> None:
         retention.advance(node.now())
         node.turns()
         assert node.log(topic, 0).start == start, "all but the newest batch are deleted"
+
+
+def idle_node(timestamp_ms: int | None) -> list[tuple[int, int]]:
+    """Store two batches, and return the log start and the number of new slots after each of ten idle seconds."""
+    node = OneNode(groups=1)
+    topic = node.create("brief", config={"retention_ms": "5000"})
+    retention = Retention(node, node.timekeeper.settled_ms)  # type: ignore[arg-type]
+    for time_ms in (timestamp_ms or node.wall_ms(), node.wall_ms()):
+        node.client().call(*produce_of(2, (topic, 0, encode_batch([(None, b"", (), time_ms)]))))
+    machine, seen = node.groups[0].machine, []
+    busy_to = machine.applied
+    for _ in range(10):
+        node.wait(1.0)
+        retention.advance(node.now())
+        node.turns()
+        seen.append((node.log(topic, 0).start, machine.applied - busy_to))
+    return seen
+
+
+def test_idle_node_deletes_messages_after_a_future_timestamp() -> None:
+    assert idle_node(4_102_444_800_000) == [(0, 1)] * 6 + [(2, 2)] * 4, "one tick dates them"
+
+
+def test_idle_node_writes_no_tick_for_right_timestamps() -> None:
+    assert idle_node(None) == [(0, 0)] * 5 + [(2, 1)] * 5

@@ -5,12 +5,16 @@ unreferenced data later, on its own. A batch's age is that of its newest record,
 agree on (``broker.election.timekeeper``). A batch with a future timestamp is aged by when the log stored it. The newest
 batch of a partition is exempt from the size limit, but not from the age limit.
 
-Invariant: this node has at most one LOG_START in flight per group, and each step checks a bounded number of partitions.
+Only a later value dates the slots after the timeline's last mark. An idle group has none, so its leader proposes one
+TICK if a batch is aged by its slot. The compaction lag and the age limit of queues rely on that too.
+
+Invariant: this node has one such command in flight per group at most, and a step checks a bounded number of partitions.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from functools import partial
 
 from corgi.base.command import CommandKind
 from corgi.base.ids import CHECKPOINTS, DELAY, EVENTS, FIRST_USER_TOPIC, META, GroupId, Offset, TopicId
@@ -67,31 +71,37 @@ class Retention:
     def _check(self, group: PaxosGroup, logs: Iterator[PartitionLog], allowance: int) -> int:
         """Propose the log starts that are due among the next ``allowance`` partitions. Return the unused budget."""
         starts: list[tuple[TopicId, int, Offset]] = []
-        now_ms = self._settled_ms()
+        now_ms, timeline = self._settled_ms(), group.machine.timeline
+        undated = not timeline.dates(group.machine.applied) and self._host.wall_ms() >= timeline.next_ms
+        tick = False
         for log in logs:
             allowance -= 1
-            start = self._hold(group, log, due(log, now_ms, group.machine.timeline, self._host.options.trace_bytes))
+            tick = tick or (undated and aged_by_slot(log, now_ms))
+            start = self._hold(group, log, due(log, now_ms, timeline, self._host.options.trace_bytes))
             if start > log.start:
                 starts.append((log.topic, log.partition, start))
             if allowance <= 0 or len(starts) == PARTITIONS_PER_COMMAND:
                 allowance = 0
                 break
         if starts:
-            self._busy.add(group.id)
             self._host.count("log_starts", len(starts))
-            self._host.submit(
-                group.id,
-                CommandKind.LOG_START,
-                encode_log_start(starts),
-                lambda outcome: self._done(group.id, outcome),
-                timeout_s=SUBMIT_TIMEOUT_S,
-                frees_space=True,
-            )
+            self._submit(group.id, CommandKind.LOG_START, encode_log_start(starts))
+        elif tick:
+            self._submit(group.id, CommandKind.TICK, b"")
         return allowance
+
+    def _submit(self, group: GroupId, kind: CommandKind, body: bytes) -> None:
+        self._busy.add(group)
+        self._host.submit(group, kind, body, partial(self._done, group), timeout_s=SUBMIT_TIMEOUT_S, frees_space=True)
 
     def _done(self, group: GroupId, _outcome: Outcome) -> None:
         """Ignore the outcome: the next round proposes again if the command failed."""
         self._busy.discard(group)
+
+
+def aged_by_slot(log: PartitionLog, now_ms: int) -> bool:
+    """Return whether a future timestamp makes the age of some of the partition's batches depend on the timeline."""
+    return log.topic >= FIRST_USER_TOPIC and log.count > 0 and log.entry(log.count - 1).max_timestamp > now_ms
 
 
 def system_bytes(topic: TopicId, trace_bytes: int = SYSTEM_BYTES) -> int:
