@@ -71,6 +71,7 @@ from corgi.broker.topics.offsets import PLACES, OffsetQueries
 from corgi.broker.topics.reclaiming import Reclaiming
 from corgi.broker.topics.requests import TopicRequests
 from corgi.broker.topics.retention import Retention
+from corgi.broker.topics.time_lookups import TimeLookups
 from corgi.broker.trace.find_together import FindTogetherService
 from corgi.broker.trace.service import Traces
 from corgi.broker.transactions import queries as transactions
@@ -177,7 +178,8 @@ class Services:
         self.queues = WorkerSessions(node, self.led_partitions)
         self.settling = Settling(node, self.router, self.led_partitions, self.queues.heard)
         self.shares = Shares(node, self.led_partitions, configs.share_settings, configs.load, letters)
-        offsets = OffsetQueries(node, self.router, self.queries)
+        self.time_lookups = TimeLookups(node, self.delivering.values)
+        offsets = OffsetQueries(node, self.router, self.queries, self.barriers, self.time_lookups)
         self.movers = ReplicaMover(
             node,
             node.replica_sets.change,
@@ -208,6 +210,7 @@ class Services:
             self.produces,
             self.spools,
             offsets,
+            self.time_lookups,
             Deletions(node, self.router, offsets),
             self.administration,
             TopicRequests(self.administration),

@@ -463,7 +463,7 @@ class Topics:
         return _description(reply.topic, groups)
 
     async def _at_time(self, info: TopicInfo, partition: int, time_ms: int, offset: int, found_ms: int) -> int:
-        """Find the exact offset for a time in the batch at ``offset``. Nodes index only batch timestamps."""
+        """Find the exact offset for a time, because nodes before release 0.4.0 return only the start of its batch."""
         if found_ms < 0:
             return offset  # the end offset
         place = FetchTarget(info.name, TopicId(info.topic), partition, int(info.groups[partition]))
@@ -473,6 +473,8 @@ class Topics:
             if error.code not in ("offset-out-of-range", "record-lost"):
                 raise
             return offset
+        if not piece.messages or piece.messages[0].offset != offset:
+            return offset  # a transaction marker, or a record that has just been removed
         return next((message.offset for message in piece.messages if message.timestamp >= time_ms), offset)
 
     async def _offsets(self, info: TopicInfo, partitions: Sequence[int], question: int) -> Numbers:

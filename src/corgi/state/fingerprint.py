@@ -25,6 +25,7 @@ from corgi.state.timer_table import TimerTable
 _PROCESS_LOCAL = frozenset(
     {"_moved", "_opened", "_topic_changes", "_undo", "_watches"}
     | {"added", "before_change", "changed", "dropped", "why_ended", "moved", "renewed", "stored", "timeline", "work"}
+    | {"time_bounds"}
 )
 _COMPARED_SEPARATELY = frozenset({"digest"})  # covers everything applied, including rejected commands
 _IN_ORDER = frozenset({"by_producer", "open"})  # dictionaries whose order is significant

@@ -21,6 +21,7 @@ from corgi.base.tuples import new
 from corgi.state.blocks import BLOCK_BATCHES, Assembly, Block, Dropped
 from corgi.state.partition_transactions import PartitionTransactions
 from corgi.state.producers import Producer
+from corgi.state.time_bounds import TimeBounds
 from corgi.state.timeline import Timeline
 
 __all__ = ["Block", "Change", "Dropped", "Entry", "FrozenLog", "Mark", "PartitionLog"]
@@ -115,6 +116,7 @@ class PartitionLog:
         open: False once the partition is closed, which is permanent and frees its index.
         epoch: The leader epoch of the last batch, or 0.
         version: The version of `__meta` from which the partition's settings come.
+        time_bounds: What lookups by time have learned in this process. It is not replicated.
         moved: Used by the state machine to notify readers once per change.
     """
 
@@ -137,6 +139,7 @@ class PartitionLog:
         "partition",
         "producers",
         "start",
+        "time_bounds",
         "topic",
         "transactions",
         "version",
@@ -159,6 +162,7 @@ class PartitionLog:
         self.cleaned = Cleaned()
         self.producers: dict[int, Producer] = {}
         self.transactions: PartitionTransactions | None = None  # None until the first transaction
+        self.time_bounds: TimeBounds | None = None
         self._blocks: list[Block] = []
         self._tail: Block | None = None
         self._starts: list[int] = []  # the index of each block's first entry; negative if entries were dropped
@@ -210,7 +214,10 @@ class PartitionLog:
         return i
 
     def find_time(self, timestamp_ms: int) -> int:
-        """Return the index of the first batch whose ``max_timestamp`` reaches ``timestamp_ms``, or ``count``."""
+        """Return the index of the first batch whose ``max_timestamp`` reaches ``timestamp_ms``, or ``count``.
+
+        No earlier batch has such a record, but this one need not either. ``broker.topics.time_lookups`` is exact.
+        """
         number = bisect_left(self._blocks, timestamp_ms, key=_block_time)
         if number == len(self._blocks):
             return self.count
@@ -459,7 +466,7 @@ class PartitionLog:
         self.count, self.cleaned = frozen.batches, frozen.cleaned
         self._epochs, self._epoch_starts = frozen.epochs, frozen.epoch_starts
         self.producers = dict(frozen.producers)
-        self.transactions = None
+        self.transactions = self.time_bounds = None
         self._blocks = frozen.blocks
         self._number(-frozen.skip)
         self._sealed_bytes = sum(sum(block.lengths) for block in self._blocks[:-1])

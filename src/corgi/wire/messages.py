@@ -236,8 +236,8 @@ class ListOffsets(WireMessage, frozen=True, array_like=True, gc=False):
 class ListOffsetsReply(WireMessage, frozen=True, array_like=True, gc=False):
     """For each partition: error number, offset and timestamp in ms (-1 unless the lookup was by time).
 
-    A lookup by time returns the first batch whose newest record is not older, and the client searches within it. If
-    there is no such batch, it returns the end offset and -1.
+    A lookup by time returns the first record that is not older, or else the end offset and -1. Nodes before release
+    0.4.0 return the start of a batch, within which the client searches.
     """
 
     TYPE: ClassVar[int] = 139

@@ -1,4 +1,4 @@
-"""ListOffsets: end offsets are confirmed through the log; start offsets and times come from the applied state."""
+"""ListOffsets: end offsets and times are confirmed through the log; start offsets come from the applied state."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def test_one_barrier_per_group_and_none_for_the_start() -> None:
     assert sorted(group for group, *_ in node.submitted) == [0, 1, 2, 3]
 
 
-def test_a_time_gives_the_first_batch_that_is_not_older() -> None:
+def test_a_time_gives_the_first_record_that_is_not_older() -> None:
     node = OneNode()
     topic = node.create()
     client = node.client()
@@ -40,7 +40,7 @@ def test_a_time_gives_the_first_batch_that_is_not_older() -> None:
         client.call(*produce_of(2, (topic, 0, batch)))
     asked = [0, 1000, 1001, 3000, 3001]
     reply = client.call(m.ListOffsets(tuple([(topic, 0, time) for time in asked])))
-    assert reply.partitions == ((0, 0, 1000), (0, 0, 1000), (0, 2, 2000), (0, 4, 3000), (0, 6, -1))
+    assert reply.partitions == ((0, 0, 995), (0, 1, 1000), (0, 2, 1995), (0, 5, 3000), (0, 6, -1))
 
 
 def test_errors_are_told_per_partition() -> None:

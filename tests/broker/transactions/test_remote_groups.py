@@ -68,6 +68,8 @@ def world() -> DrainedWorld:
 def test_readers_are_sent_to_the_replicas(world: DrainedWorld) -> None:
     reply = world.outside.call(m.Fetch(0, 0, ALL, ((world.topic, 0, Offset(0), ALL),)))
     assert reply.partitions[0][0] == NOT_LEADER
+    by_time = world.outside.call(m.ListOffsets(((world.topic, 0, 1000), (world.topic, 0, -1))))
+    assert [one[0] for one in by_time.partitions] == [NOT_LEADER, OK]
     assert any("__meta" in one.names for one in world.outside.pushed if isinstance(one, m.TopicsChanged))
     kafka = KafkaContext(world.node, KafkaOptions(), {})
     for number, told in enumerate(world.outside.call(m.Metadata()).groups):

@@ -1,26 +1,32 @@
 """ListOffsets: a partition's start, end, compaction progress, or offset for a timestamp.
 
 Any node answers, by querying the leaders. The end offset is linearizable: it includes everything acknowledged before
-the request. So is a lookup by time, since it may find no batch. The start and the compaction progress may be stale.
-They only increase, and a read below the start is refused anyway.
+the request. The start and the compaction progress may be stale. They only increase, and a read below the start is
+refused anyway.
+
+A lookup by time reads records, so only a replica answers it, like a fetch. It is linearizable too.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
 
 import msgspec
 
-from corgi.base.errors import OK, PARTITION_NOT_OPEN, CorgiError
+from corgi.base.errors import NOT_LEADER, OK, PARTITION_NOT_OPEN, CorgiError
 from corgi.base.ids import GroupId, Offset, TopicId
 from corgi.base.ports import ClientSession
 from corgi.broker.service.answers import QueryKind
+from corgi.broker.service.barriers import Barriers
 from corgi.broker.service.bounds import INT64_MAX, REQUEST_PARTITIONS_MAX, check_count, check_range, timeout_s
 from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.service.queries import Queries, QueryResults
 from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.service import Handler, Service, plain
+from corgi.broker.service.steps import for_client
 from corgi.broker.topics.compaction import dirty_ratio
+from corgi.broker.topics.time_lookups import TimeLookups
 from corgi.state.index import PartitionLog
 from corgi.state.settings import compacted
 from corgi.wire.messages import ListOffsets, ListOffsetsReply
@@ -63,7 +69,7 @@ def _find(log: PartitionLog, timestamp: int) -> tuple[Offset, int]:
         return log.start, NO_TIME
     if timestamp == COMPACTED:
         return log.cleaned.to, round(1000 * dirty_ratio(log)) if compacted(log.config) else NO_TIME
-    if timestamp != END:
+    if timestamp != END:  # nodes of release 0.3.0 ask for the first batch that may have the record
         i = log.find_time(timestamp)
         if i < log.count:
             entry = log.entry(i)
@@ -77,9 +83,18 @@ PLACES = QueryKind(4, OffsetQuery, OffsetResult, _find_offsets)
 class OffsetQueries(Service):
     """Handles ListOffsets, and offset lookups for other services."""
 
-    __slots__ = ("_host", "_queries", "_router")
+    __slots__ = ("_barriers", "_host", "_queries", "_router", "_time_lookups")
 
-    def __init__(self, host: ServiceHost, router: PartitionRouter, queries: Queries) -> None:
+    def __init__(
+        self,
+        host: ServiceHost,
+        router: PartitionRouter,
+        queries: Queries,
+        barriers: Barriers,
+        time_lookups: TimeLookups,
+    ) -> None:
+        self._barriers = barriers
+        self._time_lookups = time_lookups
         self._host = host
         self._router = router
         self._queries = queries
@@ -94,10 +109,60 @@ class OffsetQueries(Service):
         for _, _, timestamp in message.partitions:
             check_range("time", timestamp, COMPACTED, INT64_MAX)
 
-        def answer(found: Mapping[Wanted, Answer]) -> None:
-            client.reply(correlation, ListOffsetsReply(tuple([found[wanted] for wanted in message.partitions])))
+        distinct = dict.fromkeys(message.partitions)
+        found: dict[Wanted, Answer] = {}
 
-        self.find(client, message.partitions, wait_s, answer)
+        def collect(some: Mapping[Wanted, Answer]) -> None:
+            found.update(some)
+            if len(found) == len(distinct):
+                client.reply(correlation, ListOffsetsReply(tuple([found[wanted] for wanted in message.partitions])))
+
+        times = [one for one in distinct if one[2] >= 0]
+        if times:
+            self._find_times(client, times, wait_s, collect)
+        if not times or len(times) < len(distinct):
+            self.find(client, [one for one in distinct if one[2] < 0], wait_s, collect)
+
+    def _find_times(
+        self,
+        client: ClientSession,
+        wanted: Sequence[Wanted],
+        wait_s: float,
+        then: Callable[[Mapping[Wanted, Answer]], None],
+    ) -> None:
+        """Pass the result of each lookup by time to ``then``. Raises CorgiError "overloaded"."""
+        deadline = self._host.clock.now() + wait_s
+        groups: dict[Wanted, GroupId] = {}
+
+        def answer(one: Wanted, found: Answer) -> None:
+            then({one: found})
+
+        def search(errors: Mapping[GroupId, int], one: Wanted) -> None:
+            error = errors.get(groups[one], OK)
+            if not error:
+                try:
+                    group, log = self._router.to_read(*one[:2])
+                except CorgiError as refusal:
+                    error = refusal.kind.number
+                else:
+                    self._time_lookups.find(client, group, log, one[2], deadline, partial(answer, one))
+                    return
+            answer(one, (error, NO_OFFSET, NO_TIME))
+
+        def confirmed(errors: Mapping[GroupId, int]) -> None:
+            self._host.steps.run(for_client(client, groups, partial(search, errors), lambda: None))
+
+        for one in wanted:
+            try:
+                group = self._router.group_to_read(*one[:2])
+            except CorgiError as error:
+                answer(one, (error.kind.number, NO_OFFSET, NO_TIME))
+                continue
+            if self._host.groups[group].held:
+                groups[one] = group
+            else:
+                answer(one, (NOT_LEADER, NO_OFFSET, NO_TIME))
+        self._barriers.confirm(client, dict.fromkeys(groups.values()), wait_s, confirmed)
 
     def find(
         self,
@@ -106,7 +171,7 @@ class OffsetQueries(Service):
         wait_s: float,
         then: Callable[[Mapping[Wanted, Answer]], None],
     ) -> None:
-        """Look up the offsets and pass them to ``then``. Raises CorgiError "overloaded"."""
+        """Look up ends, starts or compaction points, and pass them to ``then``. Raises CorgiError "overloaded"."""
         until = self._host.clock.now() + wait_s
         found: dict[Wanted, Answer] = {}
         certain: dict[GroupId, list[Wanted]] = {}

@@ -1,9 +1,9 @@
 """ListOffsets (2), versions 1 to 10: a partition's end (-1), start (-2), newest record (-3), or offset at a time.
 
 The end is confirmed through the log, so it covers every write acknowledged before the request. For read_committed it is
-the last stable offset. A timestamp returns the offset and time of the first record that is not older, which requires
-reading its batch. The leader epoch is that of the batch at the offset. There is no tiered storage: -4 (earliest local)
-is the start, and -5 (latest tiered) has no result.
+the last stable offset. A timestamp returns the offset and time of the first record that is not older, or no result if
+that record is not below this end (``broker.topics.time_lookups``). The leader epoch is that of the batch at the offset.
+There is no tiered storage: -4 (earliest local) is the start, and -5 (latest tiered) has no result.
 """
 
 from __future__ import annotations
@@ -11,11 +11,11 @@ from __future__ import annotations
 from typing import Annotated
 
 from corgi.auth.access import Kind, Operation
-from corgi.base.batch import parse_header
-from corgi.base.command import Buffer
 from corgi.base.errors import OK, CorgiError
 from corgi.base.ids import GroupId, Offset
-from corgi.base.records import iter_batch
+from corgi.broker.topics import time_lookups
+from corgi.broker.topics.time_lookups import Found
+from corgi.delivery.committed import readable_end
 from corgi.kafka.api import Api, Call, bodies
 from corgi.kafka.codec import Body, Int8, Int16, Int32, Int64, Since
 from corgi.kafka.errors import Code, reading_code_of
@@ -23,6 +23,7 @@ from corgi.state.index import PartitionLog
 
 END, START, NEWEST, LOCAL_START, TIERED = -1, -2, -3, -4, -5
 CONFIRM_S = 10.0
+SEARCH_S = 15.0  # together less than the 30 s for which clients wait
 PARTITIONS_MAX = 10_000
 READ_COMMITTED = 1
 _FLEXIBLE = 6
@@ -96,6 +97,7 @@ class _Query:
             for j, place in enumerate(topic.partitions)
         }
         self._waiting = 1
+        self._deadline = call.context.node.clock.now() + SEARCH_S
 
     def begin(self) -> None:
         places = [
@@ -104,11 +106,6 @@ class _Query:
             for j, place in enumerate(topic.partitions)
         ]
         self._call.in_steps(places, lambda one: self._resolve(*one), self._done)
-
-    def set(self, key: tuple[int, int], answer: Answer) -> None:
-        """Store a result that required reading a batch."""
-        self._answers[key] = answer
-        self._done()
 
     def _resolve(self, key: tuple[int, int], name: str, place: RequestPartition) -> None:
         context = self._call.context
@@ -135,105 +132,39 @@ class _Query:
         elif place.timestamp == TIERED:
             self._answers[key] = Answer(place.partition, OK)
         elif place.timestamp == END:
-            self._answers[key] = self._end(place, log)
+            end = self._end(log)
+            self._answers[key] = Answer(place.partition, OK, -1, end, _epoch(log, end))
         else:
             self._find(key, place, group, log)
 
-    def _end(self, place: RequestPartition, log: PartitionLog) -> Answer:
-        end = log.end
-        if self._call.request.isolation == READ_COMMITTED and log.transactions is not None:
-            end = log.transactions.stable_end(end)
-        return Answer(place.partition, OK, -1, end, _epoch(log, end))
+    def _end(self, log: PartitionLog) -> Offset:
+        return readable_end(log, committed=self._call.request.isolation == READ_COMMITTED)
 
     def _find(self, key: tuple[int, int], place: RequestPartition, group: GroupId, log: PartitionLog) -> None:
         """Look up an offset by timestamp, or find the newest record."""
-        if log.count == 0 or place.timestamp < NEWEST:
+        if place.timestamp < NEWEST:
             return
-        timestamp = log.entry(log.count - 1).max_timestamp if place.timestamp == NEWEST else place.timestamp
-        i = log.find_time(timestamp)
-        if i < log.count:
-            self._waiting += 1
-            _TimestampLookup(self, key, place.partition, group, log, i, timestamp).value_ready()
 
-    def read(self, lookup: _TimestampLookup) -> Buffer | CorgiError | None:
-        entry = lookup.log.entry(lookup.index)
-        values = self._call.context.services.delivering.values
-        return values.get(lookup.group, entry.slot, lookup, urgent=False)
+        def found(result: Found) -> None:
+            if result.error:
+                self._answers[key] = Answer(place.partition, reading_code_of(result.error))
+            elif result.time_ms >= 0 and result.offset < self._end(log):
+                epoch = log.epoch_at(result.offset)
+                self._answers[key] = Answer(place.partition, OK, result.time_ms, result.offset, epoch)
+            self._done()
 
-    def cancel(self, lookup: _TimestampLookup) -> None:
-        """Cancel a read, because the client has disconnected."""
-        self._call.context.services.delivering.values.forget(lookup)
-
-    @property
-    def gone(self) -> bool:
-        return self._call.session.closed
+        self._waiting += 1
+        time_ms = time_lookups.NEWEST if place.timestamp == NEWEST else place.timestamp
+        self._call.context.services.time_lookups.find(self._call.session, group, log, time_ms, self._deadline, found)
 
     def _done(self) -> None:
         self._waiting -= 1
-        if self._waiting or self.gone:
+        if self._waiting or self._call.session.closed:
             return
         results = []
         for i, topic in enumerate(self._call.request.topics):
             results.append(Answers(topic.name, tuple([self._answers[i, j] for j in range(len(topic.partitions))])))
         self._call.answer(Response(0, tuple(results)))
-
-
-class _TimestampLookup:
-    """Waits for one batch and finds the record in it."""
-
-    def __init__(
-        self,
-        query: _Query,
-        key: tuple[int, int],
-        partition: int,
-        group: GroupId,
-        log: PartitionLog,
-        index: int,
-        timestamp: int,
-    ) -> None:
-        self._query = query
-        self._key = key
-        self._partition = partition
-        self.group = group
-        self.log = log
-        self._offset = log.entry(index).base_offset
-        self._timestamp = timestamp
-
-    @property
-    def index(self) -> int:
-        """The batch's current index, which changes when the log start moves."""
-        return self.log.find(self._offset)
-
-    def value_ready(self) -> None:
-        if self._query.gone:
-            self._query.cancel(self)
-            return
-        if not self.log.open:
-            self._query.set(self._key, Answer(self._partition, reading_code_of(self.log.why_ended[0])))
-            return
-        if self.index >= self.log.count:
-            self._query.set(self._key, Answer(self._partition, Code.NONE))
-            return
-        value = self._query.read(self)
-        if value is None:
-            return
-        if isinstance(value, CorgiError):
-            self._query.set(self._key, Answer(self._partition, reading_code_of(value.kind.number)))
-            return
-        self._query.set(self._key, self._inside(value))
-
-    def _inside(self, value: Buffer) -> Answer:
-        entry = self.log.entry(self.index)
-        batch = memoryview(value)[entry.at : entry.at + entry.length]
-        header = parse_header(batch)
-        try:
-            for record in iter_batch(batch, checked=True):
-                offset = entry.base_offset + record.offset - header.base_offset
-                if record.timestamp >= self._timestamp and offset >= self.log.start:
-                    return Answer(self._partition, OK, record.timestamp, offset, entry.epoch)
-        except CorgiError as error:
-            return Answer(self._partition, reading_code_of(error.kind.number))
-        return Answer(self._partition, Code.NONE)
 
 
 def _epoch(log: PartitionLog, offset: int) -> int:

@@ -1,0 +1,237 @@
+"""Lookups by time in a local replica, with Kafka's results, for every protocol.
+
+The result is the first stored record at or after the log start whose timestamp is not older. Transaction markers and
+aborted records count. The index gives only a lower bound, because its timestamps include removed records and a batch
+header may claim more than its records have. So a search reads batches from there on until it finds the record.
+
+A batch that is lost or cannot be decoded counts as a match, so that a reader meets its error instead of skipping it.
+
+Invariant: a step reads about STEP_BYTES, and a search ends by its deadline. What it has learned by then is kept
+(``state.time_bounds``), so a retry continues from there.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Generator, Iterator
+from typing import NamedTuple
+
+from corgi.base.batch import parse_header
+from corgi.base.errors import OK, OVERLOADED, TIMEOUT, CorgiError
+from corgi.base.ids import GroupId, Offset
+from corgi.base.limits import KIB
+from corgi.base.ports import ClientSession
+from corgi.base.records import read_batch
+from corgi.broker.service.host import ServiceHost
+from corgi.broker.service.service import Service
+from corgi.delivery.reads import slots_after
+from corgi.delivery.values import Values
+from corgi.state.index import Entry, PartitionLog
+from corgi.state.time_bounds import TimeBounds
+
+NEWEST = -1  # in place of a time: the first of the records with the highest timestamp
+SEARCHES_MAX = 20_000  # running searches per client
+STEP_BYTES = 48 * KIB  # about a millisecond of work with small records
+BATCH_COST_BYTES = KIB  # charged for a batch of which only the header is read
+BOUND_BATCHES = 256  # a search records a bound after this many batches
+CHECK_S = 0.050  # interval between checks for timeouts
+
+
+class Found(NamedTuple):
+    """The result of a lookup. Without a matching record, ``offset`` is the end offset and ``time_ms`` is -1."""
+
+    error: int
+    offset: Offset = Offset(-1)
+    time_ms: int = -1
+
+
+Scan = Generator[bool, None, Found]  # yields True to wait for a value, and False after a step's worth of work
+
+
+class TimeLookups(Service):
+    """Runs the searches of all clients."""
+
+    def __init__(self, host: ServiceHost, values: Values) -> None:
+        self._host = host
+        self._values = values
+        self._by_client: dict[ClientSession, dict[_Search, None]] = {}
+        self._check_at = 0.0
+
+    def find(
+        self,
+        client: ClientSession,
+        group: GroupId,
+        log: PartitionLog,
+        time_ms: int,
+        deadline: float,
+        done: Callable[[Found], None],
+    ) -> None:
+        """Look up a time, or NEWEST. ``done`` is called once, possibly at once, unless the client disconnects."""
+        running = self._by_client.setdefault(client, {})
+        if len(running) >= SEARCHES_MAX:
+            done(Found(OVERLOADED))
+            return
+
+        def ended(found: Found) -> None:
+            del running[search]
+            if not running:
+                del self._by_client[client]
+            done(found)
+
+        search = _Search(self._host, self._values, group, log, time_ms, deadline, ended)
+        running[search] = None
+        search.value_ready()
+
+    def client_closed(self, client: ClientSession) -> None:
+        for search in self._by_client.pop(client, ()):
+            search.cancel()
+
+    def advance(self, now: float) -> None:
+        if self._by_client and now >= self._check_at:
+            self._check_at = now + CHECK_S
+            for search in [one for running in self._by_client.values() for one in running if now >= one.deadline]:
+                search.end(Found(TIMEOUT))
+
+    def next_deadline(self) -> float | None:
+        return max(self._check_at, self._host.clock.now()) if self._by_client else None
+
+
+class _Search:
+    """One lookup, among the records that were stored when it began."""
+
+    def __init__(
+        self,
+        host: ServiceHost,
+        values: Values,
+        group: GroupId,
+        log: PartitionLog,
+        time_ms: int,
+        deadline: float,
+        done: Callable[[Found], None],
+    ) -> None:
+        self.deadline = deadline
+        self._host = host
+        self._values = values
+        self._group = group
+        self._log = log
+        self._end = log.end
+        self._done: Callable[[Found], None] | None = done
+        self._waiting = True
+        self._scan = self._newest() if time_ms == NEWEST else self._first(time_ms, time_ms)
+
+    def value_ready(self) -> None:
+        if self._waiting:
+            self._waiting = False
+            self._host.steps.run(self._run())
+
+    def cancel(self) -> None:
+        self._done = None
+        self._values.forget(self)
+
+    def end(self, found: Found) -> None:
+        done = self._done
+        self.cancel()
+        if done is not None:
+            done(found)
+
+    def _run(self) -> Iterator[None]:
+        while self._done is not None:
+            try:
+                self._waiting = next(self._scan)
+            except StopIteration as over:
+                self.end(over.value)
+                return
+            if self._waiting:
+                return
+            yield
+
+    def _newest(self) -> Scan:
+        """Look for the index's highest timestamp. If no record has it, read all that may beat the last batch."""
+        log = self._log
+        if not log.count:
+            return Found(OK, self._end)
+        last = log.entry(log.count - 1)
+        found = yield from self._first(last.max_timestamp, last.max_timestamp)
+        if found.error or found.time_ms >= 0:
+            return found
+        found = yield from self._read_from(last.base_offset, None, 0, None)
+        return found if found.error else (yield from self._first(max(0, found.time_ms), None))
+
+    def _first(self, from_ms: int, enough_ms: int | None) -> Scan:
+        """Skip the prefix that is known to be older than ``from_ms``, and read the rest."""
+        log = self._log
+        i = log.find_time(from_ms)
+        position = log.entry(i).base_offset if i < log.count else log.end
+        bound_ms = log.entry(i - 1).max_timestamp if i else -1
+        if log.time_bounds is not None and (known := log.time_bounds.older_than(from_ms))[0] > position:
+            position, bound_ms = known
+        return (yield from self._read_from(position, bound_ms, from_ms, enough_ms))
+
+    def _read_from(self, position: Offset, bound_ms: int | None, from_ms: int, enough_ms: int | None) -> Scan:
+        """Return the first record that reaches ``enough_ms``. With None, return the newest that reaches ``from_ms``.
+
+        ``bound_ms`` is an upper bound on the timestamps below ``position``, if one is known.
+        """
+        best, batches, work = Found(OK, self._end), 0, 0
+        while True:
+            read = yield from self._batch_at(position)
+            if read is None or isinstance(read, Found):
+                return read or best
+            entry, batch = read
+            newest_ms = parse_header(batch).max_timestamp
+            if newest_ms >= from_ms:
+                work += entry.length
+                newest_ms = -1
+                for offset, time_ms in self._times(entry, batch):
+                    if enough_ms is not None and time_ms >= enough_ms:
+                        return Found(OK, offset, time_ms)
+                    if time_ms >= from_ms:
+                        best, from_ms = Found(OK, offset, time_ms), time_ms + 1
+                    newest_ms = max(newest_ms, time_ms)
+            position = Offset(entry.base_offset + entry.records)
+            batches += 1
+            if bound_ms is not None:
+                bound_ms = max(bound_ms, newest_ms)
+                if not batches % BOUND_BATCHES:
+                    self._learn(position, bound_ms)
+            work += BATCH_COST_BYTES
+            if work >= STEP_BYTES:
+                work = 0
+                yield False
+
+    def _batch_at(self, position: Offset) -> Generator[bool, None, tuple[Entry, memoryview] | Found | None]:
+        """Return the next batch, None at the end, or the result of the search if the batch cannot be read."""
+        log, waited = self._log, False
+        while log.open:
+            i = log.find(position)  # the index may have changed during a wait
+            if i >= log.count or (entry := log.entry(i)).base_offset >= self._end:
+                return None
+            value = self._values.get(self._group, entry.slot, self, urgent=False)
+            if value is None:
+                self._values.ahead(self._group, slots_after(log, i, entry.slot))
+                waited = True
+                yield True
+                continue
+            if waited:
+                self._values.forget(self)  # compaction may have moved the batch out of the awaited value
+            if not isinstance(value, CorgiError):
+                return entry, memoryview(value)[entry.at : entry.at + entry.length]
+            if value.code != "record-lost":
+                return Found(value.kind.number)
+            return Found(OK, Offset(max(entry.base_offset, log.start)), entry.max_timestamp)
+        return Found(log.why_ended[0])
+
+    def _times(self, entry: Entry, batch: memoryview) -> list[tuple[Offset, int]]:
+        """Return the offset and timestamp of each of the batch's records from the log start on."""
+        header, start = parse_header(batch), self._log.start
+        try:
+            records = read_batch(batch, checked=True)
+        except CorgiError:
+            return [(Offset(max(entry.base_offset, start)), header.max_timestamp)]
+        shift = entry.base_offset - header.base_offset
+        return [(Offset(one.offset + shift), one.timestamp) for one in records if one.offset + shift >= start]
+
+    def _learn(self, position: Offset, bound_ms: int) -> None:
+        log = self._log
+        if log.time_bounds is None:
+            log.time_bounds = TimeBounds()
+        log.time_bounds.add(position, bound_ms, log.start)

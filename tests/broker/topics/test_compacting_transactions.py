@@ -1,0 +1,184 @@
+"""Compaction of partitions with transactions, at feature level 4 and on the way to it."""
+
+from __future__ import annotations
+
+import pytest
+
+from corgi.base import errors
+from corgi.base.command import CommandKind
+from corgi.base.ids import Offset
+from corgi.base.records import encode_batch, sign
+from corgi.broker.topics import compaction
+from corgi.state.compaction import Compacted, encode_compacted
+from corgi.state.fingerprint import fingerprint
+from corgi.state.index import Cleaned
+from corgi.state.machine import Machine
+from corgi.state.snapshot import Capture, Restorer
+from transacted_partition import RETENTION_S, Partition
+
+
+def deleted_without_a_transaction(level: int) -> Partition:
+    """Offsets: 0 the committed value, 1 its marker, 2 the tombstone, 3 another key."""
+    part = Partition(level=level)
+    part.put((b"k", b"v"), producer=1)
+    part.end(1, commit=True)
+    part.put((b"k", None))
+    part.put((b"head", b""))
+    return part
+
+
+def command(part: Partition, *dropped: int, done_to: int = 0, horizon: int = 0, left: bool = False) -> int:
+    changes = [(Offset(offset), None) for offset in dropped]
+    wanted = Compacted(part.topic, 0, part.log.cleaned.commands, Offset(done_to), Offset(horizon), left, changes)
+    return part.run(CommandKind.COMPACTED, encode_compacted(wanted))
+
+
+def test_plain_tombstone_deletes_a_transactional_record() -> None:
+    part = deleted_without_a_transaction(4)
+    part.compact()
+    assert part.offsets() == [1, 2, 3]
+    part.compact(RETENTION_S)
+    assert part.offsets() == [3]
+
+
+def test_tombstones_stay_below_level_4() -> None:
+    part = deleted_without_a_transaction(3)
+    for _ in range(3):
+        part.compact(RETENTION_S)
+    assert part.offsets() == [0, 1, 2, 3]
+    assert part.node.counters["compaction_passes"] == 1, "a tombstone that cannot expire starts no pass"
+
+
+def test_level_4_distrusts_the_progress_of_older_passes() -> None:
+    part = deleted_without_a_transaction(3)
+    assert command(part, done_to=3, left=True) == errors.OK  # as release 0.3.0 ends its pass
+    part.raise_level(4)
+    part.compact(RETENTION_S)
+    assert part.offsets() == [1, 2, 3], "the tombstone's time starts when the value is gone"
+    part.compact(RETENTION_S)
+    assert part.offsets() == [3]
+
+
+def test_level_4_keeps_the_progress_of_partitions_without_transactions() -> None:
+    part = Partition(level=3)
+    for value in (b"1", b"2", b"3"):
+        part.put((b"k", value))
+    part.compact()
+    part.raise_level(4)
+    assert part.log.cleaned == Cleaned(1, Offset(2))
+
+
+def test_level_4_refuses_the_rest_of_a_running_pass() -> None:
+    part = deleted_without_a_transaction(3)
+    driver = part.compact(turns=0)
+    driver.step()
+    part.raise_level(4)
+    part.resume(driver)
+    assert part.node.counters["compaction_passes_given_up"] == 1
+    assert part.log.cleaned.to == 0
+
+
+def test_aborted_records_are_removed_and_supersede_nothing() -> None:
+    part = Partition()
+    part.put((b"a", b"kept"), (b"b", b"kept"))
+    part.put((b"a", b"aborted"), (b"b", None), producer=1)
+    part.end(1, commit=False)
+    part.put((b"head", b""))
+    part.compact()
+    assert (part.offsets(), part.log.transactions.aborted()) == ([0, 1, 4, 5], [(1, 2, 4)])
+    part.compact(RETENTION_S)
+    assert (part.offsets(), part.log.transactions.aborted()) == ([0, 1, 5], [])
+
+
+@pytest.mark.parametrize("level", [3, 4])
+def test_open_transaction_stops_compaction(level: int) -> None:
+    part = Partition(level=level)
+    part.put((b"a", b"1"))
+    part.put((b"b", b"1"))
+    part.put((b"a", b"open"), producer=1)
+    part.put((b"a", b"2"), (b"b", b"2"))
+    part.put((b"head", b""))
+    part.compact()
+    assert part.offsets() == [0, 1, 2, 3, 4, 5], "read-committed readers cannot see the newer values yet"
+
+
+def test_last_stable_batch_stays_so_that_readers_reach_the_end() -> None:
+    part = Partition()
+    part.put((b"a", b"aborted"), producer=1)
+    part.end(1, commit=False)
+    part.put((b"a", b"open"), producer=2)
+    for _ in range(3):
+        part.compact(RETENTION_S)
+    assert part.offsets() == [1, 2]
+
+
+def test_marker_outlives_an_unfinished_pass(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(compaction, "CHANGES_MAX", 1)
+    part = Partition()
+    for _ in range(3):
+        part.put((b"a", b"aborted"), producer=1)
+    part.end(1, commit=False)
+    part.put((b"head", b""))
+    for left in ([1, 2, 3, 4], [2, 3, 4], [3, 4]):
+        part.compact(RETENTION_S, turns=1)
+        assert part.offsets() == left
+        assert part.log.transactions.aborted() == [(1, 0, 3)]
+
+
+def test_changelog_stays_bounded() -> None:
+    part = Partition()
+    for number in range(200):
+        part.put((b"%d" % (number % 5), b"v"), producer=1)
+        part.end(1, commit=bool(number % 3))
+    part.compact()
+    part.compact(RETENTION_S)
+    assert len(part.stored()) == 5 + 1
+    assert part.log.transactions.aborted() == []
+
+
+def test_unsafe_commands_are_refused() -> None:
+    part = Partition()
+    part.put((b"a", b"aborted"), producer=1)
+    part.end(1, commit=False)
+    part.put((b"a", b"open"), producer=2)
+    part.put((b"head", b""))
+    assert command(part, 0, 1) == errors.INVALID_ARGUMENT, "the marker has not expired"
+    assert command(part, 2) == errors.INVALID_ARGUMENT
+    assert command(part, done_to=3) == errors.INVALID_ARGUMENT
+    assert (part.offsets(), part.log.transactions.aborted()) == ([0, 1, 2, 3], [(1, 0, 1)])
+
+
+def test_tombstone_stays_after_a_batch_that_cannot_be_decoded() -> None:
+    part = Partition()
+    part.put((b"early", None))
+    foreign = bytearray(encode_batch([(b"k", b"v", [("name", b"")], 0)]).replace(b"name", b"\xff\xff\xff\xff"))
+    sign(foreign)  # a header name that is not UTF-8, which other clients can read
+    part.append(bytes(foreign))
+    part.put((b"k", None))
+    part.put((b"head", b""))
+    for _ in range(4):
+        part.compact(RETENTION_S)
+    assert [part.log.entry(i).base_offset for i in range(part.log.count)] == [1, 2, 3]
+    assert part.node.counters["compaction_passes"] == 2
+
+
+def test_snapshot_in_progress_keeps_a_marker_with_its_range() -> None:
+    part = Partition()
+    part.put((b"a", b"aborted"), producer=1)
+    part.end(1, commit=False)
+    part.put((b"head", b""))
+    part.compact()
+    machine = part.group.machine
+    before, capture = fingerprint(machine), Capture(machine)
+    part.compact(RETENTION_S)
+    assert part.offsets() == [2]
+    restorer, twin = Restorer(machine.group, 1), Machine(machine.group, 1)
+    for kind, pieces in capture.sections():
+        restorer.take(kind, memoryview(b"".join(pieces)))
+    capture.end()
+    restorer.finish()
+    restorer.adopt_into(twin)
+    assert fingerprint(twin) == before
+    for slot in range(twin.applied + 1, machine.applied + 1):
+        twin.apply(slot, part.node.slots[0, slot])  # type: ignore[arg-type]
+    assert fingerprint(twin) == fingerprint(machine)
