@@ -10,8 +10,9 @@ from corgi.base.directory import EMPTY, Directory, TokenRecord, UserRecord
 from corgi.base.ids import NodeId
 from corgi.broker.options import NodeOptions
 from corgi.client.corgi import connect
-from corgi.runtime.directory_file import FILE, DirectoryFile
+from corgi.runtime.directory_file import DirectoryFile
 from corgi.runtime.drive import Driver
+from corgi.runtime.folder import USERS as FILE
 from corgi.runtime.folder import Folder
 
 CLUSTER = b"c" * 16

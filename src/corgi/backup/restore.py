@@ -22,8 +22,10 @@ from pathlib import Path
 
 from corgi.backup.archive import Archive
 from corgi.backup.layout import Manifest, live_slots
+from corgi.base.command import Buffer
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Ballot, GroupId, NodeId, Slot
+from corgi.base.incarnation import FoundingState, Start
 from corgi.base.limits import FOUNDERS_MAX, SEGMENT_BYTES
 from corgi.base.ports import LogRecord, RecordKind, SnapshotName
 from corgi.base.replica_sets import ReplicaSet
@@ -33,7 +35,7 @@ from corgi.log.snapshot import encode_snapshot, stem
 from corgi.log.writer import BATCH_BYTES_MAX, Journal
 from corgi.runtime import platform
 from corgi.runtime.durable import make_folder, replace_file, sync_folder
-from corgi.runtime.folder import IDENTITY, LOCK, SNAPSHOTS, WAL, Folder, lock_folder
+from corgi.runtime.folder import IDENTITY, LOCK, SNAPSHOTS, SPOOL, WAL, Folder, clear_if_vacant, lock_folder
 from corgi.runtime.segments import NO_SPACE, make_segment, segment_path, write_fully
 from corgi.runtime.snapshots import SUFFIX
 from corgi.state.machine import Machine
@@ -44,21 +46,25 @@ STAGING = "restoring"  # the subfolder in which the node is built
 REPLACING = "replacing"  # the subfolder into which the old data is being moved
 REPLACED = "replaced-"  # its name afterwards, followed by a number
 
+GroupData = tuple[Machine, Iterable[tuple[Slot, Buffer]]]  # a group's state, and the values that it refers to
+
 
 @contextlib.contextmanager
-def restoring(path: Path, *, replace: bool = False) -> Iterator[None]:
+def restoring(path: Path, *, replace: bool = False, locked: bool = False) -> Iterator[None]:
     """Lock and mark a data folder for ``restore``. Enter this first, so that every later failure leaves the mark.
 
     Args:
         replace: Accept a folder that holds a node.
+        locked: The caller holds the folder's lock.
 
     Raises:
         CorgiError: "invalid-configuration", "data-folder-in-use" or "disk-full".
     """
     try:
         make_folder(path)
-        lock = lock_folder(path)
+        lock = None if locked else lock_folder(path)
         try:
+            clear_if_vacant(path)
             _check_usable(path, replace)
             make_folder(path / STAGING)
             _empty(path / STAGING)
@@ -69,10 +75,11 @@ def restoring(path: Path, *, replace: bool = False) -> Iterator[None]:
                 if (path / IDENTITY).exists():
                     (path / STAGING).rmdir()
         finally:
-            os.close(lock)
+            if lock is not None:
+                os.close(lock)
     except OSError as error:
         if error.errno in NO_SPACE:
-            raise CorgiError("disk-full", f"{path} has no space for the backup", hint="use a larger disk") from None
+            raise CorgiError("disk-full", f"{path} has no space for the new data", hint="use a larger disk") from None
         raise CorgiError("invalid-configuration", f"the data folder {path} cannot be used: {error}") from None
 
 
@@ -84,9 +91,12 @@ def restore(
     cluster: bytes,
     node: NodeId,
     founders: Sequence[NodeId],
+    start: Start = "bootstrap",
     segment_bytes: int = SEGMENT_BYTES,
 ) -> Path | None:
     """Make ``path`` a node of a new cluster that has the backup's data. Call it within ``restoring(path)``.
+
+    The restored nodes found their incarnation like empty ones that were started in the mode ``start``.
 
     Returns:
         The subfolder to which the folder's old contents were moved, if it had any.
@@ -101,11 +111,41 @@ def restore(
     if len(founders) > FOUNDERS_MAX:
         what = f"members: a backup can be restored onto at most {FOUNDERS_MAX} nodes, not {len(founders)}"
         raise CorgiError("invalid-configuration", what, hint="add the others afterwards with: corgi node invite")
-    _build(archive, manifest, path / STAGING, LogIdentity(cluster, node), sorted(founders), segment_bytes)
+    founders = sorted(founders)
+    with Folder.bootstrap(
+        path / STAGING,
+        cluster,
+        node,
+        manifest.groups,
+        memory_groups=manifest.memory_groups,
+        founders=founders,
+        segment_bytes=segment_bytes,
+        founding=FoundingState(start=start, founders=tuple(founders), origin=manifest.id),
+    ) as folder:
+        write_groups(folder, _groups_of(archive, manifest, founders), segment_bytes)
+    return install(path)
+
+
+def write_groups(folder: Folder, groups: Iterable[GroupData], segment_bytes: int) -> None:
+    """Fill a new folder with the state and the live values of each Paxos group."""
+    path = folder.path
+    make_folder(path / SNAPSHOTS)
+    log = _LogWriter(path / WAL, LogIdentity(folder.cluster, folder.node), segment_bytes)
+    written = [_write_snapshot(path, machine, log.store(machine.group, values)) for machine, values in groups]
+    last_segment = log.close()
+    for name in written:  # a start then scans only the last segment
+        _snapshot_path(path, name).rename(_snapshot_path(path, name._replace(first_segment=last_segment)))
+    sync_folder(path / SNAPSHOTS)
+    folder.mark_clean()
+
+
+def install(path: Path) -> Path | None:
+    """Replace the folder's contents with the node in ``STAGING``. Return where the old ones went, if any."""
     aside = _move_aside(path)
-    for name in (WAL, SNAPSHOTS, IDENTITY):
-        (path / STAGING / name).rename(path / name)
-        sync_folder(path)
+    for name in (WAL, SNAPSHOTS, SPOOL, IDENTITY):
+        if (path / STAGING / name).exists():
+            (path / STAGING / name).rename(path / name)
+            sync_folder(path)
     return aside
 
 
@@ -165,36 +205,17 @@ def _move_aside(path: Path) -> Path | None:
     return aside
 
 
-def _build(
-    archive: Archive, manifest: Manifest, path: Path, identity: LogIdentity, founders: list[NodeId], segment_bytes: int
-) -> None:
+def _groups_of(archive: Archive, manifest: Manifest, founders: list[NodeId]) -> Iterator[GroupData]:
+    """Yield the backup's groups as the new cluster starts with them. Memory groups are empty."""
     first_groups = manifest.groups + manifest.memory_groups
-    with Folder.bootstrap(
-        path,
-        identity.cluster,
-        identity.node,
-        manifest.groups,
-        memory_groups=manifest.memory_groups,
-        founders=founders,
-        segment_bytes=segment_bytes,
-    ) as folder:
-        make_folder(path / SNAPSHOTS)
-        log = _LogWriter(path / WAL, identity, segment_bytes)
-        added: dict[int, int] = {}
-        written = []
-        for part in manifest.parts:
-            machine = archive.state(manifest, part)
-            added |= {first_groups + n: len(place.nodes) for n, place in enumerate(machine.nodes.view.further)}
-            prepare_state(machine, founders, added.get(part.group, 0))
-            table = log.store(part.group, archive.values(part, live_slots(machine)))
-            written.append(_write_snapshot(path, machine, table))
-        memory = [Machine(GroupId(number), first_groups) for number in range(manifest.groups, first_groups)]
-        written += [_write_snapshot(path, machine, SlotTable()) for machine in memory]
-        last_segment = log.close()
-        for name in written:  # a start then scans only the last segment
-            _snapshot_path(path, name).rename(_snapshot_path(path, name._replace(first_segment=last_segment)))
-        sync_folder(path / SNAPSHOTS)
-        folder.mark_clean()
+    added: dict[int, int] = {}
+    for part in manifest.parts:
+        machine = archive.state(manifest, part)
+        added |= {first_groups + n: len(place.nodes) for n, place in enumerate(machine.nodes.view.further)}
+        prepare_state(machine, founders, added.get(part.group, 0))
+        yield machine, archive.values(part, live_slots(machine))
+    for number in range(manifest.groups, first_groups):
+        yield Machine(GroupId(number), first_groups), ()
 
 
 def _write_snapshot(path: Path, machine: Machine, table: SlotTable) -> SnapshotName:
@@ -219,7 +240,7 @@ class _LogWriter:
         self._journal = Journal(list, segment_bytes=segment_bytes)
         self._add_segment()
 
-    def store(self, group: GroupId, values: Iterable[tuple[Slot, memoryview]]) -> SlotTable:
+    def store(self, group: GroupId, values: Iterable[tuple[Slot, Buffer]]) -> SlotTable:
         """Write a group's values, and return their positions."""
         table = SlotTable()
         for slot, value in values:

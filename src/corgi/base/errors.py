@@ -27,7 +27,7 @@ Code = Literal[
     "unknown-schedule", "too-many-schedules", "request-too-large", "not-found", "method-not-allowed",
     "origin-refused", "unsupported-media-type", "tls-failed", "tls-required", "certificate-refused", "node-removed",
     "permission-denied", "unknown-user", "user-exists", "unknown-token", "quota-exceeded", "last-administrator",
-    "directory-full",
+    "directory-full", "cluster-replaced",
 ]  # fmt: skip
 
 
@@ -186,6 +186,8 @@ _ROWS: tuple[ErrorKind, ...] = (
     ErrorKind(91, "last-administrator", False, "The cluster's last administrator cannot be removed.", "add another one first: corgi user add NAME --admin"),
     ErrorKind(92, "directory-full", False, "The cluster has reached its limit of users, access rules or tokens.",
               "remove unused ones, or create tokens with a shorter lifetime"),
+    ErrorKind(120, "cluster-replaced", False, "The cluster was founded again, restored or recovered, and has another history.",
+              "earlier offsets and leases are void: publish again what was not acknowledged, and restart consumers"),
 )  # fmt: skip
 
 BY_NUMBER: dict[int, ErrorKind] = {row.number: row for row in _ROWS}

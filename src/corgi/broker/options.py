@@ -83,6 +83,7 @@ class NodeOptions:
     classic_join_delay_s: float = 0.25  # how long an empty consumer group waits for further members
     founders: tuple[NodeId, ...] = ()  # the original replica set of the Paxos groups; empty means all members
     further_groups: int = 0  # durable groups for user topics, added later and numbered after the memory groups
+    cluster_incarnation: str | None = None  # None until it is known; "" in a cluster of an earlier release
     software: str = "corgi"
     process_id: int = 0  # reported in the status; 0 if the node has no process of its own
 

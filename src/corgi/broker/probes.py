@@ -20,6 +20,8 @@ def unready_reasons(node: Node) -> list[str]:
     """
     if node.stopping:
         return ["the node is stopping"]
+    if node.counters.get("awaits_founding"):
+        return ["the node is waiting for the other members, to found the cluster or to rejoin it"]
     groups = _groups_in_use(node)
     if not _has_majority(node, groups):
         return ["the node cannot reach a majority"]

@@ -41,7 +41,10 @@ def status_reply(node: StatusSource, uptime_s: float, counters: dict[str, float]
     options = node.options
     groups = tuple([group_status(group) for group in node.groups])
     process = {"process_id": float(options.process_id)} if options.process_id else {}
-    disk = {"disk_full": float(node.disk_space.full)}
+    disk = {
+        "disk_full": float(node.disk_space.full),
+        "disk_new": float(options.recovering and not node.identity.voting),
+    }
     damage = {"values_missing": float(node.repairs.wanted), "values_lost": float(len(node.repairs.lost))}
     damage["values_counting"] = float(node.values.counting)  # until then, values_to_come is too low
     memory = memory_gauges(node)

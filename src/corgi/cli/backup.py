@@ -199,25 +199,28 @@ def restore(
     config
         The node's configuration, with a new cluster_id. CORGI_* variables apply as for corgi server.
     if_empty
-        Do nothing if the data folder already holds a node. For a command that runs at every start.
+        Do nothing if the data folder already holds a node. For a command that runs at every start: the node
+        then serves the backup only if all members have restored it, and otherwise rejoins their cluster.
     replace
         Replace the stopped node in the data folder. Its data moves to a subfolder once the backup is verified.
     """
     from corgi.backup.restore import restore as restore_folder
     from corgi.backup.restore import restoring
     from corgi.base.ids import NodeId
-    from corgi.runtime.folder import IDENTITY
+    from corgi.base.incarnation import Start
+    from corgi.runtime.folder import holds_node
     from corgi.server.config import load
 
     if if_empty and replace:
         raise CorgiError("invalid-argument", "--if-empty and --replace cannot be combined")
     settings, _ = load(config, os.environ)
     path, node = Path(settings.data), NodeId(settings.node)
-    if if_empty and (path / IDENTITY).exists():
+    if if_empty and holds_node(path):
         say(f"{settings.data} already holds a node; nothing was restored")
         return Exit.OK
     founders = [NodeId(member.node) for member in settings.everyone]
     cluster = bytes.fromhex(settings.cluster_id) or os.urandom(16)
+    start: Start = "if-empty" if if_empty else "bootstrap"
     with restoring(path, replace=replace):
         if "://" not in location and Path(location).resolve().is_relative_to(path.resolve()):
             what = f"the backups in {location} are inside the data folder {path}"
@@ -225,7 +228,15 @@ def restore(
         archive = _archive(location, endpoint)
         manifest = _select(archive, backup_id, settings)
         with _reading(archive, manifest, "restoring") as reader:
-            aside = restore_folder(reader, manifest, path, cluster=cluster, node=node, founders=founders)
+            aside = restore_folder(
+                reader,
+                manifest,
+                path,
+                cluster=cluster,
+                node=node,
+                founders=founders,
+                start=start,
+            )
     _warn_of_lost(manifest)
     if output == "json":
         document = {"id": manifest.id, "node": node, "cluster": cluster.hex(), "dir": settings.data}

@@ -13,6 +13,7 @@ from cyclopts import App, Parameter
 from corgi.base import levels
 from corgi.base.errors import CorgiError
 from corgi.cli import cluster_tls
+from corgi.cli.cluster_recover import recover
 from corgi.cli.cluster_tls import FOLDER, ExtraHostsOption, ValidOption, validity
 from corgi.cli.connection import ClusterOption, connected, run
 from corgi.cli.exit_codes import Exit
@@ -34,7 +35,7 @@ POLL_S = 0.05
 
 app = App(
     name="cluster",
-    help="Create a cluster; manage TLS, replica moves, replication and the feature level.",
+    help="Create or recover a cluster; manage TLS, replica moves, replication and the feature level.",
     help_epilogue="""Examples:
 
 corgi cluster init --nodes a.example,b.example,c.example
@@ -47,6 +48,7 @@ corgi cluster level --raise""",
     help_format="plaintext",
 )
 app.command(cluster_tls.app)
+app.command(recover, help_epilogue="")
 
 
 @app.command(help_epilogue="")

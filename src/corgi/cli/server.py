@@ -72,7 +72,8 @@ def server(
     bootstrap
         Initialize a node of a new cluster in an empty folder. All its nodes need the same cluster id.
     bootstrap_if_empty
-        Like --bootstrap if the data folder holds no node; otherwise start normally. For a fixed command line.
+        For a fixed command line. With an empty data folder, found a cluster once all members report that they
+        are empty too, or rejoin the cluster if one has its data. Otherwise start normally.
     rejoin
         Rebuild a node whose disk was lost, in an empty folder.
     join
@@ -101,14 +102,14 @@ def server(
         print(example(), end="")
         return Exit.OK
     import corgi
-    from corgi.runtime.folder import IDENTITY
     from corgi.server.assemble import Mode
     from corgi.server.config import gather, warnings_of
     from corgi.server.joining import Entry
     from corgi.server.processes import Machine, run_processes
     from corgi.server.run import run_node
 
-    entry = Entry(bootstrap or bootstrap_if_empty, join, token, label, advertise)
+    founds = Mode.BOOTSTRAP if bootstrap else Mode.IF_EMPTY if bootstrap_if_empty else None
+    entry = Entry(founds, join, token, label, advertise)
     _check_entry(entry, rejoin, processes)
     values, warnings = gather(config, os.environ, vars(keys))
     machine = None if processes is None else Machine(values, processes, entry)
@@ -117,8 +118,7 @@ def server(
         say(f"warning: {warning}")
     if check_config:
         return _checked(settings, output, joins=join is not None and len(settings.everyone) == 1)
-    bootstrap = bootstrap or (bootstrap_if_empty and not (Path(settings.data) / IDENTITY).exists())
-    mode = Mode.BOOTSTRAP if bootstrap else Mode.REJOIN if rejoin else Mode.CONTINUE
+    mode = founds or (Mode.REJOIN if rejoin else Mode.CONTINUE)
     run = partial(run_processes, machine) if machine else partial(run_node, settings, mode)
     return run(
         software=f"corgi {corgi.__version__}",
@@ -129,7 +129,7 @@ def server(
 
 
 def _check_entry(entry: Entry, rejoin: bool, processes: int | None) -> None:
-    if entry.bootstrap + rejoin + (entry.seed is not None) > 1:
+    if (entry.bootstrap is not None) + rejoin + (entry.seed is not None) > 1:
         raise CorgiError(
             "invalid-argument",
             "--bootstrap, --rejoin and --join are mutually exclusive",

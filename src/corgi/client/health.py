@@ -65,7 +65,7 @@ def survey(
     by_node: dict[int, StatusReply] = {reply.node: reply for reply in replies}
     groups = _groups(nodes, replies, plan)
     reports = [_node(node, by_node.get(node.node), groups) for node in nodes]
-    problems = _problems(reports) + _group_problems(reports, groups, replies)
+    problems = _founding_problems(reports, groups) + _problems(reports) + _group_problems(reports, groups, replies)
     level = survey_level(nodes, replies)
     if level["level"] == levels.FIRST and all(row["noted"] == levels.NEWEST for row in level["nodes"]):
         problems.append(
@@ -239,6 +239,19 @@ def _damage(reply: StatusReply | None) -> dict[str, Any]:
             for topic, partition, first, last in (reply.lost if reply else ())
         ],
     }
+
+
+def _founding_problems(nodes: list[dict[str, Any]], groups: list[dict[str, Any]]) -> list[Finding]:
+    """Report nodes without an incarnation, and a majority of new disks, which cannot recover on its own."""
+    problems = []
+    if waiting := [str(node["node"]) for node in nodes if node["counters"].get("awaits_founding")]:
+        text = f"node {', '.join(waiting)} has no data, and waits for the other members: its log says for which"
+        problems.append(Finding("awaiting-members", text))
+    new = {node["node"] for node in nodes if node["counters"].get("disk_new")}
+    if lost := [str(g["group"]) for g in groups if 2 * len(new.intersection(g["replicas"])) >= len(g["replicas"])]:
+        text = f"Paxos group {', '.join(lost)} has lost too many disks to recover: see corgi cluster recover --help"
+        problems.append(Finding("majority-lost", text))
+    return problems
 
 
 def _problems(nodes: list[dict[str, Any]]) -> list[Finding]:

@@ -23,7 +23,7 @@ from corgi.client.core.names import name_error
 from corgi.client.core.options import ClientOptions
 from corgi.client.core.queue_workers import HEARTBEATS_PER_SESSION, QueueWorkers
 from corgi.client.core.requests import RequestTracker
-from corgi.client.core.routing import NO_NODE, Routing, TopicRoute
+from corgi.client.core.routing import NO_NODE, Routing, TopicRoute, replaced_error
 from corgi.client.dialing import Connector
 from corgi.client.encryption import Encryption
 from corgi.client.endpoint import Endpoint
@@ -175,8 +175,11 @@ class QueueClient:
         self.dirty.clear()
 
     def link_up(self, link: Link, hello: HelloReply, address: Address) -> None:
-        if self.routing.cluster not in ("", hello.cluster):
+        if self.routing.cluster not in ("", hello.cluster) or (hello.incarnation is None and self.routing.topics):
             link.close()
+            return
+        if self.routing.is_foreign(hello.incarnation):
+            self.close(replaced_error(hello.incarnation))
             return
         self.routing.links[hello.node] = link
         self._refusals = 0

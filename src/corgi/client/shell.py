@@ -100,6 +100,7 @@ class Shell:
             wake=self.wake,
             name=self.process_name,
         )
+        self.core.on_replaced = lambda error: logger.warning("%s; pending calls and consumers end", error.message)
 
     async def start(self) -> None:
         """Connect, and return once the cluster metadata is known.

@@ -13,6 +13,7 @@ import msgspec
 
 from corgi.base.gossip import Packet
 from corgi.base.ids import Ballot, GroupId, LeaderEpoch, NodeId, Offset, Origin, Slot
+from corgi.base.incarnation import FoundingState
 from corgi.base.levels import FIRST, Level
 from corgi.base.replica_sets import ReplicaSet
 
@@ -517,7 +518,10 @@ class Gossip(PeerMessage, frozen=True, array_like=True, gc=False):
 
 
 class PeerHello(PeerMessage, frozen=True, array_like=True, gc=False):
-    """The first frame that each side sends on a peer connection. ``purpose`` is "data", "beat" or "knock"."""
+    """The first frame that each side sends on a peer connection.
+
+    ``purpose`` is "data", "beat", "knock" or "found". ``incarnation`` identifies the sender's disk.
+    """
 
     TYPE: ClassVar[int] = 96
     version_min: int
@@ -533,6 +537,7 @@ class PeerHello(PeerMessage, frozen=True, array_like=True, gc=False):
     # From feature level 3: where clients reach the sender, natively and by Kafka listener. Older releases ignore both.
     advertised: tuple[str, int] | None = None
     kafka: dict[str, tuple[str, int]] | None = None
+    founding: FoundingState | None = None  # None in a cluster of an earlier release, below feature level 4
 
 
 class Knock(PeerMessage, frozen=True, array_like=True, gc=False):

@@ -17,8 +17,8 @@ import msgspec
 from corgi.auth.tokens import RECOVERY_FILE
 from corgi.base.directory import EMPTY, Directory
 from corgi.runtime.durable import replace_file
+from corgi.runtime.folder import USERS
 
-FILE = "users"
 RECOVERY_S = 60.0  # a recovery file that was left behind is ignored after this long
 _CRC_BYTES = 4
 
@@ -37,7 +37,7 @@ class DirectoryFile:
     def read(self) -> Directory:
         """Return the stored copy, or an empty directory."""
         try:
-            content = (self._data / FILE).read_bytes()
+            content = (self._data / USERS).read_bytes()
         except FileNotFoundError:
             return EMPTY
         except OSError:
@@ -48,7 +48,7 @@ class DirectoryFile:
             if cluster == self._cluster:
                 self._newest = self._written = directory
                 return directory
-        logger.warning("the file %s is damaged or belongs to another cluster; it will be rebuilt", self._data / FILE)
+        logger.warning("the file %s is damaged or belongs to another cluster; it will be rebuilt", self._data / USERS)
         return EMPTY
 
     def store(self, directory: Directory) -> None:
@@ -76,7 +76,7 @@ class DirectoryFile:
             return
         body = msgspec.msgpack.encode((self._cluster, directory))
         try:
-            replace_file(self._data / FILE, crc32c.crc32c(body).to_bytes(_CRC_BYTES) + body)
+            replace_file(self._data / USERS, crc32c.crc32c(body).to_bytes(_CRC_BYTES) + body)
         except OSError as error:
-            logger.warning("the copy of the users cannot be written to %s: %s", self._data / FILE, error.strerror)
+            logger.warning("the copy of the users cannot be written to %s: %s", self._data / USERS, error.strerror)
         self._written = directory

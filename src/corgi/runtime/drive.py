@@ -26,6 +26,7 @@ from corgi.broker.membership.node_names import NodeNames
 from corgi.broker.node import Node
 from corgi.broker.options import NodeOptions
 from corgi.kafka.context import KafkaOptions
+from corgi.paxos.founding import Founding
 from corgi.paxos.messages import Heartbeat, PeerMessage
 from corgi.runtime.client_limit import ClientLimit
 from corgi.runtime.clock import MonotonicClock, system_random
@@ -33,7 +34,7 @@ from corgi.runtime.derived_files import DerivedFolder
 from corgi.runtime.directory_file import DirectoryFile
 from corgi.runtime.disk import DiskLog, DiskOptions, DiskStatistics
 from corgi.runtime.fault import fault_of
-from corgi.runtime.folder import Folder
+from corgi.runtime.folder import Folder, fenced_error
 from corgi.runtime.kafka import KafkaStatistics
 from corgi.runtime.kafka_frontend import KafkaFrontend
 from corgi.runtime.net import Listener, ListenerStatistics
@@ -115,6 +116,7 @@ class Driver:
         kafka: The settings of the Kafka listeners.
         kafka_listen: The (host, port) of each Kafka listener, by name.
         tls: The certificates and the TLS mode of all ports. By default, TLS is off.
+        founding: The node's incarnation, or its part in founding one. By default, that of an earlier release.
     """
 
     def __init__(
@@ -134,7 +136,10 @@ class Driver:
         kafka: KafkaOptions | None = None,
         kafka_listen: Mapping[str, tuple[str, int]] | None = None,
         tls: NodeTls | None = None,
+        founding: Founding | None = None,
     ) -> None:
+        self._founding = founding
+        self.must_rejoin = asyncio.Event()  # the caller must stop the node, and start over with a new disk
         self.tls = tls or NodeTls()
         self._options = options
         self._data = data
@@ -190,7 +195,7 @@ class Driver:
         self.client_limit = ClientLimit()
         scratch = Scratch()
         options = self._options
-        self.peers = Peers(self, self._turn, scratch, options)
+        self.peers = Peers(self, self._turn, scratch, options, self._founding)
         listener = Listener(
             self,
             self.peers,
@@ -226,10 +231,17 @@ class Driver:
         """Whether the node has recovered from its log, and has neither failed nor closed."""
         return self._started and self.failure is None and self.listener is not None
 
+    async def wait_for_incarnation(self, timeout_s: float = FOUNDING_S) -> None:
+        """Wait until the node has an incarnation, or can only wait for its peers. A timeout is not an error."""
+        await self._wait_while(lambda: not self.peers.gate.settled, timeout_s)
+
     async def wait_until_founded(self, timeout_s: float = FOUNDING_S) -> None:
         """In a new cluster, wait until all features are active. That needs a majority; a timeout is not an error."""
+        await self._wait_while(lambda: self.node.levels.founding, timeout_s)
+
+    async def _wait_while(self, condition: Callable[[], bool], timeout_s: float) -> None:
         deadline = self._loop.time() + timeout_s
-        while self.running and self.node.levels.founding and self._loop.time() < deadline:  # noqa: ASYNC110 - no event
+        while self.running and condition() and self._loop.time() < deadline:  # noqa: ASYNC110 - no event
             await asyncio.sleep(FOUNDING_POLL_S)
 
     async def wait(self) -> None:
@@ -379,6 +391,7 @@ class Driver:
         )  # fmt: skip
         self.node.identity.recovered = self._recovered
         self.node.levels.note = self._level_noted
+        self.node.levels.acquired = self.peers.gate.acquire
         self.node.roster.located = lambda peer, address: self.peers.learn_address(peer, "record", address)
         self.node.roster.met = self.peers.add_peer
         self.node.roster.gone = self.peers.forget
@@ -406,10 +419,27 @@ class Driver:
         self.node.services.key_indexes.open(self._derived)
         self._started = True
         assert self.listener is not None
+        if self._founding is not None:
+            self.peers.gate.on_change = self._founding_changed
+            self._founding_changed()
         await self.listener.listen()
         await self.kafka.listen(self.node, self._kafka_options)
         self.peers.start(options.addresses if addresses is None else addresses)
         self._turn.wake()
+
+    def _founding_changed(self) -> None:
+        """Show the incarnation to clients, and stop a node that was fenced or must start over."""
+        assert self._founding is not None
+        state = self._founding.state
+        found = None if state.incarnation is None else state.incarnation.id
+        self.node.options = replace(self.node.options, cluster_incarnation=found)
+        self.node.counters["awaits_founding"] = float(found is None)
+        if self.listener is not None:
+            self.listener.incarnation = found
+        if state.fenced:
+            self._fail(fenced_error(self._data))
+        elif self._founding.rejoins is not None:
+            self.must_rejoin.set()
 
     def _open_users(self) -> None:
         users = self.node.services.users

@@ -17,14 +17,17 @@ from pathlib import Path
 from random import SystemRandom
 from types import TracebackType
 
+import msgspec
+
 from corgi.base import levels
 from corgi.base.errors import CorgiError
 from corgi.base.ids import NodeId, next_boot
+from corgi.base.incarnation import EARLIER_RELEASE, FoundingState, Incarnation
 from corgi.base.levels import Level
 from corgi.base.limits import SEGMENT_BYTES
 from corgi.log.record import DATA_FROM, LogIdentity
 from corgi.runtime import platform
-from corgi.runtime.durable import UNFINISHED, make_folder, replace_file
+from corgi.runtime.durable import UNFINISHED, make_folder, replace_file, sync_folder
 from corgi.runtime.platform import kernel_boot_id
 from corgi.runtime.segments import NO_SPACE, make_segment, segment_numbers, segment_path
 
@@ -38,6 +41,9 @@ _OF_MEMORY = frozenset({"memory_groups", "kernel", "clean", "memory_lost"})
 _OF_LEVELS = frozenset({"level", "gone", "founders", "members"})
 ASKING = "joining"  # file that holds a node's incarnation until it has joined
 DERIVED = "derived"  # files that are rebuilt from the log
+SPOOL = "spool"
+USERS = "users"  # the copy of the user directory
+_DISCARDED = "discarded"  # a log that is being deleted
 _NOT_OURS = frozenset(
     {LOCK, DERIVED, "lost+found", IDENTITY + UNFINISHED, ASKING}
 )  # allowed in a folder that counts as empty
@@ -59,6 +65,7 @@ class Identity:
         gone: Members that the feature level does not wait for.
         founders: The nodes that first hosted the Paxos groups.
         members: The initial member list of a node that joined later.
+        founding: The cluster's incarnation, or the node's part in founding one.
     """
 
     format: int
@@ -76,6 +83,7 @@ class Identity:
     gone: tuple[int, ...] = ()
     founders: tuple[int, ...] = ()
     members: tuple[Known, ...] = ()
+    founding: FoundingState = EARLIER_RELEASE
 
 
 class Folder:
@@ -140,6 +148,11 @@ class Folder:
         """Whether the node replaces a lost disk and must recover from a majority before it votes."""
         return self._identity.recovering
 
+    @property
+    def founding(self) -> FoundingState:
+        """The cluster's incarnation, or the node's part in founding one."""
+        return self._identity.founding
+
     @classmethod
     def open(
         cls,
@@ -164,20 +177,22 @@ class Folder:
 
         Raises:
             CorgiError: "data-folder-empty", "data-folder-in-use", "wrong-cluster" (another node or cluster id),
-                "unsupported-version", "log-damaged" (the identity or a lone node's log is missing), "disk-full" or
-                "invalid-configuration".
+                "unsupported-version", "log-damaged" (the identity or a lone node's log is missing), "disk-full",
+                "cluster-replaced" or "invalid-configuration".
         """
         if not path.is_dir():
             raise CorgiError("data-folder-empty", f"the data folder {path} does not exist")
 
         def identify() -> Identity:
-            identity = _read(path)
+            identity = read_identity(path)
             if identity.node != node:
                 what = f"the data folder {path} belongs to node {identity.node}, this is node {node}"
                 raise CorgiError("wrong-cluster", what)
             if cluster_id is not None and identity.cluster != cluster_id.hex():
                 what = f"the data folder {path} belongs to cluster {identity.cluster}, this is {cluster_id.hex()}"
                 raise CorgiError("wrong-cluster", what)
+            if identity.founding.fenced:
+                raise fenced_error(path)
             if not (path / WAL).is_dir() or not segment_numbers(path / WAL):
                 if alone:
                     what = f"all log segments in {path / WAL} are missing, and no other node has their messages"
@@ -202,12 +217,13 @@ class Folder:
         memory_groups: int = 0,
         founders: Iterable[int] = (),
         segment_bytes: int = SEGMENT_BYTES,
+        founding: FoundingState = EARLIER_RELEASE,
     ) -> Folder:
         """Initialise ``path`` for the first start of a node of a new cluster. ``founders`` lists all its nodes.
 
         Raises CorgiError "invalid-configuration" if the folder is not empty, "data-folder-in-use" or "disk-full".
         """
-        counts, initial = (groups, memory_groups), (tuple(founders), ())
+        counts, initial = (groups, memory_groups), (tuple(founders), (), founding)
         return cls._create(
             path, cluster_id, node, counts, segment_bytes, recovering=False, level=levels.NEWEST, initial=initial
         )
@@ -222,10 +238,12 @@ class Folder:
         *,
         memory_groups: int = 0,
         segment_bytes: int = SEGMENT_BYTES,
+        founding: FoundingState = EARLIER_RELEASE,
     ) -> Folder:
         """Like ``bootstrap``, for a node of a running cluster that lost its disk. It recovers before it votes."""
+        counts, initial = (groups, memory_groups), ((), (), founding)
         return cls._create(
-            path, cluster_id, node, (groups, memory_groups), segment_bytes, recovering=True, level=levels.FIRST
+            path, cluster_id, node, counts, segment_bytes, recovering=True, level=levels.FIRST, initial=initial
         )
 
     @classmethod
@@ -240,10 +258,11 @@ class Folder:
         incarnation: bytes,
         founders: Iterable[int],
         members: Iterable[Known],
+        cluster_incarnation: str = "",
         segment_bytes: int = SEGMENT_BYTES,
     ) -> Folder:
         """Like ``bootstrap``, for a new node of a running cluster. It has never voted, so it needs no recovery."""
-        initial = (tuple(founders), tuple(members))
+        initial = (tuple(founders), tuple(members), FoundingState(Incarnation(cluster_incarnation)))
         counts = (groups, memory_groups)
         # The lowest level at which nodes can join. A higher one would raise the level of the whole cluster.
         level = levels.REPLICA_SETS
@@ -277,6 +296,28 @@ class Folder:
     def mark_founders(self, founders: Iterable[NodeId]) -> None:
         """Durably record the nodes that first hosted the Paxos groups."""
         self._note(replace(self._identity, founders=tuple(founders)))
+
+    def mark_members(self, members: Iterable[Known]) -> None:
+        """Durably record the member list of a node that has none in its configuration."""
+        self._note(replace(self._identity, members=tuple(members)))
+
+    def mark_founding(self, state: FoundingState) -> None:
+        """Durably record a step of the founding, or the incarnation."""
+        self._note(replace(self._identity, founding=state))
+
+    def start_over(self, incarnation: Incarnation, segment_bytes: int = SEGMENT_BYTES) -> None:
+        """Turn the folder of a stopped node that has never voted into that of a node that rejoins ``incarnation``.
+
+        The log goes first. After a crash before the new identity is written, the node thus has a new, empty disk.
+        """
+        identity = replace(self._identity, format=_format_of(levels.FIRST), level=levels.FIRST, gone=(), founders=())
+        boot = next_boot(identity.boot, _wall_ms(), SystemRandom())
+        try:
+            _remove_data(self.path)
+            identity = replace(identity, boot=boot, memory_lost="", clean=False, founding=FoundingState(incarnation))
+            self._identity = _new_incarnation(self.path, identity, segment_bytes)
+        except OSError as error:
+            raise _unusable(self.path, error) from error
 
     def mark_clean(self) -> None:
         """Durably record a clean shutdown, with all writes durable."""
@@ -321,7 +362,7 @@ class Folder:
         recovering: bool,
         level: Level,
         incarnation: bytes = b"",
-        initial: tuple[tuple[int, ...], tuple[Known, ...]] = ((), ()),
+        initial: tuple[tuple[int, ...], tuple[Known, ...], FoundingState],
     ) -> Folder:
         if len(cluster_id) != 16:
             raise CorgiError("invalid-argument", f"a cluster id must have 16 bytes, not {len(cluster_id)}")
@@ -329,6 +370,7 @@ class Folder:
             raise CorgiError("invalid-argument", f"a node id must be 1 to 65535, not {node}")
 
         def identify() -> Identity:
+            clear_if_vacant(path)
             _check_empty(path)
             identity = LogIdentity(cluster_id, node)
             (path / WAL).mkdir(mode=0o700, exist_ok=True)
@@ -337,8 +379,9 @@ class Folder:
             boot = next_boot(0, _wall_ms(), SystemRandom())
             groups, memory_groups = counts
             events = (_format_of(level), cluster_id.hex(), node, disk, boot, groups, recovering)
-            founders, members = initial
-            return Identity(*events, memory_groups, kernel_boot_id(), level=level, founders=founders, members=members)
+            founders, members, founding = initial
+            created = Identity(*events, memory_groups, kernel_boot_id(), level=level)
+            return replace(created, founders=founders, members=members, founding=founding)
 
         try:
             make_folder(path)
@@ -392,6 +435,40 @@ def _new_incarnation(path: Path, identity: Identity, segment_bytes: int) -> Iden
     return fresh
 
 
+def _remove_data(path: Path) -> None:
+    """Delete the log, and then everything that is derived from it. The spool stays."""
+    if (path / WAL).exists():
+        shutil.rmtree(path / _DISCARDED, ignore_errors=True)
+        (path / WAL).rename(path / _DISCARDED)  # in one step: a part of a log would count as damage
+        sync_folder(path)
+    for name in (SNAPSHOTS, DERIVED, _DISCARDED):
+        shutil.rmtree(path / name, ignore_errors=True)
+    (path / USERS).unlink(missing_ok=True)
+
+
+def holds_node(path: Path) -> bool:
+    """Return whether the folder has an identity that matters: any, except that of a node that only waits to found."""
+    try:
+        return (path / IDENTITY).exists() and not read_identity(path).founding.vacant
+    except (CorgiError, OSError):
+        return True  # opening it reports the error
+
+
+def clear_if_vacant(path: Path) -> None:
+    """Empty a locked folder whose node only waited to found a cluster. Raises OSError."""
+    if (path / IDENTITY).exists() and not holds_node(path):
+        _remove_data(path)
+        (path / IDENTITY).unlink()
+
+
+def fenced_error(path: Path) -> CorgiError:
+    return CorgiError(
+        "cluster-replaced",
+        f"the cluster was recovered without the data in {path}, so this node is fenced",
+        hint="keep a copy of the folder if its messages matter; then empty it, and start the node with --rejoin",
+    )
+
+
 def joined(path: Path) -> tuple[NodeId, bytes, tuple[Known, ...]] | None:
     """Return (node id, cluster id, initial members) of a node that joined a running cluster.
 
@@ -399,7 +476,7 @@ def joined(path: Path) -> tuple[NodeId, bytes, tuple[Known, ...]] | None:
     """
     if not (path / IDENTITY).exists():
         return None
-    identity = _read(path)
+    identity = read_identity(path)
     return (NodeId(identity.node), bytes.fromhex(identity.cluster), identity.members) if identity.members else None
 
 
@@ -431,7 +508,7 @@ def lock_folder(path: Path) -> int:
 def _check_empty(path: Path) -> None:
     """Raise "invalid-configuration" unless the folder holds only the remains of an interrupted bootstrap."""
     if (path / IDENTITY).exists():
-        identity = _read(path)
+        identity = read_identity(path)
         what = f"the data folder {path} already holds node {identity.node} of cluster {identity.cluster}"
         raise CorgiError("invalid-configuration", what, hint="start without --bootstrap and --rejoin")
     names = sorted(entry.name for entry in path.iterdir() if entry.name not in _NOT_OURS)
@@ -455,8 +532,8 @@ def _is_unused_log(folder: Path) -> bool:
     return True
 
 
-def _read(path: Path) -> Identity:
-    """Read and validate the folder's identity."""
+def read_identity(path: Path) -> Identity:
+    """Read and validate the folder's identity. Raises like ``Folder.open``."""
     try:
         text = (path / IDENTITY).read_bytes()
     except FileNotFoundError:
@@ -470,7 +547,8 @@ def _read(path: Path) -> Identity:
             what = f"{path / IDENTITY} has format {version}; this release supports up to {FORMAT_VERSION}"
             raise CorgiError("unsupported-version", what)
         lists = {key: tuple(fields.get(key, ())) for key in ("gone", "founders", "members")}
-        identity = Identity(**{**fields, **lists})
+        founding = msgspec.convert(fields["founding"], FoundingState) if "founding" in fields else EARLIER_RELEASE
+        identity = Identity(**{**fields, **lists, "founding": founding})
         if identity.level > levels.NEWEST:
             what = f"{path} is at feature level {identity.level}; this release supports up to {levels.NEWEST}"
             raise CorgiError("unsupported-version", what, hint="run the newer release on this node")
@@ -478,7 +556,7 @@ def _read(path: Path) -> Identity:
         sound = sound and min(int(identity.node), int(identity.boot), int(identity.groups)) >= 1
         sound = sound and identity.format == _format_of(identity.level) and all(int(node) > 0 for node in identity.gone)
         sound = sound and int(identity.memory_groups) >= 0 and isinstance(identity.memory_lost, str)
-    except (ValueError, TypeError, KeyError, RecursionError, OverflowError) as error:
+    except (msgspec.ValidationError, ValueError, TypeError, KeyError, RecursionError, OverflowError) as error:
         raise CorgiError("log-damaged", f"{path / IDENTITY} is damaged: {error!r}") from error
     if not sound:
         raise CorgiError("log-damaged", f"{path / IDENTITY} is damaged: an id or a count is out of range")
@@ -487,7 +565,9 @@ def _read(path: Path) -> Identity:
 
 def _write(path: Path, identity: Identity) -> None:
     """Durably replace the identity. On OSError the old one is left in place."""
-    document = asdict(identity)
+    document = asdict(identity) | {"founding": msgspec.to_builtins(identity.founding)}
+    if identity.founding == EARLIER_RELEASE:  # keep it readable by them
+        del document["founding"]
     if not identity.memory_groups:  # keep it readable by releases without memory groups
         document = {key: value for key, value in document.items() if key not in _OF_MEMORY}
     if identity.format == FORMAT_OF_FIRST_LEVEL:

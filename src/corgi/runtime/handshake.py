@@ -7,6 +7,7 @@ from msgspec.structs import replace
 from corgi.base import levels
 from corgi.base.errors import CorgiError
 from corgi.base.ids import NodeId
+from corgi.base.incarnation import EARLIER_RELEASE, FoundingState
 from corgi.base.levels import Level
 from corgi.broker.options import NodeOptions
 from corgi.paxos.messages import PEER_VERSION, PeerHello
@@ -16,10 +17,20 @@ DATA = "data"
 BEAT = "beat"
 PURPOSES = (DATA, BEAT)  # the two links to each peer
 KNOCK = "knock"  # a connection that only asks to be dialled
+FOUND = "found"  # a connection that only exchanges founding states
 
 
-def make_hello(options: NodeOptions, purpose: str, level: Level = levels.FIRST, *, target: int = 0) -> PeerHello:
+def make_hello(
+    options: NodeOptions,
+    purpose: str,
+    level: Level = levels.FIRST,
+    *,
+    target: int = 0,
+    founding: FoundingState = EARLIER_RELEASE,
+) -> PeerHello:
     """Return this node's first frame on a connection for ``purpose``, at feature level ``level``."""
+    if purpose == FOUND:
+        level = levels.FIRST  # an earlier release then checks the cluster and its members before it refuses
     hello = PeerHello(
         levels.PEER_VERSIONS[level],
         PEER_VERSION,
@@ -31,6 +42,7 @@ def make_hello(options: NodeOptions, purpose: str, level: Level = levels.FIRST, 
         options.groups,
         options.memory_groups,
         target,
+        founding=None if founding.incarnation == EARLIER_RELEASE.incarnation and purpose != FOUND else founding,
     )
     if level < levels.ADVERTISED_ADDRESSES:
         return hello
@@ -80,7 +92,7 @@ def check_hello(
                 "with --rejoin and the same memory_groups as the others"
             ),
         )
-    if hello.purpose not in (*PURPOSES, KNOCK) or (purpose is not None and hello.purpose != purpose):
+    if hello.purpose not in (*PURPOSES, KNOCK, FOUND) or (purpose is not None and hello.purpose != purpose):
         raise CorgiError("malformed-frame", f"unexpected connection purpose {hello.purpose[:20]!r}")
     if len(hello.incarnation) != len(options.incarnation):
         raise CorgiError("malformed-frame", f"an incarnation must have {len(options.incarnation)} bytes")

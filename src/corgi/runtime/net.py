@@ -99,6 +99,7 @@ class ClientPort:
         self._pending: dict[int, int] = {}  # payload size of each pending request, by correlation id
         self._pending_bytes = 0
         self.session = ServerSession(listener.cluster, listener.node, listener.software, connection.outbox)
+        self.session.incarnation = listener.incarnation
         self._known = False  # the broker has received a request from it
         self.closed = False
         self._unread = StallTimer()
@@ -303,6 +304,7 @@ class Listener(Listening):
         self.cluster = cluster
         self.node = node
         self.software = software
+        self.incarnation: str | None = ""  # see ``HelloReply``
         self.cut_off = 0
         self.users: Users | None = None  # set before the port accepts connections
         self._scratch = scratch

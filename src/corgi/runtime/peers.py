@@ -4,6 +4,9 @@ Each pair of nodes has two connections: one for data, and one for heartbeats and
 data. The node with the lower id dials, so reconnecting needs no coordination. Both sides send a PeerHello and reject a
 mismatch with an error message. A node's new connection replaces its old one.
 
+Links exist only between nodes of the same incarnation (``paxos.founding``). A node that has none dials only to ask its
+peers for theirs.
+
 From feature level 2 on, a node that is not dialled asks for it with a knock, since the other node may have been down
 when it joined. A second process with the same node id is detected as follows:
 
@@ -39,16 +42,19 @@ from corgi.base.command import Buffer
 from corgi.base.errors import CorgiError, error_from_number
 from corgi.base.gossip import Kind
 from corgi.base.ids import NodeId
+from corgi.base.incarnation import EARLIER_RELEASE
 from corgi.base.levels import Level
 from corgi.base.limits import FRAME_BYTES_MAX, MIB
 from corgi.base.ports import Message
 from corgi.broker.membership.node_names import NodeNames
 from corgi.broker.options import NodeOptions
 from corgi.client.dialing import Connector
+from corgi.paxos.founding import Founding
 from corgi.paxos.messages import PEER_TYPES, Gossip, Heartbeat, Knock, PeerHello, PeerMessage
 from corgi.runtime.connection import FrameConnection
+from corgi.runtime.founding import FoundingDriver
 from corgi.runtime.gathering import Gatherer
-from corgi.runtime.handshake import DATA, KNOCK, PURPOSES, check_hello, make_hello, same_process
+from corgi.runtime.handshake import DATA, FOUND, KNOCK, PURPOSES, check_hello, make_hello, same_process
 from corgi.runtime.tls import NodeTls
 from corgi.runtime.turn import Turn
 from corgi.state.nodes import Nodes
@@ -223,6 +229,14 @@ class PeerEnd:
         if not dialled:
             self._peers.authenticate(self.connection, message)
         version = check_hello(options, message, expected=self.peer, purpose=self.purpose, level=level)
+        self._peers.gate.heard(message)
+        if message.purpose == FOUND:
+            if not dialled:
+                self.put(self._peers.hello(FOUND))
+            self.greeted.set_result(None)
+            self.connection.close()
+            return
+        self._check_history(message, dialled=dialled)
         for link in self._peers.of_other_process(message):
             if not dialled:
                 link.contest(self)
@@ -230,12 +244,21 @@ class PeerEnd:
             link.connection.abort()  # another process now has its address
         self.peer, self.purpose = message.node, message.purpose
         if not dialled:
-            self.put(make_hello(options, message.purpose, level))
+            self.put(self._peers.hello(message.purpose))
         self.up = message.purpose != KNOCK
         if not self.greeted.done():
             self.greeted.set_result(None)
         if self.up:
             self._peers.established(self, message, version)
+
+    def _check_history(self, message: PeerHello, *, dialled: bool) -> None:
+        """Refuse a node of another incarnation. It first receives this node's, which may fence it."""
+        try:
+            self._peers.gate.founding.check_link(message.node, message.founding or EARLIER_RELEASE)
+        except CorgiError:
+            if not dialled and message.version_max >= levels.PEER_VERSIONS[levels.CLUSTER_INCARNATIONS]:
+                self.put(self._peers.hello(message.purpose))
+            raise
 
     def _message(self, message: msgspec.Struct, payload: memoryview) -> None:
         assert self.peer is not None
@@ -286,8 +309,10 @@ class Peers:
         turn: Turn,
         scratch: Scratch,
         options: NodeOptions,
+        founding: Founding | None = None,
     ) -> None:
         self.events = events
+        self.gate = FoundingDriver(founding or Founding(options.node, options.incarnation))
         self.options = options
         self.level = options.level
         self.knocked: Callable[[NodeId, tuple[str, int]], None] = lambda *_: None  # raises CorgiError to refuse
@@ -325,6 +350,20 @@ class Peers:
                 raise CorgiError("invalid-configuration", f"the address of node {peer} is not known")
             self._start_dialling(peer)
         self._watching = self._turn.loop.call_later(WATCH_S, self._watch)
+        self.gate.start([peer for peer in self._addresses if peer != self.options.node], self._poll)
+
+    def hello(self, purpose: str, target: int = 0) -> PeerHello:
+        return make_hello(self.options, purpose, self.level, target=target, founding=self.gate.founding.shown)
+
+    async def ask(self, peer: NodeId, address: tuple[str, int]) -> PeerHello | CorgiError:
+        """Exchange founding states with a member, and return its answer."""
+        self._addresses.setdefault(peer, address)
+        end = await self._reach(peer, FOUND)
+        return end if isinstance(end, CorgiError) else end.hello or CorgiError("unreachable")
+
+    async def _poll(self, peer: NodeId) -> CorgiError | None:
+        answer = await self.ask(peer, self._addresses[peer])
+        return answer if isinstance(answer, CorgiError) else None
 
     def add_peer(self, peer: NodeId, address: tuple[str, int]) -> None:
         """Add a node that has joined, or update a node's address."""
@@ -358,7 +397,7 @@ class Peers:
         """Stop dialling and close all links."""
         if self._watching is not None:
             self._watching.cancel()
-        tasks = [task for tasks in self._dialling.values() for task in tasks]
+        tasks = [task for tasks in (*self._dialling.values(), self.gate.stop()) for task in tasks]
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
@@ -372,7 +411,7 @@ class Peers:
         """Abort all links, because the node has failed."""
         if self._watching is not None:
             self._watching.cancel()
-        for task in [task for tasks in self._dialling.values() for task in tasks]:
+        for task in [task for tasks in (*self._dialling.values(), self.gate.stop()) for task in tasks]:
             task.cancel()
         for end in list(self._ends):
             end.connection.abort()
@@ -492,6 +531,8 @@ class Peers:
 
     def refused(self, end: PeerEnd, error: CorgiError, *, by_other: bool = False) -> None:
         """Log a refusal. Refused nodes retry quickly, so each reason is logged once per LOG_AGAIN_S."""
+        if error.code == "unreachable" or (end.purpose == FOUND and end.peer is not None):
+            return  # the founding driver reports what it is waiting for
         claimed = end.hello.node if end.hello is not None else end.peer
         key = (claimed, error.code, by_other)
         now = self._turn.loop.time()
@@ -511,6 +552,7 @@ class Peers:
     async def _dial(self, peer: NodeId, purpose: str) -> None:
         """Keep one connection to ``peer`` open, redialling indefinitely."""
         delay = FIRST_RETRY_S
+        await self.gate.found.wait()
         while True:
             end = await self._reach(peer, purpose)
             if isinstance(end, PeerEnd):
@@ -524,7 +566,7 @@ class Peers:
     def _start_knocking(self) -> None:
         """Knock at each node that should have dialled this one and has not."""
         own = self.options.node
-        if self.level < levels.REPLICA_SETS or own not in self._addresses:
+        if self.level < levels.REPLICA_SETS or own not in self._addresses or not self.gate.found.is_set():
             return
         for peer in self.options.members:
             if peer < own and peer not in self._data and peer not in self._dialling and peer in self._addresses:
@@ -568,7 +610,7 @@ class Peers:
                 sock = await self._connector.connect(host, port)
                 await self._turn.loop.create_connection(lambda: protocol, sock=sock)
                 self._ends.add(end)
-                end.put(make_hello(self.options, end.purpose, self.level, target=end.peer))
+                end.put(self.hello(end.purpose, end.peer))
                 return await end.greeted
         except (OSError, TimeoutError, UnicodeError) as error:  # UnicodeError: an invalid DNS name
             connection.abort()

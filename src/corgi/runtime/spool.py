@@ -18,6 +18,7 @@ from corgi.base.ports import SpoolName, Stored
 from corgi.log.spool import file_name, name_of
 from corgi.runtime import platform
 from corgi.runtime.durable import make_folder, sync_folder
+from corgi.runtime.folder import SPOOL
 from corgi.runtime.segments import NO_SPACE, write_fully
 from corgi.runtime.store import DeliverLocal
 
@@ -31,7 +32,7 @@ class SpoolFolder:
     """The ``SpoolFiles`` port in ``folder``/spool. It leaves ``headroom`` bytes free for the log to drain into."""
 
     def __init__(self, folder: Path, loop: asyncio.AbstractEventLoop, own: DeliverLocal, headroom: int) -> None:
-        self._folder = folder / "spool"
+        self._folder = folder / SPOOL
         self._loop = loop
         self._own = own
         self._headroom = headroom

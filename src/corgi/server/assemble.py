@@ -11,13 +11,15 @@ from typing import Literal
 
 from corgi.base.errors import CorgiError
 from corgi.base.ids import NodeId
+from corgi.base.incarnation import FoundingState, Start
 from corgi.base.limits import FOUNDERS_MAX, GROUPS_DEFAULT, MEMORY_GROUPS_DEFAULT, SEGMENT_BYTES
 from corgi.base.node_names import default_name
 from corgi.broker.options import NodeOptions
 from corgi.kafka.context import KafkaOptions
+from corgi.paxos.founding import Founding
 from corgi.runtime.disk import DiskOptions
 from corgi.runtime.drive import Driver, FolderWriter
-from corgi.runtime.folder import Folder
+from corgi.runtime.folder import Folder, holds_node
 from corgi.runtime.tls import NodeTls
 from corgi.server.address import Address
 from corgi.server.config import ServerConfig
@@ -33,6 +35,7 @@ class Mode(Enum):
 
     CONTINUE = "continue"  # it already holds a node
     BOOTSTRAP = "bootstrap"  # first start of a new cluster
+    IF_EMPTY = "bootstrap-if-empty"  # continues, or else founds a cluster with all members or rejoins theirs
     REJOIN = "rejoin"  # replaces a lost disk
 
 
@@ -42,7 +45,7 @@ def open_folder(config: ServerConfig, mode: Mode, segment_bytes: int = SEGMENT_B
     A multi-node cluster never gets a random id, because all its nodes must be configured with the same one.
     """
     path, node = Path(config.data), NodeId(config.node)
-    if mode is Mode.CONTINUE:
+    if mode is Mode.CONTINUE or (mode is Mode.IF_EMPTY and holds_node(path)):
         cluster = bytes.fromhex(config.cluster_id) if config.cluster_id else None
         founders = [member.node for member in config.everyone]
         folder = Folder.open(path, node, cluster, alone=len(founders) == 1, founders=founders)
@@ -63,7 +66,15 @@ def open_folder(config: ServerConfig, mode: Mode, segment_bytes: int = SEGMENT_B
     cluster, groups = bytes.fromhex(_cluster_id(config, mode)), config.groups or GROUPS_DEFAULT
     memory_groups = MEMORY_GROUPS_DEFAULT if config.memory_groups is None else config.memory_groups
     if mode is Mode.REJOIN:
-        return Folder.rejoin(path, cluster, node, groups, memory_groups=memory_groups, segment_bytes=segment_bytes)
+        return Folder.rejoin(
+            path,
+            cluster,
+            node,
+            groups,
+            memory_groups=memory_groups,
+            segment_bytes=segment_bytes,
+            founding=FoundingState(start="rejoin"),
+        )
     founders = [member.node for member in config.everyone]
     if len(founders) > FOUNDERS_MAX:
         raise CorgiError(
@@ -71,8 +82,17 @@ def open_folder(config: ServerConfig, mode: Mode, segment_bytes: int = SEGMENT_B
             f"members: a cluster can be bootstrapped with at most {FOUNDERS_MAX} nodes, not {len(founders)}",
             hint="bootstrap three nodes and add the others with: corgi node invite",
         )
+    start: Start = "bootstrap" if mode is Mode.BOOTSTRAP else "if-empty"
+    founding = FoundingState(start=start, founders=tuple(sorted(map(NodeId, founders))))
     return Folder.bootstrap(
-        path, cluster, node, groups, memory_groups=memory_groups, founders=founders, segment_bytes=segment_bytes
+        path,
+        cluster,
+        node,
+        groups,
+        memory_groups=memory_groups,
+        founders=founders,
+        segment_bytes=segment_bytes,
+        founding=founding,
     )
 
 
@@ -144,6 +164,9 @@ def assemble(
         security=config.security,
         kafka_listen=config.kafka_listeners,
         tls=NodeTls(config.tls, certificate_name(config, folder.cluster)),
+        founding=Founding(
+            folder.node, folder.incarnation, folder.founding, folder.mark_founding, lambda: folder.recovering
+        ),
     )
 
 
@@ -167,12 +190,13 @@ def peer_addresses(config: ServerConfig) -> dict[NodeId, Address]:
 def _cluster_id(config: ServerConfig, mode: Mode) -> str:
     if config.cluster_id:
         return config.cluster_id
-    if mode is Mode.BOOTSTRAP and len(config.everyone) == 1 and (config.tls.mode == "off" or config.everyone[0].name):
+    founds = mode is not Mode.REJOIN
+    if founds and len(config.everyone) == 1 and (config.tls.mode == "off" or config.everyone[0].name):
         return new_cluster_id()
     raise CorgiError(
         "invalid-configuration",
         f"--{mode.value} needs the cluster's id",
         hint=f'set cluster_id = "{new_cluster_id()}" (or 32 other random hex digits) on all nodes'
-        if mode is Mode.BOOTSTRAP
+        if founds
         else "copy it from node.json on another node",
     )

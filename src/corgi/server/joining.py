@@ -13,12 +13,12 @@ import tempfile
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from corgi.base.errors import CorgiError
 from corgi.base.ids import NodeId
 from corgi.runtime.durable import make_folder, replace_file
-from corgi.runtime.folder import ASKING, IDENTITY, Folder, Known, joined
+from corgi.runtime.folder import ASKING, Folder, Known, holds_node, joined
 from corgi.server.address import LOOPBACK, NATIVE_PORT, Address, is_wildcard, parse_address
 from corgi.server.config import ServerConfig, check, gather
 from corgi.server.join_request import send_join
@@ -28,12 +28,15 @@ from corgi.server.machine_files import write_files
 from corgi.tls.contexts import read_pem
 from corgi.wire.node_messages import JoinCluster, KnownNode
 
+if TYPE_CHECKING:
+    from corgi.server.assemble import Mode
+
 
 @dataclass(frozen=True, slots=True)
 class Entry:
-    """How empty folders are initialised: by ``bootstrap``, or by joining ``seed`` with a join token."""
+    """How empty folders are initialised: in the mode ``bootstrap``, or by joining ``seed`` with a join token."""
 
-    bootstrap: bool = False
+    bootstrap: Mode | None = None
     seed: str | None = None
     word: str = ""
     label: str = ""
@@ -100,6 +103,7 @@ def join(values: Mapping[str, Any], seed: str, word: str, label: str = "", adver
         incarnation=request.incarnation,
         founders=reply.founders,
         members=[_known(one) for one in reply.members],
+        cluster_incarnation=reply.incarnation,
     ).close()
     (path / ASKING).unlink()
     return reply.node
@@ -118,7 +122,7 @@ def join_by_invitation(file: Path, folder: Path, data: str | None = None, label:
         data_folder = Path(gather(Path(staging) / CONFIG_FILE, os.environ, {"data": data})[0].get("data", ""))
     installed = folder / NODE_KEY
     repeated = installed.is_file() and read_pem(installed, "key") == invitation.files[NODE_KEY].encode()
-    if (data_folder / IDENTITY).exists() and not repeated:
+    if holds_node(data_folder) and not repeated:
         hint = "an invitation is for a new node: empty the data folder, or give another with --data"
         raise CorgiError("invalid-argument", f"the data folder {data_folder} already holds a node", hint=hint)
     if not repeated or not (folder / CONFIG_FILE).exists():

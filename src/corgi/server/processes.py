@@ -25,7 +25,7 @@ import msgspec
 from corgi.base.errors import CorgiError
 from corgi.client.corgi import connect
 from corgi.client.endpoint import TLS
-from corgi.runtime.folder import IDENTITY, joined
+from corgi.runtime.folder import holds_node, joined
 from corgi.server import logs
 from corgi.server.address import LOOPBACK, NATIVE_PORT, Address, parse_address
 from corgi.server.assemble import Loss, Mode
@@ -61,7 +61,7 @@ class Machine:
             own = next(member for member in config.everyone if member.node == config.node)
             self._label, self._advertise = entry.label or own.label, entry.advertise or own.address
         self._label = self._label or socket.gethostname()
-        if (self._data / IDENTITY).exists():
+        if holds_node(self._data):
             what = f"the data folder {self._data} belongs to a single node"
             raise CorgiError("invalid-configuration", what, hint=f"move its contents to {self.folder(0)}")
 
@@ -69,7 +69,7 @@ class Machine:
         return self._data / f"process-{index + 1}"
 
     def is_node(self, index: int) -> bool:
-        return (self.folder(index) / IDENTITY).exists()
+        return holds_node(self.folder(index))
 
     def config(self, index: int) -> ServerConfig:
         """Return a process's configuration. One that has yet to join is configured as the only member."""
@@ -144,7 +144,7 @@ def _start_all(machine: Machine, children: _Children, start: Callable[[int, Mode
         if index not in new:
             start(index, Mode.CONTINUE)
     if entry.bootstrap and 0 in new:
-        start(new.pop(0), Mode.BOOTSTRAP)
+        start(new.pop(0), entry.bootstrap)
     while children.starting:
         children.supervise()
     seed, word = entry.seed or "", entry.word

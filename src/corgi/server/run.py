@@ -18,6 +18,7 @@ from typing import Any
 
 from corgi.base import levels
 from corgi.base.errors import CorgiError
+from corgi.base.incarnation import Incarnation
 from corgi.broker.node import Node
 from corgi.broker.probes import unready_reasons, unsafe_to_stop_reasons
 from corgi.runtime import platform
@@ -46,6 +47,7 @@ WARNING_EVENTS = frozenset(
 EVENTS_S = 0.25  # interval for copying the node's events to the log
 ALONE_S = 0.7  # time without any reachable peer before a warning
 POLL_S = 0.1
+REJOIN_STOP_S = 0.5  # for stopping a node that starts over; it leads nothing
 REMOVED_S = 1.0  # interval for checking that the node is still a member
 KILL_AFTER_S = 5.0  # added to stop_timeout_ms before a node that does not stop is killed
 
@@ -115,29 +117,41 @@ class _NodeProcess:
         self._notifier = Notifier(os.environ)
 
     async def run(self) -> int:
+        with self._signals():
+            while (incarnation := await self._run_driver()) is not None:
+                what = "the other members have this cluster's data; this node recovers from them before it votes"
+                logs.info("rejoining", node=self._config.node, message=what)
+                self._folder.start_over(incarnation, self._disk.segment_bytes)
+        logs.info("stopped", node=self._config.node)
+        return 0
+
+    async def _run_driver(self) -> Incarnation | None:
+        """Run the node until it stops. Return the incarnation that it must rejoin with an empty disk, if any."""
         config, folder = self._config, self._folder
+        self._started = False
         logs.info(
             "starting", node=config.node, cluster=folder.cluster.hex(), name=config.cluster_name, boot=folder.boot,
             members=len(config.everyone), groups=folder.groups, recovering=folder.recovering, software=self._software,
         )  # fmt: skip
         driver = assemble(config, folder, software=self._software, disk=self._disk, accept_loss=self._accept_loss)
-        with self._signals():
-            serving = asyncio.create_task(self._serve(driver))
-            stop_requested = asyncio.create_task(self._stop.wait())
-            notifying = asyncio.create_task(self._notify_progress())
-            try:
-                await asyncio.wait({serving, stop_requested}, return_when=asyncio.FIRST_COMPLETED)
-                if not serving.done():
-                    logs.info("stopping", node=config.node)
-                    self._notifier.stopping()
-                    await self._end(driver, serving)
-                await serving
-            finally:
-                stop_requested.cancel()
-                notifying.cancel()
-                await driver.stop(0.0)
-        logs.info("stopped", node=config.node)
-        return 0
+        serving = asyncio.create_task(self._serve(driver))
+        stop_requested = asyncio.create_task(self._stop.wait())
+        must_rejoin = asyncio.create_task(driver.must_rejoin.wait())
+        notifying = asyncio.create_task(self._notify_progress())
+        try:
+            await asyncio.wait({serving, stop_requested, must_rejoin}, return_when=asyncio.FIRST_COMPLETED)
+            if self._stop.is_set() and not serving.done():
+                logs.info("stopping", node=config.node)
+                self._notifier.stopping()
+                await self._end(driver, serving)
+            elif not serving.done():
+                await driver.stop(REJOIN_STOP_S)
+            await serving
+        finally:
+            for task in (stop_requested, must_rejoin, notifying):
+                task.cancel()
+            await driver.stop(0.0)
+        return None if self._stop.is_set() else driver.peers.gate.founding.rejoins
 
     async def _serve(self, driver: Driver) -> None:
         """Start the node and wait until it stops. The probes answer already while it reads its log."""
@@ -159,9 +173,10 @@ class _NodeProcess:
             self._warn_of_listeners()
             stack.callback(asyncio.create_task(self._warn_if_alone(driver)).cancel)
             stack.callback(asyncio.create_task(self._stop_if_removed(driver)).cancel)
-            if driver.node.levels.founding and await majority_listens(config):
+            await driver.wait_for_incarnation()
+            if driver.peers.gate.found.is_set() and driver.node.levels.founding and await majority_listens(config):
                 await driver.wait_until_founded()
-            if driver.failure is None and not self._stop.is_set():
+            if driver.failure is None and not self._stop.is_set() and not driver.must_rejoin.is_set():
                 self._report_ready()
             await driver.wait()
 
@@ -221,9 +236,10 @@ class _NodeProcess:
 
     def _report_ready(self) -> None:
         self._notifier.ready(f"node {self._config.node} is listening on {self._config.listen}")
-        if self._on_ready is not None:
+        on_ready, self._on_ready = self._on_ready, None  # once, even if the node starts over
+        if on_ready is not None:
             config, folder = self._config, self._folder
-            self._on_ready(
+            on_ready(
                 {
                     "node": config.node,
                     "pid": os.getpid(),

@@ -24,7 +24,7 @@ from corgi.base.replica_sets import REPLICAS_MAX
 
 INVITES_MAX = 1000
 _MARK = b"\0"
-_NAME = "name"
+_NAME, _INCARNATION = "name", "incarnation"
 _NODE, _INVITE, _PLACE, _POLICY, _VERSION, _FURTHER = "node", "invite", "place", "policy", "version", "further"
 
 _Text = Annotated[str, Meta(max_length=300)]
@@ -97,10 +97,11 @@ class View(NamedTuple):
     version: int = 0  # the number of batches applied
     further: tuple[GroupPlacement, ...] = ()  # the initial replicas of the Paxos groups created after the bootstrap
     names: dict[NodeId, str] = {}  # noqa: RUF012 - never changed in place; certificate names, kept after a removal
+    incarnation: str = ""  # the id that a cluster of an earlier release acquired at feature level 4
 
     def encodable(self) -> tuple[object, ...]:
-        """Return the fields to encode. Release 0.2.0 cannot read ``names``, which are empty below feature level 3."""
-        return self if self.names else self[:-1]
+        """Return the fields to encode. Earlier releases cannot read the last two, which are empty at their levels."""
+        return self if self.incarnation else self[:-1] if self.names else self[:-2]
 
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -111,6 +112,7 @@ _FORMS: dict[str, msgspec.msgpack.Decoder[Value]] = {
     _PLACE: msgspec.msgpack.Decoder(GroupPlacement),
     _POLICY: msgspec.msgpack.Decoder(Policy),
     _NAME: msgspec.msgpack.Decoder(_Text),
+    _INCARNATION: msgspec.msgpack.Decoder(_Text),
 }
 
 
@@ -120,6 +122,11 @@ def node_change(node: NodeId, record: NodeRecord | None) -> Change:
 
 def name_change(node: NodeId, name: str) -> Change:
     return _NAME, str(node), name
+
+
+def incarnation_change(upgraded_id: str) -> Change:
+    """Return the change that gives a cluster its incarnation. Only the first one takes effect."""
+    return _INCARNATION, "0", upgraded_id
 
 
 def invite_change(digest: str, invite: Invite | None) -> Change:
@@ -184,6 +191,8 @@ class Nodes:
                 _change_invite(view, what, value)
             elif kind == _NAME:
                 view = _bind_name(view, NodeId(int(what)), value)
+            elif kind == _INCARNATION:
+                view = view._replace(incarnation=view.incarnation or str(value or ""))
             elif kind == _POLICY:
                 view = view._replace(policy=value if isinstance(value, Policy) else Policy())
             elif kind == _VERSION:

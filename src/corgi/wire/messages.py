@@ -40,6 +40,8 @@ class HelloReply(WireMessage, frozen=True, array_like=True, gc=False):
     node: NodeId
     frame_bytes_max: int
     software: str = ""
+    # The cluster's incarnation: "" if it has none, None while the node has not found its cluster.
+    incarnation: str | None = ""
 
 
 class Produce(WireMessage, frozen=True, array_like=True, gc=False):
@@ -183,6 +185,7 @@ class MetadataReply(WireMessage, frozen=True, array_like=True, gc=False):
     # Trailing groups, including any added later, that store no consumer group or transaction records.
     memory_groups: int = 0
     version: int = 0  # version of ``nodes``; if nodes disagree, the highest wins
+    incarnation: str | None = None  # as in ``HelloReply``
 
 
 class CreateTopic(WireMessage, frozen=True, array_like=True, gc=False):

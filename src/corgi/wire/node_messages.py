@@ -125,6 +125,7 @@ class JoinClusterReply(WireMessage, frozen=True, array_like=True, gc=False):
     memory_groups: int = 0
     founders: tuple[NodeId, ...] = ()
     members: tuple[KnownNode, ...] = ()
+    incarnation: str = ""
 
 
 class DrainNode(WireMessage, frozen=True, array_like=True, gc=False):

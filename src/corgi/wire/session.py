@@ -69,13 +69,14 @@ class ServerSession:
     ``version`` is 0 until the handshake is complete. Responses and pushes collect in ``outbox``.
     """
 
-    __slots__ = ("_cluster", "_failed", "_node", "_software", "outbox", "peer_software", "version")
+    __slots__ = ("_cluster", "_failed", "_node", "_software", "incarnation", "outbox", "peer_software", "version")
 
     def __init__(self, cluster: bytes, node: NodeId, software: str = "", outbox: Outbox | None = None) -> None:
         self._cluster = cluster.hex()
         self._node = node
         self._software = software
         self._failed = False
+        self.incarnation: str | None = ""  # see ``HelloReply``
         self.outbox = Outbox() if outbox is None else outbox
         self.peer_software = ""
         self.version = 0
@@ -134,5 +135,5 @@ class ServerSession:
             raise CorgiError("wrong-cluster", f"this node belongs to cluster {self._cluster}")
         self.version = version
         self.peer_software = hello.software
-        reply = HelloReply(version, self._cluster, self._node, FRAME_BYTES_MAX, self._software)
+        reply = HelloReply(version, self._cluster, self._node, FRAME_BYTES_MAX, self._software, self.incarnation)
         self.outbox.put(encode_frame(HelloReply.TYPE, reply, frame.correlation, 0))

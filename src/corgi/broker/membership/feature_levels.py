@@ -4,6 +4,7 @@
 2. It records the level in its data folder, which older releases then refuse to open. It refuses peers that do not
    support the level, and notifies the others, which do the same.
 3. Once all members have recorded the level, each Paxos group's leader appends a record of it to the group's log.
+4. At level 4, a cluster of an earlier release records a random incarnation id in `__meta`, and each node stores it.
 
 Step 3 also runs for a level below the newest, which nodes of an older release may have started. The operator can name a
 permanently lost member as gone, so that it is not awaited for this level.
@@ -19,15 +20,17 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 
 from corgi.base import levels
-from corgi.base.command import CommandKind
+from corgi.base.command import CommandKind, encode_data
 from corgi.base.errors import CorgiError
-from corgi.base.ids import GroupId, NodeId
+from corgi.base.ids import META, GroupId, NodeId
+from corgi.base.incarnation import UPGRADED
 from corgi.base.levels import Level
-from corgi.broker.context import NodeContext
+from corgi.broker.context import META_GROUP, NodeContext
 from corgi.broker.membership.roster import Roster
 from corgi.broker.replication.submitter import Submitter
 from corgi.paxos.messages import FeatureLevel
 from corgi.state.commands import encode_feature_level
+from corgi.state.nodes import encode_changes, incarnation_change
 
 CHECK_S = 1.0
 SUBMIT_TIMEOUT_S = 5.0
@@ -53,6 +56,7 @@ class FeatureLevels:
         self._resend_at = 0.0
         self._proposed: set[GroupId] = set()
         self.note: Callable[[Level, frozenset[NodeId]], None] = lambda level, gone: None  # writes the folder durably
+        self.acquired: Callable[[str], None] = lambda _: None  # stores the incarnation id of an upgraded cluster
 
     @property
     def noted(self) -> Level:
@@ -98,6 +102,22 @@ class FeatureLevels:
             self._propose()
         if now >= self._resend_at and any(group.level < self.noted for group in self._ctx.groups):
             self._broadcast()  # a peer may have missed it
+        if self._ctx.options.cluster_incarnation == "" and self._ctx.meta.level >= levels.CLUSTER_INCARNATIONS:
+            self._acquire_incarnation()
+
+    def _acquire_incarnation(self) -> None:
+        ctx = self._ctx
+        if recorded := ctx.meta.nodes.view.incarnation:
+            try:
+                self.acquired(recorded)
+            except CorgiError as error:  # retried by the next ``advance``
+                ctx.note("incarnation-not-stored", META_GROUP, error.message)
+        elif ctx.groups[META_GROUP].replica.leading:
+            change = incarnation_change(f"{UPGRADED}{ctx.random.getrandbits(128):032x}")
+            body = encode_data([(META, 0, encode_changes([change], ctx.wall_ms()))])
+            self._submitter.submit(
+                META_GROUP, CommandKind.DATA, body, lambda _: None, timeout_s=CHECK_S, frees_space=True
+            )
 
     def _all_reported_level(self) -> bool:
         """Return whether all members have reported the level, or group 0 already has it. Later joiners adopt it."""

@@ -419,7 +419,9 @@ class MembershipRequests(Service):
             for other, record in self._view.nodes.items()
         ])  # fmt: skip
         facts = (options.cluster.hex(), node, options.groups, options.memory_groups)
-        return JoinClusterReply(errors.OK, "", *facts, options.first_replicas, members)
+        return JoinClusterReply(
+            errors.OK, "", *facts, options.first_replicas, members, options.cluster_incarnation or ""
+        )
 
     def _listed(self, view: View, plan: Plan) -> ListNodesReply:
         known, movers = self._recorded(view), self._movers

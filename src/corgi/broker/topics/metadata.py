@@ -168,6 +168,7 @@ class MetadataQueries(Service):
                 tuple(topics),
                 len(node.groups) - node.options.groups,
                 node.meta.nodes.view.version,
+                node.options.cluster_incarnation,
             ),
         )
 

@@ -29,7 +29,7 @@ from corgi.client.core.peers import Peers
 from corgi.client.core.producer import Producer
 from corgi.client.core.queue_workers import QueueWorkers
 from corgi.client.core.requests import ErrorExtractor, PendingRequest, RequestTracker
-from corgi.client.core.routing import NO_NODE, Routing
+from corgi.client.core.routing import NO_NODE, Routing, replaced_error
 from corgi.wire.group_messages import GroupChanged
 from corgi.wire.messages import (
     Deliver,
@@ -79,6 +79,7 @@ class Client:
         self.memberships = Memberships()
         self.queue_workers = QueueWorkers(options, self.routing, clock, chance, self.requests, wake)
         self.on_check: Callable[[CheckBack], None] = lambda _: None
+        self.on_replaced: Callable[[CorgiError], None] = lambda _: None  # the cluster has a new incarnation
         self._topics_wanted: dict[str, None] = {}  # topics whose metadata must be requested
         self._topics_asked: dict[str, None] = {}  # topics with a metadata request in flight
         self._topics_used: dict[str, None] = {}  # topics to refresh after a reconnect
@@ -181,6 +182,8 @@ class Client:
     def link_up(self, link: Link, hello: HelloReply, address: Address) -> None:
         """Handle a completed handshake."""
         first = not self.routing.links
+        if first and hello.cluster == self.routing.cluster and self.routing.is_foreign(hello.incarnation):
+            self._start_over(replaced_error(hello.incarnation))
         if not self._peers.link_up(link, hello, address):
             self._notify_ready()
             return
@@ -314,6 +317,21 @@ class Client:
         with contextlib.suppress(Exception):
             self._peers.close()
 
+    def _start_over(self, error: CorgiError) -> None:
+        """End all work with ``error``, because its offsets, sequences and leases belong to another history.
+
+        The client stays usable. The cached topics go first, so that no callback can use them.
+        """
+        self.routing.forget()
+        self._peers.disagreement = None
+        self.on_replaced(error)
+        self.producer.start_over(error)
+        self.consumer.fail_all(error)
+        self.memberships.close(error)
+        self.queue_workers.close(error)
+        self.requests.fail_all(error)
+        self._end_topics(error)
+
     def _end_topics(self, error: CorgiError) -> None:
         for name in list(self._topic_waiters):
             self._notify_topic(name, error.copy())
@@ -322,6 +340,10 @@ class Client:
 
     def _on_metadata(self, answer: Answer, _: memoryview) -> None:
         if not isinstance(answer, MetadataReply):
+            return
+        if self.routing.is_foreign(answer.incarnation):  # the node had none when the link was opened
+            if (link := self.routing.links.get(answer.node)) is not None:
+                link.close()
             return
         before, replicas = list(self.routing.leaders), list(self.routing.replicas)
         changed = self.routing.learn(answer)
@@ -359,6 +381,9 @@ class Client:
     def _on_topic_metadata(self, names: tuple[str, ...], answer: Answer) -> None:
         for name in names:
             self._topics_asked.pop(name, None)
+        if isinstance(answer, MetadataReply) and self.routing.is_foreign(answer.incarnation):
+            self._on_metadata(answer, memoryview(b""))
+            answer = CorgiError("unreachable", "the node belongs to another incarnation of the cluster")
         if isinstance(answer, CorgiError):
             for name in names:
                 if name not in self.routing.topics:

@@ -162,6 +162,10 @@ class Consumer:
     def close(self, error: CorgiError) -> None:
         """Fail all current and future subscriptions with ``error``."""
         self._refusal = error
+        self.fail_all(error)
+
+    def fail_all(self, error: CorgiError) -> None:
+        """Fail the current subscriptions with ``error``."""
         for subscription in list(self._subscriptions):
             subscription.fail(error.copy())
 

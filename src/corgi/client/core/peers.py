@@ -2,7 +2,8 @@
 
 A node gets one link, even if it is known by several addresses (a seed and its advertised address). An idle link is
 pinged, and closed if it stays silent. All links go to one cluster, that of the first node to complete a handshake.
-``disagreement`` is set if a seed belongs to another.
+``disagreement`` is set if a seed belongs to another. The same holds for incarnations of the cluster, as long as a link
+to the current one is open.
 """
 
 from __future__ import annotations
@@ -90,12 +91,11 @@ class Peers:
             peer.dialing = False
             peer.cluster = hello.cluster
             peer.error = None
-        if self._cluster and hello.cluster != self._cluster:
-            error = CorgiError("wrong-cluster", f"{address} belongs to cluster {hello.cluster}, not {self._cluster}")
+        if (error := self._refusal(hello, address)) is not None:
             if peer is not None:
                 peer.error = error
                 peer.dial_at = self._clock.now() + peer.backoff.next()
-                self._compare(peer)
+                self._compare(peer, hello)
             link.close()
             return False
         if peer is not None and peer.node != hello.node and self._routing.addresses.get(peer.node) == address:
@@ -107,6 +107,7 @@ class Peers:
             link.close()
             return False
         self._cluster = hello.cluster
+        self._routing.learn_incarnation(hello.incarnation)
         if peer is not None:
             peer.backoff.reset()
         self._links[link] = LinkMonitor(hello.node, peer)
@@ -194,8 +195,23 @@ class Peers:
         if peer.error is not None and peer.node and peer.node not in self._routing.links:
             self._routing.unreachable.add(peer.node)
 
-    def _compare(self, stranger: Peer) -> None:
+    def _refusal(self, hello: HelloReply, address: Address) -> CorgiError | None:
+        """Return why a node must not be used."""
+        routing = self._routing
+        if self._cluster and hello.cluster != self._cluster:
+            return CorgiError("wrong-cluster", f"{address} belongs to cluster {hello.cluster}, not {self._cluster}")
+        if routing.is_foreign(hello.incarnation):
+            return CorgiError("unreachable", f"it belongs to incarnation {hello.incarnation} of the cluster")
+        if hello.incarnation is None and routing.topics:  # it may found another history, with the same topic ids
+            return CorgiError("unreachable", "it is waiting to found or rejoin the cluster")
+        return None
+
+    def _compare(self, stranger: Peer, hello: HelloReply) -> None:
         """Handle a node of another cluster. If it and one of ours are both seeds, the intended cluster is ambiguous."""
+        if self._routing.is_foreign(hello.incarnation) and hello.cluster == self._cluster:
+            stranger.cluster = f"its incarnation {hello.incarnation}"
+        elif hello.cluster == self._cluster:
+            return
         ours = next((peer for peer in self._peers.values() if peer.seed and peer.cluster == self._cluster), None)
         if stranger.seed and ours is not None and self.disagreement is None:
             self.disagreement = CorgiError(

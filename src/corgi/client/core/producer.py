@@ -7,6 +7,7 @@ work is per batch. A record's handle is (outcome, index): its batch's outcome an
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from functools import partial
 
 from corgi.base.batch import HEADER_BYTES
 from corgi.base.errors import CorgiError
@@ -59,7 +60,8 @@ class Producer:
         need_identity: Callable[[], None],
         wake: Callable[[], None],
     ) -> None:
-        self.sender = Sender(options, routing, clock, chance, self._removed, need_identity, need_topic)
+        self._new_sender = partial(Sender, options, routing, clock, chance, self._removed, need_identity, need_topic)
+        self.sender = self._new_sender()
         self.published = 0  # total bytes accepted by publish_values
         self.buffered = 0  # bytes published and not yet acknowledged or failed
         self.unobserved: Callable[[Outcome], None] | None = None  # see Outcome
@@ -326,6 +328,16 @@ class Producer:
         self.sender.close()
         for name in list(self._deferred):
             self.topic_failed(name, CorgiError("closed", "the client was closed before this was sent"))
+        self._notify_space()
+
+    def start_over(self, error: CorgiError) -> None:
+        """Fail all pending records with ``error``, and forget the producer id, its sequences and the topics."""
+        old, self.sender = self.sender, self._new_sender(self.sender.counters)
+        for lanes in self._lanes:
+            lanes.clear()
+        old.close(error)
+        for name in list(self._deferred):
+            self.topic_failed(name, error.copy())
         self._notify_space()
 
     def fail(self, error: CorgiError) -> None:

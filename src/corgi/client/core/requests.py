@@ -154,6 +154,10 @@ class RequestTracker:
     def close(self, error: CorgiError) -> None:
         """Fail all pending and future requests with ``error``."""
         self._refusal = error
+        self.fail_all(error)
+
+    def fail_all(self, error: CorgiError) -> None:
+        """Fail the pending requests with ``error``."""
         for ask in (*self._waiting, *self._out):
             self._finish(ask, error.copy(), memoryview(b""))
 

@@ -12,6 +12,7 @@ from zlib import crc32
 
 from corgi.base.errors import UNKNOWN_PARTITION, UNKNOWN_TOPIC, CorgiError
 from corgi.base.ids import NodeId, TopicId
+from corgi.base.incarnation import same_history
 from corgi.base.job_headers import accepts_keyless
 from corgi.base.limits import BATCH_BYTES_DEFAULT
 from corgi.base.murmur2 import KeyedPartitions
@@ -22,6 +23,12 @@ NO_NODE = NodeId(0)
 NEAR_S = 0.002  # response times below this are treated as equal
 _MAX_BATCH_BYTES = "max_batch_bytes"
 _CLEANUP = "cleanup"
+
+
+def replaced_error(incarnation: str | None) -> CorgiError:
+    """Return the error with which a client ends its work when it meets another history of its cluster."""
+    what = f"the cluster was founded again, restored or recovered, and is now incarnation {incarnation or 'unknown'}"
+    return CorgiError("cluster-replaced", what)
 
 
 class TopicRoute:
@@ -71,6 +78,7 @@ class Routing:
 
     def __init__(self) -> None:
         self.cluster = ""
+        self.incarnation: str | None = None  # None until a node has reported it
         self.addresses: dict[NodeId, Address] = {}
         self.leaders: list[NodeId] = []  # per group
         self.homes = 1  # number of leading Paxos groups that store consumer group and transaction records
@@ -83,9 +91,27 @@ class Routing:
         self.suspected: dict[NodeId, float] = {}  # connected but unusually silent nodes, and since when
         self.answered_s: dict[NodeId, float] = {}  # the first response time on each link
 
+    def is_foreign(self, incarnation: str | None) -> bool:
+        """Return whether a node that reports this incarnation has another history than the one in use."""
+        return (
+            incarnation is not None and self.incarnation is not None and not same_history(incarnation, self.incarnation)
+        )
+
+    def learn_incarnation(self, incarnation: str | None) -> None:
+        """Record an incarnation that is not foreign."""
+        if incarnation is not None:
+            self.incarnation = self.incarnation or incarnation
+
+    def forget(self) -> None:
+        """Discard everything that was learned from the cluster's history."""
+        self.incarnation, self._version = None, 0
+        self.leaders, self.terms, self.replicas = [], [], []
+        self.topics.clear()
+
     def learn(self, reply: MetadataReply) -> list[str]:
         """Apply a metadata response. Return the names of new or changed topics."""
         self.cluster = reply.cluster
+        self.learn_incarnation(reply.incarnation)
         if reply.version >= self._version:
             self._version = reply.version
             self.addresses = {node.node: Address(node.host, node.port) for node in reply.nodes}

@@ -61,8 +61,9 @@ class Sender:
         removed: Callable[[OutgoingBatch], None],
         need_identity: Callable[[], None],
         doubt_topic: Callable[[str], None],
+        counters: SenderCounters | None = None,
     ) -> None:
-        self.counters = SenderCounters()
+        self.counters = counters or SenderCounters()
         self.identity: Identity | None = None
         self._options = options
         self._routing = routing
@@ -143,11 +144,13 @@ class Sender:
             )
         return min(deadlines, default=None)
 
-    def close(self) -> None:
-        """Fail and drop all batches."""
+    def close(self, reason: CorgiError | None = None) -> None:
+        """Fail and drop all batches, with ``reason`` unless the client is being closed."""
         for queue in list(self._results.active):
             for batch in queue.unfinished():
-                if batch.attempt:
+                if reason is not None:
+                    error = reason.copy()
+                elif batch.attempt:
                     error = CorgiError("outcome-unknown", "the client was closed before the response arrived")
                 else:
                     error = CorgiError("closed", "the client was closed before this was sent")

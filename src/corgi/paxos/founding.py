@@ -1,0 +1,208 @@
+"""Founding a cluster exactly once, and finding the cluster that a new disk belongs to (ADR 32). Does no I/O.
+
+A node has no peer links until it has an incarnation, so it cannot vote before. Until then it exchanges its
+``FoundingState`` with the other members:
+
+- If a member has an incarnation, the node adopts it. It continues as a founder only if the incarnation lists its disk.
+  Otherwise an earlier disk may have voted, so the node starts over as one that lost its disk.
+- If enough members have none, they agree on one by single-decree Paxos. The states are the messages: a node promises
+  the highest ballot that it sees, and accepts the proposal of that ballot. Phase 1 needs every member, unless the
+  proposer was started with ``--bootstrap``. Phase 2 needs a majority.
+
+Invariants: a state is durable before it is shown. A disk adopts one incarnation. Without ``--bootstrap``, no new
+incarnation is proposed while any member's disk has one.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Callable, Iterable
+
+from msgspec.structs import replace
+
+from corgi.base.errors import CorgiError
+from corgi.base.ids import NodeId
+from corgi.base.incarnation import EARLIER_RELEASE, NO_BALLOT, UPGRADED, FoundingState, Incarnation, same_history
+
+RETRY_S = 0.5  # without progress before the lowest node starts a new ballot; each further node waits as long again
+
+
+class Founding:
+    """One node's incarnation, and its part in the founding until it has one.
+
+    ``save`` stores a state durably. If it raises CorgiError, so does the calling method, and nothing has changed.
+
+    Attributes:
+        rejoins: Set once the node must discard its disk and rejoin this incarnation. It then takes no further step.
+    """
+
+    def __init__(
+        self,
+        node: NodeId,
+        disk: bytes,
+        state: FoundingState = EARLIER_RELEASE,
+        save: Callable[[FoundingState], None] = lambda _: None,
+        recovering: Callable[[], bool] = lambda: False,
+    ) -> None:
+        self.state = state
+        self.rejoins: Incarnation | None = None
+        self._node = node
+        self._disk = disk.hex()
+        self._save = save
+        self._recovering = recovering
+        self._candidates: dict[NodeId, tuple[str, FoundingState]] = {}  # disk and state of peers that could found
+        self._obstacles: dict[NodeId, str] = {}  # why each other peer cannot
+        self._quiet_since: float | None = None  # since when a quorum is present and the state has not changed
+
+    @property
+    def shown(self) -> FoundingState:
+        """The state to send to peers."""
+        return replace(self.state, recovering=self._recovering())
+
+    @property
+    def has_quorum(self) -> bool:
+        """Whether enough members have answered for a founding."""
+        return self.state.start != "rejoin" and 1 + len(self._candidates) >= self._quorum
+
+    def has_tried(self, peers: Iterable[NodeId]) -> bool:
+        return all(peer in self._candidates or peer in self._obstacles for peer in peers)
+
+    def obstacles(self) -> list[str]:
+        """Describe the peers that this node is waiting for."""
+        return [f"node {peer} {why}" for peer, why in sorted(self._obstacles.items())]
+
+    def check_link(self, peer: NodeId, theirs: FoundingState) -> None:
+        """Raise CorgiError unless the two nodes share a history. "unreachable" means that they soon may."""
+        own, other = self.state.incarnation, theirs.incarnation
+        if own is None or other is None or self.rejoins is not None:
+            raise CorgiError("unreachable", f"node {self._node} has not found its cluster yet")
+        if not same_history(own.id, other.id):
+            raise CorgiError(
+                "wrong-cluster",
+                f"nodes {self._node} and {peer} have the same cluster id, but different histories (incarnations "
+                f"{own.id or 'of an earlier release'} and {other.id or 'of an earlier release'}); empty the data "
+                "folder of the node whose data is not needed",
+            )
+
+    def heard(self, peer: NodeId, disk: bytes, theirs: FoundingState, now: float) -> None:
+        """Process the state in a peer's handshake."""
+        own = self.state
+        if self.rejoins is not None:
+            return
+        if own.incarnation is not None:
+            self._check_replaced(own.incarnation, theirs.incarnation)
+        elif theirs.incarnation is not None:
+            self._adopt(peer, theirs.incarnation)
+        elif why := _mismatch(own, theirs):
+            self.missed(peer, why)
+        else:
+            self._obstacles.pop(peer, None)
+            self._candidates[peer] = (disk.hex(), theirs)
+            self._follow(theirs)
+            self.advance(now)
+
+    def missed(self, peer: NodeId, why: str) -> None:
+        """Record that a peer cannot take part. ``why`` continues the words "node N"."""
+        self._candidates.pop(peer, None)
+        self._obstacles[peer] = why
+
+    def acquire(self, upgraded_id: str) -> None:
+        """Store the id that a cluster of an earlier release has chosen in its log."""
+        if self.state == EARLIER_RELEASE and upgraded_id.startswith(UPGRADED):
+            self._store(FoundingState(Incarnation(upgraded_id)))
+
+    def advance(self, now: float) -> None:
+        """Start a ballot if one is due, and take the steps that the peers' states allow."""
+        if self.state.incarnation is not None or self.rejoins is not None:
+            return
+        if not self.has_quorum:
+            self._quiet_since = None
+        else:
+            if self._quiet_since is None:
+                self._quiet_since = now
+            rank = sum(peer < self._node for peer in self._candidates)
+            if now >= self._quiet_since + RETRY_S * (rank + (self.state.promised != NO_BALLOT)):
+                self._store(replace(self.state, promised=(self.state.promised[0] + 1, self._disk)))
+        self._propose()
+        self._decide()
+
+    @property
+    def _quorum(self) -> int:
+        return self._majority if self.state.start == "bootstrap" else len(self.state.founders)
+
+    @property
+    def _majority(self) -> int:
+        return len(self.state.founders) // 2 + 1
+
+    def _follow(self, theirs: FoundingState) -> None:
+        """Act as the acceptor: promise the peer's ballot, and accept its proposal unless a higher one is promised."""
+        own = self.state
+        if theirs.proposal is not None and theirs.accepted >= own.promised:
+            own = replace(own, accepted=theirs.accepted, proposal=theirs.proposal)
+        self._store(replace(own, promised=max(own.promised, own.accepted, theirs.promised)))
+
+    def _propose(self) -> None:
+        """End phase 1 of this node's ballot: propose the highest accepted incarnation, or else a new one."""
+        own = self.state
+        if own.promised[1] != self._disk or own.accepted == own.promised:
+            return
+        promises = {peer: one for peer, one in self._candidates.items() if one[1].promised == own.promised}
+        promises[self._node] = (self._disk, own)
+        if len(promises) < self._quorum:
+            return
+        proposal = max((state for _, state in promises.values()), key=lambda state: state.accepted).proposal
+        if proposal is None:
+            disks = tuple(sorted((node, disk) for node, (disk, _) in promises.items()))
+            random_id = hashlib.sha256("".join(disk for _, disk in disks).encode()).hexdigest()[:32]
+            proposal = Incarnation(random_id, own.founders, disks, own.origin)
+        self._store(replace(own, accepted=own.promised, proposal=proposal))
+
+    def _decide(self) -> None:
+        own = self.state
+        votes = 1 + sum(state.accepted == own.accepted for _, state in self._candidates.values())
+        if own.proposal is not None and votes >= self._majority:
+            self._adopt(self._node, own.proposal)
+
+    def _adopt(self, peer: NodeId, found: Incarnation) -> None:
+        own = self.state
+        listed = dict(found.disks).get(self._node)
+        # Disks that are not listed are a minority, so the peers' memory of earlier disks protects a late founder.
+        late = own.start == "bootstrap" and listed is None
+        if own.start == "rejoin" or listed == self._disk or (late and not _mismatch(own, _founded(found))):
+            self._store(FoundingState(found))
+        elif own.origin and found.founders and found.origin != own.origin:
+            self.missed(peer, f"belongs to a cluster that was not restored from backup {own.origin}")
+        else:
+            self.rejoins = found
+
+    def _check_replaced(self, own: Incarnation, other: Incarnation | None) -> None:
+        """Fence this node if ``other`` was recovered from its incarnation. A disk that never voted moves on instead."""
+        if other is None or not any(same_history(own.id, replaced) for replaced in other.replaces):
+            return
+        if self._recovering():
+            self.rejoins = other
+        else:
+            self._store(replace(self.state, fenced=True))
+
+    def _store(self, state: FoundingState) -> None:
+        if state != self.state:
+            self._save(state)
+            self.state, self._quiet_since = state, None
+
+
+def _founded(incarnation: Incarnation) -> FoundingState:
+    """Return the state in which the founders of an incarnation started."""
+    return FoundingState(start="bootstrap", founders=incarnation.founders, origin=incarnation.origin)
+
+
+def _mismatch(own: FoundingState, theirs: FoundingState) -> str:
+    """Return why two nodes without an incarnation cannot found a cluster together, or ""."""
+    if own.start == "rejoin":
+        return "has no data either"
+    if theirs.start == "rejoin":
+        return "was started with --rejoin, so a cluster existed before"
+    if theirs.founders != own.founders:
+        return f"lists the members {', '.join(map(str, theirs.founders))}"
+    if theirs.origin != own.origin:
+        return f"was restored from backup {theirs.origin}" if theirs.origin else "is empty, and was not restored"
+    return ""
