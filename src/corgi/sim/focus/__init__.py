@@ -3,11 +3,19 @@
 To add one, subclass ``Scenario`` in a module of this package and list it here.
 """
 
+from corgi.sim.focus.compaction import Compaction
+from corgi.sim.focus.idle import Idle
 from corgi.sim.focus.scenario import Scenario
+from corgi.sim.focus.time_lookups import TimeLookups
 from corgi.sim.focus.transactions import Transactions
+from corgi.sim.focus.users import Users
 
 __all__ = ["FOCUSES", "Scenario"]
 
 FOCUSES: dict[str, type[Scenario]] = {
+    "compaction": Compaction,
+    "idle": Idle,
+    "time-lookups": TimeLookups,
     "transactions": Transactions,
+    "users": Users,
 }

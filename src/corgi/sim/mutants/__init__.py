@@ -4,6 +4,7 @@ from corgi.sim.mutants.backups import BACKUP_MUTANTS
 from corgi.sim.mutants.classic import CLASSIC_MUTANTS
 from corgi.sim.mutants.cleanup import CLEANUP_MUTANTS
 from corgi.sim.mutants.clocks import TIME_MUTANTS
+from corgi.sim.mutants.compaction import COMPACTION_MUTANTS
 from corgi.sim.mutants.consensus import CONSENSUS_MUTANTS
 from corgi.sim.mutants.delays import DELAY_MUTANTS
 from corgi.sim.mutants.groups import GROUP_MUTANTS
@@ -16,6 +17,7 @@ from corgi.sim.mutants.replica_sets import REPLICA_SET_MUTANTS
 from corgi.sim.mutants.requests import REQUEST_MUTANTS
 from corgi.sim.mutants.spool import SPOOL_MUTANTS
 from corgi.sim.mutants.storage import STORAGE_MUTANTS
+from corgi.sim.mutants.users import USER_MUTANTS
 
 __all__ = ["MUTANTS", "Mutant"]
 
@@ -35,4 +37,6 @@ MUTANTS: dict[str, Mutant] = {
     **CLEANUP_MUTANTS,
     **SPOOL_MUTANTS,
     **BACKUP_MUTANTS,
+    **COMPACTION_MUTANTS,
+    **USER_MUTANTS,
 }
