@@ -6,8 +6,8 @@ import asyncio
 import subprocess
 import threading
 import time
-from collections import defaultdict
-from typing import NamedTuple
+from collections import Counter, defaultdict
+from typing import Any, NamedTuple
 
 import pytest
 from confluent_kafka import Producer, ShareConsumer
@@ -21,6 +21,7 @@ KEYS = 100
 MESSAGES = 2_000
 WAIT_S = 90.0
 POLL_S = 0.05
+STALL_S = 20.0  # allows for a busy machine
 
 
 class Line(NamedTuple):
@@ -88,6 +89,60 @@ def test_members_of_all_clients_take_each_message_once_in_the_order_of_its_key(
             sharer.end()
     asyncio.run(_rejected(cluster, topic))
     _check_order(sharers)
+
+
+def test_a_rolling_restart_stalls_no_key(cluster: LocalCluster, topic: str) -> None:
+    """Workers and share consumers are busy throughout. A stalled key would wait 30 s for its lock or session."""
+    asyncio.run(_publish(cluster, topic, range(KEYS)))
+    said = threading.Condition()
+    sharers = [Sharer(client, cluster.kafka, topic, 0, said) for client in ("java", "franz-go", "librdkafka")]
+    try:
+        _wait(said, sharers, KEYS)
+        published, handled = asyncio.run(_restart_under_load(cluster, topic))
+        _wait(said, sharers, KEYS + len(published))
+    finally:
+        for sharer in sharers:
+            sharer.end()
+    _check_order(sharers)
+    took = {line.value: line.at for line in sorted(one for sharer in sharers for one in sharer.lines)}
+    assert [value for value, count in Counter(value for value, _ in handled).items() if count > 1] == []
+    for finished in (took, dict(handled)):
+        assert max(finished[value] - at for value, at in published.items()) < STALL_S
+
+
+async def _restart_under_load(cluster: LocalCluster, topic: str) -> tuple[dict[int, float], list[tuple[int, float]]]:
+    """Return when each value was published, and when the workers handled it."""
+    published: dict[int, float] = {}
+    handled: list[tuple[int, float]] = []
+
+    async def handle(message: Any) -> None:
+        await asyncio.sleep(POLL_S)
+        handled.append((int(message.value), time.monotonic()))
+
+    def restart() -> None:
+        for node in cluster.nodes:
+            assert node.process is not None
+            node.process.terminate()
+            assert node.process.wait(WAIT_S) == 0
+            cluster.ended()
+            cluster.start_nodes([node])
+
+    async with asyncio.timeout(2 * WAIT_S), connect(cluster.native) as mq, connect(cluster.native) as other:
+        stop = asyncio.Event()
+        options = {"group": "native", "concurrency": KEYS, "session_timeout": "29s", "stop": stop}
+        workers = asyncio.gather(*[client.run(handle, topic, **options) for client in (mq, other)])
+        restarting = asyncio.create_task(asyncio.to_thread(restart))
+        while not restarting.done():
+            values = range(KEYS + len(published), KEYS + len(published) + 10)
+            (await mq.publish_many(topic, [(f"k{value % KEYS}", b"%d" % value) for value in values])).raise_first()
+            published |= dict.fromkeys(values, time.monotonic())
+            await asyncio.sleep(POLL_S)
+        await restarting
+        while len(dict(handled)) < KEYS + len(published):  # noqa: ASYNC110 - the timeout above bounds it
+            await asyncio.sleep(POLL_S)
+        stop.set()
+        await workers
+    return published, handled
 
 
 def test_read_committed_waits_for_open_transactions_and_skips_aborted_ones(cluster: LocalCluster, topic: str) -> None:

@@ -19,7 +19,10 @@ def test_it_behaves_like_a_dictionary_and_old_versions_never_change(seed: int, m
     for _ in range(150):
         act = chance.random()
         if act < 0.55:
-            entries = [(chance.randrange(200), Try(chance.randrange(99), 1)) for _ in range(chance.randrange(20))]
+            entries = [
+                (chance.randrange(200), Try(chance.randrange(99), 1, chance.randrange(3)))
+                for _ in range(chance.randrange(20))
+            ]
             table, plain = table.updated(entries), plain | dict(entries)
         elif act < 0.95:
             cuts = sorted(chance.sample(range(210), 2 * chance.randrange(1, 12)))
@@ -29,10 +32,11 @@ def test_it_behaves_like_a_dictionary_and_old_versions_never_change(seed: int, m
             table = table.without(ranges)
             plain = {at: one for at, one in plain.items() if not any(first <= at < end for first, end in ranges)}
         else:
-            table, plain = table.not_after(50), {at: Try(min(one[0], 50), one[1]) for at, one in plain.items()}
+            table, plain = table.not_after(50), {at: Try(min(one[0], 50), *one[1:]) for at, one in plain.items()}
         versions.append((table, plain))
     for table, plain in versions:
         assert list(table.entries()) == sorted(plain.items())
+        assert dict(table.locks(30)) == {at: one for at, one in plain.items() if one.holder and one.not_before_ms > 30}
         assert len(table) == len(plain)
         assert [table.get(at) for at in range(-1, 201)] == [plain.get(at) for at in range(-1, 201)]
 

@@ -304,7 +304,10 @@ class Queues:
         for at in range(0, len(wanted), FOUND_MAX):
             some, by = tuple(wanted[at : at + FOUND_MAX]), self._shell.process_name[:NAME_CHARS_MAX]
             try:
-                message = SettleMessages(route.topic, partition, group_name(group), (), reopened=some, worker=by)
+                token = self._shell.token().encode()
+                message = SettleMessages(
+                    route.topic, partition, group_name(group), (), reopened=some, worker=by, token=token
+                )
                 refused += (await self._settle(route, message)).refused
             except CorgiError as error:
                 if error.code != "offset-out-of-range":

@@ -23,6 +23,7 @@ import msgspec
 
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset
+from corgi.base.job_headers import priority_of
 from corgi.base.limits import MIB
 from corgi.base.records import read_batch
 from corgi.client import queue_client
@@ -146,7 +147,10 @@ class Worker:
                 break
             del partition.waiting[leased.message.offset]
             expires_at = self.loop.time() + self.terms.lease_s
-            partition.out[leased.message.offset] = _Lease(leased.receipt, leased.message.key, expires_at)
+            message = leased.message
+            partition.out[message.offset] = _Lease(
+                leased.receipt, message.key, expires_at, priority_of(message.headers)
+            )
             taken.append(leased)
         self._arm()
         return taken
@@ -225,6 +229,7 @@ class _Lease(NamedTuple):
     receipt: Receipt
     key: bytes | None
     expires_at: float
+    priority: int
 
 
 class _Partition:
@@ -256,6 +261,12 @@ class _Partition:
 
     def held(self) -> Sequence[Offset]:
         return [Offset(offset) for offset in (*self.out, *self.waiting)] if self._worker.claims else ()
+
+    def queue_of(self, offset: Offset) -> tuple[bytes | None, int]:
+        if (lease := self.out.get(offset)) is not None:
+            return lease.key, lease.priority
+        leased = self.waiting.get(offset)
+        return (None, 0) if leased is None else (leased.message.key, priority_of(leased.message.headers))
 
     def taken(self, message: Taken, payload: memoryview) -> None:
         for offset in message.settled:

@@ -116,6 +116,7 @@ async def _send(shell: Shell, route: TopicRoute, verdicts: Sequence[Verdict]) ->
         done=tuple(sorted(done)),
         again=tuple([(offset, int(delay_s * 1000)) for offset, delay_s in delays_s.items()]),
         reasons=tuple([(offset, one.reason[:REASON_MAX]) for offset, one in retries.items()]),
+        attempts=tuple([(offset, one.receipt.attempt) for offset, one in retries.items()]),
     )
     return (await ask_for(shell, request, SettleMessagesReply, group=route.groups[request.partition])).refused
 

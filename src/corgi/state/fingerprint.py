@@ -43,7 +43,7 @@ def _plain(thing: object) -> object:
     match thing:
         case Settled(floor, pieces, tries, workers, controls):
             bits = [(number, piece.to_bytes(PIECE // 8, "little")) for number, piece in sorted(pieces.items())]
-            return floor, bits, list(tries.entries()), sorted(workers.items()), controls
+            return floor, bits, list(tries.rows()), sorted(workers.items()), controls
         case Directory():
             return [_plain(part) for part in msgspec.structs.astuple(thing)]
         case View():

@@ -1,7 +1,8 @@
 """The retry table: attempts and retry times of the failed messages of one consumer group in one partition.
 
 The table is an immutable mapping in sorted pages. An update copies only the pages it touches and the list of pages, so
-it stays cheap with a million entries, and snapshots can keep the old version. An entry takes 24 bytes.
+it stays cheap with a million entries, and snapshots can keep the old version. An entry takes 24 bytes, and more
+while it is a share group's lock.
 """
 
 from __future__ import annotations
@@ -9,17 +10,22 @@ from __future__ import annotations
 from array import array
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from typing import NamedTuple
+from itertools import repeat
+from typing import Any, NamedTuple
 
 PAGE_ENTRIES = 512  # a page is split when it holds twice as many
 _FIELD_MAX = 2**63 - 1
 
 
 class Try(NamedTuple):
-    """A message has failed ``attempts`` times and may be redelivered at ``not_before_ms`` (since 1970)."""
+    """A message has failed ``attempts`` times and may be redelivered at ``not_before_ms`` (since 1970).
+
+    With a ``holder``, it is locked for that consumer until then, and its attempt has been counted in advance.
+    """
 
     not_before_ms: int
     attempts: int
+    holder: int = 0
 
     @property
     def orphaned(self) -> bool:
@@ -33,9 +39,26 @@ class _Page(NamedTuple):
     offsets: array[int]
     times: array[int]
     attempts: array[int]
+    holders: dict[int, int]  # by offset, for the entries that have one
+
+    @property
+    def columns(self) -> tuple[array[int], array[int], array[int]]:
+        return self.offsets, self.times, self.attempts
+
+    def at(self, i: int) -> Try:
+        return Try(self.times[i], self.attempts[i], self.holders.get(self.offsets[i], 0))
+
+    def copy(self) -> _Page:
+        return _Page(self.offsets[:], self.times[:], self.attempts[:], self.holders.copy())
 
     def part(self, start: int, stop: int | None) -> _Page:
-        return _Page(self.offsets[start:stop], self.times[start:stop], self.attempts[start:stop])
+        offsets = self.offsets[start:stop]
+        holders = {offset: holder for offset, holder in self.holders.items() if offsets[0] <= offset <= offsets[-1]}
+        return _Page(offsets, self.times[start:stop], self.attempts[start:stop], holders)
+
+    def joined(self, other: _Page) -> _Page:
+        offsets, times, attempts = [left + right for left, right in zip(self.columns, other.columns, strict=True)]
+        return _Page(offsets, times, attempts, self.holders | other.holders)
 
 
 class RetryTable(Mapping[int, Try]):
@@ -59,12 +82,11 @@ class RetryTable(Mapping[int, Try]):
         found = self._locate(offset)
         if found is None:
             raise KeyError(offset)
-        page, i = found
-        return Try(page.times[i], page.attempts[i])
+        return found[0].at(found[1])
 
     def get(self, offset: int, default: None = None, /) -> Try | None:  # type: ignore[override]
         found = self._locate(offset)
-        return default if found is None else Try(found[0].times[found[1]], found[0].attempts[found[1]])
+        return default if found is None else found[0].at(found[1])
 
     def __contains__(self, offset: object) -> bool:
         return bool(self._count) and isinstance(offset, int) and self._locate(offset) is not None
@@ -83,29 +105,45 @@ class RetryTable(Mapping[int, Try]):
     def entries(self) -> Iterator[tuple[int, Try]]:
         """Iterate like ``items``, without a search for each entry."""
         for page in self._pages:
-            yield from zip(page.offsets, map(Try, page.times, page.attempts), strict=True)
+            holders = map(page.holders.get, page.offsets, repeat(0))
+            yield from zip(page.offsets, map(Try, page.times, page.attempts, holders), strict=True)
+
+    def rows(self) -> Iterator[tuple[int, Any]]:
+        """Iterate over the entries as they are stored. One without a holder has the form that every release reads."""
+        return ((offset, tried if tried.holder else tried[:2]) for offset, tried in self.entries())
+
+    def locks(self, now_ms: int) -> Iterator[tuple[int, Try]]:
+        """Yield the locks that have not expired, in offset order."""
+        for page in self._pages:
+            for offset in sorted(page.holders):
+                if (lock := page.at(bisect_left(page.offsets, offset))).not_before_ms > now_ms:
+                    yield offset, lock
 
     def updated(self, entries: Iterable[tuple[int, Try]]) -> RetryTable:
         """Return a table with these entries added or replaced."""
         table = self._copy()
         pages, firsts = table._pages, table._firsts
         copied: set[int] = set()  # ids of the pages that only the new table refers to
-        for offset, (not_before_ms, attempts) in entries:
+        for offset, (not_before_ms, attempts, holder) in entries:
             if not pages:
-                pages.append(_Page(array("q"), array("q"), array("q")))
+                pages.append(_Page(array("q"), array("q"), array("q"), {}))
                 firsts.append(offset)
             number = max(bisect_right(firsts, offset) - 1, 0)
             page = pages[number]
             if id(page) not in copied:
-                page = pages[number] = page.part(0, None)
+                page = pages[number] = page.copy()
                 copied.add(id(page))
             i = bisect_left(page.offsets, offset)
             if i == len(page.offsets) or page.offsets[i] != offset:
-                for column in page:
+                for column in page.columns:
                     column.insert(i, offset)
                 firsts[number] = page.offsets[0]
                 table._count += 1
             page.times[i], page.attempts[i] = min(not_before_ms, _FIELD_MAX), min(attempts, _FIELD_MAX)
+            if holder:
+                page.holders[offset] = holder
+            elif page.holders:
+                page.holders.pop(offset, None)
             if len(page.offsets) >= 2 * PAGE_ENTRIES:
                 halves = page.part(0, PAGE_ENTRIES), page.part(PAGE_ENTRIES, None)
                 copied.remove(id(page))
@@ -151,13 +189,14 @@ class RetryTable(Mapping[int, Try]):
         if high - low == len(old.offsets):
             del self._pages[number], self._firsts[number]
             return
-        page = self._pages[number] = old.part(0, None)
-        for column in page:
+        page = self._pages[number] = old.copy()
+        for offset in old.offsets[low:high] if old.holders else ():
+            page.holders.pop(offset, None)
+        for column in page.columns:
             del column[low:high]
         self._firsts[number] = page.offsets[0]
         if number and len(page.offsets) + len(self._pages[number - 1].offsets) <= PAGE_ENTRIES:
-            before = self._pages[number - 1]
-            self._pages[number - 1] = _Page(*[left + right for left, right in zip(before, page, strict=True)])
+            self._pages[number - 1] = self._pages[number - 1].joined(page)
             del self._pages[number], self._firsts[number]
 
 

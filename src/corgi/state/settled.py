@@ -133,6 +133,8 @@ class Settlement(msgspec.Struct, frozen=True, array_like=True, gc=False):
         why: (offset, reason) for failed attempts and dead letters, for traces.
         reset: If not -1, settle everything below this offset, reopen the rest and clear the retry table (level 3).
         controls: A change of the group's pauses or limits (level 3).
+        holder: The consumer that holds the locks in ``given`` (level 4).
+        if_locked: Refuse the whole settlement unless each offset in ``done`` is settled, or locked for ``holder``.
     """
 
     done: tuple[tuple[Natural, Natural], ...] = ()
@@ -147,6 +149,8 @@ class Settlement(msgspec.Struct, frozen=True, array_like=True, gc=False):
     why: tuple[tuple[Natural, str], ...] = ()
     reset: Annotated[int, Meta(ge=-1, le=2**63 - 1)] = -1
     controls: ControlChange | None = None
+    holder: Natural = 0
+    if_locked: bool = False
 
 
 class Overtaken(NamedTuple):
@@ -161,13 +165,14 @@ class Overtaken(NamedTuple):
 class Changes:
     """What happened to the sets since the queue services last looked. Local to this process, not replicated."""
 
-    __slots__ = ("occupied", "overtaken", "reopened", "reset", "sets")
+    __slots__ = ("occupied", "overtaken", "reopened", "reset", "sets", "unlocked")
 
     def __init__(self) -> None:
         self.sets: dict[SettledKey, None] = {}
         self.reset: dict[SettledKey, None] = {}  # reset or deleted
         self.occupied: dict[SettledKey, None] = {}  # not deleted, because they have workers
         self.reopened: deque[tuple[SettledKey, tuple[int, ...]]] = deque(maxlen=SETS_MAX)
+        self.unlocked: deque[tuple[SettledKey, Settlement]] = deque(maxlen=SETS_MAX)  # settled with ``if_locked``
         self.overtaken: deque[Overtaken] = deque(maxlen=SETS_MAX)
 
 
@@ -291,6 +296,9 @@ class SettledSets:
         if raises_floor and present.floor < log.start:  # deleted messages count as settled
             pieces = dict(present.pieces)
             present = present._replace(floor=_advance_floor(log.start, pieces), pieces=pieces or NOTHING)
+        if settlement.if_locked and level >= levels.FENCED_WRITES:
+            _check_locked(present, settlement, log.end)
+            self.changed.unlocked.append((key, settlement))
         after = settle(present, settlement, log.end, level)
         if settlement.reopened:
             self.changed.reopened.append((key, settlement.reopened))
@@ -344,6 +352,15 @@ def settle(settled: Settled, settlement: Settlement, end: Offset, level: Level =
     return Settled(floor, pieces, tries, workers, controls)
 
 
+def _check_locked(settled: Settled, settlement: Settlement, end: Offset) -> None:
+    for first, stop in settlement.done:
+        if stop > end:
+            raise CorgiError("offset-out-of-range", f"cannot settle up to offset {stop}: the partition ends at {end}")
+        for offset in settled.open_in(first, stop):
+            if (lock := settled.tries.get(offset)) is None or lock.holder != settlement.holder:
+                raise CorgiError("not-delivered", f"message {offset} is no longer locked for this consumer")
+
+
 def _add_done(settled: Settled, settlement: Settlement, pieces: dict[int, int], end: Offset) -> None:
     last = 0
     bits: dict[int, bytearray] = {}  # short ranges are collected per piece, because there may be thousands
@@ -385,9 +402,11 @@ def _reopen(floor: Offset, offsets: Sequence[int], pieces: dict[int, int], end: 
 def _retries_after(settled: Settled, settlement: Settlement, end: Offset, level: Level) -> RetryTable:
     """Return the new retry table. From level 3 on, a full table omits new entries and the settlement still applies."""
     table = settled.tries.without(settlement.done) if settled.tries else settled.tries
+    given_to = settlement.holder if level >= levels.FENCED_WRITES else 0
     entries = [
-        (offset, Try(when, attempts))
-        for offset, when, attempts in (*settlement.tries, *settlement.given)
+        (offset, Try(when, attempts, holder))
+        for some, holder in ((settlement.tries, 0), (settlement.given, given_to))
+        for offset, when, attempts in some
         if offset < end and not settled.has(offset)
     ]
     limit = tries_max(level)

@@ -147,7 +147,7 @@ class _Settled(msgspec.Struct, frozen=True, array_like=True):
     key: SettledKey
     floor: int
     pieces: Sequence[tuple[int, bytes]]
-    tries: Sequence[tuple[int, Try]] = ()
+    tries: Sequence[tuple[int, Try]] = ()  # with holders since levels.FENCED_WRITES
     workers: Sequence[tuple[str, int]] = ()
     controls: Controls | None = None  # with a part of the paused keys; since levels.JOB_QUEUES
 
@@ -308,7 +308,7 @@ def _settled_sections(key: SettledKey, settled: Settled) -> Iterator[Section]:
         for first in range(0, max(len(keys), 1), PAUSED_KEYS):
             part = msgspec.structs.replace(settled.controls, paused_keys=keys[first : first + PAUSED_KEYS])
             yield SectionKind.SETTLED, [_encode(_Settled(key, settled.floor, (), controls=part))]
-    entries = settled.tries.entries()
+    entries = settled.tries.rows()
     while tries := list(islice(entries, PIECE)):
         yield SectionKind.SETTLED, [_encode(_Settled(key, settled.floor, (), tries))]
 

@@ -20,6 +20,7 @@ SESSION_MS_MIN, SESSION_MS_MAX = 500, 3_600_000
 DELAY_MS_MAX = 30 * 86_400_000
 FOUND_MAX = 1_000
 HOT_MAX = 100
+TOKEN_BYTES_MAX = 64
 KEY_BYTES_MAX = 65_536
 
 
@@ -42,6 +43,9 @@ def _work(message: q.Work) -> None:
     _key(message.queue)
     check_range("room", message.room, 0, ROOM_MAX)
     check_range("messages held", len(message.held), 0, ROOM_MAX)
+    check_range("messages named", len(message.named), 0, ROOM_MAX)
+    for _, key, _ in message.named:
+        _key(key)
     check_range("session_ms", message.session_ms, SESSION_MS_MIN, SESSION_MS_MAX)
     check_range("start", message.start, -1, I64)
 
@@ -52,6 +56,8 @@ def _settle(message: q.SettleMessages) -> None:
     check_range("messages settled", len(message.done) + len(message.again) + len(message.reopened), 1, SETTLED_MAX)
     check_range("timeout_ms", message.timeout_ms, 1, TIMEOUT_MS_MAX)
     check_range("reasons", len(message.reasons), 0, SETTLED_MAX)  # the leader validates each entry
+    check_range("attempts", len(message.attempts), 0, SETTLED_MAX)
+    check_range("the length of a token", len(message.token or b""), 0, TOKEN_BYTES_MAX)
     check_range("the length of a worker's name", len(message.worker), 0, NAME_CHARS_MAX)
 
 

@@ -28,6 +28,8 @@ class Work(WireMessage, frozen=True, array_like=True, gc=False):
         unordered: The client handles messages that are leased one by one (see Taken). Release 0.2.0 does not.
         delegated: Other connections settle its messages, with ``SettleMessages.holder``. The leader then reports what
             became of those in ``held``, in a Taken without batches.
+        named: (offset, key, priority) of the messages in ``WorkEnded.unnamed``. The key is None if no other message
+            has to wait for it.
     """
 
     TYPE: ClassVar[int] = 34
@@ -44,6 +46,7 @@ class Work(WireMessage, frozen=True, array_like=True, gc=False):
     session: str = ""
     unordered: bool = False
     delegated: bool = False
+    named: tuple[tuple[Offset, bytes | None, int], ...] = ()
 
 
 class WorkReply(WireMessage, frozen=True, array_like=True, gc=False):
@@ -73,6 +76,8 @@ class SettleMessages(WireMessage, frozen=True, array_like=True, gc=False):
         reasons: Error texts, for traces. A reason for an offset in ``done`` marks it as dead-lettered.
         holder: The ``Work.worker`` on whose behalf this is sent, from any connection. The messages that this worker
             has in flight are released, and it is notified with ``Taken.settled``.
+        attempts: (offset, number of the attempt that failed) of messages in ``again``. An attempt counts only once.
+        token: Random bytes that identify a call with ``reopened``, so that a repeated request reopens nothing.
     """
 
     TYPE: ClassVar[int] = 35
@@ -87,6 +92,8 @@ class SettleMessages(WireMessage, frozen=True, array_like=True, gc=False):
     worker: str = ""
     reasons: tuple[tuple[Offset, str], ...] = ()
     holder: str = ""
+    attempts: tuple[tuple[Offset, int], ...] = ()
+    token: bytes | None = None
 
 
 class SettleMessagesReply(WireMessage, frozen=True, array_like=True, gc=False):
@@ -300,9 +307,13 @@ class Taken(WireMessage, frozen=True, array_like=True, gc=False):
 
 
 class WorkEnded(WireMessage, frozen=True, array_like=True, gc=False):
-    """Notifies a worker that this attachment has ended."""
+    """Notifies a worker that this attachment has ended.
+
+    ``unnamed`` lists its in-flight messages that were deleted, so that the leader needs their keys (``Work.named``).
+    """
 
     TYPE: ClassVar[int] = 247
     number: int
     error: int
     message: str = ""
+    unnamed: tuple[Offset, ...] = ()

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from corgi.base.errors import BY_NUMBER, CorgiError
-from corgi.base.ids import GroupId, TopicId
+from corgi.base.ids import GroupId, NodeId, TopicId
 from corgi.base.records import Record, decode_batch, encode_batch
 from corgi.broker.queues.share_sessions import (
     RENEW,
@@ -53,12 +53,18 @@ class Member:
         self.answered: list[Sequence[SharePart]] = []
 
     def ask(
-        self, kinds: dict[int, int] | None = None, *, fetch: bool = True, epoch: int = -2, wait_s: float = 0.0
+        self,
+        kinds: dict[int, int] | None = None,
+        *,
+        fetch: bool = True,
+        epoch: int = -2,
+        wait_s: float = 0.0,
+        at: int = 0,
     ) -> str:
         """Acknowledge messages and fetch more. Return the error code, if any, or "nothing yet" if unanswered."""
         request = self.request(kinds, fetch=fetch, epoch=epoch, wait_s=wait_s)
         self.answered.clear()
-        node = self.world.nodes[self.world.leader()]
+        node = self.world.nodes[NodeId(at) or self.world.leader()]
         node.services.shares.exchange(self.client, request, self.answered.append)  # type: ignore[arg-type]
         self.epoch += 1
         self.world.run(0.05)

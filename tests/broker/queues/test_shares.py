@@ -7,7 +7,7 @@ from collections.abc import Sequence
 import pytest
 from tests.broker.queues.share_world import GROUP, TOPIC, Client, Member, World
 
-from corgi.base.errors import BY_NUMBER, CorgiError
+from corgi.base.errors import NOT_LEADER, OK, CorgiError
 from corgi.base.ids import TopicId
 from corgi.base.job_headers import EXPIRES_AT, PRIORITY
 from corgi.base.queue_controls import ControlChange
@@ -230,21 +230,35 @@ def test_a_member_whose_next_request_overtakes_its_joining_keeps_nothing_for_eve
     assert [one.first for one in part.acquired] == [0, 2, 4]
 
 
-def test_answers_that_a_leader_has_not_written_down_when_it_stops_are_not_told_as_taken(
-    inbox: World, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize(("kind", "error"), [(ACCEPT, OK), (REJECT, NOT_LEADER)])
+def test_a_stopping_leader_confirms_only_the_acknowledgements_that_it_logs(
+    inbox: World, monkeypatch: pytest.MonkeyPatch, kind: int, error: int
 ) -> None:
     member = Member(inbox, "one")
     member.ask()
     shares = inbox.nodes[inbox.leader()].services.shares
     with monkeypatch.context() as patched:
         patched.setattr(shares._acquisition, "read", lambda *_: False)  # the next messages need a disk read
-        shares.exchange(member.client, member.request({0: ACCEPT}), member.answered.append)  # type: ignore[arg-type]
+        shares.exchange(member.client, member.request({0: kind}), member.answered.append)  # type: ignore[arg-type]
     member.answered.clear()
     shares._led.stopping()
     inbox.run(0.5)
     [[part]] = member.answered
-    assert BY_NUMBER[part.ack_error].code == "not-leader"
-    assert 0 in inbox.left()
+    assert (part.ack_error, 0 in inbox.left()) == (error, bool(error))
+
+
+def test_a_fetch_that_the_next_one_ends_still_logs_its_acknowledgements(
+    inbox: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    member = Member(inbox, "one")
+    member.ask()
+    with monkeypatch.context() as patched:
+        patched.setattr(inbox.nodes[inbox.leader()].services.shares._acquisition, "read", lambda *_: False)
+        assert member.ask({0: ACCEPT}) == "nothing yet"
+    inbox.nodes[inbox.leader()].services.shares.exchange(member.client, member.request(), member.answered.append)  # type: ignore[arg-type]
+    inbox.run(0.5)
+    assert 0 not in inbox.left()
+    assert [one.first for [part] in member.answered for one in part.acquired] == [1]
 
 
 def test_members_observe_priorities_expiry_and_pauses() -> None:

@@ -74,6 +74,11 @@ class KeyIndex:
         name = self.hash_of(key)
         return [name] if self.priorities == 1 else [with_priority(name, one) for one in range(self.priorities)][::-1]
 
+    def name_of(self, key: bytes, priority: int) -> int:
+        """Return the name of the queue that holds a key's messages of this priority."""
+        name = self.hash_of(key)
+        return name if self.priorities == 1 else with_priority(name, min(max(priority, 0), self.priorities - 1))
+
     def names_of(self, records: Sequence[DecodedRecord]) -> list[int]:
         """Return the name of each record's queue."""
         seed, highest = self._seed, self.priorities - 1

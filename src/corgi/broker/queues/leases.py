@@ -24,7 +24,7 @@ class Leases:
         self.settled = settled
         self.woken: dict[Taker, None] = {}
         self._in_flight: dict[Offset, Queue] = {}
-        self._claims: list[tuple[Taker, Offset]] = []  # in flight under an earlier leader, and not indexed here yet
+        self._claims: list[tuple[Taker, Offset]] = []  # in flight under an earlier leader, in queues that are unknown
         self._rivals: dict[int, list[tuple[Taker, Offset]]] = {}  # claims on queues that another taker has
 
     @property
@@ -35,10 +35,6 @@ class Leases:
         """Return the taker that has this message in flight."""
         queue = self._in_flight.get(Offset(offset))
         return None if queue is None else queue.worker
-
-    def in_flight(self, end: Offset) -> list[Offset]:
-        """Return the offsets before ``end`` that are in flight, in order."""
-        return sorted([offset for offset in {*self._in_flight, *[claim[1] for claim in self._claims]} if offset < end])
 
     def _lease(self, queue: Queue, taker: Taker, offsets: Sequence[Offset]) -> None:
         if offsets:

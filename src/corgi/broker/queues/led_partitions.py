@@ -8,7 +8,7 @@ Invariant: nothing remains of a partition once this node has learned that it no 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from functools import partial
 
 from corgi.base import levels, settled_by
@@ -31,7 +31,7 @@ from corgi.broker.service.service import Service
 from corgi.broker.service.steps import STEP
 from corgi.state.outcomes import Outcome
 from corgi.state.settings import compacted, has_queues
-from corgi.state.settled import RANGES_MAX, Settled, SettledKey, Settlement, tries_max
+from corgi.state.settled import RANGES_MAX, Changes, Settled, SettledKey, Settlement, tries_max
 
 BEGIN_S = 5.0  # for the barrier with which a new leader starts
 CHECK_S = 0.1  # between checks of timers and absent workers
@@ -247,17 +247,7 @@ class LedPartitions(Service):
     def applied(self, group: PaxosGroup) -> None:
         changed = group.machine.settled.changed
         if changed.sets or changed.reset:
-            self._update_sets(changed.sets)
-            for work in filter(None, map(self.find_consumers, changed.reset)):
-                for reset in self.when_reset:
-                    reset(work)
-                work.dispatch.reset()
-            for key, offsets in changed.reopened:
-                if reopened := self.find_consumers(key):
-                    reopened.dispatch.reopen(offsets)
-            changed.sets.clear()
-            changed.reset.clear()
-            changed.reopened.clear()
+            self._update_dispatchers(changed)
         while changed.occupied:
             self._await_sessions(group, changed.occupied.popitem()[0])
         if unkeyed := self._unkeyed.get(group.id):
@@ -268,11 +258,25 @@ class LedPartitions(Service):
                     unkeyed[part] = part.log.end
                     part.grown()
 
-    def _update_sets(self, keys: Iterable[SettledKey]) -> None:
-        for key in keys:
+    def _update_dispatchers(self, changed: Changes) -> None:
+        for key in changed.sets:
             work = self.find_consumers(key)
             if work is not None and work.dispatch.settled.controls is not work.dispatch.controls:
                 work.schedule()
+        for work in filter(None, map(self.find_consumers, changed.reset)):
+            for reset in self.when_reset:
+                reset(work)
+            work.dispatch.reset()
+        for key, offsets in changed.reopened:
+            if reopened := self.find_consumers(key):
+                reopened.dispatch.reopen(offsets)
+        for key, settlement in changed.unlocked:
+            if unlocked := self.find_consumers(key):
+                unlocked.dispatch.unlocked([at for first, end in settlement.done for at in range(first, end)])
+        changed.sets.clear()
+        changed.reset.clear()
+        changed.reopened.clear()
+        changed.unlocked.clear()
 
     def _await_sessions(self, group: PaxosGroup, key: SettledKey) -> None:
         """Start the timeouts of a consumer group's sessions, which may have died with an earlier leader."""

@@ -30,7 +30,7 @@ from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.service import Service
 from corgi.state.index import PartitionLog
 from corgi.state.settings import UNLIMITED, cleanup_groups, has_queues, keeps_expired, queue_limits
-from corgi.state.settled import Settlement, ranges_of
+from corgi.state.settled import Settled, Settlement, ranges_of
 
 CHECK_S = 1.0
 COUNTED_PER_S = 1_000_000  # after counting more messages than this, the next count waits longer: 5 % of a core
@@ -88,20 +88,36 @@ class Limits(Service):
         led.when_reset.append(self._forget)
 
     def hold(self, group: PaxosGroup, log: PartitionLog, start: Offset) -> Offset:
-        """Return how far retention may move the log start now. The rest waits for its dead letters to be stored.
+        """Return how far retention may move the log start now. The rest waits for its dead letters and share locks.
 
         On a full disk nothing is held, because no dead letter can be stored until retention has freed space.
         """
         self._overdue.pop(log, None)
-        if start <= log.start or not (has_queues(log.config) and keeps_expired(log.config)):
-            return start
-        if group.id in self._disk_full():
+        part = self._led.partitions.get((log.topic, log.partition))
+        if part is not None:
+            part.deleting_to = Offset(0)
+        if start <= log.start or not has_queues(log.config) or group.id in self._disk_full():
             return start
         sets = group.machine.settled.by_partition.get((log.topic, log.partition), {})
-        first = min([one.next_open(log.start) for name, one in sets.items() if _is_owed(log, name)], default=start)
-        if first < start:
-            self._overdue[log] = start
-        return min(first, start)
+        if keeps_expired(log.config):
+            first = min([one.next_open(log.start) for name, one in sets.items() if _is_owed(log, name)], default=start)
+            if first < start:
+                self._overdue[log], start = start, first
+        return self._before_locks(log, part, sets.values(), start)
+
+    def _before_locks(
+        self, log: PartitionLog, part: Partition | None, sets: Iterable[Settled], start: Offset
+    ) -> Offset:
+        """Keep the messages that members of share groups hold, and stop delivering the others before ``start``.
+
+        A new leader needs a locked message to know which queue must wait, because a Kafka client cannot report that.
+        """
+        now_ms = self._host.wall_ms()
+        locked = [Offset(offset) for settled in sets for offset, _ in settled.tries.locks(now_ms)]
+        if part is not None:
+            part.deleting_to = start
+            locked += [at for work in part.works.values() for share in work.shares.values() for at in share.out]
+        return min([start, *[offset for offset in locked if offset >= log.start]])
 
     def topics_changed(self, names: Collection[str]) -> None:
         for name in names:

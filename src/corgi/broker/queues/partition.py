@@ -190,6 +190,8 @@ class Partition:
         following: Groups that have work to do when the partition grows.
         timed: Groups that have work to do when time passes.
         due: Groups that have work to do now.
+        deleting_to: Retention is about to delete the messages before this offset, so they are not locked any more.
+        retrying: The consumer group and offset of each failed attempt that is being written.
     """
 
     def __init__(
@@ -212,6 +214,8 @@ class Partition:
         self.following: dict[GroupConsumers, None] = {}
         self.timed: dict[GroupConsumers, None] = {}
         self.due: dict[GroupConsumers, None] = {}
+        self.deleting_to = Offset(0)
+        self.retrying: set[tuple[str, int]] = set()
         self.client: ClientSession = NoClient()
         self.queued = False
         self._announced_to = 0

@@ -30,6 +30,7 @@ from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.service import Handler, Service, plain
 from corgi.broker.service.steps import in_steps
 from corgi.state.outcomes import Outcome
+from corgi.state.settings import cleanup_groups
 from corgi.state.settled import Settlement
 from corgi.wire import queue_messages as q
 
@@ -100,6 +101,9 @@ class WorkerSessions(Service):
         )
         work = self._led.consumers_of(part, message.group)
         worker = self._welcome(work, message, queue, attachment)
+        if message.named:
+            names = {at: None if key is None else index.name_of(key, priority) for at, key, priority in message.named}
+            work.dispatch.named(worker, names)
         self._workers.setdefault(client, {})[message.number] = worker
         now = self._host.clock.now()
         self._expiry_check_at[client] = min(self._expiry_check_at.get(client, inf), now + message.session_ms / 1000)
@@ -257,6 +261,9 @@ class WorkerSessions(Service):
         """
         work = worker.at
         worker.ended = True
+        if work.part.retrying and any((work.name, offset) in work.part.retrying for offset in worker.out):
+            self._lost[worker] = self._host.clock.now() + CHECK_S  # its own report is being written, with a backoff
+            return
         tries = work.dispatch.settled.tries
         again = [
             (offset, 0, 1 + (tries[offset].attempts if offset in tries else 0))
@@ -337,7 +344,7 @@ class WorkerSessions(Service):
         for client in [client for client, at in self._expiry_check_at.items() if now >= at]:
             self._check_client(client, now)
         for worker in [worker for worker, at in self._reconfirm_at.items() if now >= at]:
-            if worker.ended or (worker.ready and not worker.at.dispatch.blocked):  # else its claims are still open
+            if worker.ended or (worker.ready and not worker.at.dispatch.awaits_index):  # else its claims are still open
                 del self._reconfirm_at[worker]
                 self._report_settlements(worker)
                 self._reconfirm(worker)
@@ -350,7 +357,9 @@ class WorkerSessions(Service):
         held = worker.attachment.delegated
         if held and worker.ready and not (worker.ended or worker.client.closed):
             settled = self._led.settled(worker.at.part, worker.at.name)
-            done = tuple(filter(settled.has, held))
+            log = worker.at.part.log
+            first = 0 if cleanup_groups(log.config) else log.start  # what retention has deleted may still be running
+            done = tuple([offset for offset in held if offset >= first and settled.has(offset)])
             tries = tuple([(offset, tried.attempts) for offset in held if (tried := settled.tries.get(offset))])
             if done or tries:
                 worker.client.push(q.Taken(worker.attachment.number, (), tries, settled=done), ())
@@ -360,9 +369,11 @@ class WorkerSessions(Service):
         """Have a worker attach again if it occupies a queue with a settled message.
 
         Either the message was purged or deleted while its handler runs, or the worker's own acknowledgement overtook
-        its claim. In the second case nothing else would release the queue.
+        its claim. In the second case nothing else would release the queue. If the queue is unknown, the worker is asked
+        for the message's key.
         """
-        if worker.ready and any(map(worker.at.dispatch.settled.has, worker.out)):
+        dispatch = worker.at.dispatch
+        if worker.ready and (dispatch.unnamed(worker) or any(map(dispatch.settled.has, worker.out))):
             worker.request_reattach()
 
     def _check_client(self, client: ClientSession, now: float) -> None:

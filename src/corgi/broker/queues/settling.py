@@ -1,5 +1,9 @@
 """Settlement requests of workers: acknowledgements, retries and reopened messages, with or without results.
 
+Clients resend a request whose outcome is unknown. An acknowledgement is idempotent by itself. A retry names the attempt
+that failed, and counts only if that is the next one in the retry table. A request to reopen messages claims its token
+like a deduplication ID.
+
 Invariant: an invalid entry never prevents the other entries of its request from being applied, unless the request
 carries results, which are stored with all of its entries or not at all.
 """
@@ -7,13 +11,15 @@ carries results, which are stored with all of its entries or not at all.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from hashlib import blake2b
 from typing import Protocol, cast
 
 import msgspec
 
+from corgi.base import levels, settled_by
 from corgi.base.batch import check_batch
 from corgi.base.command import Buffer, CommandKind, encode_data
-from corgi.base.errors import BY_NUMBER, CHECKPOINT_MOVED, OK, CorgiError
+from corgi.base.errors import BY_CODE, BY_NUMBER, CHECKPOINT_MOVED, OK, CorgiError
 from corgi.base.ids import CHECKPOINTS, Offset, TopicId
 from corgi.base.limits import COMMAND_BYTES_MAX
 from corgi.base.ports import ClientSession
@@ -27,13 +33,27 @@ from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.service import Handler, Service
 from corgi.broker.service.validation import check_writable
+from corgi.state import dedup
 from corgi.state.commands import guard_producer_at
+from corgi.state.data_records import data_record
+from corgi.state.dedup import Claim
+from corgi.state.machine import Machine
 from corgi.state.outcomes import Outcome
-from corgi.state.settled import Settled, SettledKey, Settlement, can_reopen, encode_settlement, ranges_of, tries_max
+from corgi.state.settled import (
+    Settled,
+    SettledKey,
+    Settlement,
+    Try,
+    can_reopen,
+    encode_settlement,
+    ranges_of,
+    tries_max,
+)
 from corgi.wire.queue_bounds import DELAY_MS_MAX, REASON_MAX
 from corgi.wire.queue_messages import SettleMessages, SettleMessagesReply, Taken
 
 WARNING_INTERVAL_S = 60.0
+DUPLICATE = BY_CODE["duplicate"].number
 
 Appends = list[tuple[TopicId, int, Buffer]]
 
@@ -120,11 +140,20 @@ class Settling(Service):
         self, part: Partition, client: ClientSession, message: SettleMessages, appends: Appends, reply: Reply
     ) -> None:
         settled, now_ms = self._led.settled(part, message.group), self._host.wall_ms()
+        machine, claim = self._host.groups[part.group].machine, _claim_of(message)
+        if claim is not None and machine.dedup_ids.find(claim.id) is not None:
+            reply(OK)
+            return
         message, refused = _valid_entries(message, settled, part)
         if refused and (appends or not (message.done or message.again or message.reopened)):
             log = part.log
             text = f"message {refused[0]} is not stored; the partition holds offsets {log.start} to {log.end}"
             raise CorgiError("offset-out-of-range", text)
+        retrying = [(message.group, offset) for offset, _ in message.again]
+        if not part.retrying.isdisjoint(retrying):
+            raise CorgiError("unsettled", "another retry of the same message is being written")
+        message, repeated = _new_attempts(message, settled, max(now_ms, machine.log_time_ms))
+        message = _without_locked(message, settled, now_ms)
         settlement = Settlement(
             ranges_of(message.done),
             self._retries(part, message, settled, now_ms),
@@ -139,6 +168,7 @@ class Settling(Service):
         def applied(outcome: Outcome) -> None:
             if worker is not None:
                 worker.acknowledging = frozenset()
+            part.retrying.difference_update(retrying)
             work = part.works.get(message.group)
             if work is not None and not part.ended and outcome.error in (OK, CHECKPOINT_MOVED):
                 if message.holder:
@@ -146,14 +176,17 @@ class Settling(Service):
                 else:
                     self._release(work, client, message, applied=not outcome.error)
             if outcome.error:
-                reply(outcome.error, outcome.detail)
+                reply(OK if outcome.error == DUPLICATE else outcome.error, outcome.detail)
             else:
                 stored = tuple([result.base_offset for result in outcome.appends[: len(appends)]])
                 reply(OK, "", stored, outcome.timestamp_ms, refused)
+                if repeated and work is not None and not part.ended:
+                    self._reconcile(work, client, message.holder, repeated)
 
         batch = encode_settlement(SettledKey(message.group, message.topic, message.partition), settlement, now_ms)
+        records = [data_record(claim)] if claim is not None and _accepts_claims(machine) else []
         body = encode_data(
-            [*appends, (CHECKPOINTS, int(part.group), batch)], [guard_producer_at(0, 0)] if appends else ()
+            [*appends, (CHECKPOINTS, int(part.group), batch)], [guard_producer_at(0, 0)] if appends else (), records
         )
         if len(body) > COMMAND_BYTES_MAX:
             raise CorgiError(
@@ -161,6 +194,7 @@ class Settling(Service):
             )
         if worker is not None:
             worker.refill(message.done)
+        part.retrying.update(retrying)
         self._host.submit(
             part.group, CommandKind.DATA, body, applied, timeout_s=timeout_s(message.timeout_ms), fence=part.ballot
         )
@@ -186,6 +220,23 @@ class Settling(Service):
                 text += "; the attempts of further messages are not counted"
                 self._host.note("retry-table-full", part.group, text)
         return tuple(entries)
+
+    def _reconcile(self, work: GroupConsumers, client: ClientSession, holder: str, repeated: list[Offset]) -> None:
+        """Have the sender of a repeated retry report what it holds, because only it knows which delivery that is.
+
+        The message may have stayed in flight, if the first copy was applied under another leader or connection. Or it
+        may have been delivered again.
+        """
+        self._host.count("queue_retries_repeated", len(repeated))
+        tries = work.dispatch.settled.tries
+        for worker in dict.fromkeys(map(work.dispatch.taker_of, repeated)):
+            if not isinstance(worker, Worker) or worker.ended or worker.client.closed:
+                continue
+            if worker.name == holder:
+                counted = tuple([(at, tries[at].attempts) for at in repeated if at in tries and at in worker.out])
+                worker.client.push(Taken(worker.attachment.number, (), counted), ())
+            elif worker.client is client and not holder:
+                worker.request_reattach()
 
     def _release_for_holder(self, work: GroupConsumers, message: SettleMessages, *, applied: bool) -> None:
         """Release as if the named worker had sent the request, and notify it. Other workers keep their messages."""
@@ -227,6 +278,49 @@ def _acknowledging(part: Partition, client: ClientSession, message: SettleMessag
         return None
     taker = work.dispatch.taker_of(message.done[0])
     return taker if isinstance(taker, Worker) and taker.client is client else None
+
+
+def _new_attempts(message: SettleMessages, settled: Settled, now_ms: int) -> tuple[SettleMessages, list[Offset]]:
+    """Return the request without the retries that were counted before, and their offsets.
+
+    Releases before 0.4.0 do not name the attempt. A message that still waits for its retry cannot have failed again.
+    """
+    if not message.again:
+        return message, []
+    attempts = dict(message.attempts)
+
+    def is_repeated(offset: Offset) -> bool:
+        tried = settled.tries.get(offset) or Try(0, 0)
+        if offset in attempts:
+            return attempts[offset] != tried.attempts + 1 and not settled.has(offset)
+        return tried.not_before_ms > now_ms
+
+    repeated = {offset: None for offset, _ in message.again if is_repeated(offset)}
+    if not repeated:
+        return message, []
+    again = tuple([entry for entry in message.again if entry[0] not in repeated])
+    reasons = tuple([entry for entry in message.reasons if entry[0] not in repeated])
+    return msgspec.structs.replace(message, again=again, reasons=reasons), list(repeated)
+
+
+def _without_locked(message: SettleMessages, settled: Settled, now_ms: int) -> SettleMessages:
+    """Leave the messages that share consumers hold out of a purge, because a new leader needs their locks."""
+    if not settled.tries or settled_by.kind_of(message.worker) != "purged":
+        return message
+    locked = dict(settled.tries.locks(now_ms))
+    return msgspec.structs.replace(message, done=tuple([offset for offset in message.done if offset not in locked]))
+
+
+def _claim_of(message: SettleMessages) -> Claim | None:
+    if not (message.token and message.reopened):
+        return None
+    id_ = blake2b(b"reopen/" + message.token, digest_size=dedup.ID_BYTES).digest()
+    return Claim(id_, id_[: dedup.TOKEN_BYTES], window_ms=0)
+
+
+def _accepts_claims(machine: Machine) -> bool:
+    """Return False also for a full table of deduplication IDs, which must not prevent reopening messages."""
+    return machine.level >= levels.DATA_RECORDS and len(machine.dedup_ids) < dedup.IDS_MAX
 
 
 def _valid_entries(

@@ -11,6 +11,7 @@ from corgi.broker.service.group_settings import ShareSettings
 from corgi.broker.service.host import ServiceHost
 
 MEMBER_LOCKS_DEFAULT = 2_000  # per member and partition, if the group has no limit of its own
+DELETION_WAIT_MS = 250  # between checks of a message that retention is about to delete
 
 
 def response_limit(deliveries: int, delivery_limit: int, records_max: int) -> int:
@@ -47,6 +48,10 @@ class Acquisition:
                 continue
             if not share.wanted or count >= limit:
                 continue
+            if share.unsent and (again := self._unsent(share)[: limit - count]):
+                exchange.part(share).taken = again
+                count += len(again)
+                continue
             offered = self._offered(share, settings, limit - count)
             taken: list[Offset] = []
             for offset in offered:
@@ -77,6 +82,18 @@ class Acquisition:
             part.taken = []
         return True
 
+    @staticmethod
+    def _unsent(share: Share) -> list[Offset]:
+        """Return the messages to deliver again, and release those that were settled through the previous leader."""
+        dispatch = share.at.dispatch
+        if settled := [offset for offset in share.unsent if dispatch.settled.has(offset)]:
+            share.unsent.difference_update(settled)
+            for offset in settled:
+                share.locks.pop(offset, None)
+            dispatch.done(settled, share.client)
+            share.at.wake_consumers()
+        return sorted(share.unsent.intersection(share.out))
+
     def _offered(self, share: Share, settings: ShareSettings, wanted: int) -> list[Offset]:
         """Take up to ``wanted`` messages from the dispatcher, and dead-letter those that have no delivery left."""
         work = share.at
@@ -92,6 +109,11 @@ class Acquisition:
         offered = sorted(work.dispatch.take(share, wanted))
         if offered and work.dispatch.spare:
             work.wake_consumers()
+        if offered and offered[0] < work.part.deleting_to:
+            for offset in [offset for offset in offered if offset < work.part.deleting_to]:
+                work.dispatch.failed(offset, work.steady_ms() + DELETION_WAIT_MS)
+            offered = [offset for offset in offered if offset in share.out]
+            work.schedule()
         exhausted = {offset for offset in offered if share.deliveries(offset) >= settings.attempts}
         if exhausted:
             self._dead_letters.bury(work, {NEVER_ACKNOWLEDGED: list(exhausted)})
@@ -109,7 +131,10 @@ class Acquisition:
             part.buffers += picked.buffers
             exchange.size += picked.size
             for offset in picked.offsets:
-                deliveries = share.deliveries(offset) + 1
+                deliveries = share.deliveries(offset) + (offset not in share.unsent)
+                if offset in share.unsent:
+                    share.unsent.remove(offset)
+                    part.resent.append(offset)
                 share.locks.pop(offset, None)
                 share.locks[offset] = expires_at
                 part.locked.append((offset, expires_ms, deliveries))

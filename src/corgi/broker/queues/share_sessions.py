@@ -63,8 +63,8 @@ class SharePart:
     """One partition of a request in progress, which becomes its result. Errors are Corgi's error numbers."""
 
     __slots__ = (
-        "accepted", "ack_error", "acknowledgements", "acquired", "buffers", "dead", "error", "locked", "partition",
-        "released", "requested", "share", "taken", "text", "topic",
+        "accepted", "ack_error", "acknowledgements", "acquired", "buffers", "dead", "error", "forwarded", "locked",
+        "partition", "released", "requested", "resent", "share", "taken", "text", "topic",
     )  # fmt: skip
 
     def __init__(
@@ -82,6 +82,8 @@ class SharePart:
         self.dead: dict[bytes, list[Offset]] = {}  # to be dead-lettered, by reason
         self.released: list[tuple[int, int, int]] = []  # offset, redeliver not before (ms), deliveries
         self.locked: list[tuple[int, int, int]] = []  # offset, locked until (ms), deliveries
+        self.resent: list[Offset] = []  # those of ``locked`` that came from ``Share.unsent``
+        self.forwarded = False  # its acknowledgements were sent on to another leader
         self.taken: list[Offset] = []  # from the dispatcher, and not read yet
         self.buffers: list[Buffer] = []
         self.acquired: list[Acquired] = []
@@ -138,11 +140,13 @@ class Share:
     """One member on one partition. The dispatcher treats it like a worker.
 
     ``locks`` has the expiry time of each message that was delivered and is not acknowledged yet. ``wanted`` says
-    whether the member still fetches from the partition.
+    whether the member still fetches from the partition. ``unsent`` has the locked messages that an earlier leader
+    delivered, until they are delivered again.
     """
 
     __slots__ = (
-        "_resume", "at", "client", "ended", "locks", "name", "out", "queue", "queued", "run_max", "session", "wanted",
+        "_resume", "at", "client", "ended", "locks", "name", "out", "queue", "queued", "run_max", "session", "unsent",
+        "wanted",
     )  # fmt: skip
 
     def __init__(self, resume: Callable[[ShareSession], int], at: GroupConsumers, session: ShareSession) -> None:
@@ -155,6 +159,7 @@ class Share:
         self.run_max = 1
         self.out: dict[Offset, Queue] = {}
         self.locks: dict[Offset, float] = {}  # in order of expiry
+        self.unsent: set[Offset] = set()
         self.ended = False
         self.wanted = True
         self.queued = False
@@ -169,9 +174,9 @@ class Share:
         return 0 if tried is None else tried.attempts
 
     def give_back(self, offsets: Sequence[Offset]) -> None:
-        """Return these messages to the dispatcher, and keep the others."""
+        """Return these messages to the dispatcher, and keep the others. The member may be handling unsent ones."""
         if offsets:
-            self.at.dispatch.give_back(self, self.out.keys() - offsets)
+            self.at.dispatch.give_back(self, (self.out.keys() - offsets) | self.unsent)
 
     def value_ready(self) -> None:
         self.at.part.wake(self)

@@ -7,15 +7,10 @@ still count.
 
     request ─▶ apply acknowledgements, take messages ─▶ read them ─▶ write to the log ─▶ response
 
-A settlement that sets or ends a lock is fenced by its leader's ballot, because otherwise:
+``share_locks`` describes how a member settles its messages after a change of leader.
 
-1. A leader that is cut off decides to lock or release a message, and cannot log that.
-2. Its successor locks the message for another member.
-3. The old leader forwards its settlement, which replaces that lock with an earlier expiry.
-4. A third leader delivers the message while the member still holds it.
-
-Invariant: while a lock lasts, only one member holds its message, even if the leader changes. The exceptions are feature
-level 2, which has no fence, and a full retry table, which omits new locks: a new leader does not know those.
+Invariant: while a lock lasts, only one member holds its message, even if the leader changes. The exception is a full
+retry table, which omits new locks: a new leader does not know those.
 """
 
 from __future__ import annotations
@@ -32,6 +27,7 @@ from corgi.broker.queues.led_partitions import LedPartitions
 from corgi.broker.queues.partition import Partition
 from corgi.broker.queues.share_acquisition import Acquisition
 from corgi.broker.queues.share_dead_letters import NEVER_ACKNOWLEDGED, REJECTED, RELEASED_TOO_OFTEN, ShareDeadLetters
+from corgi.broker.queues.share_locks import forward_acceptance, holder_of, take_over_locks
 from corgi.broker.queues.share_sessions import (
     ACCEPT,
     GAP,
@@ -111,8 +107,7 @@ class Shares(Service):
         name = request.group, request.member
         session = self._sessions.get(name)
         if request.epoch == 0 and session is not None:  # the member keeps its locks, and may still acknowledge
-            if session.fetching is not None:
-                self._respond(session.fetching)
+            self._end_fetch(session)
             for share in session.shares.values():
                 share.wanted = False
         elif request.epoch == 0:
@@ -172,6 +167,7 @@ class Shares(Service):
         if share is not None:
             self._detach(share)
         share = work.shares[session.member] = Share(self.resume, work, session)
+        take_over_locks(self._host, share)
         return share
 
     def _detach(self, share: Share) -> None:
@@ -209,8 +205,18 @@ class Shares(Service):
         session.shares.clear()
         if self._sessions.get((session.group, session.member)) is session:
             del self._sessions[session.group, session.member]
-        if session.fetching is not None:
-            self._respond(session.fetching)
+        self._end_fetch(session)
+
+    def _end_fetch(self, session: ShareSession) -> None:
+        """Answer the waiting fetch with what it has. If it waits for the disk, it has acknowledgements left to log."""
+        exchange, session.fetching = session.fetching, None
+        if exchange is None:
+            return
+        for part in exchange.parts.values():
+            if part.share is not None and not part.share.ended:
+                part.share.give_back(part.taken)
+            part.taken = []
+        self._write(exchange)
 
     # -- one request --------------------------------------------------------------------------------------------------
 
@@ -229,8 +235,7 @@ class Shares(Service):
 
     def _fetch(self, exchange: Exchange) -> None:
         session = exchange.session
-        if session.fetching is not None:
-            self._respond(session.fetching)
+        self._end_fetch(session)
         # Some clients send acknowledgements only after their pending fetch returns. So a member that holds messages
         # waits only 0, 1, 3, 7 ... ms for more.
         holds = any(share.out for share in session.shares.values())
@@ -260,6 +265,7 @@ class Shares(Service):
         for offset, kind in sorted(kinds.items()):
             deliveries = share.deliveries(offset) or 1
             del share.locks[offset]
+            share.unsent.discard(offset)
             if kind == RENEW:
                 share.locks[offset] = self._host.clock.now() + settings.lock_s
                 part.locked.append((offset, now_ms + int(settings.lock_s * 1000), deliveries))
@@ -318,8 +324,11 @@ class Shares(Service):
                 self._dead_letters.bury(share.at, part.dead, partial(self._buried, exchange, part))
             if part.accepted or part.released or part.locked:
                 exchange.pending += 1
+                holder = holder_of(self._host, share.at.part.group, share.session)
                 released, locked = tuple(sorted(part.released)), tuple(sorted(part.locked))
-                settlement = Settlement(ranges_of(part.accepted), released, given=locked, by=share.session.by)
+                settlement = Settlement(
+                    ranges_of(part.accepted), released, given=locked, by=share.session.by, holder=holder
+                )
                 written = partial(self._written, exchange, part, share)
                 self._led.write_settlement(share.at.part, share.at.name, settlement, written)
         self._write_finished(exchange)
@@ -334,6 +343,8 @@ class Shares(Service):
         elif not replica.leading or replica.ballot != share.at.part.ballot:
             part.error = NOT_LEADER  # the new leader may have delivered the messages before this was logged
             self._roll_back(part, share)
+        elif any(map(share.at.dispatch.settled.has, _acquired_offsets(part))):  # such as through the previous leader
+            self._withdraw(part, share, _acquired_offsets(part))
         share.at.wake_consumers()
         self._write_finished(exchange)
 
@@ -344,10 +355,17 @@ class Shares(Service):
     def _roll_back(self, part: SharePart, share: Share) -> None:
         """The write may or may not be in the log: the member gets nothing, and the dispatcher checks them again."""
         offsets = [*part.accepted, *part.taken, *[Offset(offset) for offset, _, _ in (*part.released, *part.locked)]]
+        self._withdraw(part, share, offsets)
+        if not share.ended:
+            share.at.dispatch.reopen(offsets)
+
+    @staticmethod
+    def _withdraw(part: SharePart, share: Share, offsets: list[Offset]) -> None:
+        """Remove all messages from the response, and take back these. The member keeps what it held before."""
+        share.unsent.update(filter(share.out.__contains__, part.resent))
         if not share.ended:
             share.give_back(offsets)
-            share.at.dispatch.reopen(offsets)
-        for offset in offsets:
+        for offset in set(offsets) - share.unsent:
             share.locks.pop(offset, None)
         part.acquired.clear()
         part.buffers.clear()
@@ -363,8 +381,27 @@ class Shares(Service):
 
     def _write_finished(self, exchange: Exchange) -> None:
         exchange.pending -= 1
-        if not exchange.pending:
+        if exchange.pending:
+            return
+        stranded = [part for part in exchange.parts.values() if part.ack_error == NOT_LEADER and not part.forwarded]
+        if not stranded:
             self._respond(exchange)
+            return
+        exchange.pending = len(stranded)
+        for part in stranded:
+            part.forwarded = True
+        for part in stranded:
+            kinds, then = _kinds_by_offset(part), partial(self._forwarded, exchange, part)
+            if kinds and set(kinds.values()) == {ACCEPT}:
+                forward_acceptance(self._host, exchange.session, (part.topic, part.partition), kinds, then)
+            else:
+                then(False)
+
+    def _forwarded(self, exchange: Exchange, part: SharePart, accepted: bool) -> None:
+        if accepted:
+            self._host.count("share_acceptances_forwarded")
+            part.ack_error = OK
+        self._write_finished(exchange)
 
     def _respond(self, exchange: Exchange) -> None:
         if exchange.ended:
@@ -411,6 +448,9 @@ class Shares(Service):
                 self._expire_locks(share, now)
 
     def _expire_locks(self, share: Share, now: float) -> None:
+        if share.unsent and (deleted := share.at.dispatch.unnamed(share)):  # a member cannot name their queues
+            share.at.dispatch.named(share, dict.fromkeys(deleted))
+            share.at.wake_consumers()
         expired = []
         for offset, until in share.locks.items():
             if until > now:
@@ -418,7 +458,8 @@ class Shares(Service):
             expired.append(offset)
         if not expired:
             return
-        held = [offset for offset in expired if offset in share.out]
+        held = [offset for offset in expired if offset in share.out or offset in share.unsent]
+        share.unsent.difference_update(expired)
         for offset in expired:
             del share.locks[offset]
         for offset in held:
@@ -459,6 +500,10 @@ def _kinds_by_offset(part: SharePart) -> dict[Offset, int] | None:
         if len(kinds) != expected:
             return None
     return kinds
+
+
+def _acquired_offsets(part: SharePart) -> list[Offset]:
+    return [Offset(offset) for one in part.acquired for offset in range(one.first, one.last + 1)]
 
 
 def _has_results(exchange: Exchange) -> bool:

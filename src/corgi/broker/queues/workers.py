@@ -110,9 +110,9 @@ class Worker:
                 self.client.push(WorkEnded(self.attachment.number, error, text), ())
 
     def request_reattach(self, error: int = NOT_LEADER, text: str = "report the messages in flight again") -> None:
-        """Ask the client to attach again and report its messages in flight."""
+        """Ask the client to attach again, and report its messages in flight and the keys of deleted ones."""
         if not self.ended and not self.client.closed:
-            self.client.push(WorkEnded(self.attachment.number, error, text), ())
+            self.client.push(WorkEnded(self.attachment.number, error, text, self.at.dispatch.unnamed(self)), ())
 
     def value_ready(self) -> None:
         self._waiting = False

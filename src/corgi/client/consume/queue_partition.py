@@ -11,10 +11,11 @@ from __future__ import annotations
 import logging
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Sequence
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol
 
 from corgi.base.errors import CorgiError, error_from_number
 from corgi.base.ids import Offset, TopicId
+from corgi.base.job_headers import priority_of
 from corgi.base.records import encode_batch, read_batch
 from corgi.client.consume.delivered import Delivered, Result, Settler
 from corgi.client.core.links import Answer
@@ -42,6 +43,14 @@ class QueueMessage(Delivered[Any], gc=True):
     followers: Any = None  # the deque of messages that wait behind it in its queue
     lane: bytes | int = b""  # what names its queue: its key, or its offset if it is leased alone
     ready_since: int = 0
+
+
+class _Retry(NamedTuple):
+    """A failure that the leader has not confirmed yet."""
+
+    attempt: int
+    delay_ms: int
+    reason: str
 
 
 class PartitionEvents(Protocol):
@@ -93,7 +102,7 @@ class QueuePartition:
         self._events = events
         self._followers: dict[bytes | int, deque[QueueMessage]] = {}  # by lane, for each queue that has a head here
         self._acks: dict[int, None] = {}
-        self._retries: dict[int, tuple[int, str]] = {}  # delay in ms, and reason
+        self._retries: dict[int, _Retry] = {}
         self._failed_queues: dict[bytes | int, int] = {}  # the offset of a failure that the leader has not confirmed
         self._inherited: frozenset[int] = frozenset()  # from an earlier leader, which may have queued them differently
         self._term: int | None = None
@@ -120,6 +129,12 @@ class QueuePartition:
     def held(self) -> Sequence[Offset]:
         unconfirmed = (*self._acks, *self._retries, *self._in_flight, *self._refused)
         return [Offset(offset) for offset in (*self.open, *unconfirmed)]
+
+    def queue_of(self, offset: Offset) -> tuple[bytes | None, int]:
+        message = self.open.get(offset)
+        if message is None or isinstance(message.lane, int):
+            return None, 0
+        return message.lane, priority_of(message.headers)
 
     def taken(self, message: Taken, payload: memoryview) -> None:
         tries, unordered = dict(message.tries), frozenset(message.unordered)
@@ -248,7 +263,7 @@ class QueuePartition:
         """Return a leased message, and the rest of its queue, with the next request."""
         for returned in (message, *self._followers.pop(message.lane, ())):
             del self.open[returned.offset]
-        self._retries[message.offset] = int(delay_s * 1000), reason[:REASON_MAX]
+        self._retries[message.offset] = _Retry(message.attempt, int(delay_s * 1000), reason[:REASON_MAX])
         self._failed_queues[message.lane] = message.offset
         self._flush_soon()
 
@@ -323,9 +338,10 @@ class QueuePartition:
         spec, number, term = self.work.spec, self.work.number, self.work.term
         request = SettleMessages(
             spec.topic, spec.partition, spec.group, acks,
-            tuple([(offset, delay_ms) for offset, (delay_ms, _) in retries.items()]),
+            tuple([(offset, retry.delay_ms) for offset, retry in retries.items()]),
             worker=self._worker_name(),
-            reasons=tuple([(offset, reason) for offset, (_, reason) in retries.items()]),
+            reasons=tuple([(offset, retry.reason) for offset, retry in retries.items()]),
+            attempts=tuple([(offset, retry.attempt) for offset, retry in retries.items()]),
         )  # fmt: skip
 
         def answered(_: PendingRequest, answer: Answer, __: memoryview) -> None:
@@ -352,7 +368,7 @@ class QueuePartition:
 
         self._shell.core.ask(request, answered, group=spec.home, judge=_error_in, timeout_s=SETTLE_TIMEOUT_S)
 
-    def _isolate(self, acks: Sequence[Offset], retries: dict[Offset, tuple[int, str]], error: CorgiError) -> None:
+    def _isolate(self, acks: Sequence[Offset], retries: dict[Offset, _Retry], error: CorgiError) -> None:
         """Bisect a refused request, so that only the invalid entry fails."""
         offsets = frozenset((*acks, *retries))
         if len(offsets) > 1:

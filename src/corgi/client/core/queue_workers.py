@@ -20,12 +20,14 @@ from typing import NamedTuple, Protocol, TypeAlias
 
 from corgi.base.errors import CorgiError, error_from_number
 from corgi.base.ids import NodeId, Offset, TopicId
+from corgi.base.limits import HEADER_BYTES_MAX
 from corgi.client.core.backoff import Backoff
 from corgi.client.core.links import Answer, Chance, Clock
 from corgi.client.core.options import ClientOptions
 from corgi.client.core.requests import PendingRequest, RequestTracker
 from corgi.client.core.routing import NO_NODE, Routing
 from corgi.wire.messages import WireMessage
+from corgi.wire.queue_bounds import KEY_BYTES_MAX
 from corgi.wire.queue_messages import (
     StillWorking,
     StillWorkingReply,
@@ -42,6 +44,7 @@ LEASE_CHECK_S = 0.1  # interval between checks for expired leases
 HELD_SHARE = 0.95  # share of the session for which the client trusts a lease; a margin for clock drift
 HELD_CLOSED_S = 2.5  # lease after a disconnect; the leader waits 3 s
 ATTACH_S = 5.0
+NAMED_BYTES_MAX = HEADER_BYTES_MAX // 2  # keys in one attach request; the leader asks again for the others
 
 
 Where: TypeAlias = tuple[TopicId, int, str, int]  # topic, partition, consumer group and session timeout
@@ -71,6 +74,10 @@ class Listener(Protocol):
 
     def held(self) -> Sequence[Offset]:
         """Return the offsets of the in-flight messages."""
+        ...
+
+    def queue_of(self, offset: Offset) -> tuple[bytes | None, int]:
+        """Return the key and priority of an in-flight message. The key is None if nothing has to wait for it."""
         ...
 
     def taken(self, message: Taken, payload: memoryview) -> None: ...
@@ -107,6 +114,7 @@ class Attachment:
         node: The leader that it is attached to, in ``term``.
         confirmed_at: The time of the last heartbeat that a leader confirmed.
         known_as: The node and number of its latest attachment.
+        unnamed: In-flight messages that were deleted, and whose keys the leader has asked for.
     """
 
     __slots__ = (
@@ -120,6 +128,7 @@ class Attachment:
         "retry_at",
         "spec",
         "term",
+        "unnamed",
         "worker_set",
     )  # fmt: skip
 
@@ -136,6 +145,7 @@ class Attachment:
         self.known_as = NO_NODE, -1
         self.confirmed_at = now
         self.retry_at = now  # time of the next attach attempt
+        self.unnamed: tuple[Offset, ...] = ()
         self.ended = False
 
     @property
@@ -240,6 +250,7 @@ class QueueWorkers:
         elif error.retryable or error.code == "consumer-fenced":
             if error.code == "consumer-fenced":
                 work.listener.lost()
+            work.unnamed = message.unnamed
             self._reattach(work)
         else:
             self._drop(work)
@@ -294,7 +305,7 @@ class QueueWorkers:
         message = Work(
             number, spec.topic, spec.partition, spec.group, spec.worker, max(spec.room, self._room_min), spec.queue,
             tuple(work.listener.held()), spec.session_ms, spec.start, f"{self._session}-{spec.session_ms}",
-            unordered=True, delegated=spec.delegated,
+            unordered=True, delegated=spec.delegated, named=_names(work) if work.unnamed else (),
         )  # fmt: skip
 
         def on_answer(ask: PendingRequest, answer: Answer, _: memoryview) -> None:
@@ -318,6 +329,7 @@ class QueueWorkers:
                     work.listener.failed(error)
                 return
             work.backoff.reset()
+            work.unnamed = ()
             assert isinstance(answer, WorkReply), "any other response is an error"
             work.confirmed_at = ask.sent_at - answer.led_before_ms / 1000
             work.node, work.term, work.known_as = ask.node, answer.term, (ask.node, number)
@@ -412,6 +424,17 @@ class QueueWorkers:
 
         link.request(StillWorking(tuple([work.number for work in here])), (), on_answer)
         self._wake()
+
+
+def _names(work: Attachment) -> tuple[tuple[Offset, bytes | None, int], ...]:
+    """Return the queues of the messages that the leader has asked about, as far as they fit into a request."""
+    names, size = [], 0
+    for offset in work.unnamed:
+        key, priority = work.listener.queue_of(offset)
+        if len(key or b"") <= min(KEY_BYTES_MAX, NAMED_BYTES_MAX - size):
+            names.append((offset, key, priority))
+            size += len(key or b"")
+    return tuple(names)
 
 
 def _error_of(answer: WireMessage) -> CorgiError | None:

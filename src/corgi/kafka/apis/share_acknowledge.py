@@ -69,7 +69,7 @@ def handle(call: Call[Request]) -> None:
         for uuid, some in by_topic(call, results).items():
             for part in some:
                 error, ack_error = codes_of(part)
-                code = ack_error or error
+                code = ack_error if part.forwarded else ack_error or error
                 leader = leader_of(call, part.topic, part.partition, code)
                 topics.setdefault(uuid, []).append(Partition(part.partition, code, None, leader))
         for (uuid, partition), refusal in missing.items():

@@ -11,7 +11,7 @@ from collections.abc import Callable, Sequence
 from typing import cast
 
 from corgi.base.errors import CorgiError
-from corgi.base.ids import Offset, TopicId
+from corgi.base.ids import Offset
 from corgi.client.consume.queue_partition import QueuePartition
 from corgi.client.core.queue_workers import Attachment, Listener, WorkerSpec
 from corgi.history.model import NEVER
@@ -60,6 +60,9 @@ class Watch:
     def held(self) -> Sequence[Offset]:
         return self._place.held()
 
+    def queue_of(self, offset: Offset) -> tuple[bytes | None, int]:
+        return self._place.queue_of(offset)
+
     def taken(self, message: Taken, payload: memoryview) -> None:
         before = set(self._place.open)
         self._place.taken(message, payload)
@@ -96,8 +99,6 @@ class LeaseCheck:
         self.interrupted = interrupted
         # A reset revokes leases without waiting for their workers, so a stalled worker may overlap with its successor.
         self.was_reset: Callable[[str, float, float], bool] = lambda _group, _first, _last: False
-        # A new leader cannot find the key of a held message that retention has deleted, so its queue continues.
-        self.is_deleted: Callable[[TopicId, int, int], bool] = lambda _topic, _partition, _offset: False
         self._violate = violate
         self._watches: list[Watch] = []
 
@@ -144,8 +145,7 @@ class LeaseCheck:
                     place = watch.spec.group, watch.spec.partition, queue, watch.spec.topic
                     other, another = held.setdefault(place, (watch, offset))
                     fenced = self.was_reset(place[0], now - watch.spec.session_ms / 1000, now)
-                    deleted = self.is_deleted(watch.spec.topic, place[1], min(offset, another))
-                    if other.spec.worker != watch.spec.worker and not (fenced or deleted):
+                    if other.spec.worker != watch.spec.worker and not fenced:
                         where = f"{place[0]} partition {place[1]} queue {queue.decode()}"
                         what = f"{watch.machine.name} has {offset} while {other.machine.name} has {another}"
                         self._violate("queue-in-two-hands", f"{where}: {what}")

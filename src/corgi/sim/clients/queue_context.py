@@ -55,7 +55,6 @@ class QueueContext:
         declared = self._settings.get("cleanup_groups") or self.all_groups
         self.history.undeclared = {group for group in self.all_groups if group not in declared}
         self._ledger = QueueLedger(context.violate)
-        self.leases.is_deleted = lambda topic, number, offset: offset < self._ledger.partitions[topic, number].start
         context.connections.cluster.on_apply.append(self._ledger.applied)
         self._created_at = 0.0  # when the newest topic of this name was known to exist
         self._if_clocks_are_right: list[tuple[str, str]] = []

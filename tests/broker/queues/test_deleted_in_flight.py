@@ -1,0 +1,94 @@
+"""A message that is deleted in flight keeps its queue under a new leader whose key index never had it."""
+
+from __future__ import annotations
+
+import pytest
+from queue_world import TOPIC, Client, World
+
+from corgi.base.ids import Offset
+from corgi.base.job_headers import PRIORITY
+from corgi.base.records import encode_batch
+from corgi.wire.messages import DeleteRecords, Produce
+from corgi.wire.queue_messages import Taken, Work, WorkEnded
+
+
+def restart_without_the_first_message(world: World) -> None:
+    """A worker holds offset 0, which is deleted. All nodes then restart, and index only what is left."""
+    assert world.attach("A").taken[0] == 0
+    world.ask(DeleteRecords(((TOPIC, 0, 1),)))
+    for member in world.members:
+        world.kill(member)
+    for member in world.members:
+        world.start(member)
+    world.run(1.5, 0.02)
+
+
+@pytest.fixture
+def world() -> World:
+    world = World()
+    world.publish(b"anna")
+    restart_without_the_first_message(world)
+    world.publish(b"anna", b"ben")
+    return world
+
+
+def claim(world: World, number: int, *named: tuple[int, bytes | None, int]) -> Client:
+    """Attach the worker of offset 0 without credit."""
+    client = world.attach("A", number, held=(0,))
+    if named:
+        world.ask(Work(number + 1, TOPIC, 0, "app", "A", 0, None, (0,), 60_000, named=named), client=client)
+    return client
+
+
+def test_the_leader_asks_for_the_key_and_holds_back_only_that_queue(world: World) -> None:
+    first = claim(world, 2)
+    other = world.attach("B")
+    world.run(0.6, 0.05)
+    assert [(type(push), push.unnamed) for push in first.pushed] == [(WorkEnded, (0,))]
+    assert other.taken == []
+    first = claim(world, 3, (0, b"anna", 0))
+    assert other.taken == [2]
+    world.ask(world.retry(0, 0), client=first)
+    assert other.taken == [2, 1]
+
+
+def test_an_older_client_holds_back_all_queues_until_it_has_finished(world: World) -> None:
+    world.client = claim(world, 2)
+    other = world.attach("B")
+    world.run(2.0, 0.05)
+    assert world.client.taken + other.taken == []
+    world.done(0)
+    assert sorted(world.client.taken + other.taken) == [1, 2]
+
+
+def test_a_message_without_a_queue_holds_back_nothing(world: World) -> None:
+    claim(world, 2, (0, None, 0))
+    assert world.attach("B").taken == [1, 2]
+
+
+def test_a_reader_needs_not_name_its_queue(world: World) -> None:
+    world.attach("A", 2)
+    reader = Client()
+    world.ask(Work(1, TOPIC, 0, "other", "reader", 9, b"anna", (Offset(0),), 60_000), client=reader)
+    pooled = Client()
+    world.ask(Work(1, TOPIC, 0, "other", "pooled", 9), client=pooled)
+    assert pooled.taken == [2]
+
+
+def test_a_gateway_is_not_told_that_its_deleted_message_was_settled(world: World) -> None:
+    gateway = world.attach("A", 2, held=(0,), delegated=True)
+    world.run(0.6, 0.05)
+    assert not any(isinstance(push, Taken) for push in gateway.pushed)
+
+
+def test_the_priority_selects_the_queue() -> None:
+    world = World(priorities="3")
+    batch = encode_batch([(b"anna", b"v", [(PRIORITY, b"2")], world.clock.wall_ms())])
+    world.ask(Produce(2, 5000, ((TOPIC, 0, len(batch)),)), batch)
+    restart_without_the_first_message(world)
+    world.ask(Produce(2, 5000, ((TOPIC, 0, len(batch)),)), batch)
+    world.client = claim(world, 2, (0, b"anna", 99))
+    other = world.attach("B")
+    assert other.taken == []
+    world.done(0)
+    assert other.taken == [1]

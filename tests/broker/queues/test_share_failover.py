@@ -1,0 +1,151 @@
+"""Share locks across a change of leader: no key stalls, and none has two members."""
+
+from __future__ import annotations
+
+import pytest
+from share_world import GROUP, TOPIC, Member, World
+
+from corgi.base import levels, settled_by
+from corgi.base.ids import Offset
+from corgi.broker.queues.share_sessions import ACCEPT, RELEASE
+from corgi.broker.service.group_settings import ATTEMPTS
+from corgi.wire.queue_messages import PurgeQueues, SettleMessages
+
+
+def holding(**config: str) -> tuple[World, Member, Member]:
+    """The first member holds offsets 0 and 2, of the keys a and b. Offsets 1 and 3 wait behind them."""
+    world = World(queues="true", **config)
+    world.publish(b"a", b"a", b"b", b"b")
+    one = Member(world, "one")
+    assert (one.ask(wait_s=1.0), one.has) == ("", {0: 1, 2: 1})
+    return world, one, Member(world, "two")
+
+
+def returning(world: World) -> Member:
+    """Return the first member as it opens a session on another node."""
+    return Member(world, "one")
+
+
+def test_the_old_leader_forwards_an_acceptance() -> None:
+    world, one, two = holding()
+    old = world.hand_over()
+    assert (two.ask(), two.has) == ("", {})
+    one.ask({0: ACCEPT}, at=old)
+    assert [part.ack_error for part in one.answered[0]] == [0]
+    assert (two.ask(), two.has) == ("", {1: 1})
+
+
+def test_an_acceptance_that_meets_the_handover_is_stored() -> None:
+    world, one, two = holding()
+    old = world.leader()
+    world.nodes[old].groups[GROUP].replica.handover(next(node for node in world.members if node != old))
+    one.ask({0: ACCEPT, 2: ACCEPT}, at=old)
+    assert [(part.ack_error, part.acquired) for part in one.answered[0]] == [(0, [])]
+    assert (two.ask(), two.has) == ("", {1: 1, 3: 1})
+
+
+@pytest.mark.parametrize("killed", [False, True])
+def test_a_member_that_dropped_its_acknowledgements_receives_the_messages_again(killed: bool) -> None:
+    world, _, two = holding()
+    assert world.configure({ATTEMPTS: "2"}) == ""
+    for _ in range(3 - 2 * killed):  # this does not use up deliveries
+        if killed:
+            world.kill(world.leader())
+            world.run(1.0, 0.02)
+        else:
+            world.hand_over()
+        two = Member(world, "two")
+        assert (two.ask(), two.has) == ("", {})
+        one = returning(world)
+        assert (one.ask(), one.has) == ("", {0: 1, 2: 1})
+    assert (one.ask({0: ACCEPT, 2: RELEASE}, fetch=False), two.ask(), two.has) == ("", "", {1: 1, 2: 2})
+
+
+def test_the_new_leader_takes_acknowledgements_of_earlier_deliveries() -> None:
+    world, _, _ = holding()
+    world.hand_over()
+    one = returning(world)
+    assert (one.ask({0: ACCEPT}), one.has) == ("", {2: 1})
+    assert (one.ask(), one.has) == ("", {1: 1, 2: 1})
+
+
+def test_a_forwarded_acceptance_cannot_end_a_later_lock() -> None:
+    world, one, _ = holding()
+    old = world.hand_over()
+    assert returning(world).ask() == ""
+    assert one.ask({0: ACCEPT}, fetch=False, at=old) == "not-leader"
+    assert world.left() == [0, 1, 2, 3]
+
+
+def test_only_the_holder_has_its_acceptance_forwarded() -> None:
+    world, _, two = holding()
+    two.ask()
+    old = world.hand_over()
+    assert two.ask({0: ACCEPT}, fetch=False, at=old) == "not-leader"
+    assert world.left() == [0, 1, 2, 3]
+
+
+def test_a_message_that_was_accepted_meanwhile_is_not_delivered_again() -> None:
+    world, one, _ = holding()
+    old = world.hand_over()
+    again = returning(world)
+    again.ask(fetch=False)
+    one.ask({0: ACCEPT}, fetch=False, at=old)
+    again.ask()
+    again.ask()
+    assert again.has == {1: 1, 2: 1}
+
+
+def test_locks_that_do_not_fit_into_a_response_stay_with_their_member() -> None:
+    world, _, two = holding()
+    world.hand_over()
+    one = returning(world)
+    one.records_max = 1
+    assert (one.ask(), one.has, two.ask(), two.has) == ("", {0: 1}, "", {})
+    assert (one.ask(), one.has) == ("", {0: 1, 2: 1})
+
+
+def test_a_lock_that_was_taken_over_expires() -> None:
+    world, _, two = holding()
+    world.hand_over()
+    returning(world).ask(fetch=False)
+    world.run(30.5, 0.1)
+    assert (two.ask(), two.has) == ("", {0: 2, 2: 2})
+
+
+def test_below_level_4_a_lock_has_no_holder_and_lasts(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(levels, "FENCED_WRITES", levels.NEWEST + 1)
+    world = World(queues="true")
+    world.publish(b"a")
+    one = Member(world, "one")
+    assert (one.ask(wait_s=1.0), one.has) == ("", {0: 1})
+    old = world.hand_over()
+    assert one.ask({0: ACCEPT}, fetch=False, at=old) == "not-leader"
+    again = returning(world)
+    assert (again.ask(), again.has) == ("", {})
+
+
+def test_retention_waits_for_locks_and_delivers_nothing_that_it_will_delete() -> None:
+    world, one, two = holding(retention_ms="1000")
+    world.run(2.5, 0.05)
+    assert (one.ask({2: ACCEPT}), one.has) == ("", {0: 1})
+    world.hand_over()
+    world.publish(b"a")
+    world.run(0.5, 0.05)
+    assert (two.ask(), 4 in two.has) == ("", False)
+    assert returning(world).ask({0: ACCEPT}, fetch=False) == two.ask(epoch=-1) == ""
+    world.run(2.5, 0.05)
+    assert world.nodes[world.leader()].groups[GROUP].machine.partitions[TOPIC, 0].start == 5
+
+
+@pytest.mark.parametrize("how", ["all queues", "one queue", "age"])
+def test_purges_and_limits_spare_the_locks_of_an_earlier_leader(how: str) -> None:
+    world, _, _ = holding(**({"queue_age_ms": "1000"} if how == "age" else {}))
+    world.hand_over()
+    if how == "all queues":
+        world.ask(PurgeQueues(TOPIC, 0, "app", before=Offset(4)))
+    elif how == "one queue":
+        world.ask(SettleMessages(TOPIC, 0, "app", tuple(map(Offset, range(4))), worker=f"{settled_by.PURGE}:cli"))
+    else:
+        world.run(2.5, 0.05)
+    assert world.left() == [0, 2]
