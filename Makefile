@@ -5,6 +5,8 @@ BIN := $(VENV)/bin
 READY := $(VENV)/.ready-$(shell pwd -P | cksum | cut -d" " -f1)
 # Three keep two cores busy: a test that starts nodes waits for them now and then.
 PYTEST_FLAGS ?= -n 3 --dist worksteal
+# The supported interpreters, oldest first, as commands or paths.
+PYTHONS ?= python3.11 python3.12 python3.13 python3.14 python3.15
 export PYTHON
 # Each worker and each node that tests start would compile every module anew.
 unexport PYTHONDONTWRITEBYTECODE
@@ -12,7 +14,7 @@ unexport PYTHONDONTWRITEBYTECODE
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
 .NOTPARALLEL:
-.PHONY: help venv test check lint docs demo bench campaign clients coverage format lock lowest clean
+.PHONY: help venv test check pythons lint docs demo bench campaign clients coverage format lock lowest clean
 
 help: ## List the targets
 	@awk -F ':.*## ' '/^[a-z]+:.*## / { printf "  make %-10s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -27,6 +29,14 @@ test: $(READY) ## Run every check, and every test but the long simulations
 
 check: lint ## Run every check and the tests that tell most in two minutes: for each commit
 	HYPOTHESIS_PROFILE=$${HYPOTHESIS_PROFILE:-quick} $(BIN)/python -m pytest $(PYTEST_FLAGS) -m "not long"
+
+pythons: ## Run make test on the oldest and the newest of PYTHONS, and make check on those between
+	@for python in $(PYTHONS); do "$$python" --version || exit; done
+	@for python in $(PYTHONS); do \
+	    case $$python in $(firstword $(PYTHONS)) | $(lastword $(PYTHONS))) goal=test ;; *) goal=check ;; esac; \
+	    version=$$("$$python" -c 'import platform; print(platform.python_version())'); \
+	    $(MAKE) --no-print-directory $$goal PYTHON="$$python" VENV=build/venv-$$version || exit; \
+	done
 
 lint: $(READY) ## Run every check that runs no code: style, types, imports
 	$(BIN)/ruff check

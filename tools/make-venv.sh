@@ -25,7 +25,7 @@ choose_python() {
         printf '%s\n' "$PYTHON"
         return
     fi
-    for candidate in python3.11 python3.12 python3.13 python3; do
+    for candidate in python3.11 python3.12 python3.13 python3.14 python3.15 python3; do
         if "$candidate" -c "$recent" >/dev/null 2>&1; then
             printf '%s\n' "$candidate"
             return

@@ -12,6 +12,7 @@ supports should work; SQLite and PostgreSQL are tested.
 from __future__ import annotations
 
 import asyncio
+import inspect
 import threading
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -198,7 +199,7 @@ class Database:
             CorgiError: As for `Corgi.run`. Permanent database errors are raised unchanged.
         """
         given: object = handler
-        if not callable(given) or asyncio.iscoroutinefunction(handler):
+        if not callable(given) or inspect.iscoroutinefunction(handler):
             raise CorgiError(
                 "invalid-argument",
                 f"the handler must be a plain function that takes a connection and messages, not {handler!r}",
