@@ -35,7 +35,7 @@ from corgi.base.batch import (
 from corgi.base.command import Buffer
 from corgi.base.compiled_codec import DecodedRecord
 from corgi.base.errors import CorgiError
-from corgi.base.ids import Offset, TopicId
+from corgi.base.ids import FIRST_USER_TOPIC, Offset, TopicId
 from corgi.base.levels import Level
 from corgi.base.limits import KEYS_BYTES_MAX, KIB
 from corgi.base.records import OpenBatch
@@ -197,23 +197,31 @@ def outcomes(log: PartitionLog, level: Level) -> PartitionTransactions | None:
     return log.transactions if level >= levels.COMPACTED_TRANSACTIONS else None
 
 
-def include_transactions(state: GroupState) -> None:
-    """Restart the compaction of partitions that have had transactions, on reaching levels.COMPACTED_TRANSACTIONS.
+def restart_incomplete(state: GroupState) -> None:
+    """Restart compaction where earlier passes may have skipped records, on reaching levels.COMPACTED_TRANSACTIONS.
 
-    Earlier passes skipped transactional batches, so their progress and their horizon no longer hold. Counting this as a
-    command also refuses the rest of a running pass. A topic that is not compacted now may be so later.
+    Their progress and their horizon do not hold there. Counting this as a command also refuses the rest of a running
+    pass. A topic that is not compacted now is included, because it may be compacted later.
     """
     for log in state.partitions.values():
-        if log.transactions is not None and not has_queues(log.config):
+        if log.topic >= FIRST_USER_TOPIC and not has_queues(log.config) and _may_be_incomplete(log):
             state.touch(log)
             log.cleaned = Cleaned(log.cleaned.commands + 1)
+
+
+def _may_be_incomplete(log: PartitionLog) -> bool:
+    """Return whether a pass below levels.COMPACTED_TRANSACTIONS may have left older records of a tombstone's key.
+
+    Such a pass skips transactional batches. One of release 0.3.0 also skips a batch that begins below the log start.
+    """
+    return log.transactions is not None or (log.count > 0 and log.entry(0).base_offset < log.start)
 
 
 def horizon_due(log: PartitionLog, log_time_ms: int, level: Level = levels.NEWEST) -> Offset:
     """Return the offset below which tombstones and markers may be dropped at this log time, or 0 if there is none."""
     cleaned = log.cleaned
-    if log.transactions is not None and outcomes(log, level) is None:
-        return Offset(0)  # a tombstone may be all that hides a transactional record
+    if level < levels.COMPACTED_TRANSACTIONS and _may_be_incomplete(log):
+        return Offset(0)
     if cleaned.horizon and log_time_ms >= cleaned.horizon_ms + delete_retention_ms(log.config):
         return cleaned.horizon
     return Offset(0)

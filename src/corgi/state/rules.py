@@ -34,7 +34,7 @@ from corgi.state.commands import (
     decode_timers_guard,
     decode_topic_guard,
 )
-from corgi.state.compaction import include_transactions
+from corgi.state.compaction import restart_incomplete
 from corgi.state.cursors import CursorKey
 from corgi.state.data_records import stage_record
 from corgi.state.group_state import GroupState
@@ -233,7 +233,7 @@ def _feature_level(state: GroupState, body: Buffer) -> Verdict:
     if wanted is None:
         return MALFORMED, "a feature level does not decode"
     if state.level < levels.COMPACTED_TRANSACTIONS <= wanted.level:
-        include_transactions(state)
+        restart_incomplete(state)
     state.level = max(state.level, Level(wanted.level))
     return _DONE
 

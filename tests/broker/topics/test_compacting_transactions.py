@@ -182,3 +182,43 @@ def test_snapshot_in_progress_keeps_a_marker_with_its_range() -> None:
     for slot in range(twin.applied + 1, machine.applied + 1):
         twin.apply(slot, part.node.slots[0, slot])  # type: ignore[arg-type]
     assert fingerprint(twin) == fingerprint(machine)
+
+
+def deleted_after_a_trim(level: int) -> Partition:
+    """Offsets: 1 the value, in a batch that begins below the log start; 2 the tombstone; 3 another key."""
+    part = Partition(level=level)
+    part.put((b"trimmed", b""), (b"k", b"v"))
+    part.put((b"k", None))
+    part.put((b"head", b""))
+    part.trim(1)
+    return part
+
+
+@pytest.mark.parametrize(("level", "left"), [(3, [2, 3]), (4, [3])])
+def test_batch_that_contains_the_log_start_is_compacted(level: int, left: list[int]) -> None:
+    part = deleted_after_a_trim(level)
+    for _ in range(3):
+        part.compact(RETENTION_S)
+    assert part.offsets() == left
+
+
+def test_older_passes_are_distrusted_if_the_log_starts_inside_a_batch() -> None:
+    part = deleted_after_a_trim(3)
+    assert command(part, done_to=3, left=True) == errors.OK  # release 0.3.0 skipped that batch
+    part.compact(RETENTION_S)
+    assert part.offsets() == [1, 2, 3]
+    part.raise_level(4)
+    for _ in range(2):
+        part.compact(RETENTION_S)
+    assert part.offsets() == [3]
+
+
+def test_aborted_batch_that_contains_the_log_start_is_removed() -> None:
+    part = Partition()
+    part.put((b"a", b"aborted"), (b"b", b"aborted"), producer=1)
+    part.end(1, commit=False)
+    part.put((b"head", b""))
+    part.trim(1)
+    for _ in range(2):
+        part.compact(RETENTION_S)
+    assert part.offsets() == [3]

@@ -258,6 +258,8 @@ class Compaction:
 
     def _submit(self, found: _Pass, done_to: Offset) -> None:
         """Propose the collected changes. The pass continues when they are applied."""
+        log = found.log
+        first = log.entry(0).base_offset if log.count else log.end  # the first batch may begin below the log start
         body = encode_compacted(
             Compacted(
                 found.log.topic,
@@ -266,7 +268,7 @@ class Compaction:
                 done_to,
                 found.work.horizon,
                 found.left,
-                [change for change in found.changes if change[0] >= found.log.start],
+                [change for change in found.changes if change[0] >= first],
             )
         )
         found.submitted = True

@@ -48,7 +48,7 @@ class Compaction(Scenario):
 
     faults_s = 3.5
     required = ("changelog_records",)
-    trim_share = 0.2  # of the seeds
+    trim_share = 0.4  # of the seeds
 
     def __init__(self, context: RunContext, faults: Faults) -> None:
         super().__init__(context, faults)
@@ -131,7 +131,8 @@ class Compaction(Scenario):
 
     async def _trim(self, machine: Machine) -> None:
         start, end = self.model.start, len(self.model.records)
-        await Topics(machine.shell).trim(TOPIC, {0: min(end, start + self.chance.randrange(5))})
+        await Topics(machine.shell).trim(TOPIC, {0: min(end, start + self.chance.randrange(8))})
+        await asyncio.sleep(self.chance.choice((0.0, 1.0)))
 
     # ---- readers
 

@@ -26,7 +26,17 @@ def expire_tombstones_at_any_level() -> Patch:
 
 
 def trust_earlier_passes() -> Patch:
-    return rules, "include_transactions", lambda _state: None
+    return rules, "restart_incomplete", lambda _state: None
+
+
+def skip_the_first_batch() -> Patch:
+    submit = driver.Compaction._submit
+
+    def from_the_start(self: driver.Compaction, found: driver._Pass, done_to: Offset) -> None:
+        found.changes = [change for change in found.changes if change[0] >= found.log.start]
+        submit(self, found, done_to)
+
+    return driver.Compaction, "_submit", from_the_start
 
 
 def count_aborted_records() -> Patch:
@@ -83,6 +93,13 @@ COMPACTION_MUTANTS: dict[str, Mutant] = {
     "old-passes-trusted": Mutant(
         "compaction starts again when it begins to cover transactions",
         (trust_earlier_passes,),
+        (*TABLE, "aborted-range", "not-compacted"),
+        rate=0.1,
+        options=COMPACTION,
+    ),
+    "trimmed-batch-skipped": Mutant(
+        "a batch that begins below the log start is compacted",
+        (skip_the_first_batch,),
         (*TABLE, "aborted-range", "not-compacted"),
         rate=0.1,
         options=COMPACTION,
