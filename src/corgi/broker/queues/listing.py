@@ -10,7 +10,7 @@ from corgi.base.ids import Offset
 from corgi.broker.key_index.census import STEP_POSTINGS, open_counts, open_offsets
 from corgi.broker.key_index.index import UNREADABLE, KeyIndex
 from corgi.broker.key_index.runs import KeyCounter
-from corgi.state.settled import Settled
+from corgi.state.settled import Settled, Try
 from corgi.wire.queue_messages import QueueInfo
 
 EXACT_POSTINGS = 262_144  # this many messages are always counted, however long it takes
@@ -118,7 +118,7 @@ class Lister:
         return found[:limit]
 
     def _info(self, name: int, length: int, offsets: list[int]) -> QueueInfo:
-        not_before_ms, attempts = self._settled.tries.get(offsets[0]) or (0, 0)
+        not_before_ms, attempts, _ = self._settled.tries.get(offsets[0]) or Try(0, 0)
         worker = self._worker_of(name)
         return QueueInfo(length, Offset(offsets[0]), attempts, not_before_ms, worker, tuple(map(Offset, offsets)))
 
