@@ -68,6 +68,7 @@ LONG = (
     "test_site",
     "test_examples",
     "test_mutants",
+    "test_focus",
     "test_seeds",
     "test_longest_turns",
     "test_full_disks",
