@@ -9,6 +9,7 @@ LONG = (
     "test_tutorial",
     "test_grown_cluster",
     "test_rolling_upgrade",
+    "test_empty_disks",
     "test_groups_on_three_nodes",
     "test_queues_on_three_nodes",
     "test_backup_and_restore",

@@ -138,6 +138,7 @@ class ModelCluster:
         self.leaders = [1, 2, 3, 1]
         self.terms = [1, 1, 1, 1]
         self.producer_ids = 0
+        self.incarnation: str | None = "first"
         self.wakes = 0
         self.cut_later: list[ModelLink] = []
         self.topics = {"t": TOPIC}
@@ -186,7 +187,9 @@ class ModelCluster:
             return self.links[node]
         link = ModelLink(self, node)
         self.links[node] = link
-        self.client.link_up(link, m.HelloReply(1, "c" * 32, NodeId(node), 2**26), self.address(node))
+        self.client.link_up(
+            link, m.HelloReply(1, "c" * 32, NodeId(node), 2**26, "", self.incarnation), self.address(node)
+        )
         self.settle()
         return link
 

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import os
 import shutil
 import signal
 import subprocess
 from collections import defaultdict
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -22,7 +23,7 @@ from corgi.client.messages import Message
 from corgi.server.local import LocalCluster, LocalOptions
 from corgi.server.local_node import LocalNode
 
-RELEASES = {"0.1.0": ("dd68ce7", 1), "0.2.0": ("4f92b05", 2)}  # commit and feature level
+RELEASES = {"0.1.0": ("dd68ce7", 1), "0.2.0": ("4f92b05", 2), "0.3.0": ("f55f736c", 3)}  # commit and feature level
 HERE = Path(__file__).resolve().parent.parent
 PATIENCE_S = 60.0
 LOOK_S = 0.05
@@ -53,13 +54,22 @@ class MixedCluster(LocalCluster):
     def program(self, node: LocalNode) -> tuple[str, ...]:
         return ("release_node", str(self.source), "server") if node.node in self.old else super().program(node)
 
-    def change(self, number: int, *, old: bool) -> None:
+    def launch(self, node: LocalNode, arguments: Sequence[str]) -> subprocess.Popen[str]:
+        return super().launch(node, ["--bootstrap-if-empty" if word == "--rejoin" else word for word in arguments])
+
+    def incarnations(self) -> set[str | None]:
+        identities = (json.loads((node.folder / "node.json").read_text()) for node in self.nodes)
+        return {one["founding"].get("incarnation", {}).get("id") if "founding" in one else "" for one in identities}
+
+    def change(self, number: int, *, old: bool, wipe: bool = False) -> None:
         """Stop a node gracefully, and restart it with the other release."""
         process = self.node(number).process
         assert process is not None
         process.send_signal(signal.SIGTERM)
         assert process.wait(PATIENCE_S) == 0
         self.ended()
+        if wipe:
+            shutil.rmtree(self.node(number).folder)
         self.old = self.old | {number} if old else self.old - {number}
         self.start_nodes([self.node(number)])
 
@@ -103,11 +113,14 @@ async def test_nothing_is_lost_doubled_or_differs_while_a_cluster_is_upgraded(tm
             publishing = asyncio.create_task(publish(mq))
             working = asyncio.create_task(mq.run(double, "in", group="g", semantics="exactly_once", start="earliest"))
             for number, old in ((1, False), (1, True), (2, False), (3, False), (1, False)):  # node 1 is downgraded once
-                await asyncio.to_thread(cluster.change, number, old=old)
+                wipe = number == 2 and old_level > levels.FIRST  # it must find the history of the earlier release
+                await asyncio.to_thread(cluster.change, number, old=old, wipe=wipe)
                 told = await look_until(mq, lambda told: bool(told["healthy"]))
                 assert told["feature_level"]["level"] == old_level
+            assert cluster.incarnations() == {""}
             assert await mq.raise_level() == levels.NEWEST
             await look_until(mq, lambda told: told["feature_level"]["level"] == levels.NEWEST)
+            await look_until(mq, lambda _: len(ids := cluster.incarnations()) == 1 and ids != {""})
             stop.set()
             published = await publishing
             async with asyncio.timeout(PATIENCE_S):

@@ -55,7 +55,7 @@ class FoundingState(msgspec.Struct, frozen=True, omit_defaults=True):
             until then.
         fenced: The incarnation was replaced, so the node must not run.
         recovering: The disk is new and has not voted yet. Only reported to peers; not stored here.
-        founders: The members that the node would found the cluster with.
+        founders: The members that the node would found the cluster with. Later only reported to peers.
         origin: The id of the backup that the folder was restored from, or "".
         promised: The highest ballot that the node has seen.
         accepted: The ballot in which it accepted ``proposal``.

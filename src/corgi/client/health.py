@@ -248,6 +248,8 @@ def _founding_problems(nodes: list[dict[str, Any]], groups: list[dict[str, Any]]
         text = f"node {', '.join(waiting)} has no data, and waits for the other members: its log says for which"
         problems.append(Finding("awaiting-members", text))
     new = {node["node"] for node in nodes if node["counters"].get("disk_new")}
+    if any(node["reachable"] and str(node["node"]) not in waiting for node in nodes):  # the cluster has a history
+        new.update(map(int, waiting))
     if lost := [str(g["group"]) for g in groups if 2 * len(new.intersection(g["replicas"])) >= len(g["replicas"])]:
         text = f"Paxos group {', '.join(lost)} has lost too many disks to recover: see corgi cluster recover --help"
         problems.append(Finding("majority-lost", text))

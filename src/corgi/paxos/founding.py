@@ -4,7 +4,9 @@ A node has no peer links until it has an incarnation, so it cannot vote before. 
 ``FoundingState`` with the other members:
 
 - If a member has an incarnation, the node adopts it. It continues as a founder only if the incarnation lists its disk.
-  Otherwise an earlier disk may have voted, so the node starts over as one that lost its disk.
+  Otherwise an earlier disk may have voted, so the node starts over as one that lost its disk. It waits instead while
+  half of the founders have new disks. They could not recover, and peers would distrust their old disks afterwards,
+  although those may only be unmounted.
 - If enough members have none, they agree on one by single-decree Paxos. The states are the messages: a node promises
   the highest ballot that it sees, and accepts the proposal of that ballot. Phase 1 needs every member, unless the
   proposer was started with ``--bootstrap``. Phase 2 needs a majority.
@@ -31,6 +33,7 @@ class Founding:
     """One node's incarnation, and its part in the founding until it has one.
 
     ``save`` stores a state durably. If it raises CorgiError, so does the calling method, and nothing has changed.
+    ``recovering`` returns whether the disk is new and has not voted yet. ``founders`` are the recorded ones.
 
     Attributes:
         rejoins: Set once the node must discard its disk and rejoin this incarnation. It then takes no further step.
@@ -43,6 +46,7 @@ class Founding:
         state: FoundingState = EARLIER_RELEASE,
         save: Callable[[FoundingState], None] = lambda _: None,
         recovering: Callable[[], bool] = lambda: False,
+        founders: tuple[NodeId, ...] = (),
     ) -> None:
         self.state = state
         self.rejoins: Incarnation | None = None
@@ -50,22 +54,27 @@ class Founding:
         self._disk = disk.hex()
         self._save = save
         self._recovering = recovering
+        self._founders = founders
         self._candidates: dict[NodeId, tuple[str, FoundingState]] = {}  # disk and state of peers that could found
         self._obstacles: dict[NodeId, str] = {}  # why each other peer cannot
+        self._answers: dict[NodeId, FoundingState] = {}  # of all peers that answered the last time
         self._quiet_since: float | None = None  # since when a quorum is present and the state has not changed
 
     @property
     def shown(self) -> FoundingState:
         """The state to send to peers."""
-        return replace(self.state, recovering=self._recovering())
+        return replace(self.state, recovering=self._recovering(), founders=self.state.founders or self._founders)
 
     @property
     def has_quorum(self) -> bool:
-        """Whether enough members have answered for a founding."""
-        return self.state.start != "rejoin" and 1 + len(self._candidates) >= self._quorum
+        """Whether enough members have answered for a founding, and none with a history."""
+        own = self.state
+        if own.start == "rejoin" or any(answer.incarnation is not None for answer in self._answers.values()):
+            return False
+        return 1 + len(self._candidates) >= self._quorum and self.has_tried(own.founders)
 
     def has_tried(self, peers: Iterable[NodeId]) -> bool:
-        return all(peer in self._candidates or peer in self._obstacles for peer in peers)
+        return all(peer == self._node or peer in self._candidates or peer in self._obstacles for peer in peers)
 
     def obstacles(self) -> list[str]:
         """Describe the peers that this node is waiting for."""
@@ -91,19 +100,22 @@ class Founding:
             return
         if own.incarnation is not None:
             self._check_replaced(own.incarnation, theirs.incarnation)
-        elif theirs.incarnation is not None:
-            self._adopt(peer, theirs.incarnation)
+            return
+        if theirs.incarnation is not None and self._belongs_to(theirs.incarnation):
+            self._store(FoundingState(theirs.incarnation))
         elif why := _mismatch(own, theirs):
             self.missed(peer, why)
         else:
             self._obstacles.pop(peer, None)
             self._candidates[peer] = (disk.hex(), theirs)
             self._follow(theirs)
-            self.advance(now)
+        self._answers[peer] = theirs
+        self.advance(now)
 
     def missed(self, peer: NodeId, why: str) -> None:
         """Record that a peer cannot take part. ``why`` continues the words "node N"."""
         self._candidates.pop(peer, None)
+        self._answers.pop(peer, None)
         self._obstacles[peer] = why
 
     def acquire(self, upgraded_id: str) -> None:
@@ -114,6 +126,9 @@ class Founding:
     def advance(self, now: float) -> None:
         """Start a ballot if one is due, and take the steps that the peers' states allow."""
         if self.state.incarnation is not None or self.rejoins is not None:
+            return
+        self.rejoins = next(filter(None, map(self._to_rejoin, self._answers.values())), None)
+        if self.rejoins is not None:
             return
         if not self.has_quorum:
             self._quiet_since = None
@@ -160,20 +175,31 @@ class Founding:
     def _decide(self) -> None:
         own = self.state
         votes = 1 + sum(state.accepted == own.accepted for _, state in self._candidates.values())
-        if own.proposal is not None and votes >= self._majority:
-            self._adopt(self._node, own.proposal)
+        if own.proposal is None or votes < self._majority:
+            return
+        if self._belongs_to(own.proposal):
+            self._store(FoundingState(own.proposal))
+        else:
+            self.rejoins = own.proposal
 
-    def _adopt(self, peer: NodeId, found: Incarnation) -> None:
+    def _belongs_to(self, found: Incarnation) -> bool:
+        """Return whether this disk can take part in an incarnation as it is."""
         own = self.state
         listed = dict(found.disks).get(self._node)
         # Disks that are not listed are a minority, so the peers' memory of earlier disks protects a late founder.
         late = own.start == "bootstrap" and listed is None
-        if own.start == "rejoin" or listed == self._disk or (late and not _mismatch(own, _founded(found))):
-            self._store(FoundingState(found))
-        elif own.origin and found.founders and found.origin != own.origin:
-            self.missed(peer, f"belongs to a cluster that was not restored from backup {own.origin}")
-        else:
-            self.rejoins = found
+        alike = (own.founders, own.origin) == (found.founders, found.origin)
+        return own.start == "rejoin" or listed == self._disk or (late and alike)
+
+    def _to_rejoin(self, answer: FoundingState) -> Incarnation | None:
+        """Return the incarnation in a peer's answer, if this node should give up its disk to rejoin it."""
+        found = answer.incarnation
+        if found is None or _lacks_backup(self.state, found):
+            return None
+        founders = found.founders or answer.founders or self.state.founders
+        new = {peer for peer, other in self._answers.items() if other.incarnation is None or other.recovering}
+        minority = 2 * len({self._node, *new}.intersection(founders)) < len(founders)
+        return found if self._node not in founders or (minority and self.has_tried(self.state.founders)) else None
 
     def _check_replaced(self, own: Incarnation, other: Incarnation | None) -> None:
         """Fence this node if ``other`` was recovered from its incarnation. A disk that never voted moves on instead."""
@@ -190,13 +216,19 @@ class Founding:
             self.state, self._quiet_since = state, None
 
 
-def _founded(incarnation: Incarnation) -> FoundingState:
-    """Return the state in which the founders of an incarnation started."""
-    return FoundingState(start="bootstrap", founders=incarnation.founders, origin=incarnation.origin)
+def _lacks_backup(own: FoundingState, found: Incarnation) -> bool:
+    """Return whether this node was restored from a backup that the incarnation is known not to start from."""
+    return bool(own.origin and found.founders) and found.origin != own.origin
 
 
 def _mismatch(own: FoundingState, theirs: FoundingState) -> str:
-    """Return why two nodes without an incarnation cannot found a cluster together, or ""."""
+    """Return why a node without an incarnation cannot found a cluster together with a peer, or ""."""
+    if theirs.incarnation is not None and _lacks_backup(own, theirs.incarnation):
+        return f"belongs to a cluster that was not restored from backup {own.origin}"
+    if theirs.incarnation is not None and not theirs.recovering:
+        return "has the cluster's data, but too few others do: bring back their disks, or see corgi cluster recover"
+    if theirs.incarnation is not None:
+        return "has lost its disk too"
     if own.start == "rejoin":
         return "has no data either"
     if theirs.start == "rejoin":

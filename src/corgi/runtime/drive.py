@@ -257,7 +257,7 @@ class Driver:
         """
         if self.listener is None:
             return
-        if self._started and self.failure is None and self._stopped is None:
+        if self._started and self.failure is None and self._stopped is None and not self.must_rejoin.is_set():
             self._stopped = asyncio.Event()
             self.listener.stop_listening()
             self.kafka.stop_listening()

@@ -165,7 +165,12 @@ def assemble(
         kafka_listen=config.kafka_listeners,
         tls=NodeTls(config.tls, certificate_name(config, folder.cluster)),
         founding=Founding(
-            folder.node, folder.incarnation, folder.founding, folder.mark_founding, lambda: folder.recovering
+            folder.node,
+            folder.incarnation,
+            folder.founding,
+            folder.mark_founding,
+            lambda: folder.recovering,
+            folder.founders,
         ),
     )
 

@@ -47,7 +47,6 @@ WARNING_EVENTS = frozenset(
 EVENTS_S = 0.25  # interval for copying the node's events to the log
 ALONE_S = 0.7  # time without any reachable peer before a warning
 POLL_S = 0.1
-REJOIN_STOP_S = 0.5  # for stopping a node that starts over; it leads nothing
 REMOVED_S = 1.0  # interval for checking that the node is still a member
 KILL_AFTER_S = 5.0  # added to stop_timeout_ms before a node that does not stop is killed
 
@@ -145,7 +144,7 @@ class _NodeProcess:
                 self._notifier.stopping()
                 await self._end(driver, serving)
             elif not serving.done():
-                await driver.stop(REJOIN_STOP_S)
+                await driver.stop()
             await serving
         finally:
             for task in (stop_requested, must_rejoin, notifying):

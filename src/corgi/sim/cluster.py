@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from functools import partial
 
 from corgi.base import levels
 from corgi.base.command import Buffer
@@ -129,6 +130,8 @@ class Cluster:
         self.members = tuple(NodeId(number) for number in range(1, options.nodes + 1))
         self.founders = self.members[: options.founders or None]
         self.sets_change = False
+        self.unplugged: set[NodeId] = set()  # nodes that cannot start, because their disks are not attached
+        self._acquired: dict[NodeId, str] = {}  # the incarnation id that each node stored at feature level 4
         self._recorded = (0, Nodes().view)
         self.coverage: Counter[str] = Counter()
         self.on_exit: list[Callable[[Process], None]] = []
@@ -214,7 +217,7 @@ class Cluster:
     def start(self, node: NodeId) -> None:
         """Boot a node from what its disk holds."""
         computer = self.computers[node]
-        if computer.process is not None or computer.dead:
+        if computer.process is not None or computer.dead or node in self.unplugged:
             return
         computer.boot = next_boot(computer.boot, computer.clock.wall_ms(), self._chance)
         computer.starts += 1
@@ -244,6 +247,7 @@ class Cluster:
             chunk_bytes=self.options.chunk_bytes,
             far_slots=self.options.far_slots,
             level=computer.level,
+            cluster_incarnation=self._acquired.get(node, ""),
             rise_after_s=self.options.rise_after_s,
             replace_after_s=self.options.replace_after_s,
             move_bytes_per_s=self.options.move_bytes_per_s,
@@ -263,8 +267,17 @@ class Cluster:
         self.world.note("cluster", f"start node {node} boot {computer.boot} recovering {computer.recovering}")
         computer.accepts_loss = False
         process = computer.process = Process(self, computer, options)
+        process.node.levels.acquired = partial(self._acquire, process)
         if process.start():
             self.network.process_up(process)
+
+    def _acquire(self, process: Process, incarnation: str) -> None:
+        """Store the incarnation id of an upgraded cluster, as the data folder does."""
+        if others := {*self._acquired.values()} - {incarnation}:
+            self.findings.violate("founded-twice", f"node {process.id} acquired {incarnation}, and others {others}")
+        self._acquired[process.id] = incarnation
+        process.node.options = replace(process.node.options, cluster_incarnation=incarnation)
+        self.count("incarnations_acquired")
 
     def watch_memory(self, stuck: bool = False) -> None:
         """Act as the operator of memory groups, once a second.

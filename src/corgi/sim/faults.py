@@ -15,6 +15,7 @@ from corgi.base.ids import GroupId, NodeId
 from corgi.sim.clients.sessions import Connections
 from corgi.sim.cluster import Cluster, Image
 from corgi.sim.damage import Damage
+from corgi.sim.empty_starts import EmptyStarts
 from corgi.sim.network import Trouble
 from corgi.sim.process import Process
 
@@ -23,10 +24,21 @@ KINDS = (
     "isolate", "split", "one-way", "bridge", "chain", "ring", "cut",
     "slow-link", "lossy-link", "doubling-link", "shuffling-link",
     "slow-disk", "stuck-disk", "full-disk", "failed-sync", "clock-jump", "client-cut", "hide",
-    "wipe", "bit-flip", "header-flip", "lost-segment", "old-disk", "outvote",
+    "wipe", "bit-flip", "header-flip", "lost-segment", "old-disk", "outvote", "empty-start",
 )  # fmt: skip
 RARE = frozenset(
-    {"power-all", "wipe", "bit-flip", "header-flip", "lost-segment", "old-disk", "stop", "clock-jump", "failed-sync"}
+    {
+        "power-all",
+        "wipe",
+        "bit-flip",
+        "header-flip",
+        "lost-segment",
+        "old-disk",
+        "stop",
+        "clock-jump",
+        "failed-sync",
+        "empty-start",
+    }
 )
 COMMON_CHANCE, RARE_CHANCE = 0.35, 0.2
 OUTVOTE_CHANCE = 0.1  # drawn from a separate stream
@@ -406,6 +418,15 @@ class Faults:
         self._lose(node, lambda: self.cluster.wipe(node))
         if len(self.cluster.recorded().nodes) > 3 and self.chance.random() < 0.5:
             self.cluster.computers[node].dead = True
+        return True
+
+    def _empty_start(self) -> bool:
+        """Start any set of nodes without their disks, with the flag of the shipped start commands."""
+        if not self._calm() or self.cluster.sets_change or self.cluster.unplugged:
+            return False
+        members, seconds = self.cluster.members, 0.2 + min(self._lasting(), 1.0)
+        EmptyStarts(self.cluster, self.chance.sample(members, self.chance.randint(1, len(members))), seconds)
+        self._quiet_until = self.world.now + seconds + SETTLE_S
         return True
 
     def _bit_flip(self) -> bool:
