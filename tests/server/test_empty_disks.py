@@ -150,8 +150,8 @@ async def test_a_recovery_from_two_of_five_keeps_every_kind_of_state(tmp_path: P
             await mq.topics.create("few", partitions=4, replicas=3)  # in added Paxos groups
             await mq.topics.create("jobs", partitions=1, queues=True)
             await mq.publish("jobs", b"done", key="a")
-            async with mq.receiver("jobs", group="workers", start="earliest") as receiver:
-                await (await receiver.receive()).ack()
+            async with mq.receiver(["jobs"], group="workers") as receiver:
+                await (await receiver.receive(timeout=PATIENCE_S))[0].ack()
             await mq.publish("jobs", b"delayed", key="a", delay="3s")
             await cluster.publish(OLD, "few")
             await cluster.publish(large)
@@ -166,7 +166,7 @@ async def test_a_recovery_from_two_of_five_keeps_every_kind_of_state(tmp_path: P
         assert code == 0, messages
         await cluster.up(first, *others)
         assert (await cluster.read("few"), await cluster.read()) == (OLD, large)
-        async with corgi.connect(cluster.native) as mq, mq.receiver("jobs", group="workers") as receiver:
-            assert (await asyncio.wait_for(receiver.receive(), PATIENCE_S)).value == b"delayed"
+        async with corgi.connect(cluster.native) as mq, mq.receiver(["jobs"], group="workers") as receiver:
+            assert [one.value for one in await receiver.receive(timeout=PATIENCE_S)] == [b"delayed"]
         wanted = [len(one) for one in sets]
         await cluster.health(lambda r: r["healthy"] and [len(group["replicas"]) for group in r["groups"]] == wanted)

@@ -5,7 +5,8 @@ leader would: the chosen value if a survivor knows it, else the vote of the high
 for which no survivor has either. The result is written as the only replica of a new incarnation, and the ordinary
 replica moves copy it to the other members.
 
-Invariant: each group's new log is a prefix of a log that Paxos could have chosen.
+Invariant: each group's new log is a prefix of a log that Paxos could have chosen, followed by the repairs of
+``realign``.
 """
 
 from __future__ import annotations
@@ -16,11 +17,12 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from corgi.backup.layout import live_slots
+from corgi.backup.realign import end_orphaned_transactions, skip_lost_metadata
 from corgi.backup.restore import STAGING, install, write_groups
 from corgi.backup.survivor import Survivor
-from corgi.base.command import Buffer, encode_value
+from corgi.base.command import Buffer, CommandKind, encode_command, encode_value
 from corgi.base.errors import CorgiError
-from corgi.base.ids import Ballot, GroupId, NodeId, Slot
+from corgi.base.ids import Ballot, GroupId, NodeId, Slot, make_origin
 from corgi.base.incarnation import REPLACED_MAX, FoundingState, Incarnation, same_history
 from corgi.base.replica_sets import REPLICAS_MAX, ReplicaSet
 from corgi.broker.membership.moves import REPLICAS
@@ -47,6 +49,12 @@ class SalvagedGroup:
     dropped: int = 0
     lost: list[Slot] = field(default_factory=list)
     tail: dict[Slot, Buffer] = field(default_factory=dict)  # the values that were applied beyond the survivor's own
+
+    def append(self, value: Buffer) -> None:
+        """Apply a value in the next slot."""
+        slot = Slot(self.machine.applied + 1)
+        self.tail[slot] = value
+        self.machine.apply(slot, value)
 
     def value(self, slot: Slot) -> Buffer | None:
         """Return a chosen value from the first survivor that can read it."""
@@ -79,6 +87,9 @@ class Salvage:
             )
         count = self._options.first_groups + len(self.groups[0].machine.nodes.view.further)
         self.groups += [self._merge(GroupId(number)) for number in range(1, count)]
+        machines = [group.machine for group in self.groups]
+        self.unnamed_topics = skip_lost_metadata(machines, self._repair)
+        end_orphaned_transactions(machines, self._repair)
 
     def rebuild(
         self, path: Path, node: NodeId, members: Mapping[NodeId, NodeRecord], segment_bytes: int
@@ -111,6 +122,10 @@ class Salvage:
             replace_file(staging / SPOOL / spool.name, spool.read_bytes())
         return new, install(path)
 
+    def _repair(self, machine: Machine, kind: CommandKind, body: bytes) -> None:
+        command = encode_command(kind, make_origin(NodeId(0), 1), machine.applied + 1, 0, body)
+        self.groups[machine.group].append(encode_value(machine.log_time_ms, [command]))
+
     def _merge(self, number: GroupId) -> SalvagedGroup:
         holders = [(one, group) for one in self.survivors if (group := one.group(number)) is not None]
         holders.sort(key=lambda holder: -holder[1].machine.applied)
@@ -120,8 +135,7 @@ class Salvage:
         found = SalvagedGroup(holders[0][1].machine, holders[:1] if memory else holders)
         machine, before = found.machine, found.machine.replica_set
         while (value := _next_value(found, Slot(machine.applied + 1))) is not None:
-            found.tail[Slot(machine.applied + 1)] = value
-            machine.apply(Slot(machine.applied + 1), value)
+            found.append(value)
         known = max(max([group.replica.prefix, *group.replica.acceptor.votes]) for _, group in found.holders)
         found.dropped = max(0, known - machine.applied)
         # A survivor that is no longer a replica may have missed any number of changes, so only replicas count.

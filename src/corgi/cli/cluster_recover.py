@@ -31,8 +31,8 @@ def recover(
 
     Example: corgi cluster recover --config /etc/corgi/corgi.toml --accept-loss
 
-    JSON: {"cluster", "node", "dir", "survivors", "groups", "partitions", "bytes", "removed_nodes", "incarnation",
-    "replaced"}
+    JSON: {"cluster", "node", "dir", "survivors", "groups", "partitions", "unnamed_topics", "bytes", "removed_nodes",
+    "incarnation", "replaced"}
 
     Parameters
     ----------
@@ -83,6 +83,8 @@ def _show(report: dict[str, Any]) -> None:
     for one in report["survivors"]:
         say(f"node {one['node']} survived in {one['dir']}{', with a damaged log' if one['damaged'] else ''}")
     print_table(("TOPIC", "PARTITIONS", "OFFSETS", "MAY BE MISSING"), rows)
+    if report["unnamed_topics"]:
+        say(f"{plural(report['unnamed_topics'], 'recent topic')} will be deleted: no survivor recorded the creation")
     if report["removed_nodes"]:
         say(f"node {', '.join(map(str, report['removed_nodes']))} is not in members, and must join again")
 

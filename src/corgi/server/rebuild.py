@@ -153,6 +153,7 @@ def _report(salvage: Salvage, config: ServerConfig) -> Report:
         "survivors": [{"node": one.id, "dir": str(one.path), "damaged": one.damaged} for one in salvage.survivors],
         "groups": [_group_report(group) for group in groups],
         "partitions": partitions,
+        "unnamed_topics": salvage.unnamed_topics,
         "bytes": sum(sizes),
         "removed_nodes": sorted(meta.nodes.view.nodes.keys() - configured),
         "incarnation": None,

@@ -79,7 +79,8 @@ def run_node(
         raise CorgiError(
             "invalid-argument",
             "only a single-node cluster can accept lost votes; this node can recover them from its peers",
-            hint="start the other nodes; if this node's disk is lost, empty its folder and start with --rejoin",
+            hint="start the other nodes; if this node's disk is lost, empty its folder and start with --rejoin; "
+            "if theirs are lost, see: corgi cluster recover --help",
         )
     logs.configure(config.log_level, config.log_format)
     platform.raise_file_limit()
