@@ -125,6 +125,38 @@ def complaints_about_reaching(text: str) -> Iterator[str]:
                 yield f"{function.name} reaches for the state of group {taken[0]}: ask its leader"
 
 
+MAY_DESCRIBE_A_TYPE = re.compile(r"Decoder[(\[]|type_info|schema_components|msgspec\.(convert|\w+\.decode)\(")
+DESCRIBES_A_TYPE = re.compile(r"(?:msgspec|types)\.(?:\w+\.)?(Decoder|decode|convert|type_info|schema_components)\b")
+SAFE_DECODERS = (
+    "wire/codec.py",  # all instances are created at import
+    "broker/service/answers.py",  # likewise
+    "gateway/schema.py",  # its caller holds the lock
+)
+
+
+def complaints_about_decoders(text: str) -> Iterator[str]:
+    """Check that msgspec first sees a class at import or under DECODER_LOCK. Otherwise threads can crash it."""
+
+    def visit(node: ast.AST, in_function: bool) -> Iterator[str]:
+        if isinstance(node, ast.With) and "DECODER_LOCK" in [ast.unparse(item) for item in node.items]:
+            return
+        if in_function and isinstance(node, ast.Call):
+            called = DESCRIBES_A_TYPE.match(ast.unparse(node.func))
+            if called:
+                kinds = node.args[1:] if called[1] in ("decode", "convert") else node.args
+                kinds = [*kinds, *(keyword.value for keyword in node.keywords if keyword.arg == "type")]
+                names = [name.id for kind in kinds for name in ast.walk(kind) if isinstance(name, ast.Name)]
+                if not set(names) <= {"bytes", "dict", "int", "list", "str", "tuple"}:
+                    yield f"line {node.lineno}: create the decoder at import, or hold DECODER_LOCK"
+        for child in ast.iter_child_nodes(node):
+            yield from visit(
+                child, in_function or isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.Lambda)
+            )
+
+    if MAY_DESCRIBE_A_TYPE.search(text):
+        yield from visit(ast.parse(text), False)
+
+
 def complaints_about_pins(text: str) -> Iterator[str]:
     """Check that every requirement has an exact version and at least one hash, and that no line names an index."""
     for entry in re.sub(r"\\\n", " ", text).splitlines():
@@ -228,6 +260,27 @@ def test_no_service_reaches_for_a_paxos_group_that_may_lie_elsewhere() -> None:
     readers = [path for path in files if path.parent.name not in REPLICA_PACKAGES and ".machine" in text_of(path)]
     assert readers
     assert not [line for path in readers for line in told(path, complaints_about_reaching(text_of(path)))]
+
+
+@pytest.mark.parametrize(
+    ("text", "count"),
+    [
+        ("def f(): msgspec.msgpack.decode(data, type=list[Topic])", 1),
+        ("def f(): msgspec.json.Decoder(kind)", 1),
+        ("def f(): msgspec.inspect.type_info(kind)", 1),
+        ("f = lambda: msgspec.convert(data, Topic)", 1),
+        ("def f(): msgspec.json.decode(data, type=tuple[int, str])", 0),
+        ("def f():\n with DECODER_LOCK: msgspec.convert(data, Topic)", 0),
+        ("decoder = msgspec.json.Decoder(Topic)", 0),
+    ],
+)
+def test_a_late_decoder_is_noticed(text: str, count: int) -> None:
+    assert len(list(complaints_about_decoders(text))) == count
+
+
+def test_decoders_are_safe_in_threads() -> None:
+    files = set(SOURCE.rglob("*.py")) - {SOURCE / name for name in SAFE_DECODERS}
+    assert not [line for path in sorted(files) for line in told(path, complaints_about_decoders(text_of(path)))]
 
 
 def test_tests_do_not_sleep() -> None:

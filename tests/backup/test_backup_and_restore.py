@@ -236,7 +236,7 @@ def test_no_cluster_is_founded_after_a_failed_restore(
     server = [sys.executable, "-m", "corgi", "server", "--config", config, "--bootstrap-if-empty"]
     refused = subprocess.run(server, capture_output=True, text=True, timeout=60, check=False)
     assert refused.returncode != 0
-    assert "restor" in refused.stderr.replace(str(tmp_path), "")
+    assert "has failed or is unfinished" in refused.stderr
 
 
 def files_in(folder: Path) -> dict[str, bytes]:

@@ -9,23 +9,20 @@ import sys, threading, msgspec
 from corgi.client import codecs
 
 class Inner(msgspec.Struct):
-    number: "int"
+    number: "int_after_a_pause()"
 
 class Outer(msgspec.Struct):
     inner: "Inner"
 
 stopped, decoded = threading.Event(), threading.Event()
 
-def stop_inside(frame, event, _):
-    if event == "call" and Inner in frame.f_locals.values():
+def int_after_a_pause():
+    if not stopped.is_set():
         stopped.set()
-        decoded.wait(0.1)
+        decoded.wait(0.2)
+    return int
 
-def first():
-    sys.setprofile(stop_inside)
-    codecs.codec_for(Outer, "json")
-
-threading.Thread(target=first).start()
+threading.Thread(target=codecs.codec_for, args=(Outer, "json")).start()
 assert stopped.wait(30)
 print(codecs.codec_for(Outer, "json").decode(b'{"inner": {"number": 7}}').inner.number)
 decoded.set()

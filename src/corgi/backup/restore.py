@@ -35,14 +35,14 @@ from corgi.log.snapshot import encode_snapshot, stem
 from corgi.log.writer import BATCH_BYTES_MAX, Journal
 from corgi.runtime import platform
 from corgi.runtime.durable import make_folder, replace_file, sync_folder
-from corgi.runtime.folder import IDENTITY, LOCK, SNAPSHOTS, SPOOL, WAL, Folder, clear_if_vacant, lock_folder
+from corgi.runtime.folder import IDENTITY, LOCK, RESTORING, SNAPSHOTS, SPOOL, WAL, Folder, clear_if_vacant, lock_folder
 from corgi.runtime.segments import NO_SPACE, make_segment, segment_path, write_fully
 from corgi.runtime.snapshots import SUFFIX
 from corgi.state.machine import Machine
 from corgi.state.nodes import GroupPlacement, Nodes
 from corgi.state.snapshot import Capture
 
-STAGING = "restoring"  # the subfolder in which the node is built
+STAGING = RESTORING  # the subfolder in which the node is built
 REPLACING = "replacing"  # the subfolder into which the old data is being moved
 REPLACED = "replaced-"  # its name afterwards, followed by a number
 

@@ -23,6 +23,7 @@ RECOVERY_S = 60.0  # a recovery file that was left behind is ignored after this 
 _CRC_BYTES = 4
 
 logger = logging.getLogger("corgi.node")
+_decode_directory = msgspec.msgpack.Decoder(tuple[bytes, Directory]).decode
 
 
 class DirectoryFile:
@@ -44,7 +45,7 @@ class DirectoryFile:
             content = b""
         body = content[_CRC_BYTES:]
         if body and content[:_CRC_BYTES] == crc32c.crc32c(body).to_bytes(_CRC_BYTES):
-            cluster, directory = msgspec.msgpack.decode(body, type=tuple[bytes, Directory])
+            cluster, directory = _decode_directory(body)
             if cluster == self._cluster:
                 self._newest = self._written = directory
                 return directory

@@ -43,12 +43,14 @@ ASKING = "joining"  # file that holds a node's incarnation until it has joined
 DERIVED = "derived"  # files that are rebuilt from the log
 SPOOL = "spool"
 USERS = "users"  # the copy of the user directory
+RESTORING = "restoring"  # the subfolder in which a restore builds the node
 _DISCARDED = "discarded"  # a log that is being deleted
 _NOT_OURS = frozenset(
     {LOCK, DERIVED, "lost+found", IDENTITY + UNFINISHED, ASKING}
 )  # allowed in a folder that counts as empty
 
 Known = dict[str, str | int]  # a member, in the form used by the configuration
+_decode_founding = msgspec.json.Decoder(FoundingState).decode
 
 
 @dataclass(frozen=True, slots=True)
@@ -512,6 +514,9 @@ def _check_empty(path: Path) -> None:
         what = f"the data folder {path} already holds node {identity.node} of cluster {identity.cluster}"
         raise CorgiError("invalid-configuration", what, hint="start without --bootstrap and --rejoin")
     names = sorted(entry.name for entry in path.iterdir() if entry.name not in _NOT_OURS)
+    if RESTORING in names:
+        hint = f"run it again; to start without its data, delete {path / RESTORING}"
+        raise CorgiError("invalid-configuration", f"a restore into {path} has failed or is unfinished", hint=hint)
     if names == [WAL] and _is_unused_log(path / WAL):
         return
     if names:
@@ -547,7 +552,7 @@ def read_identity(path: Path) -> Identity:
             what = f"{path / IDENTITY} has format {version}; this release supports up to {FORMAT_VERSION}"
             raise CorgiError("unsupported-version", what)
         lists = {key: tuple(fields.get(key, ())) for key in ("gone", "founders", "members")}
-        founding = msgspec.convert(fields["founding"], FoundingState) if "founding" in fields else EARLIER_RELEASE
+        founding = _decode_founding(json.dumps(fields["founding"])) if "founding" in fields else EARLIER_RELEASE
         identity = Identity(**{**fields, **lists, "founding": founding})
         if identity.level > levels.NEWEST:
             what = f"{path} is at feature level {identity.level}; this release supports up to {levels.NEWEST}"
@@ -556,7 +561,7 @@ def read_identity(path: Path) -> Identity:
         sound = sound and min(int(identity.node), int(identity.boot), int(identity.groups)) >= 1
         sound = sound and identity.format == _format_of(identity.level) and all(int(node) > 0 for node in identity.gone)
         sound = sound and int(identity.memory_groups) >= 0 and isinstance(identity.memory_lost, str)
-    except (msgspec.ValidationError, ValueError, TypeError, KeyError, RecursionError, OverflowError) as error:
+    except (msgspec.DecodeError, ValueError, TypeError, KeyError, RecursionError, OverflowError) as error:
         raise CorgiError("log-damaged", f"{path / IDENTITY} is damaged: {error!r}") from error
     if not sound:
         raise CorgiError("log-damaged", f"{path / IDENTITY} is damaged: an id or a count is out of range")

@@ -43,6 +43,7 @@ LOOK_S = 0.5
 RESTART_S = 1.0  # initial restart delay; doubles each time the process dies again quickly
 RESTART_MAX_S = 30.0
 SIGNALS = (signal.SIGINT, signal.SIGTERM)
+_decode_report = msgspec.json.Decoder(Report).decode
 
 
 class Machine:
@@ -239,7 +240,7 @@ class _Children:
         for pipe in select.select([*pipes, *self._stdin], [], [], LOOK_S)[0]:
             line = pipe.readline()
             if pipe in pipes and line:
-                self._reported(pipes[pipe], msgspec.json.decode(line, type=Report))
+                self._reported(pipes[pipe], _decode_report(line))
             elif pipe in pipes:
                 self._ended(pipes[pipe])
             elif not line:
