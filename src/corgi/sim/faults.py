@@ -15,13 +15,14 @@ from corgi.base.ids import GroupId, NodeId
 from corgi.sim.clients.sessions import Connections
 from corgi.sim.cluster import Cluster, Image
 from corgi.sim.damage import Damage
+from corgi.sim.deposing import Deposing
 from corgi.sim.empty_starts import EmptyStarts
 from corgi.sim.network import Trouble
 from corgi.sim.process import Process
 
 KINDS = (
     "kill", "kill-in-flight", "mumble", "power", "power-all", "pause", "stall", "stop",
-    "isolate", "split", "one-way", "bridge", "chain", "ring", "cut",
+    "isolate", "split", "one-way", "bridge", "chain", "ring", "cut", "depose", "hand-over",
     "slow-link", "lossy-link", "doubling-link", "shuffling-link",
     "slow-disk", "stuck-disk", "full-disk", "failed-sync", "clock-jump", "client-cut", "hide",
     "wipe", "bit-flip", "header-flip", "lost-segment", "old-disk", "outvote", "empty-start",
@@ -71,6 +72,7 @@ class Faults:
         self.length = self.chance.choice((0.3, 1.0, 3.0))  # mean duration of a fault (s)
         self.injected = 0
         self.damage = Damage(cluster, self.chance)
+        self._deposing = Deposing(cluster, connections, self.chance, self._later)
         self.healed = False
         self._late_s, self._last_s = until * LATE_SHARE, until * LAST_SHARE
         self._quiet_until = 0.0
@@ -267,6 +269,12 @@ class Faults:
     def _isolate(self) -> bool:
         node = self._leader() or self.cluster.members[0]
         return self._block(self._between([node], list(self.cluster.members)))
+
+    def _depose(self) -> bool:
+        return self._deposing.depose()
+
+    def _hand_over(self) -> bool:
+        return self._deposing.hand_over()
 
     def _split(self) -> bool:
         members = list(self.cluster.members)

@@ -3,6 +3,8 @@
 A ``Watch`` sits between the SDK's core and a consumer, where the messages of a partition arrive. When a worker receives
 a message, no other living worker of the group may believe that it holds one of the same queue, in true time and
 whichever node leads. A stalled process holds that belief until its session expires.
+
+It also reports the cause of such an overlap before a third leader acts on it: the log has lost the worker's session.
 """
 
 from __future__ import annotations
@@ -12,10 +14,12 @@ from typing import cast
 
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset
-from corgi.client.consume.queue_partition import QueuePartition
+from corgi.client.consume.queue_partition import QueueMessage, QueuePartition
 from corgi.client.core.queue_workers import Attachment, Listener, WorkerSpec
 from corgi.history.model import NEVER
+from corgi.sim.checks.queue_retries import Delivery, RetryCheck
 from corgi.sim.clients.machines import Machine
+from corgi.state.settled import Settled
 from corgi.wire.queue_messages import Taken
 
 AWAKE_S = 0.002  # a process needs a few iterations after a stall to notice expired sessions
@@ -32,6 +36,20 @@ class Watch:
         self.taken_at: dict[int, float] = {}
         self._leases = leases
         self._place = cast("QueuePartition", listener)
+        retry = self._place.retry
+
+        def reported(message: QueueMessage, delay_s: float, reason: str) -> None:
+            leases.retries.reported(self._delivery(message.offset))
+            retry(message, delay_s, reason)
+
+        self._place.retry = reported  # type: ignore[method-assign]
+
+    @property
+    def session(self) -> str:
+        return f"{self.machine.shell.core.queue_workers._session}-{self.spec.session_ms}"
+
+    def _delivery(self, offset: int) -> Delivery:
+        return Delivery(self.spec.topic, self.spec.partition, self.spec.group, offset)
 
     def believes(self, now: float) -> bool:
         """Return whether the worker still considers its leases valid."""
@@ -71,6 +89,9 @@ class Watch:
         now = self.machine.world.now
         awake = now - self.machine.loop.still_until > AWAKE_S
         self.taken_at.update(dict.fromkeys(fresh, now if awake else NEVER))
+        settled = self._leases.settled(self.spec)
+        for offset in sorted(fresh):
+            self._leases.retries.delivered(self._delivery(offset), self._place.open[offset].attempt, settled, now)
         self._leases.check(now)
 
     def lost(self) -> None:
@@ -89,12 +110,19 @@ class LeaseCheck:
     """All attachments of a run.
 
     ``attempts`` is the limit before a message is dead-lettered. ``interrupted`` is called with a worker that lost its
-    leases, and ``violate`` with a violation.
+    leases, and ``violate`` with a violation. ``settled`` returns the newest settled set of a worker's consumer group.
     """
 
     def __init__(
-        self, attempts: int, interrupted: Callable[[Machine], None], violate: Callable[[str, str], None]
+        self,
+        attempts: int,
+        interrupted: Callable[[Machine], None],
+        violate: Callable[[str, str], None],
+        settled: Callable[[WorkerSpec], Settled],
+        retries: RetryCheck,
     ) -> None:
+        self.settled = settled
+        self.retries = retries
         self.attempts = attempts
         self.interrupted = interrupted
         # A reset revokes leases without waiting for their workers, so a stalled worker may overlap with its successor.
@@ -140,6 +168,10 @@ class LeaseCheck:
                     self._violate(
                         "queue-held-too-long", f"{watch.machine.name} has {watch.in_flight()} after its session"
                     )
+                    return
+                if watch.in_flight() and watch.session not in self.settled(watch.spec).workers:
+                    text = f"{watch.machine.name} has {watch.in_flight()}, but its session is not in the log"
+                    self._violate("queue-session-lost", text)
                     return
                 for queue, offset in watch.in_flight().items():
                     place = watch.spec.group, watch.spec.partition, queue, watch.spec.topic

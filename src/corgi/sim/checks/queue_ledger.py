@@ -65,6 +65,7 @@ class QueueLedger:
     def __init__(self, violate: Callable[[str, str], None]) -> None:
         self.partitions: defaultdict[tuple[TopicId, int], PartitionRecord] = defaultdict(PartitionRecord)
         self.closed_with: set[bytes] = set()  # messages in the Paxos value that also deleted their partition
+        self.when_settled: list[Callable[[TopicId, int, str, Settled, Settled], None]] = []  # a set before and after
         self._open: dict[GroupId, set[tuple[TopicId, int]]] = {}
         self._violate = violate
         self._applied: dict[GroupId, Slot] = {}
@@ -86,6 +87,8 @@ class QueueLedger:
             before, record.settled = record.settled, dict(machine.settled.by_partition.get(key, {}))
             for group, one in record.settled.items():
                 record.retries_max = max(record.retries_max, len(one.tries))
+                for observer in self.when_settled:
+                    observer(*key, group, before.get(group) or Settled(), one)
                 if group not in record.joined_at:
                     record.joined_at[group] = log.start
                     record.joining.add(group)

@@ -7,16 +7,19 @@ from collections.abc import Collection
 
 from corgi.base.errors import CorgiError
 from corgi.base.ids import TopicId
+from corgi.client.core.queue_workers import WorkerSpec
 from corgi.client.topics import Topics, TopicSettings
 from corgi.history.model import EXACTLY_ONCE
 from corgi.sim.checks.queue_leases import LeaseCheck
 from corgi.sim.checks.queue_ledger import PartitionRecord, QueueLedger
+from corgi.sim.checks.queue_retries import RetryCheck
 from corgi.sim.checks.queues import QueueHistory, Term
 from corgi.sim.clients import queue_features
 from corgi.sim.clients.context import RunContext
 from corgi.sim.clients.delayed import DelayedMessages
 from corgi.sim.clients.machines import Machine
 from corgi.sim.process import Process
+from corgi.state.settled import Settled
 
 TOPIC, RESULTS = "inbox", "inbox-made"
 SHARE_GROUP = "shares"
@@ -41,7 +44,8 @@ class QueueContext:
         self.topic = TopicId(0)
         self.partitions = partitions
         self.machines: list[Machine] = []
-        self.leases = LeaseCheck(ATTEMPTS, self.interrupted, context.violate)
+        retries = RetryCheck(semantics, context.violate, self.unless_clocks_are_wrong)
+        self.leases = LeaseCheck(ATTEMPTS, self.interrupted, context.violate, self._settled_of, retries)
         self.delayed = DelayedMessages(context.world, TOPIC)
         self.groups = list(semantics)
         self.all_groups = self.groups + ([SHARE_GROUP] if queue_features.SHARES in self.features else [])
@@ -55,6 +59,7 @@ class QueueContext:
         declared = self._settings.get("cleanup_groups") or self.all_groups
         self.history.undeclared = {group for group in self.all_groups if group not in declared}
         self._ledger = QueueLedger(context.violate)
+        self._ledger.when_settled.append(retries.applied)
         context.connections.cluster.on_apply.append(self._ledger.applied)
         self._created_at = 0.0  # when the newest topic of this name was known to exist
         self._if_clocks_are_right: list[tuple[str, str]] = []
@@ -98,6 +103,9 @@ class QueueContext:
     def record(self, partition: int) -> PartitionRecord:
         """Return the ledger's record of a partition of the current topic."""
         return self._ledger.partitions[self.topic, partition]
+
+    def _settled_of(self, worker: WorkerSpec) -> Settled:
+        return self._ledger.partitions[worker.topic, worker.partition].settled.get(worker.group) or Settled()
 
     def is_done(self, group: str, partition: int, offset: int) -> bool:
         """Return whether the message is settled or deleted on any replica."""

@@ -81,6 +81,8 @@ class QueueTopic(QueueContext):
 
     def _poll(self) -> None:
         self.leases.check(self.world.now)
+        if self.shares is not None:
+            self.shares.check_locks()
         if self.open:
             self.world.after(POLL_S, self._poll)
 

@@ -29,6 +29,7 @@ from corgi.wire.queue_messages import SettleMessages, SettleMessagesReply
 POISONED = 67  # one in this many messages always fails
 DEADLY = b"deadly"  # the prefix of values that kill their worker
 SLOW = 0.05  # share of the handlers that take SLOW_S longer, possibly beyond the session timeout
+LONG_BACKOFF_SHARE = 0.25  # of the consumer groups
 SLOW_S = (0.5, 1.5, 4.0)
 SEMANTICS: tuple[Semantics, ...] = (AT_LEAST_ONCE, AT_LEAST_ONCE, EXACTLY_ONCE, AT_MOST_ONCE)
 # Errors with which a consumer may exit: a newer reader took its queue, or the cluster was unavailable.
@@ -84,6 +85,8 @@ class QueueWorker:
         self.name = f"{plan.group}{'r' if reads else 'c'}{number}"
         self.chance = self.world.stream(f"queue worker/{self.name}")
         self.machine: Machine | None = None
+        long = self.world.stream(f"queue backoff/{plan.group}").random() < LONG_BACKOFF_SHARE
+        self._backoff = "3s" if long else "20ms"  # a long one exceeds the skew of the clocks, so it can be checked
         self._lives = 0
         self._working: dict[int, Handled] = {}
         self._counted = 0
@@ -164,7 +167,7 @@ class QueueWorker:
             instance="",
             mode="cluster",
             attempts=ATTEMPTS,
-            backoff="20ms",
+            backoff=self._backoff,
             backoff_max="200ms",
             retry=None,
             handler_timeout=None,
@@ -185,7 +188,7 @@ class QueueWorker:
                 f"k{self.chance.randrange(KEYS // 4)}",
                 self.plan.group,
                 attempts=ATTEMPTS,
-                backoff="20ms",
+                backoff=self._backoff,
                 backoff_max="200ms",
                 session_timeout=f"{self.plan.session_s}s",
             )

@@ -2,12 +2,13 @@
 
 Members leave, vanish, and stall for longer than their locks last. Using true time and the members' responses, the
 checks verify that two members never hold messages of one queue under valid locks, that messages arrive in queue order,
-and that an accepted message is not redelivered.
+that an accepted message is not redelivered, and that no key waits for a lock of an earlier leader while its holder
+fetches from the new one.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from corgi.base import errors
@@ -28,6 +29,7 @@ from corgi.sim.checks.queues import MessageId, QueueHistory
 from corgi.sim.clients.client import Client
 from corgi.sim.clients.queue_context import SHARE_GROUP, QueueContext
 from corgi.state import settled
+from corgi.state.settled import Settled, Try
 
 LOCK_S = 3.0
 TRIES = 4
@@ -51,6 +53,14 @@ class Held(NamedTuple):
     omitted: bool  # from a full retry table, so that only that leader knows it
 
 
+class Granted(NamedTuple):
+    """A lock as the log had it when its member received the message."""
+
+    lock: Try
+    until: float
+    ballot: int
+
+
 class ShareGroup:
     """The share group's members, and the state of its checks."""
 
@@ -67,6 +77,7 @@ class ShareGroup:
         self.configured = False
         self.open = True
         self._held: dict[Queue, Held] = {}
+        self._granted: dict[str, dict[int, Granted]] = {}  # the latest locks of each member, by offset
         self.answered: set[tuple[int, int]] = set()  # (partition, offset) that a member accepted
         self._done: dict[Queue, int] = {}  # the newest offset whose acceptance was confirmed
 
@@ -82,9 +93,8 @@ class ShareGroup:
         where = f"partition {queue[0]} queue {key.decode()}"
         if held is not None and held.member != member.identity:
             until = held.until if held.ballot == ballot else held.until - SKEW_S
-            forgotten = held.omitted and held.ballot != ballot
-            expired = self.topic.is_done(SHARE_GROUP, member.partition, held.offset)
-            if now < until and not (forgotten or expired):
+            forgotten = held.ballot != ballot and (held.omitted or self._disks_were_full())
+            if now < until and not forgotten:
                 text = f"{where}: {member.identity} has {offset} while {held.member} has {held.offset}"
                 self.topic.unless_clocks_are_wrong("share-in-two-hands", text)
         if offset <= self._done.get(queue, -1):
@@ -96,6 +106,33 @@ class ShareGroup:
         omitted = not logged and record.retries_max >= settled.TRIES_MAX
         self._held[queue] = Held(member.identity, offset, asked_at + LOCK_S, ballot, omitted)
         self.context.connections.cluster.count("share_messages_taken")
+
+    def _disks_were_full(self) -> bool:
+        """Return whether retention may have stopped waiting for locks."""
+        return bool(self.context.connections.cluster.coverage["disk_full"])
+
+    def fetched(self, member: str, partition: int, offsets: Collection[int], ballot: int, asked_at: float) -> None:
+        """Check that the leader of ``ballot`` sends a member its locked messages before any others."""
+        granted, tries = self._granted.setdefault(member, {}), self._locks(partition)
+        earlier = [offset for offset, one in granted.items() if one.ballot < ballot and one.lock == tries.get(offset)]
+        stalled = [offset for offset in earlier if self.world.now < granted[offset].until - SKEW_S]
+        if stalled and not any(offset in granted for offset in offsets):
+            text = f"{member} received {sorted(offsets)}, while {stalled} wait for its locks to expire"
+            self.topic.unless_clocks_are_wrong("share-stalled", text)
+        for offset in offsets:
+            if (lock := tries.get(offset)) is not None and lock.holder:
+                granted[offset] = Granted(lock, asked_at + LOCK_S, ballot)
+
+    def check_locks(self) -> None:
+        """Check that retention has deleted no message under a valid lock, which a new leader would then ignore."""
+        for (partition, _), held in self._held.items():
+            valid = self.world.now < held.until - SKEW_S and not (held.omitted or self._disks_were_full())
+            if valid and held.offset in self.topic.record(partition).deleted:
+                text = f"partition {partition}: {held.offset} was deleted while {held.member} held it"
+                self.topic.unless_clocks_are_wrong("share-lock-lost", text)
+
+    def _locks(self, partition: int) -> Mapping[int, Try]:
+        return (self.topic.record(partition).settled.get(SHARE_GROUP) or Settled()).tries
 
     def verify(self, history: QueueHistory) -> list[Violation]:
         """Check that every message was accepted, dead-lettered or legitimately dropped."""
@@ -242,8 +279,15 @@ class ShareMember(Client):
         keys = {offset: self._has.pop(offset) for offset in kinds}
 
         def ask(node: Any, done: Any) -> None:
+            def answered(parts: Sequence[SharePart]) -> None:
+                for one in parts:
+                    if one.acquired and one.share is not None:
+                        offsets = [at for some in one.acquired for at in range(some.first, some.last + 1)]
+                        self.group.fetched(request.member, self.partition, offsets, one.share.at.part.ballot, asked_at)
+                done(parts)
+
             try:
-                node.services.shares.exchange(session, request, done)
+                node.services.shares.exchange(session, request, answered)
             except CorgiError as error:
                 done(error)
 
@@ -277,13 +321,13 @@ class ShareMember(Client):
             self.lost()
             return
         for part in reply:
+            for offset, kind in kinds.items():
+                if kind == ACCEPT and not part.ack_error:
+                    self.group.done(self.partition, keys[offset], offset)
             if part.error or part.ack_error:
                 self.world.note(self.name, [errors.BY_NUMBER[one].code for one in (part.error, part.ack_error) if one])
                 self.change_node()
                 return
-            for offset, kind in kinds.items():
-                if kind == ACCEPT:
-                    self.group.done(self.partition, keys[offset], offset)
             if part.acquired:
                 self._take(part, asked_at)
 

@@ -5,6 +5,7 @@ To add one, subclass ``Scenario`` in a module of this package and list it here.
 
 from corgi.sim.focus.compaction import Compaction
 from corgi.sim.focus.idle import Idle
+from corgi.sim.focus.queues import Failovers
 from corgi.sim.focus.scenario import Scenario
 from corgi.sim.focus.time_lookups import TimeLookups
 from corgi.sim.focus.transactions import Transactions
@@ -15,6 +16,7 @@ __all__ = ["FOCUSES", "Scenario"]
 FOCUSES: dict[str, type[Scenario]] = {
     "compaction": Compaction,
     "idle": Idle,
+    "queue-failovers": Failovers,
     "time-lookups": TimeLookups,
     "transactions": Transactions,
     "users": Users,

@@ -7,6 +7,7 @@ from corgi.sim.mutants.clocks import TIME_MUTANTS
 from corgi.sim.mutants.compaction import COMPACTION_MUTANTS
 from corgi.sim.mutants.consensus import CONSENSUS_MUTANTS
 from corgi.sim.mutants.delays import DELAY_MUTANTS
+from corgi.sim.mutants.failover import FAILOVER_MUTANTS
 from corgi.sim.mutants.groups import GROUP_MUTANTS
 from corgi.sim.mutants.jobs import JOB_MUTANTS
 from corgi.sim.mutants.mutant import Mutant
@@ -32,6 +33,7 @@ MUTANTS: dict[str, Mutant] = {
     **DELAY_MUTANTS,
     **QUEUE_MUTANTS,
     **QUEUE_FEATURE_MUTANTS,
+    **FAILOVER_MUTANTS,
     **JOB_MUTANTS,
     **ONCE_MUTANTS,
     **CLEANUP_MUTANTS,
