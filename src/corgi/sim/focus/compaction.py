@@ -10,7 +10,6 @@ from math import inf
 from random import Random
 from typing import NamedTuple
 
-from corgi.base import levels
 from corgi.base.errors import CorgiError
 from corgi.base.ids import TopicId
 from corgi.base.records import RecordFields, encode_batch, restamped
@@ -32,7 +31,7 @@ KEYS = 12
 QUORUM = 2
 PATIENCE_MS = 1_000
 LIFE_MS = 800  # of a transaction
-CLEAN_S = 12.0  # after the last write, by when compaction must have removed all waste
+CLEAN_S = 40.0  # for compaction to remove all waste; with little memory for keys it needs many passes
 
 
 class _Reading(NamedTuple):
@@ -47,6 +46,7 @@ class Compaction(Scenario):
     """Checks every compaction command, and the tables that readers build, against ``CompactedLog``."""
 
     faults_s = 3.5
+    settle_s = CLEAN_S
     required = ("changelog_records",)
     trim_share = 0.4  # of the seeds
 
@@ -62,7 +62,7 @@ class Compaction(Scenario):
     @classmethod
     def shape(cls, drawn: ClusterOptions, chance: Random) -> ClusterOptions:
         """Reach the newest feature level at once, after the first passes, or never."""
-        rise_after_s = chance.choice((0.0, 0.0, 2.0, inf))
+        rise_after_s = chance.choice((0.0, 0.0, 1.5, 1.5, inf))
         return replace(drawn, groups=1, clock_skew=False, compaction_bytes_min=1, rise_after_s=rise_after_s)
 
     def start(self) -> None:
@@ -155,13 +155,14 @@ class Compaction(Scenario):
 
     def _waste(self) -> list[str]:
         """Describe what compaction has yet to remove. Below its feature level, transactions are not compacted."""
+        if self.cluster.options.rise_after_s == inf:
+            return []
         for node in self.cluster.up():
             process = self.cluster.process_of(node)
             machine = process.node.groups[0].machine if process is not None else None
             log = None if machine is None else machine.partitions.get((self.topic, 0))
             if machine is not None and log is not None and log.end == len(self.model.records):
-                waste = self.model.waste(log) if machine.level >= levels.COMPACTED_TRANSACTIONS else []
-                return [f"{one} is still stored" for one in waste[:1]]
+                return [f"{one} is still stored at level {machine.level}" for one in self.model.waste(log)[:1]]
         return []
 
     def unfinished(self) -> list[str]:

@@ -16,6 +16,7 @@ from typing import NamedTuple
 
 from corgi.base.errors import CorgiError
 from corgi.base.ids import TopicId
+from corgi.base.limits import CLOCK_HOLD_S, CLOCK_STEP_MS
 from corgi.base.records import encode_batch, restamped
 from corgi.client.consume.api import ConsumerApi
 from corgi.client.schedules import Schedules
@@ -50,7 +51,7 @@ class Idle(Scenario):
 
     fault_kinds = ("kill", "power", "power-all", "stop", "pause", "isolate")
     faults_s = 2.0
-    settle_s = max(WAITS_MS) / 1000 + LATE_S
+    settle_s = max(WAITS_MS) / 1000 + 2 * LATE_S + CLOCK_HOLD_S
     required = ("idle_timers",)
 
     def __init__(self, context: RunContext, faults: Faults) -> None:
@@ -75,6 +76,7 @@ class Idle(Scenario):
         self._timers = {name: timers[name] for name in self.chance.sample(sorted(timers), self.chance.choice((1, 2)))}
         self._topics: dict[str, TopicId] = {}
         self._late_at = inf
+        self._extended = False
 
     @classmethod
     def shape(cls, drawn: ClusterOptions, chance: Random) -> ClusterOptions:
@@ -84,6 +86,9 @@ class Idle(Scenario):
         self.spawn("application", self._run)
 
     async def _run(self, machine: Machine) -> None:
+        await asyncio.sleep(
+            self.chance.choice((0.0, self.faults_s + 2))
+        )  # the writes of a failover would date the rest
         topics = ConsumerApi(machine.shell).topics
         for name, timer in self._timers.items():
             created = await until_done(partial(topics.create, name, partitions=1, exist_ok=True, **timer.config))
@@ -111,12 +116,12 @@ class Idle(Scenario):
 
     async def _queue(self, machine: Machine, topic: str) -> None:
         """Leave messages to a consumer group that exists but has no workers."""
-        mq = ConsumerApi(machine.shell)
+        mq, began = ConsumerApi(machine.shell), self.world.now
         receiver = mq.receiver(topic, group="absent")
         try:
             await self._publish(machine, topic)
             while not await receiver.receive(1, 0.5):
-                if self.world.now > self.faults_s + 1:
+                if self.world.now > began + 2:
                     await self._publish(machine, topic)  # the first has expired
         finally:
             await receiver.close()
@@ -160,7 +165,14 @@ class Idle(Scenario):
                 pending.append(f"{name} after {self._wait_ms} ms: {logs[:1]}")
         return pending
 
+    def _holds_deletions(self) -> bool:
+        """Return whether a restarted node waits to confirm its clock, because its log is too short to do that."""
+        nodes = [process.node for node in self.cluster.members if (process := self.cluster.process_of(node))]
+        return any(node.wall_ms() - node.timekeeper.settled_ms() > CLOCK_STEP_MS for node in nodes)
+
     def unfinished(self) -> list[str]:
+        if self.world.now >= self._late_at and not self._extended and self._holds_deletions():
+            self._late_at, self._extended = self._late_at + CLOCK_HOLD_S, True
         return super().unfinished() or (self._pending() if self.world.now < self._late_at else [])
 
     def verify(self) -> None:

@@ -87,7 +87,7 @@ COMPACTION_MUTANTS: dict[str, Mutant] = {
         "a tombstone stays while transactional records are not compacted",
         (expire_tombstones_at_any_level,),
         ("deleted-key-back",),
-        rate=0.1,
+        rate=0.2,
         options=COMPACTION,
     ),
     "old-passes-trusted": Mutant(
@@ -121,8 +121,8 @@ COMPACTION_MUTANTS: dict[str, Mutant] = {
     "compact-past-stable": Mutant(
         "compaction stays below the last stable offset",
         (pass_open_transactions,),
-        TABLE,
-        rate=0.1,
+        (*TABLE, "not-compacted"),
+        rate=0.25,
         options=COMPACTION,
     ),
     "transactions-not-compacted": Mutant(
@@ -143,7 +143,7 @@ COMPACTION_MUTANTS: dict[str, Mutant] = {
         "an idle Paxos group dates its newest slots",
         (never_tick,),
         ("idle-timer",),
-        rate=0.2,
+        rate=0.15,
         options=Options(focus="idle"),
     ),
 }
