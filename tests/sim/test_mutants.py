@@ -5,6 +5,7 @@ from breadth import CAMPAIGN
 from tools.mutant_seeds import caught_by, recorded
 
 from corgi.sim.mutants import MUTANTS
+from corgi.sim.mutants.failover import FAILOVER_MUTANTS
 from corgi.sim.mutants.jobs import JOB_MUTANTS
 from corgi.sim.run import run_seed
 
@@ -51,6 +52,7 @@ SLOW = {
     "retention-skips-dead-letters",
     "trace-expired-as-done",
     *JOB_MUTANTS,
+    *FAILOVER_MUTANTS.keys() - {"deposed-leader-forwards"},
     "hold-on-after-the-session",
     "settle-in-place",
     "spool-backwards",

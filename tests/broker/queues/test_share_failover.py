@@ -6,7 +6,7 @@ import pytest
 from share_world import GROUP, TOPIC, Member, World
 
 from corgi.base import levels, settled_by
-from corgi.base.ids import Offset
+from corgi.base.ids import Offset, TopicId
 from corgi.broker.queues.share_sessions import ACCEPT, RELEASE
 from corgi.broker.service.group_settings import ATTEMPTS
 from corgi.wire.queue_messages import PurgeQueues, SettleMessages
@@ -67,6 +67,26 @@ def test_the_new_leader_takes_acknowledgements_of_earlier_deliveries() -> None:
     one = returning(world)
     assert (one.ask({0: ACCEPT}), one.has) == ("", {2: 1})
     assert (one.ask(), one.has) == ("", {1: 1, 2: 1})
+
+
+@pytest.mark.parametrize("forgets", [False, True])
+def test_a_session_keeps_a_partition_that_was_refused_until_the_member_forgets_it(forgets: bool) -> None:
+    world, _, _ = holding()
+    follower = next(node for node in world.members if node != world.leader())
+    one = returning(world)
+
+    def fetch_without_naming_it(*forgotten: tuple[TopicId, int]) -> str:
+        one.answered.clear()
+        request = one.request(wait_s=0.0)._replace(parts=(), forgotten=forgotten)
+        world.nodes[follower].services.shares.exchange(one.client, request, one.answered.append)  # type: ignore[arg-type]
+        one.epoch += 1
+        world.run(0.1)
+        return one.taken()
+
+    assert one.ask(at=follower) == fetch_without_naming_it() == "not-leader"
+    world.hand_over(follower)
+    assert fetch_without_naming_it(*[(TOPIC, 0)] * forgets) == ""
+    assert one.has == ({} if forgets else {0: 1, 2: 1})
 
 
 def test_a_forwarded_acceptance_cannot_end_a_later_lock() -> None:

@@ -119,9 +119,13 @@ class Exchange:
 
 
 class ShareSession:
-    """One member on this node. ``fetching`` is its request that is waiting for messages."""
+    """One member on this node. ``fetching`` is its request that is waiting for messages.
 
-    __slots__ = ("by", "client", "empty", "epoch", "fetching", "group", "lost_at", "member", "shares")
+    ``partitions`` are those that it fetches from, attached or not. A client names a partition only once in a session,
+    even if that fetch fails because this node is not the leader yet.
+    """
+
+    __slots__ = ("by", "client", "empty", "epoch", "fetching", "group", "lost_at", "member", "partitions", "shares")
 
     def __init__(self, request: ShareRequest, client: ClientSession) -> None:
         self.group = request.group
@@ -131,6 +135,7 @@ class ShareSession:
         self.client = client
         self.epoch = 0
         self.shares: dict[tuple[TopicId, int], Share] = {}
+        self.partitions: dict[tuple[TopicId, int], None] = {}
         self.fetching: Exchange | None = None
         self.empty = 0  # consecutive responses without messages
         self.lost_at: float | None = None  # when its connection closed

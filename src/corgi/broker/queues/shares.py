@@ -89,6 +89,7 @@ class Shares(Service):
         session = self._session(client, request)
         exchange = Exchange(client, session, request, done)
         for key in request.forgotten:
+            session.partitions.pop(key, None)
             if (share := session.shares.get(key)) is not None:
                 share.wanted = False
         for requested in request.parts:
@@ -101,13 +102,27 @@ class Shares(Service):
             else:
                 exchange.pending += 1
                 self._join(exchange, part)
+        if request.fetch:
+            self._rejoin(exchange)
         self._partition_ready(exchange)
+
+    def _rejoin(self, exchange: Exchange) -> None:
+        """Attach the session's partitions that were refused or lost, or report the error again."""
+        session = exchange.session
+        session.partitions |= dict.fromkeys(exchange.parts)
+        for key in [key for key in session.partitions if key not in exchange.parts]:
+            if (share := session.shares.get(key)) is None or share.ended:
+                session.shares.pop(key, None)
+                part = exchange.parts[key] = SharePart(*key, requested=False)
+                exchange.pending += 1
+                self._join(exchange, part)
 
     def _session(self, client: ClientSession, request: ShareRequest) -> ShareSession:
         name = request.group, request.member
         session = self._sessions.get(name)
         if request.epoch == 0 and session is not None:  # the member keeps its locks, and may still acknowledge
             self._end_fetch(session)
+            session.partitions.clear()
             for share in session.shares.values():
                 share.wanted = False
         elif request.epoch == 0:
