@@ -4,6 +4,7 @@ To add one, subclass ``Scenario`` in a module of this package and list it here.
 """
 
 from corgi.sim.focus.compaction import Compaction
+from corgi.sim.focus.founding import EmptyDisks
 from corgi.sim.focus.idle import Idle
 from corgi.sim.focus.queues import Failovers
 from corgi.sim.focus.scenario import Scenario
@@ -19,5 +20,6 @@ FOCUSES: dict[str, type[Scenario]] = {
     "queue-failovers": Failovers,
     "time-lookups": TimeLookups,
     "transactions": Transactions,
+    "empty-disks": EmptyDisks,
     "users": Users,
 }

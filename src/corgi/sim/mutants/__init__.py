@@ -8,6 +8,7 @@ from corgi.sim.mutants.compaction import COMPACTION_MUTANTS
 from corgi.sim.mutants.consensus import CONSENSUS_MUTANTS
 from corgi.sim.mutants.delays import DELAY_MUTANTS
 from corgi.sim.mutants.failover import FAILOVER_MUTANTS
+from corgi.sim.mutants.founding import FOUNDING_MUTANTS
 from corgi.sim.mutants.groups import GROUP_MUTANTS
 from corgi.sim.mutants.jobs import JOB_MUTANTS
 from corgi.sim.mutants.mutant import Mutant
@@ -39,6 +40,7 @@ MUTANTS: dict[str, Mutant] = {
     **CLEANUP_MUTANTS,
     **SPOOL_MUTANTS,
     **BACKUP_MUTANTS,
+    **FOUNDING_MUTANTS,
     **COMPACTION_MUTANTS,
     **USER_MUTANTS,
 }
