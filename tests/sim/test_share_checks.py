@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from types import SimpleNamespace
 from typing import Any
 
@@ -10,7 +11,8 @@ import pytest
 from corgi.sim.checks.queue_ledger import PartitionRecord
 from corgi.sim.clients.queue_context import SHARE_GROUP
 from corgi.sim.clients.share_members import CUT_OFF_S, ShareGroup
-from corgi.state.settled import TRIES_MAX
+from corgi.state.retry_table import NO_RETRIES, Try
+from corgi.state.settled import TRIES_MAX, Settled
 
 
 @pytest.fixture
@@ -18,14 +20,13 @@ def group() -> Any:
     """Return a share group without members. Its ``found`` attribute collects the violations."""
     found: list[str] = []
     world = SimpleNamespace(now=10.0, stream=lambda _: None)
-    cluster = SimpleNamespace(count=lambda _: None)
+    cluster = SimpleNamespace(count=lambda _: None, coverage=Counter())
     record = PartitionRecord()
     topic = SimpleNamespace(
         record=lambda _: record,
         context=SimpleNamespace(connections=SimpleNamespace(cluster=cluster)),
         world=world,
         term=lambda _: SimpleNamespace(ballot=1),
-        is_done=lambda *_: False,
         unless_clocks_are_wrong=lambda name, _: found.append(name),
     )
     group = ShareGroup(topic, 0)  # type: ignore[arg-type]
@@ -53,6 +54,25 @@ def test_a_member_that_leaves_lets_go_also_of_what_it_had_before_a_connection_br
     group.left(one)
     group.given(two, b"k", 1, 10.1)
     assert not group.found
+
+
+@pytest.mark.parametrize(("ballot", "offsets", "found"), [(1, [5], []), (2, [1], []), (2, [5], ["share-stalled"])])
+def test_a_new_leader_must_send_locked_messages_first(
+    group: Any, ballot: int, offsets: list[int], found: list[str]
+) -> None:
+    group.topic.record(0).settled[SHARE_GROUP] = Settled(tries=NO_RETRIES.updated([(1, Try(9, 1, holder=3))]))
+    group.fetched("one", 0, [1], 1, 10.0)
+    group.fetched("one", 0, offsets, ballot, 10.0)
+    assert group.found == found
+
+
+def test_a_locked_message_must_not_be_deleted(group: Any) -> None:
+    group.given(member("one"), b"k", 1, 10.0)
+    group.check_locks()
+    assert not group.found
+    group.topic.record(0).deleted.add(1)
+    group.check_locks()
+    assert group.found == ["share-lock-lost"]
 
 
 @pytest.mark.parametrize(("logged", "found"), [({1}, ["share-in-two-hands"]), (set(), [])])

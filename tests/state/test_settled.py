@@ -120,6 +120,30 @@ class Applied:
 GUARD = [(6, b"\x92\x00\x00")]  # the guard of an unfenced producer, which makes the command atomic
 
 
+@pytest.mark.parametrize(("level", "holder"), [(levels.LEADER_GUARDS, 0), (levels.FENCED_WRITES, 77)])
+def test_a_lock_names_its_holder_from_level_4_on_also_in_snapshots(level: levels.Level, holder: int) -> None:
+    group = Applied()
+    group.apply(CommandKind.FEATURE_LEVEL, encode_feature_level(level))
+    group.settle(Settlement(tries=((5, 0, 1),), given=((6, 9000, 1),), holder=77))
+    restorer, capture = Restorer(GroupId(1), 2), Capture(group.machine)
+    for kind, buffers in capture.sections():
+        restorer.take(kind, b"".join(map(bytes, buffers)))
+    capture.end()
+    restorer.finish()
+    tries = restorer.state.settled.by_partition[INBOX, 0]["app"].tries
+    assert tries == {5: Try(0, 1), 6: Try(9000, 1, holder)}
+    assert [len(row) for _, row in tries.rows()] == [2, 2 + bool(holder)]
+
+
+def test_a_conditional_settlement_needs_every_lock() -> None:
+    group = Applied()
+    group.apply(CommandKind.FEATURE_LEVEL, encode_feature_level(levels.FENCED_WRITES))
+    group.settle(Settlement(((5, 6),), given=((6, 9000, 1),), holder=77))
+    refused = BY_CODE["not-delivered"].number
+    for end, holder, error in [(7, 78, refused), (8, 77, refused), (7, 77, 0), (7, 77, 0)]:
+        assert group.settle(Settlement(((5, end),), holder=holder, if_locked=True)) == error
+
+
 def test_a_settlement_is_a_record_in_the_log() -> None:
     group = Applied()
     assert group.settle(Settlement(((0, 5), (7, 8)), ((6, 9000, 1),), joined=(("worker", 10_000),))) == 0

@@ -61,6 +61,16 @@ def test_a_member_that_dropped_its_acknowledgements_receives_the_messages_again(
     assert (one.ask({0: ACCEPT, 2: RELEASE}, fetch=False), two.ask(), two.has) == ("", "", {1: 1, 2: 2})
 
 
+def test_a_new_session_on_the_same_leader_receives_its_messages_once_more() -> None:
+    world, _, two = holding()
+    received = []
+    for _ in range(2):
+        one = returning(world)
+        assert (one.ask(), two.ask(), two.has) == ("", "", {})
+        received.append(one.has)
+    assert received == [{0: 1, 2: 1}, {}]
+
+
 def test_the_new_leader_takes_acknowledgements_of_earlier_deliveries() -> None:
     world, _, _ = holding()
     world.hand_over()

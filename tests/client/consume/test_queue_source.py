@@ -9,13 +9,14 @@ from typing import Any
 import msgspec
 import pytest
 
-from corgi.base.errors import CorgiError
+from corgi.base.errors import NOT_LEADER, CorgiError
 from corgi.base.ids import NodeId, Offset, TopicId
 from corgi.base.records import encode_batch
 from corgi.client.consume.queue_source import QueueSource
 from corgi.client.core.options import ClientOptions
 from corgi.client.core.queue_workers import QueueWorkers, WorkerSpec
-from corgi.wire.queue_messages import SettleMessagesReply, StillWorking, StopWork, Taken, Work, WorkReply
+from corgi.wire.queue_bounds import KEY_BYTES_MAX
+from corgi.wire.queue_messages import SettleMessagesReply, StillWorking, StopWork, Taken, Work, WorkEnded, WorkReply
 
 INBOX = TopicId(20)
 
@@ -97,6 +98,25 @@ async def test_what_was_on_its_way_behind_a_failed_message_waits_for_it() -> Non
     again = consumer.take()
     assert again is not None
     assert again.offset == 0
+
+
+async def test_a_retry_names_its_attempt() -> None:
+    shell: Any = Shell()
+    consumer = begin(shell)
+    message, payload = taken(0, b"anna")
+    consumer.partitions[0].taken(Taken(1, message.lengths, ((Offset(0), 2),)), payload)
+    consumer.requeue(consumer.take(), 0.1, "failed")
+    shell.turn()
+    assert shell.asked[0][0].attempts == ((0, 3),)
+
+
+async def test_only_unfinished_messages_have_a_queue_to_report() -> None:
+    shell: Any = Shell()
+    consumer = begin(shell)
+    [place] = consumer.partitions
+    place.taken(*taken(0, b"anna", b"ben"))
+    consumer.ack(consumer.take())
+    assert [place.queue_of(Offset(offset)) for offset in (0, 1)] == [(None, 0), (b"ben", 0)]
 
 
 async def test_a_consumer_that_stood_still_begins_nothing_that_others_have() -> None:
@@ -236,6 +256,9 @@ class Consumer:
     def held(self) -> tuple[Offset, ...]:
         return self.in_hand
 
+    def queue_of(self, offset: Offset) -> tuple[bytes | None, int]:
+        return bytes(offset), 1
+
     def lost(self) -> None:
         self.in_hand = ()
         self.losses += 1
@@ -286,6 +309,18 @@ def test_a_work_that_is_lost_while_it_is_attached_is_attached_anew() -> None:
     core.go(1.2)
     assert core.consumer.losses == 1
     assert core.asked[-1][0].held == ()
+
+
+def test_a_worker_reports_as_many_requested_keys_as_fit() -> None:
+    core = Core()
+    core.go(0.0)
+    core.attach()
+    lengths = (KEY_BYTES_MAX + 1, *range(KEY_BYTES_MAX - 10, KEY_BYTES_MAX), 3)  # each key is as long as its offset
+    core.queue_workers.pushed(WorkEnded(core.work.number, NOT_LEADER, "", lengths), memoryview(b""))
+    core.go(0.0)
+    named = core.asked[-1][0].named
+    assert [offset for offset, _, _ in named] == [*lengths[1:9], 3]
+    assert named[-1] == (3, bytes(3), 1)
 
 
 def test_a_new_leader_hears_when_all_works_are_attached_and_older_ones_give_nothing_any_more() -> None:

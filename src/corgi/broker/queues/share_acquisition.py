@@ -131,7 +131,7 @@ class Acquisition:
             part.buffers += picked.buffers
             exchange.size += picked.size
             for offset in picked.offsets:
-                deliveries = share.deliveries(offset) + (offset not in share.unsent)
+                deliveries = max(share.deliveries(offset) + (offset not in share.unsent), 1)
                 if offset in share.unsent:
                     share.unsent.remove(offset)
                     part.resent.append(offset)

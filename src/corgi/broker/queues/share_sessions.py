@@ -145,13 +145,13 @@ class Share:
     """One member on one partition. The dispatcher treats it like a worker.
 
     ``locks`` has the expiry time of each message that was delivered and is not acknowledged yet. ``wanted`` says
-    whether the member still fetches from the partition. ``unsent`` has the locked messages that an earlier leader
-    delivered, until they are delivered again.
+    whether the member still fetches from the partition. ``unsent`` has the locked messages of an earlier leader or
+    session, until they are delivered again.
     """
 
     __slots__ = (
-        "_resume", "at", "client", "ended", "locks", "name", "out", "queue", "queued", "run_max", "session", "unsent",
-        "wanted",
+        "_repeated", "_resume", "at", "client", "ended", "locks", "name", "out", "queue", "queued", "run_max",
+        "session", "unsent", "wanted",
     )  # fmt: skip
 
     def __init__(self, resume: Callable[[ShareSession], int], at: GroupConsumers, session: ShareSession) -> None:
@@ -165,6 +165,7 @@ class Share:
         self.out: dict[Offset, Queue] = {}
         self.locks: dict[Offset, float] = {}  # in order of expiry
         self.unsent: set[Offset] = set()
+        self._repeated: set[tuple[Offset, int]] = set()  # the deliveries that ``restart`` has repeated
         self.ended = False
         self.wanted = True
         self.queued = False
@@ -177,6 +178,15 @@ class Share:
         """Return how often the message has been delivered, according to the log."""
         tried = self.at.dispatch.settled.tries.get(offset)
         return 0 if tried is None else tried.attempts
+
+    def restart(self) -> None:
+        """Deliver the locked messages again, because a client that opens a new session may have dropped them.
+
+        Each delivery is repeated only once. Otherwise a message that makes its client reconnect would never expire.
+        """
+        held = {(offset, self.deliveries(offset)) for offset in self.locks if offset in self.out}
+        self.unsent.update([offset for offset, _ in held - self._repeated])
+        self._repeated, self.wanted = held, False
 
     def give_back(self, offsets: Sequence[Offset]) -> None:
         """Return these messages to the dispatcher, and keep the others. The member may be handling unsent ones."""

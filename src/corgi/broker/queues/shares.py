@@ -124,7 +124,7 @@ class Shares(Service):
             self._end_fetch(session)
             session.partitions.clear()
             for share in session.shares.values():
-                share.wanted = False
+                share.restart()
         elif request.epoch == 0:
             if len(self._sessions) >= SESSIONS_MAX:
                 raise CorgiError("too-many-subscriptions", f"a node serves at most {SESSIONS_MAX} share sessions")
