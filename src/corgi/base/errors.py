@@ -248,6 +248,10 @@ class CorgiError(Exception):
         """Return a fresh copy to raise again. An exception accumulates the traceback of every raise."""
         return CorgiError(self.code, self.message, hint=self.hint)
 
+    def __reduce__(self) -> tuple[object, ...]:
+        """Support pickling and copying, which would otherwise pass ``args`` to a constructor that takes others."""
+        return Exception.__new__, (type(self), *self.args), self.__dict__
+
     def __str__(self) -> str:
         return f"{self.message} [{self.code}] hint: {self.hint}"
 
