@@ -12,7 +12,7 @@ from typing import NamedTuple
 from corgi.base.errors import CorgiError
 from corgi.base.limits import KIB, MIB
 from corgi.client.corgi import Corgi
-from corgi.client.fetching import FetchTarget, fetch
+from corgi.client.fetching import FetchTarget, Piece, fetch
 from corgi.client.topics import route_of
 from corgi.gateway.cursors import format_cursor, parse_cursor
 from corgi.gateway.feeds import Entry, Feed, Feeds, entry_of
@@ -148,19 +148,22 @@ class TopicReader:
         if route.topic != self.topic_id:
             raise CorgiError("unknown-topic", f"the topic {self._topic!r} was deleted")
         target = FetchTarget(self._topic, route.topic, partition, int(route.groups[partition]))
-        while True:
-            try:
-                piece = await fetch(shell, target, offset, committed=True, bytes_max=FETCH_BYTES, wait_ms=0)
-                break
-            except CorgiError as error:
-                if error.code != "offset-out-of-range" or not self._follows_start or partition in self._begun:
-                    raise
-                refused, offset = offset, (await self._mq.topics.offsets(self._topic, "earliest"))[partition]
-                if offset <= refused:
-                    raise
+        piece = await self._fetch(target, offset)
         found = [message for message in piece.messages if key is None or message.key == key]
         onward = found[limit].offset if len(found) > limit else max(piece.onward, offset)
         return [entry_of(message) for message in found[:limit]], onward
+
+    async def _fetch(self, target: FetchTarget, offset: int) -> Piece:
+        """Fetch from ``offset``, or from the log start if the reader follows it and it has passed that offset."""
+        while True:
+            try:
+                return await fetch(self._mq._shell, target, offset, committed=True, bytes_max=FETCH_BYTES, wait_ms=0)
+            except CorgiError as error:
+                if error.code != "offset-out-of-range" or not self._follows_start or target.partition in self._begun:
+                    raise
+                refused, offset = offset, (await self._mq.topics.offsets(self._topic, "earliest"))[target.partition]
+                if offset <= refused:
+                    raise
 
 
 def _time_in(text: str) -> datetime | None:

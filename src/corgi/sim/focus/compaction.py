@@ -8,7 +8,7 @@ from dataclasses import replace
 from functools import partial
 from math import inf
 from random import Random
-from typing import NamedTuple
+from typing import ClassVar, NamedTuple
 
 from corgi.base.errors import CorgiError
 from corgi.base.ids import TopicId
@@ -33,6 +33,8 @@ PATIENCE_MS = 1_000
 LIFE_MS = 800  # of a transaction
 CLEAN_S = 40.0  # for compaction to remove all waste; with little memory for keys it needs many passes
 
+Action = Callable[[Machine], Awaitable[None]]
+
 
 class _Reading(NamedTuple):
     """A complete replay of committed messages up to the offset ``end``."""
@@ -47,7 +49,7 @@ class Compaction(Scenario):
 
     faults_s = 3.5
     settle_s = CLEAN_S
-    required = ("changelog_records",)
+    required: ClassVar[tuple[str, ...]] = ("changelog_records",)
     trim_share = 0.4  # of the seeds
 
     def __init__(self, context: RunContext, faults: Faults) -> None:
@@ -77,12 +79,12 @@ class Compaction(Scenario):
         create = partial(topics.create, TOPIC, partitions=1, exist_ok=True, cleanup="compact")
         created = await until_done(partial(create, delete_retention_ms=self._retention_ms, min_cleanable_dirty_ratio=0))
         self.topic = TopicId(created.id)
-        loops = [self._write, partial(self._transact, "first"), partial(self._transact, "second"), self._read]
+        loops: list[Action] = [self._write, self._read, *[partial(self._transact, name) for name in ("one", "two")]]
         if self.chance.random() < self.trim_share:
             loops.append(self._trim)
         await asyncio.gather(*[self._repeat(machine, action) for action in loops])
 
-    async def _repeat(self, machine: Machine, action: Callable[[Machine], Awaitable[None]]) -> None:
+    async def _repeat(self, machine: Machine, action: Action) -> None:
         while self.context.producing:
             try:
                 await action(machine)
