@@ -203,6 +203,26 @@ def test_a_silent_node_is_not_waited_for() -> None:
     assert cluster.client.producer.buffered == 0
 
 
+def test_a_late_answer_does_not_delay_the_next_failover() -> None:
+    cluster = ModelCluster()
+    cluster.publish(b"a")
+    cluster.settle()
+    stuck = cluster.produces.pop()
+    cluster.clock.time += 0.3
+    cluster.client.advance()
+    cluster.settle()
+    cluster.serve()
+    cluster.clock.time += 0.7
+    stuck.reply(cluster.apply(stuck))  # a link that was cut for a second works again, but only towards the client
+    cluster.settle()
+    cluster.publish(b"b")
+    cluster.settle()
+    cluster.clock.time += 0.3
+    cluster.client.advance()
+    cluster.settle()
+    assert [request.link.node for request in cluster.produces] == [1, 2]
+
+
 def test_a_late_refusal_from_a_node_given_up_decides_nothing() -> None:
     cluster = ModelCluster()
     handle = cluster.publish(b"a")

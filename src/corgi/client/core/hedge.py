@@ -3,6 +3,9 @@
 A killed node's connection breaks at once, but a paused process, a lost machine or a one-way partition leaves it open.
 The timeout adapts to observed response times, like TCP's retransmission timer (RFC 6298), so that hedging does not
 double the load on a busy cluster. It doubles each time it expires without a response.
+
+A request that was hedged is not measured (Karn's algorithm), because its response time is the length of an outage. One
+response after a second would otherwise raise the timeout above two seconds, and the next failover would take that long.
 """
 
 from __future__ import annotations

@@ -336,7 +336,8 @@ class Sender:
     ) -> tuple[tuple[tuple[int, int, int], ...], str]:
         """Return (error number, offset, timestamp) for each batch, and the error message."""
         if isinstance(answer, ProduceReply) and len(answer.results) == len(sending.batches):
-            self._times.note(now - sending.sent_at)
+            if not sending.abandoned:
+                self._times.note(now - sending.sent_at)
             self._pace.answered(sending.node, now - sending.sent_at)
             return answer.results, answer.message
         if isinstance(answer, SpoolReply) and len(answer.results) == len(sending.batches):
@@ -358,7 +359,7 @@ class Sender:
         pings. All requests that should leave the node are hedged together, because the timeout doubles with each hedge
         and any left over would wait that much longer.
 
-        The adaptive timeout is seconds long after an outage, because it includes the answers that the outage delayed.
+        The adaptive timeout can be seconds long after an outage that delayed answers without silencing the node.
         If the cluster has replaced the node as leader, the minimum timeout applies instead.
         """
         self._checked_at = now
