@@ -8,6 +8,7 @@ import subprocess
 import sys
 from collections.abc import AsyncGenerator
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -56,9 +57,9 @@ def test_a_run_keeps_its_promises_and_leaves_a_report(tmp_path: Path, capsys: py
 
 @pytest.mark.timeout(180)
 async def test_a_run_that_is_stopped_heals_and_a_loss_is_told(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    async def forgetful(host: str, port: int, topic: str, ends: dict[int, int]) -> AsyncGenerator[Drained, None]:
+    async def forgetful(*arguments: Any) -> AsyncGenerator[Drained, None]:
         first = True
-        async for part in drain(host, port, topic, ends):
+        async for part in drain(*arguments):
             yield Drained(part.partition, part.records[1:]) if first else part
             first = False
 
@@ -76,6 +77,12 @@ async def test_a_run_that_is_stopped_heals_and_a_loss_is_told(tmp_path: Path, mo
     assert [fault.kind for fault in run.history.faults] == ["pause"]
     found = {verdict.name for verdict in run.verdicts if not verdict.good}
     assert found == {"lost-write", "send-gap", "exactly-once"}
+
+
+def test_generated_files_need_namespaces(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["chaos", "--cluster-init", "--network", "proxies", "--dir", str(tmp_path / "run")]) == Exit.USAGE
+    assert "needs network namespaces" in capsys.readouterr().err
+    assert not (tmp_path / "run").exists()
 
 
 def test_the_spool_of_a_wiped_disk_is_drained_by_the_first_node(tmp_path: Path) -> None:

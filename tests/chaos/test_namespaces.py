@@ -1,7 +1,7 @@
 """Network namespaces with real TCP between them. The tests are skipped, with the reason, if none can be created."""
 
-import asyncio
 import contextlib
+import itertools
 import json
 import os
 import socket
@@ -13,11 +13,14 @@ from pathlib import Path
 import pytest
 
 from corgi.base.errors import CorgiError
+from corgi.chaos import conductor
 from corgi.chaos.namespace import OWN, standing_in
 from corgi.chaos.namespaces import Namespaces, made
 from corgi.chaos.network import CLIENTS
+from corgi.chaos.schedule import turns
 from corgi.cli.exit_codes import Exit
 from corgi.cli.main import main
+from process_exit import wait_until_gone
 
 PATIENCE_S = 20.0
 PORT = 7450
@@ -167,31 +170,27 @@ def test_namespaces_end_with_a_process_that_is_killed() -> None:
     with subprocess.Popen([sys.executable, "-c", script], stdin=pipe, stdout=pipe, text=True) as process:
         assert process.stdout is not None
         path, pid = json.loads(process.stdout.readline())
-        watched = os.pidfd_open(pid)
         assert os.path.exists(path)
         process.kill()
-
-    async def ended() -> None:
-        loop = asyncio.get_running_loop()
-        event = asyncio.Event()
-        loop.add_reader(watched, event.set)
-        async with asyncio.timeout(PATIENCE_S):
-            await event.wait()
-        loop.remove_reader(watched)
-
-    asyncio.run(ended())
-    os.close(watched)
+    wait_until_gone([pid])
     assert not os.path.exists(path)
 
 
 @pytest.mark.timeout(180)
-def test_a_run_in_namespaces_keeps_its_promises(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    words = ["chaos", "--seconds", "3", "--seed", "1", "--faults", "lossy-links", "--partitions", "2", "--rate", "15"]
+@pytest.mark.timeout(240)
+def test_generated_nodes_survive_packet_loss_and_a_wipe(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr(conductor, "turns", lambda *arguments: itertools.islice(turns(*arguments), 2))
+    words = ["chaos", "--seconds", "90", "--seed", "9", "--faults", "lossy-links,wipe", "--cluster-init"]
+    words += ["--partitions", "2", "--rate", "15"]
     code = main([*words, "--network", "namespaces", "--dir", str(tmp_path / "run"), "--output", "json"])
     out, err = capsys.readouterr()
     told = json.loads(out)
     assert code == Exit.OK, (told, err)
     assert told["network"] == "namespaces"
     assert told["network_reason"] == ""
-    assert {fault["kind"] for fault in told["faults"]} == {"lossy-links"}
+    assert {fault["kind"] for fault in told["faults"]} == {"lossy-links", "wipe"}
+    logs = "".join(log.read_text() for log in (tmp_path / "run" / "cluster").glob("node-*.log"))
+    assert "user 'admin' at 10.77.0.100, by certificate" in logs
     assert told["acknowledged"] > 100

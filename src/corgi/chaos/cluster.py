@@ -8,6 +8,7 @@ from __future__ import annotations
 import json
 import shutil
 import signal
+import ssl
 import subprocess
 from pathlib import Path
 
@@ -44,6 +45,15 @@ class ChaosCluster(LocalCluster):
     def native(self) -> str:
         """The addresses at which clients reach the nodes."""
         return ",".join(self.client_address(node) for node in self.nodes)
+
+    @property
+    def direct(self) -> str:
+        """The addresses at which the conductor reaches the nodes. Their links never fail."""
+        return ",".join(node.native for node in self.nodes)
+
+    def tls_context(self) -> ssl.SSLContext | None:
+        """Return the context with which a raw connection logs in, if the nodes use TLS."""
+        return None
 
     @property
     def wal_folders(self) -> dict[int, Path]:

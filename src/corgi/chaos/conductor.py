@@ -9,6 +9,7 @@ import asyncio
 import contextlib
 import random
 import shutil
+import ssl
 import time
 from collections.abc import AsyncGenerator, Callable
 from dataclasses import dataclass
@@ -23,6 +24,7 @@ from corgi.chaos.client_processes import AVAILABLE, TOPIC, ClientProcesses, Load
 from corgi.chaos.cluster import ChaosCluster
 from corgi.chaos.drain import drain
 from corgi.chaos.faults import GAP_MAX_S, KINDS, Kind, Victim
+from corgi.chaos.generated_cluster import GeneratedCluster
 from corgi.chaos.health import Healed, busiest, wait_healthy
 from corgi.chaos.logs import leaderships
 from corgi.chaos.namespaces import Namespaces
@@ -64,6 +66,7 @@ class ChaosOptions:
     program: str = "corgi.chaos.node_process"  # the module that runs a node
     network: Namespaces | None = None  # from ``namespaces.made``; None selects proxies
     network_reason: str = ""  # why proxies are used although they were not requested
+    generated: bool = False  # run the files of corgi cluster init; needs ``network``
 
     def check(self) -> None:
         """Raises CorgiError "invalid-argument"."""
@@ -161,6 +164,9 @@ async def run_chaos(options: ChaosOptions, report: Report = lambda _: None, stop
     All processes are stopped before this returns. Raises CorgiError if the run could not be performed.
     """
     options.check()
+    if options.generated and options.network is None:
+        what = f"--cluster-init needs network namespaces, but this run would go {options.network_words}"
+        raise CorgiError("invalid-argument", what, hint="run it on Linux as root, with --network namespaces")
     options.folder.mkdir(parents=True, exist_ok=True)
     conductor = _Conductor(options, report, stop or asyncio.Event())
     try:
@@ -180,7 +186,7 @@ class _Conductor:
             suspicion_ms=options.suspicion_ms,
             program=(options.program,),
         )
-        self._cluster = ChaosCluster(local, options.network)
+        self._cluster = (GeneratedCluster if options.generated else ChaosCluster)(local, options.network)
         load = Load(options.producers, options.partitions, options.rate, options.size, options.seed, options.patience_s)
         cluster = self._cluster
         self._clients = ClientProcesses(options.folder, load, lambda: cluster.native, cluster.client_namespace)
@@ -192,10 +198,11 @@ class _Conductor:
     async def run(self) -> Run:
         options = self._options
         nodes = "one node" if options.nodes == 1 else f"{options.nodes} nodes"
+        nodes += " from corgi cluster init" if options.generated else ""
         self._report(f"seed {options.seed}: {nodes}, {len(options.kinds)} kinds of faults, {options.network_words}")
         await asyncio.to_thread(self._cluster.start)
         began = time.monotonic()
-        async with connect(",".join(node.native for node in self._cluster.nodes)) as mq:
+        async with connect(self._cluster.direct) as mq:
             await mq.topics.create(TOPIC, partitions=options.partitions)
             for topic in (OUT, FAR):
                 await mq.topics.create(topic, partitions=options.partitions, colocate_with=TOPIC)
@@ -355,7 +362,7 @@ class _Conductor:
     async def _drain_node(self, node: LocalNode, topic: str, ends: dict[int, int], whole: list[DrainLine]) -> None:
         """Append the node's records to ``whole``. Skip a partition that was only partly read, or it would look lost."""
         part: list[DrainLine] = []
-        async with contextlib.aclosing(_drained(node.host, node.port, topic, ends)) as parts:
+        async with contextlib.aclosing(_drained(node, topic, ends, self._cluster.tls_context())) as parts:
             async for partition, records in parts:
                 if part and part[0].partition != partition:
                     whole += part
@@ -371,9 +378,9 @@ class _Conductor:
 
 
 async def _drained(
-    host: str, port: int, topic: str, ends: dict[int, int]
+    node: LocalNode, topic: str, ends: dict[int, int], tls: ssl.SSLContext | None
 ) -> AsyncGenerator[tuple[int, tuple[tuple[int, str], ...]], None]:
-    async for part in drain(host, port, topic, ends):
+    async for part in drain(node.host, node.port, topic, ends, tls):
         yield part.partition, tuple([(offset, name_of(value)) for offset, value in part.records])
 
 

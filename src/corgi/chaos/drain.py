@@ -6,6 +6,7 @@ The SDK chooses the node that it reads from, so this module uses the native prot
 from __future__ import annotations
 
 import asyncio
+import ssl
 from collections.abc import AsyncGenerator
 from typing import NamedTuple
 
@@ -16,6 +17,7 @@ from corgi.base.records import iter_batch
 from corgi.wire.client_session import CallerSession
 from corgi.wire.messages import ErrorReply, Fetch, FetchReply, Metadata, MetadataReply, WireMessage
 from corgi.wire.receiver import Scratch
+from corgi.wire.user_messages import CERTIFICATE, Login
 
 FETCH_BYTES = 4 * MIB
 RETRY_S = 0.05
@@ -29,13 +31,15 @@ class Drained(NamedTuple):
     records: tuple[tuple[int, bytes], ...]
 
 
-async def drain(host: str, port: int, topic: str, ends: dict[int, int]) -> AsyncGenerator[Drained, None]:
+async def drain(
+    host: str, port: int, topic: str, ends: dict[int, int], tls: ssl.SSLContext | None = None
+) -> AsyncGenerator[Drained, None]:
     """Yield all records of the partitions up to at least ``ends``, waiting until the node has applied them.
 
     Raises CorgiError. The caller must set a timeout.
     """
     caller = _Caller()
-    await caller.open(host, port)
+    await caller.open(host, port, tls)
     try:
         topic_id = await _topic_id(caller, topic)
         for partition, end in sorted(ends.items()):
@@ -98,13 +102,15 @@ class _Caller:
         self._reader: asyncio.StreamReader | None = None
         self._writer: asyncio.StreamWriter | None = None
 
-    async def open(self, host: str, port: int) -> None:
+    async def open(self, host: str, port: int, tls: ssl.SSLContext | None) -> None:
         try:
-            self._reader, self._writer = await asyncio.open_connection(host, port)
+            self._reader, self._writer = await asyncio.open_connection(host, port, ssl=tls)
         except OSError as error:
             raise CorgiError("unreachable", f"{host}:{port}: {error}") from None
         correlation = self._session.hello("corgi chaos")
         await self._answer(correlation)
+        if tls is not None:
+            await self.ask(Login(CERTIFICATE))
 
     async def ask(self, message: WireMessage) -> tuple[WireMessage, memoryview]:
         return await self._answer(self._session.request(message))

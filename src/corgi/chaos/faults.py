@@ -303,7 +303,7 @@ async def move(victim: Victim) -> str:
     one replica less, so the victim is chosen to leave a majority.
     """
     cluster = victim.cluster
-    async with connect(",".join(node.native for node in cluster.nodes)) as mq:
+    async with connect(cluster.direct) as mq:
         await mq.nodes.drain(victim.node, force=True)
         with contextlib.suppress(CorgiError):  # cancelling an unfinished drain is just as good a fault
             await asyncio.to_thread(cluster.settle, DRAIN_S)

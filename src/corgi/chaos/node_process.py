@@ -3,6 +3,8 @@
 Usage: ``python -m corgi.chaos.node_process [--in-namespace PATH] --config FILE --output json --stop-with-stdin
 [--bootstrap | --rejoin]``
 
+After ``--unit-command``, the arguments are those of a systemd unit, and go to the ``corgi`` program unchanged.
+
 Its log segments are small, so that a short run fills, seals and recycles many of them. It reads the current faults at
 startup and on each SIGUSR1 from FILE with the suffix ``.disk``, as JSON {"slow_s", "full", "clock_ms"}.
 """
@@ -12,6 +14,7 @@ from __future__ import annotations
 import asyncio
 import errno
 import json
+import runpy
 import signal
 import sys
 from collections.abc import Sequence
@@ -32,7 +35,7 @@ from corgi.runtime.peers import Peers
 from corgi.runtime.segments import make_segment
 from corgi.runtime.syncer import Done, Syncer, Written, best_syncer
 from corgi.server.assemble import Mode
-from corgi.server.config import load
+from corgi.server.config import ServerConfig, load
 from corgi.server.run import run_node
 
 SEGMENT_BYTES = 2 * MIB
@@ -40,6 +43,7 @@ BATCH_BYTES = MIB // 2
 SPARE_BYTES = MIB // 2
 SUFFIX = ".disk"
 IN_NAMESPACE = "--in-namespace"
+UNIT_COMMAND = "--unit-command"
 
 
 class InjectedFaults:
@@ -112,7 +116,6 @@ def main(arguments: list[str]) -> int:
     if IN_NAMESPACE in arguments:
         enter(arguments[arguments.index(IN_NAMESPACE) + 1])
     config = Path(arguments[arguments.index("--config") + 1])
-    mode = Mode.BOOTSTRAP if "--bootstrap" in arguments else Mode.REJOIN if "--rejoin" in arguments else Mode.CONTINUE
     faults = InjectedFaults(config.with_suffix(SUFFIX))
     disk = DiskOptions(
         segment_bytes=SEGMENT_BYTES,
@@ -121,13 +124,22 @@ def main(arguments: list[str]) -> int:
         spare_bytes=SPARE_BYTES,
         make_syncer=lambda loop: SlowSyncer(loop, faults),
     )
-    settings, _ = load(config, {}, {})
+
+    def run(settings: ServerConfig, mode: Mode, **_: object) -> int:
+        return run_node(settings, mode, software="corgi chaos", on_ready=_ready, stop_with_stdin=True, disk=disk)
+
     with (
         mock.patch.object(preparer, "make_segment", faults.make_segment),
         mock.patch.object(drive, "MonotonicClock", partial(WrongClock, faults)),
     ):
-        Peers.follows_moves = False  # a node's real address would bypass the proxies
-        return run_node(settings, mode, software="corgi chaos", on_ready=_ready, stop_with_stdin=True, disk=disk)
+        Peers.follows_moves = UNIT_COMMAND in arguments  # with proxies, a node's real address would bypass them
+        if UNIT_COMMAND in arguments:
+            sys.argv[1:] = arguments[arguments.index(UNIT_COMMAND) + 1 :]
+            with mock.patch("corgi.server.run.run_node", run):
+                runpy.run_module("corgi", run_name="__main__")  # raises SystemExit
+        flags = {"--bootstrap": Mode.BOOTSTRAP, "--rejoin": Mode.REJOIN}
+        mode = next((flags[word] for word in arguments if word in flags), Mode.CONTINUE)
+        return run(load(config, {}, {})[0], mode)
 
 
 def _ready(fields: dict[str, Any]) -> None:

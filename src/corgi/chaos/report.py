@@ -58,6 +58,7 @@ def described(run: Run) -> dict[str, Any]:
         "nodes": run.options.nodes,
         "network": run.options.network_kind,
         "network_reason": run.options.network_reason,
+        "cluster_init": run.options.generated,
         "operations": history.operations(),
         "publishes": {status: statuses.count(status) for status in sorted(set(statuses))},
         "acknowledged": statuses.count(OK),

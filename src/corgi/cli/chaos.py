@@ -10,7 +10,9 @@ import time
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Literal
+from typing import TYPE_CHECKING, Annotated, Literal
+
+from cyclopts import Parameter
 
 from corgi.base.errors import CorgiError
 from corgi.cli.connection import run as run_coroutine
@@ -38,6 +40,7 @@ def chaos(
     rate: float = 50.0,
     write_gap_ms: int | None = None,
     network: Literal["auto", "namespaces", "proxies"] = "auto",
+    cluster_init: Annotated[bool, Parameter(negative=())] = False,
     dir: Path | None = None,
     output: OutputOption = "table",
 ) -> int:
@@ -61,7 +64,7 @@ def chaos(
     "checks": as in corgi check, "faults": [{"kind", "target", "began_s",
     "ended_s", "gap_ms", "detail"}], "kinds": [{"kind", "times", "gap_ms_median",
     "gap_ms_max", "leadership_changes"}], "write_gaps_ms", "leadership_changes",
-    "interrupted", "dir"}. network_reason explains a fallback to proxies.
+    "cluster_init", "interrupted", "dir"}. network_reason explains a fallback to proxies.
 
     The exit code is 0 if every check is clean, and 1 otherwise.
 
@@ -86,6 +89,9 @@ def chaos(
     network
         namespaces: one network namespace per node, with real packet loss (needs Linux and root).
         proxies: TCP proxies that can hold back bytes. auto: namespaces if available.
+    cluster_init
+        Run the nodes from the files of corgi cluster init: TLS, authentication and the systemd unit's command.
+        Needs network namespaces.
     dir
         An empty folder for the history, report, timeline and logs. Default: corgi-chaos-SEED.
     """
@@ -109,6 +115,7 @@ def chaos(
         partitions=partitions,
         rate=rate,
         write_gap_ms=write_gap_ms,
+        generated=cluster_init,
     )
     options.check()
     with chosen(network, nodes) as (namespaces, reason):
@@ -196,4 +203,5 @@ def _show(run: Run, kinds: list[KindFigures]) -> None:
         ],
     )
     show(run.history, run.verdicts)
-    say(f"history and report are in {printable(str(run.options.folder))}; to repeat: --seed {run.options.seed}")
+    repeat = f"--seed {run.options.seed}" + (" --cluster-init" if run.options.generated else "")
+    say(f"history and report are in {printable(str(run.options.folder))}; to repeat: {repeat}")
