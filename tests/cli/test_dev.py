@@ -21,6 +21,7 @@ from corgi.cli import demo_traffic, dev_console
 from corgi.cli.dev import _start
 from corgi.server import local
 from corgi.server.local import LocalOptions
+from process_exit import wait_until_gone
 
 PATIENCE_S = 30.0
 
@@ -54,20 +55,6 @@ def answers(native: str) -> bool:
     except ConnectionRefusedError:
         return False
     return True
-
-
-def wait_until_gone(pids: list[int]) -> None:
-    """Wait until none of these processes is running. They may remain as zombies of the process that adopted them."""
-    for pid in pids:
-        try:
-            fd = os.pidfd_open(pid)
-        except ProcessLookupError:
-            continue
-        with os.fdopen(fd, "rb", closefd=True) as handle:
-            import select
-
-            ended, _, _ = select.select([handle], [], [], PATIENCE_S)
-            assert ended, f"process {pid} still runs"
 
 
 def test_three_nodes_serve_and_leave_nothing_behind() -> None:

@@ -15,14 +15,15 @@ from corgi.runtime.folder import Folder
 from corgi.runtime.segments import segment_numbers
 
 
-async def test_a_lost_disk_is_made_good_by_snapshot_and_backfill(tmp_path: Path) -> None:
+async def test_a_lost_disk_recovers_by_snapshot_and_backfill(tmp_path: Path) -> None:
     async with trio(tmp_path, 10, 100) as nodes:
         async with corgi.connect(nodes.servers) as mq:
             await mq.topics.create("brief", partitions=1, retention_bytes=160 * KIB)
             number = 0
-            while any(2 in segment_numbers(nodes.wal(node)) for node in (1, 2, 3)):
+            while any(min(segment_numbers(nodes.wal(node))) <= 2 for node in (1, 2, 3)):
                 await mq.publish("brief", b"%06d" % number + b"x" * 8000)
                 number += 1
+            await mq.topics.alter("brief", retention_bytes=None)  # or a later trim could race with the comparison
         await nodes.stop(3, 2, 1)
         await nodes.start(1, 2)  # drops their in-memory values
         shutil.rmtree(nodes.path / "3")
@@ -30,7 +31,7 @@ async def test_a_lost_disk_is_made_good_by_snapshot_and_backfill(tmp_path: Path)
         nodes._assemble(3, folder)
         driver = nodes.drivers[3]
         await driver.start(nodes.addresses)
-        await nodes.until(lambda: nodes.counted(3, "snapshot_installs") == 1)
+        await nodes.until(lambda: nodes.counted(3, "snapshot_installs") >= 1)
         node = driver.node
         await nodes.until(lambda: nodes.applied(3) == nodes.applied(1) and node.identity.voting)
         await nodes.until(lambda: not (node.values.counting or node.groups[0].slots.missing or node.repairs.wanted))

@@ -20,7 +20,7 @@ for module, names in {
     socket: "TCP_KEEPIDLE",
 }.items():
     for name in names.split():
-        delattr(module, name)
+        vars(module).pop(name, None)  # some builds of Python lack it anyway
 sys.modules["uvloop"] = sys.modules["corgi.runtime.uring"] = None
 
 def no_proc(event, arguments):

@@ -70,7 +70,7 @@ def test_the_file_limit_is_raised_where_the_hard_limit_is_refused(monkeypatch: p
 @pytest.mark.parametrize("pidfd", [True, False])
 def test_a_process_that_does_not_exit_is_killed(monkeypatch: pytest.MonkeyPatch, pidfd: bool) -> None:
     if not pidfd:
-        monkeypatch.delattr(os, "pidfd_open")
+        monkeypatch.delattr(os, "pidfd_open", raising=False)  # some builds of Python lack it anyway
     with subprocess.Popen([sys.executable, "-S", "-c", "input()"], stdin=subprocess.PIPE) as process:
         platform.wait_or_kill(process.pid, 0.03)
         assert process.wait(30) == -9

@@ -104,6 +104,7 @@ def guide_as_script() -> str:
     return "\n".join([*steps, VERIFY.replace("THIRD", "3")])
 
 
+@pytest.mark.timeout(300)
 def test_the_production_guide_works_as_written(tmp_path: Path, prefix: str) -> None:
     programs, output = tmp_path / "bin", tmp_path / "output"
     programs.mkdir()

@@ -137,7 +137,8 @@ async def test_a_handshake_does_not_time_out_while_it_waits_for_the_node(
             with contextlib.suppress(ConnectionError):
                 await reader.read()  # a deadline has been enforced
         driver.tls._queue._schedule()
-        stack.callback((await opening)[1].transport.abort)
+        _, writer = await opening
+        stack.callback(writer.transport.abort)
         await until(lambda: driver.tls.handshakes == 1)
 
 
@@ -152,7 +153,7 @@ async def test_a_thousand_slow_strangers_use_bounded_memory_and_block_nobody(tmp
             stack.callback(tracemalloc.stop)
             for _ in range(1000):
                 _, writer = await asyncio.open_connection(*address)
-                stack.callback(writer.transport.abort)
+                stack.callback(lambda kept: kept.transport.abort(), writer)  # a collected writer closes its socket
                 writer.write(half)
             async with cluster.connect() as mq:
                 await mq.topics.create("t")

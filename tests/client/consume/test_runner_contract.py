@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import threading
 import weakref
 from collections import Counter, defaultdict
 from collections.abc import AsyncIterator
@@ -333,9 +334,10 @@ async def test_a_handler_that_blocks_the_loop_beyond_its_session_does_not_run_fo
             consumer.stop.set()
             return
         attempts.append(message.attempt)
+        threading.Event().wait(0.3)  # counts as blocking even if a busy machine has already let the session expire
         with corgi.connect_sync(consumer.mq.servers) as mq:
             while not session_expired(mq):
-                pass
+                threading.Event().wait(0.01)
         if outcome == "raises":
             raise ValueError
 
