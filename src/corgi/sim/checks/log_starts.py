@@ -34,13 +34,14 @@ class _Move(NamedTuple):
     """A pending move of a log start to ``wanted``.
 
     The actual ``start`` may be higher if compaction left nothing there. ``last_bytes`` is the length of the last whole
-    batch that is deleted.
+    batch that is deleted. ``compactions`` is the partition's count of compaction commands before the value.
     """
 
     log: PartitionLog
     wanted: Offset
     start: Offset
     last_bytes: int
+    compactions: int
 
 
 class LogStarts:
@@ -109,7 +110,8 @@ class LogStarts:
         known.append((slot, log.start))
         if cleanup_groups(log.config) and log.start >= before:
             return  # ``queue_ledger`` checks what these partitions delete
-        if log.start < before or log.start != move.start:
+        compacted_too = log.cleaned.commands != move.compactions  # the same value may have made a hole at the start
+        if log.start < before or log.start < move.start or (log.start > move.start and not compacted_too):
             text = f"{_name(log)} began at {before}, is to begin at {move.wanted}, and begins at {log.start}"
             self._violate(NAME, text)
         elif move.wanted > self._asked.get((log.topic, log.partition), 0) and not _over_retention(move):
@@ -134,7 +136,8 @@ def _moves(machine: Machine, value: Buffer) -> list[_Move]:
             if before is None or before.wanted < offset:
                 i = log.find(Offset(offset))
                 start = log.end if i == log.count else max(Offset(offset), log.entry(i).base_offset)
-                found[log.topic, log.partition] = _Move(log, Offset(offset), start, log.entry(i - 1).length if i else 0)
+                last_bytes = log.entry(i - 1).length if i else 0
+                found[log.topic, log.partition] = _Move(log, Offset(offset), start, last_bytes, log.cleaned.commands)
     return list(found.values())
 
 
