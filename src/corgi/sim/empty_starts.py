@@ -17,6 +17,7 @@ from corgi.sim.cluster import Cluster
 POLL_S = 0.05
 LATE_START_S = 0.3  # the longest delay before a machine is up
 SHORT_LIST_CHANCE = 0.2  # the empty nodes list only each other as members
+OUTAGE_CHANCE = 0.6  # the nodes with data restart too, and come back later than the empty ones
 RESTART_CHANCE = 0.05  # per poll
 
 
@@ -42,6 +43,10 @@ class EmptyStarts:
             state = FoundingState(start="if-empty", founders=self._members)
             world.after(chance.random() * LATE_START_S, self._start, node, state)
             world.after(LATE_START_S + seconds, self._plug_in, node)
+        if chance.random() < OUTAGE_CHANCE:
+            for node in sorted({*cluster.members} - self._empty):
+                cluster.kill(node)
+                world.after(LATE_START_S + chance.random() * seconds, cluster.start, node)
 
     def _start(self, node: NodeId, state: FoundingState) -> None:
         self._running[node] = Founding(node, self._disks[node], state)

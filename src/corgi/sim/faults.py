@@ -432,8 +432,9 @@ class Faults:
         """Start any set of nodes without their disks, with the flag of the shipped start commands."""
         if not self._calm() or self.cluster.sets_change or self.cluster.unplugged:
             return False
-        members, seconds = self.cluster.members, 0.2 + min(self._lasting(), 1.0)
-        EmptyStarts(self.cluster, self.chance.sample(members, self.chance.randint(1, len(members))), seconds)
+        members, seconds = self.cluster.members, 0.6 + min(self._lasting(), 1.0)
+        count = self.chance.choice((len(members) // 2 + 1, self.chance.randint(1, len(members))))
+        EmptyStarts(self.cluster, self.chance.sample(members, count), seconds)
         self._quiet_until = self.world.now + seconds + SETTLE_S
         return True
 

@@ -28,10 +28,10 @@ FOUNDING_MUTANTS: dict[str, Mutant] = {
         "only all members together found a cluster",
         (found_with_majority, ignore_histories),
         ("founded-twice",),
-        0.2,
+        0.3,
         EMPTY_DISKS,
     ),
     "new-disk-as-founder": Mutant(
-        "a disk that the incarnation does not list rejoins", (join_as_founder,), ("founded-twice",), 0.5, EMPTY_DISKS
+        "a disk that the incarnation does not list rejoins", (join_as_founder,), ("founded-twice",), 0.4, EMPTY_DISKS
     ),
 }
