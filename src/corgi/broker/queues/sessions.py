@@ -104,6 +104,7 @@ class WorkerSessions(Service):
         if message.named:
             names = {at: None if key is None else index.name_of(key, priority) for at, key, priority in message.named}
             work.dispatch.named(worker, names)
+            self._host.count("queue_keys_reported", len(names))
         self._workers.setdefault(client, {})[message.number] = worker
         now = self._host.clock.now()
         self._expiry_check_at[client] = min(self._expiry_check_at.get(client, inf), now + message.session_ms / 1000)

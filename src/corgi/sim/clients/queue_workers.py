@@ -22,7 +22,7 @@ from corgi.history.model import AT_LEAST_ONCE, AT_MOST_ONCE, EXACTLY_ONCE, HANDL
 from corgi.sim.checks.queues import DIED, HANDLER_ERROR, LEFT, Handled, MessageId
 from corgi.sim.clients.machines import Machine, SimulatedError
 from corgi.sim.clients.queue_context import ATTEMPTS, KEYS, RESULTS, TOPIC, QueueContext
-from corgi.sim.clients.queue_features import RECREATE
+from corgi.sim.clients.queue_features import RECREATE, RETENTION
 from corgi.wire.messages import WireMessage
 from corgi.wire.queue_messages import SettleMessages, SettleMessagesReply
 
@@ -30,6 +30,8 @@ POISONED = 67  # one in this many messages always fails
 DEADLY = b"deadly"  # the prefix of values that kill their worker
 SLOW = 0.05  # share of the handlers that take SLOW_S longer, possibly beyond the session timeout
 LONG_BACKOFF_SHARE = 0.25  # of the consumer groups
+SLUGGISH = 0.5  # the same, high enough for retention to delete messages in flight,
+SLUGGISH_SHARE = 0.5  # in this share of the consumer groups of a topic with retention
 SLOW_S = (0.5, 1.5, 4.0)
 SEMANTICS: tuple[Semantics, ...] = (AT_LEAST_ONCE, AT_LEAST_ONCE, EXACTLY_ONCE, AT_MOST_ONCE)
 # Errors with which a consumer may exit: a newer reader took its queue, or the cluster was unavailable.
@@ -87,6 +89,8 @@ class QueueWorker:
         self.machine: Machine | None = None
         long = self.world.stream(f"queue backoff/{plan.group}").random() < LONG_BACKOFF_SHARE
         self._backoff = "3s" if long else "20ms"  # a long one exceeds the skew of the clocks, so it can be checked
+        sluggish = self.world.stream(f"queue sluggish/{plan.group}").random() < SLUGGISH_SHARE
+        self._slow = SLUGGISH if sluggish and RETENTION in topic.features else SLOW
         self._lives = 0
         self._working: dict[int, Handled] = {}
         self._counted = 0
@@ -233,7 +237,7 @@ class QueueWorker:
                 self.world.after(0.0, self._fall, machine)
                 await asyncio.sleep(60.0)
             pause = self.chance.random() * plan.work_s if self.context.producing else 0.0  # no delay while draining
-            if pause and self.chance.random() < SLOW:
+            if pause and self.chance.random() < self._slow:
                 pause += self.chance.choice(SLOW_S)
             if pause:
                 await asyncio.sleep(pause)

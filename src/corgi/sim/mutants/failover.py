@@ -37,8 +37,7 @@ def drop_claims_of_deleted_messages() -> Patch:
     keep = Handover.keep
 
     def forgetful(self: Handover, taker: Any, offsets: Any) -> None:
-        keep(self, taker, offsets)
-        self.named(taker, dict.fromkeys(self.unnamed(taker)))
+        keep(self, taker, [offset for offset in offsets if offset >= self._source.log.start])
 
     return Handover, "keep", forgetful
 
@@ -58,42 +57,42 @@ FAILOVER_MUTANTS: dict[str, Mutant] = {
         "a leader's commands take effect only in its ballot",
         (fence_nothing,),
         ("queue-session-lost", "queue-attempts", "queue-backoff", "queue-in-two-hands"),
-        rate=0.3,
+        rate=0.12,
         options=replace(FAILOVERS, faults=("depose",)),
     ),
     "resent-retry-counts": Mutant(
         "a retry that is sent twice is one attempt",
         (count_every_retry,),
         ("queue-attempts",),
-        rate=0.3,
+        rate=0.25,
         options=replace(FAILOVERS, faults=("hand-over",)),
     ),
     "backoff-forgotten": Mutant(
         "a new leader respects the retry times in the log",
         (treat_retries_as_due,),
         ("queue-backoff",),
-        rate=0.1,
+        rate=0.12,
         options=replace(FAILOVERS, faults=("hand-over",)),
     ),
     "deleted-message-frees-its-queue": Mutant(
         "a message that was deleted in flight keeps its queue under a new leader",
         (drop_claims_of_deleted_messages,),
         ("queue-in-two-hands",),
-        rate=0.1,
-        options=replace(FAILOVERS, faults=("power-all",), queue_features=("retention",)),
+        rate=0.025,
+        options=replace(FAILOVERS, faults=("hand-over",), queue_features=("retention",)),
     ),
     "share-locks-stall": Mutant(
         "a member receives its locked messages again from a new leader",
         (leave_locks_to_expire,),
         ("share-stalled",),
-        rate=0.3,
+        rate=0.5,
         options=replace(FAILOVERS, faults=("hand-over",), queue_features=("shares",)),
     ),
     "retention-ignores-locks": Mutant(
         "retention waits for the locks of share groups",
         (delete_locked_messages,),
         ("share-in-two-hands", "share-lock-lost"),
-        rate=0.1,
+        rate=0.12,
         options=replace(FAILOVERS, faults=("hand-over",), queue_features=("shares", "retention")),
     ),
 }
