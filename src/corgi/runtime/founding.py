@@ -12,6 +12,7 @@ from corgi.base.ids import NodeId
 from corgi.base.incarnation import EARLIER_RELEASE, FoundingState
 from corgi.paxos.founding import Founding
 from corgi.paxos.messages import PeerHello
+from corgi.runtime.handshake import FOUND
 
 POLL_MIN_S = 0.02
 POLL_MAX_S = 0.5  # a peer that starts later contacts this node itself
@@ -118,4 +119,4 @@ _WAITING = {
 
 def is_earlier_release(error: CorgiError) -> bool:
     """Return whether a member of a release before 0.4.0 refused the poll. It checks the purpose last."""
-    return error.code == "malformed-frame" and "purpose" in error.message
+    return error.code == "malformed-frame" and repr(FOUND) in error.message
