@@ -87,14 +87,14 @@ COMPACTION_MUTANTS: dict[str, Mutant] = {
         "a tombstone stays while transactional records are not compacted",
         (expire_tombstones_at_any_level,),
         ("deleted-key-back",),
-        rate=0.2,
+        rate=0.13,
         options=COMPACTION,
     ),
     "old-passes-trusted": Mutant(
         "compaction starts again when it begins to cover transactions",
         (trust_earlier_passes,),
         (*TABLE, "aborted-range", "not-compacted"),
-        rate=0.1,
+        rate=0.2,
         options=COMPACTION,
     ),
     "trimmed-batch-skipped": Mutant(
@@ -143,7 +143,7 @@ COMPACTION_MUTANTS: dict[str, Mutant] = {
         "an idle Paxos group dates its newest slots",
         (never_tick,),
         ("idle-timer",),
-        rate=0.15,
+        rate=0.1,
         options=Options(focus="idle"),
     ),
 }
