@@ -160,8 +160,7 @@ class Upload:
         with self._skipping_damaged(pack.name):
             pack.check(self._store.get(pack.name))
             self._intact.add(pack)
-            return True
-        return False
+        return pack.name not in self.progress.damaged
 
     @contextlib.contextmanager
     def _skipping_damaged(self, name: str) -> Iterator[None]:

@@ -115,7 +115,7 @@ class KeyCounter:
         self._last = int(hashes[-1]), int(counts[-1])
         hashes, counts = hashes[:-1], counts[:-1]
         if len(self._counts) == self._limit:
-            larger = counts > self._counts.min()
+            larger = counts > self._counts.min(axis=0)
             hashes, counts = hashes[larger], counts[larger]
         self._hashes, self._counts = np.append(self._hashes, hashes), np.append(self._counts, counts)
         if len(self._counts) > self._limit:
