@@ -3,8 +3,9 @@
 VENV := .venv
 BIN := $(VENV)/bin
 READY := $(VENV)/.ready-$(shell pwd -P | cksum | cut -d" " -f1)
-# Three keep two cores busy: a test that starts nodes waits for them now and then.
-PYTEST_FLAGS ?= -n 3 --dist worksteal
+# A test that starts nodes often waits for them, so two cores need more than two workers.
+WORKERS = 3
+PYTEST_FLAGS ?= -n $(WORKERS) --dist worksteal
 # The supported interpreters, oldest first, as commands or paths.
 PYTHONS ?= python3.11 python3.12 python3.13 python3.14 python3.15
 export PYTHON
@@ -22,10 +23,14 @@ help: ## List the targets
 
 venv: $(READY) ## Create .venv, or bring it up to date
 
-# Beside the checks, which keep one core busy, one process compiles what each worker imports.
+# The checks run beside the tests. One process first compiles the modules, or every worker would do it.
+test: WORKERS = 4
 test: $(READY) ## Run every check, and every test but the long simulations
-	@$(BIN)/python -m pytest --collect-only --quiet > /dev/null 2>&1 & $(MAKE) --no-print-directory lint && wait
-	$(BIN)/python -m pytest $(PYTEST_FLAGS)
+	@$(MAKE) --no-print-directory lint & linting=$$!; \
+	$(BIN)/python -m pytest --collect-only --quiet > /dev/null 2>&1; \
+	$(BIN)/python -m pytest $(PYTEST_FLAGS); tested=$$?; \
+	wait $$linting || { echo "make lint has failed; its messages are above the tests" >&2; exit 1; }; \
+	exit $$tested
 
 check: lint ## Run every check and the tests that tell most in two minutes: for each commit
 	HYPOTHESIS_PROFILE=$${HYPOTHESIS_PROFILE:-quick} $(BIN)/python -m pytest $(PYTEST_FLAGS) -m "not long"

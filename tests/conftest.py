@@ -1,4 +1,4 @@
-"""Shared test configuration: Hypothesis profiles, the `long` marker, and the public fixtures of `corgi.testing`.
+"""Shared test configuration: Hypothesis profiles, markers, the fork server, and the public fixtures of `corgi.testing`.
 
 HYPOTHESIS_PROFILE selects the profile: `quick` during development, `default`, `ci`, or `deep` for overnight runs.
 """
@@ -8,12 +8,14 @@ import importlib.util
 import os
 import signal
 import sys
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 from hypothesis import HealthCheck, settings
 
 from effort import PROFILE
+from fork_server import ForkServer
 from long_tests import LONG
 
 YOUNG_OBJECTS = 20_000  # allocations between garbage collections; Python's default is 700
@@ -39,6 +41,17 @@ if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
 # often do, each of them would recompile Corgi, which adds half a second to its startup.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 sys.dont_write_bytecode = False
+
+_forks = ForkServer() if sys.platform == "linux" else None
+if _forks is not None:
+    _forks.install()
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_protocol(item: pytest.Item) -> Iterator[None]:
+    if _forks is not None:
+        _forks.enabled = item.get_closest_marker("real_processes") is None
+    return (yield)
 
 
 def pytest_collection() -> None:

@@ -1,4 +1,4 @@
-"""The test modules that start nodes or simulate whole clusters.
+"""The test modules that start nodes, simulate whole clusters, or need seconds of CPU time.
 
 They run before all others, those with the longest tests first, so that the pytest workers finish at about the same
 time. `make check` skips them.
@@ -95,4 +95,20 @@ LONG = (
     "test_web_inbox",
     "test_gateway_process",
     "test_http_api",
+    "test_codec",
+    "test_job_controls",
+    "test_queue_resilience",
+    "test_peers",
+    "test_broker_dead_letters",
+    "test_unsynced_votes",
+    "test_queues",
+    "test_consumer_members",
+    "test_kafka_port",
+    "test_partial_outage",
+    "test_login_port",
+    "test_embedded",
+    "test_prefetch",
+    "test_redrive",
+    "test_exactly_once_across",
+    "test_disk_recovery",
 )

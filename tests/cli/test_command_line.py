@@ -16,6 +16,8 @@ from corgi.cli import suggestions
 from corgi.cli.exit_codes import Exit, exit_of
 from corgi.cli.main import COMMANDS, main
 
+pytestmark = pytest.mark.real_processes
+
 PATIENCE_S = 30.0
 
 

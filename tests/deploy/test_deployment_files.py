@@ -23,6 +23,8 @@ import corgi
 from corgi.server.ports import reserve_free
 from corgi.server.systemd import unit_text
 
+pytestmark = pytest.mark.real_processes
+
 DEPLOY = Path(__file__).parents[2] / "deploy"
 CHART = DEPLOY / "helm" / "corgi"
 CORGI = (sys.executable, "-m", "corgi")

@@ -1,0 +1,171 @@
+"""A fork server that starts Corgi's processes without importing Corgi again, which takes a second of CPU time each.
+
+``install`` changes how ``subprocess.Popen`` starts ``python -m corgi ...``. The new process gets the same arguments,
+environment, folder and standard streams, and is a child of the caller, so signals and exit codes work as usual.
+Anything else starts normally: other programs, commands in shell scripts, the children of a forked process, and a
+process whose interpreter settings or namespace would differ from the server's.
+
+A forked process cannot show a missing or slow import. Tests of start-up use the ``real_processes`` marker.
+"""
+
+from __future__ import annotations
+
+import atexit
+import ctypes
+import gc
+import importlib
+import inspect
+import json
+import os
+import runpy
+import socket
+import subprocess
+import sys
+import threading
+from collections.abc import Mapping
+from typing import Any
+
+PROGRAMS = ("corgi", "corgi.chaos.node_process", "corgi.chaos.client_process")
+PRELOADED = (
+    "corgi.cli.main",
+    "corgi.cli.server",
+    "corgi.cli.connection",
+    "corgi.server.processes",
+    "corgi.server.relocation",
+    "corgi.client.blocking.corgi",
+    *PROGRAMS[1:],
+)
+READ_AT_START = ("PYTHON", "LANG", "LC_", "TZ")  # prefixes of environment variables
+UNSUPPORTED = ("executable", "preexec_fn", "pass_fds", "shell", "gid", "gids", "uid")
+REQUEST_BYTES_MAX = 1 << 17
+PR_SET_CHILD_SUBREAPER = 36
+
+
+class ForkServer:
+    """The client's side. The server starts with the first request, and exits when this process does."""
+
+    def __init__(self) -> None:
+        self.enabled = True
+        self._environment = dict(os.environ)
+        self._conditions = _conditions(os.environ)
+        self._lock = threading.Lock()
+        self._channel: socket.socket | None = None
+
+    def install(self) -> None:
+        execute = subprocess.Popen._execute_child  # type: ignore[attr-defined]
+        signature = inspect.signature(execute)
+
+        def execute_or_fork(process: Any, *arguments: Any) -> None:
+            given = signature.bind(process, *arguments).arguments
+            if not self._supports(given):
+                execute(process, *arguments)
+                return
+            process.pid = self._fork(given)
+            process._child_created = True
+            process._close_pipe_fds(
+                *(given[end] for end in ("p2cread", "p2cwrite", "c2pread", "c2pwrite", "errread", "errwrite"))
+            )
+
+        subprocess.Popen._execute_child = execute_or_fork  # type: ignore[attr-defined]
+
+    def _supports(self, given: Mapping[str, Any]) -> bool:
+        words = given["args"]
+        return (
+            self.enabled
+            and isinstance(words, list | tuple)
+            and list(words[:3]) in [[sys.executable, "-m", program] for program in PROGRAMS]
+            and not any(given[name] for name in UNSUPPORTED)
+            and (given["umask"], given["process_group"]) == (-1, -1)
+            and not any(map(os.isatty, _streams(given)))
+            and _conditions(_environment(given)) == self._conditions
+        )
+
+    def _fork(self, given: Mapping[str, Any]) -> int:
+        request = {
+            "words": list(map(os.fsdecode, given["args"][2:])),
+            "environment": {name: os.fsdecode(value) for name, value in _environment(given).items()},
+            "folder": os.path.abspath(given["cwd"] or "."),
+            "new_session": given["start_new_session"],
+        }
+        prctl = ctypes.CDLL(None).prctl
+        reading, writing = os.pipe()
+        with self._lock, open(reading, "rb") as reply, open(writing, "wb") as theirs:
+            self._channel = self._channel or self._start()
+            prctl(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)  # the server orphans the process, so it becomes our child
+            try:
+                socket.send_fds(self._channel, [json.dumps(request).encode()], [*_streams(given), writing])
+                theirs.close()
+                return int(reply.read())
+            finally:
+                prctl(PR_SET_CHILD_SUBREAPER, 0, 0, 0, 0)
+
+    def _start(self) -> socket.socket:
+        ours, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
+        with theirs:
+            command, pipe = [sys.executable, "-P", __file__, str(theirs.fileno())], subprocess.PIPE
+            # Its streams are pipes, so that Python treats those of its children as neither terminals nor seekable.
+            server = subprocess.Popen(
+                command, stdin=pipe, stdout=pipe, stderr=pipe, pass_fds=[theirs.fileno()], env=self._environment
+            )
+        atexit.register(server.communicate)
+        atexit.register(ours.close)
+        assert ours.recv(1), server.communicate()[1].decode()
+        return ours
+
+
+def _streams(given: Mapping[str, Any]) -> list[int]:
+    return [own if given[name] == -1 else given[name] for own, name in enumerate(("p2cread", "c2pwrite", "errwrite"))]
+
+
+def _environment(given: Mapping[str, Any]) -> Mapping[str, Any]:
+    return os.environ if given["env"] is None else given["env"]
+
+
+def _conditions(environment: Mapping[str, Any]) -> object:
+    """Return what a forked process cannot change."""
+    variables = {name: value for name, value in environment.items() if name.startswith(READ_AT_START)}
+    return variables, os.readlink("/proc/thread-self/ns/net")
+
+
+def _serve(channel: socket.socket) -> None:
+    """Fork a process for each request. It returns only in such a process, which is then ready to run ``sys.argv``."""
+    for name in PRELOADED:
+        importlib.import_module(name)
+    for name in PROGRAMS[1:]:
+        del sys.modules[name]  # it runs again as __main__
+    gc.freeze()
+    channel.send(b"1")
+    while True:
+        content, descriptors, _, _ = socket.recv_fds(channel, REQUEST_BYTES_MAX, 4)
+        if not content:
+            os._exit(0)
+        if parent := os.fork():
+            os.waitpid(parent, 0)
+        elif os.fork():
+            os._exit(0)
+        else:
+            channel.close()
+            _become(json.loads(content), descriptors)
+            return
+        for descriptor in descriptors:  # the reply ends only now that the caller has adopted the process
+            os.close(descriptor)
+
+
+def _become(request: Mapping[str, Any], descriptors: list[int]) -> None:
+    *streams, reply = descriptors
+    for own, descriptor in enumerate(streams):
+        os.dup2(descriptor, own)
+    if request["new_session"]:
+        os.setsid()
+    os.chdir(request["folder"])
+    os.environ.clear()
+    os.environ.update(request["environment"])
+    sys.argv = request["words"]
+    os.write(reply, b"%d" % os.getpid())
+    for descriptor in descriptors:
+        os.close(descriptor)
+
+
+if __name__ == "__main__":
+    _serve(socket.socket(fileno=int(sys.argv[1])))
+    runpy.run_module(sys.argv[0], run_name="__main__", alter_sys=True)
