@@ -44,7 +44,8 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Target]:
 def test_throughput(cluster: Target, via: Via) -> None:
     options = ThroughputOptions(size=100, records=600, via=via, tasks=20, warm_up=50)
     told = asyncio.run(throughput(cluster, options))
-    assert 600 / told["records_per_s"] == pytest.approx(told["seconds"], abs=0.001)  # reported to the millisecond
+    rate, seconds = told["records_per_s"], told["seconds"]  # rounded to whole records, and to the millisecond
+    assert (rate - 0.5) * (seconds - 0.0005) <= 600 <= (rate + 0.5) * (seconds + 0.0005)
     assert ("acknowledgement" in told) == (via != "publish_many")
 
 
