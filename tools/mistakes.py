@@ -22,7 +22,7 @@ from typing import NamedTuple
 
 ROOT = Path(__file__).resolve().parent.parent
 SOURCE = Path("src", "corgi")
-LEFT_OUT = shutil.ignore_patterns(".git", ".venv", ".clients", ".hypothesis", "__pycache__")
+LEFT_OUT = shutil.ignore_patterns(".git", ".venv", ".clients", ".programs", ".hypothesis", "__pycache__", "build")
 ENOUGH = 0.9
 QUICK = ("-m", "not long")  # the tests of `make check`
 
