@@ -7,7 +7,7 @@ from share_world import GROUP, TOPIC, Member, World
 
 from corgi.base import levels, settled_by
 from corgi.base.ids import Offset, TopicId
-from corgi.broker.queues.share_sessions import ACCEPT, RELEASE
+from corgi.broker.queues.share_sessions import ACCEPT, RELEASE, REPEATS_MAX
 from corgi.broker.service.group_settings import ATTEMPTS
 from corgi.wire.queue_messages import PurgeQueues, SettleMessages
 
@@ -61,14 +61,14 @@ def test_a_member_that_dropped_its_acknowledgements_receives_the_messages_again(
     assert (one.ask({0: ACCEPT, 2: RELEASE}, fetch=False), two.ask(), two.has) == ("", "", {1: 1, 2: 2})
 
 
-def test_a_new_session_on_the_same_leader_receives_its_messages_once_more() -> None:
+def test_a_new_session_on_the_same_leader_receives_its_messages_again_a_few_times() -> None:
     world, _, two = holding()
     received = []
-    for _ in range(2):
+    for _ in range(REPEATS_MAX + 1):
         one = returning(world)
         assert (one.ask(), two.ask(), two.has) == ("", "", {})
         received.append(one.has)
-    assert received == [{0: 1, 2: 1}, {}]
+    assert received == [{0: 1, 2: 1}] * REPEATS_MAX + [{}]
 
 
 def test_the_new_leader_takes_acknowledgements_of_earlier_deliveries() -> None:

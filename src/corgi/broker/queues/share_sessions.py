@@ -16,6 +16,7 @@ from corgi.delivery.turns import Turn
 
 ACCEPT, RELEASE, REJECT, RENEW = 1, 2, 3, 4
 GAP = 0  # the client did not find the message in the response
+REPEATS_MAX = 5  # a client may open several sessions in a row while it rejoins its group
 CLIENT_NAME_CHARACTERS = 40  # how much of the client id is recorded with each settlement, for traces
 
 
@@ -165,7 +166,7 @@ class Share:
         self.out: dict[Offset, Queue] = {}
         self.locks: dict[Offset, float] = {}  # in order of expiry
         self.unsent: set[Offset] = set()
-        self._repeated: set[tuple[Offset, int]] = set()  # the deliveries that ``restart`` has repeated
+        self._repeated: dict[tuple[Offset, int], int] = {}  # how often ``restart`` has repeated each delivery
         self.ended = False
         self.wanted = True
         self.queued = False
@@ -182,11 +183,12 @@ class Share:
     def restart(self) -> None:
         """Deliver the locked messages again, because a client that opens a new session may have dropped them.
 
-        Each delivery is repeated only once. Otherwise a message that makes its client reconnect would never expire.
+        Only REPEATS_MAX times, or the lock on a message that makes its client reconnect would never expire.
         """
-        held = {(offset, self.deliveries(offset)) for offset in self.locks if offset in self.out}
-        self.unsent.update([offset for offset, _ in held - self._repeated])
-        self._repeated, self.wanted = held, False
+        held = [(offset, self.deliveries(offset)) for offset in self.locks if offset in self.out]
+        self._repeated = {delivery: self._repeated.get(delivery, 0) + 1 for delivery in held}
+        self.unsent.update([offset for (offset, _), count in self._repeated.items() if count <= REPEATS_MAX])
+        self.wanted = False
 
     def give_back(self, offsets: Sequence[Offset]) -> None:
         """Return these messages to the dispatcher, and keep the others. The member may be handling unsent ones."""
