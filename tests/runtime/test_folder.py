@@ -185,7 +185,7 @@ def changed(path: Path, **fields: object) -> None:
 
 def test_a_newer_format_is_told_as_such(tmp_path: Path) -> None:
     bootstrap(tmp_path).close()
-    changed(tmp_path, format=3, more="fields")
+    changed(tmp_path, format=4, more="fields")
     assert code_of(lambda: Folder.open(tmp_path, NODE)) == "unsupported-version"
 
 

@@ -33,6 +33,7 @@ from corgi.runtime.segments import NO_SPACE, make_segment, segment_numbers, segm
 
 FORMAT_OF_FIRST_LEVEL = 1  # readable by release 0.1.0
 FORMAT_VERSION = 2  # used above the first feature level, so that older releases refuse the folder
+FORMAT_WITH_FOUNDING = 3  # only in the file: releases before 0.4.0 would take the key for damage
 IDENTITY = "node.json"
 LOCK = "lock"
 WAL = "wal"
@@ -548,11 +549,14 @@ def read_identity(path: Path) -> Identity:
     try:
         fields = json.loads(text)
         version = fields["format"]
-        if version not in (FORMAT_OF_FIRST_LEVEL, FORMAT_VERSION):
-            what = f"{path / IDENTITY} has format {version}; this release supports up to {FORMAT_VERSION}"
+        if version not in (FORMAT_OF_FIRST_LEVEL, FORMAT_VERSION, FORMAT_WITH_FOUNDING):
+            what = f"{path / IDENTITY} has format {version}; this release supports up to {FORMAT_WITH_FOUNDING}"
             raise CorgiError("unsupported-version", what)
         lists = {key: tuple(fields.get(key, ())) for key in ("gone", "founders", "members")}
-        founding = _decode_founding(json.dumps(fields["founding"])) if "founding" in fields else EARLIER_RELEASE
+        founding = EARLIER_RELEASE
+        if version == FORMAT_WITH_FOUNDING:
+            founding = _decode_founding(json.dumps(fields["founding"]))
+            fields["format"] = _format_of(fields.get("level", levels.FIRST))
         identity = Identity(**{**fields, **lists, "founding": founding})
         if identity.level > levels.NEWEST:
             what = f"{path} is at feature level {identity.level}; this release supports up to {levels.NEWEST}"
@@ -573,6 +577,8 @@ def _write(path: Path, identity: Identity) -> None:
     document = asdict(identity) | {"founding": msgspec.to_builtins(identity.founding)}
     if identity.founding == EARLIER_RELEASE:  # keep it readable by them
         del document["founding"]
+    else:
+        document["format"] = FORMAT_WITH_FOUNDING
     if not identity.memory_groups:  # keep it readable by releases without memory groups
         document = {key: value for key, value in document.items() if key not in _OF_MEMORY}
     if identity.format == FORMAT_OF_FIRST_LEVEL:
