@@ -177,8 +177,10 @@ class Services:
         self.hot_queues = HotQueues(node, self.led_partitions, lookup)
         self.queues = WorkerSessions(node, self.led_partitions)
         self.settling = Settling(node, self.router, self.led_partitions, self.queues.heard)
-        self.shares = Shares(node, self.led_partitions, configs.share_settings, configs.load, letters)
         self.time_lookups = TimeLookups(node, self.delivering.values)
+        self.shares = Shares(
+            node, self.led_partitions, configs.share_settings, configs.load, letters, self.time_lookups.find
+        )
         offsets = OffsetQueries(node, self.router, self.queries, self.barriers, self.time_lookups)
         self.movers = ReplicaMover(
             node,

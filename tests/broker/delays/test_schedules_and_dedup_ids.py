@@ -116,3 +116,10 @@ def test_job_features_are_refused_at_feature_level_2(monkeypatch: pytest.MonkeyP
     assert errors == [BY_CODE["unsupported-version"].number] * 5
     assert world.request(Produce(2, 5000, ((TOPIC, 0, len(keyless)),)), keyless).results[0][0]
     assert (world.ask(ListSchedules()).schedules, world.left()) == ((), [])
+
+
+def test_schedules_are_not_listed_as_absent_while_the_level_is_activated() -> None:
+    world = World()
+    for node in world.nodes.values():
+        node.groups[0].machine.level = 2
+    assert world.request(ListSchedules()).error == BY_CODE["unsettled"].number

@@ -116,6 +116,16 @@ def test_a_group_can_start_some_time_ago(start: str, offsets: list[int]) -> None
     assert list(member.has) == offsets
 
 
+def test_a_start_by_duration_is_exact_within_a_batch() -> None:
+    world = World()
+    world.publish_batch(encode_batch([(None, b"v", (), world.clock.wall_ms() - age) for age in (7_200_000, 10_000)]))
+    assert world.configure({START: "by_duration:PT1H"}) == ""
+    world.read_keys()
+    member = Member(world, "one")
+    member.ask()
+    assert list(member.has) == [1]
+
+
 def test_a_rejected_message_cannot_be_accepted_while_its_letter_is_written() -> None:
     world = world_with(1)
     member = Member(world, "one")

@@ -77,7 +77,12 @@ class ScheduleRequests(Service):
             first = () if found.errors else tuple(nsmallest(message.limit, found.all(), key=_order))
             reply(client, correlation, s.ListSchedulesReply(found.error, meaning(found.error), first))
 
-        if self._host.groups[0].level < levels.DATA_RECORDS:  # there are none, and older peers cannot be asked
+        try:
+            self._host.require_level(self._host.groups[0].level, levels.DATA_RECORDS, "schedules")
+        except CorgiError as error:
+            if error.retryable:  # the level is being activated, and another group may have a schedule already
+                raise
+            # There are none, and older peers cannot be asked.
             reply(client, correlation, s.ListSchedulesReply(OK))
             return
         query = ScheduleQuery(message.topics, message.name, message.limit)

@@ -20,7 +20,7 @@ from functools import partial
 from heapq import heappop, heappush
 
 from corgi.base.errors import INVALID_ARGUMENT, NOT_LEADER, OK, CorgiError
-from corgi.base.ids import Offset
+from corgi.base.ids import GroupId, Offset
 from corgi.base.ports import ClientSession
 from corgi.broker.queues.dead_letters import DeadLetters
 from corgi.broker.queues.led_partitions import LedPartitions
@@ -43,6 +43,7 @@ from corgi.broker.queues.share_sessions import (
 from corgi.broker.service.group_settings import LOCKS_MAX, SETTINGS, ShareSettings
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.service import Service
+from corgi.state.index import PartitionLog
 from corgi.state.settled import SettledKey, Settlement, ranges_of
 
 SESSIONS_MAX = 2_000
@@ -54,6 +55,11 @@ SESSION_ENDED = "its consumer closed or disconnected"  # the reason for a failed
 
 _UNKNOWN_MEMBER = CorgiError("unknown-member").kind.number
 _NOT_DELIVERED = CorgiError("not-delivered").kind.number
+
+LOOKUP_S = 5.0  # for finding the start of a new group by time
+
+TimeFound = tuple[int, Offset, int]  # an error number, the offset, and its timestamp
+FindTime = Callable[[ClientSession, GroupId, PartitionLog, int, float, Callable[[TimeFound], None]], None]
 
 
 class Shares(Service):
@@ -69,7 +75,9 @@ class Shares(Service):
         settings: Callable[[str], ShareSettings],
         load_settings: Callable[[str, Callable[[int], None]], None],
         letters: DeadLetters,
+        find_time: FindTime,
     ) -> None:
+        self._find_time = find_time
         self.settings = settings
         self._load_settings = load_settings
         self._host = host
@@ -152,8 +160,20 @@ class Shares(Service):
             ):
                 joined(OK, "")
                 return
-            start = _start_offset(partition, self.settings(session.group), self._host.wall_ms())
-            self._led.write_settlement(partition, session.group, Settlement(start=start), joined)
+            start = self.settings(session.group).start
+            if isinstance(start, int):  # a duration
+                since_ms, deadline = max(self._host.wall_ms() - start, 0), self._host.clock.now() + LOOKUP_S
+                found = partial(begin, partition)
+                self._find_time(exchange.client, partition.group, partition.log, since_ms, deadline, found)
+            else:  # -1 stands for the start of the log
+                latest = start == "latest" or not (start or partition.queues)
+                begin(partition, (OK, partition.log.end if latest else Offset(-1), -1))
+
+        def begin(partition: Partition, found: TimeFound) -> None:
+            if found[0] or self._led.partitions.get((part.topic, part.partition)) is not partition:
+                refused(found[0] or NOT_LEADER, "the start of the share group could not be looked up")
+            else:
+                self._led.write_settlement(partition, session.group, Settlement(start=found[1]), joined)
 
         def joined(error: int, text: str) -> None:
             partition = self._led.partitions.get((part.topic, part.partition))
@@ -490,16 +510,6 @@ class Shares(Service):
 
     def gauges(self) -> dict[str, float]:
         return {"share_members": float(len(self._sessions))}
-
-
-def _start_offset(partition: Partition, settings: ShareSettings, now_ms: int) -> Offset:
-    """Return where a new group starts in a partition; -1 stands for the start of the log."""
-    log = partition.log
-    if isinstance(settings.start, int):
-        i = log.find_time(max(now_ms - settings.start, 0))
-        return Offset(max(log.entry(i).base_offset, log.start)) if i < log.count else log.end
-    start = settings.start or ("earliest" if partition.queues else "latest")
-    return log.end if start == "latest" else Offset(-1)
 
 
 def _kinds_by_offset(part: SharePart) -> dict[Offset, int] | None:
