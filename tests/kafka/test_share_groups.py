@@ -91,6 +91,7 @@ def test_members_of_all_clients_take_each_message_once_in_the_order_of_its_key(
     _check_order(sharers)
 
 
+@pytest.mark.timeout(300)
 def test_a_rolling_restart_stalls_no_key(cluster: LocalCluster, topic: str) -> None:
     """Workers and share consumers are busy throughout. A stalled key would wait 30 s for its lock or session."""
     asyncio.run(_publish(cluster, topic, range(KEYS)))

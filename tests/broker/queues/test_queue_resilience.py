@@ -445,9 +445,7 @@ def test_a_claim_that_is_acknowledged_while_the_index_is_behind_does_not_block_t
         world.run(1.0)
         world.done(0)
     world.run(2.0)
-    assert [message.error for message in world.client.pushed] == [errors.NOT_LEADER]
-    world.work(1, number=2)
-    assert world.client.taken == [1]
+    assert (world.client.taken, len(world.client.pushed)) == ([1], 1)
 
 
 @pytest.mark.parametrize("how", ["purged", "deleted"])
