@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import ClassVar
 
 from corgi.base.command import Buffer
-from corgi.base.ids import GroupId, Slot
+from corgi.base.ids import GroupId, NodeId, Slot
 from corgi.sim.focus.scenario import Scenario
 from corgi.state.machine import Machine
 
@@ -33,4 +33,4 @@ class Failovers(Scenario):
         self._applied[machine.group] = slot, attempts
         if attempts > before and self.chance.random() < REPLY_LOST_SHARE:
             self.cluster.count("retry_replies_lost")
-            self.context.connections.cut(machine.leader_node)
+            self.context.connections.cut(NodeId(machine.leader_node))
