@@ -1,9 +1,9 @@
 """A fork server that starts Corgi's processes without importing Corgi again, which takes a second of CPU time each.
 
 ``install`` changes how ``subprocess.Popen`` starts ``python -m corgi ...``. The new process gets the same arguments,
-environment, folder and standard streams, and is a child of the caller, so signals and exit codes work as usual.
+environment, folder, network namespace and standard streams. It is a child of the caller, so exit codes work as usual.
 Anything else starts normally: other programs, commands in shell scripts, the children of a forked process, and a
-process whose interpreter settings or namespace would differ from the server's.
+process whose interpreter settings would differ from the server's.
 
 A forked process cannot show a missing or slow import. Tests of start-up use the ``real_processes`` marker.
 """
@@ -86,6 +86,7 @@ class ForkServer:
             "environment": {name: os.fsdecode(value) for name, value in _environment(given).items()},
             "folder": os.path.abspath(given["cwd"] or "."),
             "new_session": given["start_new_session"],
+            "namespace": f"/proc/{os.getpid()}/task/{threading.get_native_id()}/ns/net",
         }
         prctl = ctypes.CDLL(None).prctl
         reading, writing = os.pipe()
@@ -123,8 +124,7 @@ def _environment(given: Mapping[str, Any]) -> Mapping[str, Any]:
 
 def _conditions(environment: Mapping[str, Any]) -> object:
     """Return what a forked process cannot change."""
-    variables = {name: value for name, value in environment.items() if name.startswith(READ_AT_START)}
-    return variables, os.readlink("/proc/thread-self/ns/net")
+    return {name: value for name, value in environment.items() if name.startswith(READ_AT_START)}
 
 
 def _serve(channel: socket.socket) -> None:
@@ -157,6 +157,8 @@ def _become(request: Mapping[str, Any], descriptors: list[int]) -> None:
         os.dup2(descriptor, own)
     if request["new_session"]:
         os.setsid()
+    if os.readlink(request["namespace"]) != os.readlink("/proc/self/ns/net"):
+        importlib.import_module("corgi.chaos.namespace").enter(request["namespace"])
     os.chdir(request["folder"])
     os.environ.clear()
     os.environ.update(request["environment"])
