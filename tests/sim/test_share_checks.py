@@ -26,6 +26,7 @@ def group() -> Any:
         record=lambda _: record,
         context=SimpleNamespace(connections=SimpleNamespace(cluster=cluster)),
         world=world,
+        history=SimpleNamespace(undeclared=set()),
         term=lambda _: SimpleNamespace(ballot=1),
         unless_clocks_are_wrong=lambda name, _: found.append(name),
     )

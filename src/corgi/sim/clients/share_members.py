@@ -93,7 +93,7 @@ class ShareGroup:
         where = f"partition {queue[0]} queue {key.decode()}"
         if held is not None and held.member != member.identity:
             until = held.until if held.ballot == ballot else held.until - SKEW_S
-            forgotten = held.ballot != ballot and (held.omitted or self._disks_were_full())
+            forgotten = held.ballot != ballot and (held.omitted or self._deletes_locked())
             if now < until and not forgotten:
                 text = f"{where}: {member.identity} has {offset} while {held.member} has {held.offset}"
                 self.topic.unless_clocks_are_wrong("share-in-two-hands", text)
@@ -107,9 +107,11 @@ class ShareGroup:
         self._held[queue] = Held(member.identity, offset, asked_at + LOCK_S, ballot, omitted)
         self.context.connections.cluster.count("share_messages_taken")
 
-    def _disks_were_full(self) -> bool:
-        """Return whether retention may have stopped waiting for locks."""
-        return bool(self.context.connections.cluster.coverage["disk_full"])
+    def _deletes_locked(self) -> bool:
+        """Return whether locked messages may be deleted: on a full disk, or by a cleanup that ignores this group."""
+        return (
+            bool(self.context.connections.cluster.coverage["disk_full"]) or SHARE_GROUP in self.topic.history.undeclared
+        )
 
     def fetched(self, member: str, partition: int, offsets: Collection[int], ballot: int, asked_at: float) -> None:
         """Check that the leader of ``ballot`` sends a member its locked messages before any others."""
@@ -126,7 +128,7 @@ class ShareGroup:
     def check_locks(self) -> None:
         """Check that retention has deleted no message under a valid lock, which a new leader would then ignore."""
         for (partition, _), held in self._held.items():
-            valid = self.world.now < held.until - SKEW_S and not (held.omitted or self._disks_were_full())
+            valid = self.world.now < held.until - SKEW_S and not (held.omitted or self._deletes_locked())
             if valid and held.offset in self.topic.record(partition).deleted:
                 text = f"partition {partition}: {held.offset} was deleted while {held.member} held it"
                 self.topic.unless_clocks_are_wrong("share-lock-lost", text)
