@@ -44,6 +44,8 @@ class RetryCheck:
         """Check what one Paxos value has changed in a retry table."""
         if group not in self._groups or after.tries is before.tries:
             return
+        for offset in [offset for offset in before.tries if offset not in after.tries and not after.has(offset)]:
+            self._unrecorded[Delivery(topic, partition, group, offset)] += 1  # reset, so a resent retry is new
         for offset, new in after.tries.entries():
             old, message = before.tries.get(offset) or Try(0, 0), Delivery(topic, partition, group, offset)
             if new.attempts < old.attempts:
