@@ -40,7 +40,7 @@ class Worker:
         self._recorder = recorder
         self._stop = stop
         self._chance = random.Random(job.seed)
-        self._lives: dict[Any, tuple[Any, int]] = {}  # by partition: the current assignment, and its number
+        self._lives: dict[Any, tuple[Any, int]] = {}  # by unit: the current assignment, and its number
 
     async def run(self) -> None:
         job = self._job
@@ -84,11 +84,13 @@ class Worker:
 
     def _life(self, message: Any) -> str:
         """Return a process name that changes with each assignment, since a new one repeats uncommitted messages."""
-        held, life = self._lives.get(message.partition, (None, 0))
-        if held is not message.held:
+        assigned = message.held.message.held  # the handler has a copy, which is held by the attempt
+        unit = (message.partition, assigned.slice)
+        held, life = self._lives.get(unit, (None, 0))
+        if held is not assigned:
             life += 1
-            self._lives[message.partition] = (message.held, life)
-        return f"{self._job.name}/{life}"
+            self._lives[unit] = (assigned, life)
+        return f"{self._job.name}/{assigned.slice}/{life}"
 
 
 class AtLeastOnce(Worker):
