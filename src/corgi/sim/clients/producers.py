@@ -126,17 +126,17 @@ class IdempotentProducer(Client):
             ACKS_QUORUM, 1_500, tuple((lane.topic, lane.partition.number, len(batch)) for lane, _, batch in entries)
         )
         payload = b"".join(batch for _, _, batch in entries)
-        sent = [(lane, send) for lane, send, _ in entries]
+        sent = [(lane, send, lane.unsettled[0][0] is send) for lane, send, _ in entries]
         if self.ask(message, payload, lambda reply, _: self._outcome(sent, reply)):
-            for lane, _ in sent:
+            for lane, _, _ in sent:
                 lane.asked += 1
         else:
-            for lane, _ in sent:
+            for lane, _, _ in sent:
                 lane.must_resend = True
 
-    def _outcome(self, sent: list[tuple[Lane, Send]], reply: WireMessage | None) -> None:
+    def _outcome(self, sent: list[tuple[Lane, Send, bool]], reply: WireMessage | None) -> None:
         whole = failure(reply)
-        for index, (lane, send) in enumerate(sent):
+        for index, (lane, send, first) in enumerate(sent):
             lane.asked -= 1
             if isinstance(reply, ProduceReply):
                 error, offset, _ = reply.results[index]
@@ -147,7 +147,7 @@ class IdempotentProducer(Client):
             if error == 0:
                 self._settled(lane, send, offset)
             else:
-                self._trouble(lane, send, error)
+                self._trouble(lane, send, error, first)
         self._catch_up()
 
     def _settled(self, lane: Lane, send: Send, offset: int) -> None:
@@ -155,9 +155,9 @@ class IdempotentProducer(Client):
         send.status, send.offset, send.ended = OK, offset, self.world.now
         lane.unsettled = [entry for entry in lane.unsettled if entry[0] is not send]
 
-    def _trouble(self, lane: Lane, send: Send, error: int) -> None:
+    def _trouble(self, lane: Lane, send: Send, error: int, first: bool) -> None:
+        """``first``: no earlier batch was unacknowledged when it was sent. Otherwise it may have overtaken one."""
         lane.must_resend = True
-        first = lane.unsettled[0][0] is send
         if error == errors.OUT_OF_ORDER_SEQUENCE and not first:
             return
         if error != -1 and error not in TRANSIENT:
