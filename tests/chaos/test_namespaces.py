@@ -176,7 +176,6 @@ def test_namespaces_end_with_a_process_that_is_killed() -> None:
     assert not os.path.exists(path)
 
 
-@pytest.mark.timeout(180)
 @pytest.mark.timeout(240)
 def test_generated_nodes_survive_packet_loss_and_a_wipe(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]

@@ -46,6 +46,7 @@ class Scene:
         self.call(1, lambda: services.administration.create(message, lambda error, *_: done.append(error)))
         self.until(lambda: bool(done))
         assert done == [0]
+        self.until(lambda: self.cluster.coverage["incarnations_acquired"] == 3)  # group 0 is idle from here on
         self.number = 0
 
     def run(self, seconds: float) -> None:
