@@ -15,7 +15,7 @@ unexport PYTHONDONTWRITEBYTECODE
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
 .NOTPARALLEL:
-.PHONY: help venv test check pythons lint docs demo bench campaign clients coverage format lock lowest clean
+.PHONY: help venv test check pythons lint docs demo bench campaign contract clients coverage format lock lowest clean
 
 help: ## List the targets
 	@awk -F ':.*## ' '/^[a-z]+:.*## / { printf "  make %-10s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -60,7 +60,12 @@ bench: $(READY) ## Measure a cluster on this machine: make bench ARGS="echo --ra
 	$(BIN)/python -m corgi bench $(ARGS)
 
 campaign: $(READY) ## Run simulations and faults in full: every mutant, 200 seeds, all that once failed
+	-@sh tools/make-clients.sh .clients campaign
 	CAMPAIGN=1 $(BIN)/python -m pytest $(PYTEST_FLAGS) tests/sim tests/chaos tests/gossip
+	CAMPAIGN=1 $(BIN)/python -m pytest $(PYTEST_FLAGS) -m campaign --ignore tests/sim --ignore tests/chaos
+
+contract: $(READY) ## Run every framework's workers through every fault: make contract CONTRACT=taskiq,run ARGS="-k poison"
+	CONTRACT=$${CONTRACT:-all} $(BIN)/python -m pytest -qs -p no:randomly tests/contract $(ARGS)
 
 clients: ## Fetch Kafka's clients for Node.js, Java and Go by name, for tests that are skipped without them
 	@sh tools/make-clients.sh .clients

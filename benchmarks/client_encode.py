@@ -22,7 +22,7 @@ from corgi.client.core.links import Address, Done
 from corgi.client.core.options import ClientOptions
 from corgi.client.core.subscriber import Delivery
 from corgi.client.publish.publishing import Publisher
-from corgi.client.shell import Shell
+from corgi.client.transport.shell import Shell
 from corgi.wire.messages import (
     GroupInfo,
     HelloReply,

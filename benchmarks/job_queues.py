@@ -16,7 +16,7 @@ from contextlib import asynccontextmanager
 from typing import Any
 
 import corgi
-from corgi.client.consume.prefetch import prefetch_limit
+from corgi.client.consume.leases.prefetch import prefetch_limit
 
 GROUP = "bench"
 RATE = 200

@@ -11,6 +11,7 @@ processes are stopped and the folder is removed.
 throughput  publish for --seconds with one acknowledged call per message, then read it all, at 100 B and 1 KiB
 latency     time from a publish to its acknowledgement, one at a time
 delivery    the same until a consumer has the message too (Corgi and Kafka)
+jobs        publish jobs of 100 B, then let three competing workers acknowledge each of them individually
 gap         the write outage when the leader is killed with SIGKILL, and whether anything is lost
 """
 

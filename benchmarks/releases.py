@@ -3,7 +3,8 @@
     python benchmarks/releases.py corgi_mq-0.2.0-py3-none-any.whl
 
 The argument is the old release's wheel, or the folder that contains its ``corgi`` package. Three nodes of each release
-run at once, and this release's SDK uses them in turns. Each row shows the medians, and the median and range of the
+run at once, and this release's SDK uses them in turns. Only the rows for jobs use each release's own SDK, because
+the worker does much of that work. Each row shows the medians, and the median and range of the
 rounds' ratios. CPU time is that of the three node processes together, with their threads and their kernel time.
 """
 
@@ -13,6 +14,7 @@ import argparse
 import asyncio
 import os
 import statistics
+import sys
 import tempfile
 import time
 import zipfile
@@ -27,9 +29,37 @@ from corgi.bench.target import Target, fresh_topic
 from corgi.server.local import LocalCluster, LocalOptions
 
 VALUE = bytes(100)
+TRICKLE = 100
 WARM_UP = 100  # publishes
 SETTLE_S = 1.5  # for background work to end before idle nodes are measured
 RETURN_S = 7.0  # for leadership to return to a node that has restarted, or was the last to start
+
+WORKER = """
+import asyncio, sys, time, corgi
+
+async def main(servers, topic, way, count):
+    left, stop = count, asyncio.Event()
+
+    async def handle(message):
+        nonlocal left
+        left -= 1
+        if not left:
+            stop.set()
+
+    async with corgi.connect(servers) as mq:
+        began = time.perf_counter()
+        if way == "run":
+            await mq.run(handle, topic, group="g", concurrency=100, stop=stop)
+        else:
+            async with mq.receiver(topic, group="g", prefetch=500) as receiver:
+                while left:
+                    for message in await receiver.receive(100):
+                        message.ack()
+                        left -= 1
+        print(count / (time.perf_counter() - began))
+
+asyncio.run(main(*sys.argv[1:4], int(sys.argv[4])))
+"""
 
 Figures = dict[str, float]
 
@@ -54,6 +84,45 @@ async def publish(cluster: LocalCluster, count: int, *, queues: bool) -> Figures
         used = cpu_s(cluster) - before
     name = "publish to a queue" if queues else "publish"
     return {f"{name}: CPU, ms": used / count * 1000, f"{name}: p50, ms": statistics.median(waits) * 1000}
+
+
+async def jobs(cluster: LocalCluster, count: int, keys: int, way: str) -> Figures:
+    """Drain a backlog with one worker process, which acknowledges each job."""
+    async with corgi.connect(cluster.native) as mq:
+        topic = fresh_topic()
+        await mq.topics.create(topic, partitions=8, queues=True, keyless=True)
+        await mq.publish_many(topic, [(f"key-{n % keys}" if keys else None, VALUE) for n in range(count)])
+        command = (sys.executable, "-c", WORKER, cluster.native, topic, way, str(count))
+        worker = await asyncio.create_subprocess_exec(
+            *command, stdout=asyncio.subprocess.PIPE, env=cluster.options.environment or None
+        )
+        before = cpu_s(cluster)
+        output, _ = await worker.communicate()
+        used = cpu_s(cluster) - before
+        await mq.topics.delete(topic)
+    name = f"{way}, {keys:,} keys"
+    return {f"{name}: jobs/s": float(output), f"{name}: CPU, µs": used / count * 1e6}
+
+
+async def trickle(cluster: LocalCluster, seconds: float) -> Figures:
+    """Publish TRICKLE jobs per second to a waiting worker."""
+    count = round(seconds * TRICKLE)
+    async with corgi.connect(cluster.native) as mq:
+        topic = fresh_topic()
+        await mq.topics.create(topic, partitions=3, queues=True)
+        command = (sys.executable, "-c", WORKER, cluster.native, topic, "run", str(count))
+        worker = await asyncio.create_subprocess_exec(
+            *command, stdout=asyncio.subprocess.DEVNULL, env=cluster.options.environment or None
+        )
+        await asyncio.sleep(SETTLE_S)
+        before, began = cpu_s(cluster), time.perf_counter()
+        for number in range(count):
+            await mq.publish(topic, VALUE, key=f"key-{number}")
+            await asyncio.sleep(began + (number + 1) / TRICKLE - time.perf_counter())
+        used = cpu_s(cluster) - before
+        await worker.wait()
+        await mq.topics.delete(topic)
+    return {"trickle: CPU per job, ms": used / count * 1000}
 
 
 async def idle(cluster: LocalCluster, seconds: float) -> Figures:
@@ -100,8 +169,13 @@ def main() -> None:
     parser.add_argument("old", type=Path, help="the wheel or source folder of the old release")
     parser.add_argument("--rounds", type=int, default=7)
     parser.add_argument("--messages", type=int, default=1000, help="publishes per round")
+    parser.add_argument("--jobs", type=int, default=60_000, help="jobs per round")
     parser.add_argument("--idle-seconds", type=float, default=3.0)
-    parser.add_argument("--only", nargs="+", choices=["idle", "publish", "queue", "failover"])
+    parser.add_argument(
+        "--only",
+        nargs="+",
+        choices=["idle", "publish", "queue", "keyed", "keyless", "ordered", "trickle", "receiver", "failover"],
+    )
     options = parser.parse_args()
     if not options.old.exists():
         parser.error(f"{options.old} does not exist")
@@ -109,6 +183,11 @@ def main() -> None:
         "idle": partial(idle, seconds=options.idle_seconds),
         "publish": partial(publish, count=options.messages, queues=False),
         "queue": partial(publish, count=options.messages, queues=True),
+        "keyed": partial(jobs, count=options.jobs, keys=10_000, way="run"),
+        "keyless": partial(jobs, count=options.jobs, keys=0, way="run"),
+        "ordered": partial(jobs, count=options.jobs // 6, keys=1, way="run"),
+        "trickle": partial(trickle, seconds=options.idle_seconds),
+        "receiver": partial(jobs, count=options.jobs, keys=10_000, way="receiver"),
         "failover": kill,
     }
     with ExitStack() as stack:

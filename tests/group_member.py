@@ -9,7 +9,7 @@ from collections.abc import Callable
 import corgi
 from corgi.base.errors import CorgiError, error_from_number
 from corgi.base.ids import Offset
-from corgi.client.topics import ask
+from corgi.client.transport.requests import ask
 from corgi.wire import group_messages as g
 from corgi.wire.messages import WireMessage
 

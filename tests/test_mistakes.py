@@ -9,7 +9,7 @@ from long_tests import LONG
 
 
 @pytest.mark.parametrize("mistake", all_mistakes(), ids=str)
-def test_a_mistake_can_be_made(mistake: Mistake) -> None:
+def test_each_mistake_applies(mistake: Mistake) -> None:
     sound = (ROOT / SOURCE / mistake.file).read_text(encoding="utf-8")
     broken = mistake.put_into(sound)
     assert ast.dump(ast.parse(broken)) != ast.dump(ast.parse(sound))
@@ -18,7 +18,7 @@ def test_a_mistake_can_be_made(mistake: Mistake) -> None:
     assert where.stem not in LONG, "`make check` does not run the test that catches this mutation"
 
 
-def test_a_line_that_is_gone_or_not_alone_is_told() -> None:
+def test_missing_or_ambiguous_line_is_reported() -> None:
     mistake = Mistake("some.py", "a < b", "a <= b", "tests")
     assert mistake.put_into("if a < b:") == "if a <= b:"
     for text in ("if a > b:", "if a < b or a < b:"):

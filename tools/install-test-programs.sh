@@ -16,11 +16,15 @@ packages=
 for pair in chromium:chromium ip:iproute2 systemd-analyze:systemd; do
     missing "${pair%%:*}" && packages="$packages ${pair#*:}"
 done
-[ -n "$packages" ] || missing promtool || exit 0
+[ -n "$packages" ] || missing promtool || missing nginx || exit 0
 apt-get update -qq
 # shellcheck disable=SC2086 # a list of names
 DEBIAN_FRONTEND=noninteractive apt-get install -qq --yes --no-install-recommends $packages >/dev/null
-if missing promtool; then # only unpacked, because installing the package starts a server
-    cd "$folder" && apt-get download -qq prometheus && dpkg-deb --extract prometheus_*.deb prometheus.deb.d &&
-        cp prometheus.deb.d/usr/bin/promtool bin/
-fi
+
+# Copy the program $2 out of the package $1, because installing the package would start a server.
+unpack() (
+    missing "${2##*/}" || exit 0
+    cd "$folder" && apt-get download -qq "$1" && dpkg-deb --extract "$1"_*.deb "$1.deb.d" && cp "$1.deb.d/$2" bin/
+)
+unpack prometheus usr/bin/promtool
+unpack nginx usr/sbin/nginx

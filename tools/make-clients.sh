@@ -1,6 +1,8 @@
 #!/bin/sh
 # Install Kafka clients for other languages into the folder $1, and build the test programs in tests/kafka/clients.
 # A language without a toolchain is skipped, and so are its tests.
+# With the second argument "campaign", it also builds the Kafka Streams application, whose libraries take 90 MB, and
+# the SQS clients in tests/gateway/sqs_clients with ElasticMQ. With "elasticmq", it fetches only that.
 # Builds that are up to date are kept.
 set -u
 
@@ -20,15 +22,32 @@ has() {
 }
 
 make_node() {
-    cp "$sources/node/package.json" "$folder/node/" &&
+    cp "$sources"/node/* "$folder/node/" &&
         npm install --prefix "$folder/node" --no-package-lock --no-audit --no-fund --ignore-scripts --silent
 }
 
+# libraries NAME: fetch the libraries in its pom.xml.
+libraries() {
+    rm -rf "${folder:?}/$1/lib" "$folder/$1/classes" &&
+        mvn --batch-mode --quiet --file "$sources/$1/pom.xml" dependency:copy-dependencies \
+            -DoutputDirectory="$folder/$1/lib"
+}
+
+# with_maven NAME: fetch its libraries, and compile its sources.
+with_maven() {
+    libraries "$1" && javac -d "$folder/$1/classes" -classpath "$folder/$1/lib/*" "$sources/$1"/*.java
+}
+
 make_java() {
-    rm -rf "$folder/java/lib" "$folder/java/classes" &&
-        mvn --batch-mode --quiet --file "$sources/java/pom.xml" dependency:copy-dependencies \
-            -DoutputDirectory="$folder/java/lib" &&
-        javac -d "$folder/java/classes" -classpath "$folder/java/lib/*" "$sources/java/Client.java"
+    with_maven java
+}
+
+make_streams() {
+    with_maven streams
+}
+
+make_elasticmq() {
+    libraries elasticmq
 }
 
 make_go() {
@@ -55,7 +74,18 @@ offer() {
     fi
 }
 
-offer node node npm
-offer java java javac mvn
-offer go go
+offer_languages() {
+    offer node node npm
+    offer java java javac mvn
+    offer go go
+}
+
+[ "${2:-}" = elasticmq ] || offer_languages
+[ "${2:-}" = campaign ] && offer streams java javac mvn
+if [ -n "${2:-}" ]; then
+    folder=$folder/sqs
+    sources=$sources/../../gateway/sqs_clients
+    offer elasticmq java mvn
+    [ "$2" = campaign ] && offer_languages
+fi
 exit "$failed"

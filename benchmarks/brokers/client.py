@@ -6,7 +6,7 @@ own process.
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Sequence
+from collections.abc import AsyncGenerator, Callable, Sequence
 from typing import Protocol
 
 
@@ -38,6 +38,12 @@ class Client(Protocol):
 
         It never ends, and yields an empty list periodically while nothing arrives.
         """
+
+    async def create_queue(self, topic: str, *, keyed: bool) -> None:
+        """Create a job queue with three replicas. With ``keyed``, Corgi orders the jobs by 10,000 keys."""
+
+    async def work(self, topic: str, handled: Callable[[int], None]) -> None:
+        """Compete for jobs until cancelled. Acknowledge each on its own, and report how many were handled."""
 
     async def close(self) -> None:
         """Close without waiting for pending operations."""

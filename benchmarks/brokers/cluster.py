@@ -20,7 +20,7 @@ NODES = 3
 START_S = 240.0  # allows for a busy machine
 STOP_S = 15.0
 POLL_S = 0.1
-TESTS = ("throughput", "latency", "delivery", "gap")
+TESTS = ("throughput", "latency", "delivery", "jobs", "gap")
 
 
 class PeerError(Exception):
@@ -36,7 +36,7 @@ class Way(NamedTuple):
     name: str
     client: str
     library: str
-    tests: Sequence[str] = ("throughput", "latency", "gap")
+    tests: Sequence[str] = ("throughput", "latency", "jobs", "gap")
     variant: bool = False
 
 

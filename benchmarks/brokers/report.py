@@ -39,6 +39,10 @@ FIGURES = (
     Figure("published_cpu_1024", "Broker CPU per published message, 1 KiB", "µs", headline=True),
     Figure("read_cpu_100", "Broker CPU per message read, 100 B", "µs"),
     Figure("read_cpu_1024", "Broker CPU per message read, 1 KiB", "µs", headline=True),
+    Figure("jobs", "Job rate", "jobs/s", higher=True, headline=True),
+    Figure("keyed_jobs", "Job rate, Corgi with 10,000 ordered keys", "jobs/s", higher=True),
+    Figure("job_cpu", "Broker CPU per job", "µs", headline=True),
+    Figure("keyed_job_cpu", "Broker CPU per job, Corgi with 10,000 ordered keys", "µs"),
     Figure("p50_ms", "Latency of one publish, p50", "ms", headline=True),
     Figure("p99_ms", "Latency of one publish, p99", "ms"),
     Figure("delivery_p50_ms", "End-to-end latency of one message, p50", "ms"),
@@ -67,7 +71,7 @@ def figures_table(document: Document) -> str:
 
 
 def peers_table(document: Document, figures: Sequence[Figure] = FIGURES) -> str:
-    """Return Corgi's ratios to the other brokers. Against Kafka, both sides use librdkafka."""
+    """Return Corgi's ratios to the other brokers. Against Kafka both sides use librdkafka, except for jobs."""
     others = [peer["name"] for peer in _brokers(document) if peer["name"] not in (CORGI, SAME_CLIENT)]
     pairs = {name: (SAME_CLIENT if name == KAFKA else CORGI, name) for name in others}
     return _ratios_table(document, "Corgi ÷ other broker", pairs, figures)
@@ -84,6 +88,8 @@ def _ratios_table(
 ) -> str:
     """Return a table with a column per (numerator, denominator), or "" if nothing can be compared."""
     runs = {peer["name"]: peer["runs"] for peer in document["peers"]}
+    if SAME_CLIENT in runs:
+        runs[SAME_CLIENT] = {key: one for key, one in runs.get(CORGI, {}).items() if "job" in key} | runs[SAME_CLIENT]
     rows = [[corner, "Better", *pairs]]
     for figure in figures:
         cells = [ratio(*(runs.get(name, {}).get(figure.key, ()) for name in pair)) for pair in pairs.values()]

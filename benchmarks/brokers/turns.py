@@ -21,7 +21,7 @@ from corgi.base.errors import CorgiError
 ROOT = Path(__file__).resolve().parents[2]
 SIZES = (100, 1024)
 LOAD_SHARE = 0.75  # of the time limit, if rounds that kill a node follow
-SINGLE_SHARE = 0.5  # of the publishing time, for tests with one message in flight
+SINGLE_SHARE = 0.5  # of the publishing time, for jobs, and for tests with one message in flight
 TURN_S = 60.0  # timeout in addition to the measured time
 TOLD = 600  # characters of error output to show
 

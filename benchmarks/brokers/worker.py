@@ -18,6 +18,7 @@ import sys
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from itertools import pairwise
 from pathlib import Path
 
@@ -28,6 +29,7 @@ from corgi.bench.histogram import Histogram
 from corgi.bench.values import make_values
 
 PARTITIONS = 3  # if the broker has partitions
+WORKERS = 3  # that compete for jobs, each with its own connection and up to 1,000 jobs in flight
 VALUES = 5_000  # distinct values, reused in a cycle
 PATIENCE_S = 60.0
 RETRY_S = 0.02
@@ -91,6 +93,49 @@ async def backlog(client: Client, topic: str, count: int, task: Task) -> Figures
         raise RuntimeError(f"only {read} of {count} messages arrived")
     rest = read - first
     return {f"read_{task.size}": rest / took_s, f"read_cpu_{task.size}": used_s / rest * 1e6}
+
+
+async def jobs(client: Client, task: Task) -> Figures:
+    """Measure jobs without keys and with keys. Only Corgi orders jobs by key, so for the others that is one run."""
+    plain = await job_run(client, task, keyed=False)
+    keyed = await job_run(client, task, keyed=True) if task.client == "corgi_sdk" else plain
+    return dict(zip(("jobs", "job_cpu", "keyed_jobs", "keyed_job_cpu"), (*plain, *keyed), strict=True))
+
+
+async def job_run(client: Client, task: Task, *, keyed: bool) -> tuple[float, float]:
+    """Publish jobs, then drain them. Return the jobs per second and the brokers' µs per job, over both phases.
+
+    The drain is timed from the first job, because joining a group takes some brokers seconds.
+    """
+    topic = await created(client, partial(client.create_queue, keyed=keyed))
+    nodes, values = task.nodes.values(), make_values(VALUES, task.size)
+    before, began = processor_s(nodes), time.monotonic()
+    count = await client.publish(topic, values, began + task.seconds)
+    each_s, each_cpu_s = (time.monotonic() - began) / count, (processor_s(nodes) - before) / count
+    done, first, finished = 0, 0, asyncio.Event()
+
+    def handled(more: int) -> None:
+        nonlocal done, first, before, began
+        done += more
+        if done and not first:
+            first, before, began = done, processor_s(nodes), time.monotonic()
+        if done >= count:
+            finished.set()
+
+    clients = [await connected(task) for _ in range(WORKERS)]
+    workers = [asyncio.create_task(one.work(topic, handled)) for one in clients]
+    waiting = asyncio.create_task(finished.wait())
+    ended, _ = await asyncio.wait([waiting, *workers], timeout=PATIENCE_S, return_when=asyncio.FIRST_COMPLETED)
+    took_s, used_s, rest = time.monotonic() - began, processor_s(nodes) - before, done - first
+    for worker in (waiting, *workers):
+        worker.cancel()
+    await asyncio.wait(workers)
+    for one in clients:
+        await one.close()
+    if ended != {waiting}:
+        raise RuntimeError(f"only {done} of {count} jobs were handled: {[one.exception() for one in ended]}")
+    await client.delete(topic)
+    return 1 / (each_s + took_s / rest), (each_cpu_s + used_s / rest) * 1e6
 
 
 async def latency(client: Client, task: Task) -> Figures:
@@ -187,13 +232,13 @@ async def held(client: Client, topic: str, count: int) -> int:
             await asyncio.sleep(RETRY_S)
 
 
-async def created(client: Client, partitions: int) -> str:
-    """Create a topic, retrying until all nodes can host it."""
+async def created(client: Client, how: int | Callable[[str], Awaitable[None]]) -> str:
+    """Create a topic with ``how`` partitions or by calling it, retrying until all nodes can host it."""
     deadline = time.monotonic() + PATIENCE_S
     while True:
         topic = f"peers-{secrets.token_hex(4)}"
         try:
-            await client.create(topic, partitions)
+            await (client.create(topic, how) if isinstance(how, int) else how(topic))
             await client.publish_one(topic, b"0")
         except client.retried:
             if time.monotonic() > deadline:
@@ -230,14 +275,20 @@ TESTS: Mapping[str, Callable[[Client, Task], Awaitable[Figures]]] = {
     "throughput": throughput,
     "latency": latency,
     "delivery": delivery,
+    "jobs": jobs,
     "gap": gap,
 }
 
 
-async def measure(task: Task) -> Figures:
-    """Connect, run the test and close."""
+async def connected(task: Task) -> Client:
     library = importlib.import_module(f"benchmarks.brokers.clients.{task.client}")
     client: Client = await library.Client.connect(task.addresses)
+    return client
+
+
+async def measure(task: Task) -> Figures:
+    """Connect, run the test and close."""
+    client = await connected(task)
     try:
         return await TESTS[task.test](client, task)
     finally:

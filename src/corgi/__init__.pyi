@@ -1,89 +1,122 @@
 """What type checkers see of ``corgi``; at run time each name is imported when it is first used."""
 
-from corgi.base.errors import CorgiError as CorgiError
+from corgi.base.errors import CorgiError
+from corgi.client.admin.dead_letters import Backlog, DeadLetter, DeadLetters, Resolution
+from corgi.client.admin.groups import (
+    GroupDelivery,
+    GroupDescription,
+    GroupMember,
+    GroupSummary,
+    GroupUnit,
+    OldestMessage,
+)
+from corgi.client.admin.lateness import Lateness
+from corgi.client.admin.mirrors import MirroredTopic
+from corgi.client.admin.nodes import ClusterNode, Move, Placement, Plan
+from corgi.client.admin.queue_controls import QueueControls, QueueStats
+from corgi.client.admin.queues import QueueDescription, QueueList, QueueRate, QueueRates
+from corgi.client.admin.schedules import Missed, Schedule
+from corgi.client.admin.stop_check import StopCheck
+from corgi.client.admin.topics import Fetched, TopicSettings
+from corgi.client.admin.users import AuditEntry, Denial, Identity, Permission, Token, TokenInfo, UserInfo
+from corgi.client.arguments import Duration
 from corgi.client.blocking import corgi as sync
 from corgi.client.blocking.corgi import connect as connect_sync
-from corgi.client.codecs import Codec as Codec
-from corgi.client.consume.delivered import Delivered as Delivered
-from corgi.client.consume.group_subscription import GroupSubscription as GroupSubscription
-from corgi.client.consume.queue_reader import QueueReader as QueueReader
-from corgi.client.consume.received import Received as Received
-from corgi.client.consume.received import Settlement as Settlement
-from corgi.client.consume.receiver import Receiver as Receiver
-from corgi.client.consume.runner import RunStatistics as RunStatistics
-from corgi.client.consume.subscription import Subscription as Subscription
-from corgi.client.corgi import Corgi as Corgi
-from corgi.client.corgi import connect as connect
-from corgi.client.endpoint import TLS as TLS
-from corgi.client.groups import GroupDescription as GroupDescription
-from corgi.client.groups import GroupSummary as GroupSummary
-from corgi.client.lateness import Lateness as Lateness
-from corgi.client.messages import (
-    Message,
-    NodeDescription,
-    PartitionDescription,
-    Receipt,
-    TopicDescription,
-)
-from corgi.client.prepared import Check as Check
-from corgi.client.prepared import OpenTransaction as OpenTransaction
-from corgi.client.prepared import Prepared as Prepared
-from corgi.client.publish.atomic import Atomic as Atomic
-from corgi.client.publish.atomic import AtomicReceipt as AtomicReceipt
-from corgi.client.publish.receipts import Outcomes as Outcomes
-from corgi.client.publish.receipts import PendingReceipt as PendingReceipt
-from corgi.client.queue_controls import QueueControls as QueueControls
-from corgi.client.queue_controls import QueueStats as QueueStats
-from corgi.client.queues import QueueDescription as QueueDescription
-from corgi.client.queues import QueueList as QueueList
-from corgi.client.schedules import Schedule as Schedule
-from corgi.client.timers import Timer as Timer
-from corgi.client.timers import TimerList as TimerList
-from corgi.client.trace.model import MessageTrace as MessageTrace
-from corgi.client.trace.model import TraceEvent as TraceEvent
-from corgi.client.trace.model import TracePlace as TracePlace
-from corgi.client.typed import Topic as Topic
-from corgi.testing.embedded import embedded as embedded
+from corgi.client.codecs import Codec
+from corgi.client.consume.delivered import Delivered
+from corgi.client.consume.group_subscription import GroupSubscription
+from corgi.client.consume.handlers.runner import RunStatistics
+from corgi.client.consume.leases.lender import Leased
+from corgi.client.consume.leases.receipts import Verdict
+from corgi.client.consume.options import ReceiverOptions
+from corgi.client.consume.queue_reader import QueueReader
+from corgi.client.consume.received import Received, Settlement
+from corgi.client.consume.receiver import Receiver
+from corgi.client.consume.subscription import Subscription
+from corgi.client.corgi import Corgi, connect
+from corgi.client.messages import Message, NodeDescription, PartitionDescription, Receipt, TopicDescription
+from corgi.client.pages import Page
+from corgi.client.publish.atomic import Atomic, AtomicReceipt
+from corgi.client.publish.prepared import Check, OpenTransaction, Prepared
+from corgi.client.publish.receipts import Outcomes, PendingReceipt
+from corgi.client.publish.timers import Timer, TimerList
+from corgi.client.trace.model import MessageTrace, TraceEvent, TracePlace
+from corgi.client.transport.endpoint import TLS, Endpoint
+from corgi.client.typed import Topic
+from corgi.testing.embedded import embedded
 
 __version__: str
 __all__ = [
+    "TLS",
     "Atomic",
     "AtomicReceipt",
+    "AuditEntry",
+    "Backlog",
     "Check",
+    "ClusterNode",
     "Codec",
     "Corgi",
     "CorgiError",
+    "DeadLetter",
+    "DeadLetters",
     "Delivered",
+    "Denial",
+    "Duration",
+    "Endpoint",
+    "Fetched",
+    "GroupDelivery",
     "GroupDescription",
+    "GroupMember",
     "GroupSubscription",
     "GroupSummary",
+    "GroupUnit",
+    "Identity",
     "Lateness",
+    "Leased",
     "Message",
     "MessageTrace",
+    "MirroredTopic",
+    "Missed",
+    "Move",
     "NodeDescription",
+    "OldestMessage",
     "OpenTransaction",
     "Outcomes",
+    "Page",
     "PartitionDescription",
     "PendingReceipt",
+    "Permission",
+    "Placement",
+    "Plan",
     "Prepared",
     "QueueControls",
     "QueueDescription",
     "QueueList",
+    "QueueRate",
+    "QueueRates",
     "QueueReader",
     "QueueStats",
     "Receipt",
     "Received",
     "Receiver",
+    "ReceiverOptions",
+    "Resolution",
     "RunStatistics",
     "Schedule",
     "Settlement",
+    "StopCheck",
     "Subscription",
     "Timer",
     "TimerList",
+    "Token",
+    "TokenInfo",
     "Topic",
     "TopicDescription",
+    "TopicSettings",
     "TraceEvent",
     "TracePlace",
+    "UserInfo",
+    "Verdict",
     "__version__",
     "connect",
     "connect_sync",

@@ -20,7 +20,7 @@ import corgi
 from corgi.backup.stores import FolderStore
 from corgi.backup.upload import Progress, Upload
 from corgi.base.errors import CorgiError
-from corgi.client.health import check_health
+from corgi.client.admin.health import check_health
 from corgi.server.local import LocalCluster, LocalOptions
 
 GROUPS = 2

@@ -41,7 +41,7 @@ def test_the_id_of_a_topic_whose_creation_was_lost_is_not_used_again(version: in
         (TransactionState(7, 0, 5, Phase.COMMIT, groups=(3,)), "open"),
     ],
 )
-def test_an_open_transaction_ends_as_its_record_says(record: TransactionState | None, outcome: str) -> None:
+def test_open_transaction_ends_as_its_record_specifies(record: TransactionState | None, outcome: str) -> None:
     home, data = Driver(group=0), Driver(3)
     data.run(CommandKind.TRANSACTION_OPEN, encode_transaction_open(7, 0, 5, [(TOPIC, 3)]))
     assert data.append(3, batch(1, 7, 0, 0, attributes=0x10)) == (0, 0)

@@ -7,5 +7,5 @@ from typing import get_args
 from corgi.base.errors import BY_CODE, Code
 
 
-def test_the_type_of_codes_names_those_of_the_table() -> None:
+def test_error_code_type_matches_the_table() -> None:
     assert list(get_args(Code)) == list(BY_CODE)

@@ -56,7 +56,7 @@ def error_of(batch: bytes) -> str:
 
 
 @given(records, st.sampled_from(list(CODECS)))
-def test_what_is_encoded_is_decoded(fields: list[Any], codec: str) -> None:
+def test_records_survive_a_round_trip(fields: list[Any], codec: str) -> None:
     batch = encode_batch(fields, codec=codec, producer_id=7, producer_epoch=3, base_sequence=11)
     header = check_batch(batch)
     assert (header.producer_id, header.producer_epoch, header.base_sequence) == (7, 3, 11)
@@ -83,7 +83,7 @@ def test_offsets_follow_the_patched_header() -> None:
     assert [record.offset for record in decode_batch(served)] == [1_000, 1_001]
 
 
-def test_the_logs_time_replaces_the_records_when_the_header_says_so() -> None:
+def test_log_append_time_overrides_record_timestamps() -> None:
     batch = bytearray(encode_batch([(None, b"a", [], 5), (None, b"b", [], 9)]))
     batch[22] |= 0x08  # log append time
     assert [record.timestamp for record in decode_batch(signed(bytes(batch)))] == [9, 9]
@@ -92,7 +92,7 @@ def test_the_logs_time_replaces_the_records_when_the_header_says_so() -> None:
 # The builder
 
 
-def test_a_builder_says_when_it_is_full() -> None:
+def test_builder_reports_when_it_is_full() -> None:
     builder = BatchBuilder(300)
     assert builder.append(None, b"x" * 100, [], TIME)
     assert builder.append(None, b"y" * 100, (), TIME)
@@ -125,7 +125,7 @@ def test_records_are_added_together_until_the_batch_is_full() -> None:
     assert builder.count == 2
 
 
-def test_a_batch_is_built_again_for_another_producer() -> None:
+def test_batch_can_be_rebuilt_for_another_producer() -> None:
     builder = BatchBuilder(10_000, "lz4")
     builder.append(b"k", b"v" * 500, [], TIME)
     first = bytes(builder.build(1, 0, 0))
@@ -158,7 +158,7 @@ def test_the_overhead_of_a_record_is_bounded(key: bytes, value: bytes, timestamp
         ((b"", b"", [], "now"), "a timestamp must be in milliseconds"),
     ],
 )
-def test_what_cannot_be_a_record_is_told(fields: Any, told: str) -> None:
+def test_invalid_record_is_refused(fields: Any, told: str) -> None:
     with pytest.raises(CorgiError, match=told) as caught:
         encode_batch([fields])
     assert caught.value.code == "invalid-argument"
@@ -170,7 +170,7 @@ def test_what_cannot_be_a_record_is_told(fields: Any, told: str) -> None:
     assert [record.value for record in decode_batch(builder.build())] == [b"before", b"after"]
 
 
-def test_a_batch_is_not_empty() -> None:
+def test_empty_batch_is_refused() -> None:
     with pytest.raises(CorgiError, match="at least one"):
         encode_batch([])
 
@@ -179,7 +179,7 @@ def test_a_batch_is_not_empty() -> None:
 
 
 @pytest.mark.parametrize("codec", [name for name in CODECS if name != "none"])
-def test_compressed_batches_are_smaller_and_say_how(codec: str) -> None:
+def test_compressed_batches_are_smaller_and_name_their_codec(codec: str) -> None:
     fields = [(None, b"the same thing again " * 20, [], TIME)] * 20
     batch = encode_batch(fields, codec=codec)
     assert len(batch) < len(encode_batch(fields)) / 4
@@ -188,20 +188,20 @@ def test_compressed_batches_are_smaller_and_say_how(codec: str) -> None:
 
 
 @pytest.mark.parametrize("codec", list(CODECS))
-def test_what_does_not_get_smaller_is_left_as_it_is(codec: str) -> None:
+def test_incompressible_batch_stays_uncompressed(codec: str) -> None:
     batch = encode_batch([(None, b"x", [], TIME)], codec=codec)
     assert check_batch(batch).attributes == 0
 
 
 @pytest.mark.parametrize("codec", [name for name in CODECS if name != "none"])
 @pytest.mark.parametrize("size", [0, 1, 1_000, 32 * 1024, 32 * 1024 + 1, 300_000])
-def test_codecs_return_what_they_were_given(codec: str, size: int) -> None:
+def test_codecs_round_trip(codec: str, size: int) -> None:
     data = bytes(number * number % 251 for number in range(size))
     assert bytes(decompress(codec_number(codec), compress(codec_number(codec), data), max(size, 1))) == data
 
 
 @pytest.mark.parametrize("codec", [name for name in CODECS if name != "none"])
-def test_a_bomb_is_refused(codec: str) -> None:
+def test_decompression_bomb_is_refused(codec: str) -> None:
     batch = encode_batch([(None, bytes(2**20), [], TIME)] * 32, codec=codec)
     assert len(batch) < 2**21
     with pytest.raises(CorgiError) as caught:
@@ -215,7 +215,7 @@ def test_an_uncompressed_batch_is_bounded_too() -> None:
         decode_batch(encode_batch([(None, bytes(2_000), [], TIME)]), bytes_max=1_000)
 
 
-def test_snappy_without_xeriais_frame_is_read_too() -> None:
+def test_raw_snappy_is_read() -> None:
     data = b"librdkafka writes raw blocks " * 10
     assert bytes(decompress(2, cramjam.snappy.compress_raw(data), 1_000)) == data
 
@@ -224,14 +224,14 @@ def test_gzip_of_several_members_is_read() -> None:
     assert decompress(1, gzip.compress(b"one ") + gzip.compress(b"two"), 100) == b"one two"
 
 
-def test_lz4_frames_are_such_as_kafka_reads() -> None:
+def test_lz4_frames_are_kafka_compatible() -> None:
     """Independent blocks, no content checksum: KafkaLZ4BlockInputStream refuses the first, others the second."""
     flags = compress(3, b"x" * 1_000)[4]
     assert flags & 0b0010_0000
     assert not flags & 0b0000_0100
 
 
-def test_an_unknown_codec_is_told() -> None:
+def test_unknown_codec_is_reported() -> None:
     with pytest.raises(CorgiError, match="compression must be one of none, gzip, snappy, lz4, zstd"):
         codec_number("brotli")
     with pytest.raises(CorgiError, match="codec 7"):
@@ -251,14 +251,14 @@ def test_every_flipped_bit_is_noticed() -> None:
 
 
 @given(st.binary(min_size=0, max_size=120), st.sampled_from([0, 1, 2, 3, 4, 5, 7]), st.integers(-2, 2**31 - 1))
-def test_hostile_bytes_with_a_good_checksum_only_raise_ours(body: bytes, codec: int, count: int) -> None:
+def test_hostile_bytes_with_a_valid_checksum_raise_only_corgi_errors(body: bytes, codec: int, count: int) -> None:
     rest = struct.pack(">hiqqqhii", codec, 0, TIME, TIME, -1, -1, -1, count) + body
     batch = struct.pack(">qiibI", 0, 9 + len(rest), -1, 2, crc32c.crc32c(rest)) + rest
     assert error_of(batch) in ("", "corrupt-batch")
 
 
 @given(records, st.data())
-def test_records_damaged_under_a_good_checksum_only_raise_ours(fields: list[Any], data: st.DataObject) -> None:
+def test_damaged_records_with_a_valid_checksum_raise_only_corgi_errors(fields: list[Any], data: st.DataObject) -> None:
     batch = bytearray(encode_batch(fields))
     for _ in range(3):
         batch[data.draw(st.integers(HEADER_BYTES, len(batch) - 1))] = data.draw(st.integers(0, 255))
@@ -266,7 +266,7 @@ def test_records_damaged_under_a_good_checksum_only_raise_ours(fields: list[Any]
 
 
 @pytest.mark.parametrize("size", [0, 1, 60, 61, 70])
-def test_a_cut_batch_is_noticed(size: int) -> None:
+def test_truncated_batch_is_detected(size: int) -> None:
     with pytest.raises(CorgiError):
         decode_batch(encode_batch([(None, b"value", [], TIME)])[:size])
 
@@ -281,7 +281,7 @@ def test_a_batch_the_caller_has_checked_is_not_checked_again() -> None:
 # The compiled codec
 
 
-def test_the_codec_comes_without_the_client_and_leaves_it_usable() -> None:
+def test_codec_is_imported_without_breaking_aiokafka() -> None:
     program = (
         "import sys, corgi.base.records as ours\n"
         "assert not [name for name in sys.modules if name.startswith('aiokafka')], 'aiokafka was left behind'\n"

@@ -23,7 +23,7 @@ SENT: list[Item] = [("a", 1), ("b", 1), ("a", 2), ("a", 3)]
         ([], Verdict(4, 0, 0, 0)),
     ],
 )
-def test_what_happened_is_named(seen: list[Item], verdict: Verdict) -> None:
+def test_audit_returns_the_expected_verdict(seen: list[Item], verdict: Verdict) -> None:
     assert audit(SENT, seen) == verdict
     assert verdict.clean == (not any(verdict))
 
@@ -35,6 +35,6 @@ def test_an_unknown_outcome_may_be_missing_or_there_but_not_twice() -> None:
     assert audit(SENT, [*SENT, ("a", 9), ("a", 9)], unacknowledged=maybe) == Verdict(0, 1, 0, 0)
 
 
-def test_items_that_cannot_be_told_apart_are_a_mistake_of_the_test() -> None:
+def test_indistinguishable_items_are_a_usage_error() -> None:
     with pytest.raises(AssertionError, match="unique"):
         audit([("a", 1), ("a", 1)], [])

@@ -36,11 +36,11 @@ def test_numbers_on_narrow_bars_are_small() -> None:
     assert all(text.get("style") == "font-size:9px" for text in values)
 
 
-def test_names_cannot_break_the_picture() -> None:
+def test_labels_are_escaped() -> None:
     root = drawn(Chart("<a> & b", '"', "<x>", "y", ["<1>"], {"<s>": [1.0]}))
     assert root.get("aria-label") == "<a> & b"
 
 
-def test_nothing_measured_is_drawn_as_nothing() -> None:
+def test_missing_measurement_is_not_drawn() -> None:
     assert not list(drawn(Chart("t", "", "x", "y", [], {})).iter(f"{SVG}circle"))
     assert drawn(Chart("t", "", "x", "y", ["a"], {"p50": [0.0]})) is not None

@@ -34,7 +34,7 @@ def test_merged_histograms_are_the_histogram_of_all(left: list[float], right: li
 
 
 @given(st.integers(min_value=0, max_value=2**63))
-def test_a_value_lies_in_its_bucket(value: int) -> None:
+def test_value_falls_in_its_bucket(value: int) -> None:
     assert value < _upper(_index(value)) <= value * (1 + 1 / 128) + 1
 
 
@@ -42,5 +42,5 @@ def test_an_empty_histogram_is_all_zero() -> None:
     assert not any(Histogram().summary())
 
 
-def test_a_clock_that_steps_back_does_not_hurt() -> None:
+def test_backward_clock_step_is_harmless() -> None:
     assert filled([-1.0]).summary().max_ms == 0.0

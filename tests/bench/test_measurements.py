@@ -98,12 +98,12 @@ def test_memory(cluster: Target) -> None:
     assert 10 < told["idle_mb"] < 200
 
 
-def test_failover_spares_a_cluster_that_is_not_its_own() -> None:
+def test_failover_benchmark_refuses_an_external_cluster() -> None:
     with pytest.raises(CorgiError, match="kills a node"):
         asyncio.run(failover(Target("127.0.0.1:1", None), FailoverOptions()))
 
 
-def test_a_measurement_as_a_command(cluster: Target, capsys: pytest.CaptureFixture[str]) -> None:
+def test_benchmark_runs_as_a_command(cluster: Target, capsys: pytest.CaptureFixture[str]) -> None:
     words = ["bench", "publish", "--records", "20", "--repeat", "3", "--cluster", cluster.native]
     assert main([*words, "--output", "json"]) == 0
     told = json.loads(capsys.readouterr().out)
@@ -147,7 +147,7 @@ class Disorderly:
         await stop.wait()
 
 
-def test_messages_that_come_twice_or_out_of_order_are_told(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_duplicates_and_reordering_are_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(backlog_module, "PATIENCE_S", 2.0)
     options = BacklogOptions(records=6, keys=2)
 
@@ -161,7 +161,7 @@ def test_messages_that_come_twice_or_out_of_order_are_told(monkeypatch: pytest.M
         measured(0, 1, 2, 3, 4, 4)
 
 
-def test_members_that_come_and_go(cluster: Target) -> None:
+def test_rebalances_are_measured(cluster: Target) -> None:
     told = asyncio.run(rebalance(cluster, RebalanceOptions(members=4, partitions=8, step=1, rate=5)))
     assert told["steps"] == 4
     assert 4 <= told["moved_units"] <= 14
@@ -188,13 +188,13 @@ def test_queue_isolation_is_measured(monkeypatch: pytest.MonkeyPatch) -> None:
     assert all(part["node_mb"] > 0 for part in found.values())
 
 
-def test_messages_that_are_published_later(cluster: Target) -> None:
+def test_delayed_messages_are_measured(cluster: Target) -> None:
     told = asyncio.run(delays(cluster, DelaysOptions(timers=300, rate=300, ahead_s=2, partitions=2)))
     assert told["late"]["samples"] == 300
     assert (told["early"], told["lost"], told["doubled"]) == (0, 0, 0)
 
 
-def test_the_first_page_of_many_timers(cluster: Target) -> None:
+def test_timer_listing_is_measured(cluster: Target) -> None:
     for headers in (False, True):
         result = asyncio.run(timer_list(cluster, TimerListOptions(timers=300, partitions=2, headers=headers)))
         assert min(result["few_ms"], result["many_ms"], result["other_topic_ms"], result["node_mb"]) > 0
@@ -205,7 +205,7 @@ def test_a_stuck_message_survives_the_cleanup(cluster: Target) -> None:
     assert (result["lost"], result["settled_per_s"] > 0) == (0, True)
 
 
-def test_queues_that_all_nodes_die_with(cluster: Target) -> None:
+def test_queue_recovery_is_measured(cluster: Target) -> None:
     told = asyncio.run(
         queues(cluster, QueuesOptions(queues=300, attaches=30, handled=300, failing=10, partitions=2, star=500))
     )
@@ -254,7 +254,7 @@ def test_values_are_distinct_and_do_not_compress() -> None:
     assert len(zlib.compress(b"".join(values))) > 0.9 * 500 * 100
 
 
-def test_a_stamp_is_read_back() -> None:
+def test_timestamp_is_read_back() -> None:
     stamps = Stamps(64)
     assert read_stamp(stamps.value(7, 12.5)) == (7, 12.5)
     assert len({stamps.value(number, 0.0) for number in range(1000)}) == 1000
@@ -268,7 +268,7 @@ def test_a_gap_is_the_longest_wait_of_one_partition() -> None:
     assert published.gaps_s(1.46, float("inf"))[1] == pytest.approx(0.01)
 
 
-def test_terms_are_those_of_the_slowest_group_that_the_victim_led() -> None:
+def test_failover_phases_come_from_the_victims_slowest_group() -> None:
     def event(at: float, name: str, group: int) -> dict[str, object]:
         return {"monotonic_s": at, "event": name, "group": group}
 
@@ -284,7 +284,7 @@ def test_terms_are_those_of_the_slowest_group_that_the_victim_led() -> None:
     }  # fmt: skip
 
 
-def test_medians_are_taken_number_by_number() -> None:
+def test_medians_are_computed_per_metric() -> None:
     runs = [
         {"a": 1, "b": {"c": 5.0}, "d": "x"},
         {"a": 3, "b": {"c": 1.0}, "d": "y"},
@@ -293,7 +293,7 @@ def test_medians_are_taken_number_by_number() -> None:
     assert median_of(runs) == {"a": 2, "b": {"c": 5.0}, "d": "x"}
 
 
-def test_the_file_system_is_told() -> None:
+def test_file_system_is_reported() -> None:
     assert file_system(Path("/dev/shm")) == "tmpfs"
     assert file_system(Path("/proc/self")) == "proc"
 
@@ -306,7 +306,7 @@ def test_a_slow_consumer_is_measured_in_pairs(cluster: Target) -> None:
     assert told["p50_ratio"] == pytest.approx(sum(ratios) / 2, abs=0.001)
 
 
-def test_volumes_are_told_and_drawn(cluster: Target, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_volumes_are_reported_and_charted(cluster: Target, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     chart = tmp_path / "volume.svg"
     arguments = ["--rates", "100,400", "--seconds", "0.5", "--repeat", "1", "--cluster", cluster.native]
     assert main(["bench", "volume", *arguments, "--chart", str(chart), "--output", "json"]) == 0
@@ -317,7 +317,7 @@ def test_volumes_are_told_and_drawn(cluster: Target, tmp_path: Path, capsys: pyt
     assert {"100", "400", "p50", "p90", "p99", "messages per second"} <= set(texts)
 
 
-def test_strategies_are_told_side_by_side_and_drawn(
+def test_strategies_are_compared_and_charted(
     cluster: Target, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     chart = tmp_path / "strategies.svg"
@@ -336,12 +336,12 @@ def test_strategies_are_told_side_by_side_and_drawn(
     assert "acknowledged p99" in capsys.readouterr().out
 
 
-def test_a_rate_that_is_none_is_named(capsys: pytest.CaptureFixture[str]) -> None:
+def test_invalid_rate_is_reported(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["bench", "volume", "--rates", "100,fast"]) == 2
     assert "'fast' is not a rate" in capsys.readouterr().err
 
 
-def test_semantics_are_told_side_by_side(cluster: Target, capsys: pytest.CaptureFixture[str]) -> None:
+def test_semantics_are_compared(cluster: Target, capsys: pytest.CaptureFixture[str]) -> None:
     arguments = ["--backlog", "300", "--records", "50", "--rate", "200", "--repeat", "1", "--cluster", cluster.native]
     assert main(["bench", "semantics", *arguments, "--output", "json"]) == 0
     document = json.loads(capsys.readouterr().out)

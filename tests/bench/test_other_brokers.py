@@ -56,19 +56,19 @@ def cells(table: str) -> dict[str, list[str]]:
     return {line[0]: line[1:] for line in lines}
 
 
-def test_medians_stand_in_the_table_and_the_best_is_marked_whoever_it_is(document: dict[str, Any]) -> None:
+def test_table_shows_medians_and_marks_the_best(document: dict[str, Any]) -> None:
     lines = cells(figures_table(document))
     assert lines["Publish rate, 1 KiB (messages/s)"] == ["90,000", "**120,000**", "500,000"]
     assert lines["Latency of one publish, p50 (ms)"] == ["–", "**0.512**", "–"]
 
 
-def test_a_gap_is_told_with_its_longest_run(document: dict[str, Any]) -> None:
+def test_gap_is_reported_with_its_worst_run(document: dict[str, Any]) -> None:
     lines = cells(figures_table(document))
     assert lines["Write gap when the leader is killed (ms)"] == ["**9**", "–", "–"]
     assert lines["Longest write gap (ms)"] == ["**900**", "–", "–"]
 
 
-def test_what_nobody_measured_has_no_line(document: dict[str, Any]) -> None:
+def test_unmeasured_metric_has_no_row(document: dict[str, Any]) -> None:
     assert "Publish rate, 100 B (messages/s)" not in cells(figures_table(document))
 
 
@@ -116,7 +116,7 @@ def test_a_table_is_aligned() -> None:
     ("kind", "how"),
     [(Kafka, "java"), (Nats, "--install"), (Redis, "apt install redis"), (RabbitMQ, "apt install rabbitmq")],
 )
-def test_who_is_missing_is_told_with_how_to_get_it(
+def test_missing_broker_is_reported_with_install_instructions(
     kind: type[Cluster], how: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("PATH", str(tmp_path))
@@ -128,7 +128,7 @@ def test_who_is_missing_is_told_with_how_to_get_it(
     assert "\n" not in told
 
 
-def test_an_unknown_peer_is_refused_with_those_that_there_are() -> None:
+def test_unknown_peer_error_lists_the_known_ones() -> None:
     assert names_of(PEERS)("kafka,redis") == ["kafka", "redis"]
     with pytest.raises(Exception, match="kafak: there are kafka, nats, redis, rabbitmq"):
         names_of(PEERS)("kafak")

@@ -8,7 +8,7 @@ from corgi.bench.warm_cluster import WarmCluster
 from corgi.server.local import LocalOptions
 
 
-def test_a_node_runs_in_an_interpreter_that_waited_and_the_others_end_with_the_cluster(tmp_path: Path) -> None:
+def test_nodes_use_prestarted_interpreters_that_end_with_the_cluster(tmp_path: Path) -> None:
     cluster = WarmCluster(LocalOptions(tmp_path, nodes=1, groups=1))
     cluster.warm(2)
     spare, used = cluster._waiting

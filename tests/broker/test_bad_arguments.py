@@ -84,7 +84,7 @@ def test_bad_grants_are_not_answered() -> None:
         client.ask(m.Credit(((1, 1),) * 20_000))
 
 
-def test_a_fault_of_our_own_is_no_answer_but_goes_up(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_internal_error_propagates_instead_of_being_answered(monkeypatch: pytest.MonkeyPatch) -> None:
     node = OneNode(groups=1)
     client = node.client()
 
@@ -125,7 +125,7 @@ REQUESTS = st.one_of(
 
 @example([(m.Subscribe(0, TopicId(16), 0, Offset(1), 1), b""), (m.Unsubscribe(0), b"")])
 @given(st.lists(st.tuples(REQUESTS, st.sampled_from([b"", BATCH, b"x" * 61, b"\xff" * 200])), max_size=12))
-def test_any_requests_are_answered_once_and_the_node_goes_on(asked: list[tuple[m.WireMessage, bytes]]) -> None:
+def test_arbitrary_requests_get_one_reply_and_stop_no_node(asked: list[tuple[m.WireMessage, bytes]]) -> None:
     node = OneNode(groups=2)
     topic = node.create("t", 2)
     client, neighbour = node.client(), node.client()

@@ -5,7 +5,7 @@ from __future__ import annotations
 from corgi.base.ids import NodeId
 from corgi.base.stop_check import LAG_SLOTS_MAX
 from corgi.broker.probes import unready_reasons, unsafe_to_stop_reasons
-from corgi.client.stop_check import StopCheck, check_stop
+from corgi.client.admin.stop_check import StopCheck, check_stop
 from memory_cluster import Cluster
 
 ONE, TWO, THREE = NodeId(1), NodeId(2), NodeId(3)

@@ -60,7 +60,7 @@ def slots(folder: Path) -> list[int]:
     return [0 if isinstance(entry, Hole) else int(entry.slot) for entry in scan.records(contents)]
 
 
-def test_the_log_of_these_tests_is_one(tmp_path: Path) -> None:
+def test_fixture_log_is_valid(tmp_path: Path) -> None:
     write_log(tmp_path, segments=2)
     assert slots(tmp_path) == list(range(1, 2 * BATCHES + 1))
     found = disks.batches(tmp_path, IDENTITY)
@@ -69,14 +69,14 @@ def test_the_log_of_these_tests_is_one(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_a_torn_write_is_cut_and_costs_nothing(tmp_path: Path, seed: int) -> None:
+def test_torn_write_is_truncated_without_loss(tmp_path: Path, seed: int) -> None:
     write_log(tmp_path)
     assert "torn batch" in disks.tear(tmp_path, IDENTITY, random.Random(seed))
     assert slots(tmp_path) == list(range(1, BATCHES + 1))
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_a_lost_tail_is_shorter_and_no_damage(tmp_path: Path, seed: int) -> None:
+def test_lost_tail_shortens_the_log_without_damage(tmp_path: Path, seed: int) -> None:
     write_log(tmp_path)
     assert "are lost" in disks.lose_tail(tmp_path, IDENTITY, random.Random(seed))
     assert 1 <= len(slots(tmp_path)) < BATCHES
@@ -95,7 +95,7 @@ def test_flipped_bits_are_found(tmp_path: Path, seed: int, sealed: bool) -> None
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_a_segment_is_cut_short_or_gone(tmp_path: Path, seed: int) -> None:
+def test_segment_can_be_truncated_or_deleted(tmp_path: Path, seed: int) -> None:
     write_log(tmp_path, segments=3)
     told = disks.cut_segment(tmp_path, random.Random(seed), delete=False)
     sizes = sorted(path.stat().st_size for path in tmp_path.iterdir())
@@ -105,7 +105,7 @@ def test_a_segment_is_cut_short_or_gone(tmp_path: Path, seed: int) -> None:
     assert len(list(tmp_path.iterdir())) == 2
 
 
-def test_a_log_without_a_batch_is_told(tmp_path: Path) -> None:
+def test_log_without_batches_is_reported(tmp_path: Path) -> None:
     segment_path(tmp_path, 1).write_bytes(encode_segment_header(IDENTITY, 1, SEGMENT_BYTES, 1))
     with pytest.raises(CorgiError, match="no batch"):
         disks.batches(tmp_path, IDENTITY)
@@ -129,7 +129,7 @@ class Inner:
         self.closed = True
 
 
-async def test_a_disk_suffers_what_its_file_says(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_disk_faults_follow_the_control_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     inner = Inner()
     monkeypatch.setattr(node_process, "best_syncer", lambda loop: inner)
     before = signal.getsignal(signal.SIGUSR1)

@@ -40,7 +40,7 @@ class Told:
         return await health.wait_healthy(cast("Corgi", self), 3, timeout_s)
 
 
-async def test_values_may_take_their_time_while_they_come(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_progressing_backfill_extends_the_deadline(monkeypatch: pytest.MonkeyPatch) -> None:
     """Backfill may take far longer than the deadline for voting.
 
     The result reports when the node voted, when it had all values, and how much data it received.
@@ -65,7 +65,7 @@ def without_replica(**counters: float) -> StatusReply:
     return replace(reply(3, **counters), groups=(group,))
 
 
-async def test_a_group_may_take_its_time_to_come_back_while_values_come(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_backfill_progress_extends_a_groups_deadline(monkeypatch: pytest.MonkeyPatch) -> None:
     third = [*(without_replica(repaired_values=n) for n in range(30)), reply(3)]
     assert (await Told(iter(third), monkeypatch).healed(5.0)).whole_s == 31
 
@@ -79,20 +79,20 @@ async def test_a_group_may_take_its_time_to_come_back_while_values_come(monkeypa
         (without_replica(), "node 3 has no replica of group 0"),
     ],
 )
-async def test_what_does_not_move_is_told(stuck: StatusReply, what: str, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_stalled_recovery_is_reported(stuck: StatusReply, what: str, monkeypatch: pytest.MonkeyPatch) -> None:
     told = Told(iter([stuck] * 100), monkeypatch)
     with pytest.raises(CorgiError, match=what):
         await told.healed(5.0)
     assert told.time < 110
 
 
-async def test_values_that_come_do_not_excuse_a_node_that_does_not_vote(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_backfill_does_not_excuse_a_node_that_does_not_vote(monkeypatch: pytest.MonkeyPatch) -> None:
     third = (reply(3, voting=False, values_to_come=100 - n, repaired_values=n) for n in range(100))
     with pytest.raises(CorgiError, match="node 3 does not vote; node 3 misses"):
         await Told(third, monkeypatch).healed(5.0)
 
 
-async def test_a_node_that_answers_now_and_then_brings_no_values(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_intermittent_replies_are_not_progress(monkeypatch: pytest.MonkeyPatch) -> None:
     """Values that the node received before it went silent do not count as progress when it answers again."""
     told = Told(iter([]), monkeypatch)
     third = reply(3, values_to_come=7, repaired_values=9)
@@ -107,7 +107,7 @@ async def test_a_node_that_answers_now_and_then_brings_no_values(monkeypatch: py
         await told.healed(5.0)
 
 
-async def test_values_that_come_for_ever_are_not_waited_for(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_endless_backfill_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
     """The node keeps repairing the same values without ever finishing."""
     third = (reply(3, values_to_come=7, repaired_values=n) for n in range(5 * health.PATIENCE_MAX + 9))
     with pytest.raises(CorgiError, match="node 3 misses 7 values"):

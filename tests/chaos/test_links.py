@@ -58,7 +58,7 @@ async def turns(count: int = 20) -> None:
         await asyncio.get_running_loop().run_in_executor(None, lambda: None)
 
 
-async def test_bytes_and_ends_pass_in_both_directions() -> None:
+async def test_data_and_close_pass_in_both_directions() -> None:
     async with linked() as (_, sides):
         reader, writer = await sides.dial()
         writer.write(b"hello")
@@ -71,7 +71,7 @@ async def test_bytes_and_ends_pass_in_both_directions() -> None:
 
 
 @pytest.mark.parametrize("held", [OUT, IN])
-async def test_a_held_direction_passes_nothing_and_everything_when_it_is_released(held: int) -> None:
+async def test_held_direction_buffers_until_released(held: int) -> None:
     async with linked() as (link, sides):
         reader, writer = await sides.dial()
         writer.write(b"a")
@@ -90,7 +90,7 @@ async def test_a_held_direction_passes_nothing_and_everything_when_it_is_release
         assert await arriving == b"late"
 
 
-async def test_not_even_the_end_of_a_process_passes_a_held_link() -> None:
+async def test_held_link_hides_a_process_exit() -> None:
     async with linked() as (link, sides):
         _, writer = await sides.dial()
         writer.write(b"a")
@@ -106,7 +106,7 @@ async def test_not_even_the_end_of_a_process_passes_a_held_link() -> None:
         assert await ended == b""
 
 
-async def test_who_dials_into_a_held_link_waits_for_its_release() -> None:
+async def test_dial_into_a_held_link_waits_for_its_release() -> None:
     async with linked() as (link, sides):
         link.set(held=[False, True], delay_s=[0.0, 0.0], refused=False)
         _, writer = await sides.dial()
@@ -118,7 +118,7 @@ async def test_who_dials_into_a_held_link_waits_for_its_release() -> None:
         assert await there.readexactly(5) == b"hello"
 
 
-async def test_what_is_held_is_bounded() -> None:
+async def test_held_bytes_are_bounded() -> None:
     async with linked() as (link, sides):
         _, writer = await sides.dial()
         writer.write(b"a")
@@ -150,7 +150,7 @@ async def test_a_slow_direction_delays_and_keeps_the_order() -> None:
         assert loop.time() - began >= 0.05
 
 
-async def test_refusing_and_resetting_break_what_is_connected() -> None:
+async def test_refuse_and_reset_break_open_connections() -> None:
     async with linked() as (link, sides):
         reader, writer = await sides.dial()
         writer.write(b"a")

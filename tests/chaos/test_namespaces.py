@@ -79,7 +79,7 @@ def received(sock: socket.socket, size: int) -> bytes:
         return file.read(size)
 
 
-def test_ends_reach_each_other_and_nothing_else(network: Namespaces) -> None:
+def test_endpoints_reach_only_each_other(network: Namespaces) -> None:
     for end in (CLIENTS, 1):
         near, far = joined(network, end, 2)
         with near, far:
@@ -92,7 +92,7 @@ def test_ends_reach_each_other_and_nothing_else(network: Namespaces) -> None:
                 sock.connect(outside)
 
 
-def test_the_machines_own_network_is_as_before() -> None:
+def test_host_network_is_unchanged() -> None:
     before = sorted(name for _, name in socket.if_nameindex())
     home = os.readlink(OWN)
     with made(3) as network:
@@ -103,7 +103,7 @@ def test_the_machines_own_network_is_as_before() -> None:
     assert not os.path.exists(path)
 
 
-def test_nothing_passes_a_held_way_until_it_heals(network: Namespaces) -> None:
+def test_held_link_passes_nothing_until_healed(network: Namespaces) -> None:
     near, far = joined(network, 1, 2)
     with near, far:
         network.hold(1, 2)
@@ -146,7 +146,7 @@ def test_a_refused_link_refuses(network: Namespaces) -> None:
     far.close()
 
 
-def test_a_slow_way_and_a_lossy_one_deliver_everything_in_order(network: Namespaces) -> None:
+def test_slow_and_lossy_links_deliver_in_order(network: Namespaces) -> None:
     near, far = joined(network, 1, 2)
     data = os.urandom(SIZE)
     with near, far:

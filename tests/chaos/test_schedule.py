@@ -10,18 +10,18 @@ from corgi.chaos.schedule import turns
 EVERY = list(KINDS.values())
 
 
-def test_the_same_seed_draws_the_same() -> None:
+def test_same_seed_gives_the_same_schedule() -> None:
     first, second, other = (list(islice(turns(EVERY, 3, seed), 50)) for seed in (7, 7, 8))
     assert first == second
     assert first != other
 
 
-def test_every_kind_takes_its_turn_before_any_comes_again() -> None:
+def test_every_fault_kind_occurs_before_any_repeats() -> None:
     drawn = [turn.kinds[0].name for turn in islice(turns(EVERY, 3, 1), 2 * len(EVERY))]
     assert set(drawn[: len(EVERY)]) == set(drawn[len(EVERY) :]) == set(KINDS)
 
 
-def test_disks_are_lost_alone_and_now_and_then_two_faults_meet() -> None:
+def test_disk_losses_never_overlap_but_other_faults_may() -> None:
     every = list(islice(turns(EVERY, 5, 3), 200))
     assert all(
         [kind.part for kind in turn.kinds] in (["process"], ["links"], ["disk"], ["replicas"], ["process", "links"])

@@ -38,7 +38,7 @@ def switch() -> Switch:
     return Switch(ENDS, random.Random(1))
 
 
-def test_a_packet_leaves_at_the_end_that_it_is_for() -> None:
+def test_packet_reaches_its_destination() -> None:
     packet = segment(0, 2)
     assert list(switch().received(0, packet, 0.0)) == [(2, packet)]
 
@@ -48,11 +48,11 @@ def test_a_packet_leaves_at_the_end_that_it_is_for() -> None:
     [b"", b"\x45", segment(0, 1)[:19], b"\x60" + bytes(60), segment(0, 0), segment(0, 1)[:16] + bytes(4) + bytes(40)],
     ids=["empty", "one byte", "cut short", "IPv6", "to itself", "to nobody"],
 )
-def test_what_belongs_nowhere_is_lost(packet: bytes) -> None:
+def test_unroutable_packet_is_dropped(packet: bytes) -> None:
     assert list(switch().received(0, packet, 0.0)) == []
 
 
-def test_a_held_way_loses_everything_and_the_way_back_nothing() -> None:
+def test_held_link_drops_one_direction_only() -> None:
     made = switch()
     made.set(0, 1, Condition(held=True))
     assert list(made.received(0, segment(0, 1, SYN), 0.0)) == []
@@ -62,7 +62,7 @@ def test_a_held_way_loses_everything_and_the_way_back_nothing() -> None:
     assert len(made.received(0, segment(0, 1), 0.0)) == 1
 
 
-def test_a_slow_way_delays_and_keeps_the_order_also_when_it_gets_quicker() -> None:
+def test_slow_link_keeps_order_when_its_delay_shrinks() -> None:
     made = switch()
     made.set(0, 1, Condition(delay_s=0.4))
     first, second = segment(0, 1, seq=1), segment(0, 1, seq=2)
@@ -76,7 +76,7 @@ def test_a_slow_way_delays_and_keeps_the_order_also_when_it_gets_quicker() -> No
 
 
 @pytest.mark.parametrize("share", [0.0, 0.2, 1.0])
-def test_packets_are_lost_and_repeated_as_often_as_was_said(share: float) -> None:
+def test_loss_and_duplication_match_their_rates(share: float) -> None:
     made = switch()
     made.set(0, 1, Condition(loss=share))
     made.set(1, 0, Condition(twice=share))
@@ -86,7 +86,7 @@ def test_packets_are_lost_and_repeated_as_often_as_was_said(share: float) -> Non
     assert back == pytest.approx(2_000 * (1 + share), abs=100)
 
 
-def test_packets_that_go_astray_are_overtaken() -> None:
+def test_packets_can_be_reordered() -> None:
     made = switch()
     made.set(0, 1, Condition(astray=0.3))
     left: list[Out] = []
@@ -100,7 +100,7 @@ def test_packets_that_go_astray_are_overtaken() -> None:
     assert order != sorted(order)
 
 
-def test_what_is_delayed_is_bounded() -> None:
+def test_delayed_packets_are_bounded() -> None:
     made = switch()
     made.set(0, 1, Condition(delay_s=1.0))
     for _ in range(DELAYED_MAX + 10):
@@ -108,7 +108,7 @@ def test_what_is_delayed_is_bounded() -> None:
     assert len(made.due(1.0)) == DELAYED_MAX
 
 
-def test_who_is_refused_is_told_so() -> None:
+def test_refused_connection_gets_a_reset() -> None:
     made = switch()
     made.set(0, 1, Condition(refused=True))
     ((end, answer),) = made.received(0, segment(0, 1, SYN, seq=41, data=b""), 0.0)
@@ -116,7 +116,7 @@ def test_who_is_refused_is_told_so() -> None:
     assert parts(answer) == (ENDS[1], ENDS[0], PORTS[1], PORTS[0], 0, 42, RST | ACK)
 
 
-def test_a_reset_breaks_the_connections_that_are_there_for_both_sides() -> None:
+def test_reset_breaks_open_connections_on_both_sides() -> None:
     made = switch()
     back = (PORTS[1], PORTS[0])
     made.received(0, segment(0, 1, SYN), 0.0)

@@ -10,7 +10,7 @@ from corgi.chaos.traces import missing_in_traces
 from corgi.testing.plugin import RunningBroker
 
 
-async def test_a_message_that_a_group_has_not_done_is_found(corgi_embedded: RunningBroker) -> None:
+async def test_unhandled_message_is_detected(corgi_embedded: RunningBroker) -> None:
     name = "orders"
     async with corgi.connect(corgi_embedded.servers) as mq:
         await mq.topics.create(name, partitions=1, queues=True)

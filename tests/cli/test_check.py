@@ -23,7 +23,7 @@ def good(tmp_path: Path) -> Path:
     return path
 
 
-def test_a_clean_history(good: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_clean_history_passes(good: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["check", str(good)]) == Exit.OK
     out, err = capsys.readouterr()
     assert re.search(r"^lost-write +clean +8", out, re.MULTILINE)
@@ -34,7 +34,7 @@ def test_a_clean_history(good: Path, capsys: pytest.CaptureFixture[str]) -> None
     assert told["write_gaps_ms"] == {"orders/0": 250.0, "prices/0": 10.0}
 
 
-def test_a_loss_is_told_by_name(good: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_loss_is_reported_by_name(good: Path, capsys: pytest.CaptureFixture[str]) -> None:
     lines = [line for line in GOOD.splitlines() if not ('"drain"' in line and '"orders"' in line)]
     lines.append('{"type":"drain","replica":"1","topic":"orders","partition":0,"records":[[0,"p1-0"],[1,"p1-1"]]}')
     good.write_text("\n".join(lines), encoding="utf-8")
@@ -69,7 +69,7 @@ def test_stdin(words: list[str]) -> None:
         (["{good}", "--settle", "-1"], "expected more than 0"),
     ],
 )
-def test_what_cannot_be_judged(
+def test_unusable_input_is_a_usage_error(
     words: list[str], told: str, good: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     bad = tmp_path / "bad.jsonl"

@@ -40,7 +40,7 @@ signal.setitimer(signal.ITIMER_REAL, 0)
 """
 
 
-def test_unbuffered_output_is_whole_although_signals_come() -> None:
+def test_unbuffered_output_is_complete_despite_signals() -> None:
     """Each signal interrupts a write to a full pipe, and Python writes the remainder only if the stream is buffered."""
     done = subprocess.run([sys.executable, "-u", "-c", SIGNALLED], capture_output=True, timeout=PATIENCE_S, check=True)
     assert len(done.stdout) == 5_000_003
@@ -86,28 +86,26 @@ def loaded_by_help() -> dict[str, list[str]]:
 
 
 @pytest.mark.parametrize("command", COMMANDS)
-def test_the_help_of_a_command_loads_nothing_that_only_running_it_needs(
-    command: str, loaded_by_help: dict[str, list[str]]
-) -> None:
+def test_command_help_loads_no_runtime_dependencies(command: str, loaded_by_help: dict[str, list[str]]) -> None:
     heavy = {"asyncio", "logging", "msgspec", "ssl", "subprocess", "uvloop", "corgi.wire.messages"}
     if command == "server":
         heavy.remove("msgspec")  # its flags are generated from the configuration's struct
     assert not heavy.intersection(loaded_by_help[command])
 
 
-def test_the_release_is_that_of_the_package() -> None:
+def test_version_matches_the_package() -> None:
     project = tomllib.loads((Path(__file__).parents[2] / "pyproject.toml").read_text(encoding="utf-8"))["project"]
     assert package.__version__ == project["version"]
 
 
-def test_no_command_is_a_question_not_a_failure() -> None:
+def test_missing_command_is_not_a_failure() -> None:
     done = corgi()
     assert (done.returncode, done.stdout) == (Exit.USAGE, "")
     assert "First steps:" in done.stderr
 
 
 @pytest.mark.parametrize("words", [("errors",), ("errors", "-o", "json"), ("--help",), ("completion", "bash")])
-def test_an_output_that_takes_nothing_is_no_fault_of_corgi(words: tuple[str, ...]) -> None:
+def test_full_output_device_is_not_an_internal_error(words: tuple[str, ...]) -> None:
     with open("/dev/full", "w", encoding="utf-8") as full:
         done = subprocess.run(
             [sys.executable, "-m", "corgi", *words], stdout=full, stderr=subprocess.PIPE, text=True,
@@ -119,7 +117,7 @@ def test_an_output_that_takes_nothing_is_no_fault_of_corgi(words: tuple[str, ...
     assert hint.startswith("hint: ")
 
 
-def test_a_closed_output_is_told_as_such() -> None:
+def test_closed_output_is_reported() -> None:
     words = f"exec {sys.executable} -m corgi errors >&-"
     done = subprocess.run(["sh", "-c", words], stderr=subprocess.PIPE, text=True, timeout=PATIENCE_S, check=False)
     assert done.returncode == Exit.FAILURE
@@ -127,7 +125,7 @@ def test_a_closed_output_is_told_as_such() -> None:
     assert "fault" not in done.stderr
 
 
-def test_without_anybody_to_tell_the_exit_code_still_tells() -> None:
+def test_exit_code_is_set_without_stderr() -> None:
     for redirected in ("2>/dev/full", "2>&-"):
         words = f"exec {sys.executable} -m corgi errors nonsense {redirected}"
         done = subprocess.run(["sh", "-c", words], stdout=subprocess.PIPE, timeout=PATIENCE_S, check=False)
@@ -172,12 +170,12 @@ def test_usage_errors_end_with_a_hint(words: list[str], told: str, capsys: pytes
     assert f"hint: {told}" in err
 
 
-def test_more_words_than_a_command_takes_are_named(capsys: pytest.CaptureFixture[str]) -> None:
+def test_extra_arguments_are_named(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["sub", "t", "u", "v"]) == Exit.USAGE
     assert capsys.readouterr().err.startswith("error: unexpected arguments: u v [invalid-argument]\n")
 
 
-def test_what_commands_of_other_brokers_are_called_here_exists() -> None:
+def test_suggestions_name_existing_commands() -> None:
     for name, words in suggestions.COMMANDS.items():
         assert name.split()[0] in COMMANDS
         assert not set(words) & set(COMMANDS)
@@ -186,7 +184,7 @@ def test_what_commands_of_other_brokers_are_called_here_exists() -> None:
 @pytest.mark.parametrize(
     "words", [["-o", "json", "errors"], ["--output=json", "errors"], ["-c", "x:1", "-o", "json", "errors", "no-quorum"]]
 )
-def test_what_all_commands_take_may_stand_first(words: list[str], capsys: pytest.CaptureFixture[str]) -> None:
+def test_global_options_may_precede_the_command(words: list[str], capsys: pytest.CaptureFixture[str]) -> None:
     if "-c" in words:  # this command has no -c, and reports the same error as when -c follows the command
         assert main(words) == Exit.USAGE
         assert "hint: see: corgi errors --help" in capsys.readouterr().err
@@ -211,7 +209,7 @@ def test_every_error_code_is_explained(capsys: pytest.CaptureFixture[str]) -> No
 
 
 @pytest.mark.parametrize("number", ["-1", "0", str(2**31), str(2**63)])
-def test_a_number_that_is_no_code_is_refused(number: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_unknown_error_number_is_refused(number: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["errors", number]) == Exit.USAGE
     assert "hint:" in capsys.readouterr().err
 
@@ -220,7 +218,7 @@ def test_every_error_has_an_exit_code() -> None:
     assert {exit_of(CorgiError(code)) for code in BY_CODE} == set(Exit) - {Exit.OK}
 
 
-def test_the_version_is_told(capsys: pytest.CaptureFixture[str]) -> None:
+def test_version_is_printed(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["--version"]) == 0
     assert capsys.readouterr().out.startswith("corgi ")
     assert main(["version", "--output", "json"]) == 0
@@ -240,7 +238,9 @@ def test_no_traceback_reaches_a_user(monkeypatch: pytest.MonkeyPatch, capsys: py
     assert "Traceback" in capsys.readouterr().err
 
 
-def test_an_interrupt_is_no_fault(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
+def test_interrupt_is_not_an_internal_error(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
     def interrupted(_: object) -> None:
         raise KeyboardInterrupt
 
@@ -249,7 +249,7 @@ def test_an_interrupt_is_no_fault(monkeypatch: pytest.MonkeyPatch, capsys: pytes
     assert not capsys.readouterr().err
 
 
-def test_a_reader_that_goes_away_is_no_fault() -> None:
+def test_broken_pipe_is_not_an_internal_error() -> None:
     line = f"{sys.executable} -m corgi errors | head -c 1; echo ${{PIPESTATUS[0]}}"
     done = subprocess.run(["bash", "-c", line], capture_output=True, text=True, timeout=PATIENCE_S, check=True)
     assert done.stdout.endswith("0\n")

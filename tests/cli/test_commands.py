@@ -19,10 +19,10 @@ from corgi.cli.connection import endpoint_of
 from corgi.cli.exit_codes import Exit
 from corgi.cli.main import build, main
 from corgi.cli.sub import start_of
+from corgi.client.admin.health import survey
 from corgi.client.blocking.corgi import connect as connect_sync
 from corgi.client.blocking.loop_thread import LoopThread
 from corgi.client.corgi import DEFAULT_SERVERS
-from corgi.client.health import survey
 from corgi.client.messages import NodeDescription
 from corgi.server.ports import reserve_free
 from corgi.testing.embedded import Broker
@@ -118,7 +118,7 @@ def test_cleanup_groups_are_set_by_flags(corgi: Shell) -> None:
     assert corgi.json("topic", "alter", "jobs", *flags, "--cleanup-group", "b")["config"]["cleanup_groups"] == "a,b"
 
 
-def test_a_topic_from_its_creation_to_its_end(corgi: Shell) -> None:
+def test_topic_lifecycle(corgi: Shell) -> None:
     assert corgi("topic", "list")[2].startswith("there are no topics")
     made = corgi.json("topic", "create", "orders", "--partitions", "3", "--config", "max_batch_bytes=65536")
     assert made["name"] == "orders"
@@ -167,7 +167,7 @@ def test_a_topic_from_its_creation_to_its_end(corgi: Shell) -> None:
         (("delete", "u"), Exit.FAILURE, "[unknown-topic]\nhint: list the topics: corgi topic list"),
     ],
 )
-def test_a_topic_that_cannot_be(strict: Shell, words: tuple[str, ...], exit_code: Exit, told: str) -> None:
+def test_invalid_topic_is_refused(strict: Shell, words: tuple[str, ...], exit_code: Exit, told: str) -> None:
     code, out, err = strict("topic", *words)
     assert (code, out) == (exit_code, "")
     assert told in err
@@ -234,7 +234,7 @@ def test_lines_are_published_as_they_come(corgi: Shell, corgi_embedded: RunningB
     assert corgi("sub", "t", "--start", "1", "--count", "1")[1] == "two\n"
 
 
-def test_an_interrupted_pub_tells_what_is_stored(corgi: Shell) -> None:
+def test_interrupted_pub_reports_what_was_stored(corgi: Shell) -> None:
     """This also holds while the command is waiting for input."""
     corgi("topic", "create", "t", "--partitions", "2")
     with subprocess.Popen(
@@ -251,7 +251,7 @@ def test_an_interrupted_pub_tells_what_is_stored(corgi: Shell) -> None:
 
 
 @pytest.mark.long
-def test_a_pub_that_is_interrupted_in_full_flight_counts_everything_that_is_stored(corgi: Shell) -> None:
+def test_pub_interrupted_under_load_counts_every_stored_message(corgi: Shell) -> None:
     corgi("topic", "create", "t")
     feed = "import sys\nwhile True: sys.stdout.write('line\\n' * 1000)"
     with (
@@ -271,7 +271,7 @@ def test_a_pub_that_is_interrupted_in_full_flight_counts_everything_that_is_stor
     assert told == f"published {stored} messages, 0 have no acknowledgement\n"
 
 
-def test_a_line_that_fails_ends_pub_while_no_other_comes(corgi: Shell) -> None:
+def test_failed_line_ends_pub_while_input_is_idle(corgi: Shell) -> None:
     corgi("topic", "create", "t")
     with subprocess.Popen(
         [sys.executable, "-m", "corgi", "pub", "t", "--partition", "5"], stdin=subprocess.PIPE, stderr=subprocess.PIPE
@@ -285,7 +285,7 @@ def test_a_line_that_fails_ends_pub_while_no_other_comes(corgi: Shell) -> None:
 
 
 @pytest.mark.long
-def test_at_a_terminal_a_person_is_told_what_is_waited_for(corgi: Shell) -> None:
+def test_terminal_shows_what_pub_or_sub_waits_for(corgi: Shell) -> None:
     corgi("topic", "create", "t")
 
     def read_until(terminal: int, words: bytes) -> None:
@@ -350,7 +350,7 @@ def test_the_busiest_queues_are_shown_until_it_is_interrupted(corgi: Shell) -> N
             os.close(ours)
 
 
-def test_who_looks_where_nothing_is_hears_so(corgi: Shell) -> None:
+def test_empty_results_are_explained(corgi: Shell) -> None:
     corgi("topic", "create", "inbox", "--queues")
     corgi("topic", "create", "plain")
     with connect_sync(os.environ["CORGI_CLUSTER"]) as mq:
@@ -370,7 +370,7 @@ def test_who_looks_where_nothing_is_hears_so(corgi: Shell) -> None:
     assert corgi.json("dlq", "replay", "inbox", "push") == {"replayed": 0}
 
 
-def test_what_is_missing_or_misspelt_is_named(corgi: Shell) -> None:
+def test_missing_or_misspelled_names_are_reported(corgi: Shell) -> None:
     corgi("topic", "create", "inbox", "--queues")
     with connect_sync(os.environ["CORGI_CLUSTER"]) as mq:
         mq.publish("inbox", b"x", key="user-17")
@@ -426,14 +426,16 @@ def test_an_interrupted_subscription_ends_quietly(
         (("sub", "t", "--partition", "7", "--until-end"), Exit.FAILURE, "[unknown-partition]"),
     ],
 )
-def test_what_cannot_be_published_or_read(strict: Shell, words: tuple[str, ...], exit_code: Exit, told: str) -> None:
+def test_invalid_pub_and_sub_arguments_are_refused(
+    strict: Shell, words: tuple[str, ...], exit_code: Exit, told: str
+) -> None:
     code, _, err = strict(*words)
     assert code == exit_code, err
     assert told in err
     assert "hint: " in err
 
 
-def test_who_misspells_a_topic_is_told_which_there_is(corgi: Shell) -> None:
+def test_misspelled_topic_gets_a_suggestion(corgi: Shell) -> None:
     corgi("topic", "create", "people")
     for words in (("describe", "peopel"), ("delete", "peopel"), ("alter", "peopel", "--partitions", "2")):
         assert "[unknown-topic]\nhint: did you mean 'people'? Or " in corgi("topic", *words)[2]
@@ -441,7 +443,7 @@ def test_who_misspells_a_topic_is_told_which_there_is(corgi: Shell) -> None:
     assert "hint: create it: " in corgi("topic", "describe", "orders")[2]
 
 
-def test_too_large_a_record_is_told_and_nothing_else_is_lost(corgi: Shell, tmp_path: Path) -> None:
+def test_oversized_record_is_reported_and_others_are_stored(corgi: Shell, tmp_path: Path) -> None:
     corgi("topic", "create", "t", "--config", "max_batch_bytes=1024")
     path = tmp_path / "lines"
     path.write_bytes(b"small\n" + b"x" * 5000 + b"\n")
@@ -453,7 +455,7 @@ def test_too_large_a_record_is_told_and_nothing_else_is_lost(corgi: Shell, tmp_p
     assert "error: line 4: " in corgi("pub", "t", str(path), "--key-column", "1")[2]
 
 
-def test_one_look_at_a_cluster(corgi: Shell) -> None:
+def test_status_summarizes_the_cluster(corgi: Shell) -> None:
     corgi("topic", "create", "t")  # afterwards, every Paxos group has a leader
     told = corgi.json("status")
     assert told["healthy"]
@@ -479,7 +481,7 @@ def test_an_unreachable_cluster_has_its_exit_code(
     assert all(f"{address}: Connection refused" in err for address in addresses)
 
 
-def test_without_a_name_it_is_the_cluster_of_dev_also_when_one_of_its_nodes_is_dead(
+def test_default_is_the_dev_cluster_even_with_a_dead_node(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """The tutorial kills the first node and then continues."""
@@ -501,7 +503,7 @@ def hosts(monkeypatch: pytest.MonkeyPatch) -> set[str]:
     return known
 
 
-def test_a_name_of_no_cluster_may_be_that_of_a_host(
+def test_unknown_cluster_name_may_be_a_host_name(
     tmp_path: Path, hosts: set[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("CORGI_CLUSTERS", str(tmp_path / "clusters.toml"))
@@ -533,7 +535,7 @@ def test_clusters_can_have_names(
 
 
 @pytest.mark.parametrize("cluster", ["", "h:0", "h:99999", ":1", "h:1,nonsense", "nonsense"])
-def test_a_cluster_that_is_none_is_no_default(
+def test_invalid_cluster_does_not_fall_back_to_the_default(
     cluster: str,
     tmp_path: Path,
     hosts: set[str],
@@ -573,12 +575,20 @@ MONITORING_GUIDE = Path(__file__).resolve().parents[2] / "docs/guides/operations
         ([reply(1, digest=7), reply(2, digest=8)], "nodes 1, 2 diverged in Paxos group 0"),
     ],
 )  # fmt: skip
-def test_what_is_wrong_is_named(replies: list[StatusReply], problem: str) -> None:
+def test_status_names_each_problem(replies: list[StatusReply], problem: str) -> None:
     told = survey("c", [node(1), node(2)], replies)
     assert not told["healthy"]
     assert any(problem in words for words in told["problems"])
     assert [one["text"] for one in told["findings"] if one["severity"] == "problem"] == told["problems"]
     assert all(f"`{one['code']}`" in MONITORING_GUIDE.read_text() for one in told["findings"])
+
+
+@pytest.mark.parametrize("level", [2, 3, 4])
+def test_a_node_that_has_not_applied_the_feature_level_is_not_healthy(level: int) -> None:
+    replies = [reply(1), reply(2)]
+    for one, applied in zip(replies, (level, 1), strict=True):
+        one.counters.update(feature_level=applied, feature_level_noted=level)
+    assert [one["code"] for one in survey("c", [node(1), node(2)], replies)["findings"]] == ["starting"]
 
 
 def after_a_power_loss(number: int, topics: int) -> StatusReply:
@@ -589,7 +599,7 @@ def after_a_power_loss(number: int, topics: int) -> StatusReply:
     return StatusReply("c", NodeId(number), "corgi", 1.0, not topics, peers, tuple(groups), gauges)
 
 
-def test_memory_groups_without_a_majority_are_a_problem_where_there_are_such_topics() -> None:
+def test_memory_groups_without_a_majority_matter_only_with_memory_topics() -> None:
     told = survey("c", [node(1), node(2)], [after_a_power_loss(1, 1), after_a_power_loss(2, 1)])
     words = "\n".join(told["problems"])
     assert "node 1 does not vote for topics with durability memory" in words
@@ -598,7 +608,7 @@ def test_memory_groups_without_a_majority_are_a_problem_where_there_are_such_top
     assert survey("c", [node(1), node(2)], [after_a_power_loss(1, 0), after_a_power_loss(2, 0)])["healthy"]
 
 
-def test_one_doubtful_node_is_a_problem_of_memory_topics_if_the_others_are_no_majority() -> None:
+def test_node_in_doubt_is_a_problem_if_memory_topics_lack_a_majority() -> None:
     def advised(nodes: int, replies: list[StatusReply]) -> bool:
         told = survey("c", [node(number) for number in range(1, nodes + 1)], replies)
         return "--accept-loss memory" in "\n".join(told["problems"])
@@ -609,7 +619,7 @@ def test_one_doubtful_node_is_a_problem_of_memory_topics_if_the_others_are_no_ma
     assert not advised(3, [reply(1), reply(2)])
 
 
-def test_a_log_that_grows_for_topics_that_stand_still_is_a_problem() -> None:
+def test_log_pinned_by_stalled_topics_is_a_problem() -> None:
     held = after_a_power_loss(1, 1)
     held.counters["memory_log_bytes_held"] = 3.0 * 2**20
     told = survey("c", [node(1), node(2)], [held, reply(2)])
@@ -649,7 +659,7 @@ def test_a_node_far_behind_is_a_problem() -> None:
 @pytest.mark.parametrize(
     "text", ["latest", "earliest", "0", "17", "2026-01-31T12:00:00Z", "2026-01-31T12:00+01:00", "90s", "7d"]
 )
-def test_places_to_start(text: str) -> None:
+def test_start_positions_are_parsed(text: str) -> None:
     assert start_of(text) is not None
 
 

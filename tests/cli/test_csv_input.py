@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from corgi.base.errors import CorgiError
-from corgi.cli.input_csv import ColumnKeys, CsvFormat, join_rows
+from corgi.cli.input_csv import ColumnKeys, CsvFormat, join_rows, skip_titles
 from corgi.cli.input_lines import read_chunks
 
 
@@ -98,3 +98,55 @@ def test_a_row_of_units_is_reported_because_its_key_is_empty() -> None:
     warnings: list[str] = []
     assert len(keys(b"user,amount\n,EUR\nu1,10\n,10", "user", None, warnings)) == 3
     assert warnings == ["the key in line 2 is empty; check for a row of units or totals"]
+
+
+def keys_below_titles(content: str, notes: list[str], chunk_lines: int = 1) -> list[bytes]:
+    form, lines = CsvFormat("user"), content.encode().split(b"\n")
+    chunks = iter([lines[at : at + chunk_lines] for at in range(0, len(lines), chunk_lines)])
+    key_of = ColumnKeys(form, pytest.fail)
+    rows = join_rows(skip_titles(chunks, form, notes.append), form)
+    return [record[0] for some in rows for row in some if (record := key_of(row))]
+
+
+@pytest.mark.parametrize("chunk_lines", [1, 1000])
+@pytest.mark.parametrize(
+    ("content", "skipped"),
+    [
+        ("Payments\nid,user\n1,u1\n2,u2", "line 1 "),
+        ("Payments,,\nMay 2024,,\n,,\nid,user,amount\n1,u1,5\n2,u2,6", "lines 1 to 2 "),
+        ("Payments, by month\n\nid;user\n1,5;u1\n2;u2", "line 1 "),
+        ('"Payments\nid,user\n1,u1\n2,u2', "line 1 "),
+        ("# columns: id, user\nid,user\n1,u1\n2,u2", "line 1 "),
+        ("sep=;\nPayments\nid;user\n1;u1\n2;u2", "line 2 "),
+        ("Payments\nid,user\n1,u1\nid,user\n2,u2", "line 1 "),
+        ("# note\n" * 49 + "id,user\n1,u1\n2,u2", "lines 1 to 49 "),
+        ("# id,user\n1,u1\n2,u2", None),
+    ],
+    ids=range(9),
+)
+def test_lines_above_the_header_are_skipped_and_reported(content: str, skipped: str | None, chunk_lines: int) -> None:
+    notes: list[str] = []
+    assert keys_below_titles(content, notes, chunk_lines) == [b"u1", b"u2"]
+    assert [note.startswith(f"skipped {skipped}above") for note in notes] == ([True] if skipped else [])
+
+
+@pytest.mark.parametrize(
+    ("content", "cause"),
+    [
+        ("Payments\nuser,ada\n\nid,user\n1,u1", "lines 2 and 4"),
+        ("id,role\n1,admin\n2,user\n3,admin", "line 1 looks like the header"),
+        ("Payments\nid,name\n1,u1", "not in the first line"),
+        ("# note\n" * 50 + "id,user\n1,u1", "None of the first 50 lines"),
+        ("Payments\n\nid,user\n1,u1\n2", "line 5 has 1 columns"),
+    ],
+    ids=range(5),
+)
+def test_a_doubtful_header_is_refused(content: str, cause: str) -> None:
+    with pytest.raises(CorgiError, match=cause):
+        keys_below_titles(content, [])
+
+
+def test_a_header_in_the_first_line_does_not_wait_for_more_input() -> None:
+    lines = iter([[b"id,user"], [b"1,user"]])
+    assert next(skip_titles(lines, CsvFormat("user"), pytest.fail)) == [b"id,user"]
+    assert next(lines) == [b"1,user"]

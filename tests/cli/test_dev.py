@@ -100,7 +100,7 @@ def test_a_folder_has_one_cluster_at_a_time_and_a_second_one_changes_nothing(tmp
         assert answers(told["native"])
 
 
-def test_a_node_that_ends_is_told_and_not_restarted() -> None:
+def test_exited_node_is_reported_and_not_restarted() -> None:
     with dev("--nodes", 1) as (process, told):
         (node,) = told["nodes"]
         os.kill(node["pid"], signal.SIGKILL)
@@ -112,7 +112,7 @@ def test_a_node_that_ends_is_told_and_not_restarted() -> None:
         assert "Traceback" not in words
 
 
-def test_a_node_that_was_started_again_by_hand_ends_with_the_others() -> None:
+def test_manually_restarted_node_stops_with_the_others() -> None:
     with dev("--nodes", "2") as (process, told):
         killed, other = told["nodes"]
         os.kill(killed["pid"], signal.SIGKILL)
@@ -170,7 +170,7 @@ def test_a_folder_with_another_number_of_groups_is_refused(tmp_path: Path, capsy
     assert "does not describe a local cluster" in capsys.readouterr().err
 
 
-def test_a_folder_that_cannot_be_is_told(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_unusable_folder_is_reported(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     from corgi.cli.main import main
 
     (tmp_path / "file").touch()
@@ -201,7 +201,7 @@ def test_a_signal_ends_the_start_at_once(
     assert not folders[0].exists()
 
 
-def test_a_taken_port_is_told(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_port_in_use_is_reported(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     from corgi.cli.main import main
 
     with socket.create_server(("127.0.0.1", 0)) as taken:
@@ -222,7 +222,7 @@ def test_a_taken_port_is_told(tmp_path: Path, capsys: pytest.CaptureFixture[str]
         ((9092,), (None, 9092), None),
     ],
 )
-def test_of_the_default_ports_only_those_that_are_taken_are_replaced(
+def test_only_default_ports_in_use_are_replaced(
     taken: tuple[int, ...],
     asked: tuple[int | None, int | None],
     given: tuple[int, int] | None,

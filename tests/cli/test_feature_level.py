@@ -6,7 +6,7 @@ import pytest
 
 from corgi.base.ids import NodeId
 from corgi.cli.feature_level import describe_level
-from corgi.client.health import survey_level
+from corgi.client.admin.health import survey_level
 from corgi.client.messages import NodeDescription
 from corgi.wire.messages import StatusReply
 
@@ -36,5 +36,5 @@ def reply(number: int, *, known: int = 2, noted: int = 1, level: int = 1, rises_
         ([reply(1, known=1), reply(2, known=1)], "the cluster uses feature level 1"),
     ],
 )
-def test_a_cluster_says_what_its_feature_level_waits_for(replies: list[StatusReply], words: str) -> None:
+def test_cluster_reports_what_blocks_its_feature_level(replies: list[StatusReply], words: str) -> None:
     assert words in describe_level(survey_level(NODES, replies))

@@ -14,7 +14,7 @@ import pytest
 
 from corgi.base.command import Buffer
 from corgi.base.errors import CorgiError
-from corgi.base.limits import BATCH_BYTES_MAX
+from corgi.base.limits import LARGE_BATCH_BYTES_MAX
 from corgi.cli.input_csv import CsvFormat
 from corgi.cli.input_files import CHUNK_BYTES
 from corgi.cli.input_lines import Record, key_reader, read_chunks
@@ -57,7 +57,7 @@ def lines(path: Path, quoted: str | None = None) -> list[bytes]:
         ({"separator": ","}, [(b"id", b"plane"), (b"1", b"N1"), (b"2", b"N2")]),
     ],
 )
-def test_the_key_of_a_line(how: dict[str, str], expected: list[Record]) -> None:
+def test_key_is_extracted_from_a_line(how: dict[str, str], expected: list[Record]) -> None:
     assert records(b"id,plane\n1,N1\n2,N2", **how) == expected
 
 
@@ -65,7 +65,7 @@ def test_a_quoted_column_may_hold_the_separator() -> None:
     assert records(b'name,id\n"a, b",7', column="name") == [(b"a, b", b'"a, b",7')]
 
 
-def test_bytes_that_are_no_text_stay_as_they_are() -> None:
+def test_binary_input_is_unchanged() -> None:
     assert records(b"k\n\xff\xfe,1", column="1") == [(b"k", b"k"), (b"\xff\xfe", b"\xff\xfe,1")]
 
 
@@ -94,7 +94,7 @@ TEXT = "one, \u00fc\ntwo\n\nthree"
 @pytest.mark.parametrize("pack", [bytes, gzip.compress, bz2.compress, lzma.compress, cramjam.zstd.compress])
 @pytest.mark.parametrize("end", ["\n", "\r\n", "\r"])
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "utf-32"])
-def test_a_file_means_the_same_however_it_was_saved(
+def test_encoding_and_line_endings_do_not_change_the_result(
     tmp_path: Path, encoding: str, end: str, pack: Callable[[bytes], Buffer]
 ) -> None:
     path = tmp_path / "lines"
@@ -102,7 +102,7 @@ def test_a_file_means_the_same_however_it_was_saved(
     assert lines(path) == ["one, \u00fc".encode(), b"two", b"three"]
 
 
-def test_what_comes_in_small_pieces_is_handed_on_at_once() -> None:
+def test_partial_reads_are_passed_on_at_once() -> None:
     ours, theirs = os.pipe()
     found = read_chunks(f"/dev/fd/{ours}")
     for line in (b"a", b"\xef", b"two"):
@@ -130,21 +130,21 @@ def test_bytes_of_no_known_encoding_stay_as_they_are(tmp_path: Path) -> None:
         (b'"a\nb","c\nd"\ne', [b'"a\nb","c\nd"', b"e"]),
     ],
 )
-def test_a_row_of_csv_goes_on_behind_a_line_break_in_quotes(tmp_path: Path, text: bytes, expected: list[bytes]) -> None:
+def test_csv_row_continues_after_a_quoted_line_break(tmp_path: Path, text: bytes, expected: list[bytes]) -> None:
     path = tmp_path / "rows.csv"
     path.write_bytes(text)
     assert lines(path, ",") == expected
     assert b"".join(lines(path)).count(b"\n") == 0, "without a key column, every line is a message"
 
 
-def test_a_quote_without_an_end_is_named(tmp_path: Path) -> None:
+def test_unterminated_quote_is_reported(tmp_path: Path) -> None:
     path = tmp_path / "rows.csv"
     path.write_bytes(b'a,b\n\n1,"x\n2,y\n')
     with pytest.raises(CorgiError, match="the quote opened in line 3 is never closed"):
         lines(path, ",")
 
 
-def test_the_number_of_a_line_counts_all_that_stand_before_it() -> None:
+def test_line_numbers_count_all_preceding_lines() -> None:
     key_of = key_reader(column="2")
     assert [key_of(row) for row in (b"a,b", b"", b'"x\ny",z')] == [(b"b", b"a,b"), None, (b"z", b'"x\ny",z')]
     with pytest.raises(CorgiError, match="line 5 has 1 columns"):
@@ -157,11 +157,11 @@ def test_a_line_over_many_chunks_stays_whole(tmp_path: Path) -> None:
     assert lines(path) == [b"a" * 200_000, b"b" * 70_000]
 
 
-def test_a_line_without_an_end_is_given_up(tmp_path: Path) -> None:
+def test_endless_line_is_refused(tmp_path: Path) -> None:
     path = tmp_path / "endless"
     with path.open("wb") as file:
         file.write(b"one\ntwo\n")
-        file.truncate(BATCH_BYTES_MAX + 2 * CHUNK_BYTES)
+        file.truncate(LARGE_BATCH_BYTES_MAX + 2 * CHUNK_BYTES)
     with pytest.raises(CorgiError, match="line 3 has more") as caught:
         lines(path)
     assert caught.value.code == "record-too-large"
@@ -204,7 +204,7 @@ def test_a_format_shows_a_message(text: str, expected: bytes) -> None:
 
 
 @pytest.mark.parametrize("text", ["%x", "%", "100% %v"])
-def test_an_unknown_place_is_refused_and_all_are_listed(text: str) -> None:
+def test_unknown_placeholder_error_lists_the_valid_ones(text: str) -> None:
     with pytest.raises(CorgiError) as caught:
         compile_format(text)
     assert all(f"%{letter} " in caught.value.hint for letter in PLACEHOLDERS)
@@ -227,5 +227,5 @@ def test_every_time_can_be_shown(timestamp: int) -> None:
     assert iso(timestamp)
 
 
-def test_a_terminal_is_not_rewritten() -> None:
+def test_terminal_control_codes_are_escaped() -> None:
     assert harmless(b"a\x1b[2Jb\tc\xff") == rb"a\x1b[2Jb" + b"\t" + rb"c\xff"

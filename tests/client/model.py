@@ -78,6 +78,9 @@ class ModelLink:
     def buffered(self) -> int:
         return self.backlog
 
+    def awaits_answer(self) -> bool:
+        return bool(self.open)
+
     def heard_at(self) -> float:
         return self.heard
 

@@ -35,14 +35,14 @@ def test_durations(text: Any, value: float) -> None:
     "wrong",
     ["", "30", "s", "30 seconds", "-5s", "1s2", "٣s", 0, -1, float("nan"), float("inf"), True, None, b"5s", 10**12],
 )
-def test_what_is_no_duration(wrong: Any) -> None:
+def test_invalid_duration_is_refused(wrong: Any) -> None:
     with pytest.raises(CorgiError, match="timeout") as caught:
         seconds(wrong, "timeout")
     assert caught.value.code == "invalid-argument"
 
 
 @given(st.integers(0, 32_503_680_000_000))
-def test_times_come_back(timestamp: int) -> None:
+def test_timestamps_round_trip(timestamp: int) -> None:
     time = as_datetime(timestamp)
     assert time.tzinfo is UTC
     assert milliseconds(time) == timestamp == milliseconds(timestamp)
@@ -50,7 +50,7 @@ def test_times_come_back(timestamp: int) -> None:
 
 
 @pytest.mark.parametrize("wrong", [-1, 2**63, True, "now", 1.5, datetime(1969, 1, 1, tzinfo=UTC), datetime(2020, 1, 1)])  # noqa: DTZ001
-def test_what_is_no_time(wrong: Any) -> None:
+def test_invalid_time_is_refused(wrong: Any) -> None:
     with pytest.raises(CorgiError) as caught:
         milliseconds(wrong)
     assert caught.value.code == "invalid-argument"
@@ -62,7 +62,7 @@ def test_headers_are_pairs_in_order() -> None:
     assert header_list({"größe": b"1"}) == [("größe", b"1")]
 
 
-def test_half_a_letter_names_no_header() -> None:
+def test_lone_surrogate_in_a_header_name_is_refused() -> None:
     """A lone surrogate cannot be encoded in a batch, and by then the error could not be traced to its message."""
     with pytest.raises(CorgiError, match="UTF-8") as caught:
         header_list({"\ud800": b"1"})

@@ -9,20 +9,21 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from confluent_kafka import TopicCollection
+from confluent_kafka import Producer, TopicCollection
 from confluent_kafka import admin as kafka
 
 import corgi
 from corgi.auth.tokens import RECOVERY_FILE, RECOVERY_PREFIX, digest_of, token_text
-from corgi.base.directory import Edit, TokenRecord
+from corgi.base.dead_letters import UNVERIFIED, Origin, letter
+from corgi.base.directory import Edit, RuleRecord, TokenRecord
 from corgi.base.errors import CorgiError
 from corgi.base.ids import CHECKPOINTS, DELAY, TRANSACTIONS, Offset
 from corgi.base.trace_records import FailedAttempt
 from corgi.broker.users import events
 from corgi.broker.users.changes import TOKEN_EDITS_MAX
 from corgi.cli.user import _recover
-from corgi.client.topics import ask_for, route_of
-from corgi.client.users import _change
+from corgi.client.admin.users import _change
+from corgi.client.transport.requests import ask_for, route_of
 from corgi.runtime import listening, net
 from corgi.testing.embedded import Broker
 from corgi.wire import messages as m
@@ -72,10 +73,12 @@ async def refusal(call: Awaitable[Any]) -> CorgiError:
 
 
 def kafka_admin(broker: Broker, user: str, password: str) -> kafka.AdminClient:
+    return kafka.AdminClient(kafka_settings(broker, user, password))
+
+
+def kafka_settings(broker: Broker, user: str, password: str) -> dict[str, Any]:
     login = {"sasl.mechanism": "SCRAM-SHA-512", "sasl.username": user, "sasl.password": password}
-    return kafka.AdminClient(
-        {"bootstrap.servers": broker.kafka_servers, "security.protocol": "sasl_plaintext", **login}
-    )
+    return {"bootstrap.servers": broker.kafka_servers, "security.protocol": "sasl_plaintext", **login}
 
 
 async def test_only_valid_credentials_log_in(broker: Broker, admin: corgi.Corgi) -> None:
@@ -121,6 +124,83 @@ async def test_minimal_roles_cover_retries_dead_letters_and_transactions(admin: 
     await asyncio.gather(running, return_exceptions=True)
     assert [one.value async for one in reader.replay("plain.dead.reader")] == [b"poison"]
     assert await admin.users.denials() == []
+
+
+async def test_a_consumer_cannot_invent_a_message_through_a_replay(admin: corgi.Corgi, login: Login) -> None:
+    async def write(value: bytes, offset: int, *extra: tuple[str, bytes]) -> None:
+        _, _, headers, _ = letter((None, value, extra, 1), Origin("news", 0, offset), 1, "failed")
+        await reader.publish("news.dead.reader", value, headers=headers, timestamp=1)
+
+    async def published() -> list[tuple[bytes | None, Any]]:
+        return [(one.value, tuple(one.headers)) async for one in admin.replay("news", 2)]
+
+    await admin.topics.create("news", partitions=1)
+    for value in (b"expired", b"real"):
+        await admin.publish("news", value, headers={"to": b"ann"}, timestamp=1)
+    await admin.topics.trim("news", {0: 1})
+    reader = await login("reader", consume="news")
+    await reader.topics.create("news.dead.reader", partitions=1, colocate_with="news")
+    await write(b"real", 1, ("to", b"eve"))
+    for offset in (1, 0, 10**17):
+        await write(b"invented", offset)
+    letters = admin.dead_letters("news", group="reader")
+    assert [one.unverified async for one in letters.unresolved()] == [True] * 4
+    assert await letters.replay() == (1, 3)
+    assert await published() == [(b"real", (("to", b"ann"),))]
+    assert await letters.replay(lambda one: one.offset == 2, unverified=True) == (1, 0)
+    assert (await published())[1:] == [(b"invented", ())]
+
+
+async def test_a_new_namespace_takes_no_group_unless_it_is_named(admin: corgi.Corgi, login: Login) -> None:
+    await admin.topics.create("carts", partitions=1)
+    shop = await login("shop", consume="carts")
+    await admin.publish("carts", b"x")
+    async with shop.subscribe("carts", group="shop.eu.web", start="earliest") as messages:
+        (await anext(messages)).ack()
+    assert (await refusal(admin.users.add("shop.eu", consume="payroll"))).code == "namespace-in-use"
+    await admin.users.add("shop.eu", publish="payroll")
+    assert (await refusal(admin.users.grant("shop.eu", consume="payroll"))).code == "namespace-in-use"
+    assert [one.name for one in await shop.groups.list()] == ["shop.eu.web"]
+    await admin.users.grant("shop.eu", consume="payroll", groups="shop.eu.*")
+    assert await shop.groups.list() == []
+    assert "namespace of another user" in (await refusal(shop.groups.describe("shop.eu.web"))).message
+
+
+async def test_a_password_change_can_end_all_other_sessions(broker: Broker, admin: corgi.Corgi) -> None:
+    await admin.topics.create("news", partitions=1)
+    token = await admin.tokens.create()
+    async with (
+        corgi.connect(broker.servers, user="admin", password="secret") as old,
+        corgi.connect(broker.servers, token=token.secret) as by_token,
+    ):
+        await admin.users.set_password("admin", "second")
+        assert (await old.whoami()).admin
+        error = await refusal(by_token.users.set_password("admin", "third", end_sessions=True))
+        assert error.code == "invalid-argument"
+        await admin.users.set_password("admin", "third", end_sessions=True)
+        assert {(await refusal(one.whoami())).code for one in (old, by_token)} == {"authentication-failed"}
+    assert await admin.tokens.list() == []
+
+
+async def test_kafka_records_only_real_denials_and_marks_letters(
+    broker: Broker, admin: corgi.Corgi, login: Login
+) -> None:
+    await login("app", publish="out", consume="in")
+    for name in ("out", "in", "in.dead.app"):
+        await admin.topics.create(name, partitions=1)
+    producer = Producer(kafka_settings(broker, "app", "pw") | {"enable.idempotence": True})
+    for name in ("out", "in.dead.app"):
+        producer.produce(name, b"x")
+    assert await asyncio.to_thread(producer.flush, 30) == 0
+    assert [[one.headers async for one in admin.replay(name)] for name in ("out", "in.dead.app")] == [
+        [()], [((UNVERIFIED, b""),)],
+    ]  # fmt: skip
+    assert await admin.users.denials() == []
+    await _change(admin._shell, Edit("grant", rules=(RuleRecord("app", True, 5, 4, "kafka-cluster"),)))  # Create
+    client = kafka_admin(broker, "app", "pw")
+    await asyncio.wrap_future(client.create_topics([kafka.NewTopic("made", 1)])["made"])
+    assert await admin.users.denials() == []
+    assert ("app", "create-topic", "made") in [(one.user, one.action, one.subject) for one in await admin.users.audit()]
 
 
 async def test_a_user_without_permission_learns_no_canary(broker: Broker, admin: corgi.Corgi, login: Login) -> None:
@@ -327,7 +407,7 @@ async def test_the_audit_log_names_changes_and_no_secret(admin: corgi.Corgi) -> 
     token = await admin.tokens.create("app")
     entries = await admin.users.audit()
     assert [(one.action, one.subject) for one in entries[:4]] == [
-        ("create-token", token.id), ("grant", "app"), ("add-user", "app"), ("CreateTopic", "orders"),
+        ("create-token", token.id), ("grant", "app"), ("add-user", "app"), ("create-topic", "orders"),
     ]  # fmt: skip
     stored = json.dumps([one.value.decode() async for one in admin.replay("__audit")])
     assert not any(secret in stored for secret in (CANARY, token.secret, "$"))

@@ -36,7 +36,7 @@ async def read(subscription: Any, count: int) -> list[Message[Any]]:
 # Publishing
 
 
-async def test_publish_returns_a_receipt_of_what_can_be_read_back(mq: corgi.Corgi, name: str) -> None:
+async def test_receipt_points_to_the_stored_message(mq: corgi.Corgi, name: str) -> None:
     await mq.topics.create(name, partitions=3)
     before = datetime.now(UTC)
     receipt = await mq.publish(name, b"value", key="key", headers={"h": b"1", "n": None})
@@ -67,7 +67,7 @@ async def test_a_tombstone_has_no_value(mq: corgi.Corgi, name: str) -> None:
     assert message.value is None
 
 
-async def test_pending_receipts_are_awaited_when_wanted_and_often(mq: corgi.Corgi, name: str) -> None:
+async def test_receipts_can_be_awaited_late_and_repeatedly(mq: corgi.Corgi, name: str) -> None:
     await mq.topics.create(name)
     pending = [mq.publish_nowait(name, b"%d" % number) for number in range(1_000)]
     assert not pending[0].done
@@ -79,7 +79,7 @@ async def test_pending_receipts_are_awaited_when_wanted_and_often(mq: corgi.Corg
     assert await pending[7] == receipts[7] == pending[7].result()
 
 
-async def test_cancelling_one_who_waits_leaves_the_others_alone(mq: corgi.Corgi, name: str) -> None:
+async def test_cancelling_one_waiter_leaves_the_others(mq: corgi.Corgi, name: str) -> None:
     await mq.topics.create(name)
 
     async def wait(pending: corgi.PendingReceipt) -> int:
@@ -94,7 +94,7 @@ async def test_cancelling_one_who_waits_leaves_the_others_alone(mq: corgi.Corgi,
     assert results[2] == 2
 
 
-async def test_cancelling_a_publish_takes_nothing_back_and_leaves_its_batch_alone(mq: corgi.Corgi, name: str) -> None:
+async def test_cancelled_publish_still_sends_its_batch(mq: corgi.Corgi, name: str) -> None:
     await mq.topics.create(name)
     await mq.publish(name, b"first")
     publishes = [asyncio.create_task(mq.publish(name, b"%d" % number)) for number in range(3)]
@@ -120,7 +120,7 @@ async def test_compression_is_invisible(servers: str, name: str, compression: An
         assert [message.value for message in messages] == values
 
 
-async def test_acks_leader_and_none_tell_no_offset(mq: corgi.Corgi, name: str) -> None:
+async def test_acks_leader_and_none_return_no_offset(mq: corgi.Corgi, name: str) -> None:
     await mq.topics.create(name)
     receipt = await mq.publish(name, b"leader", acks="leader")
     assert receipt.offset == -1
@@ -130,7 +130,7 @@ async def test_acks_leader_and_none_tell_no_offset(mq: corgi.Corgi, name: str) -
     assert {message.value for message in messages} == {b"leader", b"none"}
 
 
-async def test_a_message_among_many_names_its_partition_unless_it_was_read(mq: corgi.Corgi, name: str) -> None:
+async def test_publish_many_honours_the_partition_only_of_new_messages(mq: corgi.Corgi, name: str) -> None:
     await mq.topics.create(name, partitions=3)
     keyed = partition_of(b"k", 3)
     other = (keyed + 1) % 3
@@ -146,7 +146,7 @@ async def test_a_message_among_many_names_its_partition_unless_it_was_read(mq: c
     (await mq.publish_many(f"{name}-copy", read_before)).raise_first()
 
 
-async def test_very_many_items_each_with_its_outcome(mq: corgi.Corgi, name: str) -> None:
+async def test_large_bulk_publish_reports_each_outcome(mq: corgi.Corgi, name: str) -> None:
     await mq.topics.create(name, partitions=4)
     items = [b"%d" % number for number in range(20_000)]
     outcomes = await mq.publish_many(name, items)
@@ -212,7 +212,7 @@ async def test_records_with_a_key_keep_their_order(mq: corgi.Corgi, name: str) -
         last[message.key] = number
 
 
-async def test_back_pressure_refuses_nowait_and_holds_the_others(servers: str, name: str) -> None:
+async def test_back_pressure_refuses_nowait_and_blocks_other_publishes(servers: str, name: str) -> None:
     async with corgi.connect(servers, buffer_bytes=65_536, batch_bytes=16_384) as mq:
         await mq.topics.create(name)
         pending = []
@@ -227,7 +227,7 @@ async def test_back_pressure_refuses_nowait_and_holds_the_others(servers: str, n
 
 
 @pytest.mark.parametrize("kind", ["values", "pairs", "messages", "mixed"])
-async def test_a_bulk_load_larger_than_the_buffer_is_stored_whole_whoever_else_publishes(
+async def test_bulk_load_larger_than_the_buffer_completes_beside_other_publishers(
     servers: str, name: str, kind: str
 ) -> None:
     value = b"x" * 1_000
@@ -259,7 +259,7 @@ async def test_a_bulk_load_larger_than_the_buffer_is_stored_whole_whoever_else_p
         ({"value": b"x" * 2**21}, "record-too-large"),
     ],
 )
-async def test_bad_arguments_are_told(mq: corgi.Corgi, name: str, arguments: dict[str, Any], code: str) -> None:
+async def test_invalid_arguments_are_reported(mq: corgi.Corgi, name: str, arguments: dict[str, Any], code: str) -> None:
     await mq.topics.create(name)
     with pytest.raises(CorgiError) as caught:
         await mq.publish(**{"topic": name, "value": b"x", **arguments})
@@ -269,7 +269,7 @@ async def test_bad_arguments_are_told(mq: corgi.Corgi, name: str, arguments: dic
 
 
 @pytest.mark.parametrize("bad", ["\udcff", 5, None, "x" * 250], ids=["no text", "number", "nothing", "long"])
-async def test_what_cannot_name_a_topic_is_told_and_spoils_nothing_else(mq: corgi.Corgi, name: str, bad: Any) -> None:
+async def test_invalid_topic_name_fails_only_its_call(mq: corgi.Corgi, name: str, bad: Any) -> None:
     await mq.topics.create(name)
     good = mq.publish_nowait(name, "x")  # its topic is looked up in the same frame
     calls: list[Any] = [
@@ -289,14 +289,14 @@ async def test_what_cannot_name_a_topic_is_told_and_spoils_nothing_else(mq: corg
     assert (await good).offset == 0
 
 
-async def test_what_no_frame_can_hold_is_told_at_once(mq: corgi.Corgi, name: str) -> None:
+async def test_oversized_message_fails_at_once(mq: corgi.Corgi, name: str) -> None:
     for wanted in ({"partitions": 2**70}, {"retention_ms": "\udcff"}, {"\udcff": 1}):
         with pytest.raises(CorgiError) as caught:
             await mq.topics.create(name, **wanted)
         assert caught.value.code == "invalid-argument"
 
 
-async def test_an_unknown_topic_is_told_with_a_hint(mq: corgi.Corgi) -> None:
+async def test_unknown_topic_error_has_a_hint(mq: corgi.Corgi) -> None:
     for call in (
         mq.publish("nowhere", b"x"),
         mq.publish_many("nowhere", [b"x"]),
@@ -316,7 +316,7 @@ async def test_an_unknown_topic_is_told_with_a_hint(mq: corgi.Corgi) -> None:
 # Consuming
 
 
-async def test_latest_delivers_what_is_published_once_it_is_ready(mq: corgi.Corgi, name: str) -> None:
+async def test_latest_delivers_messages_published_after_ready(mq: corgi.Corgi, name: str) -> None:
     await mq.topics.create(name, partitions=3)
     await mq.publish_many(name, [b"before"] * 30)
     async with mq.subscribe(name) as subscription:
@@ -336,7 +336,7 @@ async def test_offsets_and_partitions_are_chosen(mq: corgi.Corgi, name: str) -> 
     assert {(m.partition, m.offset) for m in messages} == {(0, 9), (2, 8), (2, 9)}
 
 
-async def test_a_time_is_where_it_starts(mq: corgi.Corgi, name: str) -> None:
+async def test_subscription_can_start_at_a_time(mq: corgi.Corgi, name: str) -> None:
     await mq.topics.create(name)
     start = datetime(2013, 1, 1, tzinfo=UTC)
     for minute in range(10):
@@ -345,7 +345,7 @@ async def test_a_time_is_where_it_starts(mq: corgi.Corgi, name: str) -> None:
     assert [message.value for message in messages] == [b"7", b"8", b"9"]
 
 
-async def test_a_time_inside_a_batch_skips_what_is_older(mq: corgi.Corgi, name: str) -> None:
+async def test_start_time_inside_a_batch_skips_older_messages(mq: corgi.Corgi, name: str) -> None:
     await mq.topics.create(name)
     for minute in range(10):
         mq.publish_nowait(name, b"%d" % minute, timestamp=minute * 60_000)
@@ -375,7 +375,7 @@ async def test_a_closed_subscription_ends_its_iteration(mq: corgi.Corgi, name: s
     assert await waiting == []
 
 
-async def test_a_subscription_nobody_holds_is_given_up(mq: corgi.Corgi, name: str) -> None:
+async def test_abandoned_subscription_is_closed(mq: corgi.Corgi, name: str) -> None:
     await mq.topics.create(name)
     subscription = mq.subscribe(name)
     await subscription.ready()
@@ -419,20 +419,20 @@ async def test_partitions_added_later_are_delivered(mq: corgi.Corgi, name: str) 
 
 
 @pytest.mark.parametrize("start", ["newest", -1, 2**63, {}, {0: "x"}, 1.5, None, datetime(2020, 1, 1)])  # noqa: DTZ001
-async def test_a_bad_start_is_told(mq: corgi.Corgi, start: Any) -> None:
+async def test_invalid_start_is_reported(mq: corgi.Corgi, start: Any) -> None:
     with pytest.raises(CorgiError) as caught:
         mq.subscribe("any", start=start)
     assert caught.value.code == "invalid-argument"
 
 
-async def test_an_offset_beyond_the_end_is_told(mq: corgi.Corgi, name: str) -> None:
+async def test_offset_beyond_the_end_is_reported(mq: corgi.Corgi, name: str) -> None:
     await mq.topics.create(name)
     with pytest.raises(CorgiError) as caught:
         await read(mq.subscribe(name, start=1_000), 1)
     assert caught.value.code == "offset-out-of-range"
 
 
-async def test_a_large_backlog_leaves_the_loop_to_others(mq: corgi.Corgi, name: str) -> None:
+async def test_large_backlog_does_not_block_the_event_loop(mq: corgi.Corgi, name: str) -> None:
     await mq.topics.create(name)
     (await mq.publish_many(name, [b"x" * 10] * 50_000)).raise_first()
     turns = 0
@@ -476,7 +476,7 @@ async def test_colocated_topics_share_their_groups(mq: corgi.Corgi, name: str) -
     assert [p.group for p in first.partitions] == [p.group for p in second.partitions]
 
 
-async def test_a_topic_made_anew_is_another_one(mq: corgi.Corgi, name: str) -> None:
+async def test_recreated_topic_is_a_new_topic(mq: corgi.Corgi, name: str) -> None:
     await mq.topics.create(name)
     await mq.publish(name, b"old")
     await mq.topics.delete(name)
@@ -500,27 +500,27 @@ async def test_a_topic_made_anew_is_another_one(mq: corgi.Corgi, name: str) -> N
         ({"timeout": "never"}, "invalid-argument"),
     ],
 )
-async def test_a_bad_topic_is_told(mq: corgi.Corgi, name: str, arguments: dict[str, Any], code: str) -> None:
+async def test_invalid_topic_is_reported(mq: corgi.Corgi, name: str, arguments: dict[str, Any], code: str) -> None:
     with pytest.raises(CorgiError) as caught:
         await mq.topics.create(**{"name": name, **arguments})
     assert caught.value.code == code
 
 
-async def test_a_topic_is_made_once(mq: corgi.Corgi, name: str) -> None:
+async def test_duplicate_create_is_refused(mq: corgi.Corgi, name: str) -> None:
     await mq.topics.create(name)
     with pytest.raises(CorgiError) as caught:
         await mq.topics.create(name)
     assert caught.value.code == "topic-exists"
 
 
-async def test_a_topic_that_may_exist_is_taken_as_it_is(mq: corgi.Corgi, name: str) -> None:
+async def test_exist_ok_accepts_an_existing_topic(mq: corgi.Corgi, name: str) -> None:
     made = await mq.topics.create(name, partitions=3, exist_ok=True)
     assert len(made.partitions) == 3
     found = await mq.topics.create(name, exist_ok=True, max_batch_bytes=70_000)
     assert (found.id, len(found.partitions), found.config) == (made.id, 3, {})
 
 
-async def test_the_cluster_tells_about_itself(mq: corgi.Corgi, servers: str) -> None:
+async def test_cluster_describes_itself(mq: corgi.Corgi, servers: str) -> None:
     assert len(mq.cluster) == 32
     assert mq.servers == servers
     [node] = await mq.topics.nodes()
@@ -533,7 +533,7 @@ async def test_the_cluster_tells_about_itself(mq: corgi.Corgi, servers: str) -> 
 # Connecting
 
 
-async def test_connecting_to_nobody_says_why() -> None:
+async def test_failed_connect_reports_why() -> None:
     with pytest.raises(CorgiError) as caught:
         await corgi.connect("127.0.0.1:1", connect_timeout="200ms")
     assert caught.value.code == "unreachable"
@@ -556,7 +556,7 @@ async def test_another_cluster_is_refused(servers: str) -> None:
 @pytest.mark.parametrize(
     "wrong", ["", ",", "host:port", "http://host:1", "host:99999999", "user@host:1", "host:1/path", "[::1", []]
 )
-def test_a_bad_address_is_told(wrong: Any) -> None:
+def test_invalid_address_is_reported(wrong: Any) -> None:
     with pytest.raises(CorgiError) as caught:
         corgi.connect(wrong)
     assert caught.value.code == "invalid-argument"
@@ -575,20 +575,20 @@ def test_a_bad_address_is_told(wrong: Any) -> None:
         {"connect_timeout": timedelta(0)},
     ],
 )
-def test_a_bad_option_is_told(options: dict[str, Any]) -> None:
+def test_invalid_option_is_reported(options: dict[str, Any]) -> None:
     with pytest.raises(CorgiError) as caught:
         corgi.connect("host:1", **options)
     assert caught.value.code == "invalid-argument"
 
 
-async def test_leaving_waits_for_what_is_on_its_way(servers: str, name: str) -> None:
+async def test_exit_waits_for_pending_publishes(servers: str, name: str) -> None:
     async with corgi.connect(servers) as mq:
         await mq.topics.create(name)
         pending = [mq.publish_nowait(name, b"x") for _ in range(100)]
     assert [receipt.result().offset for receipt in pending] == list(range(100))
 
 
-async def test_leaving_by_an_error_does_not_wait(servers: str, name: str) -> None:
+async def test_exit_by_exception_does_not_wait(servers: str, name: str) -> None:
     pending: list[corgi.PendingReceipt] = []
 
     async def work() -> None:
@@ -604,7 +604,7 @@ async def test_leaving_by_an_error_does_not_wait(servers: str, name: str) -> Non
     assert caught.value.code in ("closed", "outcome-unknown")
 
 
-async def test_a_closed_client_says_so(servers: str, name: str) -> None:
+async def test_closed_client_raises(servers: str, name: str) -> None:
     mq = await corgi.connect(servers)
     await mq.topics.create(name)
     subscription = mq.subscribe(name)
@@ -618,7 +618,7 @@ async def test_a_closed_client_says_so(servers: str, name: str) -> None:
 
 
 @pytest.mark.parametrize("factory", [asyncio.new_event_loop, uvloop.new_event_loop])
-def test_it_runs_on_both_loops(servers: str, name: str, factory: Any) -> None:
+def test_client_runs_on_asyncio_and_uvloop(servers: str, name: str, factory: Any) -> None:
     async def work() -> Iterable[int]:
         async with corgi.connect(servers) as mq:
             await mq.topics.create(name)
@@ -659,7 +659,7 @@ async def test_a_compacted_topic_is_read_in_order_though_offsets_have_holes(mq: 
     assert message.offset == min(offset for offset, _, _ in found if offset >= partition.compacted_to // 2)
 
 
-async def test_a_record_without_a_key_is_not_for_a_compacted_topic(mq: corgi.Corgi, name: str) -> None:
+async def test_compacted_topic_refuses_keyless_records(mq: corgi.Corgi, name: str) -> None:
     await mq.topics.create(name, cleanup="compact,delete")
     with pytest.raises(CorgiError, match="compacted by key") as caught:
         await mq.publish(name, b"value")

@@ -15,8 +15,8 @@ import uvloop
 
 import corgi
 from corgi import CorgiError
-from corgi.client import shell
 from corgi.client.blocking.loop_thread import LoopThread
+from corgi.client.transport import shell
 from corgi.testing.embedded import Broker
 
 SOON_S = 10
@@ -38,14 +38,14 @@ def topic(servers: str, name: str) -> str:
 # In-flight messages
 
 
-async def test_closing_waits_for_what_is_on_its_way(servers: str, topic: str) -> None:
+async def test_close_waits_for_pending_publishes(servers: str, topic: str) -> None:
     mq = await corgi.connect(servers)
     pending = [mq.publish_nowait(topic, b"x") for _ in range(1_000)]
     await mq.close()
     assert [receipt.result().offset for receipt in pending] == list(range(1_000))
 
 
-def test_closing_the_synchronous_client_does_too(servers: str, topic: str) -> None:
+def test_synchronous_close_waits_for_pending_publishes(servers: str, topic: str) -> None:
     mq = corgi.connect_sync(servers)
     pending = [mq.publish_nowait(topic, b"x") for _ in range(100)]
     mq.close()
@@ -53,7 +53,7 @@ def test_closing_the_synchronous_client_does_too(servers: str, topic: str) -> No
 
 
 @LOOPS
-def test_a_client_that_nobody_closes_ends_with_its_event_loop(
+def test_unclosed_client_ends_with_its_event_loop(
     servers: str, topic: str, factory: Callable[[], asyncio.AbstractEventLoop]
 ) -> None:
     async def main() -> None:
@@ -66,7 +66,7 @@ def test_a_client_that_nobody_closes_ends_with_its_event_loop(
     assert stored(servers, topic) == 1_000
 
 
-def test_a_synchronous_client_that_nobody_closes_ends_with_its_program(servers: str, topic: str) -> None:
+def test_unclosed_synchronous_client_ends_with_its_program(servers: str, topic: str) -> None:
     program = f"""
 import corgi
 mq = corgi.connect_sync({servers!r})
@@ -78,7 +78,7 @@ for _ in range(1_000):
     assert stored(servers, topic) == 1_000
 
 
-async def test_what_an_error_in_the_block_loses_is_told(
+async def test_publishes_lost_to_an_exception_are_logged(
     servers: str, topic: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def work() -> None:
@@ -93,7 +93,7 @@ async def test_what_an_error_in_the_block_loses_is_told(
     assert told.startswith(f"10 published to {topic!r} failed, and no receipt was awaited: the client was closed")
 
 
-async def test_a_failure_that_nobody_asks_about_is_told(servers: str, caplog: pytest.LogCaptureFixture) -> None:
+async def test_unawaited_failure_is_logged(servers: str, caplog: pytest.LogCaptureFixture) -> None:
     async with corgi.connect(servers) as mq:
         for _ in range(3):
             mq.publish_nowait("misspelt", b"x")
@@ -114,7 +114,7 @@ async def waiting(servers: str, topic: str) -> AsyncIterator[corgi.Corgi]:
         yield mq
 
 
-async def test_whoever_waits_when_a_client_closes_is_told(waiting: corgi.Corgi, topic: str) -> None:
+async def test_close_fails_pending_calls(waiting: corgi.Corgi, topic: str) -> None:
     mq = waiting
 
     async def handle(message: Any) -> None:
@@ -148,7 +148,7 @@ async def test_whoever_waits_when_a_client_closes_is_told(waiting: corgi.Corgi, 
     assert [getattr(end, "code", end) for end in ends] == ["closed"] * len(waits)
 
 
-def test_a_thread_that_waits_when_another_closes_the_client_is_told(servers: str, topic: str) -> None:
+def test_close_from_another_thread_fails_a_waiting_call(servers: str, topic: str) -> None:
     mq = corgi.connect_sync(servers)
     messages = mq.subscribe(topic)
     messages.ready()
@@ -167,7 +167,7 @@ def test_a_thread_that_waits_when_another_closes_the_client_is_told(servers: str
     assert told == ["closed"]
 
 
-async def test_what_was_acknowledged_is_stored_when_the_client_closes(servers: str, topic: str) -> None:
+async def test_close_stores_pending_acknowledgements(servers: str, topic: str) -> None:
     async with corgi.connect(servers) as mq:
         await mq.publish_many(topic, [b"x"] * 10)
         message = await anext(mq.subscribe(topic, group=topic, start="earliest", commit_interval="1h"))
@@ -189,7 +189,7 @@ def ended_hard(work: Coroutine[Any, Any, None]) -> None:
 
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")  # connections are left open
 @pytest.mark.parametrize("run", [asyncio.run, ended_hard])
-def test_a_client_of_an_event_loop_that_has_ended_says_so(
+def test_use_after_the_event_loop_ended_raises(
     servers: str, topic: str, run: Callable[[Coroutine[Any, Any, None]], None]
 ) -> None:
     clients: list[corgi.Corgi] = []
@@ -219,7 +219,7 @@ def test_a_client_of_an_event_loop_that_has_ended_says_so(
     gc.collect()
 
 
-def test_a_client_in_another_event_loop_than_its_own_says_so(servers: str, topic: str) -> None:
+def test_use_from_another_event_loop_raises(servers: str, topic: str) -> None:
     async def use(mq: corgi.Corgi) -> None:
         calls = (mq.publish(topic, b"x"), mq.publish_many(topic, [b"x"]), mq.topics.list(), anext(mq.subscribe(topic)))
         for call in calls:
@@ -255,7 +255,7 @@ async def left(name: str) -> AsyncIterator[corgi.Corgi]:
         await asyncio.to_thread(thread.close)
 
 
-async def test_consumers_wait_for_a_cluster_that_is_away_and_the_log_says_so(
+async def test_consumers_wait_through_an_outage_and_log_it(
     left: corgi.Corgi, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     told: asyncio.Future[str] = asyncio.get_running_loop().create_future()
@@ -273,7 +273,7 @@ async def _next(messages: corgi.Subscription[bytes]) -> corgi.Message[bytes]:
 
 
 @pytest.mark.parametrize("item", [b"x" * 1_000, (b"k", b"x" * 1_000), corgi.Message(value=b"x" * 1_000)])
-async def test_a_bulk_load_ends_in_time_when_the_cluster_is_away(left: corgi.Corgi, name: str, item: Any) -> None:
+async def test_bulk_load_times_out_in_an_outage(left: corgi.Corgi, name: str, item: Any) -> None:
     async with asyncio.timeout(SOON_S):
         outcomes = await left.publish_many(name, [item] * 20_000)
     assert len(outcomes) == 20_000

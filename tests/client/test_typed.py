@@ -61,7 +61,7 @@ async def first(subscription: corgi.Subscription[Any]) -> Message[Any]:
         (str, "ü"),
     ],
 )
-async def test_values_come_back_as_they_were(
+async def test_values_round_trip(
     mq: corgi.Corgi, name: str, type_: type, value: Any, format_: Literal["json", "msgpack"]
 ) -> None:
     await mq.topics.create(name)
@@ -99,7 +99,7 @@ async def test_many_typed_items(mq: corgi.Corgi, name: str) -> None:
     assert ids == [1, 2, 4, 3, 5]
 
 
-async def test_looking_back_gives_values(mq: corgi.Corgi, name: str, servers: str) -> None:
+async def test_replay_returns_typed_values(mq: corgi.Corgi, name: str, servers: str) -> None:
     await mq.topics.create(name)
     orders = mq.topic(name, Order)
     (await orders.publish_many([Order(1, "a"), Order(2, "b")])).raise_first()
@@ -112,7 +112,7 @@ async def test_looking_back_gives_values(mq: corgi.Corgi, name: str, servers: st
     assert await asyncio.to_thread(look) == [Order(1, "a"), Order(2, "b")]
 
 
-async def test_what_a_model_refuses_is_told_with_its_place(mq: corgi.Corgi, name: str) -> None:
+async def test_validation_error_names_the_message(mq: corgi.Corgi, name: str) -> None:
     await mq.topics.create(name)
     await mq.publish(name, b'{"sent": "2026-01-02T00:00:00Z", "count": 0}')
     with pytest.raises(CorgiError, match=f"(?s){name}/0 at offset 0.*greater than 0") as caught:
@@ -120,14 +120,14 @@ async def test_what_a_model_refuses_is_told_with_its_place(mq: corgi.Corgi, name
     assert caught.value.code == "codec"
 
 
-async def test_a_tombstone_stays_one(mq: corgi.Corgi, name: str) -> None:
+async def test_tombstone_stays_none(mq: corgi.Corgi, name: str) -> None:
     await mq.topics.create(name)
     orders = mq.topic(name, Order)
     await orders.publish(None, key=b"k")
     assert (await first(orders.subscribe(start="earliest"))).value is None
 
 
-async def test_what_does_not_fit_the_type_is_told_with_its_place(mq: corgi.Corgi, name: str) -> None:
+async def test_type_mismatch_names_the_message(mq: corgi.Corgi, name: str) -> None:
     await mq.topics.create(name)
     await mq.publish(name, b'{"id": "seven"}')
     with pytest.raises(CorgiError) as caught:
@@ -136,7 +136,7 @@ async def test_what_does_not_fit_the_type_is_told_with_its_place(mq: corgi.Corgi
     assert f"{name}/0 at offset 0" in str(caught.value)
 
 
-async def test_what_cannot_be_encoded_is_told(mq: corgi.Corgi, name: str) -> None:
+async def test_encoding_error_is_reported(mq: corgi.Corgi, name: str) -> None:
     await mq.topics.create(name)
     anything: Any = object()
     for call in (mq.topic(name, Order).publish(anything), mq.topic(name, str).publish(anything)):
@@ -145,14 +145,14 @@ async def test_what_cannot_be_encoded_is_told(mq: corgi.Corgi, name: str) -> Non
         assert caught.value.code == "codec"
 
 
-async def test_a_codec_of_ones_own(mq: corgi.Corgi, name: str) -> None:
+async def test_custom_codec_is_used(mq: corgi.Corgi, name: str) -> None:
     await mq.topics.create(name)
     numbers = mq.topic(name, codec=Codec[int]("decimal", lambda n: b"%d" % n, int))
     await numbers.publish(42)
     assert (await first(numbers.subscribe(start="earliest"))).value == 42
 
 
-async def test_a_type_or_format_that_cannot_be_is_told(mq: corgi.Corgi) -> None:
+async def test_unsupported_type_or_format_is_reported(mq: corgi.Corgi) -> None:
     class Odd:
         def __init__(self, *, secret: int) -> None: ...
 
@@ -165,9 +165,7 @@ async def test_a_type_or_format_that_cannot_be_is_told(mq: corgi.Corgi) -> None:
         assert caught.value.code == "codec"
 
 
-async def test_handlers_in_a_group_get_values_and_what_does_not_decode_is_among_the_dead(
-    mq: corgi.Corgi, name: str
-) -> None:
+async def test_handlers_get_typed_values_and_invalid_ones_are_dead_lettered(mq: corgi.Corgi, name: str) -> None:
     await mq.topics.create(name)
     await mq.topics.create(f"{name}-out", colocate_with=name)
     orders, totals = mq.topic(name, Order), mq.topic(f"{name}-out", int)

@@ -31,6 +31,10 @@ def create(url: str, backend: str | None = None) -> Celery:
         return value
 
     @task()
+    def size(value: str) -> int:
+        return len(value)
+
+    @task()
     def fail(text: str) -> None:
         raise ValueError(text)
 
@@ -59,6 +63,19 @@ def create(url: str, backend: str | None = None) -> Celery:
     def slow(self: Any, seconds: float) -> bool:
         threading.Event().wait(seconds)
         return self.request.delivery_info["redelivered"]
+
+    @task()
+    def note(folder: str, name: str) -> str:
+        """Record a start, and wait while the file `hold` exists."""
+        with open(f"{folder}/starts", "a") as file:
+            print(name, file=file)
+        while os.path.exists(f"{folder}/hold"):
+            threading.Event().wait(0.01)
+        return name
+
+    task_options = {"note_late": {"acks_late": True}, "note_limited": {"rate_limit": "1/h"}}
+    for name, options in task_options.items():
+        app.task(name=name, shared=False, **options)(note.run)
 
     return app
 

@@ -1,7 +1,6 @@
-"""Tasks and checks that need a configured Django. ``test_task_adapters`` runs this as a worker and as a client."""
+"""Tasks and checks that need a configured Django. ``test_task_adapters`` runs ``check`` in a new process."""
 
-import os
-import sys
+import threading
 from datetime import timedelta
 
 import django_app
@@ -21,11 +20,6 @@ async def position(context):
     return [len(ran), context.attempt]
 
 
-@django_app.task
-def crash():
-    os._exit(1)
-
-
 def finished(result):
     with corgi.connect_sync() as mq:
         after = -1
@@ -36,6 +30,29 @@ def finished(result):
 
 
 def check():
+    check_exhausted_task()
+    check_order_and_failures()
+    check_errors()
+    check_example()
+
+
+def work():
+    execute_from_command_line(["", "corgi_worker", "--burst", "--threads", "1"])
+
+
+def check_exhausted_task():
+    position.get_backend().settings["CRASHES"] = 1
+    exhausted = position.enqueue()
+    with corgi.connect_sync() as mq, mq.receiver("django.default", group="workers") as receiver:
+        receiver.receive()[0].retry(after=0.001).result()
+    while not exhausted.is_finished:
+        work()
+        exhausted.refresh()
+    assert exhausted.errors[0].exception_class.__name__ == "WorkerLostError"
+    ran.clear()
+
+
+def check_order_and_failures():
     with transaction.atomic():
         dropped = position.enqueue()
         transaction.set_rollback(True)
@@ -48,21 +65,23 @@ def check():
     low, high = position.using(priority=-1).enqueue(), position.using(priority=100).enqueue()
     failing = django_app.divide.using(priority=-50).enqueue(1, 0)
     assert position.get_result(low.id).status == "READY"
-    execute_from_command_line(["", "corgi_worker", "--burst", "--threads", "1"])
+    work()
     assert (finished(high).return_value, finished(low).return_value) == ([0, 1], [1, 1])
     assert finished(failing).errors[0].exception_class is ZeroDivisionError
     assert position.get_result(later.id).status == "READY"
 
 
-if __name__ == "__main__":
-    import django_scenario as module
+def check_errors():
+    try:
+        django_app.divide.enqueue("x" * (9 << 20), 1)
+        raise AssertionError("a task that is too large was enqueued")
+    except exceptions.TaskException as error:
+        code = error.code
+    assert code == "record-too-large"
 
-    if sys.argv[1] == "check":
-        module.check()
-    elif sys.argv[1] == "crash":
-        sys.stdout.write(module.crash.enqueue().id)
-    elif sys.argv[1] == "result":
-        sys.stdout.write(module.finished(module.crash.get_result(sys.argv[2])).errors[0].exception_class.__name__)
-    else:
-        django_app.divide.get_backend().settings["CRASHES"] = 1
-        execute_from_command_line()
+
+def check_example():
+    client = threading.Thread(target=django_app.main)
+    client.start()
+    while client.is_alive():
+        work()

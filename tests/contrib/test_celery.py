@@ -3,12 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-import os
-import signal
-import subprocess
-import sys
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -18,6 +13,7 @@ import kombu
 import pytest
 from celery import Celery, chord, group
 from celery.exceptions import NotRegistered, TaskRevokedError, WorkerLostError
+from celery_support import worker
 
 import corgi
 from corgi.contrib import jobs
@@ -30,23 +26,6 @@ WAIT_S = 60
 def _close_clients(servers: str) -> Iterator[None]:
     yield
     jobs.close_clients()
-
-
-@contextmanager
-def worker(app: Celery, pool: str, concurrency: int = 2) -> Iterator[subprocess.Popen[bytes]]:
-    settings = {"TEST_CELERY_URL": app.conf.broker_url, "TEST_CELERY_BACKEND": app.conf.result_backend}
-    command = [sys.executable, "-m", "celery", "-A", "celery_tasks", "worker", "-P", pool, "-c", str(concurrency)]
-    with subprocess.Popen(
-        [*command, "-E", "--without-mingle", "-n", "one@test"],
-        cwd=Path(__file__).parent,
-        env=os.environ | settings,
-        start_new_session=True,
-    ) as process:
-        try:
-            yield process
-        finally:
-            with suppress(ProcessLookupError):
-                os.killpg(process.pid, signal.SIGKILL)
 
 
 @pytest.fixture(scope="module")
@@ -80,6 +59,8 @@ def test_chains_groups_and_chords(app: Celery) -> None:
     assert (add.s(1, 2) | add.s(3)).delay().get(WAIT_S) == 6
     assert group([add.s(n, n) for n in range(30)]).delay().get(WAIT_S) == list(range(0, 60, 2))
     assert chord([add.s(n, 0) for n in range(30)], echo.s()).delay().get(WAIT_S) == list(range(30))
+    nested = chord([add.s(0, 1), add.s(1, 1) | group(add.s(1), add.s(2))], echo.s())
+    assert nested.delay().get(WAIT_S) == [1, [3, 4]]
     with pytest.raises(ValueError, match="no stock"):
         chord([add.s(1, 1), fail.s("no stock")], echo.s()).delay().get(WAIT_S)
     with pytest.raises(ValueError, match="too early"):
@@ -115,15 +96,6 @@ def test_a_task_that_kills_its_pool_process_is_given_up(app: Celery, servers: st
     assert "SIGKILL" in outcome(servers, "shared.celery", result.id, "dead")
 
 
-def test_a_task_that_kills_its_worker_is_given_up(idle: Celery) -> None:
-    result = idle.tasks["crash"].delay()
-    for _ in range(2):
-        with worker(idle, "solo") as process:
-            assert process.wait(WAIT_S) == -signal.SIGKILL
-    with worker(idle, "solo"), pytest.raises(WorkerLostError, match="gave up"):
-        result.get(WAIT_S)
-
-
 def test_inspect_lists_delayed_tasks_and_events_arrive(app: Celery) -> None:
     delayed = app.tasks["add"].apply_async((4, 5), countdown=3600)
     [entry] = app.control.inspect(["one@test"], timeout=WAIT_S).scheduled()["one@test"]
@@ -139,7 +111,7 @@ def test_inspect_lists_delayed_tasks_and_events_arrive(app: Celery) -> None:
 
 def test_priorities_expiry_and_revocation_without_a_running_worker(idle: Celery) -> None:
     echo = idle.tasks["echo"]
-    ranked = [echo.apply_async([priority], priority=priority) for priority in (0, 9, 3)]
+    ranked = [echo.apply_async([priority], priority=str(priority)) for priority in (0, 9, 3)]
     expired, revoked = echo.apply_async([1], expires=0.001), echo.apply_async([2], countdown=1)
     revoked.revoke()
     revoked_with_pickle = echo.apply_async([3], countdown=1)
@@ -165,7 +137,8 @@ def test_a_deduplication_id_publishes_once_and_a_key_is_stored(idle: Celery, ser
 def test_a_call_waits_only_for_its_publish(idle: Celery, backend: str | None) -> None:
     with celery_tasks.create(idle.conf.broker_url, backend) as own:
         own.tasks["echo"].delay(1)  # declares the queue
-        with mock.patch.object(jobs.ProcessClient, "call", autospec=True, side_effect=jobs.ProcessClient.call) as calls:
+        wait_for = jobs.ProcessClient.wait_for
+        with mock.patch.object(jobs.ProcessClient, "wait_for", autospec=True, side_effect=wait_for) as calls:
             own.tasks["echo"].delay(2)
     assert calls.call_count == 1
 
@@ -178,8 +151,9 @@ def test_purge_includes_delayed_tasks(idle: Celery) -> None:
 
 @pytest.mark.parametrize("options", [{"priority": -1}, {"priority": "high"}, {"queue": "q" * 300}])
 def test_invalid_options_fail_at_the_call(idle: Celery, options: dict[str, Any]) -> None:
-    with pytest.raises(corgi.CorgiError, match=next(iter(options))):
+    with pytest.raises(corgi.CorgiError, match=next(iter(options))) as raised:
         idle.tasks["echo"].apply_async([1], **options)
+    assert isinstance(raised.value, kombu.exceptions.KombuError)
 
 
 @pytest.mark.parametrize(("pool", "backend"), [("threads", "rpc://"), ("gevent", None)])

@@ -9,13 +9,15 @@ import sys
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
 import pytest
 
 import corgi
 from corgi.base.errors import CorgiError
 from corgi.contrib import jobs
-from corgi.contrib.jobs import results
+from corgi.contrib.jobs import results, workers
+from corgi.server.local import LocalCluster, LocalOptions
 
 
 @pytest.fixture(autouse=True)
@@ -118,3 +120,49 @@ async def test_a_result_expires_before_retention_deletes_it(
         later = results.time.time() + 61
         monkeypatch.setattr(results, "time", type("Clock", (), {"time": lambda: later}))
         assert [await store.get(mq, key) for key in ("short", "long")] == [None, b"2"]
+
+
+async def test_connection_moves_to_another_cluster_at_its_address(tmp_path: Path) -> None:
+    async def cluster_id(mq: corgi.Corgi) -> str:
+        await mq.topics.list()
+        return mq.cluster
+
+    first = LocalCluster(LocalOptions(tmp_path / "first", nodes=1, groups=1))
+    await asyncio.to_thread(first.start)
+    second = LocalCluster(LocalOptions(tmp_path / "second", nodes=1, groups=1, port=first.nodes[0].port))
+    connection = jobs.Connection(first.native, {})
+    try:
+        old = await connection.client()
+        assert (old.closed, old.connection_error) == (False, None)
+        await asyncio.to_thread(first.stop)
+        await asyncio.to_thread(second.start)
+        assert await connection.persist(cluster_id, "list topics") == second.cluster_id
+        assert (old.closed, old.connection_error.code) == (True, "closed")
+    finally:
+        await connection.close()
+        first.stop()
+        second.stop()
+
+
+async def test_publish_times_out_beside_a_waiting_task(tmp_path: Path) -> None:
+    async def from_a_task() -> None:
+        workers.current_task.set(object())
+        await workers.publish_task(connection, "jobs.default", b"retry")
+
+    cluster = LocalCluster(LocalOptions(tmp_path, nodes=1, groups=1))
+    await asyncio.to_thread(cluster.start)
+    connection = jobs.Connection(cluster.native, {"publish_timeout": 0.2})
+    try:
+        await asyncio.create_task(from_a_task())
+        cluster.kill(1)
+        waiting = asyncio.create_task(from_a_task())
+        with pytest.raises(CorgiError) as raised:
+            await asyncio.wait_for(asyncio.create_task(workers.publish_task(connection, "jobs.default", b"web")), 10)
+        assert jobs.is_transient(raised.value)
+        await asyncio.to_thread(cluster.start_nodes, cluster.nodes)
+        await waiting
+        stored = [message.value async for message in (await connection.client()).replay("jobs.default")]
+        assert stored.count(b"retry") == 2
+    finally:
+        await asyncio.wait([asyncio.create_task(connection.close())], timeout=5)
+        cluster.stop()

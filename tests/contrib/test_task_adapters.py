@@ -1,101 +1,312 @@
-"""The Django, Dramatiq and Taskiq adapters with each framework's real worker process, and FastStream."""
+"""The features of the Django, Dramatiq and Taskiq adapters, and FastStream.
+
+``tests/contract`` covers their worker processes, and how those behave through faults.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import os
-import signal
+import pickle
+import runpy
+import socket
 import subprocess
 import sys
-from contextlib import contextmanager
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import asynccontextmanager, contextmanager
 from datetime import UTC, datetime
 from pathlib import Path
 
 import pytest
 
 import corgi
+from corgi.contrib import jobs
+from corgi.server.local import LocalCluster, LocalOptions
 from corgi.testing.embedded import Broker
 
 HERE = Path(__file__).parent
 EXAMPLES = HERE.parents[1] / "examples"
+DIVISION = "ZeroDivisionError: division by zero"
+IMPATIENT = {"connect_timeout": 0.5, "request_timeout": 0.5, "publish_timeout": 0.5}
+# Python 3.15 warns when it formats a traceback of code that `runpy.run_path` has loaded.
+raises_in_run_path = pytest.mark.filterwarnings("ignore:Module globals is missing a __spec__.loader")
+
+
+@pytest.fixture(autouse=True)
+def _cluster(servers, monkeypatch):
+    monkeypatch.setenv("CORGI_CLUSTER", servers)
+    yield
+    jobs.close_clients()
 
 
 @pytest.fixture
-def run(servers, monkeypatch):
-    monkeypatch.setenv("CORGI_CLUSTER", servers)
-    monkeypatch.setenv("PYTHONPATH", os.pathsep.join((str(EXAMPLES), str(HERE))))
-
-    def python(*arguments, status=0):
-        done = subprocess.run([sys.executable, *arguments], capture_output=True, text=True, timeout=100, check=False)
-        assert done.returncode == status, done.stderr
-        return done.stdout.strip()
-
-    return python
+def nowhere():
+    """An address that refuses connections."""
+    with socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))
+        yield f"127.0.0.1:{closed.getsockname()[1]}"
 
 
-@contextmanager
-def worker(*arguments):
-    """Run a worker, and check that it shuts down gracefully."""
-    process = subprocess.Popen([sys.executable, *arguments], start_new_session=True)
-    try:
-        yield
-        process.terminate()
-        assert process.wait(60) == 0
-    finally:
-        if process.poll() is None:
-            os.killpg(process.pid, signal.SIGKILL)
-            process.wait()
+@pytest.fixture
+def node(tmp_path):
+    """A cluster of one node, which a test may kill."""
+    with LocalCluster(LocalOptions(tmp_path, nodes=1, groups=1)) as cluster:
+        yield cluster
 
 
-def failures(servers, topic, count):
+def failures(topic, count):
     """Wait for the first failure events of a topic, and return them with the errors of its dead letters."""
-    with corgi.connect_sync(servers) as mq:
+    with corgi.connect_sync() as mq:
         events = mq.events(topic, start="earliest")
         found = [next(events)[1] for _ in range(count)]
         letters = [letter.header("corgi-error").decode() for letter in mq.replay(f"{topic}.dead.workers")]
     return sorted((event.kind, event.text) for event in found), letters
 
 
-DIVISION = "ZeroDivisionError: division by zero"
+def use_an_attempt(topic):
+    with corgi.connect_sync() as mq, mq.receiver(topic, group=jobs.GROUP) as receiver:
+        receiver.receive()[0].retry(after=0.001).result()
 
 
-def test_dramatiq_results_retries_and_dead_letters(run, servers):
-    with worker("-m", "dramatiq", "dramatiq_app", "--processes", "1", "--threads", "2"):
-        assert run(EXAMPLES / "dramatiq_app.py") == "2.0"
-        script = """if True:
-            import pytest
-            from dramatiq.results import ResultFailure, ResultTimeout
-            from dramatiq_app import broker, divide
-            with pytest.raises(ResultFailure, match="ZeroDivisionError"):
-                divide.send(1, 0).get_result(block=True, timeout=60_000)
-            never = divide.send_with_options(args=(1, 1), delay=3_600_000)
-            with pytest.raises(ResultTimeout):
-                never.get_result(block=True, timeout=10)
-            broker.flush("default")
-            messages = [divide.send_with_options(args=(n, 1), corgi_key="k") for n in range(20)]
-            broker.join("default", timeout=60_000)
-            print(sum(message.get_result() for message in messages))
-        """
-        assert run("-c", script) == "190.0"
-        assert failures(servers, "dramatiq.default", 2) == ([("dead", DIVISION), ("failed", DIVISION)], [DIVISION])
+def outlast_timeouts(node):
+    """Start a killed node again, after the calls of an impatient client would have failed."""
+    threading.Event().wait(3 * IMPATIENT["publish_timeout"])
+    node.start_nodes(node.nodes)
 
 
-def test_taskiq_results_retries_and_dead_letters(run, servers):
-    with worker("-m", "taskiq", "worker", "taskiq_app:broker", "--workers", "1"):
-        assert run(EXAMPLES / "taskiq_app.py") == "2.0"
-        script = """if True:
-            import asyncio
-            from taskiq_app import broker, divide
-            async def main():
-                result = await (await divide.kiq(1, 0)).wait_result(timeout=60)
-                print(type(result.error).__name__)
-                await broker.register_task(lambda: None, "unknown").kiq()
-            asyncio.run(main())
-        """
-        assert run("-c", script) == "ZeroDivisionError"
-        events, letters = failures(servers, "taskiq.default", 3)
+# Dramatiq
+
+
+@contextmanager
+def dramatiq_worker(broker):
+    from dramatiq import Worker
+
+    worker = Worker(broker, worker_threads=2, worker_timeout=50)
+    worker.start()
+    try:
+        yield worker
+    finally:
+        worker.stop(timeout=10_000)
+
+
+def dramatiq_actor(function, url, prefix, crashes=5, **options):
+    import dramatiq
+    from dramatiq.middleware import Retries
+    from dramatiq.results import Results
+
+    from corgi.contrib.dramatiq import CorgiBackend, CorgiBroker
+
+    backend = CorgiBackend(url, prefix=prefix, **options)
+    middleware = [Retries(min_backoff=10, max_backoff=10), Results(backend=backend)]
+    broker = CorgiBroker(url, middleware=middleware, prefix=prefix, crashes=crashes, **options)
+    return dramatiq.actor(function, broker=broker, store_results=True)
+
+
+def dramatiq_result(actor, message):
+    return message.get_result(backend=actor.broker.get_results_backend(), block=True, timeout=60_000)
+
+
+@raises_in_run_path
+def test_dramatiq_results_retries_and_dead_letters(capsys):
+    from dramatiq.results import ResultFailure, ResultTimeout
+
+    application = runpy.run_path(str(EXAMPLES / "dramatiq_app.py"))
+    broker, divide = application["broker"], application["divide"]
+    with dramatiq_worker(broker):
+        with pytest.raises(ResultFailure, match="ZeroDivisionError"):
+            divide.send(1, 0).get_result(block=True, timeout=60_000)
+        never = divide.send_with_options(args=(1, 1), delay=3_600_000)
+        with pytest.raises(ResultTimeout):
+            never.get_result(block=True, timeout=10)
+        broker.flush("default")
+        messages = [divide.send_with_options(args=(n, 1), corgi_key="k") for n in range(20)]
+        broker.join("default", timeout=60_000)
+        assert sum(message.get_result() for message in messages) == 190
+        runpy.run_path(str(EXAMPLES / "dramatiq_app.py"), run_name="__main__")
+    assert capsys.readouterr().out == "2.0\n"
+    assert failures("dramatiq.default", 2) == ([("dead", DIVISION), ("failed", DIVISION)], [DIVISION])
+
+
+def test_dramatiq_fails_an_exhausted_message(servers):
+    from dramatiq.results import ResultFailure
+
+    actor = dramatiq_actor(lambda: "ran", servers, "exhausted-actor", crashes=1)
+    message = actor.send()
+    use_an_attempt("exhausted-actor.default")
+    with dramatiq_worker(actor.broker), pytest.raises(ResultFailure, match="WorkerLostError"):
+        dramatiq_result(actor, message)
+
+
+def test_dramatiq_runs_messages_sent_during_a_pause(servers):
+    actor = dramatiq_actor(lambda number: number, servers, "paused")
+    with dramatiq_worker(actor.broker) as worker:
+        assert dramatiq_result(actor, actor.send(0)) == 0
+        worker.pause()
+        messages = [actor.send(number) for number in range(8)]
+        worker.resume()
+        assert [dramatiq_result(actor, message) for message in messages] == list(range(8))
+
+
+def test_dramatiq_retry_survives_an_outage(node):
+    runs, killed = [], threading.Event()
+
+    def flaky():
+        runs.append(None)
+        if len(runs) > 1:
+            return len(runs)
+        node.kill(1)
+        killed.set()
+        raise ValueError
+
+    actor = dramatiq_actor(flaky, node.native, "outage", **IMPATIENT)
+    patient = dramatiq_actor(flaky, node.native, "outage")
+    message = patient.send()
+    with dramatiq_worker(actor.broker):
+        assert killed.wait(60)
+        outlast_timeouts(node)
+        assert dramatiq_result(patient, message) == 2
+
+
+def test_dramatiq_raises_its_own_errors(servers, nowhere):
+    from dramatiq.errors import BrokerError, ConnectionClosed
+
+    actor = dramatiq_actor(lambda: None, nowhere, "errors", connect_timeout=0.05)
+    for call in (actor.send, lambda: dramatiq_result(actor, actor.message()), lambda: actor.broker.flush("default")):
+        with pytest.raises(ConnectionClosed, match="no node can be reached") as raised:
+            call()
+        assert pickle.loads(pickle.dumps(raised.value)).code == "unreachable"  # noqa: S301
+    with pytest.raises(BrokerError, match="priority") as raised:
+        dramatiq_actor(lambda: None, servers, "errors").send_with_options(broker_priority=99)
+    assert isinstance(raised.value, corgi.CorgiError)
+    assert not isinstance(raised.value, ConnectionClosed)
+
+
+# Taskiq
+
+
+@asynccontextmanager
+async def taskiq_worker(broker, **options):
+    from taskiq.receiver import Receiver
+
+    stop = asyncio.Event()
+    listening = asyncio.create_task(Receiver(broker, **{"max_async_tasks": 2} | options).listen(stop))
+    try:
+        yield stop
+    finally:
+        stop.set()
+        await listening
+        await broker.shutdown()
+
+
+def taskiq_broker(url, prefix, crashes=5, **options):
+    from corgi.contrib.taskiq import CorgiBroker, CorgiResultBackend
+
+    backend = CorgiResultBackend(url, prefix=prefix, **options)
+    return CorgiBroker(url, prefix=prefix, crashes=crashes, **options).with_result_backend(backend)
+
+
+async def taskiq_result(sent):
+    return await sent.wait_result(check_interval=0.02, timeout=60)
+
+
+@raises_in_run_path
+async def test_taskiq_results_retries_and_dead_letters(capsys):
+    application, client = (runpy.run_path(str(EXAMPLES / "taskiq_app.py")) for _ in range(2))
+    async with taskiq_worker(application["broker"]):
+        result = await taskiq_result(await client["divide"].kiq(1, 0))
+        await client["broker"].register_task(lambda: None, "unknown").kiq()
+        await client["main"]()
+        events, letters = await asyncio.to_thread(failures, "taskiq.default", 3)
+    assert (type(result.error), capsys.readouterr().out) == (ZeroDivisionError, "2.0\n")
     assert (events[0], events[2], len(letters)) == (("dead", DIVISION), ("failed", DIVISION), 2)
     assert "does not know this task" in events[1][1]
+
+
+async def test_taskiq_fails_an_exhausted_task(servers):
+    broker = taskiq_broker(servers, "exhausted-task", crashes=1)
+    sent = await broker.register_task(lambda: "ran", "task").kiq()
+    await asyncio.to_thread(use_an_attempt, "exhausted-task.default")
+    async with taskiq_worker(broker):
+        assert type((await taskiq_result(sent)).error).__name__ == "WorkerLostError"
+
+
+async def test_taskiq_redelivers_after_a_middleware_error(servers):
+    from taskiq import TaskiqMiddleware
+
+    errors = [OSError("once")]
+
+    class Failing(TaskiqMiddleware):
+        def post_execute(self, message, result):
+            if errors:
+                raise errors.pop()
+
+    broker = taskiq_broker(servers, "middleware").with_middlewares(Failing())
+    task = broker.register_task(lambda: len(errors), "task")
+    async with taskiq_worker(broker):
+        assert (await taskiq_result(await task.kiq())).return_value == 0
+
+
+async def test_taskiq_returns_tasks_that_wait_for_a_thread(servers):
+    broker, running, finish, ran = taskiq_broker(servers, "pool"), threading.Event(), threading.Event(), []
+
+    def block():
+        ran.append(None)
+        running.set()
+        finish.wait(60)
+
+    task = broker.register_task(block, "task")
+    for _ in range(4):
+        await task.kiq()
+    with ThreadPoolExecutor(1) as pool:
+        async with taskiq_worker(broker, executor=pool, max_async_tasks=10) as stop, corgi.connect(servers) as mq:
+            await asyncio.to_thread(running.wait, 60)
+            stop.set()
+            async with mq.receiver("pool.default", group="workers") as other, asyncio.timeout(20):
+                assert [(await other.receive(1))[0].attempt for _ in range(3)] == [1, 1, 1]
+                finish.set()
+    assert len(ran) == 1
+
+
+async def test_taskiq_retry_survives_an_outage(node):
+    from taskiq import SimpleRetryMiddleware
+
+    runs, killed = [], asyncio.Event()
+
+    async def flaky():
+        runs.append(None)
+        if len(runs) > 1:
+            return len(runs)
+        node.kill(1)
+        killed.set()
+        raise ValueError
+
+    broker = taskiq_broker(node.native, "outage", **IMPATIENT).with_middlewares(SimpleRetryMiddleware())
+    patient = taskiq_broker(node.native, "outage")
+    broker.register_task(flaky, "task")
+    sent = await patient.register_task(flaky, "task", retry_on_error=True).kiq()
+    async with taskiq_worker(broker):
+        await killed.wait()
+        await asyncio.to_thread(outlast_timeouts, node)
+        assert (await taskiq_result(sent)).return_value == 2
+    await patient.shutdown()
+
+
+async def test_taskiq_raises_its_own_errors(nowhere):
+    from taskiq.exceptions import ResultGetError, SendTaskError, TaskiqError
+
+    from corgi.contrib.taskiq import CorgiScheduleSource
+
+    broker = taskiq_broker(nowhere, "errors", connect_timeout=0.05)
+    for call, kind in (
+        (broker.register_task(lambda: None, "task").kiq, SendTaskError),
+        (lambda: broker.result_backend.get_progress("id"), ResultGetError),
+        (CorgiScheduleSource(nowhere, connect_timeout=0.05).get_schedules, TaskiqError),
+    ):
+        with pytest.raises(kind) as raised:
+            await call()
+        assert raised.value.__cause__.code == "unreachable"
+        assert repr(raised.value)
 
 
 async def test_taskiq_schedules_are_shared_and_single_ones_are_deleted(servers):
@@ -114,15 +325,19 @@ async def test_taskiq_schedules_are_shared_and_single_ones_are_deleted(servers):
     await asyncio.gather(writer.shutdown(), reader.shutdown())
 
 
-def test_django_priorities_delays_transactions_failures_and_crashes(run, servers):
-    scenario = HERE / "django_scenario.py"
-    run(scenario, "check")
-    assert failures(servers, "django.default", 1) == ([("dead", DIVISION)], [DIVISION])
-    crashing = run(scenario, "crash")
-    run(scenario, "corgi_worker", status=1)
-    with worker(scenario, "corgi_worker"):
-        assert run(EXAMPLES / "django_app.py") == "2.0"
-        assert run(scenario, "result", crashing) == "WorkerLostError"
+# Django and FastStream
+
+
+def test_django_priorities_delays_transactions_and_failures(monkeypatch):
+    monkeypatch.setenv(
+        "PYTHONPATH",
+        os.pathsep.join((str(EXAMPLES), str(HERE))),
+        prepend=os.pathsep if os.environ.get("PYTHONPATH") else None,
+    )
+    program = [sys.executable, "-c", "import django_scenario; django_scenario.check()"]
+    done = subprocess.run(program, capture_output=True, text=True, timeout=100, check=False)
+    assert (done.returncode, done.stdout) == (0, "2.0\n"), done.stderr
+    assert failures("django.default", 1)[1][-1] == DIVISION
 
 
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")

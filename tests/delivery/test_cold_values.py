@@ -42,7 +42,7 @@ def test_a_value_is_read_once_and_then_found_in_the_cache() -> None:
     assert values.bytes_held == SIZE
 
 
-def test_what_is_on_its_way_is_bounded_and_readers_queue_in_order(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_reads_in_flight_are_bounded_and_readers_queue_in_order(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(values_module, "COLD_BYTES_MAX", 2 * SIZE)
     disk = cold_disk(5)
     values = Values(disk.read, disk.length)
@@ -65,7 +65,7 @@ def test_what_is_on_its_way_is_bounded_and_readers_queue_in_order(monkeypatch: p
     assert waiters[4].ready == 1
 
 
-def test_a_reader_who_was_let_in_and_did_not_come_does_not_stop_the_queue(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_absent_admitted_reader_does_not_block_the_queue(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(values_module, "COLD_BYTES_MAX", SIZE)
     disk = cold_disk(3)
     values = Values(disk.read, disk.length)
@@ -80,7 +80,7 @@ def test_a_reader_who_was_let_in_and_did_not_come_does_not_stop_the_queue(monkey
     assert last.ready == 1
 
 
-def test_who_left_is_not_called_and_keeps_no_room(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_departed_reader_is_not_called_and_holds_no_budget(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(values_module, "COLD_BYTES_MAX", SIZE)
     disk = cold_disk(3)
     values = Values(disk.read, disk.length)
@@ -114,7 +114,7 @@ def test_the_cache_is_bounded_and_forgets_the_oldest(monkeypatch: pytest.MonkeyP
     assert get(values, 1, Waiter()) is None
 
 
-def test_an_error_reaches_all_who_wait_and_is_not_remembered() -> None:
+def test_error_reaches_all_waiters_and_is_not_cached() -> None:
     disk = cold_disk(1)
     values = Values(disk.read, disk.length)
     waiters = [Waiter(), Waiter()]
@@ -127,7 +127,7 @@ def test_an_error_reaches_all_who_wait_and_is_not_remembered() -> None:
     assert get(values, 1, waiters[0]) is None, "the next time the disk is asked again"
 
 
-def test_reading_ahead_is_bounded_and_goes_on_when_it_is_used_up(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_read_ahead_is_bounded_and_resumes_when_consumed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(values_module, "AHEAD_BYTES", 3 * SIZE)
     disk = cold_disk(10)
     values = Values(disk.read, disk.length)
@@ -142,7 +142,7 @@ def test_reading_ahead_is_bounded_and_goes_on_when_it_is_used_up(monkeypatch: py
     assert [slot for slot, _ in disk.reads] == [5, 6, 7]
 
 
-def test_who_may_never_ask_again_takes_no_room(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unheld_read_takes_no_budget(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(values_module, "COLD_BYTES_MAX", SIZE)
     disk = cold_disk(3)
     values = Values(disk.read, disk.length)
@@ -156,7 +156,7 @@ def test_who_may_never_ask_again_takes_no_room(monkeypatch: pytest.MonkeyPatch) 
     assert values.get(GROUP, Slot(1), gone, urgent=False, held=False) == disk.values[Slot(1)], "it lies in the cache"
 
 
-def test_why_a_value_cannot_be_read_waits_for_who_asked(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_read_error_is_kept_for_its_requester(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(values_module, "COLD_BYTES_MAX", SIZE)
     disk = cold_disk(3)
     values = Values(disk.read, disk.length)

@@ -35,7 +35,7 @@ def read(log: FakeLog, offset: int, bytes_max: int = 10**9, batches_max: int = 1
     bytes_max=st.integers(1, 30_000),
     batches_max=st.integers(1, 10),
 )
-def test_gathering_equals_a_plain_walk(
+def test_gathering_matches_a_naive_scan(
     slots: list[tuple[list[int], int]], offset: int, bytes_max: int, batches_max: int
 ) -> None:
     log = FakeLog(FakeDisk())
@@ -78,7 +78,7 @@ def test_a_small_part_of_a_large_value_does_not_keep_the_value_in_memory() -> No
     assert not any(isinstance(buffer, memoryview) for buffer in read(log, 0).buffers)
 
 
-def test_what_is_in_memory_is_given_before_the_first_value_that_is_not() -> None:
+def test_cached_data_is_returned_up_to_the_first_cold_value() -> None:
     log = FakeLog(FakeDisk())
     log.append([100])
     log.disk.cold.add(log.append([200]))

@@ -7,6 +7,9 @@ The remaining Python blocks then run in order as one program, in which ``asyncio
 The first run is anonymous. Everything after it runs as a user whose roles cover only the names that the page's code
 spells out, and the broker's audit must find nothing else that it would deny.
 
+A block that starts with a path in a comment, such as ``# shop/tasks.py``, is a file of a project. It is left to the
+test of its page.
+
 Two comments in a page control the test:
 
 - ``<!-- not run -->`` on the line before a block skips the block. The first block cannot be skipped.
@@ -19,6 +22,7 @@ import ast
 import asyncio
 import inspect
 import re
+import shlex
 import sys
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -34,6 +38,7 @@ from corgi.testing.embedded import Broker
 ROOT = Path(__file__).resolve().parents[2]
 GUIDES = sorted((ROOT / "docs" / "guides").glob("*.md"))
 BLOCK = re.compile(r"^(?P<skip><!-- not run -->\n)?```(?P<language>\w*)\n(?P<code>.*?)^```$", re.MULTILINE | re.DOTALL)
+FILE = re.compile(r"# ([\w/]+\.py)\n")
 PRINTS = re.compile(r"<!-- prints: (.*?) -->")
 DEFAULT_CONNECT = re.compile(r"\b(connect|connect_sync)\(\)")
 NAME = re.compile(r'"([A-Za-z][\w.-]*)"')
@@ -72,10 +77,10 @@ async def add_user(broker: Broker, page: Path, code: str) -> str:
     return "reader:pw@"
 
 
-async def run_file(path: Path) -> str:
+async def run_file(path: Path, *arguments: str) -> str:
     """Run a program in a new interpreter and return its output."""
     process = await asyncio.create_subprocess_exec(
-        sys.executable, path, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE
+        sys.executable, path, *arguments, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE
     )
     try:
         async with asyncio.timeout(50):
@@ -110,7 +115,7 @@ async def test_the_code_of_a_guide_runs(
     async with corgi.connect() as mq:
         scope: dict[str, Any] = {"__name__": "guide", "asyncio": asyncio, "corgi": corgi, "mq": mq}
         for block in others:
-            if block["language"] == "python" and not block["skip"]:
+            if block["language"] == "python" and not block["skip"] and not FILE.match(block["code"]):
                 code = "\n" * text.count("\n", 0, block.start("code")) + retarget(block["code"], broker, login)
                 compiled = compile(code, str(page), "exec", flags=ast.PyCF_ALLOW_TOP_LEVEL_AWAIT, dont_inherit=True)
                 if inspect.isawaitable(result := eval(compiled, scope)):  # noqa: S307 - our own document
@@ -119,3 +124,25 @@ async def test_the_code_of_a_guide_runs(
     assert {(one.request, one.name) for one in denials if one.request not in ADMINISTRATION} == set()
     output += capsys.readouterr().out
     assert not [expected for expected in PRINTS.findall(text) if expected not in output], output
+
+
+async def test_django_guide_project_runs_its_task(
+    broker: Broker, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    page = ROOT / "docs/guides/django.md"
+    blocks = list(BLOCK.finditer(page.read_text(encoding="utf-8")))
+    login = await add_user(broker, page, "")
+    for block in blocks:
+        if file := FILE.match(block["code"]):
+            (tmp_path / file[1]).parent.mkdir()
+            (tmp_path / file[1]).write_text(retarget(block["code"], broker, login), encoding="utf-8")
+    manage = "from django.core.management import execute_from_command_line\nexecute_from_command_line()\n"
+    (tmp_path / "manage.py").write_text(manage, encoding="utf-8")
+    monkeypatch.setenv("DJANGO_SETTINGS_MODULE", "mysite.settings")
+    (commands,) = (block["code"].splitlines() for block in blocks if block["language"] == "sh")
+    enqueued, worked = [await run_file(tmp_path / "manage.py", *shlex.split(command)[2:]) for command in commands]
+    assert (enqueued.split()[-1], worked) == ("READY", "Sending the receipt of order 42\n")
+    async with corgi.connect(broker.servers) as mq:
+        assert not [
+            one for one in await mq.users.denials() if one.user == "reader" and one.request not in ADMINISTRATION
+        ]

@@ -10,8 +10,10 @@ from tools.manual.references import cli
 import corgi
 from corgi.base.compression import CODECS
 from corgi.cli.exit_codes import INTERRUPTED, TERMINATED, Exit
+from corgi.client.admin.topics import TopicSettings
 from corgi.client.core.options import ACKS
-from corgi.client.topics import TopicSettings
+from corgi.mirror.copier import Totals
+from corgi.mirror.metrics import MirrorMetrics
 from corgi.server.config import load
 from corgi.server.metric_catalog import METRICS
 
@@ -60,8 +62,9 @@ def test_commands_in_the_manual_use_existing_standard_names() -> None:
 def test_metrics_in_the_manual_exist() -> None:
     named = {name for page in MANUAL for name in re.findall(r"`corgi_(\w+)`", page.read_text(encoding="utf-8"))}
     assert "voting" in named
-    not_metrics = {"embedded", "checkpoints", "worker", "key"}  # a fixture, a table, a Django command, a task option
-    assert not {name.removesuffix("_total") for name in named} - {*METRICS, *not_metrics}
+    of_mirror = {family.name.removeprefix("corgi_") for family in MirrorMetrics(Totals()).collect()}
+    not_metrics = {"embedded", "checkpoints", "worker", "key", "dedup_id"}  # a fixture, table, command, task options
+    assert not {name.removesuffix("_total") for name in named} - {*METRICS, *not_metrics, *of_mirror}
 
 
 def test_every_exit_code_is_listed() -> None:

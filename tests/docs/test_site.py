@@ -6,7 +6,10 @@ import subprocess
 from pathlib import Path
 
 import pytest
+from tools.manual.references import client_attributes, sdk_sections
 from tools.manual.site import run_generator, stage
+
+import corgi
 
 SEARCHES = {
     "redelivery": "guides/retries/#redelivery",
@@ -16,6 +19,7 @@ SEARCHES = {
     "committed offset": "guides/consumer-groups/#committed-offsets",
     "disk space": "guides/operations/disk-space/",
 }
+INTERNAL = {"join", "topic_known"}  # public by name only, and not in the reference
 
 
 def test_the_site_builds_and_search_finds_the_standard_terms(tmp_path: Path) -> None:
@@ -27,7 +31,12 @@ def test_the_site_builds_and_search_finds_the_standard_terms(tmp_path: Path) -> 
     def text(page: str) -> str:
         return " ".join(f"{item['title']} {item['text']}" for at, item in sections.items() if at.startswith(page))
 
-    assert "publish_many" in text("reference/sdk/")
+    paths = [path for section in sdk_sections().values() for path in section.values()]
+    for kind in (corgi.Corgi, *client_attributes().values()):
+        members = {name for name in dir(kind) if not name.startswith(("_", "open_"))} - INTERNAL
+        paths += [f"{kind.__module__}.{kind.__name__}.{name}" for name in members]
+    assert "corgi.client.admin.users.Users.add" in paths
+    assert not [path for path in paths if f"reference/sdk/#{path}" not in sections]
     assert "open_subscription" not in text("reference/sdk/")
     assert "--token" in text("reference/cli/")
     assert "--word" not in text("reference/cli/")

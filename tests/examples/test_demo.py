@@ -58,14 +58,14 @@ def fail(journey: Journey) -> None:
     journey.errors = Counter(timeout=1)
 
 
-def test_a_good_journey_is_fine() -> None:
+def test_correct_run_has_no_problems() -> None:
     journey = good()
     journey.judge()
     assert journey.fine, journey.complaints
 
 
 @pytest.mark.parametrize("spoil", [lose, double, reorder, damage, change_aircraft, lose_later, move, fail])
-def test_a_bad_journey_is_not(spoil: Callable[[Journey], None]) -> None:
+def test_faulty_run_is_reported(spoil: Callable[[Journey], None]) -> None:
     journey = good()
     spoil(journey)
     journey.judge()

@@ -113,7 +113,7 @@ def test_an_example_runs_with_minimal_roles(name: str, told: set[str]) -> None:
         assert told <= set(run(name, url).splitlines())
 
 
-def test_a_database_has_every_delivery_once(tmp_path: Path) -> None:
+def test_database_example_stores_each_delivery_once(tmp_path: Path) -> None:
     with minimal_user("database.py") as url:
         told = run("database.py", f"sqlite:///{tmp_path}/stock.sqlite", url)
     pieces = [sum(n % 10 for n in range(fruit, 1_000, 3)) for fruit in range(3)]
@@ -139,11 +139,11 @@ def test_embedded_needs_nothing() -> None:
         "typed.py",
     ],
 )
-def test_without_an_address_an_example_uses_what_the_client_uses(name: str) -> None:
+def test_examples_default_to_the_clients_address(name: str) -> None:
     assert f'CORGI_DEV = "{DEFAULT_SERVERS}"' in (EXAMPLES / name).read_text(encoding="utf-8")
 
 
-def test_a_subscription_without_a_count_says_that_it_stays(corgi_embedded: RunningBroker) -> None:
+def test_endless_subscription_prints_a_notice(corgi_embedded: RunningBroker) -> None:
     run("publish.py", corgi_embedded.servers)
     command = [sys.executable, str(EXAMPLES / "subscribe.py"), corgi_embedded.servers]
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as process:
@@ -165,4 +165,6 @@ def test_celery(corgi_embedded: RunningBroker, monkeypatch: pytest.MonkeyPatch) 
 def test_every_example_is_run_by_a_test() -> None:
     modules = (Path(__file__), Path(__file__).parents[1] / "contrib" / "test_task_adapters.py")
     tested = "".join([module.read_text(encoding="utf-8") for module in modules])
-    assert not [path.name for path in EXAMPLES.glob("*.py") if f'"{path.name}"' not in tested]
+    scenario = (modules[1].parent / "django_scenario.py").read_text(encoding="utf-8")
+    unnamed = [path for path in EXAMPLES.glob("*.py") if f'"{path.name}"' not in tested]
+    assert not [path.name for path in unnamed if f"{path.stem}.main" not in scenario]

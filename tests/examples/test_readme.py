@@ -27,7 +27,7 @@ def programs(servers: str) -> list[Any]:
     return found
 
 
-async def test_it_runs_twice(corgi_embedded: RunningBroker, capsys: pytest.CaptureFixture[str]) -> None:
+async def test_readme_example_runs_twice(corgi_embedded: RunningBroker, capsys: pytest.CaptureFixture[str]) -> None:
     (publish,) = programs(corgi_embedded.servers)
     for _ in range(2):
         await publish()

@@ -79,7 +79,7 @@ def test_every_block_does_what_the_tutorial_says(cluster: LocalCluster, tmp_path
     )
 
 
-def test_what_is_not_run_is_little_and_known() -> None:
+def test_skipped_blocks_are_few_and_listed() -> None:
     skipped = [block["code"].strip() for block in blocks() if block["skip"]]
     install = "python3 -m venv ~/corgi && . ~/corgi/bin/activate\npip install ."
     assert skipped == [install, "corgi dev", "corgi bench failover --repeat 5"]

@@ -25,6 +25,7 @@ class Stranger:
     """A connection without credentials. Whatever it sends, it must not be admitted or learn anything."""
 
     remote, certificate, closed = "192.0.2.1:1", "", False
+    certificate_issued_ms = 0
 
     def reply(self, _correlation: int, response: Any, _payload: Sequence[Any] = ()) -> None:
         assert isinstance(response, u.LoginReply | m.Pong | m.ErrorReply)

@@ -6,13 +6,13 @@ bug. Checksums stop most mutations before they reach the parser, so some targets
 
 from __future__ import annotations
 
+import gzip
 import hashlib
 import os
 import tempfile
 from array import array
 from collections.abc import Callable
 from dataclasses import dataclass
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -41,10 +41,10 @@ from corgi.base.ports import LogRecord, RecordKind
 from corgi.base.records import decode_batch, encode_batch
 from corgi.broker.node import Node
 from corgi.broker.options import NodeOptions
-from corgi.cli.input_csv import ColumnKeys, CsvFormat, join_rows
-from corgi.gateway.bodies import decode_json
+from corgi.cli.input_csv import ColumnKeys, CsvFormat, join_rows, skip_titles
+from corgi.client.consume.leases.receipts import Receipt, parse_receipt
+from corgi.gateway.bodies import decode_json, inflate, plain_json
 from corgi.gateway.cursors import parse_cursor
-from corgi.gateway.receipts import Receipt, parse_receipt
 from corgi.log import spool
 from corgi.log.recovery import Scan
 from corgi.log.slots import Run, SlotTable
@@ -77,13 +77,14 @@ from corgi.wire.codec import Codec
 from corgi.wire.frame import encode_frame
 from corgi.wire.receiver import Receiver, Scratch
 from corgi.wire.session import ServerSession
-from fuzz import kafka_target, tls_target
+from fuzz import kafka_target, mirror_target, schema_target, sqs_target, tls_target
 from log.log_world import IDENTITY, Log, accept, state
 
 CLUSTER = b"c" * 16
 BATCH_BYTES_MAX = 256 * KIB  # limit on the decompressed size of a batch
 SEGMENT_BYTES = 8 * KIB
 CSV_FILES = [
+    b'Payments, 5" disks\n# by user\n\nid;user\n1;u1\n',
     b'id,user,note\n1,u1,"two\nlines, ""quoted"""\n,,\n2, "u 2" ,\xff\n',
     b"\xef\xbb\xbfsep=;\nAmount; User \n10;u1\n",
 ]
@@ -340,7 +341,7 @@ def read_csv(data: bytes) -> None:
     for form in forms:
         key_of = ColumnKeys(form, lambda _: None)
         try:
-            for rows in join_rows(iter([data.split(b"\n")]), form):
+            for rows in join_rows(skip_titles(iter([data.split(b"\n")]), form, lambda _: None), form):
                 for row in rows:
                     record = key_of(row)
                     assert record is None or (record[1] == row and len(record[0]) <= len(row))
@@ -533,17 +534,31 @@ TARGETS = {
         Target("log-records", log_records, recover, ("log-damaged", "record-damaged", "unsupported-version")),
         Target("celery-envelope", lambda: [CELERY_ENVELOPE], read_celery_envelope, ("invalid-record",)),
         Target("csv", lambda: CSV_FILES, read_csv, ("invalid-argument",), memory=8 * MIB),
+        Target("schema-message", schema_target.messages, schema_target.decode, (), memory=16 * MIB),
         Target("url", lambda: [tls_target.URL], tls_target.parse_url, ("invalid-argument",)),
         Target("invitation", lambda: [tls_target.INVITATION], parse_invitation, ("invalid-argument",)),
         Target("tls-handshake", tls_target.client_hellos, tls_target.accept, ()),
         Target("backup-manifest", manifests, read_manifest, ("backup-damaged", "unsupported-version")),
         Target("backup-index", pack_indexes, read_pack_index, ("backup-damaged",)),
+        Target(
+            "mirror-response",
+            mirror_target.responses,
+            mirror_target.read_response,
+            ("malformed-frame", "invalid-argument"),
+        ),
+        Target("mirror-batches", mirror_target.fetched, mirror_target.copy, ("corrupt-batch",)),
         Target("spool", spools, drain, ()),
         Target(
             "http_body",
-            lambda: [b'{"a": ["\\"[", {"b": null}], "c": "%b"}' % (b"[" * 70)],
-            partial(decode_json, kind=object),
+            lambda: [b'{"a": ["\\"[", {"b": null}], "c": "%b"}' % (b"[" * 70), '["é"]'.encode("utf-16")],
+            lambda data: decode_json(plain_json(data), object),
             ("invalid-argument",),
+        ),
+        Target(
+            "http_gzip",
+            lambda: [gzip.compress(b"text" * 50, mtime=0) * 2],
+            inflate,
+            ("invalid-argument", "request-too-large"),
         ),
         Target(
             "http_cursor",
@@ -557,6 +572,8 @@ TARGETS = {
             lambda data: parse_receipt(data.decode("latin-1")),
             ("invalid-argument",),
         ),
+        Target("sqs_query", lambda: sqs_target.FORMS, sqs_target.read_form, ("invalid-argument",)),
+        Target("sqs_json", lambda: sqs_target.DOCUMENTS, sqs_target.read_document, ("invalid-argument",)),
         Target("configuration", lambda: [CONFIGURATION], configure, ("invalid-configuration", "unsafe-listener")),
         Target(
             "members",

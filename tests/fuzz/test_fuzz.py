@@ -51,14 +51,14 @@ def probed(target: Target, data: bytes) -> tuple[CorgiError | None, int]:
 
 
 @pytest.mark.parametrize("name", TARGETS)
-def test_sound_inputs_are_taken(name: str) -> None:
+def test_valid_inputs_are_accepted(name: str) -> None:
     target = TARGETS[name]
     assert [bounded(target, sample) for sample in samples(name)] == [None] * len(samples(name))
 
 
 @pytest.mark.parametrize("name", TARGETS)
 @given(data=st.data())
-def test_edited_inputs_are_taken_or_refused(name: str, data: st.DataObject) -> None:
+def test_mutated_inputs_are_accepted_or_refused(name: str, data: st.DataObject) -> None:
     target = TARGETS[name]
     sample = data.draw(st.sampled_from(samples(name)))
     bounded(target, mutated(sample, data.draw(EDITS)))
@@ -66,12 +66,12 @@ def test_edited_inputs_are_taken_or_refused(name: str, data: st.DataObject) -> N
 
 @pytest.mark.parametrize("name", TARGETS)
 @given(junk=st.binary(max_size=400))
-def test_junk_is_refused_or_taken(name: str, junk: bytes) -> None:
+def test_random_inputs_are_accepted_or_refused(name: str, junk: bytes) -> None:
     bounded(TARGETS[name], junk)
 
 
 @pytest.mark.parametrize("path", FILES, ids=lambda path: f"{path.parent.name}/{path.name}")
-def test_the_corpus_is_taken_or_refused(path: Path) -> None:
+def test_corpus_inputs_are_accepted_or_refused(path: Path) -> None:
     bounded(TARGETS[path.parent.name], path.read_bytes())
 
 
@@ -81,7 +81,7 @@ def test_the_corpus_is_small_and_has_something_for_every_target() -> None:
     assert sum(path.stat().st_size for path in FILES) < 512 * 1024
 
 
-def test_an_error_that_is_not_documented_and_memory_that_is_only_claimed_are_noticed() -> None:
+def test_undocumented_errors_and_large_allocations_are_detected() -> None:
     def careless(data: bytes) -> None:
         bytearray(int.from_bytes(data[:4]))
         raise CorgiError("timeout")
@@ -106,5 +106,5 @@ def test_an_error_that_is_not_documented_and_memory_that_is_only_claimed_are_not
         (Edit("insert", 65536, 1, 7), b"\0\0\0\0" + bytes(7) + b"\x07"),
     ],
 )
-def test_edits_do_what_they_say(edit: Edit, result: bytes) -> None:
+def test_mutations_work_as_specified(edit: Edit, result: bytes) -> None:
     assert mutated(bytes(4), [edit]) == result

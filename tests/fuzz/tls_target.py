@@ -10,7 +10,7 @@ import tempfile
 from pathlib import Path
 from typing import Any
 
-from corgi.client.endpoint import resolve
+from corgi.client.transport.endpoint import resolve
 from corgi.tls import certificates
 from corgi.tls.contexts import accepting_context
 from corgi.tls.layer import TlsLayer

@@ -2,6 +2,7 @@
 
 import contextlib
 from collections.abc import AsyncIterator
+from typing import Any
 
 import pytest
 from playwright.async_api import Page
@@ -9,13 +10,13 @@ from tools.chromium import chromium, chromium_path
 
 
 @contextlib.asynccontextmanager
-async def browser_page() -> AsyncIterator[Page]:
+async def browser_page(**options: Any) -> AsyncIterator[Page]:
     """Yield a page, and fail on script errors and violations of the content security policy."""
     if chromium_path() is None:
         pytest.skip("needs chromium on PATH")
     errors: list[str] = []
     async with chromium() as browser:
-        page = await browser.new_page()
+        page = await browser.new_page(**options)
         page.on("pageerror", lambda error: errors.append(str(error)))
         page.on("console", lambda line: errors.append(line.text) if "Content Security Policy" in line.text else None)
         yield page

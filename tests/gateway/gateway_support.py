@@ -3,6 +3,7 @@
 import contextlib
 import json
 from collections.abc import AsyncIterator
+from pathlib import Path
 from typing import Any, NamedTuple
 
 import httpx
@@ -12,6 +13,7 @@ from corgi.client.corgi import Corgi
 from corgi.gateway.options import GatewayOptions
 from corgi.gateway.serving import Running, serve
 from corgi.testing.embedded import Broker
+from corgi.tls import certificates as x
 
 
 class Site(NamedTuple):
@@ -43,6 +45,15 @@ async def embedded_site(**options: Any) -> AsyncIterator[Site]:
 def http_client(url: str, **options: Any) -> httpx.AsyncClient:
     options.setdefault("verify", False)  # loading the system's certificates takes longer than most tests
     return httpx.AsyncClient(base_url=url, timeout=60, trust_env=False, **options)
+
+
+def write_site_certificate(folder: Path, name: str = "site") -> None:
+    """Write `tls.crt` and `tls.key` for the loopback, and `ca.crt` with their new CA."""
+    authority, key = x.Authority.create("CA"), x.new_key()
+    folder.mkdir(exist_ok=True)
+    (folder / "ca.crt").write_text(x.certificate_text(authority.certificate))
+    (folder / "tls.crt").write_text(x.certificate_text(authority.sign(name, key.public_key(), ["127.0.0.1"])))
+    (folder / "tls.key").write_text(x.key_text(key))
 
 
 def problem(response: httpx.Response) -> tuple[int, str]:

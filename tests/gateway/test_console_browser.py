@@ -9,7 +9,7 @@ from gateway_support import embedded_site, gateway_for
 from playwright.async_api import Route, expect
 
 import corgi
-from corgi.gateway.console import search
+from corgi.client.trace import search
 from corgi.testing.embedded import Broker
 
 expect.set_options(timeout=60_000)

@@ -5,10 +5,10 @@ from collections.abc import Callable
 import pytest
 
 from corgi import Message
-from corgi.client.groups import GroupDescription, GroupUnit
+from corgi.client.admin.groups import GroupDescription, GroupUnit, OldestMessage
 from corgi.gateway.console.findings import of_cluster
 from corgi.gateway.console.formats import client_name
-from corgi.gateway.console.lag import GroupLag, Oldest
+from corgi.gateway.console.lag import GroupLag
 from corgi.gateway.console.payloads import HEX_BYTES_MAX, Task, payload, preview, task_of
 
 
@@ -70,7 +70,7 @@ def test_the_trend_of_a_backlog_of_1000_messages(
 
     lag = GroupLag(described(0))
     for at in range(0, seconds + 1, 2):
-        first = [Oldest("a", 0, oldest(at), oldest(at) * 1000, b"k")] if described(at).lag else []
+        first = [OldestMessage("a", 0, oldest(at), oldest(at) * 1000, b"k")] if described(at).lag else []
         lag.record(100.0 + at, described(at), first)
     assert lag.trend.label == label
 

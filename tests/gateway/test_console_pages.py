@@ -11,8 +11,10 @@ from console_support import HOSTILE, consume, hidden_fields, link, page_with, su
 from gateway_support import Site, embedded_site, gateway_for
 
 import corgi
-from corgi.gateway.console import search
+from corgi.base.mirrors import MirrorEntry
+from corgi.client.trace import search
 from corgi.gateway.console.formats import url
+from corgi.mirror.target import Target, Write
 from corgi.testing.embedded import Broker
 
 
@@ -29,6 +31,7 @@ async def test_each_empty_page_says_what_to_do_next(site: Site) -> None:
         "/groups": "--group NAME",
         "/queues": "--queues",
         "/dead-letters": "corgi dev --demo",
+        "/mirrors": "corgi mirror run",
         "/cluster": "corgi node invite",
         "/node?id=1": "Do not stop this node",
         "/access": "corgi cluster init",
@@ -72,7 +75,7 @@ async def test_bad_addresses_get_an_explanation(site: Site) -> None:
 async def test_a_search_in_many_steps_returns_each_match_once(
     site: Site, monkeypatch: pytest.MonkeyPatch, filtered: bool
 ) -> None:
-    for name, value in {"PARTITIONS_AT_ONCE": 2, "STEP_S": 0.0, "READ_BYTES_MAX": 300}.items():
+    for name, value in {"PARTITIONS_AT_ONCE": 2, "STEP_S": 0.0, "ROUND_BYTES": 300}.items():
         monkeypatch.setattr(search, name, value)
     await site.mq.topics.create("a", partitions=3)
     for first in range(0, 120, 12):
@@ -99,7 +102,7 @@ async def test_lag_is_the_age_of_the_oldest_unfinished_message(site: Site) -> No
     await page_with(site.http, "/", "g is 2 h 30 min behind")
 
 
-async def test_an_action_covers_one_error_and_no_letter_that_arrived_after_the_question(site: Site) -> None:
+async def test_action_covers_one_error_and_no_later_dead_letter(site: Site) -> None:
     async def fail(*errors: str) -> None:
         for error in errors:
             await site.mq.publish("a", error, headers={"error": error.encode()})
@@ -115,7 +118,10 @@ async def test_an_action_covers_one_error_and_no_letter_that_arrived_after_the_q
     await fail("no user 3")
     done = await site.http.post(address, data=hidden_fields(question), follow_redirects=True)
     assert "Dropped 2 dead letters." in done.text
-    assert [one.value async for one in site.mq.open_dead_letters("a", "g").unresolved()] == [b"disk full", b"no user 3"]
+    assert [one.value async for one in site.mq.dead_letters("a", group="g").unresolved()] == [
+        b"disk full",
+        b"no user 3",
+    ]
 
 
 async def test_hostile_strings_stay_text_in_pages_and_downloads(site: Site) -> None:
@@ -178,7 +184,7 @@ async def test_a_consumer_retries_its_dead_letters_with_its_own_permissions(queu
         done = await submit(http, link(page, "action=retry"))
         allowed = queues or may_publish  # without queues, a retry publishes the message again
         assert ("Retried 1 dead letter." if allowed else "permission-denied") in done.text
-        assert len([one async for one in mq.open_dead_letters("a", "g").unresolved()]) == (0 if allowed else 1)
+        assert len([one async for one in mq.dead_letters("a", group="g").unresolved()]) == (0 if allowed else 1)
         assert (await mq.groups.describe("g")).lag == (1 if allowed else 0)
 
 
@@ -186,3 +192,12 @@ async def test_jobs_without_a_key_are_listed_among_the_queues(site: Site) -> Non
     await site.mq.topics.create("a", queues=True, priorities=2)
     await site.mq.publish("a", b"", priority=1)
     await page_with(site.http, "/queues?topic=a&group=g", "(without a key)")
+
+
+async def test_the_mirrors_page_shows_lag_and_problems(site: Site) -> None:
+    target = Target(site.mq._shell)
+    await target.create("copy", 1, {"mirror": "following", "mirror_source": "kafka-1:9092"}, -1)
+    info = (await target.topics())["copy"]
+    await target.write([Write(info.groups[0], MirrorEntry(info.topic, 0, source_end=1234, problem="<b>", stop=True))])
+    page = await page_with(site.http, "/mirrors", "kafka-1:9092")
+    assert all(text in page for text in ("Stopped", "1,234", "partition 0: &lt;b&gt;"))

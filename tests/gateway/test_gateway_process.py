@@ -64,7 +64,7 @@ async def test_the_examples_of_the_guide_run(tmp_path: Path) -> None:
     publishing, polling, websocket, reading = outputs
     assert '"failed":0' in publishing
     assert "urn:corgi:error" not in publishing
-    assert re.search(r"settled: [123], failed: \[\]", polling)
+    assert len(re.findall(r"settled: [123], failed: \[\]", polling)) == 2, "extended, then acknowledged"
     assert "acknowledged" in websocket
     assert reading.count("\nid: ") == 4
 

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import gzip
 import json
 import secrets
 import socket
@@ -15,7 +16,7 @@ import pytest_asyncio
 from gateway_support import Site, embedded_site, events_of, gateway_for, pages_of, problem
 from websockets.asyncio.client import connect
 
-from corgi.gateway import readers
+from corgi.client.admin.topics import Topics
 from corgi.gateway.limits import BODY_BYTES_MAX, JSON_DEPTH_MAX
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
@@ -71,12 +72,62 @@ async def test_json_text_and_bytes_arrive_unchanged(site: Site) -> None:
     rest = (await site.http.get(f"{topic}/messages", params={"start": page["cursor"]})).json()
     place = ("topic", "partition", "offset", "timestamp")
     assert [{k: v for k, v in one.items() if k not in place} for one in page["messages"] + rest["messages"]] == [
-        {"key": HOSTILE, "value": "[1]", "headers": {"h": HOSTILE}},
+        {"key": HOSTILE, "value": "[1]", "headers": {"h": HOSTILE, "content-type": "application/json"}},
         {"key_base64": "/w==", "value_base64": "/wA="},
         {"value": '{"a":null}'},
         {"value": HOSTILE, "headers": {HOSTILE: None}},
         {"key": "gone"},
     ]
+
+
+async def stored(site: Site, topic: str, field: str) -> list[Any]:
+    return [one.get(field) for one in (await site.http.get(f"{topic}/messages")).json()["messages"]]
+
+
+async def test_gzip_and_byte_order_marks_are_accepted(site: Site) -> None:
+    topic, mark = await new_topic(site, 1), "\ufeff"
+    for path, kind, text in (
+        ("messages", "application/json; charset=utf-8", f"{mark}[1]"),
+        ("messages", "text/plain", f"{mark}text"),
+        ("messages", "application/jsonl", "1\n2\n"),
+        ("batch", "application/json", mark + '{"messages": [{"value": "flat"}]}'),
+        ("batch", "Application/JSON", mark + '{"messages": [{"json": {}}]}'),
+    ):
+        headers = {"content-type": kind, "content-encoding": "gzip"}
+        response = await site.http.post(f"{topic}/{path}", content=gzip.compress(text.encode()), headers=headers)
+        assert response.status_code == 201, response.text
+    invalid = await site.http.post(f"{topic}/messages", content=gzip.compress(b"text"), headers=headers)
+    assert (problem(invalid), "text/plain" in invalid.json()["hint"]) == ((400, "invalid-argument"), True)
+    large = gzip.compress(bytes(BODY_BYTES_MAX + 1), 1)
+    for path in ("messages", "batch"):
+        response = await site.http.post(f"{topic}/{path}", content=large, headers=headers)
+        assert problem(response) == (413, "request-too-large")
+    assert await stored(site, topic, "value") == ["[1]", f"{mark}text", "1\n2\n", "flat", "{}"]
+
+
+async def test_webhook_keeps_its_headers(site: Site) -> None:
+    topic = await new_topic(site, 1)
+    kept = {"content-type": "application/cloudevents+json", "ce-id": "a%20b", "x-hub-signature": "sha256=1"}
+    sent = {**kept, "x-other": "1"}
+    await site.http.post(f"{topic}/messages?keep_header=X-Hub-*", content=b"{ }", headers=sent)
+    assert problem(await site.http.post(f"{topic}/messages?keep_header=cookie")) == (400, "invalid-argument")
+    assert await stored(site, topic, "headers") == [kept]
+
+
+async def test_every_publish_keeps_the_trace_context(site: Site) -> None:
+    topic = await new_topic(site, 1, queues=True, delays=True, priorities=2)
+    trace = {"traceparent": f"00-{'1' * 32}-{'2' * 16}-01", "tracestate": "a=1"}
+    own = {"traceparent": f"00-{'3' * 32}-{'4' * 16}-01"}
+    for query, more in (("key=k", {}), ("priority=1", {}), ("key=k", {"idempotency-key": "once"})):
+        await site.http.post(f"{topic}/messages?{query}", headers=trace | more)
+    for message in ({"value": "v"}, {"json": 1}, {"headers": {"h": "v"}}, {"headers": own}):
+        await site.http.post(f"{topic}/batch", json={"messages": [{"key": "k", **message}]}, headers=trace)
+    await site.http.post(f"{topic}/messages?key=k")  # on the same connection
+    end = (await site.http.get(f"{topic}/messages")).json()["cursor"]
+    await site.http.post(f"{topic}/messages?key=k&delay=1ms", headers=trace)
+    await site.http.get(f"{topic}/messages", params={"start": end, "wait": "30s"})
+    found = [{name: one[name] for name in trace if name in (one or ())} for one in await stored(site, topic, "headers")]
+    assert found == [*[trace] * 6, own, {}, trace]
 
 
 @pytest.mark.parametrize("path", ["messages", "batch", "settle"])
@@ -198,6 +249,24 @@ async def test_a_lease_outlasts_a_gateway_that_stops(site: Site) -> None:
     assert await receive(site.http, topic, wait=0) == []
     await settle(site.http, topic, ack=[first["receipt"]])
     assert [one["value"] for one in await receive(site.http, topic)] == ["2"]
+
+
+@pytest.mark.parametrize("source", ["poll", "stream"])
+async def test_any_gateway_extends_and_shortens_a_lease(site: Site, other: httpx.AsyncClient, source: str) -> None:
+    topic, queue = await new_topic(site, queues=True), {"group": "app", "key": "a", "lease": "2s"}
+    await publish(site.http, topic, ("a", "1"))
+    if source == "poll":
+        [message] = await receive(site.http, topic, **queue)
+        await settle(other, topic, extend=[{"receipt": message["receipt"], "lease": "1h"}])
+    else:
+        async with events_of(site.http, f"{topic}/queue/stream", params=queue) as events:
+            _, message = await anext(events), (await anext(events)).data
+            await settle(other, topic, extend=[{"receipt": message["receipt"], "lease": "1h"}])
+    assert await receive(site.http, topic, wait="2500ms") == []
+    await settle(other, topic, extend=[{"receipt": message["receipt"], "lease": "0"}])
+    assert [one["attempt"] for one in await receive(site.http, topic)] == [2]
+    stale = await other.post(f"{topic}/settle", json={"ack": [message["receipt"]]})
+    assert (stale.status_code, stale.json()["code"]) == (409, "not-delivered")
 
 
 async def test_a_queue_stream_resumes_at_the_first_unacknowledged_message(site: Site, other: httpx.AsyncClient) -> None:
@@ -358,12 +427,12 @@ async def test_read_from_earliest_follows_the_log_start(site: Site, monkeypatch:
     topic = await new_topic(site, partitions=1)
     for value in "abc":
         await publish(site.http, topic, ("k", value))
-    fetch = readers.fetch
+    fetch = Topics.fetch
 
     async def overtaken(*arguments: Any, **named: Any) -> Any:
         await site.mq.topics.trim(topic.rpartition("/")[2], {0: 2})
         return await fetch(*arguments, **named)
 
-    monkeypatch.setattr(readers, "fetch", overtaken)
+    monkeypatch.setattr(Topics, "fetch", overtaken)
     response = await site.http.get(f"{topic}/messages", params={"start": "earliest"})
     assert [message["offset"] for message in response.json()["messages"]] == [2]

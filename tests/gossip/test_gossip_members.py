@@ -29,7 +29,7 @@ def test_a_death_is_noticed_in_small_clusters_too(count: int) -> None:
     assert status(world, 1, 2) == Status.DEAD
 
 
-def test_who_stands_still_for_a_moment_is_not_taken_for_dead() -> None:
+def test_briefly_stalled_member_is_not_declared_dead() -> None:
     world = cluster(20)
     world.run(20.0)
     for place in range(1, 11):
@@ -38,7 +38,7 @@ def test_who_stands_still_for_a_moment_is_not_taken_for_dead() -> None:
     assert world.false_deaths == []
 
 
-def test_who_was_taken_for_dead_comes_back_by_itself() -> None:
+def test_member_declared_dead_rejoins_automatically() -> None:
     world = cluster(10)
     world.pause(4, 30.0)
     world.run(29.0)
@@ -47,14 +47,14 @@ def test_who_was_taken_for_dead_comes_back_by_itself() -> None:
     assert world.agree_within(5.0) is not None, world.disagreement()
 
 
-def test_who_is_reached_by_way_of_others_is_not_suspected() -> None:
+def test_indirectly_reachable_member_is_not_suspected() -> None:
     world = cluster(5)
     world.blocked |= {(1, 2), (2, 1)}
     world.run(20.0)
     assert world.suspected == 0
 
 
-def test_a_restarted_member_outdoes_the_incarnations_of_its_last_life() -> None:
+def test_restarted_member_exceeds_its_previous_incarnations() -> None:
     world = cluster(5)
     for _ in range(3):
         world.pause(4, 10.0)

@@ -20,7 +20,7 @@ def probes() -> Probes:
     return Probes(World(1).stream("probes"))
 
 
-def test_everybody_is_asked_once_in_each_round() -> None:
+def test_every_member_is_probed_once_per_round() -> None:
     one = probes()
     targets = [one.turn(OTHERS) or 0 for _ in range(3 * len(OTHERS))]
     rounds = [targets[at : at + len(OTHERS)] for at in range(0, len(targets), len(OTHERS))]
@@ -28,7 +28,7 @@ def test_everybody_is_asked_once_in_each_round() -> None:
     assert rounds[0] != rounds[1]
 
 
-def test_who_does_not_answer_is_asked_by_others_and_then_accused() -> None:
+def test_silent_member_is_probed_indirectly_then_suspected() -> None:
     one = probes()
     question = one.start(OTHERS[0], 0.0)
     assert one.overdue(ANSWER_S - 0.01, heard_at=1.0) == []
@@ -38,7 +38,7 @@ def test_who_does_not_answer_is_asked_by_others_and_then_accused() -> None:
     assert one.overdue(9.0, heard_at=1.0) == []
 
 
-def test_who_answers_or_may_have_answered_while_the_loop_stood_is_not_accused() -> None:
+def test_local_stall_causes_no_suspicion() -> None:
     one = probes()
     question = one.start(OTHERS[0], 0.0)
     one.extend_after_stall(30.0)
@@ -47,7 +47,7 @@ def test_who_answers_or_may_have_answered_while_the_loop_stood_is_not_accused() 
     assert one.overdue(99.0, heard_at=0.0) == []
 
 
-def test_who_hears_nobody_doubts_itself_until_it_is_answered() -> None:
+def test_isolated_member_doubts_itself_until_answered() -> None:
     one = probes()
     now = 0.0
     for _ in range(20):
@@ -61,7 +61,7 @@ def test_who_hears_nobody_doubts_itself_until_it_is_answered() -> None:
     assert one.doubt == DOUBT_MAX - 1
 
 
-def test_an_answer_that_comes_too_late_makes_doubt() -> None:
+def test_late_reply_raises_self_doubt() -> None:
     one = probes()
     question = one.start(OTHERS[0], 0.0)
     one.overdue(FAIL_S, heard_at=FAIL_S)
@@ -103,7 +103,7 @@ def test_the_newest_rumour_on_a_node_goes_first_and_all_end() -> None:
     assert [one.pick() for _ in range(3)] == [(alive, other), (other,), ()]
 
 
-def test_a_member_that_has_much_to_tell_keeps_to_its_bytes() -> None:
+def test_gossip_respects_its_byte_limit() -> None:
     one, counts = Rumours(), []
     for node in range(200):
         one.put(Rumour(NodeId(node + 1), 0, Status.DEAD, ME), 1_000)

@@ -349,14 +349,14 @@ def test_a_bad_history_is_rejected_by_name(name: str, spoil: Callable[[History],
 
 
 @pytest.mark.parametrize("status", [OK, UNKNOWN, OPEN])
-def test_a_transaction_that_is_whole_passes(status: str) -> None:
+def test_complete_transaction_passes(status: str) -> None:
     history = good()
     transact(history, status)
     assert check_history(history) == []
 
 
 @pytest.mark.parametrize("status", [FAILED, UNKNOWN, OPEN])
-def test_a_transaction_of_which_nothing_is_there_passes(status: str) -> None:
+def test_absent_transaction_passes(status: str) -> None:
     history = good()
     transact(history, status)
     history.reads.pop()
@@ -364,14 +364,14 @@ def test_a_transaction_of_which_nothing_is_there_passes(status: str) -> None:
     assert check_history(history) == []
 
 
-def test_what_lies_before_the_start_may_be_gone() -> None:
+def test_messages_before_the_log_start_may_be_missing() -> None:
     history = good()
     history.starts = {P: 1}
     everywhere(history, [(1, b"b"), (2, b"c")])
     assert check_history(history) == []
 
 
-def test_what_is_too_young_to_go_is_missed_wherever_the_partition_begins() -> None:
+def test_message_too_young_for_retention_must_exist() -> None:
     history = good()
     history.starts = {P: 1}
     everywhere(history, [(1, b"b"), (2, b"c")])
@@ -393,14 +393,14 @@ def leave_a_gap_behind_the_start(history: History) -> None:
 @pytest.mark.parametrize(
     ("name", "spoil"), [("lost-write", forget_something_behind_the_start), ("send-gap", leave_a_gap_behind_the_start)]
 )
-def test_what_lies_behind_the_start_may_not_be_gone(name: str, spoil: Callable[[History], None]) -> None:
+def test_messages_after_the_log_start_must_exist(name: str, spoil: Callable[[History], None]) -> None:
     history = good()
     history.starts = {P: 1}
     spoil(history)
     assert name in {violation.name for violation in check_history(history)}
 
 
-def test_another_process_may_do_again_what_is_not_known_to_be_done() -> None:
+def test_another_process_may_redo_unconfirmed_work() -> None:
     history = good()
     history.handlings.append(Handling("g", "h2/2", P, "k", 0, 1.7, 1.8))
     history.handlings.append(Handling("g", "h2/2", P, "k", 2, 1.8, 1.9))
@@ -411,7 +411,7 @@ def test_every_check_has_a_bad_history() -> None:
     assert {name for name, _ in BAD} == set(CHECKS)
 
 
-def test_nothing_else_is_blamed_for_a_duplicate() -> None:
+def test_duplicate_triggers_only_its_own_check() -> None:
     history = good()
     store_twice(history)
     assert {violation.name for violation in check_history(history)} == {"duplicate"}
@@ -432,7 +432,7 @@ def test_offsets_with_holes_are_skipped_only_where_something_is_stored(sparse: b
     assert {violation.name for violation in check_history(history)} == {"poll-skip"}
 
 
-def test_compaction_may_leave_out_what_is_superseded() -> None:
+def test_compaction_may_omit_superseded_records() -> None:
     history = good()
     compacted(history)
     history.reads.append(Read("t", P, 1, ((2, b"c"),), 3.0))
@@ -442,7 +442,7 @@ def test_compaction_may_leave_out_what_is_superseded() -> None:
     assert check_history(history) == []
 
 
-def test_a_tombstone_that_nobody_heard_of_may_have_deleted_a_key() -> None:
+def test_unacknowledged_tombstone_may_have_deleted_a_key() -> None:
     history = good()
     compacted(history)
     everywhere(history, [(2, b"c")])
@@ -453,7 +453,7 @@ def test_a_tombstone_that_nobody_heard_of_may_have_deleted_a_key() -> None:
     assert check_history(history) == []
 
 
-def test_what_retention_took_of_a_compacted_partition_may_be_gone() -> None:
+def test_retention_may_delete_from_a_compacted_partition() -> None:
     history = good()
     compacted(history)
     everywhere(history, [(2, b"c")])
@@ -461,7 +461,7 @@ def test_what_retention_took_of_a_compacted_partition_may_be_gone() -> None:
     assert check_history(history) == []
 
 
-def test_a_clock_that_was_wrong_excuses_what_came_too_early() -> None:
+def test_wrong_clock_excuses_early_delivery() -> None:
     history = good()
     see_too_early(history)
     history.faults.append(Fault("clock-jump", "node 2", 0.6, 0.8))

@@ -26,7 +26,7 @@ def refusal(*lines: bytes) -> CorgiError:
     return caught.value
 
 
-def test_the_example_of_the_document_is_clean_and_looked_at_by_every_check() -> None:
+def test_documented_example_passes_and_reaches_every_check() -> None:
     history = read_history(EXAMPLE[0].encode().splitlines(keepends=True))
     verdicts = {verdict.name: verdict.status for verdict in verify(history)}
     assert verdicts.pop("write-gap") == "idle"  # no limit was named
@@ -49,7 +49,7 @@ def test_every_kind_of_line_occurs_in_the_example() -> None:
     assert {re.search(r'"type": *"(\w+)"', line)[1] for line in EXAMPLE[0].splitlines()} >= set(KINDS) - {"unfinished"}
 
 
-def test_what_is_written_is_read_back() -> None:
+def test_lines_round_trip() -> None:
     line = SendLine("p", "t", 3, ("a", "b"), 1.5, "ok", 1.75, 7, True, 40, 1.25, "k")
     (send,) = read_history([encode_line(HistoryLine(1)), encode_line(line)]).sends
     assert (send.producer, send.partition, send.values, send.offset) == ("p", Partition("t", 3), ("a", "b"), 40)
@@ -82,7 +82,7 @@ CALL = b'{"type":"call","process":"p","register":"r","action":"read","invoked":2
         ((HEAD, CALL + b',"status":"refused"}'), "line 2: a read cannot be refused", "swap"),
     ],
 )
-def test_a_line_that_makes_no_sense_is_refused(lines: tuple[bytes, ...], told: str, hint: str) -> None:
+def test_malformed_line_is_refused(lines: tuple[bytes, ...], told: str, hint: str) -> None:
     error = refusal(*lines)
     assert error.code == "invalid-argument"
     assert told in error.message
@@ -90,12 +90,12 @@ def test_a_line_that_makes_no_sense_is_refused(lines: tuple[bytes, ...], told: s
 
 
 @given(st.lists(st.one_of(st.binary(max_size=200), st.sampled_from(EXAMPLE[0].encode().splitlines())), max_size=6))
-def test_whatever_comes_is_understood_or_refused(lines: list[bytes]) -> None:
+def test_arbitrary_input_is_parsed_or_refused(lines: list[bytes]) -> None:
     with contextlib.suppress(CorgiError):
         verify(read_history([HEAD, *lines]))
 
 
-def test_what_waits_from_one_fault_into_the_next_is_shared_out() -> None:
+def test_wait_that_spans_two_faults_is_split() -> None:
     def fault(began: float) -> bytes:
         return encode_line(FaultLine("kill", "n", began, began + 1.0))
 
@@ -104,7 +104,7 @@ def test_what_waits_from_one_fault_into_the_next_is_shared_out() -> None:
     assert [gap.seconds for gap in fault_gaps(history)] == [0.5, 3.0]
 
 
-def test_a_check_can_be_left_out_and_a_strange_name_is_refused() -> None:
+def test_checks_can_be_skipped_and_unknown_names_are_refused() -> None:
     history = read_history([HEAD])
     assert {verdict.status for verdict in verify(history, skip=["duplicate"])} == {"idle", "skipped"}
     with pytest.raises(CorgiError) as caught:

@@ -58,13 +58,13 @@ def call(draw: st.DrawFn) -> Call:
 
 
 @given(st.lists(call(), max_size=5))
-def test_it_finds_an_order_exactly_where_there_is_one(calls: list[Call]) -> None:
+def test_linearization_is_found_exactly_when_one_exists(calls: list[Call]) -> None:
     outcome = verify_register(calls)
     assert not outcome.undecided
     assert (outcome.broken == "") == explained(calls)
 
 
-def test_a_doubtful_operation_may_take_effect_long_after() -> None:
+def test_unknown_outcome_may_take_effect_much_later() -> None:
     calls = [
         Call("p", "r", "write", None, "a", OK, 0, 1),
         Call("p", "r", "write", None, "b", UNKNOWN, 2, 3),
@@ -78,7 +78,7 @@ def test_a_doubtful_operation_may_take_effect_long_after() -> None:
     assert "could only be 'b'" in told.broken
 
 
-def test_many_equal_doubts_are_no_trouble_and_too_many_kinds_are_told() -> None:
+def test_many_unknown_outcomes_are_decided_or_reported_undecided() -> None:
     same = [Call("p", "r", "write", None, "a", UNKNOWN, n, n + 1) for n in range(200)]
     same += [Call("q", "r", "read", None, None, OK, 300 + n, 301 + n) for n in range(20)]
     assert not verify_register(same).undecided
@@ -87,7 +87,7 @@ def test_many_equal_doubts_are_no_trouble_and_too_many_kinds_are_told() -> None:
     assert verify_register(kinds, configurations_max=1000).undecided
 
 
-def test_a_search_that_would_take_for_ever_gives_up(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_search_gives_up_at_its_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     """Its configurations are never too many at a time, but it would look at them again and again."""
     monkeypatch.setattr("corgi.history.registers.STEPS_MAX", 100_000)
     doubts = [Call("p", "r", "write", None, n % 8, UNKNOWN, 0, 1) for n in range(24)]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import itertools
 from collections.abc import Iterator
 from contextlib import ExitStack
@@ -38,6 +39,7 @@ class SharedCluster:
 def shared_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SharedCluster]:
     with ExitStack() as stack:
         yield SharedCluster(tmp_path_factory, stack)
+        gc.collect()  # a librdkafka client reconnects until it is freed
 
 
 @pytest.fixture

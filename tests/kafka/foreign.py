@@ -22,7 +22,7 @@ CLIENTS = ["kafkajs", "java", "franz-go", "kafka-python"]
 SOURCES = Path(__file__).parent / "clients"
 BUILT = SOURCES.parents[2] / ".clients"
 WAIT_S = 60.0
-_FOLDERS = {"kafkajs": "node", "java": "java", "franz-go": "go"}
+_FOLDERS = {"kafkajs": "node", "java": "java", "franz-go": "go", "streams": "streams"}
 _JVM = ["java", "-Xmx192m", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1"]  # low memory use, fast startup
 
 
@@ -34,11 +34,13 @@ def command(client: str) -> list[str]:
         return [sys.executable, "-W", "ignore", str(SOURCES / "kafka_python_client.py")]
     folder = BUILT / _FOLDERS[client]
     if not (folder / ".ready").exists():
-        pytest.skip(f"the client {client} is not built here: make clients")
+        pytest.skip(f"the client {client} is not built here: make {'campaign' if client == 'streams' else 'clients'}")
     if client == "kafkajs":
         return ["node", str(SOURCES / "node" / "client.js")]
     if client == "java":
         return [*_JVM, "-classpath", f"{folder}/classes:{folder}/lib/*", "Client"]
+    if client == "streams":
+        return [*_JVM, "-classpath", f"{folder}/classes:{folder}/lib/*", "Counter"]
     return [str(folder / "client")]
 
 

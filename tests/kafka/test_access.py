@@ -24,7 +24,7 @@ def deny(user: str, operation: Operation, name: str, kind: Kind = TOPIC, *, pref
     return Rule(user, False, operation, kind, name, prefix)
 
 
-def test_what_no_rule_allows_is_denied() -> None:
+def test_access_is_denied_by_default() -> None:
     access = Access([allow("a", READ, "x")])
     assert access.may("a", READ, TOPIC, "x")
     assert not access.may("a", WRITE, TOPIC, "x")
@@ -34,12 +34,12 @@ def test_what_no_rule_allows_is_denied() -> None:
     assert not Access([]).may("a", READ, TOPIC, "x")
 
 
-def test_a_prefix_is_for_every_name_that_begins_so() -> None:
+def test_prefix_rule_matches_by_prefix() -> None:
     access = Access([allow("a", READ, "x.", prefix=True)])
     assert [access.may("a", READ, TOPIC, name) for name in ("x.", "x.y", "x", "yx.", "")] == [True, True] + [False] * 3
 
 
-def test_all_names_all_operations_and_everybody() -> None:
+def test_wildcards_match_all_names_operations_and_users() -> None:
     access = Access([allow(ANYBODY, ALL, ANY_NAME)])
     assert all(access.may("whoever", operation, TOPIC, "x") for operation in Operation)
     assert not access.may("whoever", READ, GROUP, "x")
@@ -54,7 +54,7 @@ def test_a_rule_that_denies_wins() -> None:
 
 
 @pytest.mark.parametrize("operation", list(Operation))
-def test_who_may_do_something_may_see_it(operation: Operation) -> None:
+def test_any_permission_implies_describe(operation: Operation) -> None:
     access = Access([allow("a", operation, "x")])
     sees = {READ, WRITE, Operation.DELETE, Operation.ALTER, DESCRIBE, ALL}
     assert access.may("a", DESCRIBE, TOPIC, "x") is (operation in sees)
@@ -62,7 +62,7 @@ def test_who_may_do_something_may_see_it(operation: Operation) -> None:
     assert access.may("a", Operation.DESCRIBE_CONFIGS, TOPIC, "x") is (operation in told)
 
 
-def test_who_may_not_see_something_may_still_write_it() -> None:
+def test_denied_describe_does_not_deny_write() -> None:
     access = Access([allow("a", WRITE, "x"), deny("a", DESCRIBE, "x")])
     assert access.may("a", WRITE, TOPIC, "x")
     assert not access.may("a", DESCRIBE, TOPIC, "x")
@@ -89,7 +89,7 @@ def test_a_superuser_may_do_everything() -> None:
         ([allow("a", WRITE, "x"), allow("a", WRITE, "y"), deny("a", WRITE, "x")], True),
     ],
 )
-def test_whether_there_is_anywhere_to_write(rules: list[Rule], may: bool) -> None:
+def test_write_permission_on_any_topic_is_detected(rules: list[Rule], may: bool) -> None:
     assert Access(rules).may_somewhere("a", WRITE, TOPIC) is may
 
 
@@ -106,7 +106,7 @@ RULES = st.builds(
 
 
 @given(st.lists(RULES, max_size=6))
-def test_a_naive_twin_says_the_same(rules: list[Rule]) -> None:
+def test_rules_match_a_naive_model(rules: list[Rule]) -> None:
     access = Access(rules, ["v"])
     for user, operation, kind, name in itertools.product("uvw", (READ, DESCRIBE), (TOPIC, GROUP), NAMES[:-1]):
         mine = [
@@ -123,7 +123,7 @@ def test_a_naive_twin_says_the_same(rules: list[Rule]) -> None:
 
 
 @given(st.lists(RULES, max_size=6))
-def test_there_is_somewhere_if_there_is_a_name(rules: list[Rule]) -> None:
+def test_may_somewhere_matches_a_search_over_names(rules: list[Rule]) -> None:
     access = Access(rules, ["v"])
     tried = ["a", "ab", "abc", "b", "a?", "ab?", "abc?", "b?", "?", "*", "*?", ""]
     for user, operation, kind in itertools.product("uvw", (READ, DESCRIBE), (TOPIC, GROUP)):
@@ -185,7 +185,7 @@ SHOWN = Access(
         ({"name": "x", "pattern": MATCH}, [2]),
     ],
 )
-def test_administrators_find_rules_as_kafkas_do(changed: dict[str, int | str], found: list[int]) -> None:
+def test_acl_filters_match_as_in_kafka(changed: dict[str, int | str], found: list[int]) -> None:
     every = {"resource": ANY, "name": None, "pattern": ANY, "principal": None, "host": None}
     wanted = Filter(**{**every, "operation": ANY, "permission": ANY, **changed})  # type: ignore[arg-type]
     assert wanted.sound

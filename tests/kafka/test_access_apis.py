@@ -283,7 +283,7 @@ NAMED = [case for case in by_name() if case[0] is not metadata]
 @pytest.mark.parametrize(
     ("module", "make", "code"), [pytest.param(*case[:3], id=f"{case[0].API.name}-{case[2]}") for case in NAMED]
 )
-def test_what_is_anothers_is_refused_and_ones_own_is_not(
+def test_only_other_users_resources_are_refused(
     world: KafkaNode, module: Any, make: Callable[[str], Body], code: int
 ) -> None:
     alice = come(world, "alice")
@@ -300,7 +300,7 @@ def test_what_is_anothers_is_refused_and_ones_own_is_not(
 @pytest.mark.parametrize(
     ("module", "body"), [pytest.param(*case[:2], id=case[0].API.name) for case in of_the_cluster()]
 )  # fmt: skip
-def test_the_cluster_is_for_who_is_trusted_with_it(world: KafkaNode, module: Any, body: Body) -> None:
+def test_cluster_requests_need_cluster_permissions(world: KafkaNode, module: Any, body: Body) -> None:
     assert codes(put(come(world, "alice"), module, body)) == {CLUSTER}
     assert not codes(put(come(world, "admin"), module, body)) & DENIED
 
@@ -308,7 +308,7 @@ def test_the_cluster_is_for_who_is_trusted_with_it(world: KafkaNode, module: Any
 @pytest.mark.parametrize(
     ("module", "make", "code", "operation"), [pytest.param(*case, id=f"{case[0].API.name}-{case[2]}") for case in NAMED]
 )
-def test_kafkas_own_operation_decides(
+def test_each_api_needs_its_kafka_operation(
     module: Any, make: Callable[[str], Body], code: int, operation: Operation
 ) -> None:
     (kind,) = [kind for kind, refusal in REFUSALS.items() if refusal == code]
@@ -320,7 +320,7 @@ def test_kafkas_own_operation_decides(
 @pytest.mark.parametrize(
     ("module", "body", "operation"), [pytest.param(*case, id=case[0].API.name) for case in of_the_cluster()]
 )
-def test_kafkas_own_operation_decides_of_the_cluster(module: Any, body: Body, operation: Operation) -> None:
+def test_cluster_apis_need_their_kafka_operation(module: Any, body: Body, operation: Operation) -> None:
     enough, all_others = with_and_without(operation, Kind.CLUSTER, CLUSTER_NAME)
     assert codes(put(come(enough, "alice"), module, body)) & DENIED == set()
     assert codes(put(come(all_others, "alice"), module, body)) == {CLUSTER}
@@ -331,7 +331,7 @@ def test_no_api_is_forgotten() -> None:
     assert tested | FREE | BY_HAND | NOTHING_NAMED == set(APIS)
 
 
-def test_who_may_not_write_does_not(world: KafkaNode) -> None:
+def test_produce_needs_write_permission(world: KafkaNode) -> None:
     alice = come(world, "alice")
     assert produced(alice, THEIRS, BATCH) == TOPIC
     assert produced(alice, "not-there", BATCH) == TOPIC, "the error does not reveal whether the topic exists"
@@ -341,7 +341,7 @@ def test_who_may_not_write_does_not(world: KafkaNode) -> None:
 
 
 @pytest.mark.parametrize(("name", "code"), [(THEIRS, TRANSACTION), (None, TRANSACTION)])
-def test_a_transaction_is_its_owners(world: KafkaNode, name: str | None, code: int) -> None:
+def test_transaction_belongs_to_its_owner(world: KafkaNode, name: str | None, code: int) -> None:
     batch = bytes(restamped(BATCH, 7, 0, 0, transactional=True))
     alice = come(world, "alice")
     assert produced(alice, MINE, batch, name) == code
@@ -350,7 +350,7 @@ def test_a_transaction_is_its_owners(world: KafkaNode, name: str | None, code: i
 
 
 @pytest.mark.parametrize("version", [4, 12])
-def test_who_may_not_read_gets_nothing(world: KafkaNode, version: int) -> None:
+def test_fetch_needs_read_permission(world: KafkaNode, version: int) -> None:
     topic = world.context.topic(THEIRS)
     assert topic is not None
     world.node.produce(topic.topic, 0, b"secret")
@@ -359,7 +359,7 @@ def test_who_may_not_read_gets_nothing(world: KafkaNode, version: int) -> None:
     assert fetched(come(world, "alice"), MINE, version) == (0, b"")
 
 
-def test_metadata_shows_what_may_be_seen(world: KafkaNode) -> None:
+def test_metadata_shows_only_describable_topics(world: KafkaNode) -> None:
     alice, bob = come(world, "alice"), come(world, "bob")
     for _ in range(2):  # built first, then cached
         assert [topic.name for topic in topic_of_metadata(alice, 12, None)] == [MINE]
@@ -370,7 +370,7 @@ def test_metadata_shows_what_may_be_seen(world: KafkaNode) -> None:
             assert bool(topic.partitions) is (code == 0)
 
 
-def test_an_id_does_not_show_what_may_not_be_seen(world: KafkaNode) -> None:
+def test_topic_id_reveals_no_hidden_topic(world: KafkaNode) -> None:
     topic = world.context.topic(THEIRS)
     assert topic is not None
     wanted = metadata.Wanted(topic_id=world.context.uuid_of(topic.topic), name=None)
@@ -385,7 +385,7 @@ def test_an_id_does_not_show_what_may_not_be_seen(world: KafkaNode) -> None:
     assert world.context.topic(THEIRS) is not None
 
 
-def test_a_topic_is_made_for_who_may_make_it(world: KafkaNode) -> None:
+def test_creating_a_topic_needs_permission(world: KafkaNode) -> None:
     (refused,) = topic_of_metadata(come(world, "alice"), 9, "new", create=True)
     assert int(refused.error_code) == TOPIC
     assert world.context.topic("new") is None
@@ -400,7 +400,7 @@ def test_a_topic_is_made_for_who_may_make_it(world: KafkaNode) -> None:
     assert other.context.topic("new-1") is not None
 
 
-def test_who_may_make_topics_anywhere_may_make_one(world: KafkaNode) -> None:
+def test_cluster_create_permission_covers_any_topic(world: KafkaNode) -> None:
     wanted = create_topics.Request((create_topics.Wanted("new", 1, 1),), 1000)
     (made,) = put(come(world, "admin"), create_topics, wanted).topics
     assert made.error == 0
@@ -415,7 +415,7 @@ def test_who_may_make_topics_anywhere_may_make_one(world: KafkaNode) -> None:
         (Operation.READ, Kind.TOPIC, "anything", CLUSTER),
     ],
 )
-def test_an_idempotent_producer_is_for_who_may_write_somewhere(
+def test_idempotent_producer_needs_some_write_permission(
     operation: Operation, kind: Kind, name: str, code: int
 ) -> None:
     world = KafkaNode(security=Security([], access=Access([Rule("carol", True, operation, kind, name)])))
@@ -423,7 +423,7 @@ def test_an_idempotent_producer_is_for_who_may_write_somewhere(
     assert told.error == code
 
 
-def test_lists_have_what_may_be_seen(world: KafkaNode) -> None:
+def test_lists_show_only_describable_resources(world: KafkaNode) -> None:
     alice = come(world, "alice")
     for name in (MINE, THEIRS):
         put(come(world, "admin"), init_producer_id, init_producer_id.Request(None, 1))
@@ -434,7 +434,7 @@ def test_lists_have_what_may_be_seen(world: KafkaNode) -> None:
     assert [one.name for one in told.states] == [MINE]
 
 
-def test_groups_and_their_commits_are_listed_for_who_may_see_them(world: KafkaNode) -> None:
+def test_groups_and_commits_are_listed_only_with_permission(world: KafkaNode) -> None:
     place = (offset_commit.RequestPartition(0, 0),)
     topics = tuple([offset_commit.Topic(topic, place) for topic in (MINE, THEIRS)])
     root = come(world, "root")
@@ -461,7 +461,7 @@ EVERYTHING = 0b1_1111_1010_0000  # all cluster operations
 
 
 @pytest.mark.parametrize("version", [8, 10, 12])
-def test_who_asks_is_told_what_it_may_do(world: KafkaNode, version: int) -> None:
+def test_authorized_operations_are_reported(world: KafkaNode, version: int) -> None:
     def told(name: str) -> tuple[int, int]:
         """Return the authorized operations on the cluster, if this version reports them, and on the topic."""
         client = come(world, name)
@@ -483,7 +483,7 @@ def test_who_asks_is_told_what_it_may_do(world: KafkaNode, version: int) -> None
     assert told("admin")[1] == -(2**31), "no operations are reported for a denied topic"
 
 
-def test_operations_of_groups_and_the_cluster_are_told(world: KafkaNode) -> None:
+def test_group_and_cluster_operations_are_reported(world: KafkaNode) -> None:
     def of_the_cluster(name: str, *, asked: bool) -> int:
         return int(put(come(world, name), describe_cluster, describe_cluster.Request(asked)).operations)
 
@@ -517,7 +517,7 @@ def test_rules_are_described_and_unchangeable_below_level_3(world: KafkaNode) ->
     assert {match.error for match in result.matches} == {44}
 
 
-def test_credentials_are_described_without_telling_them(world: KafkaNode) -> None:
+def test_credentials_are_described_without_secrets(world: KafkaNode) -> None:
     admin = come(world, "admin")
     wanted = describe_user_scram_credentials.Wanted
 

@@ -100,7 +100,7 @@ def topics_of_a_transaction(world: KafkaNode) -> object:
         (topics_of_a_transaction, Kind.TOPIC),
     ],
 )
-def test_what_may_be_described_is_listed(look: Look, kind: Kind) -> None:
+def test_describe_permission_lists_a_resource(look: Look, kind: Kind) -> None:
     seen, hidden = with_and_without(DESCRIBE, kind)
     for world in (seen, hidden):
         prepared(world)
@@ -108,14 +108,14 @@ def test_what_may_be_described_is_listed(look: Look, kind: Kind) -> None:
     assert look(hidden) == [MINE]
 
 
-def test_who_may_describe_the_cluster_sees_every_group() -> None:
+def test_cluster_describe_shows_every_group() -> None:
     seen, hidden = with_and_without(DESCRIBE, Kind.CLUSTER, CLUSTER_NAME)
     for world in (seen, hidden):
         prepared(world)
     assert (groups(seen), groups(hidden)) == ([MINE, THEIRS], [MINE])
 
 
-def test_metadata_is_for_who_may_describe() -> None:
+def test_metadata_needs_describe() -> None:
     seen, hidden = with_and_without(DESCRIBE, Kind.TOPIC)
     for world, code in ((seen, 0), (hidden, TOPIC)):
         (topic,) = topic_of_metadata(alice(world), 9, THEIRS)
@@ -123,7 +123,7 @@ def test_metadata_is_for_who_may_describe() -> None:
 
 
 @pytest.mark.parametrize("version", [4, 12, 13, 16])
-def test_records_are_for_who_may_read(version: int) -> None:
+def test_records_need_read(version: int) -> None:
     read, hidden = with_and_without(READ, Kind.TOPIC)
     for world, code in ((read, 0), (hidden, TOPIC)):
         topic = world.context.topic(THEIRS)
@@ -133,7 +133,7 @@ def test_records_are_for_who_may_read(version: int) -> None:
         assert (error, b"secret" in records) == (code, code == 0)
 
 
-def test_what_is_written_is_of_who_may_write() -> None:
+def test_produce_needs_write() -> None:
     for world, code in zip(with_and_without(WRITE, Kind.TOPIC), (0, TOPIC), strict=True):
         assert produced(alice(world), THEIRS, BATCH) == code
     in_transaction = bytes(restamped(BATCH, 7, 0, 0, transactional=True))
@@ -141,7 +141,7 @@ def test_what_is_written_is_of_who_may_write() -> None:
         assert (produced(alice(world), MINE, in_transaction, THEIRS) == TRANSACTION) is refused
 
 
-def test_a_topic_that_is_named_by_its_id_is_told_by_name_to_who_may_describe_it() -> None:
+def test_topic_id_resolves_to_a_name_only_with_describe() -> None:
     for world, name in zip(with_and_without(DESCRIBE, Kind.TOPIC), (THEIRS, None), strict=True):
         wanted = delete_topics.Wanted(None, uuid_of(world, THEIRS))
         (told,) = put(alice(world), delete_topics, delete_topics.Request(topics=(wanted,))).results
@@ -149,7 +149,7 @@ def test_a_topic_that_is_named_by_its_id_is_told_by_name_to_who_may_describe_it(
         assert world.context.topic(THEIRS) is not None
 
 
-def test_the_id_of_a_topic_is_told_to_who_may_describe_it() -> None:
+def test_topic_id_is_shown_only_with_describe() -> None:
     for rules, seen in (([], False), ([Rule("alice", True, DESCRIBE, Kind.TOPIC, THEIRS)], True)):
         world = a_world(rules)
         wanted = delete_topics.Request(topics=(delete_topics.Wanted(THEIRS),))
@@ -157,7 +157,7 @@ def test_the_id_of_a_topic_is_told_to_who_may_describe_it() -> None:
         assert (told.error, told.topic_id) == (TOPIC, uuid_of(world, THEIRS) if seen else NO_UUID)
 
 
-def test_metadata_by_id_is_for_who_may_describe() -> None:
+def test_metadata_by_id_needs_describe() -> None:
     for world, code in zip(with_and_without(DESCRIBE, Kind.TOPIC), (0, TOPIC), strict=True):
         cls = request(3, 12)
         topic = fields_of(nested(cls, "topics"), name=None, topic_id=UUID(bytes=uuid_of(world, THEIRS)))
@@ -168,7 +168,7 @@ def test_metadata_by_id_is_for_who_may_describe() -> None:
         assert (int(told.error_code), told.name) == (code, None if code else THEIRS)
 
 
-def test_a_topic_is_made_by_who_may_create_in_the_cluster_and_its_configuration_told_to_who_may_see_it() -> None:
+def test_create_needs_permission_and_configs_need_describe() -> None:
     wanted = create_topics.Request((create_topics.Wanted("new", 1, 1),), 1000)
     may, may_not = with_and_without(CREATE, Kind.CLUSTER, CLUSTER_NAME)
     (made,) = put(alice(may), create_topics, wanted).topics
@@ -181,7 +181,7 @@ def test_a_topic_is_made_by_who_may_create_in_the_cluster_and_its_configuration_
     assert made.configs
 
 
-def test_what_may_not_be_read_is_not_forgotten() -> None:
+def test_deleting_offsets_needs_read() -> None:
     for world, code in zip(with_and_without(READ, Kind.TOPIC), (0, TOPIC), strict=True):
         prepared(world)
         wanted = offset_delete.Request(MINE, (offset_delete.Topic(THEIRS, (offset_delete.RequestPartition(0),)),))

@@ -19,7 +19,7 @@ RULES = [("orders", LITERAL), ("or", PREFIXED), ("orders-old", PREFIXED), ("*", 
         ("orders", MATCH, [("orders", LITERAL), ("or", PREFIXED), ("*", LITERAL)]),
     ],
 )
-def test_a_filter_means_rules_by_their_names(name: str | None, pattern: int, meant: list[tuple[str, int]]) -> None:
+def test_filter_matches_rules_by_name(name: str | None, pattern: int, meant: list[tuple[str, int]]) -> None:
     wanted = Filter(TOPIC, name, pattern, None, None, ANY, ANY)
     entries = [Entry(TOPIC, rule, kind, "User:alice", "*", READ, ALLOW) for rule, kind in RULES]
     assert [(entry.name, entry.pattern) for entry in entries if wanted.takes(entry)] == meant

@@ -68,7 +68,7 @@ def told(client: KafkaClient, kind: int, name: str) -> dict[str, tuple[str, int,
 
 
 @pytest.mark.parametrize("version", versions(CREATE))
-def test_topics_are_made_each_with_its_result(world: KafkaNode, client: KafkaClient, version: int) -> None:
+def test_each_created_topic_has_its_own_result(world: KafkaNode, client: KafkaClient, version: int) -> None:
     world.node.create("there", 1)
     answer = client.call(
         create(
@@ -109,11 +109,11 @@ def test_topics_are_made_each_with_its_result(world: KafkaNode, client: KafkaCli
         ({"name": "a", "configs": {"retention.ms": "soon"}}, 40),
         ({"name": "a", "configs": {"min.insync.replicas": "3"}}, 40),
         ({"name": "a", "configs": {"compression.type": "zip"}}, 40),
-        ({"name": "a", "configs": {"message.timestamp.type": "LogAppendTime"}}, 40),
+        ({"name": "a", "configs": {"message.timestamp.type": "ArrivalTime"}}, 40),
         ({"name": "a", "configs": {"cleanup.policy": ""}}, 40),
     ],
 )
-def test_a_topic_that_cannot_be_is_refused_with_a_reason(
+def test_invalid_topic_is_refused_with_a_reason(
     world: KafkaNode, client: KafkaClient, topic: dict[str, Any], code: int
 ) -> None:
     for validate_only in (False, True):
@@ -123,7 +123,7 @@ def test_a_topic_that_cannot_be_is_refused_with_a_reason(
     assert not world.context.node.services.router.topics.by_name
 
 
-def test_what_kafka_programs_ask_for_by_habit_is_taken(world: KafkaNode, client: KafkaClient) -> None:
+def test_common_kafka_settings_are_accepted(world: KafkaNode, client: KafkaClient) -> None:
     configs = {
         "segment.bytes": "52428800", "message.timestamp.type": "CreateTime", "min.insync.replicas": "2",
         "cleanup.policy": "delete, compact", "unclean.leader.election.enable": "false", "preallocate": "false",
@@ -135,9 +135,7 @@ def test_what_kafka_programs_ask_for_by_habit_is_taken(world: KafkaNode, client:
     assert (made.partitions, made.config) == (2, {"cleanup": "compact,delete"})
 
 
-def test_settings_without_effect_are_told_back_once_every_node_keeps_them(
-    world: KafkaNode, client: KafkaClient
-) -> None:
+def test_ignored_settings_are_echoed_once_every_node_stores_them(world: KafkaNode, client: KafkaClient) -> None:
     hints = {"compression.type": "zstd", "compression.zstd.level": "7", "segment.ms": "1000", "local.retention.ms": "5"}
     assert created(client, {"name": "before", "configs": hints}) == [(0, None)]
     assert world.context.topic("before").config == {}
@@ -166,9 +164,7 @@ def test_settled_cleanup_and_its_groups_can_be_set(world: KafkaNode, client: Kaf
     assert change(3, "a,b") == 42, "the policy needs at least one group"
 
 
-def test_names_with_two_underscores_are_refused_only_where_they_are_taken(
-    world: KafkaNode, client: KafkaClient
-) -> None:
+def test_only_reserved_underscore_names_are_refused(world: KafkaNode, client: KafkaClient) -> None:
     world.context.node.groups[0].machine.level = levels.NEWEST
     assert created(client, {"name": "__connect-offsets"}) == [(0, None)]
     for name in ("__consumer_offsets", "__transaction_state", "__meta"):
@@ -176,7 +172,7 @@ def test_names_with_two_underscores_are_refused_only_where_they_are_taken(
         assert error == 17
 
 
-def test_a_trial_makes_nothing_and_twins_are_refused(world: KafkaNode, client: KafkaClient) -> None:
+def test_validate_only_creates_nothing_and_duplicates_are_refused(world: KafkaNode, client: KafkaClient) -> None:
     assert created(client, {"name": "a"}, validate_only=True) == [(0, None)]
     assert [code for code, _ in created(client, {"name": "a"}, {"name": "b"}, {"name": "a"})] == [42, 0, 42]
     assert list(world.context.node.services.router.topics.by_name) == ["b"]
@@ -232,7 +228,7 @@ def test_partitions_are_added_and_never_taken_away(world: KafkaNode, client: Kaf
 
 
 @pytest.mark.parametrize("version", versions(DESCRIBE))
-def test_a_topics_keys_are_told(world: KafkaNode, client: KafkaClient, version: int) -> None:
+def test_topic_configs_are_described(world: KafkaNode, client: KafkaClient, version: int) -> None:
     assert created(client, {"name": "a", "configs": {"max.message.bytes": "2000"}}) == [(0, None)]
     (result,) = client.call(describe(version, TOPIC, "a")).results
     found = {one.name: one for one in result.configs}
@@ -254,13 +250,13 @@ def test_a_topics_keys_are_told(world: KafkaNode, client: KafkaClient, version: 
 
 
 @pytest.mark.parametrize(("kind", "name", "code"), [(TOPIC, "none", 3), (BROKER, "2", 42), (8, "1", 42), (16, "g", 42)])
-def test_a_resource_that_is_not_here_is_refused(client: KafkaClient, kind: int, name: str, code: int) -> None:
+def test_unknown_resource_is_refused(client: KafkaClient, kind: int, name: str, code: int) -> None:
     (result,) = client.call(describe(4, kind, name)).results
     assert (int(result.error_code), result.configs) == (code, ())
     assert result.error_message
 
 
-def test_a_nodes_keys_are_told_read_only(client: KafkaClient) -> None:
+def test_broker_configs_are_read_only(client: KafkaClient) -> None:
     found = told(client, BROKER, "1")
     assert found["num.partitions"] == ("3", 4, True)
     assert found["broker.rack"] == ("host-1", 4, True)
@@ -291,7 +287,7 @@ def test_altering_replaces_everything(client: KafkaClient, version: int) -> None
 
 
 @pytest.mark.parametrize("version", versions(INCREMENTAL))
-def test_some_keys_are_altered(client: KafkaClient, version: int) -> None:
+def test_incremental_alter_changes_only_its_keys(client: KafkaClient, version: int) -> None:
     created(client, {"name": "a", "configs": {"max.message.bytes": "2000", "retention.ms": "9"}})
 
     def change(*configs: tuple[Any, ...], kind: int = TOPIC, name: str = "a") -> int:
@@ -373,7 +369,7 @@ def test_the_cluster_is_described(world: KafkaNode, client: KafkaClient, version
 
 
 @pytest.mark.parametrize("version", versions(LOG_DIRS))
-def test_sizes_on_disk_are_told(world: KafkaNode, client: KafkaClient, version: int) -> None:
+def test_log_dir_sizes_are_reported(world: KafkaNode, client: KafkaClient, version: int) -> None:
     topic = world.node.create("a", 2)
     world.node.produce(topic, 1, b"1")
     cls = request(LOG_DIRS, version)
@@ -419,3 +415,40 @@ def test_without_a_quorum_everything_is_answered(world: KafkaNode, client: Kafka
     cls = request(DELETE, 6)
     (gone,) = client.call(cls(topics=(nested(cls, "topics")(name="a", topic_id=None),), timeout=MINUTE)).responses
     assert int(gone.error_code) == 19
+
+
+def set_default(client: KafkaClient, key: str, value: str | None, broker: str = "") -> tuple[int, str]:
+    [result] = client.call(alter(INCREMENTAL, 1, BROKER, broker, (key, int(value is None), value))).responses
+    return int(result.error_code), result.error_message or ""
+
+
+def test_cluster_wide_retention_is_the_default_of_new_topics(world: KafkaNode, client: KafkaClient) -> None:
+    assert "feature level" in set_default(client, "log.retention.ms", "5000")[1]
+    world.context.node.groups[0].machine.level = levels.NEWEST
+    created(client, {"name": "before"})
+    assert set_default(client, "log.retention.ms", "5000") == (0, "")
+    assert told(client, BROKER, "") == {"log.retention.ms": ("5000", Source.CLUSTER, False)}
+    assert told(client, BROKER, "1")["log.retention.ms"][0] == "5000"
+    created(client, {"name": "after"}, {"name": "own", "configs": {"retention.ms": "-1"}})
+    assert [told(client, TOPIC, name)["retention.ms"][0] for name in ("before", "after", "own")] == ["-1", "5000", "-1"]
+    for name in ("before", "own"):
+        client.call(alter(ALTER, 1, TOPIC, name, ("max.message.bytes", "2000")))
+    assert [told(client, TOPIC, name)["retention.ms"][0] for name in ("before", "own")] == ["-1", "5000"]
+    assert set_default(client, "log.retention.ms", None) == (0, "")
+    assert told(client, BROKER, "") == {}
+
+
+@pytest.mark.parametrize(
+    ("key", "broker", "remedy"),
+    [
+        ("log.retention.ms", "1", "corgi cluster settings retention_ms=VALUE"),
+        ("transaction.max.timeout.ms", "1", "corgi cluster settings transaction_timeout_max_ms=VALUE"),
+        ("transaction.max.timeout.ms", "", "from 1 to 43200000"),
+        ("num.partitions", "1", "kafka_partitions"),
+        ("message.max.bytes", "", "set max.message.bytes on each topic"),
+        ("num.io.threads", "", "cannot be changed in Corgi"),
+    ],
+)
+def test_a_refused_broker_key_names_its_remedy(client: KafkaClient, key: str, broker: str, remedy: str) -> None:
+    error, message = set_default(client, key, "0", broker)
+    assert (error, remedy in message) == (40, True), message

@@ -42,7 +42,7 @@ def test_librdkafka_publishes_and_reads(cluster: LocalCluster, topic: str, codec
     assert by_key(read_by_confluent(cluster.kafka, topic, 3)) == by_key(keys_of())
 
 
-async def test_what_librdkafka_publishes_corgi_reads_and_the_other_way_round(cluster: LocalCluster, topic: str) -> None:
+async def test_librdkafka_and_the_sdk_read_each_others_messages(cluster: LocalCluster, topic: str) -> None:
     async with connect(cluster.native) as mq:
         await mq.topics.create(topic, partitions=3)
         await asyncio.to_thread(
@@ -78,7 +78,7 @@ async def test_traces_name_kafkas_clients(cluster: LocalCluster, topic: str) -> 
     assert told.node in (1, 2, 3)
 
 
-async def test_any_node_tells_who_is_in_a_share_group(cluster: LocalCluster, topic: str) -> None:
+async def test_any_node_describes_share_group_members(cluster: LocalCluster, topic: str) -> None:
     async with asyncio.timeout(30), connect(cluster.native) as mq:
         await mq.topics.create(topic, queues=True)
         groups = [f"{topic}-app-{number}" for number in range(3)]  # coordinated by different nodes
@@ -129,7 +129,7 @@ async def test_aiokafka_publishes_and_reads(cluster: LocalCluster, topic: str, c
     assert by_key(found) == by_key(keys_of())
 
 
-def test_an_idempotent_producer_goes_on_when_its_topic_is_made_again(cluster: LocalCluster, topic: str) -> None:
+def test_idempotent_producer_survives_a_recreated_topic(cluster: LocalCluster, topic: str) -> None:
     """The producer continues its sequence numbers, but the new partition has no state for it."""
     fast = {"topic.metadata.refresh.interval.ms": 100, "allow.auto.create.topics": False, "message.timeout.ms": 3000}
     producer = Producer({"bootstrap.servers": cluster.kafka, "enable.idempotence": True, **fast})

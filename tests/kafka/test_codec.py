@@ -25,7 +25,7 @@ from corgi.kafka.primitives import Reader, put_uvarint
 from corgi.kafka.table import APIS
 from effort import cases
 
-HOT = {"Produce", "Fetch"}  # handwritten codecs; see tests/kafka/test_hot_apis.py
+HOT = {"Produce", "Fetch"}  # handwritten codecs; see tests/kafka/test_core_apis.py
 KNOWN_ERRORS = [-1, 0, 1, 3, 15, 22, 35, 79]
 
 
@@ -150,7 +150,7 @@ def test_unknown_tags_are_skipped() -> None:
 
 
 @given(st.binary(max_size=60), st.booleans())
-def test_any_bytes_are_a_message_or_a_clear_error(data: bytes, flexible: bool) -> None:
+def test_arbitrary_bytes_decode_or_raise_a_clear_error(data: bytes, flexible: bool) -> None:
     found = None
     try:
         read_body(Example, 2, Reader(memoryview(data)), flexible=flexible)
@@ -160,7 +160,7 @@ def test_any_bytes_are_a_message_or_a_clear_error(data: bytes, flexible: bool) -
 
 
 @pytest.mark.parametrize("flexible", [False, True])
-def test_a_count_beyond_the_bytes_is_refused_before_anything_is_made(flexible: bool) -> None:
+def test_oversized_count_is_refused_before_allocation(flexible: bool) -> None:
     data = bytearray(b"\x02a" if flexible else b"\0\x01a")
     if flexible:
         put_uvarint(data, 2**31)
@@ -170,7 +170,7 @@ def test_a_count_beyond_the_bytes_is_refused_before_anything_is_made(flexible: b
         read_body(Example, 2, Reader(memoryview(data + bytes(100))), flexible=flexible)
 
 
-def test_a_null_where_none_may_be_is_refused() -> None:
+def test_null_in_a_required_field_is_refused() -> None:
     with pytest.raises(CorgiError, match="not nullable is null"):
         read_body(Example, 0, Reader(memoryview(struct.pack(">h", -1))), flexible=False)
 
@@ -182,9 +182,7 @@ class Rows(Body, frozen=True):
 
 @pytest.mark.parametrize("flexible", [False, True])
 @pytest.mark.parametrize("rows", [[11], [4, 4], [0] * 11, [1] * 6])
-def test_a_message_has_so_many_elements_in_all(
-    monkeypatch: pytest.MonkeyPatch, flexible: bool, rows: list[int]
-) -> None:
+def test_elements_per_message_are_limited(monkeypatch: pytest.MonkeyPatch, flexible: bool, rows: list[int]) -> None:
     data = written(Rows(tuple([(7,) * row for row in rows])), 0, flexible=flexible)
     for most, taken in ((len(rows) + sum(rows), True), (len(rows) + sum(rows) - 1, False)):
         monkeypatch.setattr(primitives, "ELEMENTS_MAX", most)
@@ -196,7 +194,7 @@ def test_a_message_has_so_many_elements_in_all(
         assert caught.value.code == "invalid-argument"
 
 
-def test_tags_and_what_is_in_them_count_as_well(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_tagged_fields_count_against_the_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(primitives, "ELEMENTS_MAX", 10)
     twice = b"\1" + b"\2" + b"\0\x15\6" + bytes(20) + b"\0\x15\6" + bytes(20)
     with pytest.raises(CorgiError, match="at most 10 elements"):
@@ -208,7 +206,7 @@ def test_tags_and_what_is_in_them_count_as_well(monkeypatch: pytest.MonkeyPatch)
         Reader(memoryview(unknown), 1).skip_tags()
 
 
-def test_a_request_of_a_million_things_is_refused() -> None:
+def test_request_with_a_million_elements_is_refused() -> None:
     client = KafkaNode().client()
     rule = b"\x02\x01\x03\x01\x01\x03\x03\0"
     client.send(30, 3, b"\xc1\x84\x3d" + rule * 1_000_000 + b"\0")

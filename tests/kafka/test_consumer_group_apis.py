@@ -46,7 +46,7 @@ def join(client: KafkaClient) -> Any:
     return told
 
 
-def test_a_member_is_given_partitions_and_told_again_until_it_has_them(client: KafkaClient) -> None:
+def test_assignment_is_repeated_until_acknowledged(client: KafkaClient) -> None:
     told = join(client)
     assert beat(client, Request("billing", "m", told.epoch)).epoch == told.epoch
     assert beat(client, Request("billing", "m", told.epoch + 1)).error == Code.FENCED_MEMBER_EPOCH

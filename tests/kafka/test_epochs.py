@@ -33,7 +33,7 @@ def ask(client: KafkaClient, version: int, name: str, partition: int, epoch: int
 
 
 @pytest.mark.parametrize("version", VERSIONS)
-def test_the_end_of_each_epoch_is_told(world: KafkaNode, version: int) -> None:
+def test_end_offset_of_each_epoch_is_reported(world: KafkaNode, version: int) -> None:
     node, client = world.node, world.client()
     topic = node.create("a")
     group = node.groups[node.group_of(topic, 0)]

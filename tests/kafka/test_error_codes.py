@@ -40,13 +40,13 @@ PASSING = ("no-quorum", "timeout", "overloaded", "disk-full", "unsettled", "not-
 
 @pytest.mark.parametrize("api", ASKED_AGAIN)
 @pytest.mark.parametrize("error", PASSING)
-def test_what_passes_is_asked_for_again(api: str, error: str) -> None:
+def test_transient_errors_map_to_retryable_codes(api: str, error: str) -> None:
     told, asked_again = ASKED_AGAIN[api]
     assert BY_CODE[error].retryable
     assert told(BY_CODE[error].number) in asked_again
 
 
-def test_success_and_what_has_no_code() -> None:
+def test_success_and_unmapped_errors_have_codes() -> None:
     for told, _ in ASKED_AGAIN.values():
         assert told(0) == Code.NONE
         assert told(BY_CODE["invariant-failed"].number) == Code.UNKNOWN_SERVER_ERROR

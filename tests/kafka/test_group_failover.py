@@ -38,7 +38,7 @@ def read(consumers: list[Consumer], count: int, wait_s: float = 40.0) -> int:
     return found
 
 
-def test_members_go_on_when_their_coordinator_is_killed(tmp_path: Path) -> None:
+def test_members_survive_a_coordinator_failover(tmp_path: Path) -> None:
     topic = "journeys"
     options = LocalOptions(folder=tmp_path / "cluster", nodes=3, groups=GROUPS, kafka_port=0)
     with LocalCluster(options) as cluster:

@@ -6,9 +6,12 @@ import fnmatch
 import re
 from pathlib import Path
 
+from tools.manual.references import kafka_topic_keys
+
 from corgi.broker.service.group_settings import SETTINGS
 from corgi.kafka.table import APIS
-from corgi.kafka.topic_config import APPLIED, TopicKeys
+from corgi.kafka.topic_config import TopicKeys
+from corgi.kafka.topic_keys import APPLIED
 
 DOCS = Path(__file__).resolve().parents[2] / "docs"
 TEXT = (DOCS / "reference/kafka.md").read_text(encoding="utf-8")
@@ -27,7 +30,9 @@ def test_every_api_is_listed_with_its_versions() -> None:
 
 
 def test_every_configuration_key_is_listed() -> None:
-    rows = re.findall(r"^\| (`.+?`) \|", KEYS, re.MULTILINE)
+    rows = re.findall(
+        r"^\| (`.+?`) \|", KEYS.replace("<!-- generated: kafka_topic_keys -->", kafka_topic_keys()), re.MULTILINE
+    )
     named = [name for row in rows for name in re.findall(r"`([^`]+)`", row)]
     known = {*APPLIED, *(entry.key for entry in TopicKeys(3).entries_for({}))}
     assert [name for name in named if not fnmatch.filter(known, name)] == []
@@ -35,6 +40,6 @@ def test_every_configuration_key_is_listed() -> None:
 
 
 def test_every_group_setting_is_listed() -> None:
-    section = (DOCS / "guides/kafka.md").read_text(encoding="utf-8").split("## Group settings")[1].split("\n## ")[0]
+    section = TEXT.split("## Group settings")[1].split("\n## ")[0]
     rows = re.findall(r"^\| (`.+?`) \|", section, re.MULTILINE)
     assert {name for row in rows for name in re.findall(r"`([^`]+)`", row)} == set(SETTINGS)

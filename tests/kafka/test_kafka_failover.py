@@ -88,7 +88,7 @@ def leader_of(servers: str, topic: str) -> int:
 
 
 @pytest.mark.parametrize("client", CLIENTS)
-def test_nothing_is_lost_or_doubled_when_the_leader_is_killed(
+def test_leader_kill_loses_and_duplicates_nothing(
     cluster: LocalCluster, client: str, record_property: Callable[[str, object], None]
 ) -> None:
     topic = "steady"

@@ -63,7 +63,7 @@ def shares(consumers: list[Consumer]) -> list[int]:
 
 
 @pytest.mark.parametrize("strategy", ["range", "cooperative-sticky"])
-def test_consumers_share_partitions_and_go_on_where_they_committed(
+def test_consumers_share_partitions_and_resume_at_their_commits(
     cluster: LocalCluster, topic: str, strategy: str
 ) -> None:
     publish(cluster.kafka, topic)

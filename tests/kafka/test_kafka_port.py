@@ -42,9 +42,7 @@ def a_fetch(topic: str, wait_ms: int) -> bytes:
     return struct.pack(">i", len(head) + len(body)) + head + body
 
 
-async def test_who_says_nothing_for_long_is_told_that_the_connection_ends(
-    broker: Broker, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_idle_connection_is_closed(broker: Broker, monkeypatch: pytest.MonkeyPatch) -> None:
     reader, writer = await dial(broker)
     writer.write(ASK_VERSIONS)
     size = int.from_bytes(await reader.readexactly(4))
@@ -54,7 +52,7 @@ async def test_who_says_nothing_for_long_is_told_that_the_connection_ends(
     writer.close()
 
 
-async def test_who_waits_for_an_answer_is_not_idle(broker: Broker, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_connection_with_a_pending_request_is_not_idle(broker: Broker, monkeypatch: pytest.MonkeyPatch) -> None:
     async with corgi.connect(broker.servers) as mq:
         await mq.topics.create("orders")
         reader, writer = await dial(broker)
@@ -66,7 +64,7 @@ async def test_who_waits_for_an_answer_is_not_idle(broker: Broker, monkeypatch: 
 
 
 @pytest.mark.parametrize("size", [-1, 3, REQUEST_BYTES_MAX + 1, 2**31 - 1])
-async def test_a_size_that_cannot_be_ends_the_connection_and_nothing_else(broker: Broker, size: int) -> None:
+async def test_invalid_size_closes_only_its_connection(broker: Broker, size: int) -> None:
     reader, writer = await dial(broker)
     writer.write(struct.pack(">i", size) + b"x" * 100)
     assert await reader.read() == b""
@@ -80,7 +78,7 @@ async def test_a_size_that_cannot_be_ends_the_connection_and_nothing_else(broker
 @pytest.mark.parametrize(
     ("sent", "cost"), [(50, EAGER_BYTES), (EAGER_BYTES + 1, MODEST_BYTES), (MODEST_BYTES - 5, MODEST_BYTES)]
 )
-async def test_many_that_announce_much_and_dribble_cost_little(broker: Broker, sent: int, cost: int) -> None:
+async def test_many_slow_large_requests_use_little_memory(broker: Broker, sent: int, cost: int) -> None:
     writers = []
     for _ in range(100):
         _, writer = await dial(broker)

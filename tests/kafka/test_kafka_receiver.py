@@ -27,7 +27,7 @@ def feed(receiver: KafkaReceiver, data: bytes, cut: int) -> list[bytes]:
 
 
 @given(st.lists(st.integers(8, 70_000), min_size=1, max_size=6), st.integers(1, 300_000))
-def test_requests_come_out_as_they_went_in(sizes: list[int], cut: int) -> None:
+def test_requests_are_framed_unchanged(sizes: list[int], cut: int) -> None:
     requests = [bytes([i % 251]) * size for i, size in enumerate(sizes)]
     stream = b"".join(struct.pack(">i", len(request)) + request for request in requests)
     if cut < 50:
@@ -39,14 +39,14 @@ def test_requests_come_out_as_they_went_in(sizes: list[int], cut: int) -> None:
 
 
 @pytest.mark.parametrize("size", [-1, 0, 7, LIMIT + 1, 2**31 - 1])
-def test_a_size_that_cannot_be_ends_the_connection(size: int) -> None:
+def test_invalid_size_closes_the_connection(size: int) -> None:
     receiver = KafkaReceiver(Scratch(), LIMIT)
     good = struct.pack(">i", 8) + b"x" * 8
     assert feed(receiver, good + struct.pack(">i", size) + b"y" * 20, 1 << 20) == [b"x" * 8]
     assert receiver.failure is not None
 
 
-def test_who_announces_much_and_dribbles_costs_little() -> None:
+def test_slow_large_request_uses_little_memory() -> None:
     receiver = KafkaReceiver(Scratch(), 2**31 - 1)
     feed(receiver, struct.pack(">i", 2**31 - 1) + b"x" * 100, 10)
     assert receiver.held() <= EAGER_BYTES

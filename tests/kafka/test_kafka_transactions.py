@@ -64,7 +64,7 @@ def made(cluster: LocalCluster, topic: str) -> str:
     return topic
 
 
-def test_what_is_committed_is_seen_and_what_is_aborted_is_not(cluster: LocalCluster, made: str) -> None:
+def test_only_committed_records_are_visible(cluster: LocalCluster, made: str) -> None:
     producer = transactional(cluster.kafka, f"name-{made}")
     for number in range(4):
         producer.begin_transaction()
@@ -80,7 +80,7 @@ def test_what_is_committed_is_seen_and_what_is_aborted_is_not(cluster: LocalClus
     assert set(everything) <= set(range(40))
 
 
-def test_what_is_open_is_seen_when_it_is_committed(cluster: LocalCluster, made: str) -> None:
+def test_open_transaction_becomes_visible_at_commit(cluster: LocalCluster, made: str) -> None:
     producer = transactional(cluster.kafka, f"name-{made}")
     producer.begin_transaction()
     publish(producer, made, range(10))
@@ -91,7 +91,7 @@ def test_what_is_open_is_seen_when_it_is_committed(cluster: LocalCluster, made: 
     assert read(cluster.kafka, made, "read_committed") == list(range(10))
 
 
-def test_a_zombie_is_fenced_and_what_it_left_open_is_aborted(cluster: LocalCluster, made: str) -> None:
+def test_zombie_is_fenced_and_its_transaction_aborted(cluster: LocalCluster, made: str) -> None:
     zombie = transactional(cluster.kafka, f"name-{made}")
     zombie.begin_transaction()
     publish(zombie, made, range(10))

@@ -89,7 +89,7 @@ def test_scram_opens_the_connection(client: KafkaClient, mechanism: str, bare: b
     assert metadata(client) == 1
 
 
-def test_bare_tokens_may_be_short_and_so_may_answers(client: KafkaClient) -> None:
+def test_raw_sasl_tokens_and_replies_may_be_empty(client: KafkaClient) -> None:
     handshake(client, PLAIN, 0)
     assert raw(client, TOKEN) == b""
     assert client.session.user == "alice"
@@ -110,7 +110,7 @@ def run_later(client: KafkaClient, expected_s: float = FAILURE_DELAY_S) -> None:
     call()
 
 
-def test_a_wrong_password_is_told_late_and_ends_the_connection(client: KafkaClient) -> None:
+def test_wrong_password_gets_a_delayed_error_and_a_close(client: KafkaClient) -> None:
     handshake(client, PLAIN)
     client.send(AUTHENTICATE, 0, b"\0\0\0\x0d\0alice\0wrong!")
     assert client.answers() == []
@@ -127,7 +127,7 @@ def test_a_wrong_password_is_told_late_and_ends_the_connection(client: KafkaClie
     assert not client.admitted
 
 
-def test_who_left_before_being_told_is_told_nothing(client: KafkaClient) -> None:
+def test_disconnected_client_gets_no_delayed_error(client: KafkaClient) -> None:
     handshake(client, PLAIN)
     client.send(AUTHENTICATE, 0, b"\0\0\0\x02\0a")
     client.session.lost()
@@ -135,7 +135,7 @@ def test_who_left_before_being_told_is_told_nothing(client: KafkaClient) -> None
     assert client.output == b""
 
 
-def test_a_listener_that_asks_and_offers_nothing_lets_nobody_in() -> None:
+def test_listener_without_mechanisms_admits_nobody() -> None:
     client = a_world(()).client(ASKING)
     client.send(METADATA, 4, b"\xff\xff\xff\xff\0")
     assert client.failure is not None
@@ -143,7 +143,7 @@ def test_a_listener_that_asks_and_offers_nothing_lets_nobody_in() -> None:
 
 
 @pytest.mark.parametrize("mechanism", ["", "GSSAPI", "plain", "OAUTHBEARER", "SCRAM-SHA-1", "x" * 30_000])
-def test_a_mechanism_that_is_not_offered_is_refused_with_those_that_are(mechanism: str) -> None:
+def test_unsupported_mechanism_error_lists_the_supported_ones(mechanism: str) -> None:
     client = a_world((SCRAM_SHA_512,)).client(ASKING)
     told = handshake(client, mechanism)
     assert (int(told.error_code), told.mechanisms) == (Code.UNSUPPORTED_SASL_MECHANISM, (SCRAM_SHA_512,))
@@ -152,7 +152,7 @@ def test_a_mechanism_that_is_not_offered_is_refused_with_those_that_are(mechanis
 
 
 @pytest.mark.parametrize("key", [0, 1, 3, 10, 19, 29, 50, 999, -1])
-def test_nothing_else_is_taken_before(client: KafkaClient, key: int) -> None:
+def test_other_requests_are_refused_before_login(client: KafkaClient, key: int) -> None:
     client.take(struct.pack(">hhihb", key, 0, 1, -1, 0))
     assert client.output == b""
     assert client.failure is not None
@@ -160,13 +160,13 @@ def test_nothing_else_is_taken_before(client: KafkaClient, key: int) -> None:
 
 
 @pytest.mark.parametrize("size", range(8))
-def test_a_request_without_a_header_is_none(client: KafkaClient, size: int) -> None:
+def test_request_without_a_header_is_refused(client: KafkaClient, size: int) -> None:
     client.take(bytes(size))
     assert client.failure is not None
     assert client.failure.code == "malformed-frame"
 
 
-def test_versions_are_told_before(client: KafkaClient) -> None:
+def test_api_versions_is_allowed_before_login(client: KafkaClient) -> None:
     told = client.call(request(API_VERSIONS, 0)())
     assert {HANDSHAKE, AUTHENTICATE} <= {int(one.api_key) for one in told.api_keys}
     assert client.failure is None
@@ -184,7 +184,7 @@ def test_a_second_handshake_ends_the_connection(client: KafkaClient) -> None:
     assert client.failure is not None
 
 
-def test_who_is_known_is_not_asked_again(client: KafkaClient) -> None:
+def test_authenticated_client_does_not_log_in_again(client: KafkaClient) -> None:
     handshake(client, PLAIN)
     say(client, TOKEN)
     assert int(handshake(client, PLAIN).error_code) == Code.ILLEGAL_SASL_STATE
@@ -193,7 +193,7 @@ def test_who_is_known_is_not_asked_again(client: KafkaClient) -> None:
     assert metadata(client) == 1
 
 
-def test_a_listener_that_asks_nobody_has_nothing_to_choose(world: KafkaNode) -> None:
+def test_open_listener_offers_no_mechanisms(world: KafkaNode) -> None:
     client = world.client(OPEN)
     assert int(handshake(client, PLAIN).error_code) == Code.ILLEGAL_SASL_STATE
     assert int(say(client, TOKEN).error_code) == Code.ILLEGAL_SASL_STATE
@@ -232,7 +232,7 @@ FUZZED = a_world()
 
 @settings(max_examples=cases(150))
 @given(st.lists(REQUESTS | st.binary(max_size=40), max_size=6), st.sampled_from(MECHANISMS), st.integers(0, 1))
-def test_whatever_comes_nobody_comes_in_and_nothing_breaks(
+def test_arbitrary_bytes_never_authenticate_or_crash(
     requests: list[tuple[int, int, bytes] | bytes], mechanism: str, version: int
 ) -> None:
     client = FUZZED.client(ASKING)

@@ -76,7 +76,7 @@ async def test_a_password_opens_the_connection_to_requests_of_any_size(broker: B
     wire[1].close()
 
 
-async def test_bare_tokens_after_the_old_handshake(broker: Broker) -> None:
+async def test_raw_tokens_follow_the_old_handshake(broker: Broker) -> None:
     wire = await dial(broker)
     await shake(wire, 0)
     assert await bare(wire, TOKEN) == b""
@@ -89,7 +89,7 @@ async def test_bare_tokens_after_the_old_handshake(broker: Broker) -> None:
     wire[1].close()
 
 
-async def test_a_wrong_password_is_told_and_then_the_connection_ends(broker: Broker) -> None:
+async def test_wrong_password_is_reported_before_the_close(broker: Broker) -> None:
     wire = await dial(broker)
     await shake(wire)
     began = asyncio.get_running_loop().time()
@@ -100,14 +100,14 @@ async def test_a_wrong_password_is_told_and_then_the_connection_ends(broker: Bro
 
 
 @pytest.mark.parametrize("size", [-1, REQUEST_BYTES_MAX + 1, 2**31 - 1])
-async def test_a_stranger_may_not_announce_much(broker: Broker, size: int) -> None:
+async def test_request_size_is_limited_before_login(broker: Broker, size: int) -> None:
     reader, writer = await dial(broker)
     writer.write(struct.pack(">i", size) + b"x" * 100)
     assert await reader.read() == b""
     writer.close()
 
 
-async def test_a_stranger_may_not_stay(broker: Broker, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_login_has_a_deadline(broker: Broker, monkeypatch: pytest.MonkeyPatch) -> None:
     known, stranger = await dial(broker), await dial(broker)
     await shake(known)
     assert await login(known, TOKEN) == 0
@@ -118,7 +118,7 @@ async def test_a_stranger_may_not_stay(broker: Broker, monkeypatch: pytest.Monke
         writer.close()
 
 
-async def test_many_at_once_come_in(broker: Broker) -> None:
+async def test_concurrent_logins_succeed(broker: Broker) -> None:
     wires = await asyncio.gather(*[dial(broker) for _ in range(50)])
     await asyncio.gather(*map(shake, wires))
     passwords = [TOKEN if i % 2 else WRONG for i in range(len(wires))]
@@ -128,7 +128,7 @@ async def test_many_at_once_come_in(broker: Broker) -> None:
         writer.close()
 
 
-async def test_where_too_many_wait_the_next_is_closed(broker: Broker, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_pending_logins_are_limited(broker: Broker, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(password_worker, "WAITING_MAX", 0)
     wire = await dial(broker)
     await shake(wire)
@@ -137,7 +137,7 @@ async def test_where_too_many_wait_the_next_is_closed(broker: Broker, monkeypatc
     wire[1].close()
 
 
-async def test_who_leaves_while_its_password_is_checked_harms_nobody(broker: Broker) -> None:
+async def test_disconnect_during_a_password_check_is_harmless(broker: Broker) -> None:
     for _ in range(5):
         wire = await dial(broker)
         await shake(wire)
@@ -150,7 +150,7 @@ async def test_who_leaves_while_its_password_is_checked_harms_nobody(broker: Bro
     wire[1].close()
 
 
-async def test_passwords_are_checked_one_by_one_beside_the_loop() -> None:
+async def test_passwords_are_checked_serially_off_the_event_loop() -> None:
     loop = asyncio.get_running_loop()
     begun, go_on = threading.Event(), threading.Event()
 
@@ -175,7 +175,7 @@ async def test_passwords_are_checked_one_by_one_beside_the_loop() -> None:
     beside.close()
 
 
-async def test_what_waits_at_the_end_is_dropped() -> None:
+async def test_pending_checks_are_dropped_at_shutdown() -> None:
     beside = PasswordWorker(asyncio.get_running_loop())
     told: list[bytes] = []
     for _ in range(10):

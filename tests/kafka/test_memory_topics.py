@@ -40,7 +40,7 @@ def change(admin: AdminClient, topic: str, key: str, value: str) -> None:
     result(admin.incremental_alter_configs([ConfigResource(ResourceType.TOPIC, topic, incremental_configs=[entry])]))
 
 
-async def test_durability_is_told_and_never_changes(cluster: LocalCluster, made: str) -> None:
+async def test_durability_is_reported_and_immutable(cluster: LocalCluster, made: str) -> None:
     admin = AdminClient({"bootstrap.servers": cluster.kafka})
     found = configs(admin, made)
     assert (found["corgi.durability"], found["flush.messages"]) == ("memory", str(2**63 - 1))
@@ -58,7 +58,7 @@ async def test_durability_is_told_and_never_changes(cluster: LocalCluster, made:
     assert (found["corgi.durability"], found["retention.ms"], found["cleanup.policy"]) == ("memory", "-1", "compact")
 
 
-def test_other_topics_are_synced_and_a_wrong_word_is_refused(cluster: LocalCluster, topic: str) -> None:
+def test_default_is_synced_and_invalid_durability_is_refused(cluster: LocalCluster, topic: str) -> None:
     admin = AdminClient({"bootstrap.servers": cluster.kafka})
     with pytest.raises(KafkaException, match=r"corgi\.durability must be fsync or memory"):
         result(admin.create_topics([NewTopic(topic, 1, config={"corgi.durability": "tape"})]))
@@ -67,7 +67,7 @@ def test_other_topics_are_synced_and_a_wrong_word_is_refused(cluster: LocalClust
     assert (found["corgi.durability"], found["flush.messages"]) == ("fsync", "1")
 
 
-def test_a_group_consumes_what_was_produced(cluster: LocalCluster, made: str) -> None:
+def test_group_consumes_a_memory_topic(cluster: LocalCluster, made: str) -> None:
     producer = Producer({"bootstrap.servers": cluster.kafka, "enable.idempotence": True, "linger.ms": 0})
     partitions = producer.list_topics(made, WAIT_S).topics[made].partitions
     assert {partition.leader for partition in partitions.values()} <= {1, 2, 3}
@@ -98,9 +98,7 @@ def test_a_group_consumes_what_was_produced(cluster: LocalCluster, made: str) ->
         consumer.close()
 
 
-def test_a_transaction_with_it_is_refused_and_the_next_without_it_is_not(
-    cluster: LocalCluster, made: str, topic: str
-) -> None:
+def test_only_transactions_with_a_memory_topic_are_refused(cluster: LocalCluster, made: str, topic: str) -> None:
     sure = f"{topic}-sure"
     admin = AdminClient({"bootstrap.servers": cluster.kafka})
     result(admin.create_topics([NewTopic(sure, PARTITIONS)]))

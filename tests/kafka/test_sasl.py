@@ -48,7 +48,7 @@ def test_the_example_of_rfc_7677() -> None:
 
 @pytest.mark.parametrize("mechanism", BOTH)
 @pytest.mark.parametrize("name", ["alice", "with,comma="])
-def test_anothers_client_and_the_node_know_each_other(mechanism: str, name: str) -> None:
+def test_third_party_client_and_node_authenticate_each_other(mechanism: str, name: str) -> None:
     client = scram_client(mechanism, name)
     exchange = begin(mechanism, SECURITY.credential, SaslRuntime())
     first = put(exchange, client.first_message().encode())
@@ -61,7 +61,7 @@ def test_anothers_client_and_the_node_know_each_other(mechanism: str, name: str)
 
 
 @pytest.mark.parametrize("mechanism", BOTH)
-def test_who_is_not_there_is_told_the_same_as_who_has_a_wrong_password(mechanism: str) -> None:
+def test_unknown_user_looks_like_a_wrong_password(mechanism: str) -> None:
     told = []
     for name, password in (("alice", "wrong"), ("nobody", PASSWORD), ("nobody", PASSWORD)):
         client = scram_client(mechanism, name, password)
@@ -78,7 +78,7 @@ def test_who_is_not_there_is_told_the_same_as_who_has_a_wrong_password(mechanism
     assert told[0][3] != told[1][3]
 
 
-def test_the_salt_of_who_is_not_there_is_the_same_on_every_node_and_differs_by_name_and_mechanism() -> None:
+def test_unknown_users_salt_is_stable_and_unique() -> None:
     other = Policy(Security([user("with,comma="), user("bob"), user("alice")]), EMPTY)
     for mechanism in MECHANISMS:
         assert other.credential(mechanism, "nobody") == SECURITY.credential(mechanism, "nobody")
@@ -88,7 +88,7 @@ def test_the_salt_of_who_is_not_there_is_the_same_on_every_node_and_differs_by_n
     assert changed.credential(SCRAM_SHA_256, "nobody") != SECURITY.credential(SCRAM_SHA_256, "nobody")
 
 
-def test_a_mechanism_for_which_a_user_has_no_credential_knows_nobody() -> None:
+def test_mechanism_without_a_credential_fails() -> None:
     security = Policy(Security([User("alice", {SCRAM_SHA_256: credential(SCRAM_SHA_256)}), user("bob")]), EMPTY)
     assert security.credential(SCRAM_SHA_512, "alice").stored_key != credential(SCRAM_SHA_512).stored_key
     assert security.credential(PLAIN, "alice") == credential(SCRAM_SHA_256)
@@ -105,7 +105,7 @@ def test_plain_takes_the_password_that_scram_takes() -> None:
     assert isinstance(plain(b"bob\0alice\0" + password), Refused)
 
 
-def test_plain_costs_as_much_for_who_is_not_there() -> None:
+def test_plain_costs_the_same_for_an_unknown_user() -> None:
     outsides = []
     for name in (b"alice", b"nobody"):
         outside = SaslRuntime()
@@ -121,7 +121,7 @@ def test_plain_costs_as_much_for_who_is_not_there() -> None:
     [b"", b"\0", b"\0\0", b"\0alice\0", b"alice", b"\0alice\0a\0b", b"\0\0password", b"\0\xff\0password",
      b"\0" + b"x" * (NAME_BYTES_MAX + 1) + b"\0p", b"\0a\0" + b"x" * TOKEN_BYTES_MAX],
 )  # fmt: skip
-def test_a_plain_token_that_is_none_is_refused(token: bytes) -> None:
+def test_malformed_plain_token_is_refused(token: bytes) -> None:
     assert isinstance(plain(token), Refused)
 
 
@@ -133,12 +133,12 @@ def test_a_plain_token_that_is_none_is_refused(token: bytes) -> None:
      b"n,,n=alice,r=abc,tokenauth=true", b"n,,n=alice,r=" + b"x" * 1025, b"n=alice,r=abc",
      b"n,,n=" + b"x" * (NAME_BYTES_MAX + 1) + b",r=abc", b"n,,n=alice,r=abc," + b"x" * TOKEN_BYTES_MAX],
 )  # fmt: skip
-def test_a_first_message_that_is_none_is_refused(first: bytes) -> None:
+def test_malformed_first_message_is_refused(first: bytes) -> None:
     assert isinstance(put(Scram(SCRAM_SHA_256, SECURITY.credential, SaslRuntime()), first), Refused)
 
 
 @pytest.mark.parametrize("first", [b"y,,n=alice,r=abc", b"n,a=alice,n=alice,r=abc", b"n,,n=alice,r=abc,x=1"])
-def test_what_a_client_may_add_is_taken(first: bytes) -> None:
+def test_optional_scram_fields_are_accepted(first: bytes) -> None:
     exchange = Scram(SCRAM_SHA_256, SECURITY.credential, SaslRuntime("N"))
     assert isinstance(put(exchange, first), Challenge)
     header = base64.b64encode(first[: first.index(b"n=alice,r")])
@@ -181,7 +181,7 @@ def proof(password: str, salt: bytes, message: bytes) -> bytes:
 
 
 @pytest.mark.parametrize(("nonce", "known"), [(b"abcN", True), (b"abcabcN", True), (b"abcNx", False), (b"abc", False)])
-def test_a_client_may_put_its_own_nonce_before_the_one_that_both_made(nonce: bytes, known: bool) -> None:
+def test_client_may_prefix_the_combined_nonce(nonce: bytes, known: bool) -> None:
     """librdkafka did this until 2.6.1, and Kafka checks only the suffix. The proof still covers the server's nonce."""
     exchange = Scram(SCRAM_SHA_256, SECURITY.credential, SaslRuntime("N"))
     first = put(exchange, b"n,,n=alice,r=abc")
@@ -201,7 +201,7 @@ ODD = st.binary(max_size=60) | st.lists(SCRAM_PIECES, max_size=14).map(b"".join)
 
 @settings(max_examples=cases(300))
 @given(st.sampled_from(MECHANISMS), st.lists(ODD, min_size=1, max_size=3))
-def test_any_tokens_are_refused_or_answered_and_nobody_comes_in(mechanism: str, tokens: list[bytes]) -> None:
+def test_arbitrary_tokens_never_authenticate(mechanism: str, tokens: list[bytes]) -> None:
     exchange = begin(mechanism, Policy(Security([user("alice")]), EMPTY).credential, SaslRuntime("N"))
     for token in tokens:
         assert isinstance(put(exchange, token), Challenge | Refused)
@@ -212,7 +212,7 @@ def test_any_tokens_are_refused_or_answered_and_nobody_comes_in(mechanism: str, 
     st.text(st.characters(codec="utf-8", exclude_categories=["Cs", "Cc"]), min_size=1, max_size=30),
     st.sampled_from(BOTH),
 )
-def test_any_name_comes_in_by_its_password_and_by_no_other(name: str, mechanism: str) -> None:
+def test_any_name_logs_in_only_with_its_password(name: str, mechanism: str) -> None:
     security = Policy(Security([user(name)]), EMPTY)
     for password, comes_in in ((PASSWORD, True), (PASSWORD + " ", False)):
         client = scram_client(mechanism, name, password)
@@ -246,14 +246,14 @@ SALT, KEYS = REST.split("$")
      f"SCRAM-SHA-256$4096:AAA${KEYS}", f"SCRAM-SHA-256$4096:====${KEYS}", f"SCRAM-SHA-256$4096:{'A' * 88}${KEYS}",
      f"SCRAM-SHA-256$4096:{SALT}$AAAA:AAAA", GOOD.replace(KEYS, KEYS.replace(":", ","))],
 )  # fmt: skip
-def test_a_credential_that_cannot_be_is_refused_without_repeating_it(text: str) -> None:
+def test_invalid_credential_is_refused_without_being_echoed(text: str) -> None:
     with pytest.raises(CorgiError) as caught:
         parse_credential(text)
     assert caught.value.code == "invalid-argument"
     assert KEYS[:20] not in str(caught.value)
 
 
-def test_only_the_password_fits() -> None:
+def test_only_the_right_password_matches() -> None:
     kept: Credential = credential(SCRAM_SHA_512)
     assert kept.fits(kept.derivation(PASSWORD.encode()).run())
     assert not kept.fits(kept.derivation(b"other").run())

@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 from kafka_world import KafkaClient, KafkaNode, encoded, fields_of, nested, request, versions
 
+from corgi.base import levels
 from corgi.base.command import CommandKind
 from corgi.base.errors import NOT_LEADER
 from corgi.base.ids import TopicId
@@ -19,6 +20,7 @@ from corgi.kafka.errors import Code
 from corgi.kafka.primitives import Reader
 from corgi.state.commands import Owner, encode_owner
 from corgi.wire.messages import Produce
+from corgi.wire.node_messages import ConfigureCluster
 from one_node import START_MS
 
 INIT, ADD, ADD_OFFSETS, END, COMMIT_OFFSETS, PRODUCERS, DESCRIBE, LIST = 22, 24, 25, 26, 28, 61, 65, 66
@@ -112,7 +114,7 @@ def test_a_transaction_in_every_version(world: KafkaNode, version: int) -> None:
 
 
 @pytest.mark.parametrize(("version", "code"), [(0, 47), (1, 47), (2, 90), (3, 90)])
-def test_who_was_fenced_is_told_in_the_words_of_the_version(world: KafkaNode, version: int, code: int) -> None:
+def test_fencing_error_depends_on_the_api_version(world: KafkaNode, version: int, code: int) -> None:
     topic = world.node.create("a", 3)
     old = Producer(world)
     assert old.add("a", 0) == [0]
@@ -126,7 +128,7 @@ def test_who_was_fenced_is_told_in_the_words_of_the_version(world: KafkaNode, ve
     assert old.move("readers", "a", {0: 1}, version) == [47]
 
 
-def test_a_producer_goes_on_with_its_own_id_unless_somebody_else_has_begun(world: KafkaNode) -> None:
+def test_producer_keeps_its_id_unless_superseded(world: KafkaNode) -> None:
     producer = Producer(world)
     again = producer.init(producer_id=producer.id, producer_epoch=producer.epoch)
     assert (again.error_code, again.producer_id, again.producer_epoch) == (0, producer.id, producer.epoch + 1)
@@ -144,12 +146,12 @@ def test_a_transaction_may_live_a_quarter_of_an_hour(world: KafkaNode, timeout_m
     assert Producer(world, timeout_ms=timeout_ms).begun.error_code == code
 
 
-def test_an_id_that_is_none_is_refused(world: KafkaNode) -> None:
+def test_invalid_transactional_id_is_refused(world: KafkaNode) -> None:
     assert Producer(world, "").begun.error_code == 42
     assert Producer(world, "x" * 1_000).begun.error_code == 42
 
 
-def test_the_life_of_a_transaction_is_what_its_producer_told_at_the_beginning(world: KafkaNode) -> None:
+def test_transaction_timeout_comes_from_init(world: KafkaNode) -> None:
     topic = world.node.create("a", 1)
     producer = Producer(world, timeout_ms=3_000)
     assert producer.add("a", 0) == [0]
@@ -164,7 +166,7 @@ def test_the_life_of_a_transaction_is_what_its_producer_told_at_the_beginning(wo
     assert again.error_code == 0, "no other producer has taken over"
 
 
-def test_a_partition_that_is_not_there_is_told_and_the_others_are_not_tried(world: KafkaNode) -> None:
+def test_unknown_partition_fails_the_whole_add(world: KafkaNode) -> None:
     world.node.create("a", 1)
     producer = Producer(world)
     assert producer.add("a", 0, 7) == [55, 3]
@@ -172,7 +174,7 @@ def test_a_partition_that_is_not_there_is_told_and_the_others_are_not_tried(worl
     assert producer.end(commit=True) in (0, 48), "no transaction was open"
 
 
-def test_who_never_began_has_no_id(world: KafkaNode) -> None:
+def test_uninitialized_producer_has_no_id(world: KafkaNode) -> None:
     world.node.create("a", 1)
     producer = Producer(world)
     producer.name = "somebody else"
@@ -201,7 +203,7 @@ def test_checkpoints_move_when_the_transaction_commits(world: KafkaNode, version
     assert producer.move("readers", "a", {0: 1}, version) == [48]
 
 
-def test_checkpoints_move_though_an_earlier_coordinator_has_claimed_their_cursor_since(world: KafkaNode) -> None:
+def test_checkpoints_commit_despite_an_old_coordinators_claim(world: KafkaNode) -> None:
     topic = world.node.create("a", 1)
     world.node.produce(topic, 0, b"x", b"y", b"z")
     producer = Producer(world)
@@ -230,7 +232,7 @@ def test_a_moved_coordinator_is_reported_with_the_code_that_every_client_retries
     assert producer.move("readers", "a", {0: 0}) == [0]
 
 
-def test_a_partition_tells_of_its_producers(world: KafkaNode) -> None:
+def test_partition_describes_its_producers(world: KafkaNode) -> None:
     topic = world.node.create("a", 2)
     producer = Producer(world)
     assert producer.add("a", 0) == [0]
@@ -282,3 +284,9 @@ def test_transactions_are_listed_and_described(world: KafkaNode, version: int) -
         world.node.wait(2.0)
         assert listed(client, version, duration_filter=1_000) == [("busy", "Ongoing")]
         assert listed(client, version, duration_filter=100_000) == []
+
+
+def test_the_transaction_timeout_limit_can_be_raised(world: KafkaNode) -> None:
+    world.node.meta.level = levels.NEWEST
+    assert not world.node.client().call(ConfigureCluster({"transaction_timeout_max_ms": "3600000"})).error
+    assert [Producer(world, timeout_ms=ms).begun.error_code for ms in (3_600_000, 3_600_001)] == [0, 50]

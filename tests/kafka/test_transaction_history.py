@@ -157,7 +157,7 @@ async def drained(servers: str) -> dict[Partition, list[tuple[int, str]]]:
         await consumer.stop()
 
 
-def test_transactions_are_whole_or_nothing_while_nodes_are_killed(cluster: LocalCluster) -> None:
+def test_transactions_are_atomic_while_nodes_are_killed(cluster: LocalCluster) -> None:
     Producer({"bootstrap.servers": cluster.kafka}).list_topics(TOPIC, 10)
     over, looked = threading.Event(), threading.Event()
     actors = [Actor(f"actor-{i}", cluster.kafka, over) for i in range(PRODUCERS)]

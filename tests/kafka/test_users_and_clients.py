@@ -130,7 +130,7 @@ def first_error(configuration: dict[str, Any]) -> int:
 
 
 @pytest.mark.parametrize("mechanism", MECHANISMS)
-def test_librdkafka_comes_in_and_does_its_work(cluster: LocalCluster, mine: str, mechanism: str) -> None:
+def test_librdkafka_logs_in_and_works(cluster: LocalCluster, mine: str, mechanism: str) -> None:
     configuration = as_user(cluster, mechanism=mechanism)
     assert publish(configuration, mine) is None
     assert read(configuration, mine, mine) == b"hello"
@@ -138,26 +138,24 @@ def test_librdkafka_comes_in_and_does_its_work(cluster: LocalCluster, mine: str,
 
 @pytest.mark.parametrize("mechanism", MECHANISMS)
 @pytest.mark.parametrize(("user", "password"), [("alice", "wrong"), ("nobody", PASSWORD)])
-def test_librdkafka_is_told_that_it_does_not_come_in(
-    cluster: LocalCluster, mechanism: str, user: str, password: str
-) -> None:
+def test_librdkafka_reports_a_failed_login(cluster: LocalCluster, mechanism: str, user: str, password: str) -> None:
     assert first_error(as_user(cluster, user, password, mechanism)) == KafkaError._AUTHENTICATION
 
 
-def test_librdkafka_is_told_which_mechanisms_there_are(cluster: LocalCluster) -> None:
+def test_librdkafka_reports_the_supported_mechanisms(cluster: LocalCluster) -> None:
     configuration = as_user(cluster, mechanism="OAUTHBEARER")
     configuration["enable.sasl.oauthbearer.unsecure.jwt"] = True
     configuration["sasl.oauthbearer.config"] = "principal=alice"
     assert first_error(configuration) == KafkaError._AUTHENTICATION
 
 
-def test_who_does_not_say_who_it_is_gets_nothing(cluster: LocalCluster) -> None:
+def test_anonymous_client_is_refused(cluster: LocalCluster) -> None:
     client = AdminClient({"bootstrap.servers": cluster.kafka, "log_level": 0})
     with pytest.raises(KafkaException):
         client.list_topics(timeout=2)
 
 
-def test_librdkafka_is_told_what_it_may_not(cluster: LocalCluster, mine: str) -> None:
+def test_librdkafka_reports_denied_operations(cluster: LocalCluster, mine: str) -> None:
     alice, root = as_user(cluster), as_user(cluster, "root")
     hidden = f"hidden.{mine}"
     assert publish(root, hidden) is None
@@ -177,7 +175,7 @@ def test_librdkafka_is_told_what_it_may_not(cluster: LocalCluster, mine: str) ->
     assert hidden in AdminClient(root).list_topics(timeout=WAIT_S).topics
 
 
-def test_a_transaction_is_its_users(cluster: LocalCluster, mine: str) -> None:
+def test_transaction_belongs_to_its_user(cluster: LocalCluster, mine: str) -> None:
     producer = Producer({**as_user(cluster), "transactional.id": "alice"})
     producer.init_transactions(WAIT_S)
     producer.begin_transaction()
@@ -232,7 +230,7 @@ def of_aiokafka(
 
 
 @pytest.mark.parametrize("mechanism", MECHANISMS)
-async def test_aiokafka_comes_in_and_does_its_work(cluster: LocalCluster, mine: str, mechanism: str) -> None:
+async def test_aiokafka_logs_in_and_works(cluster: LocalCluster, mine: str, mechanism: str) -> None:
     async with asyncio.timeout(WAIT_S):
         configuration = of_aiokafka(cluster, mechanism=mechanism)
         async with aiokafka.AIOKafkaProducer(**configuration, enable_idempotence=True) as producer:
@@ -243,7 +241,7 @@ async def test_aiokafka_comes_in_and_does_its_work(cluster: LocalCluster, mine: 
 
 
 @pytest.mark.parametrize("mechanism", MECHANISMS)
-async def test_aiokafka_is_told_that_it_does_not_come_in(cluster: LocalCluster, mechanism: str) -> None:
+async def test_aiokafka_reports_a_failed_login(cluster: LocalCluster, mechanism: str) -> None:
     producer = aiokafka.AIOKafkaProducer(**of_aiokafka(cluster, password="wrong", mechanism=mechanism))
     try:
         async with asyncio.timeout(WAIT_S):
@@ -253,7 +251,7 @@ async def test_aiokafka_is_told_that_it_does_not_come_in(cluster: LocalCluster, 
         await producer.stop()
 
 
-async def test_aiokafka_is_told_what_it_may_not(cluster: LocalCluster, mine: str) -> None:
+async def test_aiokafka_reports_denied_operations(cluster: LocalCluster, mine: str) -> None:
     async with asyncio.timeout(WAIT_S):
         async with aiokafka.AIOKafkaProducer(**of_aiokafka(cluster)) as producer:
             await producer.send_and_wait(mine, b"hello")
@@ -284,19 +282,22 @@ def by_kafka_python(
 
 
 @pytest.mark.parametrize("mechanism", MECHANISMS)
-def test_kafka_python_comes_in_and_does_its_work(cluster: LocalCluster, mine: str, mechanism: str) -> None:
+def test_kafka_python_logs_in_and_works(cluster: LocalCluster, mine: str, mechanism: str) -> None:
     found, _ = by_kafka_python(cluster, mine, mine, mechanism, "alice", PASSWORD)
     assert found == {"read": ["hello"]}
 
 
-def test_kafka_python_is_told_that_it_does_not_come_in(cluster: LocalCluster, mine: str) -> None:
+def test_kafka_python_reports_a_failed_login(cluster: LocalCluster, mine: str) -> None:
     """It retries until its timeout, and logs the reason."""
-    found, log = by_kafka_python(cluster, mine, mine, SCRAM_SHA_256, "alice", "wrong", wait_ms=1_000)
-    assert found == {"failed": "KafkaTimeoutError"}
+    for wait_ms in (1_000, 20_000):  # on a busy machine, the first timeout may end before the login does
+        found, log = by_kafka_python(cluster, mine, mine, SCRAM_SHA_256, "alice", "wrong", wait_ms=wait_ms)
+        assert found == {"failed": "KafkaTimeoutError"}
+        if "SaslAuthenticationFailedError" in log:
+            break
     assert "SaslAuthenticationFailedError: authentication failed: the user or the password is wrong" in log
 
 
-def test_kafka_python_is_told_what_it_may_not(cluster: LocalCluster, mine: str) -> None:
+def test_kafka_python_reports_denied_operations(cluster: LocalCluster, mine: str) -> None:
     for topic, group, told in (
         ("not.mine", mine, "TopicAuthorizationFailedError"),
         (mine, "not.mine", "GroupAuthorizationFailedError"),
@@ -310,14 +311,14 @@ FOREIGN = ["kafkajs", "java", "franz-go"]
 
 @pytest.mark.parametrize("mechanism", MECHANISMS)
 @pytest.mark.parametrize("client", FOREIGN)
-def test_clients_of_other_languages_come_in(cluster: LocalCluster, mine: str, client: str, mechanism: str) -> None:
+def test_clients_of_other_languages_log_in(cluster: LocalCluster, mine: str, client: str, mechanism: str) -> None:
     told = run(client, "copy", cluster.kafka, mine, "none", "20", sasl=f"{mechanism} root {PASSWORD}")
     assert sorted(value for _, value in told["read"]) == sorted(f"value-{i}" for i in range(20))
 
 
 @pytest.mark.parametrize("mechanism", [SCRAM_SHA_256, PLAIN])
 @pytest.mark.parametrize("client", ["kafkajs", "java"])
-def test_clients_of_other_languages_are_told_that_they_do_not(
+def test_clients_of_other_languages_report_a_failed_login(
     cluster: LocalCluster, mine: str, client: str, mechanism: str
 ) -> None:
     """franz-go retries forever, by design."""
@@ -326,7 +327,7 @@ def test_clients_of_other_languages_are_told_that_they_do_not(
     assert "the user or the password is wrong" in ran.stderr
 
 
-def test_franz_go_is_told_what_it_may_not(cluster: LocalCluster) -> None:
+def test_franz_go_reports_denied_operations(cluster: LocalCluster) -> None:
     ran = ending("franz-go", "copy", cluster.kafka, "not.mine", "none", "20", sasl=f"PLAIN alice {PASSWORD}")
     assert ran.returncode != 0
     assert "authoriz" in ran.stderr.lower()

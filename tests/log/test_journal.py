@@ -23,7 +23,7 @@ def flags(log: Log, batch: WriteBatch) -> int:
     return decode_batch_header(log.segments[batch.segment], batch.offset, seed).flags
 
 
-def test_what_is_appended_together_is_one_batch() -> None:
+def test_records_appended_together_form_one_batch() -> None:
     log = Log()
     log.prepare()
     records = [accept(slot) for slot in range(1, 6)]
@@ -47,7 +47,7 @@ def test_positions_name_the_payloads_bytes() -> None:
         assert log.segments[segment][offset : offset + len(record.payload)] == record.payload
 
 
-def test_no_second_batch_is_given_out_before_the_first_is_synced() -> None:
+def test_next_batch_waits_for_the_previous_sync() -> None:
     log = Log()
     log.prepare()
     log.journal.append(accept(1))
@@ -105,7 +105,7 @@ def test_only_the_batch_that_is_outstanding_can_be_synced() -> None:
         log.journal.synced(batch)
 
 
-def test_each_batch_states_as_synced_what_was() -> None:
+def test_batch_header_records_the_synced_position() -> None:
     log = Log()
     synced = []
     for slot in range(1, 4):
@@ -128,7 +128,7 @@ def test_nothing_is_written_without_a_prepared_segment() -> None:
     assert log.journal.take(0.0) is not None
 
 
-def test_only_the_segment_that_is_wanted_can_be_prepared() -> None:
+def test_only_the_requested_segment_can_be_prepared() -> None:
     log = Log()
     assert log.journal.next_segment == 1
     with pytest.raises(InvariantError):
@@ -197,7 +197,7 @@ def test_each_segment_begins_with_the_states_of_all_groups() -> None:
     assert kinds.count(RecordKind.STATE) == 4 * len(asked)
 
 
-def test_a_state_that_was_appended_is_told_as_appended() -> None:
+def test_appended_state_record_is_reported() -> None:
     log = Log(states=lambda: [state(0)])
     record = state(1)
     log.journal.append(record)
@@ -245,7 +245,7 @@ def test_a_vector_is_never_longer_than_the_kernel_takes() -> None:
     assert len(batch.buffers) <= 1024
 
 
-def test_the_largest_command_fits_and_a_larger_record_is_our_fault() -> None:
+def test_largest_command_fits_and_a_larger_record_breaks_an_invariant() -> None:
     journal = Journal(list)
     assert journal.record_bytes_max > COMMAND_BYTES_MAX + (1 << 20)
     journal.append(accept(1, bytes(journal.record_bytes_max)))
@@ -253,7 +253,7 @@ def test_the_largest_command_fits_and_a_larger_record_is_our_fault() -> None:
         journal.append(accept(2, bytes(journal.record_bytes_max + 1)))
 
 
-def test_the_largest_record_fits_behind_the_largest_states() -> None:
+def test_largest_record_fits_after_the_largest_states() -> None:
     states = [LogRecord(RecordKind.STATE, GroupId(0), state().ballot, state().slot, state().commit, bytes(4056))]
     log = Log(states=lambda: states)
     for slot in range(3):
@@ -262,7 +262,7 @@ def test_the_largest_record_fits_behind_the_largest_states() -> None:
     assert [record.kind for record in log.scan()[0]] == [RecordKind.STATE, RecordKind.ACCEPT] * 3
 
 
-def test_states_that_leave_no_room_are_our_fault() -> None:
+def test_oversized_states_break_an_invariant() -> None:
     log = Log(states=lambda: [state(group) for group in range(200)])
     log.journal.append(accept(1))
     with pytest.raises(InvariantError):
@@ -292,7 +292,7 @@ def test_an_idle_writer_closes_once() -> None:
     assert [fields(record) for record in log.scan()[0]] == [fields(accept(1))]
 
 
-def test_an_append_puts_the_closing_off() -> None:
+def test_append_postpones_the_closing_batch() -> None:
     log = Log()
     log.journal.append(accept(1))
     log.write()

@@ -69,7 +69,7 @@ def test_a_batch_of_lazy_records_needs_no_sync_and_is_not_stated_as_synced() -> 
     assert log.journal.at_rest
 
 
-def test_lazy_records_are_synced_after_a_while_by_what_follows_them() -> None:
+def test_lazy_records_are_synced_after_a_delay() -> None:
     log = begun()
     for now, syncs in ((10.0, False), (10.0 + LAZY_SYNC_S / 2, False), (10.0 + LAZY_SYNC_S, True), (11.1, False)):
         log.journal.append(lazy(int(now * 10)))
@@ -93,7 +93,7 @@ def test_lazy_records_are_synced_when_they_are_many() -> None:
     assert take(log).sync, "a single record above the limit"
 
 
-def test_at_rest_lazy_records_are_synced_and_stated_so() -> None:
+def test_idle_log_syncs_its_lazy_records() -> None:
     log = begun()
     log.journal.append(lazy(2))
     batch = take(log)
@@ -153,7 +153,7 @@ def test_when_no_segment_is_left_lazy_records_are_synced_all_the_same(left: int)
     assert found == [*range(1, slot + 2)]
 
 
-def test_in_a_mixed_batch_lazy_records_are_told_early_unless_their_group_waits_for_something() -> None:
+def test_mixed_batch_reports_lazy_records_early_in_group_order() -> None:
     log = begun()
     promise = LogRecord(RecordKind.PROMISE, accept(1, group=3).group, accept(1).ballot, accept(0).slot, accept(0).slot)
     sure, early, held = accept(2, group=SURE), lazy(3), lazy(4, group=3)
@@ -173,7 +173,7 @@ def damage(log: Log) -> list[Hole]:
     return [item for item in log.items()[0] if isinstance(item, Hole)]
 
 
-def test_only_what_was_never_stated_as_synced_is_a_lazy_hole() -> None:
+def test_only_never_synced_data_is_a_lazy_hole() -> None:
     log = begun()
     batches = []
     for record in (lazy(2), lazy(3), accept(4, group=SURE), lazy(5), accept(6, group=SURE)):
@@ -246,7 +246,7 @@ def two_lazy_batches(log: Log) -> tuple[WriteBatch, WriteBatch]:
     return first, second
 
 
-def test_what_was_cut_stays_away() -> None:
+def test_truncated_batches_do_not_reappear() -> None:
     """Truncated batches must not reappear after a second power loss.
 
     1. A power loss destroys the header of one lazy batch and the end of the next. Both are truncated.
@@ -268,7 +268,7 @@ def test_what_was_cut_stays_away() -> None:
 
 
 @pytest.mark.parametrize("lost", [False, True])
-def test_a_lazy_hole_stays_one_when_the_batch_that_told_so_is_cut(*, lost: bool) -> None:
+def test_lazy_hole_stays_lazy_after_a_truncation(*, lost: bool) -> None:
     """A hole stays lazy after the batch that proved it lazy is truncated.
 
     1. A power loss destroys the middle of one lazy batch and the end of the next, whose header states what was synced.
@@ -420,7 +420,7 @@ TestLazyLife = LazyLife.TestCase
 
 @given(lost=st.sets(st.integers(0, 9)), sizes=st.lists(st.sampled_from([0, 30, 440, 700]), min_size=10, max_size=10))
 @settings(max_examples=cases(150), deadline=None)
-def test_any_lazy_batches_may_be_lost_and_the_others_stand(lost: set[int], sizes: list[int]) -> None:
+def test_losing_any_lazy_batches_spares_the_others(lost: set[int], sizes: list[int]) -> None:
     log = Log(states=lambda: [state(0)], segment_bytes=SEGMENT_BYTES)
     log.prepare()
     log.journal.append(accept(100, group=SURE))

@@ -135,7 +135,7 @@ def lost(intact: list[LogRecord], items: list[LogRecord | Hole]) -> list[LogReco
 
 @given(sizes=st.lists(SIZES, min_size=2, max_size=30), data=st.data())
 @settings(max_examples=cases(150), deadline=None)
-def test_a_flip_below_the_last_batch_harms_one_record_and_is_told(sizes: list[int], data: st.DataObject) -> None:
+def test_bit_flip_damages_one_record_and_is_reported(sizes: list[int], data: st.DataObject) -> None:
     log, batches = a_log([*sizes, 100])
     log.journal.append(accept(1000))
     batches += log.write_all()
@@ -166,7 +166,7 @@ def test_garbage_is_never_taken_for_records(sizes: list[int], garbage: bytes, da
 
 @given(sizes=st.lists(SIZES, min_size=5, max_size=40), data=st.data())
 @settings(max_examples=cases(150), deadline=None)
-def test_a_log_goes_on_behind_any_damage(sizes: list[int], data: st.DataObject) -> None:
+def test_log_continues_after_any_damage(sizes: list[int], data: st.DataObject) -> None:
     """After any segments are deleted, truncated, zeroed or corrupted, the next scan finds all new writes."""
     log, _ = a_log(sizes)
     for segment in data.draw(st.lists(st.sampled_from(sorted(log.segments)), max_size=3, unique=True)):

@@ -103,7 +103,7 @@ def test_every_bit_of_a_record_is_checked() -> None:
 
 
 @pytest.mark.parametrize("other", [segment_seed(6, 99), segment_seed(5, 98)])
-def test_bytes_of_another_segment_are_never_taken_for_ours(other: int) -> None:
+def test_bytes_of_another_segment_are_rejected(other: int) -> None:
     with pytest.raises(Damage):
         decode_batch_header(encode_batch_header(BatchHeader(0, 5, 12, Position(0), 0, 0), other), 0, SEED)
     with pytest.raises(Damage):
@@ -117,7 +117,7 @@ def test_bytes_of_another_segment_are_never_taken_for_ours(other: int) -> None:
         (LogIdentity(b"c" * 16, NodeId(4)), "belongs to node 3, this is 4"),
     ],
 )
-def test_a_segment_of_another_log_is_told(identity: LogIdentity, told: str) -> None:
+def test_segment_of_another_log_is_reported(identity: LogIdentity, told: str) -> None:
     with pytest.raises(CorgiError, match=told) as caught:
         decode_segment_header(encode_segment_header(IDENTITY, 5, 1 << 20, 99), identity)
     assert caught.value.code == "wrong-cluster"
@@ -131,7 +131,7 @@ def with_version(encoded: bytes, at: int, size: int, crc_at: int, seed: int) -> 
     return bytes(changed)
 
 
-def test_a_newer_format_is_told_as_such() -> None:
+def test_newer_format_is_reported() -> None:
     segment = with_version(encode_segment_header(IDENTITY, 5, 1 << 20, 99), 8, 2, 60, 0)
     batch = with_version(encode_batch_header(BatchHeader(0, 5, 1, Position(0), 0, 0), SEED), 4, 1, 44, SEED)
     for read in (lambda: decode_segment_header(segment, IDENTITY), lambda: decode_batch_header(batch, 0, SEED)):
@@ -141,7 +141,7 @@ def test_a_newer_format_is_told_as_such() -> None:
 
 
 @pytest.mark.parametrize("at", [8, 9])  # the kind, the version
-def test_a_record_of_a_newer_release_is_told_as_such(at: int) -> None:
+def test_record_of_a_newer_release_is_reported(at: int) -> None:
     record = bytearray(encode_record_header(accept(1, b""), SEED))
     record[at] = 99
     record[12:16] = crc32c.crc32c(bytes(record[:12] + record[16:]), SEED).to_bytes(4, "big")

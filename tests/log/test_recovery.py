@@ -87,7 +87,7 @@ def test_everything_comes_back_in_order_with_its_position() -> None:
     assert (end.unsynced, end.torn, end.sealed) == (last.offset, None, False)
 
 
-def test_nothing_was_ever_written() -> None:
+def test_empty_log_recovers() -> None:
     log = Log()
     assert log.scan() == ([], LogEnd())
     log.prepare()
@@ -96,7 +96,7 @@ def test_nothing_was_ever_written() -> None:
     assert (end.segment, end.torn, [number for number, _ in end.salts]) == (0, None, [1])
 
 
-def test_the_journal_goes_on_where_the_log_ends() -> None:
+def test_journal_resumes_at_the_end_of_the_log() -> None:
     log, batches = rolled()
     before = slots(log.restart())
     log.journal.append(accept(1000))
@@ -107,7 +107,7 @@ def test_the_journal_goes_on_where_the_log_ends() -> None:
 
 
 @pytest.mark.parametrize("keep", [0, 1, 47, 48, 49, 100, 200])
-def test_a_last_batch_that_was_written_in_part_is_cut_whole(keep: int) -> None:
+def test_partly_written_last_batch_is_truncated(keep: int) -> None:
     log, batches = filled()
     last = batches[-1]
     end = last.offset + last.length
@@ -134,7 +134,7 @@ def test_every_flipped_bit_of_the_last_batch_cuts_it() -> None:
         log.segments[1][bit // 8] ^= 1 << bit % 8
 
 
-def test_every_flipped_bit_of_a_batch_with_another_behind_it_is_told_and_nothing_else_is_lost() -> None:
+def test_bit_flip_before_the_last_batch_is_reported_and_contained() -> None:
     log, batches = filled(3, 1, 16)
     first = batches[1]
     told = []
@@ -189,7 +189,7 @@ def test_a_bad_end_of_a_segment_is_damage_when_the_next_one_is_written() -> None
     assert (sealing.records, known(log)) == ([], before), "the batch only sealed the segment"
 
 
-def test_a_first_batch_that_is_torn_is_cut_and_the_segment_begun_anew() -> None:
+def test_torn_first_batch_restarts_its_segment() -> None:
     log, batches = rolled()
     first = next(batch for batch in batches if batch.segment == 3)
     log.segments[3][first.offset + 3] ^= 1
@@ -213,7 +213,7 @@ def test_the_very_first_batch_may_be_torn() -> None:
     assert (end.segment, end.batch, end.torn) == (0, 0, (1, DATA_FROM, DATA_FROM + batches[0].length))
 
 
-def test_a_sealed_segment_with_nothing_behind_it_yet_is_whole() -> None:
+def test_sealed_last_segment_is_intact() -> None:
     log, _ = rolled()
     for _ in range(20):
         log.journal.append(accept(900, b"y" * 1000))
@@ -254,7 +254,7 @@ def test_a_segment_missing_at_the_end_is_a_hole_and_never_the_end() -> None:
     assert known(log)[-1] == 500
 
 
-def test_a_prepared_segment_that_is_missing_or_spoilt_is_made_anew() -> None:
+def test_missing_or_damaged_prepared_segment_is_recreated() -> None:
     for spoil in (None, bytearray(100), bytearray(SEGMENT_BYTES)):
         log, batches = filled()
         if spoil is None:
@@ -381,7 +381,7 @@ def test_a_payload_that_imitates_the_format_does_not_make_damage_of_a_torn_tail(
     assert end.torn[:2] == (1, last.offset)
 
 
-def test_a_log_may_begin_behind_recycled_segments() -> None:
+def test_log_may_begin_after_recycled_segments() -> None:
     log, batches = rolled()
     del log.segments[1]
     scan = Scan(IDENTITY, segment_bytes=SEGMENT_BYTES, first_segment=2)
@@ -390,7 +390,7 @@ def test_a_log_may_begin_behind_recycled_segments() -> None:
 
 
 @pytest.mark.parametrize("left", ["nothing", "an empty file", "a header", "garbage"])
-def test_a_log_that_has_lost_all_that_a_scan_needs_is_not_an_empty_one(left: str) -> None:
+def test_log_without_its_needed_segments_is_not_empty(left: str) -> None:
     """Earlier segments still exist, and must not be overwritten."""
     log, _ = rolled()
     for number in [number for number in log.segments if number > 3]:
@@ -414,7 +414,7 @@ def test_a_log_that_has_lost_all_that_a_scan_needs_is_not_an_empty_one(left: str
     assert batch.segment == 4
 
 
-def test_the_end_is_known_only_at_the_end() -> None:
+def test_end_is_available_only_after_the_scan() -> None:
     log, _ = filled()
     scan = Scan(IDENTITY, segment_bytes=1 << 16)
     records = scan.records(sorted(log.segments.items()))
@@ -423,7 +423,7 @@ def test_the_end_is_known_only_at_the_end() -> None:
         _ = scan.end
 
 
-def test_a_scan_lets_go_of_a_segment_before_it_asks_for_the_next() -> None:
+def test_scan_releases_each_segment_before_the_next() -> None:
     log, _ = rolled()
 
     def one_at_a_time():

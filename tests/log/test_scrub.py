@@ -42,7 +42,7 @@ def shown(items: list[LogRecord | Hole]) -> list[object]:
     ]
 
 
-def test_a_sound_segment_has_nothing_to_tell() -> None:
+def test_intact_segment_has_no_findings() -> None:
     log = a_log()
     assert log.journal.segment > 2
     assert [scrubbed(log, number) for number in range(1, log.journal.segment)] == [[]] * (log.journal.segment - 1)
@@ -50,7 +50,7 @@ def test_a_sound_segment_has_nothing_to_tell() -> None:
 
 @given(data=st.data())
 @settings(max_examples=cases(200), deadline=None)
-def test_it_finds_what_a_scan_finds(data: st.DataObject) -> None:
+def test_scrub_finds_the_same_damage_as_a_scan(data: st.DataObject) -> None:
     log = a_log(data.draw(st.sampled_from([0, 5, 900])), 90)
     number = data.draw(st.integers(1, max(1, log.journal.segment - 1)))
     if number == log.journal.segment:

@@ -32,7 +32,7 @@ def test_a_slot_costs_sixteen_bytes() -> None:
     assert table.memory_bytes == (3000 - 1024) * 16
 
 
-def test_a_position_that_comes_later_takes_the_place() -> None:
+def test_later_position_replaces_a_placeholder() -> None:
     table = SlotTable()
     table.put(Slot(7), Position(-1), 10)
     table.put(Slot(8), Position(500), 20)
@@ -68,7 +68,7 @@ class Model:
 
 
 @pytest.mark.parametrize("seed", range(cases(20)))
-def test_what_lives_where(seed: int) -> None:
+def test_live_bytes_match_a_model(seed: int) -> None:
     """Apply random operations to slots. Occasionally shrink old blocks and reload everything into a new table."""
     random = Random(seed)
     space = Space(SEGMENT)
@@ -126,7 +126,7 @@ def check(table: SlotTable, space: Space, model: Model, last: int) -> None:
         assert found - {0} == wanted
 
 
-def test_which_segments_are_there() -> None:
+def test_space_tracks_existing_segments() -> None:
     space = Space(SEGMENT)
     space.present([3, 4, 7, 8])
     assert [segment for segment in range(12) if space.has(segment)] == [3, 4, 7, 8, 9, 10, 11]

@@ -17,7 +17,7 @@ def test_the_oldest_value_leaves_first() -> None:
     assert [cache.get(GROUP, Slot(slot)) for slot in (2, 3, 4)] == [bytes([slot]) * 100 for slot in (2, 3, 4)]
 
 
-def test_groups_share_the_room_and_not_the_slots() -> None:
+def test_groups_share_capacity_but_not_slots() -> None:
     cache = TailCache()
     cache.put(GroupId(1), Slot(1), b"one")
     cache.put(GroupId(2), Slot(1), b"two")
@@ -28,7 +28,7 @@ def test_groups_share_the_room_and_not_the_slots() -> None:
     assert len(cache) == 1
 
 
-def test_a_value_larger_than_the_cache_is_not_kept_and_its_forerunner_is_gone() -> None:
+def test_oversized_value_evicts_its_predecessor_and_is_not_cached() -> None:
     cache = TailCache(1000)
     cache.put(GROUP, Slot(1), b"small")
     cache.put(GROUP, Slot(2), b"small")
@@ -37,7 +37,7 @@ def test_a_value_larger_than_the_cache_is_not_kept_and_its_forerunner_is_gone() 
     assert cache.get(GROUP, Slot(2)) == b"small"
 
 
-def test_very_small_values_are_counted_with_what_they_cost() -> None:
+def test_small_values_are_charged_their_overhead() -> None:
     cache = TailCache(1 << 20)
     for slot in range(100_000):
         cache.put(GROUP, Slot(slot), b"")

@@ -27,7 +27,7 @@ class Host:
         self.sent.append((peer, message))
 
 
-def test_a_vote_that_is_asked_for_again_is_told_when_it_is_durable() -> None:
+def test_repeated_accept_is_answered_once_durable() -> None:
     host = Host()
     acceptor = Acceptor(GroupId(0), ME, host)  # type: ignore[arg-type]
     for _ in range(2):

@@ -63,7 +63,7 @@ def proposed_again(found: Candidate, prefix: int) -> list[int]:
 
 
 @pytest.mark.parametrize("taken", [1, 2, 3])
-def test_parts_of_two_answers_are_no_whole_one(taken: int) -> None:
+def test_chunks_of_different_promises_are_not_combined(taken: int) -> None:
     """Slots chosen between two answers are omitted from the second, so equal chunk numbers can hold different votes."""
     voter = Voter()
     first, second = voter.answer(prefix=0), voter.answer(prefix=4)
@@ -76,7 +76,7 @@ def test_parts_of_two_answers_are_no_whole_one(taken: int) -> None:
     assert proposed_again(found, 4) == [5, 6, 7, 8, 9, 10]
 
 
-def test_an_answer_that_broke_off_does_not_spoil_a_shorter_one() -> None:
+def test_truncated_promise_does_not_spoil_a_shorter_one() -> None:
     """The link broke during the first answer. The second answer has fewer chunks than had already arrived."""
     voter = Voter()
     first, second = voter.answer(prefix=0), voter.answer(prefix=4)
@@ -86,7 +86,7 @@ def test_an_answer_that_broke_off_does_not_spoil_a_shorter_one() -> None:
     assert found.has_quorum()
 
 
-def test_the_same_answer_twice_may_complete_itself() -> None:
+def test_identical_promises_may_complete_each_other() -> None:
     """Chunks of identical answers are interchangeable, so the second answer supplies what the first one lost."""
     voter = Voter()
     first, second = voter.answer(prefix=0), voter.answer(prefix=0)

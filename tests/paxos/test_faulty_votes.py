@@ -88,7 +88,7 @@ def value_of(told: dict[NodeId, Told], nodes: tuple[NodeId, ...] = (A, B, C)) ->
     return plan[0][1] if plan else b"nothing"
 
 
-def test_a_promise_tells_a_faulty_vote_as_one_and_the_readable_one_below(replica: Replica, host: Host) -> None:
+def test_promise_reports_a_faulty_vote_and_the_readable_one_below(replica: Replica, host: Host) -> None:
     for record in (accept(1, LOW, X), faulty(1, HIGH), faulty(2, HIGH), accept(3, HIGH, Y)):
         replica.recover(record)
     replica.acceptor.send_promise(NOW, Slot(0), Slot(-1))
@@ -104,7 +104,7 @@ def test_a_second_record_of_the_same_vote_makes_up_for_a_damaged_one(replica: Re
     assert host.sent[0][0].entries == ((1, LOW, len(X)), (2, LOW, len(Y)))
 
 
-def test_a_faulty_vote_is_given_again_when_its_leader_repeats_itself(replica: Replica, host: Host) -> None:
+def test_faulty_vote_is_rewritten_on_a_repeated_accept(replica: Replica, host: Host) -> None:
     replica.recover(faulty(1, LOW))
     replica.acceptor.accept(LOW, S, X, Slot(0))
     assert [(record.kind, record.slot, record.payload) for record in host.records] == [(RecordKind.ACCEPT, 1, X)]
@@ -124,11 +124,11 @@ def test_a_faulty_vote_is_given_again_when_its_leader_repeats_itself(replica: Re
         ({A: [(LOW, None)], B: [(HIGH, Y)]}, Y),
     ],
 )
-def test_the_value_of_a_slot_with_faulty_votes(told: dict[NodeId, Told], value: bytes | str) -> None:
+def test_value_is_selected_correctly_despite_faulty_votes(told: dict[NodeId, Told], value: bytes | str) -> None:
     assert value_of(told) == (b"noop" if value == b"nothing" and any(told.values()) else value)
 
 
-def test_what_was_chosen_is_proposed_again_whatever_minority_is_damaged() -> None:
+def test_chosen_value_is_reproposed_despite_a_damaged_minority() -> None:
     """For all combinations of votes and damage among three acceptors and two ballots, no other value is proposed."""
     nodes = (A, B, C)
     for low in product((0, 1), repeat=3):
@@ -151,7 +151,7 @@ def test_what_was_chosen_is_proposed_again_whatever_minority_is_damaged() -> Non
                     assert found == chosen or silent is not None or bad_low is not bad_high, (low, high, told)
 
 
-def test_who_knows_a_slot_chosen_and_cannot_read_it_is_left_out_if_others_are_a_majority() -> None:
+def test_acceptor_with_an_unreadable_chosen_slot_is_left_out_of_the_quorum() -> None:
     candidate = candidate_of({B: [(LOW, X)], C: []})
     candidate.on_promise(A, Promise(G, NOW, Slot(1), (), 0, True, Slot(0)), memoryview(b""))
     assert candidate.has_quorum_within(Slot(0))

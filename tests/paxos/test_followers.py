@@ -75,7 +75,7 @@ def world() -> World:
     return World()
 
 
-def test_a_follower_is_sent_so_much_ahead_of_its_answers_and_goes_on_where_it_stopped(world: World) -> None:
+def test_follower_window_is_bounded_and_resumes(world: World) -> None:
     world.propose(6)
     assert world.sent == {FAST: [1, 2, 3], SLOW: [1, 2, 3]}, "one window, including the value that crosses its limit"
     world.answer(FAST, 1, 2, 3)
@@ -84,7 +84,7 @@ def test_a_follower_is_sent_so_much_ahead_of_its_answers_and_goes_on_where_it_st
     assert world.sent[SLOW] == [1, 2, 3, 4]
 
 
-def test_what_was_chosen_without_a_follower_is_not_sent_to_it_later(world: World) -> None:
+def test_slots_chosen_without_a_follower_are_not_streamed_later(world: World) -> None:
     world.propose(6)
     world.answer(FAST, 1, 2, 3, 4, 5, 6)
     world.choose(1, 2, 3, 4, 5)
@@ -94,7 +94,7 @@ def test_what_was_chosen_without_a_follower_is_not_sent_to_it_later(world: World
     assert world.sent[SLOW] == [1, 2, 3, 6, 7]
 
 
-def test_a_new_link_gets_what_is_open_within_the_window(world: World) -> None:
+def test_new_link_gets_the_open_slots_within_the_window(world: World) -> None:
     world.propose(6)
     world.answer(SLOW, 1)
     world.sent[SLOW].clear()
@@ -103,7 +103,7 @@ def test_a_new_link_gets_what_is_open_within_the_window(world: World) -> None:
     assert world.commits == [(SLOW, 0)]
 
 
-def test_an_accept_without_an_answer_is_repeated_ever_later(world: World) -> None:
+def test_unanswered_accept_is_repeated_with_backoff(world: World) -> None:
     world.propose(1)
     times = []
     for _ in range(100):
@@ -114,7 +114,7 @@ def test_an_accept_without_an_answer_is_repeated_ever_later(world: World) -> Non
     assert times == pytest.approx([1, 3, 7], abs=0.4)
 
 
-def test_much_on_its_way_has_the_time_that_a_slow_disk_needs(world: World) -> None:
+def test_resend_timeout_grows_with_the_bytes_in_flight(world: World) -> None:
     world.followers.window_bytes = 2**30
     world.propose(1, size=16 * 2**20)
     world.tick(RETRANSMIT_S * 2)
@@ -123,7 +123,7 @@ def test_much_on_its_way_has_the_time_that_a_slow_disk_needs(world: World) -> No
     assert world.sent[SLOW] == [1, 1]
 
 
-def test_a_follower_that_never_answers_does_not_stop_its_stream_for_good(world: World) -> None:
+def test_silent_follower_does_not_stall_its_stream_permanently(world: World) -> None:
     """The follower does not vote, or has refused. After a long silence, slots chosen without it leave its window."""
     world.propose(5)
     world.answer(FAST, 1, 2, 3, 4, 5)
@@ -140,7 +140,7 @@ def test_nothing_is_repeated_to_a_node_that_is_not_heard(world: World) -> None:
     assert world.sent == {FAST: [1, 1], SLOW: [1]}
 
 
-def test_a_commit_is_told_once_unless_a_new_slot_tells_it(world: World) -> None:
+def test_commit_is_sent_once_unless_an_accept_carries_it(world: World) -> None:
     world.followers.broadcast_commit(Slot(3))
     world.followers.broadcast_commit(Slot(3))
     assert world.commits == [(FAST, 3), (SLOW, 3)]

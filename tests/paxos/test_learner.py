@@ -62,7 +62,7 @@ def world() -> World:
     return World()
 
 
-def test_a_heartbeat_that_has_overtaken_values_asks_for_none_of_them(world: World) -> None:
+def test_heartbeat_that_overtakes_values_requests_none(world: World) -> None:
     for slot in range(1, 10):
         world.learner.commit(BALLOT, Slot(slot), LEADER, ahead=True)
         world.time += COMING_S * 0.9
@@ -73,14 +73,14 @@ def test_a_heartbeat_that_has_overtaken_values_asks_for_none_of_them(world: Worl
     assert world.asked == []
 
 
-def test_what_does_not_come_is_asked_for(world: World) -> None:
+def test_missing_values_are_requested(world: World) -> None:
     world.learner.commit(BALLOT, Slot(3), LEADER, ahead=True)
     world.time += COMING_S * 1.1
     world.learner.note_chosen(OTHER, Slot(3))
     assert world.asked == [(OTHER, 1, 3)]
 
 
-def test_a_gap_that_the_data_link_tells_is_asked_for_at_once_and_not_what_is_here_behind_it(world: World) -> None:
+def test_gap_on_the_data_link_requests_only_missing_slots(world: World) -> None:
     world.vote(1, 4, 5, 8)
     world.learner.commit(BALLOT, Slot(8), LEADER)
     assert world.asked == [(LEADER, 2, 3)]
@@ -92,7 +92,7 @@ def test_a_gap_that_the_data_link_tells_is_asked_for_at_once_and_not_what_is_her
     assert len(world.asked) == 2
 
 
-def test_a_question_is_repeated_ever_later(world: World) -> None:
+def test_request_is_repeated_with_backoff(world: World) -> None:
     world.learner.request(LEADER, Slot(3))
     times = []
     for _ in range(100):
@@ -104,7 +104,7 @@ def test_a_question_is_repeated_ever_later(world: World) -> None:
     assert times == [1, 3, 7]
 
 
-def test_a_second_answer_leads_to_no_second_question(world: World) -> None:
+def test_duplicate_reply_triggers_no_request(world: World) -> None:
     """On a slow link, a repeated request is answered twice, part by part.
 
     Regression: each part triggered a request for the next, so every retry doubled the number of requests until the node
@@ -121,7 +121,7 @@ def test_a_second_answer_leads_to_no_second_question(world: World) -> None:
     assert world.asked[2:] == [(LEADER, slot, 9) for slot in range(2, 10)]
 
 
-def test_a_full_disk_does_not_ask_in_a_circle(world: World) -> None:
+def test_full_disk_causes_no_request_loop(world: World) -> None:
     """There is space for copies, but not for this value. An immediate retry would spin at the speed of the link."""
     world.learner.request(LEADER, Slot(3))
     world.room = False
@@ -134,7 +134,7 @@ def test_a_full_disk_does_not_ask_in_a_circle(world: World) -> None:
     assert len(world.asked) == 2
 
 
-def test_no_more_is_asked_for_than_the_disk_writes(world: World) -> None:
+def test_requests_are_paced_by_the_disk(world: World) -> None:
     world.writes = True
     world.learner.request(LEADER, Slot(3))
     assert world.asked == []
@@ -143,7 +143,7 @@ def test_no_more_is_asked_for_than_the_disk_writes(world: World) -> None:
     assert world.asked == [(LEADER, 1, 3)]
 
 
-def test_a_commit_index_is_forgotten_with_what_it_told_when_the_loss_of_that_is_accepted(world: World) -> None:
+def test_accepted_loss_discards_the_commit_index(world: World) -> None:
     world.vote(2)
     world.learner.commit(BALLOT, Slot(2), LEADER)
     world.learner.cut(Slot(0))

@@ -26,7 +26,7 @@ def stopped(cluster: Cluster, member: NodeId) -> Any:
     return node
 
 
-def test_a_promise_that_was_on_its_way_when_its_disk_was_lost_elects_nobody() -> None:
+def test_promise_in_flight_from_a_lost_disk_elects_nobody() -> None:
     """A stale promise must not override a value that was chosen after the disk was lost.
 
     1. A candidate pauses while a node's promise is in flight to it, in a ballot that no other node has seen.

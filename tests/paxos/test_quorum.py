@@ -19,7 +19,7 @@ def test_any_two_majorities_share_a_member_and_no_smaller_sets_do(size: int) -> 
     assert majorities == {mask for mask in masks if mask.bit_count() > size - mask.bit_count()}
 
 
-def test_who_follows_a_leader_is_next_in_the_ring() -> None:
+def test_successor_is_next_in_the_ring() -> None:
     members = Members((C, A, B))
     assert members.succession(B) == (C, A, B)
     assert [members.before(node) for node in (A, B, C)] == [C, A, B]

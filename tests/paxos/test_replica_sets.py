@@ -98,7 +98,7 @@ def test_a_change_stands_alone_in_its_value() -> None:
     assert changed(ReplicaSet(), Slot(7), value_of(body, body)) == ReplicaSet()
 
 
-def test_a_cluster_that_has_yet_to_rise_changes_no_set() -> None:
+def test_replica_sets_do_not_change_below_the_feature_level() -> None:
     machine = Machine(G, 1)
     outcomes = machine.apply(Slot(1), value_of(encode_change(ReplicaSet(), nodes_of(1, 2), nodes_of(1))))
     assert outcomes[0].error == errors.BY_CODE["unsupported-version"].number
@@ -197,7 +197,7 @@ def tells_of(message: object, slot: int) -> bool:
     return isinstance(message, Accept | Accepted) and message.slot == slot
 
 
-def test_a_leader_that_was_cut_off_tells_nobody_what_it_learns() -> None:
+def test_deposed_leader_does_not_announce_learned_slots() -> None:
     """A deposed leader must not announce learned slots as chosen in its old ballot.
 
     1. Node 1 leads, and only node 5 votes for its last value.
@@ -230,7 +230,7 @@ def test_a_leader_that_was_cut_off_tells_nobody_what_it_learns() -> None:
     assert len({node.groups[0].machine.digest for node in cluster.nodes.values()}) == 1
 
 
-def test_who_is_about_to_lead_begins_again_when_a_snapshot_tells_of_another_set() -> None:
+def test_candidate_restarts_when_a_snapshot_changes_the_set() -> None:
     """A snapshot can change the replica set during an election.
 
     1. Node 4 was disconnected while the group moved, and prepares with the old set.
@@ -270,7 +270,7 @@ def test_one_change_at_a_time() -> None:
     assert caught.value.retryable
 
 
-def test_what_comes_behind_a_change_waits_until_it_is_chosen() -> None:
+def test_commands_after_a_change_wait_until_it_is_chosen() -> None:
     cluster = cluster_of(4, 3)
     leader = cluster.leader()
     cluster.filter = lambda sender, to, message: not isinstance(message, Accepted)
@@ -285,7 +285,7 @@ def test_what_comes_behind_a_change_waits_until_it_is_chosen() -> None:
     assert stored([out]) == [True]
 
 
-def test_a_leader_that_is_taken_out_hands_over() -> None:
+def test_removed_leader_hands_over() -> None:
     cluster = cluster_of(3, 0)
     leader = cluster.leader()
     others = [node for node in cluster.members if node != leader]
@@ -297,7 +297,7 @@ def test_a_leader_that_is_taken_out_hands_over() -> None:
     assert stored([out]) == [True]
 
 
-def test_who_was_taken_out_disturbs_nobody() -> None:
+def test_removed_node_disturbs_nobody() -> None:
     """The node was disconnected when it was removed, and still tries to lead."""
     cluster = cluster_of(4, 0)
     gone = next(node for node in cluster.members if node != cluster.leader())
@@ -320,7 +320,7 @@ def test_who_was_taken_out_disturbs_nobody() -> None:
     assert len(cluster.prefixes()) == 1
 
 
-def test_who_was_taken_out_has_commands_chosen_whatever_it_prepared() -> None:
+def test_removed_node_can_submit_despite_its_higher_ballot() -> None:
     """While isolated, the node prepares ballots above all later ones. It is removed meanwhile, so it can win none."""
     cluster = cluster_of(5, 5)
     for other in nodes_of(1, 2, 3, 4):
@@ -344,7 +344,7 @@ def test_who_was_taken_out_has_commands_chosen_whatever_it_prepared() -> None:
     assert len(cluster.prefixes()) == 1
 
 
-def test_a_restart_knows_the_set() -> None:
+def test_replica_set_survives_a_restart() -> None:
     cluster = cluster_of(5, 3)
     change(cluster, 1, 2, 3, 4)
     cluster.run(0.1)
@@ -358,7 +358,7 @@ def test_a_restart_knows_the_set() -> None:
 @pytest.mark.parametrize(
     ("wanted", "code"), [((1, 2, 3, 9), "invalid-argument"), ((1, 2), "no-quorum"), ((1, 2, 3, 4), "overloaded")]
 )
-def test_what_cannot_be_done_is_refused(wanted: tuple[int, ...], code: str) -> None:
+def test_invalid_changes_are_refused(wanted: tuple[int, ...], code: str) -> None:
     """The cases are an unknown node, a set without a reachable majority, and a dead node."""
     cluster = cluster_of(4, 3)
     leader = cluster.leader()
@@ -370,7 +370,7 @@ def test_what_cannot_be_done_is_refused(wanted: tuple[int, ...], code: str) -> N
     assert caught.value.code == code
 
 
-def test_who_lacks_values_is_no_copy() -> None:
+def test_replica_without_values_does_not_count_as_a_copy() -> None:
     """A new replica has the group's state from a snapshot, but is still fetching the values.
 
     It is not added before it has them, and no node that holds them is removed in its favour. Otherwise it could end up
@@ -401,7 +401,7 @@ def test_who_lacks_values_is_no_copy() -> None:
     change(cluster, 1, 3, 4)
 
 
-def test_a_disk_is_trusted_by_those_who_vote_now() -> None:
+def test_only_current_voters_vouch_for_a_disk() -> None:
     """The group has moved from nodes 1, 2 and 3 to nodes 1, 4 and 5.
 
     Nodes 2 and 3 may remember nothing about node 1, for example if their disks are new. They cannot vouch for it alone.

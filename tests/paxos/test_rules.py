@@ -349,7 +349,7 @@ def test_a_wiped_disk_does_not_vote_until_it_recovered() -> None:
 
 
 @pytest.mark.parametrize(("state", "lost"), [("asking", Remembered), ("recovering", Rejoined)])
-def test_a_node_in_doubt_leads_in_no_way_and_recovers(state: str, lost: type) -> None:
+def test_node_in_doubt_never_leads_and_recovers(state: str, lost: type) -> None:
     """A node in doubt never prepares, whether for a command, a lost leader, a handover or a refusal.
 
     It can therefore always recover in another node's ballot. As the leader, it would request one forever.
@@ -419,7 +419,7 @@ def test_a_refused_leader_falls_back_to_prepare() -> None:
     assert len(cluster.prefixes()) == 1
 
 
-def test_duelling_proposers_part() -> None:
+def test_duelling_proposers_converge() -> None:
     """A candidate preempted by a higher ballot backs off, even if it has a pending command."""
     cluster = settled_cluster()
     a, b = followers(cluster)
@@ -517,7 +517,7 @@ def test_a_cluster_that_stops_as_a_whole_does_not_wait() -> None:
     assert all(node.stopped for node in cluster.nodes.values())
 
 
-def test_a_node_whose_disk_is_full_learns_nothing_until_there_is_room() -> None:
+def test_node_with_a_full_disk_learns_nothing_until_space_is_freed() -> None:
     """Learned values must be persisted. With a full disk they would accumulate in memory without bound."""
     cluster = settled_cluster(groups=1)
     leader, (full, _) = cluster.leader(), followers(cluster)
@@ -535,7 +535,7 @@ def test_a_node_whose_disk_is_full_learns_nothing_until_there_is_room() -> None:
     assert len(cluster.prefixes()) == 1
 
 
-def test_a_node_that_can_neither_follow_nor_lead_tells_the_leader_without_writes() -> None:
+def test_node_that_can_neither_follow_nor_lead_notifies_an_idle_leader() -> None:
     """A node refuses the leader's heartbeats if it has promised a higher ballot, knows no leader and may not lead."""
     cluster = settled_cluster()
     leader, (a, b) = cluster.leader(), followers(cluster)

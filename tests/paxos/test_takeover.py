@@ -30,7 +30,7 @@ def takeover_of(host: Host) -> Takeover:
     return Takeover(GroupId(0), NodeId(1), Members(map(NodeId, (1, 2, 3))), host)  # type: ignore[arg-type]
 
 
-def test_those_who_duel_wait_longer_each_time_up_to_a_bound() -> None:
+def test_duelling_proposers_back_off_up_to_a_limit() -> None:
     takeover = takeover_of(Host())
 
     def wait_s() -> float:
@@ -47,12 +47,12 @@ def test_those_who_duel_wait_longer_each_time_up_to_a_bound() -> None:
     assert wait_s() == pytest.approx(0.02)
 
 
-def test_a_turn_is_as_long_as_a_vote_takes() -> None:
+def test_takeover_delay_adapts_to_the_vote_time() -> None:
     assert takeover_of(Host()).turn_s == RANK_DELAY_S
     assert takeover_of(Host(0.2)).turn_s == 0.2
 
 
-def test_whoever_is_overtaken_leaves_the_other_time_to_win() -> None:
+def test_preempted_proposer_lets_the_other_win() -> None:
     takeover = takeover_of(Host(0.2))
     assert not takeover.plan(0.01)
     takeover.overtaken(None)

@@ -24,7 +24,7 @@ def test_a_slot_is_chosen_once_by_two_of_three(tenure: Tenure) -> None:
     assert not tenure.vote(B, Slot(4)), "it is not in flight"
 
 
-def test_what_is_learned_from_others_is_not_in_flight_any_more(tenure: Tenure) -> None:
+def test_learned_slot_is_no_longer_in_flight(tenure: Tenure) -> None:
     assert tenure.learned_to(Slot(6))
     assert list(tenure.flights) == [7]
     assert tenure.learned_to(Slot(7))

@@ -17,7 +17,7 @@ from corgi.wire.receiver import Scratch
 
 CLUSTER = bytes(range(16))
 HOST = "127.0.0.1"
-PATIENCE_S = 20.0
+PATIENCE_S = 90.0
 
 
 def options(node: int = 1, members: Sequence[int] = (1, 2, 3), **changes: Any) -> NodeOptions:

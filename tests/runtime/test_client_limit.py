@@ -62,7 +62,7 @@ def no_files_left() -> Iterator[None]:
         resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
 
 
-def test_places_are_what_the_files_allow() -> None:
+def test_connection_limit_follows_the_file_limit() -> None:
     opened = len(os.listdir("/proc/self/fd"))
     assert 700 <= ClientLimit(files=1024 + opened).limit <= 768 + 1
     assert ClientLimit(files=200 + opened).limit == 50, "a low file limit still admits some clients"
@@ -71,7 +71,7 @@ def test_places_are_what_the_files_allow() -> None:
     assert client_limit.limit == before - 200, "peer links take priority in a large cluster"
 
 
-def test_the_oldest_newcomer_goes_when_there_are_many() -> None:
+def test_oldest_pending_connection_is_dropped_first() -> None:
     client_limit = few(limit=10)
     guests = [Abortable() for _ in range(limit_module.NEWCOMERS_MAX + 2)]
     for connection in guests:
@@ -82,7 +82,7 @@ def test_the_oldest_newcomer_goes_when_there_are_many() -> None:
     assert client_limit.taken == 0
 
 
-def test_people_are_warned_before_the_last_place_is_taken(caplog: pytest.LogCaptureFixture) -> None:
+def test_warning_precedes_the_connection_limit(caplog: pytest.LogCaptureFixture) -> None:
     client_limit = few(limit=10)
     guests = [Abortable() for _ in range(10)]
     for connection in guests[:7]:
@@ -94,7 +94,7 @@ def test_people_are_warned_before_the_last_place_is_taken(caplog: pytest.LogCapt
     assert "1024 open files" in record.getMessage()
 
 
-def test_a_process_takes_the_files_that_it_may_have() -> None:
+def test_process_raises_its_file_limit() -> None:
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     try:
         resource.setrlimit(resource.RLIMIT_NOFILE, (min(hard, 512), hard))
@@ -104,7 +104,7 @@ def test_a_process_takes_the_files_that_it_may_have() -> None:
         resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
 
 
-async def test_a_client_too_many_is_told_why_and_a_node_still_comes_in() -> None:
+async def test_excess_client_gets_an_error_and_peers_still_connect() -> None:
     peers = PeerWitness()
     turn = Turn(asyncio.get_running_loop(), lambda: None)
     listener = Listener(Witness(), peers, turn, Scratch(), cluster=CLUSTER, node=NodeId(1), client_limit=few(limit=2))
@@ -129,7 +129,7 @@ async def test_a_client_too_many_is_told_why_and_a_node_still_comes_in() -> None
         await listener.close()
 
 
-async def test_a_kafka_client_too_many_is_told_why() -> None:
+async def test_excess_kafka_client_gets_an_error() -> None:
     async with asyncio.timeout(30), Broker(kafka=True) as broker:
         broker._driver.client_limit._free = 0
         host, _, port = broker.kafka_servers.partition(":")
@@ -140,7 +140,7 @@ async def test_a_kafka_client_too_many_is_told_why() -> None:
         writer.close()
 
 
-async def test_a_log_goes_on_when_files_are_there_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_log_resumes_when_descriptors_are_available(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The next segment exists but cannot be opened. Regression: the node exited and reported a failed disk."""
     refused: list[str] = []
     really = os.open
@@ -166,7 +166,7 @@ async def test_a_log_goes_on_when_files_are_there_again(tmp_path: Path, monkeypa
         assert world.failures == []
 
 
-async def test_a_segment_is_made_when_files_are_there_again(tmp_path: Path) -> None:
+async def test_segment_is_created_when_descriptors_are_available(tmp_path: Path) -> None:
     told: list[bool | int] = []
     preparer = Preparer(
         tmp_path, LogIdentity(CLUSTER, NodeId(1)), SEGMENT_BYTES, asyncio.get_running_loop(), NO_FILL,

@@ -93,9 +93,7 @@ def open_files(folder: Path) -> list[str]:
     return names
 
 
-async def test_once_a_thread_has_opened_a_segment_the_loop_reads_what_is_in_memory(
-    reads: Reads, memory: Memory
-) -> None:
+async def test_loop_reads_cached_data_from_an_opened_segment(reads: Reads, memory: Memory) -> None:
     assert await read(reads, 0) == CONTENT[:10]
     assert memory.asked == []
     assert await read(reads, 100) == CONTENT[100:110]
@@ -105,7 +103,7 @@ async def test_once_a_thread_has_opened_a_segment_the_loop_reads_what_is_in_memo
 
 
 @pytest.mark.parametrize("answer", [failing(errno.EAGAIN), lambda length: length - 1, lambda length: 0])
-async def test_what_is_not_all_in_memory_is_read_by_a_thread(reads: Reads, memory: Memory, answer: Answer) -> None:
+async def test_uncached_data_is_read_by_a_thread(reads: Reads, memory: Memory, answer: Answer) -> None:
     await read(reads, 0)
     memory.answer = answer
     assert await read(reads, 100) == CONTENT[100:110]
@@ -114,7 +112,7 @@ async def test_what_is_not_all_in_memory_is_read_by_a_thread(reads: Reads, memor
     assert memory.asked == [100, 200], "the next read tries the page cache again"
 
 
-async def test_a_file_system_that_cannot_tell_is_asked_once(reads: Reads, memory: Memory, tmp_path: Path) -> None:
+async def test_unsupported_nowait_read_is_tried_once(reads: Reads, memory: Memory, tmp_path: Path) -> None:
     await read(reads, 0)
     memory.answer = failing(errno.EOPNOTSUPP)
     for offset in (100, 200, 300):
@@ -147,7 +145,7 @@ async def test_long_values_are_left_to_the_threads(
 
 
 @pytest.mark.parametrize(("limit", "most"), [("TURN_BYTES", 500), ("TURN_READS", 5)])
-async def test_others_have_their_turn_between_many_reads(
+async def test_many_reads_do_not_block_the_event_loop(
     reads: Reads, memory: Memory, monkeypatch: pytest.MonkeyPatch, limit: str, most: int
 ) -> None:
     await read(reads, 0)
@@ -163,7 +161,7 @@ async def test_others_have_their_turn_between_many_reads(
     assert b"".join(answer for answer in answers if isinstance(answer, bytes)) == CONTENT[:2300]
 
 
-async def test_an_answer_that_fails_costs_no_other_its_own(reads: Reads, memory: Memory) -> None:
+async def test_failing_callback_does_not_affect_others(reads: Reads, memory: Memory) -> None:
     failures = []
     asyncio.get_running_loop().set_exception_handler(lambda _, context: failures.append(context["exception"]))
     await read(reads, 0)
@@ -261,9 +259,7 @@ async def test_a_freed_segment_is_not_kept_open_by_the_loop(reads: Reads, memory
     assert memory.asked == [0]
 
 
-async def test_threads_that_have_nothing_to_read_do_not_hold_the_room_of_a_freed_segment(
-    reads: Reads, tmp_path: Path
-) -> None:
+async def test_idle_threads_do_not_keep_a_freed_segment_open(reads: Reads, tmp_path: Path) -> None:
     await read(reads, 0)
     reads.freed([1])
     for _ in range(200):
@@ -296,7 +292,7 @@ async def test_the_loop_keeps_few_files_open(reads: Reads, memory: Memory, monke
     assert memory.asked == [10]
 
 
-async def test_reads_that_are_left_at_the_end_are_told_so(reads: Reads, memory: Memory) -> None:
+async def test_pending_reads_fail_at_close(reads: Reads, memory: Memory) -> None:
     await read(reads, 0)
     answers: list[bytes | CorgiError] = []
     reads.read(AT, 10, answers.append)

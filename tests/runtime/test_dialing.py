@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from corgi.client import dialing
-from corgi.client.dialing import Connector
+from corgi.client.transport import dialing
+from corgi.client.transport.dialing import Connector
 from corgi.server.ports import reserve_free
 
 
@@ -43,7 +43,7 @@ async def reached(connector: Connector) -> int:
         return int(sock.getpeername()[1])
 
 
-async def test_every_live_address_gets_its_turn_and_survives_a_failed_lookup(resolver: Resolver) -> None:
+async def test_every_live_address_is_tried_and_survives_a_failed_lookup(resolver: Resolver) -> None:
     connector = Connector()
     with pytest.raises(socket.gaierror):
         await reached(connector)
@@ -68,3 +68,25 @@ async def test_a_lookup_slower_than_the_timeout_blocks_nothing_and_is_still_used
             await asyncio.wait_for(reached(connector), 0.01)
         resolver.released.set()
         assert await reached(connector) == resolver.ports[0]
+
+
+@pytest.mark.parametrize("loop", ["asyncio", "uvloop"])
+def test_a_socket_that_closes_while_it_is_handed_over_keeps_no_descriptor(loop: str) -> None:
+    class Aborting(asyncio.Protocol):
+        def __init__(self) -> None:
+            self.lost = asyncio.Event()
+
+        def connection_made(self, transport: Any) -> None:
+            transport.abort()
+
+        def connection_lost(self, _error: object) -> None:
+            self.lost.set()
+
+    async def descriptor_afterwards() -> int:
+        with socket.create_server(("127.0.0.1", 0)) as server:
+            sock, protocol = await Connector().connect(*server.getsockname()), Aborting()
+            await dialing.hand_to_loop(sock, protocol)
+            await protocol.lost.wait()
+            return sock.detach()
+
+    assert pytest.importorskip(loop).run(descriptor_afterwards()) == -1

@@ -57,7 +57,7 @@ def options(request: pytest.FixtureRequest) -> DiskOptions:
     return replace(SMALL, make_syncer=request.param)
 
 
-async def test_what_is_appended_is_released_in_order_and_found_again(tmp_path: Path, options: DiskOptions) -> None:
+async def test_appended_records_are_released_in_order_and_recovered(tmp_path: Path, options: DiskOptions) -> None:
     async with running(tmp_path, options) as world:
         rng = random.Random(1)
         for slot in range(1, 301):
@@ -74,7 +74,7 @@ async def test_what_is_appended_is_released_in_order_and_found_again(tmp_path: P
     await again.log.close()
 
 
-async def test_the_log_goes_on_after_each_restart(tmp_path: Path, options: DiskOptions) -> None:
+async def test_log_continues_after_each_restart(tmp_path: Path, options: DiskOptions) -> None:
     for life in range(4):
         async with running(tmp_path, options) as world:
             world.append(*range(life * 50, life * 50 + 50), size=700)
@@ -84,7 +84,7 @@ async def test_the_log_goes_on_after_each_restart(tmp_path: Path, options: DiskO
     await last.log.close()
 
 
-async def test_all_that_is_appended_during_a_sync_goes_into_the_next(tmp_path: Path) -> None:
+async def test_appends_during_a_sync_share_the_next_write(tmp_path: Path) -> None:
     async with in_hand(tmp_path) as (world, syncer):
         world.append(1)
         world.append(2)
@@ -113,7 +113,7 @@ async def test_nothing_is_released_before_its_sync_is_done(tmp_path: Path) -> No
             await turns()
 
 
-async def test_what_a_release_appends_goes_into_the_next_write(tmp_path: Path) -> None:
+async def test_append_from_a_release_joins_the_next_write(tmp_path: Path) -> None:
     async with in_hand(tmp_path) as (world, syncer):
         world.append(1)
         await turns()
@@ -180,7 +180,7 @@ async def test_a_failed_sync_is_final(tmp_path: Path, number: int) -> None:
 
 
 @needs_io_uring
-async def test_the_kernels_error_is_told(tmp_path: Path) -> None:
+async def test_kernel_error_is_reported(tmp_path: Path) -> None:
     ring = SyncRing()
     read_end, write_end = os.pipe()
     try:
@@ -195,7 +195,7 @@ async def test_the_kernels_error_is_told(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("make", [pytest.param(UringSyncer, marks=needs_io_uring), ThreadSyncer])
-async def test_a_write_that_fails_is_told_and_not_before_the_call_returns(make: type[Syncer]) -> None:
+async def test_failed_write_is_reported_asynchronously(make: type[Syncer]) -> None:
     loop = asyncio.get_running_loop()
     syncer = make(loop)  # type: ignore[call-arg]
     read_end, write_end = os.pipe()
@@ -267,7 +267,7 @@ class FullDisk:
         monkeypatch.setattr(preparer, "make_segment", make)
 
 
-async def test_a_full_disk_is_told_and_nothing_is_lost(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_full_disk_is_reported_and_loses_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     disk = FullDisk(monkeypatch)
     async with running(tmp_path) as world:
         disk.full = True
@@ -301,7 +301,7 @@ async def test_a_node_can_stop_while_the_disk_is_full(tmp_path: Path, monkeypatc
     await again.log.close()
 
 
-async def test_a_disk_that_is_full_from_the_start_is_told(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_full_disk_at_startup_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     FullDisk(monkeypatch).full = True
     world = World(tmp_path)
     world.recover()
@@ -311,7 +311,7 @@ async def test_a_disk_that_is_full_from_the_start_is_told(tmp_path: Path, monkey
     await world.log.close()
 
 
-def test_a_segment_without_room_leaves_nothing_behind(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failed_segment_allocation_leaves_no_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def no_room(fd: int, offset: int, length: int) -> None:
         raise OSError(errno.ENOSPC, "No space left on device")
 
@@ -332,7 +332,7 @@ async def test_a_segment_that_was_not_finished_is_cleared_away(tmp_path: Path) -
     assert not list((tmp_path / "wal").glob("*.new"))
 
 
-async def test_the_age_of_what_waits(tmp_path: Path) -> None:
+async def test_unsynced_age_tracks_the_oldest_record(tmp_path: Path) -> None:
     async with in_hand(tmp_path) as (world, syncer):
         assert world.log.unsynced_age() == 0.0
         since = time.monotonic()
@@ -349,7 +349,7 @@ async def test_the_age_of_what_waits(tmp_path: Path) -> None:
         assert world.log.unsynced_age() == 0.0
 
 
-async def test_statistics_count_what_was_done(tmp_path: Path, options: DiskOptions) -> None:
+async def test_statistics_count_the_operations(tmp_path: Path, options: DiskOptions) -> None:
     async with running(tmp_path, options) as world:
         for slot in range(10):
             world.append(slot, size=1000)
@@ -364,7 +364,7 @@ async def test_statistics_count_what_was_done(tmp_path: Path, options: DiskOptio
         assert told.writer in {"io_uring", "thread"}
 
 
-async def test_reads_tell_what_is_not_there(tmp_path: Path) -> None:
+async def test_reads_report_missing_data(tmp_path: Path) -> None:
     async with running(tmp_path) as world:
         world.append(1)
         await world.until_released(1)
@@ -469,7 +469,7 @@ async def test_a_write_waits_for_the_zeros_that_it_would_overtake(
     await again.log.close()
 
 
-def test_a_short_write_is_gone_on_with(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_short_write_is_continued(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     real = os.pwritev
     monkeypatch.setattr(os, "pwritev", lambda fd, buffers, offset: real(fd, [b"".join(buffers)[:777]], offset))
     data = [os.urandom(100), os.urandom(5000), b"", os.urandom(3)]

@@ -71,7 +71,7 @@ def flip(folder: Path, position: int) -> None:
 
 
 @pytest.mark.parametrize("which", [0, 50, 99])
-async def test_a_flipped_bit_is_told_even_in_the_last_record_of_a_closed_log(tmp_path: Path, which: int) -> None:
+async def test_bit_flip_in_the_last_record_of_a_closed_log_is_reported(tmp_path: Path, which: int) -> None:
     records = await written(tmp_path)
     flip(tmp_path, records[which].position + 17)
     found, world = await damaged_scan(tmp_path)
@@ -79,7 +79,7 @@ async def test_a_flipped_bit_is_told_even_in_the_last_record_of_a_closed_log(tmp
     assert found == [record.slot for record in records if record is not records[which]]
 
 
-async def test_a_repair_makes_the_segment_what_it_was(tmp_path: Path) -> None:
+async def test_repair_restores_the_segment(tmp_path: Path) -> None:
     records = await written(tmp_path)
     record = records[50]
     path = segment_path(tmp_path / "wal", record.position // SEGMENT_BYTES)
@@ -147,7 +147,7 @@ async def test_a_deleted_segment_is_a_hole(tmp_path: Path, number: int) -> None:
     assert found == [record.slot for record in records if record.position // SEGMENT_BYTES != number]
 
 
-async def test_a_log_goes_on_behind_the_lost_segment_that_a_restart_needs(tmp_path: Path) -> None:
+async def test_log_continues_after_a_lost_segment(tmp_path: Path) -> None:
     """All segments that the scan needs are missing. The earlier segments must not be overwritten."""
     records = await written(tmp_path)
     wal = tmp_path / "wal"
@@ -166,7 +166,7 @@ async def test_a_log_goes_on_behind_the_lost_segment_that_a_restart_needs(tmp_pa
     assert {path: path.read_bytes() for path in before} == before
 
 
-async def test_a_strange_name_in_the_folder_is_told(tmp_path: Path) -> None:
+async def test_unexpected_file_name_is_reported(tmp_path: Path) -> None:
     await written(tmp_path, size=10)
     (tmp_path / "wal" / "copy.wal").write_bytes(b"")
     assert "copy.wal" in (await failing_scan(tmp_path)).message
@@ -205,7 +205,7 @@ async def test_a_torn_tail_is_cut_and_cleared(tmp_path: Path) -> None:
     await again.log.close()
 
 
-async def test_what_a_killed_process_left_in_memory_is_on_the_disk_before_it_is_relied_upon(tmp_path: Path) -> None:
+async def test_page_cache_of_a_killed_process_is_synced_before_use(tmp_path: Path) -> None:
     if not kernel_counts_pages(tmp_path):
         pytest.skip("needs cachestat(2) and a file system on a disk")
     async with in_hand(tmp_path) as (world, _):

@@ -49,7 +49,7 @@ async def driver(tmp_path: Path) -> AsyncIterator[Driver]:
     await driver.stop()
 
 
-async def test_a_batch_of_facts_is_flushed_once_and_answered(driver: Driver) -> None:
+async def test_batch_of_events_is_flushed_once_and_answered(driver: Driver) -> None:
     node = fake(driver)
     node.answer = lambda session, correlation, *_: session.reply(correlation, m.Pong())
     probe = await Probe.connect(driver.port)
@@ -94,7 +94,7 @@ async def test_records_come_back_synced_and_after_a_restart(tmp_path: Path) -> N
     await again.stop()
 
 
-async def test_a_turn_writes_sockets_first_and_the_log_once(driver: Driver, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_iteration_writes_sockets_first_and_the_log_once(driver: Driver, monkeypatch: pytest.MonkeyPatch) -> None:
     node = fake(driver)
     waiting: list[int] = []
     flush = driver.disk.flush
@@ -123,7 +123,7 @@ async def test_a_turn_writes_sockets_first_and_the_log_once(driver: Driver, monk
     await probe.close()
 
 
-async def test_an_error_that_a_request_meets_is_its_answer(driver: Driver) -> None:
+async def test_request_error_becomes_its_reply(driver: Driver) -> None:
     def refuse(*_: object) -> None:
         raise CorgiError("overloaded", "not now")
 
@@ -183,7 +183,7 @@ async def test_a_fault_of_the_node_stops_it_with_a_clear_error(
         await asyncio.open_connection(HOST, driver.port)
 
 
-async def test_a_request_that_meets_a_fault_costs_its_client_the_connection_and_nobody_else(driver: Driver) -> None:
+async def test_internal_error_closes_only_its_connection(driver: Driver) -> None:
     def fail(*_: object) -> None:
         raise KeyError("gone")
 
@@ -212,7 +212,7 @@ async def test_a_disk_that_fails_stops_the_node(driver: Driver, caplog: pytest.L
     assert "disk-failed" in caplog.text
 
 
-async def test_time_is_told_at_the_deadline(driver: Driver) -> None:
+async def test_timer_fires_at_the_deadline(driver: Driver) -> None:
     node = fake(driver)
     for delay in (0.0, 0.0004, 0.015):
         node.calls.clear()
@@ -240,7 +240,7 @@ async def test_an_earlier_deadline_moves_the_timer_and_a_later_one_does_not(driv
     assert node.clock.now() < now + 3600
 
 
-async def test_after_a_stall_what_had_arrived_is_read_before_the_clock_is_looked_at(driver: Driver) -> None:
+async def test_input_is_read_before_timers_after_a_stall(driver: Driver) -> None:
     """Otherwise a node whose event loop stalled would suspect peers whose heartbeats are unread in its sockets."""
     node = fake(driver)
     probe = await Probe.connect(driver.port)
@@ -274,7 +274,7 @@ async def test_a_deadline_that_was_over_long_ago_is_no_stall(driver: Driver) -> 
     assert all(lag < 3600 for lag in node.lags)
 
 
-async def test_work_that_a_flush_leaves_is_flushed_in_the_next_turn(driver: Driver) -> None:
+async def test_work_left_by_a_flush_runs_in_the_next_iteration(driver: Driver) -> None:
     node = fake(driver)
     node.calls.clear()
     node.unflushed = True
@@ -314,7 +314,7 @@ async def test_a_graceful_stop_waits_until_the_node_has_stopped(tmp_path: Path) 
     await driver.stop()
 
 
-async def test_a_graceful_stop_has_an_end(tmp_path: Path) -> None:
+async def test_graceful_stop_has_a_timeout(tmp_path: Path) -> None:
     driver = driver_of(tmp_path)
     await driver.start()
     node = fake(driver)
@@ -420,7 +420,7 @@ def refuse() -> None:
     raise CorgiError("disk-full", "no disk space for the node's files")
 
 
-async def test_a_node_stops_in_order_although_the_end_cannot_be_noted(
+async def test_node_stops_although_the_clean_shutdown_marker_fails(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     noted = Noted(refuse)
@@ -433,7 +433,7 @@ async def test_a_node_stops_in_order_although_the_end_cannot_be_noted(
     assert "no disk space for the node's files" in caplog.text
 
 
-async def test_a_driver_ends_whatever_its_closing_meets(tmp_path: Path) -> None:
+async def test_driver_stops_despite_errors_while_closing(tmp_path: Path) -> None:
     def fault() -> None:
         raise ValueError("a fault")
 
@@ -445,7 +445,7 @@ async def test_a_driver_ends_whatever_its_closing_meets(tmp_path: Path) -> None:
     await asyncio.wait_for(driver.wait(), 5.0)
 
 
-async def test_without_memory_groups_nothing_is_noted(tmp_path: Path) -> None:
+async def test_no_marker_is_written_without_memory_groups(tmp_path: Path) -> None:
     noted = Noted()
     notes = FolderWriter(
         *[partial(noted.note, name) for name in ("recovered", "stopped", "sync failed", "level", "founders")]
@@ -457,7 +457,7 @@ async def test_without_memory_groups_nothing_is_noted(tmp_path: Path) -> None:
     assert noted.calls == []
 
 
-async def test_a_sync_that_fails_in_the_start_is_noted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_sync_failure_at_startup_is_recorded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The data that the sync was meant to repair could be read by the next start, and then lost in a power loss."""
     first = Noted().driver(tmp_path)
     await first.start()
@@ -480,7 +480,7 @@ async def test_a_sync_that_fails_in_the_start_is_noted(tmp_path: Path, monkeypat
 
 
 @pytest.mark.parametrize("noting", [lambda: None, refuse])
-async def test_a_disk_that_failed_is_noted_when_no_link_is_left(
+async def test_disk_failure_is_recorded_after_links_close(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, noting: Callable[[], None]
 ) -> None:
     """The note is written to the same disk, which may hang. Peers must not wait for this node in the meantime."""

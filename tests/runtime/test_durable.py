@@ -61,13 +61,13 @@ async def committed(files: SnapshotFiles) -> None:
     assert await done is None
 
 
-def test_a_new_data_folder_lasts_with_all_that_lead_to_it(tmp_path: Path, names: Names) -> None:
+def test_new_data_folder_and_its_parents_are_synced(tmp_path: Path, names: Names) -> None:
     Folder.bootstrap(tmp_path / "srv" / "corgi" / "one", b"c" * 16, NodeId(1), 8, segment_bytes=65536).close()
     assert (tmp_path / "srv" / "corgi" / "one" / "wal").is_dir()
     assert names.unsynced == set()
 
 
-async def test_snapshots_last_with_their_folder(tmp_path: Path, names: Names) -> None:
+async def test_snapshots_are_synced_with_their_folder(tmp_path: Path, names: Names) -> None:
     """Otherwise a power loss removes all snapshots, after the log segments that they replace were freed."""
     files = SnapshotFiles(tmp_path / "node", asyncio.get_running_loop())
     try:
@@ -80,7 +80,7 @@ async def test_snapshots_last_with_their_folder(tmp_path: Path, names: Names) ->
         files.close()
 
 
-async def test_names_that_a_killed_process_left_are_synced_before_they_count(tmp_path: Path, names: Names) -> None:
+async def test_renames_of_a_killed_process_are_synced_before_use(tmp_path: Path, names: Names) -> None:
     """A rename by a killed process is not durable yet.
 
     1. A segment or snapshot gets its final name.
@@ -104,7 +104,7 @@ async def test_names_that_a_killed_process_left_are_synced_before_they_count(tmp
         assert names.unsynced == set()
 
 
-def test_deleted_segments_are_gone_for_good(tmp_path: Path, names: Names) -> None:
+def test_segment_deletion_is_durable(tmp_path: Path, names: Names) -> None:
     segment_path(tmp_path, 1).touch()
     delete_segments(tmp_path, [1])
     assert names.unsynced == set()

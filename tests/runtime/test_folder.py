@@ -34,7 +34,7 @@ def code_of(call: Callable[[], Folder]) -> str:
     return caught.value.code
 
 
-def test_bootstrap_makes_a_node_and_opening_finds_it(tmp_path: Path) -> None:
+def test_bootstrapped_folder_can_be_opened(tmp_path: Path) -> None:
     path = tmp_path / "node" / "three"
     with bootstrap(path) as made:
         assert (made.cluster, made.node, made.groups, made.recovering) == (CLUSTER, NODE, 8, False)
@@ -64,7 +64,7 @@ def test_the_boot_counter_does_not_go_back_with_the_clock(tmp_path: Path, monkey
         assert opened.boot > boot
 
 
-def test_two_copies_of_a_folder_started_with_the_clock_behind_count_differently(
+def test_copied_folders_get_different_boot_numbers_with_a_slow_clock(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """This happens when an old disk is restored. With equal boot numbers, the later start would reuse command IDs."""
@@ -92,7 +92,7 @@ def test_the_folder_of_another_node_or_cluster_is_refused(tmp_path: Path) -> Non
 
 
 @pytest.mark.parametrize("act", [Folder.bootstrap, Folder.rejoin])
-def test_a_node_is_made_once(tmp_path: Path, act: Callable[..., Folder]) -> None:
+def test_folder_is_bootstrapped_only_once(tmp_path: Path, act: Callable[..., Folder]) -> None:
     bootstrap(tmp_path).close()
     before = (tmp_path / "node.json").read_bytes()
     with pytest.raises(CorgiError, match="already holds node 3") as caught:
@@ -103,7 +103,7 @@ def test_a_node_is_made_once(tmp_path: Path, act: Callable[..., Folder]) -> None
 
 
 @pytest.mark.parametrize("act", [Folder.bootstrap, Folder.rejoin])
-def test_a_folder_of_other_things_is_left_alone(tmp_path: Path, act: Callable[..., Folder]) -> None:
+def test_folder_with_foreign_files_is_left_alone(tmp_path: Path, act: Callable[..., Folder]) -> None:
     (tmp_path / "thesis.txt").write_text("years of work")
     with pytest.raises(CorgiError, match=r"thesis\.txt"):
         act(tmp_path, CLUSTER, NODE, 8)
@@ -116,7 +116,7 @@ def test_the_root_of_a_file_system_counts_as_empty(tmp_path: Path) -> None:
     bootstrap(tmp_path).close()
 
 
-def test_a_node_that_rejoins_is_another_life_and_recovers_first(tmp_path: Path) -> None:
+def test_rejoining_node_has_a_new_identity_and_recovers_first(tmp_path: Path) -> None:
     with bootstrap(tmp_path / "old") as old:
         pass
     with Folder.rejoin(tmp_path / "new", CLUSTER, NODE, 8, segment_bytes=SEGMENT_BYTES) as new:
@@ -183,7 +183,7 @@ def changed(path: Path, **fields: object) -> None:
     (path / "node.json").write_text(json.dumps(identity))
 
 
-def test_a_newer_format_is_told_as_such(tmp_path: Path) -> None:
+def test_newer_format_is_reported(tmp_path: Path) -> None:
     bootstrap(tmp_path).close()
     changed(tmp_path, format=4, more="fields")
     assert code_of(lambda: Folder.open(tmp_path, NODE)) == "unsupported-version"
@@ -201,7 +201,7 @@ def test_a_newer_format_is_told_as_such(tmp_path: Path) -> None:
         '{"format": 1, "cluster": "zz", "node": 3, "incarnation": "", "boot": 1, "groups": 8, "recovering": false}',
     ],
 )
-def test_a_damaged_identity_is_told_as_damage(tmp_path: Path, text: str) -> None:
+def test_damaged_identity_is_reported(tmp_path: Path, text: str) -> None:
     bootstrap(tmp_path).close()
     (tmp_path / "node.json").write_text(text)
     assert code_of(lambda: Folder.open(tmp_path, NODE)) == "log-damaged"
@@ -209,7 +209,7 @@ def test_a_damaged_identity_is_told_as_damage(tmp_path: Path, text: str) -> None
 
 @pytest.mark.parametrize("field", ["boot", "groups", "node"])
 @pytest.mark.parametrize("value", [0, -1, "x", None])
-def test_a_count_out_of_range_is_told_as_damage(tmp_path: Path, field: str, value: object) -> None:
+def test_count_out_of_range_is_reported_as_damage(tmp_path: Path, field: str, value: object) -> None:
     bootstrap(tmp_path).close()
     changed(tmp_path, **{field: value})
     assert code_of(lambda: Folder.open(tmp_path, NODE)) == "log-damaged"
@@ -230,7 +230,7 @@ def lost(path: Path, kernel: str) -> str:
         return folder.memory_lost
 
 
-def test_another_boot_id_without_a_clean_end_is_a_power_loss_until_the_groups_have_recovered(tmp_path: Path) -> None:
+def test_reboot_without_a_clean_stop_is_a_power_loss_until_recovery(tmp_path: Path) -> None:
     with_memory(tmp_path)
     assert lost(tmp_path, BOOT_ID) == "", "killed"
     name = lost(tmp_path, ANOTHER)
@@ -242,7 +242,7 @@ def test_another_boot_id_without_a_clean_end_is_a_power_loss_until_the_groups_ha
     assert lost(tmp_path, BOOT_ID) == ""
 
 
-def test_a_clean_end_is_good_for_one_start(tmp_path: Path) -> None:
+def test_clean_stop_marker_is_valid_for_one_start(tmp_path: Path) -> None:
     with_memory(tmp_path)
     with Folder.open(tmp_path, NODE, kernel=BOOT_ID) as folder:
         folder.mark_clean()
@@ -250,7 +250,7 @@ def test_a_clean_end_is_good_for_one_start(tmp_path: Path) -> None:
     assert lost(tmp_path, BOOT_ID) != ""
 
 
-def test_where_the_system_tells_no_boot_id_each_unclean_end_counts(tmp_path: Path) -> None:
+def test_without_a_boot_id_every_unclean_stop_is_a_power_loss(tmp_path: Path) -> None:
     with_memory(tmp_path)
     assert lost(tmp_path, "") != ""
 
@@ -299,14 +299,14 @@ def test_a_folder_keeps_its_feature_level_and_older_releases_refuse_it(tmp_path:
         ({"gone": ["x"]}, "log-damaged"),
     ],
 )
-def test_a_feature_level_that_cannot_be_is_told(tmp_path: Path, fields: dict[str, object], code: str) -> None:
+def test_invalid_feature_level_is_reported(tmp_path: Path, fields: dict[str, object], code: str) -> None:
     bootstrap(tmp_path).close()
     changed(tmp_path, **fields)
     assert code_of(lambda: Folder.open(tmp_path, NODE)) == code
 
 
 @pytest.mark.parametrize("value", [-1, "x", None])
-def test_a_count_of_memory_groups_out_of_range_is_told_as_damage(tmp_path: Path, value: object) -> None:
+def test_invalid_memory_group_count_is_reported_as_damage(tmp_path: Path, value: object) -> None:
     with_memory(tmp_path)
     changed(tmp_path, memory_groups=value)
     assert code_of(lambda: Folder.open(tmp_path, NODE)) == "log-damaged"
@@ -325,7 +325,7 @@ def test_a_lost_identity_beside_a_log_is_damage_not_an_empty_folder(tmp_path: Pa
 
 
 @pytest.mark.parametrize("whole", [True, False])
-def test_behind_a_lost_log_a_node_begins_anew_and_in_doubt(tmp_path: Path, whole: bool) -> None:
+def test_node_with_a_lost_log_restarts_in_doubt(tmp_path: Path, whole: bool) -> None:
     with bootstrap(tmp_path) as first:
         before = (first.incarnation, first.boot)
     (tmp_path / "snapshots").mkdir()
@@ -404,7 +404,7 @@ def test_the_identity_is_synced_before_it_takes_its_name_and_the_folder_after(
     assert steps == ["sync node.json.new", "rename node.json.new node.json", "sync folder"]
 
 
-def test_a_full_disk_is_told(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_full_disk_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def no_room(*arguments: object) -> None:
         raise OSError(errno.ENOSPC, "No space left on device")
 
@@ -414,7 +414,7 @@ def test_a_full_disk_is_told(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) ->
     bootstrap(tmp_path).close()
 
 
-def test_a_path_that_cannot_be_a_folder_is_told(tmp_path: Path) -> None:
+def test_unusable_path_is_reported(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
     assert code_of(lambda: bootstrap(tmp_path / "file")) == "invalid-configuration"
     assert code_of(lambda: Folder.open(tmp_path / "file", NODE)) == "data-folder-empty"

@@ -62,7 +62,7 @@ async def test_a_write_of_lazy_records_asks_for_no_sync(tmp_path: Path) -> None:
         assert world.log.at_rest
 
 
-async def test_of_a_mixed_write_lazy_records_are_told_before_its_sync(tmp_path: Path) -> None:
+async def test_mixed_write_reports_lazy_records_before_its_sync(tmp_path: Path) -> None:
     async with in_hand(tmp_path) as (world, syncer):
         world.append(1)
         world.append(2, lazy=True)
@@ -81,9 +81,7 @@ async def test_of_a_mixed_write_lazy_records_are_told_before_its_sync(tmp_path: 
         assert [record.slot for record in world.written] == [2], "no record is reported twice"
 
 
-async def test_both_ways_of_syncing_tell_of_the_write_and_then_of_the_sync(
-    tmp_path: Path, options: DiskOptions
-) -> None:
+async def test_both_syncers_report_the_write_and_then_the_sync(tmp_path: Path, options: DiskOptions) -> None:
     async with running(tmp_path, options) as world:
         for slot in range(1, 61, 2):
             world.append(slot)
@@ -115,7 +113,7 @@ async def test_a_failed_sync_after_a_lazy_write_is_final(tmp_path: Path) -> None
 
 @pytest.mark.parametrize("make", BOTH)
 @pytest.mark.parametrize("sync", [True, False])
-async def test_a_write_that_fails_is_not_told_as_written(make: type[Syncer], sync: bool) -> None:
+async def test_failed_write_is_not_reported_as_written(make: type[Syncer], sync: bool) -> None:
     loop = asyncio.get_running_loop()
     syncer = make(loop)  # type: ignore[call-arg]
     read_end, write_end = os.pipe()

@@ -69,7 +69,7 @@ async def lose_a_record(path: Path) -> int:
     return hit
 
 
-async def test_lost_votes_are_accepted_by_name_and_told_from_then_on(tmp_path: Path) -> None:
+async def test_lost_votes_are_accepted_explicitly_and_then_reported(tmp_path: Path) -> None:
     """The content of the lost record is unknown.
 
     The affected group still waits for the value that it must apply, and nothing replaces it. The other group continues
@@ -101,7 +101,7 @@ async def test_lost_votes_are_accepted_by_name_and_told_from_then_on(tmp_path: P
         assert driver.node.counters["losses_accepted"] == 1
 
 
-async def test_nothing_is_accepted_where_nothing_is_lost(tmp_path: Path) -> None:
+async def test_accepting_a_loss_does_nothing_without_one(tmp_path: Path) -> None:
     async with alone(tmp_path, bootstrap=True):
         pass
     async with alone(tmp_path, accept=True) as (driver, _):

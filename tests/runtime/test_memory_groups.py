@@ -130,7 +130,7 @@ async def test_a_clean_stop_is_no_power_loss(tmp_path: Path) -> None:
         await publish(server, "quick", MESSAGES, 2)
 
 
-async def test_after_a_power_loss_memory_groups_stand_still_and_others_go_on(tmp_path: Path) -> None:
+async def test_power_loss_stalls_only_memory_groups(tmp_path: Path) -> None:
     await make(tmp_path, kill=True)
     async with alone(tmp_path, kernel="another life", kill=True) as (driver, server):
         assert driver.node.identity.voting
@@ -153,7 +153,7 @@ async def test_after_a_power_loss_memory_groups_stand_still_and_others_go_on(tmp
         assert await ends(server, "quick") == [MESSAGES // 2 + 1] * 2
 
 
-async def test_memory_groups_that_stand_still_stop_nothing_else(tmp_path: Path) -> None:
+async def test_stalled_memory_groups_block_nothing_else(tmp_path: Path) -> None:
     """Consumer group and transaction coordinators scan every Paxos group that may hold relevant state."""
     await make(tmp_path, kill=True)
     async with (
@@ -176,7 +176,7 @@ async def test_memory_groups_that_stand_still_stop_nothing_else(tmp_path: Path) 
             await mq.groups.list(timeout="200ms")  # the blocked groups may hold checkpoints
 
 
-async def test_a_consumer_group_takes_up_what_memory_groups_tell_when_they_go_on(
+async def test_consumer_group_resumes_when_memory_groups_recover(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await make(tmp_path)
@@ -212,7 +212,7 @@ async def test_a_consumer_group_takes_up_what_memory_groups_tell_when_they_go_on
             assert again.serial >= begun[0].serial, "a member could mistake a new assignment for its current one"
 
 
-async def test_without_topics_in_them_memory_groups_are_not_asked(tmp_path: Path) -> None:
+async def test_unused_memory_groups_are_not_queried(tmp_path: Path) -> None:
     async with (
         alone(tmp_path, bootstrap=True) as (driver, server),
         corgi.connect(server) as mq,
@@ -223,7 +223,7 @@ async def test_without_topics_in_them_memory_groups_are_not_asked(tmp_path: Path
         assert await mq.groups.list(timeout="10s") == []
 
 
-async def test_transactions_leave_topics_in_memory_alone_and_one_command_does_not(tmp_path: Path) -> None:
+async def test_only_single_command_transactions_may_use_memory_topics(tmp_path: Path) -> None:
     await make(tmp_path)
 
     async def act(mq: corgi.Corgi, topics: tuple[str, str]) -> None:
@@ -244,7 +244,7 @@ async def test_transactions_leave_topics_in_memory_alone_and_one_command_does_no
         assert await ends(server, "sure") == [MESSAGES // 2] * 2
 
 
-async def test_no_topic_is_made_in_memory_groups_that_stand_still(tmp_path: Path) -> None:
+async def test_stalled_memory_groups_accept_no_new_topic(tmp_path: Path) -> None:
     """The topic could not be opened, and listing consumer groups would block on it."""
     async with alone(tmp_path, bootstrap=True, kill=True) as (_, server), corgi.connect(server) as mq:
         await mq.topics.create("sure")
@@ -260,7 +260,7 @@ async def test_no_topic_is_made_in_memory_groups_that_stand_still(tmp_path: Path
         await mq.publish("quick", b"x")
 
 
-async def test_a_folder_of_a_build_without_memory_groups_goes_on(tmp_path: Path) -> None:
+async def test_folder_from_before_memory_groups_still_works(tmp_path: Path) -> None:
     with Folder.bootstrap(tmp_path, CLUSTER, NodeId(1), GROUPS, segment_bytes=SEGMENT_BYTES) as folder:
         async with served(folder) as (_, server):
             async with corgi.connect(server) as mq:
@@ -277,7 +277,7 @@ async def test_a_folder_of_a_build_without_memory_groups_goes_on(tmp_path: Path)
                     await mq.topics.create("quick", durability="memory")
 
 
-async def test_damage_on_the_only_node_puts_groups_of_both_kinds_in_doubt_and_one_word_settles_it(
+async def test_damage_on_a_single_node_needs_one_acceptance_for_all_groups(
     tmp_path: Path,
 ) -> None:
     await make(tmp_path)
@@ -319,7 +319,7 @@ def lose_a_lazy_batch(path: Path) -> None:
 
 
 @pytest.mark.parametrize("lost", [False, True])
-async def test_what_a_group_that_stands_still_holds_of_the_log_is_told(tmp_path: Path, lost: bool) -> None:
+async def test_log_space_pinned_by_a_stalled_group_is_reported(tmp_path: Path, lost: bool) -> None:
     await make(tmp_path, kill=True)
     if lost:
         lose_a_lazy_batch(tmp_path)

@@ -4,6 +4,7 @@ import asyncio
 import logging
 import socket
 from collections.abc import AsyncIterator
+from unittest.mock import Mock
 
 import pytest
 from net_world import CLUSTER, HOST, Probe, Witness, until
@@ -24,7 +25,7 @@ from corgi.base.ports import ClientSession
 from corgi.broker.messages.produce import Pausable
 from corgi.paxos.messages import PeerHello
 from corgi.runtime import listening, net
-from corgi.runtime.connection import FRAMES_PER_TURN, Hold
+from corgi.runtime.connection import FRAMES_PER_TURN, FrameConnection, Hold
 from corgi.runtime.net import Listener
 from corgi.runtime.turn import Turn
 from corgi.wire import messages as m
@@ -86,7 +87,7 @@ async def test_a_client_greets_asks_and_is_answered(port: Port) -> None:
     assert session.buffered() == 0
 
 
-async def test_all_that_one_turn_says_leaves_in_one_write(port: Port) -> None:
+async def test_replies_of_one_iteration_share_a_write(port: Port) -> None:
     probe = await Probe.connect(port.port)
     probe.request(m.Ping())
     await until(lambda: port.events.requests)
@@ -176,7 +177,7 @@ async def test_the_error_arrives_although_the_client_is_in_the_middle_of_sending
     probe.writer.close()
 
 
-async def test_a_node_is_handed_to_the_links(port: Port) -> None:
+async def test_peer_connection_is_passed_to_the_links(port: Port) -> None:
     probe = await Probe.connect(port.port, hello=False)
     hello = PeerHello(1, 1, CLUSTER, NodeId(2), bytes(16), 1, "data", 4)
     probe.writer.write(encode_frame(PeerHello.TYPE, hello, 0, 0))
@@ -187,7 +188,7 @@ async def test_a_node_is_handed_to_the_links(port: Port) -> None:
     await probe.close()
 
 
-async def test_a_client_that_asks_too_much_at_once_is_not_read_until_it_is_answered(port: Port) -> None:
+async def test_pipelining_client_gets_back_pressure(port: Port) -> None:
     greedy, modest = await Probe.connect(port.port), await Probe.connect(port.port)
     big = ((TopicId(16), 0, MIB),)
     for _ in range(20):
@@ -245,7 +246,7 @@ async def test_the_broker_may_ask_for_a_pause(port: Port) -> None:
     await other.close()
 
 
-async def test_a_client_is_read_again_when_every_reason_not_to_is_gone(port: Port) -> None:
+async def test_reading_resumes_when_every_pause_has_ended(port: Port) -> None:
     probe = await Probe.connect(port.port)
     port.events.answer = pong
     await probe.ask(m.Ping())
@@ -261,7 +262,7 @@ async def test_a_client_is_read_again_when_every_reason_not_to_is_gone(port: Por
     await probe.close()
 
 
-async def test_many_requests_of_one_client_let_others_in_between(port: Port) -> None:
+async def test_busy_client_does_not_starve_others(port: Port) -> None:
     probe = await Probe.connect(port.port)
     turns: dict[int, int] = {}
 
@@ -286,7 +287,7 @@ async def test_the_same_correlation_twice_is_an_error(port: Port) -> None:
     await probe.close()
 
 
-async def test_a_slow_reader_is_waited_for_and_told_when_it_drained(port: Port) -> None:
+async def test_slow_reader_is_paused_and_its_drain_reported(port: Port) -> None:
     slow, quick = await Probe.connect(port.port, limit=KIB), await Probe.connect(port.port)
     port.events.answer = pong
     slow.request(m.Ping())
@@ -317,7 +318,7 @@ async def test_a_slow_reader_is_waited_for_and_told_when_it_drained(port: Port) 
     await quick.close()
 
 
-async def test_drained_is_told_also_when_the_kernel_takes_everything_at_once(port: Port) -> None:
+async def test_drain_is_reported_after_an_immediate_write(port: Port) -> None:
     probe = await Probe.connect(port.port)
     probe.request(m.Ping())
     await until(lambda: port.events.requests)
@@ -367,7 +368,7 @@ async def test_a_client_that_never_reads_is_cut_off_by_time(port: Port, monkeypa
     await reader.close()
 
 
-async def test_who_says_nothing_is_not_kept(port: Port, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_silent_connection_is_closed(port: Port, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(net, "HELLO_S", 0.02)
     monkeypatch.setattr(listening, "SWEEP_S", 0.01)
     port.listener._sweep_connections()
@@ -380,7 +381,7 @@ async def test_who_says_nothing_is_not_kept(port: Port, monkeypatch: pytest.Monk
     await greeted.close()
 
 
-async def test_hundreds_of_dribbling_connections_hold_nobody_up(port: Port) -> None:
+async def test_many_slow_connections_block_nobody(port: Port) -> None:
     port.events.answer = pong
     good = await Probe.connect(port.port)
     idle = [await asyncio.open_connection(HOST, port.port) for _ in range(300)]
@@ -415,7 +416,7 @@ async def test_an_address_of_another_machine_is_refused() -> None:
         await Port().listener.bind("203.0.113.1", 0)
 
 
-async def test_closing_tells_every_client_and_waits_for_none() -> None:
+async def test_close_notifies_every_client_without_waiting() -> None:
     port = Port()
     await port.open()
     polite, deaf = await Probe.connect(port.port), await Probe.connect(port.port, limit=KIB)
@@ -444,3 +445,12 @@ async def test_a_connection_that_comes_while_the_port_is_closed_is_not_waited_fo
 
 def test_refusals_have_numbers_that_exist() -> None:
     assert all(code in BY_CODE for code in ("port-in-use", "closed", "malformed-frame", "frame-too-large"))
+
+
+async def test_closing_a_connection_that_was_just_reset_aborts_it() -> None:
+    """An exception would skip the output of the other connections in this iteration."""
+    transport = Mock(**{"write_eof.side_effect": OSError("not connected"), "is_closing.return_value": False})
+    connection = FrameConnection(Turn(asyncio.get_running_loop(), lambda: None), Scratch(), MIB)
+    connection._transport, connection._ending = transport, True
+    connection.flush()
+    transport.abort.assert_called_once()

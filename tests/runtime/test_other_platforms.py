@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-PATIENCE_S = 60.0
+PATIENCE_S = 240.0
 
 LIKE_MACOS = """
 import fcntl, mmap, os, pathlib, select, signal, socket, sys

@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
 import pytest
-from net_world import CLUSTER, HOST, Probe, Witness, options, until
+from net_world import CLUSTER, HOST, PATIENCE_S, Probe, Witness, options, until
 
 from corgi.base import levels
 from corgi.base.errors import CorgiError
@@ -134,13 +134,19 @@ async def test_a_node_keeps_its_links_to_the_most_nodes_that_a_cluster_has() -> 
     raise_file_limit()
     last, others = NODES_MAX, range(1, NODES_MAX)
     async with cluster(options(last, (*others, last)), *[options(node, (node, last)) for node in others]) as machines:
-        await until(lambda: machines[last].up(*others))
-        for node in others:
-            machines[last].peers.beat(NodeId(node), BEATS)
-        await until(lambda: all(machines[node].events.beats for node in others))
+        await until(lambda: machines[last].up(*others), 0.05)
+
+        def all_have_heard() -> bool:
+            """Repeat the heartbeat, as a node does, because a link may time out and return on a busy machine."""
+            silent = [node for node in others if not machines[node].events.beats]
+            for node in silent:
+                machines[last].peers.beat(NodeId(node), BEATS)
+            return not silent
+
+        await until(all_have_heard, 0.05)
 
 
-async def test_nothing_is_kept_for_a_node_that_is_away() -> None:
+async def test_nothing_is_buffered_for_a_disconnected_peer() -> None:
     async with cluster(options(3)) as machines:
         machines[3].peers.send(NodeId(2), COMMIT)
         machines[3].peers.beat(NodeId(2), BEATS)
@@ -246,7 +252,7 @@ REFUSALS = [
 
 
 @pytest.mark.parametrize(("other", "code"), REFUSALS, ids=["cluster", "groups", "memory groups", "stranger", "another"])
-async def test_what_does_not_belong_together_is_refused_in_words_once(
+async def test_mismatched_peer_is_refused_and_logged_once(
     other: NodeOptions, code: str, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(peers_module, "REFUSED_RETRY_S", 0.005)
@@ -290,7 +296,7 @@ def hello(**changes: object) -> PeerHello:
     ],
     ids=str,
 )
-def test_introductions_that_are_refused(changes: dict[str, object], code: str) -> None:
+def test_invalid_hellos_are_refused(changes: dict[str, object], code: str) -> None:
     assert check_hello(options(1), hello()) == PEER_VERSION
     with pytest.raises(CorgiError, match=code):
         check_hello(options(1), hello(**changes))
@@ -304,7 +310,7 @@ async def test_a_node_of_an_older_release_is_spoken_to_in_its_version() -> None:
         probe.writer.close()
 
 
-def test_a_dialler_insists_on_whom_it_called_and_why() -> None:
+def test_dialler_checks_the_node_id_and_link_purpose() -> None:
     assert make_hello(options(2), BEAT).purpose == BEAT
     with pytest.raises(CorgiError, match="node 3 is answered by node 2"):
         check_hello(options(1), hello(), expected=NodeId(3))
@@ -328,7 +334,7 @@ async def dial(machine: Machine, *frames: bytes) -> Probe:
     ],
     ids=["wrong-header", "no-peer-message", "second-hello", "garbage"],
 )
-async def test_a_node_that_talks_nonsense_loses_its_link(frame: bytes) -> None:
+async def test_malformed_peer_frame_closes_the_link(frame: bytes) -> None:
     async with cluster(options(3, (2, 3))) as machines:
         probe = await dial(machines[3], encode_frame(PeerHello.TYPE, hello(), 0, 0), frame)
         said = await probe.rest()
@@ -338,7 +344,7 @@ async def test_a_node_that_talks_nonsense_loses_its_link(frame: bytes) -> None:
         await until(lambda: machines[3].events.events == [("connected", 2), ("lost", 2)])
 
 
-async def test_a_message_that_the_node_rejects_costs_the_link() -> None:
+async def test_rejected_message_closes_the_link() -> None:
     async with cluster(options(3, (2, 3))) as machines:
 
         def reject(peer: NodeId, message: PeerMessage, payload: memoryview) -> None:
@@ -353,7 +359,7 @@ async def test_a_message_that_the_node_rejects_costs_the_link() -> None:
         await until(lambda: machines[3].events.events == [("connected", 2), ("lost", 2)])
 
 
-async def test_much_in_one_turn_is_no_reason_to_cut_a_link_to_a_node_that_reads() -> None:
+async def test_burst_does_not_close_the_link_to_a_reading_peer() -> None:
     value = b"v" * (8 * MIB)
     async with cluster(options(1, (1, 2)), options(2, (1, 2))) as machines:
         await until(lambda: machines[1].up(2) and machines[2].up(1))
@@ -396,7 +402,7 @@ async def test_beats_do_not_wait_behind_data_that_is_not_read() -> None:
         for _ in range(8):
             machines[3].peers.send(NodeId(2), accept(1), b"v" * (4 * MIB))
         machines[3].peers.beat(NodeId(2), BEATS)
-        async with asyncio.timeout(5):
+        async with asyncio.timeout(PATIENCE_S):
             said = await beat.reader.readuntil(encode_frame(Heartbeat.TYPE, BEATS, 0, 0))
         assert said
         await data.close()
@@ -422,7 +428,7 @@ async def test_silence_on_the_heartbeat_link_cuts_both(asking: PeerMessage, monk
         await beat.close()
 
 
-async def test_an_address_nobody_answers_is_tried_until_somebody_does() -> None:
+async def test_unreachable_address_is_redialled() -> None:
     empty = Machine(options(2, (1, 2)))
     port = await empty.listen()
     await empty.close()
@@ -437,7 +443,7 @@ async def test_an_address_nobody_answers_is_tried_until_somebody_does() -> None:
         await two.close()
 
 
-async def test_a_member_without_an_address_is_told() -> None:
+async def test_member_without_an_address_is_reported() -> None:
     one = Machine(options(1, (1, 2)))
     with pytest.raises(CorgiError, match="address of node 2"):
         one.peers.start({})

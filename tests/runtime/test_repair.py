@@ -46,7 +46,7 @@ async def everything(nodes: Trio, messages: int) -> list[int]:
         return found
 
 
-async def test_a_flipped_bit_is_written_back_as_the_peers_have_it(tmp_path: Path) -> None:
+async def test_flipped_bit_is_repaired_from_peers(tmp_path: Path) -> None:
     async with trio(tmp_path, 60, 500) as nodes:
         position, length = nodes.positions(2)[Slot(30)]
         peers, _ = nodes.positions(3)[Slot(30)]
@@ -65,7 +65,7 @@ async def test_a_flipped_bit_is_written_back_as_the_peers_have_it(tmp_path: Path
         assert nodes.counted(2, "damaged_records") == 0, "the segment is fully restored"
 
 
-async def test_another_entry_damaged_on_every_node_loses_nothing(tmp_path: Path) -> None:
+async def test_different_damage_on_every_node_loses_nothing(tmp_path: Path) -> None:
     """All three nodes restart at once. Each has what the others lack, and none leads before it is able to."""
     async with trio(tmp_path, 90, 500) as nodes:
         places = {node: [nodes.positions(node)[Slot(slot)] for slot in (20 * node, 20 * node + 7)] for node in NODES}
@@ -83,7 +83,7 @@ async def test_another_entry_damaged_on_every_node_loses_nothing(tmp_path: Path)
 
 
 @pytest.mark.parametrize("newest", [True, False])
-async def test_a_deleted_segment_is_learned_anew(tmp_path: Path, newest: bool) -> None:
+async def test_deleted_segment_is_fetched_again(tmp_path: Path, newest: bool) -> None:
     """The newest segment held votes, so the node must recover before it votes.
 
     An old segment that a snapshot covers held only values.
@@ -115,7 +115,7 @@ async def test_a_deleted_segment_is_learned_anew(tmp_path: Path, newest: bool) -
         assert await everything(nodes, 120) == list(range(120))
 
 
-async def test_a_deleted_log_is_as_a_replaced_disk(tmp_path: Path) -> None:
+async def test_deleted_log_is_treated_as_a_replaced_disk(tmp_path: Path) -> None:
     async with trio(tmp_path, 60, 500) as nodes:
         await nodes.stop(2)
         shutil.rmtree(nodes.wal(2))
@@ -128,7 +128,7 @@ async def test_a_deleted_log_is_as_a_replaced_disk(tmp_path: Path) -> None:
         assert await everything(nodes, 60) == list(range(60))
 
 
-async def test_the_scrubber_repairs_what_nobody_reads(tmp_path: Path) -> None:
+async def test_scrubber_repairs_unread_data(tmp_path: Path) -> None:
     async with trio(tmp_path, 90, 8000, scrub_bytes_s=64 * MIB) as nodes:
         position, length = nodes.positions(3)[Slot(12)]
         assert position // SEGMENT_BYTES < nodes.drivers[3].disk.segment, "the value is in a sealed segment"
@@ -139,9 +139,7 @@ async def test_the_scrubber_repairs_what_nobody_reads(tmp_path: Path) -> None:
         assert nodes.counted(3, "scrub_damaged") == 1
 
 
-async def test_what_is_lost_everywhere_is_told_exactly_and_nothing_else(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_data_lost_everywhere_is_reported_exactly(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A reader gets an error with the lost range, and continues after it. A restored copy ends the loss."""
     monkeypatch.setattr(repair, "LOST_RETRY_S", 0.05)
     async with trio(tmp_path, 60, 500, tail_bytes_max=0) as nodes:

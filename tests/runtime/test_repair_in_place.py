@@ -16,7 +16,7 @@ SEGMENT_BYTES = 64 * 1024
 
 
 @pytest.mark.parametrize("size", [0, 100, DATA_FROM, DATA_FROM + 10, DATA_FROM + RECORD_HEADER_BYTES])
-def test_a_segment_that_was_cut_short_has_no_place_for_the_record(tmp_path: Path, size: int) -> None:
+def test_repair_of_a_truncated_segment_fails_cleanly(tmp_path: Path, size: int) -> None:
     """Regression: a truncated segment killed a reader thread. Once all threads were dead, cold reads stopped."""
     make_segment(tmp_path, IDENTITY, 1, SEGMENT_BYTES, 7)
     with segment_path(tmp_path, 1).open("r+b") as file:
@@ -28,7 +28,7 @@ def test_a_segment_that_was_cut_short_has_no_place_for_the_record(tmp_path: Path
     assert segment_path(tmp_path, 1).stat().st_size == size
 
 
-async def test_a_reader_outlives_the_work_that_fails(tmp_path: Path) -> None:
+async def test_reader_thread_survives_a_failing_job(tmp_path: Path) -> None:
 
     def fail() -> None:
         raise IndexError

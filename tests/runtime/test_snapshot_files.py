@@ -78,7 +78,7 @@ async def test_a_node_begins_from_its_snapshots(tmp_path: Path) -> None:
         assert await read(driver, more) == set(range(more))
 
 
-async def test_a_damaged_snapshot_is_never_believed(tmp_path: Path) -> None:
+async def test_damaged_snapshot_is_never_loaded(tmp_path: Path) -> None:
     async with node(tmp_path, new=True) as driver:
         count = await fill(driver)
     first, second = sorted((tmp_path / "snapshots").iterdir())
@@ -96,7 +96,7 @@ async def test_a_damaged_snapshot_is_never_believed(tmp_path: Path) -> None:
     assert caught.value.code == "log-damaged"
 
 
-async def test_files(tmp_path: Path) -> None:
+async def test_commit_deletes_only_the_groups_older_snapshot(tmp_path: Path) -> None:
     loop = asyncio.get_running_loop()
     files = SnapshotFiles(tmp_path, loop)
 
@@ -136,9 +136,7 @@ def files_below(folder: Path) -> list[Path]:
     return [path for path in folder.rglob("*") if path.is_file()]
 
 
-async def test_a_snapshot_is_durable_before_it_has_its_name_and_then_so_is_that(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_snapshot_is_synced_before_and_after_its_rename(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     loop = asyncio.get_running_loop()
     files = SnapshotFiles(tmp_path, loop)
     name = SnapshotName(GroupId(0), Slot(1), 1)
@@ -160,7 +158,7 @@ async def test_a_snapshot_is_durable_before_it_has_its_name_and_then_so_is_that(
     files.close()
 
 
-async def test_a_full_disk_is_told(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_full_disk_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     loop = asyncio.get_running_loop()
     files = SnapshotFiles(tmp_path, loop)
 

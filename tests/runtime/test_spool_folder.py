@@ -30,7 +30,7 @@ async def told(call: Callable[..., None], *arguments: object, **named: object) -
     return await future
 
 
-async def test_a_write_counts_when_it_and_its_name_are_synced(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_write_completes_after_file_and_folder_sync(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def fail(_: int) -> None:
         raise OSError(errno.EIO, "broken")
 
@@ -48,7 +48,7 @@ async def test_a_write_counts_when_it_and_its_name_are_synced(tmp_path: Path, mo
     assert [path.read_bytes() for path in (tmp_path / "spool").glob("*.damaged")] == [b"one"]
 
 
-async def test_the_end_of_the_disk_is_left_to_the_log(tmp_path: Path) -> None:
+async def test_last_free_space_is_reserved_for_the_log(tmp_path: Path) -> None:
     with opened(tmp_path, headroom=2**62) as folder:
         assert (await told(folder.write, 0, b"one")).code == "disk-full"
         assert await told(folder.delete, keep=False) is None

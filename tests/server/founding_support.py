@@ -14,7 +14,7 @@ from typing import Any
 
 import corgi
 from corgi.cli.main import main
-from corgi.client.health import check_health
+from corgi.client.admin.health import check_health
 from corgi.server.local import LocalCluster, LocalOptions
 from corgi.server.local_node import LocalNode
 
@@ -63,6 +63,12 @@ class FixedCommandCluster(LocalCluster):
                     await asyncio.sleep(0.05)
                 return report
         raise AssertionError(report and report["problems"])
+
+    async def logged(self, number: int, text: str) -> None:
+        async with asyncio.timeout(PATIENCE_S):
+            while text not in (log := self.node(number).log.read_text()):
+                assert '"event": "removed"' not in log
+                await asyncio.sleep(0.05)
 
     async def finding(self, code: str) -> None:
         await self.health(lambda report: code in [one["code"] for one in report["findings"]])

@@ -18,8 +18,8 @@ from corgi.base.errors import CorgiError
 from corgi.base.ids import NodeId
 from corgi.broker.options import NodeOptions
 from corgi.cli.main import main
-from corgi.client import dialing
 from corgi.client.blocking.corgi import connect
+from corgi.client.transport import dialing
 from corgi.runtime.handshake import DATA, check_hello, make_hello
 from corgi.server.local import LocalCluster, LocalOptions
 from corgi.server.ports import reserve_free

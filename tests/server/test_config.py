@@ -23,14 +23,14 @@ def refusal(values: dict[str, Any]) -> CorgiError:
     return caught.value
 
 
-def test_the_least_configuration_is_a_safe_node_of_its_own() -> None:
+def test_minimal_configuration_is_a_safe_single_node() -> None:
     config = check(LEAST)
     assert config.listen_address == Address("127.0.0.1", 7450)
     assert [(member.node, member.peer_address) for member in config.everyone] == [(1, config.listen_address)]
     assert (config.groups, config.suspicion_ms, config.metrics_listen) == (None, 150, "")
 
 
-def test_the_example_has_every_key_and_loads(tmp_path: Path) -> None:
+def test_example_has_every_key_and_loads(tmp_path: Path) -> None:
     path = tmp_path / "node-1.toml"
     path.write_text(example_config())
     config, warnings = load(path, {})
@@ -46,7 +46,7 @@ def test_every_key_has_a_description() -> None:
     assert UNSAFE_PHRASE in describe_keys(ServerConfig)["listen_without_authentication"].description
 
 
-def test_two_examples_are_two_clusters() -> None:
+def test_each_example_has_a_new_cluster_id() -> None:
     first, second = (tomllib.loads(example_config())["cluster_id"] for _ in range(2))
     assert first != second
 
@@ -83,7 +83,7 @@ def test_a_refusal_says_what_is_allowed() -> None:
         ({**LEAST, "zzz": 1}, "the keys are: node, data, listen"),
     ],
 )
-def test_an_unknown_key_is_refused_with_its_nearest_relative(values: dict[str, Any], hint: str) -> None:
+def test_unknown_key_error_suggests_the_closest_one(values: dict[str, Any], hint: str) -> None:
     error = refusal(values)
     assert error.code == "invalid-configuration"
     assert error.hint.startswith(hint)
@@ -98,14 +98,14 @@ def test_a_missing_key_is_named(key: str) -> None:
     "listen",
     ["", "7450", "localhost", ":7450", "h:0", "h:65536", "h:-1", "h:x", "::1:7450", "h:²", "a b:1", "h:000001"],
 )
-def test_an_address_that_is_none_is_refused(listen: str) -> None:
+def test_invalid_address_is_refused(listen: str) -> None:
     error = refusal({**LEAST, "listen": listen})
     assert error.code == "invalid-configuration"
     assert error.message.startswith("listen = ")
 
 
 @pytest.mark.parametrize("listen", ["0.0.0.0:7450", "[::]:7450", "192.168.0.1:7450", "example.test:7450"])
-def test_a_listener_that_others_reach_needs_the_phrase(listen: str) -> None:
+def test_exposed_listener_needs_explicit_consent(listen: str) -> None:
     assert refusal({**LEAST, "listen": listen}).code == "unsafe-listener"
     assert refusal({**LEAST, "metrics_listen": listen}).code == "unsafe-listener"
     for phrase in ("yes", "true", UNSAFE_PHRASE.upper()):
@@ -117,7 +117,7 @@ def test_a_listener_that_others_reach_needs_the_phrase(listen: str) -> None:
 
 
 @pytest.mark.parametrize("listen", ["0.0.0.0:7450", "[::]:7450"])
-def test_a_wildcard_is_no_address_to_tell_others(listen: str) -> None:
+def test_wildcard_address_cannot_be_advertised(listen: str) -> None:
     error = refusal({**LEAST, "listen": listen, "listen_without_authentication": UNSAFE_PHRASE})
     assert "is a wildcard address" in error.message
 
@@ -146,14 +146,14 @@ def test_members_that_contradict_each_other_are_refused(members: list[dict[str, 
     assert words in refusal({**LEAST, "members": members}).message
 
 
-def test_clients_are_told_the_advertised_address() -> None:
+def test_clients_get_the_advertised_address() -> None:
     members = [{"node": 1, "address": "10.0.0.1:7450", "advertised": "broker.example:1234"}]
     (member,) = check({**LEAST, "members": members}).everyone
     assert member.peer_address == Address("10.0.0.1", 7450)
     assert member.client_address == Address("broker.example", 1234)
 
 
-def test_flags_win_over_the_environment_and_that_over_the_file(tmp_path: Path) -> None:
+def test_flags_override_variables_which_override_the_file(tmp_path: Path) -> None:
     path = tmp_path / "c.toml"
     path.write_text('node = 1\ndata = "file"\nlog_level = "error"\ngroups = 2\n')
     environment = {"CORGI_DATA": "environment", "CORGI_LOG_LEVEL": "debug", "HOME": "x"}
@@ -181,12 +181,12 @@ def test_a_bad_variable_is_named(text: str) -> None:
         load(None, {"CORGI_NODE": text, "CORGI_DATA": "d"})
 
 
-def test_a_strange_variable_is_a_warning_only() -> None:
+def test_unknown_variable_only_warns() -> None:
     _, warnings = load(None, {"CORGI_NODE": "1", "CORGI_DATA": "d", "CORGI_SERVICE_HOST": "10.0.0.1"})
     assert warnings == ["the variable CORGI_SERVICE_HOST is not a configuration key and is ignored"]
 
 
-def test_the_clients_own_variable_is_none_of_the_servers_business() -> None:
+def test_server_ignores_the_clients_variable() -> None:
     _, warnings = load(None, {"CORGI_CLUSTER": "h:1"}, LEAST)
     assert not warnings
 
@@ -217,20 +217,20 @@ def test_a_file_that_cannot_be_used_is_named(tmp_path: Path, content: bytes | No
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
-def test_a_file_opens_as_windows_saves_it(tmp_path: Path, encoding: str) -> None:
+def test_file_saved_on_windows_loads(tmp_path: Path, encoding: str) -> None:
     path = tmp_path / "node.toml"
     path.write_bytes('node = 1\r\ndata = "d\u00fc"\r\n'.encode(encoding))
     assert load(path, {})[0].data == "d\u00fc"
 
 
-def test_a_node_alone_tells_kafkas_clients_where_it_listens() -> None:
+def test_single_node_advertises_its_kafka_listener() -> None:
     config = check({**LEAST, "kafka_listen": "127.0.0.1:9092"})
     assert config.kafka_listeners == {"default": Address("127.0.0.1", 9092)}
     assert config.kafka_advertised == {"default": {1: Address("127.0.0.1", 9092)}}
     assert check(LEAST).kafka_advertised == {}
 
 
-def test_clients_of_each_kafka_listener_are_told_its_own_addresses() -> None:
+def test_each_kafka_listener_advertises_its_own_addresses() -> None:
     members = [{**one, "kafka": f"in=10.0.0.{one['node']}:9092,out=host-{one['node']}:9094"} for one in THREE]
     listen = {"kafka_listen": "in=127.0.0.1:9092, out=0.0.0.0:9094", "listen_without_authentication": UNSAFE_PHRASE}
     config = check({**LEAST, **listen, "members": members})
@@ -251,13 +251,13 @@ def test_clients_of_each_kafka_listener_are_told_its_own_addresses() -> None:
         ("127.0.0.1:9092", "nonsense", "kafka of member 1 = 'nonsense'"),
     ],
 )
-def test_kafka_listeners_that_cannot_be_are_refused_before_the_node_starts(listen: str, told: str, words: str) -> None:
+def test_invalid_kafka_listeners_are_refused_before_startup(listen: str, told: str, words: str) -> None:
     error = refusal({**LEAST, "kafka_listen": listen, "members": [{**one, "kafka": told} for one in THREE]})
     assert error.code == "invalid-configuration"
     assert words in error.message
 
 
-def test_a_kafka_listener_that_strangers_reach_is_refused() -> None:
+def test_exposed_kafka_listener_is_refused() -> None:
     assert refusal({**LEAST, "kafka_listen": "in=127.0.0.1:1,out=10.0.0.1:9092"}).code == "unsafe-listener"
 
 
@@ -272,7 +272,7 @@ def test_a_kafka_listener_that_strangers_reach_is_refused() -> None:
         ("0.0.0.0:7450", "node-1.test:7460", False),
     ],
 )
-def test_a_node_whose_own_entry_is_not_where_it_listens_is_warned(listen: str, own: str, fits: bool) -> None:
+def test_member_entry_that_differs_from_the_listener_warns(listen: str, own: str, fits: bool) -> None:
     phrase = {"listen_without_authentication": UNSAFE_PHRASE}
     _, warnings = load(None, {}, {**LEAST, **phrase, "listen": listen, "members": [{"node": 1, "address": own}]})
     assert warnings == [] if fits else f"node 1 at {own}, but it listens at {listen}" in warnings[0]

@@ -56,9 +56,7 @@ async def test_empty_disks_never_replace_the_history(tmp_path: Path) -> None:
         await cluster.publish(NEW)
         cluster.flag = "--bootstrap-if-empty"
         await cluster.up(3)
-        async with asyncio.timeout(PATIENCE_S):
-            while "different histories" not in cluster.node(3).log.read_text():  # noqa: ASYNC110 - a file
-                await asyncio.sleep(0.05)
+        await cluster.logged(3, "different histories")
         with pytest.raises(CorgiError, match="incarnation"):
             await cluster.read()
         cluster.down(1, 2, 3)
@@ -76,6 +74,7 @@ async def test_a_single_node_keeps_its_data_when_members_are_added(tmp_path: Pat
         await cluster.up(1)
         await cluster.publish(OLD)
         await cluster.up(2, 3)  # before node 1 lists them
+        await cluster.logged(2, "waiting for all members")  # and it does not conclude that it was removed
         cluster.down(1)
         config.write_text(three)
         await cluster.up(1)

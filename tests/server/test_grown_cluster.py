@@ -25,7 +25,7 @@ NAMES = ("a", "d")  # their records are stored in different Paxos groups
 VALUES = [b"0", b"1"]
 
 
-def test_three_nodes_become_six_and_three_others_while_everything_is_used(tmp_path: Path) -> None:
+def test_cluster_grows_and_replaces_its_nodes_under_load(tmp_path: Path) -> None:
     with LocalCluster(LocalOptions(folder=tmp_path, nodes=3, groups=2, kafka_port=0)) as cluster:
         asyncio.run(asyncio.wait_for(use(cluster), 4 * PATIENCE_S))
 

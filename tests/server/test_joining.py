@@ -73,7 +73,7 @@ def join_again(mq: object, word: str) -> None:
     mq._thread.call(lambda: mq.nodes._nodes.join(request))  # type: ignore[attr-defined]
 
 
-def test_a_word_is_needed(tmp_path: Path) -> None:
+def test_join_needs_a_token(tmp_path: Path) -> None:
     command = [sys.executable, "-m", "corgi", "server", "--join", "127.0.0.1:9", "--data", str(tmp_path / "new")]
     done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
     assert done.returncode != 0

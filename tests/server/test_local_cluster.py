@@ -26,7 +26,7 @@ def wait_until(condition: Callable[[], bool]) -> None:
         pause.wait(0.02)
 
 
-def test_a_killed_node_comes_back_where_it_was(tmp_path: Path) -> None:
+def test_killed_node_restarts_at_its_address(tmp_path: Path) -> None:
     with LocalCluster(LocalOptions(folder=tmp_path, nodes=3, groups=2)) as cluster:
         node = cluster.node(2)
         before = node.native, node.pid

@@ -40,13 +40,13 @@ def test_a_port_range_belongs_to_one_cluster_at_a_time() -> None:
     reserve_from(base, 1).release()
 
 
-def test_a_port_that_somebody_listens_on_is_named() -> None:
+def test_port_in_use_is_reported() -> None:
     with reserve_free(1) as free, listener(free.ports[0]), pytest.raises(CorgiError) as caught:
         reserve_from(free.ports[0], 1)
     assert caught.value.code == "port-in-use"
 
 
 @pytest.mark.parametrize("base", [-1, PORT_MAX - 1, 2**31, 2**63])
-def test_a_base_without_room_is_refused(base: int) -> None:
+def test_port_base_too_high_is_refused(base: int) -> None:
     with pytest.raises(CorgiError, match="expected 1 to 65533"):
         reserve_from(base, 3)

@@ -38,7 +38,7 @@ async def exchange(address: Address, request: bytes) -> bytes:
     return answer
 
 
-async def test_a_scrape(address: Address) -> None:
+async def test_scrape_returns_the_metrics(address: Address) -> None:
     head, _, body = (await exchange(address, b"GET /metrics HTTP/1.1\r\nHost: x\r\n\r\n")).partition(b"\r\n\r\n")
     assert head.startswith(b"HTTP/1.1 200 OK\r\nContent-Type: text/plain")
     lines = body.decode().splitlines()
@@ -56,7 +56,7 @@ async def test_a_scrape(address: Address) -> None:
         (b"GET /metrics\r\n\r\n", b"400"),
     ],
 )
-async def test_a_strange_request_is_answered(address: Address, request_: bytes, status: bytes) -> None:
+async def test_malformed_request_is_answered(address: Address, request_: bytes, status: bytes) -> None:
     assert (await exchange(address, request_)).startswith(b"HTTP/1.1 " + status)
 
 
@@ -68,7 +68,7 @@ async def test_a_flood_is_dropped_and_others_are_served(address: Address) -> Non
     assert (await exchange(address, b"GET /metrics HTTP/1.1\r\n\r\n")).startswith(b"HTTP/1.1 200")
 
 
-async def test_a_taken_port_is_told(address: Address) -> None:
+async def test_port_in_use_is_reported(address: Address) -> None:
     server = MetricsServer(list)
     with socket.create_server(("127.0.0.1", 0)) as taken, pytest.raises(CorgiError) as caught:
         await server.listen(Address("127.0.0.1", taken.getsockname()[1]))

@@ -84,7 +84,7 @@ class Running:
             pipe.close()
 
 
-def test_a_node_is_made_started_again_and_stopped(tmp_path: Path, port: int) -> None:
+def test_node_is_created_restarted_and_stopped(tmp_path: Path, port: int) -> None:
     folder = tmp_path / "node"
     with Running(folder, port, "--bootstrap") as node:
         assert node.told["native"] == f"127.0.0.1:{port}"
@@ -116,7 +116,7 @@ def test_a_folder_serves_one_process_at_a_time(tmp_path: Path, port: int) -> Non
         assert "[data-folder-in-use]" in words
 
 
-def test_a_port_in_use_is_told(tmp_path: Path) -> None:
+def test_port_in_use_is_reported(tmp_path: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         address = f"127.0.0.1:{taken.getsockname()[1]}"
         code, words = refusal("--node", 1, "--data", tmp_path / "node", "--listen", address, "--bootstrap")
@@ -177,7 +177,7 @@ def test_a_folder_belongs_to_its_cluster_and_node(tmp_path: Path, port: int) -> 
         (("--members", "2=127.0.0.1:7451"), 2, "not among the members"),
     ],
 )
-def test_what_cannot_work_is_refused_in_words(
+def test_invalid_setup_is_refused_with_a_message(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], arguments: tuple[str, ...], exit_code: int, words: str
 ) -> None:
     assert main(["server", "--node", "1", "--data", str(tmp_path / "node"), "--check-config", *arguments]) == exit_code
@@ -186,7 +186,7 @@ def test_what_cannot_work_is_refused_in_words(
 
 
 @pytest.mark.parametrize("act", ["--bootstrap", "--rejoin"])
-def test_a_cluster_is_never_given_an_id_by_chance(tmp_path: Path, act: str) -> None:
+def test_cluster_id_is_never_generated_implicitly(tmp_path: Path, act: str) -> None:
     members = "1=127.0.0.1:7450,2=127.0.0.1:7451"
     code, words = refusal("--node", 1, "--data", tmp_path / "node", act, "--members", members)
     assert code == 2
@@ -208,7 +208,7 @@ def test_the_example_can_be_checked_and_a_typo_is_found(tmp_path: Path, capsys: 
     assert "did you mean 'suspicion_ms'?" in capsys.readouterr().err
 
 
-def test_a_node_that_reaches_none_of_the_others_says_so(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
+def test_isolated_node_logs_a_warning(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
     with reserve_free(2) as free:
         own, other = free.ports
         members = f"1=127.0.0.1:{own},2=127.0.0.1:{other}"
@@ -223,7 +223,7 @@ def test_a_node_that_reaches_none_of_the_others_says_so(tmp_path: Path, capfd: p
             process.communicate(timeout=PATIENCE_S)
 
 
-def test_numbers_can_be_scraped(tmp_path: Path, port: int) -> None:
+def test_metrics_can_be_scraped(tmp_path: Path, port: int) -> None:
     with reserve_free(2) as free, Running(
         tmp_path / "node", port, "--bootstrap",
         "--metrics-listen", f"127.0.0.1:{free.ports[0]}", "--kafka-listen", f"127.0.0.1:{free.ports[1]}",

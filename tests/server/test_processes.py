@@ -104,7 +104,7 @@ def test_all_ports_count_up_and_the_first_process_is_the_member(tmp_path: Path) 
         (("--join", "{own}", "--word", "w", "--log-level", "loud"), "--log-level = 'loud'"),
     ],
 )
-def test_what_cannot_work_is_refused_before_anything_is_made(
+def test_invalid_setup_is_refused_before_anything_is_created(
     flags: tuple[str, ...], words: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     with reserve_free(1) as ports:

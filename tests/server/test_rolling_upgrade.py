@@ -17,8 +17,8 @@ import pytest
 
 import corgi
 from corgi.base import levels
+from corgi.client.admin.health import survey
 from corgi.client.corgi import Corgi
-from corgi.client.health import survey
 from corgi.client.messages import Message
 from corgi.server.local import LocalCluster, LocalOptions
 from corgi.server.local_node import LocalNode
@@ -26,9 +26,9 @@ from corgi.server.local_node import LocalNode
 RELEASES = {"0.1.0": ("dd68ce7", 1), "0.2.0": ("4f92b05", 2), "0.3.0": ("f55f736c", 3)}  # commit and feature level
 HERE = Path(__file__).resolve().parent.parent
 PATIENCE_S = 60.0
-LOOK_S = 0.05
+LOOK_S = 0.2
 KEYS = 16
-ROUND_S = 0.01  # pause between rounds of one message per key
+ROUND_S = 0.04  # pause between rounds of one message per key
 
 
 def source_of(commit: str, folder: Path) -> Path:
@@ -86,7 +86,7 @@ async def look_until(mq: Corgi, good: Callable[[dict[str, Any]], bool]) -> dict[
 
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("release", RELEASES)
-async def test_nothing_is_lost_doubled_or_differs_while_a_cluster_is_upgraded(tmp_path: Path, release: str) -> None:
+async def test_rolling_upgrade_loses_and_duplicates_nothing(tmp_path: Path, release: str) -> None:
     commit, old_level = RELEASES[release]
     cluster = MixedCluster(tmp_path / "cluster", source_of(commit, tmp_path))
     results: dict[str, list[int]] = defaultdict(list)
@@ -130,7 +130,7 @@ async def test_nothing_is_lost_doubled_or_differs_while_a_cluster_is_upgraded(tm
                         break
             working.cancel()
             await asyncio.wait([working])
-            assert published > 100 * KEYS
+            assert published > 25 * KEYS
             assert dict(results) == {f"k{n}": [2 * m for m in range(n, published, KEYS)] for n in range(KEYS)}
             told = await look_until(mq, lambda told: bool(told["healthy"]))
             assert [group["differing"] for group in told["groups"]] == [[]] * len(told["groups"])

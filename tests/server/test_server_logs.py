@@ -26,7 +26,7 @@ def configured(form: str, level: str = "info") -> io.StringIO:
     return stream
 
 
-def test_json_lines_carry_event_facts_and_both_clocks() -> None:
+def test_json_lines_carry_event_fields_and_both_clocks() -> None:
     stream = configured("json")
     logs.warning("peer-lost", node=2, groups=[1, 2], monotonic_s=12.5)
     line = json.loads(stream.getvalue())
@@ -36,7 +36,7 @@ def test_json_lines_carry_event_facts_and_both_clocks() -> None:
 
 
 @pytest.mark.parametrize("form", ["json", "text"])
-def test_no_text_makes_a_second_line_or_moves_the_cursor(form: str) -> None:
+def test_newlines_and_control_codes_are_escaped(form: str) -> None:
     stream = configured(form)
     logs.info("client-lost", reason='bad\nevent=forged "x" \x1b[2J')
     text = stream.getvalue()
@@ -50,14 +50,14 @@ def test_text_is_readable() -> None:
     assert stream.getvalue().endswith("node=1 address=127.0.0.1:7450 took_s=0.25\n")
 
 
-def test_a_sentence_of_a_layer_below_is_an_event_too() -> None:
+def test_plain_log_message_becomes_an_event() -> None:
     stream = configured("json")
     logging.getLogger("corgi.net").warning("client %s: %s", "127.0.0.1", "slow")
     line = json.loads(stream.getvalue())
     assert (line["event"], line["message"]) == ("net", "client 127.0.0.1: slow")
 
 
-def test_the_level_is_kept() -> None:
+def test_log_level_is_respected() -> None:
     stream = configured("text", "error")
     logs.warning("unheard")
     assert not stream.getvalue()

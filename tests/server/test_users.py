@@ -41,13 +41,13 @@ def refusal(**values: Any) -> CorgiError:
     return caught.value
 
 
-def test_without_users_nobody_is_asked() -> None:
+def test_no_login_is_required_without_users() -> None:
     security = check(LEAST).security
     assert security.mechanisms == {}
     assert security.access is None
 
 
-def test_with_users_every_listener_asks_unless_it_is_told_not_to() -> None:
+def test_users_enable_login_on_every_listener_by_default() -> None:
     two = {**LEAST, "kafka_listen": "in=127.0.0.1:9092,out=127.0.0.1:9093", "users": [ALICE]}
     scram = (SCRAM_SHA_256, SCRAM_SHA_512)
     assert check(two).security.mechanisms == {"in": scram, "out": scram}
@@ -107,11 +107,11 @@ def test_users_without_a_listener_do_no_harm() -> None:
         ({"users": [ALICE], "acls": 7}, "acls"),
     ],
 )
-def test_what_cannot_be_is_refused_by_its_place(values: dict[str, Any], words: str) -> None:
+def test_invalid_entry_is_refused_with_its_location(values: dict[str, Any], words: str) -> None:
     assert words in refusal(**values).message
 
 
-def test_rules_become_what_the_node_asks() -> None:
+def test_rules_become_the_nodes_access_list() -> None:
     rules = [
         {**RULE, "operations": ["read", "write", "read"], "pattern": "prefixed", "name": "orders."},
         {"user": "*", "permission": "deny", "operations": ["all"], "resource": "group", "name": "g"},
@@ -128,7 +128,7 @@ def test_rules_become_what_the_node_asks() -> None:
     assert access.may("root", Operation.ALL, Kind.GROUP, "g")
 
 
-def test_a_listener_that_asks_may_be_reached_by_others() -> None:
+def test_authenticated_listener_may_be_exposed() -> None:
     open_listener = {**LEAST, "kafka_listen": "10.0.0.1:9092"}
     with pytest.raises(CorgiError) as caught:
         check(open_listener)
@@ -147,8 +147,18 @@ def test_a_listener_that_asks_may_be_reached_by_others() -> None:
     assert check({**open_listener, "listen_without_authentication": UNSAFE_PHRASE}).security.mechanisms == {}
 
 
-def test_a_node_with_users_says_loudly_what_it_does_not_ask(tmp_path: Path) -> None:
-    entry = f'[[users]]\nname = "alice"\ncredentials = ["{CREDENTIAL}", "{STRONG}"]\n'
+@pytest.mark.parametrize("mode", ["off", "required"])
+def test_file_users_without_acls_warn_that_they_are_administrators(mode: str) -> None:
+    def warnings(**more: Any) -> list[str]:
+        return load(None, {}, {"node": 1, "data": "x", "authentication": mode, "users": [ALICE], **more})[1]
+
+    [warning] = warnings()
+    assert "'alice' and all other users of this configuration are administrators" in warning
+    assert warnings(acls=[RULE]) == []
+
+
+def test_insecure_listeners_warn_when_users_exist(tmp_path: Path) -> None:
+    entry = f'[[users]]\nname = "alice"\ncredentials = ["{CREDENTIAL}", "{STRONG}"]\nsuperuser = true\n'
     path = tmp_path / "c.toml"
 
     def warnings(more: str) -> list[str]:
@@ -164,7 +174,7 @@ def test_a_node_with_users_says_loudly_what_it_does_not_ask(tmp_path: Path) -> N
     assert "receives passwords unencrypted" in told[1]
 
 
-def test_words_for_listeners_that_are_not_there_are_judged_all_the_same() -> None:
+def test_security_values_are_validated_without_listeners() -> None:
     with pytest.raises(CorgiError):
         parse_security("loud", (), users=False)
     assert parse_security("plaintext", (), users=False) == {}
@@ -175,7 +185,7 @@ def type_in(monkeypatch: pytest.MonkeyPatch, typed: bytes) -> None:
 
 
 @pytest.mark.parametrize("name", ["alice", 'with "quotes" and \\', "ünicode"])
-def test_what_corgi_user_prints_is_a_configuration(
+def test_corgi_user_prints_valid_configuration(
     name: str, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     type_in(monkeypatch, b"secret\nmore\n")
@@ -203,9 +213,7 @@ def test_a_password_is_taken_as_it_is_whatever_the_locale(
         assert credential.fits(credential.derivation(password).run())
 
 
-def test_corgi_user_tells_programs_the_same(
-    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_corgi_user_has_json_output(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> None:
     salts = set()
     for _ in range(2):
         type_in(monkeypatch, b"secret")
@@ -234,7 +242,7 @@ def test_corgi_user_tells_programs_the_same(
         (["alice", "--mechanism", "PLAIN"], "secret"),
     ],
 )
-def test_corgi_user_refuses_what_cannot_be(
+def test_corgi_user_refuses_invalid_input(
     words: list[str], typed: str, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     type_in(monkeypatch, typed.encode())

@@ -46,7 +46,7 @@ def seeds_of(journal: Path, seeds: range, task: Task = TASK) -> list[int]:
         return [outcome.seed for outcome in campaign.outcomes(seeds)]
 
 
-def test_a_campaign_goes_on_where_it_was_interrupted(tmp_path: Path, runs: list[int]) -> None:
+def test_interrupted_campaign_resumes(tmp_path: Path, runs: list[int]) -> None:
     journal = tmp_path / "night.jsonl"
     with Campaign(TASK, journal=journal) as campaign:
         for outcome in campaign.outcomes(range(10, 20)):
@@ -81,9 +81,7 @@ def test_a_file_of_other_options_or_other_code_is_refused(
 
 
 @pytest.mark.timeout(300)
-def test_seeds_are_spread_over_processes_and_come_out_the_same(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_parallel_seeds_give_the_same_results(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     words = ["sim", "--seed", "6", "--seeds", "2", *SMALL, "-o", "json"]
     assert main([*words, "--jobs", "2", "--journal", str(tmp_path / "j")]) == 0
     spread = json.loads(capsys.readouterr().out.splitlines()[-1])
@@ -105,7 +103,7 @@ def test_processes_that_run_seeds_end_with_their_parent() -> None:
         parent.stdout.read()  # returns when every process has closed the pipe
 
 
-def test_a_run_that_hangs_ends_as_a_broken_rule(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_hanging_run_is_a_violation(monkeypatch: pytest.MonkeyPatch) -> None:
     def hang(task: Task, seed: int) -> SeedOutcome:
         while True:
             pass
@@ -117,7 +115,7 @@ def test_a_run_that_hangs_ends_as_a_broken_rule(monkeypatch: pytest.MonkeyPatch)
     assert "in hang" in outcome.report
 
 
-def test_a_world_that_goes_round_in_a_circle_is_halted() -> None:
+def test_livelock_is_halted() -> None:
     world = World(1)
 
     def again() -> None:
@@ -137,7 +135,7 @@ def failed() -> Result:
         return next(run for run in runs if [one.name for one in run.violations[:1]] == ["chosen-without-quorum"])
 
 
-def test_a_failure_tells_the_broken_rule_what_was_said_about_the_slot_and_how_to_repeat_it(failed: Result) -> None:
+def test_failure_report_has_the_rule_the_slot_and_the_command(failed: Result) -> None:
     with MUTANTS["quorum-minus-one"].in_force():
         report = explain(failed, "quorum-minus-one")
     lines = report.splitlines()
@@ -173,6 +171,6 @@ def test_the_command_repeats_a_failure_and_traces_it(failed: Result, capsys: pyt
         (["--journal", "/nonexistent/file"], "--journal"),
     ],
 )
-def test_a_wrong_option_is_told(words: list[str], hint: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_invalid_option_is_reported(words: list[str], hint: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["sim", "--seed", "1", *words]) == 2
     assert hint in capsys.readouterr().err

@@ -146,7 +146,7 @@ def scaled(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(paxos_host, "UNWRITTEN_BYTES_MAX", paxos_host.UNWRITTEN_BYTES_MAX // 100)
 
 
-def test_large_messages_run_at_the_speed_of_the_disks_and_small_ones_pass_them() -> None:
+def test_large_messages_run_at_disk_speed_without_blocking_small_ones() -> None:
     load = Load()
     began, done = load.world.now, load.stored(60)
     load.clients(30, 2, at=load.leader)
@@ -160,7 +160,7 @@ def test_large_messages_run_at_the_speed_of_the_disks_and_small_ones_pass_them()
     assert load.counted("retransmits", "resubmitted", "learned_slots") == 0
 
 
-def test_large_messages_through_followers_are_forwarded_once_and_bit_by_bit() -> None:
+def test_large_messages_are_forwarded_once_with_flow_control() -> None:
     load = Load()
     done = load.stored(30)
     load.clients(15, 2, at=lambda group: next(n for n in load.cluster.members if n != load.leader(group)))
@@ -173,7 +173,7 @@ def test_large_messages_through_followers_are_forwarded_once_and_bit_by_bit() ->
     assert load.cluster.network.waiting_max < 4 * LARGE
 
 
-def test_a_pause_of_both_followers_is_made_up_for() -> None:
+def test_paused_followers_catch_up() -> None:
     load = Load()
     began, done = load.world.now, load.stored(30)
     load.clients(15, 2, at=load.leader)
@@ -187,7 +187,7 @@ def test_a_pause_of_both_followers_is_made_up_for() -> None:
     load.check()
 
 
-def test_a_follower_with_a_slow_disk_gets_no_more_than_it_writes_and_holds_up_nobody() -> None:
+def test_slow_follower_is_throttled_without_delaying_others() -> None:
     load = Load()
     slow = next(node for node in load.cluster.members if node != load.leader(0))
     load.cluster.computers[slow].disk.bytes_per_s = DISK_BYTES_S / 10
@@ -209,7 +209,7 @@ def test_a_follower_with_a_slow_disk_gets_no_more_than_it_writes_and_holds_up_no
     load.check()
 
 
-def test_a_takeover_ends_however_much_is_open_and_however_slow_the_links_are() -> None:
+def test_takeover_completes_with_many_open_slots_on_slow_links() -> None:
     """A leader with an unlimited window dies with nine large values in flight in one group.
 
     Transferring them in a promise takes longer than a candidate waits for the first response.
@@ -232,7 +232,7 @@ def test_a_takeover_ends_however_much_is_open_and_however_slow_the_links_are() -
     assert load.counted("reproposals") >= 5
 
 
-def test_a_link_that_takes_nothing_fills_no_memory() -> None:
+def test_stalled_link_uses_bounded_memory() -> None:
     load = Load()
     load.cluster.network.options.break_after_max = 1e9
     one, other = load.leader(0), next(node for node in load.cluster.members if node != load.leader(0))

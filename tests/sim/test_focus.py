@@ -15,9 +15,10 @@ from corgi.sim.run import Options, run_seed
 
 
 @pytest.mark.timeout(900)
+@pytest.mark.parametrize("first", range(1, 200, 20) if CAMPAIGN else [1])
 @pytest.mark.parametrize("name", FOCUSES)
-def test_focus_passes(name: str) -> None:
-    for seed in range(1, 200 if CAMPAIGN else 3):
+def test_focus_passes(name: str, first: int) -> None:
+    for seed in range(first, first + (20 if CAMPAIGN else 2)):
         assert run_seed(seed, Options(focus=name)).violations == [], f"corgi sim --focus {name} --seed {seed}"
 
 

@@ -75,7 +75,7 @@ def test_a_topic_that_is_deleted_frees_a_full_cluster_and_none_is_created_meanwh
     assert told == [errors.DISK_FULL]
 
 
-def test_one_full_disk_stops_nobody_and_is_freed() -> None:
+def test_one_full_disk_does_not_stop_the_cluster() -> None:
     """The other nodes continue without the full node and write more than it could hold.
 
     When retention is shortened, it installs a snapshot instead of learning the slots that it missed.

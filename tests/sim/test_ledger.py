@@ -51,7 +51,7 @@ def told(what: NodeRecord) -> LogRecord:
     return LogRecord(RecordKind.NODE, NO_GROUP, Ballot(0), Slot(0), Slot(0), body)
 
 
-def test_a_vote_that_an_old_disk_has_lost_counts_once_a_peer_hears_of_it(ledger: Ledger) -> None:
+def test_lost_vote_counts_once_a_peer_has_seen_it(ledger: Ledger) -> None:
     """The Accepted message was in flight when the disk was replaced."""
     ledger.synced(A, DiskMemory(), [vote()])
     ledger.votes.forget_unheard(A, DiskMemory())
@@ -61,7 +61,7 @@ def test_a_vote_that_an_old_disk_has_lost_counts_once_a_peer_hears_of_it(ledger:
     assert not broken(ledger)
 
 
-def test_a_vote_that_an_old_disk_has_lost_and_nobody_heard_of_never_was(ledger: Ledger) -> None:
+def test_lost_vote_that_no_peer_saw_is_ignored(ledger: Ledger) -> None:
     ledger.synced(A, DiskMemory(), [vote()])
     ledger.votes.forget_unheard(A, DiskMemory())
     ledger.synced(B, DiskMemory(), [vote()])
@@ -70,7 +70,7 @@ def test_a_vote_that_an_old_disk_has_lost_and_nobody_heard_of_never_was(ledger: 
     assert ledger.findings.focus == Focus(B, G, SLOT)
 
 
-def test_a_vote_against_what_is_chosen_is_seen_whichever_comes_first(ledger: Ledger) -> None:
+def test_vote_against_a_chosen_value_is_detected_in_any_order(ledger: Ledger) -> None:
     higher = Ballot(BALLOT + 65536)
     ledger.synced(A, DiskMemory(), [vote()])
     ledger.synced(NodeId(3), DiskMemory(), [vote(higher, OTHER)])
@@ -79,7 +79,7 @@ def test_a_vote_against_what_is_chosen_is_seen_whichever_comes_first(ledger: Led
     assert broken(ledger) == ["agreement"]
 
 
-def test_a_vote_synced_together_with_the_recovery_that_makes_up_for_it_may_be_answered(ledger: Ledger) -> None:
+def test_vote_synced_with_its_recovery_may_be_answered(ledger: Ledger) -> None:
     """The vote is durable, although a restart is no longer required to find it."""
     memory = DiskMemory()
     ledger.synced(A, memory, [vote(), recovery(begins=True), recovery(begins=False)])
@@ -92,7 +92,7 @@ def test_a_vote_synced_together_with_the_recovery_that_makes_up_for_it_may_be_an
     assert broken(ledger) == ["answer-not-durable"], "the restart did not find the vote"
 
 
-def test_a_vote_from_before_a_recovery_may_lie_behind_a_higher_promise_where_it_was_copied_forward_to(
+def test_copied_vote_may_follow_a_higher_promise(
     ledger: Ledger,
 ) -> None:
     """The segment that originally held the vote was freed."""
@@ -106,7 +106,7 @@ def test_a_vote_from_before_a_recovery_may_lie_behind_a_higher_promise_where_it_
     assert broken(ledger) == ["promise-went-back"]
 
 
-def test_a_recovery_of_the_durable_groups_makes_up_for_no_vote_of_a_memory_group() -> None:
+def test_durable_recovery_does_not_cover_memory_group_votes() -> None:
     """The vote may be copied forward past a promise, and a restart must find it."""
     higher = LogRecord(RecordKind.PROMISE, G, Ballot(BALLOT + 65536), Slot(0), Slot(0), b"")
     for memory in ("", "-"):
@@ -121,7 +121,7 @@ def test_a_recovery_of_the_durable_groups_makes_up_for_no_vote_of_a_memory_group
 
 
 @pytest.mark.parametrize("synced", [True, False])
-def test_a_damaged_vote_is_given_up_with_the_loss_that_the_operator_accepts(*, synced: bool) -> None:
+def test_accepted_loss_discards_a_damaged_vote(*, synced: bool) -> None:
     """This also holds if the acceptance was written, but not known to be durable before the next restart."""
     ledger = Ledger(Findings(World(1)), 3, groups=0)
     disk = DiskMemory()
@@ -138,7 +138,7 @@ def test_a_damaged_vote_is_given_up_with_the_loss_that_the_operator_accepts(*, s
 
 
 @pytest.mark.parametrize("known", [0, 1])
-def test_a_vote_in_a_slot_known_chosen_is_given_up_with_the_loss_of_one_before_it(known: int) -> None:
+def test_accepted_loss_discards_votes_in_known_chosen_slots(known: int) -> None:
     """A node keeps no votes for slots that it knows to be chosen, and accepting the loss discards those slots."""
     ledger = Ledger(Findings(World(1)), 3, groups=0)
     disk = DiskMemory()
@@ -150,7 +150,7 @@ def test_a_vote_in_a_slot_known_chosen_is_given_up_with_the_loss_of_one_before_i
 
 
 @pytest.mark.parametrize("memory", ["", "-"])
-def test_a_vote_given_anew_below_a_promise_is_seen_though_a_recovery_made_up_for_the_first(memory: str) -> None:
+def test_new_vote_below_a_promise_is_detected_after_recovery(memory: str) -> None:
     """A vote that is copied forward sends no Accepted message. This one does, so it is a new vote."""
     ledger = Ledger(Findings(World(1)), 3, groups=0 if memory else 1)
     disk = DiskMemory()
@@ -161,7 +161,7 @@ def test_a_vote_given_anew_below_a_promise_is_seen_though_a_recovery_made_up_for
     assert broken(ledger) == ["promise-went-back"]
 
 
-def test_a_vote_that_can_be_read_is_not_given_up_with_a_damaged_copy_of_it() -> None:
+def test_readable_vote_survives_a_damaged_copy() -> None:
     ledger = Ledger(Findings(World(1)), 3, groups=0)
     disk = DiskMemory()
     damaged = FaultyRecord(RecordKind.ACCEPT, G, BALLOT, SLOT, Slot(0), 5)
@@ -175,14 +175,14 @@ def test_a_vote_that_can_be_read_is_not_given_up_with_a_damaged_copy_of_it() -> 
     assert broken(ledger) == ["synced-record-lost"]
 
 
-def test_a_recovery_may_have_ended_on_the_disk_without_anybody_hearing_of_it(ledger: Ledger) -> None:
+def test_recovery_may_be_durable_without_being_reported(ledger: Ledger) -> None:
     disk = DiskMemory()
     ledger.synced(A, disk, [vote(), recovery(begins=True)])
     ledger.recovered(A, disk, [vote(), recovery(begins=True), recovery(begins=False)], holes=0)
     assert not broken(ledger)
 
 
-def test_a_lost_tail_is_seen_though_what_it_held_lies_before_it_as_well(ledger: Ledger) -> None:
+def test_lost_tail_is_detected_despite_an_earlier_copy(ledger: Ledger) -> None:
     disk = DiskMemory()
     recovered = [recovery(begins=True), recovery(begins=False)]
     ledger.synced(A, disk, [vote(), *recovered, vote()])
@@ -190,7 +190,7 @@ def test_a_lost_tail_is_seen_though_what_it_held_lies_before_it_as_well(ledger: 
     assert broken(ledger) == ["synced-record-lost"]
 
 
-def test_a_vote_that_a_lossy_restart_went_past_counts_no_more_when_it_is_read_again() -> None:
+def test_vote_skipped_by_a_lossy_restart_stays_void() -> None:
     """The vote is still in the log. A new vote in the same old ballot would break a promise, and does count."""
     for again in (True, False):
         ledger = Ledger(Findings(World(1)), 1)
@@ -205,9 +205,7 @@ def test_a_vote_that_a_lossy_restart_went_past_counts_no_more_when_it_is_read_ag
 
 @pytest.mark.parametrize("restarted", [True, False])
 @pytest.mark.parametrize("forwarded", [True, False])
-def test_a_proposal_counts_when_its_leader_has_voted_for_it_although_it_was_sent_to_nobody(
-    ledger: Ledger, forwarded: bool, restarted: bool
-) -> None:
+def test_unsent_proposal_counts_once_its_leader_votes(ledger: Ledger, forwarded: bool, restarted: bool) -> None:
     """The Accept is delayed because a follower lags. The leader dies, and its successor re-proposes the value."""
     command = encode_command(CommandKind.BARRIER, make_origin(B, 1), 1, 1, b"")
     value = encode_value(3, [command])

@@ -40,7 +40,7 @@ SIZE = len(batch(2))
 
 
 @pytest.mark.parametrize("wanted", [5, 6, 12])
-def test_a_partition_begins_no_later_than_somebody_asked(starts: LogStarts, found: list[str], wanted: int) -> None:
+def test_log_start_never_exceeds_the_requested_offset(starts: LogStarts, found: list[str], wanted: int) -> None:
     replica = Replica(starts, 1)
     starts.asked(DeleteRecords(((TOPIC, 0, wanted - 1),)))
     replica.begin_at(wanted - 1)
@@ -51,7 +51,7 @@ def test_a_partition_begins_no_later_than_somebody_asked(starts: LogStarts, foun
 
 
 @pytest.mark.parametrize(("start", "sound"), [(4, True), (6, True), (8, False)])
-def test_retention_by_size_takes_what_is_too_much(
+def test_size_retention_deletes_only_the_excess(
     starts: LogStarts, found: list[str], start: int, *, sound: bool
 ) -> None:
     """Three of six batches fit."""
@@ -59,7 +59,7 @@ def test_retention_by_size_takes_what_is_too_much(
     assert bool(found) is not sound
 
 
-def test_every_replica_begins_where_the_first_did(starts: LogStarts, found: list[str]) -> None:
+def test_replicas_agree_on_the_log_start(starts: LogStarts, found: list[str]) -> None:
     starts.asked(DeleteRecords(((TOPIC, 0, 4),)))
     first, second = Replica(starts, 1), Replica(starts, 2)
     first.begin_at(4)
@@ -70,7 +70,7 @@ def test_every_replica_begins_where_the_first_did(starts: LogStarts, found: list
     assert "begins at 3" in found[0]
 
 
-def test_a_start_that_a_snapshot_has_lost_is_missed(starts: LogStarts, found: list[str]) -> None:
+def test_log_start_lost_by_a_snapshot_is_detected(starts: LogStarts, found: list[str]) -> None:
     starts.asked(DeleteRecords(((TOPIC, 0, 4),)))
     replica = Replica(starts, 1)
     replica.begin_at(4)
@@ -81,7 +81,7 @@ def test_a_start_that_a_snapshot_has_lost_is_missed(starts: LogStarts, found: li
     assert len(found) == 1
 
 
-def test_a_group_that_lost_votes_may_begin_elsewhere(starts: LogStarts, found: list[str]) -> None:
+def test_lost_votes_may_change_the_log_start(starts: LogStarts, found: list[str]) -> None:
     starts.asked(DeleteRecords(((TOPIC, 0, 4),)))
     first, second = Replica(starts, 1), Replica(starts, 2)
     first.begin_at(4)

@@ -38,7 +38,7 @@ def test_sleeping_takes_virtual_time_only() -> None:
     assert 1_000 <= task.result() < 1_001
 
 
-def test_timeouts_groups_events_and_cancellation_work_as_everywhere() -> None:
+def test_asyncio_primitives_work_in_the_virtual_loop() -> None:
     bench = Bench()
     seen: list[str] = []
 
@@ -71,7 +71,7 @@ def test_timeouts_groups_events_and_cancellation_work_as_everywhere() -> None:
     assert not bench.faults
 
 
-def test_a_loop_that_stands_still_runs_nothing_and_then_everything() -> None:
+def test_paused_loop_runs_its_callbacks_after_resuming() -> None:
     bench = Bench()
     seen: list[float] = []
     bench.loop.call_at(1.0, lambda: seen.append(bench.loop.time()))
@@ -84,7 +84,7 @@ def test_a_loop_that_stands_still_runs_nothing_and_then_everything() -> None:
     assert min(seen) >= 5.0
 
 
-def test_tasks_that_are_kept_in_sets_come_in_one_order() -> None:
+def test_task_order_is_deterministic() -> None:
     """asyncio cancels the tasks of a task group in the iteration order of a set."""
 
     def order() -> list[int]:
@@ -119,14 +119,14 @@ def test_tasks_that_are_kept_in_sets_come_in_one_order() -> None:
     del padding
 
 
-def test_what_a_callback_raises_is_told() -> None:
+def test_callback_exception_is_reported() -> None:
     bench = Bench()
     bench.loop.call_soon(lambda: 1 // 0)
     bench.world.run(1)
     assert "ZeroDivisionError" in bench.faults[0]
 
 
-def test_winding_up_brings_coroutines_to_their_end_behind_the_end_of_the_world() -> None:
+def test_shutdown_finishes_coroutines_after_the_simulation_ends() -> None:
     bench = Bench()
     ended: list[str] = []
 
@@ -145,7 +145,7 @@ def test_winding_up_brings_coroutines_to_their_end_behind_the_end_of_the_world()
     assert bench.world.now == 1
 
 
-def test_a_loop_is_closed_when_its_world_is_over() -> None:
+def test_loop_closes_with_its_simulation() -> None:
     """The SDK does no further work in a closed loop."""
     bench = Bench()
     task = bench.begin(lambda: asyncio.sleep(1.0))

@@ -80,7 +80,7 @@ class Moves(FullScene):
             self.cluster.network.block(other, node)
 
 
-def test_a_group_leaves_room_behind_and_comes_back_whole() -> None:
+def test_moved_group_frees_space_and_returns_intact() -> None:
     scene = Moves()
     scene.write(1, 200, trim=False)
     before = len(scene.cluster.computers[3].disk.segments)
@@ -97,7 +97,7 @@ def test_a_group_leaves_room_behind_and_comes_back_whole() -> None:
 
 
 @pytest.mark.parametrize("after_s", [0.0, 0.01, 0.06])
-def test_the_power_fails_while_a_group_is_given_up(after_s: float) -> None:
+def test_power_loss_while_dropping_a_replica_is_safe(after_s: float) -> None:
     scene = Moves()
     scene.write(1, 40, trim=False)
     scene.record(placement_change(BUSY, GroupPlacement((1, 2, 4))))
@@ -110,7 +110,7 @@ def test_the_power_fails_while_a_group_is_given_up(after_s: float) -> None:
     assert scene.stored(3) == list(range(1, 41))
 
 
-def test_who_gave_a_group_up_helps_no_laggard_to_lead_it() -> None:
+def test_former_replica_cannot_elect_a_laggard() -> None:
     """Node 2 knows only the first replica set. With node 3 it would form a majority that missed all later changes."""
     scene = Moves(5)
     scene.cluster.kill(2)
@@ -155,7 +155,7 @@ def old_disk_votes() -> bool:
     return False
 
 
-def test_an_old_disk_is_not_trusted_by_those_who_know_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_uninformed_peers_cannot_vouch_for_an_old_disk(monkeypatch: pytest.MonkeyPatch) -> None:
     assert not old_disk_votes()
     monkeypatch.setattr(Identity, "_form_majorities", lambda self, peers: len(peers) >= 2)
     assert old_disk_votes(), "the scenario must detect a node that accepts any peers as a majority"
@@ -174,7 +174,7 @@ def test_a_node_without_group_0_knows_topics_and_nodes() -> None:
     assert scene.node(3).groups[0].machine.applied == 0
 
 
-def test_a_move_keeps_to_its_bandwidth() -> None:
+def test_move_respects_its_bandwidth_limit() -> None:
     scene = Moves(move_bytes_per_s=500 * KIB)  # 50 values of 2 KiB
     scene.write(1, 150, trim=False)
     began = scene.world.now
@@ -190,7 +190,7 @@ def test_only_the_disks_of_its_members_count_for_a_group() -> None:
     assert [scene.try_write(node) for node in (1, 5)] == [errors.DISK_FULL] * 2
 
 
-def test_a_learner_of_a_memory_group_begins_anew_when_the_members_go_on_with_a_loss() -> None:
+def test_memory_group_learner_restarts_after_an_accepted_loss() -> None:
     scene = Moves(memory_groups=1)
     for node in (1, 2, 3):
         scene.node(node).services.movers._change_set = lambda *_: None
@@ -222,7 +222,7 @@ def test_topics_with_more_replicas_share_groups_that_outlive_restarts_and_a_lost
     assert (made[0].topic, 0) in scene.node(4).groups[first].machine.partitions
 
 
-def test_numbers_of_replicas_that_cannot_be_are_refused() -> None:
+def test_invalid_replica_counts_are_refused() -> None:
     scene = Moves()
     for replicas in ("2", "5", "0", "many"):
         assert scene.create(1, "t", replicas=replicas)[0] == errors.INVALID_ARGUMENT
@@ -232,7 +232,7 @@ def test_numbers_of_replicas_that_cannot_be_are_refused() -> None:
     assert scene.node(1).options.further_groups == 0
 
 
-def test_nobody_takes_over_from_a_leader_that_prepares_anew() -> None:
+def test_repeated_prepare_triggers_no_takeover() -> None:
     """A move makes the leader prepare three times. Its promise is delayed here to overlap a heartbeat and a forward."""
     scene = Moves(3)
     leader = scene.node(1).groups[BUSY].replica.leader
@@ -274,7 +274,7 @@ def test_no_write_waits_long_while_groups_move_and_their_leaders_are_killed() ->
     assert max(waits) < 0.1
 
 
-def test_a_leader_goes_on_at_once_when_its_heir_dies() -> None:
+def test_leader_resumes_when_its_successor_dies() -> None:
     scene = Moves(3)
     leader = ballot_node(scene.node(1).groups[BUSY].replica.ballot)
     heir, replica = leader % 3 + 1, scene.node(leader).groups[BUSY].replica
@@ -284,7 +284,7 @@ def test_a_leader_goes_on_at_once_when_its_heir_dies() -> None:
     assert replica.proposing
 
 
-def test_a_candidate_is_not_put_off_by_a_member_that_has_yet_to_hear_of_it() -> None:
+def test_uninformed_member_does_not_delay_a_candidate() -> None:
     scene = Moves(3)
     leader = ballot_node(scene.node(1).groups[BUSY].replica.ballot)
     replica = scene.node(leader).groups[BUSY].replica
@@ -297,7 +297,7 @@ def test_a_candidate_is_not_put_off_by_a_member_that_has_yet_to_hear_of_it() -> 
     assert (replica.leading, replica.ballot) == (True, ballot)
 
 
-def test_a_leader_that_has_just_won_is_followed_at_once_when_it_dies() -> None:
+def test_new_leader_that_dies_is_replaced_at_once() -> None:
     """Peers give a candidate time to win, and more if their disks were slow. That wait ends once it has won."""
     scene = Moves(3)
     leader = scene.node(1).groups[BUSY].replica.leader
@@ -310,7 +310,7 @@ def test_a_leader_that_has_just_won_is_followed_at_once_when_it_dies() -> None:
     assert scene.node(leader % 3 + 1).groups[BUSY].replica.leading
 
 
-def test_a_leader_that_is_taken_out_hands_over_to_one_that_may_lead() -> None:
+def test_removed_leader_hands_over_to_an_eligible_replica() -> None:
     scene = Moves(4)
     scene.move(BUSY, 1, 2, 3, 4)
     leader = scene.node(1).groups[BUSY].replica.leader
@@ -322,7 +322,7 @@ def test_a_leader_that_is_taken_out_hands_over_to_one_that_may_lead() -> None:
     assert any(scene.node(node).groups[BUSY].replica.leading for node in others)
 
 
-def test_a_write_at_a_node_without_the_group_has_a_replica_take_over() -> None:
+def test_write_at_a_non_replica_triggers_a_takeover() -> None:
     """The first successor cannot lead, and without a write the second would wait for 250 ms."""
     scene, told = Moves(4), []
     leader = scene.node(1).groups[BUSY].replica.leader
@@ -333,7 +333,7 @@ def test_a_write_at_a_node_without_the_group_has_a_replica_take_over() -> None:
     assert [outcome.error for outcome in told] == [errors.OK]
 
 
-def test_an_outcome_that_comes_before_the_news_of_meta_is_taken_behind_it() -> None:
+def test_remote_outcome_waits_for_its_metadata() -> None:
     scene, told = Moves(4), []
     leader = scene.node(scene.node(1).groups[0].replica.leader)
     send, leader.meta_sync._send = leader.meta_sync._send, lambda *_: None
@@ -344,7 +344,7 @@ def test_an_outcome_that_comes_before_the_news_of_meta_is_taken_behind_it() -> N
     assert [outcome.error for outcome in told] == [errors.OK]
 
 
-def test_who_was_just_taken_out_is_not_taken_in_again_before_it_knows_that_it_is_wanted() -> None:
+def test_removed_replica_cannot_rejoin_until_it_has_caught_up() -> None:
     """The node is about to drop the group, and would become a member that cannot vote."""
     scene = Moves(4)
     scene.move(BUSY, 1, 2, 3, 4)
@@ -356,7 +356,7 @@ def test_who_was_just_taken_out_is_not_taken_in_again_before_it_knows_that_it_is
         leader.replica_sets.change(BUSY, (1, 2, 3, 4))
 
 
-def test_no_sound_replica_goes_while_one_that_stays_does_not_vote() -> None:
+def test_healthy_replica_stays_while_another_cannot_vote() -> None:
     scene = Moves(4)
     scene.move(BUSY, 1, 2, 3, 4)
     leader = scene.node(1).groups[BUSY].replica.leader

@@ -59,6 +59,12 @@ SLOW = {
     "spooled-overtaken",
     "settled-before-applied",
     "take-over-too-early",
+    "change-before-epoch",
+    "compact-the-newest",
+    "cut-group-by-group",
+    "no-sequence-deduplication",
+    "schedule-unguarded",
+    "stale-end",
     "timer-over",
     "timers-unordered",
 }
@@ -77,7 +83,7 @@ def test_jobs_pass_their_checks_without_a_mutant(seed: int) -> None:
     assert run_seed(seed, JOB_MUTANTS["job-rate-ignored"].options).violations == []
 
 
-def test_the_code_is_whole_again_behind_a_mutant() -> None:
+def test_mutant_is_undone_afterwards() -> None:
     mutant = MUTANTS["quorum-minus-one"]
     owners = [(owner, name, getattr(owner, name)) for owner, name, _ in (change() for change in mutant.changes)]
     with mutant.in_force():

@@ -77,7 +77,7 @@ def test_neighbours_change_and_nobody_is_suspected() -> None:
     assert spread.only_neighbours_beat()
 
 
-def test_a_distant_node_that_stands_still_is_dead_by_gossip_until_it_goes_on() -> None:
+def test_gossip_marks_a_stalled_distant_node_dead_until_it_resumes() -> None:
     spread = Spread()
     empty, _ = spread.distant_pair()
     still, others = empty.options.node, [node for node in spread.nodes if node is not empty]
@@ -120,7 +120,7 @@ def test_a_liveness_check_of_a_distant_leader_is_quick_and_its_heartbeats_end() 
     assert not empty.linked(leader), "even before gossip detects it"
 
 
-def test_a_removed_node_that_knocks_is_refused_and_a_newer_one_is_no_member_yet() -> None:
+def test_removed_node_is_refused_and_an_unknown_one_is_not_yet_a_member() -> None:
     spread = Spread()
     empty, leader = spread.distant_pair()
     gone, process = empty.options.node, spread.cluster.network.processes[leader]

@@ -7,8 +7,8 @@ from itertools import combinations
 
 import pytest
 
+from corgi.client.admin.topics import Topics
 from corgi.client.publish.publishing import Publisher
-from corgi.client.topics import Topics
 from corgi.history.model import History
 from corgi.sim.clients.context import RunContext
 from corgi.sim.clients.machines import Machine

@@ -36,7 +36,7 @@ def test_other_seeds_give_other_traces() -> None:
 
 
 @in_campaigns
-def test_a_run_leaves_nothing_behind() -> None:
+def test_run_leaks_no_state() -> None:
     """A leak would add up, because thousands of seeds run in one process."""
     before = {id(one): one for one in gc.get_objects() if isinstance(one, World)}  # left by other tests
     for seed in (21, 23):

@@ -10,12 +10,12 @@ import pytest
 from corgi.base.ids import NodeId
 from corgi.base.limits import FLIGHT_BYTES_MAX, MIB, SEGMENT_BYTES, TAIL_BYTES_MAX, VALUE_BYTES_MAX
 from corgi.broker.consumers.terms import kept_in
+from corgi.client.admin.topics import Topics
 from corgi.client.consume.group_subscription import group_subscription
 from corgi.client.consume.replay import replay_pieces
 from corgi.client.core.options import ClientOptions
 from corgi.client.publish.atomic import AtomicBlocks
 from corgi.client.publish.publishing import Publisher
-from corgi.client.topics import Topics
 from corgi.history.model import History
 from corgi.sim.clients import machines
 from corgi.sim.clients.context import RunContext
@@ -102,7 +102,7 @@ async def stream(machine: Machine, publisher: Publisher, partition: int, every_s
     return sum(settled) / len(settled)
 
 
-def test_what_a_transaction_takes(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_transaction_round_trips_are_as_documented(monkeypatch: pytest.MonkeyPatch) -> None:
     first: dict[str, float] = {}
     trips: dict[str, float] = {}
 
@@ -137,7 +137,7 @@ def test_what_a_transaction_takes(monkeypatch: pytest.MonkeyPatch) -> None:
     assert max(first.values()) < 6.5
 
 
-def test_a_steady_stream_to_one_partition_hardly_waits_for_answers(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_steady_stream_is_pipelined(monkeypatch: pytest.MonkeyPatch) -> None:
     trips: dict[str, float] = {}
 
     async def program(machine: Machine) -> None:
@@ -151,7 +151,7 @@ def test_a_steady_stream_to_one_partition_hardly_waits_for_answers(monkeypatch: 
     assert trips["far"] < 2.4  # 1 round trip to the leader and 1 for the votes
 
 
-def test_messages_of_many_clients_hardly_wait_for_votes(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_writes_of_many_clients_are_pipelined(monkeypatch: pytest.MonkeyPatch) -> None:
     trips: list[float] = []
 
     async def program(machine: Machine) -> None:
@@ -164,7 +164,7 @@ def test_messages_of_many_clients_hardly_wait_for_votes(monkeypatch: pytest.Monk
     assert sum(trips) / len(trips) < 1.1
 
 
-def test_many_messages_for_one_partition_fill_the_line(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_bulk_publish_saturates_the_link(monkeypatch: pytest.MonkeyPatch) -> None:
     megabytes = 12
     a_trip: dict[str, float] = {}
 
@@ -205,7 +205,7 @@ def test_a_long_backlog_takes_few_round_trips(monkeypatch: pytest.MonkeyPatch) -
     assert trips[0] < 7
 
 
-def test_joining_a_group(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_joining_a_group_takes_few_round_trips(monkeypatch: pytest.MonkeyPatch) -> None:
     trips: dict[str, float] = {}
     opened = []  # kept open until the event loop ends
 

@@ -104,7 +104,7 @@ def replica(host: Host) -> Replica:
     return Replica(G, ME, Members((ME, LEADER, OTHER)), host)
 
 
-def test_a_segment_claims_only_a_prefix_whose_values_lie_before_it(replica: Replica, host: Host) -> None:
+def test_segment_claims_only_a_prefix_stored_before_it(replica: Replica, host: Host) -> None:
     replica.on_accept(LEADER, Accept(G, OLD, Slot(1), Slot(0)), CHOSEN)
     replica.on_accept(LEADER, Accept(G, OLD, Slot(2), Slot(1)), CHOSEN)
     assert replica.prefix == 1
@@ -114,7 +114,7 @@ def test_a_segment_claims_only_a_prefix_whose_values_lie_before_it(replica: Repl
     assert replica.state_record().slot == 1, "the second vote records that the first slot is chosen"
 
 
-def test_no_vote_against_what_is_chosen(replica: Replica, host: Host) -> None:
+def test_acceptor_never_votes_against_a_chosen_value(replica: Replica, host: Host) -> None:
     """An isolated leader proposes in a slot that a higher ballot has since chosen without this node."""
     replica.learner.choose(Slot(1), CHOSEN)
     replica.on_accept(LEADER, Accept(G, OLD, Slot(1), Slot(0)), REJECTED)
@@ -124,7 +124,7 @@ def test_no_vote_against_what_is_chosen(replica: Replica, host: Host) -> None:
     assert [record.slot for record in host.records] == [1], "a vote for the chosen value is allowed"
 
 
-def test_a_leader_that_learns_another_value_than_it_proposed_leads_no_more(replica: Replica, host: Host) -> None:
+def test_leader_steps_down_on_learning_another_value(replica: Replica, host: Host) -> None:
     """Its commit index would make followers choose the values that they accepted in its ballot."""
     replica.on_handover(LEADER, Handover(G, Ballot(0)))
     ballot = replica.acceptor.promised
@@ -142,7 +142,7 @@ def test_a_leader_that_learns_another_value_than_it_proposed_leads_no_more(repli
     assert not [message for message in host.sent if isinstance(message, Commit)]
 
 
-def test_a_leader_is_believed_in_the_ballot_in_which_it_lives(replica: Replica, host: Host) -> None:
+def test_live_leaders_ballot_overrides_a_dead_higher_one(replica: Replica, host: Host) -> None:
     """Regression: forwards named the higher ballot of a dead leader, and the live leader refused them forever."""
     replica.on_heartbeat_entry(OTHER, NEW, Slot(0), lives=True)
     assert (replica.leader, replica.ballot) == (OTHER, NEW)
@@ -154,7 +154,7 @@ def test_a_leader_is_believed_in_the_ballot_in_which_it_lives(replica: Replica, 
 
 
 @pytest.mark.parametrize("lives", [True, False])
-def test_a_leader_that_hears_of_a_higher_ballot_leads_no_more(replica: Replica, host: Host, lives: bool) -> None:
+def test_leader_steps_down_on_a_higher_ballot(replica: Replica, host: Host, lives: bool) -> None:
     """Followers of the higher ballot would refuse its Accepts, but without writes it would never find out."""
     replica.on_handover(LEADER, Handover(G, Ballot(0)))
     replica.durable(host.records.pop())
@@ -168,7 +168,7 @@ def test_a_leader_that_hears_of_a_higher_ballot_leads_no_more(replica: Replica, 
         assert (replica.leader, replica.view.relay) == (OTHER, LEADER)
 
 
-def test_a_leader_that_learns_what_it_proposed_goes_on_with_the_slots_behind(replica: Replica, host: Host) -> None:
+def test_leader_continues_after_learning_its_own_proposal(replica: Replica, host: Host) -> None:
     """Later slots may already have a majority, and no further message would trigger their commit."""
     replica.on_handover(LEADER, Handover(G, Ballot(0)))
     ballot = replica.acceptor.promised
@@ -199,7 +199,7 @@ def told(detector: FailureDetector, peer: NodeId, ballot: Ballot = OLD, skew_ms:
     detector.on_heartbeat(peer, Heartbeat(1, 0, 1_000_000 + skew_ms, 0, (Lead(G, ballot, Slot(0), 1),)))
 
 
-def test_a_leader_whose_heartbeats_tell_of_a_lower_ballot_has_forgotten_that_it_led() -> None:
+def test_heartbeat_with_a_lower_ballot_ends_the_leadership() -> None:
     clock = Clock()
     detector = FailureDetector(ME, (ME, LEADER, OTHER), 0.15, clock)
     higher = make_ballot(9, LEADER)
@@ -210,7 +210,7 @@ def test_a_leader_whose_heartbeats_tell_of_a_lower_ballot_has_forgotten_that_it_
 
 
 @pytest.mark.parametrize("offsets_ms", [(0, 60_000), (0, -40_000, 60_000), (0, 20_000, 40_000, 60_000, 80_000)])
-def test_somebody_is_trusted_to_lead_however_far_the_clocks_are_apart(offsets_ms: tuple[int, ...]) -> None:
+def test_some_node_may_lead_under_any_clock_skew(offsets_ms: tuple[int, ...]) -> None:
     trusted = []
     for mine in offsets_ms:
         nodes = tuple(NodeId(number) for number in range(1, len(offsets_ms) + 1))
@@ -241,7 +241,7 @@ def identity_of(ctx: Any) -> Identity:
     return Identity(ctx, stub, stub.snapshots, KnownSets(ctx), stub.local_groups, PeerDisks(ctx), stub, stub, stub)
 
 
-def test_the_last_record_about_itself_tells_a_node_whether_it_is_in_doubt() -> None:
+def test_last_node_record_decides_whether_it_is_in_doubt() -> None:
     identity = identity_of(LoneNode())
     for doubt in (True, False):
         body = msgspec.msgpack.encode(NodeRecord(0, bytes(16), recovering=doubt))
@@ -250,7 +250,7 @@ def test_the_last_record_about_itself_tells_a_node_whether_it_is_in_doubt() -> N
     assert identity.state == "asking"
 
 
-def test_a_node_that_asks_again_tells_what_its_disk_held_at_the_start() -> None:
+def test_repeated_identity_query_reports_the_disk_at_startup() -> None:
     """Values learned since the start extend its log, which would make an old disk look up to date."""
     node = LoneNode()
     sent: list[Recall] = []
@@ -265,7 +265,7 @@ def test_a_node_that_asks_again_tells_what_its_disk_held_at_the_start() -> None:
 
 
 @pytest.mark.parametrize("doubtful", [(ME,), (ME, LEADER), (ME, LEADER, OTHER)])
-def test_a_leader_in_doubt_has_recovered_by_its_own_ballot(doubtful: tuple[NodeId, ...]) -> None:
+def test_leader_in_doubt_recovers_through_its_own_ballot(doubtful: tuple[NodeId, ...]) -> None:
     """This also holds if the others formed a majority without it: they follow it, so there is no other ballot."""
     members, nonce, epoch = Members((ME, LEADER, OTHER)), 77, Slot(5)
     candidate = Candidate(make_ballot(3, ME), epoch, members, forced=False, now=0.0)
@@ -314,7 +314,7 @@ BEGUN, REPEATED, ENDED, HOLE, NAMED = "begun", "repeated", "ended", "hole", "nam
         ([BEGUN], True),
     ],
 )
-def test_a_recovery_makes_up_for_holes_before_its_beginning(log: list[str], doubted: bool) -> None:
+def test_recovery_covers_only_holes_before_its_start(log: list[str], doubted: bool) -> None:
     """A group votes as soon as it has recovered, so a hole before the end of the whole recovery can hide votes."""
     identity = identity_of(LoneNode())
     for what in log:
@@ -381,7 +381,7 @@ def test_a_lazy_hole_puts_memory_groups_in_doubt_until_they_have_recovered(
     assert bool(identity._doubted) == (HOLE in log and not lazy)
 
 
-def test_a_node_that_restarted_still_objects_to_an_old_disk_of_a_peer() -> None:
+def test_restarted_node_still_rejects_a_peers_old_disk() -> None:
     """Regression: the same old disk came back twice, and the peer that could detect it had restarted in between."""
     appended: list[LogRecord] = []
     answers: list[Remembered] = []
@@ -422,7 +422,7 @@ def test_a_node_that_restarted_still_objects_to_an_old_disk_of_a_peer() -> None:
     assert asked(life(), 5_500), "newer than the mark, so it cannot be detected"
 
 
-def test_a_process_that_was_stopped_writes_what_waited_when_it_goes_on() -> None:
+def test_resumed_process_writes_its_pending_records() -> None:
     """Regression: the disk finished during the pause, and the simulator waited for an append that never came.
 
     The window was full, so the node had nothing more to append.
@@ -461,7 +461,7 @@ def of_earlier_life(boot: int) -> bytes:
     return encode_value(1, [encode_command(CommandKind.BARRIER, make_origin(ME, boot), 1, 1, b"")])
 
 
-def test_two_lives_that_go_on_above_the_same_one_do_not_take_the_same_number() -> None:
+def test_two_wiped_disks_get_different_boot_numbers() -> None:
     """Regression: a second wiped disk reused command IDs of the first, so a delete was confirmed but not executed."""
     lives = [lone_node(100, chance) for chance in (1, 2)]
     for node in lives:
@@ -473,7 +473,7 @@ def test_two_lives_that_go_on_above_the_same_one_do_not_take_the_same_number() -
 
 
 @pytest.mark.parametrize(("seen", "goes_on_above"), [(100, True), (101, True), (99, False)])
-def test_a_life_whose_number_was_used_before_takes_another(seen: int, goes_on_above: bool) -> None:
+def test_reused_boot_number_is_replaced(seen: int, goes_on_above: bool) -> None:
     node = lone_node(100)
     node.recover(LogRecord(RecordKind.LEARNED, G, Ballot(0), Slot(1), Slot(0), of_earlier_life(seen)))
     node.start()
@@ -486,7 +486,7 @@ def test_a_boot_number_is_above_the_last_one_and_above_those_of_a_lost_disk() ->
     assert next_boot(1_700_000_000_005, 1_700_000_000_000, Random(1)) > 1_700_000_000_005
 
 
-def test_two_starts_from_the_same_disk_with_the_clock_behind_do_not_take_the_same_number() -> None:
+def test_restarts_with_a_slow_clock_get_different_boot_numbers() -> None:
     """Regression: the second start acknowledged a batch with the offset of one that the first start had stored.
 
     The acknowledged batch was lost.
@@ -510,7 +510,7 @@ def test_two_starts_from_the_same_disk_with_the_clock_behind_do_not_take_the_sam
 
 
 @pytest.mark.parametrize("deaf", [True, False])
-def test_a_leader_that_is_half_cut_off_is_succeeded(deaf: bool) -> None:
+def test_partly_isolated_leader_is_replaced(deaf: bool) -> None:
     """The leader is partitioned in one direction.
 
     Either it receives nothing while its heartbeats still report the age of its last majority, or the reverse. Another
@@ -534,7 +534,7 @@ def test_a_leader_that_is_half_cut_off_is_succeeded(deaf: bool) -> None:
 
 
 @pytest.mark.parametrize("kind", [RecordKind.STORE, RecordKind.LEARNED])
-def test_a_place_that_only_the_log_tells_is_told_by_the_next_snapshot(kind: RecordKind) -> None:
+def test_moved_value_positions_reach_the_next_snapshot(kind: RecordKind) -> None:
     """Regression: an idle group kept a snapshot with outdated value positions.
 
     After a restart, the node found the new positions of moved values in the log. It then reused the old snapshot for a

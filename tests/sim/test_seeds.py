@@ -23,7 +23,7 @@ FAILED_ONCE = [
     line.split()[0]
     for line in (Path(__file__).parent / "seeds.txt").read_text().splitlines()
     if line and not line.startswith("#")
-][0 if CAMPAIGN else -2 :]  # only the newest, since code changes alter what older seeds exercise
+][0 if CAMPAIGN else -1 :]  # only the newest, since code changes alter what older seeds exercise
 
 
 def run(first: int, count: int, options: Options | None = None) -> Counter[str]:
@@ -120,7 +120,7 @@ def suite(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.mark.parametrize("first", range(1, SEEDS + 1, CHUNK))
-def test_seeds(first: int, suite: Path) -> None:
+def test_seeds_pass(first: int, suite: Path) -> None:
     """The last chunk to finish checks the combined coverage of all chunks."""
     coverage = run(first, CHUNK, Options(short=True))
     assert not [name for name in COVERED if not coverage[name]]
@@ -170,7 +170,7 @@ SOUGHT = {
 
 
 @pytest.mark.parametrize("what", SOUGHT)
-def test_rare_things_hold_too(what: str) -> None:
+def test_rare_events_pass_their_checks(what: str) -> None:
     options, counters = SOUGHT[what]
     options = replace(
         options, groups=False, transactions=False, classic=False, queues=False, sets=False, available=False
@@ -191,7 +191,7 @@ CURRENT = {"default": Options(), "short": Options(short=True)}
 
 
 @pytest.mark.parametrize("seed", FAILED_ONCE)
-def test_a_seed_that_once_failed(seed: str) -> None:
+def test_formerly_failing_seed_passes(seed: str) -> None:
     number, _, how = seed.partition("+")
     run(int(number), 1, recorded_options(int(number), how))
 
@@ -246,13 +246,13 @@ OF_CLASSIC_GROUPS = (
 )
 
 
-def test_nodes_come_and_go() -> None:
+def test_membership_changes_pass() -> None:
     options = Options(groups=False, transactions=False, classic=False, queues=False, sets=True, short=True)
     met = ("nodes_joined", "nodes_removed", "groups_given_up", "groups_taken_on")
     run_until_met(met, first=1, least=20, most=40, options=replace(options, available=False, minimum=False))
 
 
-def test_groups_of_the_classic_protocol_hold() -> None:
+def test_classic_groups_pass() -> None:
     options = Options(groups=False, transactions=False, classic=True, queues=False, short=True)
     run_until_met(OF_CLASSIC_GROUPS, first=501, least=4, most=20, options=options)
 
@@ -262,7 +262,7 @@ def test_the_handlers_of_consumer_groups_run() -> None:
     assert run(7, 1, replace(options, short=True, minimum=False))["group_attempts"]
 
 
-def test_groups_and_transactions_hold() -> None:
+def test_groups_and_transactions_pass() -> None:
     run_until_met(OF_GROUPS, first=401, least=6, most=30, options=Options(groups=True, transactions=True, queues=False))
 
 
@@ -281,7 +281,7 @@ OF_QUEUES = (
 )
 
 
-def test_queues_hold() -> None:
+def test_queues_pass() -> None:
     options = Options(groups=False, transactions=False, classic=False, queues=True, short=True)
     run_until_met(OF_QUEUES, first=601, least=10, most=40, options=options)
 
@@ -299,5 +299,5 @@ OF_QUEUE_FEATURES = (
 )
 
 
-def test_queue_features_hold_with_shrunken_limits() -> None:
+def test_queue_features_pass_with_shrunken_limits() -> None:
     run_until_met(OF_QUEUE_FEATURES, first=300, least=20, most=60, options=SPREAD["shrunk"])

@@ -39,7 +39,7 @@ def member(name: str) -> Any:
     return SimpleNamespace(identity=name, partition=0)
 
 
-def test_a_message_is_one_members_until_its_connection_was_broken_for_long(group: Any) -> None:
+def test_redelivery_soon_after_a_disconnect_is_a_violation(group: Any) -> None:
     one, two = member("one"), member("two")
     group.given(one, b"k", 1, 10.0)
     group.cut_off(one)
@@ -48,7 +48,7 @@ def test_a_message_is_one_members_until_its_connection_was_broken_for_long(group
     assert group.found == ["share-in-two-hands"]
 
 
-def test_a_member_that_leaves_lets_go_also_of_what_it_had_before_a_connection_broke(group: Any) -> None:
+def test_leaving_releases_locks_from_before_a_disconnect(group: Any) -> None:
     one, two = member("one"), member("two")
     group.given(one, b"k", 1, 10.0)
     group.cut_off(one)

@@ -64,7 +64,7 @@ def test_slow_links_and_disks_move_no_leader(delay_s: float, sync_s: float) -> N
 
 
 @pytest.mark.parametrize(("delay_s", "sync_s"), [(0.0, 0.001), (0.1, 0.001)])
-def test_those_who_are_left_agree_soon_on_who_leads(delay_s: float, sync_s: float) -> None:
+def test_survivors_agree_quickly_on_a_leader(delay_s: float, sync_s: float) -> None:
     busy = Busy(delay_s, sync_s)
     busy.world.run(START_S + 1.0)
     before = busy.counted("prepares")

@@ -13,9 +13,10 @@ from corgi.base.errors import CorgiError
 from corgi.base.ids import NodeId
 from corgi.base.records import encode_batch, restamped
 from corgi.broker.node import Node
+from corgi.client.admin.topics import Topics
 from corgi.client.consume.replay import replay
 from corgi.client.publish.publishing import Publisher
-from corgi.client.topics import Topics, ask_for
+from corgi.client.transport.requests import ask_for
 from corgi.history.model import History
 from corgi.log.spool import decode_file
 from corgi.sim.clients.context import RunContext
@@ -100,7 +101,7 @@ def story() -> Iterator[Story]:
     told.machine.wind_up()
 
 
-def test_a_publisher_keeps_its_order_through_an_outage_and_then_spools_no_more(story: Story) -> None:
+def test_publisher_keeps_order_through_an_outage_and_stops_spooling(story: Story) -> None:
     (node,) = {story.publish(number) for number in range(1, 20)}
     story.cluster.network.unblock_all()
     for number in range(20, 40):
@@ -112,7 +113,7 @@ def test_a_publisher_keeps_its_order_through_an_outage_and_then_spools_no_more(s
     assert story.end() == list(range(41))
 
 
-def test_a_batch_whose_answer_is_lost_goes_on_elsewhere_and_is_stored_once(story: Story) -> None:
+def test_batch_with_a_lost_reply_is_spooled_elsewhere_and_stored_once(story: Story) -> None:
     (first,) = {story.publish(-1), story.publish(1)}  # the first message may also have been sent to other nodes
     spool = story.cluster.computers[first].disk.spool
     before = dict(spool)
@@ -139,7 +140,7 @@ def test_a_node_that_is_killed_while_it_drains_stores_nothing_twice(story: Story
     assert story.end() == list(range(20))
 
 
-def test_a_node_that_stays_cut_off_is_left(story: Story) -> None:
+def test_publisher_leaves_an_isolated_node(story: Story) -> None:
     story.cut(story.publish(1))
     for number in range(2, 10):
         story.wait(1)
@@ -148,14 +149,14 @@ def test_a_node_that_stays_cut_off_is_left(story: Story) -> None:
     assert sorted(story.end()) == list(range(11))
 
 
-def test_a_node_whose_disk_hangs_is_left(story: Story) -> None:
+def test_publisher_leaves_a_node_with_a_hung_disk(story: Story) -> None:
     first = story.publish(1)
     story.cluster.computers[first].disk.stuck_until = story.world.now + 6
     assert story.do(story.publisher.publish("t", b"2", timestamp=1, timeout=10)).spooled_on not in (0, first)
     assert sorted(story.end()) == [0, 1, 2]
 
 
-def test_full_spools_and_disks_are_told(story: Story) -> None:
+def test_full_spools_and_disks_are_reported(story: Story) -> None:
     first = story.publish(1)
     story.node(first).options = replace(story.node(first).options, spool_bytes=1)
     assert story.publish(2) not in (0, first)
@@ -170,7 +171,7 @@ def test_full_spools_and_disks_are_told(story: Story) -> None:
     assert sorted(story.end()) == [0, 1, 2, 3, 4]
 
 
-def test_messages_of_a_deleted_topic_are_dropped_and_told(story: Story) -> None:
+def test_messages_of_a_deleted_topic_are_dropped_and_reported(story: Story) -> None:
     node = story.publish(1)
     story.cluster.kill(node)
     story.cut(node)
@@ -180,7 +181,7 @@ def test_messages_of_a_deleted_topic_are_dropped_and_told(story: Story) -> None:
     assert story.node(node).counters["spool_dropped_messages"] == 1
 
 
-def test_what_was_spooled_outlives_the_setting_and_the_publishers_next_identity(story: Story) -> None:
+def test_spooled_messages_survive_setting_and_identity_changes(story: Story) -> None:
     (node,) = {story.publish(1), story.publish(2)}
     story.cluster.kill(node)
     story.cut(node)
@@ -190,7 +191,7 @@ def test_what_was_spooled_outlives_the_setting_and_the_publishers_next_identity(
     assert sorted(story.end()) == [0, 1, 2, 3]
 
 
-def test_damage_takes_one_write_and_is_told(story: Story) -> None:
+def test_damage_loses_one_write_and_is_reported(story: Story) -> None:
     (node,) = {story.publish(number) for number in range(1, 5)}
     spool = story.cluster.computers[node].disk.spool
     content = spool[max(spool)]

@@ -25,7 +25,7 @@ OPTIONS = Options(groups=True, transactions=True, nodes=3, faults=("kill", "isol
 
 
 @in_campaigns
-def test_a_run_is_the_same_when_nobody_watches(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_checkers_do_not_change_a_run(monkeypatch: pytest.MonkeyPatch) -> None:
     watched = run_seed(7, OPTIONS)
     for owner, names in WATCHING:
         for name in names:
@@ -37,7 +37,7 @@ def test_a_run_is_the_same_when_nobody_watches(monkeypatch: pytest.MonkeyPatch) 
 
 
 @in_campaigns
-def test_the_test_above_sees_a_check_that_draws_chance(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_checker_that_uses_randomness_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     turn_ended: Callable[..., None] = Ledger.turn_ended
 
     def meddling(self: Ledger, process: Any) -> None:
@@ -50,7 +50,7 @@ def test_the_test_above_sees_a_check_that_draws_chance(monkeypatch: pytest.Monke
 
 
 @pytest.mark.parametrize("module", [checks, gaps, registers, verdicts, findings, ledger, messages, votes, report])
-def test_no_checker_has_a_source_of_chance(module: object) -> None:
+def test_no_checker_has_a_random_source(module: object) -> None:
     for node in ast.walk(ast.parse(inspect.getsource(module))):  # type: ignore[arg-type]
         if isinstance(node, ast.Import | ast.ImportFrom):
             names = [getattr(node, "module", None) or "", *(alias.name for alias in node.names)]

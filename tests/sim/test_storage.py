@@ -22,7 +22,7 @@ from corgi.sim.snapshots import SimSnapshots
 from corgi.wire.messages import CreateTopic
 
 
-def test_one_busy_and_seven_idle_groups() -> None:
+def test_idle_groups_do_not_pin_segments() -> None:
     """Idle groups pin no segment and lose no promise or vote. The checkers verify this after each restart."""
     scene = Scene()
     scene.write(1, 300, trim=True)
@@ -64,7 +64,7 @@ def test_a_node_that_was_away_catches_up_by_snapshot() -> None:
     assert scene.stored(3) == scene.stored(1)
 
 
-def test_what_was_fetched_is_found_again() -> None:
+def test_fetched_values_survive_a_restart() -> None:
     """The positions of fetched values must also survive when an idle group's snapshot is only renamed."""
     scene = Scene()
     scene.cluster.kill(NodeId(3))
@@ -86,7 +86,7 @@ def test_what_was_fetched_is_found_again() -> None:
     assert scene.stored(3) == scene.stored(1)
 
 
-def test_what_replaces_a_lost_segment_is_found_again() -> None:
+def test_refetched_segment_survives_a_restart() -> None:
     """The snapshot still has the old positions, and only the log records where the fetched values are.
 
     Regression: the values were fetched again after each restart, and were lost if the peers had lost their copies.
@@ -116,7 +116,7 @@ def test_what_replaces_a_lost_segment_is_found_again() -> None:
     assert scene.stored(3) == scene.stored(1)
 
 
-def test_a_node_that_dies_before_its_values_have_come_goes_on_fetching() -> None:
+def test_backfill_resumes_after_a_crash() -> None:
     scene = Scene()
     scene.cluster.kill(NodeId(3))
     scene.write(1, 300, trim=True)
@@ -140,7 +140,7 @@ def test_a_wiped_node_gets_the_state_and_the_values() -> None:
     assert scene.stored(2) == scene.stored(1)
 
 
-def test_who_lags_far_takes_a_snapshot_instead_of_the_values() -> None:
+def test_far_behind_replica_gets_a_snapshot() -> None:
     """Peers still have all values, but the node would have to learn and apply each one before it could vote."""
     scene = Scene(far_slots=50)
     scene.write(1, 200, trim=False)
@@ -185,7 +185,7 @@ def _wiped_and_far(scene: Scene) -> None:
     scene.cluster.start(NodeId(2))
 
 
-def test_parts_of_a_snapshot_may_be_lost_and_doubled(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_snapshot_chunks_may_be_lost_and_duplicated(monkeypatch: pytest.MonkeyPatch) -> None:
     def come(number: int, deliver: Callable[[], None]) -> None:
         for _ in range((0, 1, 1, 2, 1)[number % 5]):
             deliver()
@@ -199,7 +199,7 @@ def test_parts_of_a_snapshot_may_be_lost_and_doubled(monkeypatch: pytest.MonkeyP
     assert parts.asked.total() <= len(parts.asked) + parts.came / 5 + 1, "only lost parts are requested again"
 
 
-def test_parts_that_come_slowly_are_not_asked_for_again_and_again(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_slow_chunks_are_not_requested_repeatedly(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each part takes longer than the request timeout, and a repeated part queues up after the others."""
     scene = Scene(far_slots=50)
     free_at = 0.0
@@ -217,7 +217,7 @@ def test_parts_that_come_slowly_are_not_asked_for_again_and_again(monkeypatch: p
     assert max(parts.asked.values()) <= 3, parts.asked
 
 
-def test_who_cannot_have_a_snapshot_learns_the_values(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_replica_learns_values_if_no_snapshot_is_available(monkeypatch: pytest.MonkeyPatch) -> None:
     def unreadable(
         self: SimSnapshots, name: SnapshotName, offset: int, length: int, done: Callable[[bytes | CorgiError], None]
     ) -> None:
@@ -275,7 +275,7 @@ def test_retention_by_age_empties_a_quiet_partition() -> None:
     assert scene.stored(2) == [21]
 
 
-def test_what_lives_in_sparse_segments_is_moved_and_found_again() -> None:
+def test_sparse_segments_are_rewritten_and_survive_a_restart() -> None:
     """A few long-lived batches among many short-lived ones outlast freed segments, restarts and snapshot installs."""
     scene = Scene(config={"retention_bytes": str(20 * 2048)})
     done: list[object] = []
@@ -319,7 +319,7 @@ def dead_below_the_snapshot(scene: Scene, node: int) -> dict[Slot, Position]:
     }
 
 
-def test_damage_of_what_nobody_wants_is_missed_by_nobody_and_stops_nobody() -> None:
+def test_damaged_unreferenced_value_is_no_loss() -> None:
     """Regression: a damaged, unreferenced value below the snapshot was requested and reported as lost forever.
 
     It must not be requested, but must not appear to be present either: a lagging node waits for it or for a snapshot.
@@ -351,7 +351,7 @@ def test_damage_of_what_nobody_wants_is_missed_by_nobody_and_stops_nobody() -> N
 
 
 @pytest.mark.parametrize("restarted", [False, True])
-def test_a_vote_that_a_snapshot_overtakes_still_heals_a_peer(restarted: bool) -> None:
+def test_vote_overtaken_by_a_snapshot_still_repairs_a_peer(restarted: bool) -> None:
     """Two nodes hold a value, one of them only as a vote.
 
     That node installs a snapshot, and the other node's copy is damaged before the values have been backfilled.

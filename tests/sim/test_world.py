@@ -19,7 +19,7 @@ from corgi.sim.world import SimClock, World
 A, B = NodeId(1), NodeId(2)
 
 
-def test_events_happen_in_the_order_of_their_times_and_then_of_their_making() -> None:
+def test_events_run_in_time_then_creation_order() -> None:
     world = World(1)
     seen: list[str] = []
     for name, when in (("third", 2.0), ("first", 1.0), ("second", 1.0)):
@@ -37,7 +37,7 @@ def test_an_event_in_the_past_happens_at_once() -> None:
     assert times == [1.0]
 
 
-def test_streams_of_chance_depend_on_the_seed_and_their_name_only() -> None:
+def test_random_streams_depend_only_on_seed_and_name() -> None:
     first, again, other_name, other_seed = (
         World(1).stream("x"),
         World(1).stream("x"),
@@ -49,7 +49,7 @@ def test_streams_of_chance_depend_on_the_seed_and_their_name_only() -> None:
     assert len(set(draws)) == 3
 
 
-def test_the_trace_hash_covers_time_speaker_and_words() -> None:
+def test_trace_hash_covers_time_source_and_text() -> None:
     def hashed(when: float, who: str, what: object) -> str:
         world = World(1)
         world.at(when, world.note, who, what)
@@ -118,7 +118,7 @@ class Links:
         self.world.run(self.world.now + seconds)
 
 
-def test_both_ends_are_told_of_a_connection_and_messages_keep_their_order() -> None:
+def test_connection_notifies_both_ends_and_keeps_order() -> None:
     links = Links(NetworkOptions(spike_chance=0.3))
     assert links.a.told() == links.b.told() == ["peer_connected"]
     links.send(*range(200))
@@ -126,7 +126,7 @@ def test_both_ends_are_told_of_a_connection_and_messages_keep_their_order() -> N
     assert links.b.heard() == list(range(200))
 
 
-def test_a_dead_process_is_heard_of_behind_what_it_said() -> None:
+def test_peer_loss_follows_its_last_messages() -> None:
     links = Links()
     links.send(1, 2)
     links.network.process_down(links.a)  # type: ignore[arg-type]
@@ -149,7 +149,7 @@ def test_a_blocked_direction_holds_messages_back_until_it_is_open_again() -> Non
     assert links.b.heard() == [1, 2, 3]
 
 
-def test_a_connection_that_breaks_loses_what_was_held_and_is_made_again() -> None:
+def test_broken_connection_drops_held_messages_and_reconnects() -> None:
     links = Links()
     links.network.block(A, B, reset=True)
     links.send(1)
@@ -163,7 +163,7 @@ def test_a_connection_that_breaks_loses_what_was_held_and_is_made_again() -> Non
     assert links.b.told() == links.a.told() == ["peer_connected", "peer_lost", "peer_connected"]
 
 
-def test_datagrams_are_dropped_doubled_and_overtaken() -> None:
+def test_datagrams_are_dropped_duplicated_and_reordered() -> None:
     links = Links(NetworkOptions(datagrams=True, drop=0.2, duplicate=0.2, spike_chance=0.2))
     links.send(*range(300))
     links.after(1.0)
@@ -181,7 +181,7 @@ def test_datagrams_are_dropped_doubled_and_overtaken() -> None:
         (Trouble(overtake=0.5), lambda heard: heard != sorted(heard) and sorted(heard) == list(range(200))),
     ],
 )
-def test_one_direction_of_a_link_can_be_in_trouble(trouble: Trouble, holds: Callable[[list[int]], bool]) -> None:
+def test_link_faults_can_be_one_way(trouble: Trouble, holds: Callable[[list[int]], bool]) -> None:
     links = Links()
     links.network.trouble[A, B] = trouble
     links.send(*range(200))
@@ -194,7 +194,7 @@ def test_one_direction_of_a_link_can_be_in_trouble(trouble: Trouble, holds: Call
     assert links.b.heard() == list(range(200)), "the other direction is unaffected"
 
 
-def test_heartbeats_have_a_way_of_their_own_that_a_block_stops() -> None:
+def test_heartbeats_use_a_separate_link_that_a_block_stops() -> None:
     links = Links()
     beat = Heartbeat(1, 0, 0, 0, ())
     links.network.beat(links.a, B, beat)  # type: ignore[arg-type]
@@ -215,14 +215,14 @@ def disk_with(*writes: bytes) -> SimDisk:
     return disk
 
 
-def test_what_was_synced_survives_a_power_loss() -> None:
+def test_synced_data_survives_a_power_loss() -> None:
     disk = disk_with(b"x" * SECTOR)
     disk.sync()
     disk.power_loss()
     assert disk.segments[1][8192 : 8192 + SECTOR] == b"x" * SECTOR
 
 
-def test_what_was_not_synced_is_kept_lost_or_torn_at_a_sector() -> None:
+def test_unsynced_data_is_kept_lost_or_torn_at_a_sector() -> None:
     fates = set()
     length = 8 * SECTOR
     for seed in range(60):
@@ -250,7 +250,7 @@ def after_a_failed_sync(seed: int) -> SimDisk:
     return disk
 
 
-def test_what_a_failed_sync_left_can_often_be_read_and_no_later_sync_makes_it_durable() -> None:
+def test_data_of_a_failed_sync_never_becomes_durable() -> None:
     lost = 0
     readable = [seed for seed in range(60) if content(after_a_failed_sync(seed), 8192) == b"x" * SECTOR]
     assert 30 < len(readable) < 60, "some disks return the old content"
@@ -264,7 +264,7 @@ def test_what_a_failed_sync_left_can_often_be_read_and_no_later_sync_makes_it_du
     assert lost > 10
 
 
-def test_what_is_written_again_behind_a_failed_sync_is_durable() -> None:
+def test_rewrite_after_a_failed_sync_is_durable() -> None:
     for seed in range(60):
         disk = after_a_failed_sync(seed)
         disk.write(1, 8192, b"x" * SECTOR)
@@ -273,7 +273,7 @@ def test_what_is_written_again_behind_a_failed_sync_is_durable() -> None:
         assert content(disk, 8192) == b"x" * SECTOR
 
 
-def test_what_is_written_again_in_part_is_durable_in_that_part() -> None:
+def test_partial_rewrite_is_durable_only_in_that_part() -> None:
     whole = Write(1, 100, b"abcdef")
     assert list(whole.without(Write(1, 102, b"zz"))) == [Write(1, 100, b"ab"), Write(1, 104, b"ef")]
     assert list(whole.without(Write(1, 90, b"z" * 13))) == [Write(1, 103, b"def")]
@@ -281,7 +281,7 @@ def test_what_is_written_again_in_part_is_durable_in_that_part() -> None:
     assert list(whole.without(Write(2, 100, b"abcdef"))) == [whole]
 
 
-def test_a_disk_knows_whether_a_power_loss_would_take_something_that_can_be_read() -> None:
+def test_disk_knows_whether_readable_data_is_unsynced() -> None:
     """Damage is injected only where durable data follows it."""
     disk = disk_with(b"x" * SECTOR)
     assert disk.undoable
@@ -290,7 +290,7 @@ def test_a_disk_knows_whether_a_power_loss_would_take_something_that_can_be_read
     assert after_a_failed_sync(3).undoable or content(after_a_failed_sync(3), 8192) != b"x" * SECTOR
 
 
-def test_an_image_holds_what_a_power_loss_leaves_at_the_least() -> None:
+def test_image_holds_only_durable_data() -> None:
     disk = disk_with(b"a" * SECTOR)
     disk.sync()
     disk.write(1, 8192, b"b" * SECTOR)
@@ -301,7 +301,7 @@ def test_an_image_holds_what_a_power_loss_leaves_at_the_least() -> None:
 
 
 @pytest.mark.parametrize("spoiled", [False, True])
-def test_a_hole_that_puts_all_groups_in_doubt_is_excused_by_damage_alone(spoiled: bool) -> None:
+def test_durable_hole_without_damage_is_a_violation(spoiled: bool) -> None:
     """A power loss can cause only lazy holes. Any other hole on an undamaged disk is a violation."""
     world = World(1)
     cluster = Cluster(world, ClusterOptions(nodes=1))

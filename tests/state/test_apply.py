@@ -91,7 +91,7 @@ def test_an_entry_names_the_bytes_in_the_value() -> None:
         (batch(1, payload=bytes(BATCH_BYTES_DEFAULT - 60)), errors.RECORD_TOO_LARGE),
     ],
 )
-def test_batches_that_are_taken_and_that_are_not(body: bytes, error: int) -> None:
+def test_batches_are_accepted_or_refused(body: bytes, error: int) -> None:
     driver = Driver(3)
     assert driver.append(3, body) == (error, -1 if error else 0)
     assert driver.machine.partitions[16, 3].count == (0 if error else 1)
@@ -117,7 +117,7 @@ def test_batches_of_one_command_are_independent() -> None:
     assert driver.machine.partitions[16, 11].end == 1
 
 
-def test_a_command_of_which_nothing_was_stored_tells_the_first_reason() -> None:
+def test_fully_refused_command_reports_the_first_error() -> None:
     driver = Driver(3)
     outcome = driver.run(DATA, data((3, batch(1, 7, 0, 5)), (4, batch(1))))
     assert outcome.error == errors.OUT_OF_ORDER_SEQUENCE
@@ -239,7 +239,7 @@ def test_a_late_opening_does_not_bring_a_deleted_topic_back() -> None:
     assert driver.run(OPEN, encode_partition_open(TopicId(18), [3], 9, {})).error == errors.OK
 
 
-def test_a_late_closing_does_not_close_what_was_found_to_exist_later() -> None:
+def test_late_close_spares_a_newer_topic() -> None:
     driver = Driver()
     driver.run(OPEN, encode_partition_open(TOPIC, [3], 9, {}))
     assert driver.run(CLOSE, encode_partition_close(TOPIC, [3], 8)).error == errors.UNSETTLED
@@ -247,7 +247,7 @@ def test_a_late_closing_does_not_close_what_was_found_to_exist_later() -> None:
     assert driver.machine.closed_version == 0
 
 
-def test_closing_frees_the_index_and_tells_readers() -> None:
+def test_closing_frees_the_index_and_notifies_readers() -> None:
     driver = Driver(3, 11)
     driver.append(3, batch(1, 7, 0, 0))
     log = driver.machine.partitions[16, 3]
@@ -260,7 +260,7 @@ def test_closing_frees_the_index_and_tells_readers() -> None:
     assert driver.machine.held == {}
 
 
-def test_what_was_appended_is_told_once() -> None:
+def test_appends_are_reported_once() -> None:
     driver = Driver(3, 11)
     driver.append(3, batch(1))
     driver.append(3, batch(1))
@@ -352,7 +352,7 @@ def test_guards_and_records_without_a_rule_are_refused() -> None:
 
 
 @pytest.mark.parametrize("cut", [0, 1, VALUE_HEADER_BYTES - 1, VALUE_HEADER_BYTES + 31, -1])
-def test_a_value_that_is_cut_is_passed_over_from_there_on(cut: int) -> None:
+def test_truncated_value_is_skipped_from_the_cut(cut: int) -> None:
     driver = Driver(3)
     first = driver.command(DATA, data((3, batch(1))))
     value = encode_value(0, [first, driver.command(DATA, data((3, batch(1))))])

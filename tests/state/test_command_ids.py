@@ -44,7 +44,7 @@ def test_a_refused_command_stays_refused() -> None:
     assert driver.append(3, batch(1, 7, 0, 1)) == (0, 1)
 
 
-def test_what_its_origin_gave_up_is_not_applied() -> None:
+def test_abandoned_command_is_not_applied() -> None:
     driver = Driver(3)
     late = driver.command(DATA, data((3, batch(1))))
     driver.settled = driver.counter + 1
@@ -54,7 +54,7 @@ def test_what_its_origin_gave_up_is_not_applied() -> None:
     assert driver.machine.partitions[16, 3].end == 1
 
 
-def test_settled_never_falls() -> None:
+def test_settled_counter_never_decreases() -> None:
     driver = Driver(3)
     driver.settled = 50
     driver.counter = 60
@@ -86,7 +86,7 @@ def test_a_later_start_of_a_node_ends_the_earlier() -> None:
     assert len(driver.machine.windows[1].outcomes) == 1
 
 
-def test_origins_count_for_themselves() -> None:
+def test_origins_have_separate_counters() -> None:
     driver = Driver(3)
     other = make_origin(NodeId(2), 1)
     mine = driver.command(DATA, data((3, batch(1))))
@@ -96,7 +96,7 @@ def test_origins_count_for_themselves() -> None:
     assert driver.apply(theirs, mine) == [second, first]
 
 
-def test_outcomes_held_are_those_in_flight() -> None:
+def test_only_unsettled_outcomes_are_kept() -> None:
     driver = Driver(3)
     window = driver.machine.windows[1]
     for step in range(3_000):
@@ -119,7 +119,7 @@ def test_settled_may_jump_far() -> None:
 @given(
     st.lists(st.tuples(st.integers(1, 2), st.integers(1, 3), st.integers(0, 12), st.integers(0, 12)), max_size=80),
 )
-def test_against_a_twin_that_forgets_nothing(steps: list[tuple[int, int, int, int]]) -> None:
+def test_deduplication_matches_a_naive_model(steps: list[tuple[int, int, int, int]]) -> None:
     """Commands from several boots of two nodes are each applied at most once, however reordered or repeated."""
     driver = Driver(3)
     first_outcomes: dict[tuple[int, int], Outcome] = {}

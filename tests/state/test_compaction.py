@@ -103,7 +103,7 @@ class Compacting(Driver):
         return self.run(CommandKind.COMPACTED, encode_compacted(wanted))
 
 
-def test_of_each_key_the_newest_stays_where_it_was() -> None:
+def test_newest_record_of_each_key_keeps_its_offset() -> None:
     world = Compacting()
     world.put(("a", "1"), ("b", "1"), ("a", "2"))
     world.put(("c", "1"))
@@ -135,7 +135,7 @@ def test_the_newest_batch_is_never_touched() -> None:
 
 
 @pytest.mark.parametrize("codec", ["none", "gzip", "snappy", "lz4", "zstd"])
-def test_what_is_left_of_a_batch_keeps_its_header(codec: str) -> None:
+def test_compacted_batch_keeps_its_header(codec: str) -> None:
     world = Compacting()
     big = "v" * 300
     identity = {"producer_id": 4, "producer_epoch": 1, "base_sequence": 0}
@@ -187,7 +187,7 @@ def test_records_without_a_key_and_foreign_batches_stay_whole() -> None:
     assert [record.value for record in decode_batch(left)] == [b"1", b"2"]
 
 
-def test_a_tombstone_goes_when_its_time_has_come() -> None:
+def test_tombstone_is_removed_after_its_retention() -> None:
     world = Compacting()
     world.put(("a", "1"), ("b", "1"))
     world.put(("a", None))
@@ -257,7 +257,7 @@ def _wrong(body: bytes) -> Sequence[bytes]:
     ]
 
 
-def test_nonsense_is_refused() -> None:
+def test_malformed_command_is_refused() -> None:
     world = Compacting()
     for value in ("1", "2", "3"):
         world.put(("a", value), ("b", value))
@@ -330,7 +330,7 @@ def restored(machine: Machine) -> Machine:
 
 
 @given(st.integers(0, 2**32))
-def test_against_a_model(seed: int) -> None:
+def test_compaction_matches_a_model(seed: int) -> None:
     """Check these properties for any order of appends and compactions.
 
     - The newest record of each key remains at its offset, and no record appears that was not stored.

@@ -92,7 +92,7 @@ def test_a_cursor_needs_an_open_partition() -> None:
     assert code(machine.run(CommandKind.DATA, encode_data([(CHECKPOINTS, 3, body)])).error) == "partition-not-open"
 
 
-def test_a_checkpoint_is_moved_by_who_holds_the_cursor() -> None:
+def test_only_the_cursors_owner_moves_a_checkpoint() -> None:
     machine = driver()
     own(machine, 1, "a")
     assert commit(machine, 1, "a", 5) == "ok"
@@ -119,7 +119,7 @@ def test_a_checkpoint_goes_back_by_a_reset_only() -> None:
     assert cursor(machine)[2:5] == (2, 10, ())
 
 
-def test_a_checkpoint_passes_nothing_that_is_not_stored() -> None:
+def test_checkpoint_cannot_pass_the_log_end() -> None:
     machine = driver(100)
     assert commit(machine, 0, "", 101) == "offset-out-of-range"
     assert commit(machine, 0, "", 50, (60, 101)) == "offset-out-of-range"
@@ -127,7 +127,7 @@ def test_a_checkpoint_passes_nothing_that_is_not_stored() -> None:
     assert commit(machine, 0, "", 100) == "ok"
 
 
-def test_one_of_kafkas_clients_may_lie_beyond_the_end_once_every_node_knows_it() -> None:
+def test_kafka_commit_may_pass_the_end_at_its_feature_level() -> None:
     machine = driver(100)
     record = CheckpointRecord(0, "", 101, (), "", reset=True, beyond=True)
     body = encode_data([(CHECKPOINTS, 3, encode_checkpoint(KEY, record, 7))])
@@ -139,14 +139,14 @@ def test_one_of_kafkas_clients_may_lie_beyond_the_end_once_every_node_knows_it()
 
 
 @pytest.mark.parametrize("ranges", [((50, 60),), ((60, 60),), ((70, 80), (60, 65)), ((60, 70), (70, 80)), ((55, 50),)])
-def test_ranges_are_sorted_apart_and_above(ranges: tuple[Range, ...]) -> None:
+def test_ranges_must_be_sorted_disjoint_and_above_the_offset(ranges: tuple[Range, ...]) -> None:
     machine = driver()
     assert commit(machine, 0, "", 50, *ranges) == "invalid-argument"
     assert cursor(machine).version == 0
 
 
 @pytest.mark.parametrize("body", [batch(1), batch(2), b"x" * 61])
-def test_what_is_no_checkpoint_is_refused(body: bytes) -> None:
+def test_malformed_checkpoint_is_refused(body: bytes) -> None:
     machine = driver()
     outcome = machine.run(CommandKind.DATA, encode_data([(CHECKPOINTS, 3, body)]))
     assert code(outcome.error) in ("corrupt-batch", "invalid-argument")
@@ -163,7 +163,7 @@ def test_a_held_cursor_is_not_deleted() -> None:
     assert machine.machine.cursors.find(KEY) is None
 
 
-def test_a_closed_partition_takes_its_cursors_along() -> None:
+def test_closing_a_partition_deletes_its_cursors() -> None:
     machine = driver()
     commit(machine, 0, "", 5)
     machine.run(CommandKind.PARTITION_CLOSE, encode_partition_close(TOPIC, [3], 9))
@@ -173,14 +173,14 @@ def test_a_closed_partition_takes_its_cursors_along() -> None:
 # -- exactly once -----------------------------------------------------------------------------------------------------
 
 
-def test_results_and_checkpoint_are_one_act() -> None:
+def test_results_and_checkpoint_are_atomic() -> None:
     machine = driver()
     own(machine, 1, "m")
     assert exactly_once(machine, 0, 10, batch(2), batch(1)) == ("ok", [0, 2, 0])
     assert cursor(machine)[2:4] == (1, 10)
 
 
-def test_what_was_done_before_is_not_done_again() -> None:
+def test_repeated_command_is_not_applied_again() -> None:
     machine = driver()
     own(machine, 1, "m")
     exactly_once(machine, 0, 10, batch(2))
@@ -189,7 +189,7 @@ def test_what_was_done_before_is_not_done_again() -> None:
     assert machine.machine.partitions[CHECKPOINTS, 3].end == 1
 
 
-def test_a_cursor_that_somebody_else_moved_as_far_does_not_stand_for_other_results() -> None:
+def test_same_checkpoint_with_other_results_is_refused() -> None:
     """Without group membership, only the producer IDs of the results distinguish two commands."""
     machine = driver()
 
@@ -217,7 +217,7 @@ def test_a_fenced_consumer_leaves_no_result() -> None:
     assert machine.machine.partitions[TOPIC, 11].end == 2
 
 
-def test_a_refused_result_takes_the_checkpoint_back() -> None:
+def test_refused_result_rolls_back_the_checkpoint() -> None:
     machine = driver()
     own(machine, 1, "m")
     before = fingerprint(machine.machine)
@@ -231,7 +231,7 @@ def test_a_refused_result_takes_the_checkpoint_back() -> None:
 # -- groups and snapshots ----------------------------------------------------------------------------------------------
 
 
-def test_a_groups_record_is_replaced_by_who_knows_its_version() -> None:
+def test_group_record_update_needs_its_version() -> None:
     machine = driver()
     groups = machine.machine.consumer_groups
 

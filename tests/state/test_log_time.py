@@ -40,7 +40,7 @@ def test_log_time_goes_back_once() -> None:
     assert driver.machine.log_time_ms == NOW_MS + 5000
 
 
-def test_the_first_release_and_this_one_refuse_it_alike_before_the_level_has_risen() -> None:
+def test_reset_is_refused_below_its_feature_level() -> None:
     driver = Driver(3)
     driver.apply(driver.command(CommandKind.TICK, b""), timestamp_ms=AHEAD_MS)
     for body in (encode_log_time(AHEAD_MS, NOW_MS), b"\x91\x01"):
@@ -49,7 +49,7 @@ def test_the_first_release_and_this_one_refuse_it_alike_before_the_level_has_ris
     assert driver.machine.log_time_ms == AHEAD_MS
 
 
-def test_what_was_noted_by_the_wrong_time_grows_old_again() -> None:
+def test_timestamps_from_the_wrong_time_age_normally_after_a_reset() -> None:
     driver = driver_ahead()
     machine = driver.machine
     assert driver.append(3, batch(producer=7, epoch=0, sequence=0)) == (errors.OK, 0)
@@ -76,7 +76,7 @@ def test_what_was_noted_by_the_wrong_time_grows_old_again() -> None:
     st.lists(st.tuples(st.integers(1, 3), st.integers(0, 4 * MARK_MS), st.booleans()), max_size=60),
     st.integers(0, 100 * MARK_MS),
 )
-def test_nothing_is_taken_for_older_than_it_is(steps: list[tuple[int, int, bool]], asked_ms: int) -> None:
+def test_timeline_never_overestimates_age(steps: list[tuple[int, int, bool]], asked_ms: int) -> None:
     """Compare the timeline with a list of the decision time of each slot."""
     timeline, decided = Timeline(), list[int]()
     time_ms = 0
@@ -94,7 +94,7 @@ def test_nothing_is_taken_for_older_than_it_is(steps: list[tuple[int, int, bool]
     assert Timeline(timeline.marks()).since(asked_ms) == timeline.since(asked_ms)
 
 
-def test_of_the_log_time_found_at_a_start_only_that_counts_which_has_held() -> None:
+def test_only_stable_log_time_counts_at_startup() -> None:
     hold_ms = int(CLOCK_HOLD_S * 1000)
     steady = [(1 + i, NOW_MS + i * CLOCK_STEP_MS) for i in range(6)]
     assert Timeline().held_ms() == 0
@@ -106,7 +106,7 @@ def test_of_the_log_time_found_at_a_start_only_that_counts_which_has_held() -> N
     assert Timeline([*ahead, *longer]).held_ms() == longer[-1][1]
 
 
-def test_marks_are_few_and_far_apart_only_where_they_are_old() -> None:
+def test_marks_are_bounded_and_sparse_only_when_old() -> None:
     timeline = Timeline()
     for slot in range(1, 100_000):
         timeline.mark(Slot(slot), slot * MARK_MS)

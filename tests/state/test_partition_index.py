@@ -48,7 +48,7 @@ STEP = st.tuples(st.integers(0, 3), st.integers(1, 4), st.integers(-1, 20), st.i
 
 
 @pytest.mark.usefixtures("small_blocks")
-def test_empty() -> None:
+def test_empty_index_has_no_batches() -> None:
     log = PartitionLog(TopicId(16), 0)
     compare(log, [])
     assert log.epoch_at(Offset(0)) == 0
@@ -58,7 +58,7 @@ def test_empty() -> None:
 
 
 @given(st.lists(STEP, max_size=30), st.integers(0, 30))
-def test_against_a_list(steps: list[tuple[int, int, int, int]], taken_back: int) -> None:
+def test_index_matches_a_list(steps: list[tuple[int, int, int, int]], taken_back: int) -> None:
     with pytest.MonkeyPatch.context() as patch:
         for module in (blocks, index):
             patch.setattr(module, "BLOCK_BATCHES", 4)
@@ -79,7 +79,7 @@ def test_against_a_list(steps: list[tuple[int, int, int, int]], taken_back: int)
         compare(log, twin)
 
 
-def test_epochs() -> None:
+def test_epochs_are_tracked() -> None:
     log, twin = PartitionLog(TopicId(16), 0), list[Entry]()
     for epoch, records in ((2, 3), (2, 2), (5, 1), (9, 4)):
         add(log, twin, 1, records, 0, epoch)
@@ -88,7 +88,7 @@ def test_epochs() -> None:
     assert ends == {1: (-1, -1), 2: (2, 5), 3: (2, 5), 5: (5, 6), 8: (5, 6), 9: (9, 10), 99: (9, 10)}
 
 
-def test_batches_that_claim_billions_of_records_and_slots_far_apart() -> None:
+def test_huge_record_counts_and_slot_gaps_are_stored() -> None:
     log, twin = PartitionLog(TopicId(16), 0), list[Entry]()
     for i in range(5):
         add(log, twin, 1 + i * 2**33, 2**31, 2**62 if i == 2 else i, 1)
@@ -213,7 +213,7 @@ def test_compaction_leaves_holes(seed: int) -> None:
 
 
 @pytest.mark.usefixtures("small_blocks")
-def test_batches_that_follow_each_other_are_told_as_one_range() -> None:
+def test_adjacent_batches_form_one_range() -> None:
     log, twin = PartitionLog(TopicId(16), 0), list[Entry]()
     for slot in (1, 2, 2, 3, 3, 4, 5):
         add(log, twin, slot, 2, slot, 1)
@@ -224,7 +224,7 @@ def test_batches_that_follow_each_other_are_told_as_one_range() -> None:
 
 
 @pytest.mark.usefixtures("small_blocks")
-def test_a_snapshot_does_not_see_what_compaction_does_later() -> None:
+def test_snapshot_is_isolated_from_later_compaction() -> None:
     log, twin = PartitionLog(TopicId(16), 0), list[Entry]()
     for slot in range(1, 12):
         add(log, twin, slot, 2, slot, 1)

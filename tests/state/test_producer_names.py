@@ -40,13 +40,13 @@ def test_a_producer_has_a_name_in_each_epoch() -> None:
     assert (names.find(7), names.find(7, 1), names.find(7, 2), names.find(-1)) == ("web-3", "x" * 100, "", "")
 
 
-def test_nothing_is_kept_before_the_cluster_has_risen() -> None:
+def test_names_are_not_stored_below_the_feature_level() -> None:
     names = Names(levels.FIRST)
     assert names.tell(encode_name(7, 0, "web-3", 0)) == ""
     assert names.find(7) == ""
 
 
-def test_the_oldest_names_go(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_oldest_names_are_evicted(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(producer_names, "NAMES_MAX", 3)
     names = Names()
     for number in (5, 9, 1, 7, 3):
@@ -74,7 +74,7 @@ def test_the_oldest_names_go(monkeypatch: pytest.MonkeyPatch) -> None:
         (encode_batch([(key_of(7, 0), b"web-3" * 20, (), 0)], codec="gzip"), "corrupt-batch"),
     ],
 )
-def test_what_names_nobody_is_refused(batch: bytes, code: str) -> None:
+def test_invalid_name_record_is_refused(batch: bytes, code: str) -> None:
     names = Names()
     assert names.tell(batch) == code
     assert names.find(7) == ""

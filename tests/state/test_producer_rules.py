@@ -47,7 +47,7 @@ RULES = {
 
 
 @pytest.mark.parametrize("rule", RULES)
-def test_rule(rule: str) -> None:
+def test_sequence_rule_gives_the_expected_result(rule: str) -> None:
     driver = Driver(3)
     for (epoch, sequence, records), expected in RULES[rule]:
         assert driver.append(3, batch(records, 7, epoch, sequence)) == expected, (epoch, sequence, records)
@@ -71,7 +71,7 @@ def test_a_batch_may_end_at_the_last_sequence() -> None:
     assert driver.append(3, batch(1, 7, 0, 0)) == (0, 1)
 
 
-def test_an_expired_producer_goes_on_where_it_was() -> None:
+def test_expired_producer_resumes_its_sequence() -> None:
     driver = Driver(3)
     driver.apply(timestamp_ms=1000)
     assert driver.append(3, batch(5, 7, 0, 0)) == (0, 0)
@@ -136,7 +136,7 @@ STEPS = st.lists(
 
 
 @given(STEPS, st.lists(st.integers(0, 100), max_size=30))
-def test_against_the_twin(steps: list[tuple[int, int, int, int]], repeats: list[int]) -> None:
+def test_rules_match_a_naive_model(steps: list[tuple[int, int, int, int]], repeats: list[int]) -> None:
     """Append random batches and repeat some, to produce duplicates, gaps, fencing and overlaps."""
     driver, twin = Driver(3), Twin()
     for producer, epoch, first, records in [*steps, *(steps[i % len(steps)] for i in repeats)]:
@@ -151,7 +151,7 @@ def test_against_the_twin(steps: list[tuple[int, int, int, int]], repeats: list[
 
 
 @given(st.lists(st.tuples(st.integers(0, 1), st.booleans()), min_size=20, max_size=200))
-def test_long_honest_runs_against_the_twin(steps: list[tuple[int, bool]]) -> None:
+def test_long_valid_runs_match_a_naive_model(steps: list[tuple[int, bool]]) -> None:
     """Send mostly new batches and some retries, so that the window wraps many times."""
     driver, twin = Driver(3), Twin()
     sent: dict[int, list[tuple[int, int]]] = {0: [], 1: []}

@@ -26,7 +26,7 @@ def run(values: list[bytes]) -> tuple[Machine, list[list[Outcome]]]:
 
 
 @given(st.integers(0, 2**32))
-def test_two_machines(seed: int) -> None:
+def test_two_machines_agree(seed: int) -> None:
     values = random_values(seed)
     (first, outcomes), (second, again) = run(values), run(values)
     assert outcomes == again
@@ -39,7 +39,7 @@ def test_the_runs_reach_the_rules() -> None:
     assert {0, 1, 3, 5, 6, 9, 10, 29, 32} <= seen
 
 
-def test_the_digest_tells_runs_apart() -> None:
+def test_digest_distinguishes_runs() -> None:
     values = random_values(7)
     digests = {run(values[:i])[0].digest for i in range(len(values) + 1)}
     assert len(digests) == len(values) + 1
@@ -52,7 +52,7 @@ def test_the_digest_tells_runs_apart() -> None:
     assert fingerprint(other) != fingerprint(machine)
 
 
-def test_another_hash_seed_and_another_process() -> None:
+def test_state_is_independent_of_hash_seed_and_process() -> None:
     code = (
         "from test_replicas_are_equal import run, random_values, fingerprint\n"
         "for seed in range(5):\n"
@@ -70,7 +70,7 @@ def test_another_hash_seed_and_another_process() -> None:
 
 
 @given(st.integers(0, 2**32), st.lists(st.tuples(st.integers(0, 2**16), st.integers(0, 255)), min_size=1, max_size=8))
-def test_bytes_gone_wrong(seed: int, changes: list[tuple[int, int]]) -> None:
+def test_replicas_agree_on_corrupt_values(seed: int, changes: list[tuple[int, int]]) -> None:
     """Corrupt values never make apply raise, and replicas agree on the results."""
     values = [bytearray(value) for value in random_values(seed, 12)]
     for at, byte in changes:
@@ -83,7 +83,7 @@ def test_bytes_gone_wrong(seed: int, changes: list[tuple[int, int]]) -> None:
 
 
 @given(st.lists(st.tuples(st.integers(0, 15), st.integers(0, 1), st.binary(max_size=80)), max_size=6))
-def test_random_bodies(commands: list[tuple[int, int, bytes]]) -> None:
+def test_replicas_agree_on_random_bodies(commands: list[tuple[int, int, bytes]]) -> None:
     origin = make_origin(NodeId(1), 1)
     encoded = [encode_command(kind, origin, i, 0, body) for i, (kind, _, body) in enumerate(commands)]
     for command, (_, flags, _) in zip(encoded, commands, strict=True):
@@ -96,6 +96,6 @@ def test_random_bodies(commands: list[tuple[int, int, bytes]]) -> None:
 
 
 @given(st.binary(max_size=200))
-def test_random_values(value: bytes) -> None:
+def test_replicas_agree_on_random_values(value: bytes) -> None:
     machine, _ = run([value, b"\x01" + value])
     assert machine.applied == 2

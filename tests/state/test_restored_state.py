@@ -41,7 +41,7 @@ def restarted(machine: Machine) -> Machine:
     return restore(sections, machine.group)
 
 
-def test_a_deleted_partition_holds_no_cursor_behind_a_restart() -> None:
+def test_deleted_partition_has_no_cursor_after_a_restart() -> None:
     """A restored replica must agree with the others about the cursors of a deleted partition.
 
     1. A transaction holds a checkpoint.
@@ -61,7 +61,7 @@ def test_a_deleted_partition_holds_no_cursor_behind_a_restart() -> None:
     assert twin.digest == driver.machine.digest
 
 
-def test_a_snapshot_that_names_a_checkpoint_of_a_deleted_partition_holds_nothing_there() -> None:
+def test_snapshot_drops_checkpoints_of_a_deleted_partition() -> None:
     """Release 0.1.0 wrote such snapshots."""
     driver = owned()
     begin(driver, 1, 11, staged=(checkpoint(5),))
@@ -147,7 +147,7 @@ def random_command(random: Random, machine: Machine, number: int) -> tuple[Comma
 
 
 @given(st.integers(0, 2**32))
-def test_a_replica_that_restarted_goes_on_as_the_others(seed: int) -> None:
+def test_restarted_replica_matches_the_others(seed: int) -> None:
     random = Random(seed)
     driver, twin = Driver(*PARTITIONS), Driver(*PARTITIONS).machine
     restarts = set(random.sample(range(2, 120), 3))

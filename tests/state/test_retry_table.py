@@ -12,7 +12,7 @@ from effort import cases
 
 
 @pytest.mark.parametrize("seed", range(cases(20)))
-def test_it_behaves_like_a_dictionary_and_old_versions_never_change(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_table_matches_a_dict_and_old_versions_are_immutable(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     chance = random.Random(seed)
     monkeypatch.setattr(retry_table, "PAGE_ENTRIES", chance.choice([1, 2, 8]))
     table, plain, versions = NO_RETRIES, {}, []

@@ -31,7 +31,7 @@ INBOX = TopicId(20)
 KEY = SettledKey("app", INBOX, 0)
 
 
-def test_a_set_is_what_a_plain_set_would_be() -> None:
+def test_settled_set_matches_a_plain_set() -> None:
     chance = random.Random(3)
     settled, plain, end = Settled(), set[int](), 3 * PIECE + 1000
     for step in range(1500):
@@ -51,14 +51,14 @@ def test_a_set_is_what_a_plain_set_would_be() -> None:
             assert all(settled.has(offset) == (offset in plain) for offset in range(0, end, 97))
 
 
-def test_what_is_done_takes_no_room() -> None:
+def test_settled_prefix_takes_no_space() -> None:
     settled = settle(Settled(), Settlement(((10, 5 * PIECE),)), Offset(6 * PIECE))
     assert sum(bits is FULL for bits in settled.pieces.values()) == 4
     settled = settle(settled, Settlement(((0, 10),)), Offset(6 * PIECE))
     assert settled == Settled(Offset(5 * PIECE))
 
 
-def test_a_message_that_failed_is_remembered_until_it_is_done() -> None:
+def test_failed_message_is_tracked_until_settled() -> None:
     settled = settle(Settled(), Settlement(tries=((7, 5000, 2), (9, 0, 1))), Offset(10))
     assert settled.tries == {7: Try(5000, 2), 9: Try(0, 1)}
     settled = settle(settled, Settlement(((0, 8),), tries=((5, 1, 1), (9, 6000, 2))), Offset(10))
@@ -77,7 +77,7 @@ def test_a_message_that_failed_is_remembered_until_it_is_done() -> None:
         (Settlement(joined=tuple([(str(number), 1) for number in range(1001)])), "overloaded"),
     ],
 )
-def test_what_cannot_be_settled_is_refused(told: Settlement, code: str) -> None:
+def test_invalid_settlement_is_refused(told: Settlement, code: str) -> None:
     settled = settle(Settled(), Settlement(((0, 1), (4, 5))), Offset(10))
     with pytest.raises(CorgiError) as refused:
         settle(settled, told, Offset(10), levels.QUEUES)
@@ -156,11 +156,11 @@ def test_a_settlement_is_a_record_in_the_log() -> None:
     assert group.machine.settled.find(KEY) is None
 
 
-def test_messages_of_compacted_topics_are_not_settled_so() -> None:
+def test_compacted_topics_refuse_settlements() -> None:
     assert Applied(cleanup="compact").settle(Settlement(((0, 5),))) == BY_CODE["invalid-argument"].number
 
 
-def test_results_and_settlement_are_one() -> None:
+def test_results_and_settlement_are_atomic() -> None:
     group = Applied()
     result = encode_batch([(b"user", b"result", (), 1)])
     assert group.settle(Settlement(((0, 1),), once=True), (INBOX, 0, result)) == 0
@@ -172,7 +172,7 @@ def test_results_and_settlement_are_one() -> None:
     assert settled.floor == 1
 
 
-def test_what_is_not_stored_any_more_is_done() -> None:
+def test_deleted_messages_count_as_settled() -> None:
     group = Applied()
     group.settle(Settlement(((3, 4), (50, 51))))
     log = group.machine.partitions[INBOX, 0]

@@ -40,7 +40,7 @@ def stores(driver: Driver, number: int, kind: CommandKind = CommandKind.SPOOLED)
 
 
 @given(st.lists(st.tuples(st.integers(0, 12), st.booleans()), max_size=40))
-def test_of_all_copies_one_is_stored(copies: list[tuple[int, bool]]) -> None:
+def test_only_one_copy_is_stored(copies: list[tuple[int, bool]]) -> None:
     driver = risen()
     there: set[int] = set()
     for number, spooled in copies:
@@ -49,7 +49,7 @@ def test_of_all_copies_one_is_stored(copies: list[tuple[int, bool]]) -> None:
         there |= {number} if new else set()
 
 
-def test_a_forgotten_producer_that_goes_on_loses_nothing_that_it_spooled() -> None:
+def test_expired_producer_loses_no_spooled_messages() -> None:
     driver = risen()
     assert stores(driver, 1)
     driver.run(CommandKind.PRODUCERS_EXPIRED, encode_producers_expired(PRODUCER + 1, 2**60))
@@ -73,7 +73,7 @@ def test_holes_are_bounded_and_in_snapshots() -> None:
     assert all(stores(driver, number) for number in range(0, 3 * HOLES_MAX, 2))
 
 
-def test_what_no_spool_holds_is_refused() -> None:
+def test_invalid_spooled_batch_is_refused() -> None:
     assert not stores(Driver(0), 0)
     for body in (
         b"?",

@@ -40,7 +40,7 @@ def capture_at(values: list[bytes], at: int, random: Random) -> tuple[Machine, s
     return machine, expected, sections
 
 
-def test_the_feature_level_is_kept_and_the_first_one_written_as_its_release_did() -> None:
+def test_snapshot_keeps_the_level_and_the_level_1_format() -> None:
     driver = Driver(3)
     sections = joined(list(Capture(driver.machine).sections()))
     assert SectionKind.LEVEL not in dict(sections)
@@ -50,7 +50,7 @@ def test_the_feature_level_is_kept_and_the_first_one_written_as_its_release_did(
 
 @given(st.integers(0, 2**32), st.integers(1, 60))
 @example(4568344, 45)  # log time is set back below the producers' times during the snapshot
-def test_what_is_restored_is_what_was(seed: int, at: int) -> None:
+def test_restored_state_equals_the_original(seed: int, at: int) -> None:
     values = random_values(seed)
     machine, expected, sections = capture_at(values, at, Random(seed))
     restored = restore(sections)
@@ -61,7 +61,7 @@ def test_what_is_restored_is_what_was(seed: int, at: int) -> None:
 
 
 @given(st.integers(0, 2**32), st.integers(1, 59))
-def test_a_lagging_state_becomes_a_later_one(seed: int, at: int) -> None:
+def test_snapshot_replaces_a_lagging_state(seed: int, at: int) -> None:
     """Existing references to a partition stay valid, and their holders are notified."""
     values = random_values(seed)
     machine, _, sections = capture_at(values, len(values), Random(seed))
@@ -80,7 +80,7 @@ def test_a_lagging_state_becomes_a_later_one(seed: int, at: int) -> None:
     assert sorted(late.held) == sorted(machine.held)
 
 
-def test_blocks_in_the_making_and_after_a_log_start() -> None:
+def test_partial_and_trimmed_index_blocks_are_restored() -> None:
     driver = Driver(0)
     body = batch(2)
     for _ in range(BLOCK_BATCHES // 100):
@@ -99,7 +99,7 @@ def test_blocks_in_the_making_and_after_a_log_start() -> None:
     assert log.entry(0).base_offset == log.start - 1, "the batch that contains the log start is kept"
 
 
-def test_what_is_no_snapshot_is_refused() -> None:
+def test_malformed_snapshot_is_refused() -> None:
     driver = Driver(0)
     driver.append(0, batch())
     driver.machine.take_appended()

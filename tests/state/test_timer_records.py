@@ -83,7 +83,7 @@ def test_a_timer_publishes_its_message_once() -> None:
     assert group.published == 1
 
 
-def test_one_that_is_over_holds_the_others_back() -> None:
+def test_release_with_a_finished_timer_is_refused_whole() -> None:
     group = Group()
     group.set(b"one", b"two")
     assert group.release(b"one", cancelled=True) == ""
@@ -94,7 +94,7 @@ def test_one_that_is_over_holds_the_others_back() -> None:
     assert group.release(b"two") == ""
 
 
-def test_a_request_that_is_repeated_sets_nothing_anew() -> None:
+def test_repeated_request_sets_no_new_timer() -> None:
     group = Group()
     group.set(b"one")
     assert group.set(b"one") == "unsettled"
@@ -104,7 +104,7 @@ def test_a_request_that_is_repeated_sets_nothing_anew() -> None:
     assert group.set(b"one") == "", "the ID has expired from the history"
 
 
-def test_their_number_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_timer_count_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "TIMERS_MAX", 3)
     group = Group()
     assert group.set(b"1", b"2", b"3") == ""
@@ -115,7 +115,7 @@ def test_their_number_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     assert group.set(b"4") == ""
 
 
-def test_a_producer_moves_on_with_the_parts_of_its_batch_or_not_at_all(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_split_batch_advances_its_producer_atomically(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "TIMERS_MAX", 2)
     group = Group()
 
@@ -137,7 +137,7 @@ def test_a_producer_moves_on_with_the_parts_of_its_batch_or_not_at_all(monkeypat
     assert (send(3, b"2"), state()) == ("", (2, [b"1", b"2"], 6))
 
 
-def test_without_its_records_a_header_is_no_batch() -> None:
+def test_header_without_records_is_refused() -> None:
     claim = encode_claim(parse_header(encode_batch([(b"k", b"v", (), 5)], producer_id=7, base_sequence=0)))
     assert Group().run(CommandKind.DATA, encode_data([(ORDERS, 0, claim)])) == "corrupt-batch"
     assert Group(level=levels.FIRST).run(CommandKind.DATA, encode_data([(ORDERS, 0, claim)], WHOLE)) == "corrupt-batch"
@@ -204,7 +204,7 @@ def test_a_timer_is_stored_only_after_its_predecessor() -> None:
     assert Group(level=levels.DELAYS).set(b"two", after=b"one") == "", "the previous release ignores the header"
 
 
-def test_the_message_comes_out_as_it_went_in() -> None:
+def test_released_message_is_unchanged() -> None:
     (record,) = read_batch(encode_timer(b"id", 7, ORDERS, 3, MESSAGE, 1))
     assert record.value is not None
     assert message_of(record.value) == MESSAGE

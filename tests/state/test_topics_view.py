@@ -63,7 +63,7 @@ def test_an_id_is_never_used_again(driver: Driver) -> None:
     assert driver.machine.take_topic_changes() == ["orders"]
 
 
-def test_a_change_keeps_id_and_place(driver: Driver) -> None:
+def test_change_keeps_id_and_placement(driver: Driver) -> None:
     meta(driver, "orders", record())
     assert meta(driver, "orders", record(16, partitions=9, max_batch_bytes="1000")).error == errors.OK
     assert view(driver).get("orders") == Topic("orders", TopicId(16), 9, 2, GROUPS, {"max_batch_bytes": "1000"}, 1)
@@ -88,7 +88,7 @@ def test_a_change_keeps_id_and_place(driver: Driver) -> None:
         ("", record(), errors.INVALID_TOPIC_NAME),
     ],
 )
-def test_what_is_no_valid_change_does_not_get_in(driver: Driver, name: str, value: TopicRecord, error: int) -> None:
+def test_invalid_change_is_refused(driver: Driver, name: str, value: TopicRecord, error: int) -> None:
     meta(driver, "orders", record())
     before = (dict(view(driver).by_name), driver.machine.partitions[META, 0].mark())
     outcome = meta(driver, name, value)
@@ -109,13 +109,13 @@ def test_what_is_no_valid_change_does_not_get_in(driver: Driver, name: str, valu
         (encode_topic_record("bills", TopicRecord(0, -1, 0, 8, {}), 1), errors.INVALID_ARGUMENT),
     ],
 )
-def test_batches_that_do_not_decode_do_not_get_in(driver: Driver, body: bytes, error: int) -> None:
+def test_undecodable_batches_are_refused(driver: Driver, body: bytes, error: int) -> None:
     outcome = driver.run(DATA, encode_data([(META, 0, body)]))
     assert outcome.appends == ((error, -1),)
     assert driver.machine.partitions[META, 0].end == 0
 
 
-def test_guards_decide_between_two_who_create(driver: Driver) -> None:
+def test_guards_resolve_concurrent_creates(driver: Driver) -> None:
     guards = [guard_topic_absent("orders")]
     assert meta(driver, "orders", record(), guards).error == errors.OK
     second = meta(driver, "orders", record(), guards)
@@ -123,7 +123,7 @@ def test_guards_decide_between_two_who_create(driver: Driver) -> None:
     assert "orders" in second.detail
 
 
-def test_guards_decide_between_two_who_change(driver: Driver) -> None:
+def test_guards_resolve_concurrent_changes(driver: Driver) -> None:
     meta(driver, "orders", record())
     guards = [guard_topic_at("orders", TopicId(16), 0)]
     assert meta(driver, "orders", record(16, cleanup="compact"), guards).error == errors.OK
@@ -145,7 +145,7 @@ def test_guards_on_topics_belong_to_group_0(driver: Driver) -> None:
     assert driver.run(DATA, encode_data([], [(200, b"")])).error == UNSUPPORTED
 
 
-def test_an_atomic_command_takes_topics_back(driver: Driver) -> None:
+def test_refused_atomic_command_rolls_back_topics(driver: Driver) -> None:
     meta(driver, "orders", record())
     before = fingerprint(driver.machine)
     batches = [
@@ -172,7 +172,7 @@ def test_one_batch_may_change_many_topics(driver: Driver) -> None:
     assert view(driver).end == 3
 
 
-def test_where_partitions_lie() -> None:
+def test_partitions_are_placed_in_groups() -> None:
     topic = Topic("t", TopicId(16), 20, 6, 8, {}, 0)
     assert [topic.group_of(partition) for partition in range(4)] == [6, 7, 0, 1]
     for group in range(8):
@@ -216,9 +216,9 @@ def test_bad_names(name: str) -> None:
     ("key", "value", "good"),
     [
         ("max_batch_bytes", "61", True),
-        ("max_batch_bytes", str(8 * 2**20), True),
+        ("max_batch_bytes", str(16 * 2**20), True),
         ("max_batch_bytes", "60", False),
-        ("max_batch_bytes", str(8 * 2**20 + 1), False),
+        ("max_batch_bytes", str(16 * 2**20 + 1), False),
         ("max_batch_bytes", "-1", False),
         ("retention_ms", "-1", True),
         ("retention_ms", "1", True),
@@ -265,7 +265,7 @@ def test_settings(key: str, value: str, good: bool) -> None:
     assert key in caught.value.message
 
 
-def test_an_unknown_setting_is_told_the_known_ones() -> None:
+def test_unknown_setting_error_lists_the_known_ones() -> None:
     with pytest.raises(
         CorgiError,
         match="are availability, cleanup, cleanup_groups, delays, delete_retention_ms, durability",
@@ -283,7 +283,7 @@ STEP = st.tuples(st.sampled_from("abc"), st.sampled_from(["create", "alter", "de
 
 
 @given(st.lists(STEP, max_size=40))
-def test_the_view_is_a_function_of_what_meta_holds(steps: list[tuple[str, str, int]]) -> None:
+def test_view_depends_only_on_the_metadata_log(steps: list[tuple[str, str, int]]) -> None:
     """After random valid and invalid changes, a view rebuilt from the accepted batches is identical."""
     driver = Driver(group=0)
     twin: dict[str, tuple[int, int]] = {}

@@ -87,7 +87,7 @@ def test_the_last_stable_offset_waits_for_the_marker() -> None:
     assert driver.machine.partitions[TOPIC, 3].end == 8
 
 
-def test_a_group_that_has_its_part_waits_for_the_outcome() -> None:
+def test_group_with_its_full_part_waits_for_the_decision() -> None:
     driver = risen(3, 11)
     begin(driver, 1, 3, 11)
     put(driver, 3, 0)
@@ -102,7 +102,7 @@ def test_a_group_that_has_its_part_waits_for_the_outcome() -> None:
 
 
 @pytest.mark.parametrize("arrived", [(), (3,)])
-def test_a_group_that_was_asked_before_it_had_its_part_never_takes_it(arrived: tuple[int, ...]) -> None:
+def test_group_resolved_before_its_part_arrives_refuses_it(arrived: tuple[int, ...]) -> None:
     driver = risen(3, 11)
     if arrived:
         begin(driver, 1, 3, 11)
@@ -114,7 +114,7 @@ def test_a_group_that_was_asked_before_it_had_its_part_never_takes_it(arrived: t
     assert stable(driver) == driver.machine.partitions[TOPIC, 3].end
 
 
-def test_before_its_feature_level_a_marker_ends_what_it_names() -> None:
+def test_conditional_marker_is_unconditional_below_its_level() -> None:
     driver = Driver(3)
     begin(driver, 1, 3)
     put(driver, 3, 0)
@@ -148,7 +148,7 @@ def test_a_marker_repeated_changes_nothing() -> None:
     assert found.aborted() == [Aborted(PID, Offset(0), Offset(1))]
 
 
-def test_an_opening_behind_its_marker_is_refused() -> None:
+def test_begin_after_its_marker_is_refused() -> None:
     driver = Driver(3)
     assert end(driver, 4, commit=False) == "ok"  # the opening is still in flight
     assert begin(driver, 4, 3) == "transaction-ended"
@@ -185,7 +185,7 @@ def test_a_plain_batch_of_a_producer_with_an_open_transaction_is_refused() -> No
     assert put(driver, 3, 1, plain=True) == "ok"
 
 
-def test_a_transactional_batch_does_not_stand_in_an_atomic_command() -> None:
+def test_atomic_command_refuses_transactional_batches() -> None:
     driver = Driver(3, 11)
     begin(driver, 1, 3)
     body = data((11, batch(1)), (3, batch(1, PID, 0, 0, attributes=0x10)), guards=[guard_producer_at(PID, 0)])
@@ -193,7 +193,7 @@ def test_a_transactional_batch_does_not_stand_in_an_atomic_command() -> None:
     assert driver.machine.partitions[TOPIC, 11].end == 0
 
 
-def test_an_opening_is_whole_or_nothing() -> None:
+def test_begin_is_atomic() -> None:
     driver = Driver(3)
     assert begin(driver, 1, 3, 11) == "partition-not-open"
     assert put(driver, 3, 0) == "transaction-ended"
@@ -209,7 +209,7 @@ def test_a_closed_partition_takes_no_marker() -> None:
     assert driver.machine.partitions[TOPIC, 11].end == 2
 
 
-def test_a_guard_fences_what_one_command_does() -> None:
+def test_guard_fences_a_single_command() -> None:
     driver = Driver(3)
     end(driver, 0, commit=False, epoch=1)
     assert code(driver.run(CommandKind.DATA, data((3, batch(1)), guards=[guard_producer_at(PID, 0)])).error) == (
@@ -219,13 +219,13 @@ def test_a_guard_fences_what_one_command_does() -> None:
 
 
 @pytest.mark.parametrize("body", [b"", b"\x00\x00\x00\x01", b"\x00\x00\x00\x01\x90" + bytes(61), b"\xff" * 90])
-def test_a_marker_that_is_none_is_refused(body: bytes) -> None:
+def test_malformed_marker_is_refused(body: bytes) -> None:
     driver = Driver(3)
     assert code(driver.run(CommandKind.MARKER, body).error) == "invalid-argument"
     assert code(driver.run(CommandKind.TRANSACTION_OPEN, body).error) == "invalid-argument"
 
 
-def test_what_was_aborted_is_forgotten_with_the_log() -> None:
+def test_aborted_ranges_are_deleted_with_the_log() -> None:
     driver = Driver(3)
     begin(driver, 1, 3)
     put(driver, 3, 0)
@@ -305,7 +305,7 @@ def test_a_checkpoint_that_may_not_move_refuses_the_opening(wanted: StagedCheckp
 # -- records ------------------------------------------------------------------------------------------------------
 
 
-def test_records_are_written_by_who_knows_their_version() -> None:
+def test_transaction_record_update_needs_its_version() -> None:
     driver = Driver()
 
     def write(body: bytes | None, version: int) -> str:
@@ -362,7 +362,7 @@ def really_visible(machine: Machine, partition: int, producers: list[int]) -> li
 
 
 @given(st.integers(0, 2**32))
-def test_a_committed_reader_sees_what_the_model_says(seed: int) -> None:
+def test_committed_reads_match_a_model(seed: int) -> None:
     random = Random(seed)
     driver = Driver(3, 11)
     model = Model()

@@ -34,7 +34,7 @@ def folder(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
     return tmp_path / "node"
 
 
-async def test_a_folder_of_a_release_opens_whole_and_goes_on(folder: Path) -> None:
+async def test_released_data_folder_opens_and_continues(folder: Path) -> None:
     numbers = {f"k{k}": [b"%d" % n for n in range(k, MESSAGES, KEYS)] for k in range(KEYS)}
     async with corgi.embedded(folder) as mq:
         assert await everything(mq, "numbers") == {**numbers, "a": [b"together"]}
@@ -71,7 +71,7 @@ async def test_a_folder_of_a_release_opens_whole_and_goes_on(folder: Path) -> No
         assert receipt.offset > 20
 
 
-async def test_a_cluster_of_a_release_grows_and_does_without_its_first_node(folder: Path) -> None:
+async def test_released_cluster_grows_and_loses_its_first_node(folder: Path) -> None:
     async def state(mq: corgi.Corgi) -> object:
         topics = {topic.name: await everything(mq, topic.name) for topic in await mq.topics.list()}
         return topics, (await mq.groups.describe("worker")).lag

@@ -56,7 +56,7 @@ async def test_a_folder_in_use_is_refused(tmp_path: Path) -> None:
     assert caught.value.code == "data-folder-in-use"
 
 
-async def test_two_brokers_know_nothing_of_each_other() -> None:
+async def test_two_brokers_are_independent() -> None:
     async with corgi.embedded() as one, corgi.embedded() as two:
         await one.topics.create("t")
         assert await two.topics.list() == []

@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import socket
 import ssl
 from datetime import timedelta
 from pathlib import Path
 
 import pytest
-from tls_world import HOST, make_authority, until
+from tls_world import CLUSTER, HOST, make_authority, until
 
 from corgi.base.errors import CorgiError
+from corgi.base.node_names import default_name
 from corgi.cli.main import main
 from corgi.runtime.handshake_queue import HandshakeQueue
 from corgi.runtime.sweep import ITEMS_PER_ITERATION, sweep
@@ -40,7 +42,9 @@ def test_generated_certificates_pass_strict_verification(tmp_path: Path) -> None
     assert server.getpeercert()
 
 
-def test_an_expired_certificate_is_refused_and_renewed_offline(tmp_path: Path) -> None:
+def test_an_expired_certificate_is_refused_and_renewed_offline(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     folder = make_authority(tmp_path, 1)
     folder.renew(timedelta(minutes=-1))
     with pytest.raises(CorgiError, match="certificate has expired"):
@@ -48,8 +52,27 @@ def test_an_expired_certificate_is_refused_and_renewed_offline(tmp_path: Path) -
     folder.add_ca()
     with pytest.raises(CorgiError, match="still signed by an old CA"):
         folder.drop_old_cas()
-    assert main(["cluster", "tls", "renew", "--ca", str(tmp_path)]) == 0
+    with socket.socket() as down:  # bound and not listening
+        down.bind((HOST, 0))
+        assert main(["cluster", "tls", "renew", "--ca", str(tmp_path), "-c", f"{HOST}:{down.getsockname()[1]}"]) == 0
+    assert "cannot ask which nodes were removed" in capsys.readouterr().err
     assert len(identity_in(tmp_path / "node-1").trusted) == 2
+
+
+def test_renewal_replaces_every_key(tmp_path: Path) -> None:
+    folder = make_authority(tmp_path, 2)
+    before = {path: path.read_bytes() for path in tmp_path.glob("*/*.key") if path.parent.name != "ca"}
+    assert folder.retire([default_name(2, CLUSTER), "admin"]) == ["node-2"]
+    folder.add_ca()
+    listed = [one.path.relative_to(tmp_path).as_posix() for one in folder.renew()]
+    assert listed == ["admin/client.crt", "admin/client.key", "node-1/node.crt", "node-1/node.key"]
+    assert [path.parent.name for path, key in before.items() if path.read_bytes() == key] == ["node-2"]
+    assert folder.drop_old_cas() == 1
+    assert (tmp_path / "node-1/node.key").stat().st_mode & 0o777 == 0o600
+    assert identity_in(tmp_path / "node-1").name == default_name(1, CLUSTER)
+    (tmp_path / "node-1/node.key").write_bytes(before[tmp_path / "node-1/node.key"])
+    with pytest.raises(CorgiError, match="does not match the key"):
+        identity_in(tmp_path / "node-1")
 
 
 def test_init_keeps_the_ca_key_off_the_machines_and_never_overwrites(tmp_path: Path) -> None:

@@ -7,6 +7,7 @@ systemd itself is not tested here.
 from __future__ import annotations
 
 import contextlib
+import json
 import os
 import re
 import secrets
@@ -14,6 +15,7 @@ import shutil
 import signal
 import subprocess
 import sys
+import zipfile
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -26,7 +28,7 @@ HOSTS = {f"{name}.example": f"192.0.2.{number}" for number, name in enumerate("a
 WORKSTATION = "192.0.2.9"
 SCRIPTS = {
     "corgi": f'exec {sys.executable} -m corgi "$@"',
-    "chown": "",
+    "chown": 'for path in "${@:3}"; do echo "$2" > $path.owner; done',
     "ssh": """
         host=${1#root@}; export HOME=$WORLD/$host; mkdir -p $HOME; cd $HOME; unset CORGI_PROFILE
         export CORGI_DATA=$HOME/data
@@ -39,6 +41,8 @@ SCRIPTS = {
             daemon-reload) exit;;
             stop) kill $(cat pid); flock $CORGI_DATA/{LOCK} true; rm ready; exit;;
         esac
+        [ "$(cat $HOME/etc.owner)" = root:corgi ] && [ -z "$(find $HOME/etc -perm /027 -o ! -perm -040)" ] ||
+            {{ echo "the service account must be able to read its files, and not to change them" >&2; exit 1; }}
         arguments=$(sed -n "s|^ExecStart=/opt/corgi/bin/corgi ||p" $3 | sed "s|/etc/corgi|$HOME/etc|")
         mkfifo ready; corgi $arguments --output json < /dev/null > ready 2>> log & echo $! > pid
         read -r line < ready || {{ cat log >&2; exit 1; }}
@@ -96,9 +100,11 @@ def guide_as_script() -> str:
     for name, address in HOSTS.items():
         text = text.replace(name, address)
     steps = []
-    for language, code in re.findall(r"^```(sh|python)\n(.*?)^```", text, re.MULTILINE | re.DOTALL):
+    for language, code in re.findall(
+        r"(?<!<!-- not run -->\n)^```(sh|python)\n(.*?)^```", text, re.MULTILINE | re.DOTALL
+    ):
         steps += [LOSE_A_MACHINE] * ("node replace" in code)
-        steps += [VERIFY.replace("THIRD", "4")] * ("corgi backup ./backups" in code)
+        steps += [VERIFY.replace("THIRD", "4")] * ("user recover" in code)
         code = re.sub(r"^backup=.*", "backup=$(corgi backup ./backups)", code)  # a second one, so that --id is needed
         steps.append(code if language == "sh" else f"python - <<'END'\n{code}END")
     return "\n".join([*steps, VERIFY.replace("THIRD", "3")])
@@ -123,4 +129,9 @@ def test_the_production_guide_works_as_written(tmp_path: Path, prefix: str) -> N
             os.killpg(shell.pid, signal.SIGKILL)
         shell.wait()
     assert output.read_text().count("[b'from librdkafka', b'from the SDK']") == 2, "after the replacement and restore"
+    for folder, errors in ((tmp_path, []), (tmp_path / HOSTS["d.example"], ["other-nodes"])):
+        with zipfile.ZipFile(folder / "corgi-support.zip") as archive:
+            assert list(json.loads(archive.read("errors.json"))) == errors
+            assert ("health.json" in archive.namelist()) == (not errors)
+            assert "invoices" in archive.read("topics.json").decode()
     assert len(list(tmp_path.glob("*/data/replaced-1/node.json"))) == 3

@@ -5,20 +5,24 @@ from __future__ import annotations
 import asyncio
 import json
 import shutil
+from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
 import pytest
+from certificate_support import secret
 from tls_world import HOST, PATIENCE_S, TlsCluster, steady_load, tls_cluster, until
 
 import corgi
 from corgi.base.errors import CorgiError
+from corgi.broker.probes import unsafe_to_stop_reasons
 from corgi.cli.main import main
-from corgi.client.tls_report import MODES, check_tls
+from corgi.client.admin.tls_report import MODES, check_tls
 from corgi.runtime import tls
 from corgi.runtime.folder import joined
 from corgi.server.join_request import send_join
 from corgi.server.local import wait_until_settled
+from corgi.tls.certificates import Authority, name_of, read_certificates
 from corgi.tls.options import TlsOptions
 from corgi.wire.node_messages import JoinCluster
 
@@ -99,7 +103,7 @@ async def test_a_repeated_join_needs_the_same_token_and_certificate(tmp_path: Pa
                 await ask(token, other)
 
 
-async def test_the_name_of_a_removed_node_stays_refused(tmp_path: Path) -> None:
+async def test_the_name_of_a_removed_node_stays_refused(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     async with tls_cluster(tmp_path) as cluster, cluster.connect() as mq:
         values = cluster.invite("fourth")
         assert await cluster.join(values, await mq.nodes.invite()) == 4
@@ -113,6 +117,11 @@ async def test_the_name_of_a_removed_node_stays_refused(tmp_path: Path) -> None:
         with pytest.raises(CorgiError, match="belongs to node 4, which was removed"):
             await cluster.join(values, await mq.nodes.invite())
         assert joined(Path(values["data"])) is None
+        cluster.invite("pending")
+        renew = ["cluster", "tls", "renew", "--ca", str(cluster.pki.path), "--cluster", cluster.servers, "-o", "json"]
+        assert await asyncio.to_thread(main, renew) == 0
+        renewed = {Path(one["file"]).parent.name for one in json.loads(capsys.readouterr().out)}
+        assert renewed == {"admin", "node-1", "node-2", "node-3", "pending"}
         await cluster.stop(1, 2, 3, timeout_s=0.0)
         await cluster.start(1)  # alone, so it would believe the knock of an invited node
         assert await cluster.greet_as(4, 1, cluster.context("fourth"), "knock") == "node-removed"
@@ -169,8 +178,33 @@ async def test_a_bad_file_keeps_the_old_certificate(tmp_path: Path, damage: str)
         async with cluster.connect() as mq:
             (problem,) = (await check_tls(mq))["problems"]
             assert problem.startswith("node 1 still uses its previous certificates")
+            for reasons in ((await mq.nodes.safe_to_stop(1)).reasons, unsafe_to_stop_reasons(driver.node)):
+                assert reasons[-1].startswith("node 1 has rejected its certificate files")
         cluster.install(1)
         await until(lambda: not driver.tls.rejected)
+
+
+async def test_stop_check_sees_new_files_at_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def certificate_reasons() -> list[str]:
+        return [why for why in (await mq.nodes.safe_to_stop(1)).reasons if not why.startswith("Paxos")]
+
+    monkeypatch.setattr(tls, "CHECK_S", 3600)
+    async with tls_cluster(tmp_path, 2) as cluster, cluster.connect() as mq:
+        assert await certificate_reasons() == []
+        old = (tmp_path / "node-1" / "ca.crt").read_text()
+        twin = Authority.create(name_of(read_certificates(cluster.ca)[0]))
+        for name, text in secret(cluster.drivers[1].tls.identity.name, twin, trusted=old).items():
+            (tmp_path / "node-1" / name.replace("tls", "node")).write_text(text)
+        (reason,) = await certificate_reasons()
+        (problem,) = (await check_tls(mq))["problems"]
+        assert reason == f"node 1 could not reconnect to node 2: {problem}"
+        assert problem.endswith("the CA of node 1; it trusts a CA with that name but another key")
+
+        cluster.pki.renew(timedelta(minutes=4))
+        cluster.install(1)
+        (reason,) = await certificate_reasons()
+        assert "expires within 5 minutes" in reason
+        assert unsafe_to_stop_reasons(cluster.drivers[1].node)[-1] == reason
 
 
 async def test_every_mix_of_adjacent_modes_works_under_load_forwards_and_back(tmp_path: Path) -> None:

@@ -16,7 +16,7 @@ from tls_world import HOST, PATIENCE_S, first_error, make_authority, tls_cluster
 
 import corgi
 from corgi.base.limits import KIB, MIB
-from corgi.client.health import check_health
+from corgi.client.admin.health import check_health
 from corgi.runtime import listening, net, tls
 from corgi.runtime.platform import raise_file_limit
 from corgi.server.address import parse_address

@@ -3,10 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+import gc
+import shutil
+import ssl
+import struct
 import time
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import NamedTuple
+from unittest.mock import Mock
 
 import httpx
 import pytest
@@ -16,6 +21,9 @@ from tls_world import PATIENCE_S, TlsCluster, tls_cluster
 import corgi
 from corgi.gateway.options import GatewayOptions
 from corgi.gateway.serving import serve
+from corgi.runtime.issue_time import issued_ms
+from corgi.server.cluster_folder import _new_authority
+from corgi.tls import certificates as x
 
 
 class Secured(NamedTuple):
@@ -64,6 +72,38 @@ async def test_a_certificate_logs_a_kafka_client_in_with_its_users_rights(secure
     assert [message async for message in secured.admin.replay("salaries")] == []
 
 
+async def test_a_removed_users_certificate_logs_in_on_no_port(secured: Secured) -> None:
+    await secured.admin.users.add("billing", publish="invoices")
+    tls, kafka = secured.identity("billing"), secured.cluster.configs[1].kafka_listen
+    await secured.admin.users.remove("billing")
+    await secured.admin.users.add("billing", admin=True)
+    with pytest.raises(corgi.CorgiError, match="earlier user") as refused:
+        await corgi.connect(secured.cluster.servers, tls=tls)
+    assert refused.value.code == "authentication-failed"
+    context = ssl.create_default_context(cafile=tls.ca)
+    context.load_cert_chain(str(tls.cert), tls.key)
+    host, _, port = str(kafka).rpartition(":")
+    reader, writer = await asyncio.open_connection(host, int(port), ssl=context)
+    writer.write(struct.pack(">ihhihi", 14, 3, 0, 1, 0, 0))  # a Metadata request
+    assert await reader.read() == b""
+    writer.transport.abort()
+    assert sum(one.count for one in await secured.admin.users.denials() if "earlier user" in one.name) == 2
+    shutil.rmtree(Path(str(tls.cert)).parent)
+    async with corgi.connect(secured.cluster.servers, tls=secured.identity("billing")) as mq:
+        assert (await mq.whoami()).admin
+
+
+@pytest.mark.parametrize("own_ca", [True, False])
+def test_the_issue_time_undoes_only_corgis_backdating(tmp_path: Path, own_ca: bool) -> None:
+    authority = _new_authority(Mock(cluster="00" * 16)) if own_ca else x.Authority.create("another CA")
+    before_s = int(time.time())
+    (tmp_path / "crt").write_text(x.certificate_text(authority.sign("ann", x.new_key().public_key())))
+    decoded = ssl._ssl._test_decode_cert(str(tmp_path / "crt"))
+    transport = Mock(get_extra_info=lambda _: Mock(getpeercert=lambda: decoded))
+    issued_s = issued_ms(transport) / 1000 + (0 if own_ca else x.BACKDATE.total_seconds())
+    assert before_s <= issued_s <= time.time()
+
+
 async def test_a_quota_slows_a_kafka_client(secured: Secured) -> None:
     await secured.admin.users.add("greedy", publish="invoices", bytes_per_s=100_000)
     producer = secured.producer("greedy")
@@ -87,3 +127,31 @@ async def test_the_gateway_uses_tls_and_never_lends_its_certificate(secured: Sec
         assert await publish("salaries", ("billing", "pw")) == 403
         assert await publish("invoices", ("billing", "pw")) == 201
     assert [message.value async for message in secured.admin.replay("invoices")] == [b"1"]
+
+
+async def test_closed_connections_leave_no_cycles_in_the_node(secured: Secured) -> None:
+    """A node freezes old objects, so a cycle would stay in memory (``runtime.collector``)."""
+    await secured.admin.topics.create("jobs", partitions=1, queues=True)
+    await secured.admin.users.add("billing", publish="*", consume="*")
+    await secured.admin.users.add("shop", publish="*")
+    driver = secured.cluster.drivers[1]
+    gc.collect()
+    gc.set_debug(gc.DEBUG_SAVEALL)
+    try:
+        async with corgi.connect(secured.cluster.servers, tls=secured.identity("billing")) as mq:
+            await mq.publish("jobs", b"job", key="k")
+            async with mq.receiver("jobs", group="billing") as receiver:
+                (await receiver.receive(1))[0].ack()
+        producer = secured.producer("shop")
+        assert await asyncio.to_thread(deliver, producer, "invoices", b"1") is None
+        del producer
+        async with asyncio.timeout(PATIENCE_S):
+            while driver.client_limit.taken > 1:  # noqa: ASYNC110 - there is no event
+                await asyncio.sleep(0.01)
+        await secured.admin.publish("invoices", b"2")
+        gc.collect()
+        kinds = {f"{type(one).__module__}.{type(one).__name__}" for one in gc.garbage}
+    finally:
+        gc.set_debug(0)
+        gc.garbage.clear()
+    assert not {kind for kind in kinds if kind.startswith(("corgi.runtime", "corgi.broker", "corgi.kafka"))}

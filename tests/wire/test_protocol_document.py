@@ -12,6 +12,7 @@ from corgi.base import limits
 from corgi.base.batch import HEADER, HEADER_BYTES, patched_prefix
 from corgi.base.errors import BY_CODE, BY_NUMBER
 from corgi.base.ids import NodeId, Offset, TopicId
+from corgi.base.mirrors import CopiedCursor, MirrorEntry
 from corgi.base.records import decode_batch, encode_batch
 from corgi.broker.messages import fetch
 from corgi.broker.service import bounds
@@ -30,6 +31,7 @@ from corgi.wire import user_messages as u
 from corgi.wire.catalog import REPLIES, REQUESTS
 from corgi.wire.codec import Codec
 from corgi.wire.frame import FRAME, encode_frame
+from corgi.wire.mirror_messages import MirrorInfo
 from corgi.wire.receiver import Receiver, Scratch
 from corgi.wire.session import MESSAGE_CHARACTERS_MAX
 
@@ -39,10 +41,10 @@ _PARTS = (
     g.Assigned, g.CommitEntry, g.CursorInfo, g.GroupSummary, g.MemberInfo, g.SessionInfo, g.SettledInfo,
     t.Checkpoint, t.TransactionInfo, q.QueueInfo, d.TimerInfo, n.ClusterNode, n.GroupPlace, n.KnownNode,
     r.TraceInfo, r.RecordInfo, r.EventInfo,
-    n.ReplicaMove,
+    n.ReplicaMove, MirrorEntry, CopiedCursor, MirrorInfo,
     u.UserSummary, u.DenialInfo,
 )  # fmt: skip
-NESTED: dict[str, type[m.WireMessage]] = {part.__name__: part for part in _PARTS}
+NESTED: dict[str, Any] = {part.__name__: part for part in _PARTS}
 MESSAGES: dict[str, type[m.WireMessage]] = {
     **{message.__name__: message for message in (*REQUESTS.values(), *REPLIES.values())},
     **NESTED,
@@ -93,7 +95,7 @@ def default(field: msgspec.structs.FieldInfo) -> str:
 
 
 @pytest.mark.parametrize("name", MESSAGES)
-def test_a_message_is_described_as_it_is(name: str) -> None:
+def test_each_message_matches_its_description(name: str) -> None:
     message = MESSAGES[name]
     title = name if name in NESTED else f"{name} ({message.TYPE})"
     described = rows(section(title))
@@ -141,12 +143,12 @@ def test_the_batch_table_has_the_header_of_a_batch() -> None:
     assert HEADER.format == ">qiibIhiqqqhii"
 
 
-def test_the_bounds_are_those_of_the_code() -> None:
+def test_documented_limits_match_the_code() -> None:
     assert [int(row[1]) for row in rows(section("Bounds"))] == [
         limits.HELLO_BYTES_MAX,
         limits.FRAME_BYTES_MAX,
         limits.HEADER_BYTES_MAX,
-        limits.BATCH_BYTES_MAX,
+        limits.LARGE_BATCH_BYTES_MAX,
         bounds.REQUEST_BATCHES_MAX,
         bounds.REQUEST_PARTITIONS_MAX,
         delivery_limits.POLLS_MAX,
@@ -183,14 +185,21 @@ def test_the_settings_of_a_topic_are_those_of_the_code() -> None:
         "queue_messages_max": "100",
         "queue_age_ms": "-1",
         "queue_dead_letters": "true",
+        "redrive_topic": "failed",
+        "redrive_attempts": "3",
+        "label.NAME": "any text",
         "delete_retention_ms": "0",
         "min_compaction_lag_ms": "0",
+        "max_compaction_lag_ms": "1",
+        "timestamp_type": "LogAppendTime",
+        "timestamp_before_max_ms": "0",
+        "timestamp_after_max_ms": "0",
         "min_cleanable_dirty_ratio": "0.25",
     }
     assert set(table) == set(examples)
     check_settings(examples)
     assert table["max_batch_bytes"][2] == str(limits.BATCH_BYTES_DEFAULT)
-    assert table["max_batch_bytes"][1].startswith(f"{HEADER_BYTES} to {limits.BATCH_BYTES_MAX}")
+    assert table["max_batch_bytes"][1].startswith(f"{HEADER_BYTES} to {limits.LARGE_BATCH_BYTES_MAX}")
 
 
 def test_the_messages_between_nodes_are_those_of_the_code() -> None:
@@ -223,7 +232,7 @@ def example(name: str) -> bytes:
 
 
 @pytest.mark.parametrize("name", EXAMPLE)
-def test_the_example_is_what_is_sent(name: str) -> None:
+def test_example_matches_the_encoded_bytes(name: str) -> None:
     message, correlation, payload = EXAMPLE[name]
     raw = example(name)
     assert raw == encode_frame(message.TYPE, message, correlation, len(payload)) + payload

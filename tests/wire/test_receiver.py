@@ -86,7 +86,7 @@ def test_a_frame_owns_its_bytes_and_nothing_else() -> None:
 
 
 @given(st.binary(max_size=300), st.booleans())
-def test_garbage_never_raises_anything_but_the_failure(garbage: bytes, after_hello: bool) -> None:
+def test_garbage_raises_only_protocol_errors(garbage: bytes, after_hello: bool) -> None:
     receiver = greeted() if after_hello else Receiver(Scratch())
     for byte in garbage:
         receiver.feed(bytes([byte]))
@@ -115,7 +115,7 @@ def test_garbage_never_raises_anything_but_the_failure(garbage: bytes, after_hel
         (FRAME.pack(FRAME_BYTES_MAX - 3, 1, 1, 14, 0, 0), "frame-too-large"),
     ],
 )
-def test_what_is_no_frame_breaks_the_receiver_for_good(prefix: bytes, code: str) -> None:
+def test_malformed_frame_fails_the_receiver_permanently(prefix: bytes, code: str) -> None:
     receiver = greeted()
     frames = receiver.feed(frame(b"before") + prefix)
     assert [bytes(f.payload) for f in frames] == [b"before"]
@@ -169,7 +169,7 @@ def test_a_connection_costs_next_to_nothing_before_its_hello() -> None:
     assert traced(5, b"\x7f\xff\xff\xff" + b"x" * 1000, hello=False) < 4 * KIB
 
 
-def test_a_claim_costs_little_until_its_bytes_arrive() -> None:
+def test_announced_size_allocates_little_until_data_arrives() -> None:
     claim = FRAME.pack(FRAME_BYTES_MAX - 4, 1, 1, 14, 0, 0)
     assert traced(5, claim + b"x" * 1000, hello=True) < EAGER_BYTES + 4 * KIB
     assert traced(1, claim + b"x" * 100_000, hello=True) < 4 * 100_000 + EAGER_BYTES

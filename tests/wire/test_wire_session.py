@@ -98,7 +98,7 @@ def test_requests_answers_and_pushes_arrive_as_they_were_sent() -> None:
 
 
 @pytest.mark.parametrize(("low", "high"), [(m.NATIVE_VERSION + 1, 9), (0, 0), (-5, -1), (5, 1)])
-def test_versions_without_overlap_are_refused_in_words(low: int, high: int) -> None:
+def test_incompatible_versions_are_refused_with_a_message(low: int, high: int) -> None:
     pair = Pair(hello=False)
     with pytest.raises(CorgiError, match="unsupported-version") as caught:
         pair.server.request(frame_of(m.Hello(low, high)))
@@ -141,7 +141,7 @@ def test_nothing_is_taken_before_the_hello_and_no_second_one() -> None:
     assert BY_NUMBER[refusal(Pair(), frame_of(m.Hello(1, 1))).error].code == "malformed-frame"
 
 
-def test_a_failed_session_takes_nothing_and_tells_once() -> None:
+def test_failed_session_accepts_nothing_and_reports_once() -> None:
     pair = Pair()
     pair.server.fail(CorgiError("overloaded", "x" * 5000))
     pair.server.fail(CorgiError("closed"))
@@ -174,7 +174,7 @@ def test_an_unknown_request_is_refused_and_the_next_one_served() -> None:
         b"\x94\x02\x00\x90" + b"\x91" * 100_000,  # extremely deep nesting in a skipped field
     ],
 )
-def test_a_header_that_is_not_the_message_is_refused(header: bytes) -> None:
+def test_mismatched_header_is_refused(header: bytes) -> None:
     message = refusal(Pair(), Frame(m.Produce.TYPE, 7, memoryview(header), memoryview(b"")))
     assert BY_NUMBER[message.error].code in {"malformed-frame", "invalid-argument"}
 
@@ -223,12 +223,12 @@ def test_numbers_out_of_range_are_refused_before_the_node_sees_them(message: m.W
     assert BY_NUMBER[reply.error].code in {"malformed-frame", "invalid-argument"}
 
 
-def test_a_credit_out_of_range_ends_the_connection_because_nobody_waits_for_an_answer() -> None:
+def test_invalid_credit_closes_the_connection() -> None:
     with pytest.raises(CorgiError, match="invalid-argument"):
         Pair().server.request(frame_of(m.Credit(((1, -1),)), 0))
 
 
-def test_a_payload_where_none_belongs_and_lengths_that_do_not_add_up() -> None:
+def test_unexpected_payload_and_wrong_lengths_are_refused() -> None:
     assert "no payload" in refusal(Pair(), frame_of(m.Ping(), 7, b"x")).message
     short = frame_of(m.Produce(2, 0, ((TopicId(16), 0, 100),)), 7, BATCH)
     assert "the payload has 61" in refusal(Pair(), short).message
@@ -239,14 +239,14 @@ def test_a_request_that_wants_an_answer_needs_a_correlation() -> None:
         Pair().server.request(frame_of(m.Ping(), 0))
 
 
-def test_what_is_not_answered_has_no_correlation() -> None:
+def test_one_way_message_has_no_correlation() -> None:
     request = Pair().server.request(frame_of(m.Produce(0, 0, ((TopicId(16), 0, 61),)), 9, BATCH))
     assert request is not None
     assert request.correlation == 0
 
 
 @given(st.integers(0, 255), st.binary(max_size=60), st.binary(max_size=80), st.integers(0, 2))
-def test_no_frame_makes_the_session_raise_anything_else(
+def test_arbitrary_frames_raise_only_protocol_errors(
     kind: int, header: bytes, payload: bytes, correlation: int
 ) -> None:
     for pair in (Pair(), Pair(hello=False)):
@@ -257,7 +257,7 @@ def test_no_frame_makes_the_session_raise_anything_else(
 
 
 @given(st.binary(max_size=200))
-def test_no_bytes_make_the_client_raise_anything_else(garbage: bytes) -> None:
+def test_arbitrary_bytes_raise_only_protocol_errors_in_the_client(garbage: bytes) -> None:
     client = CallerSession(Scratch())
     buffer = client.get_buffer()
     buffer[: len(garbage)] = garbage
@@ -274,7 +274,7 @@ def test_the_client_skips_pushes_of_a_later_release_and_fails_on_an_unknown_answ
     assert pair.client.failure is not None
 
 
-def test_correlations_come_around_without_zero() -> None:
+def test_correlation_ids_wrap_and_skip_zero() -> None:
     client = CallerSession(Scratch())
     client._correlation = 2**32 - 2
     assert [client.request(m.Ping()) for _ in range(3)] == [2**32 - 1, 1, 2]

@@ -1,5 +1,6 @@
 """The generated parts of the reference, as Markdown."""
 
+import asyncio
 import html
 import inspect
 import json
@@ -13,40 +14,57 @@ import msgspec
 from cyclopts import App, Argument
 
 import corgi
+from corgi import integration
 from corgi.base.errors import BY_CODE
 from corgi.cli.main import COMMANDS, build
+from corgi.client.core.options import ClientOptions
+from corgi.client.transport.shell import Shell
+from corgi.kafka.topic_keys import CORGI_KEYS, FORMER_KEYS, KAFKA_KEYS, Applied, Treatment
 from corgi.server.config import NESTED, ServerConfig
 from corgi.server.config_keys import describe_keys
 from corgi.server.metric_catalog import SECTIONS
 from tools.manual.http_reference import http
 
 ENTRY_POINTS = ("connect", "connect_sync", "embedded")
-CLIENT_ATTRIBUTES = ("topics", "groups", "queues", "timers", "nodes")
 INTEGRATIONS = ("corgi.contrib.sqlalchemy:Database", "corgi.contrib.otel:traced", "corgi.contrib.otel:trace_headers")
 COMMON_OPTIONS = ("--cluster", "--output")  # described once, at the top of the page
 
 
 def sdk() -> str:
     """Return a mkdocstrings directive for each public name."""
-    others = sorted(set(corgi.__all__) - {*ENTRY_POINTS, "Corgi", "sync", "__version__"})
-    sections = {
-        "Connect": {f"corgi.{name}": getattr(corgi, name) for name in ENTRY_POINTS},
-        "Client": {"Corgi": corgi.Corgi},
-        "Administration": {f"mq.{name}": _attribute_class(name) for name in CLIENT_ATTRIBUTES},
-        "Types": {name: getattr(corgi, name) for name in others},
-        "Integrations": {path.replace(":", "."): resolve_name(path) for path in INTEGRATIONS},
-    }
     lines = []
-    for title, objects in sections.items():
+    for title, paths in sdk_sections().items():
         lines.append(f"## {title}")
-        for name, target in objects.items():
-            options = f"    options:\n      heading: {name}\n      toc_label: {name}"
-            lines.append(f"::: {target.__module__}.{target.__qualname__}\n{options}")
+        lines += [
+            f"::: {path}\n    options:\n      heading: {name}\n      toc_label: {name}" for name, path in paths.items()
+        ]
     return "\n\n".join(lines)
 
 
-def _attribute_class(name: str) -> Any:
-    return resolve_name(f"corgi.client.{name}:{name.title()}")
+def sdk_sections() -> dict[str, dict[str, str]]:
+    """Return, by section and heading, where each public object is defined. All of it comes from the code."""
+    others = sorted(set(corgi.__all__) - {*ENTRY_POINTS, "Corgi", "sync", "__version__"})
+    return {
+        "Connect": {f"corgi.{name}": _path(getattr(corgi, name)) for name in ENTRY_POINTS},
+        "Client": {"Corgi": _path(corgi.Corgi)},
+        "Administration": {f"mq.{name}": _path(kind) for name, kind in client_attributes().items()},
+        "Types": {name: f"{vars(corgi)['_WHERE'][name]}.{name}" for name in others},
+        "Integrations": {path.replace(":", "."): _path(resolve_name(path)) for path in INTEGRATIONS},
+        "Writing an integration": {f"integration.{name}": f"corgi.integration.{name}" for name in integration.__all__},
+    }
+
+
+def client_attributes() -> dict[str, type]:
+    """Return the types of the public attributes of a client, which is created but never connected."""
+
+    async def create() -> corgi.Corgi:
+        return corgi.Corgi(Shell(ClientOptions(), ()), corgi.Endpoint(()))
+
+    return {name: type(value) for name, value in sorted(vars(asyncio.run(create())).items()) if name[0] != "_"}
+
+
+def _path(target: Any) -> str:
+    return f"{target.__module__}.{target.__qualname__}"
 
 
 def cli() -> str:
@@ -123,6 +141,21 @@ def errors() -> str:
     return _table(("Code", "Number", "Retryable", "Meaning", "Hint"), rows)
 
 
+def kafka_topic_keys() -> str:
+    """Return a table of Kafka's topic keys for each treatment. Corgi's own keys are among the honoured ones."""
+    rows: dict[Treatment, list[list[str]]] = {treatment: [] for treatment in Treatment}
+    for key, row in (KAFKA_KEYS | FORMER_KEYS | CORGI_KEYS).items():
+        setting = [f"`{row.setting}`"] if isinstance(row, Applied) else []
+        what = f"{row.what[0].upper()}{row.what[1:]}.{' Removed in Kafka 4.' if key in FORMER_KEYS else ''}"
+        rows[row.treatment].append([f"`{key}`", *setting, row.default or "none", _escape(what)])
+    headers = {
+        Treatment.HONOURED: ("Key", "Corgi setting", "Default", "Meaning"),
+        Treatment.HARMLESS: ("Key", "Default", "Why it has no effect"),
+        Treatment.REFUSED: ("Key", "Accepted value", "Reason"),
+    }
+    return "\n\n".join(f"### {one.title()} keys\n\n{_table(headers[one], rows[one])}" for one in Treatment)
+
+
 def _table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
     return "\n".join(f"| {' | '.join(row)} |" for row in (header, ["---"] * len(header), *rows))
 
@@ -139,5 +172,6 @@ GENERATORS: dict[str, Callable[[], str]] = {
     **{name: partial(configuration, struct) for name, struct in NESTED.items()},
     "metrics": metrics,
     "errors": errors,
+    "kafka_topic_keys": kafka_topic_keys,
     "http": partial(http, _table),
 }

@@ -10,7 +10,6 @@ from benchmarks.brokers.clients import corgi_sdk
 
 import corgi
 
-QUEUES = 10_000
 CONCURRENCY = 500
 REPORT_S = 0.02  # how often the handled messages are yielded
 
@@ -20,7 +19,7 @@ class Client(corgi_sdk.Client):
 
     def __init__(self, mq: corgi.Corgi, addresses: Sequence[str]) -> None:
         super().__init__(mq, addresses)
-        self._keys = keys = itertools.cycle([b"%d" % number for number in range(QUEUES)])
+        self._keys = keys = itertools.cycle([b"%d" % number for number in range(corgi_sdk.KEYS)])
         self._send = lambda topic, value: mq.publish_nowait(topic, value, key=next(keys))
 
     async def create(self, topic: str, partitions: int) -> None:

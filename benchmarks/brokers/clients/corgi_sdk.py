@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import time
 from collections.abc import AsyncGenerator, Callable, Sequence
 
 import corgi
 from corgi.client.publish.receipts import PendingReceipt
 
+KEYS = 10_000
+CONCURRENCY = 200  # five times as many jobs are in flight
 TURN = 100  # messages published between yields to the event loop
 
 
@@ -68,6 +71,17 @@ class Client:
             async for batch in subscription.batches():
                 yield [message.value or b"" for message in batch]
                 batch.ack()
+
+    async def create_queue(self, topic: str, *, keyed: bool) -> None:
+        await self._mq.topics.create(topic, partitions=3, queues=True, keyless=True)
+        keys, send = itertools.cycle([b"%d" % number for number in range(KEYS)]), self._mq.publish_nowait
+        self._send = (lambda topic, value: send(topic, value, key=next(keys))) if keyed else send
+
+    async def work(self, topic: str, handled: Callable[[int], None]) -> None:
+        async def handle(_: corgi.Delivered[bytes]) -> None:
+            handled(1)
+
+        await self._mq.run(handle, topic, group=topic, concurrency=CONCURRENCY)
 
     async def close(self) -> None:
         await self._mq.close()

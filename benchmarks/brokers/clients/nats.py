@@ -8,17 +8,18 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import AsyncGenerator, Sequence
+from collections.abc import AsyncGenerator, Callable, Sequence
 
 import nats
 from nats.aio.client import Client as Connection
 from nats.aio.msg import Msg
-from nats.js.api import AckPolicy, ConsumerConfig, StorageType, StreamConfig
+from nats.js.api import AckPolicy, ConsumerConfig, RetentionPolicy, StorageType, StreamConfig
 
 IN_FLIGHT = 4_000  # the library's default limit
 TURN = 200
 PENDING = 20_000  # delivered and not yet acknowledged
 WAIT_S = 60.0
+WORKERS = "workers"
 
 
 class Client:
@@ -114,6 +115,21 @@ class Client:
                 yield [message.data for message in messages]
         finally:
             await subscription.unsubscribe()
+
+    async def create_queue(self, topic: str, *, keyed: bool) -> None:
+        config = StreamConfig(name=topic, subjects=[topic], num_replicas=3, storage=StorageType.FILE)
+        await self._stream.add_stream(config.evolve(retention=RetentionPolicy.WORK_QUEUE))
+        workers = ConsumerConfig(durable_name=WORKERS, ack_policy=AckPolicy.EXPLICIT, max_ack_pending=3_000)
+        pushed = workers.evolve(deliver_subject=self._connection.new_inbox(), deliver_group=WORKERS)
+        await self._stream.add_consumer(topic, pushed)
+
+    async def work(self, topic: str, handled: Callable[[int], None]) -> None:
+        async def handle(message: Msg) -> None:
+            await message.ack()
+            handled(1)
+
+        await self._stream.subscribe(topic, queue=WORKERS, cb=handle, manual_ack=True, pending_msgs_limit=-1)
+        await asyncio.Event().wait()
 
     async def close(self) -> None:
         await self._connection.close()

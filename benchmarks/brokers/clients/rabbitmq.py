@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import AsyncGenerator, Sequence
+from collections.abc import AsyncGenerator, Callable, Sequence
 from typing import Any
 
 import pika
@@ -149,6 +149,20 @@ class Client:
             values, came = came, []
             channel.basic_ack(last, multiple=True)
             yield values
+
+    async def create_queue(self, topic: str, *, keyed: bool) -> None:
+        await self.create(topic, 1)
+
+    async def work(self, topic: str, handled: Callable[[int], None]) -> None:
+        def handle(channel: Channel, method: Basic.Deliver, _: BasicProperties, __: bytes) -> None:
+            if channel.is_open:
+                channel.basic_ack(method.delivery_tag or 0)
+                handled(1)
+
+        channel = await self._open()
+        channel.basic_qos(prefetch_count=PREFETCHED)
+        channel.basic_consume(topic, handle)
+        await asyncio.Event().wait()
 
     async def close(self) -> None:
         if self._channel is not None and self._channel.is_open:

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
+import threading
 import time
-from collections.abc import AsyncGenerator, Sequence
+from collections.abc import AsyncGenerator, Callable, Sequence
 from typing import Any
 
-from confluent_kafka import Consumer, KafkaError, KafkaException, Message, Producer
-from confluent_kafka.admin import AdminClient, NewTopic
+from confluent_kafka import Consumer, KafkaError, KafkaException, Message, Producer, ShareConsumer
+from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, ConfigResource, NewTopic, ResourceType
 
 WAIT_S = 60
 AT_ONCE = 10_000
@@ -85,6 +87,33 @@ class Client:
                 yield [message.value() or b"" for message in messages]
         finally:
             consumer.close()
+
+    async def create_queue(self, topic: str, *, keyed: bool) -> None:
+        await self.create(topic, 3)
+        entry = ConfigEntry("share.auto.offset.reset", "earliest", incremental_operation=AlterConfigOpType.SET)
+        group = ConfigResource(ResourceType.GROUP, topic, incremental_configs=[entry])
+        self._administrator.incremental_alter_configs([group])[group].result(WAIT_S)
+
+    async def work(self, topic: str, handled: Callable[[int], None]) -> None:
+        """Poll in a thread: a share consumer fetches only while it is polled, and the workers must not take turns."""
+        loop, stop = asyncio.get_running_loop(), threading.Event()
+
+        def poll() -> None:
+            settings = {"group.id": topic, "share.acknowledgement.mode": "explicit", "max.poll.records": 1_000}
+            with ShareConsumer({**self._common, **settings, "fetch.wait.max.ms": 10}) as consumer:
+                consumer.subscribe([topic])
+                while not stop.is_set():
+                    messages = [one for one in consumer.poll(0.1) if one.error() is None]
+                    for message in messages:
+                        consumer.acknowledge(message)
+                    loop.call_soon_threadsafe(handled, len(messages))
+
+        polling = asyncio.ensure_future(asyncio.to_thread(poll))
+        try:
+            await asyncio.shield(polling)
+        finally:
+            stop.set()
+            await polling
 
     async def close(self) -> None:
         self._prompt.purge()

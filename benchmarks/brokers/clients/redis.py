@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 import time
-from collections.abc import AsyncGenerator, Sequence
+from collections.abc import AsyncGenerator, Callable, Sequence
 from typing import Any
 
 import redis
@@ -62,17 +63,29 @@ class Client:
         if replicas < wanted:
             raise redis.TimeoutError(f"on {replicas} replicas instead of {wanted}")
 
-    async def batches(self, topic: str, count: int) -> AsyncGenerator[list[bytes], None]:
+    async def batches(
+        self, topic: str, count: int, consumer: str = "reader", block_ms: int | None = 100
+    ) -> AsyncGenerator[list[bytes], None]:
         done: list[bytes] = []
         while True:
             with self._master.pipeline(transaction=False) as pipeline:
                 if done:
                     pipeline.xack(topic, GROUP, *done)
-                pipeline.xreadgroup(GROUP, "reader", {topic: ">"}, count=AT_ONCE, block=100)
+                pipeline.xreadgroup(GROUP, consumer, {topic: ">"}, count=AT_ONCE, block=block_ms)
                 told = pipeline.execute()[-1]
             entries = next(iter(told.values()))[0] if isinstance(told, dict) and told else told[0][1] if told else []
             done = [name for name, _ in entries]
             yield [fields[b"v"] for _, fields in entries]
+
+    async def create_queue(self, topic: str, *, keyed: bool) -> None:
+        await self.create(topic, 1)
+
+    async def work(self, topic: str, handled: Callable[[int], None]) -> None:
+        """One XACK names all the jobs of a read, as one request does in Corgi and Kafka."""
+        async for batch in self.batches(topic, 0, consumer=f"worker-{id(self)}", block_ms=None):
+            for _ in batch:
+                handled(1)
+            await asyncio.sleep(0)
 
     async def close(self) -> None:
         self._master.close()

@@ -16,7 +16,7 @@ from corgi.server.local import LocalCluster, LocalOptions
 
 HEALTHY_S = 60.0
 SDK = Way("Corgi", "corgi_sdk", "Corgi's SDK", TESTS)
-KAFKA = Way("Corgi, librdkafka", "rdkafka", "confluent-kafka", TESTS)
+KAFKA = Way("Corgi, librdkafka", "rdkafka", "confluent-kafka", [test for test in TESTS if test != "jobs"])
 TLS = Way("TLS", "corgi_sdk", SDK.library, ("throughput", "latency"), variant=True)
 QUEUES = Way("queues", "corgi_queues", SDK.library, ("throughput", "latency"), variant=True)
 LEADER = Way('acks="leader"', "corgi_leader", SDK.library, ("throughput", "latency"), variant=True)

@@ -21,6 +21,8 @@ log.dirs={folder}
 default.replication.factor=3
 min.insync.replicas=2
 group.initial.rebalance.delay.ms=0
+group.share.min.heartbeat.interval.ms=500
+group.share.heartbeat.interval.ms=500
 log.segment.delete.delay.ms=0
 log.initial.task.delay.ms=0
 """

@@ -1,31 +1,38 @@
-# The image built from deploy/Containerfile, in a registry that the cluster can pull from.
+# The image built from deploy/Containerfile, in a registry that the cluster can pull from. Use the chart and the image
+# of the same Corgi release.
 image: corgi
 imagePullPolicy: IfNotPresent
 imagePullSecrets: []
 
-# The number of nodes, 1 to 9. It is fixed at the first installation.
+# The number of nodes, 1 to 9. Change it with `helm upgrade`: new pods join, and surplus pods are drained first.
 nodes: 3
-# 32 hex digits, from the files of `corgi cluster init`. Required.
+# 32 hex digits, as `corgi kubernetes init` writes them. Required.
 clusterId: ""
 clusterDomain: cluster.local
+# Listen on IPv6 instead of IPv4. Set it if the first address of a pod is an IPv6 address.
+ipv6: false
 
 tls:
-  # A Secret with ca.crt, and node-N.crt and node-N.key for each node. Required unless `insecure` is set.
+  # A Secret with ca.crt, tls.crt and tls.key. A founding node N uses node-N.crt and node-N.key instead, if they exist.
   secretName: ""
+  # A cert-manager issuer, such as {name: corgi-ca, kind: Issuer}. It creates the Secrets of `tls` and `admin`.
+  issuerRef: {}
 admin:
-  # The first user. It logs in with the certificate that `corgi cluster init` created.
+  # The first user.
   name: admin
+  # A Secret with its certificate, as tls.crt and tls.key. Needed to change `nodes`, and for backups.
+  secretName: ""
 # Run without TLS and authentication: anyone who can reach the pods can read and write all data.
 insecure: false
 
-# Fill empty volumes from a backup before the first start. Remove the location once the cluster runs.
-restore:
-  location: ""  # s3://BUCKET/PREFIX
-  id: ""
-  secretName: ""  # a Secret with the AWS_* variables
+kafka:
+  enabled: true
+  port: 9092
 
 # Further configuration keys, such as `suspicion_ms: 300`.
 config: {}
+# Further environment variables of the nodes and the Jobs, in Kubernetes' format.
+extraEnv: []
 
 storage:
   size: 20Gi
@@ -34,5 +41,83 @@ resources:
   requests:
     cpu: "1"
     memory: 512Mi
+
 # Never schedule two nodes on one machine.
 requireSeparateMachines: true
+# The next five also exist under `gateway` and `jobs`. A constraint without a labelSelector selects these pods.
+nodeSelector: {}
+tolerations: []
+topologySpreadConstraints: []
+podAnnotations: {}
+priorityClassName: ""
+# Of the StatefulSet.
+annotations: {}
+service:
+  annotations: {}
+
+# The pods of the upgrade hooks and the backups.
+jobs:
+  # How long a hook waits for drains or joins. Give helm a --timeout that is at least as long.
+  timeout: 1h
+  resources:
+    requests:
+      cpu: 100m
+      memory: 256Mi
+  nodeSelector: {}
+  tolerations: []
+  topologySpreadConstraints: []
+  podAnnotations: {}
+  priorityClassName: ""
+
+backup:
+  # A cron expression, such as "0 2 * * *". Empty disables backups.
+  schedule: ""
+  timeZone: Etc/UTC
+  location: ""  # s3://BUCKET/PREFIX, or a folder below /backups
+  secretName: ""  # a Secret with the AWS_* variables
+  claimName: ""  # a PersistentVolumeClaim to mount at /backups
+  # How many backups to keep. 0 keeps all.
+  keep: 14
+  # Further options of `corgi backup`, such as [--max-pause, "500"].
+  extraArgs: []
+
+# Fill empty volumes from a backup before the first start. Remove the location once the cluster runs.
+restore:
+  location: ""  # as for `backup`
+  id: ""
+  secretName: ""
+  claimName: ""  # all pods mount it at once
+
+# The HTTP API and the web console. They need one of ingress.enabled, tls.secretName and behindProxy.
+gateway:
+  enabled: false
+  replicas: 1
+  tls:
+    # A Secret with tls.crt and tls.key, to serve HTTPS.
+    secretName: ""
+  # A proxy or service mesh of your own terminates TLS.
+  behindProxy: false
+  # Accept requests without credentials. Only useful with `insecure`.
+  allowAnonymous: false
+  # Further options of `corgi gateway`, such as [--allow-host, mq.example.com].
+  extraArgs: []
+  service:
+    type: ClusterIP
+    annotations: {}
+  ingress:
+    enabled: false
+    className: ""
+    host: ""
+    path: /
+    # A Secret with the certificate for the host. Empty uses the controller's default certificate.
+    tlsSecretName: ""
+    annotations: {}
+  resources:
+    requests:
+      cpu: 250m
+      memory: 256Mi
+  nodeSelector: {}
+  tolerations: []
+  topologySpreadConstraints: []
+  podAnnotations: {}
+  priorityClassName: ""

@@ -3,14 +3,19 @@
 Access is denied unless a rule allows it, and a deny rule overrides an allow rule. A superuser may do everything.
 Operations, resource types and implied permissions are Kafka's (KIP-11 and its authorizer documentation): read, write,
 delete and alter each imply describe, and alter_configs implies describe_configs.
+
+Two things go beyond Kafka, both only for users of the directory. A user's namespace ends where another user's begins.
+And consuming covers the consumer group's retry and dead-letter topics.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from enum import IntEnum
+from typing import NamedTuple
 
+from corgi.auth.sasl import NAME_BYTES_MAX
 from corgi.base.dead_letters import holds_letters, owners_of
 
 ANYBODY = "*"
@@ -61,9 +66,18 @@ _IMPLIED_BY = {Operation.DESCRIBE: _IMPLY_DESCRIBE, Operation.DESCRIBE_CONFIGS: 
 EVERYTHING = sum(1 << operation for operation in Operation)
 _DENIED = len(Operation) + min(Operation)  # the deny bits start here, above the allow bits
 _READS = 1 << Operation.READ | 1 << Operation.DESCRIBE
-_OF_LETTERS = _READS | 1 << Operation.WRITE | 1 << Operation.CREATE
+_OF_LETTERS = _READS | 1 << Operation.WRITE
 _REDRIVES = ".replay"  # the suffix of the consumer group that tracks which dead letters were redriven
 _IMPOSSIBLE = "\0"  # a character that no name contains
+
+NAMESPACES = {Kind.GROUP: Operation.READ, Kind.TRANSACTIONAL_ID: Operation.WRITE}  # with the operation that they allow
+
+
+class Consumer(NamedTuple):
+    """The topic and the consumer group to which a retry or dead-letter topic belongs."""
+
+    topic: str
+    group: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,6 +93,12 @@ class Rule:
     kind: Kind
     name: str
     prefix: bool = False
+
+    @property
+    def is_namespace(self) -> bool:
+        """Whether the rule gives its user the consumer groups or transactional names ``USER.*``."""
+        own = self.allow and self.prefix and self.name == f"{self.user}."
+        return own and NAMESPACES.get(self.kind) == self.operation
 
     @property
     def bits(self) -> int:
@@ -128,19 +148,34 @@ class _RuleIndex:
 class Access:
     """An immutable set of rules.
 
-    The users in ``derived_for`` also get the permissions that consuming implies. Read on a topic and a consumer group
-    covers that group's retry and dead-letter topics, and Read on a group covers the group that tracks its redrives.
+    Args:
+        rules: The rules.
+        superusers: The users who may do everything.
+        derived_for: The users who also get what consuming implies, and whose namespaces end at those of others. Read on
+            a topic and a consumer group covers that group's retry and dead-letter topics, and Read on a group covers
+            the group that tracks its redrives.
+        former_namespaces: The resource types and names of removed users' namespaces, which stay closed.
+        source_of: Returns the source of a retry or dead-letter topic, "" if it has none, or None if that is unknown.
     """
 
     def __init__(
-        self, rules: Iterable[Rule], superusers: Iterable[str] = (), derived_for: frozenset[str] = frozenset()
+        self,
+        rules: Iterable[Rule],
+        superusers: Iterable[str] = (),
+        derived_for: frozenset[str] = frozenset(),
+        former_namespaces: Iterable[tuple[int, str]] = (),
+        source_of: Callable[[str], str | None] = lambda _: None,
     ) -> None:
         self.rules = tuple(rules)
         self.superusers = frozenset(superusers)
         self._derived_for = derived_for
+        self._source_of = source_of
         self._by_user: dict[str, list[Rule]] = {}
+        self._namespaces: dict[tuple[int, str], int] = dict.fromkeys(former_namespaces, 0)  # the bits of each
         for rule in self.rules:
             self._by_user.setdefault(rule.user, []).append(rule)
+            if rule.is_namespace:
+                self._namespaces[rule.kind, rule.user] = rule.bits
         self._indexes: dict[tuple[str, Kind], list[_RuleIndex]] = {}  # built on first use
 
     def rules_of(self, user: str) -> Sequence[Rule]:
@@ -156,26 +191,53 @@ class Access:
         if user in self.superusers:
             return EVERYTHING
         found = self._bits(user, kind, name)
-        if kind == Kind.TOPIC and self.owns_letters(user, name):
+        if kind == Kind.TOPIC and self.consumer_of(user, name):
             found |= _OF_LETTERS
         elif kind == Kind.GROUP and name.endswith(_REDRIVES) and user in self._derived_for:
-            found |= _READS if self._reads(user, kind, name.removesuffix(_REDRIVES)) else 0
+            tracked = name.removesuffix(_REDRIVES)
+            found |= _READS if (kind, name) not in self._namespaces and self._reads(user, kind, tracked) else 0
         return found & ~(found >> _DENIED) & EVERYTHING
 
-    def owns_letters(self, user: str, name: str) -> bool:
-        """Return whether ``name`` is the retry or dead-letter topic of a topic and group that the user may read."""
+    def holder(self, kind: Kind, name: str) -> str:
+        """Return the present or removed user with the innermost namespace that contains the name, or ""."""
+        user = name[: NAME_BYTES_MAX + 1]
+        while user and (kind, user) not in self._namespaces:
+            user = user.rpartition(".")[0]
+        return user
+
+    def narrowed_since(self, before: Access) -> set[str]:
+        """Return the users in whose namespaces other users have got one since ``before``."""
+        return {before.holder(Kind(kind), user) for kind, user in self._namespaces.keys() - before._namespaces.keys()}
+
+    def consumer_of(self, user: str, name: str) -> Consumer | None:
+        """Return the topic and group that the user may read, if ``name`` is their retry or dead-letter topic."""
         if user not in self._derived_for or not holds_letters(name):
-            return False
-        rules = (*self.rules_of(user), *self.rules_of(ANYBODY))
+            return None
+        rules, source = (*self.rules_of(user), *self.rules_of(ANYBODY)), self._source_of(name)
         topics, groups = ([rule.name for rule in rules if rule.kind == kind] for kind in (Kind.TOPIC, Kind.GROUP))
-        return any(
-            self._reads(user, Kind.TOPIC, topic) and self._reads(user, Kind.GROUP, group)
-            for topic, group in owners_of(name, topics, groups)
-        )
+        for topic, group in owners_of(name, topics, groups):
+            if source not in (None, topic):
+                continue
+            if self._reads(user, Kind.TOPIC, topic) and self._reads(user, Kind.GROUP, group):
+                return Consumer(topic, group)
+        return None
+
+    def writes_as_consumer(self, user: str, name: str) -> bool:
+        """Return whether the user may write to this topic only because it consumes, and may not write to its source."""
+        consumer = self.consumer_of(user, name)
+        if consumer is None or self._bits(user, Kind.TOPIC, name) >> Operation.WRITE & 1:
+            return False
+        return not self.may(user, Operation.WRITE, Kind.TOPIC, consumer.topic)
+
+    def names_group(self, user: str, group: str) -> bool:
+        """Return whether a rule lets the user read this consumer group by its exact name, and not by a pattern."""
+        bits = [index.literal.get(group, 0) for index in self._of(user, Kind.GROUP)]
+        return group != ANY_NAME and any(one >> Operation.READ & 1 for one in bits)
 
     def may_somewhere(self, user: str, operation: Operation, kind: Kind) -> bool:
         """Return whether the user may perform the operation on any resource, existing or not (KIP-679)."""
-        names = (name for index in self._of(user, kind) for name in index.examples(operation))
+        names = [name for index in self._of(user, kind) for name in index.examples(operation)]
+        names.append(f"{user}.{_IMPOSSIBLE}")
         return user in self.superusers or any(self.may(user, operation, kind, name) for name in names)
 
     def _reads(self, user: str, kind: Kind, name: str) -> bool:
@@ -186,6 +248,8 @@ class Access:
         found = 0
         for index in self._of(user, kind):
             found |= index.bits_for(name)
+        if kind in NAMESPACES and name != user and name.startswith(user) and self.holder(kind, name) == user:
+            found |= self._namespaces[kind, user]
         return found
 
     def _of(self, user: str, kind: Kind) -> list[_RuleIndex]:
@@ -194,7 +258,8 @@ class Access:
         if indexes is None:
             if user not in self._by_user and user != ANYBODY:
                 return self._of(ANYBODY, kind)
-            own = [rule for rule in self.rules_of(user) if rule.kind == kind]
+            bounded = user in self._derived_for  # then ``_bits`` applies its namespace
+            own = [rule for rule in self.rules_of(user) if rule.kind == kind and not (bounded and rule.is_namespace)]
             shared = [] if user == ANYBODY else self._of(ANYBODY, kind)
             indexes = self._indexes[user, kind] = [_RuleIndex(own), *shared] if own else shared
         return indexes

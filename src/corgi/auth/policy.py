@@ -7,6 +7,7 @@ which copies it. A policy never changes; the node builds a new one when the dire
 from __future__ import annotations
 
 import hmac
+from collections.abc import Callable
 from functools import lru_cache
 
 from corgi.auth.access import ANYBODY, Access, Kind, Operation, Rule
@@ -25,7 +26,9 @@ class Policy:
         has_rules: False while only a configuration file without rules applies, which allows everything.
     """
 
-    def __init__(self, files: Security, directory: Directory) -> None:
+    def __init__(
+        self, files: Security, directory: Directory, source_of: Callable[[str], str | None] = lambda _: None
+    ) -> None:
         self.files = files
         self.directory = directory
         from_files = {} if directory.imported else files.users
@@ -44,7 +47,8 @@ class Policy:
             if user.superuser or (name in self.file_users and (file_access is None or name in file_access.superusers))
         ]
         rules = (*(file_access.rules if file_access else ()), *map(rule_of, directory.rules))
-        self.access = Access(rules, admins, derived_for=frozenset(records))
+        former = [(kind, name) for name, one in directory.removed.items() for kind in one.namespaces]
+        self.access = Access(rules, admins, frozenset(records), former, source_of)
         self._decoys = Decoys(self.users.values(), directory.secret)
 
     def credential(self, mechanism: str, name: str) -> Credential:
@@ -80,7 +84,8 @@ class Policy:
 @lru_cache(maxsize=2 * USERS_MAX)
 def _user(record: UserRecord) -> User:
     credentials = {one.mechanism: one for one in map(parse_credential, record.credentials)}
-    return User(record.name, credentials, record.admin, record.connections, record.bytes_per_s)
+    quotas = record.connections, record.bytes_per_s
+    return User(record.name, credentials, record.admin, *quotas, record.since, record.sessions_since)
 
 
 @lru_cache(maxsize=4 * USERS_MAX)

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator
 
-from corgi.auth.access import ANY_NAME, CLUSTER_NAME, Kind, Operation, Rule
+from corgi.auth.access import ANY_NAME, CLUSTER_NAME, NAMESPACES, Kind, Operation, Rule
 from corgi.base.errors import CorgiError
 
 NAME_CHARACTERS_MAX = 1_000
@@ -45,7 +45,7 @@ def expand(
 
 def own_names(user: str, kind: Kind) -> list[Rule]:
     """Return the rules for the consumer groups or transactional names that are named after a user: NAME and NAME.*."""
-    operation = Operation.READ if kind == Kind.GROUP else Operation.WRITE
+    operation = NAMESPACES[kind]
     return [Rule(user, True, operation, kind, user), Rule(user, True, operation, kind, f"{user}.", prefix=True)]
 
 

@@ -41,13 +41,18 @@ def check_user_name(name: str) -> None:
 
 @dataclass(frozen=True, slots=True)
 class User:
-    """A user, with its credentials by SCRAM mechanism, and its quotas per node (0: no limit)."""
+    """A user, with its credentials by SCRAM mechanism, and its quotas per node (0: no limit).
+
+    ``since`` and ``sessions_since`` are as in ``UserRecord``.
+    """
 
     name: str
     credentials: Mapping[str, Credential]
     superuser: bool = False
     connections: int = 0
     bytes_per_s: int = 0
+    since: int = 0
+    sessions_since: int = 0
 
     def credential(self, mechanism: str) -> Credential | None:
         """Return the credential for a mechanism. PLAIN can use either, and prefers the one that is twice as fast."""

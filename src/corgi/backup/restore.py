@@ -161,7 +161,7 @@ def prepare_state(machine: Machine, founders: Sequence[NodeId], added_replicas: 
     machine.replica_set = ReplicaSet(machine.applied, tuple(founders)) if on_some else ReplicaSet()
     old = machine.nodes.view
     further = tuple(GroupPlacement(tuple(founders[: len(place.nodes)])) for place in old.further)
-    machine.nodes.commit(Nodes().view._replace(further=further))
+    machine.nodes.commit(Nodes().view._replace(further=further, settings=old.settings))
     machine.backups = machine.backups._replace(paused=True)
 
 

@@ -10,8 +10,8 @@ from corgi.base.command import check_value
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Slot
 from corgi.client.core.links import Answer
-from corgi.client.shell import Shell
-from corgi.client.topics import ask_for, error_in
+from corgi.client.transport.requests import ask_for, error_in
+from corgi.client.transport.shell import Shell
 from corgi.wire.backup_messages import (
     READ_SLOTS_MAX,
     CutAccess,

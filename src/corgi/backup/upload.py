@@ -20,7 +20,7 @@ from corgi.backup.stores import Store
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Slot
 from corgi.base.limits import MIB
-from corgi.client.shell import Shell
+from corgi.client.transport.shell import Shell
 from corgi.state.machine import Machine
 from corgi.wire.backup_messages import PAUSE_MS, READ_SLOTS_MAX, CutPart
 

@@ -71,6 +71,7 @@ class CommandKind(IntEnum):
     USERS = 19  # changes the user directory and appends to `__audit` (feature level 3)
     CUT = 21  # one of the two barriers of a backup's cut (feature level 3)
     RESUME = 22  # resumes retention and timers after a restore (feature level 3)
+    MIRRORED = 25  # batches at given offsets and copied cursors, for mirrored topics (feature level 4)
 
 
 class Command(NamedTuple):

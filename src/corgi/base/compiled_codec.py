@@ -3,6 +3,9 @@
 ``import aiokafka`` loads a whole Kafka client, which costs 12 MB and 0.1 s more than the codec alone (CPython 3.11).
 So the codec is imported under empty placeholders for its parent packages, which are then removed. A program that
 uses aiokafka itself imports the real packages as usual.
+
+The module is private to aiokafka, so any release may move or change it. If it is missing, or encodes or decodes a
+sample differently, ``base/python_codec`` takes its place, with a warning.
 """
 
 from __future__ import annotations
@@ -12,9 +15,12 @@ import importlib.machinery
 import importlib.util
 import sys
 import types
+import warnings
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Protocol, cast
 
+from corgi.base import python_codec
+from corgi.base.batch import MAGIC
 from corgi.base.command import Buffer
 
 if TYPE_CHECKING:
@@ -100,6 +106,34 @@ class _SharedErrors:
         """Do nothing: the module has been executed already."""
 
 
+def _choose() -> _Codec:
+    fallback = cast("_Codec", python_codec)
+    try:
+        compiled = _load()
+        if _round_trip(compiled) == _round_trip(fallback):
+            return compiled
+        problem = "it gives unexpected results"
+    except Exception as error:  # noqa: BLE001 - a changed module can fail in any way
+        problem = f"{type(error).__name__}: {error}"
+    text = f"Corgi uses a much slower record codec, because that of aiokafka is unusable ({problem}). "
+    warnings.warn(text + "Install another version of aiokafka, or upgrade Corgi.", RuntimeWarning, stacklevel=1)
+    return fallback
+
+
+def _round_trip(codec: _Codec) -> object:
+    """Use every part of the interface on a small sample, and return the results."""
+    builder = codec.DefaultRecordBatchBuilder(MAGIC, 0, 0, -1, -1, -1, 100)
+    refused = [
+        builder.append(0, 2_000, b"key", None, [("name", b"value"), ("empty", None)]) is None,
+        builder.append(1, 1_000, None, b"v", []) is None,
+        builder.append(2, 3_000, None, bytes(100), []) is None,
+    ]
+    builder.set_producer_state(7, 8, 9)
+    size, batch = builder.size(), builder.build()
+    records = [(r.offset, r.timestamp, r.key, r.value, r.headers) for r in codec.DefaultRecordBatch(memoryview(batch))]
+    return refused, size, type(batch), batch, records, issubclass(codec.CorruptRecordException, Exception)
+
+
 def _load() -> _Codec:
     if "aiokafka" not in sys.modules:
         spec = importlib.util.find_spec("aiokafka")
@@ -126,7 +160,7 @@ def _load_between_stand_ins(folder: str) -> _Codec:
             del sys.modules[name]
 
 
-_codec = _load()
+_codec = _choose()
 decoder = _codec.DefaultRecordBatch
 encoder = _codec.DefaultRecordBatchBuilder
 CorruptRecordError = _codec.CorruptRecordException

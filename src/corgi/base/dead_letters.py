@@ -3,14 +3,14 @@
 A dead letter is the original key, value, headers and timestamp, plus headers that say where the message came from and
 why it failed. Records in retry topics have the same format.
 
-Invariant: every message that a topic has accepted has a dead letter of at most ``LETTER_BYTES_MAX`` bytes, and every
+Invariant: every message that a topic has accepted has a dead letter of at most ``letter_bytes_max`` bytes, and every
 pair of topic and consumer group has a legal dead-letter topic name.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from hashlib import sha256
 from itertools import islice
 from typing import NamedTuple
@@ -18,7 +18,7 @@ from typing import NamedTuple
 from corgi.base.batch import HEADER_BYTES
 from corgi.base.command import Buffer
 from corgi.base.errors import CorgiError
-from corgi.base.limits import BATCH_BYTES_DEFAULT, BATCH_BYTES_MAX, KIB, TOPIC_NAME_MAX
+from corgi.base.limits import BATCH_BYTES_DEFAULT, BATCH_BYTES_MAX, KIB, LARGE_BATCH_BYTES_MAX, TOPIC_NAME_MAX
 from corgi.base.murmur2 import partition_of
 from corgi.base.records import DECODED_BYTES_MAX, RECORD_OVERHEAD_MAX, Header, RecordFields, encode_batch, iter_batch
 
@@ -34,8 +34,13 @@ OWN = frozenset((ATTEMPT, ERROR, TOPIC, PARTITION, OFFSET, NOT_BEFORE))  # repla
 WRAPPED = "corgi-wrapped"  # the value is the producer's compressed batch; the header is the record's index in it
 OMITTED = "corgi-omitted"  # the value was left out; the header is its length in bytes
 
+# The broker adds this to the records of a writer who may not publish to their source topic. It is never replaced.
+UNVERIFIED = "corgi-unverified"
+
 LETTER_BYTES_MAX = BATCH_BYTES_MAX + 64 * KIB  # the largest batch, plus space for the headers and a copy of the key
+LARGE_LETTER_BYTES_MAX = LARGE_BATCH_BYTES_MAX + 64 * KIB  # the same for a topic that accepts larger batches
 ERROR_CHARACTERS_MAX = 1_000
+COPY_WINDOW_MS = 86_400_000  # for which the deduplication ID of a copy into or out of a redrive topic is remembered
 
 _KEY_COPY_BYTES_MAX = 32 * KIB  # the longest key that a wrapped or omitted letter repeats
 _HEADER_OVERHEAD_MAX = 10  # two varint lengths
@@ -93,6 +98,11 @@ def retry_topic(topic: str, group: str) -> str:
     return _derived_name(topic, "retry", group)
 
 
+def name_prefix(topic: str) -> str:
+    """Return the text with which the names of all dead-letter and retry topics of a topic start."""
+    return _ANY_INFIX.split(f"{topic[:_TOPIC_PREFIX_CHARACTERS]}.", 1)[0].removesuffix(".")
+
+
 def holds_letters(name: str) -> bool:
     """Return whether ``name`` has the form of a dead-letter or retry topic."""
     return _ANY_INFIX.search(name) is not None
@@ -113,9 +123,30 @@ def owners_of(name: str, topics: Sequence[str], groups: Sequence[str]) -> Iterat
             yield from [(topic, group) for group in {slug, *alike} if _derived_name(topic, kind, group) == name]
 
 
+def source_of(name: str, topics: Container[str]) -> str | None:
+    """Return the topic whose letters a new topic ``name`` would hold: the longest of ``topics`` that fits the name.
+
+    The result is "" if none fits. It is None for a name that is not of the form ``TOPIC.dead.GROUP`` or
+    ``TOPIC.retry.GROUP``; a hashed name can belong to only one topic anyway.
+    """
+    sources = [name[: infix.start()] for infix in _PLAIN_INFIX.finditer(name)]
+    return next((one for one in reversed(sources) if one in topics), "") if sources else None
+
+
 def limit_for(batch_bytes: int) -> int:
     """Return the ``max_batch_bytes`` to set on a dead-letter topic that is too strict for a batch of this size."""
-    return BATCH_BYTES_MAX if batch_bytes <= BATCH_BYTES_MAX else LETTER_BYTES_MAX
+    if batch_bytes <= BATCH_BYTES_MAX:
+        return BATCH_BYTES_MAX
+    return LETTER_BYTES_MAX if batch_bytes <= LETTER_BYTES_MAX else LARGE_LETTER_BYTES_MAX
+
+
+def letter_bytes_max(source: str, batch_bytes: int) -> int:
+    """Return the size limit for the letter of a message whose batch in the topic ``source`` has this size.
+
+    The result exceeds ``LETTER_BYTES_MAX`` only for a batch that needed feature level 4 itself.
+    """
+    usual_max = LETTER_BYTES_MAX if holds_letters(source) else BATCH_BYTES_MAX
+    return LETTER_BYTES_MAX if batch_bytes <= usual_max else LARGE_LETTER_BYTES_MAX
 
 
 def route_letter(
@@ -164,6 +195,11 @@ def letter(
     return key, value, kept + added, timestamp
 
 
+def copy_id(topic: str, partition: int, offset: int, timestamp: int) -> str:
+    """Return the deduplication ID with which a message is copied out of a redrive topic, by whichever tool."""
+    return sha256(f"{topic}/{partition}/{offset}/{timestamp}".encode()).hexdigest()[:32]
+
+
 def size_of(fields: RecordFields) -> int:
     """Return an upper bound on the bytes that a record takes in an uncompressed batch."""
     key, value, headers, _ = fields
@@ -184,10 +220,10 @@ def encode_letter(
     1. Uncompressed.
     2. Compressed with zstd. This is for messages that fitted their topic only because the producer compressed them.
     3. Wrapped: the value is the producer's own batch, ``stored`` (see ``StoredRecord`` and ``unwrap``). This is for
-       messages that the producer compressed better than zstd does. It always fits into ``LETTER_BYTES_MAX``.
+       messages that the producer compressed better than zstd does. It always fits into ``letter_bytes_max``.
     4. Omitted: only the headers that locate the original message.
 
-    ``bytes_max`` is ``LETTER_BYTES_MAX``, or ``BATCH_BYTES_MAX`` in a cluster below feature level 3.
+    ``bytes_max`` comes from ``letter_bytes_max``, or is ``BATCH_BYTES_MAX`` in a cluster below feature level 3.
     """
     key, value, headers, timestamp = fields
     if len(value or b"") < bytes_max and len(plain := encode_batch([fields])) <= bytes_max:
@@ -195,7 +231,7 @@ def encode_letter(
     if fits(fields, DECODED_BYTES_MAX) and len(packed := encode_batch([fields], codec="zstd")) <= bytes_max:
         return packed
     key = key if len(key or b"") <= _KEY_COPY_BYTES_MAX else b""
-    own = [header for header in headers if header[0] in OWN]
+    own = [header for header in headers if header[0] in OWN or header[0] == UNVERIFIED]
     if stored is not None:
         batch, position = stored
         wrapped = encode_batch([(key, bytes(batch), [*own, (WRAPPED, b"%d" % position)], timestamp)])
@@ -231,4 +267,5 @@ def unwrap(fields: RecordFields) -> RecordFields:
     if record is None:  # an application has set the header on an ordinary message
         return fields
     kept = [header for header in record.headers if header[0] not in OWN]
-    return record.key, record.value, kept + [header for header in headers if header[0] in OWN], timestamp
+    outer = [header for header in headers if header[0] in OWN or header[0] == UNVERIFIED]
+    return record.key, record.value, kept + outer, timestamp

@@ -16,23 +16,33 @@ TOKENS_MAX = 20_000  # unexpired tokens
 USER_TOKENS_MAX = 15_000
 RESERVED_TOKENS = 2_000  # the last part of the table, so that a few users cannot keep the others from logging in
 RESERVED_USER_TOKENS_MAX = 20  # a user with this many tokens gets none from that part
+REMOVALS_MAX = 10_000  # the oldest are forgotten; see ``Directory.forgotten``
 TOKEN_ID_BYTES = 8
 UNCHANGED = -1
 
 Action = Literal[
     "add-user", "update-user", "remove-user", "put-credential", "drop-credential", "grant", "revoke", "create-token",
-    "revoke-token",
+    "revoke-token", "end-sessions",
 ]  # fmt: skip
 
 
 class UserRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A user. ``credentials`` are in the text form of RFC 5803, one per mechanism. A quota of 0 means no limit."""
+    """A user. A quota of 0 means no limit.
+
+    Attributes:
+        credentials: In the text form of RFC 5803, one per mechanism.
+        since: The directory's version at which an earlier user of this name was removed, or 0. Certificates and
+            schedules from before then belong to that user.
+        sessions_since: Connections that were opened before this version are no longer valid.
+    """
 
     name: str
     credentials: tuple[str, ...] = ()
     admin: bool = False
     connections: int = 0
     bytes_per_s: int = 0
+    since: int = 0
+    sessions_since: int = 0
 
     def __repr__(self) -> str:
         return f"<user {self.name!r}>"  # keep the credentials out of logs
@@ -47,6 +57,18 @@ class RuleRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
     kind: int
     name: str
     prefix: bool = False
+
+    @property
+    def is_namespace(self) -> bool:
+        """Whether the rule gives its user the names that start with the user's name and a dot."""
+        return self.allow and self.prefix and self.name == f"{self.user}."
+
+
+class Removal(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The directory's version at which a user was removed, and the resource types in which it had a namespace."""
+
+    version: int
+    namespaces: tuple[int, ...] = ()
 
 
 class TokenRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -71,6 +93,13 @@ class TokenRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
     @property
     def id(self) -> bytes:
         return self.digest[:TOKEN_ID_BYTES]
+
+
+class Owner(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A user as of a version of the directory, which tells it from a later user of the same name."""
+
+    user: str
+    version: int
 
 
 class Edit(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -106,6 +135,8 @@ class Directory(msgspec.Struct, frozen=True, array_like=True):
         imported: The users and rules of the configuration files were imported, and no longer apply.
         restricts_anonymous: The imported files had rules, so Kafka listeners without a login keep enforcing rules.
         tokens: By id.
+        removed: The former users by name, until the name is used again.
+        forgotten: The version of the last removal that no longer fits in ``removed``. It stands in for all of those.
     """
 
     version: int = 0
@@ -115,6 +146,8 @@ class Directory(msgspec.Struct, frozen=True, array_like=True):
     users: dict[str, UserRecord] = {}
     rules: tuple[RuleRecord, ...] = ()
     tokens: dict[bytes, TokenRecord] = {}
+    removed: dict[str, Removal] = {}
+    forgotten: int = 0
 
     def __repr__(self) -> str:
         return f"<directory, version {self.version}>"

@@ -27,7 +27,8 @@ Code = Literal[
     "unknown-schedule", "too-many-schedules", "request-too-large", "not-found", "method-not-allowed",
     "origin-refused", "unsupported-media-type", "tls-failed", "tls-required", "certificate-refused", "node-removed",
     "permission-denied", "unknown-user", "user-exists", "unknown-token", "quota-exceeded", "last-administrator",
-    "directory-full", "cluster-replaced",
+    "directory-full", "cluster-replaced", "namespace-in-use",
+    "topic-mirrored", "mirror-conflict", "mirror-fenced", "mirror-source-failed", "promotion-refused",
 ]  # fmt: skip
 
 
@@ -188,6 +189,16 @@ _ROWS: tuple[ErrorKind, ...] = (
               "remove unused ones, or create tokens with a shorter lifetime"),
     ErrorKind(120, "cluster-replaced", False, "The cluster was founded again, restored or recovered, and has another history.",
               "earlier offsets and leases are void: publish again what was not acknowledged, and restart consumers"),
+    ErrorKind(125, "namespace-in-use", False, "A user's namespace would take consumer groups or transactions from another user.",
+              "choose another name, or grant them explicitly with --group or --transactional-id"),
+    ErrorKind(140, "topic-mirrored", False, "The topic is a copy that only its mirror may write to.",
+              "write to the source cluster, or end the mirroring: corgi mirror promote"),
+    ErrorKind(141, "mirror-conflict", False, "The mirrored partition has changed since the mirror read it.", "the mirror reads it again automatically"),
+    ErrorKind(142, "mirror-fenced", False, "The topic is not mirrored, or was promoted.", "see: corgi mirror status"),
+    ErrorKind(143, "mirror-source-failed", True, "The source cluster of a mirror cannot be read.",
+              "check --from and the other --from options; see docs/guides/operations/mirror.md"),
+    ErrorKind(144, "promotion-refused", False, "The copy may be incomplete, so its topics were not promoted.",
+              "stop the source's producers and consumers, and let the mirror catch up; if the source is gone, use --force"),
 )  # fmt: skip
 
 BY_NUMBER: dict[int, ErrorKind] = {row.number: row for row in _ROWS}
@@ -223,6 +234,9 @@ TRANSACTION_ENDED = BY_CODE["transaction-ended"].number
 TRANSACTION_ABORTED = BY_CODE["transaction-aborted"].number
 TRANSACTION_IN_PROGRESS = BY_CODE["transaction-in-progress"].number
 INVALID_RECORD = BY_CODE["invalid-record"].number
+TOPIC_MIRRORED = BY_CODE["topic-mirrored"].number
+MIRROR_CONFLICT = BY_CODE["mirror-conflict"].number
+MIRROR_FENCED = BY_CODE["mirror-fenced"].number
 
 
 class CorgiError(Exception):

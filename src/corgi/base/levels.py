@@ -49,6 +49,13 @@ USERS = Level(3)  # the replicated directory of users, rules and tokens, and `__
 CLUSTER_INCARNATIONS = Level(4)  # every node stores the ID of its cluster's founding, and checks it in handshakes
 FENCED_WRITES = Level(4)  # any command may require that its leader has not been replaced; settlements are idempotent
 COMPACTED_TRANSACTIONS = Level(4)  # compaction covers transactional records and their markers
+LARGE_BATCHES = Level(4)  # a topic may accept batches above 8 MiB
+APPEND_TIME = Level(4)  # a leader may set the timestamps of batches; timestamp bounds and a deadline for compaction
+CLUSTER_SETTINGS = Level(4)  # `__meta` holds default retention and the limit on transaction timeouts
+TRIMMED_META = Level(4)  # old records of `__meta` are deleted, like those of other internal topics
+OWNERS = Level(4)  # removed users, ended sessions, the owners of schedules and the sources of dead-letter topics
+POLLS = Level(4)  # timed leases in one request, and the topic settings for labels and redrives, which SQS queues use
+MIRRORS = Level(4)  # mirrored topics, which store batches at the offsets that they have in another cluster
 
 # The peer protocol version of the first release of each level.
 PEER_VERSIONS = {FIRST: 1, Level(2): 4, Level(3): 5, Level(4): 6}

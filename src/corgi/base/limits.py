@@ -8,7 +8,8 @@ MIB = 1024 * KIB
 FRAME_BYTES_MAX = 64 * MIB  # one native protocol frame, header plus payload
 HEADER_BYTES_MAX = 1 * MIB  # a request's msgpack header, which may take 30 times its size once decoded
 HELLO_BYTES_MAX = 4 * KIB  # the first frame of a connection; keeps unidentified peers cheap
-BATCH_BYTES_MAX = 8 * MIB  # one record batch; a topic's max_batch_bytes may be lower
+BATCH_BYTES_MAX = 8 * MIB  # the highest max_batch_bytes at every feature level, and that of Corgi's own topics
+LARGE_BATCH_BYTES_MAX = 16 * MIB  # the highest max_batch_bytes from feature level 4 on
 BATCH_BYTES_DEFAULT = 1 * MIB  # default for a topic's max_batch_bytes
 VALUE_COMMANDS_MAX = 512  # keeps the apply of one value from blocking the event loop
 APPLY_PER_TURN = 500  # commands, or partitions of one command, applied per event loop iteration
@@ -77,6 +78,6 @@ assert WINDOW_SLOTS < SLOTS_MAX
 assert VALUE_BYTES_MAX <= COMMAND_BYTES_MAX < FRAME_BYTES_MAX
 assert HELLO_BYTES_MAX < HEADER_BYTES_MAX < FRAME_BYTES_MAX
 assert CLIENT_OUTPUT_LOW < CLIENT_OUTPUT_HIGH < CLIENT_OUTPUT_MAX
-assert BATCH_BYTES_MAX < COMMAND_BYTES_MAX < SEGMENT_BYTES
+assert BATCH_BYTES_MAX < LARGE_BATCH_BYTES_MAX < COMMAND_BYTES_MAX < SEGMENT_BYTES
 assert PROMISE_CHUNK_BYTES < FRAME_BYTES_MAX
 assert URGENT_HEARTBEAT_S < HEARTBEAT_S < SUSPICION_S / 3

@@ -16,6 +16,7 @@ import crc32c
 
 from corgi.base.batch import (
     ATTRIBUTE_CODEC,
+    ATTRIBUTE_LOG_APPEND_TIME,
     ATTRIBUTE_TRANSACTIONAL,
     ATTRIBUTES_AT,
     CRC_FROM,
@@ -160,6 +161,15 @@ def restamped(
     return out
 
 
+def set_append_time(batch: memoryview, time_ms: int) -> None:
+    """Give all records of a writable batch this timestamp, as Kafka's LogAppendTime does. A claim stays as it is."""
+    if len(batch) > HEADER_BYTES:
+        header = parse_header(batch)
+        attributes = header.attributes | ATTRIBUTE_LOG_APPEND_TIME
+        HEADER.pack_into(batch, 0, *header._replace(attributes=attributes, max_timestamp=time_ms))
+        sign(batch)
+
+
 def encode_claim(header: BatchHeader) -> bytes:
     """Encode a batch header without records. It advances the producer's sequence for records stored elsewhere."""
     claim = header._replace(length=HEADER_BYTES - LENGTH_OVERHEAD, attributes=0, record_count=0)
@@ -243,9 +253,12 @@ class OpenBatch:
         """Like ``only``, but select the records by index, in ascending order."""
         plain = self._plain
         ends = self._ends or self._find_ends()
-        parts = [bytes(plain[ends[place] : ends[place + 1]]) for place in places]
+        if places and places[-1] - places[0] + 1 == len(places):
+            parts = [plain[ends[places[0]] : ends[places[-1] + 1]]]
+        else:
+            parts = [plain[ends[place] : ends[place + 1]] for place in places]
         size = HEADER_BYTES + sum(map(len, parts))
-        header = self.header._replace(length=size - LENGTH_OVERHEAD, record_count=len(parts))
+        header = self.header._replace(length=size - LENGTH_OVERHEAD, record_count=len(places))
         out = bytearray(b"".join((HEADER.pack(*header), *parts)))
         sign(out)
         return bytes(_compressed(out, self._codec) if self._codec else out)
@@ -291,7 +304,7 @@ def _compressed(batch: bytearray, codec: int) -> Buffer:
     return out
 
 
-def sign(batch: bytearray) -> None:
+def sign(batch: bytearray | memoryview) -> None:
     """Compute the checksum of a batch and write it into the header."""
     crc = crc32c.crc32c(memoryview(batch)[CRC_FROM:])
     batch[_CRC_AT:CRC_FROM] = crc.to_bytes(4, "big")
@@ -345,5 +358,6 @@ __all__ = [
     "iter_batch",
     "read_batch",
     "restamped",
+    "set_append_time",
     "sign",
 ]

@@ -7,12 +7,16 @@ RETENTION = "retention"
 EXPIRY = "expiry of the message"
 RESET = "reset"
 SKIPPED = "skipped"  # offsets with nothing to deliver: control records, aborted messages, deleted messages
+TIMED_LEASE = "timed lease"  # it only locks messages; like the deliveries of other leases, traces omit it
 PURGE = "purge"  # sent by the SDK as the worker name; it may be followed by ":" and the name of the client
+
+LEASE_EXPIRED = "the consumer did not settle the message before its lease expired"
+NO_ATTEMPT = "returned without counting an attempt"  # the reason of an entry in ``tries`` that is not a failure
 
 
 def worker_label(name: str) -> str:
     """Return the ``by`` of a client, changed if its name is one that only the broker may use."""
-    return f"{name} (client)" if name in (LIMITS, RETENTION, EXPIRY, RESET, SKIPPED) else name
+    return f"{name} (client)" if name in (LIMITS, RETENTION, EXPIRY, RESET, SKIPPED, TIMED_LEASE) else name
 
 
 def name_of(by: str) -> str:

@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Mapping
 
 LAG_SLOTS_MAX = 1000  # a replica that is further behind does not count as caught up
+CERTIFICATE_LEFT_S_MIN = 300  # a certificate must outlast the restart of a machine
 
 UNREACHABLE = "is unreachable"
 CATCHING_UP = "is catching up"
@@ -34,3 +35,19 @@ def stop_blockers(
     return [
         f"Paxos group {', '.join(map(str, groups))} would have no majority: {why}" for why, groups in affected.items()
     ]
+
+
+def certificate_blockers(node: int, left_s: float, *, rejected: bool) -> list[str]:
+    """Return why a node could not start again with its certificate files, or nothing if it could.
+
+    Args:
+        node: The node to stop.
+        left_s: The time until the certificate in use expires.
+        rejected: Whether the node has rejected the current contents of the files.
+    """
+    if rejected:
+        return [f"node {node} has rejected its certificate files, and a restart would read them: see corgi cluster tls"]
+    if left_s < CERTIFICATE_LEFT_S_MIN:
+        when = f"expires within {CERTIFICATE_LEFT_S_MIN // 60} minutes" if left_s > 0 else "has expired"
+        return [f"the certificate of node {node} {when}, so it could not start again: corgi cluster tls renew"]
+    return []

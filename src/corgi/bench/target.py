@@ -14,7 +14,7 @@ from typing import Any
 
 from corgi.base.errors import CorgiError
 from corgi.base.limits import GROUPS_DEFAULT, SUSPICION_S
-from corgi.client.endpoint import resolve
+from corgi.client.transport.endpoint import resolve
 from corgi.runtime import platform
 from corgi.server.local import LocalCluster, LocalOptions
 

@@ -18,7 +18,7 @@ from corgi.bench.publish import PublishOptions, publish_latency
 from corgi.bench.target import Target
 from corgi.bench.throughput import ThroughputOptions, throughput
 from corgi.client.corgi import Corgi, connect
-from corgi.client.endpoint import TLS, resolve
+from corgi.client.transport.endpoint import TLS, resolve
 from corgi.runtime import platform
 from corgi.server.local import LocalCluster, LocalOptions
 from corgi.server.machine_files import Site

@@ -15,7 +15,7 @@ from corgi.bench.histogram import Histogram
 from corgi.bench.target import Target, check_count, fresh_topic
 from corgi.bench.values import make_values
 from corgi.client.corgi import Corgi, connect
-from corgi.client.topics import ask_for
+from corgi.client.transport.requests import ask_for
 from corgi.wire.queue_messages import SettleMessages, SettleMessagesReply
 
 GROUP = "bench"

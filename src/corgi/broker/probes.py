@@ -5,10 +5,11 @@ The answers are served without authentication, so they name only node ids and Pa
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 
 from corgi.base.ids import GroupId, NodeId
-from corgi.base.stop_check import CATCHING_UP, LAG_SLOTS_MAX, UNREACHABLE, stop_blockers
+from corgi.base.stop_check import CATCHING_UP, LAG_SLOTS_MAX, UNREACHABLE, certificate_blockers, stop_blockers
 from corgi.broker.node import Node
 from corgi.broker.replication.group import Group
 
@@ -35,14 +36,16 @@ def unready_reasons(node: Node) -> list[str]:
 
 
 def unsafe_to_stop_reasons(node: Node) -> list[str]:
-    """Return why stopping this node would make a Paxos group unavailable, or nothing if it would not."""
+    """Return why stopping this node would make a Paxos group unavailable, or why it could not start again."""
     groups = _groups_in_use(node)
     newest = {group.id: _newest(node, group) for group in groups}
 
     def trouble(peer: int, group: int) -> str:
         return _trouble(node, NodeId(peer), GroupId(group), newest[GroupId(group)])
 
-    return stop_blockers({node.options.node}, {group.id: group.replica.replicas for group in groups}, trouble)
+    own, left_s = node.options.node, node.counters.get("tls_expires_at_s", math.inf) - node.wall_ms() / 1000
+    reasons = stop_blockers({own}, {group.id: group.replica.replicas for group in groups}, trouble)
+    return reasons + certificate_blockers(own, left_s, rejected=bool(node.counters.get("tls_files_rejected")))
 
 
 def groups_served(node: Node) -> dict[GroupId, bool]:

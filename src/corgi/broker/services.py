@@ -12,6 +12,7 @@ from corgi.broker.consumers.classic.groups import ClassicGroups
 from corgi.broker.consumers.commits import Commits
 from corgi.broker.consumers.consumer_members import ConsumerMembers
 from corgi.broker.consumers.coordinator import Coordinator
+from corgi.broker.consumers.expiry import GroupExpiry
 from corgi.broker.consumers.group_configs import GroupConfigs
 from corgi.broker.consumers.requests import GroupRequests
 from corgi.broker.consumers.share_groups import ShareGroups
@@ -32,24 +33,27 @@ from corgi.broker.membership.moves import ReplicaMover
 from corgi.broker.membership.replica_sets import ReplicaSets
 from corgi.broker.membership.requests import MembershipRequests
 from corgi.broker.messages.fetch import Fetches
+from corgi.broker.messages.mirrors import Mirrors
 from corgi.broker.messages.produce import Produces
 from corgi.broker.messages.producer_expiry import ProducerExpiry
 from corgi.broker.messages.producer_requests import ProducerRequests
 from corgi.broker.messages.subscriptions import Subscriptions
 from corgi.broker.node_requests import NodeRequests
-from corgi.broker.queues.dead_letters import DeadLetters
-from corgi.broker.queues.expiry import Expiry
 from corgi.broker.queues.inspection import Inspection
 from corgi.broker.queues.led_partitions import LedPartitions
-from corgi.broker.queues.limits import Limits
 from corgi.broker.queues.lookup import Lookup
 from corgi.broker.queues.management import Management
-from corgi.broker.queues.overtaken import OvertakenGroups
-from corgi.broker.queues.queue_files import QueueFiles
+from corgi.broker.queues.polls import Polls
 from corgi.broker.queues.rate_shares import BACKLOGS, RateShares
 from corgi.broker.queues.sessions import WorkerSessions
-from corgi.broker.queues.settling import Settling
-from corgi.broker.queues.shares import Shares
+from corgi.broker.queues.settlement.dead_letters import DeadLetters
+from corgi.broker.queues.settlement.expiry import Expiry
+from corgi.broker.queues.settlement.limits import Limits
+from corgi.broker.queues.settlement.overtaken import OvertakenGroups
+from corgi.broker.queues.settlement.receipts import Receipts
+from corgi.broker.queues.settlement.settling import Settling
+from corgi.broker.queues.shares.service import Shares
+from corgi.broker.queues.storage.queue_files import QueueFiles
 from corgi.broker.queues.top import HotQueues
 from corgi.broker.service.answers import Answers, QueryKind
 from corgi.broker.service.barriers import Barriers
@@ -176,7 +180,9 @@ class Services:
         self.rate_shares = RateShares(node, self.led_partitions, self.queries)
         self.hot_queues = HotQueues(node, self.led_partitions, lookup)
         self.queues = WorkerSessions(node, self.led_partitions)
-        self.settling = Settling(node, self.router, self.led_partitions, self.queues.heard)
+        receipts = Receipts(node, self.led_partitions, letters)
+        self.settling = Settling(node, self.router, self.led_partitions, receipts, self.queues.heard)
+        self.polls = Polls(node, self.led_partitions, receipts)
         self.time_lookups = TimeLookups(node, self.delivering.values)
         self.shares = Shares(
             node, self.led_partitions, configs.share_settings, configs.load, letters, self.time_lookups.find
@@ -197,7 +203,7 @@ class Services:
             self._holders,
             self.key_indexes.search,
         )  # fmt: skip
-        self.scheduler = Scheduler(node)
+        self.scheduler = Scheduler(node, self.users)
         self.deduplication = Deduplication(node, self.router, self.queries)
         self.key_lookups = KeyLookups(node, self.router, self.key_indexes, self.delivering)
         self.registered: tuple[Service, ...] = (
@@ -211,6 +217,7 @@ class Services:
             self.fetches,
             self.produces,
             self.spools,
+            Mirrors(node, self.router, self.barriers),
             offsets,
             self.time_lookups,
             Deletions(node, self.router, offsets),
@@ -223,6 +230,7 @@ class Services:
             self.classic,
             self.coordinator,
             self.groups,
+            GroupExpiry(node, self.terms, self.groups.changes),
             Commits(node, self.router),
             FindTogetherService(node, self.router, self.producer_names, node.values.read),
             self.traces,
@@ -232,6 +240,7 @@ class Services:
             self.led_partitions,
             self.queues,
             self.settling,
+            self.polls,
             Inspection(node, self.led_partitions, self.key_indexes),
             Management(node, self.led_partitions),
             OvertakenGroups(node, self.router, self.led_partitions),
@@ -243,7 +252,7 @@ class Services:
             DelayRequests(node, self.router, self.queries, lambda: node.levels.noted),
             Release(node, self.delivering.values, self.scheduler),
             self.deduplication,
-            ScheduleRequests(node, self.router, self.queries),
+            ScheduleRequests(node, self.router, self.queries, self.users),
             self.scheduler,
             ProducerRequests(node, producers, self.producer_names),
             self.node_requests,

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Protocol
 
 from corgi.base.ids import NodeId
+from corgi.broker.election.failure_detector import FailureDetector
 from corgi.broker.membership.feature_levels import FeatureLevels
 from corgi.broker.options import NodeOptions
 from corgi.broker.recovery.identity import Identity
@@ -25,6 +26,7 @@ class StatusSource(Protocol):
     groups: list[Group]
     meta: Catalog
     counters: dict[str, float]
+    detector: FailureDetector
     disk_space: DiskSpace
     levels: FeatureLevels
     repairs: Repairs
@@ -67,6 +69,7 @@ def status_reply(node: StatusSource, uptime_s: float, counters: dict[str, float]
             **placement_gauges(node),
             **disk,
             **process,
+            "loop_late_share": node.detector.stalls.own_share,
         },
         tuple(node.repairs.lost_ranges()),
     )

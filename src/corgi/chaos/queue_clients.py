@@ -20,7 +20,7 @@ from corgi.chaos.recorder import Recorder
 from corgi.chaos.work import REQUEST_TIMEOUT_S, Job
 from corgi.chaos.workers import SESSION, ExactlyOnce, Worker
 from corgi.client.corgi import Corgi, connect
-from corgi.client.timers import Timer
+from corgi.client.publish.timers import Timer
 from corgi.history.lines import SendLine, UnfinishedLine
 from corgi.history.model import FAILED, OK, OPEN, UNKNOWN
 

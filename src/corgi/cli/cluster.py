@@ -14,28 +14,29 @@ from corgi.base import levels
 from corgi.base.errors import CorgiError
 from corgi.cli import cluster_tls
 from corgi.cli.cluster_recover import recover
+from corgi.cli.cluster_settings import settings
 from corgi.cli.cluster_tls import FOLDER, ExtraHostsOption, ValidOption, validity
 from corgi.cli.connection import ClusterOption, connected, run
 from corgi.cli.exit_codes import Exit
 from corgi.cli.feature_level import describe_level
 from corgi.cli.output import OutputOption, print_json, print_table
 from corgi.cli.terminal import format_bytes, format_duration, plural, say
-from corgi.client.health import linked_nodes, survey_level
+from corgi.client.admin.health import linked_nodes, survey_level
 from corgi.server import systemd
 from corgi.server.address import KAFKA_PORT
 from corgi.server.layout import CONFIG_FOLDER, METRICS_PORT
 
 if TYPE_CHECKING:
+    from corgi.client.admin.nodes import Plan
     from corgi.client.corgi import Corgi
     from corgi.client.messages import NodeDescription
-    from corgi.client.nodes import Plan
 
 RISE_S = 10.0  # how long --raise waits for all Paxos groups
 POLL_S = 0.05
 
 app = App(
     name="cluster",
-    help="Create or recover a cluster; manage TLS, replica moves, replication and the feature level.",
+    help="Create or recover a cluster; manage settings, TLS, replica moves, replication and the feature level.",
     help_epilogue="""Examples:
 
 corgi cluster init --nodes a.example,b.example,c.example
@@ -49,6 +50,7 @@ corgi cluster level --raise""",
 )
 app.command(cluster_tls.app)
 app.command(recover, help_epilogue="")
+app.command(settings, help_epilogue="")
 
 
 @app.command(help_epilogue="")
@@ -115,6 +117,7 @@ def init(
         return Exit.OK
     print("\n".join(map(str, folders)))
     say(f"copy each folder to {config_dir} on its machine, and start its corgi.service")
+    say(f"let root own these files, and the group {systemd.USER} only read them: the unit decides who runs the node")
     say(f"then administer the cluster with: export CORGI_PROFILE={shlex.quote(str(folder.absolute() / ADMIN))}")
     say(f"keep {folder / 'ca'} private and backed up: its key can create any identity in this cluster")
     if len(machines) < 3:

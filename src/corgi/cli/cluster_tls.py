@@ -43,9 +43,10 @@ def check(*, cluster: ClusterOption = None, output: OutputOption = "table") -> i
 
     JSON: {"ok", "problems", "next", "nodes": [{"node", "mode", "name",
     "expires_at_s", "issuer", "trusted", "rejected", "plaintext_peers",
-    "plaintext_clients", "plaintext_hosts"}]}
+    "plaintext_clients", "plaintext_hosts", "issuer_ids", "trusted_ids",
+    "removed_names"}]}
     """
-    from corgi.client.tls_report import check_tls
+    from corgi.client.admin.tls_report import check_tls
 
     async def work() -> dict[str, Any]:
         async with connected(cluster) as mq:
@@ -92,7 +93,7 @@ def init(
     folder
         The folder to create.
     """
-    from corgi.client.tls_report import check_tls
+    from corgi.client.admin.tls_report import check_tls
     from corgi.server.cluster_folder import ADMIN
     from corgi.server.machine_files import Site
     from corgi.server.provisioning import certify_cluster, check_host
@@ -139,23 +140,50 @@ def client(name: str, /, *, ca: CaOption = FOLDER, valid: ValidOption = "365d", 
 
 
 @app.command
-def renew(*, ca: CaOption = FOLDER, valid: ValidOption = "365d", output: OutputOption = "table") -> int:
-    """Sign new certificates for the existing keys of all nodes and clients.
+def renew(
+    *, ca: CaOption = FOLDER, valid: ValidOption = "365d", cluster: ClusterOption = None, output: OutputOption = "table"
+) -> int:
+    """Create new keys and certificates for all nodes and clients.
 
-    The cluster is not contacted. Copy each node.crt to its machine; the node
-    loads it within a second.
+    Copy both files to each machine; a node loads them within a second. Removed
+    nodes are skipped. To find them, the command asks the cluster, by default with
+    the folder's admin profile. It also works while the cluster is down.
 
     Example: corgi cluster tls renew --ca corgi-cluster
 
     JSON: [{"file", "name", "expires"}]
     """
-    renewed = open_cluster_folder(ca).renew(validity(valid))
+    folder, lifetime = open_cluster_folder(ca), validity(valid)
+    try:
+        removed = run(_removed_names(folder, cluster))
+    except CorgiError as error:
+        removed = set()
+        say(printable(f"warning: cannot ask which nodes were removed, so copy no files to those: {error.message}"))
+    for name in folder.retire(removed):
+        say(printable(f"skipping {name} from now on, because its node was removed"))
+    renewed = folder.renew(lifetime)
     if output == "json":
         print_json([{"file": str(one.path), "name": one.name, "expires": one.expires.isoformat()} for one in renewed])
     else:
         print_table(("file", "name", "expires"), [(one.path, one.name, one.expires.date()) for one in renewed])
-        say("copy each file to its machine, then check with: corgi cluster tls")
+        say("copy each key and certificate to its machine, then check with: corgi cluster tls")
     return Exit.OK
+
+
+async def _removed_names(folder: ClusterFolder, cluster: str | None) -> set[str]:
+    """Return the certificate names of the cluster's removed nodes. Raises CorgiError."""
+    from corgi.client.admin.health import linked_nodes
+    from corgi.server.cluster_folder import ADMIN
+
+    admin = (folder.path / ADMIN).absolute()
+    async with connected(cluster, default_profile=str(admin) if cluster is None or admin.exists() else None) as mq:
+        if mq.cluster != folder.site.cluster:
+            raise CorgiError("wrong-cluster", f"{folder.path} does not belong to the cluster at {mq.servers}")
+        await linked_nodes(mq)
+        replies = await mq.nodes.tls()
+    if not replies:
+        raise CorgiError("unreachable", "no node reported its TLS state")
+    return {name for reply in replies for name in reply.removed_names} - {reply.name for reply in replies}
 
 
 @app.command(name="add-ca")

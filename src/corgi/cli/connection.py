@@ -18,8 +18,8 @@ from corgi.server.address import NATIVE_PORT, parse_address
 
 if TYPE_CHECKING:
     from corgi.client.corgi import Corgi
-    from corgi.client.endpoint import Endpoint
-    from corgi.client.profiles import Settings
+    from corgi.client.transport.endpoint import Endpoint
+    from corgi.client.transport.profiles import Settings
 
 T = TypeVar("T")
 CONNECT_S = 3.0
@@ -34,20 +34,21 @@ ClusterOption = Annotated[
 ]
 
 
-def endpoint_of(cluster: str | None) -> Endpoint:
+def endpoint_of(cluster: str | None, default_profile: str | None = None) -> Endpoint:
     """Resolve ``--cluster``, the other connection options and the environment.
 
     Options override variables, which override the profile. Raises CorgiError "invalid-argument" for an unknown name; it
     never falls back to the default cluster.
     """
-    from corgi.client import endpoint
-    from corgi.client.profiles import load_profile
+    from corgi.client.transport import endpoint
+    from corgi.client.transport.profiles import load_profile
 
     options = dict(GIVEN.get())
     profile = options.pop("profile", None)
     if profile is None and cluster is None:
         profile = os.environ.get(endpoint.PROFILE_VARIABLE)
         cluster = os.environ.get(endpoint.CLUSTER_VARIABLE) if profile is None else None
+    profile = default_profile if profile is None else profile
     layers = [] if profile is None else [load_profile(profile)]
     layers.append(endpoint.environment_settings())
     if cluster is not None and "://" in cluster:
@@ -59,7 +60,7 @@ def endpoint_of(cluster: str | None) -> Endpoint:
 
 def _selected(cluster: str) -> Settings:
     """Resolve addresses or a name. A name in clusters.toml takes precedence over a host name."""
-    from corgi.client.profiles import find_cluster, known_names_hint
+    from corgi.client.transport.profiles import find_cluster, known_names_hint
 
     parts = [part.strip() for part in cluster.split(",") if part.strip()]
     if not parts:
@@ -84,7 +85,7 @@ def _host(name: str, hint: str = "") -> str:
 
 
 @contextlib.asynccontextmanager
-async def connected(cluster: str | None, **options: Any) -> AsyncIterator[Corgi]:
+async def connected(cluster: str | None, *, default_profile: str | None = None, **options: Any) -> AsyncIterator[Corgi]:
     """Connect to the selected cluster: ``async with connected(cluster) as mq``.
 
     Fails immediately if every address refuses the connection. Suggests a spelling for an unknown topic or group.
@@ -93,7 +94,7 @@ async def connected(cluster: str | None, **options: Any) -> AsyncIterator[Corgi]
     from corgi.client.corgi import Connecting
 
     settings = ClientOptions(connect_timeout_s=CONNECT_S, patient=False, **options)
-    async with Connecting(settings, endpoint_of(cluster)) as mq:
+    async with Connecting(settings, endpoint_of(cluster, default_profile)) as mq:
         try:
             yield mq
         except CorgiError as error:

@@ -8,7 +8,7 @@ import itertools
 import shutil
 import signal
 import tempfile
-import threading
+import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -18,6 +18,7 @@ from cyclopts import Parameter
 from corgi.base.errors import CorgiError
 from corgi.cli.exit_codes import Exit
 from corgi.cli.output import OutputOption, print_json, stderr_console
+from corgi.cli.schema_registry import RegistryOption, decoder_for
 from corgi.cli.terminal import say
 from corgi.server.address import KAFKA_PORT, NATIVE_PORT
 
@@ -26,6 +27,7 @@ if TYPE_CHECKING:
 
 REPLICAS = 3
 WATCH_S = 0.5  # interval between checks for exited nodes
+SIGNAL_S = 0.05  # and for a signal
 
 
 def dev(
@@ -35,6 +37,7 @@ def dev(
     port: int | None = None,
     kafka_port: int | None = None,
     console_port: int | None = None,
+    schema_registry: RegistryOption = None,
     demo: Annotated[bool, Parameter(negative=())] = False,
     groups: int = 8,
     suspicion_ms: int = 150,
@@ -88,6 +91,7 @@ def dev(
     from corgi.cli.dev_console import console
     from corgi.server.local import LocalOptions, stored
 
+    decoder_for(schema_registry)  # report a wrong URL now, not when the console is first opened
     with _folder(dir) as folder, _stop_signals() as stop:
         held = stored(folder)
         before = len(held.members) if held is not None else 0
@@ -113,7 +117,8 @@ def dev(
             return Exit.OK
         try:
             stop.awaited = True
-            with console(cluster.native, 0 if console_port is None and port == 0 else console_port, demo=demo) as url:
+            console_port = 0 if console_port is None and port == 0 else console_port
+            with console(cluster.native, console_port, demo=demo, schema_registry=schema_registry) as url:
                 if output == "json":
                     print_json({**cluster.describe(), "console": url})
                 else:
@@ -148,23 +153,32 @@ def _start(options: LocalOptions, port: int | None, kafka_port: int | None) -> L
     return cluster
 
 
-class _Stop(threading.Event):
-    """The stop event. Until ``awaited`` is set, a signal raises KeyboardInterrupt instead of setting it."""
+class _Stop:
+    """Until ``awaited`` is set, a signal raises KeyboardInterrupt instead of setting ``requested``.
 
-    awaited = False
+    This is not a ``threading.Event``: a signal handler that sets one deadlocks if it interrupts the wait for it.
+    """
+
+    awaited = requested = False
+
+    def wait(self, timeout_s: float) -> None:
+        deadline = time.monotonic() + timeout_s
+        while not self.requested and time.monotonic() < deadline:
+            time.sleep(SIGNAL_S)
 
 
-def _watch(cluster: LocalCluster, stop: threading.Event) -> int:
+def _watch(cluster: LocalCluster, stop: _Stop) -> int:
     """Report nodes that exit, until a signal arrives or no node is left."""
-    while not stop.wait(WATCH_S):
+    while not stop.requested:
         for node, code in cluster.ended():
             how = f"signal {-code}" if code < 0 else f"exit code {code}"
             if not code and cluster.drop_if_removed(node):
                 say(f"node {node.node} was removed from the cluster; its folder remains: {node.folder}")
                 continue
             say(f"node {node.node} ended ({how}); start it again: corgi server --config {node.config}")
-        if not cluster.runs():
+        if not (cluster.runs() or stop.requested):
             raise CorgiError("closed", "no node is left", hint=f"see the logs in {cluster.options.folder}")
+        stop.wait(WATCH_S)
     return Exit.OK
 
 
@@ -206,13 +220,13 @@ def _folder(given: Path | None) -> Iterator[Path]:
 
 @contextlib.contextmanager
 def _stop_signals() -> Iterator[_Stop]:
-    """Yield an event that SIGINT, SIGTERM and SIGHUP set. A second signal interrupts the shutdown."""
+    """Yield a flag that SIGINT, SIGTERM and SIGHUP set. A second signal interrupts the shutdown."""
     stop = _Stop()
 
     def on_signal(number: int, frame: object) -> None:
-        if stop.is_set() or not stop.awaited:
+        if stop.requested or not stop.awaited:
             raise KeyboardInterrupt
-        stop.set()
+        stop.requested = True
 
     numbers = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
     before = [signal.signal(number, on_signal) for number in numbers]

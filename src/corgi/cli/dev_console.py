@@ -21,11 +21,12 @@ STOP_S = 3.0
 
 
 @contextlib.contextmanager
-def console(servers: str, port: int | None, *, demo: bool) -> Iterator[str]:
+def console(servers: str, port: int | None, *, demo: bool, schema_registry: str | None = None) -> Iterator[str]:
     """Serve the console until the block ends, and yield its address. If ``port`` is taken, a free one is used."""
     with _listen(GATEWAY_PORT if port is None else port) as listener:
         loop = asyncio.new_event_loop()
-        task = loop.create_task(_serve(servers, listener, demo=demo))
+        options = GatewayOptions(servers, schema_registry=schema_registry)
+        task = loop.create_task(_serve(options, listener, demo=demo))
 
         def run() -> None:
             with contextlib.suppress(asyncio.CancelledError):
@@ -60,7 +61,7 @@ async def _open_overview(port: int) -> None:
         await reader.read()
 
 
-async def _serve(servers: str, listener: socket.socket, *, demo: bool) -> None:
+async def _serve(options: GatewayOptions, listener: socket.socket, *, demo: bool) -> None:
     if not demo:
         loop, connected = asyncio.get_running_loop(), asyncio.Event()
         loop.add_reader(listener, connected.set)
@@ -72,9 +73,9 @@ async def _serve(servers: str, listener: socket.socket, *, demo: bool) -> None:
 
     prepare_process()
     listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-    async with serve(GatewayOptions(servers), sock=listener) as running:
+    async with serve(options, sock=listener) as running:
         if demo:
-            await _demo(servers, running.port)
+            await _demo(options.servers, running.port)
         await asyncio.Event().wait()
 
 

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Annotated, Any, cast
 
-from cyclopts import App
+from cyclopts import App, Parameter
 
 from corgi.base.errors import CorgiError
 from corgi.cli.connection import ClusterOption, connected, run
@@ -16,8 +16,7 @@ from corgi.cli.terminal import plural, say
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
-    from corgi.client.consume.redrive import Outcome, Redrive
-    from corgi.client.messages import Message
+    from corgi import DeadLetter, DeadLetters, Resolution
 
 app = App(
     name="dlq",
@@ -54,7 +53,7 @@ def list_(topic: str, group: str, /, *, cluster: ClusterOption = None, output: O
 
     async def work() -> list[dict[str, Any]]:
         async with connected(cluster) as mq:
-            letters = mq.open_dead_letters(topic, group).unresolved()
+            letters = mq.dead_letters(topic, group=group).unresolved()
             if output == "json":
                 return [{**_summary(letter), "message": json.loads(as_json(letter))} async for letter in letters]
             return [_summary(letter) async for letter in letters]
@@ -71,7 +70,15 @@ def list_(topic: str, group: str, /, *, cluster: ClusterOption = None, output: O
 
 
 @app.command(help_epilogue="")
-def replay(topic: str, group: str, /, *, cluster: ClusterOption = None, output: OutputOption = "table") -> int:
+def replay(
+    topic: str,
+    group: str,
+    /,
+    *,
+    unverified: Annotated[bool, Parameter(negative=())] = False,
+    cluster: ClusterOption = None,
+    output: OutputOption = "table",
+) -> int:
     """Publish the dead letters to their original topic again.
 
     Every consumer group of the topic receives them. The command can be
@@ -88,14 +95,17 @@ def replay(topic: str, group: str, /, *, cluster: ClusterOption = None, output: 
         The topic that was consumed.
     group
         The consumer group that failed to handle the messages.
+    unverified
+        Also publish the letters of consumers that may not publish to the topic,
+        when no stored original confirms their content.
     """
-    replayed, remaining = _resolve(cluster, topic, group, lambda letters: letters.replay())
+    replayed, remaining = _resolve(cluster, topic, group, lambda letters: letters.replay(unverified=unverified))
     if remaining:
         raise CorgiError(
             "invalid-record",
             f"{plural(replayed, 'message')} replayed, and {remaining} could not be published to {topic}: "
-            "they exceed its max_batch_bytes, lack a key that it requires, or have no stored value",
-            hint=f"inspect them with: corgi dlq list {topic} {group}",
+            "they exceed its max_batch_bytes, lack a key that it requires, have no stored value, or are unverified",
+            hint=f"inspect them with: corgi dlq list {topic} {group}; to trust unverified ones, add --unverified",
         )
     return _report(output, "replayed", replayed, "replayed")
 
@@ -151,13 +161,13 @@ def drop(topic: str, group: str, /, *, cluster: ClusterOption = None, output: Ou
 
 
 def _resolve(
-    cluster: str | None, topic: str, group: str, operation: Callable[[Redrive], Awaitable[Outcome]]
+    cluster: str | None, topic: str, group: str, operation: Callable[[DeadLetters], Awaitable[Resolution]]
 ) -> tuple[int, int]:
-    async def work() -> Outcome:
+    async def work() -> Resolution:
         async with connected(cluster) as mq:
-            return await operation(mq.open_dead_letters(topic, group))
+            return await operation(mq.dead_letters(topic, group=group))
 
-    return cast("Outcome | None", run(work(), until_terminated=True)) or (0, 0)  # None after SIGTERM
+    return cast("Resolution | None", run(work(), until_terminated=True)) or (0, 0)  # None after SIGTERM
 
 
 def _report(output: str, field: str, count: int, text: str) -> int:
@@ -168,16 +178,14 @@ def _report(output: str, field: str, count: int, text: str) -> int:
     return Exit.OK
 
 
-def _summary(letter: Message[bytes]) -> dict[str, Any]:
-    from corgi.base import dead_letters as headers
-    from corgi.client.consume.redrive import header_number
-
+def _summary(letter: DeadLetter) -> dict[str, Any]:
+    origin = letter.origin
     return {
         "partition": letter.partition,
         "offset": letter.offset,
-        "attempts": header_number(letter, headers.ATTEMPT),
-        "error": (letter.header(headers.ERROR) or b"").decode(errors="replace"),
-        "from_topic": (letter.header(headers.TOPIC) or b"").decode(errors="replace"),
-        "from_partition": header_number(letter, headers.PARTITION),
-        "from_offset": header_number(letter, headers.OFFSET),
+        "attempts": letter.attempts,
+        "error": letter.error,
+        "from_topic": origin.topic if origin else "",
+        "from_partition": origin.partition if origin else -1,
+        "from_offset": origin.offset if origin else -1,
     }

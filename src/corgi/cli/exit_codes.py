@@ -33,6 +33,8 @@ _EXIT_OF_CODE = {
     "no-quorum": Exit.UNHEALTHY,
     "recovering": Exit.UNHEALTHY,
     "log-damaged": Exit.UNHEALTHY,
+    "permission-denied": Exit.DENIED,
+    "authentication-failed": Exit.DENIED,
     "unsafe-listener": Exit.DENIED,
     "producer-fenced": Exit.DENIED,
     "tls-failed": Exit.DENIED,

@@ -10,6 +10,7 @@ from cyclopts import Parameter
 
 from corgi.cli.connection import ClusterOption, endpoint_of, run
 from corgi.cli.exit_codes import TerminatedError
+from corgi.cli.schema_registry import RegistryOption
 from corgi.server.address import LOOPBACK, parse_address
 
 if TYPE_CHECKING:
@@ -26,14 +27,16 @@ def gateway(
     https_cert: Path | None = None,
     https_key: Path | None = None,
     behind_proxy: Switch = False,
+    root_path: Annotated[str, Parameter(show_default=False)] = "",
     allow_anonymous: Switch = False,
     allow_host: Names = (),
     allow_origin: Names = (),
     max_callers: int = 1_000,
     max_streams: int = 20_000,
+    schema_registry: RegistryOption = None,
     log_format: Literal["text", "json"] = "text",
 ) -> None:
-    """Serve the HTTP API and the web console, and print their URL.
+    """Serve the HTTP API, the SQS API and the web console, and print their URL.
 
     The gateway has no rights of its own. It uses each caller's token or password, and ignores the credentials and the
     client certificate of your profile.
@@ -46,10 +49,13 @@ def gateway(
         HOST:PORT to listen on. Port 0 picks a free one.
     https_cert
         A PEM certificate chain, to serve HTTPS. Required off the loopback, unless --behind-proxy is set.
+        It is reloaded when it changes.
     https_key
         The certificate's PEM key.
     behind_proxy
         A reverse proxy terminates TLS.
+    root_path
+        The URL prefix under which a proxy publishes the API and the console, such as /corgi.
     allow_anonymous
         Accept requests without credentials off the loopback, or behind a proxy.
     allow_host
@@ -77,11 +83,13 @@ def gateway(
         certificate=https_cert,
         private_key=https_key,
         behind_proxy=behind_proxy,
+        root_path=root_path.removesuffix("/"),
         allow_anonymous=allow_anonymous,
         allowed_hosts=allow_host,
         allowed_origins=allow_origin,
         callers_max=max_callers,
         streams_max=max_streams,
+        schema_registry=schema_registry,
     )
     logs.configure("warning", log_format)
     _raise_file_limit()

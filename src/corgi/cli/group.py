@@ -15,8 +15,8 @@ from corgi.cli.sub import start_of
 from corgi.cli.terminal import format_duration, plural, say
 
 if TYPE_CHECKING:
-    from corgi.client.groups import GroupDescription, GroupSummary
-    from corgi.client.lateness import Lateness
+    from corgi.client.admin.groups import GroupDescription, GroupSummary
+    from corgi.client.admin.lateness import Lateness
 
 app = App(
     name="group",

@@ -1,4 +1,4 @@
-"""CSV input of ``corgi pub --key-column``: finding the separator, the end of each row, and its key.
+"""CSV input of ``corgi pub --key-column``: finding the header, the separator, the end of each row, and its key.
 
 The value of a message is its row, unchanged, so only the key is interpreted. The ``csv`` module does not fit: it cannot
 return a row's original text, report whether a field was quoted, or read a field above 128 KiB without a global setting.
@@ -12,9 +12,10 @@ from functools import cache
 from typing import NamedTuple
 
 from corgi.base.errors import CorgiError
-from corgi.base.limits import BATCH_BYTES_MAX
+from corgi.base.limits import LARGE_BATCH_BYTES_MAX
 
 SEPARATORS = ",;\t|"  # tried in this order
+HEADER_LINES = 50  # the header must be among these first lines
 _DECLARATION = re.compile(r'"?sep=(.)"?\s*', re.IGNORECASE)  # Excel's optional first line
 _BOM = "\ufeff"  # in the middle of concatenated files
 
@@ -50,6 +51,69 @@ class CsvFormat(NamedTuple):
         return max(found or headers, key=lambda one: len(headers[one]))
 
 
+def skip_titles(lines: Iterator[list[bytes]], form: CsvFormat, note: Callable[[str], None]) -> Iterator[list[bytes]]:
+    """Blank the title and comment lines above the header, which is the one among the first that has the key column.
+
+    If the first line with content has that column, nothing is read ahead. Raises CorgiError "invalid-argument" if the
+    header is ambiguous. If there is none, ``ColumnKeys`` reports that.
+    """
+    head: list[bytes] = []
+    if form.has_header:
+        for some in lines:
+            head += some
+            first = next(_content(head[:HEADER_LINES], form), None)
+            if len(head) >= HEADER_LINES or (first is not None and first.has_key and not first.comment):
+                break
+        if titles := _titles(list(_content(head[:HEADER_LINES], form)), form.column):
+            for title in titles:
+                head[title.number - 1] = b""
+            first_number, last_number = titles[0].number, titles[-1].number
+            which = f"line {last_number}" if len(titles) == 1 else f"lines {first_number} to {last_number}"
+            note(f"skipped {which} above the header, starting with {titles[0].text[:60]!r}")
+        yield head
+    yield from lines
+
+
+class _Line(NamedTuple):
+    """A line that is a title or the header. ``width`` counts its fields that are not empty."""
+
+    number: int
+    text: str
+    width: int
+    has_key: bool
+    comment: bool
+
+
+def _content(lines: list[bytes], form: CsvFormat) -> Iterator[_Line]:
+    """Yield the lines that are neither blank nor Excel's declaration of the separator."""
+    for number, line in enumerate(lines, 1):
+        text, separator = _decode(line), form.separator_of(line)
+        if _DECLARATION.fullmatch(text):
+            form = form._replace(separator=separator)
+        elif separator is not None and not _is_blank(text, separator):
+            fields = _split(text, separator)
+            comment = fields[0].text.startswith(("# ", "//")) and not _matches(form.column, fields[:1])
+            width = sum(bool(field.text) for field in fields)
+            yield _Line(number, text.strip(), width, bool(_matches(form.column, fields)), comment)
+
+
+def _titles(lines: list[_Line], column: str) -> list[_Line]:
+    """Return the lines above the header."""
+    found = [line for line in lines if line.has_key and not line.comment] or [line for line in lines if line.has_key]
+    if not found or found[0] is lines[0]:
+        return []
+    header, titles = found[0], lines[: lines.index(found[0])]
+    hint = "remove the lines above the header, or give the column's number"
+    if other := next((line for line in found if line.text != header.text), None):
+        text = f"--key-column {column!r} is in lines {header.number} and {other.number}, so the header is ambiguous"
+        raise CorgiError("invalid-argument", text, hint=hint)
+    adjoining = header.number - titles[0].number == len(titles)
+    if adjoining and all(line.width >= header.width > 1 and not line.comment for line in titles):
+        text = f"--key-column {column!r} is in line {header.number}, but line {titles[0].number} looks like the header"
+        raise CorgiError("invalid-argument", text, hint=f"check the column's name, or {hint}")
+    return titles
+
+
 def join_rows(lines: Iterator[list[bytes]], form: CsvFormat) -> Iterator[list[bytes]]:
     """Join lines that belong to one row because of a quoted line break, which becomes ``\\n``."""
     row: list[bytes] = []  # the lines of the incomplete row
@@ -68,7 +132,7 @@ def join_rows(lines: Iterator[list[bytes]], form: CsvFormat) -> Iterator[list[by
             if not inside:
                 rows.append(b"\n".join(row))
                 row = []
-            elif size > BATCH_BYTES_MAX:
+            elif size > LARGE_BATCH_BYTES_MAX:
                 raise _open_quote(began)
         yield rows
     if row:
@@ -130,7 +194,7 @@ class ColumnKeys:
         found = _matches(name, fields)
         columns = ", ".join(self._header)[:500]
         if not found:
-            hint = f"its columns are: {columns}. If the header is further down, remove the lines above it"
+            hint = f"its columns are: {columns}. None of the first {HEADER_LINES} lines has that column"
             where = "the first line" if number == 1 else f"line {number}, the first with content"
             raise CorgiError("invalid-argument", f"--key-column {name!r} is not in {where}", hint=hint)
         if len({self._header[index] for index in found}) > 1:

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 
 from corgi.base.errors import CorgiError
-from corgi.base.limits import BATCH_BYTES_MAX
-from corgi.cli.input_csv import ColumnKeys, CsvFormat, join_rows, line_error
+from corgi.base.limits import LARGE_BATCH_BYTES_MAX
+from corgi.cli.input_csv import ColumnKeys, CsvFormat, join_rows, line_error, skip_titles
 from corgi.cli.input_files import CHUNK_BYTES, open_source
 from corgi.cli.terminal import say
 
@@ -18,30 +18,36 @@ def read_chunks(path: str, *, csv: CsvFormat | None = None) -> Iterator[list[byt
     """Yield the lines of a file (``-`` for stdin) as they arrive, including empty ones, without line endings.
 
     LF, CRLF and CR line endings are accepted. If ``csv`` is given, a line break inside quotes becomes
-    ``\\n`` within the row.
+    ``\\n`` within the row, and titles above the header become empty lines.
 
     Raises CorgiError "invalid-argument" for an unreadable file or an unclosed quote, and "record-too-large" for a line
     that exceeds the batch limit.
     """
     lines = _lines(path)
-    yield from lines if csv is None else join_rows(lines, csv)
+    yield from lines if csv is None else join_rows(skip_titles(lines, csv, say), csv)
 
 
 def _lines(path: str) -> Iterator[list[bytes]]:
-    rest, ended = b"", False  # until an LF is seen, CR may be the line ending
+    pieces: list[bytes] = []  # of the incomplete line
+    size, ended = 0, False  # until an LF is seen, CR may be the line ending
     number = 1  # of the incomplete line
     with open_source(path) as stream:
         while chunk := stream.read1(CHUNK_BYTES):
-            *lines, rest = (rest + chunk).split(b"\n")
+            if b"\n" not in chunk and size + len(chunk) <= LARGE_BATCH_BYTES_MAX:
+                pieces.append(chunk)  # joined once, so that a long line takes linear time
+                size += len(chunk)
+                continue
+            *lines, rest = b"".join([*pieces, chunk]).split(b"\n")
             ended = ended or bool(lines)
-            if not lines and len(rest) > BATCH_BYTES_MAX:
+            if not lines and len(rest) > LARGE_BATCH_BYTES_MAX:
                 if ended or b"\r" not in rest:
-                    raise CorgiError("record-too-large", f"line {number} has more than {BATCH_BYTES_MAX} bytes")
+                    raise CorgiError("record-too-large", f"line {number} has more than {LARGE_BATCH_BYTES_MAX} bytes")
                 *lines, rest = rest.split(b"\r")
+            pieces, size = [rest], len(rest)
             number += len(lines)
             if lines:
                 yield [line.rstrip(b"\r") for line in lines]
-    rest = rest.rstrip(b"\r")
+    rest = b"".join(pieces).rstrip(b"\r")
     if rest:
         yield [rest] if ended else rest.split(b"\r")
 

@@ -5,7 +5,9 @@ Tracebacks are shown only if CORGI_TRACEBACK is set.
 
 from __future__ import annotations
 
+import atexit
 import errno
+import gc
 import io
 import os
 import sys
@@ -41,7 +43,9 @@ COMMANDS = {
     "token": ("corgi.cli.token:app", "Create, list and revoke login tokens."),
     "node": ("corgi.cli.node:app", "List, invite, drain, remove and replace the nodes of a cluster."),
     "cluster": ("corgi.cli.cluster:app", "Create a cluster; manage TLS, replica moves and the feature level."),
+    "kubernetes": ("corgi.cli.kubernetes:app", "Create the Helm chart's certificates; run and resize its nodes."),
     "backup": ("corgi.cli.backup:app", "Take, list, verify, prune and restore backups."),
+    "mirror": ("corgi.cli.mirror:app", "Copy topics from Kafka or another Corgi cluster, with their offsets."),
     "status": ("corgi.cli.status:status", "Show the health of the nodes and Paxos groups."),
     "support-bundle": ("corgi.cli.support_bundle:support_bundle", "Collect diagnostics for a bug report."),
     "bench": ("corgi.cli.bench.commands:app", "Measure throughput, latency, failover and memory."),
@@ -65,9 +69,12 @@ _GROUPS = (
     "token",
     "node",
     "cluster",
+    "kubernetes",
     "backup",
+    "mirror",
     "bench",
 )
+YOUNG_OBJECTS = 20_000  # allocations between garbage collections; the default of 700 slows imports by a fifth
 STDIN = "/dev/stdin"
 _COMMON = ("-o", "--output", "-c", "--cluster")
 _UNWRITABLE = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EIO, errno.EBADF)
@@ -94,7 +101,10 @@ Connection options of every client command (default: the `corgi dev` cluster):
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Run one command and return its exit code."""
+    """Run one command and return its exit code. Without ``arguments``, it is the main routine of the process."""
+    if arguments is None:
+        gc.set_threshold(YOUNG_OBJECTS)
+        atexit.register(gc.freeze)  # the final collection would only scan modules
     early, words = _command_first(list(sys.argv[1:] if arguments is None else arguments))
     _prepare_streams()
     try:

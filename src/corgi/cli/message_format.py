@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import base64
 import json
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from datetime import UTC, datetime
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 
 from corgi.base.errors import CorgiError
+
+if TYPE_CHECKING:
+    from corgi.schemas.framing import Decoded
 
 
 class Shown(Protocol):
@@ -71,15 +74,15 @@ def compile_format(text: str) -> Callable[[Shown], bytes]:
     return lambda message: b"".join([part(message) for part in parts])
 
 
-def as_json(message: Shown) -> bytes:
+def as_json(message: Shown, decoded: Mapping[bytes, Decoded] | None = None) -> bytes:
     """Encode a message as JSON. Bytes that are not UTF-8 use ``key_base64`` and ``value_base64``."""
     document: dict[str, Any] = {
         "topic": message.topic,
         "partition": message.partition,
         "offset": message.offset,
         "timestamp_ms": message.timestamp,
-        **_bytes_field("key", message.key),
-        **_bytes_field("value", message.value),
+        **_decoded_field("key", message.key, decoded or {}),
+        **_decoded_field("value", message.value, decoded or {}),
         "headers": [{"name": name, **_bytes_field("value", value)} for name, value in message.headers],
     }
     return json.dumps(document, ensure_ascii=False).encode()
@@ -103,6 +106,15 @@ def harmless(line: bytes) -> bytes:
 def _constant(text: str) -> Part:
     encoded = text.encode()
     return lambda _: encoded
+
+
+def _decoded_field(name: str, content: bytes | None, decoded: Mapping[bytes, Decoded]) -> Mapping[str, object]:
+    found = decoded.get(content) if decoded and content else None
+    if found is None or content is None:
+        return _bytes_field(name, content)
+    if found.reason:
+        return {f"{name}_base64": base64.b64encode(content).decode(), f"{name}_error": found.reason}
+    return {name: found.text.decode(), f"{name}_schema_id": found.schema_id}
 
 
 def _bytes_field(name: str, content: bytes | None) -> dict[str, str | None]:

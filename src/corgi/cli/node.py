@@ -18,9 +18,9 @@ from corgi.cli.terminal import say
 from corgi.server.layout import CONFIG_FILE, CONFIG_FOLDER, UNIT_FILE
 
 if TYPE_CHECKING:
+    from corgi.client.admin.nodes import ClusterNode
+    from corgi.client.admin.stop_check import StopCheck
     from corgi.client.corgi import Corgi
-    from corgi.client.nodes import ClusterNode
-    from corgi.client.stop_check import StopCheck
 
 POLL_S = 0.2
 
@@ -73,7 +73,8 @@ def safe_to_stop(
     """Check whether nodes can be stopped without making data unavailable.
 
     Each of their Paxos groups must keep a majority of replicas that are
-    reachable, voting and caught up. The exit code is 0 if so, and 3 if not.
+    reachable, voting and caught up. With TLS, their certificates must let them
+    start and reconnect. The exit code is 0 if so, and 3 if not.
 
     Example: corgi node safe-to-stop 2 --wait 5m && systemctl restart corgi
 

@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from corgi.client.corgi import Corgi
     from corgi.client.messages import Receipt
     from corgi.client.publish.receipts import PendingReceipt
-    from corgi.client.timers import Timer
+    from corgi.client.publish.timers import Timer
 
 Acks = Literal["quorum", "leader", "none"]
 Codec = Literal["none", "lz4", "zstd", "gzip", "snappy"]
@@ -94,7 +94,7 @@ def pub(
     key_column
         The CSV column that holds the key: a name in the header line, which is not published, or a number from 1.
         A name matches in any case. Spaces around an unquoted key, blank rows and repeated headers are dropped.
-        Quoted fields may contain line breaks.
+        Title and comment lines above the header are skipped and reported. Quoted fields may contain line breaks.
     separator
         With --key-column, the column separator. Default: the comma, semicolon, tab or | of the header line, or a
         comma without a header. Alone, the text between key and value.

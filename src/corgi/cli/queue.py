@@ -21,8 +21,8 @@ from corgi.cli.terminal import plural, printable, say
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
+    from corgi.client.admin.queues import QueueDescription, QueueList, QueueRates
     from corgi.client.messages import Message
-    from corgi.client.queues import QueueDescription, QueueList, QueueRates
 
 app = App(
     name="queue",

@@ -14,7 +14,7 @@ from corgi.cli.output import OutputOption, print_json, print_table
 from corgi.cli.terminal import printable, say
 
 if TYPE_CHECKING:
-    from corgi.client.queue_controls import QueueControls, QueueStats
+    from corgi.client.admin.queue_controls import QueueControls, QueueStats
 
 GroupOption = Annotated[str, Parameter(name=("--group", "-g"))]
 COUNTS = ("ready", "running", "retrying", "delayed", "dead")

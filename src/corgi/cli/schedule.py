@@ -14,7 +14,7 @@ from corgi.cli.output import LimitOption, OutputOption, print_json, print_table
 from corgi.cli.terminal import say
 
 if TYPE_CHECKING:
-    from corgi.client.schedules import Schedule
+    from corgi.client.admin.schedules import Schedule
 
 app = App(
     name="schedule",
@@ -48,7 +48,8 @@ def put(
 
     Example: corgi schedule put cleanup jobs '{"task": "cleanup"}' --cron '*/15 * * * *'
 
-    JSON: {"name", "topic", "partition", "cron", "zone", "missed", "next_ms", "last_ms"}
+    JSON: {"name", "topic", "partition", "cron", "zone", "missed", "next_ms", "last_ms",
+    "owner", "suspended"}
 
     Parameters
     ----------
@@ -102,7 +103,8 @@ def list_(
 
     Example: corgi schedule list reports
 
-    JSON: {"schedules": [{"name", "topic", "partition", "cron", "zone", "missed", "next_ms", "last_ms"}]}
+    JSON: {"schedules": [{"name", "topic", "partition", "cron", "zone", "missed", "next_ms", "last_ms",
+    "owner", "suspended"}]}
 
     Parameters
     ----------
@@ -120,8 +122,14 @@ def list_(
     if output == "json":
         print_json({"schedules": [_document(one) for one in found]})
     elif found:
-        rows = [(one.name, one.topic, one.cron, one.zone, _local(one.next), _local(one.last)) for one in found]
-        print_table(("name", "topic", "cron", "zone", "next", "last"), rows)
+        rows = [
+            (one.name, one.topic, one.cron, one.zone, _local(one.next), _local(one.last), one.owner or "-")
+            for one in found
+        ]
+        print_table(("name", "topic", "cron", "zone", "next", "last", "owner"), rows)
+        for one in found:
+            if one.suspended:
+                say(f"schedule {one.name} is suspended, because {one.suspended}; to take it over, put it again")
     else:
         say("there are no schedules; create one with: corgi schedule put NAME TOPIC VALUE --cron '0 3 * * *'")
     return Exit.OK
@@ -158,7 +166,7 @@ def delete(
 
 
 def _document(schedule: Schedule) -> dict[str, object]:
-    names = ("name", "topic", "partition", "cron", "zone", "missed")
+    names = ("name", "topic", "partition", "cron", "zone", "missed", "owner", "suspended")
     times = {"next_ms": schedule.next, "last_ms": schedule.last}
     return {name: getattr(schedule, name) for name in names} | {
         name: time and int(time.timestamp() * 1000) for name, time in times.items()

@@ -74,6 +74,7 @@ def server(
     bootstrap_if_empty
         For a fixed command line. With an empty data folder, found a cluster once all members report that they
         are empty too, or rejoin the cluster if one has its data. Otherwise start normally.
+        Without a configuration file, id or address, this is node 1 of its own cluster.
     rejoin
         Rebuild a node whose disk was lost, in an empty folder.
     join
@@ -112,12 +113,15 @@ def server(
     entry = Entry(founds, join, token, label, advertise)
     _check_entry(entry, rejoin, processes)
     values, warnings = gather(config, os.environ, vars(keys))
+    if bootstrap_if_empty and config is None and processes is None:
+        values = _alone_by_default(values)
     machine = None if processes is None else Machine(values, processes, entry)
-    settings, *_ = map(machine.config, range(machine.count)) if machine else [_settings(values, entry, check_config)]
+    nodes = list(map(machine.config, range(machine.count))) if machine else [_settings(values, entry, check_config)]
+    settings = nodes[0]
     for warning in [*warnings, *warnings_of(settings)]:
         say(f"warning: {warning}")
     if check_config:
-        return _checked(settings, output, joins=join is not None and len(settings.everyone) == 1)
+        return _checked(nodes, output, joins=join is not None and len(settings.everyone) == 1)
     mode = founds or (Mode.REJOIN if rejoin else Mode.CONTINUE)
     run = partial(run_processes, machine) if machine else partial(run_node, settings, mode)
     return run(
@@ -140,6 +144,13 @@ def _check_entry(entry: Entry, rejoin: bool, processes: int | None) -> None:
         raise CorgiError("invalid-argument", "--rejoin cannot be combined with --processes", hint=hint)
 
 
+def _alone_by_default(values: dict[str, Any]) -> dict[str, Any]:
+    """Make a node that is given no identity and no address node 1 of its own cluster, as the image's default needs."""
+    from corgi.server.joining import remembered
+
+    return values if remembered(values).keys() & {"node", "members", "listen", "cluster_id"} else values | {"node": 1}
+
+
 def _settings(values: dict[str, Any], entry: Entry, check_only: bool) -> ServerConfig:
     """Return the configuration of a single node, after joining the cluster if --join was given."""
     from corgi.server.config import check
@@ -153,14 +164,16 @@ def _settings(values: dict[str, Any], entry: Entry, check_only: bool) -> ServerC
     return check(relocated(values, entry.advertise, save=not check_only))
 
 
-def _checked(settings: ServerConfig, output: str, *, joins: bool) -> int:
+def _checked(nodes: list[ServerConfig], output: str, *, joins: bool) -> int:
     import asyncio
 
+    from corgi.runtime.folder import holds_node
     from corgi.server.assemble import check_certificate
     from corgi.server.reachability import alone
 
-    if not joins:
-        check_certificate(settings)
+    for index, node in enumerate(nodes):  # a machine's further processes join through its first one
+        check_certificate(node, joins=(joins or index > 0) and not holds_node(Path(node.data)))
+    settings = nodes[0]
     if why := asyncio.run(alone(settings)):
         say(f"warning: none of the other nodes can be reached now: {why}")
     if output == "json":

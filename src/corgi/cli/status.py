@@ -9,7 +9,7 @@ from corgi.cli.exit_codes import Exit
 from corgi.cli.feature_level import describe_level
 from corgi.cli.output import OutputOption, print_json, print_table
 from corgi.cli.terminal import format_bytes, format_duration, plural, printable, say
-from corgi.client.health import check_health
+from corgi.client.admin.health import check_health
 
 
 def status(*, cluster: ClusterOption = None, output: OutputOption = "table") -> int:

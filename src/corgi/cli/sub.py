@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import contextlib
 import sys
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, NamedTuple
 
 from cyclopts import Parameter
 
@@ -14,6 +15,7 @@ from corgi.cli.connection import ClusterOption, connected, run
 from corgi.cli.exit_codes import Exit
 from corgi.cli.message_format import PLACEHOLDERS, Shown, as_json, compile_format, harmless
 from corgi.cli.output import OutputOption
+from corgi.cli.schema_registry import RegistryOption, decoder_for
 from corgi.cli.terminal import say
 
 if TYPE_CHECKING:
@@ -21,7 +23,10 @@ if TYPE_CHECKING:
     from corgi.client.consume.delivered import Delivered
     from corgi.client.corgi import Corgi
     from corgi.client.messages import Message
+    from corgi.schemas.decoder import Decoder
+    from corgi.schemas.framing import Decoded
 
+REASONS_MAX = 100
 _FORMAT_HELP = "Placeholders: " + ", ".join(f"%{letter} {meaning}" for letter, (meaning, _) in PLACEHOLDERS.items())
 
 
@@ -36,6 +41,7 @@ def sub(
     format: Annotated[str, Parameter(help=_FORMAT_HELP)] = "%v",
     group: str | None = None,
     concurrency: int = 1,
+    schema_registry: RegistryOption = None,
     cluster: ClusterOption = None,
     output: OutputOption = "table",
 ) -> int:
@@ -58,12 +64,17 @@ def sub(
     # As a member of a consumer group
     corgi sub flights --group watchers
 
+    # Avro, Protobuf or JSON Schema messages
+    corgi sub orders --schema-registry http://localhost:8081
+
     # Stored messages as JSON
     corgi sub flights --start 2026-01-31T12:00:00Z --until-end -o json
 
     JSON, one line per message: {"topic", "partition", "offset", "timestamp_ms",
     "key", "value", "headers": [{"name", "value"}]}. Bytes that are not UTF-8 are
-    returned as "key_base64" and "value_base64".
+    returned as "key_base64" and "value_base64". With a schema registry, a decoded
+    value is JSON text and has "value_schema_id". One that cannot be decoded has
+    "value_base64" and "value_error". The same holds for keys.
 
     Parameters
     ----------
@@ -89,8 +100,9 @@ def sub(
         raise CorgiError("invalid-argument", "--concurrency needs --group")
     if count is not None and count < 0:
         raise CorgiError("invalid-argument", f"--count {count}: expected 0 or more")
-    show = as_json if output == "json" else compile_format(format)
-    reader = _Reader(show, count, on_terminal=sys.stdout.isatty() and output != "json")
+    decoder = decoder_for(schema_registry)
+    printer = _Printer(None if output == "json" else compile_format(format), decoder)
+    reader = _Reader(printer, count, on_terminal=sys.stdout.isatty() and output != "json")
 
     async def work() -> None:
         async with connected(cluster) as mq:
@@ -99,16 +111,59 @@ def sub(
                 return
             await reader.run(mq, topic, start_of(start), partition, until_end=until_end)
 
-    if count != 0:
-        run(work(), until_terminated=True)
+    with decoder or contextlib.nullcontext():
+        if count != 0:
+            run(work(), until_terminated=True)
     return Exit.OK
+
+
+class _Printer:
+    """Turns messages into lines, with ``show`` or else as JSON. Each reason for a failed decoding is reported once."""
+
+    def __init__(self, show: Callable[[Shown], bytes] | None, decoder: Decoder | None) -> None:
+        self._show = show
+        self._decoder = decoder
+        self._reported: set[str] = set()
+
+    async def lines(self, batch: Sequence[Message[bytes]]) -> list[bytes]:
+        if self._decoder is None:
+            return list(map(self._show or as_json, batch))
+        import asyncio
+
+        decoded = await asyncio.to_thread(self._decoder.decode, [data for m in batch for data in (m.key, m.value)])
+        if self._show is None:
+            return [as_json(message, decoded) for message in batch]
+        return [self._show(self._with_json(message, decoded)) for message in batch]
+
+    def _with_json(self, message: Message[bytes], decoded: Mapping[bytes, Decoded]) -> Shown:
+        fields = {"key": message.key, "value": message.value}
+        for name, data in fields.items():
+            found = decoded.get(data or b"")
+            if found is not None and not found.reason:
+                fields[name] = found.text
+            elif found is not None and found.reason not in self._reported and len(self._reported) < REASONS_MAX:
+                self._reported.add(found.reason)
+                say(f"warning: the {name} at {message.partition}@{message.offset} is shown as bytes: {found.reason}")
+        return _Fields(message.topic, message.partition, message.offset, message.timestamp, message.headers, **fields)
+
+
+class _Fields(NamedTuple):
+    """A message whose key and value may have been decoded."""
+
+    topic: str
+    partition: int
+    offset: int
+    timestamp: int
+    headers: Sequence[tuple[str, bytes | None]]
+    key: bytes | None
+    value: bytes | None
 
 
 class _Reader:
     """Writes messages to stdout until ``count`` is reached."""
 
-    def __init__(self, show: Callable[[Shown], bytes], count: int | None, *, on_terminal: bool) -> None:
-        self._show = show
+    def __init__(self, printer: _Printer, count: int | None, *, on_terminal: bool) -> None:
+        self._printer = printer
         self._left = count
         self._on_terminal = on_terminal
 
@@ -117,7 +172,7 @@ class _Reader:
         if until_end:
             batches = await _stored(mq, topic, start, partitions)
             async for batch in batches:
-                if self._take(batch):
+                if await self._take(batch):
                     return
             return
         async with mq.subscribe(topic, start=start, partitions=partitions or None) as subscription:
@@ -125,12 +180,12 @@ class _Reader:
                 await subscription.ready()
                 say("waiting for new messages; to read stored messages, use --start earliest")
             async for batch in subscription.batches():
-                if self._take(batch):
+                if await self._take(batch):
                     return
 
-    def _take(self, batch: list[Message[bytes]]) -> bool:
+    async def _take(self, batch: list[Message[bytes]]) -> bool:
         """Print a batch and return whether ``count`` is reached."""
-        self._write(batch if self._left is None else batch[: self._left])
+        await self._write(batch if self._left is None else batch[: self._left])
         if self._left is not None:
             self._left -= len(batch)
         return self._left is not None and self._left <= 0
@@ -149,12 +204,12 @@ class _Reader:
                 self._left -= 1
                 if not self._left:
                     stop.set()
-            self._write([message])
+            await self._write([message])
 
         await mq.run(show, topic, group=group, start=start, concurrency=concurrency, stop=stop)
 
-    def _write(self, batch: Sequence[Message[bytes]]) -> None:
-        lines = [self._show(message) for message in batch]
+    async def _write(self, batch: Sequence[Message[bytes]]) -> None:
+        lines = await self._printer.lines(batch)
         if self._on_terminal:
             lines = [harmless(line) for line in lines]
         sys.stdout.buffer.write(b"\n".join(lines) + b"\n")

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -11,10 +12,12 @@ from corgi.base.errors import CorgiError
 from corgi.cli.connection import ClusterOption, connected, run
 from corgi.cli.exit_codes import Exit
 from corgi.cli.output import OutputOption, print_json
+from corgi.cli.own_node import has_login, load_node, reaching, selects_cluster
 from corgi.cli.terminal import say
 
 REDACTED = "<redacted>"
 PART_S = 10.0
+_OTHER_NODES = "other-nodes"
 # Text is copied only for these keys, so a key that is added later is redacted by default.
 _PUBLIC_KEYS = frozenset({
     "data", "listen", "cluster_id", "cluster_name", "log_level", "log_format", "metrics_listen", "kafka_listen",
@@ -46,6 +49,8 @@ def support_bundle(
         The file to create. It must not exist.
     config
         Include this node configuration and the CORGI_ variables that override it, with secrets redacted.
+        Unless a cluster is selected, connect to this node. Write access to its data folder then takes the place
+        of a login, but only on that node.
     """
     import platform
 
@@ -59,9 +64,12 @@ def support_bundle(
 
         parts["config"] = redact(gather(config, os.environ, {})[0])
     try:
-        run(_collect(cluster, parts, errors))
+        with _target(cluster, config, errors) as target:
+            run(_collect(target, parts, errors))
     except CorgiError as error:
         errors["cluster"] = error.code  # the message may quote a URL with a password
+    if _OTHER_NODES in errors:
+        parts.pop("health", None)  # it would call the nodes that refuse the login unreachable
     _write(file, parts | {"errors": errors})
     if output == "json":
         print_json({"file": str(file), "parts": list(parts), "errors": errors})
@@ -85,10 +93,28 @@ def redact(values: Mapping[str, Any]) -> dict[str, Any]:
     return {key: shown(key, value) for key, value in values.items()}
 
 
+@contextlib.contextmanager
+def _target(cluster: str | None, config: Path | None, errors: dict[str, str]) -> Iterator[str | None]:
+    """Yield the cluster to connect to: the selected one, or else the node of the configuration."""
+    from corgi.server.recovery import recovery_token
+
+    if config is None or selects_cluster(cluster):
+        yield cluster
+        return
+    node, login = load_node(config), {}
+    with contextlib.ExitStack() as stack:
+        if node.authentication == "required" and not has_login():
+            with contextlib.suppress(CorgiError):  # the node then reports the missing login
+                login["token"] = stack.enter_context(recovery_token(Path(node.data)))
+        if login and len(node.everyone) > 1:
+            errors[_OTHER_NODES] = "they and the health report need a login: pass --profile, --user or --token"
+        yield stack.enter_context(reaching(node, **login))
+
+
 async def _collect(cluster: ClusterOption, parts: dict[str, Any], errors: dict[str, str]) -> None:
     import asyncio
 
-    from corgi.client.health import check_health
+    from corgi.client.admin.health import check_health
 
     async with connected(cluster) as mq:
 

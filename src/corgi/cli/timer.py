@@ -12,7 +12,7 @@ from corgi.cli.output import LimitOption, OutputOption, print_json, print_table
 from corgi.cli.terminal import say
 
 if TYPE_CHECKING:
-    from corgi.client.timers import TimerList
+    from corgi.client.publish.timers import TimerList
 
 app = App(
     name="timer",

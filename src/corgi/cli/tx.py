@@ -13,7 +13,7 @@ from corgi.cli.output import OutputOption, print_json, print_table
 from corgi.cli.terminal import say
 
 if TYPE_CHECKING:
-    from corgi.client.prepared import OpenTransaction
+    from corgi.client.publish.prepared import OpenTransaction
 
 app = App(
     name="tx",

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import sys
 from collections.abc import Awaitable, Callable, Sequence
@@ -30,8 +31,8 @@ from corgi.cli.output import LimitOption, OutputOption, print_json, print_table
 from corgi.cli.terminal import say
 
 if TYPE_CHECKING:
+    from corgi.client.admin.users import Roles, UserInfo
     from corgi.client.corgi import Corgi
-    from corgi.client.users import Roles, UserInfo
 
 app = App(
     name="user",
@@ -201,7 +202,13 @@ def remove(name: str, /, *, cluster: ClusterOption = None, output: OutputOption 
 
 @app.command(name="password", help_epilogue="")
 def password_(
-    name: str, /, *, ask_password: Flag = False, cluster: ClusterOption = None, output: OutputOption = "table"
+    name: str,
+    /,
+    *,
+    ask_password: Flag = False,
+    end_sessions: Flag = False,
+    cluster: ClusterOption = None,
+    output: OutputOption = "table",
 ) -> int:
     """Replace a user's password, and print the generated one.
 
@@ -215,11 +222,13 @@ def password_(
         The user.
     ask_password
         Prompt for the password, or read it from the first line of stdin.
+    end_sessions
+        Also revoke the user's tokens, and close its connections.
     """
     password = _new_password(ask=ask_password)
 
     async def work(mq: Corgi) -> UserInfo:
-        await mq.users.set_password(name, password)
+        await mq.users.set_password(name, password, end_sessions=end_sessions)
         return await mq.users.describe(name)
 
     _show("changed", call(cluster, work), output, None if ask_password else password)
@@ -348,13 +357,21 @@ def audit(*, limit: LimitOption = 20, cluster: ClusterOption = None, output: Out
 
 
 @app.command(help_epilogue="")
-def recover(name: str, /, *, data: Path, cluster: ClusterOption = None, output: OutputOption = "table") -> int:
+def recover(
+    name: str,
+    /,
+    *,
+    config: Path | None = None,
+    data: Path | None = None,
+    cluster: ClusterOption = None,
+    output: OutputOption = "table",
+) -> int:
     """Regain access: make NAME an administrator with a new password.
 
     Run it on a node's machine while the cluster is running. Write access to the
     data folder takes the place of a login.
 
-    Example: corgi user recover admin --data /var/lib/corgi
+    Example: corgi user recover admin --config /etc/corgi/corgi.toml
 
     JSON: the user as in corgi user list, with "password"
 
@@ -362,20 +379,27 @@ def recover(name: str, /, *, data: Path, cluster: ClusterOption = None, output: 
     ----------
     name
         The user, who is added if necessary.
+    config
+        The node's configuration, which gives its data folder, address and CA.
     data
         The data folder of the node that --cluster names.
     """
     from corgi.auth.security import check_user_name
+    from corgi.cli.own_node import load_node, reaching
     from corgi.server.recovery import recovery_token
 
     check_user_name(name)
     password = _new_password(ask=False)
+    node = None if config is None else load_node(config, data)
+    if (data := data if node is None else Path(node.data)) is None:
+        hint = "pass the node's configuration with --config, or its data folder with --data"
+        raise CorgiError("invalid-argument", "a recovery needs a node on this machine", hint=hint)
     if not (data / "node.json").is_file():
         raise CorgiError(
             "invalid-argument", f"{data} is not a readable data folder", hint="run this as the node's user"
         )
-    with recovery_token(data) as token:
-        user = run(_recover(cluster, token, name, password))
+    with recovery_token(data) as token, contextlib.nullcontext(None) if node is None else reaching(node) as address:
+        user = run(_recover(cluster or address, token, name, password))
     _show("recovered", user, output, password)
     return Exit.OK
 
@@ -402,6 +426,8 @@ def entry(
     output: OutputOption = "table",
 ) -> int:
     """Print a [[users]] entry for the configuration file of every node.
+
+    If the file has no [[acls]], the user is an administrator on every port.
 
     On a terminal, the command prompts for the password twice. Otherwise it reads
     the first line of stdin. The entry holds salted SCRAM keys, not the password.

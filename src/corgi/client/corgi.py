@@ -11,8 +11,16 @@ from typing import TYPE_CHECKING, Any, Self, TypeVar, overload
 
 from corgi.base.errors import CorgiError
 from corgi.base.ids import NodeId
-from corgi.client.addresses import DEFAULT_SERVERS as DEFAULT_SERVERS  # noqa: PLC0414 - re-exported
-from corgi.client.addresses import SERVERS_NOT_GIVEN
+from corgi.base.incarnation import same_history
+from corgi.client.admin.dead_letters import DeadLetters
+from corgi.client.admin.groups import GroupDescription, Groups
+from corgi.client.admin.health import LINKS_S, check_health
+from corgi.client.admin.lateness import Lateness, lateness
+from corgi.client.admin.mirrors import MirroredTopic, mirrored_topics
+from corgi.client.admin.nodes import Nodes
+from corgi.client.admin.queues import Queues
+from corgi.client.admin.schedules import Schedules
+from corgi.client.admin.users import Identity, Tokens, Users, whoami
 from corgi.client.arguments import (
     Compression,
     Duration,
@@ -20,29 +28,28 @@ from corgi.client.arguments import (
 )
 from corgi.client.codecs import Codec, Format, codec_for
 from corgi.client.consume.api import ConsumerApi
+from corgi.client.consume.timed import Leases
 from corgi.client.core.options import BATCH_BYTES, BUFFER_BYTES, PREFETCH_BYTES, ClientOptions
-from corgi.client.encryption import Encryption
-from corgi.client.endpoint import TLS, Endpoint, resolve
-from corgi.client.groups import GroupDescription, Groups
-from corgi.client.inspection import Inspector
-from corgi.client.lateness import Lateness, lateness
-from corgi.client.nodes import Nodes
-from corgi.client.queues import Queues
-from corgi.client.schedules import Schedules
-from corgi.client.shell import Shell
-from corgi.client.topics import ask_each_node, ask_for
+from corgi.client.messages import Message
+from corgi.client.pages import Page
+from corgi.client.publish.transaction_api import TransactionApi
 from corgi.client.trace.events import EventKind, events
 from corgi.client.trace.model import MessageTrace, TraceEvent, TracePlace
 from corgi.client.trace.records import EventStart
-from corgi.client.trace.search import Traces
-from corgi.client.transaction_api import TransactionApi
+from corgi.client.trace.search import search
+from corgi.client.trace.traces import Traces
+from corgi.client.transport.addresses import DEFAULT_SERVERS as DEFAULT_SERVERS  # noqa: PLC0414 - re-exported
+from corgi.client.transport.addresses import SERVERS_NOT_GIVEN
+from corgi.client.transport.encryption import Encryption
+from corgi.client.transport.endpoint import TLS, Endpoint, resolve
+from corgi.client.transport.requests import ask_each_node, ask_for
+from corgi.client.transport.shell import Shell
 from corgi.client.typed import Topic
-from corgi.client.users import Identity, Tokens, Users, whoami
 from corgi.wire.messages import RaiseLevel, RaiseLevelReply, Status, StatusReply
 
 V = TypeVar("V")
 # The attributes that only a connected client has.
-VIEWS = ("topics", "groups", "queues", "timers", "schedules", "users", "tokens", "nodes")
+VIEWS = ("topics", "groups", "queues", "leases", "timers", "schedules", "users", "tokens", "nodes")
 
 
 class Corgi(ConsumerApi, TransactionApi):
@@ -56,6 +63,7 @@ class Corgi(ConsumerApi, TransactionApi):
         groups: Consumer group administration.
         queues: Inspection and purging of queues.
         timers: Listing and cancelling of delayed messages.
+        leases: Timed leases, and settlement by receipt.
         schedules: Recurring messages.
         nodes: Cluster membership.
         users: Users and their permissions.
@@ -66,6 +74,7 @@ class Corgi(ConsumerApi, TransactionApi):
         super().__init__(shell)
         self._endpoint = endpoint
         self.groups = Groups(shell, self.topics)
+        self.leases = Leases(shell)
         self.schedules = Schedules(shell)
         self.queues = Queues(shell)
         self.nodes = Nodes(shell)
@@ -75,6 +84,10 @@ class Corgi(ConsumerApi, TransactionApi):
     async def whoami(self) -> Identity:
         """Return this client's user, how it has logged in, and its permissions."""
         return await whoami(self._shell)
+
+    async def mirrors(self) -> list[MirroredTopic]:
+        """Return the topics that `corgi mirror` copies or has copied to this cluster, with their lag, by name."""
+        return await mirrored_topics(self._shell)
 
     async def trace(
         self,
@@ -120,6 +133,71 @@ class Corgi(ConsumerApi, TransactionApi):
             limit=most if limit is None else limit, include_deleted=include_deleted, include_timers=include_timers,
         )  # fmt: skip
 
+    async def trace_page(
+        self,
+        topic: str,
+        *,
+        key: str | bytes | None = None,
+        header: tuple[str, str | bytes] | None = None,
+        since: Duration | datetime = "1h",
+        until: Duration | datetime | None = None,
+        after: str | None = None,
+        limit: int = 20,
+    ) -> Page[MessageTrace]:
+        """Return a page of the traces that `trace` finds with the same arguments, newest message first.
+
+        Pass the page's `next` as `after` for older ones.
+        """
+        return await Traces(self._shell).page(
+            topic, key=key, header=header, since=since, until=until, after=after, limit=limit
+        )
+
+    async def search(
+        self,
+        topic: str,
+        *,
+        key: str | bytes | None = None,
+        header: tuple[str, str | bytes] | None = None,
+        text: str | bytes = "",
+        since: Duration | datetime | None = None,
+        until: Duration | datetime | None = None,
+        partition: int | None = None,
+        after: str | None = None,
+        limit: int = 25,
+    ) -> Page[Message[bytes]]:
+        """Search a topic's committed messages, newest first. It affects no consumer.
+
+        A call works for a limited time, so a page can be short or empty although its `next` leads to more. The
+        partitions are merged by timestamp, 32 at a time.
+
+        Args:
+            topic: The topic.
+            key: Only messages with this key.
+            header: A header name, and text that its value must contain.
+            text: Text that the value must contain, ignoring ASCII case. Only this filter runs in the client.
+            since: The start of the search, as a time or as a duration before now.
+            until: The end of the search (exclusive), in the same form.
+            partition: Only this partition.
+            after: The `next` of the previous page of the same search.
+            limit: The maximum number of messages, up to 1,000.
+
+        Raises:
+            CorgiError: `unknown-topic` or `unknown-partition`.
+        """
+        return await search(
+            self._shell, self.topics, topic, key=key, header=header, text=text, since=since, until=until,
+            partition=partition, after=after, limit=limit,
+        )  # fmt: skip
+
+    def dead_letters(self, topic: str, *, group: str) -> DeadLetters:
+        """Return the dead letters of a consumer group, to list, retry, replay or drop them.
+
+        Args:
+            topic: The topic that was consumed, not its dead-letter topic.
+            group: The consumer group that failed to handle the messages.
+        """
+        return DeadLetters(self._shell, self, topic, group)
+
     def events(
         self,
         topic: str | None = None,
@@ -155,7 +233,7 @@ class Corgi(ConsumerApi, TransactionApi):
             CorgiError: `unknown-group`.
         """
         described = await self.groups.describe(group) if isinstance(group, str) else group
-        return await lateness(self._shell, self.topics, described.name, described.units)
+        return await lateness(self._shell, self.topics, self.groups, described)
 
     @overload
     def topic(self, name: str) -> Topic[bytes]: ...
@@ -198,6 +276,15 @@ class Corgi(ConsumerApi, TransactionApi):
         return self._shell.core.routing.cluster
 
     @property
+    def incarnation(self) -> str:
+        """The id of the cluster's history. It changes when the cluster is founded again, restored or recovered.
+
+        It is empty for a history that began before release 0.4.0.
+        """
+        known = self._shell.core.routing.incarnation or ""
+        return "" if same_history(known, "") else known
+
+    @property
     def servers(self) -> str:
         """The addresses that this client was given, in the form that `connect` accepts."""
         return self._endpoint.servers
@@ -207,14 +294,35 @@ class Corgi(ConsumerApi, TransactionApi):
         """The addresses, TLS settings and credentials of this client. Its `url()` opens an equivalent connection."""
         return self._endpoint
 
+    @property
+    def closed(self) -> bool:
+        """Whether the client was closed, or has given up, as after a refused login. Every call then fails."""
+        return self._shell.core.closed
+
+    @property
+    def connection_error(self) -> CorgiError | None:
+        """Why no node is connected, or None if one is. It is `wrong-cluster` if another cluster has the addresses."""
+        core = self._shell.core
+        if core.refusal is not None:
+            return core.refusal.copy()
+        return None if core.routing.links else core.unreachable().copy()
+
     async def status(self) -> list[StatusReply]:
         """Return the status of each connected node, ordered by node id. Nodes that time out are omitted."""
         replies = await ask_each_node(self._shell, Status(), StatusReply)
         return sorted(replies, key=lambda reply: reply.node)
 
-    def open_inspector(self) -> Inspector:
-        """Return reads that are bounded in size and affect no consumer. Internal, for the console."""
-        return Inspector(self._shell)
+    async def health(self, *, connect_wait: Duration = LINKS_S) -> dict[str, Any]:
+        """Return the cluster's health report. It needs no majority.
+
+        Args:
+            connect_wait: How long to wait for connections to all nodes. Any other node is reported as unreachable.
+
+        Returns:
+            The document of `corgi status --output json`. `healthy` is whether there are no problems, and `findings`
+            lists the problems and warnings, each with a stable `code`, a `severity` and a `text`.
+        """
+        return await check_health(self, links_s=0.0 if connect_wait == 0 else seconds(connect_wait, "connect_wait"))
 
     async def raise_level(self, gone: Sequence[int] = ()) -> int:
         """Raise the cluster to the newest feature level that all its nodes support.
@@ -281,6 +389,7 @@ class Connecting:
 
     async def _connect(self) -> Corgi:
         shell = self._make_shell()
+        shell.sibling = self._make_shell
         try:
             await shell.start()
             await shell.close_with_loop()

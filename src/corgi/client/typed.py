@@ -12,11 +12,11 @@ from corgi.client.codecs import Codec
 from corgi.client.consume.api import ConsumerApi
 from corgi.client.consume.delivered import location
 from corgi.client.consume.group_subscription import GroupSubscription
+from corgi.client.consume.handlers.runner import BlockingHandler, Handler, RunStatistics
 from corgi.client.consume.options import GroupOptions, HandlerOptions, QueueOptions, ReceiverOptions
 from corgi.client.consume.queue_reader import QueueReader
 from corgi.client.consume.receiver import Receiver
 from corgi.client.consume.replay import ReplayFrom, ReplayTo
-from corgi.client.consume.runner import BlockingHandler, Handler, RunStatistics
 from corgi.client.consume.subscription import Subscription
 from corgi.client.messages import Message, Receipt
 from corgi.client.publish.job_options import Expiry
@@ -30,7 +30,7 @@ from corgi.client.publish.publishing import (
     pair_of,
 )
 from corgi.client.publish.receipts import Outcomes, PendingReceipt
-from corgi.client.timers import Timer
+from corgi.client.publish.timers import Timer
 
 V = TypeVar("V")
 

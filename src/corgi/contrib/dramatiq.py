@@ -3,27 +3,57 @@
 from __future__ import annotations
 
 import logging
+import threading
 import time
 from collections import deque
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Iterator
+from contextlib import contextmanager
 from functools import partial
 from typing import Any, TypeVar, cast
 
 from dramatiq import Broker, Consumer, Message, MessageProxy, Middleware
-from dramatiq.errors import ConnectionClosed, DecodeError, QueueJoinTimeout, QueueNotFound
+from dramatiq.errors import BrokerError, ConnectionClosed, DecodeError, QueueJoinTimeout, QueueNotFound
+from dramatiq.middleware import SkipMessage
 from dramatiq.results.backend import DEFAULT_TIMEOUT, Missing, ResultBackend
 from dramatiq.results.errors import ResultTimeout
 
-from corgi.base.errors import CorgiError
-from corgi.client.consume.received import Received
-from corgi.client.corgi import Corgi
-from corgi.contrib.jobs import GROUP, ResultStore, check_prefix, client_for, creating, ensure_queue, queue_topic
-from corgi.contrib.jobs.workers import CRASHES_DEFAULT, BlockingReceiver, lost_workers, publish_task, task_headers
+from corgi import Corgi, CorgiError, Received
+from corgi.contrib.jobs import (
+    GROUP,
+    ProcessClient,
+    ResultStore,
+    check_prefix,
+    client_for,
+    creating,
+    ensure_queue,
+    is_transient,
+    queue_topic,
+)
+from corgi.contrib.jobs.workers import (
+    CRASHES_DEFAULT,
+    TIMEOUTS,
+    BlockingSource,
+    FrameworkError,
+    call,
+    current_task,
+    lost_workers,
+    publish_task,
+    task_headers,
+    wait_for,
+)
 
 logger = logging.getLogger("corgi.dramatiq")
 T = TypeVar("T")
 JOIN_POLL_S = 0.05
 RESULTS_S = 600  # Dramatiq's default result_ttl; the topic's retention grows with longer ones
+
+
+class ClusterUnavailable(FrameworkError, ConnectionClosed):
+    """A failure that may pass. After `enqueue`, the message may or may not be stored."""
+
+
+class RequestRefused(FrameworkError, BrokerError):
+    """A failure that repeating the call cannot fix."""
 
 
 class CorgiBroker(Broker):
@@ -47,14 +77,17 @@ class CorgiBroker(Broker):
         **connect_options: Any,
     ) -> None:
         super().__init__(middleware=middleware)
-        self._client = partial(client_for, url, **connect_options)
-        self._prefix = check_prefix(prefix)
+        self._client = partial(client_for, url, **TIMEOUTS | connect_options)
+        with _translated():
+            self._prefix = check_prefix(prefix)
         self._crashes = crashes
+        self._consumers: dict[tuple[threading.Thread, str], _Consumer] = {}
 
     def declare_queue(self, queue_name: str) -> None:
         """Register a queue. Its topic is created on first use."""
         if queue_name not in self.queues:
-            topic = queue_topic(self._prefix, queue_name)
+            with _translated():
+                topic = queue_topic(self._prefix, queue_name)
             self.emit_before("declare_queue", queue_name)
             self.queues[queue_name] = topic
             self.emit_after("declare_queue", queue_name)
@@ -73,20 +106,43 @@ class CorgiBroker(Broker):
             "headers": task_headers(message.actor_name, message.message_id, message.args, message.kwargs),
             "delay": delay / 1000 if delay and delay > 0 else None,
         }
-        self._call(lambda mq: publish_task(mq, topic, body, **options))
+        with _translated():
+            wait_for(self._client(), lambda connection: publish_task(connection, topic, body, **options))
         self.emit_after("enqueue", message, delay)
         return message
 
     def consume(self, queue_name: str, prefetch: int = 1, timeout: int = 30_000) -> Consumer:
-        topic = self._topic(queue_name)
-        receiver = _connected(lambda: BlockingReceiver(self._client(), [topic], prefetch, self._crashes))
-        return _Consumer(self, receiver, queue_name, timeout / 1000)
+        """Return the calling thread's consumer. A worker asks again after a pause, while it still holds messages."""
+        topic, key = self._topic(queue_name), (threading.current_thread(), queue_name)
+        if key not in self._consumers:
+            with _translated():
+                source = BlockingSource(self._client(), [topic], prefetch, self._crashes)
+            forget = partial(self._consumers.pop, key, None)
+            self._consumers[key] = _Consumer(self, source, queue_name, timeout / 1000, forget)
+        return self._consumers[key]
+
+    def emit_before(self, signal: str, *args: Any, **kwargs: Any) -> None:
+        """Start a message before any middleware sees it, and return the prefetched ones when a worker stops."""
+        if signal == "process_message" and isinstance(args[0], _Delivery):
+            args[0].start()
+        elif signal == "worker_shutdown":
+            for (thread, _), consumer in list(self._consumers.items()):
+                if thread in args[0].consumers.values():
+                    consumer.source.drain()
+        if not _withdrawn(args):
+            super().emit_before(signal, *args, **kwargs)
+
+    def emit_after(self, signal: str, *args: Any, **kwargs: Any) -> None:
+        """Hide a withdrawn message from the middleware, which would store its result."""
+        if not _withdrawn(args):
+            super().emit_after(signal, *args, **kwargs)
 
     def flush(self, queue_name: str) -> None:
         """Drop the waiting and delayed messages of a queue."""
         topic = self._topic(queue_name)
-        self._call(
-            lambda mq: creating(lambda: mq.queues.purge_all(topic, group=GROUP), lambda: ensure_queue(mq, topic))
+        _call(
+            self._client,
+            lambda mq: creating(lambda: mq.queues.purge_all(topic, group=GROUP), lambda: ensure_queue(mq, topic)),
         )
 
     def flush_all(self) -> None:
@@ -98,8 +154,9 @@ class CorgiBroker(Broker):
         topic, deadline = self._topic(queue_name), time.monotonic() + (timeout or 0) / 1000
         empty = 0
         while empty < 2:  # a message that moves from one count to another can be missed once
-            stats = self._call(
-                lambda mq: creating(lambda: mq.queues.stats(topic, group=GROUP), lambda: ensure_queue(mq, topic))
+            stats = _call(
+                self._client,
+                lambda mq: creating(lambda: mq.queues.stats(topic, group=GROUP), lambda: ensure_queue(mq, topic)),
             )
             empty = 0 if stats.ready + stats.running + stats.retrying + stats.delayed else empty + 1
             if not empty:
@@ -112,27 +169,37 @@ class CorgiBroker(Broker):
             raise QueueNotFound(queue_name)
         return cast("str", self.queues[queue_name])
 
-    def _call(self, function: Callable[[Corgi], Awaitable[T]]) -> T:
-        return _connected(lambda: self._client().call(function))
-
 
 class _Delivery(MessageProxy):
-    def __init__(self, message: Message[Any], received: Received[bytes]) -> None:
+    def __init__(self, message: Message[Any], received: Received[bytes], source: BlockingSource) -> None:
         super().__init__(message)
         self.received = received
+        self.source = source
+        self.withdrawn = False
+
+    def start(self) -> None:
+        """Skip the message if its lease ended while it waited in the worker's queue."""
+        if not self.source.start(self.received):
+            self.withdrawn = True
+            raise SkipMessage("its lease has ended, so it will be delivered again")
+        current_task.set(self.received)
 
 
 class _Consumer(Consumer):
-    def __init__(self, broker: Broker, receiver: BlockingReceiver, queue_name: str, timeout_s: float) -> None:
+    def __init__(
+        self, broker: Broker, source: BlockingSource, queue_name: str, timeout_s: float, on_close: Callable[[], object]
+    ) -> None:
+        self.source = source
         self._broker = broker
-        self._receiver = receiver
         self._queue_name = queue_name
         self._timeout_s = timeout_s
+        self._on_close = on_close
         self._waiting: deque[Received[bytes]] = deque()
 
     def __next__(self) -> MessageProxy | None:
         if not self._waiting:
-            self._waiting += _connected(lambda: self._receiver.receive(100, self._timeout_s))
+            with _translated():
+                self._waiting += self.source.receive(100, self._timeout_s)
         if not self._waiting:
             return None
         received = self._waiting.popleft()
@@ -140,34 +207,37 @@ class _Consumer(Consumer):
             message = Message.decode(received.value or b"")
         except DecodeError as error:
             logger.error("offset %d of %s is not a Dramatiq message", received.offset, received.topic)
-            self._receiver.settle(partial(received.reject, error))
+            self.source.settle(partial(received.reject, error))
             return None
-        delivery = _Delivery(message.copy(queue_name=self._queue_name), received)
+        delivery = _Delivery(message.copy(queue_name=self._queue_name), received, self.source)
         if not received.exhausted:
             return delivery
         delivery.fail()
         delivery.stuff_exception(lost_workers(received))
+        token = current_task.set(received)
         self._broker.emit_before("nack", delivery)
         self.nack(delivery)
         self._broker.emit_after("nack", delivery)  # the Results middleware stores the failure
+        current_task.reset(token)
         return None
 
     def ack(self, message: MessageProxy) -> None:
+        if message.withdrawn:
+            return
         if message._exception is not None:  # the Retries middleware has enqueued another message
-            self._receiver.settle(partial(message.received.record_failure, message._exception))
-        self._receiver.settle(message.received.ack)
+            self.source.settle(partial(message.received.record_failure, message._exception))
+        self.source.settle(message.received.ack)
 
     def nack(self, message: MessageProxy) -> None:
-        self._receiver.settle(
-            partial(message.received.reject, message._exception or "the message was marked as failed")
-        )
+        self.source.settle(partial(message.received.reject, message._exception or "the message was marked as failed"))
 
     def requeue(self, messages: Iterable[MessageProxy]) -> None:
         for message in messages:
-            self._receiver.settle(message.received.release)
+            self.source.settle(message.received.release)
 
     def close(self) -> None:
-        self._receiver.close()
+        self._on_close()
+        self.source.close()
 
 
 class CorgiBackend(ResultBackend):
@@ -175,8 +245,9 @@ class CorgiBackend(ResultBackend):
 
     def __init__(self, url: str | None = None, *, prefix: str = "dramatiq", **connect_options: Any) -> None:
         super().__init__(encoder=connect_options.pop("encoder", None))
-        self._client = partial(client_for, url, **connect_options)
-        self._results = ResultStore(f"{check_prefix(prefix)}-results", RESULTS_S)
+        self._client = partial(client_for, url, **TIMEOUTS | connect_options)
+        with _translated():
+            self._results = ResultStore(f"{check_prefix(prefix)}-results", RESULTS_S)
 
     def get_result(self, message: Any, *, block: bool = False, timeout: int | None = None) -> Any:
         """Return a message's result. With `block`, the cluster reports it as soon as it is stored."""
@@ -190,19 +261,26 @@ class CorgiBackend(ResultBackend):
         return unwrap(result)
 
     def _get(self, message_key: str, wait_s: float = 0) -> Any:
-        value = self._client().call(lambda mq: self._results.get(mq, message_key, wait_s=wait_s))
+        value = _call(self._client, lambda mq: self._results.get(mq, message_key, wait_s=wait_s))
         return Missing if value is None else self.encoder.decode(value)
 
     def _store(self, message_key: str, result: Any, ttl: int) -> None:
         value = self.encoder.encode(result)
-        self._client().call(lambda mq: self._results.put(mq, message_key, value, expires_s=ttl / 1000))
+        _call(self._client, lambda mq: self._results.put(mq, message_key, value, expires_s=ttl / 1000))
 
 
-def _connected(call: Callable[[], T]) -> T:
-    """Report an outage as the error after which Dramatiq reconnects."""
+def _withdrawn(arguments: tuple[object, ...]) -> bool:
+    return bool(arguments) and isinstance(arguments[0], _Delivery) and arguments[0].withdrawn
+
+
+def _call(client: Callable[[], ProcessClient], action: Callable[[Corgi], Awaitable[T]]) -> T:
+    with _translated():
+        return call(client(), action)
+
+
+@contextmanager
+def _translated() -> Iterator[None]:
     try:
-        return call()
+        yield
     except CorgiError as error:
-        if error.retryable or error.code == "closed":
-            raise ConnectionClosed(error) from error
-        raise
+        raise (ClusterUnavailable if is_transient(error) else RequestRefused)(error) from error

@@ -20,9 +20,8 @@ from opentelemetry import trace
 from opentelemetry.trace import Link, Span, SpanKind, Status, StatusCode
 from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
-from corgi.base.errors import CorgiError
-from corgi.client.messages import Message
-from corgi.client.trace.context import TraceHeaders, current_trace, follow_trace, trace_of
+from corgi import CorgiError, Message
+from corgi.integration import TraceHeaders, current_trace, follow_trace, trace_of
 
 H = TypeVar("H", bound=Callable[..., Any])
 

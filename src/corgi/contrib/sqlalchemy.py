@@ -19,29 +19,27 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from contextvars import copy_context
 from functools import partial
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar, cast
+from typing import Any, NamedTuple, TypeVar, cast
 
 import msgspec
 import sqlalchemy as sa
 from sqlalchemy.exc import DBAPIError, IntegrityError, InterfaceError, OperationalError
 from sqlalchemy.exc import TimeoutError as PoolTimeoutError
 
-from corgi.base.errors import CorgiError
-from corgi.client.arguments import NAME_MAX, Duration, StartAt, between
-from corgi.client.consume.delivered import Delivered
-from corgi.client.consume.retry_policy import Rejected
-from corgi.client.consume.store import (
+from corgi import Corgi, CorgiError, Delivered, Topic
+from corgi.integration import (
+    NAME_MAX,
     NOT_BEGUN,
+    Duration,
     HandlerFailedError,
     LocalStatistics,
     LocalUnit,
+    Rejected,
+    StartAt,
     StoreTroubleError,
+    between,
+    future_safe,
 )
-from corgi.client.consume.threads import future_safe
-from corgi.client.typed import Topic
-
-if TYPE_CHECKING:
-    from corgi.client.corgi import Corgi
 
 # Names are case-sensitive, which MySQL and SQL Server need a binary collation for.
 NAME = (

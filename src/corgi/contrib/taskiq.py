@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Sequence
-from contextvars import ContextVar
+import inspect
+import logging
+from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from functools import partial
 from typing import Any, TypeVar
 
@@ -21,44 +22,45 @@ from taskiq import (
 )
 from taskiq.abc.serializer import TaskiqSerializer
 from taskiq.depends.progress_tracker import TaskProgress
-from taskiq.exceptions import NoResultError, ResultGetError
+from taskiq.exceptions import ListenError, NoResultError, ResultGetError, ResultSetError, TaskiqError
+from taskiq.receiver import Receiver
 from taskiq.serializers import JSONSerializer
 
-from corgi.base.errors import CorgiError
-from corgi.client.consume.received import Received
-from corgi.client.consume.receiver import Receiver
-from corgi.client.corgi import Corgi, connect
-from corgi.contrib.jobs import ResultStore, check_prefix, queue_topic
-from corgi.contrib.jobs.workers import CRASHES_DEFAULT, lost_workers, open_receiver, publish_task, task_headers
+from corgi import Corgi, CorgiError, Received
+from corgi.contrib.jobs import Connection, ResultStore, check_prefix, queue_topic
+from corgi.contrib.jobs.workers import (
+    CRASHES_DEFAULT,
+    HEADER_CHARACTERS_MAX,
+    TIMEOUTS,
+    FrameworkError,
+    TaskSource,
+    current_task,
+    lost_workers,
+    publish_task,
+    request,
+    start,
+    task_headers,
+)
 
+logger = logging.getLogger("corgi.taskiq")
 T = TypeVar("T")
 NOT_RUN = "the worker does not know this task, or cannot parse the message"
-_running: ContextVar[Received[bytes] | None] = ContextVar("corgi_taskiq_message", default=None)
 
 
-class _Connection:
-    """A client that connects on first use, and again in each new event loop."""
+class CorgiListenError(FrameworkError, ListenError):
+    """A worker cannot read its queues, and waiting would not help."""
 
-    def __init__(self, url: str | None, options: dict[str, Any]) -> None:
-        self._connect = connect(url, **options)
-        self._task: asyncio.Task[Corgi] | None = None
 
-    async def client(self) -> Corgi:
-        task = self._task
-        failed = task is not None and task.done() and (task.cancelled() or task.exception() is not None)
-        if task is None or failed or task.get_loop() is not asyncio.get_running_loop():
-            task = self._task = asyncio.ensure_future(self._dial())
-        return task.result() if task.done() else await asyncio.shield(task)
+class CorgiResultGetError(FrameworkError, ResultGetError):
+    """A result or a task's progress cannot be read."""
 
-    async def close(self) -> None:
-        task, self._task = self._task, None
-        if task is not None and task.get_loop() is asyncio.get_running_loop():
-            (mq,) = await asyncio.gather(task, return_exceptions=True)
-            if isinstance(mq, Corgi):
-                await mq.close()
 
-    async def _dial(self) -> Corgi:
-        return await self._connect
+class CorgiResultSetError(FrameworkError, ResultSetError):
+    """A result or a task's progress cannot be stored."""
+
+
+class CorgiScheduleError(FrameworkError, TaskiqError):
+    """The schedules cannot be read or changed."""
 
 
 class CorgiBroker(AsyncBroker):
@@ -86,17 +88,17 @@ class CorgiBroker(AsyncBroker):
         **connect_options: Any,
     ) -> None:
         super().__init__()
-        self._connection = _Connection(url, connect_options)
+        self._connection = Connection(url, TIMEOUTS | connect_options)
         self._prefix = check_prefix(prefix)
         self._topics = [queue_topic(prefix, name) for name in ([queues] if isinstance(queues, str) else queues or [""])]
         self._prefetch = prefetch
         self._crashes = crashes
-        self._receiver: Receiver[bytes] | None = None
-        self._failures = _FailureRecorder()
-        self.add_middlewares(self._failures)
+        self._source: TaskSource | None = None
+        self._deliveries = _Deliveries()
+        self.add_middlewares(self._deliveries)
 
     async def kick(self, message: BrokerMessage) -> None:
-        """Store a task durably. Raises CorgiError."""
+        """Store a task durably. Raises CorgiError, which ``kiq`` makes the cause of a SendTaskError."""
         labels = message.labels
         topic = queue_topic(self._prefix, labels["queue_name"]) if "queue_name" in labels else self._topics[0]
         try:
@@ -104,52 +106,71 @@ class CorgiBroker(AsyncBroker):
         except ValueError as error:
             raise CorgiError("invalid-argument", f"the labels delay and priority must be numbers: {error}") from None
         await publish_task(
-            await self._connection.client(), topic, message.message, key=labels.get("corgi_key"),
+            self._connection, topic, message.message, key=labels.get("corgi_key"),
             headers=task_headers(message.task_name, message.task_id),
             priority=priority or None, delay=delay_s or None,
         )  # fmt: skip
 
     async def listen(self) -> AsyncGenerator[bytes | AckableMessage, None]:
-        """Yield tasks. The receiver outlives the iteration, because running tasks are acknowledged later."""
-        if self._receiver is None:
-            mq = await self._connection.client()
-            self._receiver = await open_receiver(mq, self._topics, self._prefetch, self._crashes)
-        async for received in self._receiver:
-            task_id = (received.header("id") or b"").decode(errors="replace")
-            if received.exhausted:
-                error = lost_workers(received)
-                if task_id:
-                    failed: TaskiqResult[Any] = TaskiqResult(
-                        is_err=True, return_value=None, execution_time=0, error=error
-                    )
-                    await self.result_backend.set_result(task_id, failed)
-                _ = received.reject(error)
-                continue
-            if task_id:
-                self._failures.waiting.setdefault(task_id, []).append(received)
-            yield AckableMessage(data=received.value or b"", ack=partial(self._ack, task_id, received))
+        """Yield tasks. Taskiq ends the iteration when it stops, and acknowledges its running tasks later."""
+        source = self._source = self._source or TaskSource(
+            self._connection, self._topics, self._prefetch, self._crashes
+        )
+        source.resume()
+        try:
+            while True:
+                for received in await source.receive(1, None):
+                    task_id = (received.header("id") or b"").decode(errors="replace")
+                    if received.exhausted:
+                        await asyncio.create_task(self._give_up(task_id, received))
+                    elif task_id:
+                        self._deliveries.waiting.setdefault(task_id, []).append(received)
+                        yield AckableMessage(data=received.value or b"", ack=partial(self._ack, task_id, received))
+                    elif await start(received):  # the middleware cannot recognise a message of another publisher
+                        yield AckableMessage(data=received.value or b"", ack=partial(self._ack, task_id, received))
+        except CorgiError as error:
+            raise CorgiListenError(error) from error
+        finally:
+            source.drain()
 
     async def shutdown(self) -> None:
         """Return unfinished tasks without counting an attempt, and disconnect."""
         await super().shutdown()
-        self._receiver = None
-        self._failures.waiting.clear()
+        source, self._source = self._source, None
+        self._deliveries.waiting.clear()
+        if source is not None:
+            await source.close()
         await self._connection.close()
+
+    async def _give_up(self, task_id: str, received: Received[bytes]) -> None:
+        """Fail a task that has used up its attempts."""
+        current_task.set(received)
+        error = lost_workers(received)
+        try:
+            if task_id:
+                failed: TaskiqResult[Any] = TaskiqResult(is_err=True, return_value=None, execution_time=0, error=error)
+                await self.result_backend.set_result(task_id, failed)
+        except Exception:  # of any result backend; Taskiq also only logs this
+            logger.exception("the result of task %s cannot be stored", task_id)
+        _ = received.reject(error)
 
     def _ack(self, task_id: str, received: Received[bytes]) -> None:
         """Taskiq also acknowledges a task that it does not know. That one is dead-lettered instead."""
-        _ = received.reject(NOT_RUN) if self._failures.take(task_id, received) else received.ack()
+        _ = received.reject(NOT_RUN) if self._deliveries.take(task_id, received) else received.ack()
 
 
-class _FailureRecorder(TaskiqMiddleware):
-    """Adds a task's exception to its trace, and to the dead letters unless it is retried.
+class _Deliveries(TaskiqMiddleware):
+    """Starts each task's message, and adds its exception to its trace and, unless it is retried, to the dead letters.
 
-    ``waiting`` has the deliveries that have not started, by task ID. A retry has the ID of its predecessor.
+    ``waiting`` has the deliveries that have not started, by task ID, in the order in which Taskiq starts them. A retry
+    has the ID of its predecessor.
     """
 
     def __init__(self) -> None:
         super().__init__()
         self.waiting: dict[str, list[Received[bytes]]] = {}
+        self._threads: asyncio.Semaphore | None = None  # the free places in the pool for synchronous tasks
+        self._in_pool: set[object] = set()  # the asyncio tasks that have one
 
     def take(self, task_id: str, wanted: Received[bytes] | None = None) -> Received[bytes] | None:
         deliveries = self.waiting.pop(task_id, [])
@@ -158,15 +179,58 @@ class _FailureRecorder(TaskiqMiddleware):
             self.waiting[task_id] = others
         return found
 
-    def pre_execute(self, message: TaskiqMessage) -> TaskiqMessage:
-        _running.set(self.take(message.task_id))
+    async def pre_execute(self, message: TaskiqMessage) -> TaskiqMessage:
+        """Taskiq runs each message in its own asyncio task. Cancelling that skips the message and its settlement."""
+        received = self.take(message.task_id[:HEADER_CHARACTERS_MAX])
+        if received is not None:
+            await self._wait_for_thread(message)
+            if not await start(received):
+                raise asyncio.CancelledError
+        current_task.set(received)
+        if received is not None and (task := asyncio.current_task()) is not None:
+            task.add_done_callback(partial(_retry_if_abandoned, received))
         return message
 
     def on_error(self, message: TaskiqMessage, result: TaskiqResult[Any], exception: BaseException) -> None:
         """This middleware is the first, so it runs last: a retry middleware has replaced ``result.error`` by now."""
-        received = _running.get()
+        received = current_task.get()
         if received is not None and not isinstance(exception, NoResultError):
             _ = received.record_failure(exception, dead_letter=not isinstance(result.error, NoResultError))
+
+    def post_execute(self, message: TaskiqMessage, result: TaskiqResult[Any]) -> None:
+        self._leave_pool(asyncio.current_task())
+
+    async def _wait_for_thread(self, message: TaskiqMessage) -> None:
+        """Keep a synchronous task reserved until it can run. In the pool's own queue it would count as started."""
+        known, task = self.broker.find_task(message.task_name), asyncio.current_task()
+        if known is None or task is None or inspect.iscoroutinefunction(known.original_func):
+            return
+        if self._threads is None and (size := _pool_size()):
+            self._threads = asyncio.Semaphore(size)
+        if self._threads is not None:
+            await self._threads.acquire()
+            self._in_pool.add(task)
+            task.add_done_callback(self._leave_pool)
+
+    def _leave_pool(self, task: object) -> None:
+        if self._threads is not None and task in self._in_pool:
+            self._in_pool.remove(task)
+            self._threads.release()
+
+
+def _pool_size() -> int:
+    """Return the size of the calling receiver's pool, or 0. Taskiq does not pass the receiver to middlewares."""
+    frame = inspect.currentframe()
+    while frame is not None and not isinstance(frame.f_locals.get("self"), Receiver):
+        frame = frame.f_back
+    return 0 if frame is None else int(getattr(frame.f_locals["self"].executor, "_max_workers", 0))
+
+
+def _retry_if_abandoned(received: Received[bytes], task: asyncio.Task[Any]) -> None:
+    """If a middleware raises, Taskiq never acknowledges the message, which a live worker would then hold for ever."""
+    if not received.settled and not task.cancelled() and (error := task.exception()) is not None:
+        logger.error("a middleware has failed, so the task will be delivered again", exc_info=error)
+        _ = received.retry(reason=error)
 
 
 class CorgiResultBackend(AsyncResultBackend[T]):
@@ -187,7 +251,7 @@ class CorgiResultBackend(AsyncResultBackend[T]):
         serializer: TaskiqSerializer | None = None,
         **connect_options: Any,
     ) -> None:
-        self._connection = _Connection(url, connect_options)
+        self._connection = Connection(url, TIMEOUTS | connect_options)
         self._results = ResultStore(f"{check_prefix(prefix)}-results", expires)
         self._serializer = serializer or JSONSerializer()
 
@@ -218,36 +282,47 @@ class CorgiResultBackend(AsyncResultBackend[T]):
 
     async def _put(self, key: str, model: TaskiqResult[T] | TaskProgress[Any]) -> None:
         value = self._serializer.dumpb(model.model_dump(mode="json"))
-        await self._results.put(await self._connection.client(), key, value)
+        await _request(self._connection, lambda mq: self._results.put(mq, key, value), CorgiResultSetError)
 
     async def _get(self, key: str) -> bytes | None:
-        return await self._results.get(await self._connection.client(), key)
+        return await _request(self._connection, lambda mq: self._results.get(mq, key), CorgiResultGetError)
 
 
 class CorgiScheduleSource(ScheduleSource):
     """Taskiq's dynamic schedules in the compacted topic ``PREFIX-schedules``. The arguments are those of the broker."""
 
     def __init__(self, url: str | None = None, *, prefix: str = "taskiq", **connect_options: Any) -> None:
-        self._connection = _Connection(url, connect_options)
+        self._connection = Connection(url, TIMEOUTS | connect_options)
         self._store = ResultStore(f"{check_prefix(prefix)}-schedules", None)
 
     async def shutdown(self) -> None:
         await self._connection.close()
 
     async def get_schedules(self) -> list[ScheduledTask]:
-        mq = await self._connection.client()
-        await self._store.create(mq)
-        newest = {message.key: message.value async for message in mq.replay(self._store.topic)}
+        async def read(mq: Corgi) -> dict[bytes | None, bytes | None]:
+            await self._store.create(mq)
+            return {message.key: message.value async for message in mq.replay(self._store.topic)}
+
+        newest = await _request(self._connection, read, CorgiScheduleError)
         return [ScheduledTask.model_validate_json(value) for value in newest.values() if value is not None]
 
     async def add_schedule(self, schedule: ScheduledTask) -> None:
         value = schedule.model_dump_json().encode()
-        await self._store.put(await self._connection.client(), schedule.schedule_id, value)
+        await _request(
+            self._connection, lambda mq: self._store.put(mq, schedule.schedule_id, value), CorgiScheduleError
+        )
 
     async def delete_schedule(self, schedule_id: str) -> None:
-        await self._store.delete(await self._connection.client(), schedule_id)
+        await _request(self._connection, lambda mq: self._store.delete(mq, schedule_id), CorgiScheduleError)
 
     async def post_send(self, task: ScheduledTask) -> None:
         """Delete a schedule for a single time once it has been sent."""
         if task.time is not None and not task.cron:
             await self.delete_schedule(task.schedule_id)
+
+
+async def _request(connection: Connection, action: Callable[[Corgi], Awaitable[T]], kind: type[FrameworkError]) -> T:
+    try:
+        return await request(connection, action)
+    except CorgiError as error:
+        raise kind(error) from error

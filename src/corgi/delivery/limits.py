@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from corgi.base.limits import (
-    BATCH_BYTES_MAX,
     CLIENT_OUTPUT_HIGH,
     CLIENT_OUTPUT_LOW,
     FRAME_BYTES_MAX,
     KIB,
+    LARGE_BATCH_BYTES_MAX,
     MIB,
     VALUE_BYTES_MAX,
 )
@@ -23,6 +23,7 @@ CLIENT_BUFFER_HIGH = 512 * KIB  # unsent output at which reads for a client paus
 PARKED_CHECK_S = 0.050  # interval for rechecking a blocked client, in case no drain event arrives
 COLD_BYTES_MAX = 8 * MIB  # values being read from disk or waiting to be served; further readers queue
 COLD_CACHE_BYTES = 8 * MIB  # cache of values read from disk
+COLD_CACHE_VALUES = 16_384  # each costs 300 bytes besides its own
 CACHED_TURN_BYTES = 4 * MIB  # values copied from the page cache per loop iteration: about 1 ms
 CACHED_READ_BYTES = 16 * KIB  # the fixed cost of one such read, measured in bytes
 AHEAD_VALUES = 16  # read-ahead per lagging reader; each small read costs a thread switch
@@ -41,4 +42,4 @@ assert QUANTUM_BYTES <= BACKLOG_TURN_BYTES <= TAIL_TURN_BYTES
 assert QUANTUM_BATCHES <= BACKLOG_TURN_BATCHES <= TAIL_TURN_BATCHES
 assert VALUE_BYTES_MAX <= COLD_CACHE_BYTES
 assert AHEAD_BYTES <= AHEAD_TOTAL_BYTES < COLD_BYTES_MAX
-assert POLL_BYTES_MAX + BATCH_BYTES_MAX < FRAME_BYTES_MAX
+assert POLL_BYTES_MAX + LARGE_BATCH_BYTES_MAX < FRAME_BYTES_MAX

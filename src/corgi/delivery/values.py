@@ -27,6 +27,7 @@ from corgi.delivery.limits import (
     CACHED_TURN_BYTES,
     COLD_BYTES_MAX,
     COLD_CACHE_BYTES,
+    COLD_CACHE_VALUES,
 )
 from corgi.delivery.ports import ReadCachedValue, ReadValue, ValueLength
 
@@ -195,6 +196,6 @@ class Values:
     def _keep(self, key: _Key, value: Buffer) -> None:
         self._cache[key] = value
         self._cache_bytes += len(value)
-        while self._cache_bytes > COLD_CACHE_BYTES:
+        while self._cache_bytes > COLD_CACHE_BYTES or len(self._cache) > COLD_CACHE_VALUES:
             _, oldest = self._cache.popitem(last=False)
             self._cache_bytes -= len(oldest)

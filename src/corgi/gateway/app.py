@@ -13,8 +13,7 @@ from litestar.config.cors import CORSConfig
 from litestar.di import Provide
 from litestar.types import ControllerRouterHandler, Scope
 
-from corgi.client.corgi import Corgi
-from corgi.client.decoding import DECODER_LOCK
+from corgi import Corgi
 from corgi.gateway.api.routes import api_router
 from corgi.gateway.bodies import GatewayRequest
 from corgi.gateway.console.routes import Console
@@ -22,6 +21,7 @@ from corgi.gateway.context import Gateway, gateway_of
 from corgi.gateway.limits import BODY_BYTES_MAX
 from corgi.gateway.problems import problem_response
 from corgi.gateway.schema import build_schema
+from corgi.integration import DECODER_LOCK
 
 SWEEP_S = 5.0
 
@@ -68,8 +68,8 @@ def _dependencies() -> dict[str, Provide]:
 
 
 @get("/openapi.json", include_in_schema=False)
-async def openapi() -> dict[str, Any]:
-    return await asyncio.to_thread(api_schema)
+async def openapi(scope: Scope) -> dict[str, Any]:
+    return await asyncio.to_thread(api_schema) | {"servers": [{"url": gateway_of(scope).options.root_path or "/"}]}
 
 
 @get("/livez", status_code=204, include_in_schema=False)

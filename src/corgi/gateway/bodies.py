@@ -1,8 +1,10 @@
-"""Reading requests: JSON bodies within the limits, and path parameters that contain slashes."""
+"""Reading requests: compressed and JSON bodies within the limits, and path parameters that contain slashes."""
 
 from __future__ import annotations
 
+import codecs
 import contextlib
+import zlib
 from array import array
 from itertools import accumulate
 from typing import Any, TypeVar
@@ -13,9 +15,9 @@ from litestar import Request
 from litestar.types import Scope
 
 from corgi.base.errors import CorgiError
-from corgi.client.decoding import DECODER_LOCK
-from corgi.gateway.limits import BODY_BYTES_MAX, JSON_DEPTH_MAX
+from corgi.gateway.limits import BODY_BYTES_MAX, GZIP_MEMBERS_MAX, JSON_DEPTH_MAX
 from corgi.gateway.problems import body_too_large
+from corgi.integration import DECODER_LOCK
 
 T = TypeVar("T")
 JSON = "application/json"
@@ -24,6 +26,10 @@ _STEPS = bytes.maketrans(b"[{]}", b"\x01\x01\xff\xff")
 _NOT_STRUCTURE = bytes(set(range(256)) - set(b'"[]{}'))
 _BODY = "corgi_body"
 _NUMPY_FROM = 20_000  # brackets
+_GZIP = 16 + zlib.MAX_WBITS
+_WINDOW_BITS = {b"gzip": _GZIP, b"x-gzip": _GZIP, b"deflate": zlib.MAX_WBITS}  # by content coding (RFC 9110, 8.4.1)
+_INFLATE_BYTES = 16_384  # of input per step, which bounds what zlib copies at the end of a member
+_BYTE_ORDER_MARKS = (codecs.BOM_UTF8, codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
 
 
 class GatewayRequest(Request[Any, Any, Any]):
@@ -46,22 +52,30 @@ class GatewayRequest(Request[Any, Any, Any]):
         return body
 
     async def json(self) -> Any:
-        if self.content_type[0] != JSON or self.headers.get("content-encoding", "identity") != "identity":
-            message = f"the body must be uncompressed JSON, not {self.content_type[0] or 'without a type'!r}"
+        if self.content_type[0] != JSON:
+            message = f"the body must be JSON, not {self.content_type[0] or 'without a type'!r}"
             raise CorgiError("unsupported-media-type", message, hint=f"send the header 'Content-Type: {JSON}'")
+        body = plain_json(await self.body())
         if flat := self.route_handler.opt.get("flat_body"):  # a common form that cannot nest, and so needs no scan
-            body = await self.body()
             with contextlib.suppress(msgspec.DecodeError, UnicodeDecodeError), DECODER_LOCK:
                 return msgspec.json.decode(body, type=flat)
         declared = self.route_handler.parsed_data_field
-        return decode_json(await self.body(), Any if declared is None else declared.annotation)
+        return decode_json(body, Any if declared is None else declared.annotation)
 
 
 async def read_body(scope: Scope, receive: Any) -> bytes:
-    """Return the whole body. Raises CorgiError "request-too-large", or "invalid-argument" if it does not arrive."""
+    """Return the whole body, decompressed.
+
+    Raises:
+        CorgiError: `request-too-large`, `unsupported-media-type`, or `invalid-argument` if it is incomplete or corrupt.
+    """
+    codings = b""
     for name, value in scope["headers"]:
         if name == b"content-length" and int(value) > BODY_BYTES_MAX:
             raise body_too_large()
+        if name == b"content-encoding":
+            codings += b"," + value
+    window_bits = _window_bits(codings) if codings else 0
     pieces: list[bytes] = []
     size = 0
     while (piece := await receive())["type"] == "http.request":
@@ -70,8 +84,30 @@ async def read_body(scope: Scope, receive: Any) -> bytes:
         if size > BODY_BYTES_MAX:
             raise body_too_large()
         if not piece["more_body"]:
-            return b"".join(pieces)
+            return inflate(b"".join(pieces), window_bits) if window_bits else b"".join(pieces)
     raise CorgiError("invalid-argument", "the connection closed before the end of the body")
+
+
+def inflate(data: bytes, window_bits: int = _GZIP) -> bytes:
+    """Decompress a body. It never produces more than one byte beyond the limit."""
+    body, position = bytearray(), 0
+    try:
+        for _ in range(GZIP_MEMBERS_MAX):
+            member = zlib.decompressobj(window_bits)
+            while not member.eof:
+                if not (piece := data[position : position + _INFLATE_BYTES]):
+                    raise zlib.error("it ends too early")
+                body += member.decompress(piece, BODY_BYTES_MAX + 1 - len(body))
+                if len(body) > BODY_BYTES_MAX:
+                    raise body_too_large()
+                position += len(piece) - len(member.unused_data)
+            if position == len(data):
+                return bytes(body)
+    except zlib.error as error:
+        hint = "set Content-Encoding only if the body is compressed in that format"
+        raise CorgiError("invalid-argument", f"the body cannot be decompressed: {error}", hint=hint) from None
+    message = f"the body has more than {GZIP_MEMBERS_MAX} gzip members"
+    raise CorgiError("request-too-large", message, hint="compress the body as a whole")
 
 
 def protect_slashes(scope: Scope) -> None:
@@ -79,6 +115,19 @@ def protect_slashes(scope: Scope) -> None:
     raw = scope["raw_path"]
     if b"%2f" in raw.lower():
         scope["path"] = "/".join([unquote(segment).replace("/", SLASH) for segment in raw.decode().split("/")])
+
+
+def plain_json(body: bytes) -> bytes:
+    """Return JSON as UTF-8 without a byte order mark. Raises CorgiError "invalid-argument" or "request-too-large"."""
+    if not body.startswith(_BYTE_ORDER_MARKS):
+        return body
+    try:
+        body = body.decode("utf-8-sig" if body.startswith(codecs.BOM_UTF8) else "utf-16").encode()
+    except UnicodeDecodeError as error:
+        raise CorgiError("invalid-argument", f"the body is invalid: {error}") from None
+    if len(body) > BODY_BYTES_MAX:
+        raise body_too_large()
+    return body
 
 
 def decode_json(body: bytes, kind: type[T]) -> T:
@@ -110,6 +159,15 @@ def json_depth(body: bytes) -> int:
     quotes = steps == ord('"')
     outside = ~(numpy.logical_xor.accumulate(quotes) | quotes)
     return int(steps[outside].cumsum(dtype=numpy.int32).max(initial=0))
+
+
+def _window_bits(codings: bytes) -> int:
+    """Return zlib's format for a list of content codings, or 0 if the body is not compressed."""
+    names = [name for name in codings.lower().replace(b",", b" ").split() if name != b"identity"]
+    if len(names) > 1 or (names and names[0] not in _WINDOW_BITS):
+        message = f"the Content-Encoding {b', '.join(names).decode('latin-1')!r} is not supported"
+        raise CorgiError("unsupported-media-type", message, hint="compress the body once with gzip, or not at all")
+    return _WINDOW_BITS[names[0]] if names else 0
 
 
 def _restored(parameter: object) -> object:

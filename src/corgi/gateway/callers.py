@@ -44,28 +44,33 @@ def credentials_of(scope: Scope) -> Credentials:
     Raises:
         CorgiError: `authentication-failed` if the credentials are malformed.
     """
-    cookies = b""
     for name, value in scope["headers"]:
         if name == b"authorization":
             return _from_header(value)
-        if name == b"cookie":
-            cookies += b";" + value
     if scope["query_string"] and scope["path"].endswith(STREAM_PATHS):
         for parameter, token in parse_qsl(scope["query_string"].decode("latin-1"), keep_blank_values=True):
             if parameter == TOKEN_PARAMETER:
-                return _from_token(token)
-    if cookies:
-        for cookie in cookies.decode("latin-1").split(";"):
-            cookie_name, _, token = cookie.strip().partition("=")
-            if cookie_name == SESSION_COOKIE and token:
-                return _from_token(token)
-    return ANONYMOUS
+                return from_token(token)
+    session = cookies_of(scope).get(SESSION_COOKIE)
+    return from_token(session) if session else ANONYMOUS
+
+
+def cookies_of(scope: Scope) -> dict[str, str]:
+    """Return the cookies that have a value. Of two with one name, the first counts, since it has the longer path."""
+    cookies: dict[str, str] = {}
+    for header, text in scope["headers"]:
+        if header == b"cookie":
+            for cookie in text.decode("latin-1").split(";"):
+                name, _, value = cookie.strip().partition("=")
+                if value:
+                    cookies.setdefault(name, value)
+    return cookies
 
 
 def _from_header(value: bytes) -> Credentials:
     scheme, _, rest = value.partition(b" ")
     if scheme.lower() == b"bearer":
-        return _from_token(rest.strip().decode("latin-1"))
+        return from_token(rest.strip().decode("latin-1"))
     if scheme.lower() == b"basic" and len(rest) <= CREDENTIAL_BYTES_MAX:
         try:
             user, _, password = base64.b64decode(rest.strip(), validate=True).decode().partition(":")
@@ -76,7 +81,8 @@ def _from_header(value: bytes) -> Credentials:
     raise _malformed("the Authorization header")
 
 
-def _from_token(token: str) -> Credentials:
+def from_token(token: str) -> Credentials:
+    """Raises CorgiError "authentication-failed" if the token is malformed."""
     if not (0 < len(token) <= CREDENTIAL_BYTES_MAX and token.isascii() and token.isprintable()):
         raise _malformed("the token")
     return Credentials(token=token)

@@ -3,23 +3,24 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
+from collections.abc import Coroutine
 from typing import Any
 
 from litestar.connection import ASGIConnection
 from litestar.types import Scope
 
-from corgi.client.corgi import Corgi
-from corgi.gateway.callers import credentials_of
+from corgi import Corgi
+from corgi.gateway.callers import Credentials, credentials_of
 from corgi.gateway.feeds import Feeds
-from corgi.gateway.leases import Worker
+from corgi.gateway.limits import DECODED_BYTES_MAX
 from corgi.gateway.options import GatewayOptions
 from corgi.gateway.pool import Caller, ClientPool
 from corgi.gateway.protocol import CONNECTION
 from corgi.gateway.streams import Stream, Streams
+from corgi.schemas.decoder import Decoder
 
 GATEWAY, CALLER, STREAM = "corgi_gateway", "corgi_caller", "corgi_stream"  # keys in scope["state"]
-HAND_OVER_S = 3.0
+BACKGROUND_S = 3.0  # for background work to end in a graceful shutdown
 
 
 class Gateway:
@@ -31,6 +32,7 @@ class Gateway:
         stopping: Set when a graceful shutdown begins. Streams must then end.
         streams: Its open event streams, WebSockets and long polls.
         feeds: The subscriptions that they share.
+        decoder: The console's decoder, if there is a schema registry.
     """
 
     def __init__(self, options: GatewayOptions) -> None:
@@ -38,8 +40,10 @@ class Gateway:
         self.pool = ClientPool(options)
         self.stopping = asyncio.Event()
         self.streams = Streams(options)
-        self.feeds = Feeds()
-        self._adopted: set[Worker] = set()
+        self.feeds = Feeds(options.timeout_s)
+        registry = options.schema_registry
+        self.decoder = Decoder(registry, text_bytes_max=DECODED_BYTES_MAX) if registry else None
+        self._background: set[asyncio.Task[None]] = set()
 
     async def client(self, connection: ASGIConnection[Any, Any, Any, Any]) -> Corgi:
         """Return the client of the request's caller. It stays valid until the response, or its stream, has ended.
@@ -49,11 +53,11 @@ class Gateway:
         """
         return (await self.caller(connection.scope)).mq
 
-    async def caller(self, scope: Scope) -> Caller:
-        """Return the pool's entry for the request's caller, as for ``client``."""
+    async def caller(self, scope: Scope, credentials: Credentials | None = None) -> Caller:
+        """Return the pool's entry for the request's caller, as for ``client``, or for these credentials."""
         state = scope["state"]
         if CALLER not in state:
-            acquired = await self.pool.acquire(credentials_of(scope))
+            acquired = await self.pool.acquire(credentials or credentials_of(scope))
             if CALLER in state:  # another task of this request was faster
                 self.pool.release(acquired)
             else:
@@ -70,16 +74,11 @@ class Gateway:
             stream.end()
         return stream
 
-    def adopt(self, worker: Worker, caller: Caller) -> None:
-        """Keep a long poll's worker, and its client, until the worker's leases have ended."""
-
-        def closed() -> None:
-            self._adopted.remove(worker)
-            self.pool.release(caller)
-
-        caller.uses += 1
-        worker.on_close = closed
-        self._adopted.add(worker)
+    def run_in_background(self, work: Coroutine[Any, Any, None]) -> None:
+        """Run work that outlasts its request. It should end soon after ``stopping`` is set."""
+        task = asyncio.create_task(work)
+        self._background.add(task)
+        task.add_done_callback(self._background.discard)
 
     def stop(self) -> None:
         """Begin a graceful shutdown."""
@@ -87,13 +86,16 @@ class Gateway:
         self.streams.stop()
 
     async def close(self) -> None:
-        """Hand the remaining leases to the cluster, and disconnect from it."""
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(HAND_OVER_S):
-                await asyncio.gather(*[worker.hand_over() for worker in self._adopted])
-        for worker in list(self._adopted):
-            worker.close()
+        """Disconnect from the cluster."""
+        if self._background:
+            _, late = await asyncio.wait(self._background, timeout=BACKGROUND_S)
+            for task in late:
+                task.cancel()
         await self.pool.close()
+        if self.decoder is not None:
+            await asyncio.to_thread(self.decoder.close)
+        if self._background:
+            await asyncio.wait(self._background)
 
     def finish(self, scope: Scope) -> None:
         """Release what a request has borrowed."""

@@ -13,10 +13,9 @@ from typing import NamedTuple
 
 import msgspec
 
+from corgi import Corgi, Message
 from corgi.base.errors import CorgiError
 from corgi.base.limits import MIB
-from corgi.client.corgi import Corgi
-from corgi.client.messages import Message
 from corgi.gateway.messages import StoredMessage, to_json
 from corgi.gateway.streams import Signal
 
@@ -93,7 +92,8 @@ class Feed:
 class Feeds:
     """The feeds that have readers. A feed belongs to one client, and so to one caller."""
 
-    def __init__(self) -> None:
+    def __init__(self, timeout_s: float) -> None:
+        self.timeout_s = timeout_s  # for a new subscription to become ready
         self._feeds: dict[tuple[Corgi, str], Feed] = {}
 
     def __len__(self) -> int:

@@ -6,6 +6,8 @@ therefore keep other sites out:
 - The ``Host`` must be an IP address, ``localhost`` or a configured name. This defeats DNS rebinding.
 - A request that a browser marks as coming from another origin is refused, unless that origin is configured. Links to
   the console still work.
+
+Requests of the SQS API pass the same checks, and are then served without the framework.
 """
 
 from __future__ import annotations
@@ -22,6 +24,8 @@ from corgi.gateway.bodies import protect_slashes
 from corgi.gateway.context import CALLER, GATEWAY, STREAM, Gateway
 from corgi.gateway.problems import PROBLEM_JSON, problem_headers, problem_of
 from corgi.gateway.responses import BODY
+from corgi.gateway.root_path import remove_root
+from corgi.gateway.sqs.endpoint import is_sqs, serve_sqs
 
 API_PREFIX = "/v1/"
 _OWN_SITE = (b"same-origin", b"none")  # values of Sec-Fetch-Site; "none" is a typed or bookmarked address
@@ -33,18 +37,25 @@ class Guard:
     def __init__(self, app: ASGIApp, gateway: Gateway) -> None:
         self._app = app
         self._gateway = gateway
+        self._root = gateway.options.root_path
         self._names = {name.lower() for name in (*gateway.options.allowed_hosts, gateway.options.host, "localhost")}
         self._origins = {origin.lower().encode() for origin in gateway.options.allowed_origins}
         self._host_allowed = lru_cache(64)(self._check_host)
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        refusal = self._refusal(scope)
-        if refusal is not None:
+        if self._root:
+            remove_root(scope, self._root)
+        sqs = is_sqs(scope)
+        refusal = self._refusal(scope, links=not sqs)
+        if refusal is not None and not sqs:
             await _refuse(scope, send, refusal)
             return
         scope["state"][GATEWAY] = self._gateway
         protect_slashes(scope)
         try:
+            if sqs:
+                await serve_sqs(self._gateway, scope, receive, send, refusal)
+                return
             await self._app(scope, receive, send)
             if BODY in scope["state"]:
                 send_body = scope["state"][BODY]
@@ -53,7 +64,7 @@ class Guard:
         finally:
             self._gateway.finish(scope)
 
-    def _refusal(self, scope: Scope) -> CorgiError | None:
+    def _refusal(self, scope: Scope, *, links: bool) -> CorgiError | None:
         host, origin, site = b"", None, None
         for name, value in scope["headers"]:
             if name == b"host":
@@ -71,7 +82,7 @@ class Guard:
             foreign = site not in _OWN_SITE
         if not foreign:
             return None
-        if origin in self._origins if scope["path"].startswith(API_PREFIX) else _is_link(scope):
+        if origin in self._origins if scope["path"].startswith(API_PREFIX) else links and _is_link(scope):
             return None
         message = f"requests from the origin {(origin or b'of another site').decode('latin-1')!r} are not allowed"
         return CorgiError("origin-refused", message, hint="start the gateway with --allow-origin ORIGIN")

@@ -7,7 +7,7 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from corgi.client.messages import Message
+from corgi import Message
 
 M = TypeVar("M", bound="StoredMessage")
 

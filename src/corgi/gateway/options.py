@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from urllib.parse import urlsplit
 
+from corgi import TLS
 from corgi.base.errors import CorgiError
-from corgi.client.endpoint import TLS
+from corgi.gateway.root_path import check_root_path
 from corgi.server.address import LOOPBACK, is_loopback
 
 GATEWAY_PORT = 7480
@@ -32,6 +33,8 @@ class GatewayOptions:
         streams_max: The maximum number of open event streams, WebSockets and long polls.
         slow_reader_s: How long a stream's client may accept no data before it is disconnected.
         timeout_s: The time limit of a call to the cluster.
+        root_path: The URL prefix under which a proxy publishes the gateway, such as ``/corgi``.
+        schema_registry: The URL of a schema registry, with which the console decodes messages.
     """
 
     servers: str
@@ -48,6 +51,8 @@ class GatewayOptions:
     streams_max: int = 20_000
     slow_reader_s: float = 30.0
     timeout_s: float = 10.0
+    root_path: str = ""
+    schema_registry: str | None = field(default=None, repr=False)  # it may contain a password
 
     def __post_init__(self) -> None:
         """Validate the settings. Raises CorgiError "invalid-argument" or "unsafe-listener"."""
@@ -68,6 +73,7 @@ class GatewayOptions:
                 raise CorgiError("invalid-argument", f"{name} must be greater than 0, not {getattr(self, name)}")
         for origin in self.allowed_origins:
             _check_origin(origin)
+        check_root_path(self.root_path)
 
     @property
     def secure(self) -> bool:

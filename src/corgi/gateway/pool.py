@@ -11,16 +11,12 @@ import math
 from collections.abc import AsyncIterator, Callable, Sequence
 from functools import partial
 
+from corgi import TLS, Corgi, Verdict, connect
 from corgi.base.errors import CorgiError
 from corgi.base.limits import MIB
-from corgi.client.core.options import ClientOptions
-from corgi.client.core.routing import TopicRoute
-from corgi.client.corgi import Corgi, connect
-from corgi.client.endpoint import TLS, resolve
-from corgi.client.queue_client import QueueClient, QueueClients
 from corgi.gateway.callers import ANONYMOUS, Credentials
 from corgi.gateway.options import GatewayOptions
-from corgi.gateway.receipts import Verdict, settle
+from corgi.integration import LeaseTerms, Lender, QueueClients, resolve, settler_of
 
 CONNECT_TIMEOUT_S = 3.0
 CLOSE_TIMEOUT_S = 3.0
@@ -47,7 +43,7 @@ class Caller:
     @property
     def usable(self) -> bool:
         """Whether the client is connected and has not been closed or logged out since."""
-        return hasattr(self, "mq") and self.mq._shell.core.refusal is None
+        return hasattr(self, "mq") and not self.mq.closed
 
 
 class ClientPool:
@@ -103,37 +99,40 @@ class ClientPool:
         followed = self._followed.get(credentials.token)
         return not credentials.token or (followed is not None and followed[0] != queue)
 
-    async def connect_to_queue(self, token: str, queue: Queue) -> tuple[QueueClient, TopicRoute, Callable[[], None]]:
-        """Return a client for one stream, the topic's route, and a function that closes the client.
+    async def connect_to_queue(
+        self, credentials: Credentials, topic: str, terms: LeaseTerms
+    ) -> tuple[Lender, Callable[[], None]]:
+        """Return the lender of one stream, with a client of its own, and a function that closes both.
 
         Raises:
             CorgiError: `unreachable`, `authentication-failed` or `unknown-topic`.
         """
         if self._queue_clients is None:
-            timeout_s = self._options.timeout_s
-            options = ClientOptions(connect_timeout_s=min(CONNECT_TIMEOUT_S, timeout_s), request_timeout_s=timeout_s)
-            self._queue_clients = QueueClients(resolve(self._options.servers, tls=self._tls()), options)
+            endpoint, timeout_s = resolve(self._options.servers, tls=self._tls()), self._options.timeout_s
+            self._queue_clients = QueueClients(
+                endpoint, connect_timeout_s=min(CONNECT_TIMEOUT_S, timeout_s), request_timeout_s=timeout_s
+            )
+        token, queue = credentials.token, (topic, terms.key or b"")
         self._followed[token] = queue, self._followed.get(token, (queue, 0))[1] + 1
         try:
-            client, route = await self._queue_clients.connect(token, *queue)
+            lender, close = await self._queue_clients.open(token, topic, terms, partial(self._settle, credentials))
         except BaseException:
             self._unfollow(token, None)
             raise
-        return client, route, partial(self._unfollow, token, client)
+        return lender, partial(self._unfollow, token, close)
 
-    def _unfollow(self, token: str, client: QueueClient | None) -> None:
+    def _unfollow(self, token: str, close: Callable[[], None] | None) -> None:
         queue, streams = self._followed.pop(token)
         if streams > 1:
             self._followed[token] = queue, streams - 1
-        if client is not None:
-            client.close()
+        if close is not None:
+            close()
 
-    async def settle(
-        self, credentials: Credentials, topic: str, verdicts: Sequence[Verdict]
+    async def _settle(
+        self, credentials: Credentials, topic: str, verdicts: Sequence[Verdict], *, as_worker: bool = False
     ) -> list[CorgiError | None]:
-        """Call ``receipts.settle`` with a borrowed client."""
         async with self.lease(credentials) as mq:
-            return await settle(mq._shell, topic, verdicts)
+            return await settler_of(mq.leases)(topic, verdicts, as_worker=as_worker)
 
     def release(self, caller: Caller) -> None:
         caller.uses -= 1

@@ -9,11 +9,9 @@ import asyncio
 from datetime import datetime
 from typing import NamedTuple
 
+from corgi import Corgi, Fetched, TopicDescription
 from corgi.base.errors import CorgiError
 from corgi.base.limits import KIB, MIB
-from corgi.client.corgi import Corgi
-from corgi.client.fetching import FetchTarget, Piece, fetch
-from corgi.client.topics import route_of
 from corgi.gateway.cursors import format_cursor, parse_cursor
 from corgi.gateway.feeds import Entry, Feed, Feeds, entry_of
 from corgi.gateway.streams import Signal
@@ -36,6 +34,8 @@ class TopicReader:
     Attributes:
         offsets: The next offset of each partition.
     """
+
+    _described: TopicDescription
 
     def __init__(self, mq: Corgi, feeds: Feeds, topic: str, key: bytes | None = None) -> None:
         self.topic_id = 0
@@ -64,7 +64,7 @@ class TopicReader:
         self._follows_start = start == "earliest" or time is not None
         if time is None and start not in ("earliest", "latest"):
             self.topic_id, self.offsets = parse_cursor(start)
-        described = await self._mq.topics.describe(self._topic)
+        described = self._described = await self._mq.topics.describe(self._topic)
         self._ends = {one.partition: one.end for one in described.partitions}
         if time is not None:
             self.offsets = [offset for _, offset in sorted((await self._mq.topics.offsets(self._topic, time)).items())]
@@ -83,7 +83,7 @@ class TopicReader:
         if self._feed is None:
             self._feed = self._feeds.join(self._mq, self._topic, self._news)
             try:
-                async with asyncio.timeout(self._mq._shell.options.request_timeout_s):
+                async with asyncio.timeout(self._feeds.timeout_s):
                     await self._feed.subscription.ready()
             except TimeoutError:
                 raise CorgiError("timeout", f"some partitions of {self._topic!r} are unavailable") from None
@@ -143,25 +143,25 @@ class TopicReader:
         offset, key = self.offsets[partition], self._key
         if self._feed is not None and (recent := self._feed.recent(partition, offset, limit)):
             return [entry for entry in recent if key is None or entry.key == key], recent[-1].offset + 1
-        shell = self._mq._shell
-        route = await route_of(shell, self._topic)
-        if route.topic != self.topic_id:
-            raise CorgiError("unknown-topic", f"the topic {self._topic!r} was deleted")
-        target = FetchTarget(self._topic, route.topic, partition, int(route.groups[partition]))
-        piece = await self._fetch(target, offset)
+        if partition >= len(self._described.partitions):  # it was added
+            described = await self._mq.topics.describe(self._topic)
+            if described.id != self.topic_id:
+                raise CorgiError("unknown-topic", f"the topic {self._topic!r} was deleted")
+            self._described = described
+        piece = await self._fetch(partition, offset)
         found = [message for message in piece.messages if key is None or message.key == key]
-        onward = found[limit].offset if len(found) > limit else max(piece.onward, offset)
+        onward = found[limit].offset if len(found) > limit else max(piece.next_offset, offset)
         return [entry_of(message) for message in found[:limit]], onward
 
-    async def _fetch(self, target: FetchTarget, offset: int) -> Piece:
+    async def _fetch(self, partition: int, offset: int) -> Fetched:
         """Fetch from ``offset``, or from the log start if the reader follows it and it has passed that offset."""
         while True:
             try:
-                return await fetch(self._mq._shell, target, offset, committed=True, bytes_max=FETCH_BYTES, wait_ms=0)
+                return await self._mq.topics.fetch(self._described, partition, offset, bytes_max=FETCH_BYTES)
             except CorgiError as error:
-                if error.code != "offset-out-of-range" or not self._follows_start or target.partition in self._begun:
+                if error.code != "offset-out-of-range" or not self._follows_start or partition in self._begun:
                     raise
-                refused, offset = offset, (await self._mq.topics.offsets(self._topic, "earliest"))[target.partition]
+                refused, offset = offset, (await self._mq.topics.offsets(self._topic, "earliest"))[partition]
                 if offset <= refused:
                     raise
 

@@ -28,19 +28,29 @@ from corgi.gateway.problems import PROBLEM_JSON, Problem
 Json = dict[str, Any]
 _REFERENCE = "#/components/schemas/{name}"
 _ATTRIBUTE = re.compile(r"^    (\w+): (.+(?:\n        .+)*)", re.MULTILINE)
-_PARAMETERS: dict[str, Json] = {
-    "raw_body": {
-        "name": "header",
-        "in": "query",
-        "description": "A message header, as `NAME:VALUE`. Repeat it for more headers.",
-        "schema": {"type": "array", "items": {"type": "string"}},
-    },
-    "idempotent": {
-        "name": "Idempotency-Key",
-        "in": "header",
-        "description": "A deduplication ID. A repeated request stores nothing.",
-        "schema": {"type": "string"},
-    },
+_PARAMETERS: dict[str, list[Json]] = {
+    "raw_body": [
+        {
+            "name": "header",
+            "in": "query",
+            "description": "A message header, as `NAME:VALUE`. Repeat it for more headers.",
+            "schema": {"type": "array", "items": {"type": "string"}},
+        },
+        {
+            "name": "keep_header",
+            "in": "query",
+            "description": "A request header to store with the message, or a prefix followed by `*`. Repeatable.",
+            "schema": {"type": "array", "items": {"type": "string"}},
+        },
+    ],
+    "idempotent": [
+        {
+            "name": "Idempotency-Key",
+            "in": "header",
+            "description": "A deduplication ID. A repeated request stores nothing.",
+            "schema": {"type": "string"},
+        }
+    ],
 }
 
 
@@ -88,7 +98,7 @@ def _complete(operation: Json, handler: HTTPRouteHandler) -> None:
         for name, field in fields["properties"].items():
             schema = field["anyOf"][0]  # without null
             parameters.append({"name": name, "in": "query", "description": field["description"], "schema": schema})
-    parameters += [parameter for option, parameter in _PARAMETERS.items() if handler.opt.get(option)]
+    parameters += [one for option, added in _PARAMETERS.items() if handler.opt.get(option) for one in added]
     if handler.opt.get("raw_body"):
         parameters[0]["description"] = "The topic."
         operation["requestBody"] = {

@@ -17,13 +17,16 @@ from corgi.gateway.app import create_app
 from corgi.gateway.console.rendering import compile_templates
 from corgi.gateway.context import Gateway
 from corgi.gateway.guard import Guard
+from corgi.gateway.https import Https
 from corgi.gateway.limits import BODY_BYTES_MAX, HEAD_TIMEOUT_S
 from corgi.gateway.options import GatewayOptions
 from corgi.gateway.protocol import LimitedProtocol
+from corgi.gateway.root_path import check_unambiguous
 from corgi.server.address import Address
 
 BACKLOG = 4_096
 KEEP_ALIVE_S = 25  # of an idle connection
+CERTIFICATE_CHECK_S = 1.0
 SHUTDOWN_S = 5  # for requests in progress
 # Net allocations between garbage collections. With Python's default of 700, the objects of every request that waits for
 # the cluster are scanned several times.
@@ -33,7 +36,7 @@ assert KEEP_ALIVE_S < HEAD_TIMEOUT_S
 
 
 class Running(NamedTuple):
-    """A gateway that accepts requests. ``url`` has no trailing slash."""
+    """A gateway that accepts requests. ``url`` includes the root path, and has no trailing slash."""
 
     url: str
     port: int
@@ -49,12 +52,14 @@ async def serve(options: GatewayOptions, *, sock: socket.socket | None = None) -
         sock: A bound socket to use in place of ``options.port``. It is closed at the end.
 
     Raises:
-        CorgiError: `port-in-use`, or `invalid-configuration` for an unusable address or certificate.
+        CorgiError: `port-in-use`, `invalid-configuration` for an unusable address or certificate, or
+            `invalid-argument` for a root path that collides with a route.
     """
     gateway = Gateway(options)
     with sock or listen(options.host, options.port) as listener:
         app = create_app(gateway)
-        server = _Server(_config(Guard(app, gateway), options))
+        check_unambiguous(options.root_path, [route.path for route in app.routes])
+        server = _Server(_config(Guard(app, gateway)), _https(options))
         port = listener.getsockname()[1]
 
         async def run() -> None:  # the lifespan must be entered and left by one task
@@ -68,7 +73,7 @@ async def serve(options: GatewayOptions, *, sock: socket.socket | None = None) -
             if serving.done():
                 serving.result()
             scheme = "http" if options.certificate is None else "https"
-            yield Running(f"{scheme}://{Address(options.host, port)}", port, gateway)
+            yield Running(f"{scheme}://{Address(options.host, port)}{options.root_path}", port, gateway)
         finally:
             gateway.stop()
             server.should_exit = True
@@ -100,8 +105,11 @@ def listen(host: str, port: int) -> socket.socket:
 
 
 class _Server(uvicorn.Server):
-    def __init__(self, config: uvicorn.Config) -> None:
+    def __init__(self, config: uvicorn.Config, https: Https | None) -> None:
         super().__init__(config)
+        config.ssl = None if https is None else https.context
+        self._https = https
+        self._refresh_at = 0.0
         self.listening: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._expire_at = 0.0
 
@@ -115,6 +123,9 @@ class _Server(uvicorn.Server):
 
     async def on_tick(self, counter: int) -> bool:
         now = asyncio.get_running_loop().time()
+        if self._https is not None and now >= self._refresh_at:
+            self._refresh_at = now + CERTIFICATE_CHECK_S
+            self._https.refresh()
         if now >= self._expire_at:
             self._expire_at = now + HEAD_TIMEOUT_S
             for connection in list(self.server_state.connections):
@@ -130,7 +141,13 @@ class _Server(uvicorn.Server):
             await asyncio.wait(self.server_state.tasks)
 
 
-def _config(app: Guard, options: GatewayOptions) -> uvicorn.Config:
+def _https(options: GatewayOptions) -> Https | None:
+    if options.certificate is None:
+        return None
+    return Https(str(options.certificate), str(options.private_key or ""), (options.host, *options.allowed_hosts))
+
+
+def _config(app: Guard) -> uvicorn.Config:
     config = uvicorn.Config(
         app,
         interface="asgi3",
@@ -139,8 +156,6 @@ def _config(app: Guard, options: GatewayOptions) -> uvicorn.Config:
         ws="websockets-sansio",
         ws_max_size=BODY_BYTES_MAX,
         ws_per_message_deflate=False,
-        ssl_certfile=options.certificate,
-        ssl_keyfile=options.private_key,
         backlog=BACKLOG,
         timeout_keep_alive=KEEP_ALIVE_S,
         timeout_graceful_shutdown=SHUTDOWN_S,
@@ -149,9 +164,5 @@ def _config(app: Guard, options: GatewayOptions) -> uvicorn.Config:
         access_log=False,  # URLs can contain tokens
         log_config=None,
     )
-    try:
-        config.load()
-    except OSError as error:
-        message = f"cannot load the certificate {options.certificate} and its key: {error.strerror or error}"
-        raise CorgiError("invalid-configuration", message, hint="give a PEM certificate and its PEM key") from None
+    config.load()
     return config

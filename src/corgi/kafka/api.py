@@ -37,18 +37,18 @@ _NOTHING = memoryview(b"")
 Then = Callable[[Message, Sequence[Buffer]], None]
 """Receives the node's reply, which is an ErrorReply if the whole request failed."""
 
-# The APIs whose changes are recorded in `__audit` when they are authorized.
-_AUDITED = frozenset(
-    {
-        "CreateTopics",
-        "DeleteTopics",
-        "CreatePartitions",
-        "DeleteRecords",
-        "AlterConfigs",
-        "IncrementalAlterConfigs",
-        "DeleteGroups",
-    }
-)
+# The APIs whose changes are recorded in `__audit` when they are authorized, and their actions. {} is a resource type.
+_AUDITED = {
+    "CreateTopics": "create-topic",
+    "DeleteTopics": "delete-topic",
+    "CreatePartitions": "alter-topic",
+    "DeleteRecords": "delete-records",
+    "AlterConfigs": "alter-{}",
+    "IncrementalAlterConfigs": "alter-{}",
+    "DeleteGroups": "delete-group",
+    "OffsetDelete": "delete-offsets",
+    "DeleteShareGroupOffsets": "delete-offsets",
+}
 _CHANGES = frozenset({Operation.CREATE, Operation.DELETE, Operation.ALTER, Operation.ALTER_CONFIGS})
 
 
@@ -150,13 +150,20 @@ class Call(Generic[R]):
     def flexible(self) -> bool:
         return self.version >= self.api.flexible
 
-    def refusal(self, operation: Operation, kind: Kind, name: str) -> Code:
-        """Return NONE if the client may perform the operation. Otherwise record a denial and return its error."""
+    def refusal(self, operation: Operation, kind: Kind, name: str, *, or_cluster: bool = False) -> Code:
+        """Return NONE if the client may perform the operation. Otherwise record a denial and return its error.
+
+        Call it only where the result refuses something. With ``or_cluster``, the permission on the cluster suffices.
+        """
         caller = self.session.caller
-        if not (caller.unchecked or caller.permits(self.api.name, operation, kind, name)):
+        granted = caller.unchecked or (or_cluster and caller.has(operation, Kind.CLUSTER, CLUSTER_NAME))
+        if not (granted or caller.permits(self.api.name, operation, kind, name)):
             return REFUSALS[kind]
         if self.api.name in _AUDITED and operation in _CHANGES and caller.mode != "off":
-            self.context.services.users.changes.audit(caller, (self.api.name, name, "authorized"))
+            action = _AUDITED[self.api.name].format(kind.name.lower())
+            subject = "" if action == "alter-cluster" else name
+            if not getattr(self.request, "validate_only", False):
+                self.context.services.users.changes.audit(caller, (action, subject, "protocol=kafka"))
         return Code.NONE
 
     def may(self, operation: Operation, kind: Kind, name: str) -> bool:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 
 from corgi.auth.access import CLUSTER_NAME, Kind, Operation
 from corgi.base.errors import CorgiError
@@ -10,11 +10,13 @@ from corgi.base.ports import Message
 from corgi.broker.consumers.records import check_group_name
 from corgi.broker.service.group_settings import SETTINGS, check_setting
 from corgi.kafka.api import AnyCall
+from corgi.kafka.broker_config import CLUSTER_KEYS, cluster_changes
 from corgi.kafka.codec import Body, Int8, Int16, Int32
 from corgi.kafka.errors import Code, code_of, group_config_code_of
 from corgi.kafka.results import ResultCollector, failure_of, repeated, too_many, with_topics
 from corgi.state.topics import Topic
 from corgi.wire.messages import AlterTopic
+from corgi.wire.node_messages import ConfigureCluster
 
 TOPIC, BROKER, GROUP = 2, 4, 32
 TIMEOUT_MS = 30_000
@@ -38,16 +40,16 @@ def change(
     call: AnyCall,
     resources: list[tuple[int, str]],
     settings: Callable[[int, Topic], Settings],
-    of_group: Callable[[int], Settings],
+    named: Callable[[int, Iterable[str]], Settings],
     *,
     validate_only: bool,
 ) -> None:
     """Change the configuration of each (type, name) resource.
 
-    ``settings`` returns the changes for a topic and ``of_group`` those for a group, given the resource's index. Both
-    raise CorgiError "invalid-argument" for an invalid change.
+    ``settings`` returns the changes for a topic given the resource's index. ``named`` returns those for a group or a
+    broker, given also the keys that it has. Both raise CorgiError "invalid-argument" for an invalid change.
     """
-    with_topics(call, lambda error: _Changes(call, resources, settings, of_group, validate_only).begin(error))
+    with_topics(call, lambda error: _Changes(call, resources, settings, named, validate_only).begin(error))
 
 
 class _Changes:
@@ -56,10 +58,10 @@ class _Changes:
         call: AnyCall,
         resources: list[tuple[int, str]],
         settings: Callable[[int, Topic], Settings],
-        of_group: Callable[[int], Settings],
+        named: Callable[[int, Iterable[str]], Settings],
         validate_only: bool,
     ) -> None:
-        self._of_group = of_group
+        self._named = named
         self._call = call
         self._resources = resources
         self._settings = settings
@@ -79,9 +81,7 @@ class _Changes:
             elif refused := self._refusal(kind, name):
                 self._set_result(i, refused, "you may not alter this configuration")
             elif kind == BROKER:
-                self._set_result(
-                    i, Code.INVALID_CONFIG, "to change a node's configuration, edit its file and restart it"
-                )
+                self._change_cluster(i, name)
             elif kind == GROUP:
                 self._change_group(i, name)
             elif kind != TOPIC:
@@ -99,6 +99,19 @@ class _Changes:
             return self._call.refusal(Operation.ALTER_CONFIGS, Kind.GROUP, name)
         return self._call.refusal(Operation.ALTER_CONFIGS, Kind.TOPIC, name) if kind == TOPIC else Code.NONE
 
+    def _change_cluster(self, i: int, broker: str) -> None:
+        try:
+            changes = cluster_changes(broker, self._named(i, CLUSTER_KEYS))
+        except CorgiError as error:
+            self._set_result(i, Code.INVALID_CONFIG, error.message)
+            return
+        if self._validate_only:
+            self._set_result(i, Code.NONE, "")
+        else:
+            self._call.ask(
+                ConfigureCluster(changes, TIMEOUT_MS), lambda reply, _: self._set_result(i, *failure_of(reply))
+            )
+
     def _change_group(self, i: int, name: str) -> None:
         try:
             check_group_name(name)
@@ -106,7 +119,7 @@ class _Changes:
             self._set_result(i, Code.INVALID_GROUP_ID, error.message)
             return
         try:
-            changes = self._of_group(i)
+            changes = self._named(i, SETTINGS)
             for key, value in changes.items():
                 check_setting(key, SETTINGS[key].default if value is None and key in SETTINGS else value or "")
         except CorgiError as error:

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 from corgi.base.ids import FIRST_USER_TOPIC, GroupId, LeaderEpoch, NodeId, TopicId
 from corgi.base.levels import Level
-from corgi.base.limits import BATCH_BYTES_MAX, MIB
+from corgi.base.limits import LARGE_BATCH_BYTES_MAX, MIB
 from corgi.broker.service.host import replicas_of
 from corgi.broker.topics.metadata import META_GROUP
 from corgi.kafka.errors import Code
@@ -29,7 +29,7 @@ NO_LEADER = NodeId(-1)
 UUID_BYTES = 16
 _ID_BYTES = 4
 
-assert BATCH_BYTES_MAX < REQUEST_BYTES_MAX
+assert LARGE_BATCH_BYTES_MAX < REQUEST_BYTES_MAX
 
 Address = tuple[str, int]
 

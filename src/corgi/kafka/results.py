@@ -12,6 +12,7 @@ from corgi.base.ports import Message
 from corgi.kafka.api import AnyCall, error_of
 from corgi.kafka.errors import Code, code_of
 from corgi.wire.messages import TopicReply
+from corgi.wire.node_messages import NodesReply
 
 META = GroupId(0)
 CONFIRM_S = 10.0
@@ -61,8 +62,8 @@ def with_topics(call: AnyCall, then: Callable[[int], None]) -> None:
 
 
 def failure_of(reply: Message) -> tuple[Code, str]:
-    """Return the Kafka code and message for the reply to a topic change; (NONE, "") on success."""
-    if isinstance(reply, TopicReply):
+    """Return the Kafka code and message for the reply to an administrative change; (NONE, "") on success."""
+    if isinstance(reply, TopicReply | NodesReply):
         return code_of(reply.error), reply.message
     error = error_of(reply)
     if error is None:

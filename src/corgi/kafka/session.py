@@ -139,20 +139,24 @@ class KafkaSession:
         if self.refusal is not None:
             self.fail(self.refusal)
 
-    def identify(self, remote: str, certificate: str) -> None:
+    def identify(self, remote: str, certificate: str, issued_ms: int) -> None:
         """Complete the caller before the first request. Without SASL, a user's certificate is its login."""
         authority = self.context.authority
         self.caller.address = remote.rpartition(":")[0]
-        if self.login is None and certificate in authority.policy.users:
-            try:
-                authority.admit(self.caller, Principal(certificate, "certificate"))
-            except CorgiError as error:
-                self.refusal = error
+        if self.login is not None:
+            return
+        try:
+            if (principal := authority.certified(certificate, issued_ms)) is not None:
+                authority.admit(self.caller, principal)
+        except CorgiError as error:
+            self.refusal = error
+            if error.code == "authentication-failed":
+                authority.login_failed(self.caller, "Login", certificate, error.message)
 
     def lost(self) -> None:
         """Handle the end of the connection."""
         self.closed = True
-        self.context.authority.disconnect(self.caller)
+        self.context.authority.closed(self.caller)
         self._asked.clear()
         self._order.clear()
 

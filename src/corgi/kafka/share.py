@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 
 from corgi.auth.access import Kind, Operation
+from corgi.base.dead_letters import dead_topic
 from corgi.base.ids import GroupId, NodeId, TopicId
-from corgi.broker.queues.share_sessions import Acknowledgements, RequestedPartition, SharePart
+from corgi.broker.queues.shares.sessions import Acknowledgements, RequestedPartition, SharePart
 from corgi.kafka.api import AnyCall
 from corgi.kafka.codec import Body, Int8, Int32, Int64, Uuid
 from corgi.kafka.errors import Code, share_code_of
@@ -43,14 +44,18 @@ class Node(Body, frozen=True):
 
 
 def requested_partitions(
-    call: AnyCall, topics: Iterable[AcknowledgedTopic]
+    call: AnyCall, group: str, topics: Iterable[AcknowledgedTopic]
 ) -> tuple[list[RequestedPartition], dict[tuple[bytes, int], Code]]:
     """Return the requested partitions that the member may read, and an error code for each of the others."""
+    caller = call.session.caller
     parts: list[RequestedPartition] = []
     refused: dict[tuple[bytes, int], Code] = {}
     for asked in topics:
         topic = call.context.topic_of(asked.topic_id)
         no = Code.UNKNOWN_TOPIC_ID if topic is None else call.refusal(Operation.READ, Kind.TOPIC, topic.name)
+        if topic is not None and not no and not caller.unchecked:  # the broker may create the dead-letter topic
+            admitted = caller.permits_letter_topic(call.api.name, dead_topic(topic.name, group))
+            no = Code.NONE if admitted else Code.TOPIC_AUTHORIZATION_FAILED
         for one in asked.partitions:
             if no or topic is None or not 0 <= one.partition < topic.partitions:
                 refused[asked.topic_id, one.partition] = no or Code.UNKNOWN_TOPIC_OR_PARTITION

@@ -1,26 +1,37 @@
 """The mapping between Kafka's topic configuration keys and Corgi's topic settings.
 
-There are three kinds of key. An *applied* key is stored as a Corgi setting. A *fixed* key is reported, and can be set
-only to a value that holds anyway. A *hint* about Kafka's file layout is accepted and has no effect. A value that would
-promise something Corgi does not do is refused. DURABILITY and QUEUES can be set only when a topic is created.
+The keys are listed in ``kafka.topic_keys``. DURABILITY and QUEUES can be set only when a topic is created.
 
 Invariant: the reported configuration of a topic is true.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
 from enum import IntEnum
+from typing import NamedTuple
 
 from corgi.base import levels
 from corgi.base.errors import CorgiError
 from corgi.base.levels import Level
-from corgi.base.limits import BATCH_BYTES_DEFAULT
+from corgi.kafka.topic_keys import (
+    APPLIED,
+    CLEANUP,
+    CLEANUP_GROUPS,
+    DIRTY_RATIO,
+    FIXED,
+    INT64,
+    MIN_ISR,
+    TIMESTAMP_TYPE,
+    Kind,
+    Treatment,
+)
 from corgi.state.settings import (
-    DELETE_RETENTION_MS_DEFAULT,
-    DIRTY_RATIO_DEFAULT,
+    APPEND_TIME,
+    CREATE_TIME,
     KAFKA_HINTS,
+    TIME_SETTINGS,
     UNLIMITED,
     check_settings,
     has_queues,
@@ -32,20 +43,10 @@ class Source(IntEnum):
     """The source of a value, as numbered by Kafka."""
 
     TOPIC = 1
+    CLUSTER = 3
     STATIC_BROKER = 4
     DEFAULT = 5
     GROUP = 8
-
-
-class Kind(IntEnum):
-    """The type of a value, as numbered by Kafka."""
-
-    BOOLEAN = 1
-    STRING = 2
-    INT = 3
-    LONG = 5
-    DOUBLE = 6
-    LIST = 7
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,164 +63,39 @@ class ConfigEntry:
     default: str = ""
 
 
-@dataclass(frozen=True, slots=True)
-class Applied:
-    """A key that is stored as a Corgi setting. ``broker_key`` is empty if there is no broker-level default."""
+class Verdict(NamedTuple):
+    """What Corgi does with one value of a key, why, and the topic settings that the value becomes."""
 
-    setting: str
-    default: str
-    kind: Kind
-    broker_key: str
-    what: str
+    treatment: Treatment
+    reason: str
+    settings: dict[str, str | None]
 
 
-@dataclass(frozen=True, slots=True)
-class Fixed:
-    """A key with a constant value. ``takes`` tests which requested values are accepted; it is None for a hint."""
-
-    value: str
-    kind: Kind
-    what: str
-    takes: Callable[[str], bool] | None = None
-
-
-CLEANUP = "cleanup.policy"
-CLEANUP_GROUPS = "corgi.cleanup.groups"
 DURABILITY = "corgi.durability"
 QUEUES = "corgi.queues"
 _OWN = {DURABILITY: "durability", QUEUES: "queues"}  # keys that Kafka does not have
-MIN_ISR = "min.insync.replicas"
-_INT64 = str(2**63 - 1)
-_CODECS = ("producer", "uncompressed", "gzip", "snappy", "lz4", "zstd")
-_SYNCED = "every write is synced before it is acknowledged"
-_LAZY = {"flush.messages": _INT64, "flush.ms": "1000"}  # as reported for durability=memory
-_HINT = "a setting for Kafka's file layout; accepted, but has no effect"
-
-APPLIED: dict[str, Applied] = {
-    "max.message.bytes": Applied(
-        "max_batch_bytes", str(BATCH_BYTES_DEFAULT), Kind.INT, "message.max.bytes", "the maximum size of a batch"
-    ),
-    "retention.ms": Applied(
-        "retention_ms", str(UNLIMITED), Kind.LONG, "log.retention.ms", "how long records are retained"
-    ),
-    "retention.bytes": Applied(
-        "retention_bytes",
-        str(UNLIMITED),
-        Kind.LONG,
-        "log.retention.bytes",
-        "how many bytes of a partition are retained",
-    ),
-    CLEANUP: Applied("cleanup", "delete", Kind.LIST, "log.cleanup.policy", "delete, compact, both, or settled"),
-    CLEANUP_GROUPS: Applied(
-        "cleanup_groups",
-        "",
-        Kind.LIST,
-        "",
-        "the groups that must settle a record before cleanup.policy=settled deletes it",
-    ),
-    "delete.retention.ms": Applied(
-        "delete_retention_ms",
-        str(DELETE_RETENTION_MS_DEFAULT),
-        Kind.LONG,
-        "log.cleaner.delete.retention.ms",
-        "how long tombstones are retained",
-    ),
-    "min.compaction.lag.ms": Applied(
-        "min_compaction_lag_ms",
-        "0",
-        Kind.LONG,
-        "log.cleaner.min.compaction.lag.ms",
-        "the minimum age of a compacted record",
-    ),
-    "min.cleanable.dirty.ratio": Applied(
-        "min_cleanable_dirty_ratio",
-        str(DIRTY_RATIO_DEFAULT),
-        Kind.DOUBLE,
-        "log.cleaner.min.cleanable.ratio",
-        "the share of uncompacted bytes at which compaction starts",
-    ),
-    "corgi.queue.messages.max": Applied(
-        "queue_messages_max", str(UNLIMITED), Kind.LONG, "", "the maximum number of waiting messages in a queue"
-    ),
-    "corgi.queue.age.ms": Applied(
-        "queue_age_ms", str(UNLIMITED), Kind.LONG, "", "the maximum time that a message waits in a queue"
-    ),
-    "corgi.queue.dead.letters": Applied(
-        "queue_dead_letters",
-        "false",
-        Kind.BOOLEAN,
-        "",
-        "whether messages that exceed a queue's limits are dead-lettered",
-    ),
-    "corgi.delays": Applied(
-        "delays", "false", Kind.BOOLEAN, "", "whether the headers corgi-deliver-at and corgi-delay-ms delay a record"
-    ),
-}
+_LAZY = {"flush.messages": INT64, "flush.ms": "1000"}  # as reported for durability=memory
 _BY_SETTING = {applied.setting: key for key, applied in APPLIED.items()}
-
-
-def _whole(text: str) -> bool:
-    digits = text.removeprefix("-")
-    return digits.isascii() and digits.isdigit() and len(digits) <= len(_INT64)
-
-
-def _boolean(text: str) -> bool:
-    return text.lower() in ("true", "false")
-
-
-def _fixed(nodes: int) -> dict[str, Fixed]:
-    majority = nodes // 2 + 1
-
-    def at_most_majority(text: str) -> bool:
-        return text.isascii() and text.isdigit() and len(text) <= 5 and 1 <= int(text) <= majority
-
-    def just(*values: str) -> Callable[[str], bool]:
-        return lambda text: text.lower() in values
-
-    fixed = {
-        "compression.type": Fixed("producer", Kind.STRING, "batches are stored as produced", just(*_CODECS)),
-        "message.timestamp.type": Fixed(
-            "CreateTime", Kind.STRING, "timestamps are set by the producer", just("createtime")
-        ),
-        MIN_ISR: Fixed(str(majority), Kind.INT, "every acknowledged write is on this many disks", at_most_majority),
-        "unclean.leader.election.enable": Fixed(
-            "false", Kind.BOOLEAN, "acknowledged records are never discarded", just("false")
-        ),
-        "max.compaction.lag.ms": Fixed(_INT64, Kind.LONG, "there is no deadline for compaction", just(_INT64)),
-        "message.timestamp.before.max.ms": Fixed(_INT64, Kind.LONG, "timestamps are not validated", just(_INT64)),
-        "message.timestamp.after.max.ms": Fixed(_INT64, Kind.LONG, "timestamps are not validated", just(_INT64)),
-        "message.timestamp.difference.max.ms": Fixed(_INT64, Kind.LONG, "timestamps are not validated", just(_INT64)),
-        "message.format.version": Fixed("3.0-IV1", Kind.STRING, "the record format is version 2", lambda _: True),
-        "message.downconversion.enable": Fixed("false", Kind.BOOLEAN, "older formats are not served", _boolean),
-        "remote.storage.enable": Fixed("false", Kind.BOOLEAN, "there is no tiered storage", just("false")),
-        "remote.log.copy.disable": Fixed("false", Kind.BOOLEAN, "there is no tiered storage", _boolean),
-        "remote.log.delete.on.disable": Fixed("false", Kind.BOOLEAN, "there is no tiered storage", _boolean),
-        "local.retention.ms": Fixed("-2", Kind.LONG, "there is no tiered storage"),
-        "local.retention.bytes": Fixed("-2", Kind.LONG, "there is no tiered storage"),
-        "compression.gzip.level": Fixed("-1", Kind.INT, "batches are stored as produced"),
-        "compression.lz4.level": Fixed("9", Kind.INT, "batches are stored as produced"),
-        "compression.zstd.level": Fixed("3", Kind.INT, "batches are stored as produced"),
-        "flush.messages": Fixed("1", Kind.LONG, _SYNCED),
-        "flush.ms": Fixed("0", Kind.LONG, _SYNCED),
-    }
-    for key, value in (
-        ("segment.bytes", str(64 * 1024 * 1024)),
-        ("segment.ms", "604800000"),
-        ("segment.jitter.ms", "0"),
-        ("segment.index.bytes", "10485760"),
-        ("index.interval.bytes", "4096"),
-        ("file.delete.delay.ms", "60000"),
-    ):
-        fixed[key] = Fixed(value, Kind.LONG, _HINT)
-    fixed["preallocate"] = Fixed("true", Kind.BOOLEAN, _HINT, _boolean)
-    return fixed
+_TIMESTAMP_TYPES = {one.lower(): one for one in (CREATE_TIME, APPEND_TIME)}
 
 
 class TopicKeys:
     """The configuration keys of topics with a given number of replicas."""
 
     def __init__(self, nodes: int) -> None:
-        self._fixed = _fixed(nodes)
+        majority = nodes // 2 + 1
+        satisfied = {str(count) for count in range(1, majority + 1)}
+        self._fixed = FIXED | {MIN_ISR: replace(FIXED[MIN_ISR], default=str(majority), takes=satisfied.__contains__)}
+
+    def classify(self, key: str, value: str | None) -> Verdict:
+        """Return what Corgi does with this value of a key. A value that describes Corgi's behaviour is honoured."""
+        try:
+            settings = self.settings({key: value})
+        except CorgiError as error:
+            return Verdict(Treatment.REFUSED, error.message, {})
+        row = APPLIED.get(key) or self._fixed.get(key)
+        harmless = row is not None and row.treatment is Treatment.HARMLESS
+        return Verdict(Treatment.HARMLESS if harmless else Treatment.HONOURED, row.what if row else "", settings)
 
     def entries_for(self, config: Mapping[str, str]) -> list[ConfigEntry]:
         """Return all keys of a topic with these settings, sorted by name."""
@@ -240,7 +116,7 @@ class TopicKeys:
             )
         lazy = in_memory(config)
         for key, fixed in self._fixed.items():
-            value, what = fixed.value, fixed.what
+            value, what = fixed.default, fixed.what
             if lazy and key in _LAZY:
                 value, what = _LAZY[key], "writes are acknowledged before they are synced"
             hint = config.get(key)  # has no effect, but is reported as it was set
@@ -266,9 +142,9 @@ class TopicKeys:
         for key, value in wanted.items():
             applied = APPLIED.get(key)
             if applied is not None:
-                text = value if value is None or key != CLEANUP else _cleanup(value)
-                if key == CLEANUP_GROUPS and not text:
-                    text = None  # tools send back the default that they were shown
+                text = None if value is None else _normalised(key, value)
+                if text == applied.default and (key == CLEANUP_GROUPS or applied.setting in TIME_SETTINGS):
+                    text = None  # tools send back the default that they were shown, at every feature level
                 found.update(_checked(key, applied.setting, text))
             elif key in _OWN:
                 found.update(_checked(key, _OWN[key], value))
@@ -283,11 +159,9 @@ class TopicKeys:
         if fixed is None:
             known = ", ".join([*APPLIED, *_OWN, *self._fixed])
             raise CorgiError("invalid-argument", f"a topic has no key {key!r}; the keys are {known}")
-        if value is None:
-            return
-        takes = fixed.takes or _whole
-        if not takes(value):
-            raise CorgiError("invalid-argument", f"{key} is {fixed.value} here ({fixed.what}), and cannot be {value!r}")
+        if value is not None and not fixed.takes(value):
+            text = f"{key} is {fixed.default} here ({fixed.what}), and cannot be {value!r}"
+            raise CorgiError("invalid-argument", text)
 
 
 def _checked(key: str, setting: str, text: str | None) -> dict[str, str | None]:
@@ -312,6 +186,27 @@ def resets_except(keys: Mapping[str, object]) -> dict[str, str | None]:
     """Return a reset for every setting whose Kafka key is not in ``keys``."""
     left = {setting for setting, key in _BY_SETTING.items() if key not in keys}
     return dict.fromkeys(left | (KAFKA_HINTS - keys.keys()))
+
+
+def _normalised(key: str, text: str) -> str:
+    """Rewrite a value that Kafka accepts in the form of Corgi's setting. Return an invalid value unchanged."""
+    if key == CLEANUP:
+        return _cleanup(text)
+    if key == TIMESTAMP_TYPE:
+        return _TIMESTAMP_TYPES.get(text.lower(), text)
+    if key == DIRTY_RATIO:
+        return _ratio(text)
+    if key == "retention.bytes" and text.startswith("-") and text[1:].isdigit():
+        return str(UNLIMITED)
+    return "1" if text == "0" and key in ("retention.ms", "retention.bytes") else text
+
+
+def _ratio(text: str) -> str:
+    """Normalise a ratio. Java prints small numbers with an exponent, and some with 17 digits."""
+    try:
+        return f"{float(text):.6f}".rstrip("0").removesuffix(".")
+    except ValueError:
+        return text
 
 
 def _cleanup(text: str) -> str:

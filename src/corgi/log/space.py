@@ -34,6 +34,7 @@ class Space:
         """Record that a segment was deleted."""
         check(not self._values.get(segment), f"segment {segment} was freed with live values in it")
         self._gone.add(segment)
+        self.oldest = max(self.oldest, 1)  # a new log starts with segment 1
         while self.oldest in self._gone:
             self._gone.discard(self.oldest)
             self.oldest += 1

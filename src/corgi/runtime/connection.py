@@ -15,6 +15,7 @@ from typing import Protocol, cast
 
 from corgi.base.errors import CorgiError
 from corgi.base.limits import CLIENT_OUTPUT_LOW, MIB
+from corgi.runtime.issue_time import issued_ms
 from corgi.runtime.turn import Turn
 from corgi.wire.frame import Frame
 from corgi.wire.outbox import Outbox
@@ -56,6 +57,23 @@ class Owner(Protocol):
     def connection_lost(self) -> None:
         """Handle the end of the connection. This is the last call."""
         ...
+
+
+class _Nobody:
+    """The owner of a connection that has ended."""
+
+    def frame_received(self, frame: Frame) -> None: ...
+
+    def protocol_failed(self, error: CorgiError) -> None: ...
+
+    def output_drained(self) -> None: ...
+
+    def output_overflowed(self) -> None: ...
+
+    def connection_lost(self) -> None: ...
+
+
+_NOBODY = _Nobody()
 
 
 class FrameConnection(asyncio.BufferedProtocol):
@@ -108,6 +126,10 @@ class FrameConnection(asyncio.BufferedProtocol):
     def secured(self, certificate: str) -> None:
         """Record the end of the TLS handshake."""
         self.secure, self.certificate = True, certificate
+
+    @property
+    def certificate_issued_ms(self) -> int:
+        return issued_ms(self._transport) if self.certificate else 0
 
     def get_buffer(self, sizehint: int) -> memoryview:
         return self._scratch.view if self._discards() else self.receiver.get_buffer(sizehint)
@@ -219,7 +241,10 @@ class FrameConnection(asyncio.BufferedProtocol):
         if self._ending:
             if transport.can_write_eof() and not self._said_eof:
                 self._said_eof = True
-                transport.write_eof()
+                try:
+                    transport.write_eof()
+                except OSError:  # the other side has just reset the connection
+                    self.abort()
         elif self._notify_drained:
             self._drained()
 
@@ -299,4 +324,5 @@ class FrameConnection(asyncio.BufferedProtocol):
             self._linger.cancel()
         self._waiting.clear()
         self.outbox.take()
-        self.owner.connection_lost()
+        owner, self.owner = self.owner, _NOBODY  # no reference cycle may remain; see ``collector``
+        owner.connection_lost()

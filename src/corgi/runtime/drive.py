@@ -257,7 +257,8 @@ class Driver:
         """
         if self.listener is None:
             return
-        if self._started and self.failure is None and self._stopped is None and not self.must_rejoin.is_set():
+        is_member = self.peers.gate.found.is_set() and not self.must_rejoin.is_set()  # else it has nothing to hand over
+        if self._started and self.failure is None and self._stopped is None and is_member:
             self._stopped = asyncio.Event()
             self.listener.stop_listening()
             self.kafka.stop_listening()
@@ -284,6 +285,7 @@ class Driver:
 
     def describe_tls(self) -> DescribeTlsReply:
         """Return the TLS state of a started driver."""
+        self.tls.refresh()
         node, identity = self._options.node, self.tls.identity
         connections = [*(self.listener.connections if self.listener else ()), *self.kafka.connections()]
         hosts = [one.host for one in connections if one.bytes_received and not (one.secure or one.ending)]
@@ -296,6 +298,9 @@ class Driver:
             plaintext_peers=self.peers.plaintext_peers(),
             plaintext_clients=len(hosts),
             plaintext_hosts=tuple(sorted(set(hosts))[:PLAINTEXT_HOSTS_MAX]),
+            issuer_ids=identity.issuer_ids if identity else (),
+            trusted_ids=identity.trusted_ids if identity else (),
+            removed_names=self.peers.names.removed_names(),
         )
 
     def _publish_certificate(self) -> None:

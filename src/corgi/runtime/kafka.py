@@ -153,7 +153,8 @@ class KafkaPort:
     def frame_received(self, frame: Frame) -> None:
         if self._new:
             self._new = False
-            self.session.identify(self._connection.remote, self._connection.certificate)
+            connection = self._connection
+            self.session.identify(connection.remote, connection.certificate, connection.certificate_issued_ms)
             try:
                 self._listener.check_encryption(self._connection)
             except CorgiError as error:
@@ -179,6 +180,7 @@ class KafkaPort:
     def connection_lost(self) -> None:
         self._listener.forget(self._connection)
         self._end()
+        del self.session  # it refers to this port
 
     # Called by the listener
 

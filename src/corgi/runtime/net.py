@@ -117,6 +117,10 @@ class ClientPort:
         """The name in the client's verified certificate, or "" if it presented none."""
         return self._connection.certificate
 
+    @property
+    def certificate_issued_ms(self) -> int:
+        return self._connection.certificate_issued_ms
+
     def reply(self, correlation: int, response: Message, payload: Sequence[Buffer] = ()) -> None:
         if not correlation:
             return  # the request needs no response
@@ -169,6 +173,8 @@ class ClientPort:
     # Called by the connection
 
     def frame_received(self, frame: Frame) -> None:
+        if self.closed:
+            return  # its guard is gone
         session = self.session
         try:
             request = session.request(frame)
@@ -240,6 +246,7 @@ class ClientPort:
                 self._guard.lost()
             if self._known:
                 self._events.client_closed(self._guard or self)
+            self._guard = None  # it refers to this port
 
 
 class Unidentified:

@@ -48,7 +48,7 @@ from corgi.base.limits import FRAME_BYTES_MAX, MIB
 from corgi.base.ports import Message
 from corgi.broker.membership.node_names import NodeNames
 from corgi.broker.options import NodeOptions
-from corgi.client.dialing import Connector
+from corgi.client.transport.dialing import Connector, hand_to_loop
 from corgi.paxos.founding import Founding
 from corgi.paxos.messages import PEER_TYPES, Gossip, Heartbeat, Knock, PeerHello, PeerMessage
 from corgi.runtime.connection import FrameConnection
@@ -233,7 +233,8 @@ class PeerEnd:
         if message.purpose == FOUND:
             if not dialled:
                 self.put(self._peers.hello(FOUND))
-            self.greeted.set_result(None)
+            if not self.greeted.done():  # it is cancelled if the node is stopping
+                self.greeted.set_result(None)
             self.connection.close()
             return
         self._check_history(message, dialled=dialled)
@@ -608,7 +609,7 @@ class Peers:
         try:
             async with asyncio.timeout(CONNECT_S):
                 sock = await self._connector.connect(host, port)
-                await self._turn.loop.create_connection(lambda: protocol, sock=sock)
+                await hand_to_loop(sock, protocol)
                 self._ends.add(end)
                 end.put(self.hello(end.purpose, end.peer))
                 return await end.greeted

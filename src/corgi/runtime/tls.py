@@ -1,7 +1,8 @@
 """The TLS state of a node, shared by all its ports and peer links: the mode, the certificates and the handshakes.
 
 The certificate files are checked once a second. New contents apply to new connections, and are rejected as a whole if
-the node could not connect to itself with them. Established connections are not affected.
+the node could not connect to itself with them, or if clients would refuse them at a host that works now. Established
+connections are not affected.
 """
 
 from __future__ import annotations
@@ -9,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 
 from corgi.base.errors import CorgiError
@@ -20,6 +21,7 @@ from corgi.tls.contexts import Reloading
 from corgi.tls.identity import Identity
 from corgi.tls.layer import TlsLayer
 from corgi.tls.options import TlsOptions
+from corgi.tls.verification import check_hosts
 
 CHECK_S = 1.0
 HANDSHAKE_S = 10.0  # for a client to start its handshake, and again to end it after the node's first step
@@ -56,18 +58,21 @@ class _Handshake:
 class NodeTls:
     """Wraps a node's connections in TLS. In mode "off", it returns them unchanged.
 
-    ``name`` is the name that the node's certificate must have. The constructor raises CorgiError
-    "invalid-configuration". ``changed`` is called after the files were reloaded or rejected.
+    ``name`` is the name that the node's certificate must have, and ``hosts`` are those advertised to clients. The
+    constructor raises CorgiError "invalid-configuration". ``changed`` is called after each reload or rejection.
     """
 
-    def __init__(self, options: TlsOptions | None = None, name: str = "") -> None:
+    def __init__(self, options: TlsOptions | None = None, name: str = "", hosts: Sequence[str] = ()) -> None:
+        def check(new: Identity, old: Identity) -> None:
+            check_hosts(self.options.cert, new.missing_hosts, old.missing_hosts)
+
         self.options = options = options or TlsOptions()
         self.required = options.mode == "require"
         self.changed: Callable[[], None] = lambda: None
         self.handshakes = 0
         self.failures = 0
         paths = (options.ca, options.cert, options.key)
-        self._files = None if options.mode == "off" else Reloading(paths, partial(options.load, name))
+        self._files = None if options.mode == "off" else Reloading(paths, partial(options.load, name, hosts), check)
         self._queue = HandshakeQueue()
         self._peer_hosts: set[str] = set()
         self._pending: dict[asyncio.BufferedProtocol, _Handshake] = {}  # by the connection
@@ -97,7 +102,18 @@ class NodeTls:
     def start(self) -> None:
         """Begin the periodic checks."""
         if self._files is not None and self._timer is None:
+            if hosts := ", ".join(self._files.value.missing_hosts):
+                logger.warning("this node's certificate is not valid for %s, so clients may refuse it there", hosts)
             self._check()
+
+    def refresh(self) -> None:
+        """Check the files now, so that a report cannot miss a change of the last second."""
+        if self._files is not None and self._files.refresh():
+            if self.rejected:
+                logger.error("%s; the previous certificates stay in use", self.rejected)
+            else:
+                logger.info("reloaded the certificates")
+            self.changed()
 
     def stop(self) -> None:
         if self._timer is not None:
@@ -168,12 +184,7 @@ class NodeTls:
         self._timer = loop.call_later(CHECK_S, self._check)
         self._warned = 0
         sweep(list(self._pending), self._expire)
-        if self._files.refresh():
-            if self.rejected:
-                logger.error("%s; the previous certificates stay in use", self.rejected)
-            else:
-                logger.info("reloaded the certificates")
-            self.changed()
+        self.refresh()
         left_s = self._files.value.expires_at_s - time.time()
         if left_s < CERTIFICATE_WARNING_S and loop.time() >= self._warn_of_expiry_at:
             self._warn_of_expiry_at = loop.time() + WARN_OF_EXPIRY_S

@@ -19,11 +19,12 @@ from corgi.kafka.context import KafkaOptions
 from corgi.paxos.founding import Founding
 from corgi.runtime.disk import DiskOptions
 from corgi.runtime.drive import Driver, FolderWriter
-from corgi.runtime.folder import Folder, holds_node
+from corgi.runtime.folder import Folder, holds_node, read_identity
 from corgi.runtime.tls import NodeTls
-from corgi.server.address import Address
-from corgi.server.config import ServerConfig
+from corgi.server.address import Address, is_wildcard
+from corgi.server.config import Member, ServerConfig
 from corgi.server.example import new_cluster_id
+from corgi.tls.verification import check_hosts
 
 # The data loss that an operator accepts so that a node can continue. "votes" covers votes lost to log corruption that
 # no peer can restore, and implies "memory". "memory" covers only the unsynced votes of memory groups.
@@ -62,7 +63,8 @@ def open_folder(config: ServerConfig, mode: Mode, segment_bytes: int = SEGMENT_B
                     hint=f"set {key} = {present}, or remove the key",
                 )
         return folder
-    check_certificate(config)
+    if config.tls.mode != "off":  # before anything is written
+        config.tls.load(_expected_name(config))
     cluster, groups = bytes.fromhex(_cluster_id(config, mode)), config.groups or GROUPS_DEFAULT
     memory_groups = MEMORY_GROUPS_DEFAULT if config.memory_groups is None else config.memory_groups
     if mode is Mode.REJOIN:
@@ -163,7 +165,7 @@ def assemble(
         ),
         security=config.security,
         kafka_listen=config.kafka_listeners,
-        tls=NodeTls(config.tls, certificate_name(config, folder.cluster)),
+        tls=NodeTls(config.tls, certificate_name(config, folder.cluster), advertised_hosts(config)),
         founding=Founding(
             folder.node,
             folder.incarnation,
@@ -177,19 +179,39 @@ def assemble(
 
 def certificate_name(config: ServerConfig, cluster: bytes) -> str:
     """Return the name that this node's certificate must have."""
-    own = next(member for member in config.everyone if member.node == config.node)
-    return own.name or default_name(own.node, cluster)
+    return _own_member(config).name or default_name(config.node, cluster)
 
 
-def check_certificate(config: ServerConfig) -> None:
-    """Verify the TLS files before anything is written. Raises CorgiError "invalid-configuration"."""
+def advertised_hosts(config: ServerConfig) -> list[str]:
+    """Return the hosts at which native and Kafka clients verify this node's certificate."""
+    kafka = [nodes[config.node] for nodes in config.kafka_advertised.values() if config.node in nodes]
+    return [one.host for one in (_own_member(config).client_address, *kafka) if not is_wildcard(one.host)]
+
+
+def check_certificate(config: ServerConfig, *, joins: bool = False) -> None:
+    """Verify the TLS files as peers and clients would. A node that ``joins`` may have any name.
+
+    Raises CorgiError "invalid-configuration".
+    """
     if config.tls.mode != "off":
-        config.tls.load(certificate_name(config, bytes.fromhex(config.cluster_id)) if config.cluster_id else "")
+        identity = config.tls.load("" if joins else _expected_name(config), advertised_hosts(config))
+        check_hosts(config.tls.cert, identity.missing_hosts)
 
 
 def peer_addresses(config: ServerConfig) -> dict[NodeId, Address]:
     """Return the addresses at which the members reach each other."""
     return {NodeId(member.node): member.peer_address for member in config.everyone}
+
+
+def _own_member(config: ServerConfig) -> Member:
+    return next(member for member in config.everyone if member.node == config.node)
+
+
+def _expected_name(config: ServerConfig) -> str:
+    """Return the name that the certificate must have, or "" if it depends on a cluster id that is still unknown."""
+    path = Path(config.data)
+    cluster = config.cluster_id or (read_identity(path).cluster if holds_node(path) else "")
+    return certificate_name(config, bytes.fromhex(cluster)) if cluster else _own_member(config).name
 
 
 def _cluster_id(config: ServerConfig, mode: Mode) -> str:

@@ -4,10 +4,12 @@
     ca/ca.key            the key of the signing CA; it never leaves this folder
     ca/ca.crt            the trusted CAs, with the signing one last
     ca/issued/           a copy of each certificate, from which it is renewed
+    ca/removed/          the same for removed nodes, which are no longer renewed
     HOST/                node.crt, node.key, ca.crt, corgi.toml, corgi.service
     admin/, client-NAME/ client.crt, client.key, ca.crt, profile.toml
 
-Renewal needs only ``ca/``, so it works without the private keys and while the cluster is down.
+Renewal needs only ``ca/``, so it works while the cluster is down. It never signs an existing key, which may have been
+stolen: a certificate is public, so the thief could use the renewed one.
 """
 
 from __future__ import annotations
@@ -15,7 +17,7 @@ from __future__ import annotations
 import json
 import os
 import re
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from datetime import datetime, timedelta
 from pathlib import Path
 from typing import NamedTuple, Self
@@ -23,7 +25,7 @@ from typing import NamedTuple, Self
 import msgspec
 
 from corgi.base.errors import CorgiError
-from corgi.client.profiles import PROFILE_FILE
+from corgi.client.transport.profiles import PROFILE_FILE
 from corgi.server.layout import CA_FILE, NODE_CERT, NODE_KEY
 from corgi.server.machine_files import Site, write_files
 from corgi.tls import certificates as x
@@ -31,13 +33,13 @@ from corgi.tls.certificates import VALID, Authority
 
 ADMIN = "admin"
 CLIENT_CERT, CLIENT_KEY = "client.crt", "client.key"
-_CA, _SITE, _CA_KEY, _ISSUED = "ca", "cluster.json", "ca.key", "issued"
+_CA, _SITE, _CA_KEY, _ISSUED, _REMOVED = "ca", "cluster.json", "ca.key", "issued", "removed"
 _CLIENT_NAME = re.compile(r"[\w@][\w.@-]{0,63}", re.ASCII)
 _decode_site = msgspec.json.Decoder(Site).decode
 
 
 class Issued(NamedTuple):
-    """A certificate that was written to ``path``."""
+    """A certificate, or its key, that was written to ``path``."""
 
     path: Path
     name: str
@@ -70,14 +72,20 @@ class ClusterFolder:
             hint = "choose another folder with --dir; overwriting a CA would lock you out of its cluster"
             raise CorgiError("invalid-argument", f"{path} exists and is not an empty folder", hint=hint)
         authority = _new_authority(site)
-        write_files(path, {})
+        write_files(path, {".gitignore": "*\n"})  # the folder is often created inside a repository
         files = {_CA_KEY: x.key_text(authority.key), CA_FILE: x.certificate_text(authority.certificate)}
         write_files(path / _CA, files | {_SITE: msgspec.json.format(msgspec.json.encode(site)).decode() + "\n"})
         return cls(path)
 
-    def issue_node(self, folder: str, name: str, hosts: Sequence[str], valid: timedelta = VALID) -> dict[str, str]:
-        """Create a node's key and certificate, and return its TLS files. Renewals are written to ``folder``."""
-        return self._issue(folder, (NODE_CERT, NODE_KEY), name, [*hosts, *self.site.extra_hosts], valid)
+    def issue_node(
+        self, folder: str, name: str, hosts: Sequence[str], valid: timedelta = VALID, stem: str = ""
+    ) -> dict[str, str]:
+        """Create a node's key and certificate, and return its TLS files. Renewals are written to ``folder``.
+
+        With ``stem``, the files are named STEM.crt and STEM.key.
+        """
+        names = (f"{stem}.crt", f"{stem}.key") if stem else (NODE_CERT, NODE_KEY)
+        return self._issue(folder, names, name, [*hosts, *self.site.extra_hosts], valid)
 
     def issue_client(self, name: str, valid: timedelta = VALID) -> Path:
         """Write a profile that logs in as the user ``name`` with a new certificate, and return its folder."""
@@ -86,7 +94,7 @@ class ClusterFolder:
             raise CorgiError("invalid-argument", what)
         folder = ADMIN if name == ADMIN else f"client-{name}"
         if (self.path / folder / CLIENT_KEY).exists():
-            hint = "renew it with corgi cluster tls renew, or delete the folder to create a new key"
+            hint = "renew it with corgi cluster tls renew, or delete the folder first"
             raise CorgiError("invalid-argument", f"{self.path / folder} already holds a certificate", hint=hint)
         settings = {"servers": self.site.servers, "ca": CA_FILE, "cert": CLIENT_CERT, "key": CLIENT_KEY}
         profile = "".join(f"{key} = {json.dumps(value, ensure_ascii=False)}\n" for key, value in settings.items())
@@ -95,16 +103,28 @@ class ClusterFolder:
         return self.path / folder
 
     def renew(self, valid: timedelta = VALID) -> list[Issued]:
-        """Sign every issued certificate again with the signing CA, for the same name, hosts and key."""
+        """Replace every issued key and certificate, with the same name and hosts. Return both files of each."""
         renewed = []
-        for record in self._records():
-            certificate = self._authority.renew(x.read_certificates(record)[0], valid)
-            files = {record.name: x.certificate_text(certificate)}
-            write_files(record.parent, files)
-            write_files(self.path / record.parent.name, files | self._trust_file())
-            path = self.path / record.parent.name / record.name
-            renewed.append(Issued(path, x.name_of(certificate), certificate.not_valid_after_utc))
+        for record, old in self._issued().items():
+            folder, names = self.path / record.parent.name, (record.name, record.with_suffix(".key").name)
+            write_files(folder, self._issue(folder.name, names, x.name_of(old), x.hosts_of(old), valid))
+            expires = x.read_certificates(record)[0].not_valid_after_utc
+            renewed += [Issued(folder / name, x.name_of(old), expires) for name in names]
         return renewed
+
+    def retire(self, names: Collection[str]) -> list[str]:
+        """Stop renewing the node certificates with these names, and return their folders."""
+        retired = []
+        for record, certificate in self._issued().items():
+            if record.name == NODE_CERT and x.name_of(certificate) in names:
+                write_files(self._ca / _REMOVED / record.parent.name, {record.name: x.certificate_text(certificate)})
+                try:
+                    record.unlink()
+                except OSError as error:
+                    what = f"{record} cannot be deleted: {error.strerror}"
+                    raise CorgiError("output-failed", what, hint="check the folder's permissions") from None
+                retired.append(record.parent.name)
+        return retired
 
     def add_ca(self) -> None:
         """Create a new CA, which signs from now on. The earlier ones stay trusted."""
@@ -115,8 +135,8 @@ class ClusterFolder:
     def drop_old_cas(self) -> int:
         """Trust only the signing CA, and return how many were dropped. All certificates must have been renewed."""
         signing = self._authority.certificate
-        for record in self._records():
-            if x.read_certificates(record)[0].issuer != signing.subject:
+        for record, certificate in self._issued().items():
+            if not x.is_signed_by(certificate, signing):
                 what = f"the certificate of {record.parent.name} is still signed by an old CA"
                 raise CorgiError("invalid-argument", what, hint="run corgi cluster tls renew, and install the result")
         dropped = len(self._trusted) - 1
@@ -138,6 +158,9 @@ class ClusterFolder:
 
     def _trust_file(self) -> dict[str, str]:
         return {CA_FILE: x.certificate_text(*self._trusted)}
+
+    def _issued(self) -> dict[Path, x.Certificate]:
+        return {record: x.read_certificates(record)[0] for record in self._records()}
 
     def _records(self) -> list[Path]:
         return sorted((self._ca / _ISSUED).glob("*/*.crt"))

@@ -132,19 +132,20 @@ class ServerConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_o
         kafka_partitions: The partition count of a topic that a Kafka client creates without giving one.
         kafka_security: plaintext or sasl_plaintext, or name=value,… per listener. Empty means sasl_plaintext if users
             are configured or authentication is required.
-        kafka_mechanisms: The SASL mechanisms to offer: SCRAM-SHA-256, SCRAM-SHA-512, PLAIN. PLAIN sends passwords
-            unencrypted.
+        kafka_mechanisms: The SASL mechanisms to offer: SCRAM-SHA-256, SCRAM-SHA-512, PLAIN. Without TLS, PLAIN
+            sends passwords unencrypted.
         authentication: off allows everything; audit does too, and records what would be denied; required enforces
             logins and permissions. It applies to the native port, and by default to the Kafka and metrics ports.
-        kafka_authentication: The same for the Kafka listeners. If unset, those with SASL or acls are required.
+        kafka_authentication: The same for the Kafka listeners. If unset, it is required for a listener with SASL
+            or if there are acls, and otherwise follows authentication.
         metrics_authentication: The same for GET /metrics. The health probes never need a login.
         first_admin: The name of a new cluster's administrator. It is copied into the cluster's user directory once,
             and ignored afterwards. Without a password, it logs in by certificate.
         first_admin_credentials: Its hashed password, as printed by corgi user entry NAME.
         first_admin_password_file: A file that holds its password.
-        users: Users in addition to those of corgi user add, the same on all nodes. Create entries with corgi user
-            entry NAME. Ignored after corgi user import.
-        acls: Access rules for those users, the same on all nodes. Without rules, they may do everything.
+        users: Users in addition to those of corgi user add, for all ports and the same on all nodes. Create entries
+            with corgi user entry NAME. Ignored after corgi user import.
+        acls: Access rules for those users, the same on all nodes. Without rules, they are administrators.
         tls_cert: The PEM file with this node's certificate and any intermediate CAs. The three tls files are reloaded
             when they change. In a configuration file, their paths are relative to that file. {node} in a path
             stands for the node's id.
@@ -153,7 +154,7 @@ class ServerConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_o
         tls_mode: Applies to all ports. allow accepts TLS and plaintext; prefer also connects to other nodes with TLS;
             require also refuses plaintext. If unset, it is require with tls_cert, and off without.
         listen_without_authentication: Set to "allow anyone to read and write" to permit listeners without
-            authentication on addresses other than the loopback.
+            TLS or authentication on addresses other than the loopback.
     """
 
     node: NodeNumber
@@ -290,6 +291,11 @@ def warnings_of(config: ServerConfig) -> list[str]:
     if asked and config.authentication != "required":
         warnings.append(
             f"only Kafka clients are authenticated: anyone who can reach {config.listen} can read and write all data"
+        )
+    if not config.acls and (unlimited := [user.name for user in config.users if not user.superuser]):
+        warnings.append(
+            f"there are no acls, so {unlimited[0]!r} and all other users of this configuration are administrators on "
+            "every port: add acls, set superuser = true, or delete the users if they have been imported"
         )
     open_ones = [name for name in asked if not is_loopback(config.kafka_listeners[name].host)]
     if open_ones and not config.tls_required and sends_passwords(parse_mechanisms(config.kafka_mechanisms)):

@@ -7,8 +7,8 @@ import itertools
 import ssl
 
 from corgi.base.errors import CorgiError, error_from_number
-from corgi.client.addresses import parse_addresses
 from corgi.client.core.links import Address
+from corgi.client.transport.addresses import parse_addresses
 from corgi.tls.contexts import dialling_context
 from corgi.tls.layer import explain
 from corgi.tls.options import TlsOptions

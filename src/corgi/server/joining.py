@@ -49,7 +49,9 @@ def remembered(values: Mapping[str, Any]) -> dict[str, Any]:
     if known is None:
         return dict(values)
     node, cluster, members = known
-    listed = [{**member, "kafka": _kafka_of(member, node, values)} for member in members]
+    # A node and its replacement can have one address. The replacement has the higher id.
+    current = {member["address"]: member for member in sorted(members, key=lambda member: int(member["node"]))}
+    listed = [{**member, "kafka": _kafka_of(member, node, values)} for member in current.values()]
     return {"node": node, "cluster_id": cluster.hex(), "members": listed, **values}
 
 

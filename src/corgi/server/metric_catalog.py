@@ -25,6 +25,7 @@ SECTIONS: dict[str, dict[str, MetricInfo]] = {
         "loop_turns": MetricInfo("Event loop iterations.", counter=True),
         "loop_lag_seconds": MetricInfo("How late the event loop's timers fire."),
         "loop_lag_max_seconds": MetricInfo("The highest event loop lag."),
+        "loop_late_ratio": MetricInfo("The share of the last 15 s in which the event loop was late: CPU is short."),
         "events": MetricInfo(
             "Internal events by name, such as takeovers, requests, deliveries and compaction passes.", ("name",), True
         ),
@@ -101,6 +102,7 @@ SECTIONS: dict[str, dict[str, MetricInfo]] = {
     },
     "Queues": {
         "queue_workers": MetricInfo("Workers and readers attached to the partitions that this node leads."),
+        "queue_polls": MetricInfo("SQS receives that are waiting at the partitions that this node leads."),
         "queues_ready": MetricInfo("Queues that are waiting for a worker."),
         "queue_retries_waiting": MetricInfo("Messages in the retry tables of the consumer groups in use."),
         "queue_retry_tables_full": MetricInfo("Retry tables that are full, so that further attempts are not counted."),

@@ -19,6 +19,7 @@ from prometheus_client.exposition import CONTENT_TYPE_LATEST
 from prometheus_client.registry import Collector
 
 from corgi.base.errors import Code, CorgiError
+from corgi.runtime.issue_time import issued_ms
 from corgi.runtime.tls import NodeTls
 from corgi.server.address import Address
 from corgi.server.metric_catalog import METRICS
@@ -40,8 +41,8 @@ Probe = Callable[[], list[str]]  # returns the reasons why the check fails
 
 _BEARER = re.compile(rb"\r\nauthorization:[ \t]*bearer +(\S+)", re.IGNORECASE)
 
-# Takes a token, a certificate's name and an address. Returns None if the client must authenticate first.
-MayScrape = Callable[[bytes, str, str], bool | None]
+# Takes a token, a certificate's name, an address and the certificate's issue time. None means: authenticate first.
+MayScrape = Callable[[bytes, str, str, int], bool | None]
 
 
 class Sample(NamedTuple):
@@ -135,7 +136,8 @@ class MetricsServer:
             if self._open > CONNECTIONS_MAX:
                 return
             request = await asyncio.wait_for(reader.readuntil(b"\r\n\r\n"), REQUEST_S)
-            writer.write(self.answer(request, stream.certificate, (writer.get_extra_info("peername") or "?")[0]))
+            address = (writer.get_extra_info("peername") or "?")[0]
+            writer.write(self.answer(request, stream.certificate, address, issued_ms(writer)))
             await asyncio.wait_for(writer.drain(), REQUEST_S)
         except (asyncio.IncompleteReadError, asyncio.LimitOverrunError, TimeoutError, OSError):
             pass  # the client does not speak HTTP, or does not read
@@ -143,7 +145,7 @@ class MetricsServer:
             self._open -= 1
             writer.close()
 
-    def answer(self, request: bytes, certificate: str | None = None, address: str = "") -> bytes:
+    def answer(self, request: bytes, certificate: str | None = None, address: str = "", issued: int = 0) -> bytes:
         """Return the complete response for a request head. ``certificate`` is as in ``_Stream``."""
         method, _, rest = request.partition(b"\r\n")[0].partition(b" ")
         path, _, version = rest.partition(b" ")
@@ -161,7 +163,7 @@ class MetricsServer:
         if path != b"/metrics":
             return _response(404, b"there is only " + b", ".join([b"/metrics", *self._probes]) + b"\n")
         bearer = _BEARER.search(request)
-        allowed = self._may_scrape(bearer[1] if bearer else b"", certificate or "", address)
+        allowed = self._may_scrape(bearer[1] if bearer else b"", certificate or "", address, issued)
         if allowed is None:
             return _response(401, b"send a token as 'Authorization: Bearer TOKEN', or a client certificate\n")
         if not allowed:

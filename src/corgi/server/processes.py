@@ -24,7 +24,7 @@ import msgspec
 
 from corgi.base.errors import CorgiError
 from corgi.client.corgi import connect
-from corgi.client.endpoint import TLS
+from corgi.client.transport.endpoint import TLS
 from corgi.runtime.folder import holds_node, joined
 from corgi.server import logs
 from corgi.server.address import LOOPBACK, NATIVE_PORT, Address, parse_address

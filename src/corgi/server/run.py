@@ -8,13 +8,12 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import gc
 import os
 import signal
 import threading
 import time
 from collections.abc import AsyncIterator, Callable, Iterator
-from typing import Any
+from typing import Any, Protocol
 
 from corgi.base import levels
 from corgi.base.errors import CorgiError
@@ -22,6 +21,7 @@ from corgi.base.incarnation import Incarnation
 from corgi.broker.node import Node
 from corgi.broker.probes import unready_reasons, unsafe_to_stop_reasons
 from corgi.runtime import platform
+from corgi.runtime.collector import Collector
 from corgi.runtime.disk import DiskOptions
 from corgi.runtime.drive import Driver
 from corgi.runtime.folder import Folder, joined
@@ -53,6 +53,19 @@ KILL_AFTER_S = 5.0  # added to stop_timeout_ms before a node that does not stop 
 Ready = Callable[[dict[str, Any]], None]
 
 
+class Supervisor(Protocol):
+    """A caller that knows more about the node's place in the cluster than its configuration says."""
+
+    async def watch(self) -> None:
+        """Run while the node listens. The node stops gracefully when this returns."""
+
+    def may_rejoin(self, incarnation: Incarnation) -> bool:
+        """Return whether the node may start over as a member of this incarnation. If not, it keeps waiting."""
+
+    def removed(self) -> bool:
+        """Take note that the node's id was removed from the cluster, and return whether the node should stop."""
+
+
 def run_node(
     config: ServerConfig,
     mode: Mode,
@@ -62,6 +75,7 @@ def run_node(
     stop_with_stdin: bool = False,
     disk: DiskOptions | None = None,
     accept_loss: Loss | None = None,
+    supervisor: Supervisor | None = None,
 ) -> int:
     """Run a node until it is stopped or removed from the cluster, then return 0.
 
@@ -91,7 +105,7 @@ def run_node(
         open_folder(config, mode, disk.segment_bytes) as folder,
         asyncio.Runner(loop_factory=platform.new_event_loop) as runner,
     ):
-        return runner.run(_NodeProcess(config, folder, software, on_ready, disk, accept_loss).run())
+        return runner.run(_NodeProcess(config, folder, software, on_ready, disk, accept_loss, supervisor).run())
 
 
 class _NodeProcess:
@@ -105,7 +119,9 @@ class _NodeProcess:
         on_ready: Ready | None,
         disk: DiskOptions,
         accept_loss: Loss | None,
+        supervisor: Supervisor | None,
     ) -> None:
+        self._supervisor = supervisor
         self._config = config
         self._folder = folder
         self._software = software
@@ -136,7 +152,7 @@ class _NodeProcess:
         driver = assemble(config, folder, software=self._software, disk=self._disk, accept_loss=self._accept_loss)
         serving = asyncio.create_task(self._serve(driver))
         stop_requested = asyncio.create_task(self._stop.wait())
-        must_rejoin = asyncio.create_task(driver.must_rejoin.wait())
+        must_rejoin = asyncio.create_task(self._must_rejoin(driver))
         notifying = asyncio.create_task(self._notify_progress())
         try:
             await asyncio.wait({serving, stop_requested, must_rejoin}, return_when=asyncio.FIRST_COMPLETED)
@@ -153,6 +169,20 @@ class _NodeProcess:
             await driver.stop(0.0)
         return None if self._stop.is_set() else driver.peers.gate.founding.rejoins
 
+    async def _must_rejoin(self, driver: Driver) -> None:
+        """Return once the node must start over with an empty disk, and may."""
+        await driver.must_rejoin.wait()
+        incarnation = driver.peers.gate.founding.rejoins
+        if self._supervisor is not None and incarnation is not None and not self._supervisor.may_rejoin(incarnation):
+            await asyncio.Event().wait()
+
+    async def _stop_when_told(self, supervisor: Supervisor) -> None:
+        try:
+            await supervisor.watch()
+        except CorgiError as error:
+            logs.error("not-supervised", node=self._config.node, code=error.code, message=error.message)
+        self._stop.set()
+
     async def _serve(self, driver: Driver) -> None:
         """Start the node and wait until it stops. The probes answer already while it reads its log."""
         config = self._config
@@ -167,12 +197,14 @@ class _NodeProcess:
                 raise
             self._started = True
             stack.enter_context(_event_log(driver))
-            _settle_memory()
+            stack.enter_context(Collector(lambda: driver.client_limit.taken).in_force())
             took_s = time.monotonic() - began
             logs.info("listening", node=config.node, address=config.listen, recovery_s=round(took_s, 4))
             self._warn_of_listeners()
             stack.callback(asyncio.create_task(self._warn_if_alone(driver)).cancel)
             stack.callback(asyncio.create_task(self._stop_if_removed(driver)).cancel)
+            if self._supervisor is not None:
+                stack.callback(asyncio.create_task(self._stop_when_told(self._supervisor)).cancel)
             await driver.wait_for_incarnation()
             if driver.peers.gate.found.is_set() and driver.node.levels.founding and await majority_listens(config):
                 await driver.wait_until_founded()
@@ -205,12 +237,16 @@ class _NodeProcess:
                 break
             if self._folder.level < levels.REPLICA_SETS or any(link.data for link in driver.peers.statistics()):
                 continue
+            if not driver.peers.gate.found.is_set():
+                continue  # it has never been a member; the others may not list it yet
             if driver.tls.options.dials:
                 continue  # was_removed does not use TLS; the members report the removal instead
             known = {peer: Address(one.host, one.port) for peer, one in view.nodes.items()}
             others = [address for peer, address in (known | peer_addresses(self._config)).items() if peer != own]
             if others and await was_removed(own, self._folder.cluster, others):
                 break
+        if self._supervisor is not None and not self._supervisor.removed():
+            return
         what = f"node {own} was removed from the cluster and is stopping; to add it again, join with an empty folder"
         logs.info("removed", node=own, message=what)
         self._stop.set()
@@ -304,10 +340,14 @@ async def _metrics(driver: Driver, config: ServerConfig) -> AsyncIterator[None]:
     def probe(reasons: Callable[[Node], list[str]]) -> Callable[[], list[str]]:
         return lambda: reasons(driver.node) if driver.running else ["the node is starting or has stopped"]
 
-    probes = {"/livez": list, "/readyz": probe(unready_reasons), "/safe-to-stop": probe(unsafe_to_stop_reasons)}
+    def stop_reasons(node: Node) -> list[str]:
+        driver.tls.refresh()
+        return unsafe_to_stop_reasons(node)
 
-    def may_scrape(token: bytes, certificate: str, address: str) -> bool | None:
-        return not driver.running or driver.node.services.users.may_scrape(token, certificate, address)
+    probes = {"/livez": list, "/readyz": probe(unready_reasons), "/safe-to-stop": probe(stop_reasons)}
+
+    def may_scrape(token: bytes, certificate: str, address: str, issued_ms: int) -> bool | None:
+        return not driver.running or driver.node.services.users.may_scrape(token, certificate, address, issued_ms)
 
     server = MetricsServer(
         lambda: samples(driver) if driver.running else (), probes=probes, tls=driver.tls, may_scrape=may_scrape
@@ -317,12 +357,6 @@ async def _metrics(driver: Driver, config: ServerConfig) -> AsyncIterator[None]:
         yield
     finally:
         await server.close()
-
-
-def _settle_memory() -> None:
-    """Exclude the objects created at startup, which live forever, from garbage collection."""
-    gc.collect()
-    gc.freeze()
 
 
 def _watch_stdin(patience_s: float) -> None:

@@ -25,6 +25,7 @@ def samples(driver: Driver) -> Iterator[Sample]:
     for service in (
         services.spools,
         services.queues,
+        services.polls,
         services.settling,
         services.led_partitions,
         services.queue_files,
@@ -50,6 +51,7 @@ def _node(driver: Driver) -> Iterator[Sample]:
     yield Sample("loop_turns", statistics.turns, counter=True)
     yield Sample("loop_lag_seconds", statistics.lag_s)
     yield Sample("loop_lag_max_seconds", statistics.lag_max_s)
+    yield Sample("loop_late_ratio", driver.node.detector.stalls.own_share)
     yield Sample("client_connections", statistics.clients.clients)
     yield Sample("clients_max", driver.client_limit.limit)
     yield Sample("client_output_bytes", statistics.clients.output_bytes)

@@ -116,7 +116,7 @@ class Faults:
             self.world.after(0.1, self.cluster.start, process.id)
 
     def _next(self) -> None:
-        if self.healed:
+        if self.healed or not self.enabled:
             return
         self.world.after(self.chance.expovariate(1.0) * self.pace, self._next)
         if self.world.now < self._quiet_until:

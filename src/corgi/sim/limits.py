@@ -18,12 +18,17 @@ EACH = 0.5  # probability that such a seed shrinks a given limit
 
 # Module below ``corgi`` -> constant -> the values that a seed chooses from.
 LIMITS: dict[str, dict[str, tuple[int, ...]]] = {
-    "broker.queues.dispatcher": {"READ_MAX": (1, 3), "RUN_AHEAD": (0, 5), "RUN_AHEAD_FROM": (1, 3)},
-    "broker.queues.handover": {"RUN_MAX": (1, 3)},
-    "broker.queues.scanner": {"KNOWN_MAX": (1, 3), "SKIP_MAX": (2, 10), "SCAN_STEP": (3, 20), "READY_MIN": (2, 8)},
-    "broker.queues.ready_queues": {"STEP_QUEUES": (1, 5), "UNPACKED_MIN": (0, 3)},
-    "broker.queues.rounds": {"BUCKET_BITS": (0, 3)},
-    "broker.queues.queue_state": {"SHARDS": (1, 4)},
+    "broker.queues.dispatch.turns": {"READ_MAX": (1, 3), "RUN_AHEAD": (0, 5), "RUN_AHEAD_FROM": (1, 3)},
+    "broker.queues.dispatch.dispatcher": {"RUN_MAX": (1, 3)},
+    "broker.queues.dispatch.scanner": {
+        "KNOWN_MAX": (1, 3),
+        "SKIP_MAX": (2, 10),
+        "SCAN_STEP": (3, 20),
+        "READY_MIN": (2, 8),
+    },
+    "broker.queues.dispatch.ready_queues": {"STEP_QUEUES": (1, 5), "UNPACKED_MIN": (0, 3)},
+    "broker.queues.dispatch.rounds": {"BUCKET_BITS": (0, 3)},
+    "broker.queues.dispatch.queue_state": {"SHARDS": (1, 4)},
     "broker.queues.partition": {"ANNOUNCE_STEP": (2, 10), "MEMORY_FROM_READERS": (1, 2)},
     "broker.queues.led_partitions": {
         "READY_QUEUES_MAX": (2, 10),
@@ -32,7 +37,7 @@ LIMITS: dict[str, dict[str, tuple[int, ...]]] = {
         "MEMORY_BYTES": (100, 2_000),
     },
     "broker.queues.workers": {"TAKEN_MAX": (1, 3), "FIRST": (1, 2), "OUT_BYTES_MAX": (100, 500)},
-    "broker.queues.queue_files": {
+    "broker.queues.storage.queue_files": {
         "LONG_MESSAGES": (1, 3),
         "SHORT_MESSAGES": (0, 1),
         "THIN_RATIO": (0, 1),
@@ -49,13 +54,13 @@ LIMITS: dict[str, dict[str, tuple[int, ...]]] = {
     "broker.key_index.merging": {"FAN_IN": (2, 3), "STEP_POSTINGS": (2, 16)},
     "broker.key_index.census": {"STEP_POSTINGS": (2, 16), "SCALAR_MAX": (0, 2), "FIND_STEP": (1, 4)},
     "state.retry_table": {"PAGE_ENTRIES": (1, 2)},
-    "broker.queues.limits": {
+    "broker.queues.settlement.limits": {
         "COMMAND_MESSAGES_MAX": (1, 3),
         "COMMANDS_MAX": (1, 2),
         "HELD_MAX": (1, 3),
         "LETTERS_MAX": (2, 5),
     },
-    "broker.queues.dead_letters": {"COMMAND_LETTERS_MAX": (1, 3), "COMMAND_BYTES": (100, 500)},
+    "broker.queues.settlement.dead_letters": {"COMMAND_LETTERS_MAX": (1, 3), "COMMAND_BYTES": (100, 500)},
     "broker.delays.release": {"TIMERS_PER_COMMAND": (1, 3), "READ_AHEAD_TIMERS": (1, 2), "VISITS_PER_TURN": (1, 5)},
     "broker.delays.schedule": {"WINDOW_TIMERS": (1, 3)},
     "broker.delays.batches": {"TOGETHER_BYTES_MAX": (100, 300)},
@@ -66,7 +71,7 @@ LIMITS: dict[str, dict[str, tuple[int, ...]]] = {
         "TIMERS_CHANGED_MAX": (2, 8),
     },
     "broker.topics.reclaim_pass": {"WASTE_BYTES_MIN": (1, 200), "CHANGES_MAX": (1, 3), "CHUNK_BYTES": (100, 1_000)},
-    "broker.queues.share_acquisition": {"MEMBER_LOCKS_DEFAULT": (1, 3)},
+    "broker.queues.shares.acquisition": {"MEMBER_LOCKS_DEFAULT": (1, 3)},
     "broker.trace.index": {
         "SEGMENT_POSTINGS": (4, 32),
         "POSTINGS_MAX": (50, 500),
@@ -76,8 +81,8 @@ LIMITS: dict[str, dict[str, tuple[int, ...]]] = {
     "broker.trace.jobs": {"READ_BATCHES_MAX": (1, 3), "RECORDS_PER_STEP": (1, 5)},
     "state.settled": {"TRIES_MAX": (2, 8), "SHORT": (1, 4), "PIECE_BITS": (3, 5)},
     "state.snapshot": {"PIECE": (1, 4), "SETTLED_PIECES": (1, 2)},
-    "client.consume.queue_partition": {"ENTRIES_MAX": (1, 3)},
-    "client.consume.queue_source": {"READER_CREDIT": (1, 3)},
+    "client.consume.leases.queue_partition": {"ENTRIES_MAX": (1, 3)},
+    "client.consume.leases.queue_source": {"READER_CREDIT": (1, 3)},
     "state.packed_table": {"BUCKET_RECORDS": (1, 4), "RUN_BUCKETS": (1, 2)},
     "state.timer_history": {"GENERATION_BYTES_MAX": (1, 40)},
     "state.timer_snapshot": {"ITEMS_PER_SECTION": (1, 4)},

@@ -420,7 +420,7 @@ class _Run:
         coverage = self.cluster.coverage
         done = self.workload.progress() | {name: coverage[name] for name in self.scenario.required}
         if self.backups:
-            done["backups"] = coverage["backup_cuts"]
+            done["backups"] = coverage["backup_cuts"] + coverage["backup_cuts_failed"]  # slow links allow no cut
         idle = [name for name, count in done.items() if not count]
         if idle and self.options.minimum and not self.violations:
             self.violations.append(Violation("idle-workload", f"no progress in: {', '.join(idle)}", self.world.now))

@@ -326,7 +326,7 @@ def survivors(
         if keep and key is not None and record.value is None:
             tombstones = not after_opaque
     dropped = kept.count(False)
-    if not dropped:
+    if kept and not dropped:  # a batch without records only ended a mirrored partition
         return Survivors(batch, tombstones, 0)
     return Survivors(opened.only(kept) if dropped < len(kept) else None, tombstones, dropped)
 

@@ -60,6 +60,8 @@ def stage_record(state: GroupState, items: Sequence[Item]) -> Commit:
     if isinstance(record, Schedule):
         if (record.topic, record.partition) not in state.partitions:
             raise CorgiError("partition-not-open")
+        if record.owner is not None and state.level < levels.OWNERS:
+            record = msgspec.structs.replace(record, owner=None)  # as the replicas of an older release read it
         change = state.schedules.stage_put(record, state.applied)
     elif isinstance(record, Fired):
         change = state.schedules.stage_fired(record)

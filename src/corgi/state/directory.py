@@ -18,9 +18,20 @@ from msgspec.structs import replace
 from corgi.base import directory as limits
 from corgi.base import errors, levels
 from corgi.base.command import Buffer
-from corgi.base.directory import TOKEN_ID_BYTES, UNCHANGED, Directory, Edit, TokenRecord, UserRecord, mechanism_of
+from corgi.base.directory import (
+    TOKEN_ID_BYTES,
+    UNCHANGED,
+    Directory,
+    Edit,
+    Owner,
+    Removal,
+    TokenRecord,
+    UserRecord,
+    mechanism_of,
+)
 from corgi.base.errors import CorgiError
 from corgi.base.ids import AUDIT
+from corgi.base.levels import Level
 from corgi.base.limits import BATCH_BYTES_MAX
 from corgi.state.group_state import GroupState
 from corgi.state.index import PartitionLog
@@ -38,6 +49,8 @@ class Change(msgspec.Struct, frozen=True, array_like=True):
         first_admin: Is added first, if the directory has never been changed.
         keep_admin: Refuse the change if it leaves no administrator.
         imports: The edits are the contents of the configuration files. Refused the second time.
+        session: The requester's user, and the directory's version when it connected. The change is refused if that
+            session has been ended, so that no token is created after the others were revoked.
     """
 
     edits: tuple[Edit, ...] = ()
@@ -46,6 +59,7 @@ class Change(msgspec.Struct, frozen=True, array_like=True):
     keep_admin: bool = False
     imports: bool = False
     restricts_anonymous: bool = False
+    session: Owner | None = None
 
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -68,7 +82,7 @@ def apply_users(state: GroupState, value: Buffer, at: int, end: int) -> tuple[in
     if batch_at > end:
         return errors.INVALID_ARGUMENT, "a change of users is truncated"
     try:
-        after = changed(state.directory, _decode(value[at + _LENGTH.size : batch_at]), state.log_time_ms)
+        after = changed(state.directory, _decode(value[at + _LENGTH.size : batch_at]), state.log_time_ms, state.level)
     except (msgspec.DecodeError, UnicodeDecodeError):
         return errors.INVALID_ARGUMENT, "a change of users does not decode"
     except CorgiError as error:
@@ -85,9 +99,13 @@ def apply_users(state: GroupState, value: Buffer, at: int, end: int) -> tuple[in
     return errors.OK, str(after.version)
 
 
-def changed(before: Directory, change: Change, now_ms: int) -> Directory:
+def changed(before: Directory, change: Change, now_ms: int, level: Level = levels.NEWEST) -> Directory:
     """Return the directory after a change. Raises CorgiError, the same on every replica."""
-    after = before
+    after, version = before, max(before.version + 1, now_ms)
+    if level >= levels.OWNERS and change.session is not None:
+        name = change.session.user
+        if name in before.users and change.session.version < before.users[name].sessions_since:
+            raise CorgiError("unsettled", f"the sessions of {name!r} were ended; connect again")
     if not before.version and change.first_admin is not None:
         after = replace(after, users={change.first_admin.name: change.first_admin})
     if change.imports:
@@ -96,19 +114,22 @@ def changed(before: Directory, change: Change, now_ms: int) -> Directory:
         after = replace(after, imported=True, restricts_anonymous=change.restricts_anonymous)
     had_admin = change.keep_admin and (change.imports or _has_admin(after))
     for edit in change.edits:
-        after = _EDITS[edit.action](after, edit, now_ms)
+        if edit.action == "end-sessions" and level < levels.OWNERS:
+            raise levels.not_active("ending sessions", levels.OWNERS)
+        edited = _EDITS[edit.action](after, edit, now_ms)
+        after = _with_history(after, edited, edit, version) if level >= levels.OWNERS else edited
     if had_admin and not _has_admin(after):
         raise CorgiError("last-administrator", "this change would leave the cluster without an administrator")
     if after is before:
         return before
-    return replace(after, version=max(before.version + 1, now_ms), secret=before.secret or change.secret)
+    return replace(after, version=version, secret=before.secret or change.secret)
 
 
 def sections(directory: Directory) -> Iterator[bytes]:
     """Yield the directory in pieces for a snapshot. ``merged`` puts them together again."""
     if not directory.version:
         return
-    bare = replace(directory, users={}, rules=(), tokens={})
+    bare = replace(directory, users={}, rules=(), tokens={}, removed={})
     yield _encode(bare)
     users, tokens = iter(directory.users.items()), iter(directory.tokens.items())
     while some_users := dict(islice(users, SECTION_RECORDS)):
@@ -117,12 +138,36 @@ def sections(directory: Directory) -> Iterator[bytes]:
         yield _encode(replace(bare, rules=directory.rules[first : first + SECTION_RECORDS]))
     while some_tokens := dict(islice(tokens, SECTION_RECORDS)):
         yield _encode(replace(bare, tokens=some_tokens))
+    removed = iter(directory.removed.items())
+    while some_removed := dict(islice(removed, SECTION_RECORDS)):
+        yield _encode(replace(bare, removed=some_removed))
 
 
 def merged(directory: Directory, piece: Directory) -> Directory:
     """Add the next piece from a snapshot."""
     users, tokens = {**directory.users, **piece.users}, {**directory.tokens, **piece.tokens}
-    return replace(piece, users=users, rules=directory.rules + piece.rules, tokens=tokens)
+    removed = {**directory.removed, **piece.removed}
+    return replace(piece, users=users, rules=directory.rules + piece.rules, tokens=tokens, removed=removed)
+
+
+def _with_history(before: Directory, after: Directory, edit: Edit, version: int) -> Directory:
+    """Record what an edit means for the certificates, schedules, namespaces and connections of its user."""
+    name = edit.user
+    existed, user = name in before.users, after.users.get(name)
+    if existed and user is None:
+        kinds = sorted({rule.kind for rule in before.rules if rule.user == name and rule.is_namespace})
+        removed, forgotten = {**after.removed, name: Removal(version, tuple(kinds))}, after.forgotten
+        if len(removed) > limits.REMOVALS_MAX:
+            forgotten = removed.pop(min(removed, key=lambda one: (removed[one].version, one))).version
+        return replace(after, removed=removed, forgotten=forgotten)
+    if user is None:
+        return after
+    if not existed:
+        since = after.removed.get(name, Removal(after.forgotten)).version
+        if name in after.removed:
+            after = replace(after, removed={key: one for key, one in after.removed.items() if key != name})
+        return _with_user(after, replace(user, since=since, sessions_since=since))
+    return _with_user(after, replace(user, sessions_since=version)) if edit.action == "end-sessions" else after
 
 
 def _has_admin(directory: Directory) -> bool:
@@ -142,8 +187,11 @@ def _with_user(directory: Directory, user: UserRecord) -> Directory:
 
 def _without_user(directory: Directory, name: str) -> Directory:
     users = {key: user for key, user in directory.users.items() if key != name}
-    tokens = {key: token for key, token in directory.tokens.items() if token.user != name}
-    return replace(directory, users=users, tokens=tokens)
+    return replace(_without_tokens(directory, name), users=users)
+
+
+def _without_tokens(directory: Directory, name: str) -> Directory:
+    return replace(directory, tokens={key: token for key, token in directory.tokens.items() if token.user != name})
 
 
 def _add_user(directory: Directory, edit: Edit, now_ms: int) -> Directory:
@@ -156,12 +204,12 @@ def _add_user(directory: Directory, edit: Edit, now_ms: int) -> Directory:
 
 def _update_user(directory: Directory, edit: Edit, _now_ms: int) -> Directory:
     user = _user(directory, edit.user)
-    updated = UserRecord(
-        user.name,
-        edit.credentials or user.credentials,
-        user.admin if edit.admin is None else edit.admin,
-        user.connections if edit.connections == UNCHANGED else edit.connections,
-        user.bytes_per_s if edit.bytes_per_s == UNCHANGED else edit.bytes_per_s,
+    updated = replace(
+        user,
+        credentials=edit.credentials or user.credentials,
+        admin=user.admin if edit.admin is None else edit.admin,
+        connections=user.connections if edit.connections == UNCHANGED else edit.connections,
+        bytes_per_s=user.bytes_per_s if edit.bytes_per_s == UNCHANGED else edit.bytes_per_s,
     )
     return directory if updated == user else _with_user(directory, updated)
 
@@ -169,6 +217,10 @@ def _update_user(directory: Directory, edit: Edit, _now_ms: int) -> Directory:
 def _remove_user(directory: Directory, edit: Edit, _now_ms: int) -> Directory:
     name = _user(directory, edit.user).name
     return replace(_without_user(directory, name), rules=tuple([rule for rule in directory.rules if rule.user != name]))
+
+
+def _end_sessions(directory: Directory, edit: Edit, _now_ms: int) -> Directory:
+    return _without_tokens(directory, _user(directory, edit.user).name)
 
 
 def _put_credential(directory: Directory, edit: Edit, now_ms: int) -> Directory:
@@ -252,4 +304,5 @@ _EDITS: dict[str, Callable[[Directory, Edit, int], Directory]] = {
     "revoke": _revoke,
     "create-token": _create_token,
     "revoke-token": _revoke_token,
+    "end-sessions": _end_sessions,
 }

@@ -25,7 +25,7 @@ from corgi.state.timer_table import TimerTable
 _PROCESS_LOCAL = frozenset(
     {"_moved", "_opened", "_topic_changes", "_undo", "_watches"}
     | {"added", "before_change", "changed", "dropped", "why_ended", "moved", "renewed", "stored", "timeline", "work"}
-    | {"time_bounds"}
+    | {"append_time_topics", "time_bounds"}
 )
 _COMPARED_SEPARATELY = frozenset({"digest"})  # covers everything applied, including rejected commands
 _IN_ORDER = frozenset({"by_producer", "open"})  # dictionaries whose order is significant
@@ -41,9 +41,9 @@ def fingerprint(state: GroupState) -> str:
 def _plain(thing: object) -> object:
     """Convert ``thing`` recursively to types that can be encoded."""
     match thing:
-        case Settled(floor, pieces, tries, workers, controls):
+        case Settled(floor, pieces, tries, workers, controls, resets):
             bits = [(number, piece.to_bytes(PIECE // 8, "little")) for number, piece in sorted(pieces.items())]
-            return floor, bits, list(tries.rows()), sorted(workers.items()), controls
+            return floor, bits, list(tries.rows()), sorted(workers.items()), controls, resets
         case Directory():
             return [_plain(part) for part in msgspec.structs.astuple(thing)]
         case View():

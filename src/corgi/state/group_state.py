@@ -1,4 +1,4 @@
-"""The replicated state of a group, and the only code path that appends a record batch to a partition.
+"""The replicated state of a group, and the code path that appends a client's record batch to a partition.
 
 Invariant: a rejected batch changes nothing, and ``roll_back`` undoes exactly the changes made since ``recording``.
 """
@@ -9,8 +9,16 @@ import struct
 from collections.abc import Callable
 
 from corgi.base import errors, levels
-from corgi.base.batch import ATTRIBUTE_TRANSACTIONAL, HEADER_BYTES, LENGTH_OVERHEAD, MAGIC, parse_header
+from corgi.base.batch import (
+    ATTRIBUTE_LOG_APPEND_TIME,
+    ATTRIBUTE_TRANSACTIONAL,
+    HEADER_BYTES,
+    LENGTH_OVERHEAD,
+    MAGIC,
+    parse_header,
+)
 from corgi.base.command import Buffer
+from corgi.base.dead_letters import LARGE_LETTER_BYTES_MAX
 from corgi.base.directory import EMPTY
 from corgi.base.errors import CorgiError
 from corgi.base.ids import (
@@ -42,6 +50,7 @@ from corgi.state.partition_transactions import Aborted, PartitionTransactions
 from corgi.state.producer_names import ProducerNames
 from corgi.state.producers import Producer, judge
 from corgi.state.schedules import Schedules
+from corgi.state.settings import uses_append_time
 from corgi.state.settled import SettledKey, SettledSets
 from corgi.state.timeline import Timeline
 from corgi.state.timers import Timers
@@ -59,6 +68,7 @@ TIMERS_CONFIG = {"cleanup": "compact", "delete_retention_ms": "0", "min_cleanabl
 
 _NOWHERE = Offset(-1)
 _NOT_OPEN = AppendResult(errors.PARTITION_NOT_OPEN, _NOWHERE)
+_MIRRORED = AppendResult(errors.TOPIC_MIRRORED, _NOWHERE)
 _TOO_LARGE = AppendResult(errors.RECORD_TOO_LARGE, _NOWHERE)
 _CORRUPT = AppendResult(errors.CORRUPT_BATCH, _NOWHERE)
 _NO_TRANSACTION = AppendResult(errors.INVALID_ARGUMENT, _NOWHERE)
@@ -92,6 +102,7 @@ class GroupState:
         self.producers_expired_below = 0
         self.partitions: dict[tuple[TopicId, int], PartitionLog] = {}
         self.held: dict[TopicId, list[int]] = {}  # the partitions of user topics that are open here
+        self.append_time_topics: set[TopicId] = set()  # those that have LogAppendTime or are about to; not replicated
         self.topics = Topics(groups) if group == 0 else None
         self.nodes = Nodes()
         self.directory = EMPTY  # users, rules and tokens; only in group 0
@@ -123,8 +134,8 @@ class GroupState:
     def append(self, value: Buffer, topic: TopicId, partition: int, at: int, length: int) -> AppendResult:
         """Append the batch ``value[at : at + length]`` of the slot being applied, or reject it."""
         log = self.partitions.get((topic, partition))
-        if log is None:
-            return _NOT_OPEN
+        if log is None or log.mirror is not None:
+            return _NOT_OPEN if log is None else _MIRRORED
         if length < HEADER_BYTES:
             return _CORRUPT
         declared, magic, attributes, delta, newest_ms, producer_id, epoch, first, count = _BATCH(value, at)
@@ -138,6 +149,7 @@ class GroupState:
             or log.transactions is not None
         ):
             is_batch = declared + LENGTH_OVERHEAD == length and magic == MAGIC and delta >= 0 and count == delta + 1
+            attributes = self.without_append_time(topic, attributes)
             refused = self._examine(log, is_batch, length, attributes, producer_id, epoch)
             if refused is not None:
                 return refused
@@ -164,6 +176,11 @@ class GroupState:
         self.stored += 1
         return new(AppendResult, (errors.OK, base_offset))
 
+    def without_append_time(self, topic: TopicId, attributes: int) -> int:
+        """Return a batch's attributes without the flag LogAppendTime, if the batch may have it."""
+        allowed = self.level >= levels.APPEND_TIME and topic >= FIRST_USER_TOPIC
+        return attributes & ~ATTRIBUTE_LOG_APPEND_TIME if allowed else attributes
+
     def claims(self, value: Buffer, at: int, length: int) -> bool:
         """Return whether this is a bare batch header whose records are in other batches of the command."""
         return length == HEADER_BYTES and self.level >= levels.DELAYS and _BATCH(value, at)[-1] == 0
@@ -176,6 +193,8 @@ class GroupState:
         log = self.partitions.get((topic, partition))
         if log is None:
             return _NOT_OPEN, False
+        if log.mirror is not None:
+            return _MIRRORED, False
         _, magic, _, delta, _, producer_id, epoch, first, _ = _BATCH(value, at)
         if magic != MAGIC or delta < 0 or producer_id < 0 or topic < FIRST_USER_TOPIC:
             return _CORRUPT, False
@@ -214,7 +233,8 @@ class GroupState:
 
         Return a rejection or None.
         """
-        if is_batch and length > log.batch_bytes_max:
+        large_timer = log.topic == DELAY and self.level >= levels.LARGE_BATCHES
+        if is_batch and length > (LARGE_LETTER_BYTES_MAX if large_timer else log.batch_bytes_max):
             return _TOO_LARGE
         if not is_batch or not 0 <= attributes & ~ATTRIBUTE_TRANSACTIONAL <= _CODEC_MAX:
             return _CORRUPT
@@ -284,7 +304,7 @@ class GroupState:
             log = self.partitions.pop(key)
             log.close()
             self.moved(log)
-        self.held = {}
+        self.held, self.append_time_topics = {}, set()
         for key, frozen in partitions.items():
             log = self.partitions.setdefault(key, PartitionLog(*key))
             log.become(frozen)
@@ -338,7 +358,14 @@ class GroupState:
         records.commit({key: record._replace(log_time_ms=log_time_ms) for key, record in late_records})
 
     def opened(self, topic: TopicId) -> None:
+        """Record that a topic's partitions were opened, changed or closed."""
         self._opened[topic] = None
+        held = self.held.get(topic)
+        log = self.partitions.get((topic, held[0])) if held else None
+        if log is not None and uses_append_time(log.config):
+            self.append_time_topics.add(topic)
+        else:
+            self.append_time_topics.discard(topic)
 
     def recording(self) -> None:
         """Start recording an undo log for appends."""
@@ -411,7 +438,7 @@ class GroupState:
 
     def _settle(self, key: SettledKey, value: bytes | None) -> Undo:
         settled = self.settled
-        after = settled.stage(key, value, self.partitions.get((key.topic, key.partition)), self.level)
+        after = settled.stage(key, value, self.partitions.get((key.topic, key.partition)), self.level, self.log_time_ms)
         before = settled.find(key)
         settled.put(key, after)
         return lambda: settled.put(key, before)

@@ -5,7 +5,7 @@ index takes 24 bytes per batch, in columns that are divided into blocks (``state
 copies much, and old blocks can be dropped.
 
 Invariant: batches are in offset order, from the one that contains ``start`` to the newest, which ends at ``end``. The
-only gaps are those left by compaction and by ``cleanup=settled``.
+only gaps are those left by compaction and by ``cleanup=settled``, and those that a mirror has copied.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from corgi.state.producers import Producer
 from corgi.state.time_bounds import TimeBounds
 from corgi.state.timeline import Timeline
 
-__all__ = ["Block", "Change", "Dropped", "Entry", "FrozenLog", "Mark", "PartitionLog"]
+__all__ = ["Block", "Change", "Dropped", "Entry", "FrozenLog", "Mark", "MirrorState", "PartitionLog"]
 
 
 class Entry(NamedTuple):
@@ -77,6 +77,28 @@ class Cleaned(NamedTuple):
     horizon_ms: int = 0
 
 
+class MirrorState(NamedTuple):
+    """The progress of a mirror in a partition (``state.mirrored``). Times are log times.
+
+    Attributes:
+        copied: The version of each cursor after the mirror last set it. The dictionary is replaced, never changed.
+        epoch: The source's leader epoch at the end of the copy, or -1.
+        source_end: The source's end offset when a mirror last reached it, at ``seen_ms``, or -1.
+        complete_ms: When the copy last had all messages of the source, or else when it began.
+        problem: Why the partition is not being copied, or "". ``stopped`` makes that permanent.
+        round: The number of entries that have set cursors.
+    """
+
+    copied: dict[str, int]
+    epoch: int = -1
+    source_end: int = -1
+    seen_ms: int = 0
+    complete_ms: int = 0
+    problem: str = ""
+    stopped: bool = False
+    round: int = 0
+
+
 class FrozenLog(NamedTuple):
     """A partition at the time of a snapshot. ``skip`` is the number of dropped entries in the first block."""
 
@@ -95,6 +117,7 @@ class FrozenLog(NamedTuple):
     producers: list[tuple[int, Producer]]
     blocks: list[Block]
     cleaned: Cleaned
+    mirror: MirrorState | None = None
 
 
 def _block_offset(block: Block) -> Offset:
@@ -117,6 +140,7 @@ class PartitionLog:
         epoch: The leader epoch of the last batch, or 0.
         version: The version of `__meta` from which the partition's settings come.
         time_bounds: What lookups by time have learned in this process. It is not replicated.
+        mirror: Set for as long as only a mirror may append.
         moved: Used by the state machine to notify readers once per change.
     """
 
@@ -134,6 +158,7 @@ class PartitionLog:
         "count",
         "end",
         "epoch",
+        "mirror",
         "moved",
         "open",
         "partition",
@@ -160,6 +185,7 @@ class PartitionLog:
         self.count = 0
         self.moved = False
         self.cleaned = Cleaned()
+        self.mirror: MirrorState | None = None
         self.producers: dict[int, Producer] = {}
         self.transactions: PartitionTransactions | None = None  # None until the first transaction
         self.time_bounds: TimeBounds | None = None
@@ -196,6 +222,12 @@ class PartitionLog:
         self.count += 1
         self.end = Offset(base + records)
         return base
+
+    def skip_to(self, offset: Offset) -> None:
+        """Leave a gap up to ``offset``, where the caller must append a batch at once."""
+        if self._tail is not None:
+            self._tail.spans = self._tail.spans_until(self.end)
+        self.end = offset
 
     def find(self, offset: Offset) -> int:
         """Return the index of the batch that contains ``offset``, or else of the next one, or else ``count``."""
@@ -456,14 +488,14 @@ class PartitionLog:
         return FrozenLog(
             self.topic, self.partition, self.start, self.end, self.epoch, self.version, self.batch_bytes_max,
             self.count, -self._starts[0] if blocks else 0, self.config, self._epochs[:], self._epoch_starts[:],
-            producers, blocks, self.cleaned,
+            producers, blocks, self.cleaned, self.mirror,
         )  # fmt: skip
 
     def become(self, frozen: FrozenLog) -> None:
         """Adopt the state in ``frozen``, which must not be used afterwards."""
         self.start, self.end, self.epoch = frozen.start, frozen.end, frozen.epoch
         self.version, self.batch_bytes_max, self.config = frozen.version, frozen.batch_bytes_max, frozen.config
-        self.count, self.cleaned = frozen.batches, frozen.cleaned
+        self.count, self.cleaned, self.mirror = frozen.batches, frozen.cleaned, frozen.mirror
         self._epochs, self._epoch_starts = frozen.epochs, frozen.epoch_starts
         self.producers = dict(frozen.producers)
         self.transactions = self.time_bounds = None

@@ -37,6 +37,7 @@ from corgi.state.compaction import apply_compacted
 from corgi.state.directory import apply_users
 from corgi.state.group_state import GroupState
 from corgi.state.index import Dropped, PartitionLog
+from corgi.state.mirrored import apply_mirrored
 from corgi.state.outcomes import AppendResult, Outcome, admit
 from corgi.state.reclaim import apply_reclaim
 from corgi.state.spooled import apply_spooled
@@ -170,6 +171,8 @@ class Machine(GroupState):
             outcome = self._data(value, at, end, flags, origin, counter)
         elif kind == CommandKind.SPOOLED:
             outcome = Outcome(origin, counter, *apply_spooled(self, value, at, end), self.log_time_ms)
+        elif kind == CommandKind.MIRRORED:
+            outcome = Outcome(origin, counter, *apply_mirrored(self, value, at, end), self.log_time_ms)
         else:
             error, detail = self._other(kind, value, at, end)
             outcome = Outcome(origin, counter, error, (), self.log_time_ms, detail)

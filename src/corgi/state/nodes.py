@@ -24,7 +24,7 @@ from corgi.base.replica_sets import REPLICAS_MAX
 
 INVITES_MAX = 1000
 _MARK = b"\0"
-_NAME, _INCARNATION = "name", "incarnation"
+_NAME, _INCARNATION, _SETTINGS = "name", "incarnation", "settings"
 _NODE, _INVITE, _PLACE, _POLICY, _VERSION, _FURTHER = "node", "invite", "place", "policy", "version", "further"
 
 _Text = Annotated[str, Meta(max_length=300)]
@@ -82,7 +82,7 @@ class Policy(msgspec.Struct, frozen=True, array_like=True):
     paused: bool = False
 
 
-Value = NodeRecord | Invite | GroupPlacement | Policy | str
+Value = NodeRecord | Invite | GroupPlacement | Policy | str | dict[str, str]
 Change = tuple[str, str, Value | None]  # kind, subject, new value
 
 
@@ -98,10 +98,13 @@ class View(NamedTuple):
     further: tuple[GroupPlacement, ...] = ()  # the initial replicas of the Paxos groups created after the bootstrap
     names: dict[NodeId, str] = {}  # noqa: RUF012 - never changed in place; certificate names, kept after a removal
     incarnation: str = ""  # the id that a cluster of an earlier release acquired at feature level 4
+    settings: dict[str, str] = {}  # noqa: RUF012 - never changed in place; see ``state.cluster_settings``
 
     def encodable(self) -> tuple[object, ...]:
-        """Return the fields to encode. Earlier releases cannot read the last two, which are empty at their levels."""
-        return self if self.incarnation else self[:-1] if self.names else self[:-2]
+        """Return the fields to encode. Earlier releases cannot read the last three, which are empty at their levels."""
+        if self.settings:
+            return self
+        return self[:-1] if self.incarnation else self[:-2] if self.names else self[:-3]
 
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -113,6 +116,7 @@ _FORMS: dict[str, msgspec.msgpack.Decoder[Value]] = {
     _POLICY: msgspec.msgpack.Decoder(Policy),
     _NAME: msgspec.msgpack.Decoder(_Text),
     _INCARNATION: msgspec.msgpack.Decoder(_Text),
+    _SETTINGS: msgspec.msgpack.Decoder(dict[_Text, _Text]),
 }
 
 
@@ -139,6 +143,10 @@ def placement_change(group: GroupId, place: GroupPlacement | None) -> Change:
 
 def policy_change(policy: Policy) -> Change:
     return _POLICY, "0", policy
+
+
+def settings_change(settings: dict[str, str]) -> Change:
+    return _SETTINGS, "0", settings
 
 
 def unchanged_since(view: View) -> Change:
@@ -195,6 +203,8 @@ class Nodes:
                 view = view._replace(incarnation=view.incarnation or str(value or ""))
             elif kind == _POLICY:
                 view = view._replace(policy=value if isinstance(value, Policy) else Policy())
+            elif kind == _SETTINGS:
+                view = view._replace(settings=value if isinstance(value, dict) else {})
             elif kind == _VERSION:
                 if int(what) != self.view.version:
                     raise CorgiError("unsettled", "the nodes or placements were changed concurrently")

@@ -2,7 +2,7 @@
 
 The table is an immutable mapping in sorted pages. An update copies only the pages it touches and the list of pages, so
 it stays cheap with a million entries, and snapshots can keep the old version. An entry takes 24 bytes, and more
-while it is a share group's lock.
+while it is a lock: that of a share group, or a timed lease.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from itertools import repeat
 from typing import Any, NamedTuple
 
 PAGE_ENTRIES = 512  # a page is split when it holds twice as many
+HOLDER_NODE_BITS = 16  # the low bits of a holder name the node that granted a share lock, and are 0 in a timed lease
 _FIELD_MAX = 2**63 - 1
 
 
@@ -28,9 +29,14 @@ class Try(NamedTuple):
     holder: int = 0
 
     @property
-    def orphaned(self) -> bool:
-        """Whether the last attempt failed because its worker died. Such a message has no backoff."""
+    def suspect(self) -> bool:
+        """Whether its last worker died, whether or not it had started the message. A suspect has no backoff."""
         return not self.not_before_ms
+
+
+def is_timed(holder: int) -> bool:
+    """Return whether this is the holder of a timed lease."""
+    return holder > 0 and not holder % (1 << HOLDER_NODE_BITS)
 
 
 class _Page(NamedTuple):

@@ -15,6 +15,7 @@ from corgi.base.errors import CorgiError
 from corgi.base.ids import FIRST_USER_TOPIC, LeaderEpoch, Offset, TopicId
 from corgi.base.levels import Level
 from corgi.base.limits import PARTITIONS_MAX
+from corgi.base.mirrors import is_following
 from corgi.state.backups import decode_barrier
 from corgi.state.commands import (
     GuardKind,
@@ -38,7 +39,7 @@ from corgi.state.compaction import restart_incomplete
 from corgi.state.cursors import CursorKey
 from corgi.state.data_records import stage_record
 from corgi.state.group_state import GroupState
-from corgi.state.index import PartitionLog
+from corgi.state.index import MirrorState, PartitionLog
 from corgi.state.outcomes import AppendResult
 from corgi.state.reclaim import apply_trim_settled
 from corgi.state.settings import batch_bytes_max
@@ -266,6 +267,7 @@ def _open(state: GroupState, body: Buffer) -> Verdict:
             state.touch(log)
         log.version = wanted.version
         log.config = wanted.config
+        log.mirror = (log.mirror or MirrorState({})) if is_following(wanted.config) else None
         log.batch_bytes_max = bytes_max
     state.opened(topic)
     return _DONE

@@ -14,6 +14,7 @@ from typing import Literal
 import msgspec
 from msgspec.structs import replace
 
+from corgi.base.directory import Owner
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Slot, TopicId
 from corgi.base.limits import MIB
@@ -33,6 +34,7 @@ class Schedule(msgspec.Struct, frozen=True, array_like=True, gc=False):
         next_ms: Its next time, or -1 if the expression has no more.
         last_ms: The last time that was published, or -1.
         version: The slot in which it was last replaced.
+        owner: The user who last put it, from ``levels.OWNERS`` on.
     """
 
     topic: TopicId
@@ -45,6 +47,7 @@ class Schedule(msgspec.Struct, frozen=True, array_like=True, gc=False):
     next_ms: int
     last_ms: int = -1
     version: int = 0
+    owner: Owner | None = None
 
 
 class Fired(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -10,14 +10,20 @@ from functools import lru_cache
 
 import msgspec
 
-from corgi.base import levels
+from corgi.base import levels, mirrors
 from corgi.base.batch import HEADER_BYTES
-from corgi.base.dead_letters import LETTER_BYTES_MAX, holds_letters
+from corgi.base.dead_letters import LARGE_LETTER_BYTES_MAX, LETTER_BYTES_MAX, holds_letters
 from corgi.base.errors import CorgiError
 from corgi.base.ids import RESERVED_NAMES
 from corgi.base.job_headers import PRIORITIES_MAX
 from corgi.base.levels import Level
-from corgi.base.limits import BATCH_BYTES_DEFAULT, BATCH_BYTES_MAX, PARTITIONS_MAX, TOPIC_NAME_MAX
+from corgi.base.limits import (
+    BATCH_BYTES_DEFAULT,
+    BATCH_BYTES_MAX,
+    LARGE_BATCH_BYTES_MAX,
+    PARTITIONS_MAX,
+    TOPIC_NAME_MAX,
+)
 from corgi.base.replica_sets import REPLICAS_MAX
 
 UNLIMITED = -1
@@ -36,12 +42,18 @@ _HINT_CHARACTERS_MAX = 100
 QUEUE_LIMITS = ("queue_messages_max", "queue_age_ms")
 # These need feature level 2.
 _SECOND_LEVEL = ("availability", "queues", "delays", "queue_dead_letters", *QUEUE_LIMITS)
+TIMESTAMP_BOUNDS = ("timestamp_before_max_ms", "timestamp_after_max_ms")
+TIME_SETTINGS = ("timestamp_type", "max_compaction_lag_ms", *TIMESTAMP_BOUNDS)  # these need levels.APPEND_TIME
+CREATE_TIME, APPEND_TIME = "CreateTime", "LogAppendTime"
 _CLEANUPS = ("delete", "compact", "compact,delete", "settled")
 CLEANUP_GROUPS_MAX = 64
 _GROUP_NAME_MAX = 249
 DELETE_RETENTION_MS_DEFAULT = 24 * 3600 * 1000
 DIRTY_RATIO_DEFAULT = 0.5
 _RATIO_DIGITS_MAX = 6
+LABEL = "label."  # the prefix of settings that only clients interpret
+LABELS_MAX = 128
+_REDRIVE = ("redrive_topic", "redrive_attempts")
 
 
 def check_topic_name(name: str, level: Level = levels.NEWEST) -> None:
@@ -71,9 +83,11 @@ def check_partition_count(partitions: int) -> None:
 def check_settings(config: Mapping[str, str] | Mapping[str, str | None]) -> None:
     """Raise CorgiError "invalid-argument" for an unknown key or an invalid value. None selects the default."""
     for key, value in config.items():
+        if key.startswith(LABEL):
+            continue
         check_setting = _KEYS.get(key)
         if check_setting is None:
-            known = ", ".join(sorted(_KEYS.keys() - KAFKA_HINTS))
+            known = ", ".join(sorted(_KEYS.keys() - KAFKA_HINTS - {mirrors.STATE, *mirrors.LINK}))
             raise CorgiError("invalid-argument", f"a topic has no setting {key!r}; the settings are {known}")
         if value is not None:
             check_setting(key, value)
@@ -86,6 +100,12 @@ def check_compatible(config: Mapping[str, str]) -> None:
             "invalid-argument", "a topic with queues cannot be compacted; use cleanup=settled to free space"
         )
     _check_settled_cleanup(config)
+    if max_compaction_lag_ms(config) < min_compaction_lag_ms(config):
+        raise CorgiError("invalid-argument", "max_compaction_lag_ms must not be below min_compaction_lag_ms")
+    if len(config) > LABELS_MAX and sum(key.startswith(LABEL) for key in config) > LABELS_MAX:
+        raise CorgiError("invalid-argument", f"a topic can have at most {LABELS_MAX} labels")
+    if any(key in config for key in _REDRIVE) and not all(key in config for key in (*_REDRIVE, "cleanup_groups")):
+        raise CorgiError("invalid-argument", "redrive_topic and redrive_attempts need each other, and cleanup=settled")
     if in_memory(config) and own_replicas(config):
         raise CorgiError("invalid-argument", "replicas cannot be set for a topic with durability=memory")
     if is_available(config) and (in_memory(config) or has_delays(config)):
@@ -114,7 +134,13 @@ def _check_settled_cleanup(config: Mapping[str, str]) -> None:
 
 def check_level(config: Mapping[str, str] | Mapping[str, str | None], level: Level) -> None:
     """Raise CorgiError "unsupported-version" for a setting that needs a higher feature level."""
-    if level < levels.LARGE_DEAD_LETTERS and _integer(config.get("max_batch_bytes") or "") == LETTER_BYTES_MAX:
+    batch_bytes = _integer(config.get("max_batch_bytes") or "") or 0
+    if level < levels.LARGE_BATCHES and BATCH_BYTES_MAX < batch_bytes != LETTER_BYTES_MAX:
+        raise levels.not_active(f"max_batch_bytes above {BATCH_BYTES_MAX}", levels.LARGE_BATCHES)
+    for key in TIME_SETTINGS:
+        if level < levels.APPEND_TIME and config.get(key) is not None:
+            raise levels.not_active(key, levels.APPEND_TIME)
+    if level < levels.LARGE_DEAD_LETTERS and batch_bytes == LETTER_BYTES_MAX:
         text = f"max_batch_bytes is at most {BATCH_BYTES_MAX} until the cluster is upgraded"
         raise CorgiError("unsupported-version", text, hint="see: corgi cluster level")
     if level < levels.SETTLED_CLEANUP and (config.get("cleanup") == "settled" or config.get("cleanup_groups")):
@@ -123,6 +149,10 @@ def check_level(config: Mapping[str, str] | Mapping[str, str | None], level: Lev
     if level < levels.JOB_QUEUES and (config.get("priorities") is not None or config.get("keyless") is not None):
         text = f"priorities and keyless need feature level {levels.JOB_QUEUES}, and the cluster is at level {level}"
         raise CorgiError("unsupported-version", text, hint="see: corgi cluster level")
+    if level < levels.POLLS and any(key.startswith(LABEL) or key in _REDRIVE for key in config):
+        raise levels.not_active("labels and redrives, which SQS queues need", levels.POLLS)
+    if level < levels.MIRRORS and any(config.get(key) is not None for key in (mirrors.STATE, *mirrors.LINK)):
+        raise levels.not_active("mirrored topics", levels.MIRRORS)
     if level == levels.FIRST:
         for key, value in config.items():
             if (key in KAFKA_HINTS or key in _SECOND_LEVEL or key == "replicas") and value is not None:
@@ -132,16 +162,23 @@ def check_level(config: Mapping[str, str] | Mapping[str, str | None], level: Lev
                 )
 
 
+def check_mirror_change(name: str, before: Mapping[str, str], after: Mapping[str, str]) -> None:
+    """Raise "mirror-fenced" if a change would let a mirror write to a topic that other clients can write to."""
+    if mirrors.is_following(after) and not mirrors.is_following(before):
+        raise CorgiError("mirror-fenced", f"{name!r} is open for writing, so it cannot become a mirrored topic")
+
+
 def check_letter_limit(name: str, config: Mapping[str, str]) -> None:
-    """Raise "invalid-argument" if a topic has the batch size limit that is reserved for dead letters and retries."""
-    if batch_bytes_max(config) == LETTER_BYTES_MAX and not holds_letters(name):
-        raise CorgiError("invalid-argument", f"max_batch_bytes is at most {BATCH_BYTES_MAX}, except for dead letters")
+    """Raise "invalid-argument" if a topic has a batch size limit that is reserved for dead letters and retries."""
+    bytes_max = batch_bytes_max(config)
+    if bytes_max in (LETTER_BYTES_MAX, LARGE_LETTER_BYTES_MAX) and not holds_letters(name):
+        raise CorgiError("invalid-argument", f"max_batch_bytes cannot be {bytes_max}, except for dead letters")
 
 
 def batch_bytes_max(config: Mapping[str, str]) -> int:
     """Return the size of the largest batch that the topic accepts."""
     value = _integer(config.get("max_batch_bytes", ""))
-    if value is None or not (HEADER_BYTES <= value <= BATCH_BYTES_MAX or value == LETTER_BYTES_MAX):
+    if value is None or not (HEADER_BYTES <= value <= LARGE_BATCH_BYTES_MAX or value == LARGE_LETTER_BYTES_MAX):
         return BATCH_BYTES_DEFAULT
     return value
 
@@ -205,6 +242,13 @@ def keeps_expired(config: Mapping[str, str]) -> bool:
     return config.get("queue_dead_letters") == "true"
 
 
+def redrive_of(config: Mapping[str, str], group: str) -> tuple[str, int]:
+    """Return the topic for a consumer group's dead letters and the attempts that its polls allow, or ("", 0)."""
+    if "redrive_topic" not in config or group not in cleanup_groups(config):
+        return "", 0
+    return config["redrive_topic"], int(config["redrive_attempts"])
+
+
 def has_delays(config: Mapping[str, str]) -> bool:
     """Return whether headers can delay the topic's messages."""
     return config.get("delays") == "true"
@@ -235,6 +279,25 @@ def min_compaction_lag_ms(config: Mapping[str, str]) -> int:
     """Return the minimum age of a record that is compacted."""
     value = _integer(config.get("min_compaction_lag_ms", ""))
     return 0 if value is None or value < 0 else value
+
+
+def max_compaction_lag_ms(config: Mapping[str, str]) -> int:
+    """Return the age of an uncompacted record at which compaction starts, whatever the dirty ratio."""
+    return _integer(config.get("max_compaction_lag_ms", "")) or _INT64_MAX
+
+
+def uses_append_time(config: Mapping[str, str]) -> bool:
+    """Return whether the leader replaces the timestamps of producers with its own."""
+    return config.get("timestamp_type") == APPEND_TIME
+
+
+def timestamp_bounds(config: Mapping[str, str]) -> tuple[int, int]:
+    """Return how many ms a producer's timestamp may be in the past, and in the future. Each is UNLIMITED if unset."""
+    if uses_append_time(config):
+        return UNLIMITED, UNLIMITED
+    bounds = [_integer(config.get(key, "")) for key in TIMESTAMP_BOUNDS]
+    before, after = (UNLIMITED if bound is None or bound == _INT64_MAX else bound for bound in bounds)
+    return before, after
 
 
 def min_cleanable_dirty_ratio(config: Mapping[str, str]) -> float:
@@ -279,8 +342,8 @@ def _within(low: int, high: int, *, unlimited: bool) -> Callable[[str, str], Non
 
 
 def _check_batch_bytes(key: str, text: str) -> None:
-    if _integer(text) != LETTER_BYTES_MAX:  # see check_letter_limit
-        _within(HEADER_BYTES, BATCH_BYTES_MAX, unlimited=False)(key, text)
+    if _integer(text) != LARGE_LETTER_BYTES_MAX:  # see check_letter_limit
+        _within(HEADER_BYTES, LARGE_BATCH_BYTES_MAX, unlimited=False)(key, text)
 
 
 def _one_of(*words: str) -> Callable[[str, str], None]:
@@ -298,6 +361,8 @@ def _any_text(key: str, text: str) -> None:
 
 _KEYS: dict[str, Callable[[str, str], None]] = {
     **dict.fromkeys(KAFKA_HINTS, _any_text),
+    mirrors.STATE: _one_of(mirrors.FOLLOWING, mirrors.PROMOTED),
+    **dict.fromkeys(mirrors.LINK, lambda _key, _text: None),
     "max_batch_bytes": _check_batch_bytes,
     "retention_ms": _within(1, _INT64_MAX, unlimited=True),
     "retention_bytes": _within(1, _INT64_MAX, unlimited=True),
@@ -311,8 +376,13 @@ _KEYS: dict[str, Callable[[str, str], None]] = {
     "delays": _one_of("true", "false"),
     "queue_dead_letters": _one_of("true", "false"),
     **dict.fromkeys(QUEUE_LIMITS, _within(1, _INT64_MAX, unlimited=True)),
+    "redrive_topic": lambda _, name: check_topic_name(name),
+    "redrive_attempts": _within(1, _INT64_MAX, unlimited=False),
     "replicas": _within(1, REPLICAS_MAX - 1, unlimited=False),
     "delete_retention_ms": _within(0, _INT64_MAX, unlimited=False),
     "min_compaction_lag_ms": _within(0, _INT64_MAX, unlimited=False),
+    "max_compaction_lag_ms": _within(1, _INT64_MAX, unlimited=False),
     "min_cleanable_dirty_ratio": _check_ratio,
+    "timestamp_type": _one_of(CREATE_TIME, APPEND_TIME),
+    **dict.fromkeys(TIMESTAMP_BOUNDS, _within(0, _INT64_MAX, unlimited=False)),
 }

@@ -12,15 +12,17 @@ offset.
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections import deque
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from itertools import takewhile
 from types import MappingProxyType
 from typing import Annotated, Any, NamedTuple
 
 import msgspec
 from msgspec import Meta
 
-from corgi.base import levels
+from corgi.base import levels, settled_by
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset, TopicId
 from corgi.base.levels import Level
@@ -29,7 +31,7 @@ from corgi.base.records import encode_batch
 from corgi.state.commands import Natural
 from corgi.state.cursors import NAME_MAX, SETTLEMENT, CheckpointKey
 from corgi.state.index import PartitionLog
-from corgi.state.retry_table import NO_RETRIES, RetryTable, Try
+from corgi.state.retry_table import NO_RETRIES, RetryTable, Try, is_timed
 from corgi.state.settings import compacted
 
 __all__ = ["Settled", "SettledKey", "SettledSets", "Settlement", "Try"]
@@ -58,7 +60,8 @@ class SettledKey(NamedTuple):
 class Settled(NamedTuple):
     """The progress of a consumer group in one partition.
 
-    ``workers`` maps each session that may have messages in flight to its session timeout in ms.
+    ``workers`` maps each session that may have messages in flight to its session timeout in ms. ``resets`` counts
+    the resets from feature level 4 on.
     """
 
     floor: Offset = Offset(0)
@@ -66,6 +69,7 @@ class Settled(NamedTuple):
     tries: RetryTable = NO_RETRIES
     workers: Mapping[str, int] = NOTHING
     controls: Controls = NO_CONTROLS
+    resets: int = 0
 
     def has(self, offset: int) -> bool:
         """Return whether this offset is settled."""
@@ -73,6 +77,11 @@ class Settled(NamedTuple):
             return True
         bits = self.pieces.get(offset >> PIECE_BITS, 0)
         return bits is FULL or bool(bits >> (offset & _IN_PIECE) & 1)
+
+    def open_from(self) -> int:
+        """Return the offset from which nothing is settled. Comparing with it is much cheaper than ``has``."""
+        number = max(self.pieces, default=-1)
+        return self.floor if number < 0 else max(self.floor, (number << PIECE_BITS) + self.pieces[number].bit_length())
 
     def next_open(self, offset: int) -> Offset:
         """Return the first unsettled offset at or after ``offset``."""
@@ -86,6 +95,14 @@ class Settled(NamedTuple):
             if offset & _IN_PIECE or ahead & 1:
                 break
         return Offset(offset)
+
+    def open_ranges(self, first: int, end: int) -> Iterator[tuple[int, int]]:
+        """Yield the unsettled offsets from ``first`` to before ``end`` as half-open ranges, one per piece at least."""
+        while (first := self.next_open(first)) < end:
+            ahead = self.pieces.get(first >> PIECE_BITS, 0) >> (first & _IN_PIECE)
+            stop = min(first + (ahead & -ahead).bit_length() - 1 if ahead else (first | _IN_PIECE) + 1, end)
+            yield first, stop
+            first = stop
 
     def open_in(self, first: int, end: int) -> Iterator[int]:
         """Yield the unsettled offsets from ``first`` to before ``end``, in order."""
@@ -122,7 +139,8 @@ class Settlement(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     Attributes:
         done: Sorted half-open ranges of offsets to settle.
-        tries: (offset, not before, attempts) of messages that failed.
+        tries: (offset, not before, attempts) of messages that failed. A time of 0 marks a suspect. From level 4 on, an
+            entry with another time and no attempts removes the message from the retry table.
         reopened: Settled offsets to deliver again.
         joined: Worker sessions to add, with their timeouts in ms.
         left: Worker sessions to remove.
@@ -135,6 +153,7 @@ class Settlement(msgspec.Struct, frozen=True, array_like=True, gc=False):
         controls: A change of the group's pauses or limits (level 3).
         holder: The consumer that holds the locks in ``given`` (level 4).
         if_locked: Refuse the whole settlement unless each offset in ``done`` is settled, or locked for ``holder``.
+        resets: If not -1, refuse the whole settlement unless the group has been reset this often (level 4).
     """
 
     done: tuple[tuple[Natural, Natural], ...] = ()
@@ -151,6 +170,7 @@ class Settlement(msgspec.Struct, frozen=True, array_like=True, gc=False):
     controls: ControlChange | None = None
     holder: Natural = 0
     if_locked: bool = False
+    resets: int = -1
 
 
 class Overtaken(NamedTuple):
@@ -269,7 +289,12 @@ class SettledSets:
                 yield SettledKey(group, topic, partition), sets[group]
 
     def stage(
-        self, key: SettledKey, value: bytes | None, log: PartitionLog | None, level: Level = levels.NEWEST
+        self,
+        key: SettledKey,
+        value: bytes | None,
+        log: PartitionLog | None,
+        level: Level = levels.NEWEST,
+        log_time_ms: int = 0,
     ) -> Settled | None:
         """Return the set that results from a record. Raises CorgiError, identically on every replica."""
         present = self.find(key)
@@ -291,18 +316,20 @@ class SettledSets:
             if len(self.by_partition.get((key.topic, key.partition), ())) >= SETS_MAX:
                 raise CorgiError("overloaded", f"a partition can have at most {SETS_MAX} consumer groups")
             present = Settled(Offset(log.start if settlement.start < 0 else min(settlement.start, log.end)))
+        locks = (
+            _deleted_locks(present.tries, settlement, log.start, log_time_ms) if level >= levels.FENCED_WRITES else []
+        )
         if level >= levels.LARGE_RETRY_TABLES:
             present = self._prepare(key, present, settlement, log)
         if raises_floor and present.floor < log.start:  # deleted messages count as settled
             pieces = dict(present.pieces)
             present = present._replace(floor=_advance_floor(log.start, pieces), pieces=pieces or NOTHING)
-        if settlement.if_locked and level >= levels.FENCED_WRITES:
-            _check_locked(present, settlement, log.end)
-            self.changed.unlocked.append((key, settlement))
+        if level >= levels.FENCED_WRITES:
+            present = self._guard(key, present, settlement, log.end)
         after = settle(present, settlement, log.end, level)
         if settlement.reopened:
             self.changed.reopened.append((key, settlement.reopened))
-        return after
+        return after._replace(tries=after.tries.updated(locks)) if locks else after
 
     def _prepare(self, key: SettledKey, present: Settled, settlement: Settlement, log: PartitionLog) -> Settled:
         """Apply the rules that level 3 added: controls, resets, and forgetting deleted messages."""
@@ -315,10 +342,19 @@ class SettledSets:
                 raise CorgiError("offset-out-of-range", f"message {offset} is not stored, so it cannot be retried")
         if settlement.reset >= 0:
             self.changed.reset[key] = None
-            return Settled(Offset(min(settlement.reset, log.end)), workers=present.workers, controls=present.controls)
+            return present._replace(floor=Offset(min(settlement.reset, log.end)), pieces=NOTHING, tries=NO_RETRIES)
         if present.tries:
             return present._replace(tries=present.tries.without([(0, log.start)]))
         return present
+
+    def _guard(self, key: SettledKey, present: Settled, settlement: Settlement, end: Offset) -> Settled:
+        """Apply the rules that level 4 added: a settlement may depend on a lock, and must not cross a reset."""
+        if settlement.resets not in (-1, present.resets):
+            raise CorgiError("consumer-fenced", "the consumer group was reset after the message was delivered")
+        if settlement.if_locked:
+            _check_locked(present, settlement, end)
+            self.changed.unlocked.append((key, settlement))
+        return present._replace(resets=present.resets + 1) if settlement.reset >= 0 else present
 
     def set_time_back(self, log_time_ms: int) -> None:
         """Make retries due that were scheduled while log time was ahead."""
@@ -332,7 +368,7 @@ def settle(settled: Settled, settlement: Settlement, end: Offset, level: Level =
     """Return the set after a settlement. Raises CorgiError if the settlement is invalid."""
     if max(len(settlement.done), len(settlement.tries) + len(settlement.given), len(settlement.reopened)) > RANGES_MAX:
         raise CorgiError("invalid-argument", f"a settlement can have at most {RANGES_MAX} ranges")
-    floor, pieces, tries, workers, controls = settled
+    floor, pieces, tries, workers, controls, resets = settled
     if settlement.done or settlement.reopened:
         changed = dict(pieces)
         _add_done(settled, settlement, changed, end)
@@ -349,7 +385,25 @@ def settle(settled: Settled, settlement: Settlement, end: Offset, level: Level =
         if len(present) > limit:
             raise CorgiError("overloaded", f"at most {limit} clients of a group can consume one partition")
         workers = present or NOTHING
-    return Settled(floor, pieces, tries, workers, controls)
+    return Settled(floor, pieces, tries, workers, controls, resets)
+
+
+def _deleted_locks(tries: RetryTable, settlement: Settlement, start: Offset, log_time_ms: int) -> list[tuple[int, Try]]:
+    """Return the share locks on deleted messages that outlast a settlement. A new leader has to wait for them."""
+    if settlement.reset >= 0 or next(iter(tries), start) >= start:
+        return []
+    done = () if settlement.by == settled_by.RETENTION else settlement.done
+    released, renewed = {at for at, _, _ in settlement.tries}, {at: until for at, until, _ in settlement.given}
+    return [
+        (at, lock._replace(not_before_ms=renewed.get(at, lock.not_before_ms)))
+        for at, lock in takewhile(lambda entry: entry[0] < start, tries.locks(log_time_ms))
+        if not (is_timed(lock.holder) or at in released or _is_in(done, at))
+    ]
+
+
+def _is_in(ranges: Sequence[tuple[int, int]], offset: int) -> bool:
+    at = bisect_right(ranges, offset, key=lambda one: one[0])
+    return at > 0 and offset < ranges[at - 1][1]
 
 
 def _check_locked(settled: Settled, settlement: Settlement, end: Offset) -> None:
@@ -400,7 +454,10 @@ def _reopen(floor: Offset, offsets: Sequence[int], pieces: dict[int, int], end: 
 
 
 def _retries_after(settled: Settled, settlement: Settlement, end: Offset, level: Level) -> RetryTable:
-    """Return the new retry table. From level 3 on, a full table omits new entries and the settlement still applies."""
+    """Return the new retry table.
+
+    From level 3 on, a full table omits new entries and the settlement still applies, unless they are timed leases.
+    """
     table = settled.tries.without(settlement.done) if settled.tries else settled.tries
     given_to = settlement.holder if level >= levels.FENCED_WRITES else 0
     entries = [
@@ -409,11 +466,15 @@ def _retries_after(settled: Settled, settlement: Settlement, end: Offset, level:
         for offset, when, attempts in some
         if offset < end and not settled.has(offset)
     ]
+    if level >= levels.FENCED_WRITES and (unused := {at for at, one in entries if not (one.attempts or one.suspect)}):
+        table, entries = table.without(ranges_of(unused)), [entry for entry in entries if entry[0] not in unused]
     limit = tries_max(level)
+    if given_to:  # locks have room of their own, so that failing messages do not prevent deliveries
+        limit *= 2
     if len(table) + len(entries) > limit:
         new = list(dict.fromkeys([offset for offset, _ in entries if offset not in table]))
         omitted = set(new[max(limit - len(table), 0) :])
-        if omitted and level < levels.LARGE_RETRY_TABLES:
+        if omitted and (level < levels.LARGE_RETRY_TABLES or is_timed(given_to)):
             raise CorgiError("overloaded", f"{limit} messages of the partition are already waiting for a retry")
         entries = [entry for entry in entries if entry[0] not in omitted]
     return table.updated(entries) if entries else table

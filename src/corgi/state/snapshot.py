@@ -34,7 +34,7 @@ from corgi.state.consumer_groups import StoredGroup
 from corgi.state.cursors import Cursor, CursorKey
 from corgi.state.dedup import CapturedIds, DedupSection
 from corgi.state.group_state import GroupState
-from corgi.state.index import Cleaned, FrozenLog, PartitionLog
+from corgi.state.index import Cleaned, FrozenLog, MirrorState, PartitionLog
 from corgi.state.machine import Machine
 from corgi.state.nodes import Nodes, View
 from corgi.state.outcomes import AppendResult, Outcome, Window
@@ -122,6 +122,12 @@ class _Partition(msgspec.Struct, frozen=True, array_like=True):
     cleaned: tuple[int, int, int, int] = (0, 0, 0, 0)  # see index.Cleaned
 
 
+class _MirroredPartition(_Partition, frozen=True, array_like=True):
+    """Written only for a mirrored partition, which requires levels.MIRRORS."""
+
+    mirror: MirrorState | None = None
+
+
 class _Producer(msgspec.Struct, frozen=True, array_like=True):
     producer_id: int
     epoch: int
@@ -150,6 +156,7 @@ class _Settled(msgspec.Struct, frozen=True, array_like=True):
     tries: Sequence[tuple[int, Try]] = ()  # with holders since levels.FENCED_WRITES
     workers: Sequence[tuple[str, int]] = ()
     controls: Controls | None = None  # with a part of the paused keys; since levels.JOB_QUEUES
+    resets: int = 0  # in the first section; since levels.FENCED_WRITES
 
 
 class _Transactions(msgspec.Struct, frozen=True, array_like=True):
@@ -300,7 +307,7 @@ def _settled_sections(key: SettledKey, settled: Settled) -> Iterator[Section]:
             (number, b"" if bits is FULL else bits.to_bytes((bits.bit_length() + 7) // 8, "little"))
             for number, bits in pieces[first : first + SETTLED_PIECES]
         ]
-        yield SectionKind.SETTLED, [_encode(_Settled(key, settled.floor, section))]
+        yield SectionKind.SETTLED, [_encode(_Settled(key, settled.floor, section, resets=settled.resets))]
     for first in range(0, len(workers), PIECE):
         yield SectionKind.SETTLED, [_encode(_Settled(key, settled.floor, (), (), workers[first : first + PIECE]))]
     if settled.controls != NO_CONTROLS:
@@ -346,18 +353,14 @@ def _window_sections(origin: int, settled: int, outcomes: list[Outcome]) -> Iter
 
 
 def _partition_sections(log: FrozenLog) -> Iterator[Section]:
-    yield (
-        SectionKind.PARTITION,
-        [
-            _encode(
-                _Partition(
-                    log.topic, log.partition, log.start, log.end, log.epoch, log.version, log.batch_bytes_max,
-                    log.batches, log.skip, log.config, list(log.epochs), list(log.epoch_starts),
-                    len(log.producers), len(log.blocks), log.cleaned,
-                )
-            )
-        ],
+    partition = _Partition(
+        log.topic, log.partition, log.start, log.end, log.epoch, log.version, log.batch_bytes_max, log.batches,
+        log.skip, log.config, list(log.epochs), list(log.epoch_starts), len(log.producers), len(log.blocks),
+        log.cleaned,
     )  # fmt: skip
+    if log.mirror is not None:
+        partition = _MirroredPartition(**msgspec.structs.asdict(partition), mirror=log.mirror)
+    yield SectionKind.PARTITION, [_encode(partition)]
     for first in range(0, len(log.producers), PIECE):
         some = [
             _ProducerWithHoles(number, p.epoch, p.next_sequence, p.log_time_ms, list(p.window), p.holes)
@@ -471,7 +474,7 @@ class Restorer:
             self.state.cursors.put(key, cursor)
 
     def _take_settled(self, section: _Settled) -> None:
-        present = self.state.settled.find(section.key) or Settled(Offset(section.floor))
+        present = self.state.settled.find(section.key) or Settled(Offset(section.floor), resets=section.resets)
         pieces, tries, workers = dict(present.pieces), present.tries.updated(section.tries), dict(present.workers)
         pieces.update({number: int.from_bytes(bits, "little") if bits else FULL for number, bits in section.pieces})
         workers.update(section.workers)
@@ -479,7 +482,7 @@ class Restorer:
         if section.controls is not None:
             keys = controls.paused_keys + section.controls.paused_keys
             controls = msgspec.structs.replace(section.controls, paused_keys=keys)
-        self.state.settled.put(section.key, Settled(present.floor, pieces, tries, workers, controls))
+        self.state.settled.put(section.key, Settled(present.floor, pieces, tries, workers, controls, present.resets))
 
     def _take_timers(self, section: TimerSection) -> None:
         section.restore(self.state.timers)
@@ -528,7 +531,7 @@ class Restorer:
         for topic, partition, aborted in section.aborted:
             self._aborted.setdefault((topic, partition), []).extend(aborted)
 
-    def _take_partition(self, section: _Partition) -> None:
+    def _take_partition(self, section: _MirroredPartition) -> None:
         self._check_last()
         frozen = FrozenLog(
             TopicId(section.topic), section.partition, Offset(section.start), Offset(section.end),
@@ -536,6 +539,7 @@ class Restorer:
             section.version, section.batch_bytes_max, section.batches, section.skip, section.config,
             [LeaderEpoch(epoch) for epoch in section.epochs], [Offset(start) for start in section.epoch_starts], [], [],
             Cleaned(section.cleaned[0], Offset(section.cleaned[1]), Offset(section.cleaned[2]), section.cleaned[3]),
+            section.mirror,
         )  # fmt: skip
         self.partitions[frozen.topic, frozen.partition] = frozen
         self._wanted = [(frozen, section.producers, section.blocks)]
@@ -580,7 +584,7 @@ _TAKERS: dict[SectionKind, tuple[Any, Callable[[Restorer, Any], None]]] = {
     SectionKind.CONSUMER_GROUPS: (list[tuple[str, StoredGroup]], Restorer._take_groups),
     SectionKind.PRODUCER_NAMES: (list[tuple[bytes, str]], Restorer._take_producer_names),
     SectionKind.TRANSACTIONS: (_Transactions, Restorer._take_transactions),
-    SectionKind.PARTITION: (_Partition, Restorer._take_partition),
+    SectionKind.PARTITION: (_MirroredPartition, Restorer._take_partition),
     SectionKind.PRODUCERS: (list[_ProducerWithHoles], Restorer._take_producers),
 }
 _DECODERS = {kind: msgspec.msgpack.Decoder(form) for kind, (form, _) in _TAKERS.items()}  # at import: threads use them

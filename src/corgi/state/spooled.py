@@ -12,7 +12,14 @@ Invariant: a batch is skipped only if the partition remembers storing it. Forget
 from __future__ import annotations
 
 from corgi.base import errors, levels
-from corgi.base.batch import ATTRIBUTE_CODEC, HEADER_BYTES, LENGTH_OVERHEAD, MAGIC, BatchHeader, parse_header
+from corgi.base.batch import (
+    ATTRIBUTE_CODEC,
+    HEADER_BYTES,
+    LENGTH_OVERHEAD,
+    MAGIC,
+    BatchHeader,
+    parse_header,
+)
 from corgi.base.command import Append, Buffer, decode_data
 from corgi.base.errors import CorgiError
 from corgi.base.ids import FIRST_USER_TOPIC, Offset
@@ -44,7 +51,7 @@ def apply_spooled(state: GroupState, value: Buffer, at: int, end: int) -> tuple[
         data = decode_data(memoryview(value)[at:end], at)
     except CorgiError:
         return MALFORMED, ()
-    if data.guards or data.records or not all(_is_sound(value, append) for append in data.appends):
+    if data.guards or data.records or not all(_is_sound(state, value, append) for append in data.appends):
         return MALFORMED, ()
     return errors.OK, tuple([_store(state, value, append) for append in data.appends])
 
@@ -54,10 +61,11 @@ def was_stored(producer: Producer, first: int, after: int) -> bool:
     return first < producer.next_sequence and not any(low <= first and after <= high for low, high in producer.holes)
 
 
-def _is_sound(value: Buffer, append: Append) -> bool:
+def _is_sound(state: GroupState, value: Buffer, append: Append) -> bool:
     if append.topic < FIRST_USER_TOPIC or append.length < HEADER_BYTES:
         return False
     header = parse_header(value, append.at)
+    header = header._replace(attributes=state.without_append_time(append.topic, header.attributes))
     whole = header.length + LENGTH_OVERHEAD == append.length and header.record_count == header.last_offset_delta + 1
     return whole and header.magic == MAGIC and may_be_spooled(header)
 

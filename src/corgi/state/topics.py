@@ -38,7 +38,7 @@ class TopicRecord(msgspec.Struct, frozen=True, array_like=True):
     """The value of a record in `__meta/0`.
 
     A ``topic`` of 0 creates a topic. Otherwise it is the id of the topic to alter, whose ``anchor``, ``groups`` and
-    ``first`` must not change.
+    ``first`` must not change. ``source`` is read only at the creation.
     """
 
     topic: Unsigned32
@@ -47,6 +47,7 @@ class TopicRecord(msgspec.Struct, frozen=True, array_like=True):
     groups: Unsigned32
     config: dict[str, str]
     first: Unsigned32 = 0
+    source: str | None = None
 
 
 class Topic(msgspec.Struct, frozen=True):
@@ -54,6 +55,9 @@ class Topic(msgspec.Struct, frozen=True):
 
     Its partitions are spread over ``groups`` Paxos groups, starting with group ``first``; both are fixed at creation.
     The default groups come first, then the memory groups, then those for topics with their own replica count.
+
+    For a name like that of a dead-letter or retry topic, ``source`` is the topic whose letters it holds, or "" if it is
+    an ordinary topic. It is None for all other names, and for topics created below ``levels.OWNERS``.
     """
 
     name: str
@@ -64,6 +68,7 @@ class Topic(msgspec.Struct, frozen=True):
     config: dict[str, str]
     version: int
     first: int = 0
+    source: str | None = None
 
     def group_of(self, partition: int) -> GroupId:
         return GroupId(self.first + (self.anchor + partition) % self.groups)
@@ -202,7 +207,7 @@ def _changed(
     if record.topic == 0:
         if name == AUDIT_NAME and level >= levels.USERS:
             raise CorgiError("invalid-topic-name", f"{name!r} is reserved for a system topic")
-        return _created(name, present, record, offset)
+        return _created(name, present, record, offset, record.source if level >= levels.OWNERS else None)
     if present is None or present.topic != record.topic:
         raise CorgiError("unknown-topic", f"the topic {name!r} does not have the id {record.topic}")
     if (record.anchor, record.groups, record.first) != (present.anchor, present.groups, present.first):
@@ -214,10 +219,10 @@ def _changed(
             "invalid-argument", f"{name!r} has {present.partitions} partitions, and that number cannot be reduced"
         )
     where = (present.anchor, present.groups)
-    return Topic(name, present.topic, record.partitions, *where, record.config, offset, present.first)
+    return Topic(name, present.topic, record.partitions, *where, record.config, offset, present.first, present.source)
 
 
-def _created(name: str, present: Topic | None, record: TopicRecord, offset: Offset) -> Topic:
+def _created(name: str, present: Topic | None, record: TopicRecord, offset: Offset, source: str | None) -> Topic:
     if present is not None:
         raise CorgiError("topic-exists", f"the topic {name!r} already exists")
     if not 1 <= record.groups <= GROUPS_MAX or record.first > GROUPS_MAX or record.anchor >= _ANCHOR_END:
@@ -230,4 +235,4 @@ def _created(name: str, present: Topic | None, record: TopicRecord, offset: Offs
     if topic >= TOPIC_ID_END:
         raise CorgiError("invalid-argument", "all topic ids are used up")
     where = (record.anchor, record.groups)
-    return Topic(name, topic, record.partitions, *where, record.config, offset, record.first)
+    return Topic(name, topic, record.partitions, *where, record.config, offset, record.first, source)

@@ -150,6 +150,8 @@ def apply_open(state: GroupState, body: Buffer) -> Verdict:
         state.transactions.check_open(wanted.producer_id, wanted.epoch, wanted.number, new)
         if any(partition not in state.partitions for partition in partitions):
             return errors.PARTITION_NOT_OPEN, ""
+        if any(state.partitions[partition].mirror is not None for partition in partitions):
+            return errors.TOPIC_MIRRORED, ""  # even the marker of an empty transaction would take an offset
         if len(wanted.checkpoints) > CHECKPOINTS_MAX:
             raise CorgiError("invalid-argument", f"a transaction moves at most {CHECKPOINTS_MAX} checkpoints")
         staged = dict(_stage(state, wanted.producer_id, one) for one in wanted.checkpoints)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import ipaddress
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -10,7 +11,7 @@ from pathlib import Path
 from typing import Self
 
 from cryptography import x509
-from cryptography.exceptions import UnsupportedAlgorithm
+from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.asymmetric.types import CertificatePublicKeyTypes
@@ -61,10 +62,6 @@ class Authority:
             builder = builder.add_extension(x509.SubjectAlternativeName(map(_host_entry, hosts)), critical=False)
         return builder.sign(self.key, hashes.SHA256())
 
-    def renew(self, old: x509.Certificate, valid: timedelta = VALID) -> x509.Certificate:
-        """Sign a new certificate with the name, key and hosts of ``old``."""
-        return self.sign(name_of(old), old.public_key(), hosts_of(old), valid)
-
 
 def new_key() -> PrivateKey:
     return ec.generate_private_key(ec.SECP256R1())
@@ -101,12 +98,36 @@ def read_certificates(path: str | Path) -> list[x509.Certificate]:
 
 
 def trust_chain(presented: Sequence[x509.Certificate], trusted: Sequence[x509.Certificate]) -> list[x509.Certificate]:
-    """Return a verified certificate, followed by its issuers. Of two issuers with one name, the later expiry wins."""
-    by_subject = {one.subject: one for one in sorted([*presented, *trusted], key=lambda c: c.not_valid_after_utc)}
+    """Return a verified certificate, followed by its issuers. Trusted issuers are preferred, then later expiries."""
+    candidates = sorted([*presented, *trusted], key=lambda one: (one in trusted, one.not_valid_after_utc), reverse=True)
     chain = [presented[0]]
-    while (issuer := by_subject.get(chain[-1].issuer)) is not None and issuer not in chain:
-        chain.append(issuer)
-    return chain
+    while True:
+        used = set(map(authority_id, chain))
+        issuers = [one for one in candidates if is_signed_by(chain[-1], one) and authority_id(one) not in used]
+        if not issuers:
+            return chain
+        chain.append(issuers[0])
+
+
+def is_signed_by(certificate: x509.Certificate, issuer: x509.Certificate) -> bool:
+    """Return whether ``issuer`` has the right name and key. For an unsupported algorithm, the name decides."""
+    try:
+        certificate.verify_directly_issued_by(issuer)
+    except (ValueError, TypeError, InvalidSignature):
+        return False
+    except UnsupportedAlgorithm:
+        return certificate.issuer == issuer.subject
+    return True
+
+
+def authority_id(certificate: x509.Certificate) -> str:
+    """Return a digest of a CA's name and public key. It stays the same if the CA's certificate is merely extended."""
+    form = (serialization.Encoding.DER, serialization.PublicFormat.SubjectPublicKeyInfo)
+    try:
+        key = certificate.public_key().public_bytes(*form)
+    except (ValueError, UnsupportedAlgorithm):
+        key = certificate.tbs_certificate_bytes
+    return hashlib.sha256(certificate.subject.public_bytes() + key).hexdigest()[:32]
 
 
 def name_of(certificate: x509.Certificate) -> str:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ssl
+import time
 from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Generic, NoReturn, TypeVar
@@ -11,31 +12,41 @@ from corgi.base.errors import CorgiError
 
 T = TypeVar("T")
 FILE_BYTES_MAX = 4 * 1024 * 1024  # several times the size of an operating system's CA bundle
+REST_FACTOR = 100  # a failed attempt that took t seconds is not repeated for 100t, unless a file changes
+REST_MAX_S = 5.0
 
 
 class Reloading(Generic[T]):
     """A value that ``build`` derives from files. ``error`` says why the files' current contents were rejected.
 
-    The constructor raises the CorgiError of ``build``.
+    ``check`` receives a new value and the current one, and raises CorgiError to keep the current one. Rejected files
+    are tried again although they have not changed, because a certificate may be a few seconds early, or a read may have
+    failed. Symbolic links are followed on each call. The constructor raises the CorgiError of ``build``.
     """
 
-    def __init__(self, paths: Iterable[str], build: Callable[[], T]) -> None:
+    def __init__(self, paths: Iterable[str], build: Callable[[], T], check: Callable[[T, T], None]) -> None:
         self._paths = [Path(path) for path in paths if path]
         self._build = build
+        self._check = check
+        self._retry_at = 0.0
         self._versions = self._read_versions()
         self.value = build()
         self.error: CorgiError | None = None
 
     def refresh(self) -> bool:
-        """Rebuild the value if a file has changed, and return whether one has. Invalid files keep the old value."""
-        versions = self._read_versions()
-        if versions == self._versions:
+        """Rebuild the value if that is due. Return whether it was replaced, or ``error`` has a new message."""
+        versions, started = self._read_versions(), time.monotonic()
+        if versions == self._versions and (self.error is None or started < self._retry_at):
             return False
-        self._versions = versions
+        self._versions, before = versions, self.error
         try:
-            self.value, self.error = self._build(), None
+            value = self._build()
+            self._check(value, self.value)
         except CorgiError as error:
-            self.error = error
+            now = time.monotonic()
+            self.error, self._retry_at = error, now + min(REST_FACTOR * (now - started), REST_MAX_S)
+            return before is None or before.message != error.message
+        self.value, self.error = value, None
         return True
 
     def _read_versions(self) -> list[tuple[int, ...]]:
@@ -72,6 +83,14 @@ def accepting_context(ca: str, cert: str, key: str) -> ssl.SSLContext:
     context.options |= ssl.OP_NO_TICKET
     context.num_tickets = 0
     return context
+
+
+def website_context(cert: str, key: str) -> ssl.SSLContext:
+    """Return a context for incoming connections that asks for no client certificate.
+
+    Raises CorgiError "invalid-configuration", which names the file.
+    """
+    return _context(ssl.PROTOCOL_TLS_SERVER, "", cert, key)
 
 
 def read_pem(path: str | Path, what: str) -> bytes:

@@ -2,15 +2,14 @@
 
 from __future__ import annotations
 
-import contextlib
 import ssl
+from collections.abc import Iterable
 from dataclasses import dataclass
 
 from corgi.base.errors import CorgiError
 from corgi.tls.contexts import accepting_context, dialling_context
 from corgi.tls.layer import certificate_name
-
-HANDSHAKE_ROUNDS = 4  # more than TLS 1.2 and 1.3 need
+from corgi.tls.verification import handshake, missing_hosts, reason_of
 
 
 @dataclass(frozen=True, slots=True)
@@ -22,6 +21,9 @@ class Identity:
         expires_at_s: The earliest expiry in the certificate's chain, as a Unix time.
         issuer: The subject of the CA at the end of the chain.
         trusted: The subjects of all trusted CAs.
+        issuer_ids: The ``authority_id`` of each CA in the chain, ending with the root.
+        trusted_ids: Those of the trusted root CAs. An intermediate CA alone does not complete a chain.
+        missing_hosts: The node's advertised hosts for which the certificate is not valid.
     """
 
     accepting: ssl.SSLContext
@@ -30,17 +32,27 @@ class Identity:
     expires_at_s: int
     issuer: str
     trusted: tuple[str, ...]
+    issuer_ids: tuple[str, ...]
+    trusted_ids: tuple[str, ...]
+    missing_hosts: tuple[str, ...]
 
 
-def load_identity(ca: str, cert: str, key: str, name: str = "") -> Identity:
+def load_identity(ca: str, cert: str, key: str, name: str = "", hosts: Iterable[str] = ()) -> Identity:
     """Load the files, and prove that they work with a handshake of the node with itself.
 
     Raises CorgiError "invalid-configuration", also if ``name`` is given and the certificate has another.
     """
-    from corgi.tls.certificates import read_certificates, trust_chain
+    from corgi.tls.certificates import authority_id, read_certificates, trust_chain
 
     accepting, dialling = accepting_context(ca, cert, key), dialling_context(ca, cert, key, check_hostname=False)
-    found = _handshake(accepting, dialling, cert, ca)
+    try:
+        found = certificate_name(handshake(accepting, dialling).getpeercert())
+    except ssl.SSLError as error:
+        raise CorgiError(
+            "invalid-configuration",
+            f"the certificate {cert} is not valid for the CAs in {ca}: {reason_of(error)}",
+            hint="it must be current, and usable by both servers and clients; see: corgi cluster tls renew --help",
+        ) from None
     if not found or (name and found != name):
         raise CorgiError(
             "invalid-configuration",
@@ -49,24 +61,14 @@ def load_identity(ca: str, cert: str, key: str, name: str = "") -> Identity:
         )
     trusted = read_certificates(ca)
     chain = trust_chain(read_certificates(cert), trusted)
-    expires_at_s = int(min(one.not_valid_after_utc for one in chain).timestamp())
-    subjects = tuple(one.subject.rfc4514_string() for one in trusted)
-    return Identity(accepting, dialling, found, expires_at_s, chain[-1].issuer.rfc4514_string(), subjects)
-
-
-def _handshake(accepting: ssl.SSLContext, dialling: ssl.SSLContext, cert: str, ca: str) -> str:
-    """Connect the two contexts in memory, and return the certificate's name."""
-    to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
-    client, server = dialling.wrap_bio(to_client, to_server), accepting.wrap_bio(to_server, to_client, True)
-    try:
-        for side in (client, server) * HANDSHAKE_ROUNDS:
-            with contextlib.suppress(ssl.SSLWantReadError):
-                side.do_handshake()
-        return certificate_name(server.getpeercert())
-    except ssl.SSLError as error:
-        why = getattr(error, "verify_message", None) or error.reason
-        raise CorgiError(
-            "invalid-configuration",
-            f"the certificate {cert} is not valid for the CAs in {ca}: {why}",
-            hint="it must be current, and usable by both servers and clients; see: corgi cluster tls renew --help",
-        ) from None
+    return Identity(
+        accepting,
+        dialling,
+        found,
+        expires_at_s=int(min(one.not_valid_after_utc for one in chain).timestamp()),
+        issuer=chain[-1].issuer.rfc4514_string(),
+        trusted=tuple(one.subject.rfc4514_string() for one in trusted),
+        issuer_ids=tuple(map(authority_id, chain[1:] or [one for one in chain if one in trusted])),
+        trusted_ids=tuple(authority_id(one) for one in trusted if one.subject == one.issuer),
+        missing_hosts=missing_hosts(cert, accepting, hosts),
+    )

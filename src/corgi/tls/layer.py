@@ -147,7 +147,7 @@ class TlsLayer(asyncio.BufferedProtocol, asyncio.Transport):
         self._held.clear()
         self._session = None
         self._resolved(self)
-        self._inner.connection_lost(exc)
+        self._release().connection_lost(exc)
 
     def pause_writing(self) -> None:
         self._inner.pause_writing()
@@ -254,10 +254,10 @@ class TlsLayer(asyncio.BufferedProtocol, asyncio.Transport):
 
     def _hand_over(self, data: memoryview) -> None:
         """Connect the inner protocol directly to the TCP transport, because the connection does not use TLS."""
-        inner, tcp = self._inner, self._tcp
-        tcp.set_protocol(inner)
         self._plaintext = True
         self._resolved(self)
+        inner, tcp = self._release(), self._tcp
+        tcp.set_protocol(inner)
         held, self._held = self._held, []
         if held:
             tcp.writelines(held)
@@ -267,6 +267,12 @@ class TlsLayer(asyncio.BufferedProtocol, asyncio.Transport):
             buffer[:count] = data[:count]
             data = data[count:]
             inner.buffer_updated(count)
+
+    def _release(self) -> asyncio.BufferedProtocol:
+        """Return the inner protocol, and drop all references to it, which would form cycles."""
+        inner, self._inner = self._inner, asyncio.BufferedProtocol()
+        self._secured = self._failed = self._schedule = self._resolved = _ignore
+        return inner
 
     def _send(self) -> None:
         if self._outgoing.pending and not self._tcp.is_closing():
@@ -284,6 +290,10 @@ class TlsLayer(asyncio.BufferedProtocol, asyncio.Transport):
         self._closed = True
         self._failed(error)
         self._tcp.abort()
+
+
+def _ignore(_: object) -> None:
+    """Do nothing."""
 
 
 def certificate_name(certificate: dict[str, Any] | None) -> str:

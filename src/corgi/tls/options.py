@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Literal
 
@@ -29,8 +30,8 @@ class TlsOptions:
         """Whether connections to other nodes use TLS."""
         return self.mode in ("prefer", "require")
 
-    def load(self, name: str = "") -> Identity:
+    def load(self, name: str = "", hosts: Iterable[str] = ()) -> Identity:
         """Load and verify the files. Raises CorgiError "invalid-configuration"."""
         from corgi.tls.identity import load_identity
 
-        return load_identity(self.ca, self.cert, self.key, name)
+        return load_identity(self.ca, self.cert, self.key, name, hosts)

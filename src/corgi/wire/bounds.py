@@ -20,7 +20,9 @@ from corgi.wire.delay_messages import PublishLater
 from corgi.wire.group_bounds import GROUP_CHECKS, check_results
 from corgi.wire.group_messages import Commit
 from corgi.wire.lookup_messages import LookUpKey, check_lookup
+from corgi.wire.mirror_messages import DescribeMirror, WriteMirror, check_describe_mirror, check_write_mirror
 from corgi.wire.node_bounds import NODE_CHECKS
+from corgi.wire.poll_messages import EndPoll, Poll, check_end_poll, check_poll
 from corgi.wire.queue_bounds import QUEUE_CHECKS
 from corgi.wire.queue_messages import SettleMessages
 from corgi.wire.ranges import I64, TIMEOUT_MS_MAX, U32, check_partition, check_range, check_text
@@ -52,6 +54,8 @@ def check_request(message: m.WireMessage, payload: memoryview) -> None:
         check_batches([message.length], payload)
     elif type(message) is Spool:
         _produce(m.Produce(ACKS_MAX, 0, message.batches), payload)
+    elif type(message) is WriteMirror:
+        check_write_mirror(message, payload)
     elif payload:
         raise CorgiError(
             "malformed-frame", f"a {type(message).__name__} must have no payload, but has {len(payload)} bytes"
@@ -165,8 +169,11 @@ _CHECKS: dict[type[m.WireMessage], Callable[[Any], None]] = {
     m.DeleteTopic: _delete_topic,
     m.ListOffsets: _list_offsets,
     m.DeleteRecords: _delete_records,
+    DescribeMirror: check_describe_mirror,
     LookUpKey: check_lookup,
     PublishOnce: check_publish_once,
+    Poll: check_poll,
+    EndPoll: check_end_poll,
     ChangeSchedule: check_change_schedule,
     ListSchedules: check_list_schedules,
     **BACKUP_CHECKS,

@@ -13,6 +13,8 @@ from corgi.wire import transaction_messages as t
 from corgi.wire import user_messages as u
 from corgi.wire.dedup_messages import PublishOnce, PublishOnceReply
 from corgi.wire.lookup_messages import LookUpKey, LookUpKeyReply
+from corgi.wire.mirror_messages import DescribeMirror, DescribeMirrorReply, WriteMirror, WriteMirrorReply
+from corgi.wire.poll_messages import EndPoll, EndPollReply, Poll, PollReply
 from corgi.wire.schedule_messages import ChangeSchedule, ChangeScheduleReply, ListSchedules, ListSchedulesReply
 from corgi.wire.spool_messages import Spool, SpoolReply
 from corgi.wire.tls_messages import DescribeTls, DescribeTlsReply
@@ -27,13 +29,15 @@ REQUESTS: dict[int, type[m.WireMessage]] = {
         t.InitTransactions, t.OpenTransaction, t.EndTransaction, t.Prepare, t.Settle, t.Watch, t.ListTransactions,
         t.Atomic, t.Transact,
         q.Work, q.SettleMessages, q.StopWork, q.StillWorking, q.FindQueues,
-        q.FindHotQueues, q.CountQueues, q.PurgeQueues, q.ControlQueues,
+        q.FindHotQueues, q.CountQueues, q.PurgeQueues, q.ControlQueues, Poll, EndPoll,
         d.PublishLater, d.CancelTimer, d.ListTimers, Spool,
         LookUpKey, PublishOnce, ChangeSchedule, ListSchedules,
         b.TakeCut, b.ReadCut, b.ResumeRestored,
         r.FindTogether, r.FindMessages, r.TraceMessages, r.RecordTrace, r.ReadEvents,
         n.ListNodes, n.InviteNode, n.JoinCluster, n.DrainNode, n.RemoveNode, n.SetReplicas, n.PauseMoves,
+        n.ConfigureCluster,
         DescribeTls,
+        WriteMirror, DescribeMirror,
         u.Login, u.WhoAmI, u.ChangeUsers, u.ListUsers, u.ListTokens, u.ListDenials,
     )
 }  # fmt: skip
@@ -50,12 +54,14 @@ REPLIES: dict[int, type[m.WireMessage]] = {
         t.WatchReply, t.ListTransactionsReply, t.AtomicReply, t.TransactReply, t.CheckBack,
         q.WorkReply, q.SettleMessagesReply, q.StopWorkReply, q.StillWorkingReply, q.FindQueuesReply, q.Taken,
         q.WorkEnded, q.FindHotQueuesReply, q.CountQueuesReply, q.PurgeQueuesReply, q.ControlQueuesReply,
+        PollReply, EndPollReply,
         d.PublishLaterReply, d.CancelTimerReply, d.ListTimersReply, SpoolReply,
         LookUpKeyReply, PublishOnceReply, ChangeScheduleReply, ListSchedulesReply,
         b.TakeCutReply, b.ReadCutReply, b.ResumeRestoredReply,
         r.FindTogetherReply, r.FindMessagesReply, r.TraceMessagesReply, r.RecordTraceReply, r.ReadEventsReply,
         n.ListNodesReply, n.JoinClusterReply, n.NodesReply,
         DescribeTlsReply,
+        WriteMirrorReply, DescribeMirrorReply,
         u.LoginReply, u.WhoAmIReply, u.ChangeUsersReply, u.ListUsersReply, u.ListTokensReply, u.ListDenialsReply,
         u.Throttled,
     )

@@ -64,4 +64,5 @@ NODE_CHECKS: dict[type[WireMessage], Callable[[Any], None]] = {
     n.RemoveNode: _node,
     n.SetReplicas: _replicas,
     n.PauseMoves: _timeout,
+    n.ConfigureCluster: _timeout,
 }

@@ -62,6 +62,7 @@ class ListNodesReply(WireMessage, frozen=True, array_like=True, gc=False):
     replicas: int = 0
     paused: bool = False
     move_bytes_per_s: int = 0
+    settings: dict[str, str] = msgspec.field(default_factory=dict)
 
 
 class InviteNode(WireMessage, frozen=True, array_like=True, gc=False):
@@ -162,8 +163,16 @@ class PauseMoves(WireMessage, frozen=True, array_like=True, gc=False):
     timeout_ms: int = 10_000
 
 
+class ConfigureCluster(WireMessage, frozen=True, array_like=True, gc=False):
+    """Changes cluster settings. None selects a setting's default."""
+
+    TYPE: ClassVar[int] = 80
+    changes: dict[str, str | None]
+    timeout_ms: int = 10_000
+
+
 class NodesReply(WireMessage, frozen=True, array_like=True, gc=False):
-    """The response to InviteNode, DrainNode, RemoveNode, SetReplicas and PauseMoves."""
+    """The response to InviteNode, DrainNode, RemoveNode, SetReplicas, PauseMoves and ConfigureCluster."""
 
     TYPE: ClassVar[int] = 179
     error: int

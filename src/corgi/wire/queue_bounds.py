@@ -12,12 +12,15 @@ from corgi.wire.group_bounds import NAME_CHARS_MAX
 from corgi.wire.messages import WireMessage
 from corgi.wire.ranges import I64, TIMEOUT_MS_MAX, U32, check_partition, check_range
 
+SLEEP_SESSIONS = 2  # session timeouts between the heartbeats of a sleeping worker
+SLEEP_SESSIONS_MAX = 3 * SLEEP_SESSIONS  # after which a silent one expires
 ROOM_MAX = 10_000  # in-flight messages per worker
 REASON_MAX = 200  # characters of a failure reason
 SETTLED_MAX = 10_000  # per request
 NUMBERS_MAX = 100_000  # attachments per connection
 SESSION_MS_MIN, SESSION_MS_MAX = 500, 3_600_000
 DELAY_MS_MAX = 30 * 86_400_000
+LEASE_MS_MAX = 12 * 3_600_000  # of one extension
 FOUND_MAX = 1_000
 HOT_MAX = 100
 TOKEN_BYTES_MAX = 64
@@ -53,7 +56,12 @@ def _work(message: q.Work) -> None:
 def _settle(message: q.SettleMessages) -> None:
     check_partition(message.topic, message.partition)
     _group(message.group)
-    check_range("messages settled", len(message.done) + len(message.again) + len(message.reopened), 1, SETTLED_MAX)
+    entries = (message.done, message.again, message.reopened, message.dead, message.extended)
+    check_range("messages settled", sum(map(len, entries)), 1, SETTLED_MAX)
+    check_range("resets", message.resets, -1, U32)
+    check_range("attempts_max", message.attempts_max, 0, U32)
+    if (message.dead or message.extended or message.attempts_max) and (message.results or message.reopened):
+        raise CorgiError("invalid-argument", "a request with receipts can neither store results nor reopen messages")
     check_range("timeout_ms", message.timeout_ms, 1, TIMEOUT_MS_MAX)
     check_range("reasons", len(message.reasons), 0, SETTLED_MAX)  # the leader validates each entry
     check_range("attempts", len(message.attempts), 0, SETTLED_MAX)
@@ -67,8 +75,9 @@ def _numbers(message: q.StopWork | q.StillWorking) -> None:
 
 def _still_working(message: q.StillWorking) -> None:
     _numbers(message)
-    check_range("numbers", len(message.whole), 0, NUMBERS_MAX)
+    check_range("numbers", len(message.whole) + len(message.asleep), 0, NUMBERS_MAX)
     check_range("messages begun", len(message.begun), 0, NUMBERS_MAX)
+    check_range("messages started", sum([1 + len(offsets) for _, offsets in message.started]), 0, 2 * ROOM_MAX)
 
 
 def _find(message: q.FindQueues) -> None:

@@ -30,6 +30,7 @@ class Work(WireMessage, frozen=True, array_like=True, gc=False):
             became of those in ``held``, in a Taken without batches.
         named: (offset, key, priority) of the messages in ``WorkEnded.unnamed``. The key is None if no other message
             has to wait for it.
+        sleeps: It may stop renewing its lease while it holds nothing (see ``StillWorking.asleep``).
     """
 
     TYPE: ClassVar[int] = 34
@@ -47,12 +48,15 @@ class Work(WireMessage, frozen=True, array_like=True, gc=False):
     unordered: bool = False
     delegated: bool = False
     named: tuple[tuple[Offset, bytes | None, int], ...] = ()
+    sleeps: bool = False
 
 
 class WorkReply(WireMessage, frozen=True, array_like=True, gc=False):
     """The node was certain to lead in ``term`` at ``led_before_ms`` before the request arrived.
 
     ``awaited`` means that nothing is delivered until the client reports all its workers as attached (StillWorking).
+    ``resets`` is how often the consumer group has been reset. Releases before 0.4.0 omit it; they do not know
+    ``SettleMessages.dead`` and ``extended`` either. ``sleeps`` grants ``Work.sleeps``.
     """
 
     TYPE: ClassVar[int] = 162
@@ -61,6 +65,8 @@ class WorkReply(WireMessage, frozen=True, array_like=True, gc=False):
     led_before_ms: int = 0
     term: int = 0
     awaited: bool = False
+    resets: int = -1
+    sleeps: bool = False
 
 
 class SettleMessages(WireMessage, frozen=True, array_like=True, gc=False):
@@ -78,6 +84,14 @@ class SettleMessages(WireMessage, frozen=True, array_like=True, gc=False):
             has in flight are released, and it is notified with ``Taken.settled``.
         attempts: (offset, number of the attempt that failed) of messages in ``again``. An attempt counts only once.
         token: Random bytes that identify a call with ``reopened``, so that a repeated request reopens nothing.
+        resets: ``WorkReply.resets`` of the deliveries. The request is refused if the group has been reset since.
+        dead: (offset, reason) of messages that the leader shall move to the dead-letter topic.
+        extended: (offset, ms) of messages whose lease shall end after that time, whatever becomes of their worker.
+        attempts_max: If not 0, the request is made with receipts, and this is their limit of attempts. It then names
+            the ``holder``, and ``attempts`` has an entry for each message.
+        polled: The receipts are from a Poll. An extension then applies to its own message only, and an expiry never
+            dead-letters the message.
+        patient: Nothing on the client waits for the reply, so the write may be delayed by a few tens of milliseconds.
     """
 
     TYPE: ClassVar[int] = 35
@@ -94,10 +108,20 @@ class SettleMessages(WireMessage, frozen=True, array_like=True, gc=False):
     holder: str = ""
     attempts: tuple[tuple[Offset, int], ...] = ()
     token: bytes | None = None
+    resets: int = -1
+    dead: tuple[tuple[Offset, str], ...] = ()
+    extended: tuple[tuple[Offset, int], ...] = ()
+    attempts_max: int = 0
+    polled: bool = False
+    patient: bool = False
 
 
 class SettleMessagesReply(WireMessage, frozen=True, array_like=True, gc=False):
-    """``stored`` has the offset of each result, and ``timestamp_ms`` their common timestamp."""
+    """``stored`` has the offset of each result, and ``timestamp_ms`` their common timestamp.
+
+    The messages in ``refused`` are not stored. Those in ``stale`` were left alone, because their lease has ended.
+    Releases before 0.4.0 omit that field.
+    """
 
     TYPE: ClassVar[int] = 163
     error: int
@@ -105,6 +129,7 @@ class SettleMessagesReply(WireMessage, frozen=True, array_like=True, gc=False):
     stored: tuple[Offset, ...] = ()
     timestamp_ms: int = -1
     refused: tuple[int, ...] = ()
+    stale: tuple[int, ...] | None = None
 
 
 class StopWork(WireMessage, frozen=True, array_like=True, gc=False):
@@ -124,20 +149,27 @@ class StillWorking(WireMessage, frozen=True, array_like=True, gc=False):
     Attributes:
         whole: For each, all the client's workers for that partition and group are attached, and accept nothing from
             leaders of earlier terms.
-        begun: (number, offset) of orphans that are about to be handled.
+        begun: (number, offset) of suspects that start once this request is answered.
+        started: (number, offsets) of other messages that have started.
+        asleep: Workers that hold nothing. They stay attached, but their leases are not renewed.
+        dated: The client subtracts ``StillWorkingReply.led_before_ms``, so a recent proof of leadership is enough.
     """
 
     TYPE: ClassVar[int] = 37
     numbers: tuple[int, ...]
     whole: tuple[int, ...] = ()
     begun: tuple[tuple[int, Offset], ...] = ()
+    started: tuple[tuple[int, tuple[Offset, ...]], ...] = ()
+    asleep: tuple[int, ...] = ()
+    dated: bool = False
 
 
 class StillWorkingReply(WireMessage, frozen=True, array_like=True, gc=False):
-    """``ended`` lists the attachments that this node no longer serves."""
+    """``ended`` lists the attachments that this node no longer serves. ``led_before_ms`` is as in WorkReply."""
 
     TYPE: ClassVar[int] = 165
     ended: tuple[int, ...] = ()
+    led_before_ms: int = 0
 
 
 class FindQueues(WireMessage, frozen=True, array_like=True, gc=False):
@@ -217,17 +249,24 @@ class FindHotQueuesReply(WireMessage, frozen=True, array_like=True, gc=False):
 
 
 class CountQueues(WireMessage, frozen=True, array_like=True, gc=False):
-    """Asks for a consumer group's counts and controls in a partition. ``paused_keys``: include the paused keys."""
+    """Asks for a consumer group's counts and controls in a partition. ``paused_keys``: include the paused keys.
+
+    ``list_from``: unless it is -1, also list the unsettled offsets from there on.
+    """
 
     TYPE: ClassVar[int] = 57
     topic: TopicId
     partition: int
     group: str
     paused_keys: bool = False
+    list_from: int = -1
 
 
 class CountQueuesReply(WireMessage, frozen=True, array_like=True, gc=False):
-    """``delayed`` counts the topic's timers in the partition's Paxos group, which other partitions may share."""
+    """``delayed`` counts the topic's timers in the partition's Paxos group, which other partitions may share.
+
+    ``unsettled`` has half-open ranges of offsets, and ``more`` says that others follow.
+    """
 
     TYPE: ClassVar[int] = 185
     error: int
@@ -237,6 +276,8 @@ class CountQueuesReply(WireMessage, frozen=True, array_like=True, gc=False):
     retrying: int = 0
     delayed: int = 0
     controls: Controls | None = None
+    unsettled: tuple[tuple[int, int], ...] = ()
+    more: bool = False
 
 
 class PurgeQueues(WireMessage, frozen=True, array_like=True, gc=False):
@@ -247,6 +288,7 @@ class PurgeQueues(WireMessage, frozen=True, array_like=True, gc=False):
         before: The value from the previous reply; later messages or timers stay. A request with -1 only returns that
             value, so a late copy of any request purges nothing that was published after the call.
         by: The client's name, for traces.
+        leased: Purge the messages with timed leases too.
     """
 
     TYPE: ClassVar[int] = 58
@@ -256,6 +298,7 @@ class PurgeQueues(WireMessage, frozen=True, array_like=True, gc=False):
     timers: bool = False
     before: Offset = Offset(-1)
     by: str = ""
+    leased: bool = False
 
 
 class PurgeQueuesReply(WireMessage, frozen=True, array_like=True, gc=False):
@@ -289,8 +332,8 @@ class ControlQueuesReply(WireMessage, frozen=True, array_like=True, gc=False):
 class Taken(WireMessage, frozen=True, array_like=True, gc=False):
     """Pushes batches in the payload to a worker. All their records are leased to it.
 
-    ``tries`` has (offset, failed attempts) for messages that have failed. ``orphans`` are those whose previous worker
-    died. If this worker dies too, only the orphans that it reported as ``begun`` are charged another attempt.
+    ``tries`` has (offset, failed attempts) for messages that have failed. ``orphans`` are the suspects: their previous
+    worker died. A worker reports each of them as ``begun`` before it starts it.
     ``settled`` lists messages of this worker that a request with ``SettleMessages.holder`` has released.
 
     Messages without a key, and those in ``unordered``, are leased one by one: they may run at the same time as other
@@ -310,6 +353,7 @@ class WorkEnded(WireMessage, frozen=True, array_like=True, gc=False):
     """Notifies a worker that this attachment has ended.
 
     ``unnamed`` lists its in-flight messages that were deleted, so that the leader needs their keys (``Work.named``).
+    ``timed_out`` means that the worker was silent for too long. It may still settle the messages that it has started.
     """
 
     TYPE: ClassVar[int] = 247
@@ -317,3 +361,4 @@ class WorkEnded(WireMessage, frozen=True, array_like=True, gc=False):
     error: int
     message: str = ""
     unnamed: tuple[Offset, ...] = ()
+    timed_out: bool = False

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import ClassVar
 
+from corgi.base.directory import Owner
 from corgi.base.errors import CorgiError
 from corgi.base.ids import TopicId
 from corgi.base.limits import KIB
@@ -48,7 +49,10 @@ class ListSchedules(WireMessage, frozen=True, array_like=True, gc=False):
 
 
 class ScheduleInfo(WireMessage, frozen=True, array_like=True, gc=False):
-    """A schedule. If ``truncated``, key and value are cut to PREVIEW_BYTES, and the headers are omitted."""
+    """A schedule. If ``truncated``, key and value are cut to PREVIEW_BYTES, and the headers are omitted.
+
+    ``suspended`` says why it publishes nothing, or is empty.
+    """
 
     topic: TopicId
     partition: int
@@ -62,6 +66,8 @@ class ScheduleInfo(WireMessage, frozen=True, array_like=True, gc=False):
     value: bytes | None
     headers: tuple[tuple[str, bytes | None], ...]
     truncated: bool
+    owner: Owner | None = None
+    suspended: str = ""
 
 
 class ListSchedulesReply(WireMessage, frozen=True, array_like=True, gc=False):

@@ -27,6 +27,9 @@ class DescribeTlsReply(WireMessage, frozen=True, array_like=True, gc=False):
         plaintext_peers: The nodes to which it has an unencrypted link.
         plaintext_clients: Its unencrypted client connections, on the native and Kafka ports.
         plaintext_hosts: Some of the hosts that those come from.
+        issuer_ids: A digest of the name and key of each CA in its certificate's chain. Empty before release 0.4.0.
+        trusted_ids: Those of the root CAs that it trusts.
+        removed_names: The certificate names that belonged only to removed nodes.
     """
 
     TYPE: ClassVar[int] = 173
@@ -40,3 +43,6 @@ class DescribeTlsReply(WireMessage, frozen=True, array_like=True, gc=False):
     plaintext_peers: tuple[NodeId, ...] = ()
     plaintext_clients: int = 0
     plaintext_hosts: tuple[str, ...] = ()
+    issuer_ids: tuple[str, ...] = ()
+    trusted_ids: tuple[str, ...] = ()
+    removed_names: tuple[str, ...] = ()

@@ -5,42 +5,17 @@ from __future__ import annotations
 from typing import Any
 
 from corgi.base.command import CommandKind
-from corgi.base.errors import BY_NUMBER, CorgiError
+from corgi.base.errors import BY_NUMBER
 from corgi.base.ids import GroupId, NodeId, TopicId
 from corgi.broker.consumers.terms import kept_in
 from corgi.wire import group_messages as g
 from corgi.wire import messages as m
+from fake_connection import Connection
 from memory_cluster import Cluster
 
 GROUP = "billing"
 PARTITIONS = 6
 SESSION_MS = 2_000
-
-
-class Connection:
-    """A connection to a node that records replies and pushes."""
-
-    def __init__(self) -> None:
-        self.closed = False
-        self.answers: dict[int, Any] = {}
-        self.pushes: list[Any] = []
-        self.count = 0
-
-    def reply(self, correlation: int, response: Any, payload: Any = ()) -> None:
-        self.answers[correlation] = response
-
-    def push(self, message: Any, payload: Any) -> None:
-        self.pushes.append(message)
-
-    def buffered(self) -> int:
-        return 0
-
-    def fail(self, error: CorgiError) -> None:
-        raise AssertionError(f"the connection was failed: {error}")
-
-    def pause(self) -> None: ...
-
-    def resume(self) -> None: ...
 
 
 class World:
@@ -66,8 +41,7 @@ class World:
 
     def call(self, node: NodeId, message: Any, connection: Connection | None = None) -> Any:
         connection = connection or Connection()
-        connection.count += 1
-        correlation = connection.count
+        correlation = connection.next_correlation()
         self.cluster.nodes[node].client_request(connection, correlation, message, memoryview(b""))  # type: ignore[arg-type]
         for _ in range(200):
             self.cluster.nodes[node].flush()

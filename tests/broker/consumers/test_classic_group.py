@@ -140,7 +140,7 @@ class World:
         return names
 
 
-def test_a_stable_group_waits_for_nothing_but_its_members() -> None:
+def test_stable_group_has_no_assignment_deadline() -> None:
     """Regression test: the leader's deadline for sending assignments was kept, and eventually expired."""
     world = World()
     (name,) = world.stable(1)
@@ -151,7 +151,7 @@ def test_a_stable_group_waits_for_nothing_but_its_members() -> None:
     assert world.group.state is State.STABLE
 
 
-def test_a_member_alone_leads_its_group() -> None:
+def test_single_member_leads_its_group() -> None:
     world = World()
     joined = world.join().answer
     assert (joined.generation, joined.protocol, joined.leader) == (1, "range", joined.member)
@@ -161,14 +161,14 @@ def test_a_member_alone_leads_its_group() -> None:
     assert world.beat(joined.member) == ""
 
 
-def test_a_client_that_takes_ids_joins_again_under_the_one_it_was_given() -> None:
+def test_client_rejoins_with_its_assigned_member_id() -> None:
     world = World()
     first = world.join(takes_ids=True)
     assert first.error == "member-id-required"
     assert world.join(first.answer.member, takes_ids=True).answer.generation == 1
 
 
-def test_an_id_that_nobody_comes_back_with_is_forgotten() -> None:
+def test_unused_member_id_expires() -> None:
     world = World()
     given_id = world.join(takes_ids=True).answer.member
     other = world.join()
@@ -189,7 +189,7 @@ def test_members_that_start_together_make_one_generation() -> None:
     assert [len(log.answer.members) for log in logs] == [5, 0, 0, 0, 0]
 
 
-def test_another_member_makes_the_rest_join_again() -> None:
+def test_new_member_triggers_a_rejoin() -> None:
     world = World()
     leader = world.stable(1)[0]
     late = world.join()
@@ -223,7 +223,7 @@ def test_a_member_that_the_leader_left_out_gets_an_empty_assignment_that_decodes
     assert waiting.answer.assignment == EMPTY_ASSIGNMENT
 
 
-def test_nothing_of_a_generation_is_told_before_it_is_in_the_record() -> None:
+def test_generation_is_announced_only_after_it_is_stored() -> None:
     world = World()
     log = world.join(drive=False)
     world.group.release(world.now)
@@ -242,7 +242,7 @@ def test_nothing_of_a_generation_is_told_before_it_is_in_the_record() -> None:
     assert synced.answer.assignment == b"a"
 
 
-def test_who_does_not_join_again_in_time_is_no_member_any_more() -> None:
+def test_member_that_misses_the_rejoin_deadline_is_removed() -> None:
     world = World()
     leader, follower = world.stable(2)
     again = world.join(leader)
@@ -253,7 +253,7 @@ def test_who_does_not_join_again_in_time_is_no_member_any_more() -> None:
     assert world.beat(follower) == "unknown-member"
 
 
-def test_silence_ends_a_membership() -> None:
+def test_silent_member_is_removed() -> None:
     world = World()
     leader, follower = world.stable(2)
     for _ in range(12):
@@ -263,7 +263,7 @@ def test_silence_ends_a_membership() -> None:
     assert world.beat(leader) == "rebalancing"
 
 
-def test_who_leaves_is_not_waited_for() -> None:
+def test_rebalance_does_not_wait_for_a_leaving_member() -> None:
     world = World()
     leader, follower = world.stable(2)
     assert world.leave(leader) == ""
@@ -306,7 +306,7 @@ def test_the_record_of_members_with_long_names_stays_within_its_bound() -> None:
     assert len(world.group.record()[1]) <= GROUP_BYTES_MAX
 
 
-def test_an_instance_that_comes_back_keeps_its_place() -> None:
+def test_returning_static_member_keeps_its_assignment() -> None:
     world = World()
     leader, follower = world.stable(2, instances=True)
     generation = world.group.generation
@@ -318,7 +318,7 @@ def test_an_instance_that_comes_back_keeps_its_place() -> None:
     assert world.beat(leader, instance="i0") == ""
 
 
-def test_a_leading_instance_that_comes_back_does_not_assign() -> None:
+def test_returning_static_leader_skips_assignment() -> None:
     world = World()
     leader, _ = world.stable(2, instances=True)
     old_client = world.join("", "i0").answer
@@ -336,7 +336,7 @@ def test_an_instance_leaves_by_its_own_id() -> None:
     assert len(world.group.members) == 1
 
 
-def test_a_protocol_that_all_know_is_chosen_by_votes() -> None:
+def test_common_protocol_is_chosen_by_vote() -> None:
     world = World()
     first = world.join("", "", "range", "sticky").answer.member
     late = world.join("", "", "sticky", "range")
@@ -352,7 +352,7 @@ def test_a_leader_that_joins_again_always_makes_a_new_generation() -> None:
     assert world.join(leader).answer.generation == 2
 
 
-def test_a_follower_without_news_is_told_how_things_are() -> None:
+def test_unchanged_follower_gets_the_current_generation() -> None:
     world = World()
     _, follower = world.stable(2)
     assert world.join(follower).answer.generation == 2
@@ -360,7 +360,7 @@ def test_a_follower_without_news_is_told_how_things_are() -> None:
 
 
 @pytest.mark.parametrize("state", ["stable", "assigning"])
-def test_another_coordinator_goes_on_where_the_record_is(state: str) -> None:
+def test_new_coordinator_resumes_from_the_record(state: str) -> None:
     world = World()
     leader, follower = world.stable(2)
     generation = world.group.generation
@@ -376,7 +376,7 @@ def test_another_coordinator_goes_on_where_the_record_is(state: str) -> None:
     assert world.group.generation == generation
 
 
-def test_commits_are_for_members_of_the_generation_or_for_anybody_in_an_empty_group() -> None:
+def test_commits_need_a_current_member_or_an_empty_group() -> None:
     world = World()
     assert world.group.may_commit("", "", -1, world.now) == 0
     member = world.stable(1)[0]
@@ -394,7 +394,7 @@ def test_commits_are_for_members_of_the_generation_or_for_anybody_in_an_empty_gr
     assert late.answer.generation == 2
 
 
-def test_bytes_of_consumers_are_read_as_far_as_they_make_sense() -> None:
+def test_malformed_consumer_metadata_is_tolerated() -> None:
     assert topics_wanted(encode_subscription(["a", "é"])) == ("a", "é")
     given_ = (("a", 0), ("a", 2), ("b", 1))
     assert partitions_assigned(encode_assignment(given_)) == given_
@@ -472,7 +472,7 @@ REJOINED_WITHOUT_INSTANCE = [
 @settings(max_examples=cases(200))
 @given(STEPS())
 @example(REJOINED_WITHOUT_INSTANCE)
-def test_of_one_generation_all_know_the_same_leader_and_everybody_is_answered(
+def test_members_agree_on_the_leader_and_all_get_replies(
     steps: list[tuple[str, int, int]],
 ) -> None:
     world = World(delay_s=DELAY_S)

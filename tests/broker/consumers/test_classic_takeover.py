@@ -8,7 +8,7 @@ import pytest
 
 from corgi.base.batch import parse_header
 from corgi.base.command import CommandKind
-from corgi.base.errors import BY_NUMBER, CorgiError
+from corgi.base.errors import BY_NUMBER
 from corgi.base.ids import GroupId, NodeId, TopicId
 from corgi.base.records import encode_batch
 from corgi.broker.consumers.classic.claims import GENERATION_BITS
@@ -18,6 +18,7 @@ from corgi.broker.consumers.protocol import encode_assignment, encode_subscripti
 from corgi.broker.consumers.terms import kept_in
 from corgi.wire import group_messages as g
 from corgi.wire import messages as m
+from fake_connection import Connection
 from memory_cluster import Cluster
 
 GROUP = "billing"
@@ -26,23 +27,6 @@ PARTITIONS = 4
 
 def code(error: int) -> str:
     return BY_NUMBER[error].code if error else ""
-
-
-class Connection:
-    def __init__(self) -> None:
-        self.closed = False
-        self.answers: dict[int, Any] = {}
-
-    def reply(self, correlation: int, response: Any, payload: Any = ()) -> None:
-        self.answers[correlation] = response
-
-    def push(self, message: Any, payload: Any) -> None: ...
-
-    def buffered(self) -> int:
-        return 0
-
-    def fail(self, error: CorgiError) -> None:
-        raise AssertionError(f"the connection was failed: {error}")
 
 
 class World:
@@ -162,14 +146,14 @@ def world() -> World:
     return World()
 
 
-def test_partitions_are_claimed_for_those_who_were_assigned_them(world: World) -> None:
+def test_partitions_are_claimed_for_their_assignees(world: World) -> None:
     leader, other, generation = world.stable()
     assert world.owners() == {
         0: (leader, generation), 1: (leader, generation), 2: (other, generation), 3: (other, generation),
     }  # fmt: skip
 
 
-def test_a_checkpoint_keeps_what_its_maker_told_and_may_go_back(world: World) -> None:
+def test_commit_keeps_its_metadata_and_may_move_backwards(world: World) -> None:
     leader, _, generation = world.stable()
     assert world.commit(leader, generation, 0, 7, "here", 3) == ""
     assert world.fetch() == {0: Found(7, 3, "here", False)}
@@ -179,14 +163,14 @@ def test_a_checkpoint_keeps_what_its_maker_told_and_may_go_back(world: World) ->
     assert world.commit(leader, generation, 0, 2, "x" * 5_000) == "metadata-too-large"
 
 
-def test_a_member_may_commit_where_another_one_is_assigned(world: World) -> None:
+def test_member_may_commit_another_members_partition(world: World) -> None:
     leader, other, generation = world.stable()
     assert world.commit(other, generation, 0, 4) == ""
     assert world.commit(leader, generation, 0, 5) == ""
     assert world.fetch()[0].offset == 5
 
 
-def test_commits_of_an_older_generation_and_of_strangers_are_refused(world: World) -> None:
+def test_commits_of_old_generations_and_unknown_members_are_refused(world: World) -> None:
     leader, _, generation = world.stable()
     assert world.commit(leader, generation - 1, 0, 1) == "generation-over"
     assert world.commit("nobody", generation, 0, 1) == "unknown-member"
@@ -194,7 +178,7 @@ def test_commits_of_an_older_generation_and_of_strangers_are_refused(world: Worl
     assert world.fetch() == {}
 
 
-def test_without_members_anybody_commits_and_native_tools_reset_and_delete(world: World) -> None:
+def test_empty_group_accepts_commits_resets_and_deletion(world: World) -> None:
     assert world.commit("", -1, 0, 6, "m") == ""
     assert world.fetch() == {0: Found(6, -1, "m", False)}
     leader, other, generation = world.stable()
@@ -234,7 +218,7 @@ def test_a_name_belongs_to_one_kind_of_group_while_it_has_members(world: World) 
     assert all(one == generation for _, one in world.owners().values())
 
 
-def test_a_topic_that_is_deleted_while_its_checkpoint_moves_is_told(world: World) -> None:
+def test_topic_deleted_during_a_commit_is_reported(world: World) -> None:
     leader, _, generation = world.stable()
     other = TopicId(world.call(m.CreateTopic("other", 4)).topic.topic)
     world.take_turns()
@@ -249,7 +233,7 @@ def test_a_topic_that_is_deleted_while_its_checkpoint_moves_is_told(world: World
     assert [code(error) for error in world.wait(answers)] == ["unknown-topic", "", "", "", ""]
 
 
-def test_a_name_goes_to_another_kind_of_group_only_when_everybody_is_answered(world: World) -> None:
+def test_group_changes_kind_only_after_all_replies(world: World) -> None:
     node = world.cluster.nodes[world.home]
     joined = world.ask_join()
     node.flush()
@@ -267,7 +251,7 @@ def test_a_name_goes_to_another_kind_of_group_only_when_everybody_is_answered(wo
     assert world.call(native).error == 0
 
 
-def test_a_group_in_which_nobody_stayed_takes_no_room(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_empty_group_does_not_count_against_the_limit(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("corgi.broker.consumers.classic.groups.GROUPS_MAX", 2)
     names = [name for name in map(str, range(100)) if kept_in(name, 4) == kept_in(GROUP, 4)]
     for name in names[:2]:
@@ -279,7 +263,7 @@ def test_a_group_in_which_nobody_stayed_takes_no_room(world: World, monkeypatch:
     assert code(world.wait(world.ask_join(group=names[4])).error) == "overloaded"
 
 
-def test_members_go_on_with_another_coordinator(world: World) -> None:
+def test_members_continue_with_a_new_coordinator(world: World) -> None:
     leader, other, generation = world.stable()
     assert world.commit(leader, generation, 0, 4) == ""
     world.cluster.kill(world.home)
@@ -294,7 +278,7 @@ def test_members_go_on_with_another_coordinator(world: World) -> None:
     assert {world.wait(one).generation for one in (late, *again)} == {generation + 1}
 
 
-def test_a_coordinator_that_is_none_any_more_moves_no_checkpoint(world: World) -> None:
+def test_deposed_coordinator_commits_nothing(world: World) -> None:
     leader, _, generation = world.stable()
     assert world.commit(leader, generation, 0, 4) == ""
     old = world.home

@@ -97,7 +97,7 @@ members = st.sets(st.sampled_from("abcdefgh"), min_size=1)
 
 
 @given(members, members, st.integers(1, 40), st.integers(1, 3))
-def test_an_assignment_is_even_and_moves_only_what_must(
+def test_assignment_is_balanced_and_moves_few_units(
     before: set[str], after: set[str], partitions: int, slices: int
 ) -> None:
     units = [(TopicId(16), p, s) for p in range(partitions) for s in range(slices)]
@@ -117,14 +117,14 @@ def test_an_assignment_is_even_and_moves_only_what_must(
 
 
 @given(st.dictionaries(st.sampled_from("abcdef"), st.sets(st.integers(16, 19)), min_size=1), st.integers(1, 8))
-def test_nobody_gets_what_it_does_not_want(wishes: dict[str, set[int]], partitions: int) -> None:
+def test_members_get_only_subscribed_topics(wishes: dict[str, set[int]], partitions: int) -> None:
     units = [(TopicId(topic), p, 0) for topic in range(16, 20) for p in range(partitions)]
     got = assign({name: {TopicId(t) for t in topics} for name, topics in wishes.items()}, units, {})
     assert all(unit[0] in wishes[member] for unit, member in got.items())
     assert {unit[0] for unit in got} == set().union(*wishes.values())
 
 
-def test_a_unit_leaves_whoever_does_not_want_it_any_more() -> None:
+def test_unsubscribing_revokes_the_units() -> None:
     old, new = TopicId(16), TopicId(17)
     unit = (old, 0, 0)
     assert assign({"a": {new}, "b": {old}}, [unit], {unit: "a"}) == {unit: "b"}
@@ -139,7 +139,7 @@ def test_one_member_gets_everything() -> None:
     assert describe(node).state == "stable"
 
 
-def test_what_is_claimed_for_the_first_member_is_shown_when_it_is_written_down() -> None:
+def test_first_assignment_is_shown_only_once_stored() -> None:
     unit = (TopicId(16), 0, 0)
     cursors = {unit: NEW}
     serials = count(1)
@@ -177,7 +177,7 @@ def test_a_second_member_gets_half_and_the_rest_never_pauses() -> None:
     assert {assigned.owner_epoch for assigned in two.held.values()} == {2}
 
 
-def test_a_unit_moves_when_its_holder_has_let_go() -> None:
+def test_unit_moves_after_its_owner_releases_it() -> None:
     node, _ = world(2)
     one, two = Consumer(node, "one", slow=True), Consumer(node, "two")
     settle(one)
@@ -194,7 +194,7 @@ def test_a_unit_moves_when_its_holder_has_let_go() -> None:
     assert len(one.held) == len(two.held) == 1
 
 
-def test_whoever_does_not_let_go_in_time_is_fenced() -> None:
+def test_member_that_releases_too_late_is_fenced() -> None:
     node, _ = world(2)
     one, two = Consumer(node, "one", slow=True), Consumer(node, "two")
     settle(one)
@@ -208,7 +208,7 @@ def test_whoever_does_not_let_go_in_time_is_fenced() -> None:
     assert BY_NUMBER[reply.entries[0]].code == "consumer-fenced"
 
 
-def test_a_holder_has_its_time_from_when_it_knows_what_it_has_to_let_go() -> None:
+def test_release_deadline_starts_when_the_member_is_notified() -> None:
     node, _ = world(2)
     one, two = Consumer(node, "one", slow=True), Consumer(node, "two")
     settle(one)
@@ -266,7 +266,7 @@ def test_a_member_that_comes_back_on_another_connection_keeps_what_it_holds() ->
     assert one.held == held
 
 
-def test_a_member_that_leaves_is_missed_at_once() -> None:
+def test_leaving_member_is_removed_at_once() -> None:
     node, _ = world()
     one, two = Consumer(node, "one"), Consumer(node, "two")
     settle(one, two)
@@ -298,7 +298,7 @@ def test_slices_are_units_like_partitions() -> None:
     assert other.error == "invalid-argument"
 
 
-def test_partitions_and_topics_that_come_later_are_given_out() -> None:
+def test_new_partitions_and_topics_are_assigned() -> None:
     node, _ = world(1)
     one = Consumer(node, "one", "t", "later")
     settle(one)
@@ -308,7 +308,7 @@ def test_partitions_and_topics_that_come_later_are_given_out() -> None:
     assert len(one.held) == 4
 
 
-def test_a_coordinator_that_was_elected_anew_knows_who_holds_what() -> None:
+def test_new_coordinator_knows_the_owners() -> None:
     node, _ = world()
     one, two = Consumer(node, "one"), Consumer(node, "two")
     settle(one, two)
@@ -322,7 +322,7 @@ def test_a_coordinator_that_was_elected_anew_knows_who_holds_what() -> None:
     assert node.counters["group_claims"] == 6 + 3
 
 
-def test_a_node_that_does_not_lead_says_so() -> None:
+def test_follower_refuses_coordinator_requests() -> None:
     node, _ = world()
     for group in node.groups:
         group.replica.leading = False
@@ -334,7 +334,7 @@ def test_a_node_that_does_not_lead_says_so() -> None:
 # -- commits ----------------------------------------------------------------------------------------------------------
 
 
-def test_a_new_owner_goes_on_at_the_checkpoint() -> None:
+def test_new_owner_resumes_at_the_checkpoint() -> None:
     node, topic = world(1)
     for i in range(10):
         node.produce(topic, 0, b"%d" % i)
@@ -359,7 +359,7 @@ def test_cursors_of_a_topic_that_is_deleted_meanwhile_are_left_out() -> None:
     assert [one.topic for one in client.answer(asked).cursors] == [kept]
 
 
-def test_each_checkpoint_of_a_commit_stands_for_itself() -> None:
+def test_checkpoints_of_a_commit_are_independent() -> None:
     node, topic = world(3)
     for p in range(3):
         node.produce(topic, p, b"x")
@@ -389,7 +389,7 @@ def test_results_and_checkpoint_are_stored_once_however_often_they_are_sent() ->
     assert node.groups[node.group_of(out, 0)].machine.partitions[out, 0].end == 3
 
 
-def test_results_elsewhere_are_refused_with_the_way_out() -> None:
+def test_results_in_another_paxos_group_are_refused_with_a_hint() -> None:
     node, topic = world(2)
     out = node.create("out", 2, colocate_with="t")
     node.produce(topic, 0, b"in")
@@ -422,7 +422,7 @@ def test_a_group_is_listed_described_and_deleted() -> None:
     assert BY_NUMBER[describe(node).error].code == "unknown-group"
 
 
-def test_a_reset_takes_units_away_and_gives_them_back_behind_it() -> None:
+def test_reset_revokes_units_and_then_reassigns_them() -> None:
     node, topic = world(2)
     for i in range(5):
         node.produce(topic, 0, b"%d" % i)
@@ -439,7 +439,7 @@ def test_a_reset_takes_units_away_and_gives_them_back_behind_it() -> None:
     assert BY_NUMBER[far.error].code == "offset-out-of-range"
 
 
-def test_sessions_tell_whose_they_are_and_how_they_are_served() -> None:
+def test_sessions_report_their_group_and_mode() -> None:
     node, topic = world(1)
     node.produce(topic, 0, b"x")
     client = node.client()
@@ -453,7 +453,7 @@ def test_sessions_tell_whose_they_are_and_how_they_are_served() -> None:
 
 
 @pytest.mark.parametrize("name", ["unknown", "nobody"])
-def test_what_does_not_exist_is_said_to(name: str) -> None:
+def test_unknown_group_is_reported(name: str) -> None:
     node, _ = world(1)
     assert BY_NUMBER[node.client().call(g.DescribeGroup(name)).error].retryable, "the coordinator has only just started"
     for message in (g.DescribeGroup(name), g.DeleteGroup(name), g.ResetGroup(name, ((TopicId(16), 0, 0),))):
@@ -469,7 +469,7 @@ def elect(node: OneNode) -> None:
         node.requests.leader_changed(group)
 
 
-def test_a_new_coordinator_does_not_take_silence_for_having_let_go() -> None:
+def test_new_coordinator_does_not_treat_silence_as_a_release() -> None:
     node, _ = world(2)
     one, two = Consumer(node, "one", slow=True), Consumer(node, "two")
     settle(one)
@@ -487,7 +487,7 @@ def test_a_new_coordinator_does_not_take_silence_for_having_let_go() -> None:
     assert len(two.held) == 1
 
 
-def test_what_an_instance_held_waits_for_its_new_process_however_often_it_is_replaced() -> None:
+def test_static_members_units_wait_through_repeated_restarts() -> None:
     node, _ = world()
     one, two = Consumer(node, "one", instance="rack-1"), Consumer(node, "two")
     settle(one, two)
@@ -500,7 +500,7 @@ def test_what_an_instance_held_waits_for_its_new_process_however_often_it_is_rep
     assert set(second.held) == kept
 
 
-def test_a_claim_of_an_earlier_coordinator_that_comes_late_is_noticed() -> None:
+def test_late_claim_of_an_old_coordinator_is_detected() -> None:
     node, topic = world(1)
     one = Consumer(node, "one")
     settle(one)
@@ -513,7 +513,7 @@ def test_a_claim_of_an_earlier_coordinator_that_comes_late_is_noticed() -> None:
     assert [assigned.owner_epoch for assigned in one.held.values()] == [3]
 
 
-def test_a_group_that_nobody_hears_of_costs_nothing_per_heartbeat() -> None:
+def test_idle_group_costs_nothing_per_heartbeat() -> None:
     node, _ = world(40)
     consumers = [Consumer(node, name) for name in ("one", "two", "three")]
     settle(*consumers)
@@ -529,7 +529,7 @@ def test_a_group_that_nobody_hears_of_costs_nothing_per_heartbeat() -> None:
     assert looked
 
 
-def test_more_units_than_fit_into_a_turn_are_given_out_over_several() -> None:
+def test_large_assignment_spans_several_iterations() -> None:
     node, _ = world(3)
     members = [Consumer(node, name, slices=200) for name in ("one", "two")]
     settle(*members)
@@ -541,7 +541,7 @@ def test_more_units_than_fit_into_a_turn_are_given_out_over_several() -> None:
     assert greedy.error == "too-many-partitions"
 
 
-def test_a_plan_takes_several_turns_and_is_begun_anew_when_a_member_leaves_meanwhile(
+def test_incremental_plan_restarts_when_a_member_leaves(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     node, _ = world(partitions=1_500)
@@ -571,7 +571,7 @@ def test_a_plan_takes_several_turns_and_is_begun_anew_when_a_member_leaves_meanw
     assert stays.held == before, "no unit moved for the member that left again"
 
 
-def test_a_topic_that_nobody_wants_any_more_does_not_keep_the_group_busy() -> None:
+def test_unsubscribed_topic_does_not_keep_the_group_busy() -> None:
     node, _ = world(1)
     node.create("u", 1)
     one = Consumer(node, "one", "t", "u")
@@ -585,7 +585,7 @@ def test_a_topic_that_nobody_wants_any_more_does_not_keep_the_group_busy() -> No
     assert len(one.held) == 2
 
 
-def test_a_reset_while_partitions_are_given_out_is_tried_again() -> None:
+def test_reset_during_an_assignment_is_retried() -> None:
     node, topic = world(1)
     one = Consumer(node, "one")
     settle(one)
@@ -599,7 +599,7 @@ def test_a_reset_while_partitions_are_given_out_is_tried_again() -> None:
     assert len(one.held) == 1
 
 
-def test_whoever_joins_a_group_while_it_is_deleted_is_a_member() -> None:
+def test_member_that_joins_during_deletion_stays_a_member() -> None:
     node, _ = world(1)
     one = Consumer(node, "one")
     settle(one)

@@ -10,7 +10,7 @@ import random
 from typing import Any
 
 import pytest
-from consumer_world import GROUP, PARTITIONS, Connection, Member, World
+from consumer_world import GROUP, PARTITIONS, Member, World
 
 from corgi.base.command import CommandKind, encode_data
 from corgi.base.errors import BY_NUMBER
@@ -30,6 +30,7 @@ from corgi.broker.consumers.consumer_members import (
 from corgi.broker.service.fence import Unfenced
 from corgi.wire import group_messages as g
 from effort import cases
+from fake_connection import Connection
 
 FENCED = ("unknown-member", "member-epoch-over")
 
@@ -53,9 +54,9 @@ class Asking(Connection):
 
     def ask(self, message: Any, then: Any) -> None:
         self.asked = message
-        self.count += 1
-        self.waiting[self.count] = then
-        self.world.cluster.nodes[self.node].client_request(self, self.count, message, memoryview(b""))  # type: ignore[arg-type]
+        correlation = self.next_correlation()
+        self.waiting[correlation] = then
+        self.world.cluster.nodes[self.node].client_request(self, correlation, message, memoryview(b""))  # type: ignore[arg-type]
 
 
 class KafkaMember:
@@ -212,7 +213,7 @@ def world() -> World:
     return a_world()
 
 
-def test_partitions_move_when_their_holder_has_let_them_go(world: World) -> None:
+def test_partitions_move_after_their_owner_releases_them(world: World) -> None:
     one, two = KafkaMember(world, "one"), KafkaMember(world, "two")
     rounds(2, one)
     assert len(one.held) == PARTITIONS
@@ -229,7 +230,7 @@ def test_partitions_move_when_their_holder_has_let_them_go(world: World) -> None
     assert {one.commit(partition) for partition in two.held} == {"unknown-member"}
 
 
-def test_a_sign_of_life_without_news_names_no_partition(world: World) -> None:
+def test_unchanged_heartbeat_names_no_partition(world: World) -> None:
     """The cost of such a heartbeat is therefore independent of the group's size."""
     one = KafkaMember(world, "one")
     rounds(4, one)
@@ -246,7 +247,7 @@ def test_members_of_both_protocols_share_a_group(world: World) -> None:
     assert not [partition for partition in native.held if native.commit(partition)]
 
 
-def test_a_coordinator_that_dies_moves_nothing(world: World) -> None:
+def test_coordinator_failover_moves_nothing(world: World) -> None:
     one, two = KafkaMember(world, "one"), KafkaMember(world, "two")
     rounds(5, one, two)
     before, held = world.owners(), (set(one.held), set(two.held))
@@ -258,7 +259,7 @@ def test_a_coordinator_that_dies_moves_nothing(world: World) -> None:
     assert (world.owners(), (set(one.held), set(two.held))) == (before, held)
 
 
-def test_a_reset_is_heard_by_members_that_are_there(world: World) -> None:
+def test_reset_reaches_active_members(world: World) -> None:
     one = KafkaMember(world, "one")
     rounds(3, one)
     one.held = dict.fromkeys(one.held, 0)
@@ -272,7 +273,7 @@ def test_a_reset_is_heard_by_members_that_are_there(world: World) -> None:
     assert one.commit(2) == ""
 
 
-def test_an_instance_goes_on_in_its_next_process(world: World) -> None:
+def test_static_member_continues_after_a_restart(world: World) -> None:
     old, other = KafkaMember(world, "old", "i"), KafkaMember(world, "other")
     rounds(5, old, other)
     held = set(old.held)
@@ -311,7 +312,7 @@ def _join(world: World, node: NodeId, done: Any) -> None:
 
 
 @pytest.mark.parametrize("seed", range(cases(4)))
-def test_whatever_happens_no_partition_is_in_two_hands(seed: int) -> None:
+def test_no_partition_ever_has_two_owners(seed: int) -> None:
     """About half of the members are native ones. A committed offset is never lost."""
     world, chance = a_world(), random.Random(seed)
     members: list[KafkaMember | Member] = [KafkaMember(world, f"{seed}-0")]

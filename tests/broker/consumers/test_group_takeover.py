@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import pytest
-from consumer_world import GROUP, PARTITIONS, SESSION_MS, Connection, Member, World, even, rounds
+from consumer_world import GROUP, PARTITIONS, SESSION_MS, Member, World, even, rounds
 
 from corgi.state.cursors import Cursors
 from corgi.wire import group_messages as g
+from fake_connection import Connection
 
 
 @pytest.fixture
@@ -30,7 +31,7 @@ def test_a_coordinator_that_dies_loses_no_member_and_moves_nothing(world: World)
     assert all(not member.commit(p) for member in (one, two) for p in member.held)
 
 
-def test_a_coordinator_needs_no_copy_of_the_groups_that_others_lead(world: World) -> None:
+def test_coordinator_needs_no_replica_of_other_groups(world: World) -> None:
     one, two = Member(world, "one"), Member(world, "two")
     rounds(4, one, two)
     taken = list(one.taken), list(two.taken)
@@ -49,7 +50,7 @@ def test_a_coordinator_needs_no_copy_of_the_groups_that_others_lead(world: World
     assert {p: held.offset for member in (one, two) for p, held in member.held.items()} == dict.fromkeys(range(6), -1)
 
 
-def test_a_coordinator_that_dies_in_the_middle_of_a_move_is_replaced_and_the_move_ends(world: World) -> None:
+def test_move_completes_after_a_coordinator_failover(world: World) -> None:
     one = Member(world, "one", busy=True)
     rounds(2, one)
     assert len(one.held) == PARTITIONS
@@ -68,7 +69,7 @@ def test_a_coordinator_that_dies_in_the_middle_of_a_move_is_replaced_and_the_mov
     assert not [p for p in two.held if two.commit(p)]
 
 
-def test_claims_under_way_when_the_coordinator_dies_give_no_unit_to_two(world: World) -> None:
+def test_claims_in_flight_during_failover_give_no_unit_two_owners(world: World) -> None:
     one = Member(world, "one")
     rounds(2, one)
     two, three = Member(world, "two"), Member(world, "three")
@@ -99,7 +100,7 @@ def test_a_member_that_dies_is_replaced_by_the_others_and_is_fenced(world: World
     assert two.error == "unknown-member"
 
 
-def test_a_member_that_comes_and_goes_disturbs_only_what_it_takes(world: World) -> None:
+def test_transient_member_disturbs_only_its_own_units(world: World) -> None:
     one, two = Member(world, "one"), Member(world, "two")
     rounds(4, one, two)
     for turn in range(3):
@@ -114,7 +115,7 @@ def test_a_member_that_comes_and_goes_disturbs_only_what_it_takes(world: World) 
     assert len(one.taken) + len(two.taken) <= PARTITIONS + PARTITIONS // 2 + 3 * 2 + 3
 
 
-def test_a_coordinator_cut_off_gives_nothing_away(world: World) -> None:
+def test_isolated_coordinator_reassigns_nothing(world: World) -> None:
     one, two = Member(world, "one"), Member(world, "two")
     rounds(4, one, two)
     home = world.cluster.leader(world.home)

@@ -29,7 +29,7 @@ def a_member(**assignment: int) -> MemberEpochs:
     return member
 
 
-def test_an_assignment_is_told_again_until_the_member_says_what_it_holds() -> None:
+def test_assignment_is_repeated_until_acknowledged() -> None:
     member = a_member(a=1, b=1)
     assert member.next_assignment(11, {A: 1}, 0.0) == (A,)
     assert member.epoch == 2
@@ -46,14 +46,14 @@ def test_an_assignment_is_told_again_until_the_member_says_what_it_holds() -> No
     assert member.next_assignment(11, None, 0.0) is None
 
 
-def test_what_a_member_never_heard_of_it_does_not_hold() -> None:
+def test_member_does_not_own_an_unannounced_unit() -> None:
     member = a_member(a=1)
     member.next_assignment(11, {A: 1, B: 1}, 0.0)
     member.heard(1, None, 0.0, PATIENCE_S)
     assert set(member.held) == {A}
 
 
-def test_who_says_nothing_for_long_has_nothing_to_say() -> None:
+def test_unacknowledged_revocation_times_out() -> None:
     member = a_member(a=1, b=1)
     member.next_assignment(11, {A: 1}, 0.0)
     member.heard(2, None, PATIENCE_S - 1, PATIENCE_S)
@@ -62,7 +62,7 @@ def test_who_says_nothing_for_long_has_nothing_to_say() -> None:
     assert set(member.held) == {A}
 
 
-def test_epochs_that_are_over_or_to_come_are_refused() -> None:
+def test_past_and_future_epochs_are_refused() -> None:
     member = a_member(a=1)
     member.next_assignment(11, {B: 1}, 0.0)
     member.heard(2, [B], 0.0, PATIENCE_S)
@@ -72,7 +72,7 @@ def test_epochs_that_are_over_or_to_come_are_refused() -> None:
         assert refused.value.code == "member-epoch-over"
 
 
-def test_a_member_holds_a_unit_until_it_says_that_it_does_not() -> None:
+def test_member_owns_a_unit_until_it_reports_the_release() -> None:
     member = a_member(a=1, b=1)
     member.next_assignment(11, {A: 1}, 0.0)
     member.check(1)
@@ -84,7 +84,7 @@ def test_a_member_holds_a_unit_until_it_says_that_it_does_not() -> None:
         member.check(1)
 
 
-def test_what_was_taken_from_a_member_it_lets_go_before_it_has_it_again() -> None:
+def test_revoked_unit_must_be_released_before_reassignment() -> None:
     """The member then resumes from the checkpoint, which may have been reset."""
     member = a_member(a=1, b=1)
     assert member.next_assignment(11, {A: 1, B: 3}, 0.0) == (A,)
@@ -98,7 +98,7 @@ def test_what_was_taken_from_a_member_it_lets_go_before_it_has_it_again() -> Non
     assert member.heard(3, [A, B], 0.0, PATIENCE_S) == 11
 
 
-def test_a_new_coordinator_goes_on_from_what_the_member_says() -> None:
+def test_new_coordinator_trusts_the_members_report() -> None:
     member = MemberEpochs(5, {A: 2, B: NO_OWNER_EPOCH})
     assert member.heard(5, [A, B], 0.0, PATIENCE_S) == UNKNOWN
     assert member.holds(A, 2)

@@ -62,7 +62,7 @@ def test_a_member_takes_over_the_partitions_that_have_a_majority(coordinator_die
     assert [one.commit(partition) for partition in range(PARTITIONS)] == [""] * PARTITIONS
 
 
-def test_a_group_is_not_cut_otherwise_while_some_of_its_cursors_may_be_out_of_sight() -> None:
+def test_slice_count_cannot_change_while_cursors_are_unreachable() -> None:
     world = Halves()
     world.lose_majority()
     home = world.cluster.leader(world.home)

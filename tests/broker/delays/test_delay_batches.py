@@ -9,7 +9,7 @@ T = TopicId(20)
 NOW_MS = 5_000
 
 
-def test_those_of_a_partition_lie_together_in_their_order() -> None:
+def test_records_are_batched_per_partition_in_order() -> None:
     batches = Batches(NOW_MS)
     records = [(b"k%d" % n, None if n == 3 else b"v%d" % n, [("h", b"%d" % n)], 9_000 - 1_000 * n) for n in range(6)]
     for record in records:
@@ -25,7 +25,7 @@ def test_those_of_a_partition_lie_together_in_their_order() -> None:
     assert [parse_header(batch).max_timestamp for _, _, batch in (first, second)] == [9_000, 9_000]
 
 
-def test_a_batch_is_no_larger_than_its_topic_takes_and_a_compressed_one_stays_as_it_is() -> None:
+def test_batches_respect_the_topic_limit_and_keep_compression() -> None:
     batches = Batches(NOW_MS)
     plain, squeezed = encode_batch([(b"k", b"v" * 300, (), 1)]), encode_batch([(b"k", b"v" * 300, (), 1)], codec="gzip")
     for batch in (plain, plain, plain, squeezed, plain):

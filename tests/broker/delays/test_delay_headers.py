@@ -66,7 +66,7 @@ class World:
         return found
 
 
-def test_a_message_that_arrives_after_its_time_does_not_overtake_those_waiting_for_it() -> None:
+def test_overdue_message_does_not_overtake_waiting_ones() -> None:
     world = World()
     due_ms = world.node.wall_ms() + 1_000
 
@@ -82,7 +82,7 @@ def test_a_message_that_arrives_after_its_time_does_not_overtake_those_waiting_f
 
 
 @pytest.mark.parametrize("codec", ["none", "zstd"])
-def test_of_a_batch_of_mixed_times_what_is_due_is_stored_and_the_rest_comes_later(codec: str) -> None:
+def test_mixed_batch_stores_due_messages_and_delays_the_rest(codec: str) -> None:
     world = World()
     batch = world.batch(None, HOUR_MS, 0, 2 * HOUR_MS, HOUR_MS, sequence=0, codec=codec)
     assert world.send(batch) == (0, -1), "a split batch has no single base offset"
@@ -97,7 +97,7 @@ def test_of_a_batch_of_mixed_times_what_is_due_is_stored_and_the_rest_comes_late
     assert world.headers() == 1
 
 
-def test_a_batch_that_is_sent_again_doubles_neither_messages_nor_timers() -> None:
+def test_resent_batch_duplicates_neither_messages_nor_timers() -> None:
     world = World()
     mixed, later = world.batch(None, HOUR_MS, sequence=0), world.batch(HOUR_MS, HOUR_MS, sequence=2)
     for batch in (mixed, mixed, later, later, mixed):
@@ -109,7 +109,7 @@ def test_a_batch_that_is_sent_again_doubles_neither_messages_nor_timers() -> Non
     assert world.stored == (4, 0)
 
 
-def test_a_producer_moves_on_though_all_of_its_batch_is_delayed() -> None:
+def test_fully_delayed_batch_advances_the_producer_sequence() -> None:
     world = World()
     assert world.send(world.batch(HOUR_MS, HOUR_MS, HOUR_MS, sequence=0)) == (0, -1)
     assert world.send(world.batch(None, sequence=2))[0] == errors.OUT_OF_ORDER_SEQUENCE
@@ -118,7 +118,7 @@ def test_a_producer_moves_on_though_all_of_its_batch_is_delayed() -> None:
     assert world.stored == (1, 1)
 
 
-def test_what_was_delayed_is_known_when_it_is_sent_again_behind_its_time() -> None:
+def test_delayed_batch_resent_after_its_due_time_is_a_duplicate() -> None:
     world = World()
     due = b"%d" % (world.node.wall_ms() + HOUR_MS)
     records: list[tuple[bytes, bytes, list[Header], int]] = [(b"k", b"v", [("corgi-deliver-at", due)], 5)]
@@ -129,7 +129,7 @@ def test_what_was_delayed_is_known_when_it_is_sent_again_behind_its_time() -> No
     assert world.stored == (1, 0)
 
 
-def test_producers_without_numbers_delay_too() -> None:
+def test_non_idempotent_producers_can_delay() -> None:
     world = World(queues="true")
     assert world.send(world.batch(None, HOUR_MS)) == (0, -1)
     assert world.send(world.batch(HOUR_MS)) == (0, -1)
@@ -142,7 +142,7 @@ def test_a_topic_without_delays_does_not_look_at_headers() -> None:
     assert world.stored == (2, 0)
 
 
-def test_nothing_of_a_transaction_is_delayed() -> None:
+def test_transactional_messages_are_not_delayed() -> None:
     world = World()
     batch = restamped(world.batch(HOUR_MS, sequence=0), 7, 0, 0, transactional=True)
     assert batch[22] & ATTRIBUTE_TRANSACTIONAL
@@ -153,7 +153,7 @@ def test_nothing_of_a_transaction_is_delayed() -> None:
     check_writable(place, memoryview(world.batch(None, 0)))  # a zero delay, as on a republished message, is allowed
 
 
-def test_a_batch_has_so_many_times() -> None:
+def test_due_times_per_batch_are_limited() -> None:
     world = World()
     assert world.send(world.batch(*range(1, TIMES_MAX + 1)))[0] == 0
     assert world.send(world.batch(*range(1, TIMES_MAX + 2)))[0] == errors.RECORD_TOO_LARGE
@@ -170,7 +170,7 @@ SOUND: dict[str, tuple[list[Header], int]] = {
 
 
 @pytest.mark.parametrize("name", SOUND)
-def test_headers_tell_when(name: str) -> None:
+def test_delay_headers_are_parsed(name: str) -> None:
     headers, expected = SOUND[name]
     assert due_ms(headers, 1000) == expected
 
@@ -188,7 +188,7 @@ def test_headers_tell_when(name: str) -> None:
         [("corgi-deliver-at", b"0"), ("corgi-delay-ms", b"1")],
     ],
 )
-def test_others_are_refused(headers: list[Header]) -> None:
+def test_invalid_delay_headers_are_refused(headers: list[Header]) -> None:
     with pytest.raises(CorgiError, match=r"header corgi-del|only one corgi-del") as caught:
         due_ms(headers, 1000)
     assert caught.value.code == "invalid-record"

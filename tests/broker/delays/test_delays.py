@@ -14,23 +14,12 @@ from corgi.broker.delays import schedule
 from corgi.broker.topics import compaction
 from corgi.wire import delay_messages as d
 from corgi.wire.messages import AlterTopic, CreateTopic
+from fake_connection import Connection
 from memory_cluster import Cluster
 
 TOPIC = TopicId(16)
 GROUP = GroupId(0)
 ONE = NodeId(1)
-
-
-class Session:
-    """A client that records its replies."""
-
-    closed = False
-
-    def __init__(self) -> None:
-        self.replies: list[Any] = []
-
-    def reply(self, _correlation: int, response: Any, _payload: Any = ()) -> None:
-        self.replies.append(response)
 
 
 class World(Cluster):
@@ -40,7 +29,7 @@ class World(Cluster):
         assert self.ask(CreateTopic("t", 1, {}, "", -1, 5000)).error == 0
 
     def ask(self, message: Any, payload: bytes = b"", *, member: NodeId = ONE) -> Any:
-        session = Session()
+        session = Connection()
         self.nodes[member].client_request(session, 1, message, memoryview(payload))
         self.run(0.3)
         (answer,) = session.replies
@@ -114,7 +103,7 @@ def test_equal_due_times_keep_their_order(monkeypatch: Any, window: int, failove
     for number, (id_, when_ms) in enumerate(timers):
         batch = encode_batch([(b"key", b"%d" % number, (), 5)])
         request = d.PublishLater(id_, TOPIC, 0, len(batch), when_ms)
-        world.nodes[ONE].client_request(Session(), 1, request, memoryview(batch))
+        world.nodes[ONE].client_request(Connection(), 1, request, memoryview(batch))
     assert world.cancel(timers[3][0]) == ""
     expected = sorted(set(range(900)) - {3}, key=lambda number: (timers[number][1], number))
     listed = world.ask(d.ListTimers(most=500))
@@ -137,7 +126,7 @@ def test_a_slower_clock_does_not_put_a_message_before_its_predecessor() -> None:
     assert [due_ms(b"a", -10), due_ms(b"b", 800), due_ms(b"c", 3_600_000)] == [0, 800, 0]
 
 
-def test_a_message_that_the_topic_refuses_by_now_holds_nobody_up() -> None:
+def test_refused_timer_message_blocks_no_others() -> None:
     world = World()
     world.later(b"large", 3_000, value=b"x" * 5_000)
     due_ms = max(world.later(b"%d" % number, 3_000) for number in range(3))
@@ -148,7 +137,7 @@ def test_a_message_that_the_topic_refuses_by_now_holds_nobody_up() -> None:
     assert sum(node.counters.get("timers_lost", 0) for node in world.nodes.values()) == 1
 
 
-def test_whoever_is_first_wins() -> None:
+def test_first_of_cancel_and_release_wins() -> None:
     world = World()
     due_ms = world.later(b"a", 1_000)
     world.later(b"b", 600_000)
@@ -162,7 +151,7 @@ def test_whoever_is_first_wins() -> None:
     assert world.ask(d.ListTimers()).total == 0
 
 
-def test_what_waits_for_long_is_moved_away_from_its_neighbours(monkeypatch: Any) -> None:
+def test_long_timers_are_compacted_out_of_their_batches(monkeypatch: Any) -> None:
     world = World()
     for number in range(20):
         world.later(b"%d" % number, 3_600_000, value=b"%d" % number)
@@ -179,7 +168,7 @@ def test_what_waits_for_long_is_moved_away_from_its_neighbours(monkeypatch: Any)
         assert log.count < 15, "almost all of the other batches are deleted"
 
 
-def test_a_list_tells_what_comes_next() -> None:
+def test_list_shows_the_next_timers() -> None:
     world = World()
     world.later(b"b", 90_000)
     world.later(b"a", 60_000)

@@ -41,7 +41,7 @@ def hourly(missed: str = "once") -> ChangeSchedule:
         ("skip", 0, [2]),
     ],
 )
-def test_times_that_were_missed_during_an_outage(missed: str, late_ms: int, hours: list[int]) -> None:
+def test_runs_missed_in_an_outage_follow_the_policy(missed: str, late_ms: int, hours: list[int]) -> None:
     world = World()
     world.ask(hourly(missed), BATCH)
     first_ms = world.ask(ListSchedules()).schedules[0].next_ms

@@ -50,7 +50,7 @@ def beat(
     )
 
 
-def test_silence_makes_suspicious(detector: FailureDetector, clock: TestClock) -> None:
+def test_silent_peer_is_suspected(detector: FailureDetector, clock: TestClock) -> None:
     detector.on_heartbeat(PEER, beat(clock, 1))
     clock.time += 0.14
     assert detector.linked(PEER)
@@ -59,20 +59,20 @@ def test_silence_makes_suspicious(detector: FailureDetector, clock: TestClock) -
     assert not detector.linked(OTHER), "never connected"
 
 
-def test_a_broken_link_needs_no_silence(detector: FailureDetector, clock: TestClock) -> None:
+def test_broken_link_is_suspected_at_once(detector: FailureDetector, clock: TestClock) -> None:
     detector.on_heartbeat(PEER, beat(clock, 1))
     detector.lost(PEER)
     assert not detector.linked(PEER)
 
 
-def test_own_lag_is_not_their_silence(detector: FailureDetector, clock: TestClock) -> None:
+def test_local_stall_does_not_count_as_peer_silence(detector: FailureDetector, clock: TestClock) -> None:
     detector.on_heartbeat(PEER, beat(clock, 1))
     clock.time += 0.4
     detector.loop_lagged(0.35)
     assert detector.linked(PEER)
 
 
-def test_own_lag_makes_no_majority_of_the_future(detector: FailureDetector, clock: TestClock) -> None:
+def test_quorum_age_is_never_negative_after_a_stall(detector: FailureDetector, clock: TestClock) -> None:
     """The event loop stalls, a heartbeat is read, and only then does the timer report the stall.
 
     The quorum age must not become negative, because a negative age announces that the node no longer leads.
@@ -88,7 +88,7 @@ def test_own_lag_makes_no_majority_of_the_future(detector: FailureDetector, cloc
     assert not detector.linked(PEER), "the timeout runs again after the stall"
 
 
-def test_a_peer_that_pauses_gets_patience_within_bounds(detector: FailureDetector, clock: TestClock) -> None:
+def test_timeout_adapts_to_pauses_within_bounds(detector: FailureDetector, clock: TestClock) -> None:
     for number in range(1, 4):
         detector.on_heartbeat(PEER, beat(clock, number))
         clock.time += 0.1
@@ -98,7 +98,7 @@ def test_a_peer_that_pauses_gets_patience_within_bounds(detector: FailureDetecto
     assert not detector.linked(PEER)
 
 
-def test_patience_is_forgotten(detector: FailureDetector, clock: TestClock) -> None:
+def test_adapted_timeout_decays(detector: FailureDetector, clock: TestClock) -> None:
     detector.on_heartbeat(PEER, beat(clock, 1))
     clock.time += 0.1
     for number in range(2, 300):
@@ -108,7 +108,7 @@ def test_patience_is_forgotten(detector: FailureDetector, clock: TestClock) -> N
     assert not detector.linked(PEER)
 
 
-def test_a_stuck_disk_is_suspected_only_while_the_own_one_moves(detector: FailureDetector, clock: TestClock) -> None:
+def test_stuck_disk_is_suspected_only_while_the_local_disk_works(detector: FailureDetector, clock: TestClock) -> None:
     stuck_ms = int(0.15 * DISK_PATIENCE * 1000) + 1
     detector.on_heartbeat(PEER, beat(clock, 1, disk_ms=stuck_ms - 1))
     assert detector.linked(PEER), "a sync may be slow"
@@ -118,7 +118,7 @@ def test_a_stuck_disk_is_suspected_only_while_the_own_one_moves(detector: Failur
     assert detector.linked(PEER)
 
 
-def test_the_age_of_the_quorum_is_that_of_the_echo(detector: FailureDetector, clock: TestClock) -> None:
+def test_quorum_age_follows_the_heartbeat_echo(detector: FailureDetector, clock: TestClock) -> None:
     number = detector.next_heartbeat()
     clock.time += 0.05
     assert detector.quorum_age_s() > 1000
@@ -126,7 +126,7 @@ def test_the_age_of_the_quorum_is_that_of_the_echo(detector: FailureDetector, cl
     assert detector.quorum_age_s() == pytest.approx(0.05, abs=0.002)
 
 
-def test_a_way_that_is_always_long_makes_no_majority_old(detector: FailureDetector, clock: TestClock) -> None:
+def test_constant_latency_does_not_age_the_quorum(detector: FailureDetector, clock: TestClock) -> None:
     """The round trip takes 250 ms, and a heartbeat is sent every 30 ms."""
     sent = []
     for number in range(1, 400):
@@ -140,7 +140,7 @@ def test_a_way_that_is_always_long_makes_no_majority_old(detector: FailureDetect
     assert detector.quorum_age_s() > 0.3, "time without heartbeats counts in full"
 
 
-def test_a_round_takes_no_time_worth_telling_on_a_quick_machine(detector: FailureDetector, clock: TestClock) -> None:
+def test_round_estimate_is_negligible_on_a_fast_machine(detector: FailureDetector, clock: TestClock) -> None:
     for number in range(1, 400):
         echo = detector.next_heartbeat()
         clock.time += 0.02  # until the peer's next heartbeat
@@ -151,13 +151,13 @@ def test_a_round_takes_no_time_worth_telling_on_a_quick_machine(detector: Failur
     assert detector.round_s() == pytest.approx(0.3), "after a slow sync, the next may be slow too"
 
 
-def test_an_answer_vouches_for_the_quorum_too(detector: FailureDetector, clock: TestClock) -> None:
+def test_reply_also_refreshes_the_quorum(detector: FailureDetector, clock: TestClock) -> None:
     detector.acknowledged(PEER)
     clock.time += 0.03
     assert detector.quorum_age_s() == pytest.approx(0.03)
 
 
-def test_a_leader_lives_as_long_as_it_tells_of_a_quorum(detector: FailureDetector, clock: TestClock) -> None:
+def test_leader_is_alive_while_it_reports_a_quorum(detector: FailureDetector, clock: TestClock) -> None:
     detector.on_heartbeat(PEER, beat(clock, 1, age=20))
     clock.time += 0.05
     assert detector.leader_age_ms(GroupId(0), BALLOT, self_leads=False) == pytest.approx(70, abs=2)
@@ -167,7 +167,7 @@ def test_a_leader_lives_as_long_as_it_tells_of_a_quorum(detector: FailureDetecto
     assert detector.leader_age_ms(GroupId(0), BALLOT, self_leads=False) == -1
 
 
-def test_it_can_be_told_why_a_leader_is_not_taken_for_alive(detector: FailureDetector, clock: TestClock) -> None:
+def test_detector_explains_why_a_leader_is_suspected(detector: FailureDetector, clock: TestClock) -> None:
     group = GroupId(0)
 
     def why() -> str:
@@ -193,7 +193,7 @@ def test_an_overtaken_heartbeat_is_ignored(detector: FailureDetector, clock: Tes
     assert detector.leader_age_ms(GroupId(0), BALLOT, self_leads=False) >= 0
 
 
-def test_who_relays(detector: FailureDetector, clock: TestClock) -> None:
+def test_only_a_peer_that_hears_the_leader_relays(detector: FailureDetector, clock: TestClock) -> None:
     detector.on_heartbeat(PEER, beat(clock, 1, age=20))
     assert detector.relays(PEER, GroupId(0), BALLOT)
     assert not detector.relays(PEER, GroupId(0), make_ballot(5, OTHER))
@@ -211,7 +211,7 @@ def test_clocks_far_apart_are_not_trusted(detector: FailureDetector, clock: Test
 
 
 @pytest.mark.parametrize("clocks_ms", [(0, -61_000, -81_000), (0, 7_000, 60_000), (0, 60_000, 60_100)])
-def test_if_nobody_near_the_median_may_lead_the_nearest_does(clock: TestClock, clocks_ms: tuple[int, ...]) -> None:
+def test_node_nearest_the_median_clock_leads_as_a_fallback(clock: TestClock, clocks_ms: tuple[int, ...]) -> None:
     """The node with the median clock is recovering, and is itself waiting for a leader."""
     trusted = []
     barred = sorted(clocks_ms)[1]
@@ -225,9 +225,7 @@ def test_if_nobody_near_the_median_may_lead_the_nearest_does(clock: TestClock, c
     assert trusted == [min((other for other in clocks_ms if other != barred), key=lambda other: abs(other - barred))]
 
 
-def test_who_recovers_memory_groups_leads_none_of_them_and_all_others(
-    detector: FailureDetector, clock: TestClock
-) -> None:
+def test_node_recovering_memory_groups_leads_only_durable_groups(detector: FailureDetector, clock: TestClock) -> None:
     detector.connected(OTHER)
     detector.on_heartbeat(PEER, beat(clock, 1, skew_ms=17_000, memory_barred=True))
     detector.on_heartbeat(OTHER, beat(clock, 1, skew_ms=77_000))
@@ -239,7 +237,7 @@ def test_who_recovers_memory_groups_leads_none_of_them_and_all_others(
     assert not detector.clock_trusted(memory=True)
 
 
-def test_a_restarted_peer_is_listened_to_first(detector: FailureDetector, clock: TestClock) -> None:
+def test_reconnected_peer_needs_a_new_heartbeat(detector: FailureDetector, clock: TestClock) -> None:
     detector.on_heartbeat(PEER, beat(clock, 900))
     assert detector.has_all_heartbeats()
     detector.lost(PEER)
@@ -249,7 +247,7 @@ def test_a_restarted_peer_is_listened_to_first(detector: FailureDetector, clock:
     assert detector.has_all_heartbeats()
 
 
-def test_a_leader_that_is_heard_and_hears_nobody_tells_so_itself(detector: FailureDetector, clock: TestClock) -> None:
+def test_leader_that_hears_nobody_reports_it(detector: FailureDetector, clock: TestClock) -> None:
     group = GroupId(0)
     assert not detector.reports_stale_quorum(PEER, group, BALLOT), "no heartbeat yet; timeouts are checked elsewhere"
     detector.on_heartbeat(PEER, beat(clock, 1, age=299))
@@ -260,3 +258,94 @@ def test_a_leader_that_is_heard_and_hears_nobody_tells_so_itself(detector: Failu
     assert not detector.reports_stale_quorum(PEER, group, make_ballot(5, PEER)), "the report was for an earlier ballot"
     detector.on_heartbeat(PEER, beat(clock, 3, age=-1))
     assert not detector.reports_stale_quorum(PEER, group, BALLOT), "not leading is reported separately"
+
+
+def exchange(detector: FailureDetector, clock: TestClock, seconds: float) -> None:
+    """Exchange timely heartbeats with PEER."""
+    for _ in range(round(seconds / HEARTBEAT_S)):
+        clock.time += HEARTBEAT_S
+        number = detector.next_heartbeat()
+        detector.on_heartbeat(PEER, beat(clock, number, echo=number))
+
+
+def patience_s(detector: FailureDetector) -> float:
+    return detector.peers[PEER].patience_s
+
+
+@pytest.mark.parametrize(("stalls", "expected_s"), [(1, 0.15), (2, 0.15), (3, 1.05), (9, 1.05)])
+def test_repeated_own_stalls_add_patience(
+    detector: FailureDetector, clock: TestClock, stalls: int, expected_s: float
+) -> None:
+    for _ in range(stalls):
+        clock.time += 0.3
+        detector.loop_lagged(0.3)
+        exchange(detector, clock, 1.0)
+    assert patience_s(detector) == pytest.approx(expected_s)
+    assert detector.stalls.repeated == (stalls >= 3)
+    detector.lost(PEER)
+    assert not detector.linked(PEER)
+
+
+def test_patience_is_capped_and_ends_after_the_stalls(detector: FailureDetector, clock: TestClock) -> None:
+    for _ in range(3):
+        clock.time += 2.0
+        detector.loop_lagged(2.0)
+        exchange(detector, clock, 1.0)
+    assert patience_s(detector) == pytest.approx(9 * 0.15)
+    assert detector.fresh(1_400)
+    exchange(detector, clock, 15.0)
+    assert patience_s(detector) == pytest.approx(0.15)
+    assert not detector.fresh(300)
+
+
+@pytest.mark.parametrize(("silence_s", "tolerated"), [(0.5, True), (3.0, False)])
+def test_only_short_silences_of_a_peer_add_patience(
+    detector: FailureDetector, clock: TestClock, silence_s: float, tolerated: bool
+) -> None:
+    for _ in range(3):
+        exchange(detector, clock, 1.0)
+        clock.time += silence_s
+    exchange(detector, clock, 1.0)
+    clock.time += 0.5
+    assert detector.linked(PEER) == tolerated
+
+
+def test_one_long_stall_is_not_a_shortage_of_cpu(detector: FailureDetector, clock: TestClock) -> None:
+    detector.loop_lagged(12.0)
+    assert detector.stalls.own_share < 0.1
+    for _ in range(150):
+        clock.time += 0.1
+        detector.loop_lagged(0.09)
+        detector.next_heartbeat()
+    assert detector.stalls.own_share == pytest.approx(0.9, abs=0.07)
+
+
+def test_a_delayed_heartbeat_does_not_move_a_clock(detector: FailureDetector, clock: TestClock) -> None:
+    exchange(detector, clock, 1.0)
+    delayed = beat(clock, 1_000, echo=detector.heartbeats_sent)
+    clock.time += 9.0
+    detector.on_heartbeat(PEER, delayed)
+    assert abs(detector.status()[0][3]) < 2
+
+
+@pytest.mark.parametrize("skew_ms", [-9_000, 9_000])
+def test_a_timely_heartbeat_moves_a_clock(detector: FailureDetector, clock: TestClock, skew_ms: int) -> None:
+    exchange(detector, clock, 1.0)
+    detector.on_heartbeat(PEER, beat(clock, 1_000, echo=detector.heartbeats_sent, skew_ms=skew_ms))
+    assert detector.status()[0][3] == pytest.approx(skew_ms, abs=2)
+
+
+def test_a_disk_is_not_blamed_after_the_own_one_was_as_slow(detector: FailureDetector, clock: TestClock) -> None:
+    detector.own_disk(12.0)
+    detector.own_disk(0.0)
+    detector.on_heartbeat(PEER, beat(clock, 1, disk_ms=10_000))
+    assert detector.linked(PEER)
+
+
+def test_patience_lasts_while_tolerated_silences_continue(detector: FailureDetector, clock: TestClock) -> None:
+    suspected = []
+    for _ in range(40):
+        exchange(detector, clock, 0.6)
+        clock.time += 0.5
+        suspected.append(not detector.linked(PEER))
+    assert not any(suspected[4:])

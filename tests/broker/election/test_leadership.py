@@ -30,7 +30,7 @@ def cluster_without_one_at_home() -> Cluster:
     return cluster
 
 
-def test_a_group_goes_home_when_its_node_was_there_for_a_while() -> None:
+def test_leadership_returns_to_a_stable_preferred_node() -> None:
     cluster = cluster_without_one_at_home()
     cluster.run(RETURN_AFTER_S - 0.5)
     assert led_by(cluster) == [TWO, TWO, THREE]
@@ -39,7 +39,7 @@ def test_a_group_goes_home_when_its_node_was_there_for_a_while() -> None:
     assert cluster.nodes[TWO].counters["sent_home"] == 1
 
 
-def test_what_is_written_while_a_group_goes_home_is_stored_once() -> None:
+def test_writes_during_a_handover_are_stored_once() -> None:
     cluster = cluster_without_one_at_home()
     outs = []
     for number in range(40):
@@ -53,7 +53,7 @@ def test_what_is_written_while_a_group_goes_home_is_stored_once() -> None:
     assert [out[0].appends[0].base_offset for out in outs] == list(range(40))
 
 
-def test_writes_go_on_while_the_disk_of_their_leader_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_writes_continue_while_the_leaders_disk_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
     """The followers' votes form a majority, so a slow sync does not replace the leader. A sync that hangs does."""
     cluster = Cluster(groups=1)
     cluster.run(1.0)
@@ -71,7 +71,7 @@ def test_writes_go_on_while_the_disk_of_their_leader_pauses(monkeypatch: pytest.
     assert cluster.nodes[TWO].counters["leaders_lost_disk"] == 1
 
 
-def test_a_node_that_comes_and_goes_is_given_nothing() -> None:
+def test_flapping_node_gets_no_leadership() -> None:
     cluster = cluster_without_one_at_home()
     for _ in range(4):
         cluster.run(RETURN_AFTER_S - 1.0)
@@ -82,7 +82,7 @@ def test_a_node_that_comes_and_goes_is_given_nothing() -> None:
     assert "sent_home" not in cluster.nodes[TWO].counters
 
 
-def test_a_node_that_may_not_lead_is_given_nothing() -> None:
+def test_ineligible_node_gets_no_leadership() -> None:
     cluster = cluster_without_one_at_home()
     cluster.nodes[ONE].log_full(True)
     cluster.run(2 * RETURN_AFTER_S)
@@ -92,7 +92,7 @@ def test_a_node_that_may_not_lead_is_given_nothing() -> None:
     assert led_by(cluster) == [ONE, TWO, THREE]
 
 
-def test_a_node_that_does_not_take_over_is_not_asked_again_at_once() -> None:
+def test_failed_handover_is_not_retried_at_once() -> None:
     cluster = cluster_without_one_at_home()
     cluster.filter = lambda sender, to, message: not isinstance(message, Handover)
     cluster.run(RETURN_AFTER_S + 5.0)
@@ -103,7 +103,7 @@ def test_a_node_that_does_not_take_over_is_not_asked_again_at_once() -> None:
     assert out[0].error == 0
 
 
-def test_a_node_far_behind_is_given_nothing() -> None:
+def test_lagging_node_gets_no_leadership() -> None:
     cluster = cluster_without_one_at_home()
     cluster.filter = lambda sender, to, message: to != ONE or not isinstance(message, Accept)
     cluster.nodes[ONE].groups[0].replica.learner.request = lambda *_: None  # type: ignore[method-assign]
@@ -116,7 +116,7 @@ def test_a_node_far_behind_is_given_nothing() -> None:
     assert "sent_home" not in cluster.nodes[TWO].counters
 
 
-def test_a_leader_that_has_a_majority_again_is_given_at_once_what_waits_for_it() -> None:
+def test_leader_that_regains_quorum_receives_waiting_commands_at_once() -> None:
     cluster = Cluster(groups=1)
     cluster.run(0.3)
     leader = cluster.leader(0)
@@ -139,7 +139,7 @@ def test_a_leader_that_has_a_majority_again_is_given_at_once_what_waits_for_it()
     assert not node.groups[0].proposals.queued
 
 
-def test_a_disk_too_full_to_hear_of_topics_leads_nothing() -> None:
+def test_node_with_a_full_disk_and_stale_metadata_leads_nothing() -> None:
     """All disks are full, so no other node is a better leader on that count.
 
     But a node that cannot store topic changes would never see a shorter retention, and so would never free space in the

@@ -58,7 +58,7 @@ def world() -> World:
     return World()
 
 
-def test_an_echo_of_a_later_heartbeat_is_a_proof_and_one_of_an_earlier_is_none(world: World) -> None:
+def test_only_an_echo_of_a_later_heartbeat_proves_liveness(world: World) -> None:
     before = world.detector.next_heartbeat()
     world.ask(OTHER)
     world.echo(OTHER, before)
@@ -69,13 +69,13 @@ def test_an_echo_of_a_later_heartbeat_is_a_proof_and_one_of_an_earlier_is_none(w
     assert world.liveness.next_deadline() is None
 
 
-def test_a_loop_that_stood_still_proves_nothing(world: World) -> None:
+def test_stalled_loop_proves_no_liveness(world: World) -> None:
     world.ask(OTHER)
     world.detector.loop_lagged(0.1)
     assert world.look() == []
 
 
-def test_all_that_are_named_have_to_live_or_to_be_gone(world: World) -> None:
+def test_check_waits_until_each_node_is_alive_or_lost(world: World) -> None:
     world.ask(OTHER, THIRD)
     world.echo(OTHER, world.detector.next_heartbeat())
     assert world.look() == []
@@ -83,7 +83,7 @@ def test_all_that_are_named_have_to_live_or_to_be_gone(world: World) -> None:
     assert world.look() == ["client"]
 
 
-def test_who_names_nobody_else_is_answered_at_once(world: World) -> None:
+def test_check_without_live_peers_is_answered_at_once(world: World) -> None:
     world.ask(ME)
     assert world.answered == ["client"]
     world.detector.lost(OTHER)
@@ -91,7 +91,7 @@ def test_who_names_nobody_else_is_answered_at_once(world: World) -> None:
     assert world.answered == ["client", "another"], "a disconnected node is not waited for"
 
 
-def test_silence_ends_by_suspicion_and_the_wait_in_any_case(world: World) -> None:
+def test_check_ends_on_suspicion_or_timeout(world: World) -> None:
     world.ask(OTHER)
     for _ in range(round(SUSPICION_S / CHECK_S) + 2):
         found = world.look()
@@ -108,7 +108,7 @@ def test_silence_ends_by_suspicion_and_the_wait_in_any_case(world: World) -> Non
     assert world.time >= began + WAIT_S
 
 
-def test_nothing_stays_of_a_client_that_is_gone(world: World) -> None:
+def test_closed_client_leaves_no_checks(world: World) -> None:
     world.ask(OTHER)
     world.ask(OTHER, client="another")
     world.liveness.client_closed("client")  # type: ignore[arg-type]
@@ -137,7 +137,7 @@ def test_an_echo_comes_sooner_than_heartbeats_do() -> None:
     assert max(waits_s) < HEARTBEAT_S / 2
 
 
-def test_nodes_that_wait_for_one_that_hangs_do_not_drive_each_other() -> None:
+def test_checks_for_a_hung_node_cause_no_heartbeat_storm() -> None:
     cluster = Cluster()
     cluster.run(1.0)
     cluster.cut |= {(THIRD, ME), (THIRD, OTHER)}  # its connections stay open
@@ -148,7 +148,7 @@ def test_nodes_that_wait_for_one_that_hangs_do_not_drive_each_other() -> None:
     assert len(beats) <= waited_s / ECHO_APART_S + 1
 
 
-def test_an_echo_of_an_earlier_life_is_no_proof() -> None:
+def test_echo_from_before_a_restart_is_no_proof() -> None:
     """A restarted node numbers its heartbeats from 1 again, but its peers have seen higher numbers."""
     cluster = Cluster(groups=1)
     cluster.run(2.0)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 from pathlib import Path
-from typing import cast
 
 import pytest
 
@@ -13,13 +12,13 @@ from corgi.base import errors, levels
 from corgi.base.command import CommandKind, encode_append
 from corgi.base.ids import GroupId, NodeId, TopicId
 from corgi.base.limits import CLOCK_HOLD_S, CLOCK_SKEW_MS_MAX, CLOCK_STEP_MS
-from corgi.base.ports import ClientSession
 from corgi.base.records import encode_batch
 from corgi.broker.election.timekeeper import SteadyClock
 from corgi.broker.node import Node
 from corgi.state.commands import encode_feature_level, encode_partition_open
 from corgi.state.outcomes import Outcome
-from corgi.wire.messages import InitProducer, InitProducerReply
+from corgi.wire.messages import InitProducer
+from fake_connection import Connection
 from memory_cluster import Cluster, WrongClock
 
 GROUP, TOPIC = GroupId(0), TopicId(16)
@@ -31,7 +30,7 @@ HOLD_MS = int(CLOCK_HOLD_S * 1000)
 # ---- one clock over time
 
 
-def test_a_step_ahead_counts_when_it_has_held() -> None:
+def test_forward_clock_step_is_accepted_after_the_hold_time() -> None:
     clock = SteadyClock()
     assert clock.judge(1000, 0) == 1000, "the first reading is trusted"
     assert clock.judge(1000 + CLOCK_STEP_MS, 1) == 1000 + CLOCK_STEP_MS, "a small step is accepted at once"
@@ -40,7 +39,7 @@ def test_a_step_ahead_counts_when_it_has_held() -> None:
     assert clock.judge(YEAR_MS, 2 + HOLD_MS) == YEAR_MS
 
 
-def test_a_step_that_is_taken_back_leaves_nothing() -> None:
+def test_reverted_clock_step_has_no_effect() -> None:
     clock = SteadyClock(0)
     assert clock.judge(YEAR_MS, 0) == 0
     assert clock.judge(7, 1) == 7
@@ -48,14 +47,14 @@ def test_a_step_that_is_taken_back_leaves_nothing() -> None:
     assert clock.judge(YEAR_MS, 2 * HOLD_MS - 1) == 7
 
 
-def test_of_steps_that_follow_each_other_only_the_smallest_has_held() -> None:
+def test_smallest_of_successive_steps_is_accepted() -> None:
     clock = SteadyClock(0)
     clock.judge(YEAR_MS, 0)
     clock.judge(HOUR_MS, 1)
     assert clock.judge(YEAR_MS, HOLD_MS) == HOUR_MS
 
 
-def test_a_step_back_counts_at_once_and_can_be_taken_back() -> None:
+def test_backward_step_applies_at_once_and_is_reversible() -> None:
     clock = SteadyClock(0)
     clock.judge(0, 0)
     assert clock.judge(-YEAR_MS, HOLD_MS) == -YEAR_MS
@@ -65,7 +64,7 @@ def test_a_step_back_counts_at_once_and_can_be_taken_back() -> None:
     assert clock.judge(0, 2 * HOLD_MS + 3) == -YEAR_MS, "by now, undoing it is a forward step"
 
 
-def test_what_a_clock_shows_first_gives_way_to_what_is_earlier() -> None:
+def test_initial_reading_yields_to_an_earlier_one() -> None:
     """For example, a machine boots with a wrong clock, and a time service or the other nodes correct it."""
     clock = SteadyClock()
     clock.judge(YEAR_MS, 0)
@@ -126,9 +125,7 @@ def ahead_ms(cluster: Cluster) -> int:
 @pytest.mark.parametrize("nodes", [1, 3])
 @pytest.mark.parametrize("wrong_ms", [YEAR_MS, -YEAR_MS])
 @pytest.mark.parametrize("seconds", [0.01, 2.0])
-def test_a_leader_whose_clock_jumps_for_a_moment_moves_no_time_and_takes_no_message(
-    nodes: int, wrong_ms: int, seconds: float
-) -> None:
+def test_brief_leader_clock_jump_moves_no_time_and_deletes_nothing(nodes: int, wrong_ms: int, seconds: float) -> None:
     cluster = cluster_of(nodes)
     for _ in range(3):
         put(cluster)
@@ -144,7 +141,7 @@ def test_a_leader_whose_clock_jumps_for_a_moment_moves_no_time_and_takes_no_mess
     assert ahead_ms(cluster) <= CLOCK_SKEW_MS_MAX
 
 
-def test_clocks_that_jump_together_are_believed_when_it_has_held() -> None:
+def test_cluster_wide_clock_step_is_accepted_after_the_hold_time() -> None:
     """The clocks of nodes that share a machine jump together."""
     cluster = cluster_of(3)
     put(cluster)
@@ -160,7 +157,7 @@ def test_clocks_that_jump_together_are_believed_when_it_has_held() -> None:
 
 
 @pytest.mark.parametrize("starts", [1, 2])
-def test_a_clock_that_is_wrong_when_the_only_node_starts_deletes_nothing_until_it_has_held(starts: int) -> None:
+def test_wrong_clock_at_single_node_start_deletes_nothing_at_first(starts: int) -> None:
     cluster = cluster_of(1)
     put(cluster)
     (node,) = cluster.members
@@ -176,7 +173,7 @@ def test_a_clock_that_is_wrong_when_the_only_node_starts_deletes_nothing_until_i
     assert held(cluster) == {(2, 2)}, "as far as any node knows, that much time has passed"
 
 
-def test_people_are_told_of_a_clock_that_is_not_followed() -> None:
+def test_ignored_clock_is_reported() -> None:
     cluster = cluster_of(3)
     set_clock(cluster, NodeId(2), HOUR_MS)
     cluster.run(1.5)
@@ -190,7 +187,7 @@ def test_people_are_told_of_a_clock_that_is_not_followed() -> None:
 # ---- messages from the future
 
 
-def test_a_message_from_the_future_is_kept_no_longer_than_others_nor_is_what_lies_behind_it() -> None:
+def test_future_timestamp_does_not_extend_retention() -> None:
     cluster = cluster_of(3)
     put(cluster, ahead_ms=100 * YEAR_MS)
     put(cluster)
@@ -203,7 +200,7 @@ def test_a_message_from_the_future_is_kept_no_longer_than_others_nor_is_what_lie
     assert held(cluster) == {(3, 3)}
 
 
-def test_what_came_before_a_step_was_believed_is_not_taken_for_as_old_as_the_step() -> None:
+def test_messages_written_during_the_hold_time_do_not_age_by_the_step() -> None:
     """A laptop wakes up after eight days, and its log contains a message with a future timestamp."""
     cluster = cluster_of(1)
     put(cluster, ahead_ms=100 * YEAR_MS)
@@ -235,7 +232,7 @@ def told(cluster: Cluster) -> list[str]:
     return [name for node in cluster.nodes.values() for _, name, _, _ in node.events if name.startswith("log-time")]
 
 
-def test_log_time_that_ran_ahead_takes_no_message_and_is_set_back_once_the_level_allows_it() -> None:
+def test_log_time_ahead_deletes_nothing_and_is_reset_at_its_level() -> None:
     cluster = cluster_of(3)
     store_as_the_first_release_did(cluster, YEAR_MS)
     put(cluster)
@@ -251,7 +248,7 @@ def test_log_time_that_ran_ahead_takes_no_message_and_is_set_back_once_the_level
     assert len(cluster.prefixes()) == 1
 
 
-def test_log_time_that_is_ahead_for_a_while_only_stays() -> None:
+def test_briefly_advanced_log_time_is_not_reset() -> None:
     """The difference must last for the hold period, because a clock that is briefly behind looks the same."""
     cluster = cluster_of(1)
     submit(cluster, CommandKind.FEATURE_LEVEL, encode_feature_level(levels.NEWEST))
@@ -266,35 +263,25 @@ def test_log_time_that_is_ahead_for_a_while_only_stays() -> None:
     assert held(cluster) == {(0, 2)}
 
 
-class Asker:
-    """A client that requests producer IDs."""
-
-    closed = False
-
-    def __init__(self) -> None:
-        self.ids: list[int] = []
-
-    def ask(self, node: Node) -> int:
-        node.client_request(cast("ClientSession", self), 1, InitProducer(), memoryview(b""))
-        return self.ids[-1]
-
-    def reply(self, _correlation: int, response: InitProducerReply, _payload: object = ()) -> None:
-        self.ids.append(response.producer_id)
+def new_producer_id(node: Node) -> int:
+    client = Connection()
+    node.client_request(client, 1, InitProducer(), memoryview(b""))
+    return int(client.replies[0].producer_id)
 
 
-def test_ids_of_producers_that_were_made_by_a_wrong_time_are_not_made_again() -> None:
-    cluster, client = cluster_of(1), Asker()
+def test_producer_ids_from_a_wrong_clock_are_not_reused() -> None:
+    cluster = cluster_of(1)
     submit(cluster, CommandKind.FEATURE_LEVEL, encode_feature_level(levels.NEWEST))
     store_as_the_first_release_did(cluster, YEAR_MS)
     (node,) = cluster.members
-    before = client.ask(cluster.nodes[node])
+    before = new_producer_id(cluster.nodes[node])
     pass_time(cluster, 2 * CLOCK_HOLD_S)
     assert ahead_ms(cluster) < 0
     cluster.kill(node)
-    assert client.ask(cluster.start(node)) > before
+    assert new_producer_id(cluster.start(node)) > before
 
 
-def test_nobody_reads_a_machines_clock_but_who_judges_it() -> None:
+def test_only_clock_checks_read_the_wall_clock() -> None:
     """All other modules get the time from the node, which compares its clock with those of its peers."""
     root = Path(corgi.__file__).parent
     reads = [

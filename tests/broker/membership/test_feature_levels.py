@@ -24,7 +24,7 @@ def applied(cluster: Cluster) -> set[int]:
     return {group.machine.level for node in cluster.nodes.values() for group in node.groups}
 
 
-def test_a_cluster_rises_by_itself_when_all_have_run_the_release_for_long_enough() -> None:
+def test_level_rises_automatically_after_the_waiting_period() -> None:
     cluster = Cluster(rise_after_s=20.0)
     cluster.run(15.0)
     assert noted(cluster) == [levels.FIRST] * 3
@@ -45,7 +45,7 @@ def test_a_node_of_the_old_release_holds_the_level_back_and_is_named() -> None:
     assert not any(isinstance(message, FeatureLevel) and to == THREE for _, to, message in cluster.log)
 
 
-def test_a_member_that_is_gone_for_good_is_not_waited_for() -> None:
+def test_permanently_lost_member_is_not_awaited() -> None:
     cluster = Cluster()
     cluster.run(1.0)
     cluster.kill(THREE)
@@ -78,7 +78,7 @@ def test_no_group_rises_before_every_member_has_noted_the_level() -> None:
     assert applied(cluster) == {levels.NEWEST}
 
 
-def test_a_word_that_was_lost_is_said_again() -> None:
+def test_lost_level_announcement_is_repeated() -> None:
     cluster = Cluster()
     cluster.run(1.0)
     cluster.filter = lambda _, to, message: not (isinstance(message, FeatureLevel) and to == ONE)
@@ -90,7 +90,7 @@ def test_a_word_that_was_lost_is_said_again() -> None:
     assert applied(cluster) == {levels.NEWEST}
 
 
-def test_a_folder_that_cannot_be_written_is_tried_again() -> None:
+def test_failed_level_write_is_retried() -> None:
     cluster = Cluster(nodes=1)
     cluster.run(1.0)
     levels_of_one = cluster.nodes[ONE].levels
@@ -108,7 +108,7 @@ def test_a_folder_that_cannot_be_written_is_tried_again() -> None:
     assert applied(cluster) == {levels.NEWEST}
 
 
-def test_a_node_does_not_go_on_at_a_level_that_it_does_not_know(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_node_stops_at_an_unknown_level(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = Cluster(nodes=1)
     cluster.run(1.0)
     cluster.nodes[ONE].levels.raise_now(())

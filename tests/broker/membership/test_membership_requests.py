@@ -11,36 +11,29 @@ from corgi.base.errors import UNSETTLED
 from corgi.base.ids import NodeId
 from corgi.broker.membership.moves import AWAY_S, QUIET_S, ReplicaMover
 from corgi.broker.spool.spools import Spools
-from corgi.client.nodes import digest_of
+from corgi.client.admin.nodes import digest_of
 from corgi.wire.node_messages import DrainNode, InviteNode, JoinCluster, ListNodes, PauseMoves, RemoveNode, SetReplicas
+from fake_connection import Connection
 from memory_cluster import Cluster
 
 ONE, TWO, THREE, FOUR = map(NodeId, (1, 2, 3, 4))
 STEP_S = 0.03
 
 
-class Asker:
-    """A connection that sends one request and records the reply."""
-
-    closed = False
-    backlog = 0
+class Asker(Connection):
+    """A connection that sends one request."""
 
     def __init__(self, cluster: Cluster, message: Any, node: NodeId = ONE) -> None:
-        self.told: Any = None
-        cluster.nodes[node].client_request(self, 1, message, memoryview(b""))  # type: ignore[arg-type]
-
-    def reply(self, correlation: int, response: Any, payload: Any = ()) -> None:
-        self.told = response
-
-    def push(self, *_: Any) -> None: ...
+        super().__init__()
+        cluster.nodes[node].client_request(self, 1, message, memoryview(b""))
 
 
 def ask(cluster: Cluster, message: Any) -> Any:
     asker = Asker(cluster, message)
     for _ in range(100):
         cluster.run(STEP_S, STEP_S)
-        if asker.told is not None:
-            return asker.told
+        if asker.replies:
+            return asker.replies[-1]
     raise AssertionError("no answer")
 
 
@@ -62,14 +55,14 @@ def cluster() -> Cluster:
 def test_of_two_drains_at_once_that_leave_too_few_nodes_one_is_refused(cluster: Cluster) -> None:
     askers = {node: Asker(cluster, DrainNode(node), node) for node in (THREE, FOUR)}
     cluster.run(1.0, STEP_S)
-    (refused,) = (node for node, asker in askers.items() if asker.told.error)
-    assert "only 2 of 3 replicas" in askers[refused].told.message
+    (refused,) = (node for node, asker in askers.items() if asker.replies[-1].error)
+    assert "only 2 of 3 replicas" in askers[refused].replies[-1].message
     assert not ask(cluster, DrainNode(refused, force=True)).error
     cluster.run(3.0, STEP_S)
     assert {frozenset(group.present) for group in ask(cluster, ListNodes()).groups} == {frozenset((1, 2))}
 
 
-def test_nothing_moves_for_a_question_or_during_a_pause(cluster: Cluster) -> None:
+def test_dry_run_and_pause_move_nothing(cluster: Cluster) -> None:
     foreseen = ask(cluster, ListNodes(drain=(FOUR,))).moves
     assert [(move.source, move.reason) for move in foreseen] == [(4, "drain")] * 3
     assert not ask(cluster, ListNodes()).moves
@@ -83,7 +76,7 @@ def test_nothing_moves_for_a_question_or_during_a_pause(cluster: Cluster) -> Non
     assert not ask(cluster, RemoveNode(FOUR)).error
 
 
-def test_a_dead_node_is_replaced_in_its_time_and_gets_a_share_when_it_is_back(cluster: Cluster) -> None:
+def test_dead_node_is_replaced_after_its_timeout_and_refilled_on_return(cluster: Cluster) -> None:
     def under_replicated() -> float:
         return sum(node.status().counters["groups_under_replicated"] for node in cluster.nodes.values())
 
@@ -99,7 +92,7 @@ def test_a_dead_node_is_replaced_in_its_time_and_gets_a_share_when_it_is_back(cl
     assert held(cluster, FOUR) == 3
 
 
-def test_a_word_lets_in_as_many_as_it_was_made_for_each_at_its_own_address(cluster: Cluster) -> None:
+def test_join_token_admits_its_number_of_nodes(cluster: Cluster) -> None:
     def joining(number: int) -> JoinCluster:
         place = cluster.nodes[ONE].options.addresses.get(NodeId(number), ("new", number))
         return JoinCluster("word", bytes([100 + number]) * 16, place, place)
@@ -108,7 +101,7 @@ def test_a_word_lets_in_as_many_as_it_was_made_for_each_at_its_own_address(clust
     assert "node 2 has the address" in ask(cluster, joining(2)).message
     askers = [Asker(cluster, joining(10 + node), node) for node in (ONE, TWO, THREE)]
     cluster.run(1.0, STEP_S)
-    assert sorted(asker.told.node for asker in askers) == [0, 5, 6]
+    assert sorted(asker.replies[-1].node for asker in askers) == [0, 5, 6]
 
 
 @pytest.mark.parametrize("dies", [False, True])

@@ -10,7 +10,7 @@ import pytest
 
 from corgi.base.ids import GroupId, NodeId
 from corgi.broker.membership.move_plan import Facts, GroupFacts, Plan
-from corgi.client.nodes import _plan
+from corgi.client.admin.nodes import _plan
 from corgi.state.nodes import GroupPlacement
 from corgi.wire.messages import GroupStatus, StatusReply
 from corgi.wire.node_messages import GroupPlace, ListNodesReply, ReplicaMove
@@ -67,7 +67,7 @@ def settled(facts: Facts) -> Facts:
     return carried_out(facts, random.Random(1))[0]
 
 
-def test_what_is_done_is_what_was_planned() -> None:
+def test_executed_moves_match_the_plan() -> None:
     plan = planned(founded(9))
     after, copied = carried_out(plan.facts, random.Random(1))
     assert {n: group.place for n, group in after.groups.items()} == {
@@ -91,13 +91,13 @@ def test_a_node_that_is_away_keeps_its_replicas_until_it_is_lost_and_others_can_
 
 
 @pytest.mark.parametrize("changes", [0, 1], ids=["while it copies", "when it was added"])
-def test_a_newcomer_that_dies_is_given_up(changes: int) -> None:
+def test_move_to_a_dead_new_node_is_abandoned(changes: int) -> None:
     facts, _ = carried_out(decided(founded(4)), random.Random(1), changes)
     after = decided(replace(facts, away=ids(4)))
     assert all({*group.place.nodes} == {1, 2, 3} for group in after.groups.values())
 
 
-def test_a_group_that_stands_still_holds_no_other_up() -> None:
+def test_stalled_group_blocks_no_other_moves() -> None:
     facts = decided(founded(4))
     (stuck,) = (number for number, group in facts.groups.items() if group.newcomers)
     steps = planned(facts).steps(facts.labels, still={stuck})
@@ -106,13 +106,13 @@ def test_a_group_that_stands_still_holds_no_other_up() -> None:
     assert planned(facts).steps(facts.labels, slow={stuck}) == steps
 
 
-def test_a_node_in_the_place_of_another_takes_just_its_groups() -> None:
+def test_replacement_node_takes_exactly_the_old_nodes_groups() -> None:
     facts = replace(settled(founded(9)), labels=founded(10).labels, leaving=ids(5))
     assert {(move.source, move.target, move.reason) for move in planned(facts).moves} == {(5, 10, "drain")}
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_whatever_happens_on_the_way_it_comes_to_rest(seed: int) -> None:
+def test_moves_converge_despite_faults(seed: int) -> None:
     chance = random.Random(seed)
     facts = founded(chance.randint(5, 9), chance.choice((1, 3, 5)), chance.choice((1, 3, 3, 5)))
     facts = replace(facts, labels={node: chance.choice(("", "a", "b", "c")) for node in facts.labels})

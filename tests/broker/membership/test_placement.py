@@ -30,7 +30,7 @@ def moved(before: Placement, after: Placement) -> int:
     return sum(len(set(after[group]) - set(before[group])) for group in before)
 
 
-def test_what_lies_well_stays() -> None:
+def test_balanced_placement_is_unchanged() -> None:
     present = spread(8, 3)
     assert place(present, labels(1, 2, 3), 3) == present
 
@@ -51,14 +51,14 @@ def test_a_node_that_leaves_holds_nothing() -> None:
     assert all(sorted(nodes) == [1, 2, 3] for nodes in after.values())
 
 
-def test_replicas_of_a_group_lie_under_different_labels() -> None:
+def test_replicas_are_spread_across_labels() -> None:
     """Six nodes run on three machines, two on each."""
     machines = {NodeId(node): f"machine-{node % 3}" for node in range(1, 7)}
     after = place(spread(8, 6), machines, 3)
     assert all(len({machines[node] for node in nodes}) == 3 for nodes in after.values())
 
 
-def test_one_label_for_all_is_no_reason_to_have_fewer_replicas() -> None:
+def test_shared_label_does_not_reduce_the_replica_count() -> None:
     assert all(len(nodes) == 3 for nodes in place(spread(4, 4), dict.fromkeys(labels(1, 2, 3, 4), "rack"), 3).values())
 
 
@@ -73,7 +73,7 @@ def test_nine_nodes_are_three_triples_with_even_loads_of_each_kind() -> None:
         assert not set(memory[0]) & set(memory[1])
 
 
-def test_each_group_has_its_own_number_and_closed_nodes_get_nothing() -> None:
+def test_replica_count_is_per_group_and_closed_nodes_get_none() -> None:
     wishes = {group: Requirement(nodes, 1 + 2 * group) for group, nodes in spread(3, 3).items()}
     after = placement.place(wishes, labels(1, 2, 3, 4, 5, 6), closed={NodeId(4)})
     assert [len(nodes) for nodes in after.values()] == [1, 3, 5]
@@ -86,7 +86,7 @@ def test_each_group_has_its_own_number_and_closed_nodes_get_nothing() -> None:
     st.integers(1, 5),
     st.data(),
 )
-def test_places_are_whole_even_and_stable(
+def test_placement_is_complete_balanced_and_stable(
     groups: int, nodes: dict[NodeId, str], replicas: int, data: st.DataObject
 ) -> None:
     known = st.lists(st.integers(1, 14).map(NodeId), min_size=1, max_size=6, unique=True)

@@ -52,7 +52,7 @@ def test_an_answer_is_bounded_in_batches(monkeypatch) -> None:
     assert [len(part[3]) for part in reply.partitions] == [2, 1]
 
 
-def test_a_poll_waits_for_news_and_is_answered_in_the_turn_that_brings_it() -> None:
+def test_poll_is_answered_in_the_iteration_that_brings_data() -> None:
     node = OneNode()
     topic = node.create("t", 2)
     client = node.client()
@@ -80,7 +80,7 @@ def test_a_poll_is_answered_empty_when_its_time_is_up() -> None:
     assert node.requests.next_deadline() is None
 
 
-def test_a_poll_waits_until_the_bytes_it_wants_are_there() -> None:
+def test_poll_waits_for_its_minimum_bytes() -> None:
     node = OneNode()
     topic = node.create("t", 2)
     client = node.client()
@@ -92,7 +92,7 @@ def test_a_poll_waits_until_the_bytes_it_wants_are_there() -> None:
     assert sum(sum(part[3]) for part in client.answer(correlation).partitions) >= 300
 
 
-def test_errors_are_told_at_once_per_partition() -> None:
+def test_errors_are_reported_at_once_per_partition() -> None:
     node = OneNode()
     topic = node.create("t", 2)
     node.produce(topic, 0, b"v")
@@ -115,7 +115,7 @@ def test_an_offset_beyond_the_end_is_denied_only_after_the_log_confirmed_the_end
     assert client.answer(correlation).partitions[0][0] == errors.OFFSET_OUT_OF_RANGE
 
 
-def test_an_offset_beyond_the_end_of_a_node_that_is_behind_is_served_when_it_has_caught_up() -> None:
+def test_lagging_node_serves_a_later_offset_after_catching_up() -> None:
     node = OneNode()
     topic = node.create()
     client = node.client()
@@ -136,7 +136,7 @@ def test_an_end_that_cannot_be_confirmed_is_a_retryable_error() -> None:
     assert node.client().call(fetch(topic, 10)).partitions[0][0] == errors.NO_QUORUM
 
 
-def test_deleting_a_topic_answers_those_who_wait_for_it() -> None:
+def test_deleting_a_topic_ends_its_polls() -> None:
     node = OneNode()
     topic = node.create()
     client = node.client()
@@ -167,7 +167,7 @@ def test_a_cold_value_is_waited_for_and_then_served() -> None:
     assert node.requests.counters()["cold_reads"] == 4
 
 
-def test_what_is_in_memory_is_not_held_back_by_what_is_not() -> None:
+def test_cold_reads_do_not_delay_cached_data() -> None:
     node = OneNode()
     topic = node.create("t", 2)
     node.produce(topic, 0, b"old")
@@ -195,7 +195,7 @@ def test_a_damaged_value_fails_its_partition_and_no_other() -> None:
     assert node.client().call(m.Fetch(0, 1, ALL, ((topic, 1, 0, ALL),))).partitions[0][0] == 0
 
 
-def test_a_poll_of_a_client_that_left_is_forgotten_also_while_it_waits_for_the_disk() -> None:
+def test_closed_clients_poll_is_dropped_during_a_disk_read() -> None:
     node = OneNode()
     topic = node.create()
     node.produce(topic, 0, b"v")

@@ -38,7 +38,7 @@ def test_results_come_in_the_order_of_the_request_though_groups_answer_in_anothe
         assert node.log(topic, p).end == 1
 
 
-def test_a_record_without_a_key_is_not_for_a_compacted_topic() -> None:
+def test_compacted_topic_refuses_keyless_records() -> None:
     node = OneNode()
     topic = node.create("t", 1, config={"cleanup": "compact"})
     keyed = encode_batch([(b"k", b"1", (), 1), (b"", None, (), 1)], codec="zstd")
@@ -133,7 +133,7 @@ def test_acks_quorum_takes_no_short_cut() -> None:
     assert node.submitted[0][4] is None
 
 
-def test_an_idempotent_batch_sent_twice_is_stored_once_and_told_the_same_offset() -> None:
+def test_resent_idempotent_batch_is_stored_once_with_the_same_offset() -> None:
     node = OneNode()
     topic = node.create()
     batch = a_batch(b"a", b"b", producer_id=7, producer_epoch=0, base_sequence=0)
@@ -143,7 +143,7 @@ def test_an_idempotent_batch_sent_twice_is_stored_once_and_told_the_same_offset(
     assert node.log(topic, 0).end == 3
 
 
-def test_a_gap_of_the_producer_is_told_as_such() -> None:
+def test_producer_sequence_gap_is_reported() -> None:
     node = OneNode()
     topic = node.create()
     batch = a_batch(b"a", producer_id=7, producer_epoch=0, base_sequence=5)
@@ -151,7 +151,7 @@ def test_a_gap_of_the_producer_is_told_as_such() -> None:
     assert reply.results[0][0] == errors.OUT_OF_ORDER_SEQUENCE
 
 
-def test_a_gap_that_this_node_made_is_told_as_retryable_until_it_is_filled() -> None:
+def test_gap_caused_by_the_node_is_retryable_until_filled() -> None:
     node = OneNode()
     topic = node.create()
     client = node.client()
@@ -192,7 +192,7 @@ def test_a_large_request_becomes_several_commands_of_bounded_size(monkeypatch) -
     assert [result[1] for result in client.answer(correlation).results] == list(range(10))
 
 
-def test_a_partition_that_its_group_knows_before_group_zero_does_is_written() -> None:
+def test_partition_is_writable_before_its_metadata_arrives() -> None:
     node = OneNode()
     topic = node.create("t", 4)
     log = node.log(topic, 1)
@@ -205,7 +205,7 @@ def test_a_partition_that_its_group_knows_before_group_zero_does_is_written() ->
     assert log.end == 1
 
 
-def test_a_deleted_topic_is_unknown_and_one_yet_to_come_is_not_open() -> None:
+def test_deleted_topic_is_unknown_and_a_pending_one_is_not_open() -> None:
     node = OneNode()
     topic = node.create()
     client = node.client()
@@ -241,7 +241,7 @@ def test_more_than_the_node_may_hold_is_refused_as_overloaded(monkeypatch) -> No
     assert not node.services.produces.busy
 
 
-def test_a_client_that_waits_for_no_answers_is_read_no_faster_than_it_is_served(monkeypatch) -> None:
+def test_acks_none_client_gets_back_pressure(monkeypatch) -> None:
     monkeypatch.setattr(produce, "SILENT_BYTES_LOW", 2_000)
     monkeypatch.setattr(produce, "SILENT_BYTES_HIGH", 4_000)
     monkeypatch.setattr(produce, "SILENT_BYTES_MAX", 8_000)
@@ -262,7 +262,7 @@ def test_a_client_that_waits_for_no_answers_is_read_no_faster_than_it_is_served(
     assert not client.replies
 
 
-def test_a_client_that_left_is_not_answered_and_leaves_nothing_behind() -> None:
+def test_closed_client_gets_no_reply_and_leaks_nothing() -> None:
     node = OneNode()
     topic = node.create()
     client = node.client()

@@ -38,7 +38,7 @@ def days(node: OneNode, count: float) -> None:
         node.wait(DAY_S / 100)
 
 
-def test_a_producer_is_forgotten_after_a_day_and_goes_on_when_it_comes_back() -> None:
+def test_idle_producer_expires_after_a_day_and_can_resume() -> None:
     node, topic = a_node()
     assert [send(node, topic, i) for i in range(3)] == [0, 0, 0]
     days(node, 0.9)
@@ -51,7 +51,7 @@ def test_a_producer_is_forgotten_after_a_day_and_goes_on_when_it_comes_back() ->
     assert node.log(topic, 0).end == 4
 
 
-def test_who_goes_on_is_not_forgotten() -> None:
+def test_active_producer_does_not_expire() -> None:
     node, topic = a_node()
     for i in range(5):
         assert send(node, topic, i) == 0
@@ -59,7 +59,7 @@ def test_who_goes_on_is_not_forgotten() -> None:
     assert OLD in node.log(topic, 0).producers
 
 
-def test_nothing_is_forgotten_beside_nodes_that_would_not_keep_the_order() -> None:
+def test_producers_do_not_expire_alongside_older_nodes() -> None:
     node, topic = a_node(level=1)
     assert send(node, topic, 0) == 0
     days(node, 2)
@@ -67,7 +67,7 @@ def test_nothing_is_forgotten_beside_nodes_that_would_not_keep_the_order() -> No
     assert send(node, topic, 2) == errors.OUT_OF_ORDER_SEQUENCE
 
 
-def test_a_command_forgets_a_bounded_number(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_expiry_per_command_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(forgetting, "FORGOTTEN_MAX", 10)
     node, topic = a_node()
     for producer in range(35):
@@ -81,7 +81,7 @@ def test_a_command_forgets_a_bounded_number(monkeypatch: pytest.MonkeyPatch) -> 
     assert max(before - after for before, after in pairwise(counts)) == 10
 
 
-def test_a_clock_that_jumps_makes_nobody_idle() -> None:
+def test_clock_jump_expires_no_producer() -> None:
     node, topic = a_node()
     days(node, 0.1)
     assert send(node, topic, 0) == 0
@@ -94,7 +94,7 @@ def test_a_clock_that_jumps_makes_nobody_idle() -> None:
     assert node.log(topic, 0).producers == {}
 
 
-def test_what_follows_the_first_batch_of_a_forgotten_producer_waits_for_it() -> None:
+def test_expired_producers_later_batches_wait_for_its_first() -> None:
     """Otherwise, if the first batch were lost, the second would be stored and the first permanently refused."""
     node, topic = a_node()
     assert send(node, topic, 0) == 0
@@ -116,7 +116,7 @@ def test_what_follows_the_first_batch_of_a_forgotten_producer_waits_for_it() -> 
     assert not node.services.produces.gaps.first
 
 
-def test_an_old_producer_is_new_in_a_partition_in_order() -> None:
+def test_old_producer_keeps_order_in_a_new_partition() -> None:
     node, topic = a_node()
     assert send(node, topic, 0) == 0
     days(node, 1.2)

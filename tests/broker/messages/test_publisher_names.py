@@ -33,7 +33,7 @@ def publish(client: Client, topic: TopicId, producer_id: int, epoch: int = 0, se
     return told
 
 
-def test_who_published_a_message(node: OneNode) -> None:
+def test_publisher_name_is_found_by_producer_id(node: OneNode) -> None:
     topic, client = node.create(), node.client()
     web = client.call(InitProducer("web-3")).producer_id
     assert publish(client, topic, web) == FindTogetherReply(0, node=2, by="web-3")
@@ -52,13 +52,13 @@ def test_a_transactional_producer_has_another_name_in_each_epoch(node: OneNode) 
     assert names.find(second.producer_id, second.producer_epoch) == "web-4"
 
 
-def test_nothing_is_noted_before_the_cluster_has_risen() -> None:
+def test_names_are_not_stored_below_the_feature_level() -> None:
     node = OneNode()
     assert node.client().call(InitProducer("web-3")).producer_id >= 0
     assert node.groups[0].machine.partitions[EVENTS, 0].end == 0
 
 
-def test_a_name_that_is_lost_holds_up_nobody(node: OneNode) -> None:
+def test_lost_name_blocks_no_publish(node: OneNode) -> None:
     node.answer_instead = lambda group, kind: errors.NO_QUORUM if group == GroupId(0) else 0
     assert node.client().call(InitProducer("web-3")).producer_id >= 0
     assert node.counters["producer_names_lost"] == 1

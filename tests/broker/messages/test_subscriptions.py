@@ -18,7 +18,7 @@ def values(records) -> list[bytes | None]:
     return [record.value for record in records]
 
 
-def test_batches_are_pushed_in_the_turn_in_which_they_are_applied() -> None:
+def test_batches_are_pushed_in_the_iteration_that_applies_them() -> None:
     node = OneNode()
     topic = node.create()
     client = node.client()
@@ -49,7 +49,7 @@ def test_every_batch_comes_once_and_in_order_from_the_offset_on() -> None:
     assert values(records) == [b"%d" % i for i in range(4, 15)]
 
 
-def test_one_turn_serves_all_subscriptions_of_all_clients() -> None:
+def test_one_iteration_serves_all_subscriptions() -> None:
     node = OneNode()
     topic = node.create("t", 4)
     clients = [node.client() for _ in range(3)]
@@ -147,7 +147,7 @@ def test_at_the_tail_requests_are_few_when_credit_is_granted_at_half() -> None:
     assert 0 < asked < 0.1 * delivered
 
 
-def test_a_client_that_does_not_read_holds_up_nobody_and_costs_no_reads() -> None:
+def test_stalled_client_blocks_no_others_and_causes_no_reads() -> None:
     node = OneNode()
     topic = node.create()
     slow, fast = node.client(), node.client()
@@ -170,7 +170,7 @@ def test_a_client_that_does_not_read_holds_up_nobody_and_costs_no_reads() -> Non
     assert node.requests.counters()["delivery_clients_parked"] == 0
 
 
-def test_a_client_whose_draining_nobody_told_is_found_in_time() -> None:
+def test_unreported_drain_is_detected_by_polling() -> None:
     node = OneNode()
     topic = node.create()
     client = node.client()
@@ -185,7 +185,7 @@ def test_a_client_whose_draining_nobody_told_is_found_in_time() -> None:
     assert node.requests.next_deadline() is None
 
 
-def test_a_long_backlog_is_pushed_in_bounded_turns_and_does_not_delay_the_tail(monkeypatch) -> None:
+def test_backlog_is_pushed_incrementally_without_delaying_the_tail(monkeypatch) -> None:
     monkeypatch.setattr(turns, "BACKLOG_TURN_BATCHES", 16)
     monkeypatch.setattr(session, "QUANTUM_BATCHES", 4)
     node = OneNode(groups=1)
@@ -205,7 +205,7 @@ def test_a_long_backlog_is_pushed_in_bounded_turns_and_does_not_delay_the_tail(m
     assert len(behind.delivered(1)) == len(also_behind.delivered(1)) == 100
 
 
-def test_a_busy_tail_does_not_starve_who_is_behind(monkeypatch) -> None:
+def test_busy_tail_does_not_starve_lagging_subscribers(monkeypatch) -> None:
     monkeypatch.setattr(turns, "TAIL_TURN_BATCHES", 2)
     node = OneNode(groups=1)
     topic = node.create("t", 2)
@@ -242,7 +242,7 @@ def test_cold_values_come_in_order_whatever_the_order_of_the_disk() -> None:
     assert node.requests.counters()["cold_reads"] == 8
 
 
-def test_a_value_is_read_once_for_all_who_want_it() -> None:
+def test_subscribers_share_one_disk_read() -> None:
     node = OneNode()
     topic = node.create()
     node.produce(topic, 0, b"v")
@@ -291,7 +291,7 @@ def test_deleting_a_topic_ends_its_subscriptions() -> None:
     assert client.call(m.Subscribe(0, topic, 0, 0, CREDIT)).error == errors.UNKNOWN_TOPIC
 
 
-def test_deleting_a_topic_ends_also_who_waits_for_the_disk_or_has_no_credit() -> None:
+def test_deleting_a_topic_ends_blocked_subscriptions() -> None:
     node = OneNode()
     topic = node.create()
     for _ in range(2):
@@ -351,7 +351,7 @@ def test_unsubscribing_ends_the_pushes_also_before_they_began() -> None:
     assert not node.services.barriers._by_client
 
 
-def test_a_client_that_left_leaves_nothing_behind() -> None:
+def test_closed_client_leaks_no_subscriptions() -> None:
     node = OneNode()
     topic = node.create()
     for _ in range(3):

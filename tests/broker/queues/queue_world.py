@@ -9,26 +9,24 @@ from corgi.base.records import encode_batch, read_batch
 from corgi.state.settled import Settled, SettledKey
 from corgi.wire.messages import CreateTopic, Produce
 from corgi.wire.queue_messages import PurgeQueues, SettleMessages, StillWorking, Taken, Work
+from fake_connection import Connection
 from memory_cluster import Cluster
 
 TOPIC = TopicId(16)
 GROUP = GroupId(0)
 
 
-class Client:
-    closed = False
+class Client(Connection):
+    """A connection that also decodes the messages that are delivered to it."""
 
     def __init__(self) -> None:
-        self.told: list[Any] = []
-        self.pushed: list[Any] = []
+        super().__init__()
         self.taken: list[int] = []
         self.records: list[Any] = []
-
-    def reply(self, _correlation: int, response: Any, _payload: Any = ()) -> None:
-        self.told.append(response)
+        self.told = self.replies  # the name that reproduction scripts of earlier releases use
 
     def push(self, message: Any, payload: Any) -> None:
-        self.pushed.append(message)
+        super().push(message, payload)
         if isinstance(message, Taken):
             data = b"".join(map(bytes, payload))
             for length in message.lengths:
@@ -36,9 +34,6 @@ class Client:
                 self.records += records
                 self.taken += [record.offset for record in records]
                 data = data[length:]
-
-    def buffered(self) -> int:
-        return 0
 
 
 class World(Cluster):
@@ -53,10 +48,10 @@ class World(Cluster):
     def request(self, message: Any, payload: bytes = b"", client: Client | None = None) -> Any:
         """Send a request to the leader, and return its reply if one comes soon."""
         client = client or self.client
-        client.told.clear()
+        client.replies.clear()
         self.nodes[self.leader()].client_request(client, 1, message, memoryview(payload))
         self.run(0.1)
-        return client.told[0] if client.told else None
+        return client.replies[0] if client.replies else None
 
     def ask(self, message: Any, payload: bytes = b"", client: Client | None = None) -> Any:
         reply = self.request(message, payload, client)

@@ -8,7 +8,7 @@ from typing import Any
 from corgi.base.errors import BY_NUMBER, CorgiError
 from corgi.base.ids import GroupId, NodeId, TopicId
 from corgi.base.records import Record, decode_batch, encode_batch
-from corgi.broker.queues.share_sessions import (
+from corgi.broker.queues.shares.sessions import (
     RENEW,
     Acknowledgements,
     RequestedPartition,
@@ -17,26 +17,11 @@ from corgi.broker.queues.share_sessions import (
 )
 from corgi.state.settled import Settled, SettledKey
 from corgi.wire.messages import CreateTopic, Produce
+from fake_connection import Connection
 from memory_cluster import Cluster
 
 TOPIC = TopicId(16)
 GROUP = GroupId(0)
-
-
-class Client:
-    """A connection that records its replies."""
-
-    def __init__(self) -> None:
-        self.closed = False
-        self.told: list[Any] = []
-
-    def reply(self, _correlation: int, response: Any, _payload: Any = ()) -> None:
-        self.told.append(response)
-
-    def push(self, message: Any, payload: Any) -> None: ...
-
-    def buffered(self) -> int:
-        return 0
 
 
 class Member:
@@ -47,7 +32,7 @@ class Member:
         self.records_max, self.bytes_max = 10, 1 << 20
         self.world = world
         self.name = name
-        self.client = Client()
+        self.client = Connection()
         self.epoch = 0
         self.has: dict[int, int] = {}
         self.answered: list[Sequence[SharePart]] = []
@@ -110,14 +95,14 @@ class World(Cluster):
     def __init__(self, groups: int = 1, **config: str) -> None:
         super().__init__(nodes=3, groups=groups, rise_after_s=0.5)
         self.run(2.0)
-        self.client = Client()
+        self.client = Connection()
         self.ask(CreateTopic("inbox", 1, config, "", 0, 5000))
 
     def ask(self, message: Any, payload: bytes = b"") -> None:
-        self.client.told.clear()
+        self.client.replies.clear()
         self.nodes[self.leader()].client_request(self.client, 1, message, memoryview(payload))
         self.run(0.1)
-        assert [one.error for one in self.client.told if hasattr(one, "error")] in ([], [0])
+        assert [one.error for one in self.client.replies if hasattr(one, "error")] in ([], [0])
 
     def configure(self, settings: dict[str, str | None], group: str = "app") -> str:
         """Change a group's settings; return the error code, if any."""

@@ -14,8 +14,8 @@ from corgi.base.batch import HEADER_BYTES
 from corgi.base.errors import CorgiError
 from corgi.base.limits import BATCH_BYTES_DEFAULT, BATCH_BYTES_MAX, MIB
 from corgi.base.records import Record, encode_batch, sign
-from corgi.broker.queues import dead_letters
-from corgi.broker.queues.share_sessions import REJECT
+from corgi.broker.queues.settlement import dead_letters
+from corgi.broker.queues.shares.sessions import REJECT
 from corgi.wire.messages import AlterTopic, CreateTopic, DeleteTopic
 
 DEAD = "inbox.dead.app"
@@ -59,14 +59,14 @@ def test_a_compressed_message_beyond_every_limit_is_stored_whole() -> None:
     assert [letter.value for letter in reject_all(world)] == [b"x" * 12 * MIB]
 
 
-def test_more_letters_than_one_command_takes() -> None:
+def test_dead_letters_are_split_over_several_commands() -> None:
     world = World(queues="true")
     world.publish_batch(encode_batch([(b"%d" % i, bytes(120_000), (), 5) for i in range(300)], codec="zstd"))
     assert [letter.key for letter in reject_all(world)] == [b"%d" % i for i in range(300)]
 
 
 @pytest.mark.parametrize("group", ["billing: eu/\N{DOG}", "g" * 249], ids=["odd", "long"])
-def test_any_group_name(group: str) -> None:
+def test_any_group_name_gets_a_dead_letter_topic(group: str) -> None:
     world = World(queues="true")
     publish(world, b"v")
     assert [letter.value for letter in reject_all(world, group)] == [b"v"]
@@ -77,7 +77,7 @@ def test_any_group_name(group: str) -> None:
     [(1, {}, 0), (1, {"max_batch_bytes": "100"}, 0), (1, {}, 1), (3, {"queues": "true"}, 1)],
     ids=["default limit", "tiny limit", "other Paxos group", "queues"],
 )
-def test_a_dead_letter_topic_that_exists_already(partitions: int, config: dict[str, str], anchor: int) -> None:
+def test_existing_dead_letter_topic_is_used(partitions: int, config: dict[str, str], anchor: int) -> None:
     world = World(groups=2, queues="true", max_batch_bytes="4000000")
     world.ask(CreateTopic(DEAD, partitions, config, "", anchor, 5000))
     value = random.Random(1).randbytes(2_000_000)
@@ -85,7 +85,7 @@ def test_a_dead_letter_topic_that_exists_already(partitions: int, config: dict[s
     assert [letter.value for letter in reject_all(world)] == [value]
 
 
-def test_limits_that_are_lowered_later_and_a_deleted_dead_letter_topic() -> None:
+def test_dead_letters_survive_lowered_limits_and_a_deleted_topic() -> None:
     world = World(queues="true")
     publish(world, b"first")
     reject_all(world)

@@ -12,9 +12,9 @@ from corgi.base.queue_controls import ControlChange, changed_controls
 from corgi.broker.key_index.index import KeyIndex
 from corgi.broker.key_index.memory_files import MemoryFiles
 from corgi.broker.key_index.names import KEYLESS, with_priority
-from corgi.broker.queues import rates, ready_queues
-from corgi.broker.queues.controlled import ControlledDispatcher
-from corgi.broker.queues.queue_state import Queue
+from corgi.broker.queues.dispatch import rates, ready_queues
+from corgi.broker.queues.dispatch.dispatcher import Dispatcher
+from corgi.broker.queues.dispatch.queue_state import Queue
 from corgi.broker.queues.rate_shares import shares_of
 from corgi.state.index import PartitionLog
 from corgi.state.settled import Settled, Settlement, settle
@@ -38,7 +38,7 @@ class Model:
         self.log = PartitionLog(TopicId(20), 0)
         self.index = KeyIndex(self.log, MemoryFiles(lambda _: None), 0)
         self.index.priorities = chance.choice((1, 3))
-        self.dispatch = ControlledDispatcher(self.index, Settled(), self)
+        self.dispatch = Dispatcher(self.index, Settled(), self)
         self.workers = Worker(), Worker()
         self.messages: list[tuple[bytes | None, int]] = []
         self.now_ms = 1
@@ -103,7 +103,7 @@ class Model:
         self.dispatch.give_back(self.chance.choice(self.workers), locked=False)
 
     def rescan(self) -> None:
-        self.dispatch.rescan(Offset(self.chance.randrange(self.log.end + 1)))
+        self.dispatch.queues.rescan(Offset(self.chance.randrange(self.log.end + 1)))
 
     def control(self) -> None:
         choice = self.chance.choice
@@ -119,7 +119,7 @@ class Model:
 
 
 @pytest.mark.parametrize("seed", range(cases(60)))
-def test_limits_hold_and_nothing_is_left(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_limits_hold_and_every_message_is_delivered(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ready_queues, "UNPACKED_MIN", seed % 2 * 500)
     model = Model(random.Random(seed))
     model.change(ControlChange(key_rate=model.chance.choice(("", "10/s"))))

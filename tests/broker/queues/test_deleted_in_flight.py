@@ -44,7 +44,7 @@ def test_the_leader_asks_for_the_key_and_holds_back_only_that_queue(world: World
     first = claim(world, 2)
     other = world.attach("B")
     world.run(0.6, 0.05)
-    assert [(type(push), push.unnamed) for push in first.pushed] == [(WorkEnded, (0,))]
+    assert [(type(push), push.unnamed) for push in first.pushes] == [(WorkEnded, (0,))]
     assert other.taken == []
     first = claim(world, 3, (0, b"anna", 0))
     assert other.taken == [2]
@@ -61,12 +61,12 @@ def test_an_older_client_holds_back_all_queues_until_it_has_finished(world: Worl
     assert sorted(world.client.taken + other.taken) == [1, 2]
 
 
-def test_a_message_without_a_queue_holds_back_nothing(world: World) -> None:
+def test_deleted_keyless_message_blocks_no_queue(world: World) -> None:
     claim(world, 2, (0, None, 0))
     assert world.attach("B").taken == [1, 2]
 
 
-def test_a_reader_needs_not_name_its_queue(world: World) -> None:
+def test_reader_need_not_report_its_queue(world: World) -> None:
     world.attach("A", 2)
     reader = Client()
     world.ask(Work(1, TOPIC, 0, "other", "reader", 9, b"anna", (Offset(0),), 60_000), client=reader)
@@ -75,10 +75,10 @@ def test_a_reader_needs_not_name_its_queue(world: World) -> None:
     assert pooled.taken == [2]
 
 
-def test_a_gateway_is_not_told_that_its_deleted_message_was_settled(world: World) -> None:
+def test_deleted_message_is_not_reported_to_a_gateway_as_settled(world: World) -> None:
     gateway = world.attach("A", 2, held=(0,), delegated=True)
     world.run(0.6, 0.05)
-    assert not any(isinstance(push, Taken) for push in gateway.pushed)
+    assert not any(isinstance(push, Taken) for push in gateway.pushes)
 
 
 def test_the_priority_selects_the_queue() -> None:

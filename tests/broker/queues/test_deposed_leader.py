@@ -6,7 +6,14 @@ from queue_world import GROUP, TOPIC, Client, World
 
 from corgi.base.errors import NOT_LEADER
 from corgi.base.queue_controls import ControlChange
-from corgi.wire.queue_messages import ControlQueues, PurgeQueues, StillWorking, StillWorkingReply
+from corgi.wire.queue_messages import (
+    ControlQueues,
+    PurgeQueues,
+    SettleMessages,
+    SettleMessagesReply,
+    StillWorking,
+    StillWorkingReply,
+)
 
 HOUR_MS = 3_600_000
 
@@ -37,7 +44,18 @@ def test_a_stale_retry_keeps_attempts_and_backoff() -> None:
     tried = world.settled().tries[0]
     world.reconnect(old)
     assert (world.settled().tries[0], tried.attempts) == (tried, 3)
-    assert first.told[-1].error == NOT_LEADER
+    assert first.replies[-1].error == NOT_LEADER
+
+
+def test_a_deposed_leader_does_not_call_its_successors_message_missing() -> None:
+    world = World()
+    first = world.attach("A")
+    old = world.isolate_leader()
+    world.publish(b"k")
+    assert world.attach("A", 2).taken == [0]
+    world.send(old, first, SettleMessages(TOPIC, 0, "app", (0,)))
+    world.reconnect(old)
+    assert [reply.error for reply in first.replies if isinstance(reply, SettleMessagesReply)] == [NOT_LEADER]
 
 
 def test_a_stale_death_charges_no_attempt() -> None:
@@ -89,8 +107,8 @@ def test_a_successor_does_not_confirm_the_heartbeats_of_a_deposed_leader() -> No
     world = World()
     worker = world.attach("A")
     old = world.isolate_leader()
-    worker.told.clear()
+    worker.replies.clear()
     for _ in range(20):
         world.send(old, worker, StillWorking((1,)))
     world.reconnect(old)
-    assert StillWorkingReply() not in worker.told
+    assert StillWorkingReply() not in worker.replies

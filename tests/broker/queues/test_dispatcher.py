@@ -9,12 +9,10 @@ import pytest
 from corgi.base.ids import Offset, TopicId
 from corgi.broker.key_index.index import KeyIndex
 from corgi.broker.key_index.memory_files import MemoryFiles
-from corgi.broker.queues import dispatcher, ready_queues, scanner
-from corgi.broker.queues.controlled import ControlledDispatcher
-from corgi.broker.queues.dispatcher import Dispatcher
-from corgi.broker.queues.handover import RUN_MAX
-from corgi.broker.queues.queue_state import Queue
-from corgi.broker.queues.scanner import KNOWN_MAX
+from corgi.broker.queues.dispatch import ready_queues, scanner, turns
+from corgi.broker.queues.dispatch.dispatcher import RUN_MAX, Dispatcher
+from corgi.broker.queues.dispatch.queue_state import Queue
+from corgi.broker.queues.dispatch.scanner import KNOWN_MAX
 from corgi.state.index import PartitionLog
 from corgi.state.settled import Settled, Settlement, ranges_of, settle
 from effort import cases
@@ -42,7 +40,7 @@ class Partition:
         self.log = PartitionLog(TopicId(20), 0)
         self.index = KeyIndex(self.log, MemoryFiles(lambda _: None), 0)
         self.keys: list[int] = []
-        self.dispatch = ControlledDispatcher(self.index, Settled(), self)
+        self.dispatch = Dispatcher(self.index, Settled(), self)
         self.hands: dict[int, Worker] = {}
         self.now_ms = 0
 
@@ -74,8 +72,8 @@ class Partition:
         tail.end = self.log.end
         self.dispatch.step()
         for key in keys:
-            if getattr(self.dispatch._queues.get(key), "reader", None):
-                self.dispatch.arrived(key)
+            if getattr(self.dispatch.queues.unpacked.get(key), "reader", None):
+                self.dispatch.queues.arrived(key)
 
     def take(self, worker: Worker, most: int, scans: int = 10_000) -> list[int]:
         while scans and worker.queue is None and self.dispatch.scan():
@@ -126,7 +124,7 @@ def test_a_failed_message_holds_back_only_its_queue() -> None:
     assert partition.take(worker, 10) == [0, 2]
 
 
-def test_a_queue_does_not_wait_for_a_message_that_is_done() -> None:
+def test_settled_message_does_not_block_its_queue() -> None:
     partition, worker = Partition(), Worker("one")
     partition.publish(1, 1)
     partition.take(worker, 1)
@@ -137,7 +135,7 @@ def test_a_queue_does_not_wait_for_a_message_that_is_done() -> None:
     assert partition.take(worker, 10) == [1]
 
 
-def test_what_is_withheld_is_given_out_when_it_is_not_settled_after_all() -> None:
+def test_withheld_messages_are_delivered_if_they_stay_unsettled() -> None:
     partition, worker = Partition(), Worker("one")
     partition.publish(1, 1, 1, 2)
     assert partition.take(worker, 1) == [0]
@@ -148,27 +146,27 @@ def test_what_is_withheld_is_given_out_when_it_is_not_settled_after_all() -> Non
     assert partition.take(worker, 10) == [1, 2]
 
 
-def test_a_reader_has_its_queue_for_itself() -> None:
+def test_reader_owns_its_queue_exclusively() -> None:
     partition, worker, reader = Partition(), Worker("one"), Worker("reader", queue=2)
     partition.publish(2, 1, 2)
     assert partition.take(worker, 1) == [0]
-    assert partition.dispatch.read(reader) is None
+    assert partition.dispatch.queues.read(reader) is None
     assert partition.take(reader, 9) == []  # the worker holds a message of that queue
     partition.done(0)
     assert partition.take(worker, 9) == [1]
     assert partition.take(reader, 9) == [2]
     newer = Worker("newer", queue=2)
-    assert partition.dispatch.read(newer) is reader
+    assert partition.dispatch.queues.read(newer) is reader
     assert partition.take(newer, 9) == []
     partition.dispatch.give_back(reader)
     partition.drop(reader)
     assert partition.take(newer, 9) == [2]
 
 
-def test_a_reader_gets_more_before_all_that_it_has_is_done() -> None:
+def test_reader_receives_more_before_settling_everything() -> None:
     partition, reader, worker = Partition(), Worker("reader", queue=1), Worker("worker")
     partition.publish(*[1, 2] * 300)
-    partition.dispatch.read(reader)
+    partition.dispatch.queues.read(reader)
     assert partition.take(reader, 100) == list(range(0, 200, 2))
     assert partition.take(reader, 50) == list(range(200, 300, 2))
     assert partition.take(worker, 1) == [1]
@@ -180,11 +178,11 @@ def test_a_reader_gets_more_before_all_that_it_has_is_done() -> None:
     assert partition.take(reader, 2) == [100, 102]
 
 
-def test_a_reader_gets_nothing_behind_a_message_that_was_tried_before() -> None:
+def test_reader_receives_nothing_after_a_retried_message() -> None:
     partition, reader = Partition(), Worker("reader", queue=1)
     partition.publish(1, 1, 1)
     partition.dispatch.settled = settle(Settled(), Settlement(tries=((1, 0, 3),)), Offset(3))
-    partition.dispatch.read(reader)
+    partition.dispatch.queues.read(reader)
     assert partition.take(reader, 3) == [0, 1]
     assert partition.take(reader, 3) == []
     partition.done(0)
@@ -193,7 +191,7 @@ def test_a_reader_gets_nothing_behind_a_message_that_was_tried_before() -> None:
     assert partition.take(reader, 3) == [2]
 
 
-def test_what_a_worker_kept_over_a_change_of_leaders_is_given_to_nobody_else() -> None:
+def test_message_claimed_after_failover_goes_to_no_other_worker() -> None:
     partition, old, new = Partition(), Worker("old"), Worker("new")
     partition.publish(1, 2, 1, 3)
     partition.dispatch.keep(old, [Offset(0)])
@@ -203,7 +201,7 @@ def test_what_a_worker_kept_over_a_change_of_leaders_is_given_to_nobody_else() -
     assert partition.take(new, 9) == [2]
 
 
-def test_what_failed_after_a_change_of_leaders_is_not_in_hand_any_more() -> None:
+def test_failure_after_failover_ends_the_claim() -> None:
     """The worker reports the failure before the new leader has indexed the message."""
     partition, old, new = Partition(), Worker("old"), Worker("new")
     partition.publish(1, indexed=False)
@@ -214,7 +212,7 @@ def test_what_failed_after_a_change_of_leaders_is_not_in_hand_any_more() -> None
     assert partition.take(new, 9) == [0]
 
 
-def test_a_late_settlement_frees_no_queue_that_somebody_else_works_on() -> None:
+def test_late_settlement_keeps_another_workers_queue() -> None:
     partition, worker, other = Partition(), Worker("one"), Worker("other")
     worker.client, late = "a connection", "another one"
     partition.publish(1, 1)
@@ -226,7 +224,7 @@ def test_a_late_settlement_frees_no_queue_that_somebody_else_works_on() -> None:
     assert partition.take(other, 9) == [1]
 
 
-def test_a_message_that_was_tried_before_is_given_out_alone() -> None:
+def test_retried_message_is_delivered_alone() -> None:
     """If the worker then dies, it is clear which message caused that."""
     partition, worker = Partition(), Worker("one")
     partition.publish(1, 1, 1)
@@ -236,11 +234,11 @@ def test_a_message_that_was_tried_before_is_given_out_alone() -> None:
     assert partition.take(worker, 9) == [1, 2]
 
 
-def test_a_queue_whose_worker_died_is_given_out_one_by_one() -> None:
+def test_dead_workers_queue_is_delivered_one_at_a_time() -> None:
     partition, worker, other = Partition(), Worker("one"), Worker("other")
     partition.publish(1, 1, 1)
     assert partition.take(worker, 9) == [0, 1, 2]
-    assert partition.dispatch.begun(worker) == [0]
+    partition.dispatch.suspect(worker)
     partition.dispatch.give_back(worker)
     partition.drop(worker)
     for offset in range(3):
@@ -253,14 +251,14 @@ def test_a_queue_with_many_messages_costs_no_more_than_others() -> None:
     partition.publish(*[1] * 5000)
     while partition.dispatch.scan():
         pass
-    [queue] = partition.dispatch._queues.values()
+    [queue] = partition.dispatch.queues.unpacked.values()
     assert len(queue.known) <= KNOWN_MAX
     seen = []
     while taken := partition.take(worker, 50):
         seen += taken
         partition.done(*taken)
     assert seen == list(range(5000))
-    assert not partition.dispatch._queues
+    assert not partition.dispatch.queues.unpacked
 
 
 def reopen_one(partition: Partition, chance: random.Random) -> None:
@@ -271,16 +269,16 @@ def reopen_one(partition: Partition, chance: random.Random) -> None:
         if chance.random() < 0.5:
             partition.dispatch.reopen([offset])
         else:
-            partition.dispatch.rescan(offset)
+            partition.dispatch.queues.rescan(offset)
 
 
 @pytest.mark.parametrize("seed", range(cases(60)))
-def test_every_message_is_given_out_in_the_order_of_its_queue(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_delivery_follows_queue_order(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     chance = random.Random(seed)
     for name in ("KNOWN_MAX", "SKIP_MAX", "SCAN_STEP", "STEP_QUEUES", "UNPACKED_MIN", "READY_MIN"):
         if chance.random() < 0.6:
             small = chance.randrange(1, 5)
-            for module in (ready_queues, scanner, dispatcher):
+            for module in (ready_queues, scanner, turns):
                 if hasattr(module, name):
                     monkeypatch.setattr(module, name, small)
     partition, now = Partition(), 0
@@ -309,7 +307,7 @@ def test_every_message_is_given_out_in_the_order_of_its_queue(seed: int, monkeyp
         if step % 20 == 0:
             reopen_one(partition, chance)
         if step == 50:
-            partition.dispatch.read(reader)
+            partition.dispatch.queues.read(reader)
         if step == 300:
             partition.dispatch.give_back(reader)
             partition.drop(reader)
@@ -322,25 +320,27 @@ def test_every_message_is_given_out_in_the_order_of_its_queue(seed: int, monkeyp
     for _ in range(10_000):
         partition.advance(now + 100)
         taken = partition.take(workers[0], 10)
-        if not (taken or partition.dispatch.ready_count or partition.dispatch.next_ms or partition.dispatch.scan()):
+        if not (
+            taken or partition.dispatch.queues.ready_count or partition.dispatch.next_ms or partition.dispatch.scan()
+        ):
             break
         partition.done(*taken)
     assert partition.dispatch.settled.floor == partition.log.end
-    assert (partition.dispatch._queues, partition.dispatch._table.count) == ({}, 0)
+    assert (partition.dispatch.queues.unpacked, partition.dispatch.queues.packed.count) == ({}, 0)
 
 
-def test_a_reader_waits_for_what_another_has_had_since_before_this_node_led() -> None:
+def test_reader_waits_for_a_claim_from_before_the_failover() -> None:
     partition, before, reader = Partition(), Worker("before"), Worker("reader", queue=1)
     partition.publish(1, 1, 1)
     partition.dispatch.keep(before, [Offset(0)])
-    partition.dispatch.read(reader)
+    partition.dispatch.queues.read(reader)
     assert partition.dispatch.take(reader, 10) == []
     assert list(before.out) == [0]
     partition.done(0)
     assert partition.dispatch.take(reader, 10) == [1, 2]
 
 
-def test_a_new_leader_knows_how_long_a_failed_message_waits() -> None:
+def test_new_leader_keeps_the_backoff() -> None:
     partition, worker = Partition(), Worker("one")
     partition.publish(1, 1, 2)
     partition.dispatch.settled = settle(Settled(), Settlement(tries=((0, WALL_MS + 5000, 1),)), Offset(3))
@@ -353,7 +353,7 @@ def test_a_new_leader_knows_how_long_a_failed_message_waits() -> None:
     assert partition.take(worker, 10)[:1] == [0]
 
 
-def test_a_worker_tells_anew_what_it_has_when_a_message_fails_that_was_not_come_across() -> None:
+def test_failure_of_an_unindexed_message_makes_the_worker_reattach() -> None:
     partition, worker = Partition(), Worker("one")
     partition.publish(1, 1, indexed=False)
     partition.dispatch.keep(worker, [Offset(0), Offset(1)])
@@ -399,7 +399,7 @@ def test_queues_that_wait_for_a_retry_do_not_stop_the_scan_and_are_packed() -> N
         failures = Settlement(tries=tuple(tries[at : at + 5_000]))
         partition.dispatch.settled = settle(partition.dispatch.settled, failures, partition.log.end)
     drain(partition, worker, count + 1)
-    assert (partition.dispatch.waiting, partition.dispatch.unpacked) == (count, 1)
+    assert (partition.dispatch.queues.packed.waiting, len(partition.dispatch.queues.unpacked)) == (count, 1)
     partition.advance(600_000)
     assert len(partition.dispatch.take(worker, 10)) == 10
 
@@ -421,26 +421,26 @@ def test_offsets_without_a_message_are_handed_over_for_settlement() -> None:
     while partition.dispatch.scan():
         pass
     assert partition.dispatch.take(worker, 9) == [7, 4_000]
-    assert partition.dispatch.skipped == [(0, 7), (8, 4_000), (4_001, 5_000)]
+    assert partition.dispatch.scanner.skipped == [(0, 7), (8, 4_000), (4_001, 5_000)]
 
 
 def test_a_reader_is_woken_when_the_claim_that_blocked_it_is_withdrawn() -> None:
     partition, worker, reader = Partition(), Worker("one"), Worker("reader", queue=1)
     partition.publish(1)
     partition.publish(2, indexed=False)
-    partition.dispatch.read(reader)
-    partition.dispatch.woken.clear()
+    partition.dispatch.queues.read(reader)
+    partition.dispatch.leases.woken.clear()
     partition.dispatch.keep(worker, [Offset(1)])
     assert partition.take(reader, 1) == []
     partition.dispatch.give_back(worker)
-    assert reader in partition.dispatch.woken
+    assert reader in partition.dispatch.leases.woken
     assert partition.take(reader, 1) == [0]
 
 
 @pytest.mark.long
 def test_equally_busy_queues_stay_together_in_the_log(monkeypatch: pytest.MonkeyPatch) -> None:
     """A queue that finds the others in flight gets a long run. If that added up, no read would serve two queues."""
-    monkeypatch.setattr(dispatcher, "RUN_AHEAD", 400)
+    monkeypatch.setattr(turns, "RUN_AHEAD", 400)
     chance, partition, worker = random.Random(1), Partition(), Worker("one")
     partition.publish(*[1 + n % 100 for n in range(60_000)])
     while partition.dispatch.scan():

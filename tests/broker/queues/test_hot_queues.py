@@ -30,7 +30,7 @@ class Partition:
         return self.heat.hottest(3)
 
 
-def test_counts_are_too_low_by_little_and_take_little_room() -> None:
+def test_frequency_counts_have_bounded_error_and_size() -> None:
     chance, frequent, exact = random.Random(1), Frequent(), Counter[int]()
     for _ in range(200):
         names = [int(chance.paretovariate(0.5)) % 1_000_000 for _ in range(1_000)]
@@ -43,7 +43,7 @@ def test_counts_are_too_low_by_little_and_take_little_room() -> None:
         assert count - exact.total() / KEPT <= frequent.counts[name] <= count
 
 
-def test_messages_of_the_last_seconds_count() -> None:
+def test_only_recent_messages_count() -> None:
     partition = Partition(7, 7, 7, 7)
     assert partition.look(0.1) == [], "messages from before tracking began do not count"
     partition.publish(1, 2, 1)
@@ -56,7 +56,7 @@ def test_messages_of_the_last_seconds_count() -> None:
     assert partition.look(3 * WINDOW_S) == []
 
 
-def test_the_last_message_of_a_queue_tells_its_key() -> None:
+def test_newest_offset_of_each_queue_is_found() -> None:
     partition = Partition(1, 1)
     partition.publish(5, 6, 5)
     partition.look(0.1)
@@ -66,7 +66,7 @@ def test_the_last_message_of_a_queue_tells_its_key() -> None:
     assert partition.heat.newest([5, 8]) == {8: 4 + RECENT}
 
 
-def test_of_many_messages_a_sample_tells() -> None:
+def test_heavy_traffic_is_estimated_by_sampling() -> None:
     partition = Partition()
     for look in range(9):
         partition.publish(*[1, 2, 1, 3] * 1_000, *range(1_000, 5_000))

@@ -92,7 +92,7 @@ def test_a_backlog_without_keys_is_one_queue_and_does_not_delay_a_key() -> None:
     world.work(2)
     assert 20_000 in world.drain(3)
     dispatch = world.services.led_partitions.partitions[TOPIC, 0].works["app"].dispatch
-    assert dispatch.unpacked + dispatch.ready_count < 6
+    assert len(dispatch.queues.unpacked) + dispatch.queues.ready_count < 6
     assert world.ask(FindQueues(TOPIC, 0, "app")).queues == 1
 
 
@@ -106,7 +106,7 @@ def test_a_worker_of_release_0_2_is_ended_before_it_receives_an_unordered_messag
         world.control(key_concurrency=3)
     world.put(3, key)
     assert old.taken == [0]
-    assert old.pushed[-1].error == BY_CODE["unsupported-version"].number
+    assert old.pushes[-1].error == BY_CODE["unsupported-version"].number
     world.work(10)
     assert (world.new(), len(world.settled().tries)) == ([1, 2, 3], 0)
 

@@ -7,13 +7,13 @@ from tests.broker.queues.queue_world import GROUP, TOPIC, World
 
 from corgi.base.errors import CorgiError
 from corgi.base.ids import NodeId, Offset
-from corgi.broker.queues import limits
+from corgi.broker.queues.settlement import limits
 from corgi.state.settings import check_compatible, queue_limits
 from corgi.wire.messages import AlterTopic, CreateTopic
 from corgi.wire.queue_messages import SettleMessages
 
 
-def test_of_a_queue_with_too_many_messages_the_oldest_go() -> None:
+def test_oldest_messages_expire_over_the_queue_limit() -> None:
     world = World(queue_messages_max="2")
     world.publish(b"done", b"a", b"b", b"a", b"a", b"b", b"a")
     world.done(0)  # no worker is attached
@@ -24,7 +24,7 @@ def test_of_a_queue_with_too_many_messages_the_oldest_go() -> None:
     assert (world.left(), world.expired()) == ([4, 5, 6, 7, 8], 3)
 
 
-def test_what_a_worker_has_in_hand_stays() -> None:
+def test_in_flight_messages_do_not_expire() -> None:
     world = World(queue_messages_max="1")
     world.work(1)
     world.publish(b"a", b"a", b"a")
@@ -35,7 +35,7 @@ def test_what_a_worker_has_in_hand_stays() -> None:
     assert world.client.taken == [0, 2]
 
 
-def test_what_is_too_old_goes_and_is_given_to_nobody() -> None:
+def test_old_messages_expire_undelivered() -> None:
     world = World(queue_age_ms="5000")
     world.work(1)
     world.publish(b"a", b"a", b"b")
@@ -64,7 +64,7 @@ def test_a_queue_waits_until_the_expiry_of_its_first_message_is_recorded() -> No
     assert (world.left(), world.client.taken) == ([1], [0, 1])
 
 
-def test_the_next_leader_goes_on_with_it() -> None:
+def test_new_leader_enforces_the_limits() -> None:
     world = World(queue_messages_max="1", queue_age_ms="60000")
     world.publish(b"done", b"a")
     world.done(0)
@@ -75,7 +75,7 @@ def test_the_next_leader_goes_on_with_it() -> None:
     assert world.left() == [2]
 
 
-def test_a_limit_that_is_taken_away_holds_nothing_back() -> None:
+def test_removed_limit_blocks_nothing() -> None:
     world = World(queue_age_ms="2000")
     world.work(2)
     world.publish(b"a", b"b")
@@ -88,7 +88,7 @@ def test_a_limit_that_is_taken_away_holds_nothing_back() -> None:
     assert world.client.taken == [0, 1, 0]
 
 
-def test_many_queues_are_counted_part_by_part(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_many_queues_are_counted_incrementally(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("corgi.broker.key_index.census.STEP_POSTINGS", 5)
     monkeypatch.setattr(limits, "COMMAND_MESSAGES_MAX", 3)
     monkeypatch.setattr(limits, "COMMANDS_MAX", 2)
@@ -100,7 +100,7 @@ def test_many_queues_are_counted_part_by_part(monkeypatch: pytest.MonkeyPatch) -
     assert world.expired() == 30
 
 
-def test_what_goes_can_go_to_the_dead_letters() -> None:
+def test_expired_messages_can_be_dead_lettered() -> None:
     world = World(queue_messages_max="2", queue_age_ms="20000", queue_dead_letters="true")
     world.publish(b"done", *[b"a"] * 5)
     world.done(0)
@@ -126,7 +126,7 @@ def test_a_dead_letter_topic_with_a_small_limit_still_gets_the_expired_message()
     assert (world.left(), len(world.dead()), world.expired()) == ([2], 1, 1)
 
 
-def test_only_topics_with_queues_have_them() -> None:
+def test_limits_require_a_queue_topic() -> None:
     with pytest.raises(CorgiError, match="need a topic with queues"):
         check_compatible({"queue_age_ms": "1"})
     check_compatible({"queue_age_ms": "-1"})
@@ -134,7 +134,7 @@ def test_only_topics_with_queues_have_them() -> None:
     assert queue_limits({"queue_messages_max": "7"}) == (7, -1)
 
 
-def test_a_node_that_began_with_a_snapshot_knows_the_limits() -> None:
+def test_limits_survive_a_snapshot() -> None:
     world = World(queue_age_ms="1000")
     node = world.nodes[NodeId(1)]
     fresh = limits.Limits(

@@ -10,8 +10,10 @@ from corgi.base.batch import MAGIC
 from corgi.base.compiled_codec import encoder
 from corgi.broker.key_index import memtable, merging
 from corgi.broker.key_index.indexer import Indexer
-from corgi.broker.queues import dispatcher, led_partitions, queue_files
-from corgi.broker.queues.overtaken import OvertakenGroups
+from corgi.broker.queues import led_partitions
+from corgi.broker.queues.dispatch import ready_queues, scanner
+from corgi.broker.queues.settlement.overtaken import OvertakenGroups
+from corgi.broker.queues.storage import queue_files
 from corgi.state import settled
 from corgi.wire.group_messages import DeleteGroup, ResetGroup
 from corgi.wire.messages import DeleteRecords, DeleteTopic, Produce
@@ -151,7 +153,7 @@ def test_a_reset_skips_or_replays_and_fences_the_workers() -> None:
     world.work(1)
     fail(world, 0)
     reset(world, 3)
-    assert world.client.pushed[-1] == WorkEnded(1, errors.CONSUMER_FENCED, "the consumer group was reset")
+    assert world.client.pushes[-1] == WorkEnded(1, errors.CONSUMER_FENCED, "the consumer group was reset")
     assert (world.left(), dict(world.settled().tries)) == ([], {})
     world.client.taken.clear()
     world.work(9, number=2)
@@ -161,7 +163,7 @@ def test_a_reset_skips_or_replays_and_fences_the_workers() -> None:
     assert world.client.taken == [1, 2]
 
 
-def test_after_a_reset_a_queue_stays_with_its_worker_until_that_has_heard_of_it() -> None:
+def test_reset_keeps_a_queue_with_its_worker_until_it_is_notified() -> None:
     world, other = World(), Client()
     world.publish(b"anna", b"anna")
     world.work(1)
@@ -183,9 +185,9 @@ def test_an_error_in_the_dispatcher_rebuilds_it_and_no_message_gets_two_workers(
     world.publish(b"anna", b"anna")
     world.work(1)
     with monkeypatch.context() as broken:
-        broken.setattr(dispatcher.Dispatcher, "_admit", lambda *_, **__: [].pop())
+        broken.setattr(scanner.Scanner, "_admit", lambda *_, **__: [].pop())
         world.publish(b"ben")
-    assert world.client.pushed[-1].error == errors.NOT_LEADER
+    assert world.client.pushes[-1].error == errors.NOT_LEADER
     [report] = world.logged("queue-state-rebuilt")
     assert "IndexError" in report
     world.run(led_partitions.REBUILD_PAUSE_S)
@@ -228,7 +230,7 @@ def test_a_lost_run_is_rebuilt_and_its_messages_are_not_skipped(damage: str) -> 
     else:
         files[name][:] = bytes(len(files[name]))
     first = world.read(b"star")
-    assert (first.taken, first.pushed[-1].error) == ([], errors.NOT_LEADER)
+    assert (first.taken, first.pushes[-1].error) == ([], errors.NOT_LEADER)
     assert world.read(b"star", group="second").taken == star
     assert (world.counted("key_index_damage"), world.counted("queue_state_rebuilds")) == (1, 0)
 
@@ -337,9 +339,9 @@ def test_the_readers_of_one_client_share_the_command_that_attaches_them() -> Non
         leader.client_request(
             world.client, n, Work(n, TOPIC, 0, "app", f"r{n}", 9, b"%d" % n, session="s"), memoryview(b"")
         )
-    world.client.told.clear()
+    world.client.replies.clear()
     world.run(0.2)
-    assert [reply.error for reply in world.client.told] == [0] * 200
+    assert [reply.error for reply in world.client.replies] == [0] * 200
     assert sum(log.end for log in checkpoints) - before == 1
 
 
@@ -382,7 +384,7 @@ def test_a_claim_that_its_own_acknowledgement_overtook_does_not_block_the_queue(
     world.done(0)
     world.work(1, held=(0,))
     world.run(1.0)
-    assert (world.client.taken, world.client.pushed[-1].error) == ([], errors.NOT_LEADER)
+    assert (world.client.taken, world.client.pushes[-1].error) == ([], errors.NOT_LEADER)
     world.work(1, number=2)
     assert world.client.taken == [1]
 
@@ -445,7 +447,7 @@ def test_a_claim_that_is_acknowledged_while_the_index_is_behind_does_not_block_t
         world.run(1.0)
         world.done(0)
     world.run(2.0)
-    assert (world.client.taken, len(world.client.pushed)) == ([1], 1)
+    assert (world.client.taken, len(world.client.pushes)) == ([1], 1)
 
 
 @pytest.mark.parametrize("how", ["purged", "deleted"])
@@ -517,7 +519,7 @@ def test_an_error_while_sealing_a_memtable_stops_no_node(monkeypatch: pytest.Mon
 def test_an_error_in_a_reset_of_the_dispatcher_stops_no_node(monkeypatch: pytest.MonkeyPatch) -> None:
     world = World()
     world.work(1)
-    monkeypatch.setattr(dispatcher.Dispatcher, "rescan", lambda *_: 1 / 0)
+    monkeypatch.setattr(ready_queues.ReadyQueues, "rescan", lambda *_: 1 / 0)
     reset(world, 0)
     assert world.counted("queue_state_rebuilds") == 1
 

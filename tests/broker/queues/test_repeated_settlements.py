@@ -30,8 +30,8 @@ def test_a_resent_retry_is_one_attempt_under_a_new_leader(world: World) -> None:
     again = world.attach("A", 2, held=(0,))  # it has not seen the reply
     world.ask(failure(1), client=again)
     assert world.settled().tries[0].attempts == 1
-    assert isinstance(again.pushed[-1], WorkEnded)
-    assert world.attach("A", 3).pushed[-1].tries == ((0, 1),)
+    assert isinstance(again.pushes[-1], WorkEnded)
+    assert world.attach("A", 3).pushes[-1].tries == ((0, 1),)
 
 
 def test_a_resent_retry_does_not_end_the_next_attempt(world: World) -> None:
@@ -54,10 +54,10 @@ def test_a_late_retry_keeps_the_backoff_of_a_later_attempt(world: World) -> None
 
 def test_a_copy_waits_until_the_first_retry_is_written(world: World) -> None:
     worker = world.attach("A")
-    worker.told.clear()
+    worker.replies.clear()
     world.nodes[world.leader()].client_request(worker, 1, failure(1), memoryview(b""))
     world.send(world.leader(), worker, failure(1))
-    assert [reply.error for reply in worker.told] == [UNSETTLED, OK]
+    assert [reply.error for reply in worker.replies] == [UNSETTLED, OK]
     assert (worker.taken, world.settled().tries[0].attempts) == ([0, 0], 1)
 
 
@@ -73,7 +73,7 @@ def test_a_receipt_of_an_earlier_attempt_leaves_the_message_with_its_holder(worl
     for _ in range(2):
         world.ask(failure(1, holder="A"), client=Client())
     assert (holder.taken, world.settled().tries[0].attempts) == ([0, 0], 1)
-    assert holder.pushed[-1] == Taken(1, (), ((Offset(0), 1),))
+    assert holder.pushes[-1] == Taken(1, (), ((Offset(0), 1),))
 
 
 def test_a_death_does_not_replace_the_retry_that_the_worker_reported(world: World) -> None:
@@ -88,7 +88,7 @@ def test_a_death_does_not_replace_the_retry_that_the_worker_reported(world: Worl
         wal.held = False
     world.run(0.3, 0.05)
     tried = world.settled().tries[0]
-    assert (tried.attempts, tried.orphaned) == (1, False)
+    assert (tried.attempts, tried.suspect) == (1, False)
 
 
 def test_a_resent_request_does_not_reopen_a_message_again(world: World) -> None:
@@ -96,7 +96,7 @@ def test_a_resent_request_does_not_reopen_a_message_again(world: World) -> None:
     world.done(0)
     world.nodes[world.leader()].client_request(world.client, 1, reopen, memoryview(b""))
     world.ask(reopen)
-    assert ([reply.error for reply in world.client.told], world.left()) == ([OK, OK], [0])
+    assert ([reply.error for reply in world.client.replies], world.left()) == ([OK, OK], [0])
     world.done(0)
     world.hand_over()
     world.ask(reopen)

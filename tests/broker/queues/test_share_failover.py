@@ -7,8 +7,9 @@ from share_world import GROUP, TOPIC, Member, World
 
 from corgi.base import levels, settled_by
 from corgi.base.ids import Offset, TopicId
-from corgi.broker.queues.share_sessions import ACCEPT, RELEASE, REPEATS_MAX
+from corgi.broker.queues.shares.sessions import ACCEPT, RELEASE, REPEATS_MAX
 from corgi.broker.service.group_settings import ATTEMPTS
+from corgi.wire.messages import DeleteRecords
 from corgi.wire.queue_messages import PurgeQueues, SettleMessages
 
 
@@ -168,6 +169,24 @@ def test_retention_waits_for_locks_and_delivers_nothing_that_it_will_delete() ->
     assert world.nodes[world.leader()].groups[GROUP].machine.partitions[TOPIC, 0].start == 5
 
 
+@pytest.mark.parametrize("deleted", ["before", "after"])
+@pytest.mark.parametrize("end", ["accepted", "expired"])
+def test_a_deleted_message_keeps_its_key_across_a_change_of_leader(deleted: str, end: str) -> None:
+    world, one, two = holding()
+    if deleted == "before":
+        world.ask(DeleteRecords(((TOPIC, 0, 1),)))
+    assert one.ask({2: ACCEPT}, fetch=False) == ""
+    old = world.hand_over()
+    if deleted == "after":
+        world.ask(DeleteRecords(((TOPIC, 0, 1),)))
+    assert (two.ask(), 1 in two.has) == ("", False)
+    if end == "accepted":
+        one.ask({0: ACCEPT}, at=old)
+    else:
+        world.run(31.0, 0.5)
+    assert (two.ask(), 1 in two.has) == ("", True)
+
+
 @pytest.mark.parametrize("how", ["all queues", "one queue", "age"])
 def test_purges_and_limits_spare_the_locks_of_an_earlier_leader(how: str) -> None:
     world, _, _ = holding(**({"queue_age_ms": "1000"} if how == "age" else {}))
@@ -179,3 +198,16 @@ def test_purges_and_limits_spare_the_locks_of_an_earlier_leader(how: str) -> Non
     else:
         world.run(2.5, 0.05)
     assert world.left() == [0, 2]
+
+
+def test_a_lock_that_outlasts_a_clock_step_does_not_stall_retention_and_delivery() -> None:
+    world = World(queues="true", retention_bytes="1")
+    assert world.configure({"share.record.lock.duration.ms": "3000"}) == ""
+    one, two = Member(world, "one"), Member(world, "two")
+    one.ask()
+    world.publish(b"a")
+    assert (one.ask(wait_s=1.0), one.has) == ("", {0: 1})
+    world.publish(b"b")
+    world.clock.offset_ms -= 3_600_000
+    world.run(4.0, 0.05)  # the lock expires by the steady clock, but not by the wall clock
+    assert (two.ask(), two.has.get(0)) == ("", 2)

@@ -9,10 +9,10 @@ from corgi.base import dead_letters as d
 from corgi.base.levels import Level
 from corgi.base.records import encode_batch
 from corgi.broker.key_index import census
-from corgi.broker.queues import share_acquisition
-from corgi.broker.queues.reading import Picked
-from corgi.broker.queues.share_acquisition import response_limit
-from corgi.broker.queues.share_sessions import ACCEPT, REJECT, RENEW, Acknowledgements, RequestedPartition
+from corgi.broker.queues.shares import acquisition as share_acquisition
+from corgi.broker.queues.shares.acquisition import response_limit
+from corgi.broker.queues.shares.sessions import ACCEPT, REJECT, RENEW, Acknowledgements, RequestedPartition
+from corgi.broker.queues.storage.reading import Picked
 from corgi.broker.service.group_settings import ATTEMPTS, LOCKS_MAX, RENEW_ENABLED, START
 
 

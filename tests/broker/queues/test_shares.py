@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 import pytest
-from tests.broker.queues.share_world import GROUP, TOPIC, Client, Member, World
+from tests.broker.queues.share_world import GROUP, TOPIC, Member, World
 
 from corgi.base.errors import NOT_LEADER, OK, CorgiError
 from corgi.base.ids import TopicId
 from corgi.base.job_headers import EXPIRES_AT, PRIORITY
 from corgi.base.queue_controls import ControlChange
 from corgi.base.records import encode_batch
-from corgi.broker.queues.share_sessions import (
+from corgi.broker.queues.shares.sessions import (
     ACCEPT,
     GAP,
     REJECT,
@@ -24,6 +24,7 @@ from corgi.broker.queues.share_sessions import (
 )
 from corgi.broker.service.group_settings import LOCK
 from corgi.wire.queue_messages import ControlQueues
+from fake_connection import Connection
 
 
 @pytest.fixture
@@ -34,7 +35,7 @@ def inbox() -> World:
     return world
 
 
-def test_members_get_one_message_of_each_queue_and_the_next_when_they_have_answered(inbox: World) -> None:
+def test_members_get_one_message_per_queue_until_they_acknowledge(inbox: World) -> None:
     one, two = Member(inbox, "one"), Member(inbox, "two")
     assert (one.ask(), one.has) == ("", {0: 1, 2: 1, 4: 1})
     assert (two.ask(), two.has) == ("", {})
@@ -43,7 +44,7 @@ def test_members_get_one_message_of_each_queue_and_the_next_when_they_have_answe
     assert inbox.left() == [1, 3, 5]
 
 
-def test_who_has_messages_gets_an_answer_soon_and_others_wait_for_news(inbox: World) -> None:
+def test_only_members_without_messages_wait_in_a_fetch(inbox: World) -> None:
     one, two = Member(inbox, "one"), Member(inbox, "two")
     one.ask()
     assert two.ask(wait_s=5.0) == "nothing yet"
@@ -52,7 +53,7 @@ def test_who_has_messages_gets_an_answer_soon_and_others_wait_for_news(inbox: Wo
     assert (two.taken(), two.has) == ("", {6: 1})
 
 
-def test_a_released_message_comes_again_and_a_rejected_one_goes_to_the_dead_letters(inbox: World) -> None:
+def test_release_redelivers_and_reject_dead_letters(inbox: World) -> None:
     one = Member(inbox, "one")
     one.ask()
     one.ask({0: RELEASE, 2: REJECT, 4: GAP})  # answered once the dead-letter topic exists
@@ -92,7 +93,7 @@ def test_a_lock_can_be_renewed(inbox: World) -> None:
     assert one.ask({2: ACCEPT}, fetch=False) == "not-delivered"
 
 
-def test_the_next_leader_gives_nobody_what_is_locked(inbox: World) -> None:
+def test_new_leader_does_not_deliver_locked_messages(inbox: World) -> None:
     one, two = Member(inbox, "one"), Member(inbox, "two")
     one.ask()
     inbox.kill(inbox.leader())
@@ -129,7 +130,7 @@ def test_a_replaced_leader_cannot_shorten_the_locks_of_its_successor(inbox: Worl
     assert (three.ask(wait_s=1.0), three.has) == ("", {6: 1})
 
 
-def test_answers_are_taken_all_or_none(inbox: World) -> None:
+def test_acknowledgements_are_atomic(inbox: World) -> None:
     one = Member(inbox, "one")
     one.ask()
     assert one.ask({0: ACCEPT, 1: ACCEPT}, fetch=False) == "not-delivered"
@@ -144,12 +145,12 @@ def test_closing_a_session_releases_its_messages_and_their_deliveries_count(inbo
     assert two.has == {1: 1, 2: 2, 4: 2}
 
 
-def test_a_member_whose_connection_broke_may_come_back_on_another(inbox: World) -> None:
+def test_member_can_reconnect_on_another_connection(inbox: World) -> None:
     one, two = Member(inbox, "one"), Member(inbox, "two")
     one.ask()
     one.client.closed = True
     inbox.nodes[inbox.leader()].client_closed(one.client)  # type: ignore[arg-type]
-    one.client = Client()
+    one.client = Connection()
     assert one.ask({0: ACCEPT}) == ""
     one.client.closed = True
     inbox.nodes[inbox.leader()].client_closed(one.client)  # type: ignore[arg-type]
@@ -158,7 +159,7 @@ def test_a_member_whose_connection_broke_may_come_back_on_another(inbox: World) 
     assert two.has == {1: 2, 2: 2, 4: 2}
 
 
-def test_epochs_of_sessions(inbox: World) -> None:
+def test_session_epochs_are_checked(inbox: World) -> None:
     one = Member(inbox, "one")
     with pytest.raises(CorgiError, match="no share session"):
         one.ask(epoch=3)
@@ -168,7 +169,7 @@ def test_epochs_of_sessions(inbox: World) -> None:
     one.ask()
 
 
-def test_without_queues_each_message_is_one() -> None:
+def test_plain_topic_delivers_messages_independently() -> None:
     world = World()
     world.publish(None, b"a", b"a")
     one, two = Member(world, "one"), Member(world, "two")
@@ -179,7 +180,7 @@ def test_without_queues_each_message_is_one() -> None:
     assert (one.ask({4: ACCEPT, 3: RELEASE}), one.has) == ("", {3: 2, 5: 1}), "redelivered at once"
 
 
-def test_who_begins_a_new_session_keeps_what_he_has_and_may_answer_for_it(inbox: World) -> None:
+def test_new_session_keeps_the_members_locks(inbox: World) -> None:
     one, two = Member(inbox, "one"), Member(inbox, "two")
     one.ask()
     one.epoch = 0
@@ -188,7 +189,7 @@ def test_who_begins_a_new_session_keeps_what_he_has_and_may_answer_for_it(inbox:
     assert (one.ask({0: ACCEPT}), one.has) == ("", {1: 1, 2: 1, 4: 1})
 
 
-def test_who_was_cut_off_gives_nothing_out_by_what_is_stored_too_late(inbox: World) -> None:
+def test_isolated_leader_delivers_nothing_after_a_late_write(inbox: World) -> None:
     old = inbox.leader()
     one, two = Member(inbox, "one"), Member(inbox, "two")
     others = [node for node in inbox.members if node != old]
@@ -208,14 +209,14 @@ def test_who_was_cut_off_gives_nothing_out_by_what_is_stored_too_late(inbox: Wor
 
 
 @pytest.mark.parametrize("second", [1, -1], ids=["asks again", "leaves"])
-def test_a_member_whose_next_request_overtakes_its_joining_keeps_nothing_for_ever(inbox: World, second: int) -> None:
+def test_request_that_overtakes_a_join_leaks_no_locks(inbox: World, second: int) -> None:
     """A new group must first be recorded in the log. Until then, the member is not registered at the partition."""
     told: list[Sequence[SharePart]] = []
     shares = inbox.nodes[inbox.leader()].services.shares
 
     def ask(member: str, epoch: int) -> None:
         request = ShareRequest("new", member, epoch, [RequestedPartition(TOPIC, 0)], (), epoch >= 0, 10, 1 << 20)
-        shares.exchange(Client(), request, told.append)  # type: ignore[arg-type]
+        shares.exchange(Connection(), request, told.append)  # type: ignore[arg-type]
 
     ask("one", 0)
     ask("one", second)

@@ -14,9 +14,10 @@ from corgi.base.records import encode_batch
 from corgi.broker.key_index.service import KeyIndexes
 from corgi.broker.queues.heartbeat_barriers import PROMPT_PER_TICK
 from corgi.broker.queues.led_partitions import LedPartitions
-from corgi.broker.queues.queue_files import QueueFiles
 from corgi.broker.queues.sessions import CLOSED_GRACE_S, WorkerSessions
-from corgi.broker.queues.settling import Settling
+from corgi.broker.queues.settlement.receipts import Receipts
+from corgi.broker.queues.settlement.settling import Settling
+from corgi.broker.queues.storage.queue_files import QueueFiles
 from corgi.broker.service.steps import Steps
 from corgi.delivery.turns import Turn
 from corgi.state.commands import encode_feature_level, encode_partition_open
@@ -33,27 +34,11 @@ from corgi.wire.queue_messages import (
     Work,
     WorkReply,
 )
+from fake_connection import Connection
 
 INBOX = TopicId(20)
 GROUP = GroupId(0)
 SESSION_MS = 1_000
-
-
-class Client:
-    """A connection that records replies and pushes."""
-
-    def __init__(self) -> None:
-        self.closed = False
-        self.told: list[Any] = []
-
-    def reply(self, _correlation: int, message: object, _payload: object = ()) -> None:
-        self.told.append(message)
-
-    def push(self, message: object, _payload: object) -> None:
-        self.told.append(message)
-
-    def buffered(self) -> int:
-        return 0
 
 
 class Host:
@@ -79,7 +64,8 @@ class Host:
         indexes = KeyIndexes(self, delivering)
         self.leading = LedPartitions(self, router, delivering, indexes, QueueFiles(self, indexes, delivering))
         self.queues = WorkerSessions(self, self.leading)
-        self.settling = Settling(self, router, self.leading, self.queues.heard)
+        receipts = Receipts(self, self.leading, SimpleNamespace())  # these tests write no dead letters
+        self.settling = Settling(self, router, self.leading, receipts, self.queues.heard)
 
     def later(self, call: Any) -> None:
         call()
@@ -157,56 +143,53 @@ def inbox(host: Host) -> Host:
     return host
 
 
-def attach(host: Host, client: Client, message: Work) -> list[Any]:
+def attach(host: Host, client: Connection, message: Work) -> list[Any]:
     """Send a Work request. Return the error number, or else the type, of each message that the client receives."""
-    client.told.clear()
+    client.received.clear()
     host.queues.work(client, 1, message)  # type: ignore[arg-type]
     host.turn()
-    return [getattr(one, "error", 0) or type(one) for one in client.told]
+    return [getattr(one, "error", 0) or type(one) for one in client.received]
 
 
-def test_workers_wait_until_the_paxos_group_has_risen(host: Host) -> None:
+def test_attach_is_retryable_below_the_feature_level(host: Host) -> None:
     """Paxos groups reach a feature level one at a time. Here the group that stores the topics was first."""
     host.open(b"anna")
-    client = Client()
+    client = Connection()
     host.queues.work(client, 1, work("new"))  # type: ignore[arg-type]
-    [reply] = client.told
+    [reply] = client.received
     assert isinstance(reply, WorkReply)
     assert errors.BY_NUMBER[reply.error].retryable
 
 
-def test_who_waited_for_an_absent_worker_goes_on_when_that_is_over(inbox: Host) -> None:
+def test_waiting_worker_continues_when_an_absent_workers_session_ends(inbox: Host) -> None:
     inbox.settle(Settlement(joined=(("old", SESSION_MS),)))
-    client = Client()
+    client = Connection()
     assert attach(inbox, client, work("new")) == [WorkReply]
     inbox.wait(SESSION_MS / 1000 + 1)
-    assert [type(one) for one in client.told] == [WorkReply, Taken]
+    assert [type(one) for one in client.received] == [WorkReply, Taken]
 
 
-def test_a_queue_goes_on_when_results_come_for_what_another_has_done(inbox: Host) -> None:
+def test_queue_continues_after_results_for_a_settled_message(inbox: Host) -> None:
     """The other worker had lost the messages, but its settlement was already in flight."""
     inbox.settling._results = lambda *_: [(INBOX, 0, encode_batch([(b"ben", b"result", (), 1)]))]
-    client = Client()
+    client = Connection()
     assert attach(inbox, client, work("new")) == [WorkReply, Taken]
     inbox.settle(Settlement(done=((0, 2),)))
     inbox.publish(b"anna")
-    client.told.clear()
+    client.received.clear()
     inbox.settling.settle(client, 2, SettleMessages(INBOX, 0, "app", (0, 1)), memoryview(b""))
     inbox.turn()
-    assert [getattr(one, "error", type(one)) for one in client.told] == [errors.CHECKPOINT_MOVED, Taken]
+    assert [getattr(one, "error", type(one)) for one in client.received] == [errors.CHECKPOINT_MOVED, Taken]
 
 
-def test_who_dies_is_blamed_for_what_it_had_begun(host: Host) -> None:
-    """The first worker does not report what it starts, so all its messages count as attempted.
-
-    The next worker reports which of those it starts, and only they count again.
-    """
+def test_a_death_costs_an_attempt_only_for_started_messages(host: Host) -> None:
+    """The others become suspects, which the next worker reports before it starts them."""
     host.submit(0, CommandKind.FEATURE_LEVEL, encode_feature_level(levels.QUEUES), _ignore)
     host.open(b"anna", b"ben", b"carl")
-    for name, begun, tries in (("one", (), {0: 1, 1: 1, 2: 1}), ("two", (1,), {0: 1, 1: 2, 2: 1})):
-        client = Client()
+    for name, begun, tries in (("one", (0,), {0: 1, 1: 0, 2: 0}), ("two", (1,), {0: 1, 1: 1, 2: 0})):
+        client = Connection()
         assert attach(host, client, work(name, SESSION_MS)) == [WorkReply, Taken]
-        assert client.told[1].orphans == (() if name == "one" else (0, 1, 2))
+        assert client.received[1].orphans == (() if name == "one" else (0, 1, 2))
         host.queues.still_working(client, 1, StillWorking((), (), tuple([(1, Offset(at)) for at in begun])))  # type: ignore[arg-type]
         host.queues.client_closed(client)  # type: ignore[arg-type]
         host.wait(CLOSED_GRACE_S + 1)
@@ -216,14 +199,14 @@ def test_who_dies_is_blamed_for_what_it_had_begun(host: Host) -> None:
         assert {offset: one.attempts for offset, one in settled.tries.items()} == tries
 
 
-def test_a_client_that_is_gone_when_its_request_is_looked_at_has_nothing(inbox: Host) -> None:
-    gone, other = Client(), Client()
+def test_attach_from_a_closed_client_claims_nothing(inbox: Host) -> None:
+    gone, other = Connection(), Connection()
     gone.closed = True
     attach(inbox, gone, work("gone", held=(0,)))
     assert attach(inbox, other, work("other")) == [WorkReply, Taken]
 
 
-def test_a_request_that_was_slow_hides_nothing_that_its_worker_got_since(inbox: Host) -> None:
+def test_delayed_attach_does_not_hide_later_deliveries(inbox: Host) -> None:
     """A delayed attach request arrives before the worker's current one.
 
     1. A worker sends an attach request to this node, and the request is delayed.
@@ -232,26 +215,26 @@ def test_a_request_that_was_slow_hides_nothing_that_its_worker_got_since(inbox: 
     4. The worker attaches to this node and reports the messages that it holds.
     """
     inbox.settle(Settlement(joined=(("one", 60_000),)))
-    one, other = Client(), Client()
+    one, other = Connection(), Connection()
     assert attach(inbox, one, work("one", number=1)) == [WorkReply]
     assert attach(inbox, other, work("other")) == [WorkReply]
     assert attach(inbox, one, work("one", number=2, held=(0, 1))) == [WorkReply]
-    assert one.told[0].awaited
-    other.told.clear()
+    assert one.received[0].awaited
+    other.received.clear()
     inbox.queues.still_working(one, 1, StillWorking((), (2,)))  # type: ignore[arg-type]
     inbox.turn()
-    assert other.told == []
+    assert other.received == []
     inbox.settling.settle(one, 1, SettleMessages(INBOX, 0, "app", (Offset(0), Offset(1))), memoryview(b""))  # type: ignore[arg-type]
     inbox.publish(b"anna")
     inbox.turn()
-    assert [type(message) for message in (*one.told, *other.told)].count(Taken) == 1
+    assert [type(message) for message in (*one.received, *other.received)].count(Taken) == 1
 
 
 @pytest.mark.parametrize("first", ["lost", "has"])
-def test_what_two_say_that_they_have_is_free_when_both_have_let_go(inbox: Host, first: str) -> None:
+def test_doubly_claimed_message_is_free_after_both_workers_stop(inbox: Host, first: str) -> None:
     """One of the workers has lost the messages, and its request was delayed for a long time."""
     inbox.settle(Settlement(joined=(("lost", 60_000), ("has", 60_000))))
-    clients = {name: Client() for name in ("lost", "has", "other")}
+    clients = {name: Connection() for name in ("lost", "has", "other")}
     assert attach(inbox, clients["other"], work("other")) == [WorkReply]
     for name in (first, *clients.keys() - {first, "other"}):
         assert attach(inbox, clients[name], work(name, held=(0, 1))) == [WorkReply]
@@ -261,12 +244,12 @@ def test_what_two_say_that_they_have_is_free_when_both_have_let_go(inbox: Host, 
     for name, given in (("lost", 0), ("has", 1)):
         inbox.queues.stop(clients[name], 1, StopWork((1,)))  # type: ignore[arg-type]
         inbox.turn()
-        assert [type(message) for message in clients["other"].told].count(Taken) == given
+        assert [type(message) for message in clients["other"].received].count(Taken) == given
 
 
-def test_a_leader_that_is_none_any_more_keeps_no_worker(inbox: Host) -> None:
+def test_deposed_leader_drops_its_workers(inbox: Host) -> None:
     """The worker is already in the log, so no write is needed. But a new leader may be waiting for it to time out."""
-    client, again = Client(), Client()
+    client, again = Connection(), Connection()
     assert attach(inbox, client, work("one")) == [WorkReply, Taken]
     client.closed = True
     inbox.queues.client_closed(client)  # type: ignore[arg-type]
@@ -276,22 +259,22 @@ def test_a_leader_that_is_none_any_more_keeps_no_worker(inbox: Host) -> None:
     assert attach(inbox, again, work("one", number=3, held=(0, 1))) == [WorkReply]
 
 
-def test_what_went_back_with_a_failed_message_is_not_sent_any_more(inbox: Host) -> None:
-    client = Client()
+def test_retry_cancels_unsent_deliveries_of_its_queue(inbox: Host) -> None:
+    client = Connection()
     inbox.publish(b"anna")
     attach(inbox, client, work("one"))
-    client.told.clear()
+    client.received.clear()
     worker = next(iter(inbox.queues._workers[client].values()))  # type: ignore[index]
     worker._taken = [Offset(2)]
     inbox.settling.settle(client, 1, SettleMessages(INBOX, 0, "app", (), ((Offset(0), 500),)), memoryview(b""))  # type: ignore[arg-type]
     inbox.awake[worker] = None
     inbox.turn()
-    assert [type(one) for one in client.told] == [SettleMessagesReply]
+    assert [type(one) for one in client.received] == [SettleMessagesReply]
 
 
-def test_a_worker_that_comes_back_is_given_nothing_before_it_is_confirmed(inbox: Host) -> None:
+def test_returning_worker_receives_nothing_until_confirmed(inbox: Host) -> None:
     """If the worker had to attach again, it would not report those messages as held."""
-    client, again = Client(), Client()
+    client, again = Connection(), Connection()
     assert attach(inbox, client, work("one")) == [WorkReply, Taken]
     client.closed = True
     inbox.queues.client_closed(client)  # type: ignore[arg-type]
@@ -299,67 +282,68 @@ def test_a_worker_that_comes_back_is_given_nothing_before_it_is_confirmed(inbox:
     assert attach(inbox, again, work("one", number=2)) == [errors.TIMEOUT]
     inbox.leading.advance(inbox.now + 0.2)
     inbox.turn()
-    assert len(again.told) == 1
+    assert len(again.received) == 1
 
 
-def test_a_request_that_was_on_its_way_for_long_takes_nothing_from_its_worker(inbox: Host) -> None:
-    client, other = Client(), Client()
+def test_stale_attach_is_fenced(inbox: Host) -> None:
+    client, other = Connection(), Connection()
     assert attach(inbox, client, work("one", number=2)) == [WorkReply, Taken]
     assert attach(inbox, client, work("one", number=1)) == [errors.CONSUMER_FENCED]
     assert attach(inbox, other, work("other")) == [WorkReply]
 
 
-def test_a_reader_that_was_fenced_and_cannot_be_told_keeps_its_queue_for_a_while(inbox: Host) -> None:
-    old, new = Client(), Client()
+def test_unreachable_fenced_reader_keeps_its_queue_temporarily(inbox: Host) -> None:
+    old, new = Connection(), Connection()
     assert attach(inbox, old, work("old", queue=b"anna")) == [WorkReply, Taken]
     assert attach(inbox, new, work("new", queue=b"anna")) == [WorkReply]
     old.closed = True
     inbox.queues.client_closed(old)  # type: ignore[arg-type]
     inbox.turn()
-    again = Client()
+    again = Connection()
     assert attach(inbox, again, work("old", number=2, held=(0, 1), queue=b"anna")) == [errors.CONSUMER_FENCED]
-    assert [type(one) for one in new.told] == [WorkReply]
+    assert [type(one) for one in new.received] == [WorkReply]
     inbox.wait(CLOSED_GRACE_S + 0.1)
-    assert [type(one) for one in new.told] == [WorkReply, Taken]
+    assert [type(one) for one in new.received] == [WorkReply, Taken]
 
 
-def test_a_death_counts_as_a_try_though_the_log_takes_nothing_for_a_while(inbox: Host) -> None:
+def test_death_costs_an_attempt_although_the_log_is_stalled(inbox: Host) -> None:
     """For example, the disk is full."""
-    one, other = Client(), Client()
+    one, other = Connection(), Connection()
     assert attach(inbox, one, work("one")) == [WorkReply, Taken]
     assert attach(inbox, other, work("other")) == [WorkReply]
+    inbox.queues.still_working(one, 1, StillWorking((), started=((1, (0,)),)))  # type: ignore[arg-type]
     one.closed = True
     inbox.queues.client_closed(one)  # type: ignore[arg-type]
     inbox.alone = True
     inbox.wait(CLOSED_GRACE_S + 0.1)
-    assert [type(message) for message in other.told] == [WorkReply]
+    assert [type(message) for message in other.received] == [WorkReply]
     inbox.alone = False
     inbox.wait(0.2)
-    assert other.told[-1].tries == ((0, 1),)
+    assert other.received[-1].tries == ((0, 1),)
 
 
-def test_a_worker_that_its_client_has_forgotten_does_not_live_on_the_signs_of_others(inbox: Host) -> None:
-    client = Client()
+def test_forgotten_worker_expires_despite_other_heartbeats(inbox: Host) -> None:
+    client = Connection()
     assert attach(inbox, client, work("forgotten", SESSION_MS, queue=b"anna")) == [WorkReply, Taken]
     assert attach(inbox, client, work("living", SESSION_MS, number=2)) == [WorkReply]
     for _ in range(5):
         inbox.queues.still_working(client, 1, StillWorking((2,)))
         inbox.wait(0.3)
-    assert [one.number for one in client.told if isinstance(one, Taken)] == [2]
+    assert [one.number for one in client.received if isinstance(one, Taken)] == [2]
 
 
 @pytest.mark.parametrize("majority", [True, False])
 def test_many_heartbeats_share_a_barrier_that_follows_them(inbox: Host, majority: bool) -> None:
-    clients = [Client() for _ in range(100)]
+    clients = [Connection() for _ in range(100)]
     for number, client in enumerate(clients):
         assert attach(inbox, client, work(f"reader-{number}", queue=b"%d" % number)) == [WorkReply]
     inbox.wait(1)
     commands = inbox.counter
     for client in clients:
-        client.told.clear()
+        client.received.clear()
         inbox.queues.still_working(client, 2, StillWorking((1,)))
     inbox.alone = not majority
     inbox.wait(1)
-    answered = sum(client.told == [StillWorkingReply(())] for client in clients)
+    answered = sum(client.received == [StillWorkingReply(())] for client in clients)
     assert answered == (len(clients) if majority else PROMPT_PER_TICK)
     assert inbox.counter - commands == PROMPT_PER_TICK + majority

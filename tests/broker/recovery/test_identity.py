@@ -13,7 +13,7 @@ def votes_on(wal: MemoryWal) -> list[tuple[Ballot, Slot]]:
     return [(record.ballot, record.slot) for record in records_of(wal, RecordKind.ACCEPT)]
 
 
-def test_promises_and_open_votes_are_written_again_behind_lost_records() -> None:
+def test_promises_and_open_votes_are_rewritten_after_lost_records() -> None:
     cluster = Cluster(groups=1)
     cluster.run(0.3)
     node, wal = cluster.nodes[TWO], cluster.wals[TWO]
@@ -30,7 +30,7 @@ def test_promises_and_open_votes_are_written_again_behind_lost_records() -> None
     ]
 
 
-def test_they_are_written_again_only_when_the_value_of_every_open_vote_is_known() -> None:
+def test_rewrite_waits_for_the_value_of_every_open_vote() -> None:
     """A vote whose record is damaged cannot be rewritten.
 
     Once the log states that no earlier record is in doubt, a restart that does not find the damaged record would
@@ -70,7 +70,7 @@ def restart(cluster: Cluster, *members: NodeId) -> None:
         cluster.start(member)
 
 
-def test_who_has_an_old_disk_makes_nobody_doubt_a_newer_one() -> None:
+def test_node_with_an_old_disk_casts_no_doubt_on_a_newer_one() -> None:
     """The old disk remembers the peer's previous disk. With both nodes in doubt, no majority would be left."""
     cluster = Cluster(groups=1)
     old, _ = replaced(cluster)
@@ -82,7 +82,7 @@ def test_who_has_an_old_disk_makes_nobody_doubt_a_newer_one() -> None:
         assert all(node.identity.voting for node in cluster.nodes.values())
 
 
-def test_who_had_an_old_disk_learns_of_a_newer_one_from_its_votes() -> None:
+def test_votes_reveal_a_peers_newer_disk() -> None:
     cluster = Cluster(groups=1)
     cluster.wals[ONE].durable, _ = replaced(cluster)
     restart(cluster, ONE, TWO, THREE)
@@ -95,7 +95,7 @@ def test_who_had_an_old_disk_learns_of_a_newer_one_from_its_votes() -> None:
     assert "recoveries" not in cluster.nodes[TWO].counters
 
 
-def test_the_disk_that_was_replaced_is_found_out_also_by_nodes_that_start_with_it() -> None:
+def test_replaced_disk_is_detected_by_nodes_that_start_with_it() -> None:
     cluster = Cluster(groups=1)
     _, old = replaced(cluster)
     cluster.wals[TWO].durable, cluster.incarnations[TWO] = list(old), bytes([TWO]) * 16
@@ -116,7 +116,7 @@ def know_other_disks(cluster: Cluster, *members: NodeId) -> None:
                 cluster.nodes[one].identity.peer_disks.of[other].incarnation = b"x" * 16
 
 
-def test_two_that_know_other_disks_of_each_other_do_not_wait_for_ever() -> None:
+def test_mutual_disk_mismatch_does_not_deadlock() -> None:
     cluster = Cluster(groups=2)
     cluster.run(3.0)
     restart(cluster, THREE, ONE, TWO)
@@ -127,7 +127,7 @@ def test_two_that_know_other_disks_of_each_other_do_not_wait_for_ever() -> None:
     assert all(node.identity.voting for node in cluster.nodes.values())
 
 
-def test_the_one_of_two_whose_disk_is_an_old_one_recovers() -> None:
+def test_node_with_the_older_disk_recovers() -> None:
     cluster = Cluster(groups=1)
     _, old = replaced(cluster)
     cluster.wals[TWO].durable, cluster.incarnations[TWO] = list(old), bytes([TWO]) * 16
@@ -141,7 +141,7 @@ def test_the_one_of_two_whose_disk_is_an_old_one_recovers() -> None:
     assert all(node.identity.voting for node in cluster.nodes.values())
 
 
-def test_a_damaged_vote_of_a_group_that_recovers_is_not_waited_for() -> None:
+def test_recovering_group_does_not_wait_for_a_damaged_vote() -> None:
     """The group's recovery resolves the vote. Waiting would block rewriting the votes of the other groups."""
     cluster = Cluster(groups=1, memory_groups=1)
     cluster.run(0.3)

@@ -41,7 +41,7 @@ def replace_disk(made: Cluster, node: NodeId) -> None:
     made.start(node, wiped=True, recovering=True)
 
 
-def test_a_lossy_vote_is_given_in_no_ballot_that_the_lost_disk_may_have_promised_past() -> None:
+def test_lossy_vote_avoids_ballots_below_a_possibly_lost_promise() -> None:
     """The leader was isolated. The value acknowledged since was only on the lost disk and on an unreachable node."""
     made, leader, other, lost = cluster()
     for node in (other, lost):
@@ -71,7 +71,7 @@ def test_a_lossy_vote_is_given_in_no_ballot_that_the_lost_disk_may_have_promised
 
 
 @pytest.mark.parametrize("lost", [1, 2])
-def test_members_whose_disks_were_lost_go_on_together_with_the_others(lost: int) -> None:
+def test_members_with_lost_disks_continue_with_the_others(lost: int) -> None:
     """This also holds if no majority has kept its data."""
     made, leader, first, second = cluster()
     assert put(made, leader, b"before")
@@ -99,7 +99,7 @@ def snapshot_of(made: Cluster, group: Group) -> dict[SnapshotName, bytes]:
     return {SnapshotName(group.id, group.machine.applied, 1): content}
 
 
-def test_what_was_given_up_is_not_applied_behind_a_snapshot_that_was_taken_since() -> None:
+def test_discarded_slots_are_not_applied_after_a_later_snapshot() -> None:
     """The log still records the abandoned slots as chosen, and their values are still readable."""
     made, one = Cluster(nodes=1, groups=1, memory_groups=1), NodeId(1)
     made.run(0.5)
@@ -142,7 +142,7 @@ def values(made: Cluster, node: NodeId) -> list[bytes]:
 
 
 @pytest.mark.parametrize(("longer", "crash"), [(False, False), (True, False), (True, True)])
-def test_what_an_old_disk_of_a_replaced_member_knows_of_memory_groups_is_given_up(longer: bool, crash: bool) -> None:
+def test_replaced_members_old_memory_group_state_is_discarded(longer: bool, crash: bool) -> None:
     """An old disk returns after the cluster, with a replacement disk, continued without data that only it has.
 
     With ``longer``, it has more slots than the others, which could make them mistake its data for slots that they
@@ -207,7 +207,7 @@ def test_what_an_old_disk_of_a_replaced_member_knows_of_memory_groups_is_given_u
         assert len(made.prefixes(0)) == 1
 
 
-def test_a_disk_keeps_what_it_knows_until_the_others_can_do_without_it() -> None:
+def test_disk_keeps_its_state_until_the_others_no_longer_need_it() -> None:
     """The peer that remembers a different disk may itself be running on an old disk."""
     made, a, b, c = cluster()
     for number in range(3):
@@ -235,7 +235,7 @@ def last_beat(made: Cluster, node: NodeId) -> Heartbeat:
     )
 
 
-def test_if_the_one_whose_clock_is_right_is_in_doubt_another_leads_its_memory_groups_meanwhile() -> None:
+def test_another_node_leads_memory_groups_while_the_trusted_clock_is_in_doubt() -> None:
     one, two, three = members = [NodeId(number) for number in (1, 2, 3)]
     made = Cluster(nodes=3, groups=1, memory_groups=1, wrong_ms={one: 60_000, three: -17_000})
     made.run(2.0)
@@ -252,7 +252,7 @@ def test_if_the_one_whose_clock_is_right_is_in_doubt_another_leads_its_memory_gr
 
 
 @pytest.mark.parametrize("lost", [(1, 2, 3), (1, 3)])
-def test_a_wrong_clock_does_not_lead_while_those_in_doubt_take_part_with_the_loss_accepted(
+def test_wrong_clock_does_not_lead_after_an_accepted_loss(
     lost: tuple[int, ...],
 ) -> None:
     """Log time would follow that clock ahead and never go back, and retention would follow log time."""
@@ -273,7 +273,7 @@ def test_a_wrong_clock_does_not_lead_while_those_in_doubt_take_part_with_the_los
         assert node.groups[MEMORY].machine.log_time_ms <= made.clock.wall_ms()
 
 
-def test_a_memory_group_is_given_to_the_one_whose_clock_is_the_nearest_of_those_that_may_lead_it() -> None:
+def test_memory_group_goes_to_the_eligible_node_with_the_best_clock() -> None:
     one, two, three = (NodeId(number) for number in (1, 2, 3))
     made = Cluster(nodes=3, groups=1, memory_groups=1, wrong_ms={one: -17_000, three: 60_000})
     made.run(2.0)

@@ -42,7 +42,7 @@ class Host:
         return self.done[:]
 
 
-def test_a_turn_applies_until_it_has_done_enough() -> None:
+def test_applies_per_iteration_are_bounded() -> None:
     host = Host()
     host.chosen(0, *range(1, 11))
     assert host.done == [(0, 1), (0, 2), (0, 3)], "the third starts while some budget is left"
@@ -55,7 +55,7 @@ def test_a_turn_applies_until_it_has_done_enough() -> None:
     assert host.done[-1] == (0, 11), "without a backlog, a value is applied at once"
 
 
-def test_a_group_does_not_wait_until_another_is_done() -> None:
+def test_groups_are_applied_fairly() -> None:
     host = Host()
     host.chosen(0, *range(1, 100))
     host.chosen(1, 1, 2)
@@ -63,14 +63,14 @@ def test_a_group_does_not_wait_until_another_is_done() -> None:
     assert host.turn() == [(1, 2), (0, 6), (0, 7)]
 
 
-def test_what_waits_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_apply_queue_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(applying, "APPLY_WAITING_BYTES", 500)
     host = Host()
     host.chosen(0, *range(1, 101))
     assert host.done[-1] == (0, 95)
 
 
-def test_a_snapshot_may_overtake_what_waits() -> None:
+def test_snapshot_may_overtake_queued_values() -> None:
     host = Host()
     host.chosen(0, *range(1, 8))
     host.groups[0].machine.applied = 6
@@ -78,7 +78,7 @@ def test_a_snapshot_may_overtake_what_waits() -> None:
     assert not host.applying.waiting
 
 
-def test_nothing_is_applied_of_what_counts_as_chosen_no_more() -> None:
+def test_values_no_longer_chosen_are_not_applied() -> None:
     host = Host()
     host.chosen(0, *range(1, 8))
     host.applying.forget(GroupId(0))
@@ -88,7 +88,7 @@ def test_nothing_is_applied_of_what_counts_as_chosen_no_more() -> None:
     assert host.done == [(0, 1)]
 
 
-def test_what_is_behind_a_value_that_cannot_be_read_is_left_alone() -> None:
+def test_apply_stops_at_an_unreadable_value() -> None:
     host = Host()
     host.chosen(0, 2, 3)
     assert host.done == []

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from typing import Any
 
 from corgi.base import errors
@@ -10,18 +9,9 @@ from corgi.base.command import CommandKind
 from corgi.broker.replication.batching import BATCHES_MAX
 from corgi.broker.service.bounds import GATHERED_BYTES_MAX
 from corgi.wire import messages as m
+from fake_connection import Connection
 from memory_cluster import Cluster
 from one_node import a_batch
-
-
-class Client:
-    closed = False
-
-    def __init__(self) -> None:
-        self.told: dict[int, Any] = {}
-
-    def reply(self, correlation: int, response: Any, payload: Sequence[Any] = ()) -> None:
-        self.told[correlation] = response
 
 
 class World:
@@ -29,10 +19,10 @@ class World:
         self.cluster = Cluster(groups=1)
         self.cluster.run(1.0)
         self.node = self.cluster.nodes[self.cluster.leader()]
-        self.client = Client()
+        self.client = Connection()
         self.ask(0, m.CreateTopic("t", 2))
         self.cluster.run(0.2)
-        self.topic = self.client.told.pop(0).topic.topic
+        self.topic = self.client.answers.pop(0).topic.topic
         assert not len(self.proposals)
 
     @property
@@ -52,10 +42,10 @@ class World:
 
     def results(self) -> list[tuple[int, int]]:
         self.cluster.settle()
-        return [self.client.told[number].results[0][:2] for number in sorted(self.client.told)]
+        return [self.client.answers[number].results[0][:2] for number in sorted(self.client.answers)]
 
 
-def test_requests_of_one_turn_are_one_command() -> None:
+def test_requests_of_one_iteration_share_a_command() -> None:
     world = World()
     for number in range(5):
         world.publish(number, a_batch(b"%d" % number), partition=number % 2)
@@ -77,7 +67,7 @@ def test_a_batch_that_is_refused_leaves_the_others_alone() -> None:
     assert world.results() == [(0, 0), (errors.OUT_OF_ORDER_SEQUENCE, -1), (0, 0), (0, 1)]
 
 
-def test_nothing_passes_what_was_gathered() -> None:
+def test_later_commands_do_not_overtake_gathered_requests() -> None:
     world = World()
     world.publish(0, a_batch(b"small"))
     world.publish(1, a_batch(b"x" * GATHERED_BYTES_MAX))
@@ -89,7 +79,7 @@ def test_nothing_passes_what_was_gathered() -> None:
     assert world.results() == [(0, 0), (0, 1), (0, 2), (0, 3), (0, -1)]
 
 
-def test_each_waits_as_long_as_it_wants() -> None:
+def test_each_request_keeps_its_own_timeout() -> None:
     world = World()
     world.cluster.cut = {(one, other) for one in world.cluster.members for other in world.cluster.members}
     world.publish(0, a_batch(b"short"), timeout_ms=100)
@@ -97,13 +87,13 @@ def test_each_waits_as_long_as_it_wants() -> None:
     world.publish(2, a_batch(b"as long"), timeout_ms=400)
     assert world.end_turn() == 2
     world.cluster.run(0.2)
-    assert sorted(world.client.told) == [0]
+    assert sorted(world.client.answers) == [0]
     world.cluster.run(0.5)
-    assert {reply.results[0][0] for reply in world.client.told.values()} <= {errors.TIMEOUT, errors.NO_QUORUM}
-    assert sorted(world.client.told) == [0, 1, 2]
+    assert {reply.results[0][0] for reply in world.client.answers.values()} <= {errors.TIMEOUT, errors.NO_QUORUM}
+    assert sorted(world.client.answers) == [0, 1, 2]
 
 
-def test_a_command_ends() -> None:
+def test_batches_per_command_are_limited() -> None:
     world = World()
     for number in range(BATCHES_MAX + 1):
         world.publish(number, a_batch(b"x"))
@@ -111,7 +101,7 @@ def test_a_command_ends() -> None:
     assert world.results() == [(0, number) for number in range(BATCHES_MAX + 1)]
 
 
-def test_what_is_not_taken_is_told_to_each() -> None:
+def test_refusal_is_reported_to_every_request() -> None:
     world = World()
     world.proposals.bytes_held += 2**40
     world.publish(0, a_batch(b"0"))

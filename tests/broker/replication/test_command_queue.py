@@ -39,7 +39,7 @@ def test_small_messages_pass_a_large_one_of_another_partition() -> None:
     assert waiting.waiting == 0
 
 
-def test_nothing_passes_what_it_may_depend_on() -> None:
+def test_command_never_overtakes_a_possible_dependency() -> None:
     waiting = line(data(1, 1, 5000), data(2, 2), barrier(3), data(4, 2), data(5, 3, guarded=True))
     assert numbers(waiting.take(10**6, 100, large=False)) == [2]
     assert numbers(waiting.take(10**6, 100, large=True)) == [1, 3, 4, 5]
@@ -47,7 +47,7 @@ def test_nothing_passes_what_it_may_depend_on() -> None:
     assert waiting.take(10**6, 100, large=False) == []
 
 
-def test_when_the_large_ones_are_gone_nobody_is_held_up_any_more() -> None:
+def test_ordering_constraints_end_with_the_large_commands() -> None:
     waiting = line(data(1, 1, 5000), barrier(2))
     waiting.take(10**6, 100, large=True)
     waiting.put(data(3, 1))
@@ -55,7 +55,7 @@ def test_when_the_large_ones_are_gone_nobody_is_held_up_any_more() -> None:
     assert numbers(waiting.take(10**6, 100, large=False)) == [3, 4]
 
 
-def test_what_has_left_holds_up_nobody_although_large_ones_still_wait() -> None:
+def test_dequeued_command_blocks_no_others() -> None:
     waiting = line(data(1, 1, 5000), barrier(2), data(3, 1), data(4, 2, 5000), data(5, 3))
     assert waiting.take(10**6, 100, large=False) == []
     assert numbers(waiting.take(LARGE_BYTES, 100, large=True)) == [1]
@@ -66,7 +66,7 @@ def test_what_has_left_holds_up_nobody_although_large_ones_still_wait() -> None:
     assert numbers(waiting.take(10**6, 100, large=True)) == [4, 5, 7]
 
 
-def test_a_large_one_is_taken_alone_or_with_what_fits() -> None:
+def test_large_command_is_taken_alone_or_with_small_ones_that_fit() -> None:
     waiting = line(data(1, 1, 5000), data(2, 2, 5000), data(3, 3, 5000))
     assert numbers(waiting.take(LARGE_BYTES, 100, large=True)) == [1]
     assert numbers(waiting.take(LARGE_BYTES, 100, large=True)) == [2]
@@ -83,7 +83,7 @@ def test_a_forwarded_command_is_taken_once_in_a_ballot() -> None:
     assert foreign.put(data(1, 0), NEW), "the state machine detects and drops the duplicate"
 
 
-def test_forwarded_commands_that_are_given_up_may_come_again() -> None:
+def test_abandoned_forwards_may_be_resent() -> None:
     foreign = ForwardedCommands(LARGE_BYTES)
     foreign.put(data(1, 0), OLD)
     foreign.put(barrier(2), OLD)
@@ -95,7 +95,7 @@ def test_forwarded_commands_that_are_given_up_may_come_again() -> None:
     assert foreign.put(barrier(2), OLD)
 
 
-def test_forwarded_commands_fill_no_memory_without_bound() -> None:
+def test_forwarded_commands_use_bounded_memory() -> None:
     foreign = ForwardedCommands(LARGE_BYTES)
     size = PENDING_BYTES_MAX // 4
     large = bytes(size)

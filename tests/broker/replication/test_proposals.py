@@ -76,7 +76,7 @@ def test_each_command_is_answered_once(harness: Harness) -> None:
     assert harness.proposals.bytes_held == 0
 
 
-def test_a_command_tells_what_is_settled(harness: Harness) -> None:
+def test_command_carries_the_settled_counter(harness: Harness) -> None:
     for name in "abc":
         harness.submit(name)
     harness.take()
@@ -87,7 +87,7 @@ def test_a_command_tells_what_is_settled(harness: Harness) -> None:
     assert (command.counter, command.settled) == (4, 2)
 
 
-def test_a_new_leader_gets_the_doubtful_ones_in_order_before_the_queue(harness: Harness) -> None:
+def test_new_leader_gets_in_doubt_commands_before_queued_ones(harness: Harness) -> None:
     for name in "abc":
         harness.submit(name)
     harness.take()
@@ -97,7 +97,7 @@ def test_a_new_leader_gets_the_doubtful_ones_in_order_before_the_queue(harness: 
     assert counters(harness.take(NEW)) == [1, 3, 4]
 
 
-def test_what_the_new_leader_already_has_is_not_sent_again(harness: Harness) -> None:
+def test_commands_that_the_new_leader_has_are_not_resent(harness: Harness) -> None:
     harness.submit("a")
     harness.take(NEW)
     harness.proposals.new_leader(NEW)
@@ -112,7 +112,7 @@ def test_a_forward_without_outcome_is_sent_again_after_a_while(harness: Harness)
     assert counters(harness.take()) == [1]
 
 
-def test_repeated_forwards_take_ever_longer(harness: Harness) -> None:
+def test_repeated_forwards_back_off(harness: Harness) -> None:
     """Retries back off, because a missing outcome usually means a slow leader and rarely a lost command."""
     harness.submit("a", deadline=100.0)
     harness.take(OLD, now=0.0)
@@ -125,7 +125,7 @@ def test_repeated_forwards_take_ever_longer(harness: Harness) -> None:
     assert again == [1, 3, 7, 15]
 
 
-def test_only_what_is_late_is_forwarded_again(harness: Harness) -> None:
+def test_only_overdue_forwards_are_resent(harness: Harness) -> None:
     harness.submit("a")
     harness.take(OLD, now=0.0)
     harness.submit("b")
@@ -134,14 +134,14 @@ def test_only_what_is_late_is_forwarded_again(harness: Harness) -> None:
     assert counters(harness.take(OLD, now=1.1 * FORWARD_RETRY_S)) == [1]
 
 
-def test_much_that_was_forwarded_has_the_time_that_a_slow_disk_needs(harness: Harness) -> None:
+def test_forward_timeout_grows_with_the_bytes_in_flight(harness: Harness) -> None:
     harness.submit("a", body=bytes(int(SLOW_BYTES_S)))
     harness.take(OLD, now=0.0)
     assert not harness.proposals.retry_forwards(OLD, 1.0)
     assert harness.proposals.retry_forwards(OLD, 1.1 + FORWARD_RETRY_S)
 
 
-def test_what_a_broken_link_may_have_lost_goes_out_again_at_once_when_there_is_another(harness: Harness) -> None:
+def test_forwards_are_resent_at_once_on_a_new_link(harness: Harness) -> None:
     harness.submit("a")
     harness.take(OLD, now=0.0)
     harness.proposals.peer_lost(ballot_node(NEW))
@@ -152,7 +152,7 @@ def test_what_a_broken_link_may_have_lost_goes_out_again_at_once_when_there_is_a
     assert counters(harness.take()) == [1]
 
 
-def test_bytes_given_follow_what_leaders_have(harness: Harness) -> None:
+def test_forwarded_bytes_are_counted_per_leader(harness: Harness) -> None:
     proposals = harness.proposals
     for size in (10, 2 * VALUE_BYTES_MAX):
         harness.submit(str(size), body=bytes(size))
@@ -188,7 +188,7 @@ def test_deadlines_are_found_in_any_order(harness: Harness) -> None:
     assert list(harness.done) == ["soon", "late"]
 
 
-def test_an_own_gap_goes_out_again_behind_its_predecessor(harness: Harness) -> None:
+def test_self_inflicted_gap_is_resent_after_its_predecessor(harness: Harness) -> None:
     harness.data("first", (0, 7, 0))
     harness.data("second", (0, 7, 1))
     harness.take()
@@ -203,7 +203,7 @@ def test_an_own_gap_goes_out_again_behind_its_predecessor(harness: Harness) -> N
     assert harness.done["second"].appends[0].base_offset == 41
 
 
-def test_a_gap_is_an_own_one_when_its_predecessor_was_told_of_out_of_turn(harness: Harness) -> None:
+def test_early_remote_outcome_still_marks_a_self_inflicted_gap(harness: Harness) -> None:
     """A learner receives outcomes from the leader, and also applies the same commands from the log later."""
     harness.data("first", (0, 7, 0))
     harness.data("second", (0, 7, 1))
@@ -214,7 +214,7 @@ def test_a_gap_is_an_own_one_when_its_predecessor_was_told_of_out_of_turn(harnes
     assert counters(harness.take()) == [3]
 
 
-def test_an_own_gap_in_the_new_ballot_follows_its_predecessor_at_once(harness: Harness) -> None:
+def test_gap_in_a_new_ballot_is_resent_at_once(harness: Harness) -> None:
     """No later leader change will trigger a resend: the predecessor was requeued when this leader took over."""
     harness.data("first", (0, 7, 0))
     harness.take()
@@ -228,7 +228,7 @@ def test_an_own_gap_in_the_new_ballot_follows_its_predecessor_at_once(harness: H
     assert harness.done["second"].appends[0].base_offset == 41
 
 
-def test_an_own_gap_follows_a_predecessor_that_was_given_again_already(harness: Harness) -> None:
+def test_gap_follows_an_already_resent_predecessor(harness: Harness) -> None:
     harness.data("first", (0, 7, 0))
     harness.take()
     harness.data("second", (0, 7, 1))
@@ -240,7 +240,7 @@ def test_an_own_gap_follows_a_predecessor_that_was_given_again_already(harness: 
     assert counters(harness.take(NEW)) == [4, 3], "in the original order"
 
 
-def test_only_the_refused_appends_of_a_command_go_out_again(harness: Harness) -> None:
+def test_only_refused_appends_are_resent(harness: Harness) -> None:
     harness.data("first", (0, 7, 0))
     harness.data("second", (1, 8, 5), (0, 7, 1), (2, 9, 0))
     harness.take()
@@ -258,7 +258,7 @@ def test_only_the_refused_appends_of_a_command_go_out_again(harness: Harness) ->
     assert harness.done["second"].error == 0
 
 
-def test_a_batch_stored_in_several_parts_goes_out_again_whole(harness: Harness) -> None:
+def test_split_batch_is_resent_whole(harness: Harness) -> None:
     harness.data("first", (0, 7, 0))
     claim = encode_claim(parse_header(batch(7, 1)))
     parts = [(TOPIC, 0, claim), (TOPIC, 0, batch(-1, -1)), (DELAY, 0, batch(-1, -1))]
@@ -275,7 +275,7 @@ def test_a_batch_stored_in_several_parts_goes_out_again_whole(harness: Harness) 
     assert [tuple(result) for result in harness.done["second"].appends] == [(0, 4), (0, 4), (0, 0)]
 
 
-def test_a_gap_of_the_producer_itself_is_told(harness: Harness) -> None:
+def test_producer_sequence_gap_is_reported(harness: Harness) -> None:
     harness.data("other", (0, 8, 0))
     harness.data("gap", (0, 7, 5))
     harness.take()
@@ -283,14 +283,14 @@ def test_a_gap_of_the_producer_itself_is_told(harness: Harness) -> None:
     assert harness.done["gap"].error == errors.OUT_OF_ORDER_SEQUENCE
 
 
-def test_take_keeps_to_its_bounds_but_moves_at_least_one(harness: Harness) -> None:
+def test_take_respects_its_limits_but_returns_at_least_one(harness: Harness) -> None:
     for name in "abc":
         harness.submit(name, body=bytes(1000))
     assert counters(harness.proposals.take(10, 100, OLD, 0.0)) == [1]
     assert counters(harness.proposals.take(1 << 20, 1, OLD, 0.0)) == [2]
 
 
-def test_bytes_held_follow_what_is_unsettled(harness: Harness) -> None:
+def test_held_bytes_track_unsettled_commands(harness: Harness) -> None:
     def fill(size: int) -> Any:
         harness.submit(str(size), body=bytes(size))
 
@@ -304,14 +304,14 @@ def test_bytes_held_follow_what_is_unsettled(harness: Harness) -> None:
     assert harness.proposals.bytes_held == 0
 
 
-def test_what_was_given_to_nobody_is_not_queued_twice(harness: Harness) -> None:
+def test_unsent_command_is_not_queued_twice(harness: Harness) -> None:
     """While no leader is known, commands stay queued and are not retried, however much time passes."""
     harness.submit("a")
     assert not harness.proposals.retry_forwards(Ballot(0), 1e6)
     assert counters(harness.take()) == [1]
 
 
-def test_messages_are_refused_where_they_wait_and_the_rest_goes_on(harness: Harness) -> None:
+def test_waiting_messages_are_refused_and_other_commands_continue(harness: Harness) -> None:
     harness.data("sent", (0, 7, 0))
     harness.take(OLD, now=1.0)
     harness.data("waiting", (0, 7, 1))

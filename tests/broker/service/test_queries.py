@@ -18,6 +18,7 @@ from corgi.broker.service.queries import ASKED_MAX, QueryResults
 from corgi.paxos.messages import Answer, Question
 from corgi.state.consumer_groups import encode_group
 from corgi.wire import messages as m
+from fake_connection import Connection
 from memory_cluster import Cluster
 from one_node import OneNode, a_batch
 
@@ -39,24 +40,16 @@ class Heard:
         return [row.name for row in told.all()]
 
 
-class Connection:
+class Caller(Connection):
     """A client of one node that sends one request at a time."""
 
-    closed = False
-
     def __init__(self, cluster: Cluster, node: NodeId) -> None:
+        super().__init__()
         self.cluster = cluster
         self.node = node
-        self.replies: list[Any] = []
-
-    def reply(self, _correlation: int, response: Any, _payload: Any = ()) -> None:
-        self.replies.append(response)
-
-    def buffered(self) -> int:
-        return 0
 
     def call(self, message: Any, payload: bytes = b"") -> Any:
-        self.cluster.nodes[self.node].client_request(self, 1, message, memoryview(payload))  # type: ignore[arg-type]
+        self.cluster.nodes[self.node].client_request(self, 1, message, memoryview(payload))
         for _ in range(100):
             self.cluster.run(0.01)
             if self.replies:
@@ -89,7 +82,7 @@ def sent(cluster: Cluster, kind: type) -> list[tuple[NodeId, NodeId]]:
     return [(sender, to) for sender, to, message in cluster.log if isinstance(message, kind)]
 
 
-def test_the_leader_of_a_group_is_asked_by_nodes_that_do_not_lead_it() -> None:
+def test_followers_query_the_group_leader() -> None:
     cluster = started()
     keep(cluster, "billing")
     told = [ask(cluster, node) for node in (ONE, TWO, THREE)]
@@ -98,7 +91,7 @@ def test_the_leader_of_a_group_is_asked_by_nodes_that_do_not_lead_it() -> None:
     assert sent(cluster, Question) == [(TWO, ONE), (THREE, ONE)], "the leader sends no query"
 
 
-def test_an_answer_tells_all_that_was_acknowledged_before_the_question() -> None:
+def test_answer_includes_all_writes_acknowledged_before_the_query() -> None:
     """This also holds if the queried leader has been replaced and does not know it yet."""
     cluster = started()
     keep(cluster, "billing")
@@ -116,7 +109,7 @@ def test_an_answer_tells_all_that_was_acknowledged_before_the_question() -> None
     assert told.names == ["billing", "mail"]
 
 
-def test_without_a_majority_a_question_fails_in_time() -> None:
+def test_query_times_out_without_a_majority() -> None:
     cluster = started()
     cluster.kill(ONE)
     cluster.kill(THREE)
@@ -129,7 +122,7 @@ def test_without_a_majority_a_question_fails_in_time() -> None:
     assert [told.errors for told in certain.all] == [{0: errors.NO_QUORUM}]
 
 
-def test_a_question_follows_the_leader() -> None:
+def test_query_follows_the_leader() -> None:
     cluster = started()
     keep(cluster, "billing")
     cluster.filter = lambda sender, to, message: not isinstance(message, Question)
@@ -143,7 +136,7 @@ def test_a_question_follows_the_leader() -> None:
     assert told.names == ["billing"]
 
 
-def test_who_does_not_lead_says_who_does() -> None:
+def test_follower_redirects_to_the_leader() -> None:
     cluster = started()
     keep(cluster, "billing")
     replica = cluster.nodes[THREE].groups[0].replica
@@ -156,7 +149,7 @@ def test_who_does_not_lead_says_who_does() -> None:
     assert sent(cluster, Question) == [(THREE, TWO), (THREE, ONE)]
 
 
-def test_a_node_of_an_older_release_is_not_asked() -> None:
+def test_older_node_is_not_queried() -> None:
     cluster = started(versions={ONE: WITHOUT_QUESTIONS})
     keep(cluster, "billing")
     told = ask(cluster, TWO)
@@ -165,7 +158,7 @@ def test_a_node_of_an_older_release_is_not_asked() -> None:
     assert not sent(cluster, Question)
 
 
-def test_a_large_answer_comes_in_parts_and_is_asked_for_again_when_one_is_lost() -> None:
+def test_chunked_answer_is_requested_again_after_a_loss() -> None:
     cluster = started()
     body = b""
     names = [f"{number}-{'x' * 200}" for number in range(2 * PART_BYTES // 200)]
@@ -189,7 +182,7 @@ def test_a_large_answer_comes_in_parts_and_is_asked_for_again_when_one_is_lost()
     assert told.names == names
 
 
-def test_questions_of_one_turn_share_a_barrier() -> None:
+def test_queries_of_one_iteration_share_a_barrier() -> None:
     node = OneNode()
     found: list[QueryResults[Any]] = []
     for _ in range(3):
@@ -201,7 +194,7 @@ def test_questions_of_one_turn_share_a_barrier() -> None:
     assert len(node.submitted) == 1, "the earlier barrier has completed and cannot be reused"
 
 
-def test_a_client_takes_its_questions_along_and_has_so_many_at_most() -> None:
+def test_client_queries_are_limited_and_end_with_the_client() -> None:
     node = OneNode()
     client, found = node.client(), []
     queries = node.services.queries
@@ -216,14 +209,14 @@ def test_a_client_takes_its_questions_along_and_has_so_many_at_most() -> None:
 
 
 @pytest.mark.parametrize("payload", [b"", b"\xc1", b"\x91\xa1x", b"\x92\x02\x91\xa1x"])
-def test_a_question_that_makes_no_sense_is_a_malformed_frame(payload: bytes) -> None:
+def test_invalid_query_is_a_malformed_frame(payload: bytes) -> None:
     cluster = started()
     with pytest.raises(CorgiError) as refused:
         cluster.nodes[ONE].peer_message(TWO, Question(1, GroupId(0), NAMES.number, 1000), memoryview(payload))
     assert refused.value.code == "malformed-frame"
 
 
-def test_a_kind_of_question_that_is_not_known_yet_is_refused_and_read_by_who_asks() -> None:
+def test_unknown_query_kind_falls_back_to_a_local_read() -> None:
     cluster = started()
     keep(cluster, "billing")
     del cluster.nodes[ONE].services.answers._kinds[NAMES.number]
@@ -240,29 +233,29 @@ def test_producer_ids_begin_above_the_log_times_of_groups_that_others_lead() -> 
     ahead_ms = cluster.clock.wall_ms() + 60_000
     for group in cluster.nodes[ONE].groups:
         group.machine.log_time_ms = ahead_ms
-    asker = Connection(cluster, TWO)
+    asker = Caller(cluster, TWO)
     first, second = [asker.call(m.InitProducer()).producer_id for _ in range(2)]
     assert first >> (NODE_BITS + COUNTER_BITS) > ahead_ms - EPOCH_MS
     assert second > first
     assert len(sent(cluster, Question)) == 1, "only one query, for the group that node 1 leads"
 
 
-def test_any_node_tells_the_end_of_a_partition_that_it_has_yet_to_hear_of() -> None:
+def test_any_node_reports_the_end_of_a_partition_it_does_not_know_yet() -> None:
     cluster = started(groups=2)
-    asker = Connection(cluster, TWO)
+    asker = Caller(cluster, TWO)
     topic = asker.call(m.CreateTopic("t", 2)).topic.topic
     cluster.run(0.3)
     partition = next(p for p in range(2) if cluster.leader(cluster.nodes[TWO].group_of(topic, p)) == ONE)
     group = cluster.nodes[TWO].group_of(topic, partition)
     cluster.filter = lambda _, to, message: to != TWO or getattr(message, "group", None) != group
     batch = a_batch(b"one", b"two")
-    produced = Connection(cluster, ONE).call(m.Produce(2, 1000, ((topic, partition, len(batch)),)), batch)
+    produced = Caller(cluster, ONE).call(m.Produce(2, 1000, ((topic, partition, len(batch)),)), batch)
     assert produced.results[0][0] == 0
     assert not cluster.nodes[TWO].groups[group].machine.partitions[topic, partition].end
     assert asker.call(m.ListOffsets(((topic, partition, -1),))).partitions == ((0, 2, -1),)
 
 
-def test_an_answer_to_an_earlier_life_of_a_node_is_not_taken_for_another() -> None:
+def test_answer_from_before_a_restart_is_ignored() -> None:
     cluster = started()
     keep(cluster, "billing")
     cluster.wals[ONE].held = cluster.wals[THREE].held = True  # stalls the barrier that the answer waits for
@@ -282,7 +275,7 @@ def test_an_answer_to_an_earlier_life_of_a_node_is_not_taken_for_another() -> No
     assert len(set(numbers)) == len(numbers)
 
 
-def test_a_question_does_not_wait_as_long_as_a_more_patient_one_of_its_turn() -> None:
+def test_each_query_keeps_its_own_timeout() -> None:
     cluster = Cluster(groups=1)
     cluster.run(0.5)
     cluster.kill(2)

@@ -30,13 +30,13 @@ class Loop:
         return len(self.done) - before
 
 
-def test_what_is_short_is_done_at_once() -> None:
+def test_short_work_finishes_at_once() -> None:
     loop = Loop()
     loop.steps.run(loop.work("a", 3))
     assert loop.done == ["a"] * 3
 
 
-def test_a_turn_takes_a_bounded_number_of_steps() -> None:
+def test_steps_per_iteration_are_bounded() -> None:
     loop = Loop()
     for name in "abc":
         loop.steps.run(loop.work(name, 20))
@@ -48,7 +48,7 @@ def test_a_turn_takes_a_bounded_number_of_steps() -> None:
     assert sorted(loop.done) == ["a"] * 20 + ["b"] * 20 + ["c"] * 20
 
 
-def test_what_is_short_does_not_wait_for_what_is_long() -> None:
+def test_short_work_does_not_wait_for_long_work() -> None:
     loop = Loop()
     loop.steps.run(loop.work("long", 1000))
     loop.turn()
@@ -56,7 +56,7 @@ def test_what_is_short_does_not_wait_for_what_is_long() -> None:
     assert loop.done[-1] == "short"
 
 
-def test_work_takes_turns() -> None:
+def test_jobs_are_interleaved() -> None:
     loop = Loop()
     loop.steps.run(loop.work("a", 100))
     loop.steps.run(loop.work("b", 100))
@@ -64,7 +64,7 @@ def test_work_takes_turns() -> None:
     assert sorted(loop.done[-STEPS_PER_TURN:]) == sorted("ab" * (STEPS_PER_TURN // 2))
 
 
-def test_a_step_counts_what_is_large_for_more() -> None:
+def test_large_step_costs_more_budget() -> None:
     done: list[int] = []
 
     def small(thing: int) -> None:

@@ -35,14 +35,14 @@ def asked(cluster: Cluster) -> bool:
     return any(isinstance(message, ReadSlot) for _, _, message in cluster.log)
 
 
-def test_a_missing_value_that_a_restart_begins_with_is_asked_for() -> None:
+def test_value_missing_at_startup_is_requested() -> None:
     cluster = cluster_with_a_missing_value(covered=Slot(0))
     cluster.run(0.3)
     assert asked(cluster)
     assert cluster.nodes[TWO].repairs.wanted == 0
 
 
-def test_a_missing_value_that_a_snapshot_made_needless_is_missed_no_more() -> None:
+def test_value_superseded_by_a_snapshot_is_no_longer_missing() -> None:
     """Regression test: a value that all nodes had freed stayed reported as lost, and the node as incomplete."""
     cluster = cluster_with_a_missing_value(covered=S)
     cluster.run(0.3)
@@ -51,7 +51,7 @@ def test_a_missing_value_that_a_snapshot_made_needless_is_missed_no_more() -> No
     assert cluster.nodes[TWO].repairs.lost == []
 
 
-def test_a_snapshot_is_offered_only_to_who_has_nothing_that_is_missing_here() -> None:
+def test_snapshot_is_not_offered_to_a_peer_that_may_hold_a_missing_value() -> None:
     """Installing a snapshot discards the peer's votes.
 
     A vote for a value that is damaged on this node may be the last copy, whichever slot the peer requested.
@@ -83,7 +83,7 @@ def test_a_snapshot_is_offered_only_to_who_has_nothing_that_is_missing_here() ->
     assert node.repairs.lost == [(G, damaged)]
 
 
-def test_values_that_are_missing_together_are_asked_for_together() -> None:
+def test_adjacent_missing_values_share_a_request() -> None:
     cluster = Cluster(groups=1)
     cluster.run(0.3)
     leader = cluster.nodes[cluster.leader()]
@@ -145,7 +145,7 @@ class _Missing:
         self.node.repairs.on_slots_read(peer, told, memoryview(b"".join(values)))
 
 
-def test_what_comes_slowly_is_not_asked_for_again() -> None:
+def test_slow_transfer_is_not_requested_again() -> None:
     """On a slow link, responses arrive one after another. Each repeated request would add another to the backlog."""
     missing = _Missing(256)
     missing.lose()
@@ -162,7 +162,7 @@ def test_what_comes_slowly_is_not_asked_for_again() -> None:
     assert missing.asked[4][0] != questions[3][0], "another peer is asked"
 
 
-def test_what_a_busy_peer_does_not_answer_is_asked_for_again_in_the_end() -> None:
+def test_unanswered_request_is_eventually_repeated() -> None:
     missing = _Missing(128)
     missing.lose()
     missing.cluster.run(0.1)
@@ -176,7 +176,7 @@ def test_what_a_busy_peer_does_not_answer_is_asked_for_again_in_the_end() -> Non
     assert again >= set(second.slots)
 
 
-def test_values_of_unknown_length_may_be_long_and_are_asked_for_one_by_one() -> None:
+def test_values_of_unknown_length_are_requested_singly() -> None:
     missing = _Missing(40)
     missing.lose(known=False)
     missing.cluster.run(0.1)
@@ -194,7 +194,7 @@ def test_a_peer_of_an_older_release_is_asked_for_one_value_at_a_time() -> None:
     assert all(isinstance(question, ReadSlot) for _, question in missing.asked)
 
 
-def test_an_answer_is_not_larger_than_a_question_may_ask_for() -> None:
+def test_repair_reply_size_is_bounded() -> None:
     cluster = Cluster(groups=1)
     cluster.run(0.3)
     node = cluster.nodes[TWO]
@@ -212,14 +212,14 @@ def test_an_answer_is_not_larger_than_a_question_may_ask_for() -> None:
     "message",
     [ReadSlots(G, (S,), ()), ReadSlots(G, tuple(Slot(slot) for slot in range(1, 66)), (Ballot(0),) * 65)],
 )
-def test_a_question_for_several_values_that_makes_no_sense_is_refused(message: ReadSlots) -> None:
+def test_malformed_range_request_is_refused(message: ReadSlots) -> None:
     node = Cluster(groups=1).nodes[TWO]
     with pytest.raises(CorgiError, match="malformed-frame"):
         node.repairs.on_read_slots(ONE, message, node.groups[G])
 
 
 @pytest.mark.parametrize("message", [SlotsRead(G, (S,), ()), SlotsRead(G, (S, S), (1, 2)), SlotsRead(G, (S,), (5,))])
-def test_an_answer_of_several_values_that_makes_no_sense_is_refused(message: SlotsRead) -> None:
+def test_malformed_range_reply_is_refused(message: SlotsRead) -> None:
     with pytest.raises(CorgiError, match="malformed-frame"):
         Cluster(groups=1).nodes[TWO].repairs.on_slots_read(ONE, message, memoryview(b"four"))
 

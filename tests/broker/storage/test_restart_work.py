@@ -7,7 +7,7 @@ from corgi.broker.storage.restart_work import READ_SHARE, VALUE_WORK, RestartWor
 ONE = VALUE_WORK + 1  # a value with one command
 
 
-def test_nothing_is_due_while_a_start_has_little_to_do() -> None:
+def test_no_snapshot_is_due_while_restart_work_is_small() -> None:
     work = RestartWork(2, limit=10 * ONE)
     for _ in range(10):
         work.applied(0, 1)
@@ -16,7 +16,7 @@ def test_nothing_is_due_while_a_start_has_little_to_do() -> None:
     assert work.due(1, [1, 1]) == [0, 1], "the group whose snapshot saves the most comes first"
 
 
-def test_a_snapshot_holds_what_was_done_when_it_began() -> None:
+def test_snapshot_covers_only_work_from_before_it_began() -> None:
     work = RestartWork(2, limit=10 * ONE)
     for _ in range(20):
         work.applied(0, 1)
@@ -28,7 +28,7 @@ def test_a_snapshot_holds_what_was_done_when_it_began() -> None:
     assert not work.much(0)
 
 
-def test_what_snapshots_hold_is_still_read() -> None:
+def test_idle_group_is_snapshotted_to_shorten_the_scan() -> None:
     """If an idle group's scan starts far back, a restart reads everything that the other groups have written since."""
     work = RestartWork(2, limit=10 * ONE)
     assert work.due(1, [1, 1]) == []

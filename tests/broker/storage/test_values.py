@@ -121,7 +121,7 @@ def test_a_value_on_disk_is_not_kept_in_memory() -> None:
     assert story.values.in_memory(G, S) is None
 
 
-def test_what_waits_for_the_disk_is_counted() -> None:
+def test_unwritten_bytes_are_counted() -> None:
     story = Story()
     values, length = story.values, len(CHOSEN)
     for slot in (1, 2, 3):
@@ -183,7 +183,7 @@ def damaged_story(*, covered: Slot) -> Story:
     return story
 
 
-def test_damage_of_a_value_that_nobody_can_ask_for_any_more_is_no_loss() -> None:
+def test_damaged_unreferenced_value_is_no_loss() -> None:
     """Regression test: the other nodes may have freed the value, so requesting it reported it as permanently lost."""
     story = damaged_story(covered=S)
     story.values.damaged(G, S, Position(200))
@@ -192,7 +192,7 @@ def test_damage_of_a_value_that_nobody_can_ask_for_any_more_is_no_loss() -> None
     assert not story.values.is_local(G, S), "a peer that needs the slot gets a snapshot"
 
 
-def test_a_damaged_value_that_a_restart_begins_with_is_wanted() -> None:
+def test_value_damaged_at_startup_is_requested() -> None:
     story = damaged_story(covered=Slot(0))
     story.values.damaged(G, S, Position(200))
     assert story.wanted == [S]
@@ -202,7 +202,7 @@ def test_a_damaged_value_that_a_restart_begins_with_is_wanted() -> None:
     assert story.values.forget_unneeded(G, S), "a snapshot now covers the slot"
 
 
-def test_nothing_is_let_go_before_all_that_lives_is_counted() -> None:
+def test_nothing_is_freed_before_references_are_counted() -> None:
     """Reference counts are rebuilt after a restart. A count of zero proves nothing until the whole index is scanned."""
     story = damaged_story(covered=S)
     story.values.begin_from(G, S, [dropped(3)])
@@ -217,7 +217,7 @@ def test_nothing_is_let_go_before_all_that_lives_is_counted() -> None:
 
 
 @pytest.mark.parametrize("covered", [Slot(0), S])
-def test_a_damaged_value_goes_with_its_last_batch_if_a_restart_does_not_need_it(covered: Slot) -> None:
+def test_damaged_value_is_dropped_with_its_last_batch(covered: Slot) -> None:
     story = damaged_story(covered=covered)
     part = dropped(2)
     story.values.applied(G, S, 2, [])
@@ -228,7 +228,7 @@ def test_a_damaged_value_goes_with_its_last_batch_if_a_restart_does_not_need_it(
     assert (S in story.values.faulty[G]) == (covered < S)
 
 
-def test_a_value_that_is_not_here_is_fetched_by_whoever_meets_that() -> None:
+def test_reading_a_missing_value_requests_a_repair() -> None:
     """Regression test: a peer's request marked the value as missing, but no repair was requested."""
     story = Story()
     story.values.begin_from(G, S, [dropped(1)])
@@ -238,7 +238,7 @@ def test_a_value_that_is_not_here_is_fetched_by_whoever_meets_that() -> None:
     assert story.wanted == [S]
 
 
-def test_a_value_behind_a_snapshot_that_was_known_chosen_before_is_placed_when_it_is_fetched() -> None:
+def test_fetched_value_after_a_snapshot_gets_a_position() -> None:
     """While a value has no position on disk, no snapshot can be finished, and none can be installed from a peer."""
     story = Story()
     story.values.chosen_unread(G, S)
@@ -280,11 +280,11 @@ def test_a_vote_that_a_snapshot_overtakes_is_kept_and_is_not_the_value() -> None
     assert not story.values.faulty[G]
 
 
-def test_a_vote_of_another_length_is_not_for_the_value() -> None:
+def test_vote_of_another_length_is_not_a_repair_source() -> None:
     assert not overtaken(REJECTED + b"x").values.faulty[G]
 
 
-def test_a_vote_is_given_up_with_the_value() -> None:
+def test_vote_is_dropped_with_its_value() -> None:
     story = overtaken(CHOSEN)
     story.values.give_up_vote(G, S)
     assert not story.values.damaged_segments()
@@ -301,7 +301,7 @@ def test_a_vote_that_reaches_the_disk_after_a_snapshot_overtook_it_is_kept() -> 
 
 
 @pytest.mark.parametrize("again", [True, False])
-def test_a_vote_that_was_written_again_is_read_where_it_is_whole(again: bool) -> None:
+def test_rewritten_vote_is_read_from_its_intact_copy(again: bool) -> None:
     """Regression test: with the second copy damaged, the write seemed pending forever, which blocked all snapshots."""
     story = Story()
     story.placed(CHOSEN if again else REJECTED)

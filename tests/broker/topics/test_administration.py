@@ -78,7 +78,7 @@ def test_the_second_of_a_name_is_refused(world: World) -> None:
     assert len(world.nodes[0].administration.topic_infos()) == 1
 
 
-def test_of_two_who_create_at_once_one_succeeds(world: World) -> None:
+def test_one_of_two_concurrent_creates_succeeds(world: World) -> None:
     both = [ask(node, CreateTopic("orders", 2)) for node in world.nodes]
     world.settle()
     assert [answers.error for answers in both] == [0, errors.TOPIC_EXISTS]
@@ -111,7 +111,7 @@ def test_odd_timeouts_are_harmless(world: World, timeout_ms: int) -> None:
     assert create(world, timeout_ms=timeout_ms).error == 0
 
 
-def test_anchors_beyond_the_groups_are_fine(world: World) -> None:
+def test_large_anchor_wraps_around_the_groups(world: World) -> None:
     assert create(world, partitions=2, anchor=2**31 - 1).topic.groups == (3, 0)
 
 
@@ -129,7 +129,7 @@ def test_colocation_needs_as_many_partitions(world: World) -> None:
     assert create(world, "bills", 4, colocate_with="absent").error == errors.UNKNOWN_TOPIC
 
 
-def test_a_node_that_is_behind_looks_again_before_it_says_unknown(world: World) -> None:
+def test_lagging_node_rechecks_before_reporting_an_unknown_topic(world: World) -> None:
     behind = world.nodes[1]
     behind.frozen = {0}
     create(world, "orders", 5)
@@ -144,7 +144,7 @@ def test_a_node_that_is_behind_looks_again_before_it_says_unknown(world: World) 
     assert [one.error for one in (beside, change, unknown)] == [0, 0, errors.UNKNOWN_TOPIC]
 
 
-def test_colocation_with_a_topic_that_changes_meanwhile_is_decided_anew(world: World) -> None:
+def test_colocation_is_recomputed_after_a_concurrent_change(world: World) -> None:
     create(world, "orders", 5)
     answers = [
         ask(world.nodes[0], AlterTopic("orders", partitions=7)),
@@ -208,7 +208,7 @@ def test_bad_changes_are_refused(world: World, message: AlterTopic, error: int) 
     assert answers.error == error
 
 
-def test_two_changes_at_once_are_both_made(world: World) -> None:
+def test_concurrent_changes_are_both_applied(world: World) -> None:
     create(world)
     both = [
         ask(world.nodes[0], AlterTopic("orders", config={"cleanup": "compact"})),
@@ -249,7 +249,7 @@ def test_nothing_is_kept_of_deleted_topics(world: World) -> None:
         assert not any(group.machine.held for group in node.groups)
 
 
-def test_a_topic_deleted_before_it_was_open(world: World) -> None:
+def test_topic_can_be_deleted_before_it_opens(world: World) -> None:
     world.held = {3}
     created = ask(world.nodes[0], CreateTopic("orders", 6))
     world.settle()
@@ -272,7 +272,7 @@ def test_system_topics_can_be_looked_up(world: World) -> None:
 # -- timeouts and failures ------------------------------------------------------------------------------------------
 
 
-def test_time_is_up_when_a_group_stands_still(world: World) -> None:
+def test_request_times_out_when_a_group_stalls(world: World) -> None:
     world.held = {3}
     answers = ask(world.nodes[0], CreateTopic("orders", 6, timeout_ms=500))
     world.settle(0.4)
@@ -285,7 +285,7 @@ def test_time_is_up_when_a_group_stands_still(world: World) -> None:
     world.check_partitions()
 
 
-def test_time_is_up_when_group_0_stands_still(world: World) -> None:
+def test_request_times_out_when_group_0_stalls(world: World) -> None:
     world.held = {0}
     answers = [
         ask(world.nodes[0], CreateTopic("orders", 6, timeout_ms=500)),
@@ -315,7 +315,7 @@ def test_a_failed_opening_is_tried_again_after_a_while(world: World) -> None:
     assert world.clock.seconds >= failed_at + RETRY_S
 
 
-def test_a_new_leader_finishes_what_the_old_one_left(world: World) -> None:
+def test_new_leader_finishes_opening_partitions(world: World) -> None:
     world.held = {3}
     answers = ask(world.nodes[0], CreateTopic("orders", 6))
     world.settle()
@@ -329,7 +329,7 @@ def test_a_new_leader_finishes_what_the_old_one_left(world: World) -> None:
     world.check_partitions()
 
 
-def test_a_new_leader_closes_what_the_old_one_left(world: World) -> None:
+def test_new_leader_finishes_closing_partitions(world: World) -> None:
     create(world)
     world.held = {3}
     answers = ask(world.nodes[0], DeleteTopic("orders"))
@@ -343,7 +343,7 @@ def test_a_new_leader_closes_what_the_old_one_left(world: World) -> None:
     world.check_partitions()
 
 
-def test_a_leader_that_comes_back_does_not_send_what_is_still_under_way(world: World) -> None:
+def test_reelected_leader_does_not_resend_pending_commands(world: World) -> None:
     world.held = {3}
     ask(world.nodes[0], CreateTopic("orders", 6))
     world.settle()
@@ -374,7 +374,7 @@ def test_an_opening_that_arrives_after_the_deletion_is_closed_again(world: World
     world.check_partitions()
 
 
-def test_a_group_leader_that_knows_less_of_meta_closes_nothing(world: World) -> None:
+def test_leader_with_stale_metadata_closes_nothing(world: World) -> None:
     """Another node opens the partitions before this leader has learned of the topic."""
     behind = world.nodes[1]
     behind.frozen = {0}
@@ -416,7 +416,7 @@ def test_many_topics_are_opened_a_few_at_a_time(world: World) -> None:
     assert len(world.sent(OPEN)) == topics * GROUPS
 
 
-def test_a_new_leader_looks_at_everything_in_slices(world: World) -> None:
+def test_new_leader_reconciles_incrementally(world: World) -> None:
     partitions = 100
     for i in range(2 + PARTITIONS_PER_TURN * GROUPS // partitions):
         ask(world.nodes[0], CreateTopic(f"topic-{i}", partitions))
@@ -451,7 +451,7 @@ STEP = st.one_of(
 
 
 @given(st.lists(STEP, max_size=60))
-def test_whatever_happens_all_are_answered_and_the_groups_follow(steps: list[tuple[str, int, str, int]]) -> None:
+def test_all_requests_are_answered_and_groups_converge_under_faults(steps: list[tuple[str, int, str, int]]) -> None:
     """Mix requests at both nodes, leader changes, stalled groups, lagging nodes and lost commands."""
     world, answers = World(), []
     for what, number, name, amount in steps:

@@ -21,31 +21,12 @@ from corgi.state.fingerprint import fingerprint
 from corgi.state.index import Cleaned, PartitionLog
 from corgi.state.outcomes import Outcome
 from corgi.wire.messages import CreateTopic, TopicReply
+from fake_connection import Connection
 from memory_cluster import Cluster
 
 TOPIC = TopicId(16)
 GROUP = GroupId(0)
 CONFIG = {"cleanup": "compact", "min_cleanable_dirty_ratio": "0", "delete_retention_ms": "20000"}
-
-
-class Session:
-    """A client that records its replies."""
-
-    closed = False
-
-    def __init__(self) -> None:
-        self.replies: list[Any] = []
-
-    def reply(self, _correlation: int, response: Any, _payload: Any = ()) -> None:
-        self.replies.append(response)
-
-    def push(self, message: Any, payload: Any) -> None: ...
-
-    def buffered(self) -> int:
-        return 0
-
-    def fail(self, error: Exception) -> None:
-        raise AssertionError(error)
 
 
 class World(Cluster):
@@ -56,7 +37,7 @@ class World(Cluster):
         for node in self.nodes.values():
             node.options = replace(node.options, compaction_bytes_min=1, **options)
         self.run(1.0)
-        session = Session()
+        session = Connection()
         self.nodes[NodeId(1)].client_request(session, 1, CreateTopic("t", 1, CONFIG, "", -1, 5000), memoryview(b""))
         self.run(0.5)
         assert isinstance(session.replies[0], TopicReply), session.replies
@@ -99,7 +80,7 @@ def counted(node: Node, name: str) -> float:
     return node.counters.get(name, 0)
 
 
-def test_what_is_superseded_goes_on_all_nodes() -> None:
+def test_superseded_records_are_removed_on_all_nodes() -> None:
     world = World()
     for number in range(30):
         world.put((b"a", b"%d" % number), (b"b%d" % (number % 3), b"%d" % number))
@@ -137,7 +118,7 @@ def test_a_deleted_key_is_forgotten_after_a_while() -> None:
     world.check_equal()
 
 
-def test_a_leader_that_dies_in_the_middle_leaves_it_to_the_next() -> None:
+def test_next_leader_finishes_an_interrupted_pass() -> None:
     world = World()
     for number in range(10):
         world.put((b"a", b"%d" % number))
@@ -179,7 +160,7 @@ def test_a_pass_goes_as_far_as_the_memory_for_keys_allows() -> None:
     world.check_equal()
 
 
-def test_a_log_start_in_the_middle_is_no_harm() -> None:
+def test_log_start_may_move_during_a_pass() -> None:
     world = World(compaction_bytes_per_s=2000)
     for number in range(40):
         world.put((b"%d" % (number % 7), b"x" * 100))
@@ -224,12 +205,12 @@ def log_of(config: dict[str, str], cleaned: Cleaned = Cleaned(), topic: int = 16
         ({"cleanup": "compact", "delete_retention_ms": "1000"}, Cleaned(1, Offset(27), Offset(6), 9_000), 27),
     ],
 )
-def test_what_is_to_be_done(config: dict[str, str], cleaned: Cleaned, to: int | None) -> None:
+def test_pass_covers_the_expected_range(config: dict[str, str], cleaned: Cleaned, to: int | None) -> None:
     work = due(log_of(config, cleaned), 10_000, 400)
     assert (None if work is None else work.to) == to
 
 
-def test_little_is_left_alone() -> None:
+def test_small_dirty_ratio_starts_no_pass() -> None:
     assert due(log_of({"cleanup": "compact"}), 10_000, 901) is None
     assert due(log_of({"cleanup": "compact"}), 10_000, 900) == (27, 0, 900)
     assert due(log_of({"cleanup": "compact"}, topic=2), 10_000, 1) is None
@@ -238,7 +219,18 @@ def test_little_is_left_alone() -> None:
     assert due(closed, 10_000, 1) is None
 
 
-def test_keys_are_let_go_in_pieces() -> None:
+@pytest.mark.parametrize(
+    ("lag_ms", "cleaned", "to"),
+    [(9000, Cleaned(), 27), (9001, Cleaned(), None), (1000, Cleaned(1, Offset(24)), 27),
+     (1001, Cleaned(1, Offset(24)), None), (1, Cleaned(1, Offset(27)), None)],
+)  # fmt: skip
+def test_max_lag_starts_a_pass_whatever_the_size(lag_ms: int, cleaned: Cleaned, to: int | None) -> None:
+    config = {"cleanup": "compact", "max_compaction_lag_ms": str(lag_ms), "min_cleanable_dirty_ratio": "1"}
+    work = due(log_of(config, cleaned), 10_000, 1_000_000)
+    assert (None if work is None else work.to) == to
+
+
+def test_key_map_is_freed_incrementally() -> None:
     newest = NewestOffsets()
     newest.add(encode_batch([(b"%d" % i, b"", (), 0) for i in range(1000)]), Offset(0))
     pieces = 1
@@ -247,7 +239,7 @@ def test_keys_are_let_go_in_pieces() -> None:
     assert pieces > 100
 
 
-def test_a_full_disk_takes_it_for_messages() -> None:
+def test_full_disk_treats_compaction_as_data() -> None:
     """Compaction writes the surviving records before it can free anything."""
     body = encode_compacted(Compacted(TOPIC, 0, 0, Offset(0), Offset(0), tombstones_left=False, changes=[]))
     command = encode_command(CommandKind.COMPACTED, Origin(1), 1, 0, body)

@@ -7,7 +7,7 @@ from corgi.broker.topics.offsets import END, START
 from corgi.wire.messages import DeleteRecords
 
 
-def test_the_start_that_is_told_is_never_before_the_one_that_was_asked_for() -> None:
+def test_reported_start_is_never_below_the_requested_one() -> None:
     """The leader reports the records as already deleted. Its next response is lost, so the node reads its own state."""
     answers = iter([{(16, 0, END): (0, 9, 0), (16, 0, START): (0, 4, 0)}, {(16, 0, START): (0, 0, 0)}])
     offsets = SimpleNamespace(find=lambda _client, _wanted, _patience_s, then: then(next(answers)))

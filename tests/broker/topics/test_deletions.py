@@ -24,7 +24,7 @@ def delete(node: OneNode, *places: tuple[int, int, int]) -> object:
     return node.client().call(m.DeleteRecords(places)).partitions
 
 
-def test_what_lies_before_an_offset_is_gone_exactly() -> None:
+def test_exactly_the_records_before_the_offset_are_deleted() -> None:
     node = OneNode(groups=2)
     topic = filled(node)
     assert delete(node, (topic, 0, 3)) == ((0, 3),)
@@ -36,7 +36,7 @@ def test_what_lies_before_an_offset_is_gone_exactly() -> None:
     assert client.call(m.ListOffsets(((topic, 0, START_MS),))).partitions == ((0, 3, START_MS + 11),)
 
 
-def test_the_end_means_all_that_is_there() -> None:
+def test_deleting_to_the_end_removes_everything() -> None:
     node = OneNode(groups=2)
     topic = filled(node, 3)
     assert delete(node, *[(topic, p, -1) for p in range(3)]) == ((0, 4),) * 3
@@ -44,7 +44,7 @@ def test_the_end_means_all_that_is_there() -> None:
     assert delete(node, (topic, 1, 0), (topic, 1, 2)) == ((0, 4), (0, 4)), "the log start never decreases"
 
 
-def test_what_cannot_be_is_told_per_partition_and_nothing_is_moved() -> None:
+def test_invalid_deletions_are_reported_per_partition() -> None:
     node = OneNode(groups=2)
     topic = filled(node)
     told = delete(node, (topic, 0, 5), (topic, 7, 0), (TopicId(2**31), 0, 0), (TopicId(1), 0, 0), (topic, 0, 1))
@@ -57,7 +57,7 @@ def test_what_cannot_be_is_told_per_partition_and_nothing_is_moved() -> None:
     )
 
 
-def test_without_a_quorum_nothing_is_promised() -> None:
+def test_deletion_fails_without_a_quorum() -> None:
     for kind in (CommandKind.BARRIER, CommandKind.LOG_START):
         node = OneNode(groups=1)
         topic = filled(node)

@@ -12,7 +12,7 @@ from corgi.wire import messages as m
 from one_node import OneNode
 
 
-def test_metadata_tells_nodes_groups_and_topics() -> None:
+def test_metadata_lists_nodes_groups_and_topics() -> None:
     node = OneNode(groups=4)
     topic = node.create("b", 3)
     node.create("a")
@@ -45,7 +45,7 @@ def test_a_topic_is_called_unknown_only_after_the_log_confirmed_it() -> None:
     assert [t.error for t in client.call(m.Metadata(("made-elsewhere", "never-made"))).topics] == [0, errors.NO_QUORUM]
 
 
-def test_watchers_are_told_once_per_turn_and_others_never() -> None:
+def test_only_watchers_are_notified_once_per_iteration() -> None:
     node = OneNode(groups=4)
     watcher, other = node.client(), node.client()
     watcher.call(m.Metadata(watch=True))
@@ -65,7 +65,7 @@ def test_watchers_are_told_once_per_turn_and_others_never() -> None:
     assert not watcher.pushes
 
 
-def test_a_slow_watcher_is_told_the_sum_when_it_reads_again() -> None:
+def test_slow_watcher_gets_coalesced_changes() -> None:
     node = OneNode()
     watcher = node.client()
     watcher.call(m.Metadata(watch=True))
@@ -149,7 +149,7 @@ def test_producer_ids_do_not_run_out_while_the_clock_is_behind_log_time() -> Non
     assert len(set(given)) == len(given)
 
 
-def test_producer_ids_go_out_until_2089() -> None:
+def test_producer_ids_last_until_2089() -> None:
     number = ProducerIds(NodeId(1)).next(EPOCH_MS + 2**41 - 1, ())
     assert number is not None
     assert number < 2**63
@@ -162,7 +162,7 @@ def test_a_clock_beyond_2089_makes_ids_as_well() -> None:
     assert all(number is not None and 0 < number < 2**63 for number in given)
 
 
-def test_status_tells_groups_peers_and_counters() -> None:
+def test_status_reports_groups_peers_and_counters() -> None:
     node = OneNode(groups=2)
     node.counters["takeovers"] = 3
     node.groups[1].replica.role = "follower"

@@ -9,7 +9,7 @@ from corgi.wire import messages as m
 from one_node import OneNode, produce_of
 
 
-def test_the_end_is_told_only_after_a_barrier_and_counts_what_came_before_it() -> None:
+def test_end_offset_is_read_after_a_barrier() -> None:
     node = OneNode()
     topic = node.create()
     client = node.client()
@@ -43,7 +43,7 @@ def test_a_time_gives_the_first_record_that_is_not_older() -> None:
     assert reply.partitions == ((0, 0, 995), (0, 1, 1000), (0, 2, 1995), (0, 5, 3000), (0, 6, -1))
 
 
-def test_errors_are_told_per_partition() -> None:
+def test_errors_are_reported_per_partition() -> None:
     node = OneNode(groups=4)
     topic = node.create("t", 4)
     lost = node.group_of(topic, 2)

@@ -28,22 +28,13 @@ from corgi.state.snapshot import Capture, Restorer
 from corgi.state.transaction_rules import encode_marker, encode_transaction_open
 from corgi.wire.messages import AlterTopic, CreateTopic
 from effort import cases
+from fake_connection import Connection
 from memory_cluster import Cluster
 
 TOPIC = TopicId(16)
 GROUP = GroupId(0)
 SETTLED = {"queues": "true", "cleanup": "settled", "cleanup_groups": "a"}
 ROUNDS_S = 3.5  # enough for a pass, and for the one that moves batches afterwards
-
-
-class Session:
-    closed = False
-
-    def __init__(self) -> None:
-        self.replies: list[Any] = []
-
-    def reply(self, _correlation: int, response: Any, _payload: Any = ()) -> None:
-        self.replies.append(response)
 
 
 class World(Cluster):
@@ -56,7 +47,7 @@ class World(Cluster):
         self.run(seconds, step=0.025)
 
     def ask(self, message: Any) -> Any:
-        session = Session()
+        session = Connection()
         self.nodes[self.leader()].client_request(session, 1, message, memoryview(b""))
         self.wait(0.3)
         return session.replies[0]

@@ -37,18 +37,18 @@ def log_of(config: dict[str, str], topic: int = 16) -> PartitionLog:
         ({"retention_ms": "no number"}, 0),
     ],
 )
-def test_where_a_partition_begins(config: dict[str, str], start: int) -> None:
+def test_retention_computes_the_log_start(config: dict[str, str], start: int) -> None:
     assert due(log_of(config), 10_000) == start
 
 
-def test_all_may_be_too_old() -> None:
+def test_retention_may_delete_everything() -> None:
     log = log_of({"retention_ms": "500"})
     assert due(log, 10_501) == log.end == 30
     log.trim(log.end)
     assert due(log, 20_000) == 30, "there is nothing more to delete"
 
 
-def test_the_newest_time_so_far_counts() -> None:
+def test_retention_uses_the_highest_timestamp_so_far() -> None:
     """A batch with an early timestamp is retained as long as the batches before it."""
     log = log_of({"retention_ms": "500"})
     log.append(Slot(11), 0, 100, 1, 3, LeaderEpoch(1))
@@ -62,7 +62,7 @@ def test_a_start_never_goes_back() -> None:
     assert due(log, 10_000) == 20
 
 
-def test_what_is_not_a_users_is_left_alone() -> None:
+def test_system_and_closed_partitions_are_left_alone() -> None:
     assert due(log_of({"retention_bytes": "1"}, META), 10_000) == 0
     assert due(log_of({"retention_bytes": "1"}, CHECKPOINTS), 10_000) == 0  # far below this topic's own limit
     assert due(log_of({}, EVENTS), 10_000) == 27  # its content is already in the state machine
@@ -71,7 +71,7 @@ def test_what_is_not_a_users_is_left_alone() -> None:
     assert due(closed, 10_000) == closed.start
 
 
-def test_a_leader_looks_again_when_what_it_proposed_was_applied() -> None:
+def test_leader_rechecks_after_its_proposal_is_applied() -> None:
     node = OneNode(groups=1)
     topic = node.create("brief", config={"retention_bytes": "1"})
     retention = Retention(node, node.timekeeper.settled_ms)  # type: ignore[arg-type]

@@ -112,7 +112,7 @@ def test_a_long_search_continues_in_further_requests(monkeypatch: pytest.MonkeyP
     assert requests == 3
 
 
-def test_requests_wait_for_their_turn_up_to_a_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_requests_queue_up_to_a_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(service, "RUNNING_MAX", 2)
     monkeypatch.setattr(service, "WAITING_MAX", 3)
     world = TraceWorld()

@@ -2,14 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import Any
-
 import pytest
 from staged_world import RisenWorld
 from transaction_world import ALL, Caller, code, end_of, opened
 
-from corgi.base.command import Buffer
 from corgi.base.errors import NOT_LEADER, OK, UNSETTLED
 from corgi.base.ids import GroupId, NodeId, Offset
 from corgi.broker.service.group_settings import ATTEMPTS
@@ -26,17 +22,6 @@ from one_node import a_batch, produce_of
 OUTSIDE = NodeId(4)
 
 
-class Watcher(Caller):
-    """A client that records pushes."""
-
-    def __init__(self, cluster: Cluster, node: int) -> None:
-        super().__init__(cluster, node)
-        self.pushed: list[Any] = []
-
-    def push(self, message: Any, payload: Sequence[Buffer]) -> None:
-        self.pushed.append(message)
-
-
 class DrainedWorld(RisenWorld):
     """A cluster whose node 4 was drained before the topic was created. ``outside`` is a client of that node."""
 
@@ -44,7 +29,7 @@ class DrainedWorld(RisenWorld):
         self.cluster = Cluster(4, 2, rise_after_s=0.0)
         self.node = self.cluster.nodes[OUTSIDE]
         self.cluster.run(1.0, step=0.02)
-        self.outside = Watcher(self.cluster, OUTSIDE)
+        self.outside = Caller(self.cluster, OUTSIDE)
         self.outside.call(m.Metadata((), watch=True))
         assert code(Caller(self.cluster, 1).call(DrainNode(OUTSIDE, force=True))) == "ok"
         for _ in range(100):
@@ -65,12 +50,12 @@ def world() -> DrainedWorld:
     return DrainedWorld()
 
 
-def test_readers_are_sent_to_the_replicas(world: DrainedWorld) -> None:
+def test_readers_are_redirected_to_replicas(world: DrainedWorld) -> None:
     reply = world.outside.call(m.Fetch(0, 0, ALL, ((world.topic, 0, Offset(0), ALL),)))
     assert reply.partitions[0][0] == NOT_LEADER
     by_time = world.outside.call(m.ListOffsets(((world.topic, 0, 1000), (world.topic, 0, -1))))
     assert [one[0] for one in by_time.partitions] == [NOT_LEADER, OK]
-    assert any("__meta" in one.names for one in world.outside.pushed if isinstance(one, m.TopicsChanged))
+    assert any("__meta" in one.names for one in world.outside.pushes if isinstance(one, m.TopicsChanged))
     kafka = KafkaContext(world.node, KafkaOptions(), {})
     for number, told in enumerate(world.outside.call(m.Metadata()).groups):
         group, leader = GroupId(number), world.cluster.leader(number)
@@ -81,7 +66,7 @@ def test_readers_are_sent_to_the_replicas(world: DrainedWorld) -> None:
         assert kafka.hosted_elsewhere(group)
 
 
-def test_a_replica_answers_for_a_leader_out_of_reach_and_nobody_is_waited_for_without_one(world: DrainedWorld) -> None:
+def test_replica_answers_for_an_unreachable_leader(world: DrainedWorld) -> None:
     leader = world.cluster.leader(0)
     world.cluster.partition(OUTSIDE, leader)
     ends = world.outside.call(m.ListOffsets(((world.topic, 0, -1), (world.topic, 1, -1))))
@@ -101,7 +86,7 @@ def test_a_producers_first_batch_goes_alone(world: DrainedWorld) -> None:
     assert together(1, 2) == [OK, OK]
 
 
-def test_a_transaction_goes_on_from_node_to_node(world: DrainedWorld) -> None:
+def test_transaction_continues_on_another_node(world: DrainedWorld) -> None:
     caller, who = opened(world, OUTSIDE)
     assert code(Caller(world.cluster, 1).call(end_of(who, commit=True))) == "ok"
     assert code(caller.call(end_of(who, commit=False))) == "transaction-ended"
@@ -112,7 +97,7 @@ def test_a_transaction_goes_on_from_node_to_node(world: DrainedWorld) -> None:
     assert world.decisions(1).get("p").state == Phase.DONE
 
 
-def test_a_whole_transaction_is_never_in_doubt_and_may_be_repeated(world: DrainedWorld) -> None:
+def test_staged_transaction_is_decided_and_can_be_repeated(world: DrainedWorld) -> None:
     sender = world.begin(OUTSIDE)
     assert sender.send(b"a") == "ok"
     message = sender.message(b"b")
@@ -122,14 +107,14 @@ def test_a_whole_transaction_is_never_in_doubt_and_may_be_repeated(world: Draine
     assert "transactions_in_doubt" not in world.node.counters
 
 
-def test_a_prepared_message_is_asked_back_for_and_settled_once(world: DrainedWorld) -> None:
+def test_prepared_message_is_checked_back_and_settled_once(world: DrainedWorld) -> None:
     outside, batch = world.outside, a_batch(b"x")
     prepare = t.Prepare("one", "shop", world.topic, 0, len(batch), check_ms=500, check_limit=1)
     assert [code(outside.call(prepare, batch)) for _ in range(2)] == ["ok", "ok"]
     assert code(outside.call(prepare, a_batch(b"y"))) == "unknown-transaction"
     outside.call(t.Watch(("shop",)))
     world.cluster.run(2.0, step=0.02)
-    assert [one.id for one in outside.pushed if isinstance(one, t.CheckBack)] == ["one"]
+    assert [one.id for one in outside.pushes if isinstance(one, t.CheckBack)] == ["one"]
     settled = [code(outside.call(t.Settle("one", world.topic, 0, commit))) for commit in (True, True, False)]
     assert settled == ["ok", "ok", "transaction-ended"]
     assert world.stored() == [[b"x"], []]

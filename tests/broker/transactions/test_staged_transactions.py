@@ -18,7 +18,7 @@ from corgi.wire import transaction_messages as t
 from one_node import a_batch
 
 
-def test_all_of_it_is_there_when_it_is_answered() -> None:
+def test_all_parts_are_visible_when_the_commit_is_acknowledged() -> None:
     world = RisenWorld()
     sender = world.begin(2)
     assert [sender.send(b"%d" % number) for number in range(3)] == ["ok"] * 3
@@ -27,7 +27,7 @@ def test_all_of_it_is_there_when_it_is_answered() -> None:
     assert world.decisions(1).get(sender.name).state == Phase.DONE
 
 
-def test_a_repetition_is_answered_alike_by_every_node_and_stores_nothing() -> None:
+def test_repeated_commit_gets_the_same_reply_and_stores_nothing() -> None:
     world = RisenWorld()
     sender = world.begin(1)
     message = sender.message(b"x")
@@ -39,7 +39,7 @@ def test_a_repetition_is_answered_alike_by_every_node_and_stores_nothing() -> No
     assert world.everywhere() == [[[b"x"]] * 2] * 3
 
 
-def test_who_knows_less_than_the_coordinator_does_not_abort_what_is_committed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_lagging_node_does_not_abort_a_committed_transaction(monkeypatch: pytest.MonkeyPatch) -> None:
     """A lagging node resolves a transaction that is already committed.
 
     1. All parts are stored, and one group has its marker.
@@ -62,7 +62,7 @@ def test_who_knows_less_than_the_coordinator_does_not_abort_what_is_committed(mo
     assert world.everywhere() == [[[b"x"]] * 2] * 2
 
 
-def test_a_part_that_is_refused_takes_back_the_others_and_says_why() -> None:
+def test_refused_part_aborts_the_others_and_reports_why() -> None:
     world = RisenWorld()
     sender = world.begin(1)
     moved = t.Checkpoint("g", world.topic, 0, 0, 0, "", 7, Offset(0))
@@ -76,7 +76,7 @@ def test_a_part_that_is_refused_takes_back_the_others_and_says_why() -> None:
 
 
 @pytest.mark.parametrize("again", [False, True])
-def test_wherever_its_coordinator_dies_all_of_it_is_there_or_nothing(again: bool) -> None:
+def test_transaction_is_atomic_wherever_its_coordinator_dies(again: bool) -> None:
     """Some of the coordinator's messages are lost, and then it dies. With ``again``, the client retries elsewhere."""
     world = RisenWorld()
     cluster, outcomes, chance = world.cluster, set(), Random(1)
@@ -98,7 +98,7 @@ def test_wherever_its_coordinator_dies_all_of_it_is_there_or_nothing(again: bool
         correlation = sender.caller.ask(*message)
         cluster.settle()
         cluster.filter = lambda *_: True
-        answered = correlation in sender.caller.replies
+        answered = correlation in sender.caller.answers
         cluster.kill(NodeId(coordinator))
         if again:
             reply = Caller(cluster, other).call(*message)

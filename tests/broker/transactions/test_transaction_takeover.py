@@ -22,7 +22,7 @@ def mute(world: World, *nodes: int) -> None:
 
 
 @pytest.mark.parametrize("commit", [True, False])
-def test_who_decided_dies_before_any_marker(commit: bool) -> None:
+def test_decision_survives_a_crash_before_any_marker(commit: bool) -> None:
     world = World()
     caller, who = opened(world, 2)
     home = world.cluster.nodes[NodeId(1)].services.transactions.decisions.home("p")
@@ -46,7 +46,7 @@ def test_who_decided_dies_before_any_marker(commit: bool) -> None:
     assert len(states) == 1
 
 
-def test_the_leader_of_the_decision_dies_as_well() -> None:
+def test_decision_survives_the_death_of_its_leader_too() -> None:
     world = World()
     caller, who = opened(world, 2)
     home = world.cluster.nodes[NodeId(1)].services.transactions.decisions.home("p")
@@ -60,7 +60,7 @@ def test_the_leader_of_the_decision_dies_as_well() -> None:
     assert world.everywhere() == [[[b"x"], [b"x"]]] * 3
 
 
-def test_a_producer_that_died_is_aborted_by_log_time_whoever_leads() -> None:
+def test_dead_producers_transaction_is_aborted_under_any_leader() -> None:
     world = World()
     opened(world, 2, life_ms=3_000)
     home = world.cluster.nodes[NodeId(1)].services.transactions.decisions.home("p")
@@ -75,12 +75,12 @@ def test_a_producer_that_died_is_aborted_by_log_time_whoever_leads() -> None:
     assert world.everywhere() == [[[b"plain"], []]] * 2
 
 
-def test_two_nodes_that_begin_under_one_name_give_different_epochs() -> None:
+def test_concurrent_inits_of_one_name_get_different_epochs() -> None:
     world = World()
     callers = [Caller(world.cluster, node) for node in (1, 2, 3)]
     asked = [caller.ask(t.InitTransactions("p")) for caller in callers]
     world.cluster.run(2.0)
-    replies = [caller.replies[correlation][0] for caller, correlation in zip(callers, asked, strict=True)]
+    replies = [caller.answers[correlation] for caller, correlation in zip(callers, asked, strict=True)]
     assert [code(reply) for reply in replies] == ["ok"] * 3
     assert len({reply.producer_id for reply in replies}) == 1
     assert len({reply.producer_epoch for reply in replies}) == 3
@@ -96,7 +96,7 @@ def test_a_zombie_behind_a_partition_does_not_write() -> None:
     assert world.everywhere() == [[[], []]] * 3
 
 
-def test_who_ends_the_last_transaction_at_a_node_that_lags_ends_the_one_that_is_open() -> None:
+def test_lagging_node_ends_the_currently_open_transaction() -> None:
     """Kafka producers do not identify the transaction, and may switch to another node after a leader change."""
     world = World()
     caller, who = opened(world, 1)

@@ -80,7 +80,7 @@ def two_partitions() -> tuple[OneNode, TopicId]:
 # -- visibility -------------------------------------------------------------------------------------------------------
 
 
-def test_nothing_is_seen_before_the_commit_and_all_of_it_after() -> None:
+def test_messages_become_visible_only_at_commit() -> None:
     node, topic = two_partitions()
     producer = Producer(node)
     assert producer.begin((topic, 0), (topic, 1)) == "ok"
@@ -94,7 +94,7 @@ def test_nothing_is_seen_before_the_commit_and_all_of_it_after() -> None:
     assert fetch(node, topic, 1) == [b"c"]
 
 
-def test_what_was_aborted_is_seen_only_by_those_who_want_it() -> None:
+def test_aborted_messages_are_visible_only_to_uncommitted_readers() -> None:
     node, topic = two_partitions()
     producer = Producer(node)
     producer.begin((topic, 0))
@@ -109,7 +109,7 @@ def test_what_was_aborted_is_seen_only_by_those_who_want_it() -> None:
 
 
 @pytest.mark.parametrize("chilled", [False, True])
-def test_a_subscriber_is_pushed_what_is_committed_and_told_of_no_gap(chilled: bool) -> None:
+def test_subscriber_receives_committed_messages_without_a_gap(chilled: bool) -> None:
     node, topic = two_partitions()
     reader, raw = node.client(), node.client()
     producer = Producer(node)
@@ -158,7 +158,7 @@ def test_a_waiting_reader_is_woken_by_the_marker() -> None:
 # -- how transactions end ---------------------------------------------------------------------------------------------
 
 
-def test_an_end_may_be_repeated_but_not_turned_round() -> None:
+def test_end_can_be_repeated_but_not_reversed() -> None:
     node, topic = two_partitions()
     producer = Producer(node)
     producer.begin((topic, 0))
@@ -172,14 +172,14 @@ def test_an_end_may_be_repeated_but_not_turned_round() -> None:
     assert producer.end(commit=True) == "transaction-aborted"
 
 
-def test_a_transaction_of_nothing_ends_well() -> None:
+def test_empty_transaction_commits() -> None:
     node, _ = two_partitions()
     producer = Producer(node)
     producer.number += 1
     assert producer.end(commit=True) == "ok"
 
 
-def test_a_transaction_that_touched_nothing_is_carried_out_once(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_empty_transaction_writes_each_phase_once(monkeypatch: pytest.MonkeyPatch) -> None:
     node, _ = two_partitions()
     producer = Producer(node)
     write = Decisions.write
@@ -217,7 +217,7 @@ def test_the_next_transaction_follows_without_a_record_of_the_end(monkeypatch: p
     assert fetch(node, topic, 0) == [b"a", b"b"]
 
 
-def test_a_node_that_lags_behind_confirms_no_commit_of_a_transaction_that_it_has_yet_to_hear_of(
+def test_lagging_node_confirms_no_commit_of_an_unknown_transaction(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     node, topic = two_partitions()
@@ -258,7 +258,7 @@ def test_an_abandoned_transaction_is_aborted_by_log_time() -> None:
     assert fetch(node, topic, 0) == [b"held up", b"again"]
 
 
-def test_an_abandoned_transaction_is_aborted_in_time_also_when_the_clock_was_ahead_and_is_set_back(
+def test_abandoned_transaction_is_aborted_on_time_after_a_clock_reset(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Log time never goes back, so it stalls until the clock has caught up."""
@@ -322,7 +322,7 @@ def test_epochs_that_run_out_lead_to_a_new_producer_id() -> None:
         ({"number": 7}, "invalid-argument"),
     ],
 )
-def test_who_is_not_the_producer_is_told_why(change: dict[str, Any], error: str) -> None:
+def test_wrong_producer_gets_a_specific_error(change: dict[str, Any], error: str) -> None:
     node, topic = two_partitions()
     producer = Producer(node)
     fields = {
@@ -337,7 +337,7 @@ def test_who_is_not_the_producer_is_told_why(change: dict[str, Any], error: str)
         assert code(producer.client.call(t.EndTransaction(**fields, commit=True))) == error
 
 
-def test_a_decision_left_behind_is_carried_out() -> None:
+def test_orphaned_decision_is_carried_out() -> None:
     node, topic = two_partitions()
     producer = Producer(node)
     producer.begin((topic, 0), (topic, 1))
@@ -354,7 +354,7 @@ def test_a_decision_left_behind_is_carried_out() -> None:
     assert producer.end(commit=True) == "ok"
 
 
-def test_what_is_open_is_listed() -> None:
+def test_open_transactions_are_listed() -> None:
     node, topic = two_partitions()
     producer = Producer(node)
     producer.begin((topic, 3), life_ms=9_000)
@@ -371,7 +371,7 @@ def cursor(node: OneNode, topic: TopicId, partition: int) -> Any:
     return node.client().call(g.Cursors("billing", ((topic, partition, 0),))).cursors[0]
 
 
-def test_a_checkpoint_and_results_in_other_groups_are_one_act() -> None:
+def test_checkpoint_and_remote_results_commit_atomically() -> None:
     node, topic = two_partitions()
     node.produce(topic, 0, b"one", b"two")
     producer = Producer(node)
@@ -385,7 +385,7 @@ def test_a_checkpoint_and_results_in_other_groups_are_one_act() -> None:
     assert fetch(node, topic, 1) == [b"result"]
 
 
-def test_one_command_does_what_lies_in_one_group() -> None:
+def test_single_group_transaction_is_one_command() -> None:
     node = OneNode()
     topic = node.create("t", 8)
     node.produce(topic, 0, b"in")
@@ -412,7 +412,7 @@ def prepare(client: Client, topic: TopicId, id_: str, value: bytes = b"v", **fie
     return code(client.call(t.Prepare(id_, "orders", topic, 0, len(batch), **fields), batch))
 
 
-def test_a_prepared_message_is_seen_when_it_is_committed_and_holds_up_nobody() -> None:
+def test_prepared_message_blocks_nothing_and_appears_at_commit() -> None:
     node, topic = two_partitions()
     client = node.client()
     assert prepare(client, topic, "one") == "ok"
@@ -427,7 +427,7 @@ def test_a_prepared_message_is_seen_when_it_is_committed_and_holds_up_nobody() -
     assert fetch(node, topic, 0) == [b"plain", b"v"]
 
 
-def test_a_rolled_back_message_is_nowhere() -> None:
+def test_rolled_back_message_is_never_visible() -> None:
     node, topic = two_partitions()
     client = node.client()
     prepare(client, topic, "one")
@@ -439,7 +439,7 @@ def test_a_rolled_back_message_is_nowhere() -> None:
     assert (fetch(node, topic, 0), node.groups[node.group_of(topic, 0)].machine.transaction_records.by_key) == ([], {})
 
 
-def test_a_silent_producer_is_asked_back_and_at_the_end_it_is_left_to_people() -> None:
+def test_silent_producer_is_checked_back_then_left_to_the_operator() -> None:
     node, topic = two_partitions()
     client, watcher = node.client(), node.client()
     prepare(client, topic, "one", check_ms=1_000, check_limit=2)
@@ -456,7 +456,7 @@ def test_a_silent_producer_is_asked_back_and_at_the_end_it_is_left_to_people() -
     assert client.call(t.ListTransactions()).transactions == ()
 
 
-def test_a_silent_producer_is_asked_back_in_time_also_when_the_clock_was_ahead_and_is_set_back(
+def test_check_back_stays_on_time_after_a_clock_reset(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     node, topic = two_partitions()

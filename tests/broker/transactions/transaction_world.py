@@ -11,46 +11,39 @@ from corgi.base.ids import NodeId, TopicId
 from corgi.base.records import restamped
 from corgi.wire import messages as m
 from corgi.wire import transaction_messages as t
+from fake_connection import Connection
 from memory_cluster import Cluster
 from one_node import a_batch, values_of
 
 ALL = 2**20
 
 
-class Caller:
-    """A client of one node."""
+class Caller(Connection):
+    """A client of one node. It also records the payload of each response."""
 
     def __init__(self, cluster: Cluster, node: int) -> None:
+        super().__init__()
         self.cluster = cluster
         self.node = NodeId(node)
-        self.closed = False
-        self.replies: dict[int, tuple[Any, bytes]] = {}
-        self.correlation = 0
+        self.payloads: dict[int, bytes] = {}
 
     def reply(self, correlation: int, response: Any, payload: Sequence[Buffer] = ()) -> None:
-        self.replies[correlation] = (response, b"".join(payload))
-
-    def push(self, message: Any, payload: Sequence[Buffer]) -> None: ...
-
-    def buffered(self) -> int:
-        return 0
-
-    def fail(self, error: Exception) -> None:
-        raise AssertionError(error)
+        super().reply(correlation, response)
+        self.payloads[correlation] = b"".join(payload)
 
     def ask(self, message: Any, payload: bytes = b"") -> int:
-        self.correlation += 1
+        correlation = self.next_correlation()
         node = self.cluster.nodes[self.node]
-        node.client_request(self, self.correlation, message, memoryview(payload))
+        node.client_request(self, correlation, message, memoryview(payload))
         node.flush()
-        return self.correlation
+        return correlation
 
     def call(self, message: Any, payload: bytes = b"", seconds: float = 5.0) -> Any:
         correlation = self.ask(message, payload)
         for _ in range(int(seconds / 0.05)):
             self.cluster.run(0.05)
-            if correlation in self.replies:
-                return self.replies[correlation][0]
+            if correlation in self.answers:
+                return self.answers[correlation]
         raise AssertionError(f"no answer to {message}")
 
 
@@ -69,8 +62,7 @@ class World:
         caller = Caller(self.cluster, node)
         correlation = caller.ask(m.Fetch(0, 0, ALL, ((self.topic, partition, 0, ALL),)))  # type: ignore[arg-type]
         self.cluster.run(0.01)
-        reply, body = caller.replies[correlation]
-        return values_of(body, reply.partitions[0][3])
+        return values_of(caller.payloads[correlation], caller.answers[correlation].partitions[0][3])
 
     def everywhere(self) -> list[list[list[bytes | None]]]:
         """Return the values that read-committed readers see in partitions 0 and 1, at each live node."""

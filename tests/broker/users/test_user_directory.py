@@ -4,20 +4,18 @@ import contextlib
 import itertools
 import random
 from collections import Counter
-from collections.abc import Sequence
 from typing import Any
 
 import pytest
+from users_support import ADMIN, Client, copies, started, token
 
 from corgi.auth.access import Access, Kind, Operation, Rule
 from corgi.auth.policy import Policy, record_of
 from corgi.auth.roles import expand
 from corgi.auth.security import Security, User
-from corgi.auth.tokens import digest_of
 from corgi.base import directory as limits
-from corgi.base import levels
 from corgi.base.dead_letters import dead_topic
-from corgi.base.directory import EMPTY, Directory, Edit, TokenRecord, UserRecord
+from corgi.base.directory import EMPTY, Edit
 from corgi.base.errors import BY_NUMBER, CorgiError
 from corgi.base.ids import NodeId, Offset, TopicId
 from corgi.base.trace_records import FailedAttempt
@@ -33,71 +31,6 @@ from corgi.wire import user_messages as u
 from corgi.wire.catalog import REQUESTS
 from corgi.wire.trace_messages import ReadEvents, RecordTrace
 from corgi.wire.transaction_messages import Watch, WatchReply
-from memory_cluster import Cluster
-
-ADMIN = UserRecord("admin", admin=True)
-REQUIRED = Security(native="required", first_admin=ADMIN)
-
-
-class Client:
-    """A connection whose certificate names ``user``."""
-
-    remote = "192.0.2.1:1"
-
-    def __init__(self, cluster: Cluster, node: int, user: str = "") -> None:
-        self.cluster, self.node, self.certificate = cluster, cluster.nodes[NodeId(node)], user
-        self.closed = self.admitted = False
-        self.error: CorgiError | None = None
-        self.replies: list[Any] = []
-        self.guard = self.node.services.users.guard(self)
-        if user:
-            self.ask(u.Login(u.CERTIFICATE))
-
-    def ask(self, message: Any) -> Any:
-        self.replies.clear()
-        self.node.client_request(self.guard, 1, message, memoryview(b""))
-        self.cluster.settle()
-        for _ in range(100):
-            if self.replies or self.closed:
-                break
-            self.cluster.run(0.05, 0.025)
-        return self.replies[0] if self.replies else None
-
-    def change(self, *edits: Edit, import_files: bool = False) -> str:
-        error = self.ask(u.ChangeUsers(edits, import_files)).error
-        return BY_NUMBER[error].code if error else ""
-
-    def reply(self, _correlation: int, response: Any, _payload: Sequence[Any] = ()) -> None:
-        self.replies.append(response)
-
-    def buffered(self) -> int:
-        return 0
-
-    def admit(self) -> None:
-        self.admitted = True
-
-    def protocol_failed(self, error: CorgiError) -> None:
-        self.closed, self.error = True, error
-        self.guard.lost()
-
-
-def started(nodes: int = 3, founders: int = 0, security: Security = REQUIRED) -> Cluster:
-    cluster = Cluster(nodes, groups=1, founders=founders, rise_after_s=0.0)
-    for node in cluster.nodes.values():
-        node.services.users.authority.configure(security)
-    for _ in range(40):
-        cluster.run(0.25, 0.05)
-        if all(node.groups[0].level >= levels.USERS for node in cluster.nodes.values()):
-            break
-    return cluster
-
-
-def copies(cluster: Cluster) -> list[Directory]:
-    return [node.services.users.copy.directory for node in cluster.nodes.values()]
-
-
-def token(secret: bytes, user: str = "app") -> Edit:
-    return Edit("create-token", token=TokenRecord(digest_of(secret), user, 3_600_000))
 
 
 def test_every_request_type_has_a_row_and_one_without_is_denied(monkeypatch: pytest.MonkeyPatch) -> None:

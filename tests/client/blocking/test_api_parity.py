@@ -6,11 +6,10 @@ import inspect
 from typing import Any, Unpack, get_args, get_origin, get_overloads
 
 import pytest
+from tools.manual.references import client_attributes
 
 import corgi
-from corgi.client import groups, nodes, queues, timers, topics, users
 from corgi.client.blocking import consuming, views
-from corgi.client.blocking import users as blocking_users
 from corgi.client.consume.group_subscription import Batch
 
 PAIRS = [
@@ -22,14 +21,9 @@ PAIRS = [
     (corgi.GroupSubscription, consuming.GroupSubscription),
     (corgi.QueueReader, consuming.QueueReader),
     (Batch, consuming.Batch),
-    (topics.Topics, views.Topics),
-    (groups.Groups, views.Groups),
-    (queues.Queues, views.Queues),
-    (nodes.Nodes, views.Nodes),
-    (users.Users, blocking_users.Users),
-    (users.Tokens, blocking_users.Tokens),
-    (timers.Timers, views.Timers),
-    (timers.Timer, views.Timer),
+    (corgi.DeadLetters, corgi.sync.DeadLetters),
+    (corgi.Timer, views.Timer),
+    *[(kind, getattr(corgi.sync, kind.__name__)) for kind in client_attributes().values()],
 ]
 INTERNAL = {"topic_known", "next_batch", "Nodes.join", "Timers.start"}  # also every name that starts with open_
 ASYNC_ONLY = {"Corgi.run_in"}  # its store is asynchronous

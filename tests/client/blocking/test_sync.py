@@ -92,7 +92,7 @@ def test_many_threads_share_a_client(mq: corgi.sync.Corgi, name: str) -> None:
     assert sorted(offsets) == list(range(160))
 
 
-def test_connecting_to_nobody_says_why_and_leaves_no_thread() -> None:
+def test_failed_connect_reports_why_and_leaves_no_thread() -> None:
     before = set(threading.enumerate())
     with pytest.raises(CorgiError) as caught:
         corgi.connect_sync("127.0.0.1:1", connect_timeout="200ms")
@@ -100,7 +100,7 @@ def test_connecting_to_nobody_says_why_and_leaves_no_thread() -> None:
     assert not set(threading.enumerate()) - before
 
 
-def test_a_closed_client_says_so(servers: str) -> None:
+def test_closed_client_raises(servers: str) -> None:
     mq = corgi.connect_sync(servers)
     mq.close()
     mq.close()
@@ -109,7 +109,7 @@ def test_a_closed_client_says_so(servers: str) -> None:
     assert caught.value.code == "closed"
 
 
-def test_after_a_fork_the_child_is_told_to_connect_anew(mq: corgi.sync.Corgi, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_forked_child_must_reconnect(mq: corgi.sync.Corgi, monkeypatch: pytest.MonkeyPatch) -> None:
     parent = os.getpid()
     monkeypatch.setattr(os, "getpid", lambda: parent + 1)
     with pytest.raises(CorgiError) as caught:
@@ -119,7 +119,7 @@ def test_after_a_fork_the_child_is_told_to_connect_anew(mq: corgi.sync.Corgi, mo
     monkeypatch.undo()
 
 
-def test_an_act_of_several_messages(mq: corgi.sync.Corgi, name: str) -> None:
+def test_transaction_publishes_several_messages(mq: corgi.sync.Corgi, name: str) -> None:
     mq.topics.create(name, partitions=2)
     with mq.atomic() as tx:
         tx.publish(name, b"a", partition=0)

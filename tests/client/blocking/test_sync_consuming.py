@@ -54,7 +54,7 @@ def test_messages_of_a_group_are_settled_one_by_one(mq: corgi.sync.Corgi, name: 
     assert checkpoints(mq, name) == [10]
 
 
-def test_batches_seek_pause_and_the_words_of_a_message(mq: corgi.sync.Corgi, name: str) -> None:
+def test_batches_seek_pause_and_message_methods_work(mq: corgi.sync.Corgi, name: str) -> None:
     fill(mq, name, 20)
     with mq.subscribe(name, group=name, start="earliest", attempts=1) as messages:
         count = 0
@@ -87,7 +87,7 @@ def dead_is_there(mq: corgi.sync.Corgi, name: str) -> bool:
     return False
 
 
-def test_run_in_threads_hands_over_what_can_be_settled_there(mq: corgi.sync.Corgi, name: str) -> None:
+def test_threaded_handlers_can_settle_and_return_results(mq: corgi.sync.Corgi, name: str) -> None:
     fill(mq, name, 10)
     mq.publish(name, "10", headers={"traceparent": b"00-7"})
     mq.topics.create(f"{name}-out", colocate_with=name)
@@ -139,7 +139,7 @@ def test_typed_topics_in_groups(mq: corgi.sync.Corgi, name: str) -> None:
         assert next(plain).value == Order(0)
 
 
-def test_acts_and_prepared_messages(mq: corgi.sync.Corgi, name: str) -> None:
+def test_transactions_and_prepared_messages_work(mq: corgi.sync.Corgi, name: str) -> None:
     mq.topics.create(name, partitions=2)
     with mq.atomic() as tx:
         tx.publish(name, b"a", partition=0)
@@ -169,7 +169,7 @@ def test_acts_and_prepared_messages(mq: corgi.sync.Corgi, name: str) -> None:
 
 
 @pytest.mark.parametrize("leave", [SystemExit(3), KeyboardInterrupt()])
-def test_a_handler_that_ends_the_program_ends_the_run_and_its_message_comes_again(
+def test_handler_that_exits_ends_the_run_and_its_message_is_redelivered(
     mq: corgi.sync.Corgi, name: str, leave: BaseException
 ) -> None:
     mq.topics.create(name)

@@ -43,7 +43,7 @@ def at(second: int) -> datetime:
     return datetime(2026, 1, 1, tzinfo=UTC) + timedelta(seconds=second)
 
 
-async def test_everything_between_two_places_and_then_it_ends(mq: corgi.Corgi, name: str) -> None:
+async def test_replay_ends_after_its_range(mq: corgi.Corgi, name: str) -> None:
     await mq.topics.create(name, partitions=2)
     for number in range(10):
         await mq.publish(name, b"%d" % number, partition=number % 2, timestamp=at(number))
@@ -77,7 +77,7 @@ async def test_replay_follows_the_log_start_until_it_has_a_message(
         await values(mq.replay(name, 0))
 
 
-async def test_what_no_stream_brings_is_asked_for(mq: corgi.Corgi, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_replay_falls_back_to_fetch(mq: corgi.Corgi, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     await mq.topics.create(name)
     for number in range(10):
         await mq.publish(name, b"%d" % number)
@@ -88,7 +88,7 @@ async def test_what_no_stream_brings_is_asked_for(mq: corgi.Corgi, name: str, mo
     assert await values(mq.replay(name)) == [b"%d" % number for number in range(10)]
 
 
-async def test_a_replay_that_nobody_goes_on_with_ends(mq: corgi.Corgi, name: str) -> None:
+async def test_abandoned_replay_is_closed(mq: corgi.Corgi, name: str) -> None:
     await mq.topics.create(name, partitions=3)
     for number in range(9):
         await mq.publish(name, b"x", partition=number % 3)
@@ -98,7 +98,7 @@ async def test_a_replay_that_nobody_goes_on_with_ends(mq: corgi.Corgi, name: str
     assert not mq._shell.core.consumer._subscriptions
 
 
-async def test_a_time_is_compared_with_each_message(mq: corgi.Corgi, name: str) -> None:
+async def test_time_bounds_apply_per_message(mq: corgi.Corgi, name: str) -> None:
     await mq.topics.create(name)
     messages = [corgi.Message(value=b"%d" % second, timestamp=1_000 * second) for second in (5, 1, 7, 3)]
     await mq.publish_many(name, messages)
@@ -107,7 +107,7 @@ async def test_a_time_is_compared_with_each_message(mq: corgi.Corgi, name: str) 
 
 
 @pytest.mark.usefixtures("step_by_step")
-async def test_it_ends_where_the_last_offsets_are_for_no_reader(
+async def test_replay_ends_before_trailing_markers_and_open_transactions(
     mq: corgi.Corgi, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await mq.topics.create(name, partitions=2)
@@ -171,14 +171,14 @@ async def test_readers_of_uncommitted_data_do_not_wait(
     assert (await asyncio.wait_for(waiting, 10)).value == b"x"
 
 
-async def test_an_end_beyond_what_is_stored_is_not_waited_for(mq: corgi.Corgi, name: str) -> None:
+async def test_replay_does_not_wait_for_an_end_beyond_the_log(mq: corgi.Corgi, name: str) -> None:
     await mq.topics.create(name)
     await mq.publish(name, b"a")
     for end in (5, {0: 5}):
         assert await asyncio.wait_for(values(mq.replay(name, "earliest", end)), 10) == [b"a"]
 
 
-async def test_wrong_words_are_refused(mq: corgi.Corgi, name: str) -> None:
+async def test_invalid_arguments_are_refused(mq: corgi.Corgi, name: str) -> None:
     await mq.topics.create(name)
     wrong: Any
     for wrong in ({"start": "soon"}, {"end": -1}, {"partitions": []}, {"start": {0: -1}}, {"start": 1.5}):

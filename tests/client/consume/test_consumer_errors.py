@@ -11,8 +11,8 @@ import pytest
 
 import corgi
 from corgi import CorgiError
-from corgi.client.consume import streams
 from corgi.client.consume.delivered import Delivered, UnitState
+from corgi.client.consume.partitions import streams
 
 
 @pytest.fixture
@@ -62,7 +62,7 @@ async def test_a_checkpoint_under_a_stale_owner_epoch_is_fenced(mq: corgi.Corgi,
         assert (await asyncio.wait_for(anext(messages), 20)).offset == 0
 
 
-async def test_a_checkpoint_of_an_offset_that_was_not_delivered(mq: corgi.Corgi, name: str) -> None:
+async def test_checkpoint_of_an_undelivered_offset_is_refused(mq: corgi.Corgi, name: str) -> None:
     await fill(mq, name, 10)
     assert await refused(moved(mq, "nobody", name, 11)) == "offset-out-of-range"
     assert await refused(moved(mq, "nobody", name, 5, ranges=[(7, 12)])) == "offset-out-of-range"
@@ -77,7 +77,7 @@ async def test_a_checkpoint_of_an_offset_that_was_not_delivered(mq: corgi.Corgi,
             assert twice.value.code == "not-delivered"
 
 
-async def test_a_handler_that_hangs_through_a_rebalance_is_cancelled_and_its_message_is_the_next_owner_s(
+async def test_rebalance_cancels_a_hanging_handler_and_redelivers(
     servers: str, mq: corgi.Corgi, name: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     await fill(mq, name, 0, partitions=2)
@@ -113,7 +113,7 @@ async def test_a_handler_that_hangs_through_a_rebalance_is_cancelled_and_its_mes
     await asyncio.wait_for(first, 30)  # it waits for the other member no longer than a rebalance
 
 
-async def test_retention_that_overtakes_a_group_is_told_and_it_goes_on_at_the_oldest(
+async def test_group_overtaken_by_retention_warns_and_resumes_at_the_start(
     mq: corgi.Corgi, name: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     await mq.topics.create(name, retention_bytes=20_000)
@@ -146,7 +146,7 @@ async def test_retention_that_overtakes_a_group_is_told_and_it_goes_on_at_the_ol
     assert f"retention deleted offsets 1 to {seen[0] - 1}" in caplog.text
 
 
-async def test_a_handler_that_renews_its_time_may_take_longer(mq: corgi.Corgi, name: str) -> None:
+async def test_extend_gives_a_handler_more_time(mq: corgi.Corgi, name: str) -> None:
     await fill(mq, name, 1)
     stop = asyncio.Event()
     attempts: list[int] = []
@@ -179,7 +179,7 @@ async def test_a_handler_that_renews_its_time_may_take_longer(mq: corgi.Corgi, n
     assert (sums.failed, sums.handled) == (1, 1)  # the shorter timeout counts from when it was requested
 
 
-async def test_a_handler_that_is_cancelled_from_outside_is_tried_again(mq: corgi.Corgi, name: str) -> None:
+async def test_externally_cancelled_handler_is_retried(mq: corgi.Corgi, name: str) -> None:
     await fill(mq, name, 2)
     stop = asyncio.Event()
     tries: list[tuple[int, int]] = []
@@ -216,9 +216,7 @@ async def test_results_are_closed_when_the_handler_has_returned(mq: corgi.Corgi,
     assert closed.value.code == "closed"
 
 
-async def test_a_backlog_of_retries_does_not_stop_the_reading(
-    mq: corgi.Corgi, name: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_retry_backlog_does_not_stop_reading(mq: corgi.Corgi, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(streams, "OPEN_MAX", 200)
     await fill(mq, name, 400)
     stop = asyncio.Event()

@@ -14,9 +14,9 @@ import pytest
 import corgi
 from corgi import CorgiError, Message
 from corgi.cli.main import main
-from corgi.client import shell
-from corgi.client.consume import idle_warnings, streams
 from corgi.client.consume.delivered import Delivered
+from corgi.client.consume.partitions import idle_warnings, streams
+from corgi.client.transport import shell
 
 
 @pytest.fixture
@@ -48,7 +48,7 @@ async def fill(mq: corgi.Corgi, name: str, count: int, keys: int = 10, partition
     await mq.publish_many(name, [(b"k%d" % (n % keys), b"%d" % n) for n in range(count)])
 
 
-async def test_run_handles_every_message_once_and_the_next_run_goes_on_behind(mq: corgi.Corgi, name: str) -> None:
+async def test_run_handles_each_message_once_and_the_next_run_resumes(mq: corgi.Corgi, name: str) -> None:
     await fill(mq, name, 500)
     seen: list[int] = []
     until = Until(500)
@@ -75,6 +75,7 @@ async def test_blocking_handlers_do_not_all_start_in_one_loop_iteration(
     loop = asyncio.get_running_loop()
     blocked_s, clock = 0.0, loop.time
     monkeypatch.setattr(loop, "time", lambda: clock() + blocked_s)
+    monkeypatch.setattr(mq._shell, "precise_time", loop.time)
     turns, seen_in = 0, []
     until = Until(50)
 
@@ -97,7 +98,7 @@ async def test_blocking_handlers_do_not_all_start_in_one_loop_iteration(
 
 
 @pytest.mark.parametrize("order", ["key", "partition", "none"])
-async def test_one_at_a_time_of_each_lane_in_order(mq: corgi.Corgi, name: str, order: Any) -> None:
+async def test_each_lane_is_handled_serially_in_order(mq: corgi.Corgi, name: str, order: Any) -> None:
     await fill(mq, name, 400, keys=7)
     running: Counter[Any] = Counter()
     most = 0
@@ -121,9 +122,7 @@ async def test_one_at_a_time_of_each_lane_in_order(mq: corgi.Corgi, name: str, o
     assert most == {"key": 7, "partition": 2, "none": 16}[order]
 
 
-async def test_a_blocked_key_holds_back_only_itself_and_is_done_again_after_a_restart(
-    mq: corgi.Corgi, name: str
-) -> None:
+async def test_blocked_key_delays_only_itself_and_is_redelivered_after_restart(mq: corgi.Corgi, name: str) -> None:
     await fill(mq, name, 1000, keys=10, partitions=1)
     blocked = asyncio.Event()
     until = Until(900)
@@ -153,7 +152,7 @@ async def test_a_blocked_key_holds_back_only_itself_and_is_done_again_after_a_re
     assert again == list(range(3, 1000, 10))  # ranges above the checkpoint were stored, so nothing is handled twice
 
 
-async def test_a_handler_that_raises_is_tried_again_in_place_and_its_key_waits(mq: corgi.Corgi, name: str) -> None:
+async def test_failed_handler_is_retried_in_place_and_blocks_its_key(mq: corgi.Corgi, name: str) -> None:
     await fill(mq, name, 20, keys=2, partitions=1)
     tries: list[tuple[int, int]] = []
     until = Until(20)
@@ -172,7 +171,7 @@ async def test_a_handler_that_raises_is_tried_again_in_place_and_its_key_waits(m
 
 
 @pytest.mark.parametrize("order", ["key", "none"])
-async def test_a_poison_message_ends_among_the_dead_with_its_story(mq: corgi.Corgi, name: str, order: Any) -> None:
+async def test_poison_message_is_dead_lettered_with_its_history(mq: corgi.Corgi, name: str, order: Any) -> None:
     await fill(mq, name, 10, keys=3)
     until = Until(9)
     tries = 0
@@ -204,7 +203,7 @@ async def test_a_poison_message_ends_among_the_dead_with_its_story(mq: corgi.Cor
     assert (await checkpoints(mq, name))[partition] > offset >= 0
 
 
-async def test_a_handler_that_hangs_or_is_cancelled_is_tried_again(mq: corgi.Corgi, name: str) -> None:
+async def test_hanging_or_cancelled_handler_is_retried(mq: corgi.Corgi, name: str) -> None:
     await fill(mq, name, 2, keys=2, partitions=1)
     until = Until(2)
     tries: list[tuple[int, int]] = []
@@ -224,7 +223,7 @@ async def test_a_handler_that_hangs_or_is_cancelled_is_tried_again(mq: corgi.Cor
     assert statistics.failed == 2
 
 
-async def test_a_handler_may_ask_for_another_try_or_reject(mq: corgi.Corgi, name: str) -> None:
+async def test_handler_can_retry_or_reject(mq: corgi.Corgi, name: str) -> None:
     await fill(mq, name, 2, keys=2, partitions=1)
     until = Until(2)
 
@@ -261,9 +260,7 @@ async def test_at_most_once_stores_the_checkpoint_before_the_handler_is_called(m
     assert (statistics.handled, statistics.failed, statistics.retried, statistics.dead) == (45, 5, 0, 0)
 
 
-async def test_at_most_once_a_message_can_be_extended_and_acknowledged_and_is_handled(
-    mq: corgi.Corgi, name: str
-) -> None:
+async def test_at_most_once_allows_extend_and_ack(mq: corgi.Corgi, name: str) -> None:
     await fill(mq, name, 10, partitions=1)
     until = Until(10)
 
@@ -282,7 +279,7 @@ async def test_at_most_once_a_message_can_be_extended_and_acknowledged_and_is_ha
         message.ack()
 
 
-async def test_at_most_once_values_have_their_type_by_iteration_too(mq: corgi.Corgi, name: str) -> None:
+async def test_at_most_once_iteration_decodes_typed_values(mq: corgi.Corgi, name: str) -> None:
     await mq.topics.create(name)
     topic = mq.topic(name, dict)
     await mq.publish(name, b"no JSON")
@@ -292,9 +289,7 @@ async def test_at_most_once_values_have_their_type_by_iteration_too(mq: corgi.Co
 
 
 @pytest.mark.parametrize("order", ["key", "partition", "none"])
-async def test_at_most_once_what_a_run_has_not_begun_when_it_stops_is_for_the_next(
-    mq: corgi.Corgi, name: str, order: Any
-) -> None:
+async def test_at_most_once_run_leaves_unstarted_messages_for_the_next(mq: corgi.Corgi, name: str, order: Any) -> None:
     await fill(mq, name, 300, partitions=2)
     seen: list[int] = []
 
@@ -313,7 +308,7 @@ async def test_at_most_once_what_a_run_has_not_begun_when_it_stops_is_for_the_ne
     assert sorted(seen) == list(range(300))
 
 
-async def test_at_most_once_what_an_iteration_has_not_handed_out_is_for_the_next(mq: corgi.Corgi, name: str) -> None:
+async def test_at_most_once_iteration_leaves_unread_messages_for_the_next(mq: corgi.Corgi, name: str) -> None:
     await fill(mq, name, 100, partitions=1)
     seen: list[int] = []
     async with asyncio.timeout(20):
@@ -327,9 +322,7 @@ async def test_at_most_once_what_an_iteration_has_not_handed_out_is_for_the_next
 
 
 @pytest.mark.parametrize("when", ["before", "after"])
-async def test_an_iterator_that_nobody_holds_leaves_the_group_when_its_messages_are_settled(
-    mq: corgi.Corgi, name: str, when: str
-) -> None:
+async def test_abandoned_iterator_leaves_the_group_once_settled(mq: corgi.Corgi, name: str, when: str) -> None:
     await fill(mq, name, 10, partitions=1)
     async for message in mq.subscribe(name, group=name, start="earliest"):
         if when == "before":
@@ -365,7 +358,7 @@ async def test_exactly_once_stores_results_with_the_checkpoint(mq: corgi.Corgi, 
     assert await checkpoints(mq, name) == await mq.topics.offsets(name)
 
 
-async def test_exactly_once_after_cancellations_in_the_midst_has_each_result_once(mq: corgi.Corgi, name: str) -> None:
+async def test_exactly_once_survives_cancellations(mq: corgi.Corgi, name: str) -> None:
     await fill(mq, name, 400, partitions=2)
     await mq.topics.create(f"{name}-out", partitions=2, colocate_with=name)
     handled = 0
@@ -400,9 +393,7 @@ async def test_exactly_once_after_cancellations_in_the_midst_has_each_result_onc
     assert sum((await mq.topics.offsets(f"{name}-out")).values()) == 400
 
 
-async def test_two_consumers_share_and_nothing_is_handled_twice_while_they_come_and_go(
-    servers: str, mq: corgi.Corgi, name: str
-) -> None:
+async def test_rebalances_cause_no_duplicates(servers: str, mq: corgi.Corgi, name: str) -> None:
     await fill(mq, name, 600, keys=50, partitions=4)
     seen: Counter[bytes | None] = Counter()
     by: dict[bytes | None, list[int]] = defaultdict(list)
@@ -481,7 +472,7 @@ async def test_a_subscription_in_a_group_settles_messages_one_by_one(mq: corgi.C
     assert await checkpoints(mq, name) == {0: 10}
 
 
-async def test_what_was_not_acknowledged_is_delivered_to_the_next(mq: corgi.Corgi, name: str) -> None:
+async def test_unacknowledged_messages_are_redelivered(mq: corgi.Corgi, name: str) -> None:
     await fill(mq, name, 10, partitions=1)
     async with mq.subscribe(name, group=name, start="earliest") as subscription:
         async for m in subscription:
@@ -503,7 +494,7 @@ async def test_what_was_not_acknowledged_is_delivered_to_the_next(mq: corgi.Corg
     assert await checkpoints(mq, name) == {0: 10}
 
 
-async def test_who_settles_nothing_is_told(
+async def test_consumer_that_never_settles_is_warned(
     mq: corgi.Corgi, name: str, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The warning is logged when delivery stops and when the consumer closes.
@@ -537,7 +528,7 @@ async def test_who_settles_nothing_is_told(
     assert len(caplog.messages) == 2
 
 
-async def test_a_member_whose_event_loop_stands_still_is_told(
+async def test_blocked_event_loop_is_reported(
     mq: corgi.Corgi, name: str, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(shell, "STALL_WARNING_S", -1.0)  # as if every timer were late
@@ -608,9 +599,7 @@ async def test_broadcast_gives_everything_to_each_instance(mq: corgi.Corgi, name
         assert sorted(seen) == list(range(20))
 
 
-async def test_a_new_process_of_an_instance_takes_over_and_the_old_one_is_told(
-    servers: str, mq: corgi.Corgi, name: str
-) -> None:
+async def test_new_process_fences_the_old_one_of_its_instance(servers: str, mq: corgi.Corgi, name: str) -> None:
     await fill(mq, name, 5, partitions=1)
     async with corgi.connect(servers) as other, mq.subscribe(name, group=name, instance="i", start="earliest") as old:
         await anext(old)
@@ -643,7 +632,7 @@ async def test_a_new_process_of_an_instance_takes_over_and_the_old_one_is_told(
         ({"handler": None}, "invalid-argument"),
     ],
 )
-async def test_what_cannot_be_is_refused(mq: corgi.Corgi, name: str, wrong: dict[str, Any], code: str) -> None:
+async def test_invalid_options_are_refused(mq: corgi.Corgi, name: str, wrong: dict[str, Any], code: str) -> None:
     arguments: dict[str, Any] = {"handler": print, "topic": "missing", "group": "g", **wrong}
     with pytest.raises(CorgiError) as refused:
         await mq.run(arguments.pop("handler"), arguments.pop("topic"), **arguments)
@@ -653,7 +642,7 @@ async def test_what_cannot_be_is_refused(mq: corgi.Corgi, name: str, wrong: dict
 # Without asyncio
 
 
-def test_the_synchronous_face_calls_handlers_in_threads(servers: str, name: str) -> None:
+def test_synchronous_client_runs_handlers_in_threads(servers: str, name: str) -> None:
     stop = threading.Event()
     seen: dict[bytes | None, list[bytes | None]] = defaultdict(list)
     lock = threading.Lock()
@@ -683,7 +672,7 @@ def test_the_synchronous_face_calls_handlers_in_threads(servers: str, name: str)
 @pytest.mark.parametrize(
     ("verb", "done", "stored"), [("replay", "replayed", 12), ("drop", "dropped", 10)], ids=["replay", "drop"]
 )
-def test_dead_letters_are_put_back_or_dropped_once(
+def test_dead_letters_are_replayed_or_dropped_once(
     servers: str, name: str, capsys: pytest.CaptureFixture[str], verb: str, done: str, stored: int
 ) -> None:
     async def give_up() -> None:
@@ -713,9 +702,7 @@ def test_dead_letters_are_put_back_or_dropped_once(
         assert sum(mq.topics.offsets(name).values()) == stored
 
 
-def test_sub_in_a_group_goes_on_where_it_stopped(
-    servers: str, name: str, capfdbinary: pytest.CaptureFixture[bytes]
-) -> None:
+def test_sub_resumes_at_the_group_offset(servers: str, name: str, capfdbinary: pytest.CaptureFixture[bytes]) -> None:
     with corgi.connect_sync(servers) as mq:
         mq.topics.create(name)
         mq.publish_many(name, [("k", str(n)) for n in range(10)])
@@ -756,9 +743,7 @@ async def test_a_group_that_began_at_latest_gets_all_of_partitions_that_are_adde
     assert sorted(seen) == [b"1", b"2"]
 
 
-async def test_a_group_that_begins_at_latest_passes_over_what_was_there_in_every_partition(
-    servers: str, mq: corgi.Corgi, name: str
-) -> None:
+async def test_latest_skips_existing_messages_in_every_partition(servers: str, mq: corgi.Corgi, name: str) -> None:
     await fill(mq, name, 100, partitions=8)
     seen: list[bytes] = []
 
@@ -782,7 +767,7 @@ async def test_a_group_that_begins_at_latest_passes_over_what_was_there_in_every
     assert seen == [b"new"] * 8
 
 
-async def test_a_consumer_is_ready_also_when_there_is_nothing_for_it(servers: str, mq: corgi.Corgi, name: str) -> None:
+async def test_consumer_without_partitions_becomes_ready(servers: str, mq: corgi.Corgi, name: str) -> None:
     await mq.topics.create(name)
     async with (
         corgi.connect(servers) as other,
@@ -795,7 +780,7 @@ async def test_a_consumer_is_ready_also_when_there_is_nothing_for_it(servers: st
         assert sum([len(one.statistics().units) for one in (first, second)]) <= 1
 
 
-async def test_what_is_published_when_a_consumer_is_ready_is_delivered(mq: corgi.Corgi, name: str) -> None:
+async def test_messages_published_after_ready_are_delivered(mq: corgi.Corgi, name: str) -> None:
     for number in range(20):
         topic = f"{name}-{number}"
         await mq.topics.create(topic, partitions=3)
@@ -805,7 +790,7 @@ async def test_what_is_published_when_a_consumer_is_ready_is_delivered(mq: corgi
             assert (await anext(messages)).value == b"x"
 
 
-async def test_a_consumer_is_not_ready_while_what_it_was_given_is_on_its_way(
+async def test_consumer_is_not_ready_until_its_assignment_starts(
     mq: corgi.Corgi, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The group is stable and the coordinator has assigned units, but the last heartbeat's response has not arrived."""
@@ -823,7 +808,7 @@ async def test_a_consumer_is_not_ready_while_what_it_was_given_is_on_its_way(
         assert not (first._member.units and spare._member.units)
 
 
-async def test_a_group_that_waits_for_a_topic_says_so_and_gets_all_of_it(
+async def test_group_waiting_for_a_topic_logs_it_and_misses_nothing(
     mq: corgi.Corgi, name: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with asyncio.timeout(20), mq.subscribe(name, group=name) as messages:
@@ -834,7 +819,7 @@ async def test_a_group_that_waits_for_a_topic_says_so_and_gets_all_of_it(
         assert (await anext(messages)).value == b"first"
 
 
-async def test_a_worker_without_partitions_says_who_holds_them_and_when_it_goes_on(
+async def test_idle_worker_logs_who_owns_the_partitions(
     mq: corgi.Corgi, name: str, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(idle_warnings, "POLL_S", 0.05)

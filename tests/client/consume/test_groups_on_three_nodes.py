@@ -14,7 +14,7 @@ import pytest
 
 import corgi
 from corgi.base.errors import CorgiError
-from corgi.client.groups import GroupDescription
+from corgi.client.admin.groups import GroupDescription
 from corgi.server.local import LocalCluster, LocalOptions
 
 PARTITIONS = 6
@@ -92,7 +92,7 @@ def shares(described: GroupDescription) -> list[int]:
 
 
 @pytest.mark.timeout(180)
-async def test_members_and_their_coordinator_die_and_every_message_is_handled(
+async def test_every_message_is_handled_despite_member_and_coordinator_deaths(
     cluster: LocalCluster, mq: corgi.Corgi
 ) -> None:
     await mq.topics.create("t", partitions=PARTITIONS)

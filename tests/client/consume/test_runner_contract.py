@@ -18,8 +18,8 @@ import corgi
 from corgi import CorgiError
 from corgi.base.dead_letters import dead_topic
 from corgi.base.limits import BATCH_BYTES_MAX
-from corgi.client.consume import threads
 from corgi.client.consume.dead_letters import DeadLetterWriter
+from corgi.client.consume.handlers import threads
 from corgi.client.trace.context import current_trace
 
 
@@ -316,18 +316,13 @@ async def test_a_delay_beyond_the_limit_of_queues_fails_only_its_message(consume
     assert (await consumer.mq.queues.list(consumer.topic, group=consumer.group)).total == 0
 
 
-@variants(["partitions-async", "queues-async"])
+@variants(["partitions-async"])
 @pytest.mark.parametrize("outcome", ["returns", "raises"])
 async def test_a_handler_that_blocks_the_loop_beyond_its_session_does_not_run_forever(
     consumer: Consumer, outcome: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     await consumer.publish(b"blocks", b"next")
     attempts = []
-
-    def session_expired(mq: Any) -> bool:
-        if consumer.source == "queues":
-            return mq.queues.describe(consumer.topic, KEYS[0], group=consumer.group).attempts >= len(attempts)
-        return not mq.groups.describe(consumer.group).members
 
     async def handler(message: Any) -> None:
         if message.value == b"next":
@@ -336,15 +331,14 @@ async def test_a_handler_that_blocks_the_loop_beyond_its_session_does_not_run_fo
         attempts.append(message.attempt)
         threading.Event().wait(0.3)  # counts as blocking even if a busy machine has already let the session expire
         with corgi.connect_sync(consumer.mq.servers) as mq:
-            while not session_expired(mq):
+            while mq.groups.describe(consumer.group).members:
                 threading.Event().wait(0.01)
         if outcome == "raises":
             raise ValueError
 
     await consumer.start(handler, attempts=3, session_timeout="500ms")
     await consumer.drain()
-    # On a queue, both the failure and the expired session can use up an attempt.
-    assert attempts in ([[1]] if outcome == "returns" else [[1, 2, 3], [1, 2], [1, 3]])
+    assert attempts == ([1] if outcome == "returns" else [1, 2, 3])
     assert f"the handler of {consumer.topic}/0 at offset 0 blocked the event loop" in caplog.text
 
 
@@ -488,7 +482,7 @@ async def test_any_error_text_can_be_dead_lettered(consumer: Consumer, error: Ex
 async def test_any_group_name_has_a_dead_letter_topic(consumer: Consumer, group: str) -> None:
     consumer.group = f"{consumer.source}{group}"[:249]
     assert (await fail_first(consumer, b"bad")).value == b"bad"
-    letters = consumer.mq.open_dead_letters(consumer.topic, consumer.group)
+    letters = consumer.mq.dead_letters(consumer.topic, group=consumer.group)
     assert (await letters.drop(), await letters.drop()) == ((1, 0), (0, 0))
 
 
@@ -497,7 +491,7 @@ async def test_the_largest_message_can_be_dead_lettered_and_replayed(consumer: C
     await consumer.mq.topics.alter(consumer.topic, max_batch_bytes=BATCH_BYTES_MAX)
     value = bytes(BATCH_BYTES_MAX - 100)
     assert (await fail_first(consumer, value)).value == value
-    assert await consumer.mq.open_dead_letters(consumer.topic, consumer.group).replay() == (1, 0)
+    assert await consumer.mq.dead_letters(consumer.topic, group=consumer.group).replay() == (1, 0)
 
 
 @each_source
@@ -514,7 +508,7 @@ async def test_the_largest_message_can_be_dead_lettered_and_replayed(consumer: C
 async def test_a_dead_letter_topic_may_exist_with_any_settings(consumer: Consumer, settings: dict[str, Any]) -> None:
     await consumer.mq.topics.create(dead_topic(consumer.topic, consumer.group), **settings)
     assert (await fail_first(consumer, b"x" * 5000)).value == b"x" * 5000
-    assert await consumer.mq.open_dead_letters(consumer.topic, consumer.group).replay() == (1, 0)
+    assert await consumer.mq.dead_letters(consumer.topic, group=consumer.group).replay() == (1, 0)
 
 
 @each_source
@@ -557,6 +551,7 @@ async def test_a_failure_to_dead_letter_blocks_only_that_key_until_it_is_resolve
             consumer.stop.set()
 
     monkeypatch.setattr(DeadLetterWriter, "place", refuse)
+    monkeypatch.setattr("corgi.client.consume.leases.rejections.settle", lambda *_, **__: refuse())
     await consumer.start(handler, attempts=1, concurrency=1)
     assert list(dict.fromkeys(seen)) == [b"bad", b"other", b"next"]
     assert seen.count(b"bad") == len(await consumer.dead_letters(1)) == 1

@@ -25,7 +25,7 @@ def greeting(node: int, cluster: str = "c" * 32) -> m.HelloReply:
 # Links
 
 
-def test_it_dials_the_seeds_and_then_everybody_they_tell_of() -> None:
+def test_client_dials_the_seeds_and_then_the_advertised_nodes() -> None:
     cluster = ModelCluster(connect=False)
     assert {address.port for address in cluster.dials} == {1, 2}
     cluster.dials.clear()
@@ -34,7 +34,7 @@ def test_it_dials_the_seeds_and_then_everybody_they_tell_of() -> None:
     assert cluster.client.ready
 
 
-def test_it_dials_who_joins_and_forgets_who_was_removed_whatever_a_node_says_that_lags() -> None:
+def test_client_follows_membership_despite_a_lagging_node() -> None:
     cluster = ModelCluster()
 
     def tell(version: int, *nodes: int) -> None:
@@ -53,7 +53,7 @@ def test_it_dials_who_joins_and_forgets_who_was_removed_whatever_a_node_says_tha
     assert [address.port for address in cluster.dials] == [4]
 
 
-def test_a_node_has_one_link_whatever_it_is_called() -> None:
+def test_node_has_one_link_under_any_address() -> None:
     cluster = ModelCluster(connect=False)
     cluster.connect(1)
     again = ModelLink(cluster, 1)
@@ -83,7 +83,7 @@ def test_a_lost_node_is_dialled_again_with_growing_pauses() -> None:
     assert max(pauses) <= 2.0
 
 
-def test_a_node_of_another_cluster_is_not_used() -> None:
+def test_node_of_another_cluster_is_not_used() -> None:
     cluster = ModelCluster(connect=False)
     cluster.connect(1)
     stranger = ModelLink(cluster, 2)
@@ -93,7 +93,7 @@ def test_a_node_of_another_cluster_is_not_used() -> None:
 
 
 @pytest.mark.parametrize("number", [1, 2])
-def test_seeds_of_different_clusters_are_told_apart_whatever_number_their_nodes_have(number: int) -> None:
+def test_seeds_of_different_clusters_are_distinguished_despite_equal_node_ids(number: int) -> None:
     cluster = ModelCluster(connect=False)
     told: list[bool] = []
     cluster.client.when_seeds_answered(lambda: told.append(True))
@@ -111,7 +111,7 @@ def test_seeds_of_different_clusters_are_told_apart_whatever_number_their_nodes_
     assert cluster.client.unreachable() is error
 
 
-def test_a_client_never_goes_over_to_another_cluster() -> None:
+def test_client_never_switches_clusters() -> None:
     cluster = ModelCluster(connect=False)
     cluster.connect(1)
     cluster.connect(2)
@@ -124,7 +124,7 @@ def test_a_client_never_goes_over_to_another_cluster() -> None:
     assert cluster.client.routing.cluster == "c" * 32
 
 
-def test_what_no_patience_mends_is_told_when_nobody_can_be_reached() -> None:
+def test_permanent_error_is_reported_when_no_node_is_reachable() -> None:
     cluster = ModelCluster(connect=False, options=ClientOptions(cluster="d" * 32))
     cluster.client.dial_failed(cluster.address(2), CorgiError("unreachable", "refused"))
     assert cluster.client.unreachable().code == "unreachable"
@@ -132,7 +132,7 @@ def test_what_no_patience_mends_is_told_when_nobody_can_be_reached() -> None:
     assert cluster.client.unreachable().code == "wrong-cluster"
 
 
-def test_without_patience_it_is_hopeless_once_nobody_is_at_any_address() -> None:
+def test_impatient_client_fails_once_every_address_is_refused() -> None:
     patient = ModelCluster(connect=False)
     cluster = ModelCluster(connect=False, options=ClientOptions(patient=False))
     for client in (patient.client, cluster.client):
@@ -143,18 +143,21 @@ def test_without_patience_it_is_hopeless_once_nobody_is_at_any_address() -> None
     assert not patient.client.connect_failed
 
 
-def test_a_silent_link_is_asked_and_then_given_up() -> None:
+@pytest.mark.parametrize(("awaited", "closed_s"), [(True, 4.0), (False, 33.0)], ids=["awaited", "unused"])
+def test_silent_link_is_pinged_and_then_closed(awaited: bool, closed_s: float) -> None:
     cluster = ModelCluster(options=ClientOptions(ping_s=1.0, silence_s=4.0))
     quiet = cluster.links[1]
+    if awaited:
+        quiet.request(m.Status(), (), lambda *_: None)
     begun = cluster.clock.time
-    while not cluster.cut_later and cluster.clock.time < begun + 6.0:
+    while not cluster.cut_later and cluster.clock.time < begun + closed_s + 2:
         cluster.clock.time += 0.1
         for node in (2, 3):
             cluster.links[node].heard = cluster.clock.time
         cluster.client.advance()
         cluster.client.flush()
     assert cluster.cut_later == [quiet]
-    assert 3.9 <= cluster.clock.time - begun <= 4.5
+    assert closed_s - 0.1 <= cluster.clock.time - begun <= closed_s + 0.5
     pings = [request for request in cluster.others if isinstance(request.message, m.Ping)]
     assert [ping.link.node for ping in pings] == [1]
 
@@ -165,7 +168,7 @@ def test_a_link_that_answers_is_kept() -> None:
     assert cluster.cut_later == []
 
 
-def test_our_own_absence_is_not_held_against_the_others() -> None:
+def test_local_stall_does_not_count_as_node_silence() -> None:
     cluster = ModelCluster(options=ClientOptions(ping_s=1.0, silence_s=4.0))
     for _ in range(5):
         cluster.clock.time += 60.0  # the process was suspended or busy
@@ -177,7 +180,7 @@ def test_our_own_absence_is_not_held_against_the_others() -> None:
 # Routing
 
 
-def test_the_highest_term_is_believed_whoever_tells() -> None:
+def test_highest_term_wins_from_any_source() -> None:
     routing = Routing()
     routing.learn(ModelCluster(connect=False).metadata(()))
     assert routing.leader_changed(0, NodeId(2), 5)
@@ -201,7 +204,7 @@ def test_without_the_leader_the_next_in_takeover_order_is_asked() -> None:
     assert routing.preferred(2) == NO_NODE
 
 
-def test_who_reaches_no_majority_and_gets_no_answer_says_so() -> None:
+def test_missing_quorum_is_reported_on_timeout() -> None:
     cluster = ModelCluster()
     routing = cluster.client.routing
     cluster.cut(3)
@@ -224,7 +227,7 @@ def test_a_suspected_node_is_asked_only_when_there_is_no_other() -> None:
     assert routing.preferred(0) == 1
 
 
-def test_a_node_is_suspected_until_it_says_anything() -> None:
+def test_suspicion_ends_with_any_frame() -> None:
     """Any traffic clears the suspicion, not only a response to a request.
 
     A suspected node that leads nothing receives no requests, so only its ping responses show that it has recovered. A
@@ -240,7 +243,7 @@ def test_a_node_is_suspected_until_it_says_anything() -> None:
     assert routing.suspected == {NodeId(3): cluster.clock.time}
 
 
-def test_patience_follows_what_answers_take() -> None:
+def test_timeout_adapts_to_response_times() -> None:
     times = ResponseTimes(0.25)
     for _ in range(200):
         times.note(0.002)
@@ -254,7 +257,7 @@ def test_patience_follows_what_answers_take() -> None:
     assert times.patience_s < 1.0
 
 
-def test_a_suspected_node_is_asked_once_and_at_once_whether_it_lives() -> None:
+def test_suspected_node_is_pinged_once_immediately() -> None:
     cluster = ModelCluster()
     cluster.clock.time += 0.5
     cluster.client.routing.suspected[NodeId(2)] = cluster.clock.time
@@ -267,7 +270,7 @@ def test_a_suspected_node_is_asked_once_and_at_once_whether_it_lives() -> None:
 # Topics
 
 
-def test_names_that_are_wanted_together_are_asked_together() -> None:
+def test_concurrent_topic_lookups_share_a_request() -> None:
     cluster = ModelCluster(connect=False)
     cluster.connect(1)
     told: dict[str, Any] = {}
@@ -281,7 +284,7 @@ def test_names_that_are_wanted_together_are_asked_together() -> None:
     assert told["u"].code == "unknown-topic"
 
 
-def test_a_node_that_does_not_know_the_topic_makes_us_ask_anew() -> None:
+def test_unknown_topic_reply_refreshes_metadata() -> None:
     cluster = ModelCluster()
     outcome, _ = cluster.publish(b"x")
     cluster.settle()
@@ -307,7 +310,7 @@ def test_a_node_that_has_not_heard_of_the_topic_yet_is_asked_again() -> None:
     assert cluster.values() == [b"x"]
 
 
-def test_after_being_cut_off_the_topics_in_use_are_asked_for_again() -> None:
+def test_topics_in_use_are_refreshed_after_a_disconnect() -> None:
     cluster = ModelCluster()
     for node in (1, 2, 3):
         cluster.cut(node)
@@ -356,14 +359,14 @@ ANSWER = m.TopicReply(0, "", None)
 BUSY = m.TopicReply(BY_CODE["overloaded"].number, "", None)
 
 
-def test_a_question_is_answered() -> None:
+def test_request_is_answered() -> None:
     question = Question(ModelCluster())
     question.open().reply(ANSWER)
     assert question.answers == [ANSWER]
     assert not question.repeated
 
 
-def test_a_refused_question_goes_to_another_node_after_a_pause() -> None:
+def test_refused_request_goes_to_another_node_after_a_pause() -> None:
     cluster = ModelCluster()
     question = Question(cluster)
     request = question.open()
@@ -376,7 +379,7 @@ def test_a_refused_question_goes_to_another_node_after_a_pause() -> None:
     assert not question.repeated
 
 
-def test_a_lost_question_is_asked_again_and_says_so() -> None:
+def test_lost_request_is_resent_and_marked_as_such() -> None:
     cluster = ModelCluster()
     question = Question(cluster)
     cluster.cut(question.open().link.node)
@@ -386,7 +389,7 @@ def test_a_lost_question_is_asked_again_and_says_so() -> None:
     assert question.repeated
 
 
-def test_a_question_that_nothing_helps_ends_in_time_with_the_last_reason() -> None:
+def test_failing_request_times_out_with_the_last_error() -> None:
     cluster = ModelCluster()
     question = Question(cluster, timeout_s=2.0)
     for _ in range(100):
@@ -397,7 +400,7 @@ def test_a_question_that_nothing_helps_ends_in_time_with_the_last_reason() -> No
     assert error.code == "overloaded"
 
 
-def test_an_unanswered_question_times_out() -> None:
+def test_unanswered_request_times_out() -> None:
     cluster = ModelCluster()
     question = Question(cluster, timeout_s=2.0)
     cluster.pass_time(3.0)
@@ -406,7 +409,7 @@ def test_an_unanswered_question_times_out() -> None:
     assert len(question.answers) == 1
 
 
-def test_without_any_node_a_question_ends_as_unreachable() -> None:
+def test_request_without_any_node_fails_as_unreachable() -> None:
     cluster = ModelCluster(connect=False)
     question = Question(cluster, timeout_s=2.0)
     cluster.pass_time(3.0)
@@ -416,7 +419,7 @@ def test_without_any_node_a_question_ends_as_unreachable() -> None:
 # Pushes
 
 
-def test_pushes_for_nobody_are_ignored() -> None:
+def test_pushes_without_a_subscriber_are_ignored() -> None:
     cluster = ModelCluster()
     link = cluster.links[1]
     for message in (
@@ -430,7 +433,7 @@ def test_pushes_for_nobody_are_ignored() -> None:
 
 
 @pytest.mark.parametrize("answer", [m.Pong(), m.ProduceReply(()), CorgiError("malformed-frame")])
-def test_an_answer_that_is_none_is_a_refusal(answer: Any) -> None:
+def test_malformed_reply_is_a_refusal(answer: Any) -> None:
     cluster = ModelCluster()
     outcome, _ = cluster.publish(b"x")
     cluster.settle()

@@ -112,7 +112,7 @@ class Member:
         self.turn()
 
 
-def test_it_joins_and_gets_units_and_sends_heartbeats_in_time() -> None:
+def test_member_joins_gets_units_and_sends_heartbeats() -> None:
     member = Member()
     first = member.answer(1, [assigned(0), assigned(1)])
     assert (first.member, first.epoch, first.owned) == ("m1", 0, ())
@@ -127,7 +127,7 @@ def test_it_joins_and_gets_units_and_sends_heartbeats_in_time() -> None:
     assert member.membership.held == {unit(0): 1, unit(1): 1}
 
 
-def test_a_unit_that_has_to_go_is_held_until_it_is_released() -> None:
+def test_revoked_unit_is_held_until_released() -> None:
     member = Member()
     member.answer(1, [assigned(0), assigned(1)])
     member.changed()
@@ -143,7 +143,7 @@ def test_a_unit_that_has_to_go_is_held_until_it_is_released() -> None:
     assert (released.epoch, released.owned) == (2, ((TOPIC, 0, 0, 1),))
 
 
-def test_a_unit_that_comes_back_while_it_is_wound_down_is_given_back_after_its_release() -> None:
+def test_unit_reassigned_while_draining_returns_after_its_release() -> None:
     member = Member()
     member.answer(1, [assigned(0)])
     member.changed()
@@ -157,7 +157,7 @@ def test_a_unit_that_comes_back_while_it_is_wound_down_is_given_back_after_its_r
     assert member.membership.held == {unit(0): 1}
 
 
-def test_another_owner_epoch_means_that_it_was_lost_and_comes_again() -> None:
+def test_new_owner_epoch_means_lost_and_regained() -> None:
     member = Member()
     member.answer(1, [assigned(0, 1)])
     member.changed()
@@ -166,7 +166,7 @@ def test_another_owner_epoch_means_that_it_was_lost_and_comes_again() -> None:
     assert member.membership.held == {unit(0): 3}
 
 
-def test_silence_for_the_session_time_means_that_everything_is_lost_and_it_joins_under_another_name() -> None:
+def test_session_timeout_loses_all_units_and_rejoins_with_a_new_id() -> None:
     member = Member()
     member.answer(1, [assigned(0)])
     for _ in range(20):
@@ -183,7 +183,7 @@ def test_silence_for_the_session_time_means_that_everything_is_lost_and_it_joins
     assert member.told[-1] == ("gained", 0)
 
 
-def test_a_member_that_is_unknown_joins_anew() -> None:
+def test_unknown_member_rejoins() -> None:
     member = Member()
     member.answer(1, [assigned(0)])
     member.changed()
@@ -193,7 +193,7 @@ def test_a_member_that_is_unknown_joins_anew() -> None:
     assert (again.member, again.epoch) == ("m2", 0)
 
 
-def test_an_instance_that_is_replaced_does_not_fight_for_its_name() -> None:
+def test_replaced_instance_does_not_rejoin() -> None:
     member = Member(instance="one")
     member.answer(1, [assigned(0)])
     member.changed()
@@ -205,14 +205,14 @@ def test_an_instance_that_is_replaced_does_not_fight_for_its_name() -> None:
     assert not member.heartbeats()
 
 
-def test_an_error_that_no_patience_mends_ends_it() -> None:
+def test_permanent_error_ends_the_membership() -> None:
     member = Member()
     member.answer(error="invalid-argument")
     assert member.error is not None
     assert member.error.code == "invalid-argument"
 
 
-def test_a_member_for_whom_there_is_no_place_waits_for_one_and_then_says_so() -> None:
+def test_member_of_a_full_group_waits_and_then_fails() -> None:
     member = Member()
     began = member.cluster.clock.time
     for _ in range(100):
@@ -242,7 +242,7 @@ def test_a_coordinator_that_moves_is_asked_elsewhere_and_nothing_is_lost() -> No
     assert member.error is None
 
 
-def test_a_lost_connection_is_made_up_for_by_a_heartbeat_at_once() -> None:
+def test_lost_connection_triggers_an_immediate_heartbeat() -> None:
     member = Member()
     member.answer(1, [assigned(0)])
     member.cluster.cut(next(iter(member.cluster.links)))
@@ -250,7 +250,7 @@ def test_a_lost_connection_is_made_up_for_by_a_heartbeat_at_once() -> None:
     assert member.heartbeat().epoch == 1
 
 
-def test_a_member_whose_connection_broke_knows_before_its_coordinator_gives_its_units_away() -> None:
+def test_disconnected_member_gives_up_before_its_units_are_reassigned() -> None:
     member = Member()
     member.answer(1, [assigned(0)])
     member.membership.link_lost()
@@ -263,7 +263,7 @@ def test_a_member_whose_connection_broke_knows_before_its_coordinator_gives_its_
     assert not member.membership.held
 
 
-def test_a_member_that_is_heard_on_another_connection_goes_on() -> None:
+def test_member_continues_on_another_connection() -> None:
     member = Member()
     member.answer(1, [assigned(0)])
     member.membership.link_lost()
@@ -273,7 +273,7 @@ def test_a_member_that_is_heard_on_another_connection_goes_on() -> None:
     assert member.membership.held
 
 
-def test_who_leaves_says_so_and_is_silent_then() -> None:
+def test_leaving_member_notifies_once_and_stops_heartbeats() -> None:
     member = Member()
     member.answer(1, [assigned(0)])
     done: list[bool] = []

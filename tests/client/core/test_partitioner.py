@@ -22,7 +22,7 @@ from corgi.base.murmur2 import KeyedPartitions, murmur2, partition_of
         (b"abc", 479470107),
     ],
 )
-def test_the_hash_is_javas(key: bytes, java: int) -> None:
+def test_hash_matches_the_java_client(key: bytes, java: int) -> None:
     assert murmur2(key) == java % 2**32
 
 
@@ -48,7 +48,7 @@ def slow_murmur2(data: bytes) -> int:
 
 
 @given(st.binary(max_size=600))
-def test_the_fast_hash_is_the_slow_one(data: bytes) -> None:
+def test_fast_hash_matches_the_reference(data: bytes) -> None:
     assert murmur2(data) == slow_murmur2(data)
 
 

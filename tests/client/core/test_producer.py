@@ -66,7 +66,7 @@ def test_batches_are_no_larger_than_the_buffer() -> None:
         ClientOptions(buffer_bytes=room - 1)
 
 
-def test_nothing_lingers_and_the_load_makes_the_batches() -> None:
+def test_batches_form_under_load_without_linger() -> None:
     cluster = ModelCluster(options=ClientOptions(requests_in_flight=2))
     one_flight_each(cluster, numbered(10))
     assert len(cluster.produces) == 2
@@ -79,7 +79,7 @@ def test_nothing_lingers_and_the_load_makes_the_batches() -> None:
     assert cluster.values() == numbered(10)
 
 
-def test_a_lost_connection_sends_again_in_order_through_the_next_replica_at_once() -> None:
+def test_lost_connection_resends_in_order_through_the_next_replica() -> None:
     cluster = ModelCluster()
     handles = one_flight_each(cluster, numbered(3))
     assert [request.link.node for request in cluster.produces] == [1, 1, 1]
@@ -92,7 +92,7 @@ def test_a_lost_connection_sends_again_in_order_through_the_next_replica_at_once
     assert [outcome_of(handle) for handle in handles] == [0, 1, 2]
 
 
-def test_what_the_dead_node_had_stored_is_not_stored_twice() -> None:
+def test_batch_stored_by_a_dead_node_is_not_duplicated() -> None:
     cluster = ModelCluster()
     handles = one_flight_each(cluster, numbered(3))
     for request in cluster.produces:
@@ -125,7 +125,7 @@ def test_a_gap_left_by_the_dead_node_is_closed_by_resending() -> None:
     assert [outcome_of(handle) for handle in handles] == [0, 1, 2]
 
 
-def test_a_refusal_for_the_moment_is_retried_after_a_growing_pause() -> None:
+def test_transient_refusal_is_retried_with_backoff() -> None:
     cluster = ModelCluster()
     handle = cluster.publish(b"a")
     cluster.settle()
@@ -148,7 +148,7 @@ def test_a_refusal_for_the_moment_is_retried_after_a_growing_pause() -> None:
     assert outcome_of(handle) == 0
 
 
-def test_when_nodes_cannot_each_of_the_others_is_tried() -> None:
+def test_each_node_is_tried_after_refusals() -> None:
     cluster = ModelCluster()
     handle = cluster.publish(b"a")
     cluster.settle()
@@ -223,7 +223,7 @@ def test_a_late_answer_does_not_delay_the_next_failover() -> None:
     assert [request.link.node for request in cluster.produces] == [1, 2]
 
 
-def test_a_late_refusal_from_a_node_given_up_decides_nothing() -> None:
+def test_late_refusal_from_an_abandoned_node_is_ignored() -> None:
     cluster = ModelCluster()
     handle = cluster.publish(b"a")
     cluster.settle()
@@ -251,7 +251,7 @@ def test_a_slow_node_that_is_heard_is_waited_for() -> None:
     assert len(cluster.produces) == 1
 
 
-def test_who_was_asked_because_the_leader_refused_is_not_waited_for() -> None:
+def test_fallback_node_is_abandoned_once_the_leader_is_ready() -> None:
     """The leader rejects requests during its takeover. The next node only answers pings, as no other node hears it."""
     cluster = ModelCluster()
     handle = cluster.publish(b"a")
@@ -287,7 +287,7 @@ def test_a_node_that_leads_no_longer_is_not_waited_for() -> None:
     assert outcome_of(handle) == 0
 
 
-def test_nothing_is_left_at_a_node_that_was_not_waited_for() -> None:
+def test_abandoned_node_keeps_no_pending_batches() -> None:
     """A single check must move all of the node's abandoned requests, because the timeout doubles with each check."""
     cluster = ModelCluster(partitions=4)
     handles = []
@@ -307,7 +307,7 @@ def test_nothing_is_left_at_a_node_that_was_not_waited_for() -> None:
     assert [outcome_of(handle) for handle in handles] == [0, 0, 1, 1]
 
 
-def test_an_unknown_outcome_is_told_in_time_and_later_records_keep_their_place() -> None:
+def test_unknown_outcome_is_reported_on_time_and_order_is_kept() -> None:
     cluster = ModelCluster(options=ClientOptions(publish_timeout_s=1.0))
     lost = cluster.publish(b"lost")
     cluster.settle()
@@ -341,7 +341,7 @@ def test_a_record_that_was_never_sent_is_dropped_when_its_time_is_up() -> None:
     assert cluster.values() == []
 
 
-def test_after_a_refusal_for_good_the_others_go_on_under_a_new_identity() -> None:
+def test_permanent_refusal_moves_later_batches_to_a_new_identity() -> None:
     cluster = ModelCluster()
     handles = one_flight_each(cluster, numbered(3))
     first, second, third = cluster.produces
@@ -360,7 +360,7 @@ def test_after_a_refusal_for_good_the_others_go_on_under_a_new_identity() -> Non
     assert cluster.producer_ids == 1  # the same ID with the next epoch, which needs no request
 
 
-def test_a_late_copy_of_a_refused_batch_is_shut_out_by_what_came_after_it() -> None:
+def test_late_copy_of_a_refused_batch_is_fenced() -> None:
     cluster = ModelCluster()
     (refused,) = one_flight_each(cluster, [b"refused"])
     (late,) = cluster.produces
@@ -384,7 +384,7 @@ def test_a_late_copy_of_a_refused_batch_is_shut_out_by_what_came_after_it() -> N
     assert caught.value.code == "outcome-unknown"
 
 
-def test_when_the_epochs_of_an_id_are_used_up_there_is_another_id() -> None:
+def test_exhausted_epochs_lead_to_a_new_producer_id() -> None:
     cluster = ModelCluster()
     one_flight_each(cluster, [b"0"])
     cluster.serve()
@@ -403,7 +403,7 @@ def test_when_the_epochs_of_an_id_are_used_up_there_is_another_id() -> None:
     assert cluster.producer_ids == 2
 
 
-def test_a_refusal_after_an_unknown_outcome_leaves_what_may_depend_on_it_unknown() -> None:
+def test_refusal_after_an_unknown_outcome_leaves_dependents_unknown() -> None:
     cluster = ModelCluster()
     handles = one_flight_each(cluster, numbered(2))
     cluster.produces.clear()
@@ -424,7 +424,7 @@ def test_a_refusal_after_an_unknown_outcome_leaves_what_may_depend_on_it_unknown
     assert outcome_of(later) == 0
 
 
-def test_what_may_be_stored_lands_under_its_old_identity_before_the_others_get_a_new_one() -> None:
+def test_in_doubt_batches_finish_before_the_identity_changes() -> None:
     cluster = ModelCluster()
     handles = one_flight_each(cluster, numbered(1))
     (stored,) = cluster.produces
@@ -447,7 +447,7 @@ def test_what_may_be_stored_lands_under_its_old_identity_before_the_others_get_a
     assert outcome_of(handles[2]) == 1
 
 
-def test_a_forgotten_producer_gets_a_new_identity_without_anybody_noticing() -> None:
+def test_expired_producer_gets_a_new_identity_transparently() -> None:
     cluster = ModelCluster()
     cluster.publish(b"0")
     cluster.settle()
@@ -487,7 +487,7 @@ def test_without_acknowledgement_the_outcome_is_known_when_it_is_sent() -> None:
     assert produce.acks == 0
 
 
-def test_what_is_buffered_is_bounded_and_room_is_told() -> None:
+def test_buffer_is_bounded_and_free_space_is_signalled() -> None:
     cluster = ModelCluster(options=ClientOptions(buffer_bytes=4_096, batch_bytes=1_024))
     while not cluster.client.producer.full:
         cluster.publish(b"x" * 100)
@@ -505,7 +505,7 @@ def test_what_is_buffered_is_bounded_and_room_is_told() -> None:
 
 
 @pytest.mark.parametrize("many", [False, True])
-def test_records_without_a_key_take_no_place_from_those_with_one(many: bool) -> None:
+def test_keyless_records_do_not_displace_keyed_batches(many: bool) -> None:
     """When their batch is full, keyless records move to another partition, which may already have an open batch."""
     cluster = ModelCluster(options=ClientOptions(batch_bytes=1_024))
     producer = cluster.client.producer
@@ -602,7 +602,7 @@ def test_records_of_a_topic_that_does_not_exist_fail() -> None:
     assert cluster.client.producer.buffered == 0
 
 
-def test_closing_gives_everything_an_outcome() -> None:
+def test_closing_resolves_every_pending_record() -> None:
     cluster = ModelCluster()
     sent = cluster.publish(b"sent")
     cluster.settle()
@@ -617,7 +617,7 @@ def test_closing_gives_everything_an_outcome() -> None:
         assert caught.value.code == "closed"
 
 
-def test_at_most_five_batches_of_a_partition_fly() -> None:
+def test_at_most_five_batches_per_partition_are_in_flight() -> None:
     cluster = ModelCluster(options=ClientOptions(batch_bytes=1_024, requests_in_flight=50))
     for _ in range(40):
         cluster.publish(b"x" * 900)
@@ -627,7 +627,7 @@ def test_at_most_five_batches_of_a_partition_fly() -> None:
     assert len(cluster.values()) == 40
 
 
-def test_sequence_numbers_start_anew_before_they_run_out() -> None:
+def test_sequence_numbers_restart_before_they_overflow() -> None:
     cluster = ModelCluster()
     cluster.publish(b"0")
     cluster.settle()

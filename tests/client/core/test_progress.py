@@ -39,7 +39,7 @@ def histories(draw: st.DrawFn) -> tuple[list[list[int]], list[int], list[bool]]:
 
 
 @given(histories())
-def test_a_checkpoint_covers_what_is_done_and_nothing_else_also_across_restarts(
+def test_checkpoint_covers_exactly_the_acknowledged_offsets_across_restarts(
     history: tuple[list[list[int]], list[int], list[bool]],
 ) -> None:
     batches, order, restarts = history
@@ -69,7 +69,7 @@ def test_a_checkpoint_covers_what_is_done_and_nothing_else_also_across_restarts(
 
 
 @given(st.integers(0, 40), st.sets(st.integers(0, 39)), st.sets(st.integers(0, 39)))
-def test_what_is_taken_back_is_to_be_done_and_nothing_else(position: int, first: set[int], then: set[int]) -> None:
+def test_only_reopened_offsets_become_unacknowledged(position: int, first: set[int], then: set[int]) -> None:
     progress = Progress(0)
     progress.position = position
     taken = set()
@@ -82,7 +82,7 @@ def test_what_is_taken_back_is_to_be_done_and_nothing_else(position: int, first:
         assert {offset for offset in range(position) if not covered(checkpoint, offset)} == taken
 
 
-def test_when_all_is_done_the_checkpoint_is_the_position_behind_holes() -> None:
+def test_complete_checkpoint_skips_holes() -> None:
     progress = Progress(5)
     progress.register_received([7, 9], 20)
     assert progress.checkpoint() == (7, ())
@@ -92,7 +92,7 @@ def test_when_all_is_done_the_checkpoint_is_the_position_behind_holes() -> None:
     assert progress.checkpoint() == (20, ())
 
 
-def test_what_was_never_handed_out_is_not_done() -> None:
+def test_undelivered_offsets_are_not_acknowledged() -> None:
     progress = Progress(0)
     progress.register_received([0, 1], 2)
     assert not progress.done(2)
@@ -109,7 +109,7 @@ def test_a_position_inside_a_restored_range_is_carried_to_its_end() -> None:
     assert progress.checkpoint() == (10, ())
 
 
-def test_ranges_are_bounded_and_the_lowest_are_told() -> None:
+def test_only_the_lowest_ranges_are_committed_at_the_limit() -> None:
     progress = Progress(0)
     progress.register_received(range(4 * RANGES_MAX), 4 * RANGES_MAX)
     for offset in range(1, 4 * RANGES_MAX, 2):
@@ -119,7 +119,7 @@ def test_ranges_are_bounded_and_the_lowest_are_told() -> None:
     assert well_formed((offset, ranges))
 
 
-def test_a_key_that_is_blocked_for_long_costs_one_range_and_not_one_for_each_record() -> None:
+def test_blocked_key_costs_one_range() -> None:
     progress = Progress(0)
     for at in range(0, 100_000, 1_000):
         offsets = range(at, at + 1_000)
@@ -132,7 +132,7 @@ def test_a_key_that_is_blocked_for_long_costs_one_range_and_not_one_for_each_rec
 
 
 @given(st.lists(st.integers(0, 4), max_size=60), st.randoms(use_true_random=False))
-def test_lanes_let_in_one_of_each_key_as_they_came(keys: list[int], chance: object) -> None:
+def test_lanes_admit_one_message_per_key_in_order(keys: list[int], chance: object) -> None:
     lanes: Lanes[tuple[int, int]] = Lanes()
     started: dict[int, list[int]] = defaultdict(list)
     running: dict[int, int] = {}

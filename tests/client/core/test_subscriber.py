@@ -101,7 +101,7 @@ def test_attaching_twice_as_many_partitions_is_twice_the_work(start: Start) -> N
     assert calls(400) < 2.5 * calls(200)
 
 
-def test_a_partition_for_which_no_connection_has_a_place_is_told_after_a_while() -> None:
+def test_subscription_limit_is_reported_after_a_while() -> None:
     reader = Reader()
     refusal = m.SubscribeReply(BY_CODE["too-many-subscriptions"].number, Offset(-1), Offset(-1), "at most 10000")
     asked: set[int] = set()
@@ -125,7 +125,7 @@ def test_pushed_batches_are_read_in_order() -> None:
     assert reader.subscription.attached
 
 
-def test_after_a_lost_connection_it_goes_on_at_the_next_offset_elsewhere() -> None:
+def test_subscription_resumes_elsewhere_after_a_lost_connection() -> None:
     reader = Reader()
     reader.attach()
     reader.push(batch_of(0, b"a", b"b"))
@@ -140,7 +140,7 @@ def test_after_a_lost_connection_it_goes_on_at_the_next_offset_elsewhere() -> No
     assert reader.subscription.dropped == 2
 
 
-def test_what_was_pushed_twice_is_read_once() -> None:
+def test_duplicate_push_is_read_once() -> None:
     reader = Reader()
     reader.attach()
     reader.push(batch_of(0, b"a"))
@@ -148,7 +148,7 @@ def test_what_was_pushed_twice_is_read_once() -> None:
     assert reader.read() == [(0, b"a"), (1, b"b")]
 
 
-def test_a_push_of_an_attachment_that_was_left_is_ignored() -> None:
+def test_push_of_an_old_attachment_is_ignored() -> None:
     reader = Reader()
     reader.attach()
     left = reader.id
@@ -162,7 +162,7 @@ def test_a_push_of_an_attachment_that_was_left_is_ignored() -> None:
     assert reader.read() == [(0, b"new")]
 
 
-def test_a_gap_is_believed_only_when_another_node_shows_it_too() -> None:
+def test_gap_is_accepted_only_when_another_node_confirms_it() -> None:
     reader = Reader()
     reader.attach()
     reader.push(batch_of(0, b"a"))
@@ -176,7 +176,7 @@ def test_a_gap_is_believed_only_when_another_node_shows_it_too() -> None:
     assert reader.subscription.gaps == 1
 
 
-def test_holes_are_believed_when_the_node_says_where_a_push_begins() -> None:
+def test_holes_are_accepted_when_the_push_states_its_start() -> None:
     reader = Reader()
     reader.attach()
     reader.push(batch_of(3, b"d"), batch_of(9, b"j"), start=0)
@@ -217,7 +217,7 @@ def test_a_damaged_batch_is_fetched_from_another_node() -> None:
     assert reader.read() == [(0, b"a")]
 
 
-def test_damage_everywhere_is_told() -> None:
+def test_damage_on_every_node_is_reported() -> None:
     reader = Reader()
     good = batch_of(0, b"a")
     while reader.subscription.error is None:
@@ -227,7 +227,7 @@ def test_damage_everywhere_is_told() -> None:
     assert reader.read() == []
 
 
-def test_lengths_that_contradict_the_payload_cost_the_connection() -> None:
+def test_inconsistent_lengths_close_the_connection() -> None:
     reader = Reader()
     reader.attach()
     message = m.Deliver(reader.id, Offset(1), (10, 10**9))
@@ -260,7 +260,7 @@ def test_a_consumer_that_does_not_read_is_granted_nothing() -> None:
     assert reader.node.told == []
 
 
-def test_what_is_still_held_is_not_credited_again_after_moving() -> None:
+def test_buffered_bytes_are_not_credited_again_after_a_move() -> None:
     reader = Reader(prefetch_bytes=100_000)
     reader.attach()
     held = batch_of(0, b"x" * 40_000)
@@ -279,7 +279,7 @@ def test_latest_asks_for_the_end_first() -> None:
     assert reader.attach(41).offset == 41
 
 
-def test_a_time_skips_what_is_older_inside_the_first_batch() -> None:
+def test_start_time_skips_older_records_in_the_first_batch() -> None:
     reader = Reader(Start("time", 50))
     question = reader.request(m.ListOffsets)
     assert question.message.partitions == ((TOPIC, 0, 50),)
@@ -330,7 +330,7 @@ def test_a_time_that_finds_a_marker_skips_nothing_after_it() -> None:
     assert reader.read() == [(11, b"late")]
 
 
-def test_an_offset_that_is_not_stored_is_told() -> None:
+def test_offset_out_of_range_is_reported() -> None:
     reader = Reader(Start("offset", 5))
     reader.request(m.Subscribe).reply(m.SubscribeReply(BY_CODE["offset-out-of-range"].number, Offset(-1), Offset(-1)))
     assert reader.subscription.error is not None
@@ -348,7 +348,7 @@ def test_a_node_that_stops_sends_the_stream_elsewhere_after_a_pause() -> None:
     assert reader.node.node == 2
 
 
-def test_a_deleted_topic_ends_the_subscription_after_what_was_received() -> None:
+def test_deleted_topic_ends_the_subscription_after_buffered_messages() -> None:
     reader = Reader()
     reader.attach()
     reader.push(batch_of(0, b"a"))
@@ -360,7 +360,7 @@ def test_a_deleted_topic_ends_the_subscription_after_what_was_received() -> None
 
 
 @pytest.mark.parametrize("unknown", ["disk-full", "no-quorum", "timeout"])
-def test_a_node_that_cannot_find_out_whether_a_topic_is_there_does_not_end_a_subscription(unknown: str) -> None:
+def test_inconclusive_topic_lookup_does_not_end_a_subscription(unknown: str) -> None:
     reader = Reader()
     reader.attach()
     reader.cluster.topics.clear()
@@ -396,7 +396,7 @@ def test_added_partitions_are_read_from_their_start() -> None:
     assert (added.partition, added.offset) == (1, 0)
 
 
-def test_a_partition_that_is_not_there_is_told() -> None:
+def test_unknown_partition_is_reported() -> None:
     cluster = ModelCluster(1)
     subscription = cluster.client.consumer.subscribe("t", lambda: None, start=Start("earliest"), partitions=(0, 7))
     assert subscription.error is not None

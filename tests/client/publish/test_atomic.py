@@ -33,7 +33,7 @@ async def read(mq: corgi.Corgi, topic: str, count: int) -> list[tuple[int, bytes
     return found
 
 
-async def test_what_lies_in_one_group_is_one_command(mq: corgi.Corgi, name: str) -> None:
+async def test_single_group_transaction_is_one_command(mq: corgi.Corgi, name: str) -> None:
     await mq.topics.create(name, partitions=3)
     async with mq.atomic() as tx:
         tx.publish(name, b"a", partition=1)
@@ -55,7 +55,7 @@ async def test_several_groups_take_two_phases(mq: corgi.Corgi, name: str) -> Non
     assert sorted(await read(mq, name, 9)) == sorted((p, b"%d" % n) for p in range(3) for n in range(3))
 
 
-async def test_nothing_of_a_block_that_fails_is_there(mq: corgi.Corgi, name: str) -> None:
+async def test_failed_block_stores_nothing(mq: corgi.Corgi, name: str) -> None:
     await mq.topics.create(name, partitions=2)
 
     async def act(tx: corgi.Atomic) -> None:
@@ -91,7 +91,7 @@ async def test_a_transaction_that_meets_an_error_is_aborted(mq: corgi.Corgi, nam
     assert sorted(await read(mq, name, 2)) == [(0, b"yes"), (1, b"yes")]
 
 
-async def test_a_block_that_has_ended_takes_no_more(mq: corgi.Corgi, name: str) -> None:
+async def test_ended_block_refuses_publishes(mq: corgi.Corgi, name: str) -> None:
     await mq.topics.create(name)
     async with mq.atomic() as tx:
         tx.publish(name, b"x")
@@ -105,7 +105,7 @@ async def test_a_block_that_has_ended_takes_no_more(mq: corgi.Corgi, name: str) 
     assert again.value.code == "transaction-ended"
 
 
-async def test_the_newest_client_of_a_name_goes_on(servers: str, mq: corgi.Corgi, name: str) -> None:
+async def test_newest_client_of_a_name_wins(servers: str, mq: corgi.Corgi, name: str) -> None:
     await mq.topics.create(name, partitions=2)
 
     async def act(client: corgi.Corgi, value: bytes, *partitions: int) -> None:
@@ -125,7 +125,7 @@ async def test_the_newest_client_of_a_name_goes_on(servers: str, mq: corgi.Corgi
 
 
 @pytest.mark.usefixtures("step_by_step")
-async def test_an_act_that_took_too_long_says_so_and_the_next_of_its_name_goes_on(
+async def test_timed_out_transaction_is_reported_and_the_next_succeeds(
     mq: corgi.Corgi, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The cluster aborted the transaction under a new epoch, but no other producer took over the name."""
@@ -147,7 +147,7 @@ async def test_an_act_that_took_too_long_says_so_and_the_next_of_its_name_goes_o
 
 
 @pytest.mark.usefixtures("step_by_step")
-async def test_an_act_that_cannot_ask_why_it_was_refused_locks_nobody_out(
+async def test_failed_diagnosis_of_a_refusal_locks_nobody_out(
     mq: corgi.Corgi, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The broken link that delayed the transaction also hides the cause.
@@ -176,7 +176,7 @@ async def test_an_act_that_cannot_ask_why_it_was_refused_locks_nobody_out(
 
 
 @pytest.mark.usefixtures("step_by_step")
-async def test_a_fault_beside_a_refusal_is_the_one_that_is_told(
+async def test_internal_error_takes_precedence_over_a_refusal(
     mq: corgi.Corgi, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await mq.topics.create(name, partitions=3)
@@ -190,7 +190,7 @@ async def test_a_fault_beside_a_refusal_is_the_one_that_is_told(
 
 
 @pytest.mark.parametrize("code", ["transaction-aborted", "transaction-in-progress"])
-async def test_what_the_cluster_gives_up_before_its_time_is_tried_step_by_step(
+async def test_refused_staged_commit_falls_back_to_two_phases(
     mq: corgi.Corgi, name: str, code: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """For example, one of its Paxos groups briefly had no leader, or another transaction held a checkpoint."""
@@ -250,7 +250,7 @@ async def test_a_checkpoint_moves_with_the_results(mq: corgi.Corgi, name: str) -
     assert [value for partition, value in found if partition == 1] == [b"out", b"last"]
 
 
-async def test_an_act_of_nothing_and_a_topic_that_is_not_there(mq: corgi.Corgi) -> None:
+async def test_empty_transaction_succeeds_and_unknown_topic_fails(mq: corgi.Corgi) -> None:
     async with mq.atomic() as tx:
         pass
     assert tx.receipt.messages == ()

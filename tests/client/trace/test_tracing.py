@@ -73,7 +73,7 @@ async def test_a_message_is_followed_from_its_publishing_to_its_results(mq: corg
     ]
 
 
-async def test_events_tell_of_failures_as_they_happen(
+async def test_events_report_failures_live(
     mq: corgi.Corgi, servers: str, name: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     await mq.publish_many(name, [("table-4", value) for value in (b"good", b"late", b"bad", b"last")])
@@ -106,7 +106,7 @@ async def test_events_tell_of_failures_as_they_happen(
     assert (document["kind"], document["offset"], document["text"]) == ("failed", live[0][0].offset, why)
 
 
-async def test_events_that_are_stored_come_in_the_order_of_their_times(mq: corgi.Corgi, name: str) -> None:
+async def test_stored_events_are_ordered_by_time(mq: corgi.Corgi, name: str) -> None:
     for _ in range(2):
         await mq.publish_many(name, [(f"k{number}", b"good") for number in range(20)])  # in several Paxos groups
         await handle(mq, name, 20)
@@ -136,7 +136,7 @@ async def test_a_checkpoint_settles_all_before_it(mq: corgi.Corgi, name: str) ->
     assert [event.kind for event in left.events] == ["published"]
 
 
-async def test_only_the_newest_of_a_time_are_told(mq: corgi.Corgi, name: str) -> None:
+async def test_limit_keeps_the_newest_messages(mq: corgi.Corgi, name: str) -> None:
     for i in range(5):
         await mq.publish(name, b"%d" % i, key=f"k{i % 2}")
     assert [one.message.value for one in await mq.trace(name, most=2)] == [b"3", b"4"]
@@ -144,7 +144,7 @@ async def test_only_the_newest_of_a_time_are_told(mq: corgi.Corgi, name: str) ->
     assert await mq.trace(name, key="nobody") == []
 
 
-async def test_the_newest_are_those_of_all_partitions(mq: corgi.Corgi, name: str) -> None:
+async def test_limit_applies_across_partitions(mq: corgi.Corgi, name: str) -> None:
     await mq.topics.create(f"{name}-plain", partitions=2)
     first_ms = time.time_ns() // 1_000_000 - 10
     for step, (partition, value) in enumerate(((1, b"old"), (0, b"new"), (1, b"newer"), (0, b"newest"))):
@@ -176,9 +176,7 @@ async def test_a_key_is_found_among_others(servers: str, mq: corgi.Corgi, name: 
     assert [one.message.key for one in found] == [b"table-7"] * 50
 
 
-async def test_a_name_that_utf_8_cannot_tell_keeps_nobody_from_publishing(
-    servers: str, mq: corgi.Corgi, name: str
-) -> None:
+async def test_unencodable_client_name_does_not_block_publishing(servers: str, mq: corgi.Corgi, name: str) -> None:
     """A host name may contain arbitrary bytes."""
     async with corgi.connect(servers, name="web-\udc80") as other:
         await other.publish(name, b"x", key="a")
@@ -186,7 +184,7 @@ async def test_a_name_that_utf_8_cannot_tell_keeps_nobody_from_publishing(
     assert found.events[0].by == "web-?"
 
 
-async def test_what_cannot_be_traced(mq: corgi.Corgi, name: str) -> None:
+async def test_invalid_trace_requests_are_refused(mq: corgi.Corgi, name: str) -> None:
     with pytest.raises(CorgiError, match="has no message 0@7"):
         await mq.trace(name, at=(0, 7))
     with pytest.raises(CorgiError, match="does not exist"):
@@ -195,7 +193,7 @@ async def test_what_cannot_be_traced(mq: corgi.Corgi, name: str) -> None:
         corgi.connect(name="x" * 101)
 
 
-async def test_on_the_command_line(
+async def test_trace_command_shows_a_message(
     mq: corgi.Corgi, servers: str, name: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     await mq.publish(name, b"late", key="\x1b[2J", headers={"traceparent": b"00-4bf92f"})

@@ -1,15 +1,19 @@
 {{- if or (lt (int .Values.nodes) 1) (gt (int .Values.nodes) 9) }}{{ fail "nodes must be 1 to 9" }}{{ end }}
 {{- $scheme := ternary "HTTP" "HTTPS" .Values.insecure }}
+{{- $restore := .Values.restore }}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
   name: {{ .Release.Name }}
   labels: {{- include "corgi.selector" . | nindent 4 }}
+  {{- with .Values.annotations }}
+  annotations: {{ toJson . }}
+  {{- end }}
 spec:
   serviceName: {{ .Release.Name }}
   replicas: {{ .Values.nodes }}
   ordinals:
-    start: 1  # a pod's ordinal is its node id
+    start: 1  # the ordinal of a founding pod is its node id
   podManagementPolicy: Parallel  # no node is ready before a majority runs
   minReadySeconds: 5
   selector:
@@ -17,18 +21,12 @@ spec:
   template:
     metadata:
       labels: {{- include "corgi.selector" . | nindent 8 }}
+      {{- with .Values.podAnnotations }}
+      annotations: {{ toJson . }}
+      {{- end }}
     spec:
-      automountServiceAccountToken: false
-      enableServiceLinks: false
+      {{- include "corgi.pod" (list . .Values (include "corgi.selector" .)) | nindent 6 }}
       terminationGracePeriodSeconds: 30
-      imagePullSecrets: {{ toJson .Values.imagePullSecrets }}
-      securityContext:
-        runAsNonRoot: true
-        runAsUser: 10001
-        fsGroup: 10001
-        fsGroupChangePolicy: OnRootMismatch
-        seccompProfile:
-          type: RuntimeDefault
       {{- if .Values.requireSeparateMachines }}
       affinity:
         podAntiAffinity:
@@ -37,23 +35,45 @@ spec:
               labelSelector:
                 matchLabels: {{- include "corgi.selector" . | nindent 18 }}
       {{- end }}
-      {{- with .Values.restore }}{{ if .location }}
+      {{- if $restore.location }}
       initContainers:
         - name: restore
-          args: [backup, restore, {{ quote .location }}, --id, {{ required "restore.id is required" .id | quote }}, --if-empty]
-          {{- if .secretName }}
+          args: [backup, restore, {{ quote $restore.location }}, --id, {{ required "restore.id is required" $restore.id | quote }}, --if-empty]
+          {{- include "corgi.container" (list . .Values) | nindent 10 }}
+          {{- with $restore.secretName }}
           envFrom:
-            - secretRef: {name: {{ quote .secretName }}}
+            - secretRef: {name: {{ quote . }}}
           {{- end }}
-          {{- include "corgi.container" $ | nindent 10 }}
-      {{- end }}{{ end }}
+          env:
+            {{- include "corgi.nodeEnv" . | nindent 12 }}
+            {{- range .Values.extraEnv }}
+            - {{ toJson . }}
+            {{- end }}
+          volumeMounts:
+            - {name: data, mountPath: /var/lib/corgi}
+            {{- if $restore.claimName }}
+            - {name: backups, mountPath: /backups, readOnly: true}
+            {{- end }}
+      {{- end }}
       containers:
         - name: corgi
+          {{- if include "corgi.fixed" . }}
           args: [server, --bootstrap-if-empty]
-          {{- include "corgi.container" . | nindent 10 }}
+          {{- else }}
+          args: [kubernetes, run, --service, {{ include "corgi.service" . }}]
+          {{- end }}
+          {{- include "corgi.container" (list . .Values) | nindent 10 }}
+          env:
+            {{- include "corgi.nodeEnv" . | nindent 12 }}
+            {{- include "corgi.clientEnv" . | nindent 12 }}
+            {{- include "corgi.adminEnv" . | nindent 12 }}
+          volumeMounts:
+            - {name: data, mountPath: /var/lib/corgi}
+            {{- include "corgi.adminMounts" . | nindent 12 }}
           ports:
-            - {name: native, containerPort: 7450}
-            - {name: metrics, containerPort: 9450}
+            {{- range $name, $port := include "corgi.ports" . | fromJson }}
+            - {name: {{ $name }}, containerPort: {{ $port }}}
+            {{- end }}
           startupProbe:
             httpGet: {path: /livez, port: metrics, scheme: {{ $scheme }}}
             periodSeconds: 2
@@ -64,13 +84,19 @@ spec:
           readinessProbe:
             httpGet: {path: /readyz, port: metrics, scheme: {{ $scheme }}}
             periodSeconds: 2
-      {{- if not .Values.insecure }}
       volumes:
+        {{- if not .Values.insecure }}
         - name: tls
           secret:
-            secretName: {{ required "set tls.secretName, or insecure=true" .Values.tls.secretName | quote }}
+            secretName: {{ include "corgi.tlsSecret" . | quote }}
             defaultMode: 0440
-      {{- end }}
+        {{- end }}
+        {{- /* optional, so that a node with data starts without it */}}
+        {{- include "corgi.adminVolume" (list . true) | nindent 8 }}
+        {{- if and $restore.location $restore.claimName }}
+        - name: backups
+          persistentVolumeClaim: {claimName: {{ quote $restore.claimName }}, readOnly: true}
+        {{- end }}
   volumeClaimTemplates:
     - metadata:
         name: data

@@ -16,6 +16,7 @@ from corgi.base.ids import CHECKPOINTS, GroupId, Offset, TopicId
 from corgi.broker.consumers.assignment import Unit
 from corgi.broker.consumers.classic.groups import ClassicGroups
 from corgi.broker.consumers.coordinator import Coordinator
+from corgi.broker.consumers.owners import SUBMIT_TIMEOUT_S
 from corgi.broker.consumers.queries import GroupProgress
 from corgi.broker.consumers.terms import Term, Terms
 from corgi.broker.service.all_of import AllOf, Done
@@ -23,6 +24,7 @@ from corgi.broker.service.fence import Unfenced
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.steps import in_steps
+from corgi.broker.service.tasks import NoClient
 from corgi.state.commands import Owner
 from corgi.state.cursors import CheckpointRecord, Cursor, CursorKey, encode_checkpoint
 from corgi.state.outcomes import Outcome
@@ -56,6 +58,20 @@ class GroupChanges:
     def delete(self, name: str, timeout_s: float, done: Done) -> None:
         """Delete a group that has no members, along with its cursors. Raises "not-leader"."""
         self._with_progress(name, lambda places: self._delete(name, places, timeout_s, done), done)
+
+    def delete_if_unused(self, name: str, version: int, deleted: Callable[[], None]) -> None:
+        """Delete this version of a group's record, unless the group has members or progress. Raises "not-leader"."""
+
+        def delete(places: GroupProgress) -> None:
+            term = self._terms.begun(name)
+            group, coordinated = term.groups.get(name), term.classic.get(name)
+            native = name in term.saving or (group is not None and (group.members or group.unsaved))
+            if not (places or native or (coordinated is not None and (coordinated.occupied or coordinated.busy))):
+                self._forget(term, name, version, SUBMIT_TIMEOUT_S, lambda error, _: None if error else deleted())
+
+        self._terms.attend(
+            name, NoClient(), lambda _: self._with_progress(name, delete, lambda *_: None), lambda _: None
+        )
 
     def reset(self, name: str, offsets: tuple[tuple[TopicId, int, Offset], ...], timeout_s: float, done: Done) -> None:
         """Set a group's checkpoints. Owners lose the units and get them back afterwards.
@@ -137,11 +153,11 @@ class GroupChanges:
             sets = []
         if not group.bar([unit for _, unit, _ in units]):
             raise CorgiError("unsettled", f"partitions of {name!r} are being assigned")
-        self._coordinator.touch(name)
+        release = self._coordinator.hold(group)
 
         def ended(error: int, text: str) -> None:
             group.unbar([unit for _, unit, _ in units])
-            self._coordinator.touch(name)
+            release()
             done(error, text)
 
         count = AllOf(2 * len(units) + len(sets), _retriable(ended))

@@ -82,14 +82,31 @@ class Coordinator(Service):
         return self._group(self._terms.begun(name), name)
 
     def group(self, name: str, places: GroupProgress) -> ConsumerGroup:
-        """Like ``find``, but also return a group that only has progress in ``places``. Also raises "unknown-group"."""
+        """Like ``find``, but also return a group that only has progress in ``places``. Also raises "unknown-group".
+
+        A group without a native record is a temporary object, so that looking at it does not change its protocol.
+        """
         group = self.find(name)
         if group is None:
             if not places:
                 raise CorgiError("unknown-group", f"there is no consumer group {name!r}")
-            term = self._terms.begun(name)
-            group = term.groups[name] = self._new(term, name, None)
+            group = self._new(self._terms.begun(name), name, None)
         return group
+
+    def hold(self, group: ConsumerGroup) -> Callable[[], None]:
+        """Keep a group from ``group`` during a change, so that a joining member meets it. Return the release."""
+        term, name = self._terms.begun(group.name), group.name
+        temporary = name not in term.groups
+        term.groups[name] = group
+        term.dirty[name] = None
+
+        def release() -> None:
+            self.touch(name)
+            unused = not (group.members or group.epoch or group.unsaved or name in term.saving)
+            if temporary and unused and term.groups.get(name) is group:
+                del term.groups[name]
+
+        return release
 
     def query_progress(
         self,
@@ -223,7 +240,8 @@ class Coordinator(Service):
             if kept is not None:
                 stored = decode_record(kept.body)
                 group = self._new(term, name, stored if isinstance(stored, StoredGroup) else None)
-                term.groups[name] = group
+                if isinstance(stored, StoredGroup):
+                    term.groups[name] = group
         return group
 
     def _new(self, term: Term, name: str, stored: StoredGroup | None) -> ConsumerGroup:
@@ -248,9 +266,8 @@ class Coordinator(Service):
                 raise CorgiError("inconsistent-protocol", f"the consumer group {name!r} has classic Kafka members")
             if coordinated.busy:
                 raise CorgiError("unsettled", f"the last member of {name!r} has just left")
-            del term.classic[name]  # an empty group may change its protocol
         if group is None:
-            group = term.groups[name] = self._new(term, name, None)
+            group = self._new(term, name, None)
         if group.slices not in (0, message.slices) and (group.members or term.owners.of(name)):
             raise CorgiError(
                 "invalid-argument",
@@ -262,6 +279,8 @@ class Coordinator(Service):
             term.check_all_seen(name)
             group.slices = message.slices
         changed = group.heard(message, client, self._host.clock.now())
+        term.groups[name] = group
+        term.classic.pop(name, None)  # an empty group may change its protocol
         self._clients.setdefault(client, {})[name] = None
         if group.busy:
             term.dirty[name] = None

@@ -34,7 +34,7 @@ CURSOR_S = 0.000_2  # ... plus this much per cursor reported, which keeps pollin
 class Owners:
     """The owner epoch and owner of each unit: cursors without their checkpoints."""
 
-    __slots__ = ("_by_group", "_changed", "_changes", "_host", "_next", "_next_at", "_queries", "_question")
+    __slots__ = ("_by_group", "_changed", "_changes", "_host", "_next", "_next_at", "_pruned", "_queries", "_question")
 
     def __init__(self, host: ServiceHost, queries: Queries, home: GroupId) -> None:
         """Track the consumer groups that are stored in ``home``."""
@@ -44,6 +44,7 @@ class Owners:
         self._by_group: dict[str, dict[Unit, Cursor]] = {}
         self._changes = 0  # counts this coordinator's own updates
         self._changed: dict[tuple[str, Unit], int] = {}  # the value of that counter at each unit's last update
+        self._pruned = 0  # its value when those were last forgotten
         self._next = 0  # the Paxos group to poll next
         self._next_at = 0.0
 
@@ -83,6 +84,16 @@ class Owners:
         """Forget these cursors of a group, or all of them with None."""
         for unit in list(self._by_group.get(name, ())) if units is None else units:
             self._learn(name, unit, None)
+
+    def prune(self, in_use: Collection[str]) -> None:
+        """Forget deleted topics, and the groups without cursors that are not ``in_use``."""
+        self._changed, self._pruned = {}, self._changes
+        topics = self._topics.by_id
+        for name, known in list(self._by_group.items()):
+            for unit in [unit for unit in known if unit[0] not in topics]:
+                del known[unit]
+            if not known and name not in in_use:
+                del self._by_group[name]
 
     def _learn(self, name: str, unit: Unit, cursor: Cursor | None) -> None:
         self._changes += 1
@@ -129,7 +140,7 @@ class Owners:
             partitions = {(one.topic, one.partition): one.cursors for one in found.all()}
             for unit in units:
                 cursors = partitions.get(unit[:2])
-                if cursors is not None and self._changed.get((name, unit), 0) <= begun:
+                if cursors is not None and self._changed.get((name, unit), self._pruned) <= begun:
                     cursor = cursors.get(unit[2])
                     self._put(name, unit, None if cursor is None else Cursor(cursor.owner_epoch, cursor.member))
             then(not found.errors)
@@ -161,7 +172,7 @@ class Owners:
             for topic, partition, slice_, epoch, member in held.units:
                 unit = topic, partition, slice_
                 later = epoch > self.get(held.group, unit).owner_epoch
-                if later and self._changed.get((held.group, unit), 0) <= begun:
+                if later and self._changed.get((held.group, unit), self._pruned) <= begun:
                     self._put(held.group, unit, Cursor(epoch, member))
             return len(held.units)
 

@@ -46,7 +46,7 @@ class Deduplication(Service):
         self._host.require_level(self._host.groups[route.group].level, levels.DATA_RECORDS, "deduplication")
         due_ms = now_ms + message.delay_ms if message.due_ms < 0 <= message.delay_ms else message.due_ms
         check_plain_batch(payload)
-        check_writable(route, payload, later=due_ms >= 0)
+        check_writable(route.due_at(due_ms), payload, later=due_ms >= 0)
         claim = Claim(_table_id(message), message.token, message.window_ms, due_ms)
         named = named_timer_id(message.topic, message.timer_name) if message.timer_name else b""
         wait_s = timeout_s(message.timeout_ms)

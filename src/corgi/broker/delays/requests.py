@@ -80,14 +80,14 @@ class DelayRequests(Service):
         if is_named(message.id):
             raise CorgiError("invalid-argument", "this timer id is reserved for named timers")
         place = self._router.to_write(message.topic, message.partition)
-        check_writable(place, payload, later=True)
+        now_ms = self._host.wall_ms()
+        due_ms = message.due_ms if message.due_ms >= 0 else now_ms + message.delay_ms
+        check_writable(place.due_at(due_ms), payload, later=True)
         if self._host.groups[place.group].level < levels.DELAYS:
             if self._rising_to() >= levels.DELAYS:
                 raise CorgiError("unsettled", "the cluster is rising to the feature level that this needs")
             text = "delayed messages need feature level 2; finish the cluster's upgrade first"
             raise CorgiError("unsupported-version", text, hint="see: corgi cluster level")
-        now_ms = self._host.wall_ms()
-        due_ms = message.due_ms if message.due_ms >= 0 else now_ms + message.delay_ms
         if due_ms < message.not_before_ms <= due_ms + CLOCK_SKEW_MS_MAX:  # a faster clock timed the previous message
             due_ms = message.not_before_ms
         after = message.after if self._host.groups[place.group].level >= levels.ORDERED_TIMERS else b""

@@ -16,7 +16,7 @@ from corgi.base.ids import TopicId
 from corgi.base.ports import ClientSession
 from corgi.base.records import read_batch
 from corgi.broker.delays.requests import check_plain_batch, meaning, reply
-from corgi.broker.delays.scheduler import scheduled_batch
+from corgi.broker.delays.scheduler import Owners, scheduled_batch
 from corgi.broker.service.answers import QueryKind
 from corgi.broker.service.bounds import timeout_s
 from corgi.broker.service.fence import Unfenced
@@ -34,8 +34,9 @@ from corgi.wire import schedule_messages as s
 class ScheduleRequests(Service):
     """Creates, deletes and lists schedules."""
 
-    def __init__(self, host: ServiceHost, router: PartitionRouter, queries: Queries) -> None:
+    def __init__(self, host: ServiceHost, router: PartitionRouter, queries: Queries, owners: Owners) -> None:
         self._host = host
+        self._owners = owners
         self._router = router
         self._queries = queries
 
@@ -44,18 +45,20 @@ class ScheduleRequests(Service):
 
     def change(self, client: ClientSession, correlation: int, message: s.ChangeSchedule, payload: memoryview) -> None:
         route = self._router.to_write(message.topic, message.partition)
-        self._host.require_level(self._host.groups[route.group].level, levels.DATA_RECORDS, "schedules")
+        level = self._host.groups[route.group].level
+        self._host.require_level(level, levels.DATA_RECORDS, "schedules")
         record: Schedule | Deleted = Deleted(message.topic, message.name)
         if payload:
             header = check_plain_batch(payload)
             if header.attributes or len(read_batch(payload, checked=True)) != 1:
                 raise CorgiError("invalid-argument", "a schedule needs an uncompressed batch of one message")
             next_ms, batch = first_time_ms(message.cron, message.zone, self._host.wall_ms()), bytes(payload)
-            check_writable(route, memoryview(scheduled_batch(message.name, batch, next_ms)))
+            check_writable(route.due_at(next_ms), memoryview(scheduled_batch(message.name, batch, next_ms)))
             missed = cast("Missed", message.missed)
             record = Schedule(
-                message.topic, message.name, message.partition, message.cron, message.zone, missed, batch, next_ms
-            )
+                message.topic, message.name, message.partition, message.cron, message.zone, missed, batch, next_ms,
+                owner=self._owners.owner_for(client) if level >= levels.OWNERS else None,
+            )  # fmt: skip
 
         def applied(outcome: Outcome) -> None:
             reply(client, correlation, s.ChangeScheduleReply(outcome.error, outcome.detail or meaning(outcome.error)))
@@ -74,7 +77,7 @@ class ScheduleRequests(Service):
 
     def list_schedules(self, client: ClientSession, correlation: int, message: s.ListSchedules) -> None:
         def answered(found: QueryResults[s.ScheduleInfo]) -> None:
-            first = () if found.errors else tuple(nsmallest(message.limit, found.all(), key=_order))
+            first = () if found.errors else tuple(map(self._judged, nsmallest(message.limit, found.all(), key=_order)))
             reply(client, correlation, s.ListSchedulesReply(found.error, meaning(found.error), first))
 
         try:
@@ -87,6 +90,10 @@ class ScheduleRequests(Service):
             return
         query = ScheduleQuery(message.topics, message.name, message.limit)
         self._queries.ask_all(client, SCHEDULES, query, timeout_s(message.timeout_ms), answered)
+
+    def _judged(self, info: s.ScheduleInfo) -> s.ScheduleInfo:
+        why = "" if info.owner is None else self._owners.why_suspended(info.owner, info.topic)
+        return msgspec.structs.replace(info, suspended=why) if why else info
 
 
 class ScheduleQuery(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -111,7 +118,7 @@ def _schedules(group: PaxosGroup, query: ScheduleQuery) -> Iterator[s.ScheduleIn
             key, value, headers = key and key[: s.PREVIEW_BYTES], value and value[: s.PREVIEW_BYTES], ()
         yield s.ScheduleInfo(
             one.topic, one.partition, one.name, one.cron, one.zone, one.missed, one.next_ms, one.last_ms,
-            key, value, headers, truncated,
+            key, value, headers, truncated, one.owner,
         )  # fmt: skip
 
 

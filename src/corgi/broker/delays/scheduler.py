@@ -1,17 +1,21 @@
 """The service that publishes the messages of recurring schedules, for the Paxos groups that this node leads.
 
 A new leader may repeat a command of its predecessor. The second one finds the schedule advanced, and is refused whole.
+While a schedule's owner may not publish, its times pass without a message.
 """
 
 from __future__ import annotations
 
 from heapq import heapify, heappop, heappush
+from typing import Protocol
 
 from corgi.base.command import CommandKind, encode_data
 from corgi.base.cron import next_time_ms
+from corgi.base.directory import Owner
 from corgi.base.errors import CorgiError
-from corgi.base.ids import GroupId
+from corgi.base.ids import GroupId, TopicId
 from corgi.base.origin_headers import SCHEDULE, SCHEDULED_AT
+from corgi.base.ports import ClientSession
 from corgi.base.records import encode_batch, read_batch
 from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.service.service import Service
@@ -26,8 +30,17 @@ LATE_MS = 60_000  # with missed="skip", a time that is later than this is not pu
 FIRED_PER_TURN = 25  # evaluating an expression takes up to a millisecond
 IN_FLIGHT_MAX = 200
 BROKEN_RETRY_MS = 60_000  # for a schedule whose time zone this node does not know
+SUSPENDED_NOTE_S = 60.0  # between log lines about suspended schedules
 
 _Key = tuple[GroupId, ScheduleKey]
+
+
+class Owners(Protocol):
+    """The users on whose behalf schedules publish (``broker.users.service.Users``)."""
+
+    def owner_for(self, client: ClientSession) -> Owner | None: ...
+
+    def why_suspended(self, owner: Owner, topic: TopicId) -> str: ...
 
 
 class Scheduler(Service):
@@ -36,8 +49,10 @@ class Scheduler(Service):
     ``_due`` has the time of each schedule that is not in flight. Heap entries that differ from it are stale.
     """
 
-    def __init__(self, host: ServiceHost) -> None:
+    def __init__(self, host: ServiceHost, owners: Owners) -> None:
         self._host = host
+        self._owners = owners
+        self._noted_at = float("-inf")
         self._due: dict[_Key, int] = {}
         self.heap: list[tuple[int, _Key]] = []
         self._in_flight: set[_Key] = set()
@@ -101,6 +116,9 @@ class Scheduler(Service):
             self._host.note("schedule-failed", group.id, f"schedule {schedule.name!r} cannot fire: {error.message}")
             self._plan(key, now_ms + BROKEN_RETRY_MS)
             return
+        if schedule.owner is not None and (why := self._owners.why_suspended(schedule.owner, schedule.topic)):
+            self._note_suspended(group.id, f"schedule {schedule.name!r} of {schedule.owner.user!r} is skipped: {why}")
+            time_ms = -1
         batch = scheduled_batch(schedule.name, schedule.batch, time_ms) if time_ms >= 0 else b""
         if len(batch) > group.machine.partitions[schedule.topic, schedule.partition].batch_bytes_max:
             text = f"the message of schedule {schedule.name!r} exceeds the topic's max_batch_bytes, and is skipped"
@@ -117,6 +135,12 @@ class Scheduler(Service):
         body = encode_data([(schedule.topic, schedule.partition, batch)] if batch else [], records=[data_record(fired)])
         self._in_flight.add(key)
         self._host.submit(group.id, CommandKind.DATA, body, decided, timeout_s=SUBMIT_TIMEOUT_S)
+
+    def _note_suspended(self, group: GroupId, text: str) -> None:
+        now = self._host.clock.now()
+        if now - self._noted_at >= SUSPENDED_NOTE_S:
+            self._noted_at = now
+            self._host.note("schedule-failed", group, text)
 
 
 def scheduled_batch(name: str, stored: bytes, time_ms: int) -> bytes:

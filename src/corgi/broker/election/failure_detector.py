@@ -9,9 +9,9 @@ An idle peer may announce a pause before its next heartbeat (``heartbeat_pace``)
 while this node is idle too.
 
 Safety does not depend on the detector: a false suspicion costs a round, never a message. A peer's disk is suspected
-only while this node's own disk makes progress, and silence counts only while this node's event loop is on time
+only if this node's own has been much faster, and silence counts only while this node's event loop is on time
 (``loop_lagged``). A sync can take hundreds of milliseconds on a busy machine, so a disk is suspected only when it is
-stuck, not when it is slow.
+stuck, not when it is slow. Repeated stalls of this node or of its peers make it more patient (``stalls``).
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ from collections import deque
 from corgi.base.ids import Ballot, GroupId, NodeId, ballot_node
 from corgi.base.limits import CLOCK_SKEW_MS_MAX, HEARTBEAT_S, IDLE_PAUSE_S
 from corgi.base.ports import Clock
+from corgi.broker.election.stalls import Stalls
 from corgi.paxos.messages import Gossip, Heartbeat, Lead
 from corgi.paxos.quorum import Members
 from corgi.paxos.replica import Replica
@@ -49,6 +50,7 @@ class PeerView:
         "connected_at",
         "dead",
         "disk_age_ms",
+        "echo_sent_at",
         "echoed",
         "echoed_at",
         "full",
@@ -84,7 +86,8 @@ class PeerView:
         self.has_heartbeat = False  # a heartbeat has arrived on the current connection
         self.number = 0  # highest heartbeat number received, echoed back
         self.echoed = 0  # highest number of our heartbeats that the peer has echoed
-        self.echoed_at = NEVER  # when that heartbeat was sent, plus its pause and the usual round trip
+        self.echo_sent_at = NEVER  # when that heartbeat was sent
+        self.echoed_at = NEVER  # the same, plus its pause and the usual round trip
         self.acknowledged_at = NEVER  # when communication last worked in both directions; pauses put it in the future
         self.idle = False  # it allows this node to pause
         self.pause_s = 0.0  # the pause that it has announced, which ``patience_s`` includes
@@ -105,6 +108,7 @@ class FailureDetector:
         self.me = me
         self.clock = clock
         self.suspicion_s = suspicion_s
+        self.stalls = Stalls(suspicion_s)
         self.fresh_ms = 2000 * suspicion_s  # a leader whose last majority is older does not count as alive
         self.peers: dict[NodeId, PeerView] = {node: PeerView(suspicion_s) for node in members if node != me}
         self.neighbours = dict(self.peers)
@@ -219,15 +223,17 @@ class FailureDetector:
     def heard(self, peer: NodeId) -> bool:
         """Record a message from the peer. Return whether it ends a suspicious silence."""
         view, now = self.peers[peer], self.clock.now()
-        silent = now - view.heard_at > view.patience_s
-        view.heard_at = now
-        return silent
+        silence_s, view.heard_at = now - view.heard_at, now
+        if silence_s > self.suspicion_s + view.pause_s and view.watched:
+            self.stalls.peer(now, silence_s - view.pause_s)
+            self._allow_for_stalls()
+        return silence_s > view.patience_s
 
     def on_heartbeat(self, peer: NodeId, message: Heartbeat) -> None:
         """Record a heartbeat, unless a newer one has overtaken it."""
         view = self.peers[peer]
-        now = self.clock.now()
-        view.heard_at = now
+        self.heard(peer)
+        now = view.heard_at
         if message.number <= view.number and view.has_heartbeat:
             return
         if type(message) is Heartbeat:
@@ -242,6 +248,7 @@ class FailureDetector:
         view.patience_s = self._patience_s(view.gap_s) + view.pause_s
         self._take_echo(view, message.echo, now)
         view.acknowledged_at = max(view.acknowledged_at, view.echoed_at + view.pause_s)
+        view.clock_ms = _clock_ms(view, message, now)
         view.heartbeat_at = now
         view.has_heartbeat = True
         view.disk_age_ms = message.disk_age_ms
@@ -251,7 +258,6 @@ class FailureDetector:
         view.barred = message.barred
         view.memory_unfit = message.memory_unfit
         view.memory_barred = message.barred or message.memory_barred
-        view.clock_ms = message.wall_ms - int(now * 1000)
         view.leads = {lead.group: lead for lead in message.leads}
         view.lacking = message.lacking
 
@@ -266,6 +272,7 @@ class FailureDetector:
         view.echoed = echo
         for number, sent_at, pause_s in reversed(self._sent):
             if number <= echo:
+                view.echo_sent_at = sent_at
                 if not pause_s:  # during a pause, an echo waits for much longer than a round trip
                     trip_s = now - sent_at
                     view.trip_s = min(trip_s, view.trip_s + TRIP_LEARNED * (trip_s - view.trip_s))
@@ -302,6 +309,9 @@ class FailureDetector:
         """Allocate the number of a heartbeat that is sent now and announces this pause."""
         self._number += 1
         self._own_sync_s *= SYNC_DECAY
+        if self.stalls.margin_s or self._number % 32 == 0:
+            self.stalls.forget_old(self.clock.now())
+            self._allow_for_stalls()
         self._sent.append((self._number, self.clock.now(), pause_s))
         return self._number
 
@@ -328,6 +338,11 @@ class FailureDetector:
             view.heard_at = min(view.heard_at + seconds, now)
             view.heartbeat_at = min(view.heartbeat_at + seconds, now)
             view.acknowledged_at = max(view.acknowledged_at, min(view.acknowledged_at + seconds, now))
+        self.stalls.own(now, seconds)
+        self._allow_for_stalls()
+
+    def _allow_for_stalls(self) -> None:
+        self.fresh_ms = 2000 * self.suspicion_s + 1000 * self.stalls.margin_s
 
     def linked(self, peer: NodeId) -> bool:
         """Return whether the peer is connected, recently heard or alive by gossip, and its disk is not stuck."""
@@ -340,11 +355,12 @@ class FailureDetector:
 
     def _patience_s(self, gap_s: float) -> float:
         """Return the silence to tolerate. A peer that paused recently (a busy machine) gets more, up to a limit."""
-        return min(max(self.suspicion_s, GAPS_FORGIVEN * gap_s), PATIENCE_MAX * self.suspicion_s)
+        usual_s = min(max(self.suspicion_s, GAPS_FORGIVEN * gap_s), PATIENCE_MAX * self.suspicion_s)
+        return max(usual_s, self.suspicion_s + self.stalls.margin_s)
 
     def _disk_stuck(self, age_ms: int) -> bool:
         age_s = age_ms / 1000
-        return age_s > DISK_PATIENCE * self.suspicion_s and self.own_disk_age_s < age_s / 2
+        return age_s > DISK_PATIENCE * self.suspicion_s and self._own_sync_s < age_s / 2
 
     def quorum_age_s(self, members: Members | None = None) -> float:
         """Return the time since this node last had contact with a majority of ``members``, or of all nodes."""
@@ -470,3 +486,15 @@ class FailureDetector:
 
     def _own_clock_ms(self) -> int:
         return self.clock.wall_ms() - int(self.clock.now() * 1000)
+
+
+def _clock_ms(view: PeerView, message: Heartbeat, now: float) -> int:
+    """Estimate a peer's clock from a heartbeat, which may have been delayed for seconds.
+
+    The peer read its clock after this node had sent the heartbeat that it echoes, and before now. The previous estimate
+    changes only as far as it must to fit that interval.
+    """
+    lowest = message.wall_ms - int(now * 1000)
+    if not view.has_heartbeat or not message.echo or view.echo_sent_at == NEVER:
+        return lowest
+    return max(lowest, min(view.clock_ms, message.wall_ms - int(view.echo_sent_at * 1000)))

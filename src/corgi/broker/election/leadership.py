@@ -5,7 +5,7 @@ Safety does not depend on this module. A handover is only a request, and the suc
 Invariants, which ensure that a flapping node never receives a group:
 
 - A group returns to its preferred leader only if that node has been connected for RETURN_AFTER_S without a break, is
-  willing to lead, responds and is nearly caught up, and only while voting rounds are fast.
+  willing to lead, responds and is nearly caught up, and only while voting rounds are fast and nodes do not stall.
 - At most one group is returned per RETURN_PAUSE_S.
 - If a handover does not help, the group stays for RETURN_RETRY_S.
 """
@@ -186,6 +186,7 @@ class Leadership:
         return (
             detector.linked(preferred)
             and detector.round_s() < RETURN_ROUND_S
+            and not detector.stalls.repeated
             and not (view.memory_unfit if self._is_memory(group.id) else view.unfit)
             and not view.full
             and now - view.connected_at >= RETURN_AFTER_S

@@ -39,6 +39,12 @@ class NodeNames:
         view = self._view()
         return 0 < node <= view.highest and node not in view.nodes
 
+    def removed_names(self) -> tuple[str, ...]:
+        """Return the names that belonged only to nodes that were removed."""
+        nodes = self._known()
+        in_use = {self.name_of(node) for node in nodes if not self.is_removed(node)}
+        return tuple(sorted(set(map(self.name_of, nodes)) - in_use))
+
     def check(self, node: NodeId, name: str) -> None:
         """Raise "certificate-refused" unless ``name`` is the name of ``node``. An empty name means no certificate."""
         if name != (expected := self.name_of(node)):
@@ -63,6 +69,7 @@ class NodeNames:
             self._provisional[node] = name
 
     def _holders(self, name: str) -> list[NodeId]:
-        view = self._view()
-        known = {*map(NodeId, range(1, view.highest + 1)), *self._configured, *self._provisional}
-        return [node for node in sorted(known) if self.name_of(node) == name]
+        return [node for node in sorted(self._known()) if self.name_of(node) == name]
+
+    def _known(self) -> set[NodeId]:
+        return {*map(NodeId, range(1, self._view().highest + 1)), *self._configured, *self._provisional}

@@ -108,6 +108,7 @@ class ReplicaSets:
         lead = view.leads.get(group.id)
         if lead is not None and group.replica.acceptor.lazy and lead.ballot != group.replica.ballot:
             lead = None  # it may have to start again
-        behind = lead is None or not lead.learner or lead.prefix + LAG_SLOTS < group.replica.prefix
+        # A learner without any slot drops its copy for a snapshot. If it votes, no leader may be left to send one.
+        behind = lead is None or not lead.learner or lead.prefix < max(group.replica.prefix - LAG_SLOTS, 1)
         if behind or view.barred or self._lacks(group, node) or not self._detector.linked(node):
             raise CorgiError("overloaded", f"node {node} has not caught up with group {group.id} yet")

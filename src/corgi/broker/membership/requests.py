@@ -38,6 +38,7 @@ from corgi.broker.service.bounds import timeout_s
 from corgi.broker.service.fence import Unfenced
 from corgi.broker.service.host import ServiceHost, replicas_of
 from corgi.broker.service.service import Handler, Service, plain
+from corgi.state.cluster_settings import check_cluster_settings, effective
 from corgi.state.nodes import (
     Change,
     GroupPlacement,
@@ -50,11 +51,13 @@ from corgi.state.nodes import (
     name_change,
     node_change,
     policy_change,
+    settings_change,
     unchanged_since,
 )
 from corgi.state.outcomes import Outcome
 from corgi.wire.node_messages import (
     ClusterNode,
+    ConfigureCluster,
     DrainNode,
     GroupPlace,
     InviteNode,
@@ -134,6 +137,7 @@ class MembershipRequests(Service):
             RemoveNode: plain(self._remove),
             SetReplicas: plain(self._set_replicas),
             PauseMoves: plain(self._pause),
+            ConfigureCluster: plain(self._configure),
         }
 
     @property
@@ -154,7 +158,7 @@ class MembershipRequests(Service):
 
         def planned(view: View, plan: Plan) -> None:
             if not client.closed:
-                client.reply(correlation, self._listed(view, plan))
+                client.reply(correlation, replace(self._listed(view, plan), settings=effective(view.settings)))
 
         self._barriers.confirm(client, (META_GROUP,), timeout_s(message.timeout_ms), confirmed)
 
@@ -264,6 +268,15 @@ class MembershipRequests(Service):
     def _pause(self, client: ClientSession, correlation: int, message: PauseMoves) -> None:
         def make(view: View) -> list[Change]:
             return [policy_change(replace(view.policy, paused=message.paused))]
+
+        self._change(client, message.timeout_ms, make, _answer(client, correlation))
+
+    def _configure(self, client: ClientSession, correlation: int, message: ConfigureCluster) -> None:
+        def make(view: View) -> list[Change]:
+            levels.require(self._host.meta.level, self._rising_to(), levels.CLUSTER_SETTINGS, "cluster settings")
+            check_cluster_settings(message.changes)
+            merged = {**view.settings, **message.changes}
+            return [settings_change({key: value for key, value in sorted(merged.items()) if value is not None})]
 
         self._change(client, message.timeout_ms, make, _answer(client, correlation))
 

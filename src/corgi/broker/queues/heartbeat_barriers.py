@@ -2,13 +2,15 @@
 
 Thousands of idle readers would otherwise keep the log syncing. Beyond a few per tick, heartbeats share one barrier.
 
-Invariant: a heartbeat is answered only by a barrier that was submitted after it arrived, in its workers' ballot.
+Invariant: a heartbeat is answered only by a barrier in its workers' ballot. The barrier was submitted after the
+heartbeat arrived, or else the answer states its age.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import partial
+from math import inf
 from typing import NamedTuple
 
 from corgi.base.command import CommandKind
@@ -37,6 +39,14 @@ class HeartbeatBarriers:
         self._host = host
         self._prompt = PROMPT_PER_TICK
         self._waiting: dict[Tenure, list[Done]] = {}
+        self._passed_at: dict[GroupId, tuple[Ballot, float]] = {}  # when the newest barrier that passed was submitted
+
+    def led_at(self, tenures: Iterable[Tenure], now: float) -> float:
+        """Return the latest time at which this node is known to have had all these tenures."""
+        for group, ballot in tenures:
+            passed_in, at = self._passed_at.get(group, (None, -inf))
+            now = min(now, at if passed_in == ballot else -inf)
+        return now
 
     def confirm(self, tenure: Tenure, done: Done, *, urgent: bool) -> None:
         """Call ``done`` with the outcome of a barrier, which is submitted now or at the next tick."""
@@ -57,4 +67,11 @@ class HeartbeatBarriers:
         self._host.steps.run(in_steps(callbacks, lambda done: done(outcome)))
 
     def _submit(self, tenure: Tenure, done: Done) -> None:
-        self._host.submit(tenure.group, CommandKind.BARRIER, b"", done, timeout_s=BEGIN_S, fence=tenure.ballot)
+        submitted_at = self._host.clock.now()
+
+        def passed(outcome: Outcome) -> None:
+            if not outcome.error:
+                self._passed_at[tenure.group] = tenure.ballot, submitted_at
+            done(outcome)
+
+        self._host.submit(tenure.group, CommandKind.BARRIER, b"", passed, timeout_s=BEGIN_S, fence=tenure.ballot)

@@ -19,10 +19,10 @@ from corgi.base.limits import MIB
 from corgi.broker.key_index.index import KeyIndex
 from corgi.broker.key_index.runs import DamagedRun
 from corgi.broker.key_index.service import KeyIndexes
-from corgi.broker.queues.batch_cache import BatchCache
 from corgi.broker.queues.partition import Capacity, GroupConsumers, Partition, Shared
-from corgi.broker.queues.queue_files import QueueFiles
-from corgi.broker.queues.settlements import submit_settlement
+from corgi.broker.queues.settlement.settlements import submit_settlement
+from corgi.broker.queues.storage.batch_cache import BatchCache
+from corgi.broker.queues.storage.queue_files import QueueFiles
 from corgi.broker.service.delivering import DeliveryService
 from corgi.broker.service.faults import report_rebuild
 from corgi.broker.service.host import PaxosGroup, ServiceHost
@@ -261,7 +261,7 @@ class LedPartitions(Service):
     def _update_dispatchers(self, changed: Changes) -> None:
         for key in changed.sets:
             work = self.find_consumers(key)
-            if work is not None and work.dispatch.settled.controls is not work.dispatch.controls:
+            if work is not None and work.dispatch.settled.controls is not work.dispatch.throttle.controls:
                 work.schedule()
         for work in filter(None, map(self.find_consumers, changed.reset)):
             for reset in self.when_reset:
@@ -305,8 +305,9 @@ class LedPartitions(Service):
         ready = unpacked = 0
         self._punctual = False
         for part in self.partitions.values():
-            ready += sum([work.dispatch.ready_count for work in part.following])
-            unpacked += sum([work.dispatch.unpacked for work in part.following])
+            ready += sum([work.dispatch.queues.ready_count for work in part.following])
+            unpacked += sum([len(work.dispatch.queues.unpacked) for work in part.following])
+            self._punctual |= bool(part.leasing)
             for work in list(part.timed):
                 self._punctual = True
                 self._check(work, now)
@@ -326,19 +327,22 @@ class LedPartitions(Service):
             if left := tuple([session for session in gone if session not in work.sessions]):  # the others have returned
                 work.leaving.update(left)
                 self.write_settlement(work.part, work.name, Settlement(left=left), partial(work.sessions_left, left))
-        if dispatch.skipped:
-            ranges, dispatch.skipped = _joined(dispatch.skipped[:RANGES_MAX]), dispatch.skipped[RANGES_MAX:]
+        if dispatch.scanner.skipped:
+            ranges, dispatch.scanner.skipped = (
+                _joined(dispatch.scanner.skipped[:RANGES_MAX]),
+                dispatch.scanner.skipped[RANGES_MAX:],
+            )
 
             def written(error: int, _text: str) -> None:
                 if error:
-                    dispatch.skipped += ranges
+                    dispatch.scanner.skipped += ranges
                     work.part.timed[work] = None
 
             self.write_settlement(work.part, work.name, Settlement(tuple(ranges), by=settled_by.SKIPPED), written)
         due_ms = dispatch.next_ms
         if gone or (due_ms is not None and due_ms <= self.steady_ms()):
             work.schedule()
-        elif due_ms is None and not (work.absent or dispatch.skipped):
+        elif due_ms is None and not (work.absent or dispatch.scanner.skipped):
             del work.part.timed[work]
 
     def next_deadline(self) -> float | None:
@@ -348,7 +352,7 @@ class LedPartitions(Service):
     def gauges(self) -> dict[str, float]:
         parts = self.partitions.values()
         return {
-            "queues_ready": sum(work.dispatch.ready_count for part in parts for work in part.following),
+            "queues_ready": sum(work.dispatch.queues.ready_count for part in parts for work in part.following),
             "queues_in_memory": sum(len(part.in_memory) for part in parts),
             "queue_memory_bytes": self._shared.memory.bytes,
         }

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
 from functools import partial
+from itertools import islice
 
 import msgspec
 
@@ -21,7 +22,7 @@ from corgi.base.queue_controls import check_change
 from corgi.broker.queues.led_partitions import Answer, LedPartitions
 from corgi.broker.queues.partition import GroupConsumers, Partition
 from corgi.broker.queues.sessions import index_of
-from corgi.broker.queues.settlements import SUBMIT_S
+from corgi.broker.queues.settlement.settlements import SUBMIT_S
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.service import Handler, Service, plain
 from corgi.state.commands import guard_timers_at
@@ -31,6 +32,7 @@ from corgi.state.timers import encode_ended
 from corgi.wire import queue_messages as q
 
 PURGE_RANGES_MAX = 5_000  # of one request; each message in flight splits a range
+LISTED_RANGES_MAX = 1_000  # of one reply
 CANCELLED_TOGETHER = 500  # timers in one command
 CANCELLED_MAX = 20_000  # timers in one request
 TIMERS_PER_STEP = 500
@@ -69,7 +71,9 @@ class Management(Service):
             if not message.paused_keys:
                 controls = msgspec.structs.replace(controls, paused_keys=())
             counts = waiting - retrying, len(running), retrying, delayed
-            _reply(client, correlation, q.CountQueuesReply(OK, "", *counts, controls))
+            ranges = settled.open_ranges(max(message.list_from, log.start), log.end if message.list_from >= 0 else 0)
+            listed = tuple(islice(ranges, LISTED_RANGES_MAX))
+            _reply(client, correlation, q.CountQueuesReply(OK, "", *counts, controls, listed, any(ranges)))
 
         self._led.with_partition(message.topic, message.partition, go, answer)
 
@@ -132,7 +136,9 @@ class Management(Service):
             return
         before = min(message.before, log.end)
         first, ranges = dispatch.settled.next_open(log.start), []
-        for offset in (*dispatch.in_flight(before), before):
+        timed = {*work.timed.leases, *work.timed.out} if message.leased else set()
+        staying = [offset for offset in dispatch.in_flight(before) if offset not in timed]
+        for offset in (*staying, before):
             if first < offset:
                 ranges.append((first, offset))
             if first <= offset:
@@ -142,13 +148,17 @@ class Management(Service):
             done(0, before, False)
             return
         end = ranges[-1][1]
-        running = [offset for offset in dispatch.in_flight(end) if offset >= log.start]
+        running = [offset for offset in staying if log.start <= offset < end]
         count = dispatch.settled.count_open(log.start, end) - len(running) + sum(map(dispatch.settled.has, running))
         dispatch.purging += 1
 
         def written(error: int, text: str) -> None:
             dispatch.purging -= 1
             if not work.part.ended:
+                purged = list(filter(dispatch.settled.has, timed))
+                for offset in purged:
+                    work.timed.leases.pop(offset, None)
+                dispatch.done(purged, work.timed.client)
                 dispatch.purged()
             if error:
                 answer(error, text)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, OrderedDict, deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from typing import Any, NamedTuple, Protocol, cast
@@ -12,17 +12,19 @@ from corgi.base.ids import Ballot, GroupId, Offset
 from corgi.base.ports import ClientSession
 from corgi.broker.key_index.index import KeyIndex
 from corgi.broker.key_index.runs import Run
-from corgi.broker.queues.batch_cache import BatchCache
 from corgi.broker.queues.containment import contained
-from corgi.broker.queues.controlled import ControlledDispatcher
-from corgi.broker.queues.queue_files import QueueFiles
-from corgi.broker.queues.queue_state import Taker
-from corgi.broker.queues.sources import Source, Unkeyed
+from corgi.broker.queues.dispatch.dispatcher import Dispatcher
+from corgi.broker.queues.dispatch.queue_state import Taker
+from corgi.broker.queues.dispatch.sources import Source, Unkeyed
+from corgi.broker.queues.dispatch.timed_leases import TimedLeases
+from corgi.broker.queues.storage.batch_cache import BatchCache
+from corgi.broker.queues.storage.queue_files import QueueFiles
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.tasks import NoClient
 from corgi.delivery.turns import Job, Turn
 from corgi.delivery.values import Values
 from corgi.state.index import PartitionLog
+from corgi.state.retry_table import is_timed
 from corgi.state.settled import Settled
 
 ANNOUNCE_STEP = 16_384  # new messages that are matched against the readers in one step
@@ -70,17 +72,19 @@ class GroupConsumers:
         pooled: The number of workers that take from all queues.
         shares: Members that speak Kafka's share group protocol. Their type belongs to a module above this one.
         idle: Consumers that found nothing to take.
+        inherited: The share locks of earlier leaders, in offset order. Some may have ended.
+        timed: The taker of the messages that have a timed lease.
     """
 
     __slots__ = (
-        "absent", "confirmed", "confirming", "dispatch", "idle", "leaving", "name", "part", "pooled", "sessions",
-        "shares", "workers",
+        "absent", "confirmed", "confirming", "dispatch", "idle", "inherited", "leaving", "name", "part", "pooled",
+        "sessions", "shares", "timed", "workers",
     )  # fmt: skip
 
     def __init__(self, part: Partition, name: str, settled: Settled) -> None:
         self.part = part
         self.name = name
-        self.dispatch = ControlledDispatcher(part.source, settled, self)
+        self.dispatch = Dispatcher(part.source, settled, self)
         self.workers: dict[tuple[str, int | None], Consumer] = {}
         self.absent: dict[str, float] = {}
         self.confirmed: dict[str, float] = {}
@@ -89,15 +93,20 @@ class GroupConsumers:
         self.sessions: Counter[str] = Counter()
         self.pooled = 0
         self.shares: dict[str, Any] = {}
-        self.idle: dict[Consumer, None] = {}
+        self.idle: OrderedDict[Consumer, None] = OrderedDict()  # a plain dict is slow to pop from the front
+        self.inherited = deque([one for one in settled.tries.locks(self.wall_ms()) if not is_timed(one[1].holder)])
+        self.timed = TimedLeases(settled.tries, self.wall_ms(), self.steady_ms())
+        if self.timed.leases:
+            self.dispatch.keep(self.timed, sorted(self.timed.leases))
+            part.leasing[self] = None
 
     @property
     def read_committed(self) -> bool:
-        return self.dispatch.read_committed
+        return self.dispatch.scanner.read_committed
 
     @read_committed.setter
     def read_committed(self, value: bool) -> None:
-        self.dispatch.read_committed = value
+        self.dispatch.scanner.read_committed = value
 
     def sessions_left(self, sessions: Iterable[str], error: int, _text: str) -> None:
         """Handle the outcome of the settlement that removes these sessions."""
@@ -106,7 +115,7 @@ class GroupConsumers:
 
     def holder_of(self, offset: int) -> str:
         """Return the consumer that has this message in flight, under the name that its settlements carry, or ""."""
-        name = self.dispatch.holder_of(offset)
+        name = self.dispatch.leases.holder_of(offset)
         return self.shares[name].session.by if name in self.shares else name
 
     def wake_consumers(self) -> None:
@@ -116,20 +125,19 @@ class GroupConsumers:
             self.part.following[self] = None
             return
         dispatch.refresh()
-        woken, dispatch.woken = dispatch.woken, {}
-        if dispatch.rotates:
+        woken, dispatch.leases.woken = dispatch.leases.woken, {}
+        woken.pop(self.timed, None)
+        if dispatch.throttle.rotates:
             self._wake_idle()
         for taker in woken:
             self.part.wake(cast("Consumer", taker))
-        if self.idle and not dispatch.rotates:
+        if self.idle and not dispatch.throttle.rotates:
             self._wake_idle()
 
     def _wake_idle(self) -> None:
-        ready = self.dispatch.ready_count
-        for _ in range(min(len(self.idle), ready and ready + self.dispatch.spare)):
-            consumer = next(iter(self.idle))
-            del self.idle[consumer]
-            self.part.wake(consumer)
+        ready = self.dispatch.queues.ready_count
+        for _ in range(min(len(self.idle), ready and ready + self.dispatch.turns.spare)):
+            self.part.wake(self.idle.popitem(last=False)[0])
 
     def expire(self, offsets: Sequence[Offset]) -> None:
         """Have these messages settled instead of delivered, because they are past their expiry time."""
@@ -190,6 +198,7 @@ class Partition:
         following: Groups that have work to do when the partition grows.
         timed: Groups that have work to do when time passes.
         due: Groups that have work to do now.
+        leasing: Groups that may have timed leases.
         deleting_to: Retention is about to delete the messages before this offset, so they are not locked any more.
         retrying: The consumer group and offset of each failed attempt that is being written.
     """
@@ -214,6 +223,7 @@ class Partition:
         self.following: dict[GroupConsumers, None] = {}
         self.timed: dict[GroupConsumers, None] = {}
         self.due: dict[GroupConsumers, None] = {}
+        self.leasing: dict[GroupConsumers, None] = {}
         self.deleting_to = Offset(0)
         self.retrying: set[tuple[str, int]] = set()
         self.client: ClientSession = NoClient()
@@ -279,7 +289,7 @@ class Partition:
             work.dispatch.step()
             work.scan()
             work.wake_consumers()
-            if work.absent or work.dispatch.skipped or work.dispatch.next_ms is not None:
+            if work.absent or work.dispatch.scanner.skipped or work.dispatch.next_ms is not None:
                 self.timed[work] = None
             turn.spend(1, work.dispatch.take_cost())
         return more or bool(self.due)
@@ -297,6 +307,6 @@ class Partition:
             names = list(self.readers)
         for name in dict.fromkeys(filter(self.readers.__contains__, names)):
             for work in self.readers[name]:
-                work.dispatch.arrived(name)
+                work.dispatch.queues.arrived(name)
                 work.wake_consumers()
         return self._announced_to < index.tail.end

@@ -5,8 +5,8 @@ messages in flight:
 
 1. The leader dies. Its workers attach to the next leader and report their messages in flight.
 2. The group receives nothing until every session has done so or has timed out.
-3. A worker that hears from no leader for a session timeout releases its messages. A leader answers heartbeats only
-   after a barrier, so a deposed leader cannot keep workers alive.
+3. A worker that hears from no leader for a session timeout releases its messages. A leader's answer to a heartbeat
+   counts from a barrier, so a deposed leader cannot keep workers alive.
 
 Invariant: for each queue and consumer group, at most one live worker has messages in flight.
 """
@@ -15,9 +15,10 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
 from functools import partial
-from math import inf
-from typing import Protocol, cast
+from math import ceil, inf
+from typing import Any, Protocol, cast
 
+from corgi.base import settled_by
 from corgi.base.command import CommandKind
 from corgi.base.errors import CONSUMER_FENCED, NOT_LEADER, OK, CorgiError
 from corgi.base.ports import ClientSession
@@ -31,7 +32,7 @@ from corgi.broker.service.service import Handler, Service, plain
 from corgi.broker.service.steps import in_steps
 from corgi.state.outcomes import Outcome
 from corgi.state.settings import cleanup_groups
-from corgi.state.settled import Settlement
+from corgi.state.settled import Settlement, Try
 from corgi.wire import queue_messages as q
 
 CLOSED_GRACE_S = 3.0  # a worker whose connection broke may attach on another one within this time
@@ -39,12 +40,14 @@ WORKERS_MAX = 100_000  # of one connection
 GONE = "its consumer is gone"  # the recorded reason of an attempt whose worker died
 RECENT_SHARE = 1 / 3  # for this fraction of a session timeout, a confirmation of leadership need not be repeated
 PATIENT_SESSION_MS = 3_000  # with such a session timeout, the answer to a heartbeat may wait for a tick
-EXPIRIES_AT_ONCE = 1_000
+DATED_SHARE = 0.1  # of the session timeout: the oldest barrier that answers a dated heartbeat
+EXPIRIES_AT_ONCE = 250
 RECONFIRM_S = 0.5  # after this, a worker that claims a settled message is asked whether it still has it
 
 
 class Attached(Protocol):
-    def __call__(self, error: int, text: str, led_before_ms: int = 0, term: int = 0, awaited: bool = False) -> None: ...
+    def __call__(self, error: int, text: str, *details: Any) -> None:
+        """Reply with these fields of a WorkReply."""
 
 
 class WorkerSessions(Service):
@@ -72,9 +75,9 @@ class WorkerSessions(Service):
         """Attach a worker, and reply once it may receive messages."""
         self.heard(client)
 
-        def answer(error: int, text: str = "", led_before_ms: int = 0, term: int = 0, awaited: bool = False) -> None:
+        def answer(error: int, text: str, *details: Any) -> None:
             if not client.closed:
-                client.reply(correlation, q.WorkReply(error, text, led_before_ms, term, awaited))
+                client.reply(correlation, q.WorkReply(error, text, *details))
 
         def begin(part: Partition) -> None:
             if client.closed:
@@ -97,8 +100,9 @@ class WorkerSessions(Service):
         session = message.session or message.worker
         delegated = message.held if message.delegated else ()
         attachment = Attachment(
-            client, message.number, message.room, message.session_ms, session, message.unordered, delegated
-        )
+            client, message.number, message.room, message.session_ms, session, message.unordered, delegated,
+            message.sleeps,
+        )  # fmt: skip
         work = self._led.consumers_of(part, message.group)
         worker = self._welcome(work, message, queue, attachment)
         if message.named:
@@ -111,7 +115,7 @@ class WorkerSessions(Service):
         if message.held:
             self._reconfirm_at[worker] = now + RECONFIRM_S
         if queue is not None:
-            before = cast("Worker | None", work.dispatch.read(worker))
+            before = cast("Worker | None", work.dispatch.queues.read(worker))
             part.add_reader(queue, work)
             if before is not None and before is not worker:
                 before.end(CONSUMER_FENCED, "another reader has taken over the queue")
@@ -127,7 +131,8 @@ class WorkerSessions(Service):
                 return
             work.confirmed[session] = max(led_at, work.confirmed.get(session, led_at))
             worker.ready, worker.named_at = True, self._host.clock.now()
-            answer(OK, "", int((now - led_at) * 1000), int(part.ballot), session in work.absent)
+            resets = self._led.settled(part, work.name).resets
+            answer(OK, "", int((now - led_at) * 1000), int(part.ballot), session in work.absent, resets, message.sleeps)
             self._led.schedule.wake(worker)
             work.wake_consumers()
 
@@ -212,20 +217,23 @@ class WorkerSessions(Service):
         client.reply(correlation, q.StopWorkReply())
 
     def still_working(self, client: ClientSession, correlation: int, message: q.StillWorking) -> None:
-        """Answer a heartbeat once barriers have shown that this node still leads."""
+        """Answer a heartbeat once barriers have shown that this node leads, or has led very recently."""
         workers = self._workers.get(client, {})
-        for worker in filter(None, map(workers.get, message.whole)):
-            if worker.at.absent.pop(worker.attachment.session, None) is not None:
-                worker.at.schedule()
-        for number, offset in message.begun:
-            if number in workers:
-                workers[number].begins(offset)
-        ended = tuple([number for number in message.numbers if number not in workers or workers[number].ended])
+        _take_reports(workers, message)
+        numbers = message.numbers + message.asleep
+        ended = tuple([number for number in numbers if number not in workers or workers[number].ended])
+        failed, now = False, self._host.clock.now()
+        for worker in filter(None, map(workers.get, numbers)):
+            worker.named_at = now
         named = list(filter(None, map(workers.get, message.numbers)))
         left = {Tenure(worker.at.part.group, worker.at.part.ballot) for worker in named}
-        failed, now = False, self._host.clock.now()
-        for worker in named:
-            worker.named_at = now
+        timeout_ms = min([worker.attachment.timeout_ms for worker in named], default=0)
+        if message.dated:
+            age_ms = ceil(1000 * min(now - self._heartbeat_barriers.led_at(left, now), timeout_ms))
+            if age_ms <= DATED_SHARE * timeout_ms:
+                self.heard(client)
+                client.reply(correlation, q.StillWorkingReply(ended, age_ms))
+                return
 
         def passed(outcome: Outcome, tenure: Tenure) -> None:
             nonlocal failed
@@ -240,8 +248,7 @@ class WorkerSessions(Service):
 
         if not left:
             client.reply(correlation, q.StillWorkingReply(ended))
-        patient = all(worker.attachment.timeout_ms >= PATIENT_SESSION_MS for worker in named)
-        urgent = bool(message.begun or message.whole) or not patient
+        urgent = bool(message.begun or message.whole) or timeout_ms < PATIENT_SESSION_MS
         for tenure in sorted(left):
             self._heartbeat_barriers.confirm(tenure, partial(passed, tenure=tenure), urgent=urgent)
 
@@ -256,9 +263,9 @@ class WorkerSessions(Service):
     def _expire(self, worker: Worker) -> None:
         """Remove a dead worker.
 
-        The messages that it had started count as failed attempts, or one poison message could kill every worker. Others
-        receive them only once that is in the log. A worker reports which orphans it starts; any other message it had
-        may have been started.
+        The messages that it reported as started count as failed attempts, or one poison message could kill every
+        worker. Any other message may have started too, even behind one whose acknowledgement was not sent yet: it
+        becomes a suspect without losing an attempt. Other workers receive the messages only once that is in the log.
         """
         work = worker.at
         worker.ended = True
@@ -266,10 +273,11 @@ class WorkerSessions(Service):
             self._lost[worker] = self._host.clock.now() + CHECK_S  # its own report is being written, with a backoff
             return
         tries = work.dispatch.settled.tries
+        started = worker.started & worker.out.keys()
+        work.dispatch.suspect(worker)
+        unknown = [at for at in worker.out if at not in tries or not tries[at].suspect]
         again = [
-            (offset, 0, 1 + (tries[offset].attempts if offset in tries else 0))
-            for offset in work.dispatch.begun(worker)
-            if offset not in tries or not tries[offset].orphaned or offset in worker.begun
+            (at, 0, (tries.get(at) or Try(0, 0)).attempts + (at in started)) for at in sorted({*started, *unknown})
         ]
         free = max(self._led.retry_capacity(work.part) - len(tries), 0)
         omitted = set([entry for entry in again if entry[0] not in tries][free:])  # level 2 would refuse them all
@@ -283,7 +291,7 @@ class WorkerSessions(Service):
             self._remove(worker)
 
         if again:
-            why = tuple([(offset, GONE) for offset, _, _ in again])
+            why = tuple([(at, GONE if at in started else settled_by.NO_ATTEMPT) for at, _, _ in again])
             self._led.write_settlement(work.part, work.name, Settlement(tries=tuple(again), why=why), noted)
         else:
             noted()
@@ -345,7 +353,9 @@ class WorkerSessions(Service):
         for client in [client for client, at in self._expiry_check_at.items() if now >= at]:
             self._check_client(client, now)
         for worker in [worker for worker, at in self._reconfirm_at.items() if now >= at]:
-            if worker.ended or (worker.ready and not worker.at.dispatch.awaits_index):  # else its claims are still open
+            if worker.ended or (
+                worker.ready and not worker.at.dispatch.handover.awaits_index
+            ):  # else its claims are still open
                 del self._reconfirm_at[worker]
                 self._report_settlements(worker)
                 self._reconfirm(worker)
@@ -374,24 +384,33 @@ class WorkerSessions(Service):
         for the message's key.
         """
         dispatch = worker.at.dispatch
-        if worker.ready and (dispatch.unnamed(worker) or any(map(dispatch.settled.has, worker.out))):
+        if worker.ready and (dispatch.handover.unnamed(worker) or any(map(dispatch.settled.has, worker.out))):
             worker.request_reattach()
 
     def _check_client(self, client: ClientSession, now: float) -> None:
         workers, heard_at, soonest = self._workers.get(client, {}), self._heard.get(client, now), inf
         for number, worker in list(workers.items()):
-            since = min(heard_at, worker.named_at) if worker.ready else heard_at
-            expires_at = since + worker.attachment.timeout_ms / 1000
+            expires_at = worker.expires_at(heard_at)
             if now > expires_at:
                 del workers[number]
-                worker.end(CONSUMER_FENCED, "the worker's session timed out")
+                worker.end(CONSUMER_FENCED, "the worker's session timed out", timed_out=True)
                 self._lost[worker] = now
-            else:
-                soonest = min(soonest, expires_at)
+            else:  # a delivery may shorten its time
+                soonest = min(soonest, expires_at, now + worker.attachment.timeout_ms / 1000)
         self._expiry_check_at[client] = soonest
 
     def gauges(self) -> dict[str, float]:
         return {"queue_workers": float(sum(map(len, self._workers.values())))}
+
+
+def _take_reports(workers: Mapping[int, Worker], message: q.StillWorking) -> None:
+    """Record which sessions are attached completely, and which messages have started."""
+    for worker in filter(None, map(workers.get, message.whole)):
+        if worker.at.absent.pop(worker.attachment.session, None) is not None:
+            worker.at.schedule()
+    for number, offsets in (*message.started, *[(number, (offset,)) for number, offset in message.begun]):
+        if number in workers:
+            workers[number].note_started(offsets)
 
 
 def _resume(error: int, text: str, led_at: float, call: Callable[[int, str, float], None]) -> int:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
 from corgi.base.errors import BY_CODE, NOT_LEADER
@@ -10,18 +10,19 @@ from corgi.base.ids import Offset
 from corgi.base.limits import MIB
 from corgi.base.ports import ClientSession
 from corgi.broker.queues.containment import contained
-from corgi.broker.queues.handover import RUN_MAX
+from corgi.broker.queues.dispatch.dispatcher import RUN_MAX
+from corgi.broker.queues.dispatch.queue_state import Queue
 from corgi.broker.queues.partition import GroupConsumers
-from corgi.broker.queues.queue_state import Queue
-from corgi.broker.queues.reading import pick
+from corgi.broker.queues.storage.reading import pick
 from corgi.delivery.limits import FRAME_BATCHES
 from corgi.delivery.turns import Turn
+from corgi.wire.queue_bounds import ROOM_MAX, SLEEP_SESSIONS_MAX
 from corgi.wire.queue_messages import Taken, WorkEnded
 
 TAKEN_MAX = 500  # messages that a worker takes at once
 FIRST = 64  # a reader's initial credit; it grows by one for each message that the reader settles
 OUT_BYTES_MAX = 4 * MIB  # in flight at one worker, approximately; one message may be larger
-REFILLED_CREDIT_MAX = 256  # a worker with more credit has enough work for the duration of a write
+REFILLED_CREDIT_MAX = 256  # a worker with more messages in flight has enough work for the duration of a write
 MESSAGE_COST = 1_024  # dispatching a message takes about as long as sending this many bytes
 OUTDATED = BY_CODE["unsupported-version"].number
 OUTDATED_TEXT = "messages without a key and key_concurrency need corgi 0.3 or later; upgrade this worker's SDK"
@@ -37,6 +38,7 @@ class Attachment(NamedTuple):
     session: str  # the name in the log, which the workers of one client may share
     unordered: bool  # it handles messages that are leased one by one
     delegated: tuple[Offset, ...] = ()  # the messages that it holds, if other connections settle them
+    sleeps: bool = False  # it does not renew its lease while it holds nothing
 
 
 class Worker:
@@ -46,14 +48,15 @@ class Worker:
         queue: The only queue that it reads, or None if it takes from all queues.
         out: Its messages in flight.
         acknowledging: Those whose acknowledgement is being written. They do not count against its credit.
-        begun: The orphaned messages that it has reported starting.
+        started: The messages that it has reported starting. Some may no longer be in flight.
         ready: Its session is in the log, and this node was confirmed as the leader.
         named_at: When it became ready or was last named in a heartbeat.
+        woken_at: When it last received messages while it had none, if it may sleep.
     """
 
     __slots__ = (
-        "_given", "_size", "_taken", "_waiting", "acknowledging", "at", "attachment", "begun", "client", "ended",
-        "name", "named_at", "out", "queue", "queued", "ready",
+        "_given", "_size", "_taken", "_waiting", "acknowledging", "at", "attachment", "client", "ended", "name",
+        "named_at", "out", "queue", "queued", "ready", "started", "woken_at",
     )  # fmt: skip
 
     def __init__(self, at: GroupConsumers, name: str, queue: int | None, attachment: Attachment) -> None:
@@ -64,9 +67,9 @@ class Worker:
         self.client = attachment.client
         self.out: dict[Offset, Queue] = {}
         self.acknowledging: frozenset[Offset] = frozenset()
-        self.begun: frozenset[Offset] = frozenset()
+        self.started: set[Offset] = set()
         self.ready = False
-        self.named_at = 0.0
+        self.named_at = self.woken_at = 0.0
         self.ended = False
         self.queued = False
         self._taken: list[Offset] = []  # and not sent yet
@@ -82,6 +85,19 @@ class Worker:
     def run_max(self) -> int:
         return RUN_MAX
 
+    def expires_at(self, heard_at: float) -> float:
+        """Return when its session times out, if its client was last heard at ``heard_at``.
+
+        A worker that may sleep has a whole session timeout to wake up, and much longer while nobody waits for it.
+        """
+        timeout_s = self.attachment.timeout_ms / 1000
+        if not self.ready:
+            return heard_at + timeout_s
+        since = min(heard_at, self.named_at)
+        if self.attachment.sleeps and not (self.out or self.at.dispatch.blocked):
+            return since + SLEEP_SESSIONS_MAX * timeout_s
+        return max(since, self.woken_at) + timeout_s
+
     def reattach(self, attachment: Attachment) -> None:
         """Continue under a new attachment. Deliveries that were in transit to the old one are lost."""
         self.attachment = attachment
@@ -89,30 +105,39 @@ class Worker:
         self.ready = False
         self._taken = []
 
-    def begins(self, offset: Offset) -> None:
-        """Record that it is about to handle an orphaned message."""
-        self.begun = frozenset([offset, *[one for one in self.begun if one in self.out]])
+    def note_started(self, offsets: Iterable[Offset]) -> None:
+        """Record that these messages have started, so that they use up an attempt if the worker dies."""
+        self.started.update(offsets)
+        if len(self.started) > (ROOM_MAX if self.at.dispatch.blocked else 2 * len(self.out)):  # claims are not in out
+            self.started &= self.out.keys()
 
     def refill(self, acknowledged: Sequence[Offset]) -> None:
         """Replace these messages now, so that the worker has work while their acknowledgement is written.
 
         They stay in flight until then, and with them their queues.
         """
-        if self.queue is None and self.attachment.credit <= REFILLED_CREDIT_MAX and not self.ended:
+        if self.queue is None and min(self.attachment.credit, len(self.out)) <= REFILLED_CREDIT_MAX and not self.ended:
             self.acknowledging = frozenset(self.out.keys() & acknowledged)
             self.at.part.wake(self)
 
-    def end(self, error: int, text: str) -> None:
+    def end(self, error: int, text: str, *, timed_out: bool = False) -> None:
         """Deliver nothing more, and notify the client."""
         if not self.ended:
             self.ended = True
             if not self.client.closed:
-                self.client.push(WorkEnded(self.attachment.number, error, text), ())
+                self.client.push(WorkEnded(self.attachment.number, error, text, (), timed_out), ())
 
     def request_reattach(self, error: int = NOT_LEADER, text: str = "report the messages in flight again") -> None:
         """Ask the client to attach again, and report its messages in flight and the keys of deleted ones."""
         if not self.ended and not self.client.closed:
-            self.client.push(WorkEnded(self.attachment.number, error, text, self.at.dispatch.unnamed(self)), ())
+            self.client.push(
+                WorkEnded(self.attachment.number, error, text, self.at.dispatch.handover.unnamed(self)), ()
+            )
+
+    def notify_released(self, offsets: Iterable[Offset]) -> None:
+        """Report that a request with a receipt has taken these messages from the worker."""
+        if not (self.ended or self.client.closed):
+            self.client.push(Taken(self.attachment.number, (), settled=tuple(sorted(offsets))), ())
 
     def value_ready(self) -> None:
         self._waiting = False
@@ -131,7 +156,7 @@ class Worker:
             self._pass_on_wakeup()
             return False
         if self.at.absent:
-            self.at.dispatch.woken[self] = None
+            self.at.dispatch.leases.woken[self] = None
             return False
         self._taken = [offset for offset in self._taken if offset in self.out]  # the rest returned with a failed one
         if not self._taken:
@@ -145,7 +170,7 @@ class Worker:
     def _pass_on_wakeup(self) -> None:
         """Wake an idle worker, because this one may have been woken in its place and cannot take anything."""
         at = self.at
-        if self.queue is None and at.idle and at.dispatch.ready_count and not at.part.ended:
+        if self.queue is None and at.idle and at.dispatch.queues.ready_count and not at.part.ended:
             at.wake_consumers()
 
     def _credit(self) -> int:
@@ -161,14 +186,19 @@ class Worker:
         if credit <= 0:
             self._pass_on_wakeup()
             return
-        if self.queue is None and at.dispatch.ready_count < credit:
+        if self.queue is None and at.dispatch.queues.ready_count < credit:
             at.scan()
+        was_empty = not self.out
         self._taken = sorted(at.dispatch.take(self, credit))
+        if self.acknowledging and not self._taken:
+            self._taken = at.dispatch.take_more(self, self.acknowledging, credit)
+        if was_empty and self._taken and self.attachment.sleeps:
+            self.woken_at = at.part.shared.host.clock.now()
         if not self.attachment.unordered and any(self.out[offset].name < 0 for offset in self._taken):
             self._end_outdated()
         elif not self._taken and self.queue is None:
             at.idle[self] = None
-        elif at.dispatch.spare:
+        elif at.dispatch.turns.spare:
             self._pass_on_wakeup()
 
     def _end_outdated(self) -> None:
@@ -188,10 +218,12 @@ class Worker:
             sent = picked.offsets
             failed = [(offset, tries[offset]) for offset in sent if offset in tries] if tries else []
             attempts = tuple([(offset, tried.attempts) for offset, tried in failed])
-            orphans = tuple([offset for offset, tried in failed if tried.orphaned])
+            orphans = tuple([offset for offset, tried in failed if tried.suspect])
+            if self.started:
+                self.started.difference_update(sent)
             self._given += len(sent)
             self._size += (picked.size / len(sent) - self._size) / 2
             turn.spend(len(picked.lengths) + FRAME_BATCHES, picked.size)
-            unordered = self.at.dispatch.unordered_keys_of(sent)
+            unordered = self.at.dispatch.leases.unordered_keys_of(sent)
             taken = Taken(self.attachment.number, tuple(picked.lengths), attempts, orphans, (), unordered)
             self.client.push(taken, picked.buffers)

@@ -1,7 +1,7 @@
 """Proposing and forwarding of queued commands at the end of an event loop iteration.
 
 The commands from one iteration, and those that waited for the group's window, become the group's next value. A timer
-(``due``) is needed only on high-latency links and during a backup's cut, where no other event would end the wait.
+(``due``) is needed only on high-latency links, during a backup's cut, and for commands that wait to share a round.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ from corgi.base.ids import Slot
 from corgi.base.limits import SLOT_APART_S, SLOTS_MAX, VALUE_COMMANDS_MAX
 from corgi.broker.context import NodeContext
 from corgi.broker.election.failure_detector import FailureDetector
+from corgi.broker.replication.append_time import with_append_time
 from corgi.broker.replication.apply_queue import ApplyQueue
 from corgi.broker.replication.group import Group
 from corgi.broker.replication.proposals import NO_FENCE, Pending
@@ -108,6 +109,9 @@ class Outgoing:
         if group.paused_until and ctx.clock.now() < group.paused_until:
             self.due = min(self.due, group.paused_until)
             return
+        if (due_at := group.proposals.due_at) and not group.forwarded.waiting and ctx.clock.now() < due_at:
+            self.due = min(self.due, due_at)
+            return
         if self._apply_queue.behind(group.id):
             return  # the value would only wait in the apply queue
         while (group.forwarded.waiting or group.proposals.queued) and self._may_open(group, tenure):
@@ -118,7 +122,11 @@ class Outgoing:
             if not commands:
                 return
             acks = [pending.leader_ack for pending in own if pending.leader_ack is not None]
-            value = encode_value(ctx.wall_ms(), commands)
+            now_ms = ctx.wall_ms()
+            if group.machine.append_time_topics:  # log time does not go back if this clock is behind the last leader's
+                log_time_ms = max(now_ms, group.machine.log_time_ms)
+                commands = [with_append_time(group.machine, command, log_time_ms) for command in commands]
+            value = encode_value(now_ms, commands)
             slot = group.replica.proposer.propose(value, _all(acks) if acks else None)
             if len(commands) > len(own):
                 group.awaited_to = slot  # other nodes wait for its outcome

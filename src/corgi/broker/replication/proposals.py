@@ -103,6 +103,7 @@ class Proposals:
         self._turn = 0
         self._settled_early_to = 0  # commands up to this counter were unsettled when one was settled out of order
         self.fence = Ballot(0)  # the oldest ballot that fences a queued command, or 0; see ``depose``
+        self.due_at = 0.0  # the queued commands need no value of their own before this time
         self.shared: SharedCommand | None = None  # this iteration's small batches; goes after everything queued
 
     def __len__(self) -> int:
@@ -126,10 +127,13 @@ class Proposals:
         *,
         fence: Ballot = NO_FENCE,
         flags: int = 0,
+        due_at: float = 0.0,
     ) -> None:
-        """Queue a command; ``done`` is called exactly once."""
+        """Queue a command; ``done`` is called exactly once. Until ``due_at``, it may wait for other commands."""
         if self.shared is not None:
             self.close()
+        if due_at < self.due_at or not self.queue.waiting:
+            self.due_at = due_at
         pending = Pending(kind, self._next(), b"", done, deadline, leader_ack)
         if fence:
             pending.fence, self.fence = fence, self.fence or fence

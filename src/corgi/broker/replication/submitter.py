@@ -38,12 +38,14 @@ class Submitter:
         leader_ack: Callable[[], None] | None = None,
         frees_space: bool = False,
         fence: Fence = None,
+        wait_s: float = 0.0,
     ) -> None:
         """Queue a command to be chosen and applied. ``done`` is called exactly once, and never before this returns.
 
         The outcome's error is 0, the error from applying the command, TIMEOUT (outcome unknown), NO_QUORUM, OVERLOADED
         or DISK_FULL. ``leader_ack`` is called if this node leads, once the command is on its own disk. A command that
-        ``frees_space`` is accepted even when the disks are full.
+        ``frees_space`` is accepted even when the disks are full. For ``wait_s``, it may wait to share a later
+        command's round.
 
         The command is fenced unless ``fence`` gives a reason not to (``service.fence``). It then fails with NOT_LEADER
         if this node does not lead in that ballot, or is replaced before it learns the outcome.
@@ -67,7 +69,9 @@ class Submitter:
         if error:
             self._ctx.later(lambda: done(Outcome(self._ctx.origin, 0, error, (), -1)))
             return
-        proposals.submit(kind, body, done, self._ctx.clock.now() + timeout_s, leader_ack, fence=ballot, flags=flags)
+        now = self._ctx.clock.now()
+        due_at = wait_s and now + wait_s
+        proposals.submit(kind, body, done, now + timeout_s, leader_ack, fence=ballot, flags=flags, due_at=due_at)
 
     def append(
         self,

@@ -138,10 +138,9 @@ def divide(
         for due, some in by_time.items()
     ]
     appends += [(DELAY, int(group), encode_batch(some)) for some in _portions(timers)]
-    if sum(len(part) for _, _, part in appends) > 2 * BATCH_BYTES_MAX:
-        raise CorgiError(
-            "record-too-large", f"after splitting by delivery time, the batch exceeds {2 * BATCH_BYTES_MAX} bytes"
-        )
+    bytes_max = BATCH_BYTES_MAX + max(BATCH_BYTES_MAX, len(batch))
+    if sum(len(part) for _, _, part in appends) > bytes_max:
+        raise CorgiError("record-too-large", f"after splitting by delivery time, the batch exceeds {bytes_max} bytes")
     return appends
 
 

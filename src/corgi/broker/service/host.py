@@ -42,6 +42,9 @@ class Leadership(Protocol):
     @property
     def replicas(self) -> tuple[NodeId, ...]: ...
 
+    @property
+    def open_slots(self) -> int: ...
+
     def route(self) -> NodeId: ...
 
 
@@ -126,6 +129,7 @@ class ServiceHost(Protocol):
         leader_ack: Callable[[], None] | None = None,
         frees_space: bool = False,
         fence: Fence = None,
+        wait_s: float = 0.0,
     ) -> None: ...
 
     def append(

@@ -13,15 +13,32 @@ from typing import NamedTuple
 from corgi.base.errors import CorgiError
 from corgi.base.ids import FIRST_USER_TOPIC, GroupId, TopicId
 from corgi.base.job_headers import accepts_keyless
+from corgi.base.mirrors import is_following
 from corgi.base.murmur2 import KeyedPartitions
 from corgi.broker.service.host import ServiceHost, log_in
 from corgi.broker.service.service import Service
 from corgi.state.index import PartitionLog
-from corgi.state.settings import batch_bytes_max, compacted, has_delays, has_queues, priorities
+from corgi.state.settings import (
+    UNLIMITED,
+    batch_bytes_max,
+    compacted,
+    has_delays,
+    has_queues,
+    priorities,
+    timestamp_bounds,
+)
 from corgi.state.topics import Topics
 
 IDS_AHEAD_MAX = 100_000  # an id this far above the known ones cannot be a topic that is merely new
 ROUTES_MAX = 100_000
+
+
+class TimestampBounds(NamedTuple):
+    """How many ms a timestamp may be before and after the time of ``clock``. Either may be UNLIMITED."""
+
+    before_ms: int
+    after_ms: int
+    clock: Callable[[], int]
 
 
 class PartitionRoute(NamedTuple):
@@ -34,6 +51,8 @@ class PartitionRoute(NamedTuple):
         delays: If the topic accepts delay headers, the clock for them (ms since 1970).
         priorities: The number of priorities.
         keyless: If the topic has queues, whether it accepts records without a key.
+        timestamps: The bounds on the records' timestamps, if the topic has any.
+        mirrored: Only a mirror may append.
     """
 
     group: GroupId
@@ -44,6 +63,15 @@ class PartitionRoute(NamedTuple):
     delays: Callable[[], int] | None = None
     priorities: int = 1
     keyless: bool = False
+    timestamps: TimestampBounds | None = None
+    mirrored: bool = False
+
+    def due_at(self, due_ms: int) -> PartitionRoute:
+        """Return the rules for a delayed message, whose timestamp may be its due time."""
+        bounds = self.timestamps
+        if bounds is None or bounds.after_ms == UNLIMITED:
+            return self
+        return self._replace(timestamps=bounds._replace(after_ms=bounds.after_ms + max(0, due_ms - bounds.clock())))
 
 
 class PartitionRouter(Service):
@@ -108,12 +136,14 @@ class PartitionRouter(Service):
                 raise CorgiError(
                     "unknown-partition", f"{found.name} has partitions 0 to {found.partitions - 1}, not {partition}"
                 )
-            return PartitionRoute(group, log.batch_bytes_max, compacted(log.config))
+            return _route_by_log(group, log)
         queues = self._queues.setdefault(topic, KeyedPartitions(found.partitions)) if has_queues(found.config) else None
         delays = self._host.wall_ms if has_delays(found.config) else None
+        bounds = timestamp_bounds(found.config)
+        timestamps = None if bounds == (UNLIMITED, UNLIMITED) else TimestampBounds(*bounds, self._host.wall_ms)
         route = PartitionRoute(
             group, batch_bytes_max(found.config), compacted(found.config), queues, partition, delays,
-            priorities(found.config), accepts_keyless(found.config),
+            priorities(found.config), accepts_keyless(found.config), timestamps, mirrored=is_following(found.config),
         )  # fmt: skip
         if len(self._routes) >= ROUTES_MAX:
             self._routes.clear()
@@ -127,7 +157,12 @@ class PartitionRouter(Service):
         for group in self._host.groups:
             log = log_in(group, topic, partition)
             if log is not None:
-                return PartitionRoute(group.id, log.batch_bytes_max, compacted(log.config))
+                return _route_by_log(group.id, log)
         if topic >= FIRST_USER_TOPIC + topics.end + IDS_AHEAD_MAX:
             raise CorgiError("unknown-topic", f"no topic has the id {topic}")
         raise CorgiError("partition-not-open", f"this node does not know a topic with the id {topic} yet")
+
+
+def _route_by_log(group: GroupId, log: PartitionLog) -> PartitionRoute:
+    """Return the route to an open partition that this node's view of `__meta` does not have yet."""
+    return PartitionRoute(group, log.batch_bytes_max, compacted(log.config), mirrored=log.mirror is not None)

@@ -1,4 +1,4 @@
-"""Validation of a produced batch against the rules of its topic: size, keys, queue placement and delay headers.
+"""Validation of a produced batch against the rules of its topic: size, timestamps, keys, queues and delay headers.
 
 A batch is decoded at most once, and not at all for a plain topic.
 """
@@ -6,6 +6,7 @@ A batch is decoded at most once, and not at all for a plain topic.
 from __future__ import annotations
 
 from collections.abc import Iterable
+from math import inf
 
 from corgi.base.batch import ATTRIBUTE_TRANSACTIONAL, parse_header
 from corgi.base.compiled_codec import DecodedRecord
@@ -14,7 +15,10 @@ from corgi.base.job_headers import check_job_headers
 from corgi.base.murmur2 import KeyedPartitions
 from corgi.base.records import iter_batch, read_batch
 from corgi.broker.service.delay_headers import check_undelayed
-from corgi.broker.service.router import PartitionRoute
+from corgi.broker.service.router import PartitionRoute, TimestampBounds
+from corgi.state.settings import UNLIMITED
+
+NO_TIMESTAMP = -1
 
 
 def check_writable(
@@ -32,15 +36,21 @@ def check_writable(
         The records if the checks decoded and kept them, so that the caller need not decode them again.
 
     Raises:
-        CorgiError: "record-too-large", "invalid-record" or "corrupt-batch".
+        CorgiError: "topic-mirrored", "record-too-large", "invalid-record" or "corrupt-batch".
     """
+    if route.mirrored:
+        raise CorgiError("topic-mirrored")
     if len(batch) > route.bytes_max:
         raise CorgiError(
             "record-too-large", f"the batch has {len(batch)} bytes; the topic's limit is {route.bytes_max}"
         )
     records = None
-    if route.queues is not None or (route.keyed and route.delays is not None):
+    bounds = route.timestamps
+    timed = bounds is not None and (bounds.before_ms != UNLIMITED or parse_header(batch).max_timestamp == NO_TIMESTAMP)
+    if route.queues is not None or timed or (route.keyed and route.delays is not None):
         records = read_batch(batch, checked=True)
+    if bounds is not None:  # the header's maximum counts too, because retention goes by it
+        _check_timestamps([parse_header(batch).max_timestamp, *[one.timestamp for one in records or ()]], bounds)
     if route.keyed:  # if no other check needs the records, they are not held in memory together
         _check_keys(iter_batch(batch, checked=True) if records is None else records)
     if route.queues is not None and records is not None:
@@ -51,6 +61,25 @@ def check_writable(
     if route.delays is not None and not later:
         check_undelayed(batch, parse_header(batch), route.delays(), records)
     return records
+
+
+def untimely(timestamps: Iterable[int], bounds: TimestampBounds) -> list[int]:
+    """Return the indexes of the timestamps that are out of bounds. As in Kafka, a record may have no timestamp."""
+    now_ms = bounds.clock()
+    first = -inf if bounds.before_ms == UNLIMITED else now_ms - bounds.before_ms
+    last = inf if bounds.after_ms == UNLIMITED else now_ms + bounds.after_ms
+    return [i for i, time_ms in enumerate(timestamps) if time_ms != NO_TIMESTAMP and not first <= time_ms <= last]
+
+
+def _check_timestamps(timestamps: list[int], bounds: TimestampBounds) -> None:
+    if bad := untimely(timestamps, bounds):
+        time_ms = timestamps[bad[0]]
+        ahead_ms = time_ms - bounds.clock()
+        where, limit = "future", f"timestamp_after_max_ms is {bounds.after_ms}"
+        if ahead_ms < 0:
+            where, limit = "past", f"timestamp_before_max_ms is {bounds.before_ms}"
+        text = f"the timestamp {time_ms} is {abs(ahead_ms)} ms in the {where}, but the topic's {limit}"
+        raise CorgiError("invalid-record", f"{text}: check the producer's clock, or raise that setting")
 
 
 def _check_keys(records: Iterable[DecodedRecord]) -> None:

@@ -17,11 +17,20 @@ Invariant: everything that a node accepts while its disk is full fits in its cur
 
 from __future__ import annotations
 
-from corgi.base.command import Buffer, CommandKind, decode_data, iter_commands, iter_data, peek_command
+from corgi.base.command import (
+    COMMAND_HEADER_BYTES,
+    Buffer,
+    CommandKind,
+    decode_data,
+    iter_commands,
+    iter_data,
+    peek_command,
+)
 from corgi.base.ids import DELAY, FIRST_USER_TOPIC, GroupId, NodeId, TopicId
 from corgi.broker.context import NodeContext
 from corgi.broker.election.failure_detector import FailureDetector
 from corgi.broker.replication.group import Group
+from corgi.state.mirrored import holds_batches
 
 MESSAGES_SHARE = 1 / 2  # this part of the last segment is closed to new messages
 FLIGHT_SHARE = 1 / 4  # closed even to in-flight messages of a restricted group, and to moved or learned values
@@ -94,6 +103,7 @@ def holds_messages(value: Buffer) -> bool:
     """
     return any(
         command.kind in _WITH_MESSAGES
+        or (command.kind == CommandKind.MIRRORED and holds_batches(command.body))
         or (
             command.kind == CommandKind.DATA
             and any(_is_user_topic(append.topic) for append in decode_data(command.body, command.body_at).appends)
@@ -105,6 +115,8 @@ def holds_messages(value: Buffer) -> bool:
 def is_message(command: Buffer) -> bool:
     """Return whether an encoded command holds user messages, including compacted batches."""
     kind = peek_command(command)[0]
+    if kind == CommandKind.MIRRORED:
+        return holds_batches(memoryview(command)[COMMAND_HEADER_BYTES:])
     if kind != CommandKind.DATA:
         return kind in _WITH_MESSAGES
     return any(_is_user_topic(topic) for topic, _, _ in iter_data(command))

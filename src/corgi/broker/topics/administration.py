@@ -17,6 +17,7 @@ from msgspec.structs import replace
 
 from corgi.base import errors, levels
 from corgi.base.command import CommandKind, encode_data
+from corgi.base.dead_letters import source_of
 from corgi.base.errors import BY_NUMBER, CorgiError
 from corgi.base.ids import AUDIT, AUDIT_NAME, META, SYSTEM_TOPIC_NAMES, GroupId, TopicId
 from corgi.base.levels import Level
@@ -26,12 +27,14 @@ from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.service.queries import Queries, QueryResults
 from corgi.broker.service.service import Service
 from corgi.broker.topics.reconciler import PartitionReconciler
+from corgi.state.cluster_settings import topic_defaults
 from corgi.state.commands import guard_topic_absent, guard_topic_at
 from corgi.state.outcomes import Outcome
 from corgi.state.settings import (
     check_compatible,
     check_letter_limit,
     check_level,
+    check_mirror_change,
     check_partition_count,
     check_settings,
     check_topic_name,
@@ -278,9 +281,12 @@ class Administration(Service):
             check_level(config, self._rising_to())
             raise CorgiError("unsettled", "the cluster is being raised to the feature level that this needs") from None
 
+    def _defaults(self, name: str, config: Mapping[str, str]) -> dict[str, str]:
+        return topic_defaults(self._host.meta.nodes.view.settings, name, config)
+
     def _try_create(self, request: _Request, message: CreateTopic) -> None:
         groups, first = self._groups, 0
-        config = dict(message.config)
+        config = self._defaults(message.name, message.config) | message.config
         if in_memory(message.config):
             groups, first = self._memory_groups, groups
             if not groups:
@@ -308,7 +314,8 @@ class Administration(Service):
                 config["replicas"] = beside.config["replicas"]
             anchor, groups, first = beside.anchor, beside.groups, beside.first
             guards.append(guard_topic_at(beside.name, beside.topic, beside.version))
-        record = TopicRecord(0, message.partitions, anchor, groups, config, first)
+        source = source_of(message.name, self._topics.by_name) if self._host.meta.level >= levels.OWNERS else None
+        record = TopicRecord(0, message.partitions, anchor, groups, config, first, source)
         if in_memory(config):
             self._when_memory_groups_respond(request, lambda: self._submit(request, message.name, record, guards, None))
         else:
@@ -368,6 +375,8 @@ class Administration(Service):
                 config[key] = value
             else:
                 config.pop(key, None)
+        removed = topic.config.keys() - config.keys()
+        config |= {key: value for key, value in self._defaults(topic.name, config).items() if key in removed}
         partitions = message.partitions or topic.partitions
         try:
             check_partition_count(partitions)
@@ -388,6 +397,7 @@ class Administration(Service):
                 raise CorgiError("invalid-argument", what)
             check_compatible(config)
             check_letter_limit(topic.name, config)
+            check_mirror_change(topic.name, topic.config, config)
             if has_queues(config) and partitions != topic.partitions:
                 what = f"{topic.name!r} must keep its {topic.partitions} partitions, because its queues would move"
                 raise CorgiError("invalid-argument", what)

@@ -1,7 +1,8 @@
 """The driver of compaction by key, for the Paxos groups that this node leads.
 
 A pass over one partition has four steps:
-1. It starts when enough of the partition is new since the last pass, or when tombstones or markers have expired.
+1. It starts when enough of the partition is new since the last pass, when the new part is older than
+   ``max_compaction_lag_ms``, or when tombstones or markers have expired.
 2. It reads the new part and notes each key's newest offset, up to the compaction lag, the last stable offset or
    the memory limit.
 3. It reads everything up to that point and proposes replacements, one command at a time.
@@ -45,7 +46,7 @@ from corgi.state.compaction import (
 )
 from corgi.state.index import PartitionLog
 from corgi.state.outcomes import Outcome
-from corgi.state.settings import compacted, min_cleanable_dirty_ratio, min_compaction_lag_ms
+from corgi.state.settings import compacted, max_compaction_lag_ms, min_cleanable_dirty_ratio, min_compaction_lag_ms
 from corgi.state.timeline import UNKNOWN, Timeline
 
 PARTITIONS_PER_LOOK = 200
@@ -329,7 +330,9 @@ def due(
     to = max(cleaned.to, log.entry(until).base_offset)
     dirty_bytes = log.bytes_from(first, until)
     ratio = min_cleanable_dirty_ratio(log.config)
-    if not horizon and (dirty_bytes < bytes_min or dirty_bytes < ratio * (dirty_bytes + log.bytes_from(0, first))):
+    worthwhile = dirty_bytes >= max(bytes_min, ratio * (dirty_bytes + log.bytes_from(0, first)))
+    overdue_ms = now_ms - max_compaction_lag_ms(log.config)
+    if not (horizon or worthwhile or (overdue_ms >= 0 and log.find_since(overdue_ms + 1, now_ms, timeline) > first)):
         return None
     return Work(Offset(to), horizon, dirty_bytes)
 

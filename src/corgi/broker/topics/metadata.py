@@ -7,7 +7,8 @@ sets are reported as a change of `__meta`.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterator, Mapping
+from functools import partial
 
 from corgi.base.errors import BY_NUMBER, UNKNOWN_TOPIC
 from corgi.base.ids import META, SYSTEM_TOPIC_NAMES, GroupId, TopicId
@@ -16,6 +17,7 @@ from corgi.broker.service.barriers import Barriers
 from corgi.broker.service.bounds import REQUEST_PARTITIONS_MAX, check_count
 from corgi.broker.service.host import PaxosGroup, ServiceHost, awaits_topics, replicas_of
 from corgi.broker.service.service import Handler, Service, plain
+from corgi.broker.service.steps import in_steps
 from corgi.broker.topics.administration import Administration
 from corgi.delivery.limits import CLIENT_BUFFER_HIGH
 from corgi.wire.messages import (
@@ -31,6 +33,7 @@ from corgi.wire.messages import (
 
 CONFIRM_S = 5.0
 META_GROUP = GroupId(0)
+PUSH_WEIGHT = 4  # a push and its socket write count as this many items of a step
 
 
 class _Pending:
@@ -52,6 +55,7 @@ class MetadataQueries(Service):
         "_host",
         "_leaders",
         "_names",
+        "_notifying",
         "_options",
         "_replicas",
         "_waiting",
@@ -66,6 +70,7 @@ class MetadataQueries(Service):
         self._waiting: dict[ClientSession, None] = {}  # watchers whose connections are congested
         self._leaders: dict[GroupId, None] = {}
         self._names: dict[str, None] = {}
+        self._notifying = False
         self._options = host.options  # as last reported to watchers
         self._replicas = {group.id: replicas_of(group) for group in host.groups}  # likewise
 
@@ -119,14 +124,23 @@ class MetadataQueries(Service):
         """Notify the watchers of the changes in this event loop iteration."""
         if self._host.options is not self._options:
             self._check_nodes()
-        if not (self._leaders or self._names):
-            return
-        for client, pending in list(self._watchers.items()):
-            pending.groups.update(self._leaders)
-            pending.topics.update(self._names)
+        if (self._leaders or self._names) and not self._notifying:
+            self._notifying = True
+            self._host.steps.run(self._notify_all())
+
+    def _notify_all(self) -> Iterator[None]:
+        """Notify the watchers in steps, and then again if there have been more changes."""
+        while self._leaders or self._names:
+            leaders, names, self._leaders, self._names = self._leaders, self._names, {}, {}
+            yield from in_steps(list(self._watchers), partial(self._add_changes, leaders, names))
+        self._notifying = False
+
+    def _add_changes(self, leaders: dict[GroupId, None], names: dict[str, None], client: ClientSession) -> int:
+        if (pending := self._watchers.get(client)) is not None:
+            pending.groups.update(leaders)
+            pending.topics.update(names)
             self._notify(client, pending)
-        self._leaders.clear()
-        self._names.clear()
+        return PUSH_WEIGHT
 
     def _check_nodes(self) -> None:
         """Report changed nodes as a change of all topics, because 0.1.0 clients refresh only the topics they use."""

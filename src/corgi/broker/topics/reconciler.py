@@ -17,7 +17,8 @@ from corgi.base.ids import GroupId, TopicId
 from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.state.commands import PARTITIONS_PER_COMMAND, encode_partition_close, encode_partition_open
 from corgi.state.outcomes import Outcome
-from corgi.state.topics import Topics
+from corgi.state.settings import uses_append_time
+from corgi.state.topics import Topic, Topics
 
 COMMANDS_IN_FLIGHT = 8  # per Paxos group
 PARTITIONS_PER_TURN = 2_000  # checked per Paxos group in one event loop iteration
@@ -51,6 +52,20 @@ class PartitionReconciler:
         for group in self._host.groups:
             if group.replica.leading:
                 self._of(group).to_check.update(ids)
+        for topic in filter(None, map(self._topics().by_id.get, ids)):
+            if uses_append_time(topic.config):
+                self._expect_append_time(topic)
+
+    def _expect_append_time(self, topic: Topic) -> None:
+        """Start setting a topic's timestamps before its partitions have the setting.
+
+        1. The leader proposes PARTITION_OPEN.
+        2. It proposes a batch, before it has applied that.
+        3. The partition opens, and stores the batch with the timestamps that it had in step 2.
+        """
+        for group in self._host.groups:
+            if group.held and topic.partitions_in(group.id):
+                group.machine.append_time_topics.add(topic.topic)
 
     def partitions_changed(self, group: PaxosGroup, topics: Iterable[TopicId]) -> None:
         """Schedule a check of topics whose partitions changed in ``group``, perhaps from an outdated view."""

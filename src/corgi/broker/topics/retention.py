@@ -16,6 +16,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from functools import partial
 
+from corgi.base import levels
 from corgi.base.command import CommandKind
 from corgi.base.ids import CHECKPOINTS, DELAY, EVENTS, FIRST_USER_TOPIC, META, GroupId, Offset, TopicId
 from corgi.base.limits import MIB
@@ -76,6 +77,8 @@ class Retention:
         tick = False
         for log in logs:
             allowance -= 1
+            if log.topic == META and group.machine.level < levels.TRIMMED_META:
+                continue
             tick = tick or (undated and aged_by_slot(log, now_ms))
             start = self._hold(group, log, due(log, now_ms, timeline, self._host.options.trace_bytes))
             if start > log.start:
@@ -117,7 +120,9 @@ def due(log: PartitionLog, now_ms: int, timeline: Timeline = UNKNOWN, trace_byte
 
     ``trace_bytes`` is the retention size of the checkpoints topic.
     """
-    if not log.open or not log.count or log.topic in (META, DELAY):
+    if not log.open or not log.count or log.topic == DELAY:
+        return log.start
+    if log.mirror is not None:  # it follows the start of its source
         return log.start
     if log.topic < FIRST_USER_TOPIC:  # their effect is in the state; batches are kept only for observers
         retention_ms, retention_bytes = UNLIMITED, system_bytes(log.topic, trace_bytes)

@@ -86,11 +86,11 @@ class Timeline:
         if offset in body.reopened:
             self._open(EventInfo(time, "reopened", name, body.by))
         for at, not_before_ms, attempt in body.tries:
-            if at == offset:
+            if at == offset and why != settled_by.NO_ATTEMPT:
                 again = not_before_ms if not_before_ms > time else 0
                 self._attempt(EventInfo(time, "failed", name, body.by, attempt, why or "", again))
         for at, _, attempt in body.given:
-            if at == offset:
+            if at == offset and body.by != settled_by.TIMED_LEASE:
                 self._attempt(EventInfo(time, "given", name, body.by, attempt))
 
     def _settled(self, record: HistoryRecord, body: Settlement, why: str | None, outcome: Outcome) -> None:

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from heapq import heappop, heappush
 from typing import Literal, NamedTuple, Protocol
 
-from corgi.auth.access import ANONYMOUS, EVERYTHING, Kind, Operation
+from corgi.auth.access import ANONYMOUS, CLUSTER_NAME, EVERYTHING, Kind, Operation
 from corgi.auth.policy import Policy
 from corgi.auth.security import OPEN, RECOVERY, Mode, Security
 from corgi.auth.tokens import RECOVERY_PREFIX, digest_of
@@ -20,6 +20,7 @@ from corgi.base.errors import CorgiError
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.users.attempts import Attempts
 from corgi.broker.users.denials import LOGIN, Denial, Denials, RateLimitedLog
+from corgi.broker.users.letters import LetterTopics
 
 BURST_S = 1.0  # a user may save up this many seconds of its byte quota
 REQUEST_BYTES = 1_024  # what each request counts beside its payload, so that a quota also limits small requests
@@ -51,6 +52,17 @@ class Connection(Protocol):
         ...
 
 
+class _Closed:
+    """A connection that has ended."""
+
+    def fail(self, error: CorgiError) -> None: ...
+
+    def throttle(self, wait_s: float) -> None: ...
+
+
+_CLOSED = _Closed()
+
+
 class Caller:
     """The principal and permissions of one connection.
 
@@ -60,11 +72,13 @@ class Caller:
         unfiltered: No reply needs a filter. Unlike ``unchecked``, that is also so while the listener audits.
         bytes_per_s: The user's quota, or 0.
         generation: Changes whenever verdicts may have changed.
+        connected_at: The directory's version when the connection was opened.
+        spared: The connection is ending its own user's sessions, and stays open for the reply.
     """
 
     __slots__ = (
-        "_authority", "_throttled_to", "address", "admin", "bytes_per_s", "connection", "generation", "mode",
-        "principal", "queue", "unchecked", "unfiltered",
+        "_authority", "_throttled_to", "address", "admin", "bytes_per_s", "connected_at", "connection", "generation",
+        "mode", "principal", "queue", "spared", "unchecked", "unfiltered",
     )  # fmt: skip
 
     def __init__(self, authority: Authority, connection: Connection, mode: Mode, address: str) -> None:
@@ -73,9 +87,10 @@ class Caller:
         self.connection = connection
         self.mode = mode
         self.address = address
+        self.connected_at = authority.directory.version
         self.principal = Principal()
         self.queue: TokenRecord | None = None
-        self.admin = self.unchecked = self.unfiltered = False
+        self.admin = self.unchecked = self.unfiltered = self.spared = False
         self.bytes_per_s = self.generation = 0
         self.refresh()
 
@@ -120,6 +135,18 @@ class Caller:
         allowed = self.may(operation, kind, name)
         self.record(request, operation.name.lower(), kind.name.lower(), name, enforced=not allowed)
         return allowed
+
+    def writes_as_consumer(self, topic: str) -> bool:
+        """Return whether the caller's records in this retry or dead-letter topic must be marked (``letters``)."""
+        return not self.unfiltered and self._authority.policy.access.writes_as_consumer(self.principal.user, topic)
+
+    def permits_letter_topic(self, request: str, name: str, *, reserve: bool = False) -> bool:
+        """Like ``permits``, for a request that may cause a retry or dead-letter topic to be created."""
+        letters, access = self._authority.letters, self._authority.policy.access
+        if self.unchecked or letters.admits(access, self.principal.user, name, reserve=reserve):
+            return True
+        on_cluster = self.has(Operation.CREATE, Kind.CLUSTER, CLUSTER_NAME)
+        return on_cluster or self.permits(request, Operation.CREATE, Kind.TOPIC, name)
 
     def record(self, request: str, operation: str, resource: str, name: str, *, enforced: bool = True) -> None:
         """Record a denial."""
@@ -174,6 +201,7 @@ class Authority:
         self.now = host.clock.now
         self.count = host.count
         self.directory = EMPTY
+        self.letters = LetterTopics(host)
         self.policy = Policy(OPEN, EMPTY)
         self.generation = 1
         self.denials = Denials(host)
@@ -190,18 +218,16 @@ class Authority:
 
     def configure(self, files: Security) -> None:
         """Apply the node's configuration. Call this before any client connects."""
-        self.policy = Policy(files, self.directory)
+        self.policy = Policy(files, self.directory, self.letters.source_of)
         self.generation += 1
 
     def directory_changed(self, directory: Directory) -> None:
         """Adopt a new directory, and disconnect the callers that it no longer covers."""
         before, old = self.policy, self.directory
         self.directory = directory
-        if (directory.users, directory.rules, directory.imported) != (old.users, old.rules, old.imported):
-            self.policy = Policy(before.files, directory)
-        elif directory.version and not old.version:
-            self.policy = Policy(before.files, directory)  # the first change brings the secret
-        if self.policy is not before:
+        first = directory.version and not old.version  # it brings the secret
+        if first or _rules_in(directory) != _rules_in(old):
+            self.policy = Policy(before.files, directory, self.letters.source_of)
             self.generation += 1
             self._paid_at = {name: at for name, at in self._paid_at.items() if name in self.policy.users}
         self._review(before)
@@ -209,10 +235,15 @@ class Authority:
     # -- connections ---------------------------------------------------------------------------------------------------
 
     def connect(self, connection: Connection, mode: Mode, remote: str) -> Caller:
-        """Return the caller of a new connection from ``remote`` (host:port). Call ``disconnect`` when it ends."""
+        """Return the caller of a new connection from ``remote`` (host:port). Call ``closed`` when it ends."""
         caller = Caller(self, connection, mode, remote.rpartition(":")[0] or remote)
         self.callers[caller] = None
         return caller
+
+    def closed(self, caller: Caller) -> None:
+        """Forget a caller whose connection has ended, and break their reference cycle."""
+        self.disconnect(caller)
+        caller.connection = _CLOSED
 
     def disconnect(self, caller: Caller) -> None:
         if caller not in self.callers:
@@ -225,10 +256,12 @@ class Authority:
                 del self._connections[user]
 
     def admit(self, caller: Caller, principal: Principal) -> None:
-        """Complete a login. Raises CorgiError "quota-exceeded", or "authentication-failed" if the user just left."""
+        """Complete a login. Raises CorgiError "quota-exceeded", or another if the user has just changed."""
         ended = self._ended(principal, caller.mode)
         if ended:
             raise CorgiError("authentication-failed", ended)
+        if self._superseded(caller, principal.user):
+            raise CorgiError("unsettled", f"the sessions of {principal.user!r} were ended; connect again")
         user, connections = self.policy.users.get(principal.user), self._connections.get(principal.user, 0)
         if user is not None and 0 < user.connections <= connections:
             self.count("connections_over_quota")
@@ -255,6 +288,19 @@ class Authority:
             return None
         principal = Principal(record.user, "token", record)
         return None if self._ended(principal, mode) else principal
+
+    def certified(self, certificate: str, issued_ms: int) -> Principal | None:
+        """Return the principal of a verified certificate, or None if its name is not a user.
+
+        Raises CorgiError "authentication-failed" if it was issued to an earlier user of the same name.
+        """
+        user = self.policy.users.get(certificate)
+        if user is not None and issued_ms < user.since:
+            raise CorgiError(
+                "authentication-failed",
+                f"the certificate was issued before an earlier user named {certificate!r} was removed; issue a new one",
+            )
+        return None if user is None else Principal(certificate, "certificate")
 
     def attempt(self, caller: Caller, judge: Callable[[], None], until: float | None = None) -> None:
         """Call ``judge`` once the caller's address may try a password. Follow it with ``passed``, unless it fails."""
@@ -299,13 +345,16 @@ class Authority:
         return now, paid_at
 
     def _review(self, before: Policy) -> None:
-        reduced: dict[str, bool] = {}
+        access = self.policy.access
+        reduced = {} if self.policy is before else dict.fromkeys(access.narrowed_since(before.access), True)
         self.expires_ms = _NEVER
         for caller in list(self.callers):
             user, method, token = caller.principal
             error = None
             if ended := self._ended(caller.principal, caller.mode):
                 error = CorgiError("authentication-failed", ended)
+            elif self._superseded(caller, user):
+                error = CorgiError("unsettled", f"the sessions of {user!r} were ended; connect again")
             elif self.policy is not before:
                 if user not in reduced:
                     reduced[user] = self.policy.takes_from(before, user)
@@ -319,6 +368,11 @@ class Authority:
             elif token is not None:
                 self.expires_ms = min(self.expires_ms, token.expires_ms)
 
+    def _superseded(self, caller: Caller, user: str) -> bool:
+        """Return whether the user's sessions were ended after the connection was opened, even during its login."""
+        found = self.policy.users.get(user)
+        return found is not None and caller.connected_at < found.sessions_since and not caller.spared
+
     def _ended(self, principal: Principal, mode: Mode) -> str:
         """Return why a login is no longer valid, or an empty string."""
         user, method, token = principal
@@ -330,3 +384,8 @@ class Authority:
         if method in ("none", "recovery") or user in self.policy.users or (user == ANONYMOUS and mode != "required"):
             return ""
         return f"the user {user!r} was removed"
+
+
+def _rules_in(directory: Directory) -> tuple[object, ...]:
+    """Return the parts of a directory from which a policy is built."""
+    return directory.users, directory.rules, directory.removed, directory.imported

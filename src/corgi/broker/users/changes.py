@@ -7,6 +7,7 @@ not confirm within SPREAD_S is not waited for.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from math import ceil
 
 from msgspec.structs import replace
 
@@ -18,7 +19,7 @@ from corgi.auth.security import check_user_name
 from corgi.auth.tokens import SECRET_BYTES
 from corgi.base import levels
 from corgi.base.command import CommandKind
-from corgi.base.directory import UNCHANGED, Edit, RuleRecord, TokenRecord, mechanism_of
+from corgi.base.directory import UNCHANGED, Edit, Owner, RuleRecord, TokenRecord, mechanism_of
 from corgi.base.errors import BY_NUMBER, OK, CorgiError
 from corgi.base.ids import GroupId
 from corgi.broker.service.bounds import check_range
@@ -67,6 +68,13 @@ class Changes:
         users = self._authority.directory.users
         owners = [Edit("update-user", edit.token.user) for edit in edits if edit.token and edit.token.user in users]
         change = Change((*owners, *edits), keep_admin=self._needs_admin())  # ``owners`` fail if one was just removed
+        level = self._host.groups[META_GROUP].level
+        if ended := [edit.user for edit in edits if edit.action == "end-sessions"]:
+            self._host.require_level(level, levels.OWNERS, "ending sessions")
+            done = self._sparing(caller, done) if caller.principal.user in ended else done
+        if level >= levels.OWNERS:
+            done = self._after_removals([edit.user for edit in edits if edit.action == "add-user"], done)
+            change = replace(change, session=Owner(caller.principal.user, caller.connected_at))
         self._submit(caller, change, list(map(entry_of, audited)), timeout_s, done)
         return edits
 
@@ -92,7 +100,7 @@ class Changes:
             imports=True,
             restricts_anonymous=policy.restricts_anonymous,
         )
-        entry = ("import", "", f"{len(rules)} rules and the users {', '.join([user.name for user in users])}")
+        entry = ("import-users", "", f"{len(rules)} rules and the users {', '.join([user.name for user in users])}")
         self._submit(caller, change, [entry], timeout_s, done)
 
     def audit(self, caller: Caller, entry: Entry) -> None:
@@ -188,6 +196,35 @@ class Changes:
         if parent is not None and not caller.has(Operation.ALTER, Kind.CLUSTER, CLUSTER_NAME):
             token = replace(token, expires_ms=min(expires_ms, parent.expires_ms), parent=parent.id)
         return replace(edit, token=token)
+
+    def _after_removals(self, added: Sequence[str], done: Done) -> Done:
+        """Report added users only after the second in which their names were freed.
+
+        A certificate's time is in whole seconds, so one from that second could be the former user's.
+        """
+
+        def report(error: int, message: str) -> None:
+            users = self._authority.directory.users
+            since_ms = max([users[name].since for name in added if name in users], default=0)
+            wait_s = ceil(since_ms / 1000) - self._host.wall_ms() / 1000
+            if error or not 0 < wait_s <= 1:
+                done(error, message)
+            else:
+                self._authority.after(wait_s, lambda: report(error, message))
+
+        return report
+
+    def _sparing(self, caller: Caller, done: Done) -> Done:
+        """Keep the caller's connection open while it ends the other sessions of its own user."""
+        caller.spared = True
+
+        def spared(error: int, message: str) -> None:
+            caller.spared = False
+            if not error:
+                caller.connected_at = self._authority.directory.version
+            done(error, message)
+
+        return spared
 
     def _needs_admin(self) -> bool:
         """Return whether the cluster depends on the administrators of the directory."""

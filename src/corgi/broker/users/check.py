@@ -16,6 +16,7 @@ from corgi.base.ids import AUDIT, AUDIT_NAME, CHECKPOINTS, FIRST_USER_TOPIC, SYS
 from corgi.base.ports import Message
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.users.authority import Authority, Caller
+from corgi.broker.users.letters import LETTER_TOPICS_MAX
 
 CACHED_MAX = 4_096  # permitted (operation, topic id) pairs per connection
 _SYSTEM_NAMES = {**SYSTEM_TOPIC_NAMES, AUDIT: AUDIT_NAME}
@@ -55,7 +56,11 @@ class Check:
 
     def require(self, operation: Operation, kind: Kind, name: str) -> None:
         if not self.caller.permits(self.request.__name__, operation, kind, name):
-            raise self._denial(operation, "the cluster" if kind == Kind.CLUSTER else f"{_NOUNS[kind]} {name!r}")
+            what = "the cluster" if kind == Kind.CLUSTER else f"{_NOUNS[kind]} {name!r}"
+            user = self.caller.principal.user
+            if name.startswith(f"{user}.") and self.authority.policy.access.holder(kind, name).startswith(f"{user}."):
+                what += ", which is in the namespace of another user"
+            raise self._denial(operation, what)
 
     def cluster(self, operation: Operation) -> None:
         self.require(operation, Kind.CLUSTER, CLUSTER_NAME)
@@ -79,7 +84,25 @@ class Check:
             self.require(operation, Kind.TOPIC, name)
 
     def topic_id(self, operation: Operation, topic: TopicId) -> None:
-        """Require an operation on a topic by id.
+        """Require an operation on a topic by id. A consumer's right to write letters does not suffice."""
+        if self._as_consumer(operation, topic):
+            name = self.topics.by_id[topic].name
+            self.caller.record(self.request.__name__, "write", "topic", name)
+            raise self._denial(operation, f"the topic {name!r}, except for storing failed messages")
+
+    def appends(self, topic: TopicId) -> bool:
+        """Require Write for appending batches. Return whether they must be marked (``letters.marked``)."""
+        return self._as_consumer(Operation.WRITE, topic)
+
+    def letter_topic(self, name: str, *, reserve: bool) -> None:
+        """Require that the caller may cause this retry or dead-letter topic to be created, if it does not exist."""
+        if not self.caller.permits_letter_topic(self.request.__name__, name, reserve=reserve):
+            limit = f"its consumer groups already have {LETTER_TOPICS_MAX} retry and dead-letter topics for that source"
+            remedy = "grant the consumer group by its exact name, or delete unused ones"
+            raise self._denial(Operation.CREATE, f"the topic {name!r}: {limit}; {remedy}")
+
+    def _as_consumer(self, operation: Operation, topic: TopicId) -> bool:
+        """Require an operation on a topic by id, and return whether it is a write that only consuming permits.
 
         Raises "unknown-topic" for a deleted topic. For an id that this node cannot name yet, it raises the retryable
         "partition-not-open": the partition may already be open here, but there is no name to check.
@@ -88,23 +111,26 @@ class Check:
             self._generation = self.caller.generation
             self._permitted.clear()
         if (operation, topic) in self._permitted:
-            return
+            return False
         if topic < FIRST_USER_TOPIC:
             self.admin(f"the system topic {_SYSTEM_NAMES.get(topic, topic)}")
-            return
+            return False
         found = self.topics.by_id.get(topic)
         if found is None:
             if self.caller.unfiltered:
-                return
+                return False
             if self.topics.deleted(topic):
                 raise CorgiError("unknown-topic", f"the topic with the id {topic} was deleted")
             raise CorgiError("partition-not-open", f"this node does not know a topic with the id {topic} yet")
         if self.caller.has(operation, Kind.TOPIC, found.name):
+            if operation == Operation.WRITE and self.caller.writes_as_consumer(found.name):
+                return True
             if len(self._permitted) < CACHED_MAX:
                 self._permitted.add((operation, topic))
         elif not self.caller.permits(self.request.__name__, operation, Kind.TOPIC, found.name):
             what = f"the topic {found.name!r}" if self.sees(topic) else f"the topic with the id {topic}"
             raise self._denial(operation, what)
+        return False
 
     def topic_ids(self, operation: Operation, entries: Iterable[Sequence[Any]]) -> None:
         """Like ``topic_id``, for entries that start with a topic id."""
@@ -120,6 +146,10 @@ class Check:
                 raise CorgiError("permission-denied", f"only an administrator may use {what}")
 
     # -- for filters: these neither raise nor record -------------------------------------------------------------------
+
+    def name_of(self, topic: TopicId) -> str:
+        found = self.topics.by_id.get(topic)
+        return _SYSTEM_NAMES.get(topic, "") if found is None else found.name
 
     def is_system(self, name: str) -> bool:
         return name in _SYSTEM_IDS and name not in self.topics.by_name

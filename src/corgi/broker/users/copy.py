@@ -16,7 +16,7 @@ import msgspec
 from msgspec.structs import replace
 
 from corgi.base.command import Buffer
-from corgi.base.directory import EMPTY, Directory, RuleRecord, TokenRecord, UserRecord
+from corgi.base.directory import EMPTY, Directory, Removal, RuleRecord, TokenRecord, UserRecord
 from corgi.base.errors import CorgiError
 from corgi.base.ids import NodeId
 from corgi.broker.service.host import PaxosGroup, ServiceHost, replicas_of
@@ -28,7 +28,7 @@ Send = Callable[[NodeId, PeerMessage, Buffer], None]
 
 
 class Update(msgspec.Struct, frozen=True, array_like=True):
-    """The difference from version ``since`` to ``bare``, a directory without tables. None deletes a user or token.
+    """The difference from version ``since`` to ``bare``, a directory without tables. None deletes an entry.
 
     If ``since`` is 0, the update is complete. ``rules`` is None if unchanged.
     """
@@ -38,6 +38,7 @@ class Update(msgspec.Struct, frozen=True, array_like=True):
     users: dict[str, UserRecord | None]
     rules: tuple[RuleRecord, ...] | None
     tokens: dict[bytes, TokenRecord | None]
+    removed: dict[str, Removal | None] = {}
 
 
 _decode_update = msgspec.msgpack.Decoder(Update).decode
@@ -159,17 +160,17 @@ class DirectoryCopy:
 def difference(before: Directory, after: Directory) -> Update:
     """Return the update that leads from one directory to another."""
     rules = None if after.rules is before.rules else after.rules
-    bare = replace(after, users={}, rules=(), tokens={})
-    return Update(
-        before.version, bare, _changes(before.users, after.users), rules, _changes(before.tokens, after.tokens)
-    )
+    bare = replace(after, users={}, rules=(), tokens={}, removed={})
+    users, tokens = _changes(before.users, after.users), _changes(before.tokens, after.tokens)
+    return Update(before.version, bare, users, rules, tokens, _changes(before.removed, after.removed))
 
 
 def updated(before: Directory, update: Update) -> Directory:
     """Apply an update. Unchanged tables are shared."""
     rules = before.rules if update.rules is None else update.rules
     users, tokens = _applied(before.users, update.users), _applied(before.tokens, update.tokens)
-    return replace(update.bare, users=users, rules=rules, tokens=tokens)
+    removed = _applied(before.removed, update.removed)
+    return replace(update.bare, users=users, rules=rules, tokens=tokens, removed=removed)
 
 
 def _changes(before: Mapping[K, V], after: Mapping[K, V]) -> dict[K, V | None]:

@@ -10,13 +10,14 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from corgi.auth.access import Kind, Operation
+from corgi.auth.access import CLUSTER_NAME, Kind, Operation
 from corgi.base.ids import META, SYSTEM_TOPIC_NAMES
 from corgi.broker.users.check import Check
 from corgi.wire import group_messages as g
 from corgi.wire import messages as m
 from corgi.wire import trace_messages as r
 from corgi.wire import transaction_messages as t
+from corgi.wire.schedule_messages import ListSchedulesReply
 
 _NODES_CHANGED = SYSTEM_TOPIC_NAMES[META]
 _OWN_EVENTS = frozenset({"made"})  # it belongs to the message, although it names the group whose handler published it
@@ -64,6 +65,17 @@ def _transactions(check: Check, reply: t.ListTransactionsReply) -> t.ListTransac
     return replace(reply, transactions=tuple(seen))
 
 
+def _schedules(check: Check, reply: ListSchedulesReply) -> ListSchedulesReply:
+    """Of other users' schedules, show the owner only with Describe on the cluster, and the message only with Read."""
+    lists_users, seen = check.caller.may(Operation.DESCRIBE, Kind.CLUSTER, CLUSTER_NAME), []
+    for one in reply.schedules:
+        own = one.owner is not None and one.owner.user == check.caller.principal.user
+        shown = one if own or lists_users else replace(one, owner=None)
+        readable = own or check.sees(one.topic, Operation.READ)
+        seen.append(shown if readable else replace(shown, key=None, value=None, headers=(), truncated=False))
+    return replace(reply, schedules=tuple(seen))
+
+
 def _together(check: Check, reply: r.FindTogetherReply) -> r.FindTogetherReply:
     return replace(reply, places=tuple([place for place in reply.places if check.sees(place[0])]))
 
@@ -90,6 +102,7 @@ FILTERS: dict[type, Callable[[Check, Any], Any]] = {
     g.DescribeGroupReply: _group,
     g.SessionsReply: _sessions,
     t.ListTransactionsReply: _transactions,
+    ListSchedulesReply: _schedules,
     t.CheckBack: lambda check, push: push if check.sees(push.topic, Operation.WRITE) else None,
     r.FindTogetherReply: _together,
     r.FindMessagesReply: lambda check, reply: replace(reply, timers=_traces(check, reply.timers)),

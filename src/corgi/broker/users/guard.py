@@ -14,11 +14,12 @@ from corgi.base.errors import CorgiError
 from corgi.base.ports import ClientSession, Message
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.users import queue_tokens
+from corgi.broker.users.audit import AUDITED, Entry
 from corgi.broker.users.authority import REQUEST_BYTES, Authority, Caller
 from corgi.broker.users.check import Check, Filtered
 from corgi.broker.users.filters import FILTERS
 from corgi.broker.users.login import NativeLogin
-from corgi.broker.users.table import AUDITED, BEFORE_LOGIN, MESSAGING, TABLE, Row
+from corgi.broker.users.table import BEFORE_LOGIN, MESSAGING, TABLE, Row
 from corgi.wire import messages as m
 from corgi.wire.queue_messages import SettleMessages
 from corgi.wire.user_messages import Login, LoginReply, Throttled
@@ -27,7 +28,7 @@ STRANGER_REQUESTS_MAX = 20  # before a required login
 _NOTHING = memoryview(b"")
 
 Dispatch = Callable[[ClientSession, int, Message, memoryview], None]
-Audit = Callable[[Caller, Message, str], None]
+Audit = Callable[[Caller, Entry], None]
 
 
 class Port(ClientSession, Protocol):
@@ -39,6 +40,11 @@ class Port(ClientSession, Protocol):
     @property
     def certificate(self) -> str:
         """The name in the client's verified certificate, or an empty string."""
+        ...
+
+    @property
+    def certificate_issued_ms(self) -> int:
+        """When that certificate was issued, in ms since 1970."""
         ...
 
     def protocol_failed(self, error: CorgiError) -> None:
@@ -73,7 +79,9 @@ class Guard:
         self.caller = authority.connect(self, authority.policy.files.native, port.remote)
         self.stranger = self.caller.mode == "required"
         self._check = Check(host, authority, self.caller)
-        self._login: NativeLogin | None = NativeLogin(authority, self.caller, port.certificate)
+        self._login: NativeLogin | None = NativeLogin(
+            authority, self.caller, port.certificate, port.certificate_issued_ms
+        )
         self._requests = 0
         self._restore: dict[int, Callable[[Any, Sequence[Buffer]], Filtered]] = {}  # by correlation id
         self._cleared: Message | None = None  # a request that has been checked, and is dispatched again
@@ -92,11 +100,10 @@ class Guard:
         row = TABLE.get(kind)
         if row is None:
             raise CorgiError("permission-denied", f"no permission covers the request {kind.__name__}")
-        if kind in AUDITED:
+        permitted = (message, payload) if caller.unchecked else self._apply(row, correlation, message, payload)
+        if permitted is not None and kind in AUDITED:
             self._restore_later(correlation, message)
-        if caller.unchecked:
-            return message, payload
-        return self._apply(row, correlation, message, payload)
+        return permitted
 
     def _apply(
         self, row: Row, correlation: int, message: Message, payload: memoryview
@@ -152,10 +159,11 @@ class Guard:
 
     def _restore_later(self, correlation: int, request: Message) -> None:
         """Write an audit record if the request succeeds."""
+        entry = AUDITED[type(request)](request, self._check.name_of)
 
         def audited(reply: Any, payload: Sequence[Buffer]) -> Filtered:
-            if not getattr(reply, "error", 0):
-                self._audit(self.caller, request, AUDITED[type(request)])
+            if entry is not None and not getattr(reply, "error", 0):
+                self._audit(self.caller, entry)
             return reply, payload
 
         self._restore[correlation] = audited
@@ -219,4 +227,4 @@ class Guard:
     def lost(self) -> None:
         """Handle the end of the connection."""
         self.closed = True
-        self._check.authority.disconnect(self.caller)
+        self._check.authority.closed(self.caller)

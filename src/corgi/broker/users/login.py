@@ -22,10 +22,11 @@ Reply = Callable[[LoginReply], None]
 class NativeLogin:
     """One connection's login. ``busy`` is set while a step is unanswered, and for good after a failure."""
 
-    def __init__(self, authority: Authority, caller: Caller, certificate: str) -> None:
+    def __init__(self, authority: Authority, caller: Caller, certificate: str, issued_ms: int) -> None:
         self._authority = authority
         self._caller = caller
         self._certificate = certificate
+        self._issued_ms = issued_ms
         self._scram: Scram | None = None
         self.busy = False
 
@@ -50,8 +51,17 @@ class NativeLogin:
                 self._admit(principal, reply)
         elif message.mechanism != CERTIFICATE:
             self._refuse(f"the login mechanisms are {SCRAM}, {TOKEN} and {CERTIFICATE}")
-        elif self._certificate in self._authority.policy.users:
-            self._admit(Principal(self._certificate, "certificate"), reply)
+        else:
+            self._by_certificate(reply)
+
+    def _by_certificate(self, reply: Reply) -> None:
+        try:
+            principal = self._authority.certified(self._certificate, self._issued_ms)
+        except CorgiError as error:
+            self._refuse(error.message, self._certificate)
+            return
+        if principal is not None:
+            self._admit(principal, reply)
         else:  # a joining node, or a client of a listener that needs no login
             self.busy = False
             reply(LoginReply(ANONYMOUS))

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from corgi.base.command import Buffer
 from corgi.base.directory import TokenRecord
-from corgi.base.errors import CorgiError
+from corgi.base.errors import BY_CODE, CorgiError
 from corgi.base.ids import Offset
 from corgi.base.ports import Message
 from corgi.broker.service.tasks import NoClient
@@ -20,6 +20,7 @@ from corgi.broker.users.check import Check
 from corgi.wire import messages as m
 from corgi.wire import queue_messages as q
 from corgi.wire.queue_bounds import FOUND_MAX
+from corgi.wire.ranges import U32
 from corgi.wire.user_messages import WhoAmI
 
 _SESSION_CHARACTERS = 200  # after the id of the token
@@ -36,8 +37,8 @@ def narrow(check: Check, token: TokenRecord, message: Message) -> Message:
         return replace(message, room=min(message.room, FOUND_MAX), held=(), start=Offset(-1), session=session)
     if isinstance(message, q.FindQueues) and message.queue == token.key:
         return message
-    if isinstance(message, q.SettleMessages) and not message.results and not message.reopened:
-        return message
+    if isinstance(message, q.SettleMessages) and not (message.results or message.reopened or message.dead):
+        return replace(message, attempts_max=message.attempts_max and U32)  # it cannot cause dead letters
     check.caller.record(type(message).__name__, "use", "token", token.id.hex())
     raise CorgiError("permission-denied", f"this token may only consume one queue of the topic {token.topic!r}")
 
@@ -62,6 +63,10 @@ class OwnMessages(NoClient):
         done = tuple([offset for offset in settle.done if offset in own])
         again = tuple([one for one in settle.again if one[0] in own])
         reasons = tuple([one for one in settle.reasons if one[0] in own])
-        self._then(
-            replace(settle, done=done, again=again, reasons=reasons) if done or again else q.SettleMessagesReply(0)
-        )
+        extended = tuple([one for one in settle.extended if one[0] in own])
+        if len(extended) < len(settle.extended):
+            self._then(q.SettleMessagesReply(BY_CODE["not-delivered"].number, "the message is already settled"))
+        elif done or again or extended:
+            self._then(replace(settle, done=done, again=again, reasons=reasons))
+        else:
+            self._then(q.SettleMessagesReply(0, stale=()))

@@ -3,18 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 
 from msgspec.structs import replace
 
 from corgi.auth.access import ANYBODY, CLUSTER_NAME, Kind, Operation
 from corgi.auth.policy import record_of
-from corgi.base.directory import Directory, TokenRecord
+from corgi.base.directory import Directory, Owner, TokenRecord
 from corgi.base.errors import CorgiError
-from corgi.base.ports import ClientSession, Message
+from corgi.base.ids import TopicId
+from corgi.base.ports import ClientSession
 from corgi.broker.service.bounds import timeout_s
 from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.service.service import Handler, Service, plain
-from corgi.broker.users.audit import entry_of_request
 from corgi.broker.users.authority import Authority, Caller, Principal
 from corgi.broker.users.changes import META_GROUP, Changes
 from corgi.broker.users.copy import DirectoryCopy, Send
@@ -40,7 +41,7 @@ class Users(Service):
 
     def guard(self, port: Port) -> Guard:
         """Return the guard of a native connection. The port passes it to the node in place of itself."""
-        return Guard(self._host, self.authority, port, self.dispatch, self._audit)
+        return Guard(self._host, self.authority, port, self.dispatch, self.changes.audit)
 
     def check_administrator(self) -> None:
         """Raise CorgiError "invalid-configuration" if this node would lock everybody out.
@@ -57,7 +58,7 @@ class Users(Service):
                 "corgi user add NAME --admin",
             )
 
-    def may_scrape(self, token: bytes, certificate: str, remote: str) -> bool | None:
+    def may_scrape(self, token: bytes, certificate: str, remote: str, issued_ms: int = 0) -> bool | None:
         """Return whether an HTTP client may read the metrics, or None if it must authenticate first."""
         authority, mode = self.authority, self.authority.policy.files.metrics
         if mode == "off":
@@ -65,13 +66,34 @@ class Users(Service):
         caller = Caller(authority, _Unguarded(), mode, remote)
         if token:
             caller.principal = authority.principal_of(token, mode) or Principal()
-        elif certificate in authority.policy.users:
-            caller.principal = Principal(certificate, "certificate")
+        else:
+            with suppress(CorgiError):
+                caller.principal = authority.certified(certificate, issued_ms) or Principal()
         if caller.principal.method == "none" and mode == "required":
             authority.login_failed(caller, "/metrics", "", "no valid token or certificate")
             return None
         caller.refresh()
         return caller.permits("/metrics", Operation.DESCRIBE, Kind.CLUSTER, CLUSTER_NAME)
+
+    def owner_for(self, client: ClientSession) -> Owner | None:
+        """Return the owner to record for what a client creates, or None if it has not logged in as a user."""
+        user = self._caller(client).principal.user
+        return Owner(user, self.copy.directory.version) if user in self.authority.policy.users else None
+
+    def why_suspended(self, owner: Owner, topic: TopicId) -> str:
+        """Return why nothing may be published to a topic on behalf of an owner, or an empty string."""
+        policy, found = self.authority.policy, self._host.meta.topics.by_id.get(topic)
+        if found is None or self.copy.directory.version < owner.version:
+            return ""  # this node knows less than the one that permitted it
+        user = policy.users.get(owner.user)
+        if user is None or user.since > owner.version:
+            return "its owner was removed"
+        if policy.files.native != "required" or user.name in policy.access.superusers:
+            return ""
+        permitted = policy.access.may(user.name, Operation.WRITE, Kind.TOPIC, found.name)
+        if permitted and not policy.access.writes_as_consumer(user.name, found.name):
+            return ""
+        return "its owner may no longer publish to the topic"
 
     def handlers(self) -> Mapping[type, Handler]:
         return {
@@ -99,9 +121,6 @@ class Users(Service):
     def _changed(self) -> None:
         self.authority.directory_changed(self.copy.directory)
         self.store(self.copy.directory)
-
-    def _audit(self, caller: Caller, request: Message, subject: str) -> None:
-        self.changes.audit(caller, entry_of_request(request, subject))
 
     def _caller(self, client: ClientSession) -> Caller:
         """Return the client's caller. A client without a guard is an anonymous one of an open listener."""

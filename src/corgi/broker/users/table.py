@@ -7,16 +7,20 @@ request checks it. Forwarded commands, queries, accepted timers and spooled batc
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Container, Mapping, Sequence
+from functools import partial
+from itertools import accumulate
 from typing import Any
 
 from msgspec.structs import replace
 
 from corgi.auth.access import CLUSTER_NAME, Kind, Operation
 from corgi.base.command import Buffer
+from corgi.base.dead_letters import dead_topic
 from corgi.base.errors import BY_CODE, CorgiError
 from corgi.base.ids import CHECKPOINTS, Offset, TopicId
 from corgi.broker.users.check import Check, Filtered, Narrowed
+from corgi.broker.users.letters import marked
 from corgi.wire import backup_messages as b
 from corgi.wire import delay_messages as d
 from corgi.wire import group_messages as g
@@ -28,6 +32,8 @@ from corgi.wire import transaction_messages as t
 from corgi.wire import user_messages as u
 from corgi.wire.dedup_messages import PublishOnce
 from corgi.wire.lookup_messages import LookUpKey
+from corgi.wire.mirror_messages import DescribeMirror, WriteMirror
+from corgi.wire.poll_messages import EndPoll, Poll
 from corgi.wire.schedule_messages import ChangeSchedule, ListSchedules
 from corgi.wire.spool_messages import Spool, SpoolReply
 from corgi.wire.tls_messages import DescribeTls
@@ -36,7 +42,7 @@ Row = Callable[[Check, Any, memoryview], Narrowed | None]
 
 READ, WRITE, DESCRIBE = Operation.READ, Operation.WRITE, Operation.DESCRIBE
 DENIED = BY_CODE["permission-denied"].number
-_LETTER_SETTINGS = frozenset({"max_batch_bytes"})  # what the SDK changes on a dead-letter or retry topic
+_Batches = tuple[tuple[TopicId, int, int], ...]  # topic, partition and length of each batch in a payload
 
 
 # -- rows that many requests share ------------------------------------------------------------------------------------
@@ -76,38 +82,64 @@ def admin_only(check: Check, message: object, _payload: memoryview) -> None:
 def _produce(check: Check, message: m.Produce | Spool, payload: memoryview) -> Narrowed | None:
     """Deny batches one by one, because a client puts several topics in one request."""
     refused: dict[int, CorgiError] = {}
-    for at, batch in enumerate(message.batches):
+    letters: dict[int, bytes] = {}
+    start = 0
+    for at, (topic, _, length) in enumerate(message.batches):
         try:
-            check.topic_id(WRITE, batch[0])
+            if check.appends(topic):
+                letters[at] = marked(payload[start : start + length], check.topics.by_id[topic])
         except CorgiError as error:
             refused[at] = error
-    if not refused:
+        start += length
+    if not refused and not letters:
         return None
     if isinstance(message, m.Produce) and not message.acks:
         for refusal in refused.values():
             if refusal.code == "permission-denied":
                 raise refusal  # there is no reply to carry it, so the connection is closed
-    return _without_batches(message, payload, refused)
+    kept, payload = _rewritten(message.batches, payload, letters, refused)
+    restore = partial(_with_refusals, message, refused) if refused else None
+    return Narrowed(replace(message, batches=kept) if kept else None, payload, restore)
 
 
-def _without_batches(message: m.Produce | Spool, payload: memoryview, refused: dict[int, CorgiError]) -> Narrowed:
+def _with_refusals(
+    message: m.Produce | Spool, refused: dict[int, CorgiError], reply: m.ProduceReply | SpoolReply | None, _: object
+) -> Filtered:
+    reply = reply or (SpoolReply(()) if isinstance(message, Spool) else m.ProduceReply(()))
+    stored = iter(reply.results)
+    results = [
+        (refused[at].kind.number, Offset(-1), -1) if at in refused else next(stored)
+        for at in range(len(message.batches))
+    ]
+    return replace(reply, results=tuple(results), message=reply.message or next(iter(refused.values())).message), ()
+
+
+def _appends(check: Check, message: Any, field: str, payload: memoryview) -> Narrowed | None:
+    """Require Write for all batches that ``field`` lists, and mark those that need it."""
+    batches: _Batches = getattr(message, field)
+    to_mark = [check.appends(topic) for topic, _, _ in batches]
+    if not any(to_mark):
+        return None
+    ends = accumulate([length for _, _, length in batches])
+    letters = {
+        at: marked(payload[end - length : end], check.topics.by_id[topic])
+        for at, ((topic, _, length), end) in enumerate(zip(batches, ends, strict=True))
+        if to_mark[at]
+    }
+    batches, payload = _rewritten(batches, payload, letters)
+    return Narrowed(replace(message, **{field: batches}), payload)
+
+
+def _rewritten(
+    batches: _Batches, payload: memoryview, replaced: Mapping[int, bytes], dropped: Container[int] = ()
+) -> tuple[_Batches, memoryview]:
     kept, pieces, start = [], [], 0
-    for at, batch in enumerate(message.batches):
-        if at not in refused:
-            kept.append(batch)
-            pieces.append(payload[start : start + batch[2]])
-        start += batch[2]
-
-    def restore(reply: m.ProduceReply | SpoolReply | None, _: Sequence[Buffer]) -> Filtered:
-        reply = reply or (SpoolReply(()) if isinstance(message, Spool) else m.ProduceReply(()))
-        stored = iter(reply.results)
-        results = [
-            (refused[at].kind.number, Offset(-1), -1) if at in refused else next(stored)
-            for at in range(len(message.batches))
-        ]
-        return replace(reply, results=tuple(results), message=reply.message or next(iter(refused.values())).message), ()
-
-    return Narrowed(replace(message, batches=tuple(kept)) if kept else None, memoryview(b"".join(pieces)), restore)
+    for at, (topic, partition, length) in enumerate(batches):
+        if at not in dropped:
+            pieces.append(replaced.get(at) or payload[start : start + length])
+            kept.append((topic, partition, len(pieces[-1])))
+        start += length
+    return tuple(kept), memoryview(b"".join(pieces))
 
 
 def _subscribe(check: Check, message: m.Subscribe, _: memoryview) -> None:
@@ -123,13 +155,21 @@ def _read_events(check: Check, _message: r.ReadEvents, _: memoryview) -> None:
 
 
 def _list_pending(check: Check, message: d.ListTimers | ListSchedules, _: memoryview) -> Narrowed | None:
-    """Restrict the request, because a total or a limited list could not be filtered afterwards."""
-    if message.topics is not None:
-        for topic in message.topics:
+    """Restrict the request, because a total or a limited list could not be filtered afterwards.
+
+    A publisher may look up a schedule by its name, which the SDK does to put or delete it.
+    """
+
+    def publishes(topic: TopicId) -> bool:
+        return isinstance(message, ListSchedules) and bool(message.name) and check.sees(topic, WRITE)
+
+    for topic in message.topics or ():
+        if not publishes(topic):
             check.topic_id(READ, topic)
     if message.topics is not None or check.caller.unfiltered:
         return None
-    return Narrowed(replace(message, topics=tuple([one for one in check.topics.by_id if check.sees(one, READ)])))
+    topics = [one for one in check.topics.by_id if check.sees(one, READ) or publishes(one)]
+    return Narrowed(replace(message, topics=tuple(topics)))
 
 
 # -- topics -----------------------------------------------------------------------------------------------------------
@@ -159,23 +199,57 @@ def _create_topic(check: Check, message: m.CreateTopic, _: memoryview) -> None:
     """Let a program that creates its topics with ``exist_ok`` run without Create, once they exist."""
     caller, name = check.caller, message.name
     if not caller.has(Operation.CREATE, Kind.CLUSTER, CLUSTER_NAME):
-        exists = name in check.topics.by_name and caller.has(DESCRIBE, Kind.TOPIC, name)
-        if exists and not caller.has(Operation.CREATE, Kind.TOPIC, name):
+        granted = caller.has(Operation.CREATE, Kind.TOPIC, name)
+        if not granted and name in check.topics.by_name and caller.has(DESCRIBE, Kind.TOPIC, name):
             raise CorgiError("topic-exists", f"the topic {name!r} already exists")
-        check.topic(Operation.CREATE, name)
+        if not granted and _is_for_letters(check, message):
+            check.letter_topic(name, reserve=True)
+        else:
+            check.topic(Operation.CREATE, name)
     if message.colocate_with:
         check.topic(DESCRIBE, message.colocate_with)
+    _redrives(check, message)
+
+
+def _redrives(check: Check, message: m.CreateTopic | m.AlterTopic) -> None:
+    """The broker writes to a ``redrive_topic`` on behalf of the user who has set it."""
+    if target := message.config.get("redrive_topic"):
+        check.topic(WRITE, target)
+
+
+def _is_for_letters(check: Check, message: m.CreateTopic | m.AlterTopic) -> bool:
+    """Return whether a consumer makes the request in order to store a failed message."""
+    authority, caller = check.authority, check.caller
+    consumer = authority.policy.access.consumer_of(caller.principal.user, message.name)
+    if consumer is None or not caller.has(WRITE, Kind.TOPIC, message.name):
+        return False
+    return authority.letters.is_usual(message, consumer)
 
 
 def _alter_topic(check: Check, message: m.AlterTopic, _: memoryview) -> None:
-    name, access = message.name, check.authority.policy.access
-    grows = message.config.keys() <= _LETTER_SETTINGS and access.owns_letters(check.caller.principal.user, name)
-    if grows and check.caller.has(WRITE, Kind.TOPIC, name):
+    name = message.name
+    if _is_for_letters(check, message):
         return
     if message.partitions or not message.config:
         check.topic(Operation.ALTER, name)
     if message.config:
         check.topic(Operation.ALTER_CONFIGS, name)
+    _redrives(check, message)
+
+
+def _write_mirror(check: Check, message: WriteMirror, _: memoryview) -> None:
+    """Require Alter as well as Write, because an entry can also delete messages and stop the mirror."""
+    for entry in message.entries:
+        check.topic_id(WRITE, TopicId(entry.topic))
+        check.topic_id(Operation.ALTER, TopicId(entry.topic))
+    for name in {cursor.group for entry in message.entries for cursor in entry.cursors}:
+        check.group(READ, name)
+
+
+def _describe_mirror(check: Check, message: DescribeMirror, _: memoryview) -> None:
+    check.topic_ids(DESCRIBE, message.partitions)
+    for name in message.groups:
+        check.group(DESCRIBE, name)
 
 
 # -- consumer groups --------------------------------------------------------------------------------------------------
@@ -187,11 +261,11 @@ def _heartbeat(check: Check, message: g.GroupHeartbeat, _: memoryview) -> None:
         check.topic(READ, name)
 
 
-def _commit(check: Check, message: g.Commit, _: memoryview) -> None:
+def _commit(check: Check, message: g.Commit, payload: memoryview) -> Narrowed | None:
     check.group(READ, message.group)
     for entry in message.entries:
         check.topic_id(READ, entry.topic)
-    check.topic_ids(WRITE, message.results)
+    return _appends(check, message, "results", payload)
 
 
 def _cursors(check: Check, message: g.Cursors, _: memoryview) -> None:
@@ -204,9 +278,11 @@ def _reset_group(check: Check, message: g.ResetGroup, _: memoryview) -> None:
     check.topic_ids(READ, message.offsets)
 
 
-def _settle_messages(check: Check, message: q.SettleMessages, payload: memoryview) -> None:
+def _settle_messages(check: Check, message: q.SettleMessages, payload: memoryview) -> Narrowed | None:
     consumes(check, message, payload)
-    check.topic_ids(WRITE, message.results)
+    if (message.dead or message.attempts_max) and check.caller.queue is None:  # the broker may create the topic
+        check.letter_topic(dead_topic(check.name_of(message.topic), message.group), reserve=bool(message.dead))
+    return _appends(check, message, "results", payload)
 
 
 def _count_queues(check: Check, message: q.CountQueues, _: memoryview) -> None:
@@ -227,13 +303,19 @@ def _named(check: Check, message: t.InitTransactions | t.EndTransaction, _: memo
     check.transactional(message.name)
 
 
-def _transacts(check: Check, message: t.OpenTransaction | t.Transact | t.Atomic, _: memoryview) -> None:
+def _transacts(
+    check: Check, message: t.OpenTransaction | t.Transact | t.Atomic, payload: memoryview
+) -> Narrowed | None:
     if not isinstance(message, t.Atomic):
         check.transactional(message.name)
-    check.topic_ids(WRITE, message.partitions if isinstance(message, t.OpenTransaction) else message.batches)
     for checkpoint in message.checkpoints:
         check.group(READ, checkpoint.group)
         check.topic_id(READ, checkpoint.topic)
+    if not isinstance(message, t.OpenTransaction):
+        return _appends(check, message, "batches", payload)
+    for topic, _ in message.partitions:
+        check.appends(topic)
+    return None
 
 
 def _prepare(check: Check, message: t.Prepare, _: memoryview) -> None:
@@ -272,6 +354,8 @@ TABLE: dict[type, Row] = {
     m.AlterTopic: _alter_topic,
     m.DeleteTopic: lambda check, message, _: check.topic(Operation.DELETE, message.name),
     m.DeleteRecords: lambda check, message, _: check.topic_ids(Operation.DELETE, message.partitions),
+    WriteMirror: _write_mirror,
+    DescribeMirror: _describe_mirror,
     # Consumer groups
     g.GroupHeartbeat: _heartbeat,
     g.Commit: _commit,
@@ -283,6 +367,8 @@ TABLE: dict[type, Row] = {
     g.Sessions: logged_in,
     # Queues
     q.Work: consumes,
+    Poll: consumes,
+    EndPoll: consumes,
     q.SettleMessages: _settle_messages,
     q.FindQueues: consumes,
     q.CountQueues: _count_queues,
@@ -315,6 +401,7 @@ TABLE: dict[type, Row] = {
     n.RemoveNode: on_cluster(Operation.ALTER),
     n.SetReplicas: on_cluster(Operation.ALTER),
     n.PauseMoves: on_cluster(Operation.ALTER),
+    n.ConfigureCluster: on_cluster(Operation.ALTER_CONFIGS),
     n.JoinCluster: logged_in,
     # A backup contains all messages and credentials.
     b.TakeCut: admin_only,
@@ -334,27 +421,8 @@ BEFORE_LOGIN: frozenset[type] = frozenset({u.Login, m.Ping, n.JoinCluster})
 
 # The requests that publish and consume. All others count more against a quota.
 MESSAGING: frozenset[type] = frozenset({
+    WriteMirror,
     m.Ping, m.Produce, Spool, PublishOnce, d.PublishLater, d.CancelTimer, m.Fetch, m.Subscribe, m.Credit, m.Unsubscribe,
     LookUpKey, g.GroupHeartbeat, g.Commit, q.Work, q.SettleMessages, q.StopWork, q.StillWorking, t.OpenTransaction,
-    t.EndTransaction, t.Transact, t.Atomic, t.Prepare, t.Settle, r.RecordTrace, r.ReadEvents,
+    t.EndTransaction, t.Transact, t.Atomic, t.Prepare, t.Settle, r.RecordTrace, r.ReadEvents, Poll, EndPoll,
 })  # fmt: skip
-
-# The requests that are recorded in `__audit` when they succeed, with the field that names their subject.
-AUDITED: dict[type, str] = {
-    m.CreateTopic: "name",
-    m.AlterTopic: "name",
-    m.DeleteTopic: "name",
-    m.DeleteRecords: "",
-    g.DeleteGroup: "group",
-    g.ResetGroup: "group",
-    q.PurgeQueues: "group",
-    q.ControlQueues: "group",
-    b.TakeCut: "",
-    b.ResumeRestored: "",
-    m.RaiseLevel: "",
-    n.InviteNode: "",
-    n.DrainNode: "node",
-    n.RemoveNode: "node",
-    n.SetReplicas: "",
-    n.PauseMoves: "",
-}

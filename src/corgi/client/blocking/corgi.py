@@ -21,10 +21,17 @@ from os import PathLike
 from types import TracebackType
 from typing import Any, Generic, Self, TypeVar, Unpack, overload
 
+from corgi.base.errors import CorgiError
 from corgi.client import corgi as asynchronous
-from corgi.client.addresses import SERVERS_NOT_GIVEN
+from corgi.client.admin.groups import GroupDescription
+from corgi.client.admin.health import LINKS_S
+from corgi.client.admin.lateness import Lateness
+from corgi.client.admin.mirrors import MirroredTopic
+from corgi.client.admin.users import Identity
 from corgi.client.arguments import Acks, Compression, Duration, Headers, Read, StartAt, Time
 from corgi.client.blocking.consuming import GroupSubscription, QueueReader, Subscription, replayed
+from corgi.client.blocking.dead_letters import DeadLetters
+from corgi.client.blocking.leases import Leases
 from corgi.client.blocking.loop_thread import LoopThread
 from corgi.client.blocking.receiver import Receiver
 from corgi.client.blocking.run import run_in_threads
@@ -33,28 +40,27 @@ from corgi.client.blocking.users import Tokens, Users
 from corgi.client.blocking.views import Groups, Nodes, Queues, Timer, Timers, Topics
 from corgi.client.codecs import Codec, Format
 from corgi.client.consume.delivered import BlockingDelivered
+from corgi.client.consume.handlers.runner import BlockingHandler, RunStatistics
+from corgi.client.consume.handlers.threads import ExitRequest, future_safe
 from corgi.client.consume.options import GroupOptions, HandlerOptions, QueueOptions, ReceiverOptions
 from corgi.client.consume.replay import ReplayFrom, ReplayTo
-from corgi.client.consume.runner import BlockingHandler, RunStatistics
-from corgi.client.consume.threads import ExitRequest, future_safe
 from corgi.client.core.options import BATCH_BYTES, BUFFER_BYTES, PREFETCH_BYTES
-from corgi.client.endpoint import TLS, Endpoint
-from corgi.client.groups import GroupDescription
-from corgi.client.lateness import Lateness
 from corgi.client.messages import Message, Receipt
-from corgi.client.prepared import Check, OpenTransaction
-from corgi.client.prepared import Prepared as AsyncPrepared
+from corgi.client.pages import Page
 from corgi.client.publish.atomic import Atomic as AsyncAtomic
 from corgi.client.publish.atomic import AtomicReceipt
 from corgi.client.publish.job_options import Expiry
+from corgi.client.publish.prepared import Check, OpenTransaction
+from corgi.client.publish.prepared import Prepared as AsyncPrepared
 from corgi.client.publish.publishing import DelayedPublishOptions, Item, Key, PublishOptions, Value
 from corgi.client.publish.receipts import Outcomes, PendingReceipt
-from corgi.client.timers import Timer as AsyncTimer
+from corgi.client.publish.timers import Timer as AsyncTimer
 from corgi.client.trace.events import EventKind
 from corgi.client.trace.model import MessageTrace, TraceEvent, TracePlace
 from corgi.client.trace.records import EventStart
+from corgi.client.transport.addresses import SERVERS_NOT_GIVEN
+from corgi.client.transport.endpoint import TLS, Endpoint
 from corgi.client.typed import Topic as AsyncTopic
-from corgi.client.users import Identity
 from corgi.wire.messages import StatusReply
 
 T = TypeVar("T")
@@ -237,6 +243,7 @@ class Corgi:
         self.groups = Groups(thread, mq)
         self.queues = Queues(thread, mq)
         self.timers = Timers(thread, mq)
+        self.leases = Leases(thread, mq)
         self.schedules = Schedules(thread, mq)
         self.nodes = Nodes(thread, mq)
         self.users = Users(thread, mq)
@@ -405,8 +412,53 @@ class Corgi:
         found = self._mq.events(topic, kinds=kinds, start=start, follow=follow)
         return replayed(self._thread, found, 1 if follow else 500)
 
+    def trace_page(
+        self,
+        topic: str,
+        *,
+        key: str | bytes | None = None,
+        header: tuple[str, str | bytes] | None = None,
+        since: Duration | datetime = "1h",
+        until: Duration | datetime | None = None,
+        after: str | None = None,
+        limit: int = 20,
+    ) -> Page[MessageTrace]:
+        return self._thread.call(
+            lambda: self._mq.trace_page(
+                topic, key=key, header=header, since=since, until=until, after=after, limit=limit
+            )
+        )
+
+    def search(
+        self,
+        topic: str,
+        *,
+        key: str | bytes | None = None,
+        header: tuple[str, str | bytes] | None = None,
+        text: str | bytes = "",
+        since: Duration | datetime | None = None,
+        until: Duration | datetime | None = None,
+        partition: int | None = None,
+        after: str | None = None,
+        limit: int = 25,
+    ) -> Page[Message[bytes]]:
+        search = partial(
+            self._mq.search, topic, key=key, header=header, text=text, since=since, until=until, partition=partition,
+            after=after, limit=limit,
+        )  # fmt: skip
+        return self._thread.call(search)
+
+    def dead_letters(self, topic: str, *, group: str) -> DeadLetters:
+        return DeadLetters(self._thread, self._mq.dead_letters(topic, group=group))
+
+    def health(self, *, connect_wait: Duration = LINKS_S) -> dict[str, Any]:
+        return self._thread.call(lambda: self._mq.health(connect_wait=connect_wait))
+
     def whoami(self) -> Identity:
         return self._thread.call(self._mq.whoami)
+
+    def mirrors(self) -> list[MirroredTopic]:
+        return self._thread.call(self._mq.mirrors)
 
     def lateness(self, group: str | GroupDescription) -> Lateness:
         return self._thread.call(lambda: self._mq.lateness(group))
@@ -497,12 +549,24 @@ class Corgi:
         return self._mq.cluster
 
     @property
+    def incarnation(self) -> str:
+        return self._mq.incarnation
+
+    @property
     def servers(self) -> str:
         return self._mq.servers
 
     @property
     def endpoint(self) -> Endpoint:
         return self._mq.endpoint
+
+    @property
+    def closed(self) -> bool:
+        return self._mq.closed
+
+    @property
+    def connection_error(self) -> CorgiError | None:
+        return self._mq.connection_error if self.closed else self._thread.call_sync(lambda: self._mq.connection_error)
 
     def status(self) -> list[StatusReply]:
         return self._thread.call(self._mq.status)

@@ -15,7 +15,7 @@ from collections.abc import Callable, Coroutine
 from typing import Any, TypeVar
 
 from corgi.base.errors import CorgiError
-from corgi.client.consume.threads import ExitRequest
+from corgi.client.consume.handlers.threads import ExitRequest
 
 T = TypeVar("T")
 

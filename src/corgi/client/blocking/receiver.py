@@ -52,6 +52,9 @@ class Receiver(Generic[V]):
     def set_prefetch(self, prefetch: int) -> None:
         self._thread.call_sync(lambda: self._receiver.set_prefetch(prefetch))
 
+    def drain(self) -> None:
+        self._thread.call_sync(self._receiver.drain)
+
     def set_topics(self, topics: str | Iterable[str]) -> None:
         self._thread.call(lambda: self._receiver.set_topics(topics))
 

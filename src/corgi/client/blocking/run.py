@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable
 from typing import Any
 
 from corgi.base.errors import CorgiError
-from corgi.client.consume.runner import RunStatistics
+from corgi.client.consume.handlers.runner import RunStatistics
 
 STOP_POLL_S = 0.05
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from corgi.client import corgi as asynchronous
+from corgi.client.admin.schedules import Missed, Schedule
 from corgi.client.arguments import Headers
 from corgi.client.blocking.loop_thread import LoopThread
 from corgi.client.publish.publishing import Key, Value
-from corgi.client.schedules import Missed, Schedule
 
 
 class Schedules:

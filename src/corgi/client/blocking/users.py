@@ -6,9 +6,10 @@ import builtins
 from typing import Unpack
 
 from corgi.client import corgi as asynchronous
+from corgi.client.admin.users import AuditEntry, Denial, Roles, Token, TokenInfo, UserInfo
 from corgi.client.arguments import Duration
 from corgi.client.blocking.loop_thread import LoopThread
-from corgi.client.users import AuditEntry, Denial, Roles, Token, TokenInfo, UserInfo
+from corgi.client.pages import Page
 
 
 class Users:
@@ -42,8 +43,8 @@ class Users:
     def revoke(self, name: str, **revoked: Unpack[Roles]) -> UserInfo:
         return self._thread.call(lambda: self._users.revoke(name, **revoked))
 
-    def set_password(self, name: str, password: str) -> None:
-        self._thread.call(lambda: self._users.set_password(name, password))
+    def set_password(self, name: str, password: str, *, end_sessions: bool = False) -> None:
+        self._thread.call(lambda: self._users.set_password(name, password, end_sessions=end_sessions))
 
     def set_quota(self, name: str, *, connections: int | None = None, bytes_per_s: int | None = None) -> UserInfo:
         return self._thread.call(lambda: self._users.set_quota(name, connections=connections, bytes_per_s=bytes_per_s))
@@ -62,6 +63,9 @@ class Users:
 
     def audit(self, limit: int = 100) -> builtins.list[AuditEntry]:
         return self._thread.call(lambda: self._users.audit(limit))
+
+    def audit_page(self, *, after: str | None = None, limit: int = 100) -> Page[AuditEntry]:
+        return self._thread.call(lambda: self._users.audit_page(after=after, limit=limit))
 
 
 class Tokens:

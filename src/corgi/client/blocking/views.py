@@ -2,21 +2,24 @@
 
 from __future__ import annotations
 
+import builtins
 from collections.abc import Iterable, Mapping, Sequence
 from datetime import datetime
 from typing import NamedTuple, Unpack
 
 from corgi.client import corgi as asynchronous
+from corgi.client.admin.groups import OLDEST_MAX, GroupDescription, GroupSummary, OldestMessage, ResetTo
+from corgi.client.admin.nodes import INVITE_S, ClusterNode, Plan
+from corgi.client.admin.queue_controls import QueueControls, QueueLimits, QueueStats
+from corgi.client.admin.queues import QueueDescription, QueueList, QueueRates
+from corgi.client.admin.stop_check import StopCheck
+from corgi.client.admin.topics import Fetched, TopicSettings
 from corgi.client.arguments import Duration, Time
 from corgi.client.blocking.loop_thread import LoopThread
-from corgi.client.groups import GroupDescription, GroupSummary, ResetTo
 from corgi.client.messages import Message, NodeDescription, TopicDescription
-from corgi.client.nodes import INVITE_S, ClusterNode, Plan
-from corgi.client.queue_controls import QueueControls, QueueLimits, QueueStats
-from corgi.client.queues import QueueDescription, QueueList, QueueRates
-from corgi.client.stop_check import StopCheck
-from corgi.client.timers import Timer as AsyncTimer
-from corgi.client.topics import TopicSettings
+from corgi.client.pages import Page
+from corgi.client.publish.timers import Timer as AsyncTimer
+from corgi.client.publish.timers import without_client
 from corgi.wire.tls_messages import DescribeTlsReply
 
 
@@ -52,6 +55,15 @@ class Topics:
     def offsets(self, name: str, at: Time | str = "latest") -> dict[int, int]:
         return self._thread.call(lambda: self._topics.offsets(name, at))
 
+    def offset_totals(self, topics: Sequence[TopicDescription]) -> dict[int, tuple[int, int]]:
+        return self._thread.call(lambda: self._topics.offset_totals(topics))
+
+    def fetch(self, topic: str | TopicDescription, partition: int, offset: int, *, bytes_max: int = 1) -> Fetched:
+        return self._thread.call(lambda: self._topics.fetch(topic, partition, offset, bytes_max=bytes_max))
+
+    def read(self, topic: str | TopicDescription, places: Iterable[tuple[int, int]]) -> builtins.list[Message[bytes]]:
+        return self._thread.call(lambda: self._topics.read(topic, places))
+
     def alter(
         self, name: str, *, partitions: int = 0, timeout: Duration = "10s", **config: Unpack[TopicSettings]
     ) -> TopicDescription:
@@ -79,6 +91,9 @@ class Queues:
     ) -> QueueList:
         return self._thread.call(lambda: self._queues.list(topic, group=group, limit=limit, exact=exact, most=most))
 
+    def page(self, topic: str, *, group: str, after: str | None = None, limit: int = 100) -> Page[QueueDescription]:
+        return self._thread.call(lambda: self._queues.page(topic, group=group, after=after, limit=limit))
+
     def top(self, topic: str, *, limit: int | None = None, most: int = 20) -> QueueRates:
         return self._thread.call(lambda: self._queues.top(topic, limit=limit, most=most))
 
@@ -93,8 +108,8 @@ class Queues:
     def stats(self, topic: str, *, group: str) -> QueueStats:
         return self._thread.call(lambda: self._queues.stats(topic, group=group))
 
-    def purge(self, topic: str, key: str | bytes, *, group: str) -> int:
-        return self._thread.call(lambda: self._queues.purge(topic, key, group=group))
+    def purge(self, topic: str, key: str | bytes, *, group: str, until: int | None = None) -> int:
+        return self._thread.call(lambda: self._queues.purge(topic, key, group=group, until=until))
 
     def purge_all(self, topic: str, *, group: str, delayed: bool = True) -> int:
         return self._thread.call(lambda: self._queues.purge_all(topic, group=group, delayed=delayed))
@@ -118,7 +133,7 @@ class Queues:
 class Timer:
     """A delayed message. The synchronous form of `corgi.Timer`."""
 
-    def __init__(self, thread: LoopThread, timer: AsyncTimer) -> None:
+    def __init__(self, thread: LoopThread | None, timer: AsyncTimer) -> None:
         self._thread = thread
         self._timer = timer
         self.id = timer.id
@@ -130,6 +145,15 @@ class Timer:
     def __repr__(self) -> str:
         return repr(self._timer)
 
+    def __reduce__(self) -> tuple[object, ...]:
+        return Timer, (None, self._timer)
+
+    def __copy__(self) -> Timer:
+        return Timer(self._thread, self._timer)
+
+    def __deepcopy__(self, _memo: object) -> Timer:
+        return self.__copy__()
+
     @property
     def name(self) -> str | None:
         return self._timer.name
@@ -139,6 +163,8 @@ class Timer:
         return self._timer.time
 
     def cancel(self) -> None:
+        if self._thread is None:
+            raise without_client()
         self._thread.call(self._timer.cancel)
 
 
@@ -157,6 +183,10 @@ class Timers:
     def list(self, topic: str | None = None, *, limit: int | None = None, most: int = 100) -> TimerList:
         found = self._thread.call(lambda: self._timers.list(topic, limit=limit, most=most))
         return TimerList(found.total, tuple([Timer(self._thread, one) for one in found.next]))
+
+    def page(self, topic: str | None = None, *, after: str | None = None, limit: int = 100) -> Page[Timer]:
+        found = self._thread.call(lambda: self._timers.page(topic, after=after, limit=limit))
+        return Page([Timer(self._thread, one) for one in found.items], found.next, found.total)
 
     def cancel(self, id: str, *, topic: str | None = None) -> None:
         self._thread.call(lambda: self._timers.cancel(id, topic=topic))
@@ -178,11 +208,20 @@ class Nodes:
     def safe_to_stop(self, *nodes: int) -> StopCheck:
         return self._thread.call(lambda: self._nodes.safe_to_stop(*nodes))
 
+    def stop_checks(self) -> dict[int, StopCheck]:
+        return self._thread.call(self._nodes.stop_checks)
+
     def tls(self) -> tuple[DescribeTlsReply, ...]:
         return self._thread.call(self._nodes.tls)
 
     def set_replicas(self, replicas: int) -> None:
         self._thread.call(lambda: self._nodes.set_replicas(replicas))
+
+    def settings(self) -> dict[str, int]:
+        return self._thread.call(self._nodes.settings)
+
+    def configure(self, **settings: int | str | None) -> None:
+        self._thread.call(lambda: self._nodes.configure(**settings))
 
     def pause(self) -> None:
         self._thread.call(self._nodes.pause)
@@ -215,6 +254,11 @@ class Groups:
 
     def describe(self, name: str, *, timeout: Duration = "10s") -> GroupDescription:
         return self._thread.call(lambda: self._groups.describe(name, timeout=timeout))
+
+    def oldest(
+        self, group: str | GroupDescription, *, limit: int = OLDEST_MAX, known: Iterable[OldestMessage] = ()
+    ) -> builtins.list[OldestMessage]:
+        return self._thread.call(lambda: self._groups.oldest(group, limit=limit, known=known))
 
     def reset(
         self,

@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from typing import Any, Literal, TypeVar, Unpack, cast, overload
 
 from corgi.base.errors import CorgiError
+from corgi.client.admin.topics import Topics
 from corgi.client.arguments import (
     Duration,
     Read,
@@ -17,6 +18,8 @@ from corgi.client.arguments import (
     start_at,
 )
 from corgi.client.consume.group_subscription import GroupSubscription, group_subscription
+from corgi.client.consume.handlers.runner import BlockingHandler, Handler, RunStatistics
+from corgi.client.consume.lookups import look_up
 from corgi.client.consume.options import (
     DEFAULT_START,
     GroupOptions,
@@ -31,19 +34,16 @@ from corgi.client.consume.options import (
     check_prefetch_bytes,
 )
 from corgi.client.consume.queue_reader import QueueReader, read_queue
+from corgi.client.consume.received import Received
 from corgi.client.consume.receiver import PREFETCH_DEFAULT, Receiver, start_pump
-from corgi.client.consume.redrive import Redrive
 from corgi.client.consume.replay import ReplayFrom, ReplayTo, replay, replay_pieces
 from corgi.client.consume.run import run_handler, run_in_store
-from corgi.client.consume.runner import BlockingHandler, Handler, RunStatistics
 from corgi.client.consume.store import LocalStatistics, Store
 from corgi.client.consume.subscription import Subscription
 from corgi.client.core.subscriber import Start
-from corgi.client.lookups import look_up
 from corgi.client.messages import Message
 from corgi.client.publish.publishing import Key, Publisher, as_bytes
-from corgi.client.shell import Shell
-from corgi.client.topics import Topics
+from corgi.client.transport.shell import Shell
 
 V = TypeVar("V")
 
@@ -156,6 +156,8 @@ class ConsumerApi(Publisher):
         backoff_max: Duration = "30s",
         session_timeout: Duration = "10s",
         deliver_exhausted: bool = False,
+        reserve: bool = False,
+        on_revoked: Callable[[list[Received[bytes]]], object] | None = None,
     ) -> Receiver[bytes]:
         """Pull messages from topics with queues, and settle them later from any thread.
 
@@ -166,19 +168,24 @@ class ConsumerApi(Publisher):
             group: The consumer group.
             prefetch: The maximum number of unsettled messages, across all topics and partitions. At most 10,000.
             attempts: The total number of attempts before a message is dead-lettered. By default, no limit. `retry()`
-                and the death of a consumer each count as an attempt.
+                and the death of a consumer that has started the message each count as an attempt.
             backoff: The delay after the first `retry()`. It doubles for each further attempt.
             backoff_max: The upper bound of that delay.
             session_timeout: How long the cluster waits for a heartbeat before it redelivers this receiver's messages.
             deliver_exhausted: Deliver a message whose last attempt ended with the death of its consumer, with
                 `exhausted` set, so that you can record the failure before you reject it.
+            reserve: A received message is only reserved until you call its `start()`. Use this if messages wait in a
+                buffer of your own. By default, receiving a message starts it.
+            on_revoked: With `reserve`, called in the client's event loop with received messages that were taken back
+                before they started. Drop them from your buffer, without blocking.
 
         Raises:
             CorgiError: `invalid-argument` or `invalid-topic-name`.
         """
         options = ReceiverOptions(
             prefetch=prefetch, attempts=attempts, backoff=backoff, backoff_max=backoff_max,
-            session_timeout=session_timeout, deliver_exhausted=deliver_exhausted,
+            session_timeout=session_timeout, deliver_exhausted=deliver_exhausted, reserve=reserve,
+            on_revoked=on_revoked,
         )  # fmt: skip
         return self.open_receiver(topics, group, None, options)
 
@@ -445,10 +452,6 @@ class ConsumerApi(Publisher):
             rebalance_timeout=rebalance_timeout, commit_interval=commit_interval, prefetch_bytes=prefetch_bytes,
             handler_timeout=handler_timeout, stop=stop,
         )  # fmt: skip
-
-    def open_dead_letters(self, topic: str, group: str) -> Redrive:
-        """Return the operations on a consumer group's dead letters. Internal, for `corgi dlq`."""
-        return Redrive(self._shell, self, topic, group)
 
     def open_queue(
         self,

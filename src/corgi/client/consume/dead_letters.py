@@ -17,13 +17,14 @@ from corgi.base.errors import CorgiError, error_from_number
 from corgi.base.ids import Offset, TopicId
 from corgi.base.limits import BATCH_BYTES_MAX
 from corgi.base.records import RecordFields, iter_batch
+from corgi.client.admin.topics import Topics
 from corgi.client.consume.delivered import Delivered, Result, result_in, stored_value
 from corgi.client.core.links import Answer
 from corgi.client.core.options import ACKS
 from corgi.client.core.requests import PendingRequest
 from corgi.client.core.routing import TopicRoute
-from corgi.client.shell import Shell
-from corgi.client.topics import Topics, ask_for, route_of
+from corgi.client.transport.requests import ask_for, route_of
+from corgi.client.transport.shell import Shell
 from corgi.wire.messages import Fetch, FetchReply, Produce, ProduceReply
 
 PUBLISH_TIMEOUT_MS = 10_000
@@ -72,8 +73,12 @@ class DeadLetterWriter:
 
     async def publish(self, message: Delivered[Any], topic: str, result: Result) -> None:
         """Store a placed record in a batch of its own. Raises CorgiError."""
-        stored = None if letters.fits(result.fields) else await self._stored_record(message)
-        batch = letters.encode_letter(result.fields, stored=stored)
+        if letters.fits(result.fields):
+            batch = letters.encode_letter(result.fields)
+        else:
+            stored = await self._stored_record(message)
+            size = len(stored.batch) if stored else (await route_of(self._shell, message.topic)).batch_bytes_max
+            batch = letters.encode_letter(result.fields, letters.letter_bytes_max(message.topic, size), stored)
         if len(batch) > result.batch_bytes_max:
             await self._topics.alter(topic, max_batch_bytes=letters.limit_for(len(batch)))
         await publish_batch(self._shell, result.topic, result.partition, result.group, batch)

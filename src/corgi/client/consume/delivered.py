@@ -6,7 +6,7 @@ import logging
 from collections import deque
 from collections.abc import Callable
 from enum import Enum
-from types import TracebackType
+from types import SimpleNamespace, TracebackType
 from typing import TYPE_CHECKING, Any, Generic, NamedTuple, Protocol, Self, TypeVar
 
 from corgi.base.errors import CorgiError
@@ -43,6 +43,11 @@ class Delivered(Message[V], Generic[V], gc=False):
     held: Any = None  # the lease: an object whose ``keeper`` is the message's Settler
     verdict: Any = None  # not None once the application has settled the message
     _stored_value: bytes | None = None  # survives decoding, for the dead letter
+    _suspect: bool = False  # its previous consumer died
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Pickle the message without its lease. The copy cannot be settled."""
+        return Delivered, (*message_fields(self), self.attempt, _DETACHED)
 
     def ack(self) -> None:
         """Acknowledge the message.
@@ -102,6 +107,10 @@ class BlockingDelivered(Message[V], Generic[V]):
     inner: Any = None  # the Delivered message
     call: Any = None  # runs a function of ``inner`` in the thread where that is safe
 
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Pickle the message without its lease. The copy cannot be settled."""
+        return blocking_copy, (Delivered(*message_fields(self), self.attempt),)
+
     def ack(self) -> None:
         """Acknowledge the message."""
         self.call(self.inner.ack)
@@ -147,6 +156,13 @@ def settle_block(message: Delivered[Any], error: BaseException | None) -> bool:
         message.held.keeper.failed(message, error)
         return True
     return False
+
+
+def message_fields(message: Message[V]) -> tuple[str, int, int, int, bytes | None, V | None, Any]:
+    """Return the arguments of ``Message``."""
+    return (
+        message.topic, message.partition, message.offset, message.timestamp, message.key, message.value, message.headers
+    )  # fmt: skip
 
 
 def stored_value(message: Delivered[Any]) -> bytes | None:
@@ -234,6 +250,8 @@ class AssignedUnit:
     """A partition, or a slice of one, that is assigned to this consumer.
 
     Attributes:
+        not_before_ms: Skip older messages in the batch at ``start``, which is all that a lookup by time names on nodes
+            before release 0.4.0.
         running: Number of messages that the application has received and not settled.
         ready: Messages that the runner may start, in order.
         finished: Messages whose results wait for the next commit.
@@ -243,7 +261,7 @@ class AssignedUnit:
     __slots__ = (
         "committed", "finished", "full", "handed", "has_copies", "in_flight", "keeper", "lanes", "metadata",
         "not_before_ms", "owner_epoch", "partition", "progress", "ready", "reset", "retry_at", "running", "sending",
-        "slice", "state", "topic", "topic_id", "version",
+        "slice", "start", "state", "topic", "topic_id", "version",
     )  # fmt: skip
 
     def __init__(
@@ -260,6 +278,7 @@ class AssignedUnit:
         self.progress = Progress(0)
         self.committed: Checkpoint | None = None
         self.reset = False  # the next commit may move the offset back
+        self.start = 0
         self.not_before_ms = -1
         self.running = 0
         self.full = False  # backpressure: do not read from this unit
@@ -282,7 +301,7 @@ class AssignedUnit:
 
     def begin(self, offset: int, ranges: tuple[Range, ...] = ()) -> None:
         """Start consuming at a checkpoint."""
-        self.progress = Progress(offset, ranges)
+        self.start, self.progress = offset, Progress(offset, ranges)
         self.state = UnitState.ACTIVE
 
     def end(self) -> None:
@@ -324,6 +343,9 @@ class _Unassigned:
 
     def finished(self, unit: AssignedUnit) -> None:
         """Do nothing: a unit that is gone commits no offsets."""
+
+
+_DETACHED = SimpleNamespace(keeper=_Unassigned(at_most_once=False))
 
 
 def is_held(message: Delivered[Any]) -> bool:

@@ -1,5 +1,7 @@
 """Handling of failed attempts for every kind of consumer: redeliver, move to the retry topic, or dead-letter.
 
+On a topic with queues the leader writes the dead letter. The consumer writes it only if the leader cannot.
+
 Invariant: a failed message stays leased until its copy is stored. If the copy cannot be written, the write is retried
 in the background without calling the handler again, and the consumer continues with other keys.
 """
@@ -8,7 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine
 from math import inf
 from typing import Any
 
@@ -21,8 +23,8 @@ from corgi.client.consume.delivered import Delivered, Result, location
 from corgi.client.consume.retry_policy import RetryPolicy, error_text
 from corgi.client.consume.source import Leases
 from corgi.client.core.backoff import Backoff
-from corgi.client.shell import Shell
 from corgi.client.trace.attempts import FailureReporter, final_failure
+from corgi.client.transport.shell import Shell
 
 logger = logging.getLogger("corgi.client")
 WRITE_BACKOFF_S = (0.05, 10.0)  # between attempts to write a copy
@@ -37,6 +39,7 @@ class FailureHandler:
     Attributes:
         retried: Number of failed attempts that were scheduled for another attempt.
         dead: Number of messages that were dead-lettered.
+        reject_at_leader: Has the leader dead-letter a message with a reason, and returns whether it could.
     """
 
     def __init__(
@@ -45,6 +48,7 @@ class FailureHandler:
         self.policy = policy
         self.retried = 0
         self.dead = 0
+        self.reject_at_leader: Callable[[Delivered[Any], str], Awaitable[bool]] | None = None
         self._shell = shell
         self._writer = DeadLetterWriter(shell, group)
         self._reporter = FailureReporter(shell, group)
@@ -158,20 +162,22 @@ class FailureHandler:
     ) -> None:
         """Store the copy and acknowledge the message. ``delay_s`` is None for a dead letter."""
         backoff = Backoff(*WRITE_BACKOFF_S, self._shell.chance)
-        published = False
+        failure, published = final_failure(message.offset, message.attempt, reason, delay_s), False
+        at_leader = self.reject_at_leader if delay_s is None else None
         while leases.holds(message):
             try:
-                results = []
-                if not published:
-                    result = await self._writer.place(message, topic, fields)
-                    if not leases.holds(message):
-                        return
-                    if leases.stores_results and self._can_be_atomic(message, result):
-                        results.append(result)
-                    else:
-                        await self._writer.publish(message, topic, result)
-                        published = True
-                await leases.commit(message, results, final_failure(message.offset, message.attempt, reason, delay_s))
+                if published or at_leader is None or not await at_leader(message, reason):
+                    results = []
+                    if not published:
+                        result = await self._writer.place(message, topic, fields)
+                        if not leases.holds(message):
+                            return
+                        if leases.stores_results and self._can_be_atomic(message, result):
+                            results.append(result)
+                        else:
+                            await self._writer.publish(message, topic, result)
+                            published = True
+                    await leases.commit(message, results, failure)
             except CorgiError as error:
                 if self._closing or error.code == "closed":
                     return

@@ -8,15 +8,16 @@ from types import TracebackType
 from typing import Generic, NamedTuple, Self, TypeVar
 
 from corgi.base.errors import CorgiError
+from corgi.client.admin.topics import Topics
 from corgi.client.arguments import Duration, StartAt, Time
 from corgi.client.consume.delivered import AssignedUnit, Delivered
 from corgi.client.consume.failures import FailureHandler
-from corgi.client.consume.iteration import GroupIteration
 from corgi.client.consume.options import ConsumeOptions, consume_options
+from corgi.client.consume.partitions.iteration import GroupIteration
 from corgi.client.consume.retry_policy import RetryPolicy
 from corgi.client.messages import Message
-from corgi.client.shell import Shell
-from corgi.client.topics import Topics, ask_for
+from corgi.client.transport.requests import ask_for
+from corgi.client.transport.shell import Shell
 from corgi.wire.group_messages import DescribeGroup, DescribeGroupReply
 
 V = TypeVar("V")

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
-from typing import Final, Literal, TypedDict, cast
+from typing import Any, Final, Literal, TypedDict, cast
 
 from corgi.base.dead_letters import retry_topic
 from corgi.base.errors import CorgiError
@@ -26,7 +26,7 @@ from corgi.client.core.options import PREFETCH_BYTES, PREFETCH_BYTES_MAX
 from corgi.client.core.slices import SLICES_MAX, SLICES_SHARED
 from corgi.client.core.subscriber import Start
 from corgi.client.defaults import DefaultText
-from corgi.client.shell import Shell
+from corgi.client.transport.shell import Shell
 
 Order = Literal["key", "partition", "none"]
 Semantics = Literal["at_least_once", "at_most_once", "exactly_once"]
@@ -59,6 +59,8 @@ class ReceiverOptions(TypedDict, total=False):
     backoff_max: Duration
     session_timeout: Duration
     deliver_exhausted: bool
+    reserve: bool
+    on_revoked: Callable[[list[Any]], object] | None
 
 
 class GroupOptions(QueueOptions, total=False):
@@ -187,3 +189,10 @@ def _member_names(group: str, instance: str, mode: str) -> tuple[str, str]:
             hint='pass a stable instance="...", or use mq.subscribe(topic) to read without committed offsets',
         )
     return group_name(f"{group}.{instance}", "group and instance together"), ""
+
+
+def check_queues(config: dict[str, str], topic: str) -> None:
+    """Raise "invalid-argument" unless the topic has queues."""
+    if config.get("queues") != "true":
+        hint = "queues can only be enabled when a topic is created: queues=True"
+        raise CorgiError("invalid-argument", f"the topic {topic!r} has no queues", hint=hint)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections.abc import Container
 from types import TracebackType
 from typing import Any, Generic, Self, TypeVar
 
@@ -11,13 +12,21 @@ from corgi.base.errors import CorgiError
 from corgi.client.arguments import Duration, group_name, topic_name
 from corgi.client.consume.delivered import Delivered, location, not_delivered
 from corgi.client.consume.failures import FailureHandler
-from corgi.client.consume.options import session_milliseconds
-from corgi.client.consume.queue_source import QueueSource
-from corgi.client.consume.retry_policy import Rejected, RetryPolicy, error_text, retry_request
-from corgi.client.consume.runner import Decode, decoded_value
+from corgi.client.consume.handlers.runner import Decode, decoded_value
+from corgi.client.consume.leases.queue_source import QueueSource
+from corgi.client.consume.options import check_queues, session_milliseconds
+from corgi.client.consume.retry_policy import (
+    ATTEMPTS,
+    BACKOFF,
+    BACKOFF_MAX,
+    Rejected,
+    RetryPolicy,
+    error_text,
+    retry_request,
+)
 from corgi.client.publish.publishing import Key, as_bytes
-from corgi.client.shell import Shell
-from corgi.client.topics import route_of
+from corgi.client.transport.requests import route_of
+from corgi.client.transport.shell import Shell
 
 logger = logging.getLogger("corgi.client")
 V = TypeVar("V")
@@ -67,6 +76,8 @@ class QueueReader(Generic[V]):
         while not self._closed:
             message = source.take()
             if message is not None:
+                if message._suspect and not await source.start(message):
+                    continue
                 try:
                     if self._decode is not None:
                         message.value = decoded_value(self._decode, message)
@@ -135,7 +146,7 @@ class _ReaderSettler:
     def notify(self, count: int = 1) -> None:
         self._changed.set()
 
-    def revoked(self, holder: object) -> None:
+    def revoked(self, holder: object, kept: Container[int] = ()) -> None:
         """Do nothing: the application learns of it when it settles the message."""
 
     def ack(self, message: Delivered[Any]) -> None:
@@ -176,9 +187,9 @@ def read_queue(
     group: str,
     decode: Decode | None = None,
     *,
-    attempts: int = 5,
-    backoff: Duration = "100ms",
-    backoff_max: Duration = "30s",
+    attempts: int = ATTEMPTS,
+    backoff: Duration = BACKOFF,
+    backoff_max: Duration = BACKOFF_MAX,
     session_timeout: Duration = "10s",
 ) -> QueueReader[Any]:
     """Validate the arguments of ``Corgi.queue`` and return the reader."""
@@ -188,10 +199,3 @@ def read_queue(
     policy = RetryPolicy.from_arguments(attempts, backoff, backoff_max, shell.chance)
     failures = FailureHandler(shell, group_name(group), policy, queues=True)
     return QueueReader(shell, topic_name(topic), name, group, failures, session_milliseconds(session_timeout), decode)
-
-
-def check_queues(config: dict[str, str], topic: str) -> None:
-    """Raise "invalid-argument" unless the topic has queues."""
-    if config.get("queues") != "true":
-        hint = "queues can only be enabled when a topic is created: queues=True"
-        raise CorgiError("invalid-argument", f"the topic {topic!r} has no queues", hint=hint)

@@ -15,9 +15,9 @@ from collections.abc import AsyncGenerator
 from corgi.base.limits import KIB, MIB
 from corgi.client.consume.subscription import messages_of
 from corgi.client.core.subscriber import Start, Subscription
-from corgi.client.fetching import PIECE_BYTES, FetchTarget, Piece, fetch
 from corgi.client.messages import Message
-from corgi.client.shell import Shell
+from corgi.client.transport.fetching import PIECE_BYTES, FetchTarget, Piece, fetch
+from corgi.client.transport.shell import Shell
 
 FIRST_BYTES = 512 * KIB  # of the first fetch
 AHEAD_BYTES = 8 * MIB  # the stream's credit, unless the client's prefetch_bytes is smaller

@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import concurrent.futures
-from collections.abc import Generator
+from collections.abc import Callable, Generator
+from contextlib import suppress
 from types import TracebackType
 from typing import Any, Generic, Self, TypeVar
 
 from corgi.base.errors import CorgiError
 from corgi.client.arguments import Duration, seconds
-from corgi.client.consume.retry_policy import error_text, retry_request
+from corgi.client.consume.delivered import message_fields, not_delivered
+from corgi.client.consume.retry_policy import reason_text, retry_request
 from corgi.client.messages import Message
 from corgi.wire.queue_bounds import DELAY_MS_MAX
 
@@ -18,19 +20,20 @@ V = TypeVar("V")
 
 
 class Settlement:
-    """The outcome of settling a message. Waiting for it is optional: `await` it, or call `result()` in a thread."""
+    """The outcome of settling or starting a message. To wait for it, `await` it, or call `result()` in a thread."""
 
-    __slots__ = ("_future", "_loop")
+    __slots__ = ("_done", "_error", "_futures", "_loop")
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
-        self._future: concurrent.futures.Future[None] = concurrent.futures.Future()
-        self._future.set_running_or_notify_cancel()  # a cancelled wait must not cancel it
+        self._done = False
+        self._error: CorgiError | None = None
+        self._futures: list[concurrent.futures.Future[None]] = []  # only of waiters, because they are costly
         self._loop = loop
 
     @property
     def done(self) -> bool:
         """Whether the outcome is known."""
-        return self._future.done()
+        return self._done
 
     def result(self, timeout: Duration | None = None) -> None:
         """Block until the cluster has stored the settlement.
@@ -42,24 +45,45 @@ class Settlement:
             CorgiError: `not-delivered` if the lease had ended, `closed`, or `timeout`. The message may then be
                 delivered again.
         """
+        if self._done and self._error is None:
+            return
         if not self.done and asyncio._get_running_loop() is self._loop:
             raise CorgiError("invalid-argument", "result() would block the client's event loop", hint="use await")
         try:
-            self._future.result(None if timeout is None else seconds(timeout, "timeout"))
+            self._waited().result(None if timeout is None else seconds(timeout, "timeout"))
         except TimeoutError:
             raise CorgiError("timeout", "the settlement has not been stored yet") from None
 
+    def add_done_callback(self, callback: Callable[[Settlement], object]) -> None:
+        """Call a function with this object once the outcome is known: now, or later in the client's event loop."""
+        self._waited().add_done_callback(lambda _: callback(self))
+
     def __await__(self) -> Generator[Any, None, None]:
-        return asyncio.wrap_future(self._future).__await__()
+        return asyncio.wrap_future(self._waited()).__await__()
 
     def resolve(self, error: CorgiError | None) -> None:
         """Set the outcome, unless it is known. Internal."""
-        if self._future.done():
-            return
-        if error is None:
-            self._future.set_result(None)
-        else:
-            self._future.set_exception(error.copy())
+        if not self._done:
+            self._error, self._done = error, True
+            for future in self._futures:
+                self._complete(future)
+
+    def _waited(self) -> concurrent.futures.Future[None]:
+        """Return a new future. ``_done`` is read after it is listed, so this or ``resolve`` completes it."""
+        future: concurrent.futures.Future[None] = concurrent.futures.Future()
+        future.set_running_or_notify_cancel()  # a cancelled wait must not cancel it
+        if not self._done:
+            self._futures.append(future)
+        if self._done:
+            self._complete(future)
+        return future
+
+    def _complete(self, future: concurrent.futures.Future[None]) -> None:
+        with suppress(concurrent.futures.InvalidStateError):  # it is complete already
+            if self._error is None:
+                future.set_result(None)
+            else:
+                future.set_exception(self._error.copy())
 
 
 class Received(Message[V], Generic[V]):
@@ -72,19 +96,47 @@ class Received(Message[V], Generic[V]):
         attempt: The number of this delivery attempt, starting at 1.
         exhausted: The message has no attempts left, and should be rejected. See `deliver_exhausted` of
             `Corgi.receiver`.
+        suspect: Its previous consumer died. It may have run there, even if `attempt` is 1.
     """
 
     attempt: int = 1
     exhausted: bool = False
+    suspect: bool = False
     _lease: Any = None  # the receiver's record of this delivery
 
     def __repr__(self) -> str:
         return f"Received({self.topic!r}, partition={self.partition}, offset={self.offset}, attempt={self.attempt})"
 
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Pickle the message without its lease. The copy cannot be settled."""
+        return Received, (*message_fields(self), self.attempt, self.exhausted, self.suspect)
+
     @property
     def settled(self) -> bool:
         """Whether `ack`, `retry`, `reject` or `release` has been called."""
-        return bool(self._lease.settled)
+        return self._lease is not None and bool(self._lease.settled)
+
+    @property
+    def leased(self) -> bool:
+        """Whether the message is unsettled, and no other consumer can have received it."""
+        return self._lease is not None and bool(self._lease.leased)
+
+    @property
+    def receipt(self) -> str:
+        """Identifies this delivery to `mq.leases`, with which any client can settle the message or extend its lease."""
+        return str(self._held().receipt)
+
+    def start(self) -> Settlement:
+        """Start a message of a receiver with `reserve=True`. Call this immediately before you handle it.
+
+        From then on, the death of this process counts as a failed attempt. The outcome is normally known at once. For
+        a message whose previous consumer died, it takes one round trip.
+
+        Returns:
+            The outcome, which raises `not-delivered` if the lease has ended. Then leave the message alone.
+        """
+        settlement: Settlement = self._held().start()
+        return settlement
 
     def ack(self) -> Settlement:
         """Acknowledge the message.
@@ -105,7 +157,7 @@ class Received(Message[V], Generic[V]):
             CorgiError: `invalid-argument` for an invalid delay, or `not-delivered` if the message is already settled.
         """
         request = retry_request(after, DELAY_MS_MAX / 1000)
-        return self._settle("retry", request, _text(reason or request))
+        return self._settle("retry", request, reason_text(reason or request))
 
     def reject(self, reason: str | BaseException = "") -> Settlement:
         """Move the message to the dead-letter topic without further attempts.
@@ -116,7 +168,7 @@ class Received(Message[V], Generic[V]):
         Raises:
             CorgiError: `not-delivered` if the message is already settled.
         """
-        return self._settle("reject", None, _text(reason or "rejected"))
+        return self._settle("reject", None, reason_text(reason or "rejected"))
 
     def release(self) -> Settlement:
         """Return the message for immediate redelivery, without counting an attempt.
@@ -135,7 +187,7 @@ class Received(Message[V], Generic[V]):
             reason: The error that traces show.
             dead_letter: Also store a copy of the message in the dead-letter topic.
         """
-        settlement: Settlement = self._lease.record_failure(_text(reason), dead_letter)
+        settlement: Settlement = self._held().record_failure(reason_text(reason), dead_letter)
         return settlement
 
     def __enter__(self) -> Self:
@@ -164,11 +216,10 @@ class Received(Message[V], Generic[V]):
         return self.__exit__(kind, error, trace)
 
     def _settle(self, verdict: str, request: Exception | None, reason: str) -> Settlement:
-        settlement: Settlement = self._lease.settle(verdict, request, reason)
+        settlement: Settlement = self._held().settle(verdict, request, reason)
         return settlement
 
-
-def _text(reason: str | BaseException) -> str:
-    if isinstance(reason, BaseException):
-        return error_text(reason)
-    return str(reason).encode(errors="backslashreplace").decode()
+    def _held(self) -> Any:
+        if self._lease is None:
+            raise not_delivered(self)
+        return self._lease

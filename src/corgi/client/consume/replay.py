@@ -11,12 +11,13 @@ from functools import partial
 from typing import Literal, NamedTuple
 
 from corgi.base.errors import CorgiError
+from corgi.client.admin.topics import Topics
 from corgi.client.arguments import OFFSET_MAX, between, moment, partition_numbers, topic_name
 from corgi.client.consume.range_reader import cancel_fetch, read_range, start_fetch
-from corgi.client.fetching import FetchTarget, Piece
 from corgi.client.messages import Message
-from corgi.client.shell import Shell
-from corgi.client.topics import Topics, route_of
+from corgi.client.transport.fetching import FetchTarget, Piece
+from corgi.client.transport.requests import route_of
+from corgi.client.transport.shell import Shell
 
 ReplayFrom = Literal["earliest", "latest"] | int | datetime | Mapping[int, int]
 ReplayTo = ReplayFrom

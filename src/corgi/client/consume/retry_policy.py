@@ -10,6 +10,7 @@ from corgi.client.arguments import Duration, between, seconds
 from corgi.client.core.backoff import Backoff
 
 ATTEMPTS_MAX = 1_000_000
+ATTEMPTS, BACKOFF, BACKOFF_MAX = 5, "100ms", "30s"  # the defaults of every consumer
 
 
 class Rejected(Exception):
@@ -42,7 +43,11 @@ class RetryPolicy:
 
     @classmethod
     def from_arguments(
-        cls, attempts: int, backoff: Duration, backoff_max: Duration, chance: Callable[[], float]
+        cls,
+        attempts: int,
+        backoff: Duration = BACKOFF,
+        backoff_max: Duration = BACKOFF_MAX,
+        chance: Callable[[], float] = lambda: 0.5,
     ) -> RetryPolicy:
         """Validate the user's arguments. Raises "invalid-argument"."""
         backoff_s = seconds(backoff, "backoff")
@@ -83,3 +88,10 @@ def error_text(error: BaseException) -> str:
     except Exception:  # noqa: BLE001 - application code
         text = "<str() failed>"
     return f"{type(error).__name__}: {text}" if text else type(error).__name__
+
+
+def reason_text(reason: str | BaseException) -> str:
+    """Return the application's reason for a failure as text that can be encoded as UTF-8."""
+    if isinstance(reason, BaseException):
+        return error_text(reason)
+    return str(reason).encode(errors="backslashreplace").decode()

@@ -8,21 +8,29 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 from corgi.base.errors import CorgiError
+from corgi.client.admin.topics import Topics
 from corgi.client.arguments import Duration, StartAt, between, one_of, seconds
-from corgi.client.consume.database_source import DatabaseSource
 from corgi.client.consume.failures import FailureHandler
-from corgi.client.consume.options import DEFAULT_START, ConsumeOptions, Order, Retry, Semantics, consume_options
-from corgi.client.consume.partition_source import PartitionSource
-from corgi.client.consume.queue_reader import check_queues
-from corgi.client.consume.queue_source import QueueSource
+from corgi.client.consume.handlers.database_source import DatabaseSource
+from corgi.client.consume.handlers.runner import Decode, HandlerRunner, RunOptions, RunStatistics
+from corgi.client.consume.leases.queue_source import QueueSource, Survivors
+from corgi.client.consume.options import (
+    DEFAULT_START,
+    ConsumeOptions,
+    Order,
+    Retry,
+    Semantics,
+    check_queues,
+    consume_options,
+)
+from corgi.client.consume.partitions.partition_source import PartitionSource
 from corgi.client.consume.retry_policy import RetryPolicy
-from corgi.client.consume.runner import Decode, HandlerRunner, RunOptions, RunStatistics
 from corgi.client.consume.source import Source
 from corgi.client.consume.store import LocalStatistics, Store
 from corgi.client.core.routing import TopicRoute
 from corgi.client.core.subscriber import Start
-from corgi.client.shell import Shell
-from corgi.client.topics import Topics, route_of
+from corgi.client.transport.requests import route_of
+from corgi.client.transport.shell import Shell
 
 CONCURRENCY_MAX = 10_000
 BATCH_MAX = 10_000  # messages in one database transaction
@@ -72,6 +80,7 @@ async def run_handler(
         source = QueueSource(
             shell, routes, group, options.member.session_ms, failures, runner,
             concurrency=concurrency, prefetch_bytes=options.prefetch_bytes, starts=starts,
+            survivors=_survivors(run_options),
         )  # fmt: skip
     else:
         source = PartitionSource(shell, options, order, failures, runner)
@@ -183,3 +192,8 @@ async def _start_offsets(
             offsets = await Topics(shell).offsets(route.name, start.number if start.kind == "time" else "latest")
         found |= {(route.name, partition): offset for partition, offset in offsets.items()}
     return found
+
+
+def _survivors(options: RunOptions) -> Survivors:
+    """A thread cannot be cancelled. At most once, a message that may have been redelivered must not start."""
+    return "none" if options.semantics == "at_most_once" else "all" if options.threads else "unordered"

@@ -6,7 +6,7 @@ the cluster. Everything that concerns a single attempt belongs to the runner and
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Container, Sequence
 from typing import Any, NamedTuple, Protocol
 
 from corgi.base.errors import CorgiError
@@ -70,6 +70,14 @@ class Source(Leases, Protocol):
         """Return a message whose handler may start now, if there is one."""
         ...
 
+    async def start(self, message: Delivered[Any]) -> bool:
+        """Wait until a message that is suspected of crashing its consumer may start. Return whether it may."""
+        ...
+
+    def drain(self) -> None:
+        """Return the messages that have not started, and accept no more."""
+        ...
+
     async def ack_first(self, message: Delivered[Any]) -> bool:
         """Make the acknowledgement durable before an at-most-once handler starts. Return whether it may start."""
         ...
@@ -97,6 +105,6 @@ class SourceListener(Protocol):
         """Report that about ``count`` messages can be taken, or that the source has stopped."""
         ...
 
-    def revoked(self, holder: object) -> None:
-        """Report that the messages whose ``held`` is ``holder`` now belong to another consumer."""
+    def revoked(self, holder: object, kept: Container[int] = ()) -> None:
+        """Report that the messages whose ``held`` is ``holder`` were taken away, except those at these offsets."""
         ...

@@ -32,6 +32,9 @@ class HandlerFailedError(Exception):
         super().__init__(error_text(error))
         self.error = error
 
+    def __reduce__(self) -> tuple[type[HandlerFailedError], tuple[Exception]]:
+        return type(self), (self.error,)
+
 
 class Store(Protocol):
     """A database that stores a handler's writes and the partition's offset in one transaction.

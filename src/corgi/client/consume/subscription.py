@@ -16,7 +16,7 @@ from corgi.base.errors import CorgiError
 from corgi.base.records import read_batch
 from corgi.client.core.subscriber import Delivery, Start
 from corgi.client.messages import Message
-from corgi.client.shell import Shell
+from corgi.client.transport.shell import Shell
 
 V = TypeVar("V")
 YIELD_S = 0.005  # a consumer that never has to wait yields to the event loop after this time

@@ -71,7 +71,7 @@ class Client:
         self._broken = False
         self.clock = clock
         self._wake = wake
-        self._peers = Peers(options, self.routing, clock, chance, dialer)
+        self._peers = Peers(options, self.routing, clock, chance, dialer, self._expects_pushes)
         self._peers.know(seeds)
         self.requests = RequestTracker(options, self.routing, clock, chance)
         self.producer = Producer(options, self.routing, clock, chance, self.need_topic, self._need_identity, wake)
@@ -262,6 +262,7 @@ class Client:
         self.consumer.flush(now)
         self.queue_workers.flush(now)
         self.requests.flush(now)
+        self._peers.flush(now)
 
     def next_deadline(self) -> float | None:
         """Return when ``advance`` is next due, in the clock's seconds."""
@@ -331,6 +332,9 @@ class Client:
         self.queue_workers.close(error)
         self.requests.fail_all(error)
         self._end_topics(error)
+
+    def _expects_pushes(self) -> bool:
+        return self.consumer.subscribed or self.memberships.next_deadline() is not None
 
     def _end_topics(self, error: CorgiError) -> None:
         for name in list(self._topic_waiters):
@@ -456,6 +460,7 @@ class Client:
         moved = {group for group, leader in enumerate(before) if leader != self.routing.leaders[group]}
         if moved:
             self.consumer.leaders_changed(moved)
+            self.queue_workers.leaders_changed()
             self.producer.sender.unblock()
 
     def _need_identity(self) -> None:

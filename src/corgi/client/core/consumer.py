@@ -62,6 +62,10 @@ class Consumer:
 
     # User calls
 
+    @property
+    def subscribed(self) -> bool:
+        return bool(self._subscriptions)
+
     def subscribe(
         self,
         topic: str,

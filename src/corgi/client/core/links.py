@@ -40,6 +40,10 @@ class Link(Protocol):
         """Return the bytes not yet accepted by the kernel. ``Client.link_drained`` is called when few remain."""
         ...
 
+    def awaits_answer(self) -> bool:
+        """Return whether a request is unanswered."""
+        ...
+
     def heard_at(self) -> float:
         """Return when data last arrived, in the clock's seconds."""
         ...

@@ -1,14 +1,15 @@
 """Connections to the nodes. All are kept open, so that failover needs no new connection.
 
-A node gets one link, even if it is known by several addresses (a seed and its advertised address). An idle link is
-pinged, and closed if it stays silent. All links go to one cluster, that of the first node to complete a handshake.
+A node gets one link, even if it is known by several addresses (a seed and its advertised address). A silent link is
+pinged, and closed if it stays silent. The ping comes soon if an answer or a push is expected, and rarely otherwise. All
+links go to one cluster, that of the first node to complete a handshake.
 ``disagreement`` is set if a seed belongs to another. The same holds for incarnations of the cluster, as long as a link
 to the current one is open.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 
 from corgi.base.errors import CorgiError
 from corgi.base.ids import NodeId
@@ -19,6 +20,7 @@ from corgi.client.core.routing import NO_NODE, Routing
 from corgi.wire.messages import HelloReply, Ping
 
 LAG_S = 0.5  # after a local stall this long, silence says nothing about the nodes
+UNUSED_PINGS = 30  # a link on which nothing is expected is pinged after this many ping intervals
 
 
 class Peer:
@@ -52,7 +54,17 @@ class LinkMonitor:
 class Peers:
     """Connects to the nodes, reconnects with backoff, and monitors the links."""
 
-    def __init__(self, options: ClientOptions, routing: Routing, clock: Clock, chance: Chance, dialer: Dialer) -> None:
+    def __init__(
+        self,
+        options: ClientOptions,
+        routing: Routing,
+        clock: Clock,
+        chance: Chance,
+        dialer: Dialer,
+        expects_pushes: Callable[[], bool],
+    ) -> None:
+        self._expects_pushes = expects_pushes
+        self._resting = False  # nothing is expected on any link
         self._options = options
         self._routing = routing
         self._clock = clock
@@ -147,8 +159,18 @@ class Peers:
                 self._dialer.dial(peer.address)
         lagged = now - self._advanced_at > LAG_S + self._options.ping_s
         self._advanced_at = now
+        pushes = self._expects_pushes()
         for link, monitor in list(self._links.items()):
-            self._listen(link, monitor, now, lagged)
+            self._listen(link, monitor, now, lagged=lagged, expected=pushes or link.awaits_answer())
+        self._resting = not self._expects_anything()
+
+    def flush(self, now: float) -> None:
+        """Watch the links closely again once something is expected."""
+        if self._resting and self._expects_anything():
+            self._resting, self._advanced_at = False, now
+
+    def _expects_anything(self) -> bool:
+        return any(link.awaits_answer() for link in self._links) or self._expects_pushes()
 
     def next_deadline(self) -> float | None:
         if self._closed:
@@ -156,7 +178,9 @@ class Peers:
         times = [
             peer.dial_at for peer in self._peers.values() if not peer.dialing and peer.node not in self._routing.links
         ]
-        if self._links:
+        if self._links and self._resting:
+            times.append(min([link.heard_at() for link in self._links]) + UNUSED_PINGS * self._options.ping_s)
+        elif self._links:
             times.append(self._advanced_at + self._options.ping_s / 2)
         return min(times, default=None)
 
@@ -221,14 +245,14 @@ class Peers:
                 hint="give the addresses of one cluster only",
             )
 
-    def _listen(self, link: Link, monitor: LinkMonitor, now: float, lagged: bool) -> None:
+    def _listen(self, link: Link, monitor: LinkMonitor, now: float, *, lagged: bool, expected: bool) -> None:
         silent = now - link.heard_at()
         suspected_at = self._routing.suspected.get(monitor.node)
         if suspected_at is not None and suspected_at > monitor.suspected_at:
             monitor.suspected_at = suspected_at
             # Ping now: it may be the next leader, and only traffic clears a suspicion.
             link.request(Ping(), (), _ignore)
-        if silent < self._options.ping_s:
+        if silent < self._options.ping_s * (1 if expected else UNUSED_PINGS):
             monitor.asked_at = -1.0
         elif monitor.asked_at < 0.0 or lagged:
             monitor.asked_at = now

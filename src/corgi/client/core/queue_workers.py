@@ -1,8 +1,11 @@
 """Queue workers on the client: attaches them to partition leaders and renews their leases with heartbeats.
 
 A worker attaches to the leader of its partition, and reattaches when the leader changes. It keeps its in-flight
-messages while a leader has confirmed a heartbeat within the session timeout. After that it drops them, because they may
-have been redelivered.
+messages while a leader has confirmed a heartbeat within the session timeout. After that its leases lapse: the messages
+may have been redelivered, so none of them starts any more.
+
+Workers that hold nothing need no lease, so they *sleep*: their heartbeats become rare. A delivery to a sleeping worker
+waits here until a heartbeat has renewed the lease. A large idle fleet therefore costs the nodes almost nothing.
 
 A new leader delivers nothing until it knows which messages each client holds. That must survive this race:
 
@@ -16,18 +19,20 @@ A client therefore reports when all its workers are attached, and from then on a
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from math import inf
 from typing import NamedTuple, Protocol, TypeAlias
 
 from corgi.base.errors import CorgiError, error_from_number
 from corgi.base.ids import NodeId, Offset, TopicId
 from corgi.base.limits import HEADER_BYTES_MAX
 from corgi.client.core.backoff import Backoff
-from corgi.client.core.links import Answer, Chance, Clock
+from corgi.client.core.isolation import Isolation
+from corgi.client.core.links import Answer, Chance, Clock, Link
 from corgi.client.core.options import ClientOptions
 from corgi.client.core.requests import PendingRequest, RequestTracker
 from corgi.client.core.routing import NO_NODE, Routing
 from corgi.wire.messages import WireMessage
-from corgi.wire.queue_bounds import KEY_BYTES_MAX
+from corgi.wire.queue_bounds import KEY_BYTES_MAX, ROOM_MAX, SLEEP_SESSIONS
 from corgi.wire.queue_messages import (
     StillWorking,
     StillWorkingReply,
@@ -40,7 +45,8 @@ from corgi.wire.queue_messages import (
 
 HEARTBEATS_PER_SESSION = 3  # heartbeats per session timeout
 SESSION_CHARACTERS = 230
-LEASE_CHECK_S = 0.1  # interval between checks for expired leases
+LEASE_CHECK_S = 0.1  # interval between checks for expired leases, while a worker holds messages or a heartbeat is late
+LATE_SHARE = 0.45  # of the session timeout: a lease of this age shows that a heartbeat is late
 HELD_SHARE = 0.95  # share of the session for which the client trusts a lease; a margin for clock drift
 HELD_CLOSED_S = 2.5  # lease after a disconnect; the leader waits 3 s
 ATTACH_S = 5.0
@@ -63,6 +69,7 @@ class WorkerSpec(NamedTuple):
     session_ms: int
     start: Offset = Offset(-1)  # of a consumer group that is new in this partition
     delegated: bool = False  # other connections settle its messages
+    sleeps: bool = False  # it may sleep while ``Listener.held`` is empty
 
     @property
     def where(self) -> Where:
@@ -82,8 +89,16 @@ class Listener(Protocol):
 
     def taken(self, message: Taken, payload: memoryview) -> None: ...
 
+    def started(self, *, unreported: bool) -> Sequence[Offset]:
+        """Return the messages that have started. With ``unreported``, return each only once for each attachment."""
+        ...
+
+    def lapsed(self) -> None:
+        """No leader has confirmed the leases in time, so the in-flight messages may have been redelivered."""
+        ...
+
     def lost(self) -> None:
-        """The lease expired, so the in-flight messages may have been redelivered."""
+        """The leases were revoked, and their messages must not be settled any more."""
         ...
 
     def attached(self) -> None: ...
@@ -115,21 +130,20 @@ class Attachment:
         confirmed_at: The time of the last heartbeat that a leader confirmed.
         known_as: The node and number of its latest attachment.
         unnamed: In-flight messages that were deleted, and whose keys the leader has asked for.
+        resets: How often the consumer group had been reset when it last attached, or -1 if that is unknown.
+        has_started: Messages may have started that the leader has not heard of. Any thread may set this.
+        kept: Another thread has taken it over, because the event loop was blocked; see ``QueueWorkers.reclaim``.
+        unanswered: Its attach and stop requests without a reply.
+        may_sleep: Its leader allows it to sleep.
+        used: It has received messages since its last heartbeat.
+        asleep: It holds nothing, and its lease is not renewed.
+        early: The deliveries that have arrived while it sleeps.
     """
 
     __slots__ = (
-        "backoff",
-        "confirmed_at",
-        "ended",
-        "known_as",
-        "listener",
-        "node",
-        "number",
-        "retry_at",
-        "spec",
-        "term",
-        "unnamed",
-        "worker_set",
+        "asleep", "backoff", "confirmed_at", "early", "ended", "has_started", "kept", "known_as", "listener",
+        "may_sleep", "node", "number", "on_stopped", "resets", "retry_at", "spec", "term", "unanswered", "unnamed",
+        "used", "worker_set",
     )  # fmt: skip
 
     def __init__(
@@ -146,7 +160,12 @@ class Attachment:
         self.confirmed_at = now
         self.retry_at = now  # time of the next attach attempt
         self.unnamed: tuple[Offset, ...] = ()
-        self.ended = False
+        self.resets = -1
+        self.has_started = self.kept = self.ended = False
+        self.may_sleep = self.used = self.asleep = False
+        self.early: list[tuple[Taken, bytes]] = []
+        self.unanswered = 0
+        self.on_stopped: Callable[[], None] | None = None
 
     @property
     def held_s(self) -> float:
@@ -155,11 +174,17 @@ class Attachment:
 
     def trusted_at(self, now: float) -> bool:
         """Return whether the lease is valid at this time. This only reads, so any thread may call it."""
-        return now - self.confirmed_at <= self.held_s
+        return now - self.confirmed_at <= self.held_s and not self.kept
 
 
 class QueueWorkers:
-    """All queue workers of a client."""
+    """All queue workers of a client.
+
+    Attributes:
+        isolation: The suspects that they are running.
+        advanced_at: When the event loop last called ``advance``.
+        on_kept: Called when this object finds an attachment that is ``kept``. It must call ``reclaim`` for all of them.
+    """
 
     def __init__(
         self,
@@ -170,6 +195,9 @@ class QueueWorkers:
         requests: RequestTracker,
         wake: Callable[[], None],
     ) -> None:
+        self.isolation = Isolation()
+        self.advanced_at = clock.now()
+        self.on_kept: Callable[[], None] = lambda: None
         self._options = options
         self._routing = routing
         self._clock = clock
@@ -181,6 +209,7 @@ class QueueWorkers:
         self._worker_sets: dict[Where, WorkerSet] = {}
         self._number = 0
         self._heartbeat_at: dict[NodeId, float] = {}
+        self._spoke_at: dict[NodeId, float] = {}  # when each node last received a heartbeat or an attach request
         self._due: dict[Attachment, None] = {}  # workers waiting to attach
         self._check_at = 0.0
         self._room_min = 0  # 1 after a node of release 0.2.0 has refused a credit of 0
@@ -193,15 +222,20 @@ class QueueWorkers:
         work = Attachment(spec, listener, worker_set, backoff, self._clock.now())
         self._session = self._session or spec.worker[:SESSION_CHARACTERS]
         self._all[work] = self._due[work] = None
+        self._check_soon()
         self._wake()
         return work
 
-    def end(self, work: Attachment) -> None:
-        """Stop a worker. Its in-flight messages are redelivered to others."""
-        if work.ended:
-            return
-        self._drop(work)
-        self._stop(*work.known_as)
+    def end(self, work: Attachment, then: Callable[[], None] | None = None) -> None:
+        """Stop a worker. Its in-flight messages are redelivered to others. ``then`` is called once leaders know."""
+        if work.kept:
+            self.on_kept()
+        work.on_stopped = then
+        work.unanswered += 1
+        if not work.ended:
+            self._drop(work)
+            self._stop(work, *work.known_as)
+        self._answered(work)
 
     def renew(self, work: Attachment) -> None:
         """Reattach a worker to report its in-flight messages, in case the leader's view differs."""
@@ -209,7 +243,7 @@ class QueueWorkers:
             self._reattach(work)
 
     def begun(self, work: Attachment, offset: Offset, then: Callable[[bool], None]) -> None:
-        """Notify the leader before handling a message whose previous worker died.
+        """Notify the leader that a suspect is about to start.
 
         ``then`` receives whether the leader confirmed. If not, the caller must repeat this after reattaching.
         """
@@ -221,13 +255,25 @@ class QueueWorkers:
         link.request(message, (), lambda answer, _: then(isinstance(answer, StillWorkingReply)))
         self._wake()
 
+    def report_starts(self, work: Attachment) -> None:
+        """Notify the leader of the messages that have started. A message that ends quickly is never reported."""
+        link = self._routing.links.get(work.node)
+        if link is not None:  # otherwise all are reported after the next attach
+            work.has_started = False
+            if offsets := tuple(work.listener.started(unreported=True))[:ROOM_MAX]:
+                link.request(StillWorking((), (), (), ((work.number, offsets),)), (), _nothing)
+                self._wake()
+
     def holds(self, work: Attachment) -> bool:
         """Return whether the lease is still valid.
 
         Call this before using messages: the process may have been paused.
         """
+        if work.kept:
+            self.on_kept()
+            return False
         now = self._clock.now()
-        if now - work.confirmed_at <= work.held_s:
+        if now - work.confirmed_at <= work.held_s or work.asleep:
             return True
         self._lose(work, now)
         return False
@@ -238,13 +284,22 @@ class QueueWorkers:
         work = self._by_number.get(message.number)
         if work is None:
             return  # a push for an earlier attachment
+        if work.kept:
+            self.on_kept()
+            return
         if isinstance(message, Taken):
-            if self.holds(work):
-                work.listener.taken(message, payload)
+            if work.asleep:
+                work.early.append((message, bytes(payload)))
+                if len(work.early) == 1:
+                    self._heartbeat(work.node, self._clock.now())
+            else:
+                work.used = True
+                self._deliver(work, message, payload)
             return
         error = error_from_number(message.error, message.message)
-        taken_over = error.code == "consumer-fenced" and work.spec.queue is not None
-        if taken_over:
+        if message.timed_out:
+            self._lose(work, self._clock.now())
+        elif error.code == "consumer-fenced" and work.spec.queue is not None:  # a newer reader has taken over
             self.end(work)
             work.listener.failed(error)
         elif error.retryable or error.code == "consumer-fenced":
@@ -256,27 +311,49 @@ class QueueWorkers:
             self._drop(work)
             work.listener.failed(error)
 
-    def link_lost(self, node: NodeId) -> None:
-        self._heartbeat_at.pop(node, None)
-        latest = self._clock.now() + HELD_CLOSED_S
+    def _deliver(self, work: Attachment, message: Taken, payload: memoryview) -> None:
+        if self.holds(work):
+            self._check_soon()
+            work.listener.taken(message, payload)
+
+    def leaders_changed(self) -> None:
+        """Leave the leaders that have been replaced. A node that has hung or lost its network does not say so."""
         for work in list(self._all):
-            if work.node == node:
-                work.confirmed_at = min(work.confirmed_at, latest - work.held_s)
+            if work.node != NO_NODE and not work.kept and self._routing.replaced(work.spec.home, work.node, work.term):
                 self._reattach(work)
 
+    def link_lost(self, node: NodeId) -> None:
+        self._heartbeat_at.pop(node, None)
+        for work in list(self._all):
+            if work.kept:
+                self.on_kept()
+            elif work.node == node:
+                self._disconnected(work, work.confirmed_at)
+
+    def _disconnected(self, work: Attachment, confirmed_at: float) -> None:
+        work.confirmed_at = min(confirmed_at, self._clock.now() + HELD_CLOSED_S - work.held_s)
+        self._reattach(work)
+
     def advance(self, now: float) -> None:
-        """Expire leases and send the heartbeats that are due."""
+        """Expire leases, report starts and send the heartbeats that are due."""
+        self.advanced_at = now
         if now >= self._check_at:
-            self._check_at = now + LEASE_CHECK_S
-            for work in [one for one in self._all if now - one.confirmed_at > one.held_s]:
-                self._lose(work, now)
+            for work in [one for one in self._all if one.has_started or not one.trusted_at(now)]:
+                if self.holds(work) and not work.asleep:
+                    self.report_starts(work)
+            self._check_at = max(now + LEASE_CHECK_S, min(map(_needs_check_at, self._all), default=now))
         for node, at in list(self._heartbeat_at.items()):
             if now >= at:
                 self._heartbeat(node, now)
 
+    def _check_soon(self) -> None:
+        self._check_at = min(self._check_at, self._clock.now() + LEASE_CHECK_S)
+
     def flush(self, now: float) -> None:
         """Attach the workers that are due."""
         if self._due:
+            if any(work.kept for work in self._due):
+                self.on_kept()
             for work in [work for work in self._due if work.retry_at <= now]:
                 del self._due[work]
                 self._attach(work)
@@ -295,6 +372,26 @@ class QueueWorkers:
             self._drop(work)
             work.listener.failed(error.copy())
 
+    # Standing in for a client whose event loop is blocked
+
+    def attachments(self) -> list[Attachment]:
+        """Return all workers. Any thread may call this."""
+        return list(self._all)
+
+    def stand_in_for(self, blocked: QueueWorkers) -> None:
+        """Continue another client's session, with numbers above those of the attach requests that it may be sending."""
+        self._session, self._number = blocked._session, blocked._number + len(blocked._all)
+
+    def reclaim(self, work: Attachment, stand_in: QueueWorkers | None, twin: Attachment | None) -> None:
+        """Take back an attachment from the ``twin`` that kept it, whose connection is now closed."""
+        self._number = max(self._number, 0 if stand_in is None else stand_in._number)
+        if not work.ended:
+            self._disconnected(work, work.confirmed_at if twin is None else twin.confirmed_at)
+            if twin is not None:
+                self._learn_term(work, twin.worker_set.term)
+                work.unnamed = twin.unnamed
+        work.kept = False
+
     # Attaching
 
     def _attach(self, work: Attachment) -> None:
@@ -305,12 +402,15 @@ class QueueWorkers:
         message = Work(
             number, spec.topic, spec.partition, spec.group, spec.worker, max(spec.room, self._room_min), spec.queue,
             tuple(work.listener.held()), spec.session_ms, spec.start, f"{self._session}-{spec.session_ms}",
-            unordered=True, delegated=spec.delegated, named=_names(work) if work.unnamed else (),
+            unordered=True, delegated=spec.delegated, named=_names(work) if work.unnamed else (), sleeps=spec.sleeps,
         )  # fmt: skip
 
         def on_answer(ask: PendingRequest, answer: Answer, _: memoryview) -> None:
+            if work.kept:
+                self.on_kept()
             if work.ended and isinstance(answer, WorkReply):
-                self._stop(ask.node, number)
+                self._stop(work, ask.node, number)
+            self._answered(work)
             if work.ended or work.number != number:
                 return
             error = answer if isinstance(answer, CorgiError) else _error_of(answer)
@@ -333,26 +433,34 @@ class QueueWorkers:
             assert isinstance(answer, WorkReply), "any other response is an error"
             work.confirmed_at = ask.sent_at - answer.led_before_ms / 1000
             work.node, work.term, work.known_as = ask.node, answer.term, (ask.node, number)
-            self._attached(work, awaited=answer.awaited)
-            if ask.node not in self._routing.links:
+            work.may_sleep, self._spoke_at[ask.node] = answer.sleeps, ask.sent_at
+            self._learn_term(work, work.term)
+            work.worker_set.attached += 1
+            work.worker_set.awaited |= answer.awaited
+            was_reset = answer.resets != work.resets and min(answer.resets, work.resets) >= 0 and message.held
+            work.resets = answer.resets
+            if was_reset:
+                work.listener.lost()
+            if was_reset or ask.node not in self._routing.links:
                 self._reattach(work)
                 return
             self._report_attached(work.worker_set)
             heartbeat_at = ask.sent_at + work.spec.session_ms / 1000 / HEARTBEATS_PER_SESSION
             self._heartbeat_at[ask.node] = min(self._heartbeat_at.get(ask.node, heartbeat_at), heartbeat_at)
             work.listener.attached()
+            if message.held:
+                self.report_starts(work)
 
+        work.unanswered += 1
         self._requests.ask(message, on_answer, group=spec.home, judge=_error_of, timeout_s=ATTACH_S)
 
-    def _attached(self, work: Attachment, *, awaited: bool) -> None:
+    def _learn_term(self, work: Attachment, term: int) -> None:
         worker_set = work.worker_set
-        if work.term > worker_set.term:
-            worker_set.term, worker_set.attached, worker_set.awaited = work.term, 0, False
+        if term > worker_set.term:
+            worker_set.term, worker_set.attached, worker_set.awaited = term, 0, False
             for other in [one for one in self._all if one.worker_set is worker_set and one.node != NO_NODE]:
                 if other is not work:  # its leader has been replaced
                     self._reattach(other)
-        worker_set.attached += 1
-        worker_set.awaited |= awaited
 
     def _report_attached(self, worker_set: WorkerSet) -> None:
         """Report that all workers are attached, if the leader is waiting for that."""
@@ -371,25 +479,36 @@ class QueueWorkers:
         work.node = NO_NODE
 
     def _lose(self, work: Attachment, now: float) -> None:
-        work.confirmed_at = now
         attached = work.node != NO_NODE or bool(work.listener.held())
-        work.listener.lost()
+        work.listener.lapsed()
+        work.confirmed_at = now  # only now, or another thread could start a lapsed message
         if attached:  # an attach in flight may list messages that it no longer holds
             self._reattach(work)
 
     def _reattach(self, work: Attachment) -> None:
         self._by_number.pop(work.number, None)
         self._detached(work)
+        if work.asleep:  # it has no lease that could lapse; the leader takes back the deliveries that wait here
+            work.asleep, work.early, work.confirmed_at = False, [], self._clock.now()
+        self._check_soon()
         work.number = -1
         work.retry_at = self._clock.now()
         self._due[work] = None
         self._wake()
 
-    def _stop(self, node: NodeId, number: int) -> None:
+    def _stop(self, work: Attachment, node: NodeId, number: int) -> None:
         link = self._routing.links.get(node)
         if link is not None:
-            link.request(StopWork((number,)), (), _nothing)
+            work.unanswered += 1
+            link.request(StopWork((number,)), (), lambda *_: self._answered(work))
             self._wake()
+
+    @staticmethod
+    def _answered(work: Attachment) -> None:
+        work.unanswered -= 1
+        if not work.unanswered and work.on_stopped is not None:
+            then, work.on_stopped = work.on_stopped, None
+            then()
 
     def _drop(self, work: Attachment) -> None:
         if work.ended:
@@ -411,19 +530,52 @@ class QueueWorkers:
         if not here or link is None:
             self._heartbeat_at.pop(node, None)
             return
-        self._heartbeat_at[node] = now + min(work.spec.session_ms for work in here) / 1000 / HEARTBEATS_PER_SESSION
+        busy = any(work.used or work.early or work.kept or not work.may_sleep or work.listener.held() for work in here)
+        for work in here:
+            work.used, work.asleep = False, work.asleep or not busy
+        session_s = min([work.spec.session_ms for work in here]) / 1000
+        renewed = {work: work.number for work in here} if busy else {}
+        if not renewed and now < (due := self._spoke_at[node] + SLEEP_SESSIONS * session_s):
+            self._heartbeat_at[node] = due
+            return
+        self._spoke_at[node] = now
+        self._heartbeat_at[node] = now + session_s * (1 / HEARTBEATS_PER_SESSION if renewed else SLEEP_SESSIONS)
 
         def on_answer(answer: Answer, _: memoryview) -> None:
             if not isinstance(answer, StillWorkingReply):
                 return
             for work in here:
-                if work.node == node and not work.ended:
-                    work.confirmed_at = max(work.confirmed_at, now)
-                    if work.number in answer.ended:
-                        self._reattach(work)
+                if work.node != node or work.ended:
+                    continue
+                if work in renewed:
+                    work.confirmed_at = max(work.confirmed_at, now - answer.led_before_ms / 1000)
+                if work.number in answer.ended:
+                    self._reattach(work)
+                elif work.asleep and renewed.get(work) == work.number:
+                    self._wake_up(work, link)
 
-        link.request(StillWorking(tuple([work.number for work in here])), (), on_answer)
+        asleep = tuple([work.number for work in here if work not in renewed])
+        link.request(StillWorking(tuple(renewed.values()), asleep=asleep, dated=True), (), on_answer)
         self._wake()
+
+    def _wake_up(self, work: Attachment, link: Link) -> None:
+        """Pass on the deliveries that have waited for the lease."""
+        early, work.early, work.asleep, number = work.early, [], False, work.number
+        try:
+            for message, payload in early:
+                if work.number == number and not work.ended:
+                    self._deliver(work, message, memoryview(payload))
+        except CorgiError:
+            link.close()  # a malformed batch
+
+
+def _needs_check_at(work: Attachment) -> float:
+    """Return the time until which a worker has no start to report and no lease that could be in danger."""
+    if work.asleep:
+        return inf
+    if not work.may_sleep or work.listener.held():
+        return -inf
+    return work.confirmed_at + LATE_SHARE * work.spec.session_ms / 1000
 
 
 def _names(work: Attachment) -> tuple[tuple[Offset, bytes | None, int], ...]:

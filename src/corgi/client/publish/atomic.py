@@ -36,9 +36,9 @@ from corgi.client.core.routing import TopicRoute
 from corgi.client.messages import Receipt
 from corgi.client.publish.publishing import Key, Publisher, Value, as_bytes
 from corgi.client.publish.transactions import Identity, OwnProducers, Part, PartitionKey, TwoPhases
-from corgi.client.shell import Shell
-from corgi.client.topics import ask_for
 from corgi.client.trace.context import with_current_trace
+from corgi.client.transport.requests import ask_for
+from corgi.client.transport.shell import Shell
 from corgi.wire import transaction_messages as t
 
 ATOMIC_BYTES_MAX = 16 * MIB  # buffered by one block

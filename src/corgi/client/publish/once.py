@@ -11,10 +11,10 @@ from corgi.base.origin_headers import DEDUP_ID, TIMER_NAME_BYTES_MAX
 from corgi.base.records import Header, encode_batch
 from corgi.client.arguments import Duration, Time, between, milliseconds, seconds, topic_name
 from corgi.client.messages import Receipt
-from corgi.client.shell import Shell
-from corgi.client.timers import Timer, Timers, choose_partition, due_time, short_id
-from corgi.client.timers import timer_id as public_timer_id
-from corgi.client.topics import ask_for, route_of
+from corgi.client.publish.timers import Timer, Timers, choose_partition, due_time, short_id
+from corgi.client.publish.timers import timer_id as public_timer_id
+from corgi.client.transport.requests import ask_for, route_of
+from corgi.client.transport.shell import Shell
 from corgi.wire.dedup_messages import DEDUP_ID_BYTES_MAX, TOKEN_BYTES, WINDOW_MS_MAX, PublishOnce, PublishOnceReply
 
 DEDUP_FOR_DEFAULT = "10m"

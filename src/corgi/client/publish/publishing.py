@@ -28,10 +28,10 @@ from corgi.client.messages import Message, Receipt
 from corgi.client.publish.job_options import Expiry, job_headers
 from corgi.client.publish.once import publish_once
 from corgi.client.publish.receipts import Outcomes, PendingReceipt, receipt_of
-from corgi.client.shell import Shell
-from corgi.client.timers import Timer, Timers
-from corgi.client.topics import route_of
+from corgi.client.publish.timers import Timer, Timers
 from corgi.client.trace.context import current_trace, with_current_trace
+from corgi.client.transport.requests import route_of
+from corgi.client.transport.shell import Shell
 
 Value = bytes | str | None
 Key = bytes | str | None
@@ -337,12 +337,12 @@ class Publisher:
                 )
         except CorgiError as error:
             outcome, index = _Rejected(topic, error, self._producer), 0
-        outcomes.add(outcome, index, 1)
+        outcomes.add_run(outcome, index, 1)
 
     def _reject(self, outcomes: Outcomes, topic: str, count: int) -> None:
         """Fail the next ``count`` items because the buffer is full."""
         text = f"the client's buffer stayed full: nothing was stored for {self._shell.options.publish_timeout_s:g} s"
-        outcomes.add(_Rejected(topic, CorgiError("overloaded", text), self._producer, count), 0, count)
+        outcomes.add_run(_Rejected(topic, CorgiError("overloaded", text), self._producer, count), 0, count)
 
     # Many items
 
@@ -376,7 +376,7 @@ class Publisher:
                 break
             runs, at = self._producer.publish_values(topic, values, at, int(time() * 1000), acks)
             for outcome, first, count in runs:
-                outcomes.add(outcome, first, count)
+                outcomes.add_run(outcome, first, count)
             if self._producer.published - yielded_at >= YIELD_BYTES:
                 await asyncio.sleep(0)
                 yielded_at = self._producer.published

@@ -100,6 +100,11 @@ class Outcomes(Sequence["Receipt | CorgiError"]):
             for index in range(position, position + count):
                 yield _result(outcome, index)
 
+    def __getstate__(self) -> tuple[None, dict[str, object]]:
+        """Pickle and copy only the results, without the batches, which refer to the client."""
+        outcomes = list(map(_result_only, self._outcomes))
+        return None, {name: getattr(self, name) for name in self.__slots__} | {"_outcomes": outcomes}
+
     @property
     def errors(self) -> dict[int, CorgiError]:
         """The errors of the failed items, by item index."""
@@ -120,7 +125,7 @@ class Outcomes(Sequence["Receipt | CorgiError"]):
         if errors:
             raise errors[0]
 
-    def add(self, outcome: Outcome, position: int, count: int) -> None:
+    def add_run(self, outcome: Outcome, position: int, count: int) -> None:
         """Internal: append ``count`` items that are the records of ``outcome`` from ``position``."""
         if not self._outcomes or self._outcomes[-1] is not outcome or not self._continues(position):
             self._starts.append(self._count)
@@ -153,6 +158,13 @@ class Outcomes(Sequence["Receipt | CorgiError"]):
     def _item(self, index: int) -> Receipt | CorgiError:
         run = bisect_right(self._starts, index) - 1
         return _result(self._outcomes[run], self._positions[run] + index - self._starts[run])
+
+
+def _result_only(outcome: Outcome) -> Outcome:
+    plain = Outcome(outcome.topic, outcome.partition)
+    plain.done, plain.error, plain.spooled_on = outcome.done, outcome.observe_error(), outcome.spooled_on
+    plain.base_offset, plain.timestamp_ms = outcome.base_offset, outcome.timestamp_ms
+    return plain
 
 
 def _result(outcome: Outcome, index: int) -> Receipt | CorgiError:

@@ -18,10 +18,10 @@ from corgi.auth.tokens import generated_name_prefix
 from corgi.base.errors import CorgiError
 from corgi.base.ids import NodeId, TopicId
 from corgi.base.records import restamped
+from corgi.client.core.batch import SEQUENCE_MAX
 from corgi.client.core.routing import NO_NODE
-from corgi.client.shell import Shell
-from corgi.client.topics import ask, ask_for, error_in
-from corgi.state.producers import SEQUENCE_MASK
+from corgi.client.transport.requests import ask, ask_for, error_in
+from corgi.client.transport.shell import Shell
 from corgi.wire import messages as m
 from corgi.wire import transaction_messages as t
 from corgi.wire.transaction_bounds import BATCHES_MAX
@@ -74,7 +74,7 @@ class Identity:
         return bytes(restamped(part.batch, self.id, self.epoch, first, transactional=transactional))
 
     def sent(self, part: Part) -> None:
-        self.sequences[part.place] = (self.sequences.get(part.place, 0) + part.records) & SEQUENCE_MASK
+        self.sequences[part.place] = (self.sequences.get(part.place, 0) + part.records) & SEQUENCE_MAX
 
 
 class OwnProducers:

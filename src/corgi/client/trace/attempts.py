@@ -17,8 +17,8 @@ from corgi.base.trace_records import DEAD, DROPPED, FAILURES_MAX, MOVED, RETRIED
 from corgi.client.core.links import Answer
 from corgi.client.core.requests import PendingRequest
 from corgi.client.messages import Message
-from corgi.client.shell import Shell
-from corgi.client.topics import error_in
+from corgi.client.transport.requests import error_in
+from corgi.client.transport.shell import Shell
 from corgi.wire.group_messages import CommitEntry
 from corgi.wire.messages import WireMessage
 from corgi.wire.trace_bounds import DURATION_MS_MAX, NAME_CHARACTERS_MAX

@@ -10,15 +10,17 @@ from typing import Literal, cast, get_args
 
 from corgi.base import settled_by
 from corgi.base.errors import CorgiError
+from corgi.base.ids import Offset
 from corgi.base.trace_records import DEAD, FailedAttempt
-from corgi.client.arguments import topic_name
+from corgi.client.admin.topics import Topics
+from corgi.client.arguments import OFFSET_MAX, topic_name
 from corgi.client.messages import Message
-from corgi.client.shell import Shell
-from corgi.client.topics import Topics, info_of, route_of
+from corgi.client.trace.history import HistoryRecord, Settlement, TraceNote, read_history
 from corgi.client.trace.model import Kind, TraceEvent, TracePlace
 from corgi.client.trace.records import RECORDS, EventStart, follow_records, stored_records
-from corgi.state.settled import Settlement
-from corgi.state.trace_notes import DetailedCheckpoint, HistoryRecord, TraceNote, read_history
+from corgi.client.transport.requests import ask, info_of, route_of
+from corgi.client.transport.shell import Shell
+from corgi.wire.messages import Fetch
 
 EventKind = Literal["given", "failed", "done", "dead", "reopened", "purged"]
 _NOTES_REMEMBERED = 10_000  # to recognise a note that was stored twice
@@ -36,13 +38,13 @@ async def events(
     if not isinstance(start, datetime) and given not in ("earliest", "latest"):
         raise CorgiError("invalid-argument", f'start must be "earliest", "latest" or a time, not {start!r}')
     if topic is not None:
-        await info_of(shell, topic_name(topic))  # fail now if the topic does not exist
+        await _check_readable(shell, topic_name(topic))
     names: dict[int, str] = {}
     notes: dict[str, None] = {}
     async with aclosing(_pieces(shell, topics, start, follow=follow)) as pieces:
         async for piece in pieces:
             for message in piece:
-                record = read_history(message.timestamp, message.key, message.value)
+                record = read_history(message)
                 if record is None or _is_repeated(record, notes):
                     continue
                 key = record.key
@@ -54,6 +56,13 @@ async def events(
                     for offset, event in _events(record, kinds):
                         if event.kind in kinds:
                             yield TracePlace(name, key.partition, offset), event
+
+
+async def _check_readable(shell: Shell, topic: str) -> None:
+    """Raise "unknown-topic" or "permission-denied". Otherwise the topic would only seem to have no events."""
+    info = await info_of(shell, topic)
+    if shell.core.credentials.user:
+        await ask(shell, Fetch(0, 1, 1, ((info.topic, 0, Offset(OFFSET_MAX), 1),)))
 
 
 async def _pieces(
@@ -106,7 +115,7 @@ def _events(record: HistoryRecord, kinds: Collection[EventKind]) -> Iterator[tup
         yield from _settlement_events(record, body, kinds)
     elif isinstance(body, TraceNote):
         yield from _failure_events(record, body.by, (*body.failures, *(body.commit.failures if body.commit else ())))
-    elif isinstance(body, DetailedCheckpoint) and body.detail is not None:
+    elif body.detail is not None:
         yield from _failure_events(record, body.member, body.detail.failures)
 
 
@@ -136,8 +145,9 @@ def _settlement_events(
                 yield offset, TraceEvent(time, kind, group, by)
     for offset in body.reopened:
         yield offset, TraceEvent(time, "reopened", group, by)
-    for offset, _, attempt in body.given:
+    for offset, _, attempt in body.given if body.by != settled_by.TIMED_LEASE else ():
         yield offset, TraceEvent(time, "given", group, by, attempt)
     for offset, not_before_ms, attempt in body.tries:
-        again = not_before_ms if not_before_ms > time else 0
-        yield offset, TraceEvent(time, "failed", group, by, attempt, reasons.get(offset, ""), again)
+        if (reason := reasons.get(offset, "")) != settled_by.NO_ATTEMPT:
+            again = not_before_ms if not_before_ms > time else 0
+            yield offset, TraceEvent(time, "failed", group, by, attempt, reason, again)

@@ -8,19 +8,21 @@ import math
 import time
 from collections.abc import Awaitable, Callable, Generator, Iterable, Iterator
 from contextlib import closing, suppress
-from typing import Any, TypeVar
+from functools import partial
+from typing import Any, ClassVar, TypeVar
 
 from celery import maybe_signature, states
 from celery.backends.base import KeyValueStoreBackend
-from celery.exceptions import BackendStoreError, ChordError, TimeoutError
-from celery.result import GroupResult, allow_join_result
+from celery.exceptions import BackendError, ChordError, TimeoutError
+from celery.result import GroupResult, allow_join_result, result_from_tuple
+from celery.utils import log
 from celery.utils.time import get_exponential_backoff_interval
 
-from corgi.base.errors import CorgiError
-from corgi.client.corgi import Corgi
+from corgi import Corgi, CorgiError
 from corgi.contrib import jobs
-from corgi.contrib.celery.chords import Chords
-from corgi.contrib.celery.errors import is_transient
+from corgi.contrib.celery.chords import Chords, Header
+from corgi.contrib.celery.errors import ResultNotRead, ResultNotStored, is_transient
+from corgi.contrib.celery.outages import patience_s, reachable
 from corgi.contrib.celery.settings import Cluster, masked
 from corgi.contrib.celery.watch import Watch
 
@@ -29,11 +31,17 @@ T = TypeVar("T")
 READS_AT_ONCE = 500
 INTERVAL_S = 0.5  # between calls of `on_interval`
 PARENTS_SHARE = 0.1  # of the time of a wait, for reading the states of a large chord header
+UNAVAILABLE_S = 2.0  # how long a call outside a task waits for a node
 
 
 class CorgiBackend(KeyValueStoreBackend):  # type: ignore[misc]
-    """Stores results in the compacted topic `PREFIX-results`."""
+    """Stores results in the compacted topic `PREFIX-results`.
 
+    Attributes:
+        in_worker: Whether this process belongs to a worker, which waits through an outage to store an outcome.
+    """
+
+    in_worker: ClassVar[bool] = False
     supports_autoexpire = True
     supports_native_join = True
     supports_result_compression = True
@@ -62,13 +70,16 @@ class CorgiBackend(KeyValueStoreBackend):  # type: ignore[misc]
     def exception_safe_to_retry(self, exc: BaseException) -> bool:
         return is_transient(exc)
 
+    def store_result(self, *arguments: Any, **options: Any) -> Any:
+        return self._persist(partial(super().store_result, *arguments, **options), retried=True)
+
     # Keys and values
 
     def get(self, key: bytes) -> bytes | None:
         with suppress(KeyError):
             return self._read_ahead.pop(key)
         results = self._results
-        return self._call(lambda mq: results.get(mq, key))
+        return self._read(lambda mq: results.get(mq, key))
 
     def mget(self, keys: list[bytes]) -> list[bytes | None]:
         results = self._results
@@ -79,23 +90,18 @@ class CorgiBackend(KeyValueStoreBackend):  # type: ignore[misc]
                 values += await asyncio.gather(*[results.get(mq, key) for key in keys[at : at + READS_AT_ONCE]])
             return values
 
-        return self._call(read)
+        return self._read(read)
 
     def set(self, key: bytes, value: str | bytes, expires_s: float | None = None) -> None:
         results = self._results
-        try:
-            self._call(lambda mq: results.put(mq, key, _bytes(value), expires_s=expires_s))
-        except CorgiError as error:
-            if error.code != "record-too-large":
-                raise
-            raise BackendStoreError(f"the result is too large: {error.message}") from None
+        self._write(lambda mq: results.put(mq, key, _bytes(value), expires_s=expires_s))
 
     def _set_with_state(self, key: bytes, value: str | bytes, state: str) -> None:
         self.set(key, value, self._failure_expires if state == states.FAILURE else None)
 
     def delete(self, key: bytes) -> None:
         results = self._results
-        self._call(lambda mq: results.delete(mq, key))
+        self._write(lambda mq: results.delete(mq, key))
 
     # Waiting
 
@@ -118,10 +124,13 @@ class CorgiBackend(KeyValueStoreBackend):  # type: ignore[misc]
             if on_interval is None or (started := time.monotonic()) < next_check:
                 return
             keys = [self.get_key_for_task(task_id) for task_id in _unfinished(result.parent)] if propagate else []
-            self._read_ahead = dict(zip(keys, self.mget(keys), strict=True)) if len(keys) > 1 else {}
-            next_check = started + (time.monotonic() - started) / PARENTS_SHARE
             try:
+                self._read_ahead = dict(zip(keys, self.mget(keys), strict=True)) if len(keys) > 1 else {}
+                next_check = started + (time.monotonic() - started) / PARENTS_SHARE
                 on_interval()
+            except ResultNotRead as error:
+                if not is_transient(error):
+                    raise
             finally:
                 self._read_ahead = {}
 
@@ -211,48 +220,62 @@ class CorgiBackend(KeyValueStoreBackend):  # type: ignore[misc]
         members = header_result_args[1]
         lazy = type(members) is not list and type(members) is not tuple  # reading it would run a generator early
         if not lazy and any(isinstance(member, GroupResult) for member in members):
-            self.app.GroupResult(*header_result_args).save(backend=self)
+            header, chords = self.app.GroupResult(*header_result_args), self._chords
+            structure = _bytes(self.encode(header.as_tuple()))
+            self._persist(lambda: header.save(backend=self))
+            self._store_chord(lambda mq: chords.set_structure(mq, header.id, structure))
 
     def set_chord_size(self, group_id: str, chord_size: int) -> None:
         chords = self._chords
-        self._call(lambda mq: chords.set_size(mq, group_id, chord_size))
+        self._store_chord(lambda mq: chords.set_size(mq, group_id, chord_size))
 
     def add_to_chord(self, group_id: str, result: Any) -> None:
         chords = self._chords
-        self._call(lambda mq: chords.add(mq, group_id))
+        self._store_chord(lambda mq: chords.add(mq, group_id, result.id))
 
     def on_chord_part_return(self, request: Any, state: str, result: Any, **_: Any) -> None:
         chord, task_id, chords = request.group, request.id, self._chords
         if not chord or not task_id:
             return
         part = _bytes(self.encode([task_id, request.group_index, state, self.encode_result(result, state)]))
-        parts = self._call_with_retries(lambda mq: chords.finish_part(mq, chord, task_id, part))
-        if parts is None:
+        header = self._store_chord(lambda mq: chords.finish_part(mq, chord, task_id, part))
+        if header is None:
             return
         body = maybe_signature(request.chord, app=self.app)
         try:
-            body.delay(self._header_results(chord, parts))
+            body.delay(self._persist(lambda: self._header_results(chord, header)))
         except Exception as error:
             logger.exception("Chord %r raised: %r", chord, error)
             if not isinstance(error, ChordError):
                 error = _chord_error(f"Callback error: {error!r}", error)
             self.chord_error_from_stack(body, error)
-        self._call_with_retries(lambda mq: chords.end(mq, chord))
+        self._store_chord(lambda mq: chords.end(mq, chord, header))
 
-    def _header_results(self, chord: str, parts: list[bytes]) -> list[Any]:
-        """Return the argument of a chord's body. Raises ChordError if a header task has failed."""
-        by_task = {task_id: rest for task_id, *rest in map(self.decode, parts)}
+    def _header_results(self, chord: str, header: Header) -> list[Any]:
+        """Return the argument of a chord's body. Raises ChordError if a header task has failed or has no result."""
+        by_task = {task_id: rest for task_id, *rest in map(self.decode, header.results)}
         ordered = sorted(by_task.items(), key=lambda part: math.inf if part[1][0] is None else part[1][0])
         for task_id, (_, state, value) in ordered:
             if state in states.PROPAGATE_STATES:
                 error = self.exception_to_python(value)
                 raise _chord_error(f"Dependency {task_id} raised {error!r}", error)
-        header = self.restore_group(chord, cache=False)
-        if header is None:
-            return [value for _, (_, _, value) in ordered]
+        if len(ordered) < header.size:
+            raise ChordError(f"only {len(ordered)} of {header.size} results are in the topic {self._cluster.chords}")
+        values = {task_id: value for task_id, (_, _, value) in ordered}
+        if header.structure is None:
+            nested = self.restore_group(chord, cache=False)  # release 0.3.0 stored the structure only there
+        else:
+            nested = result_from_tuple(self.decode(header.structure), self.app)
+        return list(values.values()) if nested is None else self._arranged(nested, values)
+
+    def _arranged(self, result: Any, values: dict[str, Any]) -> Any:
+        """Return the values of a header's tasks in the structure of its groups."""
+        if isinstance(result, GroupResult):
+            return [self._arranged(member, values) for member in result.results]
+        if result.id in values:
+            return values[result.id]
         with allow_join_result():
-            joined: list[Any] = header.join(timeout=self.app.conf.result_chord_join_timeout)
-        return joined
+            return result.get(timeout=self.app.conf.result_chord_join_timeout)
 
     # Internals
 
@@ -262,27 +285,54 @@ class CorgiBackend(KeyValueStoreBackend):  # type: ignore[misc]
 
     @property
     def _chords(self) -> Chords:
-        return self._shared(Chords, self._cluster.chords, self._chords_expire)
+        return self._shared(Chords, self._cluster.client, self._cluster.chords, self._chords_expire)
 
-    def _shared(self, kind: Callable[[str, float | None], T], topic: str, expires_s: float | None) -> T:
+    def _shared(self, kind: Callable[..., T], *arguments: object) -> T:
         """Return an object for the whole process. Celery creates a backend for each thread and greenlet."""
-        shared, key = self._cluster.client.shared, (kind, topic, expires_s)
-        found: T = shared.get(key) or shared.setdefault(key, kind(topic, expires_s))
+        shared, key = self._cluster.client.shared, (kind, *arguments)
+        found: T = shared.get(key) or shared.setdefault(key, kind(*arguments))
         return found
 
-    def _call(self, function: Callable[[Corgi], Awaitable[T]]) -> T:
-        return self._cluster.client.call(function)
+    def _read(self, function: Callable[[Corgi], Awaitable[T]]) -> T:
+        return self._call(function, ResultNotRead)
 
-    def _call_with_retries(self, function: Callable[[Corgi], Awaitable[T]]) -> T:
-        """Apply `result_backend_always_retry`. Celery 5.5 has no method for that."""
+    def _write(self, function: Callable[[Corgi], Awaitable[T]]) -> T:
+        return self._call(function, ResultNotStored)
+
+    def _store_chord(self, function: Callable[[Corgi], Awaitable[T]]) -> T:
+        return self._persist(lambda: self._write(function))
+
+    def _call(self, function: Callable[[Corgi], Awaitable[T]], failure: Callable[..., Exception]) -> T:
+        client = self._cluster.client
+        wait_s = max(patience_s(self._cluster.publish_timeout_s), UNAVAILABLE_S)
+
+        async def call() -> T:
+            return await function(await reachable(client, wait_s))
+
+        try:
+            return client.wait_for(call)
+        except CorgiError as error:
+            raise failure(*error.args) from None
+
+    def _persist(self, function: Callable[[], T], *, retried: bool = False) -> T:
+        """Repeat a call that an outage interrupts, in a worker or with `result_backend_always_retry`.
+
+        Args:
+            function: The call, which must be safe to repeat.
+            retried: Whether Celery applies `result_backend_always_retry` to it.
+        """
         retries = 0
         while True:
             try:
-                return self._call(function)
-            except CorgiError as error:
-                retries += 1
-                if not (self.always_retry and is_transient(error)) or retries > self.max_retries:
+                return function()
+            except BackendError as error:
+                repeats = not retried if self.always_retry else self.in_worker
+                # A cold shutdown stores the state of the tasks that it cancels, in its signal handler.
+                if not (repeats and is_transient(error)) or retries >= self.max_retries or log._in_sighandler:
                     raise
+                if not retries:
+                    logger.warning("waiting for the result backend: %s", error)
+            retries += 1
             first_ms, limit_ms = self.base_sleep_between_retries_ms, self.max_sleep_between_retries_ms
             time.sleep(get_exponential_backoff_interval(first_ms, retries, limit_ms, full_jitter=True) / 1000)
 

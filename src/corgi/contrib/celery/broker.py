@@ -16,19 +16,22 @@ import logging
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
-from typing import Any
+from typing import Any, TypeVar
 
-from corgi.base.errors import CorgiError
-from corgi.base.records import Header
-from corgi.client.corgi import Corgi
+from corgi import Corgi, CorgiError
 from corgi.contrib import jobs
-from corgi.contrib.celery import records
+from corgi.contrib.celery import bodies, records
+from corgi.contrib.celery.outages import History, history_of, patience_s, reachable
+from corgi.contrib.celery.publications import Publications
 from corgi.contrib.celery.records import Envelope
 from corgi.contrib.celery.revocations import Revocations, revoked_by
 from corgi.contrib.celery.routes import BINDING, EXCHANGE, LISTENED, Key, Routes, is_reply_name
+from corgi.contrib.celery.scratch import ABANDONED_S
 from corgi.contrib.celery.settings import Cluster
+from corgi.integration import Header
 
 logger = logging.getLogger("corgi.celery")
+T = TypeVar("T")
 KEY_HEADER = "corgi_key"  # a task header, so that retries keep it
 DEDUP_OPTION = "corgi_dedup_id"  # an option of apply_async, which retries do not repeat
 TRANSIENT = 1  # AMQP's delivery mode
@@ -57,6 +60,9 @@ class Broker:
     Attributes:
         durable: The queues that this process has declared as durable, and whose names would suggest a reply queue.
         mailboxes: The reply queues that this process reads, by key.
+        history: The history of the cluster that `routes` and `declared` belong to.
+        declared: Kombu's hashes of the queues that publishes to the default exchange have declared. Those publishes
+            need no binding and create a missing topic, so a new connection does not declare the queues again.
     """
 
     def __init__(self, cluster: Cluster) -> None:
@@ -64,11 +70,31 @@ class Broker:
         self.client = cluster.client
         self.routes = Routes(cluster.routes)
         self.revocations = Revocations(cluster.revoked)
+        self.bodies = bodies.Bodies(cluster.bodies)
+        self.publications = Publications(self.client)
+        self.history: History | None = None
+        self.declared: set[int] = set()
         self.durable: set[str] = set()
         self.mailboxes: dict[str, Any] = {}
         self._unconfirmed: list[tuple[Envelope, list[Header]]] = []
         self._sending: asyncio.Task[None] | None = None
         self._dropping = False
+
+    def call(self, function: Callable[[Corgi], Awaitable[T]]) -> T:
+        """Run a coroutine function from any thread. Fail early if no node is connected."""
+        wait_s = patience_s(self.cluster.publish_timeout_s)
+
+        async def call() -> T:
+            return await function(await self.connected(wait_s))
+
+        return self.client.wait_for(call)
+
+    async def connected(self, wait_s: float) -> Corgi:
+        """Return the client once a node is connected, and forget the routes of a cluster that has been replaced."""
+        mq = await reachable(self.client, wait_s)
+        if self.history != (history := history_of(mq)):
+            self.routes, self.declared, self.history = Routes(self.cluster.routes), set(), history
+        return mq
 
     # Declarations
 
@@ -138,61 +164,86 @@ class Broker:
 
     # Publishing
 
-    def publish(self, message: Envelope, timeout_s: float | None) -> None:
-        """Publish from any thread, and wait until the message is durable. Only events do not wait."""
+    def publish(self, message: Envelope, history: History | None, timeout_s: float | None) -> None:
+        """Publish from any thread, and wait until the message is durable. Only events do not wait.
+
+        Args:
+            message: The message. If it retries one that was sent, that one is awaited instead.
+            history: The history of the cluster in which the caller has made its declarations.
+            timeout_s: The limit of this attempt. By default, the option `publish_timeout`.
+        """
         exchange, routing_key = message.route
         headers = records.encode(message)
-        if not exchange:
-            if is_reply_name(routing_key) and routing_key not in self.durable and "task" not in message.headers:
-                self.client.call(lambda mq: self._reply(mq, message, headers), timeout_s)
-            else:
-                self.client.call(partial(self._enqueue, routing_key, message, headers, _options(message)), timeout_s)
-        elif _is_transient(message) and self.routes.kind(exchange) == "topic":
+        if exchange and _is_transient(message) and self.routes.kind(exchange) == "topic":
             self.client.post(self._queue_event, message, headers)
-        else:
-            revoked = revoked_by(message) if exchange.endswith(".pidbox") and not routing_key else []
-            self.client.call(lambda mq: self._route(mq, message, headers, revoked), timeout_s)
+            return
+        timeout_s = timeout_s or self.cluster.publish_timeout_s
+        options = _options(message)
+        revoked = revoked_by(message) if exchange.endswith(".pidbox") and not routing_key else []
+        publication = self.publications.resume(message)
+        publication.wait_s = patience_s(timeout_s)
 
-    async def _route(self, mq: Corgi, message: Envelope, headers: list[Header], revoked: list[str]) -> None:
-        transient = _is_transient(message)
-        if not transient or self.routes.age_s >= ROUTES_AGE_S:
-            await self.routes.refresh(mq)
-        if revoked:
-            await self.revocations.add(mq, revoked)
-        await self._deliver(mq, message, headers, transient=transient)
+        async def attempt() -> None:
+            try:
+                async with asyncio.timeout(timeout_s):
+                    mq = await self.connected(publication.wait_s)
+                    if self.history != history:
+                        raise CorgiError("cluster-replaced", hint="publish again, which repeats the declarations")
+                    if exchange and (not _is_transient(message) or self.routes.age_s >= ROUTES_AGE_S):
+                        await self.routes.refresh(mq)
+                    if revoked:
+                        await self.revocations.add(mq, revoked)
+                    for topic, send in self._destinations(mq, message, headers, options):
+                        await self.publications.send_once(publication, topic, send, delayed="deliver_at" in options)
+            except TimeoutError:
+                fate = "may still be stored" if publication.sends else "was not sent"
+                raise CorgiError("timeout", f"no answer within {timeout_s:g} s; the message {fate}") from None
 
-    async def _deliver(self, mq: Corgi, message: Envelope, headers: list[Header], *, transient: bool) -> None:
+        try:
+            self.client.wait_for(attempt)
+        except CorgiError:
+            self.publications.interrupt(publication)
+            raise
+
+    def _destinations(
+        self, mq: Corgi, message: Envelope, headers: list[Header], options: dict[str, Any]
+    ) -> list[tuple[str, Callable[[float | None], Awaitable[object]]]]:
+        """Return the topics that get a message, each with a function that stores it there within a timeout."""
         exchange, routing_key = message.route
-        kind, queues = self.routes.kind(exchange), self.routes.queues(exchange, routing_key)
-        for queue in queues:
-            await self._enqueue(queue, message, headers, _options(message), mq)
-        if kind == "fanout" or (kind == "topic" and (transient or self.routes.listened(exchange))):
-            topic = self.cluster.broadcast(exchange)
-            await jobs.creating(
-                lambda: mq.publish(topic, message.body, key=routing_key, headers=headers),
-                lambda: self.create_broadcast(mq, exchange),
+        is_task, is_reply = "task" in message.headers, is_reply_name(routing_key)
+        if exchange:
+            kind, queues = self.routes.kind(exchange), self.routes.queues(exchange, routing_key)
+        else:
+            kind, queues = None, [] if is_reply and not is_task and routing_key not in self.durable else [routing_key]
+
+        def destination(topic: str, create: Callable[[], Awaitable[None]], **given: Any) -> Any:
+            return topic, lambda timeout_s: jobs.creating(
+                partial(self._store, mq, topic, message, headers, timeout=timeout_s, **given), create
             )
-        elif not queues and is_reply_name(routing_key):
-            await self._reply(mq, message, headers)
-        elif not queues and "task" in message.headers:
+
+        found = [destination(self.cluster.queue(one), partial(self.create_queue, mq, one), **options) for one in queues]
+        if kind == "fanout" or (kind == "topic" and (_is_transient(message) or self.routes.listened(exchange))):
+            create = partial(self.create_broadcast, mq, exchange)
+            found.append(destination(self.cluster.broadcast(exchange), create, key=routing_key))
+        elif not queues and is_reply:
+            key = reply_key(exchange, routing_key)
+            found.append(destination(self.cluster.replies, partial(self.create_replies, mq), key=key))
+        elif not queues and is_task:
             logger.warning(
                 "the task %s was discarded: no queue is bound to the exchange %r with the routing key %r",
                 message.headers["task"], exchange, routing_key,
             )  # fmt: skip
+        return found
 
-    def _enqueue(
-        self, queue: str, message: Envelope, headers: list[Header], options: dict[str, Any], mq: Corgi
-    ) -> Awaitable[object]:
-        topic = self.cluster.queue(queue)
-        return jobs.creating(
-            lambda: mq.publish(topic, message.body, headers=headers, **options), lambda: self.create_queue(mq, queue)
-        )
-
-    def _reply(self, mq: Corgi, message: Envelope, headers: list[Header]) -> Awaitable[object]:
-        return jobs.creating(
-            lambda: mq.publish(self.cluster.replies, message.body, key=reply_key(*message.route), headers=headers),
-            lambda: self.create_replies(mq),
-        )
+    async def _store(self, mq: Corgi, topic: str, message: Envelope, headers: list[Header], **options: Any) -> None:
+        try:
+            await mq.publish(topic, message.body, headers=headers, **options)
+        except CorgiError as error:
+            to_queue = topic.startswith(f"{self.cluster.prefix}.")
+            if not (error.code == "record-too-large" and to_queue and _can_split(message, options)):
+                raise
+            reference = await self.bodies.store(mq, message.body)
+            await mq.publish(topic, b"", headers=[*headers, (bodies.HEADER, reference)], **options)
 
     def _queue_event(self, message: Envelope, headers: list[Header]) -> None:
         if len(self._unconfirmed) < UNCONFIRMED_MAX:
@@ -205,12 +256,12 @@ class Broker:
         while self._unconfirmed:
             events, self._unconfirmed = self._unconfirmed, []
             try:
-                mq = await self.client.connected()
+                mq = await self.connected(self.cluster.publish_timeout_s)
                 if self.routes.age_s >= ROUTES_AGE_S:
                     await self.routes.refresh(mq)
-                first, *rest = [partial(self._deliver, mq, *event, transient=True) for event in events]
-                await first()  # creates the topic
-                await asyncio.gather(*[send() for send in rest])
+                sends = [send for event in events for _, send in self._destinations(mq, *event, _options(event[0]))]
+                for some in (sends[:1], sends[1:]):  # the first one creates the topic
+                    await asyncio.gather(*[send(None) for send in some])
                 self._dropping = False
             except CorgiError as error:
                 if not self._dropping:
@@ -223,16 +274,28 @@ def _is_transient(message: Envelope) -> bool:
     return message.properties.get("delivery_mode") == TRANSIENT and "task" not in message.headers
 
 
+def _can_split(message: Envelope, options: dict[str, Any]) -> bool:
+    """Return whether a body can be stored in pieces. They must be kept well beyond the task's ETA."""
+    due_in_s = options["deliver_at"].timestamp() - message.sent_ms / 1000 if "deliver_at" in options else 0
+    return bodies.PIECE_BYTES < len(message.body) <= bodies.BODY_BYTES_MAX and due_in_s <= ABANDONED_S / 2
+
+
+def _priority(given: object) -> int:
+    """Return the level of an AMQP priority. As on Redis, it may be text or a float. Raises "invalid-argument"."""
+    with suppress(TypeError, ValueError, OverflowError):
+        if 0 <= (priority := int(given)) <= AMQP_PRIORITY_MAX:  # type: ignore[call-overload]
+            return min(int(priority), jobs.PRIORITIES - 1)
+    hint = f"0 is the lowest priority, and {jobs.PRIORITIES - 1} or more is the highest"
+    text = f"a priority must be an integer from 0 to {AMQP_PRIORITY_MAX}, not {given!r}"
+    raise CorgiError("invalid-argument", text, hint=hint)
+
+
 def _options(message: Envelope) -> dict[str, Any]:
     """Return the options of `publish` for a message to a durable queue. Raises "invalid-argument"."""
     options: dict[str, Any] = {}
     properties = message.properties
-    if priority := properties.get("priority"):
-        if type(priority) is not int or not 0 <= priority <= AMQP_PRIORITY_MAX:
-            hint = f"0 is the lowest priority, and {jobs.PRIORITIES - 1} or more is the highest"
-            text = f"a priority must be an integer from 0 to {AMQP_PRIORITY_MAX}, not {priority!r}"
-            raise CorgiError("invalid-argument", text, hint=hint)
-        options["priority"] = min(priority, jobs.PRIORITIES - 1)
+    if priority := _priority(properties.get("priority") or 0):
+        options["priority"] = priority
     if (key := message.headers.get(KEY_HEADER)) is not None:
         options["key"] = key if isinstance(key, str | bytes) else str(key)
     if (dedup_id := properties.get(DEDUP_OPTION)) is not None:

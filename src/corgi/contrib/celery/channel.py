@@ -20,10 +20,10 @@ from amqp.protocol import queue_declare_ok_t
 from kombu.exceptions import ChannelError, DecodeError
 from kombu.transport.base import StdChannel, to_rabbitmq_queue_arguments
 
-from corgi.base.errors import CorgiError
-from corgi.client.corgi import Corgi
+from corgi import Corgi, CorgiError, Settlement
+from corgi.contrib.celery import bodies
 from corgi.contrib.celery.broker import Broker, reply_key
-from corgi.contrib.celery.errors import ClusterUnavailable, translated
+from corgi.contrib.celery.errors import ClusterUnavailable, RequestRefused, translated
 from corgi.contrib.celery.records import Envelope
 from corgi.contrib.celery.routes import is_reply_name
 from corgi.contrib.celery.settings import Options
@@ -49,6 +49,8 @@ class Owner(Protocol):
     @property
     def waker(self) -> Waker: ...
 
+    def publish(self, message: Envelope, timeout_s: float | None) -> None: ...
+
     def close_channel(self, channel: Channel) -> None: ...
 
 
@@ -64,12 +66,15 @@ class Message(kombu.message.Message):  # type: ignore[misc]
 
     Attributes:
         arrival: The message as its source delivered it.
+        starts_later: Whether the consumer has undertaken to call `start`.
     """
 
     def __init__(self, channel: Channel, source: Source, arrival: Arrival) -> None:
         envelope = arrival.envelope
         self.source = source
         self.arrival = arrival
+        self.starts_later = self._started = self._withdrawn = False
+        self._stored: Settlement | None = None  # of the acknowledgement
         exchange, routing_key = envelope.route
         super().__init__(
             envelope.body,
@@ -82,15 +87,64 @@ class Message(kombu.message.Message):  # type: ignore[misc]
             channel=channel,
         )
 
+    def check_lease(self) -> bool:
+        """Withdraw the message if its lease has ended before it started. Return False if it is withdrawn.
+
+        A withdrawn message must be neither processed nor settled.
+        """
+        lease = self.arrival.lease
+        if not (lease is None or self._started or self._withdrawn or lease.leased):
+            self._withdraw()
+            self.channel.settle(lease.release)  # frees its prefetch slot, if the receiver has not noticed yet
+        return not self._withdrawn
+
+    def start(self) -> bool:
+        """Report that the message is processed from now on. Return False if it was withdrawn."""
+        if not (self._started or self._withdrawn) and (lease := self.arrival.lease) is not None:
+            self._started = True  # first, so that no other thread withdraws it meanwhile
+            if not self.channel.start(lease.start):
+                self._withdraw()
+        return not self._withdrawn
+
+    def _withdraw(self) -> None:
+        self._withdrawn = True
+        self.channel.forget(self)
+
+    def ack_lease(self) -> None:
+        """Acknowledge the lease. This runs in the client's thread."""
+        assert self.arrival.lease is not None
+        self._stored = self.arrival.lease.ack()
+
+    def discard_body(self) -> None:
+        """Free the pieces of a large body, once the acknowledgement is stored. No dead letter may refer to them."""
+        lease = self.arrival.lease
+        if lease is None or (reference := lease.header(bodies.HEADER)) is None:
+            return
+        broker = self.source.broker
+
+        async def discard() -> None:
+            with suppress(CorgiError):  # the message is redelivered, or retention frees the pieces
+                if self._stored is not None:
+                    await self._stored
+                    await broker.bodies.discard(await broker.client.connected(), reference)
+
+        self.channel.settle(lambda: broker.client.spawn(discard(), finish=True))
+
 
 class Channel(StdChannel):  # type: ignore[misc]
-    """A set of consumers with one prefetch limit."""
+    """A set of consumers with one prefetch limit.
+
+    Attributes:
+        on_withdrawn: Set by a consumer that buffers messages, and called in its thread to drop the withdrawn ones.
+            That consumer may set `starts_later` in its callback. All other messages start on delivery.
+    """
 
     def __init__(self, transport: Owner, channel_id: int) -> None:
         self.connection: Any = transport
         self.channel_id = channel_id
         self.closed = False
         self.events: dict[str, set[Any]] = defaultdict(set)
+        self.on_withdrawn: Callable[[], None] | None = None
         self._owner = transport
         self._consumers: dict[str, Consumer] = {}  # by tag
         self._by_topic: dict[str, Consumer] = {}
@@ -125,7 +179,7 @@ class Channel(StdChannel):  # type: ignore[misc]
                 raise _not_found("exchange", exchange)
         elif kind not in EXCHANGE_TYPES:
             hint = "use a direct, topic or fanout exchange"
-            raise CorgiError(
+            raise RequestRefused(
                 "invalid-argument", f"the exchange {exchange!r} has the unsupported type {kind!r}", hint=hint
             )
         elif broker.routes.kind(exchange) != kind:
@@ -226,7 +280,7 @@ class Channel(StdChannel):  # type: ignore[misc]
             properties["priority"] = priority
         if isinstance(body, str):
             body = body.encode(content_encoding if content_encoding not in (None, "binary") else "utf-8")
-        return Envelope(bytes(body), content_type, content_encoding, headers or {}, properties)
+        return Envelope(bytes(body), content_type, content_encoding, {} if headers is None else headers, properties)
 
     def basic_publish(
         self,
@@ -239,10 +293,7 @@ class Channel(StdChannel):  # type: ignore[misc]
         **_: Any,
     ) -> None:
         message = Envelope(*message[:5], (exchange or "", routing_key or ""), int(time.time() * 1000))
-        try:
-            self._owner.broker.publish(message, confirm_timeout or timeout)
-        except CorgiError as error:
-            raise translated(error) from None
+        self._owner.publish(message, confirm_timeout or timeout)
 
     # Consuming
 
@@ -279,15 +330,14 @@ class Channel(StdChannel):  # type: ignore[misc]
         if isinstance(source, Mailbox):
             source.unwatch(self._owner.waker)
         elif isinstance(source, Broadcasts):
-            self._call(lambda _: source.close())
+            self._close(source)
         else:
             for _held in range(len(source.buffer)):
                 self._pass_on(source.buffer.popleft(), source.buffer.append)
 
     def basic_get(self, queue: str, no_ack: bool = False, **_: Any) -> Message | None:
         broker = self._use_sources()
-        if self._settlements is not None:
-            self._post(self._settlements.flush)
+        self._flush()
         source: Source
         if self._has_topic(queue):
             source = polled = self._polled = self._polled or Queues(broker, 1)
@@ -297,15 +347,23 @@ class Channel(StdChannel):  # type: ignore[misc]
             arrival = source.buffer.popleft() if source.buffer else None
         else:
             hint = "use a consumer, or make the queue durable"
-            raise CorgiError("invalid-argument", f"the temporary queue {queue!r} cannot be polled", hint=hint)
-        return None if arrival is None else self._message(source, arrival, no_ack=no_ack)
+            raise RequestRefused("invalid-argument", f"the temporary queue {queue!r} cannot be polled", hint=hint)
+        return None if arrival is None else self._message(source, arrival, no_ack=no_ack, start=True)
+
+    def drain(self) -> None:
+        """Take no more messages from durable queues, and return those that have not started. Any thread may call it."""
+        if self._queues is not None:
+            self._flush()
+            self._post(self._queues.drain)
 
     @property
     def has_messages(self) -> bool:
-        return any(source.buffer or source.error for source, _ in self._sources)
+        revoked = self._queues is not None and self._queues.revoked
+        return revoked or any(source.buffer or source.error for source, _ in self._sources)
 
     def deliver_one(self) -> bool:
         """Call a consumer with the next message, and return whether there was one. The sources take turns."""
+        self._drop_withdrawn()
         sources = self._sources
         for at, (source, consumer) in enumerate(sources):
             while source.buffer:
@@ -315,11 +373,16 @@ class Channel(StdChannel):  # type: ignore[misc]
                     break
                 receiver = consumer or self._by_topic.get(arrival.lease.topic)  # type: ignore[union-attr]
                 if receiver is None:
-                    self._post(arrival.lease.release)  # type: ignore[union-attr]
+                    self.settle(arrival.lease.release)  # type: ignore[union-attr]
+                    continue
+                message = self._message(source, arrival, no_ack=receiver.no_ack, start=self.on_withdrawn is None)
+                if message is None:
                     continue
                 if len(sources) > 1:
                     self._sources = sources[at + 1 :] + sources[: at + 1]
-                receiver.callback(self._message(source, arrival, no_ack=receiver.no_ack))
+                receiver.callback(message)
+                if not (message.starts_later or message.acknowledged):
+                    message.start()
                 return True
             if source.error is not None:
                 raise ClusterUnavailable(str(source.error)) from source.error
@@ -328,13 +391,25 @@ class Channel(StdChannel):  # type: ignore[misc]
     def message_to_python(self, message: Message) -> Message:
         return message
 
-    def _message(self, source: Source, arrival: Arrival, *, no_ack: bool) -> Message:
+    def _message(self, source: Source, arrival: Arrival, *, no_ack: bool, start: bool) -> Message | None:
+        """Return the message for a consumer, or None if it was withdrawn."""
         message = Message(self, source, arrival)
+        if not (message.start() if start or no_ack else message.check_lease()):
+            return None
         if not no_ack:
             self._unsettled[message.delivery_tag] = message
         elif arrival.lease is not None:
-            self.settle(arrival.lease.ack)
+            self.settle(message.ack_lease)
         return message
+
+    def _drop_withdrawn(self) -> None:
+        if self._queues is None or not self._queues.revoked:
+            return
+        self._queues.revoked = False
+        for message in list(self._unsettled.values()):
+            message.check_lease()
+        if self.on_withdrawn is not None:
+            self.on_withdrawn()
 
     def _pass_on(self, arrival: Arrival, keep: Callable[[Arrival], None]) -> None:
         """Release a buffered message, unless its queue still has a consumer."""
@@ -342,7 +417,7 @@ class Channel(StdChannel):  # type: ignore[misc]
         if arrival.lease.topic in self._by_topic:
             keep(arrival)
         else:
-            self._post(arrival.lease.release)
+            self.settle(arrival.lease.release)
 
     def _consumers_changed(self, source: Source) -> None:
         queues, cluster = self._queues, self._owner.broker.cluster
@@ -364,7 +439,7 @@ class Channel(StdChannel):  # type: ignore[misc]
                 if isinstance(error, DecodeError):  # Celery acknowledges what it cannot decode, in its handler
                     self.settle(lease.reject, f"DecodeError: {error}")
                 elif self._settlements is not None:
-                    self._settlements.add(lease.ack, send_at=max(1, (self._prefetch or PREFETCH_MAX) // 2))
+                    self._settlements.add(message.ack_lease, send_at=max(1, (self._prefetch or PREFETCH_MAX) // 2))
 
     def basic_reject(self, delivery_tag: int, requeue: bool = False) -> None:
         message = self._unsettled.pop(delivery_tag, None)
@@ -391,9 +466,26 @@ class Channel(StdChannel):  # type: ignore[misc]
         self._unsettled.pop(message.delivery_tag, None)
 
     def settle(self, method: Callable[..., object], *arguments: object) -> None:
-        """Call a method of a lease, from any thread."""
+        """Call a method of a lease, from any thread. Calls keep their order."""
         if self._settlements is not None:
             self._settlements.add(partial(method, *arguments))
+
+    def _flush(self) -> None:
+        if self._settlements is not None:
+            self._post(self._settlements.flush)
+
+    def start(self, method: Callable[[], Settlement]) -> bool:
+        """Call the `start` of a lease, from any thread, and return whether its message may be processed."""
+        assert self._consuming is not None
+        client = self._consuming.client
+        try:
+            if client.green:
+                client.wait_for(method)
+            else:
+                method().result()
+        except CorgiError:
+            return False
+        return True
 
     def close(self) -> None:
         """Stop the consumers, and return the unsettled messages to their queues."""
@@ -402,25 +494,27 @@ class Channel(StdChannel):  # type: ignore[misc]
         self.closed = True
         try:
             if self._consuming is not None and not self._inherited:
-                self._close_sources(self._consuming)
+                self._close_sources()
         finally:
             self._consumers, self._by_topic, self._sources, self._unsettled = {}, {}, [], {}
             self._owner.close_channel(self)
             self.connection = None
 
-    def _close_sources(self, broker: Broker) -> None:
+    def _close_sources(self) -> None:
         for tag, message in reversed(list(self._unsettled.items())):
             if message.arrival.lease is None:
                 self.basic_reject(tag, requeue=True)
-        if self._settlements is not None:
-            self._post(self._settlements.flush)
+        self._flush()
         sources = {self._queues, self._polled, *[consumer.source for consumer in self._consumers.values()]}
         for source in sources:
             if isinstance(source, Mailbox):
                 source.unwatch(self._owner.waker)
             elif source is not None:
-                with suppress(CorgiError):  # the cluster redelivers the messages when the session ends
-                    broker.client.call(lambda _, source=source: source.close())  # type: ignore[misc]
+                self._close(source)
+
+    def _close(self, source: Source) -> None:
+        with suppress(CorgiError):  # the cluster redelivers the messages when the session ends
+            self._owner.broker.client.wait_for(source.close)
 
     # Internals
 
@@ -453,7 +547,7 @@ class Channel(StdChannel):  # type: ignore[misc]
 
     def _call(self, function: Callable[[Corgi], Awaitable[T]]) -> T:
         try:
-            return self._owner.broker.client.call(function)
+            return self._owner.broker.call(function)
         except CorgiError as error:
             raise translated(error) from None
 

@@ -1,12 +1,14 @@
-"""Corgi's errors as Kombu and Celery expect them."""
+"""Corgi's errors as Kombu and Celery expect them. All of them can be pickled, and rebuilt from their `args`."""
 
 from __future__ import annotations
 
+from typing import Any
+
 import kombu.exceptions
+from celery.exceptions import BackendGetMetaError, BackendStoreError
 
-from corgi.base.errors import CorgiError
-
-_LOST = frozenset(("closed", "outcome-unknown", "timeout", "unreachable"))
+from corgi import CorgiError
+from corgi.contrib import jobs
 
 
 class ClusterUnavailable(kombu.exceptions.ConnectionError):  # type: ignore[misc]
@@ -16,11 +18,33 @@ class ClusterUnavailable(kombu.exceptions.ConnectionError):  # type: ignore[misc
         return str(self.reply_text)
 
 
+class _WithCode(CorgiError):
+    """The base of the errors that are also a framework's."""
+
+    task_id = state = ""  # for the `repr` of Celery's backend errors
+
+    def __init__(self, code: Any, message: str = "", hint: str = "") -> None:
+        self.__dict__.update(CorgiError(code, message, hint=hint).__dict__)
+        self.args = code, self.message, self.hint
+
+
+class RequestRefused(_WithCode, kombu.exceptions.KombuError):  # type: ignore[misc]
+    """A failure that a retry cannot fix, such as an invalid argument or a missing permission."""
+
+
+class ResultNotRead(_WithCode, BackendGetMetaError):  # type: ignore[misc]
+    """The result backend could not be read."""
+
+
+class ResultNotStored(_WithCode, BackendStoreError):  # type: ignore[misc]
+    """The result backend could not be written."""
+
+
 def is_transient(error: BaseException) -> bool:
-    """Return whether a later attempt may succeed."""
-    return isinstance(error, CorgiError) and (error.retryable or error.code in _LOST)
+    """Return whether a later attempt may succeed. Celery replaces a `BackendStoreError` with one that it has caused."""
+    return jobs.is_transient(error.__cause__ or error if type(error) is BackendStoreError else error)
 
 
 def translated(error: CorgiError) -> Exception:
-    """Return the exception for Kombu. A caller's mistake stays a `CorgiError`, so that it is not retried."""
-    return ClusterUnavailable(str(error)) if is_transient(error) else error
+    """Return the exception for Kombu."""
+    return ClusterUnavailable(str(error)) if is_transient(error) else RequestRefused(*error.args)

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 import msgspec
 from kombu.utils import json
 
-from corgi.base.records import Header
+from corgi.integration import Header
 
 ENVELOPE = "kombu"
 CONTENT_TYPE = "content-type"

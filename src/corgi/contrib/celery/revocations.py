@@ -13,7 +13,7 @@ import time
 from kombu import serialization
 from kombu.exceptions import KombuError
 
-from corgi.client.corgi import Corgi
+from corgi import Corgi
 from corgi.contrib import jobs
 from corgi.contrib.celery.records import Envelope
 

@@ -13,7 +13,7 @@ import re
 import time
 from collections.abc import Sequence
 
-from corgi.client.corgi import Corgi
+from corgi import Corgi
 from corgi.contrib import jobs
 
 # The keys are JSON arrays that start with one of these.

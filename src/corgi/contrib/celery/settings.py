@@ -9,13 +9,11 @@ from dataclasses import dataclass
 from typing import Any
 from urllib.parse import unquote
 
-from corgi.base.errors import CorgiError
-from corgi.client.arguments import between, seconds
-from corgi.client.consume.options import session_milliseconds
-from corgi.client.consume.retry_policy import ATTEMPTS_MAX
-from corgi.client.endpoint import TLS, Endpoint, resolve
+from corgi import TLS, CorgiError, Endpoint
 from corgi.contrib import jobs
+from corgi.integration import ATTEMPTS_MAX, between, resolve, seconds, session_milliseconds
 
+SCHEMES = ("corgi", "corgis")
 DEFAULT_PREFIX = "celery"
 CONNECT_TIMEOUT_S = 4.0  # Celery's default
 
@@ -33,7 +31,7 @@ class Options:
     attempts: int = 5
     dead_letter_failures: bool = True
     partitions: int = 1
-    publish_timeout: float | str = "30s"
+    publish_timeout: float | str = "60s"
     session_timeout: float | str = "10s"
     compression: str = "none"
     profile: str | None = None
@@ -81,10 +79,12 @@ class Cluster:
         connect_timeout_s: float | None = None,
     ) -> None:
         self.options = Options.parse(options)
+        self.publish_timeout_s = seconds(self.options.publish_timeout)
         first, *others = [_split(url) for url in urls]
         self.prefix = jobs.check_prefix(unquote(first["path"] or "").strip("/") or DEFAULT_PREFIX)
         self.results = f"{self.prefix}-results"
         self.chords = f"{self.prefix}-chords"
+        self.bodies = f"{self.prefix}-bodies"
         self.routes = f"{self.prefix}-routes"
         self.replies = f"{self.prefix}-replies"
         self.revoked = f"{self.prefix}-revoked"

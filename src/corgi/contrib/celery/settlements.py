@@ -12,7 +12,7 @@ from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
 
-from corgi.base.errors import CorgiError
+from corgi import CorgiError
 from corgi.contrib import jobs
 
 logger = logging.getLogger("corgi.celery")
@@ -47,8 +47,8 @@ class Settlements:
         while self._pending:
             try:
                 self._pending.popleft()()
-            except CorgiError as error:
-                logger.warning("a message could not be settled: %s", error)
+            except CorgiError as error:  # it was withdrawn, and the cluster redelivers it
+                logger.debug("a message could not be settled: %s", error)
 
     def _linger(self) -> None:
         if self._timer is None:

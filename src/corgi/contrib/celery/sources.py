@@ -16,14 +16,9 @@ from collections.abc import Coroutine, Sequence
 from contextlib import suppress
 from typing import Any, NamedTuple
 
-from corgi.base.errors import CorgiError
-from corgi.client.consume.received import Received
-from corgi.client.consume.receiver import Receiver
-from corgi.client.consume.subscription import Subscription
-from corgi.client.corgi import Corgi
-from corgi.client.messages import Message
+from corgi import Corgi, CorgiError, Message, Received, Receiver, Subscription
 from corgi.contrib import jobs
-from corgi.contrib.celery import records
+from corgi.contrib.celery import bodies, records
 from corgi.contrib.celery.broker import Broker
 from corgi.contrib.celery.records import Envelope
 from corgi.contrib.celery.routes import matches
@@ -84,7 +79,7 @@ class Source:
         self.buffer: deque[Arrival] = deque()
         self.error: Exception | None = None
         self.wakers: tuple[weakref.ref[Waker], ...] = ()
-        self._broker = broker
+        self.broker = broker
         self._tasks: list[asyncio.Task[None]] = []
 
     def watch(self, waker: Waker) -> None:
@@ -108,7 +103,7 @@ class Source:
                 waker.wake()
 
     def _start(self, pump: Coroutine[Any, Any, None]) -> None:
-        task = self._broker.client.spawn(pump)
+        task = self.broker.client.spawn(pump)
         task.add_done_callback(self._ended)
         self._tasks.append(task)
 
@@ -131,44 +126,54 @@ class Source:
 
 
 class Queues(Source):
-    """The durable queues of one channel, which share its prefetch limit."""
+    """The durable queues of one channel, which share its prefetch limit. Their messages are only reserved.
+
+    Attributes:
+        revoked: Whether leases have ended since the consumer's thread last reset this.
+    """
 
     def __init__(self, broker: Broker, prefetch: int) -> None:
         super().__init__(broker)
+        self.revoked = False
         self._prefetch = prefetch
+        self._draining = False
         self._receiver: Receiver[bytes] | None = None
         self._held: list[Received[bytes]] = []  # by `get`
 
     async def select(self, mq: Corgi, topics: Sequence[str]) -> None:
         """Receive from these topics from now on. Messages of other topics can still be settled."""
         if self._receiver is None:
-            self._receiver = _receiver(self._broker, mq, self._prefetch)
-            self._start(self._pump(mq, self._receiver))
+            self._receiver = self._open(mq, self._prefetch)
+            self._start(self._pump(self._receiver))
         await self._receiver.set_topics(topics)
 
     def set_prefetch(self, prefetch: int) -> None:
         self._prefetch = prefetch
+        if self._receiver is not None and not self._draining:
+            self._receiver.set_prefetch(_limited(prefetch))
+
+    def drain(self) -> None:
+        """Take nothing more, and return the messages that have not started."""
+        self._draining = True
         if self._receiver is not None:
-            self._receiver.set_prefetch(min(prefetch or PREFETCH_MAX, PREFETCH_MAX))
+            self._receiver.drain()
 
     async def get(self, mq: Corgi, queue: str) -> Arrival | None:
         """Take one message, and keep its lease until it is settled or this source is closed."""
-        if not await jobs.creating(
-            lambda: self._broker.length(mq, queue), lambda: self._broker.create_queue(mq, queue)
-        ):
+        if not await jobs.creating(lambda: self.broker.length(mq, queue), lambda: self.broker.create_queue(mq, queue)):
             return None
         if self._receiver is None:
-            self._receiver = _receiver(self._broker, mq, PREFETCH_MAX)
+            self._receiver = self._open(mq, PREFETCH_MAX)
         receiver = self._receiver
         self._held = [lease for lease in self._held if not lease.settled]
         receiver.set_prefetch(min(len(self._held) + 1, PREFETCH_MAX))
-        await receiver.set_topics([self._broker.cluster.queue(queue)])
+        await receiver.set_topics([self.broker.cluster.queue(queue)])
         try:
             leases = await receiver.receive(1, GET_S)
         finally:
             await receiver.set_topics([])
         self._held += leases
-        return next(iter(await self._arrivals(mq, leases)), None)
+        return next(iter(await self._arrivals(leases)), None)
 
     async def close(self) -> None:
         """Store the pending acknowledgements, and return the other messages without counting an attempt."""
@@ -177,37 +182,50 @@ class Queues(Source):
         if self._receiver is not None:
             await self._receiver.close()
 
-    async def _pump(self, mq: Corgi, receiver: Receiver[bytes]) -> None:
+    def _open(self, mq: Corgi, prefetch: int) -> Receiver[bytes]:
+        options = self.broker.cluster.options
+        return mq.receiver(
+            [], group=jobs.GROUP, prefetch=0 if self._draining else _limited(prefetch), attempts=options.attempts,
+            session_timeout=options.session_timeout, deliver_exhausted=True, reserve=True, on_revoked=self._on_revoked,
+        )  # fmt: skip
+
+    def _on_revoked(self, _: object) -> None:
+        self.revoked = True
+        self._notify()
+
+    async def _pump(self, receiver: Receiver[bytes]) -> None:
         while True:
-            self.buffer += await self._arrivals(mq, await receiver.receive(PREFETCH_MAX))
+            self.buffer += await self._arrivals(await receiver.receive(PREFETCH_MAX))
             self._notify()
 
-    async def _arrivals(self, mq: Corgi, leases: Sequence[Received[bytes]]) -> list[Arrival]:
+    async def _arrivals(self, leases: Sequence[Received[bytes]]) -> list[Arrival]:
         arrivals: list[Arrival] = []
         delayed = []
         for lease in leases:
             try:
-                envelope = records.decode(lease.value, lease.headers)
+                envelope = records.decode(await self._body(lease), lease.headers)
             except ValueError as error:
-                _ = lease.reject(str(error))
+                if lease.leased:
+                    _ = lease.reject(str(error))
                 continue
             if envelope.headers.get("eta"):
                 delayed.append(len(arrivals))
-            arrivals.append(Arrival(envelope, lease, False, lease.attempt > 1))
+            arrivals.append(Arrival(envelope, lease, False, lease.attempt > 1 or lease.suspect))
         if delayed:
-            revoked = await asyncio.gather(*[self._is_revoked(mq, arrivals[at].envelope) for at in delayed])
+            revoked = await asyncio.gather(*[self._is_revoked(arrivals[at].envelope) for at in delayed])
             for at in [at for at, found in zip(delayed, revoked, strict=True) if found]:
                 arrivals[at] = arrivals[at]._replace(revoked=True)
         return arrivals
 
-    async def _is_revoked(self, mq: Corgi, task: Envelope) -> bool:
-        while True:
-            try:
-                return await self._broker.revocations.covers(mq, task)
-            except CorgiError as error:
-                if not error.retryable:
-                    raise
-            await asyncio.sleep(FULL_PAUSE_S)
+    async def _body(self, lease: Received[bytes]) -> bytes | None:
+        if (reference := lease.header(bodies.HEADER)) is None:
+            return lease.value
+        connection, large = self.broker.client.connection, self.broker.bodies
+        return await connection.persist(lambda mq: large.load(mq, reference), "read a large task")
+
+    async def _is_revoked(self, task: Envelope) -> bool:
+        connection, revocations = self.broker.client.connection, self.broker.revocations
+        return await connection.persist(lambda mq: revocations.covers(mq, task), "read the revocations")
 
 
 class Broadcasts(Source):
@@ -216,8 +234,8 @@ class Broadcasts(Source):
     async def open(self, mq: Corgi, bindings: Sequence[tuple[str, str]]) -> None:
         """Subscribe to the exchanges. Each binding is an exchange and a routing key or pattern."""
         for exchange in sorted({exchange for exchange, _ in bindings}):
-            await self._broker.announce_listener(mq, exchange)
-            subscription = mq.subscribe(self._broker.cluster.broadcast(exchange))
+            await self.broker.announce_listener(mq, exchange)
+            subscription = mq.subscribe(self.broker.cluster.broadcast(exchange))
             await subscription.ready()
             self._start(self._pump(mq, subscription, exchange, [key for name, key in bindings if name == exchange]))
 
@@ -225,7 +243,7 @@ class Broadcasts(Source):
         while True:
             try:
                 async with subscription:
-                    await self._read(subscription, self._broker.routes.kind(exchange), patterns)
+                    await self._read(subscription, self.broker.routes.kind(exchange), patterns)
                 return
             except CorgiError as error:
                 if error.code != "offset-out-of-range":
@@ -281,7 +299,7 @@ class Mailbox(Source):
         self.wakers = tuple([one for one in self.wakers if one() not in (None, waker)])
 
     async def _pump(self, mq: Corgi) -> None:
-        async with mq.queue(self._broker.cluster.replies, self._key, group=jobs.GROUP) as reader:
+        async with mq.queue(self.broker.cluster.replies, self._key, group=jobs.GROUP) as reader:
             while any(one() for one in self.wakers) or time.monotonic() - self._used_at < MAILBOX_IDLE_S:
                 with suppress(TimeoutError):
                     async with asyncio.timeout(MAILBOX_IDLE_S):
@@ -294,16 +312,9 @@ class Mailbox(Source):
                         return
             self._tasks.clear()  # from now on, `open` starts another reader
             if not self.buffer:
-                self._broker.mailboxes.pop(self._key, None)
+                self.broker.mailboxes.pop(self._key, None)
 
 
-def _receiver(broker: Broker, mq: Corgi, prefetch: int) -> Receiver[bytes]:
-    options = broker.cluster.options
-    return mq.receiver(
-        [],
-        group=jobs.GROUP,
-        prefetch=min(prefetch or PREFETCH_MAX, PREFETCH_MAX),
-        attempts=options.attempts,
-        session_timeout=options.session_timeout,
-        deliver_exhausted=True,
-    )
+def _limited(prefetch: int) -> int:
+    """Return the receiver's limit for AMQP's, in which 0 means none."""
+    return min(prefetch or PREFETCH_MAX, PREFETCH_MAX)

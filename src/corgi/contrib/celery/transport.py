@@ -5,16 +5,18 @@ from __future__ import annotations
 import itertools
 import os
 import time
-from importlib import metadata
 from typing import Any
 
-from kombu.exceptions import ChannelError
+from celery.exceptions import BackendError
+from kombu.exceptions import ChannelError, OperationalError
 from kombu.transport import base
 
-from corgi.base.errors import CorgiError
+from corgi import CorgiError, __version__
 from corgi.contrib.celery.broker import Broker, broker_of
 from corgi.contrib.celery.channel import EXCHANGE_TYPES, Channel
 from corgi.contrib.celery.errors import ClusterUnavailable, translated
+from corgi.contrib.celery.outages import History, patience_s
+from corgi.contrib.celery.records import Envelope
 from corgi.contrib.celery.settings import Cluster, masked, without_secrets
 from corgi.contrib.celery.sources import Waker
 
@@ -40,7 +42,8 @@ class Transport(base.Transport):  # type: ignore[misc]
     can_parse_url = True
     driver_type = driver_name = DRIVER
     implements = base.Transport.implements.extend(asynchronous=True, exchange_type=EXCHANGE_TYPES)
-    connection_errors = recoverable_connection_errors = (ClusterUnavailable,)
+    recoverable_connection_errors = (ClusterUnavailable,)
+    connection_errors = (ClusterUnavailable, OperationalError, BackendError)  # a worker reconnects after these
     channel_errors = (ChannelError,)
     recoverable_channel_errors = ()
 
@@ -54,12 +57,17 @@ class Transport(base.Transport):  # type: ignore[misc]
         self._broker: Broker | None = None
         self._waker: tuple[int, Waker] | None = None  # with the process that it belongs to
         self._hub: Any = None
+        self._declared: set[int] = set()  # Kombu's declarations up to the last publish
+        self._history: History | None = None  # of the cluster in which Kombu has made its declarations
 
     @property
     def broker(self) -> Broker:
         if self._broker is None or self._broker.client.closed:
-            self._cluster = self._cluster or _cluster_of(self.client)
-            self._broker = broker_of(self._cluster)
+            try:
+                self._cluster = self._cluster or _cluster_of(self.client)
+                self._broker = broker_of(self._cluster)
+            except CorgiError as error:
+                raise translated(error) from None
         return self._broker
 
     @property
@@ -69,7 +77,7 @@ class Transport(base.Transport):  # type: ignore[misc]
         return self._waker[1]
 
     def driver_version(self) -> str:
-        return metadata.version("corgi-mq")
+        return __version__
 
     def as_uri(self, uri: str, include_password: bool = False, mask: str = "**") -> str:
         url = self.client.alt[0] if self.client.alt else uri or ""
@@ -77,12 +85,29 @@ class Transport(base.Transport):  # type: ignore[misc]
         return url if include_password else masked(url, mask)
 
     def establish_connection(self) -> Transport:
-        client = self.broker.client
+        broker = self.broker
+        wait_s = patience_s(broker.cluster.publish_timeout_s)
         try:
-            client.call(lambda _: client.connected())
+            broker.client.wait_for(lambda: broker.connected(wait_s))
         except CorgiError as error:
             raise translated(error) from None
+        self._history = broker.history
+        self.client.declared_entities.update(broker.declared)
         return self
+
+    def publish(self, message: Envelope, timeout_s: float | None) -> None:
+        broker = self.broker
+        if new := self.client.declared_entities - self._declared:
+            self._declared |= new
+            if not message.route[0] and self._history == broker.history and not self.temporary:
+                broker.declared.update(new)
+        try:
+            broker.publish(message, self._history, timeout_s)
+        except CorgiError as error:
+            if self._history != broker.history:
+                self._history = broker.history
+                self.client.declared_entities.clear()
+            raise translated(error) from None
 
     def close_connection(self, connection: Transport) -> None:
         self.unregister_from_event_loop(connection, self._hub)

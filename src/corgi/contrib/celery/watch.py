@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 
-from corgi.base.errors import CorgiError
-from corgi.client.corgi import Corgi
-from corgi.client.messages import Message
+from corgi import Corgi, CorgiError, Message
 from corgi.contrib import jobs
-from corgi.contrib.celery.errors import is_transient
+from corgi.contrib.celery.errors import ResultNotRead
+from corgi.contrib.celery.outages import RECONNECT_S, History, history_of, reachable
 
 AT_ONCE = 256  # concurrent requests; further keys take turns
 WAIT_S = 10.0
@@ -22,12 +21,13 @@ Change = tuple[bytes, bytes]  # a key and its value
 
 
 class Watch:
-    """Reports the current value of each key, and then every new value."""
+    """Reports the current value of each key, and then every new value. It waits through an outage."""
 
     def __init__(self, client: jobs.ProcessClient, store: jobs.ResultStore, keys: list[bytes]) -> None:
         self._client = client
         self._store = store
         self._offsets = dict.fromkeys(keys, -1)  # of the last record seen, for the keys that are still wanted
+        self._history: History | None = None  # that the offsets belong to
         self._changes: list[Change] = []
         self._changed = asyncio.Event()
         self._error: CorgiError | None = None
@@ -35,11 +35,11 @@ class Watch:
 
     def current(self, *, history: bool) -> list[Change]:
         """Return the values that the keys have now. With `history`, earlier stored values come first."""
-        return self._client.call(lambda mq: self._current(mq, history)) if self._offsets else []
+        return self._call(lambda: self._current(history)) if self._offsets else []
 
     def next(self, timeout_s: float) -> list[Change]:
         """Return the values that were stored since the last call. Wait for one until the timeout."""
-        return self._client.call(lambda mq: self._next(mq, timeout_s))
+        return self._call(lambda: self._next(timeout_s))
 
     def drop(self, key: bytes) -> None:
         """Stop following a key."""
@@ -52,9 +52,30 @@ class Watch:
             with suppress(CorgiError):
                 self._client.post(self._cancel)
 
+    def _call(self, function: Callable[[], Awaitable[list[Change]]]) -> list[Change]:
+        try:
+            return self._client.wait_for(function)
+        except CorgiError as error:
+            raise ResultNotRead(*error.args) from None
+
     # In the client's thread
 
-    async def _current(self, mq: Corgi, history: bool) -> list[Change]:
+    async def _connected(self) -> Corgi:
+        mq = await reachable(self._client, RECONNECT_S)
+        if self._history not in (None, history_of(mq)):
+            self._offsets = dict.fromkeys(list(self._offsets), -1)
+        self._history = history_of(mq)
+        return mq
+
+    async def _current(self, history: bool) -> list[Change]:
+        try:
+            await self._read_all(await self._connected(), history)
+        except CorgiError as error:
+            if not jobs.is_transient(error):  # otherwise `_follow` reads the values
+                raise
+        return self._take()
+
+    async def _read_all(self, mq: Corgi, history: bool) -> None:
         async def read(key: bytes) -> None:
             if history:
                 while messages := await self._store.changes(mq, key, self._offsets[key]):
@@ -66,12 +87,11 @@ class Watch:
         await read(first)  # creates the topic
         for at in range(0, len(rest), AT_ONCE):
             await asyncio.gather(*map(read, rest[at : at + AT_ONCE]))
-        return self._take()
 
-    async def _next(self, mq: Corgi, timeout_s: float) -> list[Change]:
+    async def _next(self, timeout_s: float) -> list[Change]:
         if not self._tasks:
             turns = deque(self._offsets)
-            self._tasks = [self._client.spawn(self._follow(mq, turns)) for _ in range(min(len(turns), AT_ONCE))]
+            self._tasks = [self._client.spawn(self._follow(turns)) for _ in range(min(len(turns), AT_ONCE))]
         with suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
                 await self._changed.wait()
@@ -84,15 +104,16 @@ class Watch:
         changes, self._changes = self._changes, []
         return changes
 
-    async def _follow(self, mq: Corgi, turns: deque[bytes]) -> None:
+    async def _follow(self, turns: deque[bytes]) -> None:
         while turns:
             key = turns.popleft()
-            if (after := self._offsets.get(key)) is None:
-                continue
             try:
+                mq = await self._connected()
+                if (after := self._offsets.get(key)) is None:
+                    continue
                 messages = await self._store.changes(mq, key, after, wait_s=TURN_S if turns else WAIT_S)
             except CorgiError as error:
-                if error.code == "closed" or not is_transient(error):
+                if not jobs.is_transient(error):
                     self._error = error
                     self._changed.set()
                     return

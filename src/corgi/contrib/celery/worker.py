@@ -1,13 +1,14 @@
 """What a Celery worker does differently for tasks from Corgi.
 
 Celery gives a transport no way to learn why a task failed, so the worker's `Request` of each task gets a subclass that
-reports it. Tasks from other brokers are not affected.
+reports it, and that reports when it starts. Tasks from other brokers are not affected.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
+import sys
 import time
 from collections.abc import Callable
 from datetime import datetime
@@ -17,19 +18,22 @@ from typing import Any
 import kombu.message
 from billiard.einfo import ExceptionInfo
 from celery import signals
+from celery.concurrency.thread import TaskPool as ThreadPool
 from celery.exceptions import Ignore, Reject, Retry, TaskRevokedError, Terminated, TimeLimitExceeded, WorkerLostError
 from celery.worker import state
 from celery.worker.consumer import Gossip, Mingle
 from celery.worker.control import Panel
 from kombu.exceptions import KombuError
 
-from corgi.client.corgi import Corgi
-from corgi.contrib.celery import records
+from corgi import Corgi
+from corgi.contrib.celery import prefetched, records
 from corgi.contrib.celery.channel import Message
 from corgi.contrib.celery.records import Envelope
+from corgi.contrib.celery.settings import SCHEMES
 from corgi.contrib.celery.transport import DRIVER, Transport
 
 logger = logging.getLogger("corgi.celery")
+DEFAULT_STRATEGY = "celery.worker.strategy:default"
 SCHEDULED_MAX = 100  # delayed tasks that `inspect scheduled` lists per queue
 SCHEDULED_S = 0.8  # less than the default timeout of `inspect`
 ETA_TIMER_PRIORITY = 6  # what Celery reports for the tasks in its own timer
@@ -44,10 +48,19 @@ def install() -> None:
     Panel.data["scheduled"] = Panel.data["dump_schedule"] = partial(_scheduled, Panel.data["scheduled"])
 
 
+def keep_reconnecting(app: Any) -> None:
+    """Remove Celery's default limit of 100 reconnections, which would end a worker after an outage of 50 minutes."""
+    if app.connection_for_read().transport_cls in SCHEMES:
+        layers = app.conf.maps  # the last one has Celery's defaults, under their new or their old names
+        names = ("broker_connection_max_retries", "BROKER_CONNECTION_MAX_RETRIES")
+        layers.insert(-1, {name: None for name in names if name in layers[-1]})
+
+
 def _task_received(sender: Any, request: Any, **_: Any) -> None:
     message = request.message
     if not isinstance(message, Message) or message.arrival.lease is None:
         return
+    message.starts_later = request.task.Strategy == DEFAULT_STRATEGY  # another one may never use the pool
     request.__class__ = _reporting(request.__class__)
     # Celery would wait for its event loop, which the solo pool blocks. The exception is after a reconnection, when
     # its own callbacks also restore the prefetch limit.
@@ -67,10 +80,31 @@ def _reporting(base: type) -> type:
 
 def _methods(base: Any) -> dict[str, Callable[..., Any]]:
     def execute_using_pool(request: Any, pool: Any, **options: Any) -> Any:
-        if request.message.arrival.lease.exhausted and not request.revoked():
-            _give_up(request, "the worker that had it died or lost its connection")
+        message = request.message
+        # These pools have a queue of their own, and call `on_accepted` in the thread that then runs the task.
+        queues = pool.is_green or isinstance(pool, ThreadPool)
+        if not (message.check_lease() if queues else message.start()):
+            prefetched.forget(request)
+            message.channel.on_withdrawn()  # otherwise Celery would recurse once for each withdrawn task
             raise TaskRevokedError(request.id)  # the worker's signal that the task does not enter the pool
+        if message.arrival.lease.exhausted and not request.revoked():
+            _give_up(request, "the worker that had it died or lost its connection")
+            raise TaskRevokedError(request.id)
+        request.corgi_green = pool.is_green
         return base.execute_using_pool(request, pool, **options)
+
+    def on_accepted(request: Any, *arguments: Any) -> Any:
+        if not request.message.start():
+            prefetched.forget(request)
+            # Both pools discard these exceptions silently.
+            raise sys.modules["greenlet"].GreenletExit if request.corgi_green else TaskRevokedError(request.id)
+        return base.on_accepted(request, *arguments)
+
+    def on_success(request: Any, outcome: Any, **options: Any) -> Any:
+        handled = base.on_success(request, outcome, **options)
+        if not outcome[0]:
+            request.message.discard_body()
+        return handled
 
     def on_failure(request: Any, info: Any, *arguments: Any, **options: Any) -> Any:
         error = info.exception
@@ -89,7 +123,15 @@ def _methods(base: Any) -> dict[str, Callable[..., Any]]:
         request.corgi_succeeded = base._success_was_stored(request)
         return request.corgi_succeeded
 
-    methods = (execute_using_pool, on_failure, on_timeout, _retry_worker_lost, _success_was_stored)
+    methods = (
+        execute_using_pool,
+        on_accepted,
+        on_success,
+        on_failure,
+        on_timeout,
+        _retry_worker_lost,
+        _success_was_stored,
+    )
     return {method.__name__: method for method in methods if hasattr(base, method.__name__)}
 
 
@@ -120,7 +162,7 @@ def _settle(request: Any, error: BaseException, *, held: bool, requeue: bool) ->
         channel.forget(message)
     if getattr(request, "corgi_succeeded", False):
         if held:
-            channel.settle(lease.ack)
+            channel.settle(message.ack_lease)
     elif requeue and lease.attempt >= options.attempts:
         _give_up(request, reason)
     elif requeue:
@@ -129,8 +171,10 @@ def _settle(request: Any, error: BaseException, *, held: bool, requeue: bool) ->
         channel.settle(lease.reject, reason)
     else:
         if held:
-            channel.settle(lease.ack)
+            channel.settle(message.ack_lease)
         channel.settle(partial(lease.record_failure, reason, dead_letter=options.dead_letter_failures and not retried))
+        if retried:
+            message.discard_body()  # the retry has a copy
 
 
 def _give_up(request: Any, cause: str) -> None:

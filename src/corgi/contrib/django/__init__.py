@@ -1,5 +1,5 @@
 """A backend for Django's tasks, and the ``corgi_worker`` command. Add this package to ``INSTALLED_APPS``."""
 
-from corgi.contrib.django.backend import CorgiBackend
+from corgi.contrib.django.backend import BackendError, CorgiBackend
 
-__all__ = ["CorgiBackend"]
+__all__ = ["BackendError", "CorgiBackend"]

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import json
 import time
+from collections.abc import Iterator
+from contextlib import contextmanager
 from functools import partial
 from typing import Any
 from uuid import uuid4
@@ -12,11 +14,20 @@ from django.core.exceptions import ImproperlyConfigured
 from django.db import transaction
 from django.utils import timezone
 
-from corgi.client.corgi import Corgi
+from corgi import CorgiError
 from corgi.contrib.django.framework import BaseTaskBackend, base, exceptions, signals
 from corgi.contrib.django.records import Record, encode, record_of, result_of, update
-from corgi.contrib.jobs import ProcessClient, ResultStore, check_prefix, client_for, queue_topic
-from corgi.contrib.jobs.workers import CRASHES_DEFAULT, publish_task, task_headers
+from corgi.contrib.jobs import Connection, ProcessClient, ResultStore, check_prefix, client_for, queue_topic
+from corgi.contrib.jobs.workers import (
+    CRASHES_DEFAULT,
+    TIMEOUTS,
+    FrameworkError,
+    call,
+    publish_task,
+    request,
+    task_headers,
+    wait_for,
+)
 
 _DEFAULTS: dict[str, Any] = {
     "URL": None,
@@ -29,6 +40,10 @@ _DEFAULTS: dict[str, Any] = {
 }
 _NORMAL_LEVEL = 7
 _ID_CHARACTERS_MAX = 64
+
+
+class BackendError(FrameworkError, exceptions.TaskException):  # type: ignore[misc]
+    """The cluster has refused a call, or is unavailable. After ``enqueue``, the task may or may not be stored."""
 
 
 class CorgiBackend(BaseTaskBackend):  # type: ignore[misc]
@@ -44,16 +59,20 @@ class CorgiBackend(BaseTaskBackend):  # type: ignore[misc]
         if unknown := sorted(self.options.keys() - _DEFAULTS.keys()):
             raise ImproperlyConfigured(f"TASKS[{alias!r}] has no option {unknown[0]!r}; use {', '.join(_DEFAULTS)}")
         self.settings = _DEFAULTS | self.options
-        self.prefix = check_prefix(self.settings["PREFIX"])
+        try:
+            self.prefix = check_prefix(self.settings["PREFIX"])
+        except CorgiError as error:
+            raise ImproperlyConfigured(f"TASKS[{alias!r}]: {error}") from error
         self._results = ResultStore(f"{self.prefix}-results", self.settings["RESULT_TTL"])
 
     def client(self) -> ProcessClient:
-        return client_for(self.settings["URL"], **self.settings["CONNECT"])
+        return client_for(self.settings["URL"], **TIMEOUTS | self.settings["CONNECT"])
 
     def enqueue(self, task: Any, args: Any, kwargs: Any) -> Any:
         """Store a task durably: now, or with ENQUEUE_ON_COMMIT when the current transaction commits."""
         self.validate_task(task)
-        topic = queue_topic(self.prefix, task.queue_name)
+        with _translated():
+            topic = queue_topic(self.prefix, task.queue_name)
         result = base.TaskResult(
             task=task, id=uuid4().hex, status=base.TaskResultStatus.READY, enqueued_at=None, started_at=None,
             last_attempted_at=None, finished_at=None, args=args, kwargs=kwargs, backend=self.alias, errors=[],
@@ -72,12 +91,14 @@ class CorgiBackend(BaseTaskBackend):  # type: ignore[misc]
         return result_of(record, self.alias)
 
     def load(self, result_id: str) -> Record | None:
-        value = self.client().call(lambda mq: self._results.get(mq, result_id))
+        with _translated():
+            value = call(self.client(), lambda mq: self._results.get(mq, result_id))
         return None if value is None else json.loads(value)
 
     def save(self, record: Record) -> None:
         value = encode(record)
-        self.client().call(lambda mq: self._results.put(mq, record["id"], value))
+        with _translated():
+            call(self.client(), lambda mq: self._results.put(mq, record["id"], value))
 
     def _send(self, topic: str, result: Any) -> None:
         update(result, enqueued_at=timezone.now())
@@ -87,15 +108,27 @@ class CorgiBackend(BaseTaskBackend):  # type: ignore[misc]
         if ttl_s and due_ms and (wait_s := due_ms / 1000 - time.time()) > 0:
             ttl_s += -(-wait_s // 86_400) * 86_400  # in whole days, because each longer time alters the topic
 
-        async def send(mq: Corgi) -> None:
-            await self._results.put(mq, result.id, body, expires_s=ttl_s)
-            headers = task_headers(task.module_path, result.id, result.args, result.kwargs)
-            await publish_task(mq, topic, body, headers=headers, priority=level_of(task.priority), deliver_at=due_ms)
+        async def send(connection: Connection) -> None:
+            await request(connection, lambda mq: self._results.put(mq, result.id, body, expires_s=ttl_s))
+            headers, level = (
+                task_headers(task.module_path, result.id, result.args, result.kwargs),
+                level_of(task.priority),
+            )
+            await publish_task(connection, topic, body, headers=headers, priority=level, deliver_at=due_ms)
 
-        self.client().call(send)
+        with _translated():
+            wait_for(self.client(), send)
         signals.task_enqueued.send(type(self), task_result=result)
 
 
 def level_of(priority: int) -> int:
     """Map -100..100 to 15 levels. The ranges double: 0, 1, 2-3, 4-7 and so on, and the same below zero."""
     return _NORMAL_LEVEL + int(priority).bit_length() * (1 if priority > 0 else -1)
+
+
+@contextmanager
+def _translated() -> Iterator[None]:
+    try:
+        yield
+    except CorgiError as error:
+        raise BackendError(error) from error

@@ -4,6 +4,7 @@ Only `ProcessClient` blocks. The other functions are coroutines that take an asy
 framework calls them directly, and a synchronous one through `ProcessClient.call`.
 """
 
+from corgi.contrib.jobs.connection import Connection, is_transient
 from corgi.contrib.jobs.names import GROUP, check_prefix, escape, queue_of, queue_topic, unescape
 from corgi.contrib.jobs.process_client import ProcessClient, client_for, close_clients
 from corgi.contrib.jobs.results import ResultStore, live_value
@@ -12,6 +13,7 @@ from corgi.contrib.jobs.topics import PRIORITIES, creating, ensure_queue, ensure
 __all__ = [
     "GROUP",
     "PRIORITIES",
+    "Connection",
     "ProcessClient",
     "ResultStore",
     "check_prefix",
@@ -21,6 +23,7 @@ __all__ = [
     "ensure_queue",
     "ensure_topic",
     "escape",
+    "is_transient",
     "live_value",
     "queue_of",
     "queue_topic",

@@ -9,8 +9,8 @@ from __future__ import annotations
 import re
 from functools import lru_cache
 
-from corgi.base.errors import CorgiError
-from corgi.base.limits import TOPIC_NAME_MAX
+from corgi import CorgiError
+from corgi.integration import TOPIC_NAME_MAX
 
 GROUP = "workers"  # the consumer group of all workers
 PREFIX_MAX = 64

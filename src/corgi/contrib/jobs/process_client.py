@@ -14,9 +14,9 @@ from collections.abc import Awaitable, Callable, Coroutine, Hashable
 from contextlib import suppress
 from typing import Any, Generic, TypeVar
 
-from corgi.base.errors import CorgiError
-from corgi.client.corgi import Corgi, connect
+from corgi import Corgi, CorgiError
 from corgi.contrib.jobs import threads
+from corgi.contrib.jobs.connection import Connection
 
 logger = logging.getLogger("corgi.jobs")
 T = TypeVar("T")
@@ -52,6 +52,7 @@ class ProcessClient:
         green: Whether gevent is in use. The SDK's locks then belong to the client's thread, so even its thread-safe
             methods must be called through `post`.
         closed: Whether the client was closed, or was inherited from the parent process.
+        connection: The client, for code that runs in its thread.
         shared: State that an adapter keeps per client.
     """
 
@@ -59,10 +60,8 @@ class ProcessClient:
         self.green = threads.uses_gevent()
         self.closed = False
         self.shared: dict[Hashable, Any] = {}
-        self._connect = connect(url, **options)
+        self.connection = Connection(url, options)
         self._waiter: Callable[[], Any] = threads.GreenletWaiter if self.green else threads.ThreadWaiter
-        self._mq: Corgi | None = None
-        self._connecting: asyncio.Task[Corgi] | None = None
         self._tasks: set[asyncio.Task[Any]] = set()
         self._to_finish: set[asyncio.Task[Any]] = set()
         self._stopped: list[threads.Waiter] = []
@@ -76,6 +75,14 @@ class ProcessClient:
         Raises:
             CorgiError: An error of the function or of connecting, `timeout` after `timeout_s`, or `closed`.
         """
+
+        async def connected() -> T:
+            return await function(await self.connection.client())
+
+        return self.wait_for(connected, timeout_s)
+
+    def wait_for(self, function: Callable[[], Awaitable[T]], timeout_s: float | None = None) -> T:
+        """Like `call`, but do not connect first."""
         call: _Call[T] = _Call(self._waiter())
         self.post(self._start, call, function)
         try:
@@ -105,12 +112,7 @@ class ProcessClient:
 
     async def connected(self) -> Corgi:
         """Return the connected client. Concurrent calls share one attempt; a call after a failure tries again."""
-        if self._mq is not None and not self._mq._shell.core.closed:
-            return self._mq
-        if self._connecting is None or self._connecting.done():
-            self._connecting = self.spawn(self._dial())
-            self._connecting.add_done_callback(lambda task: task.cancelled() or task.exception())
-        return await asyncio.shield(self._connecting)
+        return await self.connection.client()
 
     def spawn(self, coroutine: Coroutine[Any, Any, T], *, finish: bool = False) -> asyncio.Task[T]:
         """Start a background task. `close` cancels it, or with `finish` first waits for it."""
@@ -143,35 +145,30 @@ class ProcessClient:
 
     async def _disconnect(self) -> None:
         try:
-            if self._mq is not None:
-                async with asyncio.timeout(CLOSE_S):
-                    if self._to_finish:
-                        await asyncio.wait(self._to_finish)
-                    await self._mq.close()
+            async with asyncio.timeout(CLOSE_S):
+                if self._to_finish:
+                    await asyncio.wait(self._to_finish)
+                await self.connection.close()
         except TimeoutError:
             logger.warning("some messages or acknowledgements were not stored before the client closed")
-        while self._tasks:
-            for task in self._tasks:
+        while tasks := asyncio.all_tasks() - {asyncio.current_task()}:
+            for task in tasks:
                 task.cancel()
-            await asyncio.wait(self._tasks)
+            await asyncio.wait(tasks)
 
-    def _start(self, call: _Call[T], function: Callable[[Corgi], Awaitable[T]]) -> None:
+    def _start(self, call: _Call[T], function: Callable[[], Awaitable[T]]) -> None:
         call.task = self._loop.create_task(self._serve(call, function))
         self._tasks.add(call.task)
 
-    async def _serve(self, call: _Call[T], function: Callable[[Corgi], Awaitable[T]]) -> None:
+    async def _serve(self, call: _Call[T], function: Callable[[], Awaitable[T]]) -> None:
         try:
-            call.finish(await function(await self.connected()), None)
+            call.finish(await function(), None)
         except asyncio.CancelledError:
             call.finish(None, CorgiError("closed", "the client was closed during the call"))
         except Exception as error:  # noqa: BLE001 - raised in the caller
             call.finish(None, error)
         finally:
             self._tasks.discard(call.task)
-
-    async def _dial(self) -> Corgi:
-        self._mq = await self._connect
-        return self._mq
 
 
 class _Call(Generic[T]):

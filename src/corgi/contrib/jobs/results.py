@@ -11,9 +11,7 @@ import time
 from collections.abc import Sequence
 from typing import Any
 
-from corgi.base.errors import CorgiError
-from corgi.client.corgi import Corgi
-from corgi.client.messages import Message
+from corgi import Corgi, CorgiError, Message
 from corgi.contrib.jobs.topics import creating, ensure_topic
 
 logger = logging.getLogger("corgi.jobs")

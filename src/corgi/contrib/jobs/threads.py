@@ -14,7 +14,7 @@ import threading
 from collections.abc import Callable
 from typing import Any, Protocol
 
-from corgi.base.errors import CorgiError
+from corgi import CorgiError
 
 
 class Waiter(Protocol):

@@ -5,11 +5,9 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import Any, TypeVar
 
-from corgi.base.errors import CorgiError
-from corgi.base.limits import BATCH_BYTES_MAX
-from corgi.client.corgi import Corgi
-from corgi.client.messages import TopicDescription
+from corgi import Corgi, CorgiError, TopicDescription
 from corgi.contrib.jobs.names import GROUP
+from corgi.integration import BATCH_BYTES_MAX
 
 T = TypeVar("T")
 PRIORITIES = 16  # the levels are 0 to 15; a higher one runs sooner

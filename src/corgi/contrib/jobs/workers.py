@@ -1,23 +1,36 @@
-"""Publishing tasks and receiving them, for frameworks whose workers handle one message at a time per thread."""
+"""Publishing tasks and receiving them, for the Django, Dramatiq and Taskiq adapters.
+
+An application's call fails within seconds if the cluster is unavailable. A worker instead waits for the cluster, also
+to store a result or a retry, because giving up would lose or repeat a task.
+"""
 
 from __future__ import annotations
 
+import asyncio
+import logging
 import reprlib
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
-from typing import Any
+from contextvars import ContextVar
+from functools import partial
+from typing import Any, TypeVar
 
-from corgi.base.errors import CorgiError
-from corgi.client.consume.received import Received
-from corgi.client.consume.receiver import Receiver
-from corgi.client.corgi import Corgi
+from corgi import Corgi, CorgiError, Received, Receiver
+from corgi.contrib.jobs.connection import Connection, is_transient
 from corgi.contrib.jobs.names import GROUP
 from corgi.contrib.jobs.process_client import ProcessClient
 from corgi.contrib.jobs.topics import creating, ensure_queue
 
+logger = logging.getLogger("corgi.jobs")
+T = TypeVar("T")
 CRASHES_DEFAULT = 5  # a task is dead-lettered after this many of its workers have died
 PREFETCH_MAX = 10_000
 HEADER_CHARACTERS_MAX = 500
+TIMEOUTS = {"connect_timeout": "5s", "request_timeout": "5s", "publish_timeout": "5s"}  # defaults for corgi.connect
+UNLIMITED_S = 365 * 86_400
+
+current_task: ContextVar[Received[bytes] | None] = ContextVar("corgi_current_task", default=None)
+"""The message of the task that this thread or asyncio task is running."""
 
 _brief = reprlib.Repr()
 _brief.maxstring = _brief.maxother = 100
@@ -26,6 +39,14 @@ _brief.maxdict = _brief.maxlist = _brief.maxtuple = 10
 
 class WorkerLostError(Exception):
     """The task's worker died during each of its attempts."""
+
+
+class FrameworkError(CorgiError):
+    """The first base class of a framework's own error that has the code and the hint of a `CorgiError`."""
+
+    def __init__(self, error: CorgiError) -> None:
+        self.__dict__.update(vars(error))
+        self.args = error.args
 
 
 def lost_workers(message: Received[Any]) -> WorkerLostError:
@@ -39,37 +60,169 @@ def task_headers(name: str, task_id: str, args: object = (), kwargs: object = No
     return {header: text[:HEADER_CHARACTERS_MAX].encode(errors="backslashreplace") for header, text in texts.items()}
 
 
-async def publish_task(mq: Corgi, topic: str, body: bytes, **options: Any) -> None:
-    """Store a task durably, creating its queue if necessary. `options` are those of `Corgi.publish`."""
-    await creating(lambda: mq.publish(topic, body, **options), lambda: ensure_queue(mq, topic))
+async def request(connection: Connection, action: Callable[[Corgi], Awaitable[T]]) -> T:
+    """Run an action that is safe to repeat. On behalf of a running task, repeat it until the cluster is available."""
+    if current_task.get() is None:
+        return await action(await connection.client())
+    return await connection.persist(action, "serve a running task")
 
 
-async def open_receiver(mq: Corgi, topics: Sequence[str], prefetch: int, crashes: int) -> Receiver[bytes]:
-    """Return a ready receiver that also delivers exhausted messages, so that their results can be marked as failed."""
-    for topic in topics:
-        await ensure_queue(mq, topic)
-    receiver = mq.receiver(
-        topics, group=GROUP, prefetch=min(prefetch, PREFETCH_MAX), attempts=crashes, deliver_exhausted=True
+async def publish_task(connection: Connection, topic: str, body: bytes, **options: Any) -> None:
+    """Store a task durably and at most once, creating its queue if necessary. `options` are those of `Corgi.publish`.
+
+    A running task's publish has no timeout. The SDK then resends it without duplicates, and `request` repeats only
+    one that was never sent, or was sent to a cluster that no longer exists.
+    """
+    # The client's default timeout would not apply to a message that shares a batch with a running task's.
+    options["timeout"] = connection.options.get("publish_timeout") if current_task.get() is None else UNLIMITED_S
+    await request(
+        connection, lambda mq: creating(lambda: mq.publish(topic, body, **options), lambda: ensure_queue(mq, topic))
     )
-    return await receiver.__aenter__()
 
 
-class BlockingReceiver:
-    """A receiver in a `ProcessClient`, for any thread or greenlet."""
+def wait_for(client: ProcessClient, function: Callable[[Connection], Awaitable[T]]) -> T:
+    """Run a coroutine function in the client's thread, on behalf of the calling thread's task if it has one."""
+    message = current_task.get()
+
+    async def run() -> T:
+        current_task.set(message)
+        return await function(client.connection)
+
+    return client.wait_for(run)
+
+
+def call(client: ProcessClient, action: Callable[[Corgi], Awaitable[T]]) -> T:
+    """The blocking form of `request`."""
+    return wait_for(client, lambda connection: request(connection, action))
+
+
+class TaskSource:
+    """A receiver of tasks that waits for its cluster, and opens again if the cluster or a queue is replaced.
+
+    It also delivers exhausted messages, so that their results can be marked as failed.
+    """
+
+    def __init__(self, connection: Connection, topics: Sequence[str], prefetch: int, crashes: int) -> None:
+        self._connection = connection
+        self._topics = topics
+        self._prefetch = min(prefetch, PREFETCH_MAX)
+        self._crashes = crashes
+        self._draining = False
+        self._closed = False
+        self._receiver: Receiver[bytes] | None = None
+        self._opening: asyncio.Task[Receiver[bytes]] | None = None
+
+    async def ready(self, timeout_s: float | None) -> bool:
+        """Wait until the receiver is open, and return whether it is. Raises the errors that waiting cannot fix."""
+        return await self._opened(timeout_s) is not None
+
+    async def receive(self, limit: int, timeout_s: float | None) -> list[Received[bytes]]:
+        """Return reserved messages. Without any, it returns at the timeout, or after it has lost its receiver."""
+        receiver = await self._opened(timeout_s)
+        if receiver is None:
+            return []
+        try:
+            return await receiver.receive(limit, timeout_s)
+        except CorgiError as error:
+            if self._closed or not (is_transient(error) or error.code == "unknown-topic"):
+                raise
+            if receiver is self._receiver:
+                logger.warning("opening %s again: %s", ", ".join(self._topics), error)
+                self._receiver = self._opening = None
+                await receiver.close()
+            return []
+
+    def drain(self) -> None:
+        """Take no more messages, and return those that have not started."""
+        self._draining = True
+        if self._receiver is not None:
+            self._receiver.drain()
+
+    def resume(self) -> None:
+        """Reverse `drain`."""
+        self._draining = False
+        if self._receiver is not None:
+            self._receiver.set_prefetch(self._prefetch)
+
+    async def close(self) -> None:
+        """Store the pending settlements, and return all other messages."""
+        self._closed = True
+        if self._opening is not None:
+            self._opening.cancel()
+            await asyncio.wait((self._opening,))
+        if self._receiver is not None:
+            await self._receiver.close()
+
+    async def _opened(self, timeout_s: float | None) -> Receiver[bytes] | None:
+        if self._opening is None and not self._closed:
+            self._opening = asyncio.create_task(self._connection.persist(self._open, f"read {', '.join(self._topics)}"))
+        opening = self._opening
+        if opening is not None and not opening.done():
+            await asyncio.wait((opening,), timeout=timeout_s)
+        if opening is None or self._closed:
+            raise CorgiError("closed", "the worker has stopped receiving")
+        if not opening.done():
+            return None
+        if opening.exception() is not None and opening is self._opening:
+            self._receiver = self._opening = None  # the next call tries again
+        return opening.result()
+
+    async def _open(self, mq: Corgi) -> Receiver[bytes]:
+        for topic in self._topics:
+            await ensure_queue(mq, topic)
+        self._receiver = mq.receiver(
+            self._topics, group=GROUP, prefetch=0 if self._draining else self._prefetch, attempts=self._crashes,
+            reserve=True, deliver_exhausted=True,
+        )  # fmt: skip
+        return await self._receiver.__aenter__()
+
+
+async def start(message: Received[bytes]) -> bool:
+    """Report that a task starts now. If this returns False, its lease has ended: neither run it nor settle it."""
+    try:
+        started = message.start()
+        if started.done:  # awaiting would let other tasks run first, and perhaps block the loop
+            started.result()
+        else:
+            await started
+    except CorgiError:
+        return False
+    return True
+
+
+class BlockingSource:
+    """A `TaskSource` in a `ProcessClient`, for any thread or greenlet."""
 
     def __init__(self, client: ProcessClient, topics: Sequence[str], prefetch: int, crashes: int) -> None:
         self._client = client
-        self._receiver = client.call(lambda mq: open_receiver(mq, topics, prefetch, crashes))
+        self._source = TaskSource(client.connection, topics, prefetch, crashes)
+
+    def ready(self, timeout_s: float) -> bool:
+        return self._client.wait_for(partial(self._source.ready, timeout_s))
 
     def receive(self, limit: int, timeout_s: float) -> list[Received[bytes]]:
-        return self._client.call(lambda _: self._receiver.receive(limit, timeout_s))
+        return self._client.wait_for(partial(self._source.receive, limit, timeout_s))
+
+    def start(self, message: Received[bytes]) -> bool:
+        """The blocking form of `start`."""
+        try:
+            if self._client.green:
+                return self._client.wait_for(partial(start, message))
+            message.start().result()
+        except CorgiError:
+            return False
+        return True
 
     def settle(self, call: Callable[[], object]) -> None:
         """Call methods of a message without waiting. If the client is closed, the message is redelivered."""
         with suppress(CorgiError):
             self._client.post(call)
 
-    def close(self) -> None:
-        """Store the pending settlements, and return all other messages."""
+    def drain(self) -> None:
+        """Like `TaskSource.drain`. A signal handler may call this."""
         with suppress(CorgiError):
-            self._client.call(lambda _: self._receiver.close())
+            self._client.post(self._source.drain)
+
+    def close(self) -> None:
+        with suppress(CorgiError):
+            self._client.wait_for(self._source.close)

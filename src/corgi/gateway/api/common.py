@@ -11,11 +11,11 @@ import msgspec
 from litestar.di import NamedDependency
 from litestar.params import PathParameter, QueryParameter, SkipValidation
 
+from corgi import Corgi
 from corgi.base.errors import CorgiError
-from corgi.client.arguments import NAME_MAX, seconds_in
-from corgi.client.corgi import Corgi
 from corgi.gateway.context import Gateway
 from corgi.gateway.limits import PAGE_ITEMS_MAX
+from corgi.integration import NAME_MAX, seconds_in
 
 T = TypeVar("T")
 DURATION_PATTERN = r"^(?:[0-9]{1,9}(?:\.[0-9]{1,9})?|(?:[0-9]{1,9}(?:\.[0-9]{1,9})?(?:ms|s|m|h|d)){1,5})$"
@@ -54,19 +54,6 @@ def page_of(items: Iterable[T], name: Callable[[T], str], after: str | None, lim
     first = 0 if after is None else bisect_right(ordered, after, key=name)
     chosen = ordered[first : first + limit]
     return Page(chosen, name(chosen[-1]) if first + limit < len(ordered) else None)
-
-
-def numbers_in(after: str, count: int) -> list[int]:
-    """Parse an ``after`` parameter that consists of numbers and hyphens. Raises "invalid-argument"."""
-    parts = after.split("-")
-    if len(parts) != count or not all(part.isascii() and part.isdigit() and len(part) < 20 for part in parts):
-        raise bad_after(after)
-    return [min(int(part), 2**63 - 1) for part in parts]
-
-
-def bad_after(after: str | None) -> CorgiError:
-    hint = "give the next field of the previous page"
-    return CorgiError("invalid-argument", f"after cannot be {after!r:.100}", hint=hint)
 
 
 def seconds_of(text: str, name: str, maximum: float = 10 * 365 * 86_400) -> float:

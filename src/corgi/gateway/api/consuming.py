@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from functools import partial
+from collections.abc import Awaitable, Callable, Sequence
 from typing import Annotated, Any
 
 import msgspec
@@ -14,12 +14,7 @@ from litestar.params import JSONBody, QueryParameter
 from litestar.types import Scope
 from msgspec import Meta
 
-from corgi.base.errors import CorgiError
-from corgi.client.consume.queue_reader import check_queues
-from corgi.client.consume.retry_policy import ATTEMPTS_MAX
-from corgi.client.core.routing import TopicRoute
-from corgi.client.queue_client import QueueClient
-from corgi.client.topics import route_of
+from corgi import CorgiError, Leased, Verdict
 from corgi.gateway.api.common import (
     DURATION_PATTERN,
     Client,
@@ -35,23 +30,21 @@ from corgi.gateway.api.common import (
     seconds_of,
 )
 from corgi.gateway.api.reading import Wait
-from corgi.gateway.bodies import GatewayRequest, decode_json
+from corgi.gateway.bodies import GatewayRequest, decode_json, plain_json
 from corgi.gateway.callers import credentials_of
 from corgi.gateway.context import Gateway
-from corgi.gateway.leases import Core, Leased, Settle, Terms, Worker
 from corgi.gateway.limits import LEASE_S_MAX, PAGE_ITEMS_MAX, WAIT_S_MAX
 from corgi.gateway.messages import StoredMessage, to_json
 from corgi.gateway.problems import Problem, error_of, problem_of
-from corgi.gateway.receipts import Verdict, parse_receipt, settle
 from corgi.gateway.responses import KEEP_ALIVE_S, Encoded, EventStream, event
 from corgi.gateway.streams import Stream
-from corgi.wire.queue_bounds import DELAY_MS_MAX
+from corgi.integration import ATTEMPTS_MAX, LeaseTerms, Lender, open_lender
 
-WAIT_S_MIN = 0.2  # a leader does not report that it has nothing, so even a short poll waits
-STRAGGLERS_S = 0.05  # how long a poll that has messages waits for the other partitions
+DELAY_S_MAX = 30 * 86_400
 LEASE_S_MIN = 0.1
 SERVICE_RESTART = 1012  # WebSocket close code
 
+Settle = Callable[[str, Sequence[Verdict]], Awaitable[list[CorgiError | None]]]
 Lease = Annotated[
     str,
     QueryParameter(
@@ -117,6 +110,18 @@ class Reject(msgspec.Struct, forbid_unknown_fields=True):
     reason: str = "rejected"
 
 
+class Extend(msgspec.Struct, forbid_unknown_fields=True):
+    """A new end for a lease, which may be earlier. Messages of one key that were received together share it.
+
+    Attributes:
+        receipt: The message's receipt. It stays valid.
+        lease: The time from now, at most `12h`.
+    """
+
+    receipt: ReceiptText
+    lease: Duration
+
+
 class Settlement(msgspec.Struct, forbid_unknown_fields=True):
     """The outcomes of received messages.
 
@@ -124,11 +129,13 @@ class Settlement(msgspec.Struct, forbid_unknown_fields=True):
         ack: The receipts of messages that are done.
         retry: Messages to deliver again.
         reject: Messages to give up on.
+        extend: Leases to extend or shorten.
     """
 
     ack: Annotated[list[ReceiptText], Meta(max_length=PAGE_ITEMS_MAX)] = []
     retry: Annotated[list[Retry], Meta(max_length=PAGE_ITEMS_MAX)] = []
     reject: Annotated[list[Reject], Meta(max_length=PAGE_ITEMS_MAX)] = []
+    extend: Annotated[list[Extend], Meta(max_length=PAGE_ITEMS_MAX)] = []
 
 
 class Unsettled(msgspec.Struct):
@@ -174,22 +181,16 @@ async def receive_messages(
     Leases messages of a topic with queues, at most one for each key. With a key, it reads only that queue, and returns
     several of its messages in order.
     """
-    wait_s = max(seconds_of(wait, "wait", WAIT_S_MAX), WAIT_S_MIN)
-    terms = Terms(group, bytes_of(key, key_base64, "key"), limit, _lease_s(lease), attempts)
-    stream = gateway.open_stream(request.scope)
-    route = await route_of(mq._shell, topic)
-    worker = _start(mq._shell.core, partial(settle, mq._shell), route, terms, stream, shares=1)
-    taken: list[Leased] = []
-    async with stream.running():
-        if await worker.ready(wait_s) or (await _confirm(worker, gateway.options.timeout_s) and await worker.ready(0)):
-            if limit > 1:
-                await worker.attached(STRAGGLERS_S)
-            taken = worker.take()
-    if taken:
-        stream.cleanups.remove(worker.close)
-        gateway.adopt(worker, await gateway.caller(request.scope))
-        worker.freeze()
-        await worker.attached(gateway.options.timeout_s)  # an earlier settlement would not reach the worker
+    wait_s = seconds_of(wait, "wait", WAIT_S_MAX)
+    terms = LeaseTerms(group, bytes_of(key, key_base64, "key"), limit, _lease_s(lease), attempts)
+    stream, found = gateway.open_stream(request.scope), False
+    lender = await open_lender(mq.leases, topic, terms, poll=True)
+    try:
+        async with stream.running():
+            found = await lender.poll(wait_s, gateway.options.timeout_s)
+        taken = await lender.lend() if found else []  # not interrupted, or the messages would lose an attempt
+    finally:
+        lender.close()
     return Encoded(Received([_leased_json(leased) for leased in taken]))
 
 
@@ -197,10 +198,10 @@ async def receive_messages(
 async def settle_messages(mq: Client, topic: TopicPath, data: JSONBody[Settlement]) -> Encoded[Settled]:
     """Settle messages
 
-    Acknowledges, retries or rejects messages by their receipts, through any gateway. The status is 207 if only some
-    were settled, and that of the first error if none was.
+    Acknowledges, retries or rejects messages by their receipts, or extends their leases, through any gateway. The
+    status is 207 if only some were settled, and that of the first error if none was.
     """
-    outcomes = await _settle(partial(settle, mq._shell), topic, data)
+    outcomes = await _settle(mq.leases.settle, topic, data)
     errors = [error for _, error in outcomes if error is not None]
     if errors and len(errors) == len(outcomes):
         raise errors[0]
@@ -224,12 +225,12 @@ async def stream_queue(
     Sends a `ready` event, the backlog of the queue with the given key, and then its new messages. A reconnect resumes
     at the first unacknowledged message. A newer reader of the queue ends this stream with a `problem` event.
     """
-    terms = Terms(group, required_key(key, key_base64), prefetch, _lease_s(lease), attempts)
+    terms = LeaseTerms(group, required_key(key, key_base64), prefetch, _lease_s(lease), attempts)
     stream = gateway.open_stream(request.scope)
-    worker = await _attach(gateway, request.scope, topic, terms, stream)
+    lender = await _attach(gateway, request.scope, topic, terms, stream)
 
     async def read(wait_s: float) -> bytes:
-        taken = worker.take() if await worker.ready(wait_s) else []
+        taken = lender.take() if await lender.ready(wait_s) else []
         return b"".join([event(msgspec.json.encode(_leased_json(one)), b"%d" % one.message.offset) for one in taken])
 
     return EventStream(stream, event(b"{}", name=b"ready"), read)
@@ -251,10 +252,10 @@ async def consume_socket(
     with contextlib.suppress(WebSocketDisconnect, OSError):
         await socket.accept()
         try:
-            terms = Terms(group, bytes_of(key, key_base64, "key"), prefetch, _lease_s(lease), attempts)
+            terms = LeaseTerms(group, bytes_of(key, key_base64, "key"), prefetch, _lease_s(lease), attempts)
             stream = gateway.open_stream(socket.scope)
-            worker = await _attach(gateway, socket.scope, topic, terms, stream)
-            await _Conversation(socket, stream, worker).run()
+            lender = await _attach(gateway, socket.scope, topic, terms, stream)
+            await _Conversation(socket, stream, lender).run()
             await socket.close(SERVICE_RESTART)
         except CorgiError as error:
             problem = problem_of(error)
@@ -265,10 +266,10 @@ async def consume_socket(
 class _Conversation:
     """One WebSocket. Each frame is a JSON object, and each settlement gets one ``result``, in order."""
 
-    def __init__(self, socket: WebSocket[Any, Any, Any], stream: Stream, worker: Worker) -> None:
+    def __init__(self, socket: WebSocket[Any, Any, Any], stream: Stream, lender: Lender) -> None:
         self._socket = socket
         self._stream = stream
-        self._worker = worker
+        self._lender = lender
 
     async def run(self) -> None:
         """Return when the gateway stops. Raises WebSocketDisconnect or CorgiError."""
@@ -288,57 +289,33 @@ class _Conversation:
 
     async def _deliver(self) -> None:
         while True:
-            if await self._worker.ready(KEEP_ALIVE_S):
-                await self._send({"messages": [_leased_json(leased) for leased in self._worker.take()]})
+            if await self._lender.ready(KEEP_ALIVE_S):
+                await self._send({"messages": [_leased_json(leased) for leased in self._lender.take()]})
 
     async def _listen(self) -> None:
         while True:
             frame: Any = await self._socket.receive()
             if frame["type"] == "websocket.disconnect":
                 raise WebSocketDisconnect(detail="the client has disconnected")
-            settlement = decode_json(frame.get("bytes") or (frame.get("text") or "").encode(), Settlement)
-            await self._send({"result": _summary(await _settle(self._worker.settle, self._worker.topic, settlement))})
+            settlement = decode_json(plain_json(frame.get("bytes") or (frame.get("text") or "").encode()), Settlement)
+            await self._send({"result": _summary(await _settle(self._lender.settle, self._lender.topic, settlement))})
 
     async def _send(self, frame: dict[str, Any]) -> None:
         with self._stream.writing():
             await self._socket.send_text(msgspec.json.encode(frame))
 
 
-def _start(core: Core, settling: Settle, route: TopicRoute, terms: Terms, stream: Stream, *, shares: int) -> Worker:
-    """Start a worker that lasts as long as the stream. Each partition gets one of ``shares`` parts of its limit."""
-    check_queues(route.info.config, route.name)
-    worker = Worker(
-        core, settling, route, terms, credit=-(-terms.limit // shares), claims=not isinstance(core, QueueClient)
-    )
-    stream.cleanups.insert(0, worker.close)
-    return worker
-
-
-async def _attach(gateway: Gateway, scope: Scope, topic: str, terms: Terms, stream: Stream) -> Worker:
-    """Return the confirmed worker of an event stream or a WebSocket."""
+async def _attach(gateway: Gateway, scope: Scope, topic: str, terms: LeaseTerms, stream: Stream) -> Lender:
+    """Return the confirmed lender of an event stream or a WebSocket. It lasts as long as the stream."""
     credentials, pool = credentials_of(scope), gateway.pool
     if terms.key is None or pool.uses_full_client(credentials, (topic, terms.key)):
-        shell = (await gateway.caller(scope)).mq._shell
-        route = await route_of(shell, topic)
-        shares = route.partitions if terms.key is None else 1
-        worker = _start(shell.core, partial(settle, shell), route, terms, stream, shares=shares)
+        lender = await open_lender((await gateway.caller(scope)).mq.leases, topic, terms)
+        stream.cleanups.append(lender.close)
     else:
-        client, route, close = await pool.connect_to_queue(credentials.token, (topic, terms.key))
+        lender, close = await pool.connect_to_queue(credentials, topic, terms)
         stream.cleanups.append(close)
-        worker = _start(client, partial(pool.settle, credentials), route, terms, stream, shares=1)
-    await _confirm(worker, gateway.options.timeout_s)
-    return worker
-
-
-async def _confirm(worker: Worker, timeout_s: float) -> bool:
-    """Raise an error if no partition accepts the worker, so that an outage does not look like an empty queue."""
-    if not (await worker.attached(0) or await worker.attached(timeout_s)):
-        routing = worker.core.routing
-        no_quorum = routing.no_majority(routing.group_of(worker.topic, 0), "no message was received")
-        if no_quorum is not None and not isinstance(worker.core, QueueClient):  # that connects to one node only
-            raise no_quorum
-        raise CorgiError("timeout", f"no leader of {worker.topic!r} has answered", hint="try again")
-    return True
+    await lender.confirm(gateway.options.timeout_s)
+    return lender
 
 
 def _lease_s(text: str) -> float:
@@ -346,24 +323,24 @@ def _lease_s(text: str) -> float:
 
 
 def _leased_json(leased: Leased) -> LeasedMessage:
-    return to_json(leased.message, LeasedMessage, attempt=leased.receipt.attempt, receipt=str(leased.receipt))
+    return to_json(leased.message, LeasedMessage, attempt=leased.attempt, receipt=leased.receipt)
 
 
 async def _settle(settling: Settle, topic: str, settlement: Settlement) -> list[tuple[str, CorgiError | None]]:
     """Return each receipt with its error. An invalid entry does not affect the others."""
-    entries: list[tuple[str, str, str, str | None]] = [(text, "ack", "", None) for text in settlement.ack]
-    entries += [(one.receipt, "retry", one.reason, one.delay) for one in settlement.retry]
-    entries += [(one.receipt, "reject", one.reason, None) for one in settlement.reject]
+    entries = [Verdict(receipt, "ack") for receipt in settlement.ack]
+    entries += [Verdict(one.receipt, "retry", one.delay, one.reason) for one in settlement.retry]
+    entries += [Verdict(one.receipt, "reject", None, one.reason) for one in settlement.reject]
+    entries += [Verdict(one.receipt, "extend", one.lease) for one in settlement.extend]
     invalid: list[tuple[str, CorgiError | None]] = []
-    texts, verdicts = [], []
-    for text, action, reason, delay in entries:
+    verdicts = []
+    for entry in entries:
+        name, limit_s = ("lease", LEASE_S_MAX) if entry.action == "extend" else ("delay", DELAY_S_MAX)
         try:
-            delay_s = None if delay is None else seconds_of(delay, "delay", DELAY_MS_MAX / 1000)
-            verdicts.append(Verdict(parse_receipt(text), action, reason, delay_s))
-            texts.append(text)
+            verdicts.append(entry._replace(after=seconds_of(str(entry.after), name, limit_s)) if entry.after else entry)
         except CorgiError as error:
-            invalid.append((text, error))
-    return [*invalid, *zip(texts, await settling(topic, verdicts), strict=True)]
+            invalid.append((entry.receipt, error))
+    return [*invalid, *zip([verdict.receipt for verdict in verdicts], await settling(topic, verdicts), strict=True)]
 
 
 def _summary(outcomes: list[tuple[str, CorgiError | None]]) -> Settled:

@@ -8,8 +8,8 @@ import msgspec
 from litestar import delete, get, put
 from litestar.params import JSONBody, PathParameter, QueryParameter
 
-from corgi.client.schedules import Missed, Schedule
-from corgi.gateway.api.common import After, Client, Limit, Page, TopicPath, bad_after, bytes_of, page_of
+from corgi import Missed, Schedule
+from corgi.gateway.api.common import After, Client, Limit, Page, TopicPath, bytes_of, page_of
 
 SCHEDULES_MAX = 10_000  # the SDK lists no more
 SchedulePath = Annotated[str, PathParameter(description="The schedule's name.", max_length=249)]
@@ -78,6 +78,8 @@ class ActiveSchedule(msgspec.Struct):
         zone: Its time zone.
         next_ms: When it fires next, in milliseconds since 1970.
         last_ms: When it last fired.
+        owner: The user who last put it, if that is recorded and the caller may see it.
+        suspended: Why it publishes nothing, if its owner was removed or may no longer publish to the topic.
     """
 
     name: str
@@ -86,18 +88,16 @@ class ActiveSchedule(msgspec.Struct):
     zone: str
     next_ms: int | None
     last_ms: int | None
+    owner: str | None
+    suspended: str | None
 
 
 @get("/timers")
 async def list_timers(mq: Client, topic: OnlyTopic = None, after: After = None, limit: Limit = 100) -> PendingTimers:
     """List pending timers"""
-    try:
-        position = bytes.fromhex(after or "")
-    except ValueError:
-        raise bad_after(after) from None
-    found, position = await mq.timers._page(topic, limit, position)
-    items = [PendingTimer(one.id, one.topic, one.partition, one.due) for one in found.next]
-    return PendingTimers(found.total, items, position.hex() or None)
+    page = await mq.timers.page(topic, after=after, limit=limit)
+    items = [PendingTimer(one.id, one.topic, one.partition, one.due) for one in page.items]
+    return PendingTimers(page.total or 0, items, page.next)
 
 
 @delete("/timers/{timer:str}")
@@ -140,7 +140,7 @@ async def delete_schedule(mq: Client, topic: TopicPath, name: SchedulePath) -> N
 
 def _active(one: Schedule) -> ActiveSchedule:
     next_ms, last_ms = (None if time is None else int(time.timestamp() * 1000) for time in (one.next, one.last))
-    return ActiveSchedule(one.name, one.topic, one.cron, one.zone, next_ms, last_ms)
+    return ActiveSchedule(one.name, one.topic, one.cron, one.zone, next_ms, last_ms, one.owner, one.suspended)
 
 
 HANDLERS = (list_timers, cancel_timer, list_schedules, put_schedule, delete_schedule)

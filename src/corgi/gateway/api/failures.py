@@ -1,4 +1,4 @@
-"""Dead letters and traces."""
+"""The routes for dead letters and message traces."""
 
 from __future__ import annotations
 
@@ -10,12 +10,9 @@ from litestar import get, post
 from litestar.params import JSONBody, QueryParameter
 from msgspec import Meta
 
-from corgi.base import dead_letters
+import corgi
+from corgi import TraceEvent
 from corgi.base.errors import CorgiError
-from corgi.client.consume.redrive import Letter, error_of, unwrapped
-from corgi.client.inspection import Inspector
-from corgi.client.trace.model import TraceEvent
-from corgi.client.trace.search import Traces
 from corgi.gateway.api.common import (
     DURATION_PATTERN,
     After,
@@ -25,24 +22,23 @@ from corgi.gateway.api.common import (
     KeyBase64,
     Limit,
     Page,
+    Shared,
     TopicPath,
     bytes_of,
-    numbers_in,
     seconds_of,
 )
-from corgi.gateway.limits import BODY_BYTES_MAX, PAGE_ITEMS_MAX
+from corgi.gateway.limits import PAGE_ITEMS_MAX
 from corgi.gateway.messages import StoredMessage, to_json
 
-FETCH_BYTES = 128 * 1024
 _POSITION = r"^[0-9]{1,9}-[0-9]{1,18}$"
 
 
 class DeadLetter(StoredMessage, kw_only=True):
-    """A message that a consumer group gave up on. Its `corgi-` headers say where it came from.
+    """A message that a consumer group rejected or failed to process. Its `corgi-` headers identify the original.
 
     Attributes:
-        id: Identifies the letter in its dead-letter topic.
-        error: The reason.
+        id: The ID of the dead letter within its dead-letter topic.
+        error: The last error, or the reason for the rejection.
     """
 
     id: str
@@ -50,25 +46,29 @@ class DeadLetter(StoredMessage, kw_only=True):
 
 
 class Resolution(msgspec.Struct, forbid_unknown_fields=True):
-    """What to do with dead letters. Without `ids` and `error`, it applies to all of them.
+    """An action on dead letters. Without `ids` and `error`, it applies to all unresolved ones.
 
     Attributes:
-        action: `retry` redelivers the original to this group only, `replay` publishes it again, `drop` discards it.
-        ids: Only these letters.
-        error: Only letters whose error contains this text.
+        action: `retry` redelivers the original message to this consumer group only. `replay` publishes it again.
+            `drop` discards it.
+        ids: Select only the dead letters with these IDs.
+        error: Select only the dead letters whose error contains this text.
+        unverified: For `replay`, trust a dead letter with the header `corgi-unverified` whose original is gone.
     """
 
     action: Literal["retry", "replay", "drop"]
     ids: Annotated[list[str], Meta(max_length=PAGE_ITEMS_MAX)] | None = None
     error: str | None = None
+    unverified: bool = False
 
 
 class Resolved(msgspec.Struct):
     """The result of resolving dead letters.
 
     Attributes:
-        resolved: How many are no longer listed.
-        remaining: How many of the selected ones could not be resolved, for example because the original is gone.
+        resolved: The number of dead letters that were resolved.
+        remaining: The number of selected dead letters that could not be resolved, for example because the original
+            message was deleted.
     """
 
     resolved: int
@@ -76,11 +76,11 @@ class Resolved(msgspec.Struct):
 
 
 class Trace(msgspec.Struct):
-    """The history of one message.
+    """The trace of one message.
 
     Attributes:
         message: The message.
-        events: What happened to it, oldest first.
+        events: The events of the message, oldest first.
     """
 
     message: StoredMessage
@@ -92,24 +92,8 @@ async def list_dead_letters(
     mq: Client, topic: TopicPath, group: Group, after: After = None, limit: Limit = 100
 ) -> Page[DeadLetter]:
     """List unresolved dead letters"""
-    last = (-1, -1) if after is None else _position(after, "after")
-    backlogs = await mq.open_dead_letters(topic, group).backlog()
-    if not backlogs:
-        return Page([], None)
-    dead, inspector = await mq.topics.describe(dead_letters.dead_topic(topic, group)), Inspector(mq._shell)
-    items: list[DeadLetter] = []
-    size = 0
-    for partition, first, end in [(one.partition, *span) for one in backlogs for span in one.ranges]:
-        offset = first if partition > last[0] else max(first, last[1] + 1) if partition == last[0] else end
-        while offset < end:
-            piece = await inspector.read(dead, partition, offset, bytes_max=FETCH_BYTES)
-            for letter in [unwrapped(message) for message in piece.messages if message.offset < end]:
-                if len(items) == limit or size > BODY_BYTES_MAX:
-                    return Page(items, items[-1].id)
-                items.append(to_json(letter, DeadLetter, id=_id_of(letter), error=error_of(letter)))
-                size += dead_letters.size_of((letter.key, letter.value, list(letter.headers), 0))
-            offset = piece.onward if piece.onward > offset else end
-    return Page(items, None)
+    page = await mq.dead_letters(topic, group=group).page(after=after, limit=limit)
+    return Page([to_json(letter, DeadLetter, id=letter.id, error=letter.error) for letter in page.items], page.next)
 
 
 @post("/topics/{topic:str}/dead-letters/resolve", status_code=200)
@@ -117,17 +101,20 @@ async def resolve_dead_letters(mq: Client, topic: TopicPath, group: Group, data:
     """Retry, replay or drop dead letters"""
     ids = None if data.ids is None else set(data.ids)
 
-    def selected(letter: Letter) -> bool:
-        return (ids is None or _id_of(letter) in ids) and (data.error is None or data.error in error_of(letter))
+    def selected(letter: corgi.DeadLetter) -> bool:
+        return (ids is None or letter.id in ids) and (data.error is None or data.error in letter.error)
 
-    letters = mq.open_dead_letters(topic, group)
-    action = {"retry": letters.retry, "replay": letters.replay, "drop": letters.drop}[data.action]
-    return Resolved(*await action(None if ids is None and data.error is None else selected))
+    letters = mq.dead_letters(topic, group=group)
+    select = None if ids is None and data.error is None else selected
+    if data.action == "replay":
+        return Resolved(*await letters.replay(select, unverified=data.unverified))
+    return Resolved(*await (letters.retry if data.action == "retry" else letters.drop)(select))
 
 
 @get("/topics/{topic:str}/traces")
 async def find_traces(
     mq: Client,
+    gateway: Shared,
     topic: TopicPath,
     at: Annotated[
         str | None, QueryParameter(description="One message, as `PARTITION-OFFSET`.", pattern=_POSITION)
@@ -135,44 +122,34 @@ async def find_traces(
     key: Key = None,
     key_base64: KeyBase64 = None,
     header: Annotated[str | None, QueryParameter(description="`NAME:TEXT`: a header that contains the text.")] = None,
-    since: Annotated[str, QueryParameter(description="How far back to search.", pattern=DURATION_PATTERN)] = "1h",
+    since: Annotated[
+        str, QueryParameter(description="The maximum age of the messages.", pattern=DURATION_PATTERN)
+    ] = "1h",
     after: After = None,
     limit: Limit = 20,
 ) -> Page[Trace]:
-    """Find messages and their histories
+    """Find messages and their traces
 
     Returns the newest matches first.
     """
     name, _, text = (header or "").partition(":")
-    before = None if after is None else numbers_in(after, after.count("-") + 1)
     try:
-        async with asyncio.timeout(3 * mq._shell.options.request_timeout_s):
+        async with asyncio.timeout(3 * gateway.options.timeout_s):
             if at is not None:
-                found, before = await mq.trace(topic, at=_position(at, "at")), None
+                partition, _, offset = at.partition("-")
+                found = corgi.Page(await mq.trace(topic, at=(int(partition), int(offset))), None)
             else:
-                found, before = await Traces(mq._shell).page(
+                found = await mq.trace_page(
                     topic,
-                    before,
                     key=bytes_of(key, key_base64, "key"),
                     header=None if header is None else (name, text),
                     since=seconds_of(since, "since"),
+                    after=after,
                     limit=limit,
                 )
     except TimeoutError:
-        raise CorgiError("timeout", "the search took too long", hint="give a shorter time in since") from None
-    items = [Trace(to_json(one.message, StoredMessage), list(one.events)) for one in found]
-    return Page(items, None if before is None else "-".join(map(str, before)))
-
-
-def _id_of(letter: Letter) -> str:
-    return f"{letter.partition}-{letter.offset}"
-
-
-def _position(text: str, name: str) -> tuple[int, int]:
-    partition, _, offset = text.partition("-")
-    if not (text.isascii() and partition.isdigit() and offset.isdigit() and len(text) < 30):
-        raise CorgiError("invalid-argument", f"{name} must be PARTITION-OFFSET, not {text[:100]!r}")
-    return int(partition), int(offset)
+        raise CorgiError("timeout", "the search took too long", hint="set since to a shorter duration") from None
+    return Page([Trace(to_json(one.message, StoredMessage), list(one.events)) for one in found.items], found.next)
 
 
 HANDLERS = (list_dead_letters, resolve_dead_letters, find_traces)

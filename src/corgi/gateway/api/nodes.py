@@ -8,8 +8,7 @@ import msgspec
 from litestar import delete, get, post
 from litestar.params import PathParameter
 
-from corgi.client.health import check_health
-from corgi.client.nodes import ClusterNode, Plan
+from corgi import ClusterNode, Plan
 from corgi.gateway.api.common import After, Client, Limit, Page, page_of
 
 NodePath = Annotated[int, PathParameter(description="The node's id.", ge=1, le=65_535)]
@@ -33,7 +32,7 @@ async def check_status(mq: Client) -> dict[str, Any]:
 
     Returns the document of `corgi status --output json`, also while the cluster has no quorum.
     """
-    return await check_health(mq)
+    return await mq.health()
 
 
 @get("/nodes")

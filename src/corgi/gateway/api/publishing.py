@@ -15,17 +15,16 @@ from litestar.params import JSONBody, SkipValidation
 from litestar.types import Receive, Scope, Send
 from msgspec import Meta
 
+from corgi import Corgi, Receipt, Timer
 from corgi.base.errors import CorgiError
-from corgi.client.corgi import Corgi
-from corgi.client.decoding import DECODER_LOCK
-from corgi.client.messages import Receipt
-from corgi.client.timers import Timer
 from corgi.gateway.api.common import Client, Duration, PartitionNumber, TopicPath, bytes_of, seconds_of
-from corgi.gateway.bodies import SLASH, GatewayRequest, decode_json, read_body
+from corgi.gateway.api.request_headers import kept_headers, traced
+from corgi.gateway.bodies import SLASH, GatewayRequest, decode_json, plain_json, read_body
 from corgi.gateway.context import gateway_of
 from corgi.gateway.limits import BATCH_MESSAGES_MAX
 from corgi.gateway.problems import Problem, problem_of
 from corgi.gateway.responses import Encoded, Handled, send_json
+from corgi.integration import DECODER_LOCK
 
 TASKS_AT_ONCE = 500  # messages with options that are published concurrently
 _ABSENT: Any = msgspec.UNSET  # a Raw field cannot be in a union, and null is a value
@@ -135,8 +134,8 @@ class BatchResult(msgspec.Struct):
 async def publish_message() -> Handled[Published]:
     """Publish a message
 
-    The request body is the value, whatever its type. JSON is checked for syntax. The response is sent once the message
-    is durable.
+    The request body is the value, whatever its type. JSON is checked for syntax. `Content-Type`, CloudEvents' `ce-*`
+    headers and the W3C trace context become message headers. The response is sent once the message is durable.
     """
     return Handled(_publish_message)
 
@@ -144,20 +143,20 @@ async def publish_message() -> Handled[Published]:
 async def _publish_message(scope: Scope, receive: Receive, send: Send) -> None:
     """This is the hot path, so it reads its own parameters."""
     mq = (await gateway_of(scope).caller(scope)).mq
-    arguments = _query_arguments(scope["query_string"]) if scope["query_string"] else {}
+    arguments, keep = _query_arguments(scope["query_string"]) if scope["query_string"] else ({}, [])
+    if headers := kept_headers(scope["headers"], keep, arguments.get("headers", [])):
+        arguments["headers"] = headers
     is_json = False
     for name, value in scope["headers"]:
         if name == b"content-type":
-            is_json = value.lower().startswith(b"application/json")
+            is_json = value.partition(b";")[0].rstrip().lower() == b"application/json"
         elif name == b"idempotency-key":
             arguments["dedup_id"] = value.decode("latin-1")
-        elif name == b"content-encoding" and value != b"identity":
-            raise CorgiError("unsupported-media-type", "the body must not be compressed")
     body = await read_body(scope, receive)
     if is_json:
-        decode_json(body, msgspec.Raw)
+        body = _checked_json(body)
     topic = scope["path_params"]["topic"].replace(SLASH, "/")
-    await send_json(send, _published(await mq.publish(topic, body, **arguments)), 201)
+    await send_json(send, _published(await traced(scope["headers"], mq.publish(topic, body, **arguments))), 201)
 
 
 @post("/topics/{topic:str}/batch", opt={"partial": True, "idempotent": True, "flat_body": _TextBatch})
@@ -167,7 +166,8 @@ async def publish_batch(
     """Publish a batch
 
     The status is 207 if only some messages were stored, and that of the first error if none was. With an
-    `Idempotency-Key`, each message without a `dedup_id` gets that key and its position as its ID.
+    `Idempotency-Key`, each message without a `dedup_id` gets that key and its position as its ID. Each message
+    without a `traceparent` header gets the request's W3C trace context.
     """
     prefix = request.headers.get("idempotency-key")
     batch = cast("Batch | _TextBatch", data)
@@ -175,14 +175,24 @@ async def publish_batch(
         batch = Batch([NewMessage(key=one.key, value=one.value) for one in batch.messages])
     messages = batch.messages
     if isinstance(batch, _TextBatch):
-        results, errors = await _publish_plain(mq, topic, messages, [one.value.encode() for one in batch.messages])
+        publishing = _publish_plain(mq, topic, messages, [one.value.encode() for one in batch.messages])
     elif prefix is None and all(map(_NO_OPTIONS.__eq__, map(_options_of, messages))):
-        results, errors = await _publish_plain(mq, topic, messages, list(map(_value_of, batch.messages)))
+        publishing = _publish_plain(mq, topic, messages, list(map(_value_of, batch.messages)))
     else:
-        results, errors = await _publish_each(mq, topic, batch.messages, list(map(_value_of, batch.messages)), prefix)
+        publishing = _publish_each(mq, topic, batch.messages, list(map(_value_of, batch.messages)), prefix)
+    results, errors = await traced(request.scope["headers"], publishing)
     if len(errors) == len(messages):
         raise errors[0]
     return Encoded(BatchResult(len(errors), results), 207 if errors else 201)
+
+
+def _checked_json(body: bytes) -> bytes:
+    try:
+        decode_json(body := plain_json(body), msgspec.Raw)
+    except CorgiError as error:
+        hint = "correct the JSON, or send another Content-Type, such as text/plain, to store the body unchecked"
+        raise CorgiError(error.code, error.message, hint=hint) from None
+    return body
 
 
 def _value_of(message: NewMessage) -> bytes | None:
@@ -238,10 +248,11 @@ async def _publish_each(
     return results, errors
 
 
-def _query_arguments(query: bytes) -> dict[str, Any]:
+def _query_arguments(query: bytes) -> tuple[dict[str, Any], list[str]]:
+    """Return the keyword arguments of ``Corgi.publish``, and the request headers to keep."""
     try:
         pairs = parse_qsl(query.decode(), keep_blank_values=True, errors="strict")
-        given = {name: text for name, text in pairs if name != "header"}
+        given = {name: text for name, text in pairs if name not in ("header", "keep_header")}
         with DECODER_LOCK:
             options = msgspec.convert(given, Options, strict=False)
     except (msgspec.ValidationError, ValueError) as error:
@@ -249,7 +260,7 @@ def _query_arguments(query: bytes) -> dict[str, Any]:
     arguments = _arguments(options)
     if headers := [text.partition(":") for name, text in pairs if name == "header"]:
         arguments["headers"] = [(name, value.encode() if colon else None) for name, colon, value in headers]
-    return arguments
+    return arguments, [text for name, text in pairs if name == "keep_header"]
 
 
 def _arguments(options: Options) -> dict[str, Any]:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from typing import Annotated, Any
 
 import msgspec
@@ -10,9 +9,8 @@ from litestar import get, patch, post
 from litestar.params import JSONBody
 from msgspec import UNSET, Meta, UnsetType
 
+from corgi import QueueControls, QueueDescription, QueueStats
 from corgi.base.queue_controls import CONCURRENCY_MAX
-from corgi.client.queue_controls import QueueControls, QueueStats
-from corgi.client.queues import QueueDescription
 from corgi.gateway.api.common import (
     After,
     Client,
@@ -22,14 +20,12 @@ from corgi.gateway.api.common import (
     Limit,
     Page,
     TopicPath,
-    bad_after,
     bytes_of,
     required_key,
 )
 from corgi.gateway.messages import StoredMessage, text_or_base64, to_json
-from corgi.wire.queue_bounds import HOT_MAX
+from corgi.integration import HOT_MAX
 
-_POSITION = re.compile(r"([0-9]{1,9})-((?:[0-9a-f]{2}){0,32})")
 _Concurrency = Annotated[int, Meta(ge=1, le=CONCURRENCY_MAX)]
 
 
@@ -142,11 +138,8 @@ async def list_queues(
     The order is arbitrary. After a change of leader, the queues of one partition can be listed again. In a topic with
     priorities, a key is listed once for each of its priorities.
     """
-    start = _POSITION.fullmatch(after or "0-")
-    if start is None:
-        raise bad_after(after)
-    found, following = await mq.queues._page(topic, group, limit, (int(start[1]), bytes.fromhex(start[2])))
-    return Page([_queue(one) for one in found], None if following is None else f"{following[0]}-{following[1].hex()}")
+    page = await mq.queues.page(topic, group=group, after=after, limit=limit)
+    return Page([_queue(one) for one in page.items], page.next)
 
 
 @get("/topics/{topic:str}/queues/longest")

@@ -10,13 +10,10 @@ from litestar import delete, get, patch, post
 from litestar.params import JSONBody
 from msgspec import Meta
 
+from corgi import GroupDescription, GroupSummary, Lateness, TopicDescription, TopicSettings
 from corgi.base.errors import CorgiError
-from corgi.client.arguments import as_datetime
-from corgi.client.groups import GroupDescription, GroupSummary
-from corgi.client.lateness import Lateness
-from corgi.client.messages import TopicDescription
-from corgi.client.topics import TopicSettings
 from corgi.gateway.api.common import After, Client, GroupPath, Limit, Name, Offset, Page, TopicPath, page_of
+from corgi.integration import as_datetime
 
 Settings = dict[str, str | int | float | bool | None]
 _Partitions = Annotated[int, Meta(ge=1, lt=2**31)]

@@ -8,7 +8,7 @@ import msgspec
 from litestar import delete, get, patch, post, put
 from litestar.params import JSONBody, PathParameter, QueryParameter
 
-from corgi.client.users import AuditEntry, Denial, TokenInfo, UserInfo
+from corgi import AuditEntry, Denial, TokenInfo, UserInfo
 from corgi.gateway.api.common import (
     After,
     Client,
@@ -17,7 +17,6 @@ from corgi.gateway.api.common import (
     Name,
     Page,
     bytes_of,
-    numbers_in,
     page_of,
     seconds_of,
 )
@@ -62,9 +61,11 @@ class NewPassword(msgspec.Struct, forbid_unknown_fields=True):
 
     Attributes:
         password: The new password.
+        end_sessions: Also revoke the user's tokens, and close its connections.
     """
 
     password: str
+    end_sessions: bool = False
 
 
 class Quotas(msgspec.Struct, forbid_unknown_fields=True):
@@ -187,7 +188,7 @@ async def revoke_roles(mq: Client, user: UserPath, data: JSONBody[Roles]) -> Use
 @put("/users/{user:str}/password", status_code=204)
 async def set_password(mq: Client, user: UserPath, data: JSONBody[NewPassword]) -> None:
     """Change a password"""
-    await mq.users.set_password(user, data.password)
+    await mq.users.set_password(user, data.password, end_sessions=data.end_sessions)
 
 
 @patch("/users/{user:str}/quotas")
@@ -199,8 +200,8 @@ async def set_quotas(mq: Client, user: UserPath, data: JSONBody[Quotas]) -> User
 @get("/audit")
 async def list_audit_entries(mq: Client, after: After = None, limit: Limit = 100) -> Page[AuditEntry]:
     """List administrative changes, newest first"""
-    entries, before = await mq.users._audit_page(limit, None if after is None else numbers_in(after, 1)[0])
-    return Page(entries, None if before is None else str(before))
+    page = await mq.users.audit_page(after=after, limit=limit)
+    return Page(page.items, page.next)
 
 
 @get("/denials")

@@ -6,8 +6,8 @@ import csv
 import io
 from collections.abc import AsyncIterable, AsyncIterator
 
+from corgi import Message
 from corgi.base import dead_letters
-from corgi.client.messages import Message
 from corgi.gateway.console.formats import iso, visible
 
 COLUMNS = ("topic", "partition", "offset", "time", "key", "value", "headers", "error")

@@ -1,4 +1,4 @@
-"""The Overview's findings: what is wrong with the cluster or its consumers, and what to do about it."""
+"""Problems of the cluster and its consumer groups, each with a remedy, for the Overview page."""
 
 from __future__ import annotations
 
@@ -9,14 +9,14 @@ from corgi.gateway.console.formats import count, duration, url
 from corgi.gateway.console.lag import GroupLag
 from corgi.gateway.console.letter_index import Source
 
-LATE_S = 30.0  # a smaller lag is not a finding
-PER_KIND_MAX = 5
-# By the code of a finding of ``client.health``. The texts of the others name their remedy, usually after a colon.
+LAG_S_MIN = 30.0  # a smaller lag is not reported
+LAGGING_GROUPS_MAX = 5
+# Remedies by the codes of ``client.admin.health``. For other codes, the remedy follows a colon in the finding's text.
 _REMEDIES = {
     "starting": "Wait a few seconds.",
     "node-unreachable": "Start the node. If its machine is lost, replace it with corgi node replace.",
-    "node-incomplete": "Wait until it has finished before you stop another node.",
-    "node-recovering": "Keep the other nodes running until it has recovered.",
+    "node-incomplete": "Wait until the node has caught up before you stop another one.",
+    "node-recovering": "Keep the other nodes running until this node has recovered.",
     "node-lagging": "Check the node's disk and network.",
     "link-down": "Check the network and the firewall between the two nodes.",
     "values-lost": "Restore these messages from a backup, or have consumers resume after them.",
@@ -28,7 +28,14 @@ _REMEDIES = {
 
 
 class Finding(NamedTuple):
-    """``tone`` is "bad" or "warn"."""
+    """A problem or a warning.
+
+    Attributes:
+        tone: The severity: "bad" for a problem, or "warn".
+        text: The description.
+        remedy: The action that the operator should take.
+        link: The console page with the details.
+    """
 
     tone: str
     text: str
@@ -37,48 +44,54 @@ class Finding(NamedTuple):
 
 
 def outage(report: Mapping[str, Any] | None) -> Finding | None:
-    """Explain a lost quorum, if any Paxos group has no majority of reachable replicas."""
+    """Return a finding if any Paxos group has no majority of reachable replicas."""
     if report is None:
         return None
-    away = {node["node"] for node in report["nodes"] if not node["reachable"]}
-    lost = [one for one in report["groups"] if 2 * len(set(one["replicas"]) - away) <= len(one["replicas"])]
-    if not lost:
+    unreachable = {node["node"] for node in report["nodes"] if not node["reachable"]}
+    affected = [
+        group for group in report["groups"] if 2 * len(set(group["replicas"]) - unreachable) <= len(group["replicas"])
+    ]
+    if not affected:
         return None
-    needed = max(len(one["replicas"]) // 2 + 1 - len(set(one["replicas"]) - away) for one in lost)
-    nodes = ", ".join(str(node) for node in sorted(away))
-    text = f"No quorum: {len(lost)} of {count(len(report['groups']), 'Paxos group')} have no majority of replicas"
+    needed = max(len(group["replicas"]) // 2 + 1 - len(set(group["replicas"]) - unreachable) for group in affected)
+    nodes = ", ".join(str(node) for node in sorted(unreachable))
+    text = f"No quorum: {len(affected)} of {count(len(report['groups']), 'Paxos group')} have no majority of replicas"
     remedy = f"Their topics and consumer groups cannot commit writes. Start at least {needed} of the nodes {nodes}."
     return Finding("bad", text, remedy, "/cluster")
 
 
 def of_cluster(report: Mapping[str, Any]) -> list[Finding]:
     """Return the problems and warnings of a health report."""
-    found = []
-    for one in report["findings"]:
-        text, remedy = one["text"], _REMEDIES.get(one["code"])
+    findings = []
+    for entry in report["findings"]:
+        text, remedy = entry["text"], _REMEDIES.get(entry["code"])
         if remedy is None:
             text, _, remedy = text.partition(": ")
-        tone = "bad" if one["severity"] == "problem" else "warn"
-        found.append(Finding(tone, _capitalized(text), _capitalized(remedy), "/cluster"))
+        tone = "bad" if entry["severity"] == "problem" else "warn"
+        findings.append(Finding(tone, _capitalized(text), _capitalized(remedy), "/cluster"))
     if report["paused"]:
         remedy = "Missing replicas are not replaced until you run corgi cluster resume."
-        found.append(Finding("warn", "Replica moves are paused", remedy, "/cluster"))
-    return found
+        findings.append(Finding("warn", "Replica moves are paused", remedy, "/cluster"))
+    return findings
 
 
 def of_consumers(lags: Iterable[GroupLag], dead: Mapping[Source, int]) -> list[Finding]:
-    """Return the consumer groups that are far behind and not recovering, and those with dead letters."""
-    found: list[Finding] = []
+    """Return the consumer groups that have a high lag that is not shrinking, or dead letters."""
+    findings: list[Finding] = []
     for lag in sorted(lags, key=lambda lag: -lag.behind_s):
-        if lag.behind_s >= LATE_S and len(found) < PER_KIND_MAX and (trend := lag.trend).tone in ("warn", "bad"):
+        if (
+            lag.behind_s >= LAG_S_MIN
+            and len(findings) < LAGGING_GROUPS_MAX
+            and (trend := lag.trend).tone in ("warn", "bad")
+        ):
             text = f"{lag.description.name} is {duration(lag.behind_s)} behind"
-            found.append(Finding("warn", text, trend.detail, url("/group", name=lag.description.name)))
+            findings.append(Finding("warn", text, trend.detail, url("/group", name=lag.description.name)))
     if sources := [source for source, size in dead.items() if size]:
         names = sorted({source.group for source in sources})
-        where = ", ".join(names) if len(names) <= 3 else count(len(names), "consumer group")
-        text = f"{count(sum(dead.values()), 'dead letter')} in {where}"
-        found.append(Finding("warn", text, "Fix the cause of each error, then retry them.", "/dead-letters"))
-    return found
+        groups = ", ".join(names) if len(names) <= 3 else count(len(names), "consumer group")
+        text = f"{count(sum(dead.values()), 'dead letter')} in {groups}"
+        findings.append(Finding("warn", text, "Fix the cause of each error, then retry the messages.", "/dead-letters"))
+    return findings
 
 
 def _capitalized(text: str) -> str:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
-from corgi.client.trace.model import TraceEvent
+from corgi import TraceEvent
 from corgi.gateway.console.formats import ago, count, duration
 
 EVENTS_SHOWN = 30  # per group: the first and the last ones

@@ -2,14 +2,9 @@
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import Mapping
 from typing import NamedTuple
 
-from corgi.base.errors import CorgiError
-from corgi.client.groups import GroupDescription, GroupUnit
-from corgi.client.inspection import Inspector
-from corgi.client.messages import Message, TopicDescription
+from corgi import GroupDescription, Lateness, OldestMessage
 from corgi.gateway.console.formats import duration
 from corgi.gateway.console.series import Series, slope
 
@@ -19,18 +14,6 @@ TREND_S = 30.0
 TREND_MIN_S = 4.0
 STUCK_S = 15.0
 RATE_MIN_S = 1.5
-KEY_BYTES_MAX = 1_024
-READS_MAX = 4  # per partition, to get past transaction markers
-
-
-class Oldest(NamedTuple):
-    """The oldest message that a group has not finished in one partition."""
-
-    topic: str
-    partition: int
-    offset: int
-    timestamp: int
-    key: bytes | None
 
 
 class Trend(NamedTuple):
@@ -46,19 +29,19 @@ class GroupLag:
 
     def __init__(self, description: GroupDescription) -> None:
         self.description = description
-        self.oldest: list[Oldest] = []  # oldest first
+        self.oldest: list[OldestMessage] = []  # oldest first
         self.behind_s = 0.0
         self.seconds, self.messages, self.incoming, self.finished = Series(), Series(), Series(), Series()
         self.at = 0.0
         self._oldest_since = 0.0
         self._totals: tuple[float, int, int, int] | None = None  # time, partitions, end offsets, lag
 
-    def record(self, at: float, description: GroupDescription, oldest: list[Oldest]) -> None:
+    def record(self, at: float, description: GroupDescription, oldest: list[OldestMessage]) -> None:
         """Add a sample."""
         if oldest[:1] != self.oldest[:1]:
             self._oldest_since = at
         self.at, self.description, self.oldest = at, description, oldest
-        self.behind_s = max(at - oldest[0].timestamp / 1000, 0.0) if oldest else 0.0
+        self.behind_s = Lateness.estimate(oldest, description.lag, 0.0, at).behind_s
         self.seconds.add(at, self.behind_s)
         self.messages.add(at, description.lag)
         ends = {(unit.topic, unit.partition): unit.end for unit in description.units}
@@ -95,44 +78,6 @@ class GroupLag:
         growth = slope(points)
         if abs(growth) * TREND_S < max(lag * 0.1, 2):
             return Trend("Steady", "idle", "Consumers keep pace, but the backlog is not shrinking.")
-        if growth < 0:
-            return Trend("Catching up", "good", f"At this rate, the backlog is gone in {duration(lag / -growth)}.")
+        if ready_in_s := Lateness.estimate(self.oldest, lag, growth, self.at).ready_in_s:
+            return Trend("Catching up", "good", f"At this rate, the backlog is gone in {duration(ready_in_s)}.")
         return Trend("Falling behind", "warn", f"The backlog grows by {growth:,.1f} messages per second.")
-
-
-async def oldest_messages(
-    inspector: Inspector, group: GroupDescription, topics: Mapping[str, TopicDescription], known: list[Oldest]
-) -> list[Oldest]:
-    """Return the first unfinished message of each lagging partition, oldest first. Reuse those in ``known``."""
-    cached = {one[:3]: one for one in known}
-
-    async def first(unit: GroupUnit) -> Oldest | None:
-        offset = max(unit.checkpoint, unit.start)
-        if (unit.topic, unit.partition, offset) in cached:
-            return cached[unit.topic, unit.partition, offset]
-        found = await _first_message(inspector, topics[unit.topic], unit.partition, offset)
-        if found is None:
-            return None
-        key = found.key if len(found.key or b"") <= KEY_BYTES_MAX else None
-        return Oldest(unit.topic, unit.partition, found.offset, found.timestamp, key)
-
-    late = [u for u in group.units if u.lag and u.topic in topics and u.partition < len(topics[u.topic].partitions)]
-    late.sort(key=lambda unit: -unit.lag)
-    found = await asyncio.gather(*map(first, late[:UNITS_MAX]))
-    return sorted({one for one in found if one is not None}, key=lambda one: (one.timestamp, one[:3]))
-
-
-async def _first_message(
-    inspector: Inspector, topic: TopicDescription, partition: int, offset: int
-) -> Message[bytes] | None:
-    for _ in range(READS_MAX):
-        try:
-            piece = await inspector.read(topic, partition, offset)
-        except CorgiError as error:
-            if error.retryable:
-                raise
-            return None  # deleted meanwhile, or the caller may not read the topic
-        if piece.messages or piece.onward <= offset:
-            return next(iter(piece.messages), None)
-        offset = piece.onward
-    return None

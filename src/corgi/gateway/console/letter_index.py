@@ -15,13 +15,9 @@ from hashlib import blake2b
 from itertools import islice
 from typing import NamedTuple
 
+from corgi import Backlog, Corgi, DeadLetter, DeadLetters, TopicDescription
 from corgi.base import dead_letters
-from corgi.base.errors import CorgiError
 from corgi.base.limits import KIB
-from corgi.client.consume.error_patterns import error_pattern
-from corgi.client.consume.redrive import Backlog, Letter, error_of
-from corgi.client.corgi import Corgi
-from corgi.client.messages import TopicDescription
 
 PATTERNS_MAX = 100  # further patterns are counted together
 LETTERS_MAX = 2_000_000
@@ -40,6 +36,9 @@ class Source(NamedTuple):
     def dead_topic(self) -> str:
         """The name of the dead-letter topic."""
         return dead_letters.dead_topic(self.topic, self.group)
+
+    def letters(self, mq: Corgi) -> DeadLetters:
+        return mq.dead_letters(self.topic, group=self.group)
 
 
 class ErrorGroup:
@@ -113,7 +112,7 @@ class LetterIndex:
 
     async def update(self, mq: Corgi, topic: TopicDescription) -> LetterIndex:
         """Forget resolved letters and read new ones. The index can be used, and the call cancelled, meanwhile."""
-        backlog = await mq.open_dead_letters(*self.source).backlog()
+        backlog = await self.source.letters(mq).backlog()
         if topic.id != self._topic_id or any(map(self._reopened, backlog)):
             self._topic_id, self.read_to, self._groups, self._backlog = topic.id, {}, {}, {}
             self._other.partitions.clear()
@@ -139,25 +138,24 @@ class LetterIndex:
 
     async def _read(self, mq: Corgi, topic: TopicDescription, partition: int, first: int, end: int) -> None:
         while (offset := max(first, self.read_to.get(partition, 0))) < end and self.size < LETTERS_MAX:
-            piece = await mq.open_inspector().read(topic, partition, offset, bytes_max=READ_BYTES)
-            if piece.onward <= offset:
+            piece = await mq.topics.fetch(topic, partition, offset, bytes_max=READ_BYTES)
+            if piece.next_offset <= offset:
                 return  # an open transaction
-            letters = [letter for letter in piece.messages if letter.offset < end]
+            letters = [message for message in piece.messages if message.offset < end]
             for at, letter in enumerate(letters, 1):
-                self._add(letter)
+                self._add(DeadLetter.of(letter))
                 if at % LETTERS_AT_ONCE == 0:
                     self.read_to[partition] = letter.offset + 1
                     await asyncio.sleep(0)
-            self.read_to[partition] = min(piece.onward, end)
+            self.read_to[partition] = min(piece.next_offset, end)
             self._count_unread()
 
-    def _add(self, letter: Letter) -> None:
-        error = error_of(letter)
-        pattern = error_pattern(error)
+    def _add(self, letter: DeadLetter) -> None:
+        pattern = letter.error_pattern
         group = self._groups.get(pattern)
         if group is None and len(self._groups) < PATTERNS_MAX:
             id_ = blake2b(pattern.encode(), digest_size=8).hexdigest()
-            group = self._groups[pattern] = ErrorGroup(id_, pattern, error)
+            group = self._groups[pattern] = ErrorGroup(id_, pattern, letter.error)
         columns = (group or self._other).partitions
         if letter.partition not in columns:
             columns[letter.partition] = array("q"), array("q")
@@ -184,26 +182,6 @@ def find_sources(topics: Collection[str], groups: Collection[str]) -> list[Sourc
             elif topic in topics and separator == "-":  # the group's name is hashed
                 found += [Source(topic, group) for group in groups if dead_letters.dead_topic(topic, group) == name]
     return sorted(found)
-
-
-async def read_messages(mq: Corgi, topic: TopicDescription, places: Sequence[tuple[int, int]]) -> list[Letter]:
-    """Read messages by partition and offset, each batch once. Deleted ones are left out."""
-    found: dict[tuple[int, int], Letter] = {}
-    wanted = set(places)
-
-    async def read(partition: int) -> None:
-        for offset in sorted(offset for number, offset in wanted if number == partition):
-            if (partition, offset) not in found:
-                try:
-                    piece = await mq.open_inspector().read(topic, partition, offset, bytes_max=32 * KIB)
-                except CorgiError as error:
-                    if error.code != "offset-out-of-range":
-                        raise
-                else:
-                    found.update({(partition, m.offset): m for m in piece.messages if (partition, m.offset) in wanted})
-
-    await asyncio.gather(*map(read, {partition for partition, _ in wanted}))
-    return [found[place] for place in places if place in found]
 
 
 def _entries(partition: int, offsets: array[int], times: array[int]) -> Iterable[tuple[int, int, int]]:

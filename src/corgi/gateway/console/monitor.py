@@ -12,15 +12,11 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Hashable
 from typing import Any, NamedTuple, TypeVar
 
+from corgi import Corgi, DeadLetters, GroupSummary, Resolution, TopicDescription
 from corgi.base.errors import CorgiError
-from corgi.client.consume.redrive import Outcome, Redrive
-from corgi.client.corgi import Corgi
-from corgi.client.groups import GroupSummary
-from corgi.client.health import check_health
-from corgi.client.messages import TopicDescription
 from corgi.gateway.callers import Credentials
 from corgi.gateway.console.feed import Feed
-from corgi.gateway.console.lag import GroupLag, oldest_messages
+from corgi.gateway.console.lag import UNITS_MAX, GroupLag
 from corgi.gateway.console.letter_index import LetterIndex, Source, find_sources
 from corgi.gateway.console.series import FINE_S, Series
 from corgi.gateway.pool import ClientPool
@@ -49,8 +45,8 @@ class Job(NamedTuple):
 
     verb: str
     total: int
-    redrive: Redrive
-    task: asyncio.Task[Outcome]
+    letters: DeadLetters
+    task: asyncio.Task[Resolution]
 
 
 class Monitor:
@@ -103,8 +99,7 @@ class Monitor:
         """Describe a consumer group and add the result to its history."""
         description = await mq.groups.describe(name)
         lag = self.group_lags.setdefault(name, GroupLag(description))
-        topics = await self._known(self.topics)
-        oldest = await oldest_messages(mq.open_inspector(), description, topics, lag.oldest)
+        oldest = await mq.groups.oldest(description, limit=UNITS_MAX, known=lag.oldest)
         lag.record(time.time(), description, oldest)
         return lag
 
@@ -138,7 +133,7 @@ class Monitor:
         return value
 
     async def _health(self, mq: Corgi) -> dict[str, Any]:
-        report = await check_health(mq, links_s=1.0 if self.health.value is None else 0.0)
+        report = await mq.health(connect_wait=1.0 if self.health.value is None else 0.0)
         now = time.time()
         for node in report["nodes"]:
             requests = node["counters"].get("client_requests", 0.0)
@@ -153,7 +148,7 @@ class Monitor:
 
     async def _totals(self, mq: Corgi) -> dict[str, TopicTotals]:
         topics = await self._known(self.topics)
-        offsets = await mq.open_inspector().offset_totals(list(topics.values()))
+        offsets = await mq.topics.offset_totals(list(topics.values()))
         now, (then, before), previous = time.time(), self._ends, self.totals.value or {}
         due = now - then >= FINE_S
         totals = {}
@@ -206,8 +201,10 @@ class Monitor:
         topics, groups = await self._known(self.topics), await self._known(self.groups)
         counts = {}
         for source in find_sources(topics, groups):
+            if "redrive_topic" in topics[source.topic].config:  # its letters are shown as that topic's queue
+                continue
             try:
-                counts[source] = sum(one.size for one in await mq.open_dead_letters(*source).backlog())
+                counts[source] = sum(one.size for one in await source.letters(mq).backlog())
             except CorgiError as error:
                 if error.retryable:
                     raise

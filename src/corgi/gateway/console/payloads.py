@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from corgi.client.messages import Message
+from corgi import Message
 from corgi.gateway.console.formats import text_of
 
 SHOWN_BYTES_MAX = 64 * 1024
@@ -42,14 +42,16 @@ class Task(NamedTuple):
     id: str
 
 
-def payload(value: bytes, wanted: str = "") -> Payload:
-    """Prepare a value in the form ``wanted``, or else in the one that fits best."""
-    document = _indented(value)
+def payload(value: bytes, wanted: str = "", decoded: bytes = b"") -> Payload:
+    """Prepare a value in the form ``wanted``, or else in the one that fits best. ``decoded`` is its JSON form."""
+    document = _indented(decoded or value) or decoded[:SHOWN_BYTES_MAX].decode(errors="ignore")
     forms = ("json", "text", "hex") if document else ("text", "hex") if _is_text(value) else ("hex", "text")
     form = wanted if wanted in forms else forms[0]
     if form == "json":
         parts = [(token.lastgroup or "", token[0]) for token in _TOKEN.finditer(document)]
-        return Payload(form, parts if len(parts) <= TOKENS_MAX else [("", document)], forms, cut=False)
+        return Payload(
+            form, parts if len(parts) <= TOKENS_MAX else [("", document)], forms, len(decoded) > SHOWN_BYTES_MAX
+        )
     if form == "text":
         text = value[:SHOWN_BYTES_MAX].decode(errors="backslashreplace")
         return Payload(form, [("", text)], forms, len(value) > SHOWN_BYTES_MAX)

@@ -17,18 +17,30 @@ from litestar.handlers import HTTPRouteHandler
 from litestar.response import Stream
 
 from corgi.base.errors import CorgiError
-from corgi.gateway.callers import SESSION_COOKIE, Credentials, credentials_of
+from corgi.gateway.callers import SESSION_COOKIE, Credentials, cookies_of, credentials_of
 from corgi.gateway.console import findings, sessions
+from corgi.gateway.console.decoding import Decoding
 from corgi.gateway.console.formats import url, visible
 from corgi.gateway.console.monitor import Monitors
-from corgi.gateway.console.pages import access, cluster, dead_letters, groups, message, queues, scheduled, topics
+from corgi.gateway.console.pages import (
+    access,
+    cluster,
+    dead_letters,
+    groups,
+    message,
+    mirrors,
+    queues,
+    scheduled,
+    topics,
+)
 from corgi.gateway.console.rendering import environment
 from corgi.gateway.console.visit import Download, Fields, Page, Redirect, Result, View, Visit, page
 from corgi.gateway.context import Gateway
 from corgi.gateway.problems import error_of, status_of
+from corgi.gateway.root_path import add_root
 
 HttpRequest = Request[Any, Any, Any]
-SECTIONS = (cluster, topics, message, groups, queues, dead_letters, scheduled, access)
+SECTIONS = (cluster, topics, message, groups, queues, dead_letters, scheduled, mirrors, access)
 CSRF_COOKIE, NOTICE_COOKIE = "corgi_csrf", "corgi_notice"
 NOTICE_CHARACTERS_MAX = 300
 STALE_S = 15.0
@@ -71,7 +83,8 @@ class Console:
         async def show(request: HttpRequest, form: Fields | None, frame: dict[str, Any]) -> Result:
             mq = await self._gateway.client(request)
             monitor = await self.monitors.of(credentials_of(request.scope))
-            visit = frame["visit"] = Visit(path, Fields(request.scope["query_string"]), form, mq, monitor)
+            query, decoding = Fields(request.scope["query_string"]), Decoding(self._gateway.decoder)
+            visit = frame["visit"] = Visit(path, query, form, mq, monitor, decoding)
             frame["outage"] = findings.outage(monitor.health.value)
             limit_s = NO_QUORUM_S if frame["outage"] else self._gateway.options.timeout_s
             try:
@@ -95,17 +108,18 @@ class Console:
         self, path: str, show: Callable[[HttpRequest, Fields | None, dict[str, Any]], Awaitable[Result]]
     ) -> HTTPRouteHandler:
         async def handle(request: Request[Any, Any, Any]) -> Response[Any]:
-            nonce = request.cookies.get(CSRF_COOKIE) or secrets.token_hex(16)
-            session = request.cookies.get(SESSION_COOKIE, "")
+            cookies = cookies_of(request.scope)
+            nonce = cookies.get(CSRF_COOKIE) or secrets.token_hex(16)
+            session = cookies.get(SESSION_COOKIE, "")
             query = request.scope["query_string"].decode("latin-1")
             frame: dict[str, Any] = {
                 "path": path,
                 "here": f"{path}?{query}" if query else path,
                 "csrf": sessions.csrf_token(nonce, session),
-                "notice": unquote(request.cookies.get(NOTICE_COOKIE, "")),
+                "notice": unquote(cookies.get(NOTICE_COOKIE, "")),
                 "logged_in": bool(session),
                 "version": self._version,
-                "cookies": {} if CSRF_COOKIE in request.cookies else {CSRF_COOKIE: (nonce, None)},
+                "cookies": {} if CSRF_COOKIE in cookies else {CSRF_COOKIE: (nonce, None)},
                 **dict.fromkeys(("visit", "outage", "failure", "stale_ms", "loading")),
             }
             try:
@@ -122,23 +136,27 @@ class Console:
         return route(path, http_method=["GET", "POST"])(handle)
 
     def _respond(self, result: Result, frame: dict[str, Any], status: int) -> Response[Any]:
-        cookies = frame["cookies"]
+        cookies, root = frame["cookies"], self._gateway.options.root_path
         response: Response[Any]
         if isinstance(result, Download):
             headers = {**HEADERS, "content-disposition": f'attachment; filename="{result.name}"'}
             response = Stream(result.chunks, status_code=200, media_type=result.media_type, headers=headers)
         elif isinstance(result, Page):
             html = environment().get_template(f"{result.template}.html").render({**frame, **result.values})
-            response = Response(html.encode(), status_code=status, media_type="text/html", headers=HEADERS)
+            response = Response(
+                add_root(html, root).encode(), status_code=status, media_type="text/html", headers=HEADERS
+            )
             if frame["notice"]:
                 cookies[NOTICE_COOKIE] = "", 0
         else:
-            response = Response(b"", status_code=303, headers={**HEADERS, "location": result.to})
+            response = Response(b"", status_code=303, headers={**HEADERS, "location": root + result.to})
             if result.notice:
                 cookies[NOTICE_COOKIE] = quote(visible(result.notice[:NOTICE_CHARACTERS_MAX]), safe=""), 30
         secure = self._gateway.options.secure
         for name, (value, age_s) in cookies.items():
-            response.set_cookie(name, value, max_age=age_s, httponly=True, secure=secure, samesite="lax")
+            response.set_cookie(
+                name, value, max_age=age_s, path=root or "/", httponly=True, secure=secure, samesite="lax"
+            )
         return response
 
     async def _log_in(self, request: HttpRequest, form: Fields | None, frame: dict[str, Any]) -> Result:
@@ -155,7 +173,7 @@ class Console:
     async def _log_out(self, request: HttpRequest, form: Fields | None, frame: dict[str, Any]) -> Result:
         if form is None:
             return Redirect("/")
-        if token := request.cookies.get(SESSION_COOKIE):
+        if token := cookies_of(request.scope).get(SESSION_COOKIE):
             await self.monitors.drop(Credentials(token=token))
             with contextlib.suppress(CorgiError):  # it expires anyway
                 await sessions.log_out(self._gateway.pool, token)

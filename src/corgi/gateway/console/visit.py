@@ -8,13 +8,14 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple, TypeVar
 from urllib.parse import parse_qsl
 
+from corgi import Corgi
 from corgi.base.errors import CorgiError
-from corgi.client.arguments import OFFSET_MAX
-from corgi.client.corgi import Corgi
 from corgi.gateway.console.charts import WINDOWS
+from corgi.gateway.console.decoding import Decoding
 from corgi.gateway.console.feed import Feed
 from corgi.gateway.console.formats import url
 from corgi.gateway.console.monitor import Monitor
+from corgi.integration import OFFSET_MAX
 
 T = TypeVar("T")
 ROWS = 50  # per page of a list
@@ -99,6 +100,7 @@ class Visit:
     form: Fields | None
     mq: Corgi
     monitor: Monitor
+    decoding: Decoding = field(default_factory=lambda: Decoding(None))
     feeds: list[Feed[Any]] = field(default_factory=list)  # those that the page shows, for notes on stale data
 
     async def load(self, *feeds: Feed[Any]) -> None:

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 from corgi.base.errors import CorgiError
-from corgi.broker.service.group_settings import SETTINGS
 from corgi.kafka.api import Api, Call, bodies
 from corgi.kafka.codec import Body, Int8
 from corgi.kafka.config_changes import Response, Settings, change
@@ -41,11 +42,11 @@ def handle(call: Call[Request]) -> None:
             raise CorgiError("invalid-argument", "a configuration key appears twice")
         return resets_except(wanted) | call.context.topic_keys(topic.config).settings(wanted, call.context.level)
 
-    def of_group(i: int) -> Settings:
-        return {**dict.fromkeys(SETTINGS), **{config.name: config.value for config in resources[i].configs}}
+    def values(i: int, keys: Iterable[str]) -> Settings:
+        return {**dict.fromkeys(keys), **{config.name: config.value for config in resources[i].configs}}
 
     named = [(one.kind, one.name) for one in resources]
-    change(call, named, settings, of_group, validate_only=call.request.validate_only)
+    change(call, named, settings, values, validate_only=call.request.validate_only)
 
 
 API = Api(33, "AlterConfigs", (0, 2), _FLEXIBLE, bodies(Request, _FLEXIBLE), handle)

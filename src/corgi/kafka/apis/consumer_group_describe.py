@@ -89,7 +89,7 @@ def _describe(call: Call[Request], name: str, done: Callable[[Group], None]) -> 
         return
 
     def go(term: Term) -> None:
-        if name not in term.groups:
+        if name not in term.groups or name in term.classic:
             text = f"there is no native or KIP-848 consumer group {name!r}"
             done(Group(Code.GROUP_ID_NOT_FOUND, text, name, "Dead"))
             return

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from typing import Annotated
 
-from corgi.auth.access import CLUSTER_NAME, Kind, Operation
+from corgi.auth.access import Kind, Operation
 from corgi.base.errors import OK, CorgiError
 from corgi.base.limits import PARTITIONS_MAX
 from corgi.base.ports import Message
@@ -98,8 +98,7 @@ def handle(call: Call[Request]) -> None:
 
 
 def _begin(call: Call[Request], topic: Wanted, collector: ResultCollector[Result], i: int) -> None:
-    refused = call.refusal(Operation.CREATE, Kind.TOPIC, topic.name)
-    if refused and not call.may(Operation.CREATE, Kind.CLUSTER, CLUSTER_NAME):
+    if refused := call.refusal(Operation.CREATE, Kind.TOPIC, topic.name, or_cluster=True):
         raise _RefusedError(refused, f"you may not create the topic {topic.name!r}")
     partitions = _partitions(call, topic)
     settings = _settings(call, topic)
@@ -172,7 +171,7 @@ def _settings(call: Call[Request], topic: Wanted) -> dict[str, str]:
 
 
 def _result(call: Call[Request], name: str, uuid: bytes, partitions: int, settings: dict[str, str]) -> Result:
-    refused = call.refusal(Operation.DESCRIBE_CONFIGS, Kind.TOPIC, name)
+    refused = Code.NONE if call.may(Operation.DESCRIBE_CONFIGS, Kind.TOPIC, name) else Code.TOPIC_AUTHORIZATION_FAILED
     if refused:
         return Result(name, uuid, OK, None, refused, configs=None)
     configs = [

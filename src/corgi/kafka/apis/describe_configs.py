@@ -1,7 +1,7 @@
 """DescribeConfigs (32), versions 1 to 4: the configuration of topics, groups and this node; null keys mean all.
 
-Topics and groups are confirmed through the log first. Node keys are read-only. The node with an empty name, which
-stands for cluster-wide defaults, has no keys. No value is sensitive.
+Topics and groups are confirmed through the log first. The node with an empty name has the cluster settings that an
+operator has set. No value is sensitive.
 """
 
 from __future__ import annotations
@@ -13,12 +13,12 @@ from corgi.auth.access import CLUSTER_NAME, Kind, Operation
 from corgi.broker.consumers.group_configs import StoredSettings
 from corgi.broker.service.group_settings import BOOLEANS, SETTINGS, Setting
 from corgi.kafka.api import Api, Call, bodies
-from corgi.kafka.broker_config import broker_entries
+from corgi.kafka.broker_config import broker_entries, cluster_entries
 from corgi.kafka.codec import Body, Int8, Int16, Int32, Repeated, Since
 from corgi.kafka.errors import Code, code_of
 from corgi.kafka.results import RESOURCES_MAX, too_many, with_topics
 from corgi.kafka.topic_config import ConfigEntry, Source
-from corgi.kafka.topic_config import Kind as ValueKind
+from corgi.kafka.topic_keys import Kind as ValueKind
 
 TOPIC, BROKER, GROUP = 2, 4, 32
 _FLEXIBLE = 4
@@ -71,7 +71,7 @@ def handle(call: Call[Request]) -> None:
     names = [one.name for one in call.request.resources[:RESOURCES_MAX] if one.kind == GROUP]
 
     def on_result(unconfirmed: int, stored: StoredSettings) -> None:
-        if unconfirmed or not any(resource.kind == TOPIC for resource in call.request.resources):
+        if unconfirmed or not any(one.kind == TOPIC or not one.name for one in call.request.resources):
             _answer(call, unconfirmed, stored)
         else:
             with_topics(call, lambda error: _answer(call, error, stored))
@@ -124,7 +124,8 @@ def _result(call: Call[Request], wanted: Resource, unconfirmed: int, alike: _Ali
         own = str(context.node.options.node)
         if wanted.name not in ("", own):
             return refused(Code.INVALID_REQUEST, f"this is node {own}; ask node {wanted.name} itself")
-        configs = _configs(call.request, wanted, broker_entries(context, call.session.listener) if wanted.name else [])
+        entries = broker_entries(context, call.session.listener) if wanted.name else cluster_entries(context)
+        configs = _configs(call.request, wanted, entries)
     elif wanted.kind == GROUP:
         if unconfirmed:
             return refused(code_of(unconfirmed), "the group could not be confirmed")

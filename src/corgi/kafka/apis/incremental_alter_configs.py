@@ -5,6 +5,8 @@ The list-valued keys are cleanup.policy, which cannot become empty, and corgi.cl
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 from corgi.base.errors import CorgiError
 from corgi.kafka.api import Api, Call, bodies
 from corgi.kafka.codec import Body, Int8
@@ -47,14 +49,14 @@ def handle(call: Call[Request]) -> None:
             wanted[config.name] = _value(config, topic)
         return call.context.topic_keys(topic.config).settings(wanted, call.context.level)
 
-    def of_group(i: int) -> Settings:
+    def values(i: int, _keys: Iterable[str]) -> Settings:
         for config in resources[i].configs:
             if config.operation not in (SET, DELETE):
                 raise CorgiError("invalid-argument", f"{config.name} is not a list")
         return {config.name: None if config.operation == DELETE else config.value for config in resources[i].configs}
 
     named = [(one.kind, one.name) for one in resources]
-    change(call, named, settings, of_group, validate_only=call.request.validate_only)
+    change(call, named, settings, values, validate_only=call.request.validate_only)
 
 
 def _value(config: Config, topic: Topic) -> str | None:

@@ -19,9 +19,9 @@ from corgi.kafka.api import Api, Call, bodies, error_of
 from corgi.kafka.codec import Body, Int16, Int32, Int64, Since
 from corgi.kafka.errors import Code, transaction_code_of
 from corgi.kafka.transactional import PATIENCE_MS, code_in_transaction
+from corgi.state.cluster_settings import transaction_timeout_max_ms
 from corgi.wire.messages import InitProducer, InitProducerReply
 
-LIFE_MS_MAX = 900_000  # of a transaction (Kafka's transaction.max.timeout.ms)
 NAME_BYTES_MAX = 999
 _FLEXIBLE = 2
 _FENCED_SINCE = 4
@@ -51,7 +51,7 @@ def handle(call: Call[Request]) -> None:
         _idempotent(call)
     elif not 0 < len(name.encode()) <= NAME_BYTES_MAX:
         call.answer(Response(0, Code.INVALID_REQUEST))
-    elif not 0 < call.request.timeout_ms <= LIFE_MS_MAX:
+    elif not 0 < call.request.timeout_ms <= transaction_timeout_max_ms(call.context.node.meta.nodes.view.settings):
         call.answer(Response(0, Code.INVALID_TRANSACTION_TIMEOUT))
     else:
         _transactional(call, name)

@@ -1,7 +1,4 @@
-"""OffsetDelete (47), version 0: deletes individual committed offsets of an empty group.
-
-Kafka also allows this while the members subscribe only to other topics. Corgi requires the group to be empty.
-"""
+"""OffsetDelete (47), version 0: deletes a group's committed offsets in topics to which no member subscribes."""
 
 from __future__ import annotations
 
@@ -14,6 +11,7 @@ from corgi.kafka.errors import Code, group_code_of
 
 PATIENCE_S = 5.0
 PARTITIONS_MAX = 10_000
+_OF_THE_GROUP = (Code.NOT_COORDINATOR, Code.NON_EMPTY_GROUP)
 _UNKNOWN_MEMBER = BY_CODE["unknown-member"].number
 
 
@@ -70,7 +68,7 @@ def handle(call: Call[Request]) -> None:
 
     def done(errors: list[int]) -> None:
         codes.update({at: _code(error) for at, error in zip(units, errors, strict=True)})
-        whole = next((error for error in errors if group_code_of(error) == Code.NOT_COORDINATOR), OK)
+        whole = next((error for error in errors if group_code_of(error) in _OF_THE_GROUP), OK)
         topics = [
             DeletedTopic(
                 topic.name,

@@ -34,11 +34,15 @@ from corgi.base.ports import Message
 from corgi.base.records import read_batch
 from corgi.broker.service.bounds import REQUEST_BATCHES_MAX
 from corgi.broker.service.delay_headers import is_sound
+from corgi.broker.service.validation import untimely
+from corgi.broker.users.letters import marked
 from corgi.kafka.api import Api, Call, error_of
 from corgi.kafka.context import KafkaContext
 from corgi.kafka.errors import Code, code_of
 from corgi.kafka.hints import Hints
 from corgi.kafka.primitives import Reader, put_count, put_text
+from corgi.state.settings import uses_append_time
+from corgi.state.topics import Topic
 from corgi.wire.messages import Produce, ProduceReply
 
 TIMEOUT_MS_MIN = 100  # a shorter timeout would only produce unknown outcomes
@@ -112,6 +116,7 @@ class _Batch(NamedTuple):
     partition: int
     data: memoryview
     result: _Result
+    append_time: bool  # whether the leader sets its timestamps
 
 
 class _Pending:
@@ -145,17 +150,18 @@ class _Pending:
                 batch.result.message = failure.message if failure else ""
             return
         context = self._call.context
-        for batch, (error, offset, _) in zip(batches, reply.results, strict=True):
+        for batch, (error, offset, time_ms) in zip(batches, reply.results, strict=True):
             result = batch.result
             result.error = Code.INVALID_PRODUCER_EPOCH if error == TRANSACTION_FENCED else code_of(error)
             if error == OUT_OF_ORDER_SEQUENCE and _is_unknown(context, batch):
                 result.error = Code.UNKNOWN_PRODUCER_ID
             if error == INVALID_RECORD:
-                result.bad = _refused_records(context, batch)
+                result.error, result.bad = _refused_records(context, batch)
             result.offset = offset
             if error:
                 result.message = reply.message
             else:
+                result.time = time_ms if batch.append_time else -1
                 result.start = _start(context, batch.topic, batch.partition)
 
     def done(self) -> None:
@@ -176,7 +182,7 @@ def handle(call: Call[Request]) -> None:
     """Submit the valid batches, and respond once each is chosen or refused."""
     request, context, version = call.request, call.context, call.version
     refused = Code.NONE if request.acks in _ACKS else Code.INVALID_REQUIRED_ACKS
-    not_in_transaction = call.refusal(Operation.WRITE, Kind.TRANSACTIONAL_ID, request.transactional_id)
+    caller = call.session.caller
     topics: list[tuple[str, list[_Result]]] = []
     batches: list[_Batch] = []
     for name, parts in request.topics:
@@ -185,20 +191,33 @@ def handle(call: Call[Request]) -> None:
         for partition, batch in parts:
             topic = context.topic_with(name, partition)
             error = not_here or (Code.UNKNOWN_TOPIC_OR_PARTITION if topic is None else _fault(batch, version))
-            if not_in_transaction and not error and batch is not None:
-                error = not_in_transaction if parse_header(batch).attributes & ATTRIBUTE_TRANSACTIONAL else error
+            if not caller.unchecked and not error and topic is not None and batch is not None:
+                error, batch = _authorized(call, topic, batch)
             group = GroupId(0) if topic is None else topic.group_of(partition)
             if not error and not call.quiet and context.hosted_elsewhere(group):
                 error = Code.NOT_LEADER_OR_FOLLOWER  # or the client would keep using this node
             result = _Result(partition, group, error)
             results.append(result)
             if not error and topic is not None and batch is not None:
-                batches.append(_Batch(topic.topic, partition, batch, result))
+                batches.append(_Batch(topic.topic, partition, batch, result, uses_append_time(topic.config)))
         topics.append((name, results))
     pending = _Pending(call, topics)
     for at in range(0, len(batches), REQUEST_BATCHES_MAX):
         pending.give(batches[at : at + REQUEST_BATCHES_MAX])
     pending.done()
+
+
+def _authorized(call: Call[Request], topic: Topic, batch: memoryview) -> tuple[Code, memoryview]:
+    """Check the transactional ID if the batch uses it, and mark the batch if a consumer writes it."""
+    error = Code.NONE
+    if parse_header(batch).attributes & ATTRIBUTE_TRANSACTIONAL:
+        error = call.refusal(Operation.WRITE, Kind.TRANSACTIONAL_ID, call.request.transactional_id)
+    if error or not call.session.caller.writes_as_consumer(topic.name):
+        return error, batch
+    try:
+        return Code.NONE, memoryview(marked(batch, topic))
+    except CorgiError as failure:
+        return code_of(failure.kind.number), batch
 
 
 def _fault(batch: memoryview | None, version: int) -> Code:
@@ -223,18 +242,24 @@ def _fault(batch: memoryview | None, version: int) -> Code:
     return Code.NONE
 
 
-def _refused_records(context: KafkaContext, batch: _Batch) -> list[int]:
-    """Return the indexes of the records that lack a required key, or otherwise of those with an invalid header."""
+def _refused_records(context: KafkaContext, batch: _Batch) -> tuple[Code, list[int]]:
+    """Return the error, and the indexes of the records with a timestamp out of bounds, no key, or an invalid header."""
     try:
         place = context.services.router.to_write(batch.topic, batch.partition)
     except CorgiError:
-        return []
-    records = read_batch(batch.data, checked=True)
+        return Code.INVALID_RECORD, []
+    try:
+        records = read_batch(batch.data, checked=True)
+    except CorgiError:  # only its header was checked
+        return Code.CORRUPT_MESSAGE, []
+    if place.timestamps is not None and (late := untimely([one.timestamp for one in records], place.timestamps)):
+        return Code.INVALID_TIMESTAMP, late
     keyed = place.keyed or (place.queues is not None and not place.keyless)
     bad = [i for i, record in enumerate(records) if record.key is None and keyed]
     if place.queues is not None:
         bad += [i for i, record in enumerate(records) if not are_valid(record.headers, place.priorities)]
-    return bad or [i for i, record in enumerate(records) if place.delays is not None and not is_sound(record.headers)]
+    bad = bad or [i for i, record in enumerate(records) if place.delays is not None and not is_sound(record.headers)]
+    return Code.INVALID_RECORD, bad
 
 
 def _is_unknown(context: KafkaContext, batch: _Batch) -> bool:

@@ -7,7 +7,7 @@ from typing import Annotated
 
 from corgi.auth.access import Kind, Operation
 from corgi.base.errors import CorgiError
-from corgi.broker.queues.share_sessions import SharePart, ShareRequest
+from corgi.broker.queues.shares.sessions import SharePart, ShareRequest
 from corgi.kafka.api import Api, Call, bodies
 from corgi.kafka.codec import Body, Int16, Int32, Since, Uuid
 from corgi.kafka.errors import Code, share_code_of
@@ -62,7 +62,7 @@ def handle(call: Call[Request]) -> None:
     if refused:
         call.answer(Response(error=refused))
         return
-    parts, missing = requested_partitions(call, said.topics)
+    parts, missing = requested_partitions(call, group, said.topics)
 
     def done(results: Sequence[SharePart]) -> None:
         topics: dict[bytes, list[Partition]] = {}

@@ -10,7 +10,7 @@ from typing import Annotated
 
 from corgi.auth.access import Kind, Operation
 from corgi.base.errors import CorgiError
-from corgi.broker.queues.share_sessions import SharePart, ShareRequest
+from corgi.broker.queues.shares.sessions import SharePart, ShareRequest
 from corgi.delivery.limits import POLL_BYTES_MAX
 from corgi.kafka.api import Api, Call, bodies
 from corgi.kafka.codec import Body, Int8, Int16, Int32, Int64, Since, Uuid
@@ -89,7 +89,7 @@ def handle(call: Call[Request]) -> None:
     if refused:
         call.answer(Response(error=refused))
         return
-    parts, missing = requested_partitions(call, said.topics)
+    parts, missing = requested_partitions(call, group, said.topics)
     acknowledged = {(topic.topic_id, one.partition) for topic in said.topics for one in topic.partitions if one.answers}
 
     def done(results: Sequence[SharePart]) -> None:

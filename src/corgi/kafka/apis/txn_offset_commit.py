@@ -34,7 +34,7 @@ _OF_GROUPS = frozenset(
 )
 _FOR_PRODUCERS = {
     Code.STALE_MEMBER_EPOCH: Code.ILLEGAL_GENERATION,  # producers do not know member epochs
-    # After either code, clients look up the coordinator and retry. Only kafkajs fails the transaction on the first.
+    # After either code, clients look up the coordinator and retry. kafkajs raises both to the application.
     Code.NOT_COORDINATOR: Code.COORDINATOR_NOT_AVAILABLE,
 }
 

@@ -68,12 +68,17 @@ class LogStarts:
             first = slot > self._seen.get(group, 0)
             if first:
                 self._seen[group] = slot
-                if any(command.kind in MOVING for command in iter_commands(value)):
+                if any(command.kind in (*MOVING, CommandKind.MIRRORED) for command in iter_commands(value)):
                     moving.add(slot)
             if slot not in moving:
                 return apply(slot, value)
             moves = _moves(machine, value)
+            mirrored = [(log, log.start) for log in machine.partitions.values() if log.mirror is not None]
             outcomes = apply(slot, value)
+            for log, before in mirrored:  # the focus on mirroring compares these with their source
+                if first and log.start != before:
+                    self._known.setdefault((log.topic, log.partition), []).append((slot, log.start))
+                self._compare(node, slot, log)
             for move in moves:
                 if first:
                     self._judge(slot, move)

@@ -14,7 +14,7 @@ from typing import cast
 
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset
-from corgi.client.consume.queue_partition import QueueMessage, QueuePartition
+from corgi.client.consume.leases.queue_partition import QueueMessage, QueuePartition
 from corgi.client.core.queue_workers import Attachment, Listener, WorkerSpec
 from corgi.history.model import NEVER
 from corgi.sim.checks.queue_retries import Delivery, RetryCheck
@@ -70,7 +70,7 @@ class Watch:
         return {
             one.key or b"": offset
             for offset, one in self._place.open.items()
-            if offset not in self.handled and one.attempt <= self._leases.attempts
+            if offset not in self.handled and not one.lapsed and one.attempt <= self._leases.attempts
         }
 
     # The Listener interface
@@ -93,6 +93,13 @@ class Watch:
         for offset in sorted(fresh):
             self._leases.retries.delivered(self._delivery(offset), self._place.open[offset].attempt, settled, now)
         self._leases.check(now)
+
+    def started(self, *, unreported: bool) -> Sequence[Offset]:
+        return self._place.started(unreported=unreported)
+
+    def lapsed(self) -> None:
+        self._leases.interrupted(self.machine)
+        self._place.lapsed()
 
     def lost(self) -> None:
         self._leases.interrupted(self.machine)

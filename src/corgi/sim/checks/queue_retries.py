@@ -50,9 +50,9 @@ class RetryCheck:
             old, message = before.tries.get(offset) or Try(0, 0), Delivery(topic, partition, group, offset)
             if new.attempts < old.attempts:
                 self._violate("queue-attempts", f"{message}: {old.attempts} attempts have become {new.attempts}")
-            elif new.attempts == old.attempts and new.not_before_ms < old.not_before_ms:
+            elif new.attempts == old.attempts and new.not_before_ms < old.not_before_ms and not new.suspect:
                 self._if_clocks_are_right("queue-backoff", f"{message}: {old} has become {new}")
-            elif new.attempts > old.attempts and not new.orphaned:
+            elif new.attempts > old.attempts and not new.suspect:
                 self._unrecorded[message] -= 1
                 if self._unrecorded[message] < 0:
                     self._violate("queue-attempts", f"{message}: {new} counts a failure a second time")

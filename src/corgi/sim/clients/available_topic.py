@@ -15,9 +15,9 @@ from dataclasses import dataclass
 from corgi.base.errors import CorgiError
 from corgi.base.ids import NodeId
 from corgi.base.records import decode_batch
+from corgi.client.admin.topics import Topics
 from corgi.client.consume.replay import replay
 from corgi.client.core.batch import Outcome
-from corgi.client.topics import Topics
 from corgi.sim.clients.context import RunContext
 from corgi.sim.clients.machines import Machine
 from corgi.sim.clients.queue_context import REFUSED, RETRY_S

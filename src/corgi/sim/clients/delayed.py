@@ -12,7 +12,7 @@ from random import Random
 
 from corgi.base.errors import CorgiError
 from corgi.client.publish.publishing import Publisher
-from corgi.client.timers import Timer, Timers
+from corgi.client.publish.timers import Timer, Timers
 from corgi.history.model import FAILED, NEVER, OK, UNKNOWN, Send
 from corgi.sim.checks.queues import stored_in
 from corgi.sim.clients.machines import Machine

@@ -15,12 +15,13 @@ from math import inf
 from typing import Any, TypeVar
 
 from corgi.base.errors import CorgiError
-from corgi.broker.queues import led_partitions, scanner
+from corgi.broker.queues import led_partitions
+from corgi.broker.queues.dispatch import scanner
+from corgi.client.admin.queues import Queues
+from corgi.client.admin.topics import Topics
 from corgi.client.consume.run import run_handler
 from corgi.client.core.links import Answer
 from corgi.client.publish.publishing import Publisher
-from corgi.client.queues import Queues
-from corgi.client.topics import Topics
 from corgi.sim.clients.machines import Machine, Program
 from corgi.sim.clients.queue_context import REFUSED, RETRY_S, QueueContext
 from corgi.sim.clients.queue_workers import ENDS

@@ -15,7 +15,7 @@ from corgi.base.errors import CorgiError
 from corgi.client.core.client import Client
 from corgi.client.core.links import Address, Answer, Done
 from corgi.client.core.options import ClientOptions
-from corgi.client.shell import Shell
+from corgi.client.transport.shell import Shell
 from corgi.sim.clients.context import RunContext
 from corgi.sim.clients.sdk import (
     BATCH_BYTES,
@@ -231,7 +231,8 @@ class Machine:
         if error is not None:
             self.failed(f"its program raised {error!r}")
         for lost in self.loop.unretrieved():
-            self.failed(f"one of its tasks raised {lost!r}")
+            if not (isinstance(lost, CorgiError) and lost.code == "closed"):  # a gather is about to retrieve that
+                self.failed(f"one of its tasks raised {lost!r}")
         if self.alive:
             self.alive = False
             self._ended(self)

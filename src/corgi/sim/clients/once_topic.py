@@ -10,10 +10,10 @@ from typing import TypeVar
 
 from corgi.base.errors import CorgiError
 from corgi.base.origin_headers import SCHEDULED_AT
+from corgi.client.admin.schedules import Schedules
 from corgi.client.consume.api import ConsumerApi
 from corgi.client.consume.received import Received
 from corgi.client.messages import Message, Receipt
-from corgi.client.schedules import Schedules
 from corgi.sim.clients.machines import Machine, Program
 from corgi.sim.clients.queue_context import QueueContext
 

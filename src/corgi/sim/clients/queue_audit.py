@@ -8,9 +8,9 @@ from collections.abc import Iterator
 
 from corgi.base.dead_letters import dead_topic
 from corgi.base.errors import CorgiError
+from corgi.client.admin.topics import Topics
 from corgi.client.consume.replay import replay
-from corgi.client.topics import Topics
-from corgi.client.trace.search import Traces
+from corgi.client.trace.traces import Traces
 from corgi.history.model import EXACTLY_ONCE, HANDLING_DONE
 from corgi.sim.checks.queues import MessageId, Traced
 from corgi.sim.clients.machines import Machine

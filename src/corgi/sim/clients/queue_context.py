@@ -7,8 +7,8 @@ from collections.abc import Collection
 
 from corgi.base.errors import CorgiError
 from corgi.base.ids import TopicId
+from corgi.client.admin.topics import Topics, TopicSettings
 from corgi.client.core.queue_workers import WorkerSpec
-from corgi.client.topics import Topics, TopicSettings
 from corgi.history.model import EXACTLY_ONCE
 from corgi.sim.checks.queue_leases import LeaseCheck
 from corgi.sim.checks.queue_ledger import PartitionRecord, QueueLedger

@@ -8,10 +8,10 @@ from math import inf
 
 from corgi.base.errors import NOT_LEADER, PARTITION_NOT_OPEN, CorgiError
 from corgi.base.murmur2 import partition_of
+from corgi.client.admin.groups import Groups
+from corgi.client.admin.queues import Queues
+from corgi.client.admin.topics import Topics
 from corgi.client.core.links import Answer
-from corgi.client.groups import Groups
-from corgi.client.queues import Queues
-from corgi.client.topics import Topics
 from corgi.sim.checks.queues import Reset
 from corgi.sim.clients import queue_features as features
 from corgi.sim.clients.machines import Machine

@@ -99,6 +99,9 @@ class SimLink:
     def buffered(self) -> int:
         return 0
 
+    def awaits_answer(self) -> bool:
+        return bool(self._pending)
+
     def heard_at(self) -> float:
         return self._heard_at
 

@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 from corgi.base import errors
 from corgi.base.errors import CorgiError
 from corgi.base.records import read_batch
-from corgi.broker.queues.share_sessions import (
+from corgi.broker.queues.shares.sessions import (
     ACCEPT,
     REJECT,
     RELEASE,
@@ -93,7 +93,7 @@ class ShareGroup:
         where = f"partition {queue[0]} queue {key.decode()}"
         if held is not None and held.member != member.identity:
             until = held.until if held.ballot == ballot else held.until - SKEW_S
-            forgotten = held.ballot != ballot and (held.omitted or self._deletes_locked())
+            forgotten = held.ballot != ballot and held.omitted
             if now < until and not forgotten:
                 text = f"{where}: {member.identity} has {offset} while {held.member} has {held.offset}"
                 self.topic.unless_clocks_are_wrong("share-in-two-hands", text)
@@ -126,7 +126,7 @@ class ShareGroup:
                 granted[offset] = Granted(lock, asked_at + LOCK_S, ballot)
 
     def check_locks(self) -> None:
-        """Check that retention has deleted no message under a valid lock, which a new leader would then ignore."""
+        """Check that retention has deleted no message under a valid lock, for which a new leader would stall."""
         for (partition, _), held in self._held.items():
             valid = self.world.now < held.until - SKEW_S and not (held.omitted or self._deletes_locked())
             if valid and held.offset in self.topic.record(partition).deleted:

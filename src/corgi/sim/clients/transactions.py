@@ -19,7 +19,7 @@ from corgi.base.records import RecordFields, encode_batch, restamped
 from corgi.client.core.links import Answer
 from corgi.client.publish.atomic import AtomicBlocks
 from corgi.client.publish.publishing import Publisher
-from corgi.client.topics import ask_for
+from corgi.client.transport.requests import ask_for
 from corgi.history.model import EXACTLY_ONCE, FAILED, NEVER, OK, OPEN, UNKNOWN, Checkpoint, Partition, Result
 from corgi.history.model import Transaction as TransactionLine
 from corgi.sim.clients.consumers import INPUT
@@ -131,7 +131,9 @@ class TransactionalClient:
         if machine is not self.machine or not machine.alive or self.healed:
             return
         fate = self.chance.random()
-        if fate < 0.5:
+        if not self.context.history.transactions:  # a short run could end before the first one
+            self.world.after(self.chance.expovariate(1 / self.plan.life_s), self._inject_fault, machine)
+        elif fate < 0.5:
             machine.loop.stand_still(self.chance.choice((0.3, 1.5, 5.0)))
             self.world.after(self.chance.expovariate(1 / self.plan.life_s), self._inject_fault, machine)
         else:

@@ -6,8 +6,11 @@ To add one, subclass ``Scenario`` in a module of this package and list it here.
 from corgi.sim.focus.compaction import Compaction
 from corgi.sim.focus.founding import EmptyDisks
 from corgi.sim.focus.idle import Idle
+from corgi.sim.focus.leases import LeaseRules
+from corgi.sim.focus.mirror import Mirroring
 from corgi.sim.focus.queues import Failovers
 from corgi.sim.focus.scenario import Scenario
+from corgi.sim.focus.starved import Starved
 from corgi.sim.focus.time_lookups import TimeLookups
 from corgi.sim.focus.transactions import Transactions
 from corgi.sim.focus.users import Users
@@ -18,8 +21,11 @@ FOCUSES: dict[str, type[Scenario]] = {
     "compaction": Compaction,
     "idle": Idle,
     "queue-failovers": Failovers,
+    "leases": LeaseRules,
     "time-lookups": TimeLookups,
     "transactions": Transactions,
     "empty-disks": EmptyDisks,
     "users": Users,
+    "starved": Starved,
+    "mirror": Mirroring,
 }

@@ -13,9 +13,10 @@ from typing import ClassVar, NamedTuple
 from corgi.base.errors import CorgiError
 from corgi.base.ids import TopicId
 from corgi.base.records import RecordFields, encode_batch, restamped
+from corgi.client.admin.topics import Topics
 from corgi.client.consume.replay import replay
 from corgi.client.messages import Message
-from corgi.client.topics import Topics, ask_for
+from corgi.client.transport.requests import ask_for
 from corgi.sim.checks.compacted_log import COMMITTED, CompactedLog, table_of
 from corgi.sim.clients.context import RunContext
 from corgi.sim.clients.machines import Machine

@@ -18,9 +18,10 @@ from corgi.base.errors import CorgiError
 from corgi.base.ids import TopicId
 from corgi.base.limits import CLOCK_HOLD_S, CLOCK_STEP_MS
 from corgi.base.records import encode_batch, restamped
+from corgi.client.admin.schedules import Schedules
+from corgi.client.admin.topics import TopicSettings
 from corgi.client.consume.api import ConsumerApi
-from corgi.client.schedules import Schedules
-from corgi.client.topics import TopicSettings, ask_for
+from corgi.client.transport.requests import ask_for
 from corgi.sim.clients.context import RunContext
 from corgi.sim.clients.machines import Machine
 from corgi.sim.cluster import ClusterOptions

@@ -29,7 +29,7 @@ class Failovers(Scenario):
         if slot <= newest or self.faults.healed:
             return
         tries = [tried for _, one in machine.settled.items() for _, tried in one.tries.entries()]
-        attempts = sum(tried.attempts for tried in tries if not (tried.orphaned or tried.holder))
+        attempts = sum(tried.attempts for tried in tries if not (tried.suspect or tried.holder))
         self._applied[machine.group] = slot, attempts
         if attempts > before and self.chance.random() < REPLY_LOST_SHARE:
             self.cluster.count("retry_replies_lost")

@@ -49,6 +49,7 @@ class _Port:
 
     remote = "probe:1"
     certificate = ""
+    certificate_issued_ms = 0
 
     def __init__(self) -> None:
         self.closed = False

@@ -11,8 +11,11 @@ from corgi.sim.mutants.failover import FAILOVER_MUTANTS
 from corgi.sim.mutants.founding import FOUNDING_MUTANTS
 from corgi.sim.mutants.groups import GROUP_MUTANTS
 from corgi.sim.mutants.jobs import JOB_MUTANTS
+from corgi.sim.mutants.leases import LEASE_MUTANTS
+from corgi.sim.mutants.mirror import MIRROR_MUTANTS
 from corgi.sim.mutants.mutant import Mutant
 from corgi.sim.mutants.once import ONCE_MUTANTS
+from corgi.sim.mutants.overload import OVERLOAD_MUTANTS
 from corgi.sim.mutants.queue_features import QUEUE_FEATURE_MUTANTS
 from corgi.sim.mutants.queues import QUEUE_MUTANTS
 from corgi.sim.mutants.replica_sets import REPLICA_SET_MUTANTS
@@ -35,6 +38,7 @@ MUTANTS: dict[str, Mutant] = {
     **QUEUE_MUTANTS,
     **QUEUE_FEATURE_MUTANTS,
     **FAILOVER_MUTANTS,
+    **LEASE_MUTANTS,
     **JOB_MUTANTS,
     **ONCE_MUTANTS,
     **CLEANUP_MUTANTS,
@@ -43,4 +47,6 @@ MUTANTS: dict[str, Mutant] = {
     **FOUNDING_MUTANTS,
     **COMPACTION_MUTANTS,
     **USER_MUTANTS,
+    **OVERLOAD_MUTANTS,
+    **MIRROR_MUTANTS,
 }

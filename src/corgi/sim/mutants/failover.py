@@ -6,10 +6,11 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 
-from corgi.broker.queues import settling, shares
-from corgi.broker.queues.handover import Handover
-from corgi.broker.queues.limits import Limits
+from corgi.broker.queues.dispatch.handover import Handover
 from corgi.broker.queues.partition import GroupConsumers
+from corgi.broker.queues.settlement import settling
+from corgi.broker.queues.settlement.limits import Limits
+from corgi.broker.queues.shares import service as shares
 from corgi.broker.replication.submitter import Submitter
 from corgi.broker.service.fence import Unfenced
 from corgi.sim.mutants.mutant import Mutant
@@ -37,7 +38,7 @@ def drop_claims_of_deleted_messages() -> Patch:
     keep = Handover.keep
 
     def forgetful(self: Handover, taker: Any, offsets: Any) -> None:
-        keep(self, taker, [offset for offset in offsets if offset >= self._source.log.start])
+        keep(self, taker, [offset for offset in offsets if offset >= self._backlog.source.log.start])
 
     return Handover, "keep", forgetful
 

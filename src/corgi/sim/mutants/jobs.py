@@ -10,10 +10,10 @@ import msgspec
 
 from corgi.base.queue_controls import NO_CONTROLS
 from corgi.broker.key_index.index import KeyIndex
-from corgi.broker.queues import priorities
-from corgi.broker.queues.controlled import ControlledDispatcher
+from corgi.broker.queues.dispatch import priorities
+from corgi.broker.queues.dispatch.throttle import Throttle
+from corgi.broker.queues.dispatch.turns import Turns
 from corgi.broker.queues.management import Management
-from corgi.broker.queues.unordered import UnorderedDispatcher
 from corgi.sim.clients.queue_features import JOBS
 from corgi.sim.mutants.mutant import PLAIN, Mutant
 
@@ -23,13 +23,13 @@ _ALSO = {"job-purged": ("job-counts",)}  # checks that may report a mutant befor
 
 
 def skip_unordered_messages() -> Patch:
-    def skip(self: UnorderedDispatcher, queue: Any, _taker: Any, _limit: int) -> list[int]:
+    def skip(self: Turns, queue: Any, _taker: Any, _limit: int) -> list[int]:
         for offset in queue.known:
-            self._skip(offset, offset + 1)
+            self._scanner.skip(offset, offset + 1)
         queue.known = []
         return []
 
-    return UnorderedDispatcher, "_split_off", skip
+    return Turns, "_split_off", skip
 
 
 def ignore_priorities() -> Patch:
@@ -57,14 +57,14 @@ def overriding(**values: Any) -> Callable[[], Patch]:
     """Return a change that makes dispatchers enforce these values instead of the stored ones."""
 
     def change() -> Patch:
-        apply = ControlledDispatcher._apply
+        apply = Throttle._apply
 
-        def wrong(self: ControlledDispatcher, controls: Any) -> None:
+        def wrong(self: Throttle, controls: Any) -> None:
             overridden = controls if controls is NO_CONTROLS else msgspec.structs.replace(controls, **values)
             if overridden != self.controls:
                 apply(self, overridden)
 
-        return ControlledDispatcher, "_apply", wrong
+        return Throttle, "_apply", wrong
 
     return change
 

@@ -10,7 +10,7 @@ import msgspec
 
 from corgi.broker.delays.scheduler import Scheduler
 from corgi.broker.key_index.key_search import KeySearch
-from corgi.client.consume.receiver import Pump
+from corgi.client.consume.leases.pump import Pump
 from corgi.sim.clients.queue_features import ONCE
 from corgi.sim.mutants.mutant import PLAIN, Mutant
 from corgi.state.dedup import DedupIds

@@ -10,9 +10,9 @@ from corgi.base import settled_by
 from corgi.base.ids import Offset
 from corgi.broker.key_index import memtable
 from corgi.broker.key_index.index import KeyIndex
-from corgi.broker.queues.dispatcher import Dispatcher
-from corgi.broker.queues.limits import Limits
-from corgi.broker.queues.overtaken import OvertakenGroups
+from corgi.broker.queues.dispatch.scanner import Scanner
+from corgi.broker.queues.settlement.limits import Limits
+from corgi.broker.queues.settlement.overtaken import OvertakenGroups
 from corgi.sim.clients import queue_features as features
 from corgi.sim.mutants.mutant import PLAIN, Mutant
 from corgi.sim.run import Options
@@ -30,14 +30,14 @@ def delete_without_dead_letters() -> Patch:
 
 
 def fail_when_retention_overtakes() -> Patch:
-    look_up = Dispatcher._look_up
+    look_up = Scanner.look_up
 
-    def fragile(self: Dispatcher, queue: Any, limit: int) -> None:
+    def fragile(self: Scanner, queue: Any, limit: int) -> None:
         if queue.next < self._source.log.start:
             raise IndexError("the next message of the queue was deleted")
         look_up(self, queue, limit)
 
-    return Dispatcher, "_look_up", fragile
+    return Scanner, "look_up", fragile
 
 
 def ignore_resets() -> Patch:

@@ -9,13 +9,11 @@ from typing import Any
 import msgspec
 
 from corgi.base.errors import OK
-from corgi.base.ids import Offset
-from corgi.broker.queues.dispatcher import Dispatcher
 from corgi.broker.queues.led_partitions import LedPartitions
 from corgi.broker.queues.partition import GroupConsumers, Partition
-from corgi.broker.queues.queue_state import Taker
 from corgi.broker.queues.sessions import WorkerSessions
-from corgi.broker.queues.settling import Settling
+from corgi.broker.queues.settlement.settling import Settling
+from corgi.broker.queues.workers import Worker
 from corgi.broker.trace.index import Segment
 from corgi.client.core.queue_workers import Attachment, QueueWorkers
 from corgi.sim.mutants.mutant import PLAIN, Mutant
@@ -87,10 +85,7 @@ def answer_settlements_at_once() -> tuple[object, str, Callable[..., Any]]:
 
 
 def blame_no_message_for_a_death() -> tuple[object, str, Callable[..., Any]]:
-    def nothing(self: Dispatcher, taker: Taker) -> list[Offset]:
-        return []
-
-    return Dispatcher, "begun", nothing
+    return Worker, "note_started", lambda *_: None
 
 
 def lose_the_last_history_record() -> tuple[object, str, Callable[..., Any]]:
@@ -128,7 +123,7 @@ QUEUE_MUTANTS: dict[str, Mutant] = {
     "hold-on-after-the-session": Mutant(
         "a worker drops its messages when its session expires unconfirmed",
         (hold_on_after_the_session, use_what_others_have),
-        ("queue-held-too-long", "queue-in-two-hands", "queue-again"),
+        ("queue-held-too-long", "queue-session-lost", "queue-in-two-hands", "queue-again"),
         rate=0.3,
         options=replace(QUEUES, nodes=3, faults=("isolate", "pause")),
     ),

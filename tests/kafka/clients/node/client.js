@@ -124,6 +124,18 @@ async function member(servers, topic, groupId) {
   await consumer.disconnect();
 }
 
+// kafkajs marks coordinator errors as retriable, but leaves retrying them in sendOffsets to the application.
+async function sendOffsets(transaction, offsets) {
+  for (let attempt = 1; ; attempt++) {
+    try {
+      return await transaction.sendOffsets(offsets);
+    } catch (error) {
+      if (error.type !== "GROUP_COORDINATOR_NOT_AVAILABLE" || attempt === 20) throw error;
+      await new Promise((resolve) => setTimeout(resolve, 250));
+    }
+  }
+}
+
 async function transact(servers, topic, groupId, count) {
   const kafka = kafkaOf(servers);
   const settings = { transactionalId: `id-${topic}`, idempotent: true, maxInFlightRequests: 1 };
@@ -135,7 +147,7 @@ async function transact(servers, topic, groupId, count) {
     const messages = [0, 1, 2].map((partition) => ({ partition, value: `${number}-${partition}` }));
     await transaction.send({ topic, acks: -1, messages });
     const partitions = [{ partition: 0, offset: String(number) }];
-    await transaction.sendOffsets({ consumerGroupId: groupId, topics: [{ topic, partitions }] });
+    await sendOffsets(transaction, { consumerGroupId: groupId, topics: [{ topic, partitions }] });
     if (number % 2) {
       await transaction.abort();
     } else {

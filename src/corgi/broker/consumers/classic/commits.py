@@ -21,6 +21,7 @@ from corgi.broker.consumers.classic.claims import claim_epoch, generation_of, ow
 from corgi.broker.consumers.classic.groups import ClassicGroups
 from corgi.broker.consumers.classic.member import Fault
 from corgi.broker.consumers.group import ConsumerGroup
+from corgi.broker.consumers.protocol import TYPE, partitions_assigned, topics_wanted
 from corgi.broker.consumers.queries import CURSORS, CursorsOf, Partition, PartitionCursors
 from corgi.broker.consumers.terms import CoordinatedGroup, Term
 from corgi.broker.service.all_of import AllOf
@@ -43,6 +44,7 @@ class Committer(NamedTuple):
     """The client that commits: a member in a generation or member epoch, or a non-member (no id, generation -1).
 
     With ``in_transaction``, the offsets move when a transaction commits. Old clients do not identify themselves then.
+    With ``deleting``, a non-member deletes offsets, which it may do for the topics that no member reads.
     """
 
     group: str
@@ -50,6 +52,7 @@ class Committer(NamedTuple):
     instance: str
     generation: int
     in_transaction: bool = False
+    deleting: bool = False
 
 
 class Entry(NamedTuple):
@@ -119,7 +122,8 @@ class ClassicCommits:
         patience_s: float,
         done: Callable[[list[int]], None],
     ) -> None:
-        """Delete the cursors of an empty group. ``done`` receives an error number for each unit."""
+        """Delete cursors. ``done`` receives an error number for each unit: "unknown-member" if its topic is in use."""
+        who = who._replace(deleting=True)
         places = {unit: place for place, unit in enumerate(units)}
         self._move(client, who, places, [OK] * len(units), lambda place, ownership: None, patience_s, done)
 
@@ -215,6 +219,9 @@ class ClassicCommits:
         self._groups.at(client, who.group, go, refused)
 
     def _check_committer(self, term: Term, coordinated: CoordinatedGroup | None, who: Committer) -> int:
+        if coordinated is not None and who.deleting:
+            readable = coordinated.group.protocol_type == TYPE or not coordinated.group.members
+            return OK if readable else BY_CODE["group-not-empty"].number
         if coordinated is not None:
             now = self._host.clock.now()
             return coordinated.group.may_commit(
@@ -223,7 +230,7 @@ class ClassicCommits:
         if who.member or who.instance or who.generation >= 0:
             return Fault.UNKNOWN_MEMBER
         native = term.groups.get(who.group)
-        if native is not None and native.members:
+        if native is not None and native.members and not who.deleting:
             return Fault.UNKNOWN_MEMBER
         if any(slice_ for _, _, slice_ in term.owners.of(who.group)):
             return Fault.INCONSISTENT_PROTOCOL
@@ -234,7 +241,11 @@ class ClassicCommits:
         ownerships.attempts += 1
         owners, name = ownerships.term.owners, ownerships.who.group
         claims: list[tuple[Unit, GroupId, int]] = []
+        in_use = self._topics_in_use(ownerships.term, name) if ownerships.who.deleting else ()
         for unit in units:
+            if unit[0] in in_use:  # checked before each claim, because a member may have subscribed since the last
+                ownerships.found[unit] = UNKNOWN_MEMBER
+                continue
             try:
                 group = self._router.to_write(unit[0], unit[1]).group
                 epoch = ownerships.resolve(unit, owners.get(name, unit))
@@ -266,6 +277,19 @@ class ClassicCommits:
         for unit, group, epoch in claims:
             owner = Owner(name, *unit, epoch, ownerships.who.member)
             owners.claim(group, owner, patience_s, partial(ended, unit))
+
+    def _topics_in_use(self, term: Term, name: str) -> set[TopicId]:
+        """Return the topics to which a member of the group subscribes, or of which it still has a partition."""
+        coordinated, native = term.classic.get(name), term.groups.get(name)
+        names: set[str] = set()
+        held: set[TopicId] = set()
+        for classic in () if coordinated is None else coordinated.group.members.values():
+            names.update(*[topics_wanted(subscription) for _, subscription in classic.protocols])
+            names.update([topic for topic, _ in partitions_assigned(classic.assignment)])
+        for member in () if native is None else native.members.values():
+            names.update(member.stored.topics)
+            held.update([topic for topic, _, _ in member.shown])
+        return held | {found.topic for one in names if (found := self._router.topics.get(one)) is not None}
 
     def _append(
         self,

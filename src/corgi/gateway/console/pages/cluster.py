@@ -5,9 +5,8 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
+from corgi import StopCheck
 from corgi.base.errors import CorgiError
-from corgi.client.corgi import Corgi
-from corgi.client.stop_check import StopCheck, check_stop
 from corgi.gateway.console import findings
 from corgi.gateway.console.feed import Feed
 from corgi.gateway.console.visit import Result, View, Visit, page
@@ -64,11 +63,7 @@ async def _required_report(visit: Visit) -> dict[str, Any]:
 
 
 def _stop_checks(visit: Visit) -> Feed[dict[int, StopCheck]]:
-    async def check(mq: Corgi) -> dict[int, StopCheck]:
-        members, replies = {one.node for one in await mq.topics.nodes()}, await mq.status()
-        return {number: check_stop({number}, members, replies) for number in members}
-
-    return visit.monitor.feed("stop", check)
+    return visit.monitor.feed("stop", lambda mq: mq.nodes.stop_checks())
 
 
 ROUTES: dict[str, View] = {"/": overview, "/cluster": cluster, "/node": node}

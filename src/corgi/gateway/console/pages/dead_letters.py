@@ -3,16 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 
-from corgi.base import dead_letters as headers
+from corgi import DeadLetter, Resolution
 from corgi.base.errors import CorgiError
-from corgi.client.consume.error_patterns import error_pattern
-from corgi.client.consume.redrive import Letter, Outcome, Selection, error_of, header_number, unwrapped
 from corgi.gateway import problems
 from corgi.gateway.console.downloads import as_csv
 from corgi.gateway.console.formats import count, message_url
-from corgi.gateway.console.letter_index import OTHER, ErrorGroup, LetterIndex, Source, read_messages
+from corgi.gateway.console.letter_index import OTHER, ErrorGroup, LetterIndex, Source
 from corgi.gateway.console.monitor import Job
 from corgi.gateway.console.pages.groups import places
 from corgi.gateway.console.pages.topics import consumers_of
@@ -22,6 +20,7 @@ SOURCES_SHOWN = 10
 ERRORS_SHOWN = 10  # per source, unless it is the only one shown
 INDEX_WAIT_S = 5.0  # for an action; a page shows progress instead
 JOB_WAIT_S = 2.0  # a longer action continues in the background
+_REFUSED = "they were refused, or are unverified: see corgi dlq replay --help"
 
 
 async def dead_letters(visit: Visit) -> Result:
@@ -48,15 +47,13 @@ async def letters(visit: Visit) -> Result:
     source = _source(visit)
     index, feed = visit.monitor.letters(source)
     await (visit.load(feed) if index.loaded else feed.get(INDEX_WAIT_S))
+    if feed.error is not None and not feed.error.retryable:
+        raise feed.error.copy()
     error = _error_group(visit, index)
     shown = visit.slice(range(error.size))
-    found = await read_messages(
-        visit.mq, await visit.mq.topics.describe(source.dead_topic), error.newest(shown.first, ROWS)
-    )
-    rows = [
-        (letter, error_of(letter), header_number(letter, headers.ATTEMPT), _history_link(source, letter))
-        for letter in map(unwrapped, found)
-    ]
+    found = await visit.mq.topics.read(source.dead_topic, error.newest(shown.first, ROWS))
+    rows = [(letter, letter.error, letter.attempts, _history_link(letter)) for letter in map(DeadLetter.of, found)]
+    await visit.decoding.load([letter for letter, *_ in rows])
     return page("letters", source=source, error=error, shown=shown, rows=rows)
 
 
@@ -64,10 +61,10 @@ async def download(visit: Visit) -> Result:
     """The unresolved letters, or those with one error, as CSV."""
     source = _source(visit)
     select = await _selection(visit, source)
-    redrive = visit.mq.open_dead_letters(*source)
+    redrive = source.letters(visit.mq)
     await redrive.backlog()  # fail before the download starts
 
-    async def chosen() -> AsyncIterator[Letter]:
+    async def chosen() -> AsyncIterator[DeadLetter]:
         async for letter in redrive.unresolved():
             if select(letter):
                 yield letter
@@ -88,9 +85,9 @@ async def resolve(visit: Visit) -> Result:
         raise CorgiError("transaction-in-progress", "another action on these dead letters is running", hint="wait")
     select, ends = await _selection(visit, source), dict(places(visit.form["ends"].split()))
     total = visit.form.number("total")
-    redrive = visit.mq.open_dead_letters(*source)
+    redrive = source.letters(visit.mq)
 
-    async def run() -> Outcome:
+    async def run() -> Resolution:
         async with monitor.lease():  # keeps the client open after this request
             operation = {"retry": redrive.retry, "replay": redrive.replay, "drop": redrive.drop}[action]
             return await operation(lambda letter: letter.offset < ends.get(letter.partition, 0) and select(letter))
@@ -150,7 +147,7 @@ async def _ask(visit: Visit, source: Source, action: str) -> Result:
     )  # fmt: skip
 
 
-async def _selection(visit: Visit, source: Source) -> Selection:
+async def _selection(visit: Visit, source: Source) -> Callable[[DeadLetter], bool]:
     if chosen := set(places(visit.query.all("letter"))):
         return lambda letter: (letter.partition, letter.offset) in chosen
     if "error" not in visit.query:
@@ -160,7 +157,7 @@ async def _selection(visit: Visit, source: Source) -> Selection:
     error = _error_group(visit, index)
     if error.id == OTHER:
         return lambda letter: error.holds(letter.partition, letter.offset)
-    return lambda letter: error_pattern(error_of(letter)) == error.pattern
+    return lambda letter: letter.error_pattern == error.pattern
 
 
 def _source(visit: Visit) -> Source:
@@ -174,21 +171,19 @@ def _error_group(visit: Visit, index: LetterIndex) -> ErrorGroup:
     return found
 
 
-def _history_link(source: Source, letter: Letter) -> str:
-    partition, offset = header_number(letter, headers.PARTITION), header_number(letter, headers.OFFSET)
-    if min(partition, offset) < 0:
-        return message_url(letter.topic, letter.partition, letter.offset)
-    return message_url(source.topic, partition, offset)
+def _history_link(letter: DeadLetter) -> str:
+    place = letter.origin or letter
+    return message_url(place.topic, place.partition, place.offset)
 
 
 def _report(job: Job) -> str:
-    text = f"{'Dropped' if job.verb == 'drop' else 'Retried'} {count(job.redrive.resolved, 'dead letter')}."
+    text = f"{'Dropped' if job.verb == 'drop' else 'Retried'} {count(job.letters.resolved, 'dead letter')}."
     if job.task.cancelled():
         return f"{text} The rest was cancelled."
     if (failure := job.task.exception()) is not None:
         return f"{text} Then the action failed: {problems.error_of(failure).message}"
     if remaining := job.task.result().remaining:
-        why = "their originals are deleted: publish them again instead" if job.verb == "retry" else "they were refused"
+        why = "their originals are deleted: publish them again instead" if job.verb == "retry" else _REFUSED
         return f"{text} {remaining:,} remain, because {why}."
     return text
 

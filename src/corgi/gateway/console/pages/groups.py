@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 from functools import partial
 
+from corgi import TraceEvent
 from corgi.base.errors import CorgiError
-from corgi.client.trace.model import TraceEvent
 from corgi.gateway.console.formats import count, url
 from corgi.gateway.console.lag import CURRENT_S, GroupLag
 from corgi.gateway.console.pages.topics import time_of

@@ -5,11 +5,9 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator
 
+from corgi import DeadLetter, MessageTrace, TraceEvent
 from corgi.base import dead_letters
 from corgi.base.errors import CorgiError
-from corgi.client.consume.redrive import header_number, unwrapped
-from corgi.client.messages import Message
-from corgi.client.trace.model import MessageTrace, TraceEvent, TracePlace
 from corgi.gateway.console.formats import text_of, url
 from corgi.gateway.console.history import history
 from corgi.gateway.console.letter_index import Source
@@ -24,23 +22,26 @@ DEAD_LANES_MAX = 10
 async def message(visit: Visit) -> Result:
     """What happened to this message?"""
     trace, _ = await asyncio.gather(_trace(visit), visit.monitor.groups.get())
-    shown = unwrapped(trace.message)
+    shown = DeadLetter.of(trace.message)
     events = await _with_retry_copies(visit, trace)
     deliverable = trace.stored and not trace.timer and not any(event.kind == "aborted" for event in events)
     story = history(events, consumers_of(visit, shown.topic) if deliverable else ())
     dead = [lane.entries[-1].event for lane in story.lanes if lane.entries and lane.entries[-1].event.kind == "dead"]
     retries = {event.group: await _retry_link(visit, shown.topic, event) for event in dead[:DEAD_LANES_MAX]}
     parent = text_of(shown.header("traceparent")).split("-")
+    await visit.decoding.load([shown])
+    decoded = visit.decoding.of(shown.value)
+    text = decoded.text if decoded else b""
     return page(
-        "message", trace=trace, message=shown, story=story, retries=retries, original=_original(shown),
-        value=None if shown.value is None else payload(shown.value, visit.query["as"]),
+        "message", trace=trace, message=shown, story=story, retries=retries, original=shown.origin,
+        value=None if shown.value is None else payload(shown.value, visit.query["as"], text), decoded=decoded,
         trace_id=parent[1] if len(parent) == 4 else "",
     )  # fmt: skip
 
 
 async def value(visit: Visit) -> Result:
     """The exact bytes of the value."""
-    data = unwrapped((await _trace(visit)).message).value or b""
+    data = DeadLetter.of((await _trace(visit)).message).value or b""
 
     async def chunks() -> AsyncIterator[bytes]:
         yield data
@@ -78,7 +79,7 @@ async def _retry_link(visit: Visit, topic: str, event: TraceEvent) -> str | None
     if letter is None:
         return None
     try:
-        backlog = dict(await visit.mq.open_dead_letters(*source).backlog())
+        backlog = dict(await source.letters(visit.mq).backlog())
     except CorgiError as error:
         if error.retryable:
             raise
@@ -87,13 +88,6 @@ async def _retry_link(visit: Visit, topic: str, event: TraceEvent) -> str | None
         return ""
     chosen = f"{letter.partition}.{letter.offset}"
     return url("/dead-letters/resolve", topic=topic, group=event.group, action="retry", letter=chosen)
-
-
-def _original(letter: Message[bytes]) -> TracePlace | None:
-    """Return the message that a dead letter or retry copy was made from."""
-    partition, offset = header_number(letter, dead_letters.PARTITION), header_number(letter, dead_letters.OFFSET)
-    topic = text_of(letter.header(dead_letters.TOPIC), 249)
-    return TracePlace(topic, partition, offset) if topic and min(partition, offset) >= 0 else None
 
 
 ROUTES: dict[str, View] = {"/message": message, "/message/value": value}

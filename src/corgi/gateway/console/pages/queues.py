@@ -5,8 +5,7 @@ from __future__ import annotations
 import asyncio
 from functools import partial
 
-from corgi.client.corgi import Corgi
-from corgi.client.queues import QueueDescription
+from corgi import Corgi, QueueDescription
 from corgi.gateway.console.formats import count, text_of, url
 from corgi.gateway.console.pages.topics import consumers_of
 from corgi.gateway.console.visit import Redirect, Result, View, Visit, confirm, page
@@ -52,6 +51,7 @@ async def queue(visit: Visit) -> Result:
         api.peek(topic, key, group=group, limit=20),
         api.controls(topic, group=group),
     )
+    await visit.decoding.load(messages)
     return page(
         "queue", topic=topic, group=group, queue=described, messages=messages, paused=key in controls.paused_keys
     )
@@ -101,9 +101,7 @@ async def _oldest(topic: str, group: str, mq: Corgi) -> list[QueueDescription]:
     units = sorted([unit for unit in progress.units if unit.topic == topic and unit.lag], key=lambda unit: -unit.lag)
     keys: list[bytes] = []
     for unit in units[:PARTITIONS_MAX]:
-        piece = await mq.open_inspector().read(
-            described, unit.partition, max(unit.checkpoint, unit.start), bytes_max=8_192
-        )
+        piece = await mq.topics.fetch(described, unit.partition, max(unit.checkpoint, unit.start), bytes_max=8_192)
         keys += list(dict.fromkeys(one.key for one in piece.messages if one.key is not None))[:KEYS_PER_PARTITION]
     found = await asyncio.gather(*[mq.queues.describe(topic, key, group=group) for key in keys])
     return sorted([one for one in found if one.length], key=lambda one: one.oldest_ms)[:TOP]

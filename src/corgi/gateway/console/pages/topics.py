@@ -3,25 +3,24 @@
 from __future__ import annotations
 
 import asyncio
-import math
 import time
 from collections.abc import AsyncIterator
 from datetime import datetime
+from functools import partial
 from typing import Any
 
+from corgi import Message, TopicDescription, TopicSettings
 from corgi.base import dead_letters
 from corgi.base.errors import CorgiError
-from corgi.client.arguments import as_datetime, milliseconds, seconds_in
-from corgi.client.messages import Message, TopicDescription
-from corgi.client.topics import TopicSettings
+from corgi.gateway.console.decoding import Search
 from corgi.gateway.console.downloads import as_csv
 from corgi.gateway.console.formats import count, iso, message_url, url
 from corgi.gateway.console.monitor import TopicTotals
-from corgi.gateway.console.search import Filter, Step, cursor_at, search
-from corgi.gateway.console.visit import Download, Fields, Redirect, Result, View, Visit, confirm, page
+from corgi.gateway.console.visit import Download, Redirect, Result, View, Visit, confirm, page
+from corgi.integration import as_datetime, seconds_in
 
 MESSAGES = 25  # per page
-CSV_MESSAGES_MAX, CSV_STEPS_MAX = 10_000, 600
+CSV_MESSAGES_MAX, CSV_STEPS_MAX, CSV_STEP_MESSAGES = 10_000, 600, 500
 FILTERS = ("key", "header", "text", "since", "until", "partition")
 FIXED_SETTINGS = ("replicas", "queues", "durability", "priorities")
 SETTINGS = tuple(name for name in TopicSettings.__annotations__ if name not in FIXED_SETTINGS)
@@ -51,31 +50,26 @@ async def topics(visit: Visit) -> Result:
 async def topic(visit: Visit) -> Result:
     """What is in this topic, and who uses it?"""
     described, _ = await asyncio.gather(visit.mq.topics.describe(visit.query["name"]), visit.load(visit.monitor.groups))
-    wanted = _filter(visit.query)
-    ranges = await _ranges(visit, described, wanted)
-    indexed = wanted.key is not None and described.config.get("queues") == "true"
-    if indexed and wanted == Filter(wanted.key) and not visit.query["cursor"] and not visit.query["partition"]:
-        step = await _by_key(visit, described, wanted.key or b"")
-    else:
-        step = await search(visit.mq.open_inspector(), described, ranges, wanted, visit.query["cursor"], MESSAGES)
+    step = await _search(visit)(after=visit.query["cursor"] or None, limit=MESSAGES)
+    await visit.decoding.load(step.items)
     filtered = any(visit.query[name] for name in FILTERS)
     return page("topic", **_summary(visit, described), step=step, filtered=filtered, limit=MESSAGES)
 
 
 async def download(visit: Visit) -> Result:
     """The newest matches of a search, as CSV."""
-    described, wanted = await visit.mq.topics.describe(visit.query["name"]), _filter(visit.query)
-    ranges = await _ranges(visit, described, wanted)
+    search = _search(visit)
+    first = await search(limit=CSV_STEP_MESSAGES)  # fail before the download starts
 
     async def matches() -> AsyncIterator[Message[bytes]]:
-        cursor, left = "", CSV_MESSAGES_MAX
+        step, left = first, CSV_MESSAGES_MAX
         for _ in range(CSV_STEPS_MAX):
-            step = await search(visit.mq.open_inspector(), described, ranges, wanted, cursor, min(left, 500))
-            for message in step.messages:
+            for message in step.items:
                 yield message
-            cursor, left = step.cursor, left - len(step.messages)
-            if not cursor or not left:
+            left -= len(step.items)
+            if not step.next or not left:
                 return
+            step = await search(after=step.next, limit=min(left, CSV_STEP_MESSAGES))
 
     return Download("messages.csv", "text/csv", as_csv(matches()))
 
@@ -184,39 +178,20 @@ def _stored(described: TopicDescription) -> int:
     return sum(partition.end - partition.start for partition in described.partitions)
 
 
-def _filter(query: Fields) -> Filter:
+def _search(visit: Visit) -> Search:
+    """Return ``mq.search`` with the filters of the request."""
+    query = visit.query
     name, _, part = query.raw("header").partition(b"=")
-    since, until = query["since"].strip(), query["until"].strip()
-    return Filter(
-        query.raw("key") or None,
-        (name.decode(errors="replace"), part) if name else None,
-        query.raw("text").lower(),
-        milliseconds(time_of(since, "since")) if since else -math.inf,
-        milliseconds(time_of(until, "until")) if until else math.inf,
+    since, until = (time_of(given, end) if (given := query[end].strip()) else None for end in ("since", "until"))
+    search = partial(
+        visit.mq.search, query["name"], key=query.raw("key") or None, since=since, until=until,
+        header=(name.decode(errors="replace"), part) if name else None,
+        partition=query.number("partition") if query["partition"].strip() else None,
+    )  # fmt: skip
+    text = query.raw("text")
+    return (
+        partial(visit.decoding.search, search, text) if text and visit.decoding.enabled else partial(search, text=text)
     )
-
-
-async def _ranges(visit: Visit, described: TopicDescription, wanted: Filter) -> dict[int, tuple[int, int]]:
-    """Return the offsets to search. The end of a time range sets no offset, since timestamps need not be ordered."""
-    ranges = {one.partition: (one.start, one.end) for one in described.partitions}
-    if wanted.since_ms > 0:
-        starts = await visit.mq.topics.offsets(described.name, as_datetime(int(wanted.since_ms)))
-        ranges = {number: (max(starts.get(number, 0), start), end) for number, (start, end) in ranges.items()}
-    if not visit.query["partition"].strip():
-        return ranges
-    number = visit.query.number("partition")
-    if number not in ranges:
-        raise CorgiError("unknown-partition", f"{described.name} has partitions 0 to {len(ranges) - 1}")
-    return {number: ranges[number]}
-
-
-async def _by_key(visit: Visit, described: TopicDescription, key: bytes) -> Step:
-    """Return the newest messages of a queue from the key index."""
-    traces = await visit.mq.trace(described.name, key=key, since=as_datetime(0), limit=MESSAGES)
-    messages = sorted([trace.message for trace in traces], key=lambda message: -message.offset)
-    more = len(messages) == MESSAGES
-    cursor = cursor_at(len(described.partitions), {messages[-1].partition: messages[-1].offset}) if more else ""
-    return Step(messages, cursor, 0, 0)
 
 
 ROUTES: dict[str, View] = {

@@ -8,7 +8,7 @@ from typing import Any
 
 from django.core.management.base import BaseCommand, CommandError
 
-from corgi.base.errors import CorgiError
+from corgi import CorgiError
 from corgi.contrib.django.backend import CorgiBackend
 from corgi.contrib.django.framework import tasks
 from corgi.contrib.django.worker import Worker
@@ -47,7 +47,7 @@ def _run_until_signal(worker: Worker) -> None:
     numbers = (signal.SIGINT, signal.SIGTERM)
 
     def stop(*_: object) -> None:
-        worker.stop.set()
+        worker.stop()
         for number in numbers:
             signal.signal(number, signal.SIG_DFL)
 

@@ -1,0 +1,123 @@
+"""WriteMirror and DescribeMirror: the broker's side of ``corgi mirror`` (ADR 41).
+
+A request concerns one Paxos group. The checksums of its batches are verified here, and everything that depends on a
+partition's state is decided when the command is applied (``state.mirrored``). The topic's rules for keys, sizes and
+delays do not apply: the source has accepted the messages.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import cast
+
+import crc32c
+
+from corgi.base import errors, levels
+from corgi.base.batch import CRC_FROM
+from corgi.base.command import CommandKind
+from corgi.base.errors import CorgiError
+from corgi.base.ids import GroupId, TopicId
+from corgi.base.limits import COMMAND_BYTES_MAX, HEADER_BYTES_MAX
+from corgi.base.mirrors import BATCHES_MAX, OFFSET_MAX, CopiedCursor
+from corgi.base.ports import ClientSession
+from corgi.broker.service.barriers import Barriers
+from corgi.broker.service.bounds import timeout_s
+from corgi.broker.service.fence import Unfenced
+from corgi.broker.service.host import ServiceHost
+from corgi.broker.service.router import PartitionRouter
+from corgi.broker.service.service import Handler, Service, plain
+from corgi.state.group_state import GroupState
+from corgi.state.index import MirrorState, PartitionLog
+from corgi.state.mirrored import cursor_name, encode_mirrored, place_batches
+from corgi.state.outcomes import Outcome
+from corgi.wire.mirror_messages import DescribeMirror, DescribeMirrorReply, MirrorInfo, WriteMirror, WriteMirrorReply
+
+PAYLOAD_BYTES_MAX = COMMAND_BYTES_MAX - 2 * HEADER_BYTES_MAX
+_CRC_AT = CRC_FROM - 4
+
+
+class Mirrors(Service):
+    """Handles the requests of mirrors."""
+
+    def __init__(self, host: ServiceHost, router: PartitionRouter, barriers: Barriers) -> None:
+        self._host = host
+        self._router = router
+        self._barriers = barriers
+
+    def handlers(self) -> Mapping[type, Handler]:
+        return {WriteMirror: cast("Handler", self.write), DescribeMirror: plain(self.describe)}
+
+    def write(self, client: ClientSession, correlation: int, message: WriteMirror, payload: memoryview) -> None:
+        """Raises CorgiError if the request as a whole is refused."""
+        group = self._group_of((TopicId(entry.topic), entry.partition) for entry in message.entries)
+        self._host.require_level(self._host.groups[group].level, levels.MIRRORS, "mirrored topics")
+        _check_batches(message, payload)
+
+        def applied(outcome: Outcome) -> None:
+            if not client.closed:
+                error = errors.OK if outcome.appends else outcome.error
+                client.reply(correlation, WriteMirrorReply(error, outcome.detail, outcome.appends))
+
+        self._host.submit(
+            group,
+            CommandKind.MIRRORED,
+            encode_mirrored(message.entries, payload),
+            applied,
+            timeout_s=timeout_s(message.timeout_ms),
+            frees_space=not payload,  # a new log start must get through on a full disk
+            fence=Unfenced.GUARDED,
+        )
+
+    def describe(self, client: ClientSession, correlation: int, message: DescribeMirror) -> None:
+        """Raises CorgiError if the request as a whole is refused."""
+        group = self._group_of(message.partitions)
+
+        def confirmed(failed: dict[GroupId, int]) -> None:
+            if failed or not self._host.groups[group].held:
+                client.reply(correlation, DescribeMirrorReply(failed.get(group, errors.NOT_LEADER)))
+                return
+            state, now_ms, names = self._host.groups[group].machine, self._host.wall_ms(), set(message.groups)
+            logs = [log for key in message.partitions if (log := state.partitions.get(key)) is not None]
+            found = [_info(state, log, log.mirror, names, now_ms) for log in logs if log.mirror is not None]
+            client.reply(correlation, DescribeMirrorReply(errors.OK, "", tuple(found)))
+
+        self._barriers.confirm(client, (group,), timeout_s(message.timeout_ms), confirmed)
+
+    def _group_of(self, partitions: Iterable[tuple[TopicId, int]]) -> GroupId:
+        groups = {self._router.to_write(topic, partition).group for topic, partition in partitions}
+        if len(groups) != 1:
+            raise CorgiError("invalid-argument", "the partitions of a mirror's request must be in one Paxos group")
+        return groups.pop()
+
+
+def _check_batches(message: WriteMirror, payload: memoryview) -> None:
+    if len(payload) > PAYLOAD_BYTES_MAX:
+        raise CorgiError("record-too-large", f"a mirror writes at most {PAYLOAD_BYTES_MAX} bytes at once")
+    at = count = 0
+    for entry in message.entries:
+        batches = place_batches(payload, at, entry.length, entry.end)
+        if batches is None:
+            raise CorgiError("corrupt-batch", f"the batches of partition {entry.partition} are invalid or out of order")
+        at, count = at + entry.length, count + len(batches)
+        if count > BATCHES_MAX:
+            raise CorgiError("invalid-argument", f"a mirror writes at most {BATCHES_MAX} batches at once")
+        for _, place, size, _, _ in batches:
+            stated = int.from_bytes(payload[place + _CRC_AT : place + CRC_FROM], "big")
+            if crc32c.crc32c(payload[place + CRC_FROM : place + size]) != stated:
+                raise CorgiError("corrupt-batch", "the checksum does not match")
+
+
+def _info(state: GroupState, log: PartitionLog, mirror: MirrorState, groups: set[str], now_ms: int) -> MirrorInfo:
+    cursors, local = [], set()
+    for (group, number), cursor in state.cursors.by_partition.get((log.topic, log.partition), {}).items():
+        if group in groups:
+            offset = min(cursor.offset, OFFSET_MAX)
+            cursors.append(CopiedCursor(group, number, offset, cursor.ranges, cursor.metadata, cursor.owner_epoch))
+            if mirror.copied.get(cursor_name(group, number), 0) != cursor.version:
+                local.add(group)
+    silent_ms = max(0, now_ms - mirror.seen_ms) if mirror.seen_ms else -1
+    behind_ms = max(0, now_ms - mirror.complete_ms) if mirror.seen_ms else 0
+    return MirrorInfo(
+        log.topic, log.partition, log.start, log.end, mirror.epoch, mirror.source_end, silent_ms, behind_ms,
+        mirror.problem, mirror.stopped, mirror.round, tuple(cursors), tuple(sorted(local)),
+    )  # fmt: skip

@@ -1,0 +1,84 @@
+"""Messages that takers hold from an earlier leader.
+
+If two takers claim the same queue, one has lost it, but there is no telling which. The queue is then free only when
+both have released it. A message that was purged or deleted while in flight still occupies its queue. If the index has
+forgotten it, the claim lasts until the taker names the queue or releases the message.
+
+Invariant: nothing is delivered until the queue of every claim is known.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+
+from corgi.base.ids import Offset
+from corgi.broker.queues.dispatch.backlog import Backlog
+from corgi.broker.queues.dispatch.leases import Claim, Leases
+from corgi.broker.queues.dispatch.queue_state import NO_OFFSET, PARKED, Taker
+from corgi.broker.queues.dispatch.ready_queues import ReadyQueues
+
+
+class Handover:
+    """Turns claims into leases. ``claims`` has those whose queue is still unknown."""
+
+    __slots__ = ("_backlog", "_leases", "_queues", "claims")
+
+    def __init__(self, backlog: Backlog, leases: Leases, queues: ReadyQueues) -> None:
+        self.claims: list[Claim] = []
+        self._backlog = backlog
+        self._leases = leases
+        self._queues = queues
+
+    @property
+    def awaits_index(self) -> bool:
+        """Whether the index has yet to name the queue of a message in flight."""
+        return not all(self._backlog.is_gone(offset) for _, offset in self.claims)
+
+    def unnamed(self, taker: Taker) -> tuple[Offset, ...]:
+        """Return the messages of a taker whose queues only that taker can name, because they were deleted."""
+        return tuple([offset for one, offset in self.claims if one is taker and self._backlog.is_gone(offset)])
+
+    def keep(self, taker: Taker, offsets: Iterable[Offset]) -> None:
+        """Record that a taker still has these messages."""
+        claimed = {offset for one, offset in self.claims if one is taker}
+        self.claims += [(taker, offset) for offset in offsets if offset not in taker.out and offset not in claimed]
+        self.resolve()
+
+    def named(self, taker: Taker, names: Mapping[Offset, int | None]) -> None:
+        """Accept the queues that a taker names for its deleted messages. None: no message has to wait for it."""
+        named = {offset: names[offset] for offset in self.unnamed(taker) if offset in names}
+        self.claims = [(one, offset) for one, offset in self.claims if one is not taker or offset not in named]
+        for offset, name in named.items():
+            self._occupy(taker, offset, None if name is None or self._backlog.is_unordered(name) else name)
+
+    def resolve(self) -> None:
+        """Lease the claimed messages whose queue the index can name by now."""
+        backlog, source = self._backlog, self._backlog.source
+        claims, self.claims = self.claims, []
+        for taker, offset in claims:
+            if not 0 <= offset < source.log.end:
+                continue
+            if source.covered_to(offset) <= offset and not backlog.is_gone(offset):
+                source.wanted = min(source.wanted, offset)
+                self.claims.append((taker, offset))
+            elif (name := backlog.name_at(offset)) or not backlog.is_gone(offset):
+                self._occupy(taker, offset, name)
+            elif taker.queue is None:
+                self.claims.append((taker, offset))
+            elif not backlog.is_unordered(taker.queue):
+                self._occupy(taker, offset, taker.queue)
+        if claims and not self.claims:
+            readers = [queue.reader for queue in self._queues.unpacked.values() if queue.reader is not None]
+            self._leases.woken.update(dict.fromkeys(readers))
+
+    def _occupy(self, taker: Taker, offset: Offset, name: int | None) -> None:
+        if not name:
+            return
+        queue = self._queues.load_or_create(name)
+        if queue.worker is not None and queue.worker is not taker:
+            self._leases.rivals.setdefault(name, []).append((taker, offset))
+        elif offset not in self._leases.in_flight:
+            lock = self._backlog.settled.tries.get(offset)
+            if lock is not None and lock.holder and queue.until_ms != PARKED:  # it waited for this lock to expire
+                queue.until_ms, queue.cleared = 0, NO_OFFSET
+            self._leases.lease(queue, taker, [offset])

@@ -1,0 +1,147 @@
+"""Which taker has which message in flight.
+
+Invariant: a message in flight is listed in ``in_flight``, in its queue's ``out`` and in its taker's ``out``.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+
+from corgi.base.ids import Offset
+from corgi.broker.key_index.names import is_keyless
+from corgi.broker.queues.dispatch.backlog import Backlog
+from corgi.broker.queues.dispatch.queue_state import Queue, Taker
+
+Claim = tuple[Taker, Offset]
+
+
+class Leases:
+    """The messages in flight of one consumer group in one partition.
+
+    Attributes:
+        woken: Takers that have fewer messages in flight, or whose queue has news. The caller empties it.
+        rivals: By queue, the claims of other takers than the one that has it.
+        busy: For each key, its queues and singles that are in flight. Kept only if a key can have several.
+    """
+
+    __slots__ = ("_backlog", "_counts_keys", "busy", "in_flight", "rivals", "woken")
+
+    def __init__(self, backlog: Backlog) -> None:
+        self.in_flight: dict[Offset, Queue] = {}
+        self.woken: dict[Taker, None] = {}
+        self.rivals: dict[int, list[Claim]] = {}
+        self.busy: dict[int, set[int]] = {}
+        self._backlog = backlog
+        self._counts_keys = backlog.source.priorities > 1
+
+    def taker_of(self, offset: int) -> Taker | None:
+        """Return the taker that has this message in flight."""
+        queue = self.in_flight.get(Offset(offset))
+        return None if queue is None else queue.worker
+
+    def holder_of(self, offset: int) -> str:
+        """Return the name of the taker that has this message in flight, or ""."""
+        taker = self.taker_of(offset)
+        return "" if taker is None else taker.name
+
+    def unordered_keys_of(self, offsets: Sequence[Offset]) -> tuple[Offset, ...]:
+        """Return those of these messages in flight that have a key and are singles."""
+        if not self._backlog.had_unordered_keys:
+            return ()
+        queues = filter(None, map(self.in_flight.get, offsets))
+        return tuple([Offset(~queue.name) for queue in queues if queue.name < 0 and not is_keyless(queue.parent)])
+
+    def lease(self, queue: Queue, taker: Taker, offsets: Sequence[Offset]) -> None:
+        if offsets:
+            if self._counts_keys:
+                self._occupy_key(queue)
+            queue.worker = taker
+            queue.out += offsets
+            queue.out.sort()
+            for offset in offsets:
+                taker.out[offset] = self.in_flight[offset] = queue
+
+    def lease_singles(self, singles: Sequence[Queue], parent: int, taker: Taker, offsets: Sequence[Offset]) -> None:
+        """Like ``lease`` for each of these new singles, if keys are not counted."""
+        for single, offset in zip(singles, offsets, strict=True):
+            single.parent, single.worker = parent, taker
+            single.out.append(offset)
+        leased = dict(zip(offsets, singles, strict=True))
+        self.in_flight.update(leased)
+        taker.out.update(leased)
+
+    def release_all(self, offsets: Iterable[Offset], client: object) -> tuple[list[Queue], list[Offset]]:
+        """Release the messages that ``client`` has in flight, or any client if it is None.
+
+        Return the queues that have none left, and the offsets that are not in flight.
+        """
+        in_flight, emptied, others, taker, out = self.in_flight, [], [], None, {}
+        for offset in offsets:
+            queue = in_flight.get(offset)
+            if queue is None:
+                others.append(offset)
+                continue
+            if queue.worker is not taker:
+                if queue.worker is None or (client is not None and queue.worker.client is not client):
+                    continue
+                taker, out = queue.worker, queue.worker.out
+                self.woken[taker] = None
+            del in_flight[offset], out[offset]
+            queue.out.remove(offset)
+            if not queue.out:
+                emptied.append(queue)
+        return emptied, others
+
+    def release(self, queue: Queue, offset: Offset) -> None:
+        del self.in_flight[offset]
+        queue.out.remove(offset)
+        if queue.worker is not None:
+            del queue.worker.out[offset]
+            self.woken[queue.worker] = None
+
+    def put_back(self, queue: Queue, offsets: Sequence[Offset]) -> None:
+        """Put messages that were not handled back at the front of their queue."""
+        for offset in offsets:
+            self.release(queue, offset)
+        queue.known = sorted({*queue.known, *[offset for offset in offsets if offset < queue.next]})
+        queue.more |= offsets[-1] >= queue.next
+
+    def transfer(self, queue: Queue, last: Offset, taker: Taker) -> None:
+        """Give a queue's messages in flight up to ``last`` to another taker. The later ones return to the queue."""
+        if later := [offset for offset in queue.out if offset > last]:
+            self.put_back(queue, later)
+        moved = list(queue.out)
+        for offset in moved:
+            self.release(queue, offset)
+        self.lease(queue, taker, moved)
+
+    def hand_to_rival(self, queue: Queue) -> None:
+        """Give a queue that has become free to the first taker that still claims one of its messages."""
+        settled = self._backlog.settled
+        if claims := [(taker, offset) for taker, offset in self.rivals.pop(queue.name) if not settled.has(offset)]:
+            first = claims[0][0]
+            self.lease(queue, first, sorted({offset for taker, offset in claims if taker is first}))
+            if others := [claim for claim in claims if claim[0] is not first]:
+                self.rivals[queue.name] = others
+
+    def count_keys(self, queues: Iterable[Queue]) -> None:
+        """Bring ``busy`` up to date after a change of ``key_concurrency``."""
+        self._counts_keys = self._backlog.keys_unordered or self._backlog.source.priorities > 1
+        for queue in queues if self._counts_keys else ():
+            if queue.out:
+                self._occupy_key(queue)
+
+    def vacate_key(self, queue: Queue) -> int | None:
+        """Record that a queue has nothing in flight. Return its key if that has gained a free slot."""
+        key = self._backlog.key_of(queue)
+        busy = self.busy.get(key)
+        if busy is None or queue.name not in busy:
+            return None
+        busy.remove(queue.name)
+        if not busy:
+            del self.busy[key]
+        return key
+
+    def _occupy_key(self, queue: Queue) -> None:
+        if not is_keyless(key := self._backlog.key_of(queue)):
+            self.busy.setdefault(key, set()).add(queue.name)

@@ -1,0 +1,127 @@
+"""A consumer group's controls: pauses, concurrency limits and rate limits.
+
+A limit of the group bounds what one ``take`` returns. A limit of a key is checked in the key's turn. A key that is over
+its limit leaves the rounds until its time comes, one of its messages is settled, or it is resumed, so it hides no
+others. In a topic with priorities a key has one queue per priority, and its limits count them together.
+
+Invariant: limits never take back a message that is in flight.
+"""
+
+from __future__ import annotations
+
+from corgi.base.queue_controls import NO_CONTROLS, Controls, interval_ms
+from corgi.broker.key_index.names import is_keyless
+from corgi.broker.queues.dispatch.backlog import Backlog, DispatcherHost
+from corgi.broker.queues.dispatch.leases import Leases
+from corgi.broker.queues.dispatch.queue_state import Queue, Taker
+from corgi.broker.queues.dispatch.rates import KeyRateLimits, RateLimit
+from corgi.broker.queues.dispatch.ready_queues import ReadyQueues
+
+
+class Throttle:
+    """Decides how many messages may be delivered.
+
+    Attributes:
+        controls: The controls in force.
+        rotates: Idle workers should be woken before busy ones, because the limits leave too little for all.
+        rate_due_ms: When the group's rate limit allows the next message, if one has been refused.
+    """
+
+    def __init__(self, backlog: Backlog, leases: Leases, queues: ReadyQueues, host: DispatcherHost) -> None:
+        self.controls = NO_CONTROLS
+        self.rotates = False
+        self.rate_due_ms: int | None = None
+        self._backlog = backlog
+        self._leases = leases
+        self._queues = queues
+        self._host = host
+        self._concurrency = 0  # this partition's share of the group's limit, or 0
+        self._rate: RateLimit | None = None
+        self._key_rates: KeyRateLimits | None = None
+        self._paused_keys: dict[int, None] = {}
+        self._apply(backlog.settled.controls)
+
+    def refresh(self) -> None:
+        """Apply a change of the controls."""
+        if self._backlog.settled.controls is not self.controls:
+            self._apply(self._backlog.settled.controls)
+        if self.rate_due_ms is not None and self.rate_due_ms <= self._host.steady_ms():
+            self.rate_due_ms = None
+
+    def share_rate(self, share: float) -> None:
+        """Use this fraction of the group's rate limit."""
+        if self._rate is not None:
+            self._rate.interval_ms = interval_ms(self.controls.rate) / share
+            if self.rate_due_ms is not None:
+                self.rate_due_ms = self._rate.next_ms
+
+    def allowance(self, limit: int) -> int:
+        """Return how many of ``limit`` messages the limits of the group allow now."""
+        if self.controls.paused:
+            return 0
+        if self._concurrency:
+            limit = max(min(limit, self._concurrency - len(self._leases.in_flight)), 0)
+        if self._rate is not None and limit:
+            limit = min(limit, self._rate.allowance(self._host.steady_ms()))
+            if not limit and self.rate_due_ms is None:
+                self.rate_due_ms = self._rate.next_ms
+                self._host.schedule()
+        return limit
+
+    def charge(self, count: int) -> None:
+        """Count messages against the rate of the group. A negative count is a refund."""
+        if self._rate is not None:
+            self._rate.charge(count)
+
+    def key_allowance(self, queue: Queue, taker: Taker, limit: int) -> int:
+        """Return how many of ``limit`` messages the limits of a queue's key allow now. If none, the queue is filed."""
+        key = self._backlog.key_of(queue)
+        slots = self.controls.key_concurrency - len(self._leases.busy.get(key, ()))
+        if key in self._paused_keys or (slots <= 0 and not queue.out):
+            self._queues.park(queue, key)
+            return 0
+        if self._backlog.keys_unordered and slots < limit:
+            limit = -(-slots // max(self._host.takers, 1)) if taker.queue is None else slots
+        if self._key_rates is None:
+            return limit
+        now_ms = self._host.steady_ms()
+        rate = self._key_rates.of(key, now_ms)
+        if allowed := rate.allowance(now_ms):
+            return min(limit, allowed)
+        self._queues.wait(queue, rate.next_ms)
+        self._queues.rest(queue)
+        return 0
+
+    def charge_key(self, queue: Queue, count: int) -> None:
+        """Count messages against the rate of a queue's key. A negative count is a refund."""
+        if self._key_rates is not None and not is_keyless(key := self._backlog.key_of(queue)):
+            self._key_rates.of(key, self._host.steady_ms()).charge(count)
+
+    def _apply(self, controls: Controls) -> None:
+        before, self.controls, source = self.controls, controls, self._backlog.source
+        shares, extra = divmod(controls.concurrency, controls.partitions)
+        self._concurrency = shares + (source.log.partition < extra)
+        self.rotates = bool(controls.concurrency) or controls.key_concurrency > 1
+        if controls.rate != before.rate:
+            self._rate, self.rate_due_ms = (self._rate or RateLimit(1)) if controls.rate else None, None
+            self.share_rate(1 / controls.partitions)
+        if controls.paused_keys is not before.paused_keys:
+            resumed, self._paused_keys = self._paused_keys, dict.fromkeys(source.hashes_of(controls.paused_keys))
+            for key in [key for key in resumed if key not in self._paused_keys]:
+                self._queues.unpark(key)
+        if (controls.key_concurrency, controls.key_rate) != (before.key_concurrency, before.key_rate):
+            self._apply_key_limits(controls)
+        if controls is not before:
+            self._host.schedule()
+
+    def _apply_key_limits(self, controls: Controls) -> None:
+        """Set the limits, and review every queue, because the old ones may be why it waits."""
+        if controls.key_rate:
+            self._key_rates = KeyRateLimits(1) if self._key_rates is None else self._key_rates
+            self._key_rates.interval_ms = interval_ms(controls.key_rate)
+        else:
+            self._key_rates = None
+        self._backlog.keys_unordered = controls.key_concurrency > 1
+        self._backlog.had_unordered_keys |= self._backlog.keys_unordered
+        self._leases.count_keys(self._queues.unpacked.values())
+        self._queues.review()

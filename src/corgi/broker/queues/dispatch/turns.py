@@ -1,0 +1,271 @@
+"""Turns: leasing the next messages of the ready queues to a taker.
+
+An unordered queue takes turns like any other, and costs the same however long it is. In its turn it splits off its next
+messages as singles. A single is leased, fails and waits for its retry alone.
+
+Invariants:
+
+- The messages of an ordered queue are delivered in order, and to one taker until that has none left in flight.
+- Every unsettled message that an unordered queue has passed is a single.
+"""
+
+from __future__ import annotations
+
+from heapq import heappop
+from math import inf
+from operator import invert
+
+from corgi.base.ids import Offset
+from corgi.base.queue_controls import NO_CONTROLS
+from corgi.broker.key_index.names import KEYLESS, is_keyless
+from corgi.broker.queues.dispatch.backlog import Backlog, DispatcherHost
+from corgi.broker.queues.dispatch.leases import Leases
+from corgi.broker.queues.dispatch.queue_state import Queue, Taker
+from corgi.broker.queues.dispatch.ready_queues import QUEUE_COST, STEP_QUEUES, ReadyQueues
+from corgi.broker.queues.dispatch.scanner import KNOWN_MAX, Scanner
+from corgi.broker.queues.dispatch.throttle import Throttle
+from corgi.broker.queues.dispatch.withheld import Withheld
+
+RUN_AHEAD = 8_192  # a run ends this many offsets after the average position of the queues,
+RUN_AHEAD_FROM = 64  # if this many are active; otherwise they drift apart, and each needs its own read from disk
+READ_MAX = 500  # messages that the reader of a queue receives at once
+
+
+class Turns:
+    """``spare`` is how many messages the latest ``take`` left for other workers, who may take them at once."""
+
+    def __init__(
+        self,
+        backlog: Backlog,
+        leases: Leases,
+        queues: ReadyQueues,
+        scanner: Scanner,
+        withheld: Withheld,
+        throttle: Throttle,
+        host: DispatcherHost,
+    ) -> None:
+        self.spare = 0
+        self._backlog = backlog
+        self._leases = leases
+        self._queues = queues
+        self._scanner = scanner
+        self._withheld = withheld
+        self._throttle = throttle
+        self._host = host
+        self._position = float(queues.scanned_to)  # moving average of the offsets at which turns began
+
+    def take(self, taker: Taker, limit: int) -> list[Offset]:
+        """Return the next messages for a taker, queue by queue. They are in flight from now on."""
+        if taker.queue is not None:
+            return self._read(taker, taker.queue, limit)
+        if self._scanner.scans_owed:
+            return []
+        queues = self._queues
+        placed = limit if self._backlog.source.priorities == 1 else limit + STEP_QUEUES
+        for _ in range(min(len(queues.unplaced), placed)):
+            self._place(queues.unplaced.popleft())
+        taken: list[Offset] = []
+        rounds, self.spare = queues.rounds, 0
+        limit = rounds.select(limit)
+        active = len(queues.unpacked) + queues.packed.count - queues.packed.waiting
+        turns = min(rounds.competing, limit + STEP_QUEUES)
+        while turns and len(taken) < limit:
+            turns -= 1
+            name = rounds.pop()
+            if turns and limit - len(taken) < rounds.competing:  # each of these turns leases one message
+                name, turns = self._short_turns(name, turns, taker, taken, limit)
+            if queue := queues.whose_turn(name):
+                self._position += (queue.head - self._position) / max(active, 1)
+                share = max(1, (limit - len(taken)) // (rounds.competing + len(queues.unplaced) + 1))
+                run_end = self._position + RUN_AHEAD if active >= RUN_AHEAD_FROM else inf
+                taken += self._turn(queue, taker, share, taker.run_max, run_end)
+        rounds.served(len(taken))
+        if queues.ready_count and not taken and limit > 0:
+            self._host.schedule()
+        return taken
+
+    def _unrestricted(self) -> bool:
+        """Return whether no limit, pause or priority affects any queue."""
+        withheld = self._withheld
+        waiting = withheld.pauses or withheld.settling
+        limited = waiting or self._throttle.controls is not NO_CONTROLS or self._leases.busy
+        return not (limited or self._backlog.keys_unordered or self._backlog.source.priorities > 1)
+
+    def _short_turns(self, name: int, turns: int, taker: Taker, taken: list[Offset], limit: int) -> tuple[int, int]:
+        """Serve the queues from ``name`` on that simply get their next message. This is ``_turn``, inlined.
+
+        Return the first queue that was not served, and the turns that are left after it.
+        """
+        if not self._unrestricted():
+            return name, turns
+        settled, first = self._backlog.settled, max(self._backlog.source.log.start, self._withheld.too_old)
+        open_from, tries, count = settled.open_from(), settled.tries or (), len(taken)
+        get, pop, in_flight, out = self._queues.unpacked.get, self._queues.rounds.pop, self._leases.in_flight, taker.out
+        for _ in range(min(turns, limit - count - 1)):
+            queue = get(name)
+            if queue is None or not queue.known or queue.out or queue.until_ms or queue.careful or queue.reader:
+                break
+            offset = queue.known[0]
+            if offset < first or offset in in_flight or offset in tries or name == KEYLESS:
+                break
+            if offset < open_from and settled.has(offset):
+                break
+            del queue.known[0]
+            queue.ready, queue.worker = False, taker
+            queue.out.append(offset)
+            out[offset] = in_flight[offset] = queue
+            taken.append(offset)
+            name = pop()
+        if served := len(taken) - count:
+            self._backlog.cost += served * QUEUE_COST
+            weight = min(served / len(self._queues.unpacked), 1)
+            self._position += (sum(taken[count:]) / served - self._position) * weight
+        return name, turns - served
+
+    def _read(self, reader: Taker, name: int, limit: int) -> list[Offset]:
+        queue = self._queues.unpacked.get(name)
+        if queue is None or queue.reader is not reader:
+            return []
+        taken = self._turn(queue, reader, min(limit, READ_MAX), READ_MAX, inf)
+        if reader in self._leases.woken:
+            self._host.schedule()
+        return taken
+
+    def _place(self, name: int) -> None:
+        """Look up a ready queue's next message, which determines its position in the round."""
+        if queue := self._queues.whose_turn(name):
+            if not queue.known and queue.more:
+                self._scanner.look_up(queue, 2 if self._queues.packs() else KNOWN_MAX)
+            self._queues.rest(queue)
+
+    def _turn(self, queue: Queue, taker: Taker, limit: int, run_max: int, run_end: float) -> list[Offset]:
+        """Lease up to ``limit`` messages of a queue whose turn it is, and file the queue if none is in flight."""
+        throttle, keyless = self._throttle, is_keyless(queue.name)
+        limited = (throttle.controls is not NO_CONTROLS or self._leases.busy) and not (queue.until_ms or keyless)
+        if limited and not (limit := throttle.key_allowance(queue, taker, limit)):
+            return []
+        if keyless or self._backlog.keys_unordered:
+            given = self._give_unordered(queue, taker, limit)
+        else:
+            given = self._give(queue, taker, min(limit, run_max), run_end)
+        if limited:
+            throttle.charge_key(queue, len(given))
+        return given
+
+    # -- ordered queues and singles ------------------------------------------------------------------------------------
+
+    def _give(self, queue: Queue, taker: Taker, limit: int, run_end: float = inf) -> list[Offset]:
+        """Lease up to ``limit`` messages of one queue. Only the first may be at or after ``run_end``."""
+        if queue.until_ms or (queue.out and not (queue.reader is taker and self._may_continue(queue, taker))):
+            return []
+        return self._lease_next(queue, taker, limit, run_end)
+
+    def continue_run(self, queue: Queue, taker: Taker, limit: int) -> list[Offset]:
+        """Lease more messages of an ordered queue to the taker that has its earlier ones."""
+        if queue.name <= 0 or queue.until_ms or queue.reader or not self._may_continue(queue, taker):
+            return []
+        return self._lease_next(queue, taker, limit, inf)
+
+    def _lease_next(self, queue: Queue, taker: Taker, limit: int, run_end: float) -> list[Offset]:
+        given: list[Offset] = []
+        settled, oldest = self._backlog.settled, self._backlog.source.log.start
+        withheld, in_flight, any_failed = self._withheld, self._leases.in_flight, bool(settled.tries)
+        open_from = settled.open_from() if limit > 1 else inf
+        while len(given) < limit:
+            if not queue.known and queue.more:
+                self._scanner.look_up(queue, max(limit - len(given), KNOWN_MAX))
+            if not queue.known or (given and queue.known[0] >= run_end):
+                break
+            offset = queue.known.pop(0)
+            if offset < oldest or (offset < open_from and settled.has(offset)) or offset in in_flight:
+                continue
+            failed_before = any_failed and offset in settled.tries
+            may_block = failed_before or withheld.pauses or withheld.settling or offset < withheld.too_old
+            if may_block and (until_ms := withheld.until_ms(queue, offset)):
+                queue.known.insert(0, offset)
+                if not given and not queue.out:
+                    self._queues.wait(queue, until_ms)
+                    if offset not in withheld:
+                        queue.cleared = offset  # from here on the steady clock measures its backoff
+                break
+            given.append(offset)
+            if queue.careful or failed_before:
+                queue.careful = max(queue.careful - 1, 0)
+                break  # nothing follows it, so that it is clear which message to blame if the worker dies
+        if given:
+            self._leases.lease(queue, taker, given)
+        else:
+            self._queues.rest(queue)
+        return given
+
+    def _may_continue(self, queue: Queue, taker: Taker) -> bool:
+        """Return whether a taker may receive more while it has messages in flight."""
+        last = queue.out[-1]
+        return (
+            queue.worker is taker
+            and not queue.careful
+            and queue.name not in self._leases.rivals
+            and last not in self._backlog.settled.tries
+            and not (queue.known and queue.known[0] < last and queue.known[0] not in self._leases.in_flight)
+        )
+
+    # -- unordered queues ----------------------------------------------------------------------------------------------
+
+    def _give_unordered(self, queue: Queue, taker: Taker, limit: int) -> list[Offset]:
+        if queue.until_ms or queue.out:
+            return []
+        due = self._queues.due.get(queue.name, ())
+        if len(due) + len(queue.known) < limit and queue.more:
+            self._scanner.look_up(queue, max(limit, KNOWN_MAX))
+        available = len(due) + len(queue.known)
+        if not queue.more and queue.reader is None:  # leave the other workers their share of a short backlog
+            limit = min(limit, -(-available // max(self._host.takers, 1)))
+        given = self._give_due(queue.name, taker, limit) if due else []
+        given += self._split_off(queue, taker, limit - len(given))
+        self.spare = max(self.spare, available - len(given))
+        self._queues.rest(queue)
+        return given
+
+    def _give_due(self, parent: int, taker: Taker, limit: int) -> list[Offset]:
+        due = self._queues.due[parent]
+        given: list[Offset] = []
+        for _ in range(min(len(due), limit + STEP_QUEUES)):
+            if len(given) >= limit:
+                break
+            if single := self._queues.whose_turn(~heappop(due)):
+                single.parent = parent
+                given += self._give(single, taker, 1)
+        if not due:
+            del self._queues.due[parent]
+        return given
+
+    def _all_deliverable(self, offsets: list[Offset]) -> bool:
+        """Return whether these ascending messages of an unordered queue are all new, and need not wait."""
+        settled, queues = self._backlog.settled, self._queues
+        return (
+            self._unrestricted()
+            and not queues.packed.count
+            and offsets[0] >= max(self._backlog.source.log.start, self._withheld.too_old, settled.open_from())
+            and not (settled.tries and any(map(settled.tries.__contains__, offsets)))
+            and queues.unpacked.keys().isdisjoint(map(invert, offsets))
+            and self._leases.in_flight.keys().isdisjoint(offsets)
+        )
+
+    def _split_off(self, queue: Queue, taker: Taker, limit: int) -> list[Offset]:
+        offsets, queue.known = queue.known[:limit], queue.known[limit:]
+        given: list[Offset] = []
+        if len(offsets) > 1 and self._all_deliverable(offsets):
+            singles = [Queue(~offset, offset + 1, more=False) for offset in offsets]
+            self._queues.unpacked.update(zip(map(invert, offsets), singles, strict=True))
+            self._leases.lease_singles(singles, queue.name, taker, offsets)
+            self._backlog.cost += len(offsets) * QUEUE_COST
+            return offsets
+        for offset in offsets:
+            single = self._queues.load(~offset)
+            if single is None:
+                single = self._queues.unpacked[~offset] = Queue(~offset, offset + 1, more=False)
+                single.known, single.parent = [offset], queue.name
+                given += self._give(single, taker, 1)
+            else:  # the queue has looked this message up twice
+                self._queues.rest(single)
+        return given

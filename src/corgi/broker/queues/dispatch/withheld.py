@@ -1,0 +1,49 @@
+"""Messages that must not be delivered yet, although their queue has its turn."""
+
+from __future__ import annotations
+
+from corgi.base.ids import Offset
+from corgi.broker.queues.dispatch.backlog import Backlog, DispatcherHost
+from corgi.broker.queues.dispatch.queue_state import Queue
+
+SETTLING_MS = 100  # between checks of a message whose settlement is being written
+
+
+class Withheld:
+    """The reasons, besides the retry table, for which a message waits.
+
+    Attributes:
+        settling: Messages whose settlement is being written.
+        pauses: Messages that are withheld until a time.
+        too_old: Messages before this offset are about to expire. Their queues wait until that is recorded, because a
+            later leader might otherwise deliver them after their successors.
+    """
+
+    __slots__ = ("_backlog", "_host", "pauses", "settling", "too_old")
+
+    def __init__(self, backlog: Backlog, host: DispatcherHost) -> None:
+        self.settling: set[Offset] = set()
+        self.pauses: dict[Offset, int] = {}
+        self.too_old = Offset(0)
+        self._backlog = backlog
+        self._host = host
+
+    def __contains__(self, offset: Offset) -> bool:
+        return offset < self.too_old or offset in self.settling or offset in self.pauses
+
+    def until_ms(self, queue: Queue, offset: Offset) -> int:
+        """Return the time before which a message must not be delivered, or 0."""
+        now_ms = self._host.steady_ms()
+        if offset in self.settling or offset < self.too_old:
+            return now_ms + SETTLING_MS
+        if self.pauses.get(offset, 0) > now_ms:
+            return self.pauses[offset]
+        self.pauses.pop(offset, None)
+        tried = self._backlog.settled.tries.get(offset)
+        if tried is None or offset == queue.cleared:
+            return 0
+        left_ms = tried.not_before_ms - self._host.wall_ms()
+        return now_ms + left_ms if left_ms > 0 else 0
+
+    def forget_gone(self) -> None:
+        self.pauses = {offset: until for offset, until in self.pauses.items() if not self._backlog.is_gone(offset)}

@@ -1,0 +1,322 @@
+"""Polls at the leader of a partition: one request takes messages, and gives them timed leases in one write.
+
+    request ─▶ wait for messages ─▶ read them ─▶ write the leases to the log ─▶ reply
+
+A poll has no session in the log, so a new leader does not wait for it. The client sends it again, and receives the same
+messages if their leases were stored.
+
+Invariant: a message is sent only after its lease is in the log.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from functools import partial
+from heapq import heappop, heappush
+from itertools import count
+
+from corgi.base import levels
+from corgi.base.command import CommandKind
+from corgi.base.errors import BY_NUMBER, OK, UNSETTLED, CorgiError
+from corgi.base.ids import Offset
+from corgi.base.limits import MIB
+from corgi.base.ports import ClientSession
+from corgi.base.queue_controls import CONCURRENCY_MAX, ControlChange
+from corgi.broker.queues.containment import contained
+from corgi.broker.queues.dispatch.dispatcher import RUN_MAX
+from corgi.broker.queues.dispatch.queue_state import Queue
+from corgi.broker.queues.dispatch.timed_leases import holder_number
+from corgi.broker.queues.led_partitions import BEGIN_S, LedPartitions
+from corgi.broker.queues.partition import GroupConsumers, Partition
+from corgi.broker.queues.sessions import WORKERS_MAX, index_of
+from corgi.broker.queues.settlement.receipts import Receipts
+from corgi.broker.queues.storage.reading import Picked, pick
+from corgi.broker.queues.workers import MESSAGE_COST
+from corgi.broker.service.host import ServiceHost
+from corgi.broker.service.service import Handler, Service, plain
+from corgi.delivery.limits import FRAME_BATCHES
+from corgi.delivery.turns import Turn
+from corgi.state.outcomes import Outcome
+from corgi.state.settings import redrive_of
+from corgi.state.settled import Settlement
+from corgi.wire.poll_messages import EndPoll, EndPollReply, Poll, PollReply
+
+REPLY_BYTES = 4 * MIB  # a reply ends with the batch that exceeds this
+CATCH_UP_S = 0.25  # how long a poll without a wait may wait for the dispatcher to find the stored messages
+
+
+class Polls(Service):
+    """See the module."""
+
+    def __init__(self, host: ServiceHost, led: LedPartitions, receipts: Receipts) -> None:
+        self.host = host
+        self.receipts = receipts
+        self._led = led
+        self._by_client: dict[ClientSession, dict[int, _Poll]] = {}
+        self._by_work: dict[GroupConsumers, dict[_Poll, None]] = {}
+        self._deadlines: list[tuple[float, int, _Poll]] = []  # a heap; entries may be stale
+        self._serial = count()
+        led.when_ended.append(self._ended)
+
+    def handlers(self) -> Mapping[type, Handler]:
+        return {Poll: plain(self.poll), EndPoll: plain(self.end_poll)}
+
+    def poll(self, client: ClientSession, correlation: int, message: Poll) -> None:
+        answer = partial(_reply, client, correlation, PollReply)
+
+        def begin(part: Partition) -> None:
+            index_of(part)
+            self.host.require_level(self.host.groups[part.group].level, levels.POLLS, "the SQS API")
+            if message.unordered and self._led.settled(part, message.group).controls.key_concurrency == 1:
+                change = Settlement(controls=ControlChange(key_concurrency=CONCURRENCY_MAX))
+                self._led.write_settlement(part, message.group, change, lifted)
+            elif not client.closed:
+                self._add(_Poll(self, self._led.consumers_of(part, message.group), client, correlation, message))
+
+        def lifted(error: int, text: str) -> None:
+            if error:
+                answer(error, text)
+            else:
+                self._led.with_partition(message.topic, message.partition, begin, answer)
+
+        self._led.with_partition(message.topic, message.partition, begin, answer)
+
+    def end_poll(self, client: ClientSession, correlation: int, message: EndPoll) -> None:
+        answer = partial(_reply, client, correlation, EndPollReply)
+
+        def end(part: Partition) -> None:
+            index_of(part)
+            if (poll := self._by_client.get(client, {}).get(message.call)) is not None:
+                poll.end(OK)
+            work = self._led.consumers_of(part, message.group)
+            self.receipts.refund(work, work.timed.of_holder(holder_number(message.holder)), answer)
+
+        self._led.with_partition(message.topic, message.partition, end, answer)
+
+    def _add(self, poll: _Poll) -> None:
+        work, mine = poll.at, self._by_client.get(poll.client, {})
+        if len(mine) >= WORKERS_MAX:
+            raise CorgiError("too-many-subscriptions", f"a connection can have at most {WORKERS_MAX} polls")
+        if (earlier := mine.get(poll.request.call)) is not None:
+            earlier.end(OK)
+        self._by_client.setdefault(poll.client, {})[poll.request.call] = poll
+        if work not in self._by_work:
+            work.pooled += 1  # all polls count as one taker, so that a short backlog is not spread over them
+        self._by_work.setdefault(work, {})[poll] = None
+        if not poll.request.wait_ms and work.timed.leases:
+            self.receipts.expire(work.part, work)  # a lease that was shortened to 0 must not wait for the next tick
+        work.part.wake(poll)
+
+    def remove(self, poll: _Poll) -> None:
+        del self._by_client[poll.client][poll.request.call], self._by_work[poll.at][poll]
+        if not self._by_work[poll.at]:
+            del self._by_work[poll.at]
+            poll.at.pooled -= 1
+
+    def end_after(self, poll: _Poll, wait_s: float) -> None:
+        heappush(self._deadlines, (self.host.clock.now() + wait_s, next(self._serial), poll))
+
+    def client_closed(self, client: ClientSession) -> None:
+        for poll in list(self._by_client.get(client, {}).values()):
+            poll.end(OK)
+        self._by_client.pop(client, None)
+
+    def _ended(self, part: Partition, error: int, text: str) -> None:
+        for work in part.works.values():
+            for poll in list(self._by_work.get(work, ())):
+                poll.end(error, text)
+
+    def next_deadline(self) -> float | None:
+        return self._deadlines[0][0] if self._deadlines else None
+
+    def advance(self, now: float) -> None:
+        while self._deadlines and (self._deadlines[0][0] <= now or self._deadlines[0][2].ended):
+            poll = heappop(self._deadlines)[2]
+            poll.overdue = True
+            if not poll.reading:  # a new leader that is restoring the leases cannot say that the holder has none
+                poll.end(UNSETTLED if poll.at.dispatch.blocked else OK)
+
+    def gauges(self) -> dict[str, float]:
+        return {"queue_polls": float(sum(map(len, self._by_work.values())))}
+
+
+class _Poll:
+    """One request: a taker, and a job of the delivery schedule. Its messages are in ``out`` only while they are read.
+
+    Attributes:
+        reading: It waits for a read from disk.
+        overdue: Its wait is over, so it ends unless it has messages.
+    """
+
+    __slots__ = (
+        "_confirmed", "_correlation", "_holder", "_picked", "_polls", "_unread", "_waiting", "at", "client", "ended",
+        "name", "out", "overdue", "queued", "reading", "request",
+    )  # fmt: skip
+
+    queue: int | None = None
+    run_max = RUN_MAX
+    urgent = True
+
+    def __init__(
+        self, polls: Polls, at: GroupConsumers, client: ClientSession, correlation: int, request: Poll
+    ) -> None:
+        self.at = at
+        self.client = client
+        self.request = request
+        self.name = request.holder
+        self.out: dict[Offset, Queue] = {}
+        self.ended = self.overdue = self.queued = self.reading = False
+        self._polls = polls
+        self._correlation = correlation
+        self._holder = holder_number(request.holder)
+        self._unread: list[Offset] = []
+        self._picked: list[Picked] = []
+        self._waiting = False  # it has a deadline, or a barrier that leads to one
+        self._confirmed = False  # that barrier has passed
+
+    def parked(self) -> None: ...
+
+    def fail(self, error: Exception) -> None:
+        self.at.fail(error)
+
+    def value_ready(self) -> None:
+        self.reading = False
+        self.at.part.wake(self)
+
+    def end(self, error: int, text: str = "") -> None:
+        """Reply without messages."""
+        if not self.ended:
+            self._leave()
+            _reply(self.client, self._correlation, PollReply, error, text)
+
+    @contained(bool)
+    def run(self, turn: Turn) -> bool:
+        """Take and read messages, and return whether to run again at once."""
+        if self.ended or self.reading or self.at.part.ended:
+            return False
+        if not (self._unread or self._picked):
+            self._unread = self._take()
+            turn.spend(1, len(self._unread) * MESSAGE_COST + self.at.dispatch.take_cost())
+            if not self._unread:
+                self._wait()
+                return False
+        picked = pick(self.at, self._unread, self, REPLY_BYTES - sum([one.size for one in self._picked]))
+        turn.spend(len(picked.lengths) + FRAME_BATCHES, picked.size)
+        if picked.offsets:
+            self._picked.append(picked)
+        if picked.error is not None:
+            self.end(picked.error.kind.number, picked.error.message)
+        elif picked.waiting:
+            self.reading = True
+        elif self._picked:
+            self._lend()
+        else:
+            return True  # the messages had expired or were deleted
+        return False
+
+    def _take(self) -> list[Offset]:
+        work, limit = self.at, self.request.limit
+        dispatch = work.dispatch
+        if not dispatch.blocked and (held := self._held()):
+            return held
+        if work.absent or dispatch.blocked:
+            dispatch.leases.woken[self] = None
+            return []
+        if self._confirmed:
+            dispatch.step()
+        if dispatch.queues.ready_count < limit:
+            work.scan()
+        taken: list[Offset] = []
+        while len(taken) < limit and (more := dispatch.take(self, limit - len(taken))):
+            taken += self._without_exhausted(more)
+            if not (taken and dispatch.queues.ready_count):
+                break
+        return sorted(taken)
+
+    def _held(self) -> list[Offset]:
+        """Return the holder's leased messages, without those that a read has found expired or deleted."""
+        timed = self.at.timed
+        return [offset for offset in timed.of_holder(self._holder) if offset in timed.out]
+
+    def _without_exhausted(self, offsets: list[Offset]) -> list[Offset]:
+        """Move the messages that have used up their attempts to the topic's ``redrive_topic``, if that exists."""
+        work = self.at
+        tries = work.dispatch.settled.tries
+        name, attempts = redrive_of(work.part.log.config, work.name)
+        if not tries or self._polls.host.meta.topics.get(name) is None:
+            return offsets
+        exhausted = [at for at in offsets if (tried := tries.get(at)) and tried.attempts >= attempts]
+        # One that follows an unsettled message of its key waits for its turn, because a key has only one taker.
+        first = [at for at in exhausted if self.out[at].out[0] == at]
+        if len(first) < len(exhausted):
+            work.dispatch.give_back(self, self.out.keys() - (set(exhausted) - set(first)), locked=False)
+        if first:
+            self._polls.receipts.redrive(work, [self.out[at] for at in first])
+            work.dispatch.leases.woken.pop(self, None)
+            work.schedule()
+        return [at for at in offsets if at in self.out]
+
+    def _wait(self) -> None:
+        work, queues = self.at, self.at.dispatch.queues
+        caught_up = queues.scanned_to >= work.part.log.end and not (queues.ready_count or work.dispatch.blocked)
+        if self.overdue or (self._confirmed and caught_up) or not (self.request.limit or work.dispatch.blocked):
+            self.end(OK)
+            return
+        work.idle[self] = None
+        if self._waiting:
+            return
+        self._waiting = True
+        if self.request.wait_ms:
+            self._polls.end_after(self, self.request.wait_ms / 1000)
+        else:
+            part = work.part
+            self._polls.host.submit(
+                part.group, CommandKind.BARRIER, b"", self._passed, timeout_s=BEGIN_S, fence=part.ballot
+            )
+
+    def _passed(self, outcome: Outcome) -> None:
+        if outcome.error:
+            self.end(outcome.error, outcome.detail)
+        elif not self.ended:
+            self._confirmed = True
+            self._polls.end_after(self, CATCH_UP_S)
+            self.at.part.wake(self)
+
+    def _lend(self) -> None:
+        work, picked = self.at, self._picked
+        settled, held = work.dispatch.settled, self._held()
+        read = [at for one in picked for at in one.offsets if (at in self.out or at in held) and not settled.has(at)]
+        if len(read) < len(self.out):
+            work.dispatch.give_back(self, read, locked=False)
+
+        def written(error: int, text: str, leased: tuple[tuple[Offset, int], ...]) -> None:
+            if error:
+                _reply(self.client, self._correlation, PollReply, error, text)
+            elif not self.client.closed:
+                lengths = tuple([length for one in picked for length in one.lengths])
+                reply = PollReply(OK, "", lengths, leased, settled.resets)
+                self.client.reply(self._correlation, reply, [buffer for one in picked for buffer in one.buffers])
+
+        if not read:
+            self.end(UNSETTLED, "the messages were settled while they were read")
+            return
+        self._polls.receipts.lend(work, self, read, self._holder, self.request.lease_ms, written)
+        self._leave()
+
+    def _leave(self) -> None:
+        work = self.at
+        self.ended, self._picked = True, []
+        self._polls.remove(self)
+        work.idle.pop(self, None)
+        if not work.part.ended:
+            if self.out:
+                work.dispatch.give_back(self, locked=False)
+            work.dispatch.leave(self)
+            work.wake_consumers()  # another consumer may have been passed over for this one
+
+
+def _reply(
+    client: ClientSession, correlation: int, kind: Callable[[int, str], PollReply | EndPollReply], error: int, text: str
+) -> None:
+    if not client.closed:
+        client.reply(correlation, kind(error, text or (BY_NUMBER[error].meaning if error else "")))

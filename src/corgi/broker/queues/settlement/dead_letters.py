@@ -1,0 +1,378 @@
+"""Dead letters that the broker writes: for share groups, for receipts, and for messages that expire.
+
+If the dead-letter partition is in the source's Paxos group, one command stores the copies and settles the messages, so
+each is dead-lettered exactly once. The broker creates the topic that way. If it is in another Paxos group (an operator
+created it, or the source was recreated), the copies are stored first, and a failure in between repeats them. A copy for
+a ``redrive_topic`` claims a deduplication ID, so it is stored only once there too.
+
+Invariant: a stored message is never settled here unless its dead letter is stored.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from functools import partial
+from hashlib import blake2b
+from itertools import groupby
+from typing import NamedTuple, Protocol
+
+from corgi.base import dead_letters as d
+from corgi.base import levels, settled_by
+from corgi.base.batch import parse_header
+from corgi.base.command import Buffer, CommandKind, encode_data
+from corgi.base.errors import BY_CODE, BY_NUMBER, NOT_LEADER, OK, RECORD_TOO_LARGE, TOPIC_EXISTS, UNSETTLED, CorgiError
+from corgi.base.ids import CHECKPOINTS, GroupId, Offset, TopicId
+from corgi.base.limits import BATCH_BYTES_MAX, MIB
+from corgi.base.records import RecordFields, iter_batch
+from corgi.broker.queues.partition import Partition
+from corgi.broker.service.fence import Unfenced
+from corgi.broker.service.host import ServiceHost
+from corgi.delivery.ports import ReadValue
+from corgi.state import dedup
+from corgi.state.commands import guard_producer_at
+from corgi.state.data_records import data_record
+from corgi.state.index import Entry, PartitionLog
+from corgi.state.outcomes import Outcome
+from corgi.state.settings import batch_bytes_max, has_queues, in_memory, redrive_of
+from corgi.state.settled import SettledKey, Settlement, Try, encode_settlement, ranges_of
+from corgi.state.topics import Topic
+from corgi.wire.messages import AlterTopic, CreateTopic, TopicInfo
+from corgi.wire.queue_bounds import REASON_MAX
+
+EXPIRED = b"expired: its queue was beyond queue_messages_max or queue_age_ms"
+COMMAND_LETTERS_MAX = 100
+COMMAND_BYTES = MIB  # a command is closed once its letters reach this size
+SUBMIT_S = 5.0
+TOPIC_CHANGE_MS = 5_000
+DUPLICATE = BY_CODE["duplicate"].number
+
+_ATOMIC = [guard_producer_at(0, 0)]
+_Append = tuple[TopicId, int, Buffer]
+_TopicChanged = Callable[[int, str, TopicInfo | None], None]
+
+
+class TopicAdministration(Protocol):
+    def create(self, message: CreateTopic, done: _TopicChanged) -> None: ...
+
+    def alter(self, message: AlterTopic, done: _TopicChanged) -> None: ...
+
+
+class _Letter(NamedTuple):
+    """``fields`` is None if the message has been deleted: it is settled without a copy."""
+
+    offset: Offset
+    fields: RecordFields | None = None
+    stored: d.StoredRecord | None = None
+
+
+class _Job:
+    """One call of ``bury``. Offsets move from ``unread`` to ``letters``, and from there into commands."""
+
+    def __init__(
+        self,
+        part: Partition,
+        group: str,
+        offsets: Iterable[Offset],
+        tries: Mapping[int, Try],
+        done: Callable[[int], None],
+        reasons: Mapping[Offset, str],
+        by: str,
+        keep_deleted: bool,
+        target: Topic | None,
+    ) -> None:
+        self.part = part
+        self.key = SettledKey(group, part.log.topic, part.log.partition)
+        self.tries = tries
+        self.done = done
+        self.reasons = reasons
+        self.keep_deleted = keep_deleted
+        self.by = by
+        self.target = target
+        # A command can claim only one ID.
+        self.claims = target is not None and any(target.group_of(one) != part.group for one in range(target.partitions))
+        self.unread = deque(sorted(offsets))
+        self.letters: deque[_Letter] = deque()
+        self.letter_bytes = 0
+
+    def add(self, letter: _Letter) -> None:
+        if letter.fields is not None or not self.keep_deleted:
+            self.letters.append(letter)
+            self.letter_bytes += _size(letter)
+
+    def take_command(self) -> list[_Letter]:
+        """Remove and return the letters of the next command. Deleted messages do not share one with copies."""
+        taken: list[_Letter] = []
+        size = 0
+        while self.letters and len(taken) < (1 if self.claims else COMMAND_LETTERS_MAX) and size < COMMAND_BYTES:
+            if taken and (taken[0].fields is None) != (self.letters[0].fields is None):
+                break
+            taken.append(self.letters.popleft())
+            size += _size(taken[-1])
+        self.letter_bytes -= size
+        return taken
+
+
+class DeadLetterTopics:
+    """Creates dead-letter topics, and changes those that cannot take a letter."""
+
+    def __init__(self, host: ServiceHost, administration: TopicAdministration) -> None:
+        self._host = host
+        self._administration = administration
+        self._changing: set[str] = set()
+
+    def ready(self, source: Topic, group: str, partition: int) -> Topic | None:
+        """Return the dead-letter topic, or None while it is being created or given more partitions."""
+        name = d.dead_topic(source.name, group)
+        topic = self._host.meta.topics.get(name)
+        if topic is None:
+            config = {"max_batch_bytes": str(BATCH_BYTES_MAX)}
+            if in_memory(source.config):
+                config["durability"] = "memory"
+            self._request(CreateTopic(name, source.partitions, config, source.name, timeout_ms=TOPIC_CHANGE_MS))
+            return None
+        if topic.partitions <= partition and not has_queues(topic.config):
+            self._request(AlterTopic(name, source.partitions, timeout_ms=TOPIC_CHANGE_MS))
+            return None
+        return topic
+
+    def accepts(self, topic: Topic, batch_bytes: int) -> bool:
+        """Return whether the topic takes a batch of this size. If not, start raising its limit."""
+        if batch_bytes <= batch_bytes_max(topic.config):
+            return True
+        config: dict[str, str | None] = {"max_batch_bytes": str(d.limit_for(batch_bytes))}
+        self._request(AlterTopic(topic.name, config=config, timeout_ms=TOPIC_CHANGE_MS))
+        return False
+
+    def _request(self, message: CreateTopic | AlterTopic) -> None:
+        def decided(error: int, text: str, _topic: TopicInfo | None) -> None:
+            self._changing.discard(message.name)
+            if error and error != TOPIC_EXISTS and not BY_NUMBER[error].retryable:
+                self._host.note("dead-letters-refused", GroupId(0), f"{message.name}: {text}")
+
+        if message.name in self._changing:
+            return
+        self._changing.add(message.name)
+        if isinstance(message, CreateTopic):
+            self._administration.create(message, decided)
+        else:
+            self._administration.alter(message, decided)
+
+
+class DeadLetters:
+    """Writes the dead letters of all partitions that this node leads."""
+
+    def __init__(self, host: ServiceHost, read: ReadValue, administration: TopicAdministration) -> None:
+        self._host = host
+        self._read = read
+        self._topics = DeadLetterTopics(host, administration)
+
+    def bury(
+        self,
+        part: Partition,
+        group: str,
+        offsets: Sequence[Offset],
+        tries: Mapping[int, Try],
+        done: Callable[[int], None],
+        why: bytes | Mapping[Offset, str] = EXPIRED,
+        by: str = "",
+        *,
+        keep_deleted: bool = False,
+    ) -> None:
+        """Store dead letters for these messages and settle them, in as many commands as it takes.
+
+        ``done`` receives 0, or the number of an error. After an error some of the messages may be settled. Call again
+        with the same offsets: settled messages are skipped. "unsettled" means that the dead-letter topic is not ready
+        yet, or that a message cannot be read at the moment.
+
+        A message that has been deleted is settled without a letter, or with ``keep_deleted`` left as it is.
+        """
+        reasons = dict.fromkeys(offsets, why.decode()) if isinstance(why, bytes) else why
+        target = self.redrive_topic(part, group)
+        self._continue(_Job(part, group, offsets, tries, done, reasons, by, keep_deleted, target))
+
+    def redrive_topic(self, part: Partition, group: str) -> Topic | None:
+        """Return the topic that takes the place of the consumer group's dead-letter topic, if it is set and exists."""
+        return self._host.meta.topics.get(redrive_of(part.log.config, group)[0])
+
+    def _continue(self, job: _Job) -> None:
+        self._host.steps.run(self._next_command(job))
+
+    def _next_command(self, job: _Job) -> Iterator[None]:
+        """Read source batches, one per step, until there is enough for a command; then submit it."""
+        log = job.part.log
+        source = self._host.meta.topics.by_id.get(log.topic)
+        topic = None if source is None else job.target or self._topics.ready(source, job.key.group, log.partition)
+        if source is None or topic is None:
+            job.done(UNSETTLED)
+            return
+        while job.unread and len(job.letters) < COMMAND_LETTERS_MAX and job.letter_bytes < COMMAND_BYTES:
+            entry = _entry_of(log, job.unread[0])
+            if self._is_settled(job, job.unread[0]):
+                job.unread.popleft()
+            elif entry is None:
+                job.add(_Letter(job.unread.popleft()))
+            else:
+                value = self._read(job.part.group, entry.slot, partial(self._arrived, job, source, entry))
+                if value is None or not _add_letters(job, source, entry, value):
+                    return
+                yield
+        self._write(job, source, topic, [one for one in job.take_command() if not self._is_settled(job, one.offset)])
+
+    def _arrived(self, job: _Job, source: Topic, entry: Entry, value: Buffer | CorgiError) -> None:
+        if _add_letters(job, source, entry, value):
+            self._continue(job)
+
+    def _is_settled(self, job: _Job, offset: Offset) -> bool:
+        group = self._host.groups[job.part.group]
+        settled = group.machine.settled.find(job.key) if group.held else None
+        return settled is not None and settled.has(offset)
+
+    def _write(self, job: _Job, source: Topic, topic: Topic, letters: Sequence[_Letter]) -> None:
+        if not letters:
+            self._written(job)
+            return
+        appends = self._encode(job, source, topic, letters)
+        if not self._topics.accepts(topic, max([len(batch) for _, _, batch in appends], default=0)):
+            job.done(UNSETTLED)
+            return
+        by_group: dict[GroupId, list[_Append]] = {}
+        for append in appends:
+            by_group.setdefault(topic.group_of(append[1]), []).append(append)
+        offsets = [one.offset for one in letters]
+        if letters[0].fields is None:  # without a reason, so that their traces claim no dead letter
+            settlement = Settlement(ranges_of(offsets), once=True, by=settled_by.RETENTION)
+        else:
+            why = tuple([(offset, job.reasons[offset][:REASON_MAX]) for offset in offsets])
+            settlement = Settlement(ranges_of(offsets), once=True, by=job.by, why=why)
+        home = job.part.group
+        record = (CHECKPOINTS, int(home), encode_settlement(job.key, settlement, self._host.wall_ms()))
+        last = home, [*by_group.pop(home, []), record]
+        self._submit(job, deque([*by_group.items(), last]), [self._claim(job, offsets[0])] if job.claims else [])
+
+    def _claim(self, job: _Job, offset: Offset) -> tuple[int, bytes]:
+        group = self._host.groups[job.part.group]
+        settled = group.machine.settled.find(job.key) if group.held else None
+        name = (
+            f"redrive/{job.key.topic}/{job.key.partition}/{offset}/{settled.resets if settled else 0}/{job.key.group}"
+        )
+        id_ = blake2b(name.encode(), digest_size=dedup.ID_BYTES).digest()
+        return data_record(dedup.Claim(id_, id_[: dedup.TOKEN_BYTES], d.COPY_WINDOW_MS))
+
+    def _encode(self, job: _Job, source: Topic, topic: Topic, letters: Sequence[_Letter]) -> list[_Append]:
+        source_bytes = max([len(one.stored.batch) for one in letters if one.stored is not None], default=0)
+        bytes_max = d.letter_bytes_max(source.name, source_bytes)
+        if self._host.meta.level < levels.LARGE_DEAD_LETTERS:
+            bytes_max = BATCH_BYTES_MAX
+        routed = [
+            (*d.route_letter(one.fields, job.key.partition, topic.partitions, topic.config), one.stored)
+            for one in letters
+            if one.fields is not None
+        ]
+        appends: list[_Append] = []
+        for (partition, small), run in groupby(routed, lambda one: (one[0], d.fits(one[1], bytes_max))):
+            if small:
+                batches = d.encode_letters([fields for _, fields, _ in run], bytes_max)
+            else:
+                batches = [d.encode_letter(fields, bytes_max, stored) for _, fields, stored in run]
+            appends += [(topic.topic, partition, batch) for batch in batches]
+        return appends
+
+    def _submit(
+        self, job: _Job, commands: deque[tuple[GroupId, list[_Append]]], claims: list[tuple[int, bytes]]
+    ) -> None:
+        """Submit the commands one after the other. The last one holds the settlement."""
+
+        def applied(outcome: Outcome) -> None:
+            if outcome.error not in (
+                OK,
+                DUPLICATE,
+            ):  # too large: the partition has not applied the topic's new limit yet
+                job.done(UNSETTLED if outcome.error == RECORD_TOO_LARGE else outcome.error)
+            elif commands:
+                self._submit(job, commands, claims)
+            else:
+                self._written(job)
+
+        if job.part.ended:  # the next leader would store the same letters
+            job.done(NOT_LEADER)
+            return
+        group, appends = commands.popleft()
+        fence = Unfenced.COPY if commands else job.part.ballot
+        body = encode_data(appends, _ATOMIC, claims if commands else ())
+        self._host.submit(group, CommandKind.DATA, body, applied, timeout_s=SUBMIT_S, fence=fence)
+
+    def _written(self, job: _Job) -> None:
+        if job.unread or job.letters:
+            self._continue(job)
+        else:
+            job.done(OK)
+
+
+def portion(log: PartitionLog, offsets: Collection[Offset]) -> int:
+    """Estimate how many of the first ``offsets`` fit into one command."""
+    count = size = 0
+    for offset in offsets:
+        if count == COMMAND_LETTERS_MAX or size > COMMAND_BYTES:
+            break
+        entry = _entry_of(log, offset)
+        if entry is not None:
+            size += entry.length // entry.records
+        count += 1
+    return count
+
+
+def _size(letter: _Letter) -> int:
+    return 0 if letter.fields is None else d.size_of(letter.fields)
+
+
+def _entry_of(log: PartitionLog, offset: Offset) -> Entry | None:
+    """Return the stored batch that covers ``offset``, if there is one."""
+    i = log.find(offset)
+    if offset < log.start or i >= log.count or log.entry(i).base_offset > offset:
+        return None
+    return log.entry(i)
+
+
+def _add_letters(job: _Job, source: Topic, entry: Entry, value: Buffer | CorgiError) -> bool:
+    """Turn the job's next offsets in this batch into letters. End the job and return False if it is unreadable."""
+    if isinstance(value, CorgiError):
+        job.done(UNSETTLED)
+        return False
+    wanted: list[Offset] = []
+    while job.unread and job.unread[0] < entry.base_offset + entry.records:
+        wanted.append(job.unread.popleft())
+    batch = memoryview(value)[entry.at : entry.at + entry.length]
+    found = _decode(batch, entry.base_offset, wanted)
+    for offset in wanted:
+        if offset not in found:  # compaction has removed it from the batch
+            job.add(_Letter(offset))
+            continue
+        position, fields = found[offset]
+        tried = job.tries.get(offset)
+        origin = d.Origin(source.name, job.key.partition, offset)
+        letter = d.letter(fields, origin, 0 if tried is None else tried.attempts, job.reasons[offset])
+        job.add(_Letter(offset, letter, d.StoredRecord(batch, position)))
+    return True
+
+
+def _decode(batch: memoryview, base_offset: Offset, wanted: Sequence[Offset]) -> dict[int, tuple[int, RecordFields]]:
+    """Return the position and fields of the wanted records, by offset.
+
+    Plain topics store batches without decoding them, so a producer's records may be malformed. The first letter then
+    carries the whole batch, and the others only refer to their message.
+    """
+    header = parse_header(batch)
+    sparse = header.record_count <= header.last_offset_delta  # compacted; otherwise the position decides, as in a fetch
+    offsets = set(wanted)
+    try:
+        return {
+            offset: (position, (record.key, record.value, record.headers, record.timestamp))
+            for position, record in enumerate(iter_batch(batch, checked=True))
+            if (offset := base_offset + (record.offset - header.base_offset if sparse else position)) in offsets
+        }
+    except CorgiError:
+        first = wanted[0] - base_offset
+        found: dict[int, tuple[int, RecordFields]] = dict.fromkeys(wanted, (0, (None, None, [(d.OMITTED, b"0")], 0)))
+        found[wanted[0]] = first, (None, bytes(batch), [(d.WRAPPED, b"%d" % first)], 0)
+        return found

@@ -1,0 +1,80 @@
+"""Settling the messages that were found to be past their expiry time when they were about to be delivered.
+
+They are dropped, or with ``queue_dead_letters`` moved to the dead letters. Their successors in an ordered queue wait
+until that is recorded, because a later leader with a slower clock might otherwise deliver them out of order.
+
+Invariant: each consumer group has at most one such write in progress in a partition.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import partial
+
+from corgi.base import settled_by
+from corgi.base.errors import BY_NUMBER, CHECKPOINT_MOVED
+from corgi.base.ids import Offset
+from corgi.broker.queues.led_partitions import LedPartitions
+from corgi.broker.queues.partition import GroupConsumers
+from corgi.broker.queues.settlement.dead_letters import DeadLetters
+from corgi.broker.service.host import ServiceHost
+from corgi.state.settings import keeps_expired
+from corgi.state.settled import Settlement, ranges_of
+
+COMMAND_MESSAGES_MAX = 2_000
+REASON = b"expired: no worker received it before its expiry time"
+
+
+class Expiry:
+    """Empties ``Dispatcher.expired``."""
+
+    def __init__(self, host: ServiceHost, led: LedPartitions, letters: DeadLetters) -> None:
+        self._host = host
+        self._led = led
+        self._letters = letters
+        self._writing: set[GroupConsumers] = set()
+        self._failed: list[GroupConsumers] = []  # they continue at the next tick
+        led.when_expired.append(self._write)
+        led.when_ticked.append(self._tick)
+
+    def _write(self, work: GroupConsumers) -> None:
+        expired = work.dispatch.expired
+        if work in self._writing or work.part.ended or not expired:
+            return
+        self._writing.add(work)
+        offsets = expired[:COMMAND_MESSAGES_MAX]
+        if keeps_expired(work.part.log.config):
+            tries = work.dispatch.settled.tries
+            self._letters.bury(work.part, work.name, offsets, tries, partial(self._buried, work, offsets), REASON)
+        else:
+            self._drop(work, offsets)
+
+    def _buried(self, work: GroupConsumers, offsets: Sequence[Offset], error: int) -> None:
+        if error and error != CHECKPOINT_MOVED and not BY_NUMBER[error].retryable and not work.part.ended:
+            self._host.note("dead-letters-refused", work.part.group, BY_NUMBER[error].meaning)
+            self._drop(work, offsets)
+        else:
+            self._written(work, offsets, error)
+
+    def _drop(self, work: GroupConsumers, offsets: Sequence[Offset]) -> None:
+        settlement = Settlement(ranges_of(offsets), by=settled_by.EXPIRY)
+        self._led.write_settlement(work.part, work.name, settlement, partial(self._written, work, offsets))
+
+    def _written(self, work: GroupConsumers, offsets: Sequence[Offset], error: int, _text: str = "") -> None:
+        if work.part.ended:
+            self._writing.discard(work)
+        elif error:
+            self._failed.append(work)
+        else:
+            self._writing.discard(work)
+            self._host.count("queue_messages_expired", len(offsets))
+            work.dispatch.settled = self._led.settled(work.part, work.name)
+            work.dispatch.expiry_recorded(len(offsets))
+            work.wake_consumers()
+            self._host.later(partial(self._write, work))
+
+    def _tick(self, _now: float) -> None:
+        failed, self._failed = self._failed, []
+        for work in failed:
+            self._writing.discard(work)
+            self._write(work)

@@ -1,0 +1,332 @@
+"""Queue limits: the leader expires messages that are too old, and the oldest messages of queues that are too long.
+
+It settles them for each consumer group, as a worker would, and never takes a message that is in flight. Queues are
+counted periodically, so a length limit may be exceeded for a while. A message that is too old is withheld from the
+moment that is noticed. With ``queue_dead_letters``, expired messages go to the dead letters, and so do unsettled
+messages that retention is about to delete.
+
+Invariant: a check takes bounded steps, and checks take a bounded share of the time.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Collection, Container, Generator, Iterable, Iterator
+from functools import partial
+from itertools import filterfalse, islice
+
+from corgi.base import settled_by
+from corgi.base.errors import BY_CODE, BY_NUMBER
+from corgi.base.ids import GroupId, Offset, TopicId
+from corgi.broker.key_index.census import open_counts, open_offsets
+from corgi.broker.key_index.names import is_keyless
+from corgi.broker.queues.led_partitions import LedPartitions
+from corgi.broker.queues.partition import GroupConsumers, Partition
+from corgi.broker.queues.sessions import index_of
+from corgi.broker.queues.settlement.dead_letters import EXPIRED, DeadLetters, portion
+from corgi.broker.queues.settlement.settlements import SUBMIT_S
+from corgi.broker.service.host import PaxosGroup, ServiceHost
+from corgi.broker.service.router import PartitionRouter
+from corgi.broker.service.service import Service
+from corgi.state.index import PartitionLog
+from corgi.state.settings import UNLIMITED, cleanup_groups, has_queues, keeps_expired, queue_limits
+from corgi.state.settled import Settled, Settlement, ranges_of
+
+CHECK_S = 1.0
+COUNTED_PER_S = 1_000_000  # after counting more messages than this, the next count waits longer: 5 % of a core
+COMMAND_MESSAGES_MAX = 5_000  # messages that one command settles
+COMMANDS_MAX = 10  # of one check
+HELD_MAX = 5_000  # messages in flight that one command leaves out
+LETTERS_MAX = 10_000  # messages of one group that wait to become dead letters
+LETTERS_APART_S = 0.02  # between two commands with dead letters
+RETENTION = b"expired: it was not handled within retention_ms or retention_bytes"
+_MOVED = BY_CODE["checkpoint-moved"].number
+
+
+class _Checks:
+    """The checks of one consumer group in one partition.
+
+    Attributes:
+        at: When the next count may begin.
+        letters: Messages that wait to become dead letters.
+        counted: The partition's end and the limit at the last count, if that found no queue too long.
+    """
+
+    __slots__ = ("at", "busy", "counted", "letters")
+
+    def __init__(self) -> None:
+        self.at = 0.0
+        self.busy = False
+        self.letters: deque[Offset] = deque()
+        self.counted: tuple[Offset, int] | None = None
+
+
+class Limits(Service):
+    """``settled_ms`` returns the time by which ages are judged, ``disk_full`` the Paxos groups without disk space."""
+
+    def __init__(
+        self,
+        host: ServiceHost,
+        router: PartitionRouter,
+        led: LedPartitions,
+        letters: DeadLetters,
+        settled_ms: Callable[[], int],
+        disk_full: Callable[[], Container[GroupId]],
+    ) -> None:
+        self._host = host
+        self._router = router
+        self._led = led
+        self._letters = letters
+        self._settled_ms = settled_ms
+        self._disk_full = disk_full
+        self._limited: dict[str, TopicId] = {}
+        self._begun = False
+        self._checks: dict[GroupConsumers, _Checks] = {}
+        self._overdue: dict[PartitionLog, Offset] = {}  # where retention wants each held partition to start
+        self._check_at = 0.0
+        led.when_ended.append(self._ended)
+        led.when_reset.append(self._forget)
+
+    def hold(self, group: PaxosGroup, log: PartitionLog, start: Offset) -> Offset:
+        """Return how far retention may move the log start now. The rest waits for its dead letters and share locks.
+
+        On a full disk nothing is held, because no dead letter can be stored until retention has freed space.
+        """
+        self._overdue.pop(log, None)
+        part = self._led.partitions.get((log.topic, log.partition))
+        if part is not None:
+            part.deleting_to = Offset(0)
+        if start <= log.start or not has_queues(log.config) or group.id in self._disk_full():
+            return start
+        sets = group.machine.settled.by_partition.get((log.topic, log.partition), {})
+        if keeps_expired(log.config):
+            first = min([one.next_open(log.start) for name, one in sets.items() if _is_owed(log, name)], default=start)
+            if first < start:
+                self._overdue[log], start = start, first
+        return self._before_locks(log, part, sets.values(), start)
+
+    def _before_locks(
+        self, log: PartitionLog, part: Partition | None, sets: Iterable[Settled], start: Offset
+    ) -> Offset:
+        """Keep the messages that members of share groups hold, and stop delivering the others before ``start``.
+
+        A new leader needs a locked message to know which queue must wait, because a Kafka client cannot report that.
+        """
+        now_ms = self._host.wall_ms()
+        locked = [Offset(offset) for settled in sets for offset, _ in settled.tries.locks(now_ms)]
+        if part is not None:
+            part.deleting_to = start
+            locked += [at for work in part.works.values() for share in work.shares.values() for at in share.out]
+        return min([start, *[offset for offset in locked if offset >= log.start]])
+
+    def topics_changed(self, names: Collection[str]) -> None:
+        for name in names:
+            topic = self._router.topics.get(name)
+            if topic is None or not has_queues(topic.config):
+                self._limited.pop(name, None)
+            elif keeps_expired(topic.config) or queue_limits(topic.config) != (UNLIMITED, UNLIMITED):
+                self._limited[name] = topic.topic
+            else:
+                self._limited.pop(name, None)
+
+    def leader_changed(self, group: PaxosGroup) -> None:
+        if not self._begun:  # topics that were restored from a snapshot are not announced
+            self._begun = True
+            self.topics_changed(self._router.topics.by_name)
+
+    def next_deadline(self) -> float | None:
+        return self._check_at if self._limited or self._checks else None
+
+    def advance(self, now: float) -> None:
+        """Check every consumer group of the topics with limits, whether it has workers or not."""
+        if now < self._check_at or not (self._limited or self._checks):
+            return
+        self._check_at = now + CHECK_S
+        limited = frozenset(self._limited.values())
+        for work in [work for work in self._checks if work.part.log.topic not in limited]:
+            del self._checks[work]
+            self._expire_before(work, Offset(0))
+        for group in self._host.groups:
+            if group.replica.leading and not group.machine.backups.paused:
+                for topic, partition in [key for key in group.machine.settled.by_partition if key[0] in limited]:
+                    self._led.with_partition(topic, partition, self._check, lambda _error, _text: None)
+
+    def _ended(self, part: Partition, _error: int, _text: str) -> None:
+        self._overdue.pop(part.log, None)
+        for work in part.works.values():
+            self._forget(work)
+
+    def _forget(self, work: GroupConsumers) -> None:
+        self._checks.pop(work, None)
+
+    def _check(self, part: Partition) -> None:
+        log, machine = part.log, self._host.groups[part.group].machine
+        length_max, age_ms = queue_limits(log.config)
+        young = Offset(0)
+        if age_ms != UNLIMITED:
+            now_ms = self._settled_ms()
+            i = log.find_since(now_ms - age_ms, now_ms, machine.timeline)
+            young = log.end if i == log.count else log.entry(i).base_offset
+        for name in list(machine.settled.by_partition.get((log.topic, log.partition), ())):
+            work = self._led.consumers_of(part, name)
+            checks = self._checks.setdefault(work, _Checks())
+            if checks.busy or work.absent or work.dispatch.blocked:
+                continue
+            if not checks.letters:
+                overdue = self._overdue.get(log, young) if _is_owed(log, name) else young
+                self._expire_before(work, max(young, overdue))
+            if checks.letters:
+                self._bury(work, checks, young)
+            elif length_max != UNLIMITED and checks.counted != (log.end, length_max) and self._may_count(work, checks):
+                checks.busy = True
+                self._host.steps.run(part.guarded(self._count(work, checks, length_max)))
+
+    def _may_count(self, work: GroupConsumers, checks: _Checks) -> bool:
+        index = index_of(work.part)
+        return self._host.clock.now() >= checks.at and index.covered_to(work.dispatch.settled.floor) >= index.tail.end
+
+    # -- age ----------------------------------------------------------------------------------------------------------
+
+    def _expire_before(self, work: GroupConsumers, end: Offset) -> None:
+        dispatch = work.dispatch
+        first = Offset(max(dispatch.settled.floor, work.part.log.start))
+        dispatch.withheld.too_old = end
+        if dispatch.settled.next_open(first) >= end:
+            return
+        held = dispatch.in_flight(end)
+        if keeps_expired(work.part.log.config):
+            busy = frozenset(held)
+            old = (Offset(at) for at in dispatch.settled.open_in(first, end) if at not in busy)
+            self._checks[work].letters.extend(islice(old, LETTERS_MAX))
+            return
+        if len(held) > HELD_MAX:
+            end = held[HELD_MAX]
+            del held[HELD_MAX:]
+        ranges = []
+        for offset in (*held, end):
+            if first < offset:
+                ranges.append((first, offset))
+            first = Offset(max(first, offset + 1))
+        if count := sum(dispatch.settled.count_open(*one) for one in ranges):
+            self._settle(work, ranges, count)
+
+    # -- length -------------------------------------------------------------------------------------------------------
+
+    def _count(self, work: GroupConsumers, checks: _Checks, length_max: int) -> Iterator[None]:
+        """Count the messages of each queue, and expire the oldest of the queues that have too many."""
+        log, dispatch, index = work.part.log, work.dispatch, index_of(work.part)
+        first, end = Offset(max(dispatch.settled.floor, dispatch.withheld.too_old, log.start)), index.tail.end
+        waiting = dispatch.settled.count_open(first, end)
+        keep = keeps_expired(log.config)
+        budget = LETTERS_MAX if keep else COMMAND_MESSAGES_MAX * COMMANDS_MAX
+        too_long = (yield from self._too_long(work, first, end, length_max, budget)) if waiting > length_max else []
+        chosen: list[Offset] = []
+        for name in too_long:
+            if len(chosen) >= budget or self._checks.get(work) is not checks:
+                break
+            chosen += yield from self._surplus(work, name, (first, end), length_max, budget - len(chosen))
+        checks.busy = False
+        checks.at = self._host.clock.now() + waiting / COUNTED_PER_S
+        checks.counted = None if chosen else (end, length_max)
+        if keep and chosen:
+            checks.letters.extend(sorted(chosen))
+            self._check_soon()
+        elif self._checks.get(work) is checks:
+            for at in range(0, len(chosen), COMMAND_MESSAGES_MAX):
+                some = chosen[at : at + COMMAND_MESSAGES_MAX]
+                self._settle(work, ranges_of(some), len(some))
+                yield
+
+    @staticmethod
+    def _too_long(
+        work: GroupConsumers, first: Offset, end: Offset, length_max: int, limit: int
+    ) -> Generator[None, None, list[int]]:
+        """Return up to about ``limit`` queues that have more than ``length_max`` unsettled messages."""
+        found: dict[int, None] = {}
+        last_name = last_count = 0
+        for names, counts in open_counts(index_of(work.part), work.dispatch.settled, first, end):
+            if len(names):
+                counts[0] += last_count if names[0] == last_name else 0
+                last_name, last_count = int(names[-1]), int(counts[-1])
+                found.update(dict.fromkeys(filterfalse(is_keyless, names[counts > length_max].tolist())))
+            if len(found) >= limit:
+                break
+            yield
+        return list(found)
+
+    def _surplus(
+        self, work: GroupConsumers, name: int, within: tuple[Offset, Offset], length_max: int, limit: int
+    ) -> Generator[None, None, list[Offset]]:
+        """Withhold and return the oldest waiting messages of a queue, as far as it exceeds its limit."""
+        dispatch = work.dispatch
+        oldest: list[int] = []
+        length = 0
+        for offsets in open_offsets(index_of(work.part), dispatch.settled, name, *within):
+            oldest += offsets[: max(limit + HELD_MAX - len(oldest), 0)]
+            length += len(offsets)
+            yield
+        waiting = [
+            Offset(offset)
+            for offset in oldest
+            if not (dispatch.leases.holder_of(offset) or dispatch.settled.has(offset))
+        ]
+        surplus = min(length - (len(oldest) - len(waiting)) - length_max, limit)
+        return dispatch.withhold(waiting[: max(surplus, 0)], self._until_ms())
+
+    def _until_ms(self) -> int:
+        return self._led.steady_ms() + int(SUBMIT_S * 1000)
+
+    # -- dead letters -------------------------------------------------------------------------------------------------
+
+    def _bury(self, work: GroupConsumers, checks: _Checks, young: Offset) -> None:
+        """Move the next messages to the dead letters. ``young`` is the first message within ``queue_age_ms``."""
+        letters, dispatch = checks.letters, work.dispatch
+        some = [letters.popleft() for _ in range(portion(work.part.log, letters))]
+        some = dispatch.withhold([offset for offset in some if not dispatch.settled.has(offset)], self._until_ms())
+        if not some:
+            self._check_soon()
+            return
+        checks.busy = True
+
+        def done(error: int) -> None:
+            checks.busy = False
+            if self._checks.get(work) is not checks:
+                return
+            if not error:
+                dispatch.settled = self._led.settled(work.part, work.name)
+                self._host.count("queue_messages_expired", len(some))
+                dispatch.done(some)
+                work.wake_consumers()
+                self._check_soon()
+            elif error == _MOVED or BY_NUMBER[error].retryable:
+                letters.extendleft(reversed(some))
+                self._check_at = min(self._check_at, self._host.clock.now() + CHECK_S / 10)
+            else:
+                self._host.note("dead-letters-refused", work.part.group, BY_NUMBER[error].meaning)
+                self._settle(work, ranges_of(some), len(some))
+
+        by_retention = young <= some[0] < self._overdue.get(work.part.log, 0)
+        self._letters.bury(
+            work.part, work.name, some, dispatch.settled.tries, done, RETENTION if by_retention else EXPIRED
+        )
+
+    def _check_soon(self) -> None:
+        self._check_at = min(self._check_at, self._host.clock.now() + LETTERS_APART_S)
+
+    # -- settling -----------------------------------------------------------------------------------------------------
+
+    def _settle(self, work: GroupConsumers, ranges: Iterable[tuple[int, int]], count: int) -> None:
+        settlement = Settlement(tuple(ranges), by=settled_by.LIMITS)
+        self._led.write_settlement(work.part, work.name, settlement, partial(self._settled, work, count))
+
+    def _settled(self, work: GroupConsumers, count: int, error: int, _text: str) -> None:
+        if not error:  # otherwise the messages are delivered, or counted again
+            self._host.count("queue_messages_expired", count)
+            work.dispatch.recheck()
+            work.wake_consumers()
+
+
+def _is_owed(log: PartitionLog, group: str) -> bool:
+    """Return whether a group is meant to receive every message. With cleanup="settled", only declared groups are."""
+    declared = cleanup_groups(log.config)
+    return not declared or group in declared

@@ -1,0 +1,74 @@
+"""Reporting messages that retention deleted before a consumer group had settled them.
+
+The leader counts them, logs a warning, and settles them in retention's name. That makes traces show them as expired,
+removes them from the retry table, and resumes the queues that were waiting for them.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+
+from corgi.base import settled_by
+from corgi.broker.queues.led_partitions import LedPartitions
+from corgi.broker.queues.settlement.settlements import submit_settlement
+from corgi.broker.service.host import PaxosGroup, ServiceHost
+from corgi.broker.service.router import PartitionRouter
+from corgi.broker.service.service import Service
+from corgi.state.outcomes import Outcome
+from corgi.state.settings import cleanup_groups
+from corgi.state.settled import Overtaken, SettledKey, Settlement
+
+WARNING_INTERVAL_S = 60.0  # for one consumer group and topic
+
+
+class OvertakenGroups(Service):
+    def __init__(self, host: ServiceHost, router: PartitionRouter, led: LedPartitions) -> None:
+        self._host = host
+        self._router = router
+        self._led = led
+        self._warned_at: dict[tuple[str, int], float] = {}
+
+    def leader_changed(self, group: PaxosGroup) -> None:
+        """Report the deletions that no settlement has recorded: the previous leader may have died before it did."""
+        machine = group.machine
+        machine.settled.changed.overtaken.clear()
+        if group.replica.leading:
+            for key, settled in list(machine.settled.items()):
+                log = machine.partitions.get((key.topic, key.partition))
+                if log is not None and settled.next_open(settled.floor) < log.start:
+                    self._report(group, Overtaken(key, settled, settled.floor, log.start))
+
+    def applied(self, group: PaxosGroup) -> None:
+        overtaken = group.machine.settled.changed.overtaken
+        while overtaken:
+            one = overtaken.popleft()
+            if group.replica.leading and group.machine.settled.find(one.key) is not None:
+                self._report(group, one)
+
+    def _report(self, group: PaxosGroup, overtaken: Overtaken) -> None:
+        key, settled, first, end = overtaken
+        topic = self._router.topics.by_id.get(key.topic)
+        if topic is None:
+            return
+        count = settled.count_open(first, end)
+        declared = cleanup_groups(topic.config)
+        if not declared or key.group in declared:
+            self._host.count("queue_messages_lost_to_retention", count)
+            self._warn(group, key, f"{count} messages of {topic.name}/{key.partition} before offset {end}")
+        settlement = Settlement(((settled.next_open(first), end),), by=settled_by.RETENTION)
+        had_retries = next(iter(settled.tries), end) < end
+        submit_settlement(self._host, group.id, key, settlement, partial(self._settled, key, had_retries))
+
+    def _settled(self, key: SettledKey, had_retries: bool, _outcome: Outcome) -> None:
+        work = self._led.find_consumers(key)
+        if work is not None and (had_retries or work.dispatch.withheld.pauses):
+            work.dispatch.recheck()
+            work.schedule()
+
+    def _warn(self, group: PaxosGroup, key: SettledKey, what: str) -> None:
+        now = self._host.clock.now()
+        self._warned_at = {one: at for one, at in self._warned_at.items() if now - at < WARNING_INTERVAL_S}
+        if (key.group, key.topic) not in self._warned_at:
+            self._warned_at[key.group, key.topic] = now
+            text = f"retention deleted {what} that consumer group {key.group!r} had not handled"
+            self._host.note("unhandled-messages-deleted", group.id, text)

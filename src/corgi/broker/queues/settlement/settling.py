@@ -1,0 +1,428 @@
+"""Settlement requests of workers: acknowledgements, retries and reopened messages, with or without results.
+
+Clients resend a request whose outcome is unknown. An acknowledgement is idempotent by itself. A retry names the attempt
+that failed, and counts only if that is the next one in the retry table. A request to reopen messages claims its token
+like a deduplication ID.
+
+Invariant: an invalid entry never prevents the other entries of its request from being applied, unless the request
+carries results, which are stored with all of its entries or not at all.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from hashlib import blake2b
+from typing import Protocol, cast
+
+import msgspec
+
+from corgi.base import levels, settled_by
+from corgi.base.batch import check_batch
+from corgi.base.command import Buffer, CommandKind, encode_data
+from corgi.base.errors import BY_CODE, BY_NUMBER, CHECKPOINT_MOVED, NOT_LEADER, OK, CorgiError
+from corgi.base.ids import CHECKPOINTS, Offset, TopicId
+from corgi.base.limits import COMMAND_BYTES_MAX
+from corgi.base.ports import ClientSession
+from corgi.base.settled_by import worker_label
+from corgi.broker.queues.led_partitions import LedPartitions
+from corgi.broker.queues.partition import GroupConsumers, Partition
+from corgi.broker.queues.sessions import index_of
+from corgi.broker.queues.settlement.receipts import Receipts
+from corgi.broker.queues.workers import Worker
+from corgi.broker.service.bounds import timeout_s
+from corgi.broker.service.host import ServiceHost
+from corgi.broker.service.router import PartitionRouter
+from corgi.broker.service.service import Handler, Service
+from corgi.broker.service.validation import check_writable
+from corgi.state import dedup
+from corgi.state.commands import guard_producer_at
+from corgi.state.data_records import data_record
+from corgi.state.dedup import Claim
+from corgi.state.machine import Machine
+from corgi.state.outcomes import Outcome
+from corgi.state.settled import (
+    Settled,
+    SettledKey,
+    Settlement,
+    Try,
+    can_reopen,
+    encode_settlement,
+    ranges_of,
+    tries_max,
+)
+from corgi.wire.queue_bounds import DELAY_MS_MAX, REASON_MAX
+from corgi.wire.queue_messages import SettleMessages, SettleMessagesReply, Taken
+
+WARNING_INTERVAL_S = 60.0
+SHARE_ROUND_S = 0.05  # an acknowledgement that nothing waits for may wait this long for the next write
+DUPLICATE = BY_CODE["duplicate"].number
+
+Appends = list[tuple[TopicId, int, Buffer]]
+
+
+class Reply(Protocol):
+    def __call__(
+        self,
+        error: int,
+        text: str = "",
+        stored: tuple[Offset, ...] = (),
+        time_ms: int = -1,
+        refused: tuple[int, ...] = (),
+        stale: tuple[int, ...] = (),
+    ) -> None: ...
+
+
+class Settling(Service):
+    """``heard`` is called for each request, which is a sign of life of its client."""
+
+    def __init__(
+        self,
+        host: ServiceHost,
+        router: PartitionRouter,
+        led: LedPartitions,
+        receipts: Receipts,
+        heard: Callable[[ClientSession], None],
+    ) -> None:
+        self._host = host
+        self._router = router
+        self._led = led
+        self._receipts = receipts
+        self._heard = heard
+        self._warn_at = 0.0
+
+    def handlers(self) -> Mapping[type, Handler]:
+        return {SettleMessages: cast("Handler", self.settle)}
+
+    def gauges(self) -> dict[str, float]:
+        sizes = [
+            (len(work.dispatch.settled.tries), tries_max(self._host.groups[part.group].level))
+            for part in self._led.partitions.values()
+            for work in part.works.values()
+        ]
+        return {
+            "queue_retries_waiting": sum(size for size, _ in sizes),
+            "queue_retry_tables_full": sum(size >= capacity for size, capacity in sizes),
+        }
+
+    def settle(self, client: ClientSession, correlation: int, message: SettleMessages, payload: memoryview) -> None:
+        """Reply once the settlement has been applied."""
+        self._heard(client)
+
+        def reply(
+            error: int,
+            text: str = "",
+            stored: tuple[Offset, ...] = (),
+            time_ms: int = -1,
+            refused: tuple[int, ...] = (),
+            stale: tuple[int, ...] = (),
+        ) -> None:
+            if not client.closed:
+                text = text or (BY_NUMBER[error].meaning if error else "")
+                client.reply(correlation, SettleMessagesReply(error, text, stored, time_ms, refused, stale))
+
+        def go(part: Partition) -> None:
+            index_of(part)
+            if message.attempts_max or message.dead or message.extended:
+                self._settle_receipts(part, client, message, reply)
+            else:
+                self._settle(part, client, message, self._results(part, message, payload), reply)
+
+        def confirmed(outcome: Outcome) -> None:
+            if outcome.error:
+                reply(NOT_LEADER)
+            else:
+                self._led.with_partition(message.topic, message.partition, go, reply)
+
+        def go_if_known(part: Partition) -> None:
+            if _last_offset(message) < part.log.end or part.index is None:
+                go(part)
+            else:  # a deposed leader may not know the message
+                wait_s = timeout_s(message.timeout_ms)
+                self._host.submit(part.group, CommandKind.BARRIER, b"", confirmed, timeout_s=wait_s, fence=part.ballot)
+
+        self._led.with_partition(message.topic, message.partition, go_if_known, reply)
+
+    def _settle_receipts(self, part: Partition, client: ClientSession, message: SettleMessages, reply: Reply) -> None:
+        """Reply when all writes of the request have ended, with the first error."""
+        work, log = self._led.consumers_of(part, message.group), part.log
+        work.dispatch.settled = settled = self._led.settled(part, message.group)
+        missing = {at for at, _ in message.dead if at >= log.end or (at < log.start and not settled.has(at)) or at < 0}
+        stored = msgspec.structs.replace(message, dead=tuple([one for one in message.dead if one[0] not in missing]))
+        stored, refused = _valid_entries(stored, settled, part)
+        ordinary, writes, stale = self._receipts.plan(work, stored)
+        outcomes: list[tuple[int, str]] = []
+
+        def written(error: int, text: str = "", *_: object, **__: object) -> None:
+            outcomes.append((error, text))
+            if len(outcomes) > len(writes):
+                error, text = next((outcome for outcome in outcomes if outcome[0]), (OK, ""))
+                if message.dead and not error:
+                    if part.ended:
+                        reply(NOT_LEADER)
+                        return
+                    now = self._led.settled(part, message.group)
+                    missing.update([at for at, _ in stored.dead if at not in stale and not now.has(at)])  # just deleted
+                reply(error, text, refused=(*refused, *sorted(missing)), stale=stale)
+
+        if ordinary.done or ordinary.again:
+            self._settle(part, client, ordinary, [], written)
+        else:
+            written(OK)
+        for write in writes:
+            write(written)
+
+    def _results(self, part: Partition, message: SettleMessages, payload: memoryview) -> Appends:
+        appends: Appends = []
+        at = 0
+        for topic, partition, length in message.results:
+            batch = payload[at : at + length]
+            at += length
+            if check_batch(batch).producer_id >= 0:
+                raise CorgiError(
+                    "invalid-argument", "results must not have a producer ID: the settlement identifies them"
+                )
+            route = self._router.to_write(topic, partition)
+            check_writable(route, batch)
+            if route.group != part.group:
+                hint = "create the results topic with colocate_with=<the queue topic>"
+                raise CorgiError(
+                    "invalid-argument", "the results are in another Paxos group than the message", hint=hint
+                )
+            appends.append((topic, partition, batch))
+        return appends
+
+    def _settle(
+        self, part: Partition, client: ClientSession, message: SettleMessages, appends: Appends, reply: Reply
+    ) -> None:
+        settled, now_ms = self._led.settled(part, message.group), self._host.wall_ms()
+        machine, claim = self._host.groups[part.group].machine, _claim_of(message)
+        if claim is not None and machine.dedup_ids.find(claim.id) is not None:
+            reply(OK)
+            return
+        message, refused = _valid_entries(message, settled, part)
+        if refused and (appends or not (message.done or message.again or message.reopened)):
+            log = part.log
+            text = f"message {refused[0]} is not stored; the partition holds offsets {log.start} to {log.end}"
+            raise CorgiError("offset-out-of-range", text)
+        retrying = [(message.group, offset) for offset, _ in message.again]
+        if not part.retrying.isdisjoint(retrying):
+            raise CorgiError("unsettled", "another retry of the same message is being written")
+        message, repeated = _new_attempts(message, settled, max(now_ms, machine.log_time_ms))
+        message = _without_extended(_without_locked(message, settled, now_ms), part.works.get(message.group))
+        settlement = Settlement(
+            ranges_of(message.done),
+            self._retries(part, message, settled, now_ms),
+            message.reopened,
+            once=bool(appends),
+            by=worker_label(message.worker),
+            why=message.reasons,
+            resets=message.resets,
+        )
+
+        worker = _acknowledging(part, client, message)
+
+        def applied(outcome: Outcome) -> None:
+            if worker is not None:
+                worker.acknowledging = frozenset()
+            part.retrying.difference_update(retrying)
+            work = part.works.get(message.group)
+            if work is not None and not part.ended and outcome.error in (OK, CHECKPOINT_MOVED):
+                if message.holder:
+                    self._release_for_holder(work, message, applied=not outcome.error)
+                else:
+                    self._release(work, client, message, applied=not outcome.error)
+            if outcome.error:
+                reply(OK if outcome.error == DUPLICATE else outcome.error, outcome.detail)
+            else:
+                stored = tuple([result.base_offset for result in outcome.appends[: len(appends)]])
+                reply(OK, "", stored, outcome.timestamp_ms, refused)
+                if repeated and work is not None and not part.ended:
+                    self._reconcile(work, client, message.holder, repeated)
+
+        batch = encode_settlement(SettledKey(message.group, message.topic, message.partition), settlement, now_ms)
+        records = [data_record(claim)] if claim is not None and _accepts_claims(machine) else []
+        body = encode_data(
+            [*appends, (CHECKPOINTS, int(part.group), batch)], [guard_producer_at(0, 0)] if appends else (), records
+        )
+        if len(body) > COMMAND_BYTES_MAX:
+            raise CorgiError(
+                "record-too-large", f"the results have {len(body)} bytes; the limit is {COMMAND_BYTES_MAX}"
+            )
+        wait_s = 0.0
+        if worker is not None:
+            worker.refill(message.done)
+            quiet = message.patient and not self._host.groups[part.group].replica.open_slots
+            wait_s = SHARE_ROUND_S if quiet and worker.at.dispatch.nothing_waits_for(worker, message.done) else 0.0
+        part.retrying.update(retrying)
+        self._host.submit(
+            part.group,
+            CommandKind.DATA,
+            body,
+            applied,
+            timeout_s=timeout_s(message.timeout_ms),
+            fence=part.ballot,
+            wait_s=wait_s,
+        )
+
+    def _retries(
+        self, part: Partition, message: SettleMessages, settled: Settled, now_ms: int
+    ) -> tuple[tuple[int, int, int], ...]:
+        """Return the entries for the retry table. Those that do not fit wait in this leader's memory only."""
+        capacity = tries_max(self._host.groups[part.group].machine.level)
+        free, entries = capacity - len(settled.tries), []
+        for offset, delay_ms in message.again:
+            tried = settled.tries.get(offset)
+            free -= tried is None
+            if tried is not None or free >= 0:
+                entries.append((offset, now_ms + delay_ms, 1 + (tried.attempts if tried else 0)))
+        if len(entries) < len(message.again):
+            self._host.count("queue_retries_not_recorded", len(message.again) - len(entries))
+            if self._host.clock.now() >= self._warn_at:
+                self._warn_at = self._host.clock.now() + WARNING_INTERVAL_S
+                topic = self._router.topics.by_id.get(part.log.topic)
+                where = f"{topic.name if topic else part.log.topic}/{part.log.partition}"
+                text = f"{capacity} messages of {where} wait for a retry by consumer group {message.group!r}"
+                text += "; the attempts of further messages are not counted"
+                self._host.note("retry-table-full", part.group, text)
+        return tuple(entries)
+
+    def _reconcile(self, work: GroupConsumers, client: ClientSession, holder: str, repeated: list[Offset]) -> None:
+        """Have the sender of a repeated retry report what it holds, because only it knows which delivery that is.
+
+        The message may have stayed in flight, if the first copy was applied under another leader or connection. Or it
+        may have been delivered again.
+        """
+        self._host.count("queue_retries_repeated", len(repeated))
+        tries = work.dispatch.settled.tries
+        for worker in dict.fromkeys(map(work.dispatch.leases.taker_of, repeated)):
+            if not isinstance(worker, Worker) or worker.ended or worker.client.closed:
+                continue
+            if worker.name == holder:
+                counted = tuple([(at, tries[at].attempts) for at in repeated if at in tries and at in worker.out])
+                worker.client.push(Taken(worker.attachment.number, (), counted), ())
+            elif worker.client is client and not holder:
+                worker.request_reattach()
+
+    def _release_for_holder(self, work: GroupConsumers, message: SettleMessages, *, applied: bool) -> None:
+        """Release as if the named worker had sent the request, and notify it. Other workers keep their messages."""
+        offsets = (*message.done, *[offset for offset, _ in message.again])
+        takers = {offset: taker for offset in offsets if (taker := work.dispatch.leases.taker_of(offset)) is not None}
+        others = {offset for offset, taker in takers.items() if taker.name != message.holder or taker is work.timed}
+        own = msgspec.structs.replace(
+            message,
+            done=tuple([offset for offset in message.done if offset not in others]),
+            again=tuple([entry for entry in message.again if entry[0] not in others]),
+        )
+        holders = {cast("Worker", taker): set(taker.out) for taker in [takers[at] for at in takers if at not in others]}
+        self._release(work, None, own, applied=applied)
+        if applied and work.timed.leases:
+            self._receipts.acknowledged(work, message.done, message.holder, None)
+            work.wake_consumers()
+        for worker, before in holders.items():
+            worker.notify_released(before.difference(worker.out))
+
+    def _release(
+        self, work: GroupConsumers, client: ClientSession | None, message: SettleMessages, *, applied: bool
+    ) -> None:
+        """Update the dispatcher. A request that was not applied had results for a message that was settled before."""
+        dispatch = work.dispatch
+        dispatch.settled = self._led.settled(work.part, work.name)
+        done = message.done if applied else list(filter(dispatch.settled.has, message.done))
+        dispatch.done(done, client)
+        if work.timed.leases:
+            self._receipts.acknowledged(work, done, message.holder, client)
+        now_ms = self._led.steady_ms()
+        for offset, delay_ms in message.again if applied else ():
+            if dispatch.settled.has(offset):  # it was purged, or it expired, while it was in flight
+                dispatch.failed(offset, 0, client)
+            elif unsure := dispatch.failed(offset, now_ms + delay_ms, client):
+                cast("Worker", unsure).request_reattach()
+        work.wake_consumers()
+
+
+def _last_offset(message: SettleMessages) -> int:
+    pairs = (*message.again, *message.dead, *message.extended)
+    return max((-1, *message.done, *message.reopened, *[pair[0] for pair in pairs]))
+
+
+def _acknowledging(part: Partition, client: ClientSession, message: SettleMessages) -> Worker | None:
+    """Return the worker that acknowledges its own messages with this request, if that is all the request does."""
+    work = part.works.get(message.group)
+    if work is None or not message.done or message.again or message.results or message.holder:
+        return None
+    taker = work.dispatch.leases.taker_of(message.done[0])
+    return taker if isinstance(taker, Worker) and taker.client is client else None
+
+
+def _new_attempts(message: SettleMessages, settled: Settled, now_ms: int) -> tuple[SettleMessages, list[Offset]]:
+    """Return the request without the retries that were counted before, and their offsets.
+
+    Releases before 0.4.0 do not name the attempt. A message that still waits for its retry cannot have failed again.
+    """
+    if not message.again:
+        return message, []
+    attempts = dict(message.attempts)
+
+    def is_repeated(offset: Offset) -> bool:
+        tried = settled.tries.get(offset) or Try(0, 0)
+        if offset in attempts:
+            return attempts[offset] != tried.attempts + 1 and not settled.has(offset)
+        return tried.not_before_ms > now_ms
+
+    repeated = {offset: None for offset, _ in message.again if is_repeated(offset)}
+    if not repeated:
+        return message, []
+    again = tuple([entry for entry in message.again if entry[0] not in repeated])
+    reasons = tuple([entry for entry in message.reasons if entry[0] not in repeated])
+    return msgspec.structs.replace(message, again=again, reasons=reasons), list(repeated)
+
+
+def _without_locked(message: SettleMessages, settled: Settled, now_ms: int) -> SettleMessages:
+    """Leave the messages that share consumers hold out of a purge, because a new leader needs their locks."""
+    if not settled.tries or settled_by.kind_of(message.worker) != "purged":
+        return message
+    locked = dict(settled.tries.locks(now_ms))
+    return msgspec.structs.replace(message, done=tuple([offset for offset in message.done if offset not in locked]))
+
+
+def _without_extended(message: SettleMessages, work: GroupConsumers | None) -> SettleMessages:
+    """Leave out the retries of messages with timed leases, which only their receipts can end."""
+    if work is None or not (message.again and work.timed.leases):
+        return message
+    again = tuple([entry for entry in message.again if entry[0] not in work.timed.leases])
+    reasons = tuple([entry for entry in message.reasons if entry[0] not in work.timed.leases])
+    return msgspec.structs.replace(message, again=again, reasons=reasons)
+
+
+def _claim_of(message: SettleMessages) -> Claim | None:
+    if not (message.token and message.reopened):
+        return None
+    id_ = blake2b(b"reopen/" + message.token, digest_size=dedup.ID_BYTES).digest()
+    return Claim(id_, id_[: dedup.TOKEN_BYTES], window_ms=0)
+
+
+def _accepts_claims(machine: Machine) -> bool:
+    """Return False also for a full table of deduplication IDs, which must not prevent reopening messages."""
+    return machine.level >= levels.DATA_RECORDS and len(machine.dedup_ids) < dedup.IDS_MAX
+
+
+def _valid_entries(
+    message: SettleMessages, settled: Settled, part: Partition
+) -> tuple[SettleMessages, tuple[int, ...]]:
+    """Return the request without entries that cannot be applied, and their offsets. Delays and reasons are capped."""
+    end = part.log.end
+    refused = [offset for offset in (*message.done, *[offset for offset, _ in message.again]) if not 0 <= offset < end]
+    reopened = tuple([offset for offset in message.reopened if can_reopen(settled, offset, part.log)])
+    if not (refused or message.again or message.reopened or message.reasons):
+        return message, ()
+    refused += sorted(set(message.reopened).difference(reopened))
+    valid = msgspec.structs.replace(
+        message,
+        done=tuple([offset for offset in message.done if 0 <= offset < end]),
+        again=tuple(
+            [(offset, min(max(delay, 0), DELAY_MS_MAX)) for offset, delay in message.again if 0 <= offset < end]
+        ),
+        reopened=reopened,
+        reasons=tuple([(offset, reason[:REASON_MAX]) for offset, reason in message.reasons if 0 <= offset < end]),
+    )
+    return valid, tuple(refused)

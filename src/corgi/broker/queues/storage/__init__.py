@@ -1,0 +1,1 @@
+"""Reading messages for delivery, and the caches of hot queues."""

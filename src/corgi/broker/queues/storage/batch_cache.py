@@ -1,0 +1,85 @@
+"""Caches of batches from which consumers take a few records at a time."""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections import OrderedDict
+from collections.abc import Hashable, Sequence
+
+from corgi.base.batch import PREFIX_BYTES, patched_prefix
+from corgi.base.command import Buffer
+from corgi.base.ids import Offset
+from corgi.base.job_headers import expiry_of
+from corgi.base.records import OpenBatch
+
+ENTRY_BYTES = 512  # what a cached batch costs besides its records
+
+
+class StoredBatch:
+    """A verified batch whose first offset is ``base``. It may have gaps. Raises CorgiError "corrupt-batch"."""
+
+    __slots__ = ("_data", "_expiries", "_open", "base", "epoch", "offsets", "size")
+
+    def __init__(self, data: Buffer, base: int, epoch: int) -> None:
+        self._data = bytes(data)
+        self._open = OpenBatch(self._data)
+        self._expiries: dict[int, int] | None = None
+        self.base = base
+        self.epoch = epoch
+        self.size = self._open.length + ENTRY_BYTES
+        header = self._open.header
+        self.offsets: Sequence[int] = range(base, base + header.record_count)
+        if header.record_count != header.last_offset_delta + 1:
+            self.offsets = [record.offset - header.base_offset + base for record in self._open]
+
+    @property
+    def is_dense(self) -> bool:
+        """Whether it has no gaps."""
+        return isinstance(self.offsets, range)
+
+    def positions(self, offsets: Sequence[int]) -> dict[int, int]:
+        """Return the position in the batch of each of these offsets that it holds."""
+        found = {offset: bisect_left(self.offsets, offset) for offset in offsets}
+        return {offset: i for offset, i in found.items() if i < len(self.offsets) and self.offsets[i] == offset}
+
+    def expired(self, offsets: Sequence[Offset], now_ms: int) -> list[Offset]:
+        """Return those of these offsets whose message is past its expiry time."""
+        if self._expiries is None:
+            times = [expiry_of(record.headers) for record in self._open]
+            self._expiries = {at: time for at, time in zip(self.offsets, times, strict=True) if time is not None}
+        return [offset for offset in offsets if self._expiries.get(offset, now_ms + 1) <= now_ms]
+
+    def cut(self, positions: Sequence[int]) -> bytes:
+        """Return a batch with only the records at these ascending positions."""
+        return self._data if len(positions) == len(self.offsets) else self._open.pick(positions)
+
+
+def for_delivery(batch: Buffer, base: int, epoch: int) -> list[Buffer]:
+    """Return the buffers of a stored batch as a consumer must see it, with its offset and leader epoch filled in."""
+    return [patched_prefix(base, len(batch), epoch), memoryview(batch)[PREFIX_BYTES:]]
+
+
+class BatchCache:
+    """Holds up to ``bytes_max`` of batches, and evicts the least recently used."""
+
+    def __init__(self, bytes_max: int) -> None:
+        self.bytes = 0
+        self._bytes_max = bytes_max
+        self._batches: OrderedDict[Hashable, StoredBatch] = OrderedDict()
+
+    def get(self, key: Hashable) -> StoredBatch | None:
+        batch = self._batches.get(key)
+        if batch is not None:
+            self._batches.move_to_end(key)
+        return batch
+
+    def put(self, key: Hashable, batch: StoredBatch) -> None:
+        self.drop(key)
+        self._batches[key] = batch
+        self.bytes += batch.size
+        while self.bytes > self._bytes_max and len(self._batches) > 1:
+            self.bytes -= self._batches.popitem(last=False)[1].size
+
+    def drop(self, key: Hashable) -> None:
+        if (batch := self._batches.pop(key, None)) is not None:
+            self.bytes -= batch.size

@@ -1,0 +1,184 @@
+"""Reading the messages that a consumer has taken: from a queue file, from memory, or from the log.
+
+A consumer receives a whole stored batch if it has taken every record in it, and otherwise a batch cut from it.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Iterator, Sequence
+
+from corgi.base.batch import ATTRIBUTE_CONTROL, ATTRIBUTE_TRANSACTIONAL, parse_header
+from corgi.base.command import Buffer
+from corgi.base.errors import CorgiError
+from corgi.base.ids import Offset, Slot
+from corgi.base.limits import MIB
+from corgi.broker.queues.partition import GroupConsumers
+from corgi.broker.queues.storage.batch_cache import StoredBatch, for_delivery
+from corgi.delivery.values import Waiter
+from corgi.state.index import Entry, PartitionLog
+
+AHEAD_MESSAGES = 100  # values are read ahead for this many messages
+EXPIRED_BYTES_MAX = MIB  # of the batches in which one call finds expired messages
+
+
+class Picked:
+    """The batches to send. ``waiting``: the next message is being read from disk, and the waiter will be called."""
+
+    __slots__ = ("buffers", "error", "lengths", "offsets", "size", "waiting")
+
+    def __init__(self) -> None:
+        self.lengths: list[int] = []
+        self.buffers: list[Buffer] = []
+        self.offsets: list[Offset] = []
+        self.size = 0
+        self.waiting = False
+        self.error: CorgiError | None = None
+
+    def add(self, batch: Buffer, base: int, epoch: int, offsets: Sequence[Offset]) -> None:
+        self.buffers += for_delivery(batch, base, epoch)
+        self.lengths.append(len(batch))
+        self.size += len(batch)
+        self.offsets += offsets
+
+
+def pick(at: GroupConsumers, taken: list[Offset], waiter: Waiter, bytes_max: int, queue: int | None = None) -> Picked:
+    """Read about ``bytes_max`` of these ascending offsets, and remove those from the list.
+
+    Offsets that hold nothing to deliver, or an expired message, are removed too, and are released. ``queue``: all are
+    messages of this queue.
+    """
+    reader = _Reader(at, taken, waiter)
+    picked = reader.picked
+    try:
+        while taken and picked.size < bytes_max and not picked.waiting and reader.expired_bytes < EXPIRED_BYTES_MAX:
+            reader.next_batch(queue)
+        if reader.expired_bytes:
+            taken[:] = filter(at.dispatch.leases.taker_of, taken)
+    except CorgiError as error:
+        picked.error = CorgiError(error.code, f"message {taken[0]} cannot be read: {error.message}")
+    except Exception as error:  # noqa: BLE001 - see ``containment``
+        at.fail(error)
+    return picked
+
+
+class _Reader:
+    def __init__(self, at: GroupConsumers, taken: list[Offset], waiter: Waiter) -> None:
+        self.picked = Picked()
+        self._at = at
+        self._part = at.part
+        self._taken = taken
+        self._waiter = waiter
+        self._expiring = bool(taken) and at.part.index is not None and at.part.index.may_expire(taken[0], taken[-1] + 1)
+        self.expired_bytes = 0
+
+    def next_batch(self, queue: int | None) -> None:
+        log, offset = self._part.log, self._taken[0]
+        i = log.find(offset)
+        entry = log.entry(i) if i < log.count else None
+        if entry is None or offset < max(entry.base_offset, log.start):  # retention or cleanup has deleted it
+            self._discard(len(self._taken) if entry is None else self._before(max(entry.base_offset, log.start)))
+        elif queue is None or not (self._from_memory(queue, entry) or self._from_file(queue)):
+            self._from_log(queue, entry, i)
+
+    def _before(self, end: int) -> int:
+        return bisect_left(self._taken, end)
+
+    def _discard(self, count: int) -> None:
+        self._at.dispatch.discard(self._taken[:count])
+        del self._taken[:count]
+
+    def _send(self, batch: StoredBatch) -> bool:
+        """Send the leading offsets that this batch holds. Return False if it does not hold the first one."""
+        offsets = self._taken[: self._before(batch.offsets[-1] + 1)] if batch.offsets else []
+        if offsets and batch.is_dense and offsets[0] >= batch.base and not self._expiring:
+            self.picked.add(batch.cut([offset - batch.base for offset in offsets]), batch.base, batch.epoch, offsets)
+            del self._taken[: len(offsets)]
+            return True
+        positions = batch.positions(offsets)
+        count = next((i for i, offset in enumerate(offsets) if offset not in positions), len(offsets))
+        sent = self._unexpired(batch, offsets[:count]) if self._expiring else offsets[:count]
+        if sent:
+            self.picked.add(batch.cut([positions[offset] for offset in sent]), batch.base, batch.epoch, sent)
+        del self._taken[:count]
+        return count > 0
+
+    def _unexpired(self, batch: StoredBatch, offsets: list[Offset]) -> list[Offset]:
+        """Expire the messages whose time has passed, and return those that are still in flight afterwards."""
+        if expired := batch.expired(offsets, self._at.wall_ms()):
+            self._at.expire(expired)
+            self.expired_bytes += batch.size
+        return list(filter(self._at.dispatch.leases.taker_of, offsets)) if self.expired_bytes else offsets
+
+    def _from_memory(self, queue: int, entry: Entry) -> bool:
+        part = self._part
+        cached = part.shared.memory.get((part.group, entry.slot, entry.at, queue)) if queue in part.in_memory else None
+        if cached is None or not self._send(cached):
+            return False
+        part.shared.host.count("queue_memory_hits")
+        return True
+
+    def _from_file(self, queue: int) -> bool:
+        file = self._part.shared.files.find(self._part.log, queue)
+        chunk = None if file is None else file.chunk_of(self._taken[0])
+        if file is None or chunk is None:
+            return False
+        batch = file.load(chunk, self._waiter)
+        self.picked.waiting = batch is None
+        return batch is None or self._send(batch)
+
+    def _from_log(self, queue: int | None, entry: Entry, i: int) -> None:
+        part, shared = self._part, self._part.shared
+        key = part.group, entry.slot, entry.at
+        count = self._before(entry.base_offset + entry.records)
+        batch = shared.opened.get(key) if part.log.transactions is None else None
+        if batch is None:
+            value = shared.values.get(part.group, entry.slot, self._waiter, urgent=False, held=False)
+            if isinstance(value, CorgiError):
+                raise value
+            if value is None:
+                self.picked.waiting = True
+                shared.values.ahead(part.group, _slots_after(part.log, self._taken, i, entry.slot))
+                return
+            data = memoryview(value)[entry.at : entry.at + entry.length]
+            if part.log.transactions is not None and self._is_hidden(data, entry):
+                self._discard(count)
+                return
+            if count == entry.records == parse_header(data).record_count and not self._expiring:
+                self.picked.add(data, entry.base_offset, entry.epoch, self._taken[:count])
+                del self._taken[:count]
+                return
+            batch = shared.opened.get(key) or StoredBatch(data, entry.base_offset, entry.epoch)
+            shared.opened.put(key, batch)
+        if queue is not None and queue in part.in_memory:
+            batch = self._cache_for_readers(queue, entry, batch)
+        if not self._send(batch):
+            self._discard(1)
+
+    def _is_hidden(self, data: Buffer, entry: Entry) -> bool:
+        """Return whether this is a transaction marker, or an aborted batch that the group does not read."""
+        header, transactions = parse_header(data), self._part.log.transactions
+        if header.attributes & ATTRIBUTE_CONTROL:
+            return True
+        checked = self._at.read_committed and bool(header.attributes & ATTRIBUTE_TRANSACTIONAL)
+        return checked and transactions is not None and transactions.hides(header.producer_id, entry.base_offset)
+
+    def _cache_for_readers(self, queue: int, entry: Entry, batch: StoredBatch) -> StoredBatch:
+        """Cut out all of the queue's records once, so that its other readers need not."""
+        part = self._part
+        offsets, _ = part.source.find(queue, entry.base_offset, entry.base_offset + entry.records, entry.records)
+        if self._taken[0] not in offsets:
+            return batch
+        cut = StoredBatch(batch.cut(list(batch.positions(offsets).values())), batch.base, batch.epoch)
+        part.shared.memory.put((part.group, entry.slot, entry.at, queue), cut)
+        return cut
+
+
+def _slots_after(log: PartitionLog, taken: Sequence[Offset], i: int, slot: Slot) -> Iterator[Slot]:
+    """Yield the other slots that hold the next messages."""
+    for offset in taken[:AHEAD_MESSAGES]:
+        if i < log.count and offset >= log.entry(i).base_offset + log.entry(i).records:
+            i = log.find(offset)
+            if i < log.count and log.entry(i).slot != slot:
+                slot = log.entry(i).slot
+                yield slot

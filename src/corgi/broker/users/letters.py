@@ -1,0 +1,88 @@
+"""The limits of a user who may use a retry or dead-letter topic only because it consumes the source.
+
+The SDK creates and writes these topics with the consumer's login, so the consumer must be able to. But it cannot choose
+their shape, it cannot cause any number of them, and its records are marked, so that a replay checks them first.
+"""
+
+from __future__ import annotations
+
+from corgi.auth.access import Access, Consumer
+from corgi.base import dead_letters as d
+from corgi.base.batch import ATTRIBUTE_CODEC, ATTRIBUTE_TRANSACTIONAL, check_batch
+from corgi.base.command import Buffer
+from corgi.base.errors import CorgiError
+from corgi.base.limits import BATCH_BYTES_MAX
+from corgi.base.records import RecordFields, encode_batch, read_batch, restamped
+from corgi.broker.service.host import ServiceHost
+from corgi.state.settings import batch_bytes_max
+from corgi.state.topics import Topic
+from corgi.wire.messages import AlterTopic, CreateTopic
+
+LETTER_TOPICS_MAX = 32  # per source and user, for the consumer groups that the user has only by a pattern
+MARKED_RECORDS_MAX = 65_536  # in one batch
+RESERVED_S = 30.0  # how long a topic that may be under way counts against the limit
+_SIZES = frozenset({str(BATCH_BYTES_MAX), str(d.LETTER_BYTES_MAX), str(d.LARGE_LETTER_BYTES_MAX)})
+
+
+class LetterTopics:
+    """This node's view of the retry and dead-letter topics."""
+
+    def __init__(self, host: ServiceHost) -> None:
+        self._host = host
+        self._names: tuple[int, list[str]] = -1, []  # as of this end of `__meta`
+        self._reserved: dict[str, float] = {}  # until when
+
+    def source_of(self, name: str) -> str | None:
+        """Return the recorded source of a topic or, if it does not exist, the one that its creation would record."""
+        topics = self._host.meta.topics.by_name
+        return topics[name].source if name in topics else d.source_of(name, topics) or None
+
+    def is_usual(self, message: CreateTopic | AlterTopic, consumer: Consumer) -> bool:
+        """Return whether the request is one that the SDK makes in order to store a letter."""
+        beside = (consumer.topic, d.retry_topic(*consumer))  # a letter may come from either
+        config = dict(message.config)
+        if config.pop("max_batch_bytes", str(BATCH_BYTES_MAX)) not in _SIZES:
+            return False
+        if isinstance(message, CreateTopic):  # colocation requires the same partitions and durability
+            return message.colocate_with in beside and config.keys() <= {"durability"}
+        topics = [self._host.meta.topics.get(name) for name in (*beside, message.name)]
+        return not config and message.partitions <= max([one.partitions for one in topics if one], default=0)
+
+    def admits(self, access: Access, user: str, name: str, *, reserve: bool) -> bool:
+        """Return whether the user may cause the topic to be created. With ``reserve``, it counts from now on."""
+        consumer = None if name in self._host.meta.topics.by_name else access.consumer_of(user, name)
+        if consumer is None or access.names_group(user, consumer.group):
+            return True
+        now, prefix = self._host.clock.now(), d.name_prefix(consumer.topic)
+        self._reserved = {one: until for one, until in self._reserved.items() if until > now}
+        others = {one for one in (*self._existing(), *self._reserved) if one != name and one.startswith(prefix)}
+        if len(others) >= LETTER_TOPICS_MAX:
+            own = filter(None, [access.consumer_of(user, one) for one in others])
+            counted = [one for one in own if one.topic == consumer.topic and not access.names_group(user, one.group)]
+            if len(counted) >= LETTER_TOPICS_MAX:
+                return False
+        if reserve:
+            self._reserved[name] = now + RESERVED_S
+        return True
+
+    def _existing(self) -> list[str]:
+        topics = self._host.meta.topics
+        if self._names[0] != topics.end:
+            self._names = topics.end, list(filter(d.holds_letters, topics.by_name))
+        return self._names[1]
+
+
+def marked(batch: Buffer, topic: Topic) -> bytes:
+    """Return a client's batch with the header UNVERIFIED on each record. Raises CorgiError."""
+    header = check_batch(memoryview(batch))
+    if header.record_count > MARKED_RECORDS_MAX:
+        raise CorgiError("record-too-large", f"a batch of dead letters may have at most {MARKED_RECORDS_MAX} records")
+    records: list[RecordFields] = [
+        (one.key, one.value, [*[h for h in one.headers if h[0] != d.UNVERIFIED], (d.UNVERIFIED, b"")], one.timestamp)
+        for one in read_batch(batch, checked=True)
+    ]
+    encoded = None if header.attributes & ATTRIBUTE_CODEC else encode_batch(records)
+    if encoded is None or len(encoded) > batch_bytes_max(topic.config):
+        encoded = encode_batch(records, codec="zstd")
+    producer = header.producer_id, header.producer_epoch, header.base_sequence
+    return bytes(restamped(encoded, *producer, transactional=bool(header.attributes & ATTRIBUTE_TRANSACTIONAL)))

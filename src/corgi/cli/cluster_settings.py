@@ -1,0 +1,47 @@
+"""``corgi cluster settings``: the settings that apply to the whole cluster."""
+
+from __future__ import annotations
+
+from corgi.base.errors import CorgiError
+from corgi.cli.connection import ClusterOption, connected, run
+from corgi.cli.exit_codes import Exit
+from corgi.cli.output import OutputOption, print_json, print_table
+
+
+def settings(*changes: str, cluster: ClusterOption = None, output: OutputOption = "table") -> int:
+    """Show or change the default retention of new topics, and the transaction timeout limit of Kafka producers.
+
+    Examples:
+
+    corgi cluster settings retention_ms=604800000
+
+    corgi cluster settings transaction_timeout_max_ms=3600000
+
+    JSON: {"retention_ms", "retention_bytes", "transaction_timeout_max_ms"}
+
+    Parameters
+    ----------
+    changes
+        KEY=VALUE. An empty value selects the default.
+    """
+    wanted: dict[str, str | None] = {}
+    for change in changes:
+        key, equals, value = change.partition("=")
+        if not equals:
+            raise CorgiError("invalid-argument", f"{change!r} is not KEY=VALUE", hint="see: corgi cluster settings")
+        wanted[key] = value or None
+
+    async def work() -> dict[str, int]:
+        async with connected(cluster) as mq:
+            found = await mq.nodes.settings()  # first, so that a user who may not read them changes nothing
+            if wanted:
+                await mq.nodes.configure(**wanted)
+                found = await mq.nodes.settings()
+            return found
+
+    found = run(work())
+    if output == "json":
+        print_json(found)
+    else:
+        print_table(("SETTING", "VALUE"), list(found.items()))
+    return Exit.OK

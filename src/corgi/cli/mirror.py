@@ -1,0 +1,327 @@
+"""``corgi mirror``: copy topics from Kafka or another Corgi cluster, show the lag, and promote the copies."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import re
+import sys
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Literal
+
+from cyclopts import App, Parameter
+
+from corgi.base.errors import CorgiError
+from corgi.cli.connection import ClusterOption, connected, run
+from corgi.cli.exit_codes import Exit
+from corgi.cli.output import OutputOption, print_json, print_table, stderr_console
+from corgi.cli.terminal import format_duration, one_line, plural, say
+
+if TYPE_CHECKING:
+    from corgi.client.admin.mirrors import MirroredTopic
+    from corgi.client.corgi import Corgi
+    from corgi.mirror.copier import Totals
+    from corgi.mirror.kafka.connection import Login
+    from corgi.mirror.promotion import Promotion
+
+PASSWORD_VARIABLE = "CORGI_FROM_PASSWORD"
+WATCH_S = 1.0
+BARS_MAX = 20
+_UNITS = {"": 1, "k": 10**3, "m": 10**6, "g": 10**9, "ki": 2**10, "mi": 2**20, "gi": 2**30}
+
+Texts = Annotated[list[str] | None, Parameter(negative=(), json_list=False)]
+Switch = Annotated[bool, Parameter(negative=())]
+
+app = App(
+    name="mirror",
+    help="Copy topics from Kafka or another Corgi cluster, with their offsets.",
+    help_epilogue="""Examples:
+
+corgi mirror run --from kafka-1:9092 --topics 'orders.*'
+
+corgi mirror status
+
+corgi mirror promote""",
+    help_format="plaintext",
+)
+
+
+@Parameter(name="*")
+@dataclass(frozen=True, kw_only=True)
+class SourceOptions:
+    """How to connect to the source.
+
+    Parameters
+    ----------
+    from_tls
+        Use TLS for the source. The next three imply it.
+    from_ca
+        The CAs to trust for the source, as a PEM file.
+    from_cert
+        A client certificate for the source, as a PEM file.
+    from_key
+        The private key of that certificate.
+    from_user
+        Log in to the source. The password is in CORGI_FROM_PASSWORD or --from-password-file.
+    from_password_file
+        A file that holds the password of --from-user.
+    from_sasl
+        The SASL mechanism of a Kafka source.
+    """
+
+    from_tls: Switch = False
+    from_ca: str | None = None
+    from_cert: str | None = None
+    from_key: str | None = None
+    from_user: str | None = None
+    from_password_file: Path | None = None
+    from_sasl: Literal["plain", "scram-sha-256", "scram-sha-512"] = "scram-sha-512"
+
+    def login(self) -> Login:
+        """Raises CorgiError "invalid-argument" for an incomplete login."""
+        from corgi.client.transport.endpoint import TLS
+        from corgi.mirror.kafka.connection import Login
+
+        files = {"ca": self.from_ca, "cert": self.from_cert, "key": self.from_key}
+        password = os.environ.get(PASSWORD_VARIABLE, "")
+        if self.from_password_file is not None:
+            try:
+                password = self.from_password_file.read_text(encoding="utf-8").rstrip("\r\n")
+            except (OSError, UnicodeError) as error:
+                raise CorgiError("invalid-argument", f"--from-password-file cannot be read: {error}") from None
+        if self.from_user and not password:
+            hint = f"set {PASSWORD_VARIABLE}, or use --from-password-file"
+            raise CorgiError("invalid-argument", "--from-user needs a password", hint=hint)
+        tls = TLS(**files) if self.from_tls or any(files.values()) else None
+        return Login(tls, self.from_sasl.upper(), self.from_user or "", password if self.from_user else "")
+
+
+@app.command(name="run", help_epilogue="")
+def run_(
+    *,
+    from_: Annotated[str, Parameter(name="--from")],
+    topics: Texts = None,
+    exclude: Texts = None,
+    groups: Texts = None,
+    set_: Annotated[Texts, Parameter(name="--set")] = None,
+    rate: str | None = None,
+    metrics: str | None = None,
+    dry_run: Switch = False,
+    source: SourceOptions | None = None,
+    cluster: ClusterOption = None,
+    output: OutputOption = "table",
+) -> int:
+    """Copy topics with their offsets, settings and consumer groups, and follow them until they are promoted.
+
+    Example: corgi mirror run --from kafka-1:9092 --topics 'orders.*'
+
+    JSON, with --dry-run: {"topics": [{"name", "action", "reason", "partitions", "offsets", "settings", "dropped"}],
+    "groups", "groups_not_copied", "acls": [{"rule", "problem"}], "warnings"}
+
+    Parameters
+    ----------
+    from_
+        Kafka's bootstrap servers, or the corgi:// or corgis:// URL of a Corgi cluster.
+    topics
+        A regular expression for whole topic names. It can be repeated. Default: all topics.
+    exclude
+        A regular expression for topics to leave out. It can be repeated.
+    groups
+        A regular expression for the consumer groups whose offsets are copied. Default: all.
+    set_
+        KEY=VALUE: replace a Kafka topic setting in every copy. KEY= leaves it out.
+    rate
+        The limit in bytes per second, such as 50MB.
+    metrics
+        HOST:PORT on which to serve Prometheus metrics.
+    dry_run
+        Only list what would be copied, and what has no equivalent in Corgi.
+    """
+    import asyncio
+
+    from corgi.cli.mirror_report import print_report
+    from corgi.mirror.opening import open_source
+    from corgi.mirror.pace import Pace
+    from corgi.mirror.plan import Selection, pattern
+    from corgi.mirror.report import survey
+    from corgi.mirror.runner import Mirror
+    from corgi.mirror.target import Target
+
+    selection = Selection(pattern(topics or (), exclude or ()), pattern(groups or ()))
+    login, overrides, pace = (source or SourceOptions()).login(), _overrides(set_ or ()), Pace(_rate(rate))
+
+    async def work() -> int:
+        async with connected(cluster) as mq, open_source(from_, login, overrides) as opened:
+            mirror = Mirror(opened, Target(mq._shell), selection, lambda text: say(one_line(text)), pace)
+            if dry_run:
+                print_report(await survey(opened, await mirror.plan(), selection), output)
+                return Exit.OK
+            with contextlib.ExitStack() as stack:
+                watchers = [stack.enter_context(_progress_bars())] if sys.stderr.isatty() else []
+                if metrics is not None:
+                    watchers.append(stack.enter_context(_metrics(mirror.totals, metrics)))
+                if watchers:
+                    stack.callback(asyncio.create_task(_watch(mq, selection.has_topic, watchers)).cancel)
+                await mirror.run()
+        return Exit.OK
+
+    return run(work(), until_terminated=True)
+
+
+@app.command(help_epilogue="")
+def status(*, cluster: ClusterOption = None, output: OutputOption = "table") -> int:
+    """Show the lag of each mirrored topic. The exit code is 3 if one is stalled or stopped.
+
+    Example: corgi mirror status
+
+    JSON: {"topics": [{"name", "source", "state", "partitions", "copied", "lag", "lag_s", "problem"}]}
+    """
+    import msgspec
+
+    async def work() -> list[MirroredTopic]:
+        async with connected(cluster) as mq:
+            return await mq.mirrors()
+
+    topics = run(work())
+    if output == "json":
+        print_json({"topics": msgspec.to_builtins(topics)})
+    elif topics:
+        rows = [(t.name, t.source, t.state, t.partitions, f"{t.lag:,}", f"{t.lag_s:.1f}") for t in topics]
+        print_table(("topic", "source", "state", ">partitions", ">lag", ">lag (s)"), rows)
+        for topic in topics:
+            if topic.problem:
+                say(one_line(f"{topic.name}: {topic.problem}"))
+    else:
+        say("no mirrored topics; start a mirror with: corgi mirror run --from HOST:PORT")
+    return Exit.UNHEALTHY if any(topic.problem for topic in topics) else Exit.OK
+
+
+@app.command(help_epilogue="")
+def promote(
+    *,
+    topics: Texts = None,
+    exclude: Texts = None,
+    force: Switch = False,
+    quiet_for: str = "6s",
+    timeout: str = "10s",
+    from_: Annotated[str | None, Parameter(name="--from")] = None,
+    source: SourceOptions | None = None,
+    cluster: ClusterOption = None,
+    output: OutputOption = "table",
+) -> int:
+    """Verify that the copies are complete, then open them for writing. The exit code is 3 if the source grew late.
+
+    Example: corgi mirror promote --topics 'orders.*'
+
+    JSON: {"topics", "missing": [{"topic", "partition", "first", "end"}], "problems", "warnings"}
+
+    Parameters
+    ----------
+    topics
+        A regular expression for whole topic names. It can be repeated. Default: all mirrored topics.
+    exclude
+        A regular expression for topics to leave out. It can be repeated.
+    force
+        Promote even if the source is gone or the copy is incomplete, and report what is known to be missing.
+    quiet_for
+        How long the source's end offsets and committed offsets must stay the same.
+    timeout
+        How long to wait for a copy that lags.
+    from_
+        The source, if it is not at the address that the mirror used.
+    """
+    import asyncio
+
+    from corgi.client.arguments import seconds_in
+    from corgi.mirror.opening import open_source
+    from corgi.mirror.plan import Selection, pattern
+    from corgi.mirror.promotion import Waits, promote_topics
+    from corgi.mirror.target import Target
+
+    wanted, login = Selection(pattern(topics or (), exclude or ())), (source or SourceOptions()).login()
+    quiet_s = seconds_in(quiet_for, "--quiet-for")
+    waits = Waits(lambda: asyncio.sleep(quiet_s), seconds_in(timeout, "--timeout"))
+
+    async def work() -> Promotion:
+        async with connected(cluster) as mq:
+            return await promote_topics(
+                Target(mq._shell), wanted, lambda stored: open_source(from_ or stored, login), waits, force=force
+            )
+
+    done = run(work())
+    if output == "json":
+        missing = [one._asdict() for one in done.missing]
+        print_json({"topics": done.topics, "missing": missing, "problems": done.problems, "warnings": done.warnings})
+    else:
+        for text in (*done.problems, *done.warnings):
+            say(one_line(f"warning: {text}"))
+        if done.missing:
+            rows = [(one.topic, one.partition, one.first, one.end - 1) for one in done.missing]
+            print_table(("topic", ">partition", ">first", ">last"), rows, title="Offsets that were not copied")
+        say(f"promoted {plural(len(done.topics), 'topic')}" if done.topics else "the topics are already promoted")
+    return Exit.UNHEALTHY if done.missing and not force else Exit.OK
+
+
+Watcher = Callable[[Sequence["MirroredTopic"]], None]
+
+
+async def _watch(mq: Corgi, selected: Callable[[str], bool], watchers: Sequence[Watcher]) -> None:
+    """Pass the state of the selected topics to the watchers, regularly. It is empty while the cluster is down."""
+    import asyncio
+
+    while True:
+        topics = []
+        with contextlib.suppress(CorgiError):
+            topics = [topic for topic in await mq.mirrors() if selected(topic.name)]
+        for watcher in watchers:
+            watcher(topics)
+        await asyncio.sleep(WATCH_S)
+
+
+@contextlib.contextmanager
+def _progress_bars() -> Iterator[Watcher]:
+    """Yield a function that shows a bar for each of the topics with the most lag."""
+    from rich.progress import BarColumn, Progress, TaskProgressColumn, TextColumn
+
+    columns = (TextColumn("{task.description}"), BarColumn(), TaskProgressColumn(), TextColumn("{task.fields[state]}"))
+    with Progress(*columns, console=stderr_console(), transient=True, refresh_per_second=2) as bars:
+
+        def show(topics: Sequence[MirroredTopic]) -> None:
+            for task in bars.task_ids:
+                bars.remove_task(task)
+            for one in sorted(topics, key=lambda one: (not one.problem, -one.lag))[:BARS_MAX]:
+                state = f"{one.state}, {one.lag:,} behind ({format_duration(one.lag_s)})" if one.lag else one.state
+                done = max(one.copied, not one.lag)
+                bars.add_task(one.name, total=done + one.lag, completed=done, state=state)
+
+        yield show
+
+
+@contextlib.contextmanager
+def _metrics(totals: Totals, address: str) -> Iterator[Watcher]:
+    from corgi.mirror.metrics import MirrorMetrics
+    from corgi.server.address import parse_address
+
+    metrics, listen = MirrorMetrics(totals), parse_address(address, what="--metrics")
+    with metrics.served(listen.host, listen.port):
+        yield metrics.update
+
+
+def _overrides(pairs: Sequence[str]) -> dict[str, str]:
+    for pair in pairs:
+        if "=" not in pair[1:]:
+            raise CorgiError("invalid-argument", f"--set needs KEY=VALUE, not {pair!r}", hint="--set retention.ms=-1")
+    return {key: value for key, _, value in (pair.partition("=") for pair in pairs)}
+
+
+def _rate(text: str | None) -> int:
+    """Parse a number of bytes per second. None is no limit, 0."""
+    if text is None:
+        return 0
+    match = re.fullmatch(r"(\d{1,15}(?:\.\d+)?) ?([kmg]i?)?b?(?:/s)?", text.lower())
+    rate = int(float(match[1]) * _UNITS[match[2] or ""]) if match else 0
+    if not rate:
+        raise CorgiError("invalid-argument", f"--rate must be bytes per second, not {text!r}", hint="--rate 50MB")
+    return rate

@@ -1,0 +1,28 @@
+"""The option ``--schema-registry``, which several commands share."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Annotated
+
+from cyclopts import Parameter
+
+if TYPE_CHECKING:
+    from corgi.schemas.decoder import Decoder
+
+RegistryOption = Annotated[
+    str | None,
+    Parameter(
+        name="--schema-registry",
+        env_var="CORGI_SCHEMA_REGISTRY",
+        help="The URL of a schema registry, to show Avro, Protobuf and JSON Schema messages as JSON.",
+    ),
+]
+
+
+def decoder_for(url: str | None) -> Decoder | None:
+    """Return a decoder if there is a registry. It starts nothing until it is used. Raises "invalid-argument"."""
+    if not url:
+        return None
+    from corgi.schemas.decoder import Decoder
+
+    return Decoder(url)

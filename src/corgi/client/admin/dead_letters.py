@@ -1,0 +1,452 @@
+"""``mq.dead_letters``: list, replay, retry and drop a consumer group's dead letters.
+
+Letters are never deleted. A bookkeeping consumer group, ``GROUP.replay``, commits the offsets of those that are
+resolved. An operation covers only the letters that exist when it starts, so a message that fails again during the
+operation is listed again afterwards.
+
+A commit holds a limited number of offset ranges. When a selection alternates with other letters too often to be
+recorded, the transaction also moves those other letters to the end of their partition, where they stay unresolved.
+
+A consumer that may not publish to the topic can still write letters. The broker marks those as unverified, and a replay
+publishes the stored original in their place, so that such a consumer cannot invent a message.
+
+The letters of a topic with a ``redrive_topic`` are stored there; see ``redriven_letters``.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import aclosing
+from functools import partial
+from typing import NamedTuple
+
+from corgi.base import dead_letters as letters
+from corgi.base.batch import HEADER_BYTES
+from corgi.base.errors import CorgiError
+from corgi.base.job_headers import EXPIRES_AT
+from corgi.base.limits import TOPIC_NAME_MAX
+from corgi.base.offset_ranges import committed, difference
+from corgi.base.records import RecordFields, encode_batch
+from corgi.client.admin.error_patterns import error_pattern
+from corgi.client.admin.groups import Groups
+from corgi.client.admin.queues import Queues
+from corgi.client.admin.redriven_letters import RedrivenLetters, redrive_route
+from corgi.client.admin.topics import Topics
+from corgi.client.arguments import between, group_name, topic_name
+from corgi.client.consume.dead_letters import publish_batch
+from corgi.client.consume.replay import replay_pieces
+from corgi.client.core.progress import RANGES_MAX, Progress
+from corgi.client.core.routing import TopicRoute
+from corgi.client.messages import Message
+from corgi.client.pages import Page, cursor_of, numbers_in
+from corgi.client.publish.atomic import Atomic, AtomicBlocks
+from corgi.client.publish.publishing import Publisher
+from corgi.client.trace.model import TracePlace
+from corgi.client.transport.requests import ask_for, route_of
+from corgi.client.transport.shell import Shell
+from corgi.wire.group_messages import CursorInfo, Cursors, CursorsReply
+
+CHUNK_LETTERS = 500  # resolved by one commit
+CHUNK_BYTES = 512 * 1024
+PAGE_LETTERS_MAX = 10_000
+PAGE_BYTES = 4 * 1024 * 1024  # a page ends at the letter that exceeds this
+FETCH_BYTES = 128 * 1024
+SPARSE_RANGES_MAX = 250  # beyond this many ranges, the letters between selected ones are moved
+_NOT_REPLAYED = letters.OWN | {EXPIRES_AT}
+
+assert SPARSE_RANGES_MAX + CHUNK_LETTERS < RANGES_MAX
+
+
+class DeadLetter(Message[bytes], gc=False):
+    """A message that a consumer group gave up on. Its topic, partition and offset are those of the letter."""
+
+    @classmethod
+    def of(cls, message: Message[bytes]) -> DeadLetter:
+        """Return a message of a dead-letter topic with its original key, value and headers, however it is stored."""
+        key, value, headers, _ = fields = _fields(message)
+        if message.header(letters.WRAPPED) is not None:
+            key, value, headers, _ = letters.unwrap(fields)
+        return cls(message.topic, message.partition, message.offset, message.timestamp, key, value, tuple(headers))
+
+    @property
+    def id(self) -> str:
+        """`PARTITION-OFFSET`, which identifies the letter in its topic."""
+        return cursor_of(self.partition, self.offset)
+
+    @property
+    def error(self) -> str:
+        """Why the message was dead-lettered."""
+        return (self.header(letters.ERROR) or b"").decode(errors="replace")
+
+    @property
+    def error_pattern(self) -> str:
+        """The first line of `error`, with "…" in place of ids, amounts and addresses. It groups similar letters."""
+        return error_pattern(self.error)
+
+    @property
+    def attempts(self) -> int:
+        """How many attempts were made, or -1 if that is not recorded."""
+        return _number(self, letters.ATTEMPT)
+
+    @property
+    def unverified(self) -> bool:
+        """Whether it was written by a consumer that may not publish to the topic, so that its content may be false."""
+        return any(name == letters.UNVERIFIED for name, _ in self.headers)
+
+    @property
+    def origin(self) -> TracePlace | None:
+        """The topic, partition and offset of the original message, if they are recorded."""
+        topic = (self.header(letters.TOPIC) or b"")[:TOPIC_NAME_MAX].decode(errors="replace")
+        partition, offset = _number(self, letters.PARTITION), _number(self, letters.OFFSET)
+        return TracePlace(topic, partition, offset) if topic and min(partition, offset) >= 0 else None
+
+
+Selection = Callable[[DeadLetter], bool]
+# Acts on a chunk, directly or in the transaction that resolves it, and returns the letters that it could not resolve.
+_Action = Callable[[Sequence[DeadLetter], Atomic], Awaitable[list[DeadLetter]]]
+
+
+class Resolution(NamedTuple):
+    """How many letters an operation resolved, and how many remain listed because it could not resolve them."""
+
+    resolved: int
+    remaining: int
+
+
+class Backlog(NamedTuple):
+    """The unresolved letters of one partition, as ascending ranges of offsets ``[first, end)``."""
+
+    partition: int
+    ranges: tuple[tuple[int, int], ...]
+
+    @property
+    def size(self) -> int:
+        """The number of offsets. It includes transaction markers, so there may be fewer letters."""
+        return sum(end - first for first, end in self.ranges)
+
+
+class DeadLetters:
+    """The dead letters of one topic and consumer group, from `mq.dead_letters`.
+
+    `retry`, `replay` and `drop` cover the letters that exist when they start: those for which `select` returns True,
+    or all. They can be cancelled at any time. All methods raise "unknown-topic" and "unknown-group".
+    """
+
+    def __init__(self, shell: Shell, publisher: Publisher, topic: str, group: str) -> None:
+        self._resolved = 0
+        self._shell = shell
+        self._publisher = publisher
+        self._topics = Topics(shell)
+        self._blocks = AtomicBlocks(shell, publisher)
+        self._topic = topic_name(topic)
+        self._group = group_name(group)
+        self._dead_topic = letters.dead_topic(topic, group)
+        self._bookkeeper = letters.bookkeeper(group)
+
+    @property
+    def resolved(self) -> int:
+        """How many letters the operations of this object have resolved so far. It shows their progress."""
+        return self._resolved
+
+    async def unresolved(self) -> AsyncIterator[DeadLetter]:
+        """Yield the letters that have not been replayed, retried or dropped."""
+        if (redriven := await self._redriven()) is not None:
+            async for messages in redriven.chunks():
+                for message in messages:
+                    yield DeadLetter.of(message)
+            return
+        for cursor in await self._cursors():
+            async for chunk in self._chunks(cursor, _progress(cursor), CHUNK_BYTES):
+                for letter in chunk:
+                    yield letter
+
+    async def page(self, *, after: str | None = None, limit: int = 100) -> Page[DeadLetter]:
+        """Return a page of `unresolved`, with up to `limit` letters and about 4 MiB.
+
+        Args:
+            after: The `next` of the previous page, or the `id` of a letter.
+            limit: The maximum number of letters, up to 10,000.
+        """
+        between(limit, "limit", 1, PAGE_LETTERS_MAX)
+        last = (-1, -1) if after is None else numbers_in(after, 2)
+        if (redriven := await self._redriven()) is not None:
+            return await _page_of(redriven, last, limit)
+        ranges = [(one.partition, *span) for one in await self.backlog() for span in one.ranges]
+        if not ranges:
+            return Page([], None)
+        dead, size = await self._topics.describe(self._dead_topic), 0
+        items: list[DeadLetter] = []
+        for partition, first, end in ranges:
+            offset = first if partition > last[0] else max(first, last[1] + 1) if partition == last[0] else end
+            while offset < end:
+                messages, following = await self._topics.fetch(dead, partition, offset, bytes_max=FETCH_BYTES)
+                for letter in [DeadLetter.of(message) for message in messages if message.offset < end]:
+                    if len(items) == limit or size > PAGE_BYTES:
+                        return Page(items, items[-1].id)
+                    items.append(letter)
+                    size += letters.size_of(_fields(letter))
+                offset = following if following > offset else end
+        return Page(items, None)
+
+    async def backlog(self) -> list[Backlog]:
+        """Return the offsets of the unresolved letters in each partition, without reading the letters."""
+        if (redriven := await self._redriven()) is not None:
+            return [Backlog(number, await redriven.ranges(number)) for number in range(redriven.route.partitions)]
+        return [
+            Backlog(one.partition, difference(((one.start, one.end),), committed(max(one.offset, 0), one.ranges)))
+            for one in await self._cursors()
+        ]
+
+    async def drop(self, select: Selection | None = None) -> Resolution:
+        """Resolve letters without handling them."""
+
+        async def nothing(_chunk: Sequence[DeadLetter], _tx: Atomic) -> list[DeadLetter]:
+            return []
+
+        if (redriven := await self._redriven()) is not None:
+            return await self._resolve_redriven(redriven, select, replay=False)
+        return await self._resolve(nothing, CHUNK_BYTES, select)
+
+    async def replay(self, select: Selection | None = None, *, unverified: bool = False) -> Resolution:
+        """Publish each letter to its topic again. Letters that the topic does not accept remain.
+
+        For a letter that is `unverified`, the original message is published. If that is gone, the letter remains.
+
+        Args:
+            select: Returns whether to replay a letter.
+            unverified: If the original is gone, trust the letter and publish its content.
+        """
+        if (redriven := await self._redriven()) is not None:
+            return await self._resolve_redriven(redriven, select, replay=True)
+        route, republish = await route_of(self._shell, self._topic), partial(self._republish, trust=unverified)
+        return await self._resolve(republish, min(CHUNK_BYTES, route.batch_bytes_max - HEADER_BYTES), select)
+
+    async def retry(self, select: Selection | None = None) -> Resolution:
+        """Have only this group handle the original messages again. Letters whose original is gone remain."""
+        config = (await route_of(self._shell, self._topic)).info.config
+        if config.get("cleanup") == "settled" and config.get("cleanup_groups") == self._group:
+            return await self.replay(select)  # the originals are deleted, and no other group depends on the topic
+        if await self._redriven() is not None:
+            text = f"the letters of {self._topic!r} are in its redrive topic, and other consumer groups read it too"
+            raise CorgiError("invalid-argument", text, hint="replay them, which all consumer groups receive")
+        return await self._resolve(self._reopen, CHUNK_BYTES, select)
+
+    # Letters in a redrive topic
+
+    async def _redriven(self) -> RedrivenLetters | None:
+        route = await redrive_route(self._shell, self._topic, self._group)
+        return None if route is None else RedrivenLetters(self._shell, self._publisher, self._topic, self._group, route)
+
+    async def _resolve_redriven(
+        self, redriven: RedrivenLetters, select: Selection | None, *, replay: bool
+    ) -> Resolution:
+        resolved = remaining = 0
+        async for messages in redriven.chunks():
+            chosen = [letter for letter in map(DeadLetter.of, messages) if select is None or select(letter)]
+            done = await redriven.republish(chosen) if replay else chosen
+            await redriven.settle(done)
+            resolved, remaining = resolved + len(done), remaining + len(chosen) - len(done)
+            self._resolved += len(done)
+        return Resolution(resolved, remaining)
+
+    # Progress
+
+    async def _cursors(self) -> Sequence[CursorInfo]:
+        try:
+            route = await route_of(self._shell, self._dead_topic)
+        except CorgiError as error:
+            if error.code != "unknown-topic":
+                raise
+            await self._topics.offsets(self._topic)
+            await Groups(self._shell, self._topics).describe(self._group)
+            return ()  # both exist, and no message has been dead-lettered yet
+        units = tuple([(route.topic, partition, 0) for partition in range(route.partitions)])
+        return (await ask_for(self._shell, Cursors(self._bookkeeper, units), CursorsReply)).cursors
+
+    async def _chunks(self, cursor: CursorInfo, progress: Progress, bytes_max: int) -> AsyncIterator[list[DeadLetter]]:
+        """Yield the unresolved letters of a partition up to its end at the time of ``cursor``."""
+        if progress.position >= cursor.end:
+            return
+        start, end = {cursor.partition: progress.position}, {cursor.partition: int(cursor.end)}
+        chunk: list[DeadLetter] = []
+        size = 0
+        async for piece in replay_pieces(self._shell, self._topics, self._dead_topic, start, end, None, True):
+            for letter in map(DeadLetter.of, piece):
+                letter_size = letters.size_of(_fields(letter))
+                if chunk and (len(chunk) >= CHUNK_LETTERS or size + letter_size > bytes_max):
+                    yield chunk
+                    chunk, size = [], 0
+                if progress.register_received([letter.offset], letter.offset + 1):
+                    chunk.append(letter)
+                    size += letter_size
+        if chunk:
+            yield chunk
+
+    async def _resolve(self, action: _Action, bytes_max: int, select: Selection | None) -> Resolution:
+        resolved = remaining = 0
+        for cursor in await self._cursors():
+            dead = await route_of(self._shell, self._dead_topic)
+            bytes_max = bytes_max if select is None else min(bytes_max, dead.batch_bytes_max - HEADER_BYTES)
+            progress, version = _progress(cursor), cursor.version
+            async for chunk in self._chunks(cursor, progress, bytes_max):
+                chosen = chunk if select is None else [letter for letter in chunk if select(letter)]
+                if not chosen:
+                    continue
+                recorded = len(progress.checkpoint()[1])
+                if recorded + len(chosen) >= RANGES_MAX:  # it might not be recorded
+                    remaining += len(chosen)
+                    continue
+                moved = _to_move(chunk, chosen, SPARSE_RANGES_MAX - recorded, dead)
+                async with self._blocks.block("", "60s") as tx:
+                    failed = {letter.offset for letter in await action(chosen, tx)}
+                    for letter in moved:
+                        tx.publish(
+                            self._dead_topic, letter.value, key=letter.key, headers=letter.headers,
+                            timestamp=letter.timestamp, partition=letter.partition,
+                        )  # fmt: skip
+                    for letter in (*chosen, *moved):
+                        if letter.offset not in failed:
+                            progress.done(letter.offset)
+                    offset, ranges = progress.checkpoint()
+                    # The version makes a concurrent operation fail instead of resolving a letter twice.
+                    tx.checkpoint(
+                        self._bookkeeper, self._dead_topic, cursor.partition, offset,
+                        version=version, owner_epoch=cursor.owner_epoch, member=cursor.member, ranges=ranges,
+                    )  # fmt: skip
+                version += 1
+                resolved += len(chosen) - len(failed)
+                self._resolved += len(chosen) - len(failed)
+                remaining += len(failed)
+        return Resolution(resolved, remaining)
+
+    # Actions
+
+    async def _republish(self, chunk: Sequence[DeadLetter], tx: Atomic, *, trust: bool) -> list[DeadLetter]:
+        route, dead = await route_of(self._shell, self._topic), await route_of(self._shell, self._dead_topic)
+        two_phases = not any(one.queues or one.info.config.get("durability") == "memory" for one in (route, dead))
+        stored = await self._originals([letter for letter in chunk if letter.unverified or _omitted(letter)])
+        failed = []
+        for letter in chunk:
+            usable = not _omitted(letter) and (trust or not letter.unverified)
+            original = stored.get(letter.offset, letter if usable else None)
+            if original is None or (original.key is None and route.needs_key):
+                failed.append(letter)
+                continue
+            dropped = _NOT_REPLAYED | {letters.UNVERIFIED} if original is letter else _NOT_REPLAYED
+            headers = [header for header in original.headers if header[0] not in dropped]
+            fields = (original.key, original.value, headers, int(self._shell.wall() * 1000))
+            partition = _partition_for(route, letter, original.key)
+            atomic = two_phases or route.groups[partition] == dead.groups[letter.partition]
+            if atomic and not _omitted(letter) and letters.fits(fields, route.batch_bytes_max):
+                tx.publish(self._topic, original.value, key=original.key, headers=headers, partition=partition)
+            elif (batch := _smallest_batch(fields, route.batch_bytes_max)) is not None:
+                await publish_batch(self._shell, route.topic, partition, int(route.groups[partition]), batch)
+            else:
+                failed.append(letter)
+        return failed
+
+    async def _reopen(self, chunk: Sequence[DeadLetter], _tx: Atomic) -> list[DeadLetter]:
+        route, dead = await route_of(self._shell, self._topic), await route_of(self._shell, self._dead_topic)
+        recreated = dead.topic < route.topic  # then an offset in a letter may belong to an earlier topic of this name
+        starts = await self._topics.offsets(self._topic, "earliest")
+        found = await self._originals(chunk) if recreated else {}
+        failed: list[DeadLetter] = []
+        by_partition: dict[int, list[DeadLetter]] = {}
+        for letter in chunk:
+            partition, offset = _number(letter, letters.PARTITION), _number(letter, letters.OFFSET)
+            stored = partition in starts and offset >= starts[partition]
+            if stored and (not recreated or letter.offset in found):
+                by_partition.setdefault(partition, []).append(letter)
+            else:
+                failed.append(letter)
+        for partition, some in by_partition.items():
+            if not await self._reopened(partition, some):
+                failed += [letter for letter in some if not await self._reopened(partition, [letter])]
+        return failed
+
+    async def _reopened(self, partition: int, some: Sequence[DeadLetter]) -> bool:
+        offsets = [_number(letter, letters.OFFSET) for letter in some]
+        try:
+            await Queues(self._shell).reopen(self._topic, partition, offsets, group=self._group)
+        except CorgiError as error:
+            if error.code != "offset-out-of-range":
+                raise
+            return False
+        return True
+
+    async def _originals(self, some: Sequence[DeadLetter]) -> dict[int, Message[bytes]]:
+        """Return the messages that these letters were made from and that are still stored, by the letter's offset."""
+        if not some:
+            return {}
+        topic = await self._topics.describe(self._topic)
+        places = {one.offset: (_number(one, letters.PARTITION), _number(one, letters.OFFSET)) for one in some}
+        valid = {(at, offset) for at, offset in places.values() if 0 <= at < len(topic.partitions) and offset >= 0}
+        stored = {(one.partition, one.offset): one for one in await self._topics.read(topic, sorted(valid))}
+        pairs = [(letter, stored.get(places[letter.offset])) for letter in some]
+        return {letter.offset: one for letter, one in pairs if one is not None and _is_copy(letter, one)}
+
+
+async def _page_of(redriven: RedrivenLetters, after: Sequence[int], limit: int) -> Page[DeadLetter]:
+    items: list[DeadLetter] = []
+    size = 0
+    async with aclosing(redriven.chunks(after)) as chunks:
+        async for messages in chunks:
+            for letter in map(DeadLetter.of, messages):
+                if len(items) == limit or size > PAGE_BYTES:
+                    return Page(items, items[-1].id)
+                items.append(letter)
+                size += letters.size_of(_fields(letter))
+    return Page(items, None)
+
+
+def _omitted(letter: DeadLetter) -> bool:
+    return letter.header(letters.OMITTED) is not None
+
+
+def _is_copy(letter: DeadLetter, message: Message[bytes]) -> bool:
+    same_content = _omitted(letter) or (message.key or b"", message.value) == (letter.key or b"", letter.value)
+    return same_content and message.timestamp == letter.timestamp
+
+
+def _progress(cursor: CursorInfo) -> Progress:
+    offset = max(cursor.offset, cursor.start)
+    return Progress(offset, [(max(first, offset), end) for first, end in cursor.ranges if end > offset])
+
+
+def _to_move(
+    chunk: Sequence[DeadLetter], chosen: Sequence[DeadLetter], ranges_left: int, dead: TopicRoute
+) -> list[DeadLetter]:
+    """Return the other letters of the chunk, if resolving only the chosen ones would take too many ranges."""
+    if len(chosen) == len(chunk) or "compact" in dead.info.config.get("cleanup", ""):
+        return []  # under compaction, a moved letter would replace a newer one with the same key
+    offsets = {letter.offset for letter in chosen}
+    if sum(offset - 1 not in offsets for offset in offsets) <= ranges_left:
+        return []
+    bytes_max = min(CHUNK_BYTES, dead.batch_bytes_max)
+    return [letter for letter in chunk if letter.offset not in offsets and letters.fits(_fields(letter), bytes_max)]
+
+
+def _number(letter: DeadLetter, name: str) -> int:
+    """Return a numeric header, or -1 if it is missing or invalid."""
+    text = letter.header(name) or b""
+    return int(text[:18]) if text.isdigit() else -1
+
+
+def _fields(letter: Message[bytes]) -> RecordFields:
+    return letter.key, letter.value, list(letter.headers), letter.timestamp
+
+
+def _partition_for(route: TopicRoute, letter: DeadLetter, key: bytes | None) -> int:
+    """Return the partition that the message came from, or the one of its key if that is no longer valid."""
+    partition = _number(letter, letters.PARTITION)
+    if not route.queues and 0 <= partition < route.partitions:
+        return partition
+    return letter.partition % route.partitions if key is None else route.keyed[key]
+
+
+def _smallest_batch(fields: RecordFields, bytes_max: int) -> bytes | None:
+    """Encode one record, compressed if necessary. Return None if it exceeds the limit with every codec."""
+    for codec in ("none", "zstd", "gzip"):
+        if len(batch := encode_batch([fields], codec=codec)) <= bytes_max:
+            return batch
+    return None

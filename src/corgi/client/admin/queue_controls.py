@@ -1,0 +1,186 @@
+"""Counts, purges, pauses and limits of one consumer group in a topic with queues. ``mq.queues`` is their API."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable, Sequence
+from typing import Any, TypedDict, TypeVar, cast
+
+import msgspec
+
+from corgi.base import dead_letters
+from corgi.base.errors import CorgiError
+from corgi.base.ids import Offset
+from corgi.base.queue_controls import CONCURRENCY_MAX, NO_CONTROLS, ControlChange, check_change, interval_ms
+from corgi.client.admin.redriven_letters import redrive_route
+from corgi.client.arguments import between
+from corgi.client.core.routing import TopicRoute
+from corgi.client.transport.requests import ask_for, route_of
+from corgi.client.transport.shell import Shell
+from corgi.wire import queue_messages as q
+from corgi.wire.group_bounds import NAME_CHARS_MAX
+from corgi.wire.group_messages import Cursors, CursorsReply
+
+R = TypeVar("R", q.CountQueuesReply, q.PurgeQueuesReply, q.ControlQueuesReply)
+
+
+class QueueStats(msgspec.Struct, frozen=True):
+    """The messages of a topic with queues, as one consumer group sees them.
+
+    Attributes:
+        ready: Messages that wait for their first attempt, also behind others of their key, a pause or a limit.
+        running: Messages in flight, including those that workers have prefetched.
+        retrying: Messages that wait for redelivery after a failure, or after the death of their consumer.
+        delayed: The topic's pending timers.
+        dead: Dead letters that have not been retried, replayed or dropped. With a `redrive_topic`, all unsettled
+            messages of that topic, or 0 if the user may not see it.
+        paused: Whether the whole group is paused.
+    """
+
+    ready: int
+    running: int
+    retrying: int
+    delayed: int
+    dead: int
+    paused: bool
+
+
+class QueueLimits(TypedDict, total=False):
+    """The limits of a consumer group. A rate is text such as "10/s", "100/m", "3/5m", "50/h" or "1/d".
+
+    Attributes:
+        key_concurrency: How many messages of one key may run at once. The default is 1; more gives up their order.
+        key_rate: The rate at which the messages of each key are delivered.
+        concurrency: How many messages the whole group may have in flight.
+        rate: The rate at which the whole group receives messages.
+    """
+
+    key_concurrency: int | None
+    key_rate: str | None
+    concurrency: int | None
+    rate: str | None
+
+
+class QueueControls(msgspec.Struct, frozen=True):
+    """The pauses and limits of a consumer group. See `QueueLimits`; None means no limit.
+
+    Attributes:
+        paused: Whether the whole group is paused.
+        paused_keys: The keys that are paused on their own, sorted.
+    """
+
+    paused: bool
+    paused_keys: tuple[bytes, ...]
+    key_concurrency: int
+    key_rate: str | None
+    concurrency: int | None
+    rate: str | None
+
+
+def change_of(limits: QueueLimits) -> ControlChange:
+    """Convert the arguments of ``configure``. Raises "invalid-argument"."""
+    values: dict[str, Any] = {}
+    for name, value in limits.items():
+        if name in ("key_concurrency", "concurrency"):
+            default = int(name == "key_concurrency")
+            values[name] = default if value is None else between(cast("int", value), name, 1, CONCURRENCY_MAX)
+        elif name not in ("key_rate", "rate"):
+            text = f"there is no limit {name!r}; the limits are {', '.join(QueueLimits.__annotations__)}"
+            raise CorgiError("invalid-argument", text)
+        elif value is None:
+            values[name] = ""
+        elif isinstance(value, str):
+            interval_ms(value, name)
+            values[name] = value
+        else:
+            raise CorgiError("invalid-argument", f"{name} must be text such as '10/s', not {value!r}")
+    return ControlChange(**values)
+
+
+class GroupQueues:
+    """Sends a request to the leader of each partition, and combines the replies."""
+
+    def __init__(self, shell: Shell, group: str, route: TopicRoute) -> None:
+        self._shell = shell
+        self._group = group
+        self._route = route
+        self._by = shell.process_name[: NAME_CHARS_MAX - 10]
+        self._one_per_paxos_group = {group: partition for partition, group in enumerate(route.groups)}.values()
+
+    async def stats(self) -> QueueStats:
+        counts, dead = await asyncio.gather(self.counts(), self._count_dead())
+        return msgspec.structs.replace(counts, dead=dead)
+
+    async def counts(self) -> QueueStats:
+        """Return the statistics without the dead letters."""
+        counts = await self._count(paused_keys=False)
+        return QueueStats(
+            sum(one.ready for one in counts),
+            sum(one.running for one in counts),
+            sum(one.retrying for one in counts),
+            sum(counts[partition].delayed for partition in self._one_per_paxos_group),
+            0,
+            any(one.controls is not None and one.controls.paused for one in counts),
+        )
+
+    async def controls(self) -> QueueControls:
+        stored = [reply.controls or NO_CONTROLS for reply in await self._count(paused_keys=True)]
+        keys, first = sorted([key for one in stored for key in one.paused_keys]), stored[0]
+        return QueueControls(
+            any(one.paused for one in stored), tuple(keys), first.key_concurrency, first.key_rate or None,
+            first.concurrency or None, first.rate or None,
+        )  # fmt: skip
+
+    async def change(self, change: ControlChange) -> None:
+        route = self._route
+        check_change(msgspec.structs.replace(change, partitions=route.partitions))
+        partitions = range(route.partitions) if change.key is None else [route.keyed[change.key]]
+        requests = [q.ControlQueues(route.topic, partition, self._group, change, self._by) for partition in partitions]
+        await asyncio.gather(*[self._ask(request, q.ControlQueuesReply) for request in requests])
+
+    async def purge(self, *, delayed: bool, leased: bool = False) -> int:
+        """Cancel the timers first, so that one that fires meanwhile is purged as a message."""
+        cancelled = await self._purge_all(self._one_per_paxos_group, timers=True) if delayed else 0
+        return cancelled + await self._purge_all(range(self._route.partitions), timers=False, leased=leased)
+
+    async def _purge_all(self, partitions: Iterable[int], *, timers: bool, leased: bool = False) -> int:
+        async def purge(partition: int) -> int:
+            count, before, more = 0, Offset(-1), True
+            while more:
+                request = q.PurgeQueues(self._route.topic, partition, self._group, timers, before, self._by, leased)
+                reply = await self._ask(request, q.PurgeQueuesReply)
+                count, before, more = count + reply.count, reply.before, reply.more
+            return count
+
+        return sum(await asyncio.gather(*map(purge, partitions)))
+
+    async def _count(self, *, paused_keys: bool) -> Sequence[q.CountQueuesReply]:
+        route = self._route
+        requests = [q.CountQueues(route.topic, number, self._group, paused_keys) for number in range(route.partitions)]
+        return await asyncio.gather(*[self._ask(request, q.CountQueuesReply) for request in requests])
+
+    async def _count_dead(self) -> int:
+        try:
+            if (route := await redrive_route(self._shell, self._route.name, self._group)) is not None:
+                counts = await GroupQueues(self._shell, self._group, route).counts()
+                return counts.ready + counts.running + counts.retrying
+        except CorgiError as error:
+            if error.code != "permission-denied":  # consumers need no right to a redrive topic
+                raise
+            return 0
+        try:
+            route = await route_of(self._shell, dead_letters.dead_topic(self._route.name, self._group))
+            units = tuple([(route.topic, partition, 0) for partition in range(route.partitions)])
+            reply = await ask_for(self._shell, Cursors(dead_letters.bookkeeper(self._group), units), CursorsReply)
+        except CorgiError as error:
+            if error.code != "unknown-topic":
+                raise
+            return 0
+        count = 0
+        for cursor in reply.cursors:
+            position = max(cursor.offset, cursor.start)
+            count += cursor.end - position - sum(end - max(at, position) for at, end in cursor.ranges if end > position)
+        return count
+
+    async def _ask(self, request: q.CountQueues | q.PurgeQueues | q.ControlQueues, kind: type[R]) -> R:
+        return await ask_for(self._shell, request, kind, group=int(self._route.groups[request.partition]))

@@ -1,0 +1,420 @@
+"""``mq.queues``: inspecting, purging, reopening, pausing and limiting the queues of a topic."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections.abc import Sequence
+from typing import Unpack
+
+import msgspec
+
+from corgi.base import settled_by
+from corgi.base.errors import CorgiError
+from corgi.base.ids import Offset
+from corgi.base.queue_controls import ControlChange
+from corgi.client.admin.queue_controls import GroupQueues, QueueControls, QueueLimits, QueueStats, change_of
+from corgi.client.arguments import OFFSET_MAX, between, group_name, topic_name
+from corgi.client.consume.options import check_queues
+from corgi.client.core.routing import TopicRoute
+from corgi.client.messages import Message
+from corgi.client.pages import Page, bad_cursor
+from corgi.client.publish.publishing import as_bytes
+from corgi.client.transport.fetching import FetchTarget, fetch_each
+from corgi.client.transport.requests import ask_for, route_of
+from corgi.client.transport.shell import Shell
+from corgi.wire.group_bounds import NAME_CHARS_MAX
+from corgi.wire.queue_bounds import FOUND_MAX, HOT_MAX
+from corgi.wire.queue_messages import (
+    FindHotQueues,
+    FindHotQueuesReply,
+    FindQueues,
+    FindQueuesReply,
+    QueueInfo,
+    SettleMessages,
+    SettleMessagesReply,
+)
+
+COUNTED_MS = 2_000  # a shorter period gives no meaningful rate
+LIST_BUDGET_MS = 80  # how long a node counts queues before it estimates the rest
+ONE_BATCH = 1  # bytes; a fetch always returns at least one whole batch
+
+_CURSOR = re.compile(r"([0-9]{1,9})-((?:[0-9a-f]{2}){0,32})")  # a partition, and a position in it
+
+
+class QueueDescription(msgspec.Struct, frozen=True):
+    """A queue as one consumer group sees it.
+
+    Attributes:
+        key: The key of the queue's messages. In a listing, None stands for a partition's messages without a key.
+        partition: The partition that stores them.
+        length: The number of unsettled messages.
+        oldest_ms: The timestamp of the first of them, in milliseconds since 1970.
+        attempts: How often the first message has failed.
+        not_before_ms: When it is redelivered, or 0 if it is not waiting for a retry.
+        worker: The worker that has messages of the queue in flight, or "".
+    """
+
+    key: bytes | None
+    partition: int
+    length: int
+    oldest_ms: int
+    attempts: int
+    not_before_ms: int
+    worker: str
+
+
+class QueueList(msgspec.Struct, frozen=True):
+    """The result of `mq.queues.list`.
+
+    Attributes:
+        total: The number of queues with unsettled messages.
+        longest: The longest queues, longest first. Their lengths are always exact.
+        exact: False if `total` is an estimate and `longest` may miss a queue.
+    """
+
+    total: int
+    longest: tuple[QueueDescription, ...]
+    exact: bool = True
+
+
+class QueueRate(msgspec.Struct, frozen=True):
+    """A busy queue.
+
+    Attributes:
+        key: The key of the queue's messages.
+        partition: The partition that stores them.
+        rate: Messages published per second.
+        tier: Where its readers get messages from: "log", "memory" or "file".
+    """
+
+    key: bytes
+    partition: int
+    rate: float
+    tier: str = "log"
+
+
+class QueueRates(msgspec.Struct, frozen=True):
+    """The result of `mq.queues.top`.
+
+    Attributes:
+        total: Messages published per second to the whole topic.
+        highest: The busiest queues, busiest first.
+    """
+
+    total: float
+    highest: tuple[QueueRate, ...]
+
+
+class Queues:
+    """`mq.queues`. Every method raises "unknown-topic", or "invalid-argument" for a topic without queues."""
+
+    def __init__(self, shell: Shell) -> None:
+        self._shell = shell
+
+    async def list(
+        self, topic: str, *, group: str, limit: int | None = None, exact: bool = False, most: int = 20
+    ) -> QueueList:
+        """List the queues with the most unsettled messages.
+
+        Args:
+            topic: The topic.
+            group: The consumer group whose backlog is counted.
+            limit: The maximum number of queues to return, from 1 to 1,000. The default is 20.
+            exact: Count every message, however long that takes. By default, a partition with more than about 250,000
+                unsettled messages is counted for 80 ms and the rest is estimated.
+            most: The former name of `limit`.
+
+        Returns:
+            The number of non-empty queues, and the longest ones.
+        """
+        limit = between(most if limit is None else limit, "limit", 1, FOUND_MAX)
+        route, budget_ms = await self._route(topic), 0 if exact else LIST_BUDGET_MS
+        replies = await asyncio.gather(
+            *[self._find(route, partition, group, limit, None, budget_ms) for partition in range(route.partitions)]
+        )
+        found = [(info, partition) for partition, reply in enumerate(replies) for info in reply.found]
+        found.sort(key=lambda one: -one[0].count)
+        longest = await self._describe_all(route, found[:limit])
+        return QueueList(sum(reply.queues for reply in replies), longest, all(one.exact for one in replies))
+
+    async def top(self, topic: str, *, limit: int | None = None, most: int = 20) -> QueueRates:
+        """List the queues that received the most messages in the last five to ten seconds.
+
+        If nobody has used the topic's queues yet, the call takes two seconds to count.
+
+        Args:
+            topic: The topic.
+            limit: The maximum number of queues to return, from 1 to 100. The default is 20.
+            most: The former name of `limit`.
+
+        Returns:
+            The topic's message rate, and the busiest queues. Queues with a queue file are listed even when idle.
+        """
+        limit = between(most if limit is None else limit, "limit", 1, HOT_MAX)
+        route = await self._route(topic)
+        replies = await self._hot(route, limit)
+        missing_ms = COUNTED_MS - min(reply.over_ms for reply in replies)
+        if missing_ms > 0:
+            await asyncio.sleep(missing_ms / 1000)
+            replies = await self._hot(route, limit)
+        rates = [
+            QueueRate(one.key, partition, one.count * 1000 / max(reply.over_ms, 1), one.tier)
+            for partition, reply in enumerate(replies)
+            for one in reply.found
+        ]
+        rates.sort(key=lambda one: (-one.rate, one.key))
+        total = sum(reply.total * 1000 / max(reply.over_ms, 1) for reply in replies)
+        return QueueRates(total, tuple(rates[:limit]))
+
+    async def describe(self, topic: str, key: str | bytes, *, group: str) -> QueueDescription:
+        """Describe one queue.
+
+        Args:
+            topic: The topic.
+            key: The queue's key.
+            group: The consumer group.
+
+        Returns:
+            The description. At most 1,000 messages are counted, and an empty queue has length 0.
+        """
+        route, partition, name = await self._queue(topic, key)
+        reply = await self._find(route, partition, group, FOUND_MAX, name)
+        for info in reply.found:
+            if first := (await self._messages(route, [(partition, info.first)]))[0]:
+                return _described(info, first)
+        return QueueDescription(name, partition, 0, 0, 0, 0, "")
+
+    async def peek(
+        self, topic: str, key: str | bytes, *, group: str, limit: int | None = None, most: int = 10
+    ) -> Sequence[Message[bytes]]:
+        """Return the next messages of a queue without consuming them.
+
+        Args:
+            topic: The topic.
+            key: The queue's key.
+            group: The consumer group.
+            limit: The maximum number of messages to return, from 1 to 1,000. The default is 10.
+            most: The former name of `limit`.
+        """
+        limit = between(most if limit is None else limit, "limit", 1, FOUND_MAX)
+        route, partition, name = await self._queue(topic, key)
+        reply = await self._find(route, partition, group, limit, name)
+        messages = await self._messages(route, [(partition, offset) for info in reply.found for offset in info.offsets])
+        return [message for message in messages if message is not None]
+
+    async def stats(self, topic: str, *, group: str) -> QueueStats:
+        """Count a consumer group's messages in the whole topic. The cost does not depend on the backlog.
+
+        Args:
+            topic: The topic.
+            group: The consumer group. It need not exist yet.
+        """
+        return await (await self._of(topic, group)).stats()
+
+    async def pause(self, topic: str, *, group: str, key: str | bytes | None = None) -> None:
+        """Stop delivering messages to a consumer group until `resume`. Messages in flight are not affected.
+
+        Args:
+            topic: The topic.
+            group: The consumer group.
+            key: Pause only this queue. By default, pause the whole group.
+        """
+        await (await self._of(topic, group)).change(ControlChange(paused=True, key=as_bytes(key, "key")))
+
+    async def resume(self, topic: str, *, group: str, key: str | bytes | None = None) -> None:
+        """Undo `pause` with the same arguments. Resuming the group does not resume its paused keys."""
+        await (await self._of(topic, group)).change(ControlChange(paused=False, key=as_bytes(key, "key")))
+
+    async def configure(self, topic: str, *, group: str, **limits: Unpack[QueueLimits]) -> QueueControls:
+        """Set a consumer group's concurrency and rate limits. They apply to all of its workers together.
+
+        Args:
+            topic: The topic.
+            group: The consumer group. It need not exist yet.
+            **limits: See `QueueLimits`. A limit that is omitted stays as it is, and None restores its default.
+
+        Returns:
+            The group's controls after the change.
+
+        Raises:
+            CorgiError: "invalid-argument" for an invalid limit, in which case nothing has changed.
+        """
+        change = change_of(limits)
+        queues = await self._of(topic, group)
+        if change.limits:
+            await queues.change(change)
+        return await queues.controls()
+
+    async def controls(self, topic: str, *, group: str) -> QueueControls:
+        """Return a consumer group's pauses and limits.
+
+        Args:
+            topic: The topic.
+            group: The consumer group.
+        """
+        return await (await self._of(topic, group)).controls()
+
+    async def purge_all(self, topic: str, *, group: str, delayed: bool = True) -> int:
+        """Settle every message of a topic for one consumer group, except those in flight.
+
+        Args:
+            topic: The topic.
+            group: The consumer group that will not receive the messages. It need not exist yet.
+            delayed: Also cancel the topic's delayed messages. No consumer group receives those.
+
+        Returns:
+            The number of messages purged, including delayed ones. It may be too low if a leader changed meanwhile.
+        """
+        return await (await self._of(topic, group)).purge(delayed=delayed)
+
+    async def purge(self, topic: str, key: str | bytes, *, group: str, until: int | None = None) -> int:
+        """Settle the messages of one queue for one consumer group.
+
+        Args:
+            topic: The topic.
+            key: The queue's key.
+            group: The consumer group that will not receive the messages.
+            until: The offset of the last message to purge. By default, all are purged.
+
+        Returns:
+            The number of messages purged.
+        """
+        end = OFFSET_MAX if until is None else between(until, "until", 0, OFFSET_MAX)
+        route, partition, name = await self._queue(topic, key)
+        count, last, by = 0, set[Offset](), f"{settled_by.PURGE}:{self._shell.process_name}"[:NAME_CHARS_MAX]
+        while True:
+            reply = await self._find(route, partition, group, FOUND_MAX, name)
+            offsets = tuple([at for info in reply.found for at in info.offsets if at not in last and at <= end])
+            if not offsets:
+                return count
+            count, last = count + len(offsets), set(offsets)
+            await self._settle(route, SettleMessages(route.topic, partition, group_name(group), offsets, worker=by))
+
+    async def reopen(self, topic: str, partition: int, offsets: Sequence[int], *, group: str) -> None:
+        """Deliver settled or dead-lettered messages again, to one consumer group only.
+
+        Args:
+            topic: The topic.
+            partition: The partition of the messages.
+            offsets: Their offsets.
+            group: The consumer group.
+
+        Raises:
+            CorgiError: "offset-out-of-range" if some messages are not stored. The others have been reopened.
+        """
+        route = await self._route(topic)
+        between(partition, "partition", 0, route.partitions - 1)
+        wanted = sorted({Offset(between(offset, "an offset", 0, OFFSET_MAX)) for offset in offsets})
+        refused: list[int] = []
+        for at in range(0, len(wanted), FOUND_MAX):
+            some, by = tuple(wanted[at : at + FOUND_MAX]), self._shell.process_name[:NAME_CHARS_MAX]
+            try:
+                token = self._shell.token().encode()
+                message = SettleMessages(
+                    route.topic, partition, group_name(group), (), reopened=some, worker=by, token=token
+                )
+                refused += (await self._settle(route, message)).refused
+            except CorgiError as error:
+                if error.code != "offset-out-of-range":
+                    raise
+                refused += some
+        if refused:
+            text = (
+                f"{len(refused)} of {len(wanted)} messages are not stored in {topic}/{partition}, from {refused[0]} on"
+            )
+            raise CorgiError("offset-out-of-range", text, hint="publish them again, for example with: corgi dlq replay")
+
+    async def page(
+        self, topic: str, *, group: str, after: str | None = None, limit: int = 100
+    ) -> Page[QueueDescription]:
+        """Return a page of all queues with unsettled messages, in no particular order.
+
+        After a change of leader, the queues of one partition can be listed again. In a topic with priorities, a key is
+        listed once for each of its priorities.
+
+        Args:
+            topic: A topic with queues.
+            group: The consumer group.
+            after: The `next` of the previous page.
+            limit: The maximum number of queues, up to 1,000.
+
+        Raises:
+            CorgiError: "unknown-topic".
+        """
+        between(limit, "limit", 1, FOUND_MAX)
+        if (start := _CURSOR.fullmatch(str(after or "0-"))) is None:
+            raise bad_cursor(after)
+        route, partition, position = await self._route(topic), int(start[1]), bytes.fromhex(start[2])
+        found: Sequence[tuple[QueueInfo, int]] = ()
+        while partition < route.partitions and len(found) < limit:
+            message = FindQueues(route.topic, partition, group_name(group), limit - len(found), after=position)
+            reply = await ask_for(self._shell, message, FindQueuesReply, group=int(route.groups[partition]))
+            if reply.resume is None:
+                raise CorgiError("unsupported-version", "the node cannot list queues in pages", hint="upgrade it")
+            found = [*found, *[(info, partition) for info in reply.found]]
+            partition, position = partition if reply.resume else partition + 1, reply.resume
+        following = f"{partition}-{position.hex()}" if partition < route.partitions else None
+        return Page([*await self._describe_all(route, found)], following)
+
+    async def _describe_all(
+        self, route: TopicRoute, found: Sequence[tuple[QueueInfo, int]]
+    ) -> tuple[QueueDescription, ...]:
+        firsts = await self._messages(route, [(partition, info.first) for info, partition in found])
+        return tuple([_described(info, first) for (info, _), first in zip(found, firsts, strict=True) if first])
+
+    async def _route(self, topic: str) -> TopicRoute:
+        route = await route_of(self._shell, topic_name(topic))
+        check_queues(route.info.config, topic)
+        return route
+
+    async def _of(self, topic: str, group: str) -> GroupQueues:
+        return GroupQueues(self._shell, group_name(group), await self._route(topic))
+
+    async def _queue(self, topic: str, key: str | bytes) -> tuple[TopicRoute, int, bytes]:
+        name = as_bytes(key, "key")
+        if name is None:
+            raise CorgiError("invalid-argument", "the key of a queue cannot be None")
+        route = await self._route(topic)
+        return route, route.keyed[name], name
+
+    async def _settle(self, route: TopicRoute, message: SettleMessages) -> SettleMessagesReply:
+        return await ask_for(self._shell, message, SettleMessagesReply, group=int(route.groups[message.partition]))
+
+    async def _hot(self, route: TopicRoute, limit: int) -> Sequence[FindHotQueuesReply]:
+        return await asyncio.gather(*[
+            ask_for(self._shell, FindHotQueues(route.topic, partition, limit), FindHotQueuesReply, group=int(group))
+            for partition, group in enumerate(route.groups)
+        ])  # fmt: skip
+
+    async def _find(
+        self, route: TopicRoute, partition: int, group: str, limit: int, queue: bytes | None, budget_ms: int = 0
+    ) -> FindQueuesReply:
+        message = FindQueues(route.topic, partition, group_name(group), limit, queue, budget_ms=budget_ms)
+        return await ask_for(self._shell, message, FindQueuesReply, group=int(route.groups[partition]))
+
+    async def _messages(self, route: TopicRoute, wanted: Sequence[tuple[int, int]]) -> Sequence[Message[bytes] | None]:
+        """Fetch messages by (partition, offset), each batch once. A message that has been deleted is None."""
+        found = await fetch_each(
+            self._shell,
+            lambda n: FetchTarget(route.name, route.topic, n, int(route.groups[n])),
+            wanted,
+            bytes_max=ONE_BATCH,
+        )
+        return [found[place] for place in wanted]
+
+
+async def count_messages(queues: Queues, topic: str, group: str) -> QueueStats:
+    """Return `mq.queues.stats` without counting dead letters, which needs further permissions. Pass `mq.queues`."""
+    return await (await queues._of(topic, group)).counts()
+
+
+async def purge_with_leases(queues: Queues, topic: str, group: str) -> int:
+    """Like `mq.queues.purge_all`, but also purge the messages with timed leases. Pass `mq.queues`."""
+    return await (await queues._of(topic, group)).purge(delayed=True, leased=True)
+
+
+def _described(info: QueueInfo, first: Message[bytes]) -> QueueDescription:
+    return QueueDescription(
+        first.key, first.partition, info.count, first.timestamp, info.attempts, info.not_before_ms, info.worker
+    )

@@ -1,0 +1,569 @@
+"""``mq.topics``: create, describe, list, alter and delete topics."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import Iterable, Mapping, Sequence
+from functools import partial
+from operator import attrgetter
+from typing import NamedTuple, TypedDict, Unpack
+
+from corgi.base.errors import CorgiError, error_from_number
+from corgi.base.ids import RESERVED_NAMES, TopicId
+from corgi.base.limits import BATCH_BYTES_MAX
+from corgi.client.arguments import OFFSET_MAX, Duration, Time, between, group_name, moment, seconds, topic_name
+from corgi.client.messages import Message, NodeDescription, PartitionDescription, TopicDescription
+from corgi.client.transport.fetching import FETCHES_AT_ONCE, FetchTarget, fetch, fetch_each
+from corgi.client.transport.requests import ask, ask_for, info_of
+from corgi.client.transport.shell import Shell
+from corgi.wire.messages import (
+    AlterTopic,
+    CreateTopic,
+    DeleteRecords,
+    DeleteRecordsReply,
+    DeleteTopic,
+    GroupInfo,
+    ListOffsets,
+    ListOffsetsReply,
+    Metadata,
+    MetadataReply,
+    TopicInfo,
+    TopicReply,
+    WireMessage,
+)
+
+END, START, COMPACTED = -1, -2, -3
+OFFSETS_AT_ONCE = 500  # partitions per ListOffsets request
+READ_BYTES = 32 * 1024
+OffsetResult = tuple[int, int]  # offset, and a timestamp or a ratio in thousandths
+Numbers = list[int]  # an alias, because ``Topics.list`` shadows the builtin
+_Messages = list[Message[bytes]]
+_Partitions = list[tuple[TopicId, int]]
+TrimEntries = list[tuple[TopicId, int, int]]
+
+
+class TopicSettings(TypedDict, total=False):
+    """Topic settings. Numbers may also be given as text, and None selects the default.
+
+    Attributes:
+        replicas: The replication factor, if it differs from the cluster's. Fixed at creation.
+        max_batch_bytes: The maximum size of a record batch.
+        retention_ms: The age at which messages are deleted. The default, -1, is no limit.
+        retention_bytes: The maximum size of a partition. The default, -1, is no limit.
+        cleanup: "delete", "compact", "compact,delete", or "settled" to delete queue messages once they are settled.
+        cleanup_groups: With "settled", the consumer groups that must settle a message before it is deleted.
+        queues: Whether each key is a queue; see ``mq.queue``. Fixed at creation.
+        keyless: With queues, accept messages without a key. This is the default only for a topic with priorities.
+        priorities: With queues, the number of priorities, from 1 to 16; see ``mq.publish``. Fixed at creation.
+        delays: Whether headers can delay a message, for Kafka clients.
+        queue_messages_max: The maximum length of each queue, or -1 for no limit.
+        queue_age_ms: How long a message may wait in a queue, or -1 for no limit.
+        queue_dead_letters: Whether messages that exceed those limits go to the dead-letter topic.
+        redrive_topic: The dead-letter queue of an SQS queue, as its `RedrivePolicy` sets it.
+        redrive_attempts: After how many receives a message moves there.
+        availability: "consistent", or "available" to accept messages without a quorum.
+        durability: "fsync" or "memory". Fixed at creation.
+        delete_retention_ms: How long compaction keeps a tombstone.
+        min_compaction_lag_ms: The minimum age of a record before it is compacted, or deleted as settled.
+        max_compaction_lag_ms: The age of an uncompacted record at which compaction starts, whatever the dirty ratio.
+        min_cleanable_dirty_ratio: The share of uncompacted bytes, from 0 to 1, that triggers compaction.
+        timestamp_type: "CreateTime", or "LogAppendTime" to replace each timestamp with the time of storage.
+        timestamp_before_max_ms: How far a message's timestamp may be in the past.
+        timestamp_after_max_ms: How far a message's timestamp may be in the future.
+    """
+
+    replicas: int | None
+    max_batch_bytes: int | str | None
+    retention_ms: int | str | None
+    retention_bytes: int | str | None
+    cleanup: str | None
+    cleanup_groups: Sequence[str] | str | None
+    queues: bool | str | None
+    keyless: bool | str | None
+    priorities: int | str | None
+    delays: bool | str | None
+    queue_messages_max: int | str | None
+    queue_age_ms: int | str | None
+    queue_dead_letters: bool | str | None
+    redrive_topic: str | None
+    redrive_attempts: int | str | None
+    availability: str | None
+    durability: str | None
+    delete_retention_ms: int | str | None
+    min_compaction_lag_ms: int | str | None
+    max_compaction_lag_ms: int | str | None
+    min_cleanable_dirty_ratio: float | str | None
+    timestamp_type: str | None
+    timestamp_before_max_ms: int | str | None
+    timestamp_after_max_ms: int | str | None
+
+
+class Fetched(NamedTuple):
+    """The result of `mq.topics.fetch`.
+
+    Attributes:
+        messages: The messages, in order. There are none if the offsets hold only aborted or compacted messages.
+        next_offset: Where to continue. It does not advance at the end of the partition or at an open transaction.
+    """
+
+    messages: list[Message[bytes]]
+    next_offset: int
+
+
+class Topics:
+    """Administration of topics, available as ``mq.topics``. Each ``timeout`` includes retries."""
+
+    def __init__(self, shell: Shell) -> None:
+        self._shell = shell
+
+    async def create(
+        self,
+        name: str,
+        *,
+        partitions: int = 1,
+        colocate_with: str = "",
+        exist_ok: bool = False,
+        timeout: Duration = "10s",
+        **config: Unpack[TopicSettings],
+    ) -> TopicDescription:
+        """Create a topic. It accepts writes as soon as this returns.
+
+        Args:
+            name: The topic's name.
+            partitions: The number of partitions.
+            colocate_with: A topic with the same partition count. Partitions with the same number then share a Paxos
+                group.
+            exist_ok: If the topic exists, return it as it is, whatever its settings.
+            timeout: How long to wait for the cluster.
+            **config: The topic's settings; see ``TopicSettings``.
+
+        Returns:
+            The topic.
+
+        Raises:
+            CorgiError: "topic-exists", "invalid-topic-name" or "invalid-argument".
+        """
+        topic_name(name)
+        timeout_s = seconds(timeout, "timeout")
+        if colocate_with != "":
+            topic_name(colocate_with)
+        _check_partitions(partitions, 1)
+        settings = {key: text for key, text in _config_text(config).items() if text is not None}
+        message = CreateTopic(name, partitions, settings, colocate_with, timeout_ms=int(timeout_s * 1000))
+        try:
+            return self._described(await self._administer(message, timeout_s))
+        except _RepeatedError as repeated:
+            # An earlier attempt's response was lost. If the topic matches the request, this call created it.
+            if repeated.error.code != "topic-exists":
+                raise repeated.error from None
+            topic = await self.describe(name)
+            if len(topic.partitions) != partitions and not exist_ok:
+                raise repeated.error from None
+            return topic
+        except CorgiError as error:
+            if error.code != "topic-exists" or not exist_ok:
+                raise
+            return await self.describe(name)
+
+    async def list(self, *, system: bool = False) -> list[TopicDescription]:
+        """Return all topics, sorted by name, without offsets.
+
+        Args:
+            system: Include Corgi's internal topics.
+        """
+        reply = await self._metadata(None)
+        infos = [info for info in reply.topics if not info.error and (system or info.name not in RESERVED_NAMES)]
+        infos.sort(key=attrgetter("name"))
+        placements = {info.groups: info for info in infos}  # thousands of topics have only a few different ones
+        partitions = {groups: _description(info, reply.groups).partitions for groups, info in placements.items()}
+        return [TopicDescription(info.name, info.topic, partitions[info.groups], info.config) for info in infos]
+
+    async def describe(self, name: str) -> TopicDescription:
+        """Return a topic with the start and end offsets of its partitions.
+
+        Args:
+            name: The topic's name.
+
+        Raises:
+            CorgiError: "unknown-topic".
+        """
+        topic_name(name)
+        reply = await self._metadata((name,), confirm=True)
+        info = next((info for info in reply.topics if info.name == name), None)
+        if info is None or info.error:
+            error = error_from_number(info.error) if info is not None else CorgiError("unknown-topic")
+            raise CorgiError(error.code, f"the topic {name!r}: {error.message}")
+        self._shell.core.topic_updated(info)
+        numbers = range(len(info.groups))
+        starts = await self._offsets(info, numbers, START)
+        ends = await self._offsets(info, numbers, END)
+        compact = "compact" in info.config.get("cleanup", "")
+        compacted = await self._ask_all(info, numbers, COMPACTED) if compact else ()
+        return _description(info, reply.groups, starts, ends, compacted)
+
+    async def offsets(self, name: str, at: Time | str = "latest") -> dict[int, int]:
+        """Look up an offset in each partition of a topic.
+
+        Args:
+            name: The topic.
+            at: "earliest", "latest", or a time. A time selects the first message that is not older, or else the end
+                offset.
+
+        Returns:
+            The offset of each partition.
+
+        Raises:
+            CorgiError: "unknown-topic".
+        """
+        topic_name(name)
+        question = {"earliest": START, "latest": END}.get(at) if isinstance(at, str) else moment(at, "at")
+        if question is None:
+            raise CorgiError("invalid-argument", f"at must be 'earliest', 'latest' or a time, not {at!r}")
+        info = await info_of(self._shell, name)
+        numbers = range(len(info.groups))
+        responses = await self._ask_all(info, numbers, question)
+        if question >= 0:
+            found: Numbers = []
+            for at_once in (
+                numbers[first : first + FETCHES_AT_ONCE] for first in range(0, len(numbers), FETCHES_AT_ONCE)
+            ):
+                found += await asyncio.gather(*[self._at_time(info, n, question, *responses[n]) for n in at_once])
+        else:
+            found = [offset for offset, _ in responses]
+        return dict(zip(numbers, found, strict=True))
+
+    async def offset_totals(self, topics: Sequence[TopicDescription]) -> dict[int, tuple[int, int]]:
+        """Look up the offsets of many topics, with few requests.
+
+        Args:
+            topics: Topics from `list` or `describe`.
+
+        Returns:
+            By topic id, the sums of the start offsets and of the end offsets of its partitions. A topic is left out if
+            one of its partitions reports an error, for example because it was just deleted.
+        """
+        by_group: dict[int, _Partitions] = {}
+        for topic in topics:
+            for partition in topic.partitions:
+                by_group.setdefault(partition.group, []).append((TopicId(topic.id), partition.partition))
+        totals: dict[int, tuple[int, int]] = {}
+        failed: set[int] = set()
+
+        async def add(group: int, partitions: _Partitions) -> None:
+            for at in range(0, len(partitions), OFFSETS_AT_ONCE // 2):
+                some = partitions[at : at + OFFSETS_AT_ONCE // 2]
+                request = ListOffsets(tuple([(*partition, side) for partition in some for side in (START, END)]))
+                found = (await ask_for(self._shell, request, ListOffsetsReply, group=group)).partitions
+                for (topic, _), start, end in zip(some, found[::2], found[1::2], strict=True):
+                    if start[0] or end[0]:
+                        failed.add(topic)
+                    starts, ends = totals.get(topic, (0, 0))
+                    totals[topic] = starts + start[1], ends + end[1]
+
+        await asyncio.gather(*[add(group, partitions) for group, partitions in by_group.items()])
+        return {topic: sums for topic, sums in totals.items() if topic not in failed}
+
+    async def fetch(self, topic: str | TopicDescription, partition: int, offset: int, *, bytes_max: int = 1) -> Fetched:
+        """Read committed messages of one partition with a single request. It does not wait, and affects no consumer.
+
+        Args:
+            topic: The topic's name, or its description. A description saves a lookup, and does not match a topic that
+                was deleted and created again.
+            partition: The partition.
+            offset: The first offset to read.
+            bytes_max: The size limit. The batch that contains `offset` is always read.
+
+        Raises:
+            CorgiError: "unknown-topic", "unknown-partition" or "offset-out-of-range".
+        """
+        target = _target(await self._description_of(topic), partition)
+        between(offset, "offset", 0, OFFSET_MAX)
+        between(bytes_max, "bytes_max", 1, BATCH_BYTES_MAX)
+        return Fetched(*await fetch(self._shell, target, offset, committed=True, bytes_max=bytes_max, wait_ms=0))
+
+    async def read(self, topic: str | TopicDescription, places: Iterable[tuple[int, int]]) -> _Messages:
+        """Read particular messages, each batch once.
+
+        Args:
+            topic: As for `fetch`.
+            places: The partition and offset of each message.
+
+        Returns:
+            The messages in the order of `places`, without those that are deleted or not committed.
+
+        Raises:
+            CorgiError: "unknown-topic" or "unknown-partition".
+        """
+        target_of = partial(_target, await self._description_of(topic))
+        checked = [(partition, between(offset, "offset", 0, OFFSET_MAX)) for partition, offset in places]
+        found = await fetch_each(self._shell, target_of, checked, bytes_max=READ_BYTES, wait_ms=0)
+        return [message for message in found.values() if message is not None]
+
+    async def alter(
+        self, name: str, *, partitions: int = 0, timeout: Duration = "10s", **config: Unpack[TopicSettings]
+    ) -> TopicDescription:
+        """Add partitions to a topic or change its settings.
+
+        Args:
+            name: The topic.
+            partitions: The new partition count, which cannot shrink. 0 keeps the current count.
+            timeout: How long to wait for the cluster.
+            **config: The settings to change, as in ``create``. None restores a default.
+
+        Returns:
+            The altered topic.
+
+        Raises:
+            CorgiError: "unknown-topic" or "invalid-argument".
+        """
+        topic_name(name)
+        timeout_s = seconds(timeout, "timeout")
+        _check_partitions(partitions, 0)
+        message = AlterTopic(name, partitions, _config_text(config), int(timeout_s * 1000))
+        try:
+            return self._described(await self._administer(message, timeout_s))
+        except _RepeatedError as repeated:
+            raise repeated.error from None
+
+    async def delete(self, name: str, *, timeout: Duration = "10s") -> None:
+        """Delete a topic and all its messages.
+
+        Args:
+            name: The topic's name.
+            timeout: How long to wait for the deletion.
+
+        Raises:
+            CorgiError: "unknown-topic".
+        """
+        topic_name(name)
+        timeout_s = seconds(timeout, "timeout")
+        try:
+            await self._administer(DeleteTopic(name, int(timeout_s * 1000)), timeout_s)
+        except _RepeatedError as repeated:
+            if repeated.error.code != "unknown-topic":
+                raise repeated.error from None
+        except CorgiError as error:
+            if error.code != "unknown-topic":
+                raise
+            raise CorgiError(error.code, error.message, hint="list the topics: corgi topic list") from None
+
+    async def trim(self, name: str, before: Mapping[int, int] | str, *, timeout: Duration = "10s") -> dict[int, int]:
+        """Permanently delete the records before an offset.
+
+        Args:
+            name: The topic.
+            before: {partition: offset}, or "latest" for all current records. An offset below the log start has no
+                effect.
+            timeout: How long to wait for the cluster.
+
+        Returns:
+            The new start offset of each partition.
+
+        Raises:
+            CorgiError: "unknown-topic", "unknown-partition", or "offset-out-of-range" for an offset past the end.
+        """
+        topic_name(name)
+        timeout_s = seconds(timeout, "timeout")
+        if before != "latest" and not isinstance(before, Mapping):
+            raise CorgiError(
+                "invalid-argument", f"before must be 'latest' or a mapping of partitions to offsets, not {before!r}"
+            )
+        info = await info_of(self._shell, name)
+        wanted = dict.fromkeys(range(len(info.groups)), END) if isinstance(before, str) else dict(before)
+        by_group: dict[int, TrimEntries] = {}
+        for partition, offset in wanted.items():
+            if type(partition) is not int or not 0 <= partition < len(info.groups):
+                raise CorgiError("unknown-partition", f"{name!r} has no partition {partition!r}")
+            if type(offset) is not int or (offset < 0 and not isinstance(before, str)):
+                raise CorgiError("invalid-argument", f"an offset must be 0 or more, not {offset!r}")
+            by_group.setdefault(info.groups[partition], []).append((info.topic, partition, offset))
+        asked = [
+            self._trim_some(places[at : at + OFFSETS_AT_ONCE], group, timeout_s)
+            for group, places in by_group.items()
+            for at in range(0, len(places), OFFSETS_AT_ONCE)
+        ]
+        found: dict[int, int] = {}
+        for part in await asyncio.gather(*asked):
+            found.update(part)
+        return dict(sorted(found.items()))
+
+    async def nodes(self) -> Sequence[NodeDescription]:
+        """Return the nodes of the cluster, sorted by id."""
+        reply = await self._metadata(())
+        links = self._shell.core.routing.links
+        nodes = [NodeDescription(n.node, n.host, n.port, n.label, n.node in links) for n in reply.nodes]
+        return sorted(nodes, key=lambda node: node.node)
+
+    # Requests
+
+    async def _description_of(self, topic: str | TopicDescription) -> TopicDescription:
+        if isinstance(topic, TopicDescription):
+            return topic
+        return _description(await info_of(self._shell, topic_name(topic)), ())
+
+    async def _metadata(self, names: tuple[str, ...] | None, *, confirm: bool = False) -> MetadataReply:
+        return await ask_for(self._shell, Metadata(names, confirm=confirm), MetadataReply)
+
+    async def _administer(self, message: WireMessage, timeout_s: float) -> TopicReply:
+        """Send an admin request. Raises _RepeatedError for a rejection that an earlier attempt may have caused."""
+        answer, asked = await ask(self._shell, message, judge=_retryable_only, timeout_s=timeout_s)
+        if not isinstance(answer, TopicReply):
+            raise CorgiError("malformed-frame", "unexpected response to a topic request")
+        if answer.error:
+            error = error_from_number(answer.error, answer.message)
+            raise _RepeatedError(error) if asked.repeated else error
+        return answer
+
+    def _described(self, reply: TopicReply) -> TopicDescription:
+        if reply.topic is None:
+            raise CorgiError("malformed-frame", "the response contains no topic")
+        self._shell.core.topic_updated(reply.topic)
+        routing = self._shell.core.routing
+        groups = [
+            GroupInfo(leader, term, replicas)
+            for leader, term, replicas in zip(routing.leaders, routing.terms, routing.replicas, strict=True)
+        ]
+        return _description(reply.topic, groups)
+
+    async def _at_time(self, info: TopicInfo, partition: int, time_ms: int, offset: int, found_ms: int) -> int:
+        """Find the exact offset for a time, because nodes before release 0.4.0 return only the start of its batch."""
+        if found_ms < 0:
+            return offset  # the end offset
+        place = FetchTarget(info.name, TopicId(info.topic), partition, int(info.groups[partition]))
+        try:
+            piece = await fetch(self._shell, place, offset, committed=False, bytes_max=1, wait_ms=0)
+        except CorgiError as error:
+            if error.code not in ("offset-out-of-range", "record-lost"):
+                raise
+            return offset
+        if not piece.messages or piece.messages[0].offset != offset:
+            return offset  # a transaction marker, or a record that has just been removed
+        return next((message.offset for message in piece.messages if message.timestamp >= time_ms), offset)
+
+    async def _offsets(self, info: TopicInfo, partitions: Sequence[int], question: int) -> Numbers:
+        return [offset for offset, _ in await self._ask_all(info, partitions, question)]
+
+    async def _ask_all(self, info: TopicInfo, partitions: Sequence[int], question: int) -> Sequence[OffsetResult]:
+        """Look up offsets with separate requests per Paxos group, so that each goes to its leader."""
+        by_group: dict[int, Numbers] = {}
+        for partition in partitions:
+            by_group.setdefault(info.groups[partition], []).append(partition)
+        found: dict[int, OffsetResult] = {}
+        asked = [
+            self._ask_offsets(info, group, numbers[at : at + OFFSETS_AT_ONCE], question)
+            for group, numbers in by_group.items()
+            for at in range(0, len(numbers), OFFSETS_AT_ONCE)
+        ]
+        for part in await asyncio.gather(*asked):
+            found.update(part)
+        return [found[partition] for partition in partitions]
+
+    async def _trim_some(self, places: TrimEntries, group: int, timeout_s: float) -> dict[int, int]:
+        message = DeleteRecords(tuple(places), int(timeout_s * 1000))
+        answer, _ = await ask(self._shell, message, group=group, judge=_retryable_part, timeout_s=timeout_s)
+        if not isinstance(answer, DeleteRecordsReply) or len(answer.partitions) != len(places):
+            raise CorgiError("malformed-frame", "unexpected response to DeleteRecords")
+        found: dict[int, int] = {}
+        for (_, partition, _), (error, start) in zip(places, answer.partitions, strict=True):
+            if error:
+                failure = error_from_number(error)
+                raise CorgiError(failure.code, f"partition {partition}: {failure.message}")
+            found[partition] = start
+        return found
+
+    async def _ask_offsets(
+        self, info: TopicInfo, group: int, numbers: Numbers, question: int
+    ) -> dict[int, OffsetResult]:
+        message = ListOffsets(tuple([(info.topic, number, question) for number in numbers]))
+        answer, _ = await ask(self._shell, message, group=group, judge=_offsets_error)
+        if not isinstance(answer, ListOffsetsReply) or len(answer.partitions) != len(numbers):
+            raise CorgiError("malformed-frame", "unexpected response to ListOffsets")
+        return {number: entry[1:] for number, entry in zip(numbers, answer.partitions, strict=True)}
+
+
+class _RepeatedError(Exception):
+    """The rejection of a request that was sent more than once."""
+
+    def __init__(self, error: CorgiError) -> None:
+        super().__init__(error)
+        self.error = error
+
+
+def _retryable_only(answer: WireMessage) -> CorgiError | None:
+    if isinstance(answer, TopicReply) and answer.error:
+        error = error_from_number(answer.error, answer.message)
+        return error if error.retryable else None
+    return None
+
+
+def _retryable_part(answer: WireMessage) -> CorgiError | None:
+    if isinstance(answer, DeleteRecordsReply):
+        for number, _ in answer.partitions:
+            if number and error_from_number(number).retryable:
+                return error_from_number(number)
+    return None
+
+
+def _offsets_error(answer: WireMessage) -> CorgiError | None:
+    if isinstance(answer, ListOffsetsReply):
+        for number, _, _ in answer.partitions:
+            if number:
+                return error_from_number(number)
+    return None
+
+
+def _target(topic: TopicDescription, partition: int) -> FetchTarget:
+    if between(partition, "partition", 0, OFFSET_MAX) >= len(topic.partitions):
+        text = f"{topic.name} has partitions 0 to {len(topic.partitions) - 1}, not {partition}"
+        raise CorgiError("unknown-partition", text)
+    return FetchTarget(topic.name, TopicId(topic.id), partition, topic.partitions[partition].group)
+
+
+def _check_partitions(partitions: int, least: int) -> None:
+    if type(partitions) is not int or partitions < least:
+        raise CorgiError("invalid-argument", f"partitions must be {least} or more, not {partitions!r}")
+
+
+def _config_text(config: Mapping[str, object]) -> dict[str, str | None]:
+    """Convert settings to their wire form, text. Raises "invalid-argument" for an unsupported type."""
+    groups = config.get("cleanup_groups")
+    if isinstance(groups, Sequence) and not isinstance(groups, str | bytes):
+        config = {**config, "cleanup_groups": _group_list([group_name(name, "a cleanup group") for name in groups])}
+    for key, value in config.items():
+        if value is not None and not isinstance(value, str | int | float):
+            raise CorgiError("invalid-argument", f"{key} must be text, a number or None, not {value!r}")
+    return {
+        key: value if value is None or isinstance(value, str) else str(value).lower() for key, value in config.items()
+    }
+
+
+def _group_list(names: Sequence[str]) -> str:
+    """Join consumer group names with commas, or as a JSON array if a name would be ambiguous that way."""
+    plain = all(name == name.strip() and "," not in name and not name.startswith("[") for name in names)
+    return ",".join(names) if plain else json.dumps(names)
+
+
+def _description(
+    info: TopicInfo,
+    groups: Sequence[GroupInfo],
+    starts: Sequence[int] = (),
+    ends: Sequence[int] = (),
+    compacted: Sequence[OffsetResult] = (),
+) -> TopicDescription:
+    partitions = tuple(
+        [
+            PartitionDescription(
+                number,
+                group,
+                groups[group].leader if group < len(groups) else 0,
+                groups[group].replicas if group < len(groups) else (),
+                starts[number] if starts else -1,
+                ends[number] if ends else -1,
+                compacted[number][0] if compacted else -1,
+                compacted[number][1] / 1000 if compacted and compacted[number][1] >= 0 else -1.0,
+            )
+            for number, group in enumerate(info.groups)
+        ]
+    )
+    return TopicDescription(info.name, info.topic, partitions, info.config)

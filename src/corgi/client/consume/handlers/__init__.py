@@ -1,0 +1,1 @@
+"""Running handlers: the runner, its threads, exactly-once results and databases."""

@@ -1,0 +1,403 @@
+"""The runner's source for ``mq.run_in``: batches of messages, each handled in one transaction of a database.
+
+The runner sees the first message of each batch and calls ``transact`` as its handler. If a batch of several messages
+fails, they are tried one by one, so that attempts are only counted for the message at fault.
+
+The database holds the authoritative offsets. The consumer group's committed offsets follow it, to show the lag. Owner
+epochs fence a consumer that has lost its partition:
+
+1. A consumer stalls for so long that its partition is reassigned, with the next owner epoch.
+2. The new owner writes that epoch to the database before it reads its start offset, and so waits for any open
+   transaction of the old owner.
+3. The old owner resumes. Its next transaction names an outdated epoch and is refused with "consumer-fenced".
+
+Invariant: each partition has one transaction at a time, in offset order.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import deque
+from collections.abc import Awaitable, Callable, Sequence
+from math import inf
+from typing import Any, TypeVar
+
+from corgi.base.errors import CorgiError
+from corgi.base.limits import MIB
+from corgi.base.trace_records import FailedAttempt
+from corgi.client.admin.topics import Topics
+from corgi.client.arguments import Duration
+from corgi.client.consume.delivered import (
+    AssignedUnit,
+    Delivered,
+    InFlightCommit,
+    Result,
+    UnitState,
+    is_held,
+    location,
+)
+from corgi.client.consume.failures import FailureHandler
+from corgi.client.consume.handlers.runner import HandlerRunner
+from corgi.client.consume.options import ConsumeOptions
+from corgi.client.consume.partitions.group_member import GroupMember
+from corgi.client.consume.retry_policy import error_text
+from corgi.client.consume.source import AttemptWithdrawn, SourceStatistics
+from corgi.client.consume.store import NOT_BEGUN, HandlerFailedError, LocalUnit, Store, StoreTroubleError
+from corgi.client.core.subscriber import Start
+from corgi.client.trace.context import follow_trace
+from corgi.client.transport.requests import ask_for
+from corgi.client.transport.shell import Shell
+from corgi.wire.group_messages import Cursors, CursorsReply
+
+logger = logging.getLogger("corgi.client")
+QUEUED_BATCHES_MAX = 4  # per partition; beyond this or the next limit it is not read
+QUEUED_BYTES_MAX = 16 * MIB
+CLOSE_S = 5.0  # to learn the outcome of a transaction at shutdown
+R = TypeVar("R")
+
+
+class _Backlog:
+    """The unhandled messages of one partition. ``busy``: in the rotation, in a transaction, or backing off."""
+
+    def __init__(self, unit: AssignedUnit, batch_size: int) -> None:
+        self.unit = unit
+        self.batch_size = batch_size
+        self.queue: deque[Delivered[Any]] = deque()
+        self.bytes = 0
+        self.batch: list[Delivered[Any]] = []
+        self.busy = False
+        self.timer: asyncio.TimerHandle | None = None
+
+
+class _BatchSettler:
+    """Receives the calls that a handler makes on the messages of one transaction."""
+
+    def __init__(self, first: Delivered[Any]) -> None:
+        self.keeper = self
+        self._first = first
+
+    def extend(self, message: Delivered[Any], by: Duration | None) -> None:
+        self._first.extend(by)
+
+    def _refuse(self, *_: object) -> None:
+        raise CorgiError(
+            "invalid-argument",
+            "a message in a database transaction is acknowledged when the transaction commits",
+            hint="raise an exception to roll the transaction back",
+        )
+
+    ack = retry = reject = failed = _refuse
+
+
+class DatabaseSource:
+    """Implements ``Source``.
+
+    Attributes:
+        handled: Messages in committed transactions.
+        transactions: Committed transactions.
+        withdrawn: Transactions that were rolled back without counting as an attempt of any message.
+    """
+
+    delay_max_s = inf
+    stores_results = False
+
+    def __init__(
+        self,
+        shell: Shell,
+        store: Store,
+        options: ConsumeOptions,
+        batch_max: int,
+        failures: FailureHandler,
+        runner: HandlerRunner,
+    ) -> None:
+        self.handled = self.transactions = self.withdrawn = 0
+        self._shell = shell
+        self._store = store
+        self._batch_max = batch_max
+        self._failures = failures
+        self._runner = runner
+        self._backlogs: dict[AssignedUnit, _Backlog] = {}
+        self._started: dict[tuple[str, int], _Backlog] = {}  # from take() until transact()
+        self._rotation: deque[_Backlog] = deque()
+        self._recoveries: set[asyncio.Task[None]] = set()
+        self._member = GroupMember(shell, options, self, None, self._find_offset)
+
+    async def transact(self, first: Delivered[Any]) -> None:
+        """Run the transaction of the batch that starts with this message."""
+        backlog = self._started.pop((first.topic, first.partition))
+        unit, batch, settler = backlog.unit, backlog.batch, _BatchSettler(first)
+        if len(batch) > 1:
+            follow_trace(None)  # the batch belongs to no single trace
+        copies = [
+            Delivered(m.topic, m.partition, m.offset, m.timestamp, m.key, m.value, m.headers, m.attempt, settler)
+            for m in batch
+        ]
+        try:
+            await self._store.act(self._identity(unit), unit.owner_epoch, copies, batch[-1].offset + 1)
+        except (HandlerFailedError, asyncio.CancelledError) as failure:
+            error = failure.error if isinstance(failure, HandlerFailedError) else failure
+            if len(batch) == 1:
+                raise error from None
+            logger.info("%s and %d more: %s; trying each alone", location(first), len(batch) - 1, error_text(error))
+            self.withdrawn += 1
+            self._roll_back(backlog, self._failures.policy.delay_s(1), batch_size=1)
+            raise AttemptWithdrawn from None
+        except Exception as error:  # noqa: BLE001 - the database's errors are classified in _recover
+            task = self._shell.loop.create_task(self._recover(backlog, error))
+            self._recoveries.add(task)
+            task.add_done_callback(self._recoveries.discard)
+            raise AttemptWithdrawn from None
+
+    # Source
+
+    @property
+    def error(self) -> CorgiError | None:
+        return self._member.error
+
+    def take(self) -> Delivered[Any] | None:
+        self._read()
+        while self._rotation:
+            backlog = self._rotation.popleft()
+            unit, queue = backlog.unit, backlog.queue
+            if self._backlogs.get(unit) is not backlog:
+                continue
+            backlog.batch = [queue.popleft() for _ in range(min(backlog.batch_size, len(queue)))]
+            backlog.bytes -= sum(map(_size, backlog.batch))
+            if len(queue) <= self._batch_max and backlog.bytes <= QUEUED_BYTES_MAX:
+                unit.full = False
+            unit.running += 1
+            self._started[unit.topic, unit.partition] = backlog
+            return backlog.batch[0]
+        return None
+
+    def holds(self, message: Delivered[Any]) -> bool:
+        return is_held(message)
+
+    async def start(self, message: Delivered[Any]) -> bool:
+        return True
+
+    def drain(self) -> None:
+        """Do nothing: a partition is handed over as a whole."""
+
+    async def ack_first(self, message: Delivered[Any]) -> bool:
+        raise AssertionError("a database source has no at-most-once mode")
+
+    def ack(self, message: Delivered[Any]) -> None:
+        if (backlog := self._backlogs.get(message.held)) is not None:
+            backlog.batch_size = min(self._batch_max, backlog.batch_size * 2)
+            self._count_committed(backlog.batch)
+            self._finish(backlog, len(backlog.batch))
+
+    def requeue(self, message: Delivered[Any], delay_s: float, reason: str) -> None:
+        message.attempt += 1
+        self._roll_back(self._backlogs[message.held], delay_s, batch_size=1)
+
+    async def commit(
+        self, message: Delivered[Any], results: Sequence[Result], failure: FailedAttempt | None = None
+    ) -> None:
+        """Move the database's offset past a message whose dead letter has been published."""
+        unit: AssignedUnit = message.held
+        try:
+            await self._until_answered(
+                unit, lambda: self._store.act(self._identity(unit), unit.owner_epoch, (), message.offset + 1)
+            )
+        except Exception as error:  # noqa: BLE001 - classified in _give_up
+            await self._give_up(unit, error)
+        else:
+            if (backlog := self._backlogs.get(unit)) is not None:
+                self._member.commit(message, (), failure)
+                self._finish(backlog, 1)
+
+    def statistics(self) -> SourceStatistics:
+        member = self._member
+        return SourceStatistics(member.handovers, member.lost_units, member.committer.commits, 0)
+
+    async def close(self) -> None:
+        try:
+            if self._recoveries:
+                await asyncio.wait(self._recoveries, timeout=CLOSE_S)
+            await self._failures.close()
+        finally:
+            for task in self._recoveries:
+                task.cancel()
+            await self._member.close()
+
+    # MemberListener
+
+    def notify(self) -> None:
+        self._runner.notify()
+
+    def drained(self, unit: AssignedUnit) -> None:
+        """Forget a partition that is being handed over, unless its last transaction is still running."""
+        if not unit.running:
+            self._forget(unit)
+
+    def dropped(self, unit: AssignedUnit) -> None:
+        self._runner.revoked(unit)
+        self._forget(unit)
+
+    def _forget(self, unit: AssignedUnit) -> None:
+        backlog = self._backlogs.pop(unit, None)
+        if backlog is not None and backlog.timer is not None:
+            backlog.timer.cancel()
+
+    def stored(self, unit: AssignedUnit, commit: InFlightCommit) -> None:
+        self._runner.notify()
+
+    def copy_refused(self) -> None:
+        """Do nothing: dead letters are never part of this source's commits."""
+
+    # Batches
+
+    def _read(self) -> None:
+        """Distribute the messages that have arrived to their partitions' backlogs."""
+        try:
+            while messages := self._member.take(fair=True):
+                unit: AssignedUnit = messages[0].held
+                backlog = self._backlogs.get(unit)
+                if backlog is None:
+                    backlog = self._backlogs[unit] = _Backlog(unit, self._batch_max)
+                backlog.queue.extend(messages)
+                backlog.bytes += sum(map(_size, messages))
+                queued = len(backlog.queue) / self._batch_max
+                unit.full = queued > QUEUED_BATCHES_MAX or backlog.bytes > QUEUED_BYTES_MAX
+                if not backlog.busy:
+                    self._resume(backlog)
+        except CorgiError as error:
+            self._member.fail(error)
+
+    def _resume(self, backlog: _Backlog) -> None:
+        backlog.timer = None
+        backlog.busy = bool(backlog.queue)
+        if backlog.busy:
+            self._rotation.append(backlog)
+        self._runner.notify()
+
+    def _count_committed(self, messages: Sequence[Delivered[Any]]) -> None:
+        self.transactions += 1
+        self.handled += len(messages)
+
+    def _finish(self, backlog: _Backlog, count: int, delay_s: float = 0.0) -> None:
+        """End the transaction. The first ``count`` messages are acknowledged, and the rest are queued again."""
+        unit, batch, backlog.batch = backlog.unit, backlog.batch, []
+        for message in batch[:count]:
+            unit.progress.open.pop(message.offset, None)
+        backlog.queue.extendleft(reversed(batch[count:]))
+        backlog.bytes += sum(map(_size, batch[count:]))
+        unit.running -= 1
+        if not unit.may_begin():
+            self._forget(unit)
+        elif delay_s:
+            backlog.timer = self._shell.loop.call_later(delay_s, self._resume, backlog)
+        else:
+            self._resume(backlog)
+        self._member.finished(unit)
+
+    def _roll_back(self, backlog: _Backlog, delay_s: float, *, batch_size: int) -> None:
+        backlog.batch_size = batch_size
+        self._finish(backlog, 0, delay_s)
+
+    # Errors of the database
+
+    async def _recover(self, backlog: _Backlog, error: Exception) -> None:
+        """After a transient error, read the stored offset to learn whether the transaction was committed."""
+        unit, batch = backlog.unit, backlog.batch
+        if not isinstance(error, StoreTroubleError):
+            await self._give_up(unit, error)
+            return
+        logger.warning("%s: %s", location(batch[0]), error)
+        try:
+            next_offset = await self._until_answered(unit, lambda: self._claim(unit))
+        except Exception as fault:  # noqa: BLE001 - classified in _give_up
+            await self._give_up(unit, fault)
+            return
+        committed = [message for message in batch if message.offset < next_offset]
+        if committed:
+            self._count_committed(committed)
+        else:
+            self.withdrawn += 1
+        self._finish(backlog, len(committed), self._failures.policy.delay_s(1))
+
+    async def _give_up(self, unit: AssignedUnit, error: Exception) -> None:
+        """Drop the partition if this consumer was fenced. Any other permanent error ends the run."""
+        if not (isinstance(error, CorgiError) and error.code == "consumer-fenced"):
+            self._runner.abort(error)
+            return
+        logger.warning("%s/%d: %s", unit.topic, unit.partition, error)
+        try:
+            if unit.state is not UnitState.GONE:
+                await self._confirm_fenced(unit, error)
+        except CorgiError as fault:
+            self._member.fail(fault)
+        else:
+            if unit.state is not UnitState.GONE:
+                self._member.fenced(unit)
+
+    async def _confirm_fenced(self, unit: AssignedUnit, error: CorgiError) -> None:
+        """Raise CorgiError if the cluster still names this consumer as the owner, in conflict with the database."""
+        group = self._member.options.member.group
+        request = Cursors(group, (unit.key,))
+        reply = await self._until_answered(unit, lambda: ask_for(self._shell, request, CursorsReply))
+        cursor = reply.cursors[0]
+        if (cursor.owner_epoch, cursor.member) == (unit.owner_epoch, self._member.membership.member):
+            raise CorgiError(
+                "invalid-argument",
+                f"{error.message}, but the cluster's latest owner epoch is {unit.owner_epoch}",
+                hint=f"if the consumer group was deleted and recreated, call database.forget({group!r})",
+            )
+
+    async def _until_answered(self, unit: AssignedUnit, request: Callable[[], Awaitable[R]]) -> R:
+        """Repeat a request for as long as the database or the cluster has transient errors."""
+        failures = 0
+        while True:
+            try:
+                return await request()
+            except (StoreTroubleError, CorgiError) as error:
+                if isinstance(error, CorgiError) and not error.retryable:
+                    raise
+                failures += 1
+                logger.warning("%s/%d is paused after a transient error: %s", unit.topic, unit.partition, error)
+            await asyncio.sleep(self._failures.policy.delay_s(failures))
+
+    # Start offsets
+
+    async def _find_offset(self, unit: AssignedUnit) -> int:
+        """Claim a newly assigned partition and return its start offset."""
+        try:
+            return await self._until_answered(unit, lambda: self._claim(unit))
+        except CorgiError as error:
+            if error.code == "consumer-fenced":
+                await self._confirm_fenced(unit, error)
+            raise
+        except Exception as fault:
+            self._runner.abort(fault)
+            raise CorgiError("closed", f"the database raised {error_text(fault)}") from fault
+
+    async def _claim(self, unit: AssignedUnit) -> int:
+        offset = await self._store.claim(self._identity(unit), unit.owner_epoch)
+        if offset == NOT_BEGUN:
+            offset = await self._initial_offset(unit)
+            await self._store.act(self._identity(unit), unit.owner_epoch, (), offset)
+        return offset
+
+    async def _initial_offset(self, unit: AssignedUnit) -> int:
+        start = self._member.options.start
+        if isinstance(start, dict):
+            start = start.get(unit.partition, Start("earliest"))
+        elif await self._member.start_offsets.is_new(unit):
+            start = Start("earliest")
+        if start.kind == "offset":
+            return start.number
+        if start.kind == "time":
+            unit.not_before_ms = start.number
+        at = start.number if start.kind == "time" else start.kind
+        return (await Topics(self._shell).offsets(unit.topic, at))[unit.partition]
+
+    def _identity(self, unit: AssignedUnit) -> LocalUnit:
+        routing, member = self._shell.core.routing, self._member.options.member
+        return LocalUnit(routing.cluster, member.group, unit.topic, int(unit.topic_id), unit.partition)
+
+
+def _size(message: Delivered[Any]) -> int:
+    return len(message.value or b"") + len(message.key or b"")

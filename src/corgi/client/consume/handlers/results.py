@@ -1,0 +1,116 @@
+"""The results of an exactly-once handler, which are stored atomically with the acknowledgement."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import TYPE_CHECKING, Any
+
+from corgi.base.errors import CorgiError
+from corgi.client.arguments import Headers, header_list, topic_name
+from corgi.client.consume.delivered import Delivered, Result, result_in
+from corgi.client.messages import Message
+from corgi.client.publish.publishing import Key, Value, as_bytes
+from corgi.client.trace.context import with_current_trace
+from corgi.client.transport.requests import route_of
+from corgi.client.transport.shell import Shell
+
+if TYPE_CHECKING:
+    from corgi.client.core.routing import TopicRoute
+
+Item = Message[bytes] | tuple[Any, ...]
+
+
+class Results:
+    """The `tx` argument of an exactly-once handler that takes two arguments."""
+
+    def __init__(self) -> None:
+        self.items: list[tuple[str, bytes | None, bytes | None, Headers | None, int | None]] = []
+        self.ended = False
+
+    def publish(
+        self,
+        topic: str,
+        value: Value,
+        *,
+        key: Key = None,
+        headers: Headers | None = None,
+        partition: int | None = None,
+    ) -> None:
+        """Add a result.
+
+        Args:
+            topic: The result's topic.
+            value: Its value.
+            key: Its key.
+            headers: Its headers.
+            partition: Its partition. By default, that of the input if the topics are colocated, and otherwise that of
+                the key. A result in another Paxos group than the input needs a two-phase commit.
+
+        Raises:
+            CorgiError: `closed` after the handler has returned, or `invalid-argument`.
+        """
+        if self.ended:
+            raise CorgiError("closed", "results must be published before the handler returns")
+        traced = with_current_trace(None if headers is None else header_list(headers))  # the span that is active now
+        self.items.append((topic_name(topic), as_bytes(key, "key"), as_bytes(value, "value"), traced, partition))
+
+    def add(self, returned: object) -> None:
+        """Add a handler's return value: None, a result, or an iterable of results. Raises "invalid-argument"."""
+        if returned is None:
+            return
+        if isinstance(returned, (Message, tuple)):
+            self._add_one(returned)
+        elif isinstance(returned, Iterable) and not isinstance(returned, (str, bytes)):
+            for one in returned:
+                self._add_one(one)
+        else:
+            raise _not_a_result(returned)
+
+    def _add_one(self, item: object) -> None:
+        if isinstance(item, Message):
+            partition = None if item.partition < 0 else item.partition
+            self.publish(item.topic, item.value, key=item.key, headers=item.headers or None, partition=partition)
+        elif isinstance(item, tuple) and len(item) in (2, 3) and isinstance(item[0], str):
+            self.publish(item[0], item[1], key=item[2] if len(item) == 3 else None)
+        else:
+            raise _not_a_result(item)
+
+
+def _not_a_result(item: object) -> CorgiError:
+    return CorgiError(
+        "invalid-argument",
+        f"an exactly-once handler must return None or results, not {type(item).__name__}",
+        hint='a result is corgi.Message(topic=..., value=...) or ("topic", value) or ("topic", value, key)',
+    )
+
+
+async def placed(shell: Shell, results: Results, cause: Delivered[Any]) -> tuple[Result, ...]:
+    """Choose the results' partitions. Raises "unknown-topic", "unknown-partition" or "invalid-record"."""
+    results.ended = True
+    now = int(shell.wall() * 1000)
+    group = shell.core.routing.topics[cause.topic].groups[cause.partition]
+    found = []
+    for topic, key, value, headers, partition in results.items:
+        route = shell.core.routing.topics.get(topic) or await route_of(shell, topic)
+        number = _partition(route, cause.partition, group, key, partition)
+        if not 0 <= number < route.partitions:
+            raise CorgiError(
+                "unknown-partition", f"{topic} has {route.partitions} partitions, so {number} does not exist"
+            )
+        if route.needs_key and key is None:
+            raise route.keyless()
+        fields = (key, value, with_current_trace([] if headers is None else header_list(headers)) or [], now)
+        found.append(result_in(route, number, fields))
+    return tuple(found)
+
+
+def _partition(route: TopicRoute, of_cause: int, group: int, key: bytes | None, chosen: int | None) -> int:
+    """Prefer the input's partition if it is colocated, then the key's, then one in the input's Paxos group."""
+    if chosen is not None:
+        return chosen
+    if of_cause < route.partitions and route.groups[of_cause] == group:
+        return of_cause
+    if key is not None:
+        return route.keyed[key]
+    near = [number for number, of in enumerate(route.groups) if of == group]
+    return near[of_cause % len(near)] if near else of_cause % route.partitions

@@ -1,0 +1,387 @@
+"""The handler runner behind ``mq.run`` and ``mq.run_in``.
+
+It takes messages from a ``Source`` and owns everything about an attempt: concurrency, decoding, trace propagation,
+timeouts, threads, cancellation and shutdown. Failed attempts go to the ``FailureHandler``.
+
+There is no task per message. ``concurrency`` worker tasks call the handler in a loop, so a handler that never waits
+costs only its coroutine.
+
+Invariant: every attempt ends in one of four ways. The message is acknowledged, it goes to the failure handler, its
+source has taken it back, or the run is shutting down and the source returns it to the consumer group.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+from collections import deque
+from collections.abc import Callable, Container
+from dataclasses import dataclass
+from typing import Any, NamedTuple, TypeVar
+
+from corgi.base.errors import CorgiError
+from corgi.client.consume.delivered import BlockingDelivered, Delivered, blocking_copy
+from corgi.client.consume.failures import FailureHandler
+from corgi.client.consume.handlers.attempt import ACKNOWLEDGED, SETTLED, Attempt
+from corgi.client.consume.handlers.event_loop import BlockingMonitor, StartGate, observed
+from corgi.client.consume.handlers.results import Results, placed
+from corgi.client.consume.handlers.threads import THREADS_MAX, ExitRequest, HandlerThreads
+from corgi.client.consume.retry_policy import Rejected
+from corgi.client.consume.source import AttemptWithdrawn, Source
+from corgi.client.messages import Message
+from corgi.client.trace.context import follow
+from corgi.client.transport.shell import Shell
+
+V = TypeVar("V")
+Handler = Callable[[Delivered[V]], object] | Callable[[Delivered[V], Results], object]
+BlockingHandler = Callable[[BlockingDelivered[V]], object] | Callable[[BlockingDelivered[V], Results], object]
+Decode = Callable[[Message[bytes]], Message[Any]]
+
+CANCEL_AGAIN_S = 1.0  # at shutdown, for handlers that keep running after a cancellation
+
+
+@dataclass(frozen=True, slots=True)
+class RunOptions:
+    """Validated options of the runner. A ``handler_timeout_s`` of 0 means no timeout."""
+
+    concurrency: int
+    semantics: str
+    handler_timeout_s: float
+    session_s: float
+    shutdown_s: float
+    threads: bool = False
+
+
+class RunStatistics(NamedTuple):
+    """Totals of one run.
+
+    Attributes:
+        handled: Messages whose handler succeeded.
+        failed: Failed attempts, including calls of ``retry()`` and ``reject()``.
+        retried: Failed attempts that were scheduled for another attempt.
+        dead: Messages that were dead-lettered.
+        handovers: Partitions, or slices of partitions, that were assigned to this consumer.
+        lost_units: Assignments that were taken away without a handover. On topics with queues, lost messages.
+        commits: Requests that stored committed offsets or acknowledgements.
+        two_phase: Commits that needed two phases because their results were in other Paxos groups.
+    """
+
+    handled: int
+    failed: int
+    retried: int
+    dead: int
+    handovers: int
+    lost_units: int
+    commits: int
+    two_phase: int
+
+
+class HandlerRunner:
+    """One run of a handler. Create the source with this object as its listener, then call ``run``."""
+
+    _source: Source
+    _handler: Callable[..., Any]
+    _task: asyncio.Task[Any]
+
+    def __init__(
+        self, shell: Shell, options: RunOptions, failures: FailureHandler, decode: Decode | None = None
+    ) -> None:
+        self._shell = shell
+        self._loop = shell.loop
+        self._options = options
+        self._failures = failures
+        self._decode = decode
+        self._at_most_once = options.semantics == "at_most_once"
+        self._exactly_once = options.semantics == "exactly_once"
+        self._passes_results = False
+        self._plain_await = False  # the common case: a coroutine function of one argument, without a timeout
+        self._threads: HandlerThreads | None = None
+        self._clock = shell.precise_time
+        self._gate = StartGate(shell.loop, self._clock)
+        self._monitor = BlockingMonitor(options.session_s, self._clock)
+        self._workers: dict[Attempt, asyncio.Task[None]] = {}
+        self._idle: deque[asyncio.Future[None]] = deque()
+        self._stop = asyncio.Event()
+        self._ended = asyncio.Event()
+        self._cancelling = False
+        self._earlier_cancellations = 0
+        self._fault: BaseException | None = None
+        self._handled = self._failed = 0
+
+    async def run(self, source: Source, handler: Callable[..., Any], stop: asyncio.Event | None) -> RunStatistics:
+        """Run until ``stop`` is set, the caller is cancelled or an error occurs, and then close the source."""
+        self._start(source, handler, stop)
+        watcher = self._loop.create_task(self._watch_stop())
+        try:
+            self.notify(0)
+            await self._ended.wait()
+            if self._fault is None and source.error is None:
+                source.drain()
+                self.notify(len(self._idle))
+                await asyncio.wait(self._workers.values(), timeout=self._options.shutdown_s)
+        finally:
+            error = self._fault or source.error
+            watcher.cancel()
+            await self._shut_down()
+        if error is not None:
+            raise error.error if isinstance(error, ExitRequest) else error
+        failures = self._failures
+        return RunStatistics(self._handled, self._failed, failures.retried, failures.dead, *source.statistics())
+
+    # SourceListener
+
+    @property
+    def idle(self) -> bool:
+        return bool(self._idle)
+
+    def notify(self, count: int = 1) -> None:
+        if self._workers and self._source.error is not None:
+            self._ended.set()
+        idle = self._idle
+        while idle and count > 0:
+            future = idle.popleft()
+            if not future.done():
+                future.set_result(None)
+                count -= 1
+
+    def revoked(self, holder: object, kept: Container[int] = ()) -> None:
+        """Cancel the handlers of these messages, since their next owner may already be working on the same keys."""
+        self._monitor.revocations += 1
+        for attempt, task in self._workers.items():
+            message = attempt.message
+            if message is not None and message.held is holder and message.offset not in kept and not attempt.revoked:
+                attempt.revoked = True
+                task.cancel()
+
+    def abort(self, fault: BaseException) -> None:
+        """End the run, which raises ``fault``."""
+        if self._fault is None:
+            self._fault = fault
+        self._ended.set()
+
+    # Start and shutdown
+
+    def _start(self, source: Source, handler: Callable[..., Any], stop: asyncio.Event | None) -> None:
+        options, task = self._options, asyncio.current_task()
+        assert task is not None
+        self._source, self._handler, self._task = source, handler, task
+        self._earlier_cancellations = task.cancelling()
+        self._stop = stop or self._stop
+        self._passes_results = self._exactly_once and takes_results(handler)
+        self._plain_await = inspect.iscoroutinefunction(handler) and not (
+            self._passes_results or options.handler_timeout_s
+        )
+        count = min(options.concurrency, THREADS_MAX) if options.threads else options.concurrency
+        if options.threads:
+            self._threads = HandlerThreads(self._loop, handler, count)
+        for _ in range(count):
+            attempt = Attempt(
+                self._loop, options.handler_timeout_s, source.delay_max_s, at_most_once=self._at_most_once
+            )
+            self._workers[attempt] = self._loop.create_task(self._worker(attempt))
+
+    async def _watch_stop(self) -> None:
+        await self._stop.wait()
+        self._ended.set()
+
+    async def _shut_down(self) -> None:
+        self._cancelling = True
+        self._ended.set()
+        try:
+            while running := [task for task in self._workers.values() if not task.done()]:
+                for task in running:
+                    task.cancel()
+                await asyncio.wait(running, timeout=CANCEL_AGAIN_S)
+        finally:
+            if self._threads is not None:
+                self._threads.close()
+            await self._source.close()
+
+    def _is_cancelled(self) -> bool:
+        """Return whether a worker's cancellation is meant for the whole run.
+
+        ``asyncio.run`` cancels all tasks at once, so a worker can notice it before the run's own task does.
+        """
+        return self._cancelling or self._task.cancelling() > self._earlier_cancellations
+
+    # Workers
+
+    async def _worker(self, attempt: Attempt) -> None:
+        def report(duration_s: float) -> None:
+            if attempt.message is not None:
+                self._monitor.blocked(attempt.message, duration_s)
+
+        try:
+            await observed(self._work(attempt), attempt, self._clock, self._monitor.threshold_s, report)
+        except (asyncio.CancelledError, GeneratorExit):
+            raise
+        except BaseException as fault:  # noqa: BLE001 - raised by run()
+            self.abort(fault)
+        finally:
+            attempt.end()
+
+    async def _work(self, attempt: Attempt) -> None:
+        task, gate, take = self._workers[attempt], self._gate, self._source.take
+        while not self._ended.is_set():
+            try:
+                if attempt.checked_at > gate.open_until:
+                    await gate.wait()
+                    if self._ended.is_set():
+                        return
+                message = take()
+                if message is None:
+                    future = self._loop.create_future()
+                    self._idle.append(future)
+                    await future
+                elif not (self._monitor.attempts and self._settled_from_memory(message)):
+                    attempt.message, attempt.revoked = message, False
+                    await self._attempt(attempt, message, task)
+            except asyncio.CancelledError as error:
+                if self._is_cancelled():
+                    raise
+                while task.cancelling():
+                    task.uncancel()
+                if attempt.message is not None and not attempt.revoked:
+                    self._fail(attempt.message, error)
+            finally:
+                attempt.message = None
+
+    async def _attempt(self, attempt: Attempt, message: Delivered[Any], task: asyncio.Task[None]) -> None:
+        """Call the handler once and settle the message."""
+        if message._suspect and not await self._source.start(message):
+            return
+        if self._at_most_once and not await self._source.ack_first(message):
+            return
+        results = Results() if self._exactly_once else None
+        copy = attempt.copy = Delivered(
+            message.topic, message.partition, message.offset, message.timestamp, message.key, message.value,
+            message.headers, message.attempt, attempt,
+        )  # fmt: skip
+        follow(copy)
+        returned: object = None
+        error: BaseException | None = None
+        try:
+            if self._decode is not None:
+                copy.value = decoded_value(self._decode, message)
+            returned = await (self._handler(copy) if self._plain_await else self._call(attempt, copy, results))
+        except (Exception, asyncio.CancelledError) as raised:  # noqa: BLE001 - whatever a handler raises
+            error = raised
+        finally:
+            attempt.copy = None
+        now = self._clock()
+        if now - attempt.checked_at > self._monitor.threshold_s:
+            self._monitor.blocked(message, now - attempt.checked_at)
+        attempt.checked_at = now
+        if error is not None or copy.verdict is not None:
+            # An exception's traceback refers to the copy, and the garbage collector cannot free a cycle through that.
+            verdict, copy.verdict = copy.verdict, None if copy.verdict is None else SETTLED
+            error = self._apply_verdict(attempt, message, verdict, error)
+        if error is None:
+            self._handled += 1
+            if self._monitor.attempts:
+                self._monitor.succeeded(message)
+            if results is None:
+                self._source.ack(message)
+        if task.cancelling():
+            await self._absorb_cancellation(task)
+        if error is None and results is not None:
+            results.add(returned)
+            await self._source.commit(message, await placed(self._shell, results, message))
+
+    def _apply_verdict(
+        self, attempt: Attempt, message: Delivered[Any], verdict: Any, error: BaseException | None
+    ) -> BaseException | None:
+        """Record a failure if there was one, and return None if the message is to be acknowledged.
+
+        The handler's own call of ``ack``, ``retry`` or ``reject`` takes precedence over a later exception, except that
+        an exactly-once handler that raises may have incomplete results.
+        """
+        if verdict is ACKNOWLEDGED:
+            if error is None or not self._exactly_once:
+                return None
+        elif verdict is not None:
+            error = verdict
+        assert error is not None
+        interrupted = attempt.revoked or self._is_cancelled() or isinstance(error, AttemptWithdrawn)
+        if error is verdict or not interrupted:
+            self._fail(message, error)
+        return error
+
+    async def _call(self, attempt: Attempt, copy: Delivered[Any], results: Results | None) -> object:
+        more = (results,) if self._passes_results else ()
+        if self._threads is not None:
+            await self._threads.wait_for_thread()
+        if not self._options.handler_timeout_s:
+            return await self._invoke(copy, more)
+        timeout = attempt.timeout = asyncio.timeout(self._options.handler_timeout_s)
+        try:
+            async with timeout:
+                return await self._invoke(copy, more)
+        except TimeoutError:
+            if timeout.expired():
+                raise CorgiError("handler-timeout") from None
+            raise
+        finally:
+            attempt.timeout = None
+
+    async def _invoke(self, copy: Delivered[Any], more: tuple[object, ...]) -> object:
+        if self._threads is None:
+            returned = self._handler(copy, *more)
+        else:
+            returned = await self._threads.call(blocking_copy(copy), *more)
+        return await returned if returned is not None and inspect.isawaitable(returned) else returned
+
+    async def _absorb_cancellation(self, task: asyncio.Task[None]) -> None:
+        """Discard a cancellation that was aimed at a handler, so that it cannot hit the worker's next message."""
+        if self._is_cancelled():
+            raise asyncio.CancelledError
+        try:
+            await asyncio.sleep(0)
+        except asyncio.CancelledError:
+            if self._is_cancelled():
+                raise
+        while task.cancelling():
+            task.uncancel()
+
+    def _fail(self, message: Delivered[Any], error: BaseException) -> None:
+        self._failed += 1
+        if self._at_most_once:
+            self._failures.discard(message, error)
+            self._source.ack(message)
+        elif self._source.holds(message):
+            self._failures.fail(self._source, message, error)
+
+    def _settled_from_memory(self, message: Delivered[Any]) -> bool:
+        """Account for an earlier attempt whose outcome was lost because its handler blocked the event loop."""
+        lost = self._monitor.lost_attempt(message)
+        if lost is None or self._at_most_once:
+            return False
+        if lost.succeeded and not self._exactly_once:
+            self._source.ack(message)
+        elif lost.attempt >= self._failures.policy.attempts:
+            message.attempt = lost.attempt
+            self._fail(message, Rejected("the handler blocked the event loop until the consumer's session expired"))
+        else:
+            message.attempt = max(message.attempt, lost.attempt + 1)
+            return False
+        return True
+
+
+def decoded_value(decode: Decode, message: Delivered[Any]) -> Any:
+    """Decode the stored value. Raises Rejected if it is invalid, since a retry would not change that."""
+    if message.value is None:
+        return None
+    try:
+        return decode(message).value
+    except CorgiError as error:
+        raise Rejected(str(error)) from error
+
+
+def takes_results(handler: Callable[..., Any]) -> bool:
+    """Return whether the handler has a second required parameter, for ``tx``."""
+    try:
+        parameters = inspect.signature(handler).parameters.values()
+    except (TypeError, ValueError):
+        return False
+    kinds = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_OR_KEYWORD)
+    return len([one for one in parameters if one.kind in kinds and one.default is one.empty]) >= 2

@@ -1,0 +1,1 @@
+"""Leases on queue messages: prefetch, start, settlement, revocation and draining."""

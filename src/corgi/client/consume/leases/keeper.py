@@ -1,0 +1,169 @@
+"""Keeps a client's leases alive from another thread while a handler blocks its event loop.
+
+1. The keeper's thread sees that the loop has stopped, and that a heartbeat is overdue.
+2. It marks all attachments as ``kept``, so that no further message starts, and then reads which ones have started.
+3. With a client of its own, it attaches under the same worker names, without credit. It claims the started messages
+   and those whose settlement is pending. The leaders give the others to other workers.
+4. When the loop runs again, it finds the marks. It stops the keeper, drops its unstarted messages and attaches again.
+
+A start marks its message before it checks ``kept``, so either the keeper claims the message, or it does not start.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import threading
+import weakref
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from typing import Protocol, cast
+
+from corgi.base.errors import CorgiError
+from corgi.base.ids import Offset
+from corgi.client.core.queue_workers import LEASE_CHECK_S, Attachment, Listener, QueueWorkers
+from corgi.client.transport.shell import Shell
+from corgi.wire.queue_messages import Taken
+
+logger = logging.getLogger("corgi.client")
+
+CHECK_S = 0.25  # between checks of the event loop, or less for short sessions
+BLOCKED_S = 1.5 * LEASE_CHECK_S  # a running loop advances the workers more often than this
+OVERDUE_SHARE = 0.5  # of the session timeout; a heartbeat is due after a third
+STOP_CHECK_S = 0.01
+
+_keepers: weakref.WeakSet[Shell] = weakref.WeakSet()
+
+
+class Keepable(Listener, Protocol):
+    def busy(self) -> Sequence[Offset]:
+        """Return the messages that have started or are being settled. Any thread may call this."""
+        ...
+
+    def withdraw(self) -> None:
+        """Drop all messages that have not started."""
+        ...
+
+
+def keep_leases(shell: Shell) -> None:
+    """Watch the client's event loop until the client is closed."""
+    if shell.sibling is not None and shell not in _keepers:
+        _keepers.add(shell)
+        _Keeper(shell, shell.sibling).start()
+
+
+class _Keeper:
+    def __init__(self, shell: Shell, sibling: Callable[[], Shell]) -> None:
+        self._shell = shell
+        self._sibling = sibling
+        self._workers = shell.core.queue_workers
+        self._marking = threading.Lock()
+        self._resumed = threading.Event()
+        self._keeping = threading.RLock()  # held while the stand-in runs, and while the loop takes over from it
+        self._stand_in: QueueWorkers | None = None
+        self._twins: dict[Attachment, _Twin] = {}
+        self._workers.on_kept = self._reclaim
+
+    def start(self) -> None:
+        threading.Thread(target=self._watch, name="corgi-leases", daemon=True).start()
+
+    # The keeper's thread
+
+    def _watch(self) -> None:
+        shell, pause = self._shell, threading.Event()
+        while not (shell.core.closed or shell.loop.is_closed()):
+            pause.wait(min([CHECK_S, *[work.held_s / 10 for work in self._workers.attachments()]]))
+            with self._keeping:
+                now, works = shell.precise_time(), self._workers.attachments()
+                if now - self._workers.advanced_at > BLOCKED_S and any(_is_overdue(work, now) for work in works):
+                    self._keep(works, now)
+
+    def _keep(self, works: list[Attachment], now: float) -> None:
+        with self._marking:
+            self._resumed.clear()
+            self._twins = {work: _Twin(work, trusted=work.trusted_at(now)) for work in works}
+            for work in works:
+                work.kept = True
+        try:
+            asyncio.run(self._stand_in_until_resumed(list(self._twins.values())))
+        except (CorgiError, OSError, RuntimeError) as error:
+            logger.warning("the leases cannot be renewed while the event loop is blocked: %s", error)
+
+    async def _stand_in_until_resumed(self, twins: list[_Twin]) -> None:
+        shell = self._sibling()
+        workers = self._stand_in = shell.core.queue_workers
+        workers.stand_in_for(self._workers)
+        try:
+            shell.core.start()
+            for twin in twins:
+                twin.begin(workers)
+            while not self._resumed.is_set() and self._shell.loop.is_running():  # noqa: ASYNC110 - another thread
+                await asyncio.sleep(STOP_CHECK_S)
+        finally:
+            for twin in twins:
+                twin.stopped = True
+            with suppress(CorgiError):
+                await shell.close()
+
+    # The client's event loop
+
+    def _reclaim(self) -> None:
+        with self._marking:
+            self._resumed.set()
+        with self._keeping:
+            twins, self._twins = self._twins, {}
+            for work, twin in twins.items():
+                twin.listener.withdraw()
+                self._workers.reclaim(work, self._stand_in, twin.work)
+                if twin.outcome is not None and not work.ended:
+                    twin.outcome()
+            self._workers.advanced_at = self._shell.precise_time()
+
+
+def _is_overdue(work: Attachment, now: float) -> bool:
+    age_s = now - work.confirmed_at
+    return work.trusted_at(now) and not work.asleep and age_s > work.spec.session_ms / 1000 * OVERDUE_SHARE
+
+
+class _Twin:
+    """The ``Listener`` of the attachment that stands in for one of the blocked client.
+
+    ``outcome`` reports to the original listener what has become of its leases, if they have not lasted.
+    """
+
+    def __init__(self, original: Attachment, *, trusted: bool) -> None:
+        self.listener = cast("Keepable", original.listener)
+        self.work: Attachment | None = None
+        self.outcome: Callable[[], None] | None = None if trusted else self.listener.lapsed
+        self.stopped = False
+        self._original = original
+        self._held: Sequence[Offset] = ()
+
+    def begin(self, workers: QueueWorkers) -> None:
+        original, self._held = self._original, self.listener.busy()
+        work = self.work = workers.begin(original.spec._replace(room=0, sleeps=False), self)
+        work.confirmed_at, work.resets = original.confirmed_at, original.resets
+        work.worker_set.term = original.worker_set.term
+
+    def held(self) -> Sequence[Offset]:
+        return self._held
+
+    def queue_of(self, offset: Offset) -> tuple[bytes | None, int]:
+        return self.listener.queue_of(offset)
+
+    def started(self, *, unreported: bool) -> Sequence[Offset]:
+        return self.listener.started(unreported=False)
+
+    def taken(self, message: Taken, payload: memoryview) -> None: ...
+
+    def attached(self) -> None: ...
+
+    def lapsed(self) -> None:
+        self.outcome = self.outcome or self.listener.lapsed
+
+    def lost(self) -> None:
+        self.outcome, self._held = self.listener.lost, ()
+
+    def failed(self, error: CorgiError) -> None:
+        if error.code == "consumer-fenced" and not self.stopped:
+            self.lost()

@@ -1,0 +1,511 @@
+"""The messages that a consumer has leased from one partition of a topic with queues, and their settlement.
+
+The leader can deliver several messages of a queue at once. Each of them waits here until its predecessor is settled.
+A failed message goes back to the leader together with the rest of its queue, and is redelivered after its backoff.
+
+When the lease lapses, the messages that have not started are dropped. Settlements are kept until a leader stores them,
+and so may be started messages: they are claimed again, so that a task which outlasts an outage is not repeated.
+
+Invariant: each queue has at most one message that is ready or started.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+from collections import deque
+from collections.abc import Callable, Collection, Iterable, Sequence
+from typing import Any, NamedTuple, Protocol
+
+from corgi.base.errors import CorgiError, error_from_number
+from corgi.base.ids import Offset, TopicId
+from corgi.base.job_headers import priority_of
+from corgi.base.records import encode_batch, read_batch
+from corgi.client.consume.delivered import Delivered, Result, Settler
+from corgi.client.core.links import Answer
+from corgi.client.core.queue_workers import WorkerSpec
+from corgi.client.core.requests import PendingRequest
+from corgi.client.core.routing import NO_NODE
+from corgi.client.transport.requests import ask_for
+from corgi.client.transport.shell import Shell
+from corgi.wire.group_bounds import NAME_CHARS_MAX
+from corgi.wire.messages import WireMessage
+from corgi.wire.queue_bounds import REASON_MAX
+from corgi.wire.queue_messages import SettleMessages, SettleMessagesReply, Taken
+
+logger = logging.getLogger("corgi.client")
+ENTRIES_MAX = 5_000  # acknowledgements, and as many retries, in one request
+SETTLE_TIMEOUT_S = 30.0
+REFUSED_DELAY_S = 1.0  # before a message whose settlement was refused is given back for redelivery
+
+RESERVED, STARTED, REPORTED = range(3)  # the states of a message; the leader has heard of a reported start
+
+Watcher = Callable[[CorgiError | None], None]
+
+
+class QueueMessage(Delivered[Any], gc=True):
+    """A message of a queue. The garbage collector tracks it, since it and its partition refer to each other."""
+
+    followers: Any = None  # the deque of messages that wait behind it in its queue
+    lane: bytes | int = b""  # what names its queue: its key, or its offset if it is leased alone
+    ready_since: int = 0
+    state: int = RESERVED
+    handed_over: bool = False  # it was settled or extended with its receipt
+    rejected: bool = False  # the leader was asked to dead-letter it
+    lapsed: bool = False  # it has started, and may since have been delivered to another consumer
+
+
+class _Retry(NamedTuple):
+    """A failure that the leader has not confirmed yet."""
+
+    attempt: int
+    delay_ms: int
+    reason: str
+
+
+class PartitionEvents(Protocol):
+    """The consumer, as its partitions see it."""
+
+    def reached_head(self, message: QueueMessage) -> None:
+        """The message is now the first unsettled one of its queue."""
+        ...
+
+    def delivered(self, partition: QueuePartition, count: int, size: int) -> None: ...
+
+    def attached(self, partition: QueuePartition) -> None: ...
+
+    def left(self, partition: QueuePartition, offsets: Collection[int]) -> None:
+        """These messages were returned, or their settlement was answered."""
+        ...
+
+    def lost(self, partition: QueuePartition, count: int) -> None:
+        """Messages were taken away, ``count`` of them because their lease has ended."""
+        ...
+
+    def survives(self, message: QueueMessage) -> bool:
+        """Return whether a started message continues after its lease has lapsed."""
+        ...
+
+    def fail(self, error: CorgiError) -> None: ...
+
+
+class QueuePartition:
+    """The ``Listener`` of one attachment, and the ``held`` of its messages.
+
+    Attributes:
+        open: The leased and unsettled messages, by offset.
+        ready: Messages that may start, in order.
+        watchers: Callbacks for the outcome of the next settlement of an offset.
+    """
+
+    def __init__(
+        self, shell: Shell, topic: str, spec: WorkerSpec, events: PartitionEvents, settler: Settler | None
+    ) -> None:
+        self.keeper = settler
+        self.topic = topic
+        self.credit = spec.room
+        self.commits = 0
+        self.attached_once = False
+        self.open: dict[int, QueueMessage] = {}
+        self.ready: deque[QueueMessage] = deque()
+        self.watchers: dict[int, Watcher] = {}
+        self._release_watchers: list[Watcher] = []
+        self._starting = threading.Lock()  # orders a start in another thread and the withdrawal of its message
+        self._revocations = 0
+        self._shell = shell
+        self._events = events
+        self._followers: dict[bytes | int, deque[QueueMessage]] = {}  # by lane, for each queue that has a head here
+        self._acks: dict[int, None] = {}
+        self._retries: dict[int, _Retry] = {}
+        self._failed_queues: dict[bytes | int, int] = {}  # the offset of a failure that the leader has not confirmed
+        self._inherited: frozenset[int] = frozenset()  # from an earlier leader, which may have queued them differently
+        self._term: int | None = None
+        self._in_flight: frozenset[int] = frozenset()
+        self._refused: set[int] = set()
+        self._entries_max = ENTRIES_MAX
+        self._flush_due = False
+        self._reattaching = False  # for a change of credit
+        self._renew_when_attached = False
+        self._settled_in_term: int | None = None  # the oldest term of acknowledgements confirmed while detached
+        self.work = shell.core.queue_workers.begin(spec, self)
+
+    def has(self, message: Delivered[Any]) -> bool:
+        """Return whether this very object is leased. After a lost lease, a new object can have the same offset."""
+        return self.open.get(message.offset) is message
+
+    def is_leased(self, message: QueueMessage) -> bool:
+        """Return whether no other consumer can have this message. Any thread may call this."""
+        return self.has(message) and not message.lapsed and self.work.trusted_at(self._shell.precise_time())
+
+    def start(self, message: QueueMessage) -> bool:
+        """Mark a message as started, and return whether it is still leased. Any thread may call this."""
+        with self._starting:
+            before, message.state = message.state, message.state or STARTED
+            if self.is_leased(message):
+                self.work.has_started = True
+                return True
+            message.state = before
+            return False
+
+    @property
+    def flushed(self) -> bool:
+        """Whether the leader knows about every settlement and change of credit."""
+        return not (self._acks or self._retries or self._in_flight or self._reattaching)
+
+    # Listener
+
+    def held(self) -> Sequence[Offset]:
+        return [Offset(offset) for offset in (*self.open, *self._unconfirmed())]
+
+    def busy(self) -> Sequence[Offset]:
+        return [*self.started(unreported=False), *map(Offset, self._unconfirmed())]
+
+    def _unconfirmed(self) -> tuple[int, ...]:
+        return *self._acks, *self._retries, *self._in_flight, *self._refused
+
+    def started(self, *, unreported: bool) -> Sequence[Offset]:
+        messages = [one for one in list(self.open.values()) if one.state == STARTED or (one.state and not unreported)]
+        for message in messages if unreported else ():
+            message.state = REPORTED
+        return [Offset(message.offset) for message in messages]
+
+    def queue_of(self, offset: Offset) -> tuple[bytes | None, int]:
+        message = self.open.get(offset)
+        if message is None or isinstance(message.lane, int):
+            return None, 0
+        return message.lane, priority_of(message.headers)
+
+    def taken(self, message: Taken, payload: memoryview) -> None:
+        tries, unordered = dict(message.tries), frozenset(message.unordered)
+        suspects = frozenset(message.orphans)
+        if message.settled:
+            self._handed_over(message.settled)
+        before, at = len(self.open), 0
+        for length in message.lengths:
+            for record in read_batch(payload[at : at + length], checked=True):
+                self._admit(record, 1 + tries.get(Offset(record.offset), 0), unordered, suspects)
+            at += length
+        self._events.delivered(self, len(self.open) - before, at)
+
+    def attached(self) -> None:
+        self.attached_once = True
+        if self._term != self.work.term:
+            self._term, self._inherited = self.work.term, frozenset(self.held())
+        for message in self.open.values():
+            if message.state == REPORTED:
+                message.state = STARTED
+        term, self._settled_in_term = self._settled_in_term, None
+        if self._renew_when_attached or term not in (None, self.work.term):
+            self._renew_when_attached = False
+            self._shell.core.queue_workers.renew(self.work)
+        else:
+            self._reattaching = False
+            self._report_releases(None)
+        self._events.attached(self)
+
+    def lapsed(self) -> None:
+        with self._starting:
+            dropped = self._drop([one for one in self.open.values() if not (one.state and self._events.survives(one))])
+            for message in self.open.values():
+                message.lapsed = True
+        self._events.lost(self, dropped)
+
+    def withdraw(self) -> None:
+        with self._starting:
+            self._drop([message for message in self.open.values() if not message.state])
+        self._events.lost(self, 0)
+
+    def lost(self) -> None:
+        count, self._revocations = len(self.open), self._revocations + 1
+        for state in (self.open, self.ready, self._followers, self._failed_queues):
+            state.clear()
+        for unsent in (self._acks, self._retries, self._refused):
+            unsent.clear()
+        if self.watchers:
+            error = CorgiError("not-delivered", f"the lease on the messages of {self.topic!r} has ended")
+            self._report(self.watchers.keys() - self._in_flight, error)
+        self._events.lost(self, count)
+
+    def failed(self, error: CorgiError) -> None:
+        self._reattaching = False
+        self.abandon(error)
+        self.lost()
+        self._events.fail(error)
+
+    # CreditedPartition
+
+    @property
+    def held_count(self) -> int:
+        return len(self.open) + len(self._acks) + len(self._retries) + len(self._in_flight)
+
+    @property
+    def ready_since(self) -> int | None:
+        return self.ready[0].ready_since if self.ready else None
+
+    @property
+    def has_unstarted(self) -> bool:
+        return bool(self.ready) or any(self._followers.values())
+
+    def set_credit(self, credit: int, *, return_unstarted: bool = False) -> None:
+        """Reattach with a new credit. The leader takes back what the request does not list, without an attempt."""
+        if return_unstarted:
+            waiting = [*self.ready, *[message for followers in self._followers.values() for message in followers]]
+            self._drop(waiting)
+        self.credit = credit
+        self.work.spec = self.work.spec._replace(room=credit)
+        self._reattaching = not self.work.ended
+        if self.work.node != NO_NODE:
+            self._shell.core.queue_workers.renew(self.work)
+        elif self.work.number != -1:  # a request with the old values is in flight
+            self._renew_when_attached = True
+
+    # Queues
+
+    def make_ready(self, message: QueueMessage, checks: int) -> None:
+        """Let the head of a queue start. ``checks`` is the prefetch policy's clock."""
+        message.ready_since = checks
+        self.ready.append(message)
+
+    def advance_queue(self, message: Any) -> None:
+        """Release the successor of a settled message."""
+        followers = message.followers
+        if self._followers.get(message.lane) is not followers:
+            return  # the lease was lost
+        if followers:
+            self._events.reached_head(followers.popleft())
+        else:
+            del self._followers[message.lane]
+
+    def _admit(self, record: Any, attempt: int, unordered: Collection[int], suspects: Collection[int]) -> None:
+        key = record.key
+        lane = record.offset if key is None or record.offset in unordered else key
+        if record.offset in self.open or lane in self._failed_queues:
+            return  # sent before the leader learned of a failure in this queue; it will be redelivered in order
+        followers = self._followers.get(lane)
+        first = followers is None
+        if followers is None:
+            followers = self._followers[lane] = deque()
+        message = self.open[record.offset] = QueueMessage(
+            self.topic, self.work.spec.partition, record.offset, record.timestamp, key, record.value,
+            tuple(record.headers) if record.headers else (), attempt, self, None, record.value,
+            record.offset in suspects, followers, lane,
+        )  # fmt: skip
+        if first:
+            self._events.reached_head(message)
+        else:
+            followers.append(message)
+
+    def _drop(self, messages: list[QueueMessage]) -> int:
+        """Forget these messages, which include all that are ready or wait behind another. Return their number."""
+        behind = {message.offset for followers in self._followers.values() for message in followers}
+        for followers in self._followers.values():
+            followers.clear()
+        self.ready.clear()
+        for message in messages:
+            del self.open[message.offset]
+            if message.offset not in behind:
+                del self._followers[message.lane]
+        dropped = {message.offset for message in messages}
+        self._report(dropped, CorgiError("not-delivered", f"the lease on the messages of {self.topic!r} has ended"))
+        self._events.left(self, dropped)
+        return len(dropped)
+
+    def _handed_over(self, offsets: Iterable[int]) -> None:
+        """Forget messages that were settled or extended with their receipts, and the rest of their queues."""
+        ready = set(map(id, self.ready))
+        for message in filter(None, map(self.open.get, sorted(offsets))):
+            if not (message.rejected or id(message) in ready or any(one is message for one in message.followers)):
+                message.handed_over = True
+                self.release(message, lambda _: None)
+        self._events.lost(self, 0)
+
+    # Settlement
+
+    def ack(self, message: Delivered[Any]) -> None:
+        """Acknowledge a leased message with the next request."""
+        self._acks[message.offset] = None  # first, so that ``busy`` never misses it
+        del self.open[message.offset]
+        if not self._flush_due:
+            self._flush_soon()
+
+    def retry(self, message: Any, delay_s: float, reason: str) -> None:
+        """Return a leased message, and the rest of its queue, with the next request."""
+        self._retries[message.offset] = _Retry(message.attempt, int(delay_s * 1000), reason[:REASON_MAX])
+        for returned in (message, *self._followers.pop(message.lane, ())):
+            del self.open[returned.offset]
+        self._failed_queues[message.lane] = message.offset
+        self._flush_soon()
+
+    def release(self, message: Any, then: Watcher) -> None:
+        """Return a leased message, and the rest of its queue, without counting an attempt."""
+        returned = {one.offset for one in (message, *self._followers.pop(message.lane, ()))}
+        for offset in returned:
+            del self.open[offset]
+        self._release_watchers.append(then)
+        self._events.left(self, returned)
+        self.set_credit(self.credit)
+
+    def abandon(self, error: CorgiError) -> None:
+        """Fail all watchers, because the attachment has ended."""
+        self._report(list(self.watchers), error)
+        self._report_releases(error)
+
+    async def commit(self, message: Delivered[Any], results: Sequence[Result], dead_reason: str | None) -> bool:
+        """Acknowledge one message atomically with its results. Return whether its lease lasted. Raises CorgiError."""
+        records: dict[tuple[TopicId, int], list[Any]] = {}
+        for result in results:
+            records.setdefault((result.topic, result.partition), []).append(result.fields)
+        batches = [encode_batch(fields) for fields in records.values()]
+        offset, spec, term = Offset(message.offset), self.work.spec, self.work.term
+        request = SettleMessages(
+            spec.topic, spec.partition, spec.group, (offset,), (),
+            tuple([(*target, len(batch)) for target, batch in zip(records, batches, strict=True)]),
+            worker=self._worker_name(),
+            reasons=() if dead_reason is None else ((offset, dead_reason[:REASON_MAX]),), resets=self.work.resets,
+        )  # fmt: skip
+        number = self.work.number
+        try:
+            await ask_for(
+                self._shell, request, SettleMessagesReply, group=spec.home, payload=batches, timeout_s=SETTLE_TIMEOUT_S
+            )
+        except CorgiError as error:
+            if error.code != "checkpoint-moved":  # that means it was acknowledged before, with its results
+                raise
+        return self.committed(message, number, term)
+
+    def committed(self, message: Delivered[Any], number: int, term: int) -> bool:
+        """Forget a message that was settled under this attachment and term. Return whether its lease lasted."""
+        offset, leased = message.offset, self.has(message)
+        if leased:
+            del self.open[offset]
+        self.commits += 1
+        self._acknowledged(number, term)
+        self._report((offset,), None)
+        self._events.left(self, (offset,))
+        return leased
+
+    def _worker_name(self) -> str:
+        return self._shell.process_name[:NAME_CHARS_MAX]
+
+    def _flush_soon(self) -> None:
+        if not self._flush_due and (self._acks or self._retries):
+            self._flush_due = True
+            self._shell.before_end(self._flush)
+
+    def _flush(self) -> None:
+        """Send the pending settlements, unless a request is in flight."""
+        self._flush_due = False
+        if self._in_flight or not (self._acks or self._retries):
+            return
+        if self.work.number == -1 and not self.work.ended:
+            self._flush_soon()  # after the attach request of this iteration, which would otherwise have to be repeated
+            return
+        acks = tuple([Offset(offset) for offset in self._acks][: self._entries_max])
+        space = self._entries_max if self._entries_max == ENTRIES_MAX else self._entries_max - len(acks)
+        retries = {Offset(offset): self._retries.pop(offset) for offset in list(self._retries)[:space]}
+        self._in_flight = frozenset((*acks, *retries))
+        for offset in acks:
+            del self._acks[offset]
+        self.commits += 1
+        spec, number, term, revocations = self.work.spec, self.work.number, self.work.term, self._revocations
+        request = SettleMessages(
+            spec.topic, spec.partition, spec.group, acks,
+            tuple([(offset, retry.delay_ms) for offset, retry in retries.items()]),
+            worker=self._worker_name(),
+            reasons=tuple([(offset, retry.reason) for offset, retry in retries.items()]),
+            attempts=tuple([(offset, retry.attempt) for offset, retry in retries.items()]), resets=self.work.resets,
+            patient=not (self.watchers or self.open),
+        )  # fmt: skip
+
+        def answered(_: PendingRequest, answer: Answer, __: memoryview) -> None:
+            offsets, self._in_flight = self._in_flight, frozenset()
+            error = answer if isinstance(answer, CorgiError) else _error_in(answer)
+            if error is not None and error.code in _ENTRY_ERRORS and not self.work.ended:
+                self._isolate(acks, retries, error)
+            elif error is not None and is_passing(error) and revocations == self._revocations and not self.work.ended:
+                self._send_again(acks, retries)
+            else:
+                self._entries_max = min(ENTRIES_MAX, 2 * self._entries_max)
+                self._forget(offsets)
+                if error is not None:
+                    self._warn(len(offsets), error)
+                partial = answer.refused if isinstance(answer, SettleMessagesReply) else ()
+                if self.watchers:
+                    self._report(partial, CorgiError("offset-out-of-range", "the message is no longer stored"))
+                    self._report(offsets, error)
+                overtook_attach = self.work.number != number or self.work.node == NO_NODE  # which lists it as held
+                unsure = retries and (overtook_attach or not self._inherited.isdisjoint(retries))
+                if error is not None or partial or unsure:
+                    self._shell.core.queue_workers.renew(self.work)
+                else:
+                    self._acknowledged(number, term)
+            self._flush_soon()
+            self._events.left(self, offsets)
+
+        self._shell.core.ask(request, answered, group=spec.home, judge=_error_in, timeout_s=SETTLE_TIMEOUT_S)
+
+    def _isolate(self, acks: Sequence[Offset], retries: dict[Offset, _Retry], error: CorgiError) -> None:
+        """Bisect a refused request, so that only the invalid entry fails."""
+        offsets = frozenset((*acks, *retries))
+        if len(offsets) > 1:
+            self._entries_max = len(offsets) // 2
+            self._send_again(acks, retries)
+            return
+        self._warn(1, error)
+        self._report(offsets, error)
+        self._refused |= offsets
+        self._shell.loop.call_later(REFUSED_DELAY_S, self._release_refused, offsets)
+
+    def _send_again(self, acks: Sequence[Offset], retries: dict[Offset, _Retry]) -> None:
+        self._acks = {**dict.fromkeys(acks), **self._acks}
+        self._retries = {**retries, **self._retries}  # type: ignore[dict-item]
+
+    def _release_refused(self, offsets: frozenset[int]) -> None:
+        if self._refused & offsets:
+            self._refused -= offsets
+            self._forget(offsets)
+            self._shell.core.queue_workers.renew(self.work)
+
+    def _report(self, offsets: Iterable[int], error: CorgiError | None) -> None:
+        for offset in offsets:
+            if (watcher := self.watchers.pop(offset, None)) is not None:
+                watcher(error)
+
+    def _report_releases(self, error: CorgiError | None) -> None:
+        watchers, self._release_watchers = self._release_watchers, []
+        for watcher in watchers:
+            watcher(error)
+
+    def _forget(self, offsets: frozenset[int]) -> None:
+        for key in [key for key, offset in self._failed_queues.items() if offset in offsets]:
+            del self._failed_queues[key]
+
+    def _warn(self, count: int, error: CorgiError) -> None:
+        logger.warning("%s/%d: %d messages may be redelivered because their settlement failed: %s",
+                       self.topic, self.work.spec.partition, count, error)  # fmt: skip
+
+    def _acknowledged(self, number: int, term: int) -> None:
+        """Correct a new leader that was notified of a message whose acknowledgement another node has processed.
+
+        ``number`` and ``term`` are those of the attachment when the acknowledgement was sent.
+        """
+        if self.work.number == number != -1:
+            return
+        if self.work.node == NO_NODE:
+            self._settled_in_term = term if self._settled_in_term is None else min(term, self._settled_in_term)
+        elif self.work.term != term:
+            self._shell.core.queue_workers.renew(self.work)
+
+
+_ENTRY_ERRORS = frozenset(("invalid-argument", "offset-out-of-range"))  # a single entry can cause these
+
+
+def is_passing(error: CorgiError) -> bool:
+    """Return whether a settlement that failed with this error should be sent again."""
+    return error.retryable or error.code == "outcome-unknown"
+
+
+def _error_in(answer: WireMessage) -> CorgiError | None:
+    if not isinstance(answer, SettleMessagesReply):
+        return CorgiError("malformed-frame", f"expected a SettleMessagesReply, got a {type(answer).__name__}")
+    return error_from_number(answer.error, answer.message) if answer.error else None

@@ -1,0 +1,358 @@
+"""The source of messages for topics with queues, under ``mq.run``, ``mq.queue`` and ``mq.receiver``.
+
+It attaches to the leader of each partition. Partitions of all topics take turns message by message, and share one
+prefetch limit. A message is *reserved* until it starts, and returns to its queue without using up an attempt.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import deque
+from collections.abc import Callable, Collection, Mapping, Sequence
+from functools import partial
+from typing import Any, Literal
+
+from corgi.base.errors import CorgiError
+from corgi.base.ids import Offset
+from corgi.base.trace_records import FailedAttempt
+from corgi.client.consume.delivered import Delivered, Result, Settler
+from corgi.client.consume.failures import FailureHandler
+from corgi.client.consume.leases.keeper import keep_leases
+from corgi.client.consume.leases.prefetch import CHECK_INTERVAL_S, Prefetch, even_credit, prefetch_limit
+from corgi.client.consume.leases.queue_partition import (
+    REPORTED,
+    RESERVED,
+    STARTED,
+    QueueMessage,
+    QueuePartition,
+    is_passing,
+)
+from corgi.client.consume.leases.rejections import Rejections
+from corgi.client.consume.leases.suspects import Suspects
+from corgi.client.consume.retry_policy import Rejected
+from corgi.client.consume.source import SourceListener, SourceStatistics
+from corgi.client.core.queue_workers import WorkerSpec
+from corgi.client.core.routing import TopicRoute
+from corgi.client.transport.shell import Shell
+from corgi.wire.queue_bounds import DELAY_MS_MAX
+
+logger = logging.getLogger("corgi.client")
+READER_CREDIT = 2_000  # for the reader of a single queue
+CLOSE_S = 5.0
+STOP_S = 1.0  # for the leaders' replies; without them they return the messages a few seconds later
+COMMIT_RETRY_S = 0.1
+NO_ATTEMPTS_LEFT = "no attempts are left; the last consumer died or lost its session while it held the message"
+
+Survivors = Literal["all", "unordered", "none"]
+
+
+class QueueSource:
+    """Implements ``Source``."""
+
+    delay_max_s = DELAY_MS_MAX / 1000
+    stores_results = True
+
+    def __init__(
+        self,
+        shell: Shell,
+        routes: Sequence[TopicRoute],
+        group: str,
+        session_ms: int,
+        failures: FailureHandler,
+        listener: SourceListener,
+        *,
+        queue: bytes | None = None,
+        settler: Settler | None = None,
+        concurrency: int = 1,
+        prefetch_bytes: int = 0,
+        starts: Mapping[tuple[str, int], int] | None = None,
+        exact: bool = False,
+        deliver_exhausted: bool = False,
+        survivors: Survivors = "all",
+    ) -> None:
+        """Attach to all partitions of ``routes``, or only to the one that stores ``queue``.
+
+        ``starts`` gives the first offset of a new consumer group by topic and partition. The default is the oldest.
+        With ``exact``, nothing is attached until ``select`` is called. With ``deliver_exhausted``, a message that has
+        no attempts left is delivered instead of being dead-lettered. ``survivors`` selects the started messages that
+        continue when their lease lapses: those of handlers that cannot be stopped, or that have no order to break.
+        """
+        self.error = shell.core.refusal
+        self._shell = shell
+        self._group = group
+        self._failures = failures
+        self._listener = listener
+        self._suspects = Suspects(shell.core.queue_workers, failures.policy.attempts, self._offer_suspect)
+        self._rejections = Rejections(shell, failures.policy.attempts)
+        failures.reject_at_leader = self._reject
+        self._survivors = survivors
+        self._rotation: deque[QueuePartition] = deque()  # partitions that may have ready messages
+        self._in_rotation: set[QueuePartition] = set()
+        self._acked_first: set[int] = set()  # by id(): at-most-once messages that are running
+        self._progress = asyncio.Event()
+        self._timer: asyncio.TimerHandle | None = None
+        self._closing = self._draining = False
+        self._lost = 0
+        self._deliver_exhausted = deliver_exhausted
+        self._settler = settler
+        self._worker = f"{shell.process_name[:200]}-{shell.token()}"
+        self._session_ms = session_ms
+        wanted = [
+            (route, number)
+            for route in routes
+            for number in (range(route.partitions) if queue is None else [route.keyed[queue]])
+        ]
+        credit = even_credit(prefetch_limit(concurrency), len(wanted)) if queue is None else READER_CREDIT
+        self.partitions: list[QueuePartition] = []
+        for route, number in wanted:
+            self._attach(route, number, credit, queue, (starts or {}).get((route.name, number), -1))
+        pooled = queue is None and not exact
+        self._prefetch = Prefetch(self.partitions, concurrency, prefetch_bytes) if pooled else None
+        shell.on_close[self.close] = None
+        keep_leases(shell)
+
+    def select(self, routes: Sequence[TopicRoute], limit: int) -> None:
+        """Share a budget of ``limit`` messages among the partitions of ``routes``.
+
+        Other partitions stay attached without credit, so that their started messages can be settled.
+        """
+        if self._closing:
+            return
+        self._draining = False
+        wanted = {(route.topic, number): route for route in routes for number in range(route.partitions)}
+        credit = even_credit(limit, len(wanted))
+        selected = []
+        for partition in self.partitions:
+            spec = partition.work.spec
+            chosen = wanted.pop((spec.topic, spec.partition), None) is not None
+            selected += [partition] * chosen
+            if partition.credit != credit * chosen or (not chosen and partition.has_unstarted):
+                partition.set_credit(credit * chosen, return_unstarted=True)
+        selected += [self._attach(route, number, credit) for (_, number), route in wanted.items()]
+        checks = 0 if self._prefetch is None else self._prefetch.checks
+        self._prefetch = Prefetch(selected, limit, 0, limit) if limit else None
+        if self._prefetch is not None:
+            self._prefetch.checks = checks
+            self._check_soon()
+
+    # Source
+
+    def take(self, *, reserve: bool = False) -> Delivered[Any] | None:
+        """Return a message that has now started, unless it is a suspect or ``reserve`` is set; see ``start``."""
+        rotation = self._rotation
+        while rotation and not (self._closing or self._draining):
+            partition = rotation[0]
+            if not (partition.ready and self._shell.core.queue_workers.holds(partition.work)):
+                self._in_rotation.remove(rotation.popleft())
+                continue
+            rotation.rotate(-1)
+            message = partition.ready.popleft()
+            if message._suspect:
+                if not self._suspects.admit(message):
+                    continue
+            elif not reserve:
+                message.state, partition.work.has_started = STARTED, True
+                if partition.work.kept:  # see ``keeper``
+                    message.state = RESERVED
+                    continue
+            if self._prefetch is not None:
+                self._prefetch.started(partition)
+            return message
+        if self._prefetch is not None and not self._closing:
+            self._prefetch.starved()
+        return None
+
+    def start_suspect(self, message: Any, then: Callable[[bool], None]) -> None:
+        """Start a suspect that was taken. ``then`` receives whether it may run. If not, it has been returned."""
+
+        def confirmed(started: bool) -> None:
+            if not started and message.held.has(message):
+                message.held.release(message, lambda _: None)
+            then(started)
+
+        self._suspects.start(message, confirmed)
+
+    async def start(self, message: Delivered[Any]) -> bool:
+        started: asyncio.Future[bool] = self._shell.loop.create_future()
+        self.start_suspect(message, lambda result: None if started.done() else started.set_result(result))
+        try:
+            return await started
+        except asyncio.CancelledError:
+            if message.held.has(message):
+                message.held.release(message, lambda _: None)
+            raise
+
+    def drain(self) -> None:
+        self._draining, self._prefetch = True, None
+        for partition in self.partitions:
+            held = len(partition.open)
+            partition.withdraw()
+            if partition.credit or len(partition.open) < held:
+                partition.set_credit(0)
+
+    def holds(self, message: Delivered[Any]) -> bool:
+        return bool(message.held.has(message))
+
+    async def ack_first(self, message: Delivered[Any]) -> bool:
+        if not await self._commit(message, (), None):
+            return False
+        self._acked_first.add(id(message))
+        return True
+
+    def ack(self, message: Delivered[Any]) -> None:
+        partition: QueuePartition = message.held
+        if partition.has(message):
+            partition.ack(message)
+        elif id(message) in self._acked_first:
+            self._acked_first.remove(id(message))
+        else:
+            return
+        partition.advance_queue(message)
+
+    def requeue(self, message: Delivered[Any], delay_s: float, reason: str) -> None:
+        message.held.retry(message, delay_s, reason)
+
+    async def commit(
+        self, message: Delivered[Any], results: Sequence[Result], failure: FailedAttempt | None = None
+    ) -> None:
+        if await self._commit(message, results, None if failure is None else failure.error):
+            message.held.advance_queue(message)
+            self._listener.notify()
+
+    def statistics(self) -> SourceStatistics:
+        commits = sum([partition.commits for partition in self.partitions])
+        return SourceStatistics(len(self.partitions), self._lost, commits, 0)
+
+    async def close(self) -> None:
+        if self._closing:
+            return
+        self._closing = True
+        self._shell.on_close.pop(self.close, None)
+        if self._timer is not None:
+            self._timer.cancel()
+        try:
+            await self._failures.close()
+            if self.error is None and not await self._wait_until(self._is_flushed, CLOSE_S):
+                logger.warning("consumer group %r: some acknowledgements were not stored before closing", self._group)
+        finally:
+            self._rejections.close()
+            running = set(self.partitions)
+            for partition in self.partitions:
+                self._shell.core.queue_workers.end(partition.work, partial(self._stopped, running, partition))
+                partition.failed(CorgiError("closed", "the consumer is closed"))
+            self.fail(CorgiError("closed", "the consumer is closed"))
+        await self._wait_until(lambda: not running, STOP_S)
+
+    # PartitionEvents
+
+    def reached_head(self, message: QueueMessage) -> None:
+        if message.attempt <= self._failures.policy.attempts:
+            self._make_ready(message)
+        elif self._deliver_exhausted:
+            message._suspect = False  # it will not run
+            self._make_ready(message)
+        else:
+            message.state = REPORTED  # it stays here until its dead letter is stored
+            self._failures.fail(self, message, Rejected(NO_ATTEMPTS_LEFT))
+
+    def delivered(self, partition: QueuePartition, count: int, size: int) -> None:
+        if self._prefetch is not None:
+            self._prefetch.delivered(partition, count, size)
+            self._check_soon()
+        self._listener.notify(len(partition.ready))
+
+    def attached(self, partition: QueuePartition) -> None:
+        self._suspects.attached(partition)
+        self._progress.set()
+        self._listener.notify(0)
+
+    def left(self, partition: QueuePartition, offsets: Collection[int]) -> None:
+        self._suspects.left(partition, offsets)
+        self._progress.set()
+
+    def lost(self, partition: QueuePartition, count: int) -> None:
+        self._lost += 0 if self._closing else count
+        self._suspects.lost(partition)
+        self._progress.set()
+        if not self._acked_first:  # cancelling an at-most-once handler would lose its message
+            self._listener.revoked(partition, partition.open)
+
+    def survives(self, message: QueueMessage) -> bool:
+        return self._survivors == "all" or (self._survivors == "unordered" and isinstance(message.lane, int))
+
+    def fail(self, error: CorgiError) -> None:
+        if self.error is None:
+            self.error = error
+            self._listener.notify()
+
+    # Internals
+
+    def _attach(
+        self, route: TopicRoute, number: int, credit: int, queue: bytes | None = None, start: int = -1
+    ) -> QueuePartition:
+        spec = WorkerSpec(
+            route.topic, number, int(route.groups[number]), self._group, self._worker, credit, queue, self._session_ms,
+            Offset(start), sleeps=True,
+        )  # fmt: skip
+        self.partitions.append(QueuePartition(self._shell, route.name, spec, self, self._settler))
+        return self.partitions[-1]
+
+    def _make_ready(self, message: QueueMessage) -> None:
+        partition: QueuePartition = message.held
+        partition.make_ready(message, 0 if self._prefetch is None else self._prefetch.checks)
+        if partition not in self._in_rotation:
+            self._in_rotation.add(partition)
+            self._rotation.append(partition)
+
+    def _offer_suspect(self, message: QueueMessage) -> None:
+        self._make_ready(message)
+        self._listener.notify()
+
+    def _check_soon(self) -> None:
+        if self._timer is None and not self._closing and self.error is None:
+            self._timer = self._shell.loop.call_later(CHECK_INTERVAL_S, self._check)
+
+    def _check(self) -> None:
+        self._timer = None
+        if self._prefetch is not None:
+            self._prefetch.check(idle=self._listener.idle)
+            if self._prefetch.active:
+                self._check_soon()
+
+    async def _reject(self, message: Any, reason: str) -> bool:
+        stored = await self._rejections.reject(message, reason)
+        self._listener.notify()
+        return stored
+
+    async def _commit(self, message: Delivered[Any], results: Sequence[Result], dead_reason: str | None) -> bool:
+        """Store an acknowledgement, retrying while the lease lasts. Return whether it was stored under that lease."""
+        partition: QueuePartition = message.held
+        while partition.has(message):
+            try:
+                return await partition.commit(message, results, dead_reason)
+            except CorgiError as error:
+                if error.code == "consumer-fenced":  # the group was reset
+                    partition.lost()
+                    partition.set_credit(partition.credit)
+                elif not is_passing(error):
+                    raise
+            await asyncio.sleep(COMMIT_RETRY_S)
+        return False
+
+    def _is_flushed(self) -> bool:
+        return all(partition.flushed for partition in self.partitions)
+
+    def _stopped(self, running: set[QueuePartition], partition: QueuePartition) -> None:
+        running.discard(partition)
+        self._progress.set()
+
+    async def _wait_until(self, condition: Callable[[], bool], timeout_s: float) -> bool:
+        try:
+            async with asyncio.timeout(timeout_s):
+                while not condition():
+                    self._progress.clear()
+                    await self._progress.wait()
+        except TimeoutError:
+            return False
+        return True

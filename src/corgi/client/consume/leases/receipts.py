@@ -1,0 +1,225 @@
+"""Receipts, and the settlement of messages by receipt.
+
+A receipt holds everything that a settlement needs, so any client can perform it. It is not a credential: the nodes
+check the caller's permissions as for any other settlement.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+from collections.abc import Sequence
+from typing import Annotated, Any, Literal, NamedTuple
+
+import msgspec
+from msgspec import Meta
+
+from corgi.base.errors import CorgiError
+from corgi.base.ids import Offset, TopicId
+from corgi.client.arguments import NAME_MAX, Duration, seconds
+from corgi.client.consume.delivered import Delivered
+from corgi.client.consume.retry_policy import (
+    ATTEMPTS_MAX,
+    Rejected,
+    RetryPolicy,
+    RetryRequested,
+    reason_text,
+    retry_request,
+)
+from corgi.client.core.routing import TopicRoute
+from corgi.client.transport.requests import ask_for, route_of
+from corgi.client.transport.shell import Shell
+from corgi.wire.queue_bounds import DELAY_MS_MAX, LEASE_MS_MAX, REASON_MAX
+from corgi.wire.queue_messages import SettleMessages, SettleMessagesReply
+
+REQUEST_VERDICTS_MAX = 1_000
+DEAD_REASON_MAX = 1_000  # characters
+
+_Natural = Annotated[int, Meta(ge=0, lt=2**31)]
+_Name = Annotated[str, Meta(min_length=1, max_length=NAME_MAX)]
+
+
+class Verdict(NamedTuple):
+    """What `mq.leases.settle` shall do with one message.
+
+    Attributes:
+        receipt: The message's receipt.
+        action: `"ack"`, `"retry"`, `"reject"` or `"extend"`. A retry of the last attempt rejects the message.
+        after: For a retry, its delay: at most 30 days, and by default 100 ms, doubling up to 30 s. For an extension,
+            the time from now until the lease ends: at most 12 hours.
+        reason: The error, for the trace or the dead letter.
+    """
+
+    receipt: str
+    action: Literal["ack", "retry", "reject", "extend"]
+    after: Duration | None = None
+    reason: str | BaseException = ""
+
+
+class Receipt(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """One delivery of a message to the worker named ``holder``. ``resets`` is that of its ``WorkReply``.
+
+    ``polled``: it comes from a ``Poll``, and not from a worker.
+    """
+
+    topic_id: _Natural
+    partition: _Natural
+    offset: Annotated[int, Meta(ge=0, le=2**62)]
+    group: _Name
+    holder: _Name
+    attempt: _Natural
+    attempts: Annotated[int, Meta(ge=1, le=ATTEMPTS_MAX)]
+    resets: Annotated[int, Meta(ge=-1, lt=2**31)] = -1
+    polled: bool = False
+
+    def __str__(self) -> str:
+        return base64.urlsafe_b64encode(msgspec.msgpack.encode(self)).rstrip(b"=").decode()
+
+
+_decode_receipt = msgspec.msgpack.Decoder(Receipt).decode
+
+
+def receipt_of(message: Delivered[Any], attempts: int, resets: int) -> Receipt:
+    """Return the receipt of a message that a worker of this process has received."""
+    spec = message.held.work.spec
+    return Receipt(
+        spec.topic, spec.partition, message.offset, spec.group, spec.worker, message.attempt, attempts, resets
+    )
+
+
+def parse_receipt(text: str) -> Receipt:
+    """Raises CorgiError "invalid-argument"."""
+    try:
+        return _decode_receipt(base64.urlsafe_b64decode(text + "=="))
+    except (ValueError, TypeError, msgspec.DecodeError, RecursionError):
+        raise CorgiError("invalid-argument", "the receipt is malformed", hint="send it unchanged") from None
+
+
+def lease_seconds(lease: Duration | None) -> float:
+    """Validate the length of a timed lease. Raises CorgiError "invalid-argument"."""
+    lease_s = None if lease is None else 0 if lease == 0 else seconds(lease, "lease")
+    if lease_s is None or lease_s > LEASE_MS_MAX / 1000:
+        hint = "extend it again before it ends"
+        raise CorgiError("invalid-argument", f"a lease must be a duration of at most 12h, not {lease!r}", hint=hint)
+    return lease_s
+
+
+class _Entry(NamedTuple):
+    """A validated verdict. ``action`` is "dead" if the message is to be dead-lettered."""
+
+    position: int
+    receipt: Receipt
+    action: str
+    after_ms: int
+    verdict: Verdict
+
+
+async def settle(
+    shell: Shell, topic: str, verdicts: Sequence[Verdict], *, as_worker: bool = False
+) -> list[CorgiError | None]:
+    """Store the verdicts durably, and return the error of each, if any. Raises CorgiError if the topic is unknown.
+
+    ``as_worker``: the verdicts come from the worker, and do not apply to a lease that has been extended.
+    """
+    route = await route_of(shell, topic)
+    errors: list[CorgiError | None] = [None] * len(verdicts)
+    together: dict[tuple[object, ...], list[_Entry]] = {}
+    for position, verdict in enumerate(verdicts):
+        try:
+            entry = _entry_of(shell, route, position, verdict)
+        except CorgiError as error:
+            errors[position] = error
+            continue
+        one = entry.receipt
+        kind = entry.action if entry.action in ("dead", "extend") else ""  # these can fail for reasons of their own
+        request = one.partition, one.group, one.holder, one.attempts, one.resets, one.polled, kind
+        together.setdefault(request, []).append(entry)
+
+    async def record(entries: list[_Entry]) -> None:
+        try:
+            outcomes = await _send(shell, route, entries, as_worker=as_worker)
+        except CorgiError as error:
+            outcomes = [error] * len(entries)
+            retries = [one._replace(action="retry") for one in entries if one.verdict.action == "retry"]
+            if retries and entries[0].action == "dead" and error.code == "permission-denied":
+                await record(retries)  # a token for one queue cannot cause dead letters, so its retries continue
+                entries = [entry for entry in entries if entry.verdict.action != "retry"]
+        for entry, outcome in zip(entries, outcomes, strict=False):
+            errors[entry.position] = outcome
+
+    step = REQUEST_VERDICTS_MAX
+    await asyncio.gather(
+        *[record(some[at : at + step]) for some in together.values() for at in range(0, len(some), step)]
+    )
+    return errors
+
+
+def _entry_of(shell: Shell, route: TopicRoute, position: int, verdict: Any) -> _Entry:
+    if not isinstance(verdict, Verdict):
+        raise CorgiError("invalid-argument", f"a verdict must be a corgi.Verdict, not {type(verdict).__name__}")
+    receipt = parse_receipt(verdict.receipt)
+    if receipt.topic_id != route.topic or receipt.partition >= route.partitions:
+        raise CorgiError("invalid-argument", f"the receipt does not belong to the topic {route.name!r}")
+    action: str = verdict.action
+    after_s: float | None = 0.0
+    if action == "extend":
+        after_s = lease_seconds(verdict.after)
+    elif action in ("retry", "reject"):
+        policy = RetryPolicy.from_arguments(receipt.attempts, chance=shell.chance)
+        request = RetryRequested(0.0) if verdict.after == 0 else retry_request(verdict.after, DELAY_MS_MAX / 1000)
+        after_s = policy.decide(max(receipt.attempt, 1), request if action == "retry" else Rejected())
+        if after_s is None:
+            action, after_s = "dead", policy.backoff_max_s if request.after_s is None else request.after_s
+    elif action != "ack":
+        raise CorgiError("invalid-argument", f"action must be 'ack', 'retry', 'reject' or 'extend', not {action!r}")
+    return _Entry(position, receipt, action, int((after_s or 0) * 1000), verdict)
+
+
+async def _send(shell: Shell, route: TopicRoute, entries: list[_Entry], *, as_worker: bool) -> list[CorgiError | None]:
+    """Send the entries of one holder in one partition. If it has several for one message, an acknowledgement wins."""
+    first = entries[0].receipt
+    ordered = sorted(entries, key=lambda entry: (entry.receipt.attempt, entry.action == "ack"))
+    latest = {Offset(entry.receipt.offset): entry for entry in ordered}
+
+    def having(action: str) -> list[tuple[Offset, _Entry]]:
+        return [(offset, entry) for offset, entry in latest.items() if entry.action == action]
+
+    def reason(entry: _Entry, limit: int) -> str:
+        return reason_text(entry.verdict.reason)[:limit]
+
+    request = SettleMessages(
+        TopicId(first.topic_id),
+        first.partition,
+        first.group,
+        done=tuple([offset for offset, _ in having("ack")]),
+        again=tuple([(offset, entry.after_ms) for offset, entry in having("retry")]),
+        worker=shell.process_name[:NAME_MAX],
+        reasons=tuple([(offset, reason(entry, REASON_MAX)) for offset, entry in having("retry")]),
+        holder=first.holder,
+        attempts=tuple([(offset, entry.receipt.attempt) for offset, entry in latest.items()]),
+        resets=first.resets,
+        dead=tuple([(offset, reason(entry, DEAD_REASON_MAX) or "rejected") for offset, entry in having("dead")]),
+        extended=tuple([(offset, entry.after_ms) for offset, entry in having("extend")]),
+        attempts_max=0 if as_worker else first.attempts,
+        polled=first.polled,
+    )
+    try:
+        reply = await ask_for(shell, request, SettleMessagesReply, group=route.groups[first.partition])
+    except CorgiError as error:
+        if error.code == "invalid-argument" and (request.dead or request.extended) and first.resets < 0:
+            raise outdated_node() from None
+        raise
+    return [_outcome(reply, entry.receipt.offset) for entry in entries]
+
+
+def outdated_node() -> CorgiError:
+    message = "timed leases and rejecting by receipt need nodes of release 0.4.0 or later"
+    return CorgiError("unsupported-version", message, hint="upgrade the nodes before the gateways")
+
+
+def _outcome(reply: SettleMessagesReply, offset: int) -> CorgiError | None:
+    if offset in reply.refused:
+        return CorgiError("offset-out-of-range", "the receipt's message is not stored")
+    if offset in (reply.stale or ()):
+        return CorgiError("not-delivered", "the receipt's lease has ended", hint="extend a lease before it expires")
+    return None

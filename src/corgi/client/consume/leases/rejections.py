@@ -1,0 +1,60 @@
+"""Dead letters of a worker's own messages, which the partition's leader writes like those of all other consumers."""
+
+from __future__ import annotations
+
+import asyncio
+
+from corgi.base.errors import CorgiError
+from corgi.client.consume.leases.queue_partition import QueueMessage, QueuePartition, is_passing
+from corgi.client.consume.leases.receipts import Verdict, receipt_of, settle
+from corgi.client.transport.shell import Shell
+
+_Batch = list[tuple[Verdict, "asyncio.Future[CorgiError | None]"]]
+
+
+class Rejections:
+    """Sends one request per partition at a time, so that the leader reads a stored batch once for many letters."""
+
+    def __init__(self, shell: Shell, attempts: int) -> None:
+        self._shell = shell
+        self._attempts = attempts
+        self._unsent: dict[QueuePartition, _Batch] = {}
+        self._senders: dict[QueuePartition, asyncio.Task[None]] = {}
+
+    async def reject(self, message: QueueMessage, reason: str) -> bool:
+        """Dead-letter and settle a message. Raises CorgiError if that may succeed later.
+
+        Returns False if the leader cannot do it: it runs a release before 0.4.0, or no longer stores the message.
+        """
+        partition: QueuePartition = message.held
+        work = partition.work
+        if work.resets < 0:
+            return False
+        number, term = work.number, work.term
+        verdict = Verdict(str(receipt_of(message, self._attempts, work.resets)), "reject", None, reason)
+        outcome: asyncio.Future[CorgiError | None] = self._shell.loop.create_future()
+        self._unsent.setdefault(partition, []).append((verdict, outcome))
+        if partition not in self._senders:
+            self._senders[partition] = self._shell.loop.create_task(self._send(partition))
+        message.rejected = True
+        if (error := await outcome) is None:
+            if partition.committed(message, number, term):
+                partition.advance_queue(message)
+        elif is_passing(error) or error.code == "closed":
+            raise error.copy()
+        return error is None
+
+    def close(self) -> None:
+        for sender in self._senders.values():
+            sender.cancel()
+
+    async def _send(self, partition: QueuePartition) -> None:
+        while batch := self._unsent.pop(partition, None):
+            try:
+                errors = await settle(self._shell, partition.topic, [verdict for verdict, _ in batch], as_worker=True)
+            except CorgiError as error:
+                errors = [error] * len(batch)
+            for (_, outcome), failure in zip(batch, errors, strict=True):
+                if not outcome.done():
+                    outcome.set_result(failure)
+        del self._senders[partition]

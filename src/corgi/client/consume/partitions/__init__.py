@@ -1,0 +1,1 @@
+"""Consumer groups on plain topics: membership, partition streams and commits."""

@@ -1,0 +1,240 @@
+"""The runner's source for plain topics: the partitions that a consumer group assigns to this member.
+
+Assigned units take turns message by message, so the backlog of one topic or partition does not delay the others.
+
+Invariant: a lane (a key or a partition, as ``order`` says) has one started message at a time, in offset order. A failed
+message keeps its lane until it is acknowledged or moved to another topic.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Sequence
+from math import inf
+from typing import Any
+
+from corgi.base.errors import CorgiError
+from corgi.base.trace_records import FailedAttempt
+from corgi.client.consume.dead_letters import restore_retry
+from corgi.client.consume.delivered import AssignedUnit, Delivered, InFlightCommit, Result, UnitState, is_held
+from corgi.client.consume.failures import FailureHandler
+from corgi.client.consume.options import ConsumeOptions
+from corgi.client.consume.partitions import streams
+from corgi.client.consume.partitions.group_member import GroupMember
+from corgi.client.consume.source import SourceListener, SourceStatistics
+from corgi.client.transport.shell import Shell
+
+READY_LOW = 256  # a unit with fewer ready messages decodes another batch
+RECHECK_ACKS = 32  # while too many messages are unsettled, look for free capacity after this many acknowledgements
+
+
+class PartitionSource:
+    """Implements ``Source``. Each unit's ``ready`` messages already hold their lanes."""
+
+    delay_max_s = inf
+    stores_results = True
+
+    def __init__(
+        self, shell: Shell, options: ConsumeOptions, order: str, failures: FailureHandler, listener: SourceListener
+    ) -> None:
+        self._shell = shell
+        self._failures = failures
+        self._listener = listener
+        self._by_key = order == "key"
+        self._by_partition = order == "partition"
+        self._at_most_once = options.semantics == "at_most_once"
+        self._rotation: deque[AssignedUnit] = deque()  # the units that have ready messages
+        self._retries: dict[int, asyncio.TimerHandle] = {}  # by the message's id()
+        self._uncommitted = 0  # at most once: messages that wait for their offsets to be committed
+        self._may_have_more = True
+        self._acks_until_recheck = 0  # 0 unless reading has stopped at the limit of unsettled messages
+        self._closing = False
+        self._member = GroupMember(shell, options, self, None)
+
+    # Source
+
+    @property
+    def error(self) -> CorgiError | None:
+        return self._member.error
+
+    def take(self) -> Delivered[Any] | None:
+        rotation = self._rotation
+        if self._may_have_more or (self._acks_until_recheck and not rotation):
+            self._read()
+        if not rotation:
+            return None
+        unit = rotation[0]
+        ready = unit.ready
+        message = ready.popleft()
+        if ready:
+            rotation.rotate(-1)
+        else:
+            rotation.popleft()
+        if unit.full and len(ready) < READY_LOW:
+            unit.full = False
+            self._may_have_more = True
+        unit.running += 1
+        return message
+
+    def holds(self, message: Delivered[Any]) -> bool:
+        return is_held(message)
+
+    async def start(self, message: Delivered[Any]) -> bool:
+        return True
+
+    def drain(self) -> None:
+        """Do nothing: a partition is handed over as a whole."""
+
+    async def ack_first(self, message: Delivered[Any]) -> bool:
+        """Return True: a message becomes ready only after its offset is committed."""
+        return True
+
+    def ack(self, message: Delivered[Any]) -> None:
+        unit: AssignedUnit = message.held
+        if not self._at_most_once:
+            unit.progress.open.pop(message.offset, None)
+            self._member.committer.touch(unit)
+        self._leave_lane(message, unit)
+
+    def requeue(self, message: Delivered[Any], delay_s: float, reason: str) -> None:
+        message.attempt += 1
+        self._schedule(message, delay_s)
+        unit: AssignedUnit = message.held
+        unit.running -= 1
+        if unit.state is UnitState.DRAINING:
+            self._member.finished(unit)
+
+    async def commit(
+        self, message: Delivered[Any], results: Sequence[Result], failure: FailedAttempt | None = None
+    ) -> None:
+        if is_held(message):
+            self._member.commit(message, results, failure)
+            self._leave_lane(message, message.held)
+            if failure is not None:  # the caller is not a worker, which would take the next message itself
+                self._listener.notify()
+
+    def statistics(self) -> SourceStatistics:
+        member, committer = self._member, self._member.committer
+        return SourceStatistics(member.handovers, member.lost_units, committer.commits, committer.two_phase)
+
+    async def close(self) -> None:
+        self._closing = True
+        for unit in list(self._member.units.values()):
+            self.drained(unit)
+        for timer in self._retries.values():
+            timer.cancel()
+        try:
+            await self._failures.close()
+        finally:
+            await self._member.close()
+
+    # MemberListener
+
+    def notify(self) -> None:
+        self._may_have_more = True
+        self._listener.notify()
+
+    def drained(self, unit: AssignedUnit) -> None:
+        """Drop the unit's unstarted messages. At most once, their committed offsets are taken back."""
+        if unit.ready:
+            self._rotation.remove(unit)
+        unstarted = [*unit.ready, *unit.lanes.take_waiting(), *unit.handed]
+        unit.ready.clear()
+        unit.full = False
+        self._may_have_more = True
+        if self._at_most_once:
+            self._uncommitted -= len(unit.handed)
+            unit.handed = []
+            self._member.uncommit_unstarted(unstarted)
+
+    def dropped(self, unit: AssignedUnit) -> None:
+        self.drained(unit)
+        self._failures.refresh_topics()
+        self._listener.revoked(unit)
+
+    def stored(self, unit: AssignedUnit, commit: InFlightCommit) -> None:
+        if commit.handed:
+            self._uncommitted -= len(commit.handed)
+            if self._closing or self.error is not None or not unit.may_begin():
+                self._member.uncommit_unstarted(commit.handed)
+            else:
+                self._admit(commit.handed)
+        self.notify()
+
+    def copy_refused(self) -> None:
+        self._failures.commit_refused()
+
+    # Reading
+
+    def _read(self) -> None:
+        """Decode one more batch, and further ones as long as no message is ready."""
+        while True:
+            try:
+                messages = self._member.take(fair=True) if self._uncommitted < streams.OPEN_MAX else []
+            except CorgiError as error:
+                self._member.fail(error)
+                return
+            self._acks_until_recheck = RECHECK_ACKS if messages is None else 0
+            if not messages:
+                self._may_have_more = False
+                return
+            self._may_have_more = True
+            if messages[0].topic in self._member.options.optional:
+                messages = [message for message in messages if self._is_due(message)]
+            if self._at_most_once:
+                self._uncommitted += len(messages)
+                self._member.commit_first(messages)
+            else:
+                self._admit(messages)
+            if self._rotation:
+                self._listener.notify()
+                return
+
+    def _is_due(self, message: Delivered[Any]) -> bool:
+        """Return whether a record of the retry topic is due, and schedule it if it is not."""
+        wait_s = restore_retry(message, self._shell.wall())
+        if wait_s > 0:
+            self._schedule(message, wait_s)
+        return wait_s <= 0
+
+    def _admit(self, messages: Sequence[Delivered[Any]]) -> None:
+        count = 0
+        for message in messages:
+            unit: AssignedUnit = message.held
+            lane = message.key if self._by_key else 0 if self._by_partition else None
+            if lane is None or unit.lanes.enter(lane, message):
+                ready = unit.ready
+                if not ready:
+                    self._rotation.append(unit)
+                ready.append(message)
+                unit.full = len(ready) >= READY_LOW
+                count += 1
+        self._listener.notify(count)
+
+    def _leave_lane(self, message: Delivered[Any], unit: AssignedUnit) -> None:
+        unit.running -= 1
+        if unit.state is not UnitState.ACTIVE:
+            if unit.state is UnitState.DRAINING and not unit.running:
+                self._member.finished(unit)
+            return
+        if self._acks_until_recheck:
+            self._acks_until_recheck -= 1
+            self._may_have_more |= not self._acks_until_recheck
+        lane = message.key if self._by_key else 0 if self._by_partition else None
+        if lane is not None and (following := unit.lanes.leave(lane)) is not None:
+            if not unit.ready:
+                self._rotation.append(unit)
+            unit.ready.append(following)
+
+    def _schedule(self, message: Delivered[Any], delay_s: float) -> None:
+        self._retries[id(message)] = self._shell.loop.call_later(delay_s, self._resume, message)
+
+    def _resume(self, message: Delivered[Any]) -> None:
+        del self._retries[id(message)]
+        unit: AssignedUnit = message.held
+        if unit.may_begin() and is_held(message):
+            if not unit.ready:
+                self._rotation.append(unit)
+            unit.ready.appendleft(message)
+            self._listener.notify()

@@ -1,0 +1,158 @@
+"""Decoding of a partition's batches into messages for the units that a consumer owns."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from typing import Any
+
+from corgi.base.compiled_codec import DecodedRecord
+from corgi.base.errors import CorgiError
+from corgi.base.records import read_batch
+from corgi.client.consume.delivered import AssignedUnit, Delivered, UnitState
+from corgi.client.core.slices import KeyedSlices
+from corgi.client.core.subscriber import Delivery, Start, Subscription
+from corgi.client.transport.shell import Shell
+
+
+class PartitionStream:
+    """The stream of one partition. ``units`` holds its assigned units by slice."""
+
+    def __init__(self, shell: Shell, topic: str, partition: int, slices: int) -> None:
+        self.key = (topic, partition)
+        self.units: dict[int, AssignedUnit] = {}
+        self.subscription: Subscription | None = None
+        self._shell = shell
+        self._slices = slices
+        self._keyed = KeyedSlices(slices)
+        self._rest: deque[DecodedRecord] = deque()  # decoded records that exceed the limit of unsettled messages
+        self._next = 0  # the offset after the last batch taken
+
+    @property
+    def position(self) -> int:
+        """The next offset to decode. A unit that is draining or starts later has another position."""
+        if self._rest:
+            return self._rest[0].offset
+        return -1 if self.subscription is None else self._next
+
+    @property
+    def error(self) -> CorgiError | None:
+        return None if self.subscription is None else self.subscription.error
+
+    def open(
+        self,
+        start: Start,
+        notify: Callable[[], None],
+        prefetch_bytes: int,
+        labels: tuple[str, str],
+        *,
+        committed: bool = True,
+    ) -> None:
+        """Start or restart the stream at ``start``."""
+        self.close()
+        self._next = start.number if start.kind == "offset" else 0
+        self.subscription = self._shell.core.consumer.subscribe(
+            self.key[0],
+            notify,
+            start=start,
+            partitions=(self.key[1],),
+            prefetch_bytes=max(1024, prefetch_bytes),
+            labels=labels,
+            committed=committed,
+        )
+
+    def close(self) -> None:
+        self._rest.clear()
+        if self.subscription is not None:
+            self._shell.core.consumer.unsubscribe(self.subscription)
+            self.subscription = None
+
+    def take(self, open_max: int) -> list[Delivered[Any]]:
+        """Return the assigned messages of the next batch, possibly none. Raises "corrupt-batch".
+
+        ``open_max`` limits the unsettled messages of each unit, and 0 means no limit.
+        """
+        if open_max:
+            return self._take_some(open_max)
+        while self.subscription is not None and (delivery := self.subscription.take()) is not None:
+            self._next = delivery.next_offset
+            messages = self._messages(self._decode(delivery), delivery.next_offset)
+            if messages:
+                return messages
+        return []
+
+    def _take_some(self, open_max: int) -> list[Delivered[Any]]:
+        while self.subscription is not None:
+            capacity = min([open_max - len(unit.progress.open) for unit in self.units.values()], default=0)
+            if capacity <= 0:
+                break
+            if not self._rest:
+                delivery = self.subscription.take()
+                if delivery is None:
+                    break
+                self._rest.extend([one for one in self._decode(delivery) if one.offset >= delivery.wanted])
+                self._next = delivery.next_offset
+            records = [self._rest.popleft() for _ in range(min(capacity, len(self._rest)))]
+            position = self.position
+            messages = self._messages(records, position)
+            if messages:  # otherwise they all belong to other slices
+                return messages
+        return []
+
+    def _decode(self, delivery: Delivery) -> list[DecodedRecord]:
+        for unit in self.units.values():
+            if delivery.wanted > unit.start:  # as when the lookup has ended at a transaction marker
+                unit.not_before_ms = -1
+        return read_batch(delivery.batch, checked=True)
+
+    def _messages(self, records: list[DecodedRecord], position: int) -> list[Delivered[Any]]:
+        if self._slices == 1:
+            unit = self.units.get(0)
+            return [] if unit is None else self._of_unit(unit, records, position)
+        by_slice: dict[int, list[DecodedRecord]] = {number: [] for number in self.units}
+        keyed, slices = self._keyed, self._slices
+        for record in records:
+            key = record.key
+            number = record.offset % slices if key is None else keyed[key]
+            if number in by_slice:
+                by_slice[number].append(record)
+        messages: list[Delivered[Any]] = []
+        for number, some in by_slice.items():
+            messages += self._of_unit(self.units[number], some, position)
+        return messages
+
+    def _of_unit(self, unit: AssignedUnit, records: list[DecodedRecord], position: int) -> list[Delivered[Any]]:
+        progress = unit.progress
+        if unit.state is not UnitState.ACTIVE or position <= progress.position:
+            return []
+        if records and records[0].offset < progress.position:
+            at = progress.position
+            records = [record for record in records if record.offset >= at]
+        if unit.not_before_ms >= 0:
+            first = next((i for i, one in enumerate(records) if one.timestamp >= unit.not_before_ms), len(records))
+            records = records[first:]
+            if records:
+                unit.not_before_ms = -1
+        offsets = [record.offset for record in records]
+        progress.slices = self._slices
+        wanted = progress.register_received(offsets, position)
+        if len(wanted) < len(offsets):
+            chosen = set(wanted)
+            records = [record for record in records if record.offset in chosen]
+        topic, partition = self.key
+        return [
+            Delivered(
+                topic,
+                partition,
+                record.offset,
+                record.timestamp,
+                record.key,
+                record.value,
+                tuple(record.headers) if record.headers else (),
+                1,
+                unit,
+                None,
+                record.value,
+            )
+            for record in records
+        ]

@@ -1,0 +1,310 @@
+"""Delayed messages. ``mq.publish(..., delay="2h")`` returns a Timer, and ``mq.timers`` lists and cancels them."""
+
+from __future__ import annotations
+
+from collections.abc import Hashable, Sequence
+from datetime import datetime, timedelta
+
+import msgspec
+
+from corgi.base.errors import CorgiError
+from corgi.base.ids import TopicId
+from corgi.base.limits import PARTITIONS_MAX
+from corgi.base.origin_headers import TIMER_NAME_BYTES_MAX, is_named, named_timer_id, timer_name
+from corgi.base.records import Header, encode_batch
+from corgi.client.admin.topics import Topics
+from corgi.client.arguments import Duration, Time, as_datetime, between, milliseconds, moment, seconds, topic_name
+from corgi.client.core.routing import TopicRoute
+from corgi.client.pages import Page, bad_cursor
+from corgi.client.publish.timer_order import LaneEntry, Lanes
+from corgi.client.transport.requests import ask_for, route_of
+from corgi.client.transport.shell import Shell
+from corgi.wire.delay_bounds import LISTED_MAX
+from corgi.wire.delay_messages import (
+    CancelTimer,
+    CancelTimerReply,
+    ListTimers,
+    ListTimersReply,
+    PublishLater,
+    PublishLaterReply,
+    TimerInfo,
+)
+
+ID_BYTES = 12  # random: long enough to be unique, and short because every replica keeps it in memory
+LAST_DUE_MAX = 1_024  # remembered pairs of partition and delay
+LIMIT_DEFAULT = 100
+
+
+class Timer:
+    """A message that is stored, and will be published when it is due.
+
+    A copy can cancel it too. An unpickled timer has no client, so use `mq.timers.cancel(timer.id)`.
+
+    Attributes:
+        id: The timer's id. Save it to cancel the message from another process with `mq.timers.cancel(id)`.
+        topic: The topic that the message will be published to.
+        partition: The partition that the message will be published to.
+        due: The due time in milliseconds since 1970.
+        duplicate: Nothing was stored, because an earlier publish had the same `dedup_id` or `timer_id`. This is the
+            earlier one's timer.
+    """
+
+    __slots__ = ("_timers", "due", "duplicate", "id", "partition", "topic")
+
+    def __init__(
+        self, timers: Timers | None, id_: str, topic: str, partition: int, due: int, duplicate: bool = False
+    ) -> None:
+        self.duplicate = duplicate
+        self._timers = timers
+        self.id = id_
+        self.topic = topic
+        self.partition = partition
+        self.due = due
+
+    def __repr__(self) -> str:
+        return f"Timer(id={self.id!r}, due={self.time.isoformat()})"
+
+    def __reduce__(self) -> tuple[object, ...]:
+        return Timer, (None, self.id, self.topic, self.partition, self.due, self.duplicate)
+
+    def __copy__(self) -> Timer:
+        return Timer(self._timers, self.id, self.topic, self.partition, self.due, self.duplicate)
+
+    def __deepcopy__(self, _memo: object) -> Timer:
+        return self.__copy__()
+
+    @property
+    def name(self) -> str | None:
+        """The `timer_id` that it was published with, if any."""
+        name = timer_name(timer_parts(self.id)[2])
+        return None if name is None else name.decode(errors="replace")
+
+    @property
+    def time(self) -> datetime:
+        """The due time as an aware datetime."""
+        return as_datetime(self.due)
+
+    async def cancel(self) -> None:
+        """Cancel the message. See `Timers.cancel`."""
+        if self._timers is None:
+            raise without_client()
+        await self._timers.cancel(self.id)
+
+
+def without_client() -> CorgiError:
+    """Return the error for cancelling an unpickled timer."""
+    return CorgiError("invalid-argument", "an unpickled timer has no client", hint="use mq.timers.cancel(timer.id)")
+
+
+class TimerList(msgspec.Struct, frozen=True):
+    """The result of `Timers.list`.
+
+    Attributes:
+        total: The number of pending timers.
+        next: The timers that are due first, in that order.
+    """
+
+    total: int
+    next: tuple[Timer, ...]
+
+
+class Timers:
+    """Lists and cancels delayed messages. Available as `mq.timers`."""
+
+    def __init__(self, shell: Shell) -> None:
+        self._shell = shell
+        self._lanes = Lanes()
+        self._last_due_ms: dict[tuple[TopicId, int, int], int] = {}  # by topic, partition and delay
+
+    async def list(self, topic: str | None = None, *, limit: int | None = None, most: int = LIMIT_DEFAULT) -> TimerList:
+        """List the pending timers that are due first.
+
+        Args:
+            topic: List only this topic's timers. By default, list those of all topics.
+            limit: The maximum number of timers to return, from 1 to 10,000. The default is 100.
+            most: The former name of `limit`.
+
+        Returns:
+            The total number of pending timers, and the next ones in order of their due times.
+
+        Raises:
+            CorgiError: "unknown-topic" if the topic does not exist.
+        """
+        if limit is not None and most not in (LIMIT_DEFAULT, limit):
+            raise CorgiError("invalid-argument", "most is the former name of limit; pass only limit")
+        limit = between(most, "most", 1, LISTED_MAX) if limit is None else between(limit, "limit", 1, LISTED_MAX)
+        return (await self._list(topic, limit, None))[0]
+
+    async def page(self, topic: str | None = None, *, after: str | None = None, limit: int = 100) -> Page[Timer]:
+        """Return a page of `list`. Timers that fire or are cancelled meanwhile do not shift the later pages.
+
+        Args:
+            topic: List only this topic's timers.
+            after: The `next` of the previous page.
+            limit: The maximum number of timers, from 1 to 10,000.
+
+        Raises:
+            CorgiError: "unknown-topic".
+        """
+        try:
+            position = bytes.fromhex(after or "")
+        except (TypeError, ValueError):
+            raise bad_cursor(after) from None
+        found, last = await self._list(topic, between(limit, "limit", 1, LISTED_MAX), position)
+        if last is not None and not last.position:
+            raise CorgiError("unsupported-version", "the node cannot list timers in pages", hint="upgrade the nodes")
+        return Page([*found.next], None if last is None else last.position.hex(), found.total)
+
+    async def _list(self, topic: str | None, limit: int, after: bytes | None) -> tuple[TimerList, TimerInfo | None]:
+        """Return the list and, if it has reached the limit, its last entry."""
+        names = {} if topic is None else {(await route_of(self._shell, topic_name(topic))).topic: topic}
+        reply = await ask_for(self._shell, ListTimers(tuple(names) or None, limit, after=after), ListTimersReply)
+        if topic is None and reply.timers:
+            names = {TopicId(one.id): one.name for one in await Topics(self._shell).list()}
+        timers = [
+            Timer(self, timer_id(name := names[one.topic], one.partition, one.id), name, one.partition, one.due_ms)
+            for one in reply.timers
+            if one.topic in names
+        ]
+        return TimerList(reply.total, tuple(timers)), reply.timers[-1] if len(reply.timers) == limit else None
+
+    async def cancel(self, id: str, *, topic: str | None = None) -> None:
+        """Cancel a delayed message. The call may be repeated for a minute, unless the message has a `timer_id`.
+
+        Args:
+            id: The `id` of the message's timer or, with `topic`, the `timer_id` that it was published with.
+            topic: The topic of a message that was published with a `timer_id`.
+
+        Raises:
+            CorgiError: "timer-over" if the message was published, or was cancelled more than a minute ago.
+        """
+        if topic is not None:
+            await self._cancel_named(topic_name(topic), short_id(id, "timer_id", TIMER_NAME_BYTES_MAX))
+            return
+        topic, partition, name = timer_parts(id)
+        route = await route_of(self._shell, topic)
+        if partition >= route.partitions:
+            raise CorgiError("unknown-partition", f"{topic} has partitions 0 to {route.partitions - 1}")
+        message = CancelTimer(name, route.topic, partition)
+        group = int(route.groups[partition])
+        if is_named(name):
+            find = msgspec.structs.replace(message, find=True)
+            found = await ask_for(self._shell, find, CancelTimerReply, group=group)
+            message = msgspec.structs.replace(message, offset=found.offset)
+        await ask_for(self._shell, message, CancelTimerReply, group=group)
+
+    async def _cancel_named(self, topic: str, name: bytes) -> None:
+        """Try each Paxos group of the topic, because the message's key may have chosen any partition."""
+        route = await route_of(self._shell, topic)
+        partitions = {int(group): partition for partition, group in enumerate(route.groups)}
+        cancelled = False
+        for partition in partitions.values():
+            try:
+                await self.cancel(timer_id(topic, partition, named_timer_id(route.topic, name)))
+                cancelled = True
+            except CorgiError as error:
+                if error.code != "timer-over":
+                    raise
+        if not cancelled:
+            raise CorgiError("timer-over", f"{topic} has no pending timer {name.decode()!r}")
+
+    async def start(
+        self,
+        topic: str,
+        value: bytes | None,
+        key: bytes | None,
+        headers: Sequence[Header],
+        timestamp: Time | None,
+        partition: int | None,
+        *,
+        delay: Duration | None,
+        deliver_at: Time | None,
+        timeout_s: float,
+    ) -> Timer:
+        """Store a delayed message. This implements `publish` with `delay` or `deliver_at`."""
+        delay_ms, due_ms = due_time(delay, deliver_at)
+        expected_ms = int(self._shell.wall() * 1000) + delay_ms if due_ms < 0 else due_ms
+        time_ms = expected_ms if timestamp is None else milliseconds(timestamp)
+        topic_name(topic)
+        if partition is not None:
+            between(partition, "partition", 0, PARTITIONS_MAX)
+        batch = encode_batch([(key, value, headers, time_ms)])
+        id_ = bytes.fromhex(self._shell.token() + self._shell.token())[:ID_BYTES]
+        # The lane is entered before the first await, so that it has the order of the calls.
+        ordered = key is not None or partition is not None
+        lane = (topic, partition, key and bytes(key), delay_ms, due_ms) if ordered else id_
+        with self._lanes.enter(lane, id_) as entry:
+            route = await route_of(self._shell, topic)
+            partition = choose_partition(route, key, partition, self._shell.chance())
+            message = PublishLater(id_, route.topic, partition, len(batch), due_ms, delay_ms)
+            due_ms = await self._store(message, batch, int(route.groups[partition]), lane, entry, timeout_s)
+        return Timer(self, timer_id(topic, partition, id_), topic, partition, due_ms)
+
+    async def _store(
+        self, message: PublishLater, batch: bytes, group: int, lane: Hashable, entry: LaneEntry, timeout_s: float
+    ) -> int:
+        """Send a request until it is stored after its predecessor, and return its due time."""
+        same_delay = (message.topic, message.partition, message.delay_ms)
+        while True:
+            after = b"" if entry.previous is None else entry.previous.id
+            not_before_ms = self._last_due_ms.get(same_delay, 0) if message.due_ms < 0 else 0
+            attempt = msgspec.structs.replace(message, after=after, not_before_ms=not_before_ms)
+            try:
+                reply = await ask_for(
+                    self._shell, attempt, PublishLaterReply, group=group, payload=(batch,), timeout_s=timeout_s
+                )
+            except CorgiError as error:
+                if error.code != "out-of-order-sequence" or not after:
+                    raise
+                await self._lanes.wait_for_oldest(lane, entry)
+                continue
+            if message.due_ms < 0:
+                if len(self._last_due_ms) >= LAST_DUE_MAX and same_delay not in self._last_due_ms:
+                    self._last_due_ms.clear()
+                self._last_due_ms[same_delay] = reply.due_ms
+            return reply.due_ms
+
+
+def choose_partition(route: TopicRoute, key: bytes | None, partition: int | None, chance: float) -> int:
+    """Return the partition of a message that is sent in a request of its own. ``chance`` is between 0 and 1."""
+    if key is None and route.needs_key:
+        raise route.keyless()
+    if partition is None:
+        partition = int(chance * route.partitions) if key is None else route.keyed[key]
+    if partition >= route.partitions:
+        raise CorgiError("unknown-partition", f"{route.name} has partitions 0 to {route.partitions - 1}")
+    if key is not None:
+        route.check_key_partition(key, partition)
+    return partition
+
+
+def due_time(delay: Duration | None, deliver_at: Time | None) -> tuple[int, int]:
+    """Return the request's ``delay_ms`` and ``due_ms``, which is -1 for a delay. Raises "invalid-argument"."""
+    if deliver_at is not None:
+        if delay is not None:
+            raise CorgiError("invalid-argument", "pass either delay or deliver_at, not both")
+        return 0, moment(deliver_at, "deliver_at")
+    if delay is None or (type(delay) in (int, float, timedelta) and not delay):
+        return 0, -1
+    return int(seconds(delay, "delay") * 1000), -1
+
+
+def short_id(text: object, name: str, bytes_max: int) -> bytes:
+    """Encode an ID that the application has chosen. Raises "invalid-argument"."""
+    encoded = text.encode(errors="surrogatepass") if isinstance(text, str) else b""
+    if not 1 <= len(encoded) <= bytes_max or encoded.decode(errors="replace") != text:
+        raise CorgiError("invalid-argument", f"{name} must be text of 1 to {bytes_max} bytes, not {text!r:.300}")
+    return encoded
+
+
+def timer_id(topic: str, partition: int, id_: bytes) -> str:
+    return f"{topic}/{partition}/{id_.hex()}"
+
+
+def timer_parts(id_: str) -> tuple[str, int, bytes]:
+    given: object = id_
+    try:
+        topic, partition, name = id_.split("/")
+        return topic_name(topic), between(int(partition), "partition", 0, PARTITIONS_MAX), bytes.fromhex(name)
+    except (AttributeError, ValueError, CorgiError):
+        raise CorgiError("invalid-argument", f"{given!r} is not a timer id", hint="see: corgi timer ls") from None

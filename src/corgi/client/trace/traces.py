@@ -1,0 +1,164 @@
+"""``mq.trace``: finds messages, and has the leaders of their partitions assemble the traces."""
+
+from __future__ import annotations
+
+from datetime import datetime
+from typing import cast
+
+from msgspec.structs import replace
+
+from corgi.base.errors import CorgiError
+from corgi.base.ids import Offset
+from corgi.client.arguments import OFFSET_MAX, Duration, between, topic_name
+from corgi.client.core.routing import TopicRoute
+from corgi.client.messages import Message
+from corgi.client.pages import Page
+from corgi.client.publish.timers import timer_id, timer_parts
+from corgi.client.trace.finder import Finder, Hit, ask_leader, bounded, check_partition, parse_cursor, requests_for
+from corgi.client.trace.model import Kind, MessageTrace, TraceEvent, TracePlace
+from corgi.client.transport.requests import route_of
+from corgi.client.transport.shell import Shell
+from corgi.wire.trace_bounds import FOUND_MAX, TRACED_MAX
+from corgi.wire.trace_messages import FindMessages, FindMessagesReply, TraceInfo, TraceMessages, TraceMessagesReply
+
+
+class Traces:
+    """Searches for messages and their traces."""
+
+    def __init__(self, shell: Shell) -> None:
+        self._shell = shell
+
+    async def find(
+        self,
+        topic: str,
+        *,
+        at: tuple[int, int] | None = None,
+        key: str | bytes | None = None,
+        header: tuple[str, str | bytes] | None = None,
+        timer: str | None = None,
+        since: Duration | datetime = "1h",
+        until: Duration | datetime | None = None,
+        limit: int = 20,
+        include_deleted: bool = False,
+        include_timers: bool = False,
+    ) -> list[MessageTrace]:
+        """See ``Corgi.trace``."""
+        between(limit, "limit", 1, FOUND_MAX)
+        if at is not None and timer is not None:
+            raise CorgiError("invalid-argument", "pass either at or timer, not both")
+        route = await route_of(self._shell, topic_name(topic))
+        if at is not None:
+            return [await self._at(route, *at, include_deleted=include_deleted)]
+        if timer is not None:
+            return await self._timer(route, timer, limit)
+        requests = self._requests(route, key, header, since, until)
+        traces = await self._traces_of(
+            route, sorted((await self._newest(route, requests, parse_cursor(None), limit)).items)
+        )
+        if include_timers:
+            found = await bounded(self._timers(route, replace(one, limit=limit, timers=True)) for one in requests)
+            timers = [trace for some in found for trace in some]
+            traces += sorted(timers, key=lambda trace: trace.events[0].timestamp)[-limit:]
+        return traces
+
+    async def page(
+        self,
+        topic: str,
+        *,
+        key: str | bytes | None,
+        header: tuple[str, str | bytes] | None,
+        since: Duration | datetime,
+        until: Duration | datetime | None,
+        after: str | None,
+        limit: int,
+    ) -> Page[MessageTrace]:
+        """See ``Corgi.trace_page``."""
+        between(limit, "limit", 1, FOUND_MAX)
+        position, route = parse_cursor(after), await route_of(self._shell, topic_name(topic))
+        hits = await self._newest(route, self._requests(route, key, header, since, until), position, limit)
+        return Page(await self._traces_of(route, hits.items), hits.next)
+
+    def _requests(
+        self,
+        route: TopicRoute,
+        key: str | bytes | None,
+        header: tuple[str, str | bytes] | None,
+        since: Duration | datetime,
+        until: Duration | datetime | None,
+    ) -> list[FindMessages]:
+        requests = requests_for(self._shell, route, key, header, since, until)
+        return requests if requests[0].key is None else [requests[route.keyed[requests[0].key]]]
+
+    async def _newest(self, route: TopicRoute, requests: list[FindMessages], after: list[int], limit: int) -> Page[Hit]:
+        finder = Finder(self._shell, route, requests, after, route.partitions)
+        hits: list[Hit] = []
+        while len(hits) < limit and finder.positions:
+            hits += await finder.take(limit - len(hits))
+        return Page(hits, finder.cursor)
+
+    async def _at(self, route: TopicRoute, partition: int, offset: int, *, include_deleted: bool) -> MessageTrace:
+        check_partition(route, partition)
+        missing, hint = f"{route.name} has no message {partition}@{offset}", f"see: corgi topic describe {route.name}"
+        if not 0 <= offset < OFFSET_MAX:
+            raise CorgiError("offset-out-of-range", missing, hint=hint)
+        try:
+            [trace] = await self._traces(route, partition, [Offset(offset)])
+        except CorgiError as error:
+            if error.code != "offset-out-of-range":
+                raise
+            raise CorgiError(error.code, f"{missing}: {error.message}", hint=hint) from None
+        if not trace.stored and not include_deleted:
+            hint = "include_deleted=True (corgi trace --include-deleted) shows what is still recorded about it"
+            raise CorgiError("offset-out-of-range", f"{missing}: it is not stored any more", hint=hint)
+        return trace
+
+    async def _timer(self, route: TopicRoute, id_: str, limit: int) -> list[MessageTrace]:
+        topic, partition, name = timer_parts(id_)
+        if topic != route.name:
+            raise CorgiError("invalid-argument", f"the timer {id_} belongs to the topic {topic}, not {route.name}")
+        check_partition(route, partition)
+        return await self._timers(route, FindMessages(route.topic, partition, limit, timer=name))
+
+    async def _traces_of(self, route: TopicRoute, newest: list[Hit]) -> list[MessageTrace]:
+        """Return the traces of those hits that are still stored, in the same order."""
+        offsets: dict[int, list[Offset]] = {}
+        for _, partition, offset in newest:
+            offsets.setdefault(partition, []).append(Offset(offset))
+        found = await bounded(self._traces(route, partition, sorted(some)) for partition, some in offsets.items())
+        traces = {(trace.message.partition, trace.message.offset): trace for some in found for trace in some}
+        return [traces[partition, offset] for _, partition, offset in newest if traces[partition, offset].stored]
+
+    async def _timers(self, route: TopicRoute, request: FindMessages) -> list[MessageTrace]:
+        """Repeat the request until the search is complete. Return the traces, oldest first."""
+        found: list[TraceInfo] = []
+        while True:
+            reply = await ask_leader(self._shell, route, request.partition, request, FindMessagesReply)
+            found += reply.timers
+            if reply.resume < 0 or len(reply.timers) >= request.limit:
+                return [_trace(route.name, request.partition, info) for info in reversed(found)]
+            request = replace(request, limit=request.limit - len(reply.timers), before=reply.resume)
+
+    async def _traces(self, route: TopicRoute, partition: int, offsets: list[Offset]) -> list[MessageTrace]:
+        traces: list[MessageTrace] = []
+        while len(traces) < len(offsets):
+            request = TraceMessages(route.topic, partition, tuple(offsets[len(traces) : len(traces) + TRACED_MAX]))
+            reply = await ask_leader(self._shell, route, partition, request, TraceMessagesReply)
+            if not reply.traces:
+                raise CorgiError("malformed-frame", "the node's reply has no traces")
+            traces += [_trace(route.name, partition, info) for info in reply.traces]
+        return traces
+
+
+def _trace(topic: str, partition: int, info: TraceInfo) -> MessageTrace:
+    message: Message[bytes] = Message(topic, partition, info.offset)
+    if (record := info.record) is not None:
+        message = Message(topic, partition, info.offset, record.timestamp, record.key, record.value, record.headers)
+    events = [
+        TraceEvent(
+            event.timestamp, cast("Kind", event.kind), event.group, event.by, event.attempt, event.text, event.again,
+            tuple([TracePlace(*place) for place in event.places]), event.node,
+        )
+        for event in info.events
+    ]  # fmt: skip
+    timer = timer_id(topic, partition, info.timer) if info.timer else ""
+    return MessageTrace(message, tuple(events), info.history_start_ms, record is not None, timer)

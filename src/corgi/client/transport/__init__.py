@@ -1,0 +1,1 @@
+"""The asyncio shell around the core: connections, dialing, TLS, addresses, profiles and requests."""

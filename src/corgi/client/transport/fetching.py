@@ -1,0 +1,126 @@
+"""Single fetch requests for one partition.
+
+Unlike a subscription, a fetch reports the next offset even if it returns no messages. The caller can therefore detect
+ranges that hold only control batches, aborted transactions or compacted keys.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterable
+from typing import NamedTuple
+
+from corgi.base.errors import CorgiError, error_from_number
+from corgi.base.ids import Offset, TopicId
+from corgi.base.limits import MIB
+from corgi.base.records import iter_batch
+from corgi.client.core.links import Answer
+from corgi.client.core.requests import PendingRequest
+from corgi.client.messages import Message
+from corgi.client.transport.shell import Shell
+from corgi.wire.messages import Fetch, FetchReply, WireMessage
+
+PIECE_BYTES = 1 * MIB
+WAIT_MS = 1_000  # how long to wait for an open transaction to end
+FETCHES_AT_ONCE = 50
+
+
+class FetchTarget(NamedTuple):
+    """The partition to fetch from, its Paxos group, and an optional message filter."""
+
+    name: str
+    topic: TopicId
+    partition: int
+    group: int
+
+
+class Piece(NamedTuple):
+    """The fetched messages in order, possibly none, and the next offset to fetch."""
+
+    messages: list[Message[bytes]]
+    onward: int
+
+
+async def fetch(
+    shell: Shell,
+    target: FetchTarget,
+    offset: int,
+    *,
+    committed: bool,
+    bytes_max: int = PIECE_BYTES,
+    wait_ms: int = WAIT_MS,
+) -> Piece:
+    """Fetch at least one batch from ``offset`` on. Raises CorgiError, such as "offset-out-of-range"."""
+    shell.check_loop()
+    future: asyncio.Future[tuple[Answer, bytes]] = shell.loop.create_future()
+
+    def done(_: PendingRequest, answer: Answer, payload: memoryview) -> None:
+        if not future.done():
+            future.set_result((answer, bytes(payload)))
+
+    entry = (target.topic, target.partition, Offset(offset), bytes_max)
+    message = Fetch(wait_ms, 1, bytes_max, (entry,), committed)
+    shell.core.ask(message, done, group=target.group, judge=_retryable)
+    answer, payload = await future
+    if isinstance(answer, CorgiError):
+        raise answer
+    if not isinstance(answer, FetchReply) or len(answer.partitions) != 1 or len(answer.onward) != 1:
+        raise CorgiError("malformed-frame", "unexpected response to Fetch")
+    number = answer.partitions[0][0]
+    if number:
+        error = error_from_number(number)
+        raise CorgiError(error.code, f"{target.name}/{target.partition} at offset {offset}: {error.message}")
+    return Piece(_messages(target, offset, payload, answer.partitions[0][3]), int(answer.onward[0]))
+
+
+async def fetch_each(
+    shell: Shell,
+    target_of: Callable[[int], FetchTarget],
+    places: Iterable[tuple[int, int]],
+    *,
+    bytes_max: int,
+    wait_ms: int = WAIT_MS,
+) -> dict[tuple[int, int], Message[bytes] | None]:
+    """Fetch messages by partition and offset, each batch once. One that is deleted or not committed is None."""
+    found: dict[tuple[int, int], Message[bytes] | None] = dict.fromkeys(places)
+    offsets: dict[FetchTarget, list[int]] = {}
+    for partition, offset in sorted(found):
+        offsets.setdefault(target_of(partition), []).append(offset)
+    slots = asyncio.Semaphore(FETCHES_AT_ONCE)
+
+    async def read(target: FetchTarget) -> None:
+        read_to = 0
+        for offset in (offset for offset in offsets[target] if offset >= read_to):
+            try:
+                async with slots:
+                    piece = await fetch(shell, target, offset, committed=True, bytes_max=bytes_max, wait_ms=wait_ms)
+            except CorgiError as error:
+                if error.code != "offset-out-of-range":
+                    raise
+            else:
+                found.update({place: m for m in piece.messages if (place := (m.partition, m.offset)) in found})
+                read_to = piece.onward
+
+    await asyncio.gather(*map(read, offsets))
+    return found
+
+
+def _retryable(answer: WireMessage) -> CorgiError | None:
+    number = answer.partitions[0][0] if isinstance(answer, FetchReply) and answer.partitions else 0
+    error = error_from_number(number) if number else None
+    return error if error is not None and error.retryable else None
+
+
+def _messages(target: FetchTarget, offset: int, payload: bytes, lengths: tuple[int, ...]) -> list[Message[bytes]]:
+    """Decode the batches, skipping messages before ``offset``."""
+    found: list[Message[bytes]] = []
+    at = 0
+    for length in lengths:
+        batch = memoryview(payload)[at : at + length]
+        at += length
+        for one in iter_batch(batch):
+            if one.offset >= offset:
+                headers = tuple(one.headers) if one.headers else ()
+                message = Message(target.name, target.partition, one.offset, one.timestamp, one.key, one.value, headers)
+                found.append(message)
+    return found

@@ -1,0 +1,161 @@
+"""Requests as coroutines, and the lookup of topic metadata. Every API of the client sends its requests with these."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+from typing import TypeVar
+
+from corgi.base.command import Buffer
+from corgi.base.errors import BY_CODE, CorgiError, error_from_number
+from corgi.client.core.links import Answer
+from corgi.client.core.requests import ErrorExtractor, PendingRequest
+from corgi.client.core.routing import TopicRoute
+from corgi.client.transport.shell import Shell
+from corgi.wire.catalog import REQUESTS
+from corgi.wire.codec import Codec
+from corgi.wire.frame import FRAME_BYTES, Frame, encode_frame
+from corgi.wire.messages import (
+    Metadata,
+    MetadataReply,
+    ProduceReply,
+    TopicInfo,
+    WireMessage,
+)
+
+R = TypeVar("R", bound=WireMessage)
+EACH_NODE_S = 2.0  # timeout of a request sent to every node
+_REQUESTS = Codec(REQUESTS)
+
+
+async def ask(
+    shell: Shell,
+    message: WireMessage,
+    *,
+    group: int = 0,
+    judge: ErrorExtractor = lambda _: None,
+    timeout_s: float = 0.0,
+    payload: Sequence[Buffer] = (),
+    beside: Sequence[int] = (),
+) -> tuple[WireMessage, PendingRequest]:
+    """Send a request with retries and await the response. See ``client.core.requests`` for ``beside``.
+
+    Raises the final error, or "invalid-argument" if the request cannot be encoded.
+    """
+    shell.check_loop()
+    try:
+        header = memoryview(encode_frame(message.TYPE, message, 0, 0))[FRAME_BYTES:]
+        _ = _REQUESTS.decode(Frame(message.TYPE, 0, header, header[:0]))
+    except (OverflowError, TypeError, UnicodeEncodeError) as error:
+        raise CorgiError("invalid-argument", f"the request cannot be encoded: {error}") from None
+    except CorgiError as error:  # a node would close the connection, failing all other requests on it
+        raise CorgiError("invalid-argument", f"invalid {type(message).__name__} request: {error.message}") from None
+    future: asyncio.Future[tuple[Answer, PendingRequest]] = shell.loop.create_future()
+
+    def done(asked: PendingRequest, answer: Answer, _: memoryview) -> None:
+        if not future.done():
+            future.set_result((answer, asked))
+
+    shell.core.ask(message, done, group=group, judge=judge, timeout_s=timeout_s, payload=payload, beside=beside)
+    answer, asked = await future
+    if isinstance(answer, CorgiError):
+        raise answer
+    return answer, asked
+
+
+async def ask_for(
+    shell: Shell,
+    message: WireMessage,
+    kind: type[R],
+    *,
+    group: int = 0,
+    timeout_s: float = 0.0,
+    payload: Sequence[Buffer] = (),
+    beside: Sequence[int] = (),
+    ok_if_repeated: str = "",
+) -> R:
+    """Like ``ask``, but expect a response of type ``kind`` and raise the error that it contains.
+
+    ``ok_if_repeated`` is an error code that counts as success if an earlier attempt's response was lost.
+    """
+
+    def judge(answer: WireMessage) -> CorgiError | None:
+        error = error_in(answer)
+        return error if error is not None and error.retryable else None
+
+    answer, asked = await ask(
+        shell, message, group=group, judge=judge, timeout_s=timeout_s, payload=payload, beside=beside
+    )
+    if not isinstance(answer, kind):
+        raise CorgiError("malformed-frame", f"unexpected response of type {type(answer).__name__}")
+    error = error_in(answer)
+    if error is not None and not (asked.repeated and error.code == ok_if_repeated):
+        raise error
+    return answer
+
+
+def error_in(answer: WireMessage) -> CorgiError | None:
+    """Return the error in a response's ``error`` and ``message`` fields, or in a Produce's only batch."""
+    number = answer.results[0][0] if isinstance(answer, ProduceReply) else getattr(answer, "error", 0)
+    return error_from_number(number, getattr(answer, "message", "")) if number else None
+
+
+async def route_of(shell: Shell, topic: str) -> TopicRoute:
+    """Return a topic's cached route, fetching it if necessary. Raises "unknown-topic"."""
+    responses: list[CorgiError | None] = []
+
+    def register(done: Callable[[], None]) -> None:
+        def known(error: CorgiError | None) -> None:
+            responses.append(error)
+            done()
+
+        shell.core.when_topic(topic, known)
+
+    await shell.until(register)
+    if responses[0] is not None:
+        raise responses[0]
+    return shell.core.routing.topics[topic]
+
+
+async def ask_each_node(shell: Shell, message: WireMessage, kind: type[R]) -> list[R]:
+    """Send a request to every connected node. Return the responses of type ``kind`` that arrive in time.
+
+    Raises "permission-denied" if a node denies it, so that the node is not mistaken for one that is down.
+    """
+    responses: list[R] = []
+    denials: list[CorgiError] = []
+    links = list(shell.core.routing.links.values())
+    open_answers = len(links)
+    future: asyncio.Future[None] = shell.loop.create_future()
+
+    def done(answer: Answer, _: memoryview) -> None:
+        nonlocal open_answers
+        open_answers -= 1
+        if isinstance(answer, kind):
+            responses.append(answer)
+        elif (
+            error := answer if isinstance(answer, CorgiError) else error_in(answer)
+        ) and error.code == "permission-denied":
+            denials.append(error)
+        if not open_answers and not future.done():
+            future.set_result(None)
+
+    for link in links:
+        link.request(message, (), done)
+    if links:
+        shell.wake()
+        await asyncio.wait((future,), timeout=EACH_NODE_S)
+    if denials:
+        raise denials[0]
+    return responses
+
+
+async def info_of(shell: Shell, topic: str) -> TopicInfo:
+    """Fetch a topic's current metadata. Raises "unknown-topic"."""
+    reply = await ask_for(shell, Metadata((topic,)), MetadataReply)
+    info = next((info for info in reply.topics if info.name == topic and not info.error), None)
+    if info is None:
+        if any(one.error == BY_CODE["permission-denied"].number for one in reply.topics):
+            raise CorgiError("permission-denied", f"the user lacks the permission describe on the topic {topic!r}")
+        raise CorgiError("unknown-topic", f"the topic {topic!r} does not exist")
+    return info

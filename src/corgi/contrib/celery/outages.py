@@ -1,0 +1,43 @@
+"""How long calls wait for the cluster, and how they notice that it has been replaced."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+
+from celery import current_task
+
+from corgi import Corgi, CorgiError
+from corgi.contrib import jobs
+
+RECONNECT_S = 0.5  # how long a call outside a task waits for a node; Celery's default policy makes five such calls
+POLL_S = 0.02
+
+History = tuple[str, str]
+
+
+def history_of(mq: Corgi) -> History:
+    """Return a value that changes when offsets and declarations become void, because the cluster was replaced."""
+    return mq.cluster, mq.incarnation
+
+
+def patience_s(in_task_s: float) -> float:
+    """Return how long the calling thread waits for a node. A web request must fail soon, but a task can wait."""
+    return in_task_s if current_task and not current_task.request.is_eager else RECONNECT_S
+
+
+async def reachable(client: jobs.ProcessClient, wait_s: float) -> Corgi:
+    """Return the client once it has a connection to a node. Raises "unreachable" after `wait_s`."""
+    deadline = time.monotonic() + wait_s
+    while True:
+        try:
+            mq = await client.connected()
+        except CorgiError as error:
+            if not jobs.is_transient(error) or time.monotonic() >= deadline:
+                raise
+        else:
+            if (reason := mq.connection_error) is None:
+                return mq
+            if time.monotonic() >= deadline:
+                raise CorgiError("unreachable", reason.message, hint=reason.hint)
+        await asyncio.sleep(POLL_S)

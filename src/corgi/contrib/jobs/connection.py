@@ -1,0 +1,96 @@
+"""A client that connects on first use, and again when it can no longer work.
+
+The SDK reconnects to its own cluster, also to a new incarnation of it. It never moves to a cluster with another ID. A
+worker must, as a restarted process would, so `Connection` then replaces the client.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable
+from typing import Any, TypeVar
+
+from corgi import Corgi, CorgiError, connect
+
+logger = logging.getLogger("corgi.jobs")
+T = TypeVar("T")
+CHECK_S = 1.0  # how often to check for another cluster at the same addresses
+RETRY_S = 1.0
+_INTERRUPTED = frozenset(("closed", "cluster-replaced", "outcome-unknown"))
+
+
+def is_transient(error: BaseException) -> bool:
+    """Return whether an error may pass, so that a later attempt through a `Connection` may succeed."""
+    return isinstance(error, CorgiError) and (error.retryable or error.code in _INTERRUPTED)
+
+
+class Connection:
+    """The client of one event loop. In a new event loop, it connects again.
+
+    Args:
+        url: The `servers` of `corgi.connect`, or None for the cluster that the environment names.
+        options: The other arguments of `corgi.connect`.
+    """
+
+    def __init__(self, url: str | None, options: dict[str, Any]) -> None:
+        self.options = options
+        self._connect = connect(url, **options)
+        self._dialing: asyncio.Task[Corgi] | None = None
+        self._aborting: asyncio.Task[None] | None = None
+
+    async def client(self) -> Corgi:
+        """Return the connected client. Concurrent calls share one attempt; a call after a failure tries again."""
+        task, loop = self._dialing, asyncio.get_running_loop()
+        if task is None or task.get_loop() is not loop or (task.done() and _open_client(task) is None):
+            task = self._dialing = loop.create_task(self._dial())
+            task.add_done_callback(_open_client)  # retrieves the error, in case that every caller has gone
+        if not task.done():
+            await asyncio.wait((task,))
+        if task.cancelled():
+            raise CorgiError("closed", "the client was closed while it connected")
+        return task.result()
+
+    async def persist(self, action: Callable[[Corgi], Awaitable[T]], what: str) -> T:
+        """Repeat an action until the cluster is available. `what` describes it in the log, as in "store a result"."""
+        reported = ""
+        while True:
+            try:
+                return await action(await self.client())
+            except CorgiError as error:
+                if not is_transient(error):
+                    raise
+                if error.code != reported:
+                    reported = error.code
+                    logger.warning("waiting for the cluster to %s: %s", what, error)
+            await asyncio.sleep(RETRY_S)
+
+    async def close(self) -> None:
+        """Close the client gracefully. The next call of `client` connects again."""
+        dialing, self._dialing = self._dialing, None
+        if dialing is not None and dialing.get_loop() is asyncio.get_running_loop():
+            dialing.cancel()
+            await asyncio.wait((dialing,))
+            if (mq := _open_client(dialing)) is not None:
+                await mq.close()
+
+    async def _dial(self) -> Corgi:
+        mq = await self._connect
+        self._check(mq)
+        return mq
+
+    def _check(self, mq: Corgi) -> None:
+        """End a client's calls and receivers with "closed" once its addresses belong to another cluster."""
+        error, loop = mq.connection_error, asyncio.get_running_loop()
+        if error is not None and error.code == "wrong-cluster":
+            logger.warning("connecting again, because another cluster has taken the addresses: %s", error.message)
+            # Unlike close(), this does not wait for the old cluster.
+            self._aborting = loop.create_task(mq.__aexit__(type(error), error, None))
+        elif not mq.closed:
+            loop.call_later(CHECK_S, self._check, mq)
+
+
+def _open_client(dialed: asyncio.Task[Corgi]) -> Corgi | None:
+    if dialed.cancelled() or dialed.exception() is not None or dialed.result().closed:
+        return None
+    return dialed.result()

@@ -1,0 +1,1 @@
+"""The Amazon SQS API, translated to topics with queues and timed leases."""

@@ -1,0 +1,132 @@
+"""Queues: how one is stored as a topic, and how a request names it.
+
+A queue is a topic with queues that deletes what the consumer group ``sqs`` has settled. Attributes that the nodes
+enforce are topic settings. Each other attribute, and each tag, is a label of its own, so changes do not conflict.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from functools import cached_property
+from typing import Any, NamedTuple
+
+from litestar.types import Scope
+
+from corgi import Corgi
+from corgi.base.errors import CorgiError
+from corgi.base.limits import MIB
+from corgi.gateway.callers import Credentials
+from corgi.gateway.context import Gateway
+from corgi.gateway.sqs.errors import SqsError, missing
+from corgi.integration import cached_settings
+
+GROUP = "sqs"
+ACCOUNT = "000000000000"
+ATTRIBUTE, TAG = "label.sqs.", "label.tag."
+NAME = re.compile(r"[\w-]{1,80}|[\w-]{1,75}\.fifo", re.ASCII)
+NUMBERS = {  # attributes with their minimum, maximum and default
+    "DelaySeconds": (0, 900, 0),
+    "MaximumMessageSize": (1_024, MIB, MIB),
+    "MessageRetentionPeriod": (60, 1_209_600, 345_600),
+    "ReceiveMessageWaitTimeSeconds": (0, 20, 0),
+    "VisibilityTimeout": (0, 43_200, 30),
+}
+_ARN = re.compile(r"arn:[\w-]+:sqs:[\w-]*:\w*:([\w.-]{1,80})", re.ASCII)
+_REGION = re.compile(rb"Credential=[^/]*/\d+/([\w-]{1,40})/")
+
+
+class Queue(NamedTuple):
+    """A queue, and the settings of its topic."""
+
+    name: str
+    config: Mapping[str, str]
+
+    @property
+    def fifo(self) -> bool:
+        return self.name.endswith(".fifo")
+
+    @property
+    def exists(self) -> bool:
+        """Whether the topic is an SQS queue."""
+        groups = self.config.get("cleanup_groups", "")
+        return (groups == GROUP or GROUP in groups.replace(" ", "").split(",")) and bool(NAME.fullmatch(self.name))
+
+    def attribute(self, name: str, default: str = "") -> str:
+        return self.config.get(ATTRIBUTE + name, default)
+
+    def number(self, name: str) -> int:
+        """Return an attribute of ``NUMBERS``. An operator may have put anything into its label."""
+        low, high, default = NUMBERS[name]
+        text = self.config.get(ATTRIBUTE + name, "")
+        return min(max(int(text), low), high) if text.isdecimal() else default
+
+    def labels(self, prefix: str) -> dict[str, str]:
+        return {key.removeprefix(prefix): value for key, value in self.config.items() if key.startswith(prefix)}
+
+
+class Call:
+    """One request, with its caller's client."""
+
+    def __init__(self, gateway: Gateway, scope: Scope, credentials: Credentials, mq: Corgi) -> None:
+        self.gateway = gateway
+        self.scope = scope
+        self.credentials = credentials
+        self.mq = mq
+
+    async def queue(self, url: str, *, current: bool = False) -> Queue:
+        """Return the queue with this URL. Only its last segment counts, so the URL of any gateway works."""
+        url = url or self.scope["path"].strip("/")
+        if not url:
+            raise missing("QueueUrl")
+        return await self.named(url.rstrip("/").rpartition("/")[2], current=current)
+
+    async def named(self, name: str, *, current: bool = False) -> Queue:
+        """Return a queue, from the client's cache unless ``current`` is set."""
+        queue = await find_queue(self.mq, name, current=current)
+        if queue is None:
+            raise SqsError("QueueDoesNotExist", f"The queue {name[:100]!r} does not exist.")
+        return queue
+
+    def url_of(self, name: str) -> str:
+        """Return a queue's URL at the address that the caller used."""
+        options, host = self.gateway.options, self._headers.get(b"host", b"")
+        return f"http{'s' * options.secure}://{host.decode('latin-1')}{options.root_path}/{ACCOUNT}/{name}"
+
+    def arn_of(self, name: str) -> str:
+        """Return a queue's ARN in the region for which the request was signed."""
+        found = _REGION.search(self._headers.get(b"authorization", b"")[:400])
+        return f"arn:aws:sqs:{found[1].decode() if found else 'us-east-1'}:{ACCOUNT}:{name}"
+
+    @cached_property
+    def _headers(self) -> dict[bytes, bytes]:
+        return dict(self.scope["headers"])
+
+
+async def find_queue(mq: Corgi, name: str, *, current: bool = True) -> Queue | None:
+    if not NAME.fullmatch(name):
+        return None
+    try:
+        config = (await mq.topics.describe(name)).config if current else await cached_settings(mq.leases, name)
+    except CorgiError as error:
+        if error.code != "unknown-topic":
+            raise
+        return None
+    queue = Queue(name, config)
+    return queue if queue.exists else None
+
+
+async def all_queues(mq: Corgi) -> list[Queue]:
+    """Return the queues that the caller may see, sorted by name."""
+    return [queue for topic in await mq.topics.list() if (queue := Queue(topic.name, topic.config)).exists]
+
+
+async def alter_queue(mq: Corgi, name: str, settings: Mapping[str, Any]) -> None:
+    if settings:
+        await mq.topics.alter(name, **settings)
+
+
+def name_in_arn(arn: object) -> str:
+    """Return the queue name in an ARN of any region and account, or "" if it is not the ARN of a queue."""
+    found = _ARN.fullmatch(arn) if isinstance(arn, str) else None
+    return found[1] if found else ""

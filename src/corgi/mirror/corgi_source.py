@@ -1,0 +1,169 @@
+"""The ``Source`` for another Corgi cluster, over the native protocol. A lane is a Paxos group.
+
+A partition loses acknowledged messages in only two ways. A restore or recovery starts a new incarnation, which is part
+of each topic's ID here. And a topic with durability=memory can lose its end, which shows in the leader epochs.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping, Sequence
+
+from corgi.base import errors, mirrors
+from corgi.base.batch import HEADER_BYTES, parse_header
+from corgi.base.errors import CorgiError, error_from_number
+from corgi.base.ids import RESERVED_NAMES, Offset, TopicId
+from corgi.base.incarnation import UPGRADED
+from corgi.base.mirrors import CopiedCursor
+from corgi.client.admin.topics import END, START
+from corgi.client.core.links import Answer
+from corgi.client.core.requests import PendingRequest
+from corgi.client.corgi import Corgi
+from corgi.client.transport.requests import ask_for
+from corgi.mirror.source import Acl, Bounds, Fetched, Groups, Leader, Place, Position, Settings, SourceTopic
+from corgi.state.settings import in_memory
+from corgi.wire.group_messages import Cursors, CursorsReply
+from corgi.wire.messages import Fetch, FetchReply, ListOffsets, ListOffsetsReply, Metadata, MetadataReply, TopicInfo
+
+PARTITIONS_PER_REQUEST = 1000
+
+
+class CorgiSource:
+    """A Corgi cluster, read through the client ``mq``, which the caller closes."""
+
+    def __init__(self, mq: Corgi, address: str) -> None:
+        self.address = address
+        self._mq = mq
+        self._shell = mq._shell
+        self._infos: dict[str, TopicInfo] = {}
+
+    async def topics(self) -> dict[str, SourceTopic]:
+        reply = await ask_for(self._shell, Metadata(None, confirm=True), MetadataReply)
+        self._infos = {info.name: info for info in reply.topics if not info.error and info.name not in RESERVED_NAMES}
+        return {
+            name: SourceTopic(
+                name,
+                f"corgi-{reply.cluster}",  # its Kafka listener has other topic IDs, so that is another source
+                _topic_id(info.topic, reply.incarnation),
+                tuple(
+                    [Leader(group, reply.groups[group].term if in_memory(info.config) else 0) for group in info.groups]
+                ),
+            )
+            for name, info in self._infos.items()
+        }
+
+    async def settings(self, names: Sequence[str], replicas: int) -> Mapping[str, Settings]:
+        return {name: _settings(self._infos[name], replicas) for name in names if name in self._infos}
+
+    async def fetch(
+        self, lane: int, positions: Sequence[Position], bytes_max: int, wait_s: float
+    ) -> dict[Place, Fetched]:
+        positions = positions[:PARTITIONS_PER_REQUEST]
+        wanted = tuple([(_number(one.topic), one.partition, Offset(one.offset), bytes_max) for one in positions])
+        future: asyncio.Future[tuple[Answer, bytes]] = self._shell.loop.create_future()
+
+        def done(_: PendingRequest, answer: Answer, payload: memoryview) -> None:
+            if not future.done():
+                future.set_result((answer, bytes(payload)))
+
+        self._shell.core.ask(Fetch(int(wait_s * 1000), 1, bytes_max, wanted), done, group=lane)
+        answer, payload = await future
+        if isinstance(answer, CorgiError):
+            raise answer
+        if not isinstance(answer, FetchReply) or not len(wanted) == len(answer.partitions) == len(answer.stable):
+            raise CorgiError("malformed-frame", "unexpected response to Fetch")
+        incarnation = self._shell.core.routing.incarnation
+        found, at = {}, 0
+        for one, (error, end, start, lengths), onward, stable in zip(
+            positions, answer.partitions, answer.onward, answer.stable, strict=True
+        ):
+            records, at = memoryview(payload)[at : at + sum(lengths)], at + sum(lengths)
+            if one.topic.id != _topic_id(_number(one.topic), incarnation):
+                found[one.place] = Fetched(problem="the source cluster was replaced")
+            elif error:
+                problem = f"the source answers {error_from_number(error).code}"
+                found[one.place] = Fetched(problem=problem, out_of_range=error == errors.OFFSET_OUT_OF_RANGE)
+            else:
+                found[one.place] = Fetched(
+                    Bounds(start, stable, end), records, (), onward if onward > one.offset else -1
+                )
+        return found
+
+    async def bounds(self, partitions: Sequence[Position]) -> dict[Place, Bounds]:
+        lanes: dict[int, list[Position]] = {}
+        for one in partitions:
+            lanes.setdefault(one.topic.leaders[one.partition].lane, []).append(one)
+        found = {}
+        for lane, every in lanes.items():
+            for at in range(0, len(every), PARTITIONS_PER_REQUEST):
+                some = every[at : at + PARTITIONS_PER_REQUEST]
+                starts, ends = await self._offsets(lane, some, START), await self._offsets(lane, some, END)
+                tails = await self.fetch(
+                    lane, [one._replace(offset=end) for one, end in zip(some, ends, strict=True)], 1, 0
+                )
+                for one, start, end in zip(some, starts, ends, strict=True):
+                    if tails[one.place].problem:
+                        raise CorgiError("mirror-source-failed", tails[one.place].problem)
+                    found[one.place] = Bounds(start, min(end, tails[one.place].bounds.stable), end)
+        return found
+
+    async def truncated(self, positions: Sequence[Position]) -> dict[Place, bool]:
+        found = {}
+        for one in positions:
+            info = self._infos.get(one.topic.name)
+            found[one.place] = bool(info and in_memory(info.config) and one.epoch >= 0 and await self._lost_end(one))
+        return found
+
+    async def groups(self) -> Groups:
+        listed = await self._mq.groups.list()
+        others = {group.name for group in listed if group.kind in ("queues", "share")}
+        return Groups(sorted(group.name for group in listed if group.kind != "share"), sorted(others))
+
+    async def cursors(self, group: str, *, stable: bool) -> list[tuple[Place, CopiedCursor]]:
+        names = {info.topic: name for name, info in self._infos.items()}
+        return [
+            ((names[one.topic], one.partition), CopiedCursor(group, one.slice, one.offset, one.ranges, one.metadata))
+            for one in (await ask_for(self._shell, Cursors(group), CursorsReply)).cursors
+            if one.offset >= 0 and one.topic in names
+        ]
+
+    async def acls(self) -> list[Acl]:
+        return [Acl(f"the user {user.name} and its permissions") for user in await self._mq.users.list()]
+
+    async def _offsets(self, lane: int, partitions: Sequence[Position], time: int) -> list[int]:
+        request = ListOffsets(tuple([(_number(one.topic), one.partition, time) for one in partitions]))
+        reply = await ask_for(self._shell, request, ListOffsetsReply, group=lane)
+        for error, _, _ in reply.partitions:
+            if error:
+                raise CorgiError("mirror-source-failed", f"the source answers {error_from_number(error).code}")
+        return [offset for _, offset, _ in reply.partitions]
+
+    async def _lost_end(self, position: Position) -> bool:
+        """Return whether the last copied offset is gone, or now belongs to a batch of another leader."""
+        bounds = (await self.bounds([position]))[position.place]
+        if not bounds.start < position.offset <= bounds.end:
+            return position.offset > bounds.end
+        lane, last = position.topic.leaders[position.partition].lane, position._replace(offset=position.offset - 1)
+        fetched = (await self.fetch(lane, [last], 1, 0))[position.place]
+        if fetched.problem:
+            raise CorgiError("mirror-source-failed", fetched.problem)
+        if len(fetched.records) < HEADER_BYTES:
+            return False
+        header = parse_header(fetched.records)
+        return header.base_offset < position.offset and header.leader_epoch != position.epoch
+
+
+def _topic_id(topic: TopicId, incarnation: str | None) -> str:
+    """Return an ID that stays the same when a cluster of an earlier release acquires its incarnation."""
+    return f"{topic}.{'' if not incarnation or incarnation.startswith(UPGRADED) else incarnation}"
+
+
+def _number(topic: SourceTopic) -> TopicId:
+    return TopicId(int(topic.id.partition(".")[0]))
+
+
+def _settings(info: TopicInfo, replicas: int) -> Settings:
+    values = {key: value for key, value in info.config.items() if key not in (mirrors.STATE, *mirrors.LINK)}
+    own = values.pop("replicas", None)
+    dropped = () if own is None else (f"replicas={own}: the copy has this cluster's {replicas} replicas",)
+    return Settings(values, dropped, anchor=info.groups[0])

@@ -1,0 +1,1 @@
+"""A Kafka cluster as the source of a mirror."""

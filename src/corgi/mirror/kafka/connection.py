@@ -1,0 +1,157 @@
+"""A connection to one Kafka broker: TLS, version negotiation, SASL, and one request at a time.
+
+It connects on demand, and again after any failure.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+import ssl
+import struct
+from dataclasses import dataclass, field
+from typing import TypeVar
+
+from corgi.auth.credentials import Derivation
+from corgi.auth.scram_client import ScramClient
+from corgi.base.errors import CorgiError
+from corgi.base.limits import MIB
+from corgi.client.transport.endpoint import TLS
+from corgi.kafka.apis import api_versions, sasl_authenticate, sasl_handshake
+from corgi.kafka.codec import Body, write_body
+from corgi.kafka.errors import Code
+from corgi.mirror.kafka.messages import APIS, decode_response
+from corgi.tls.contexts import dialling_context
+
+B = TypeVar("B", bound=Body)
+MECHANISMS = ("PLAIN", "SCRAM-SHA-256", "SCRAM-SHA-512")
+CONNECT_S = 5.0
+REQUEST_S = 30.0
+RESPONSE_BYTES_MAX = 128 * MIB
+_CLIENT_ID = b"corgi-mirror"
+_REQUEST = struct.Struct(f">ihhih{len(_CLIENT_ID)}s")  # size, API key, version, correlation ID, client ID
+_RESPONSE = struct.Struct(">ii")  # size, correlation ID
+
+
+@dataclass(frozen=True, slots=True)
+class Login:
+    """How to connect. Without a ``user``, SASL is not used."""
+
+    tls: TLS | None = None
+    mechanism: str = "SCRAM-SHA-512"
+    user: str = ""
+    password: str = field(default="", repr=False)
+
+    def context(self) -> ssl.SSLContext | None:
+        """Read the TLS files. Raises CorgiError "invalid-configuration"."""
+        if self.tls is None:
+            return None
+        files = self.tls.settings()
+        return dialling_context(files.get("ca", ""), files.get("cert", ""), files.get("key", ""))
+
+
+class Connection:
+    """A connection to the broker at ``host`` and ``port``."""
+
+    def __init__(self, host: str, port: int, login: Login) -> None:
+        self.address = (host, port)
+        self._login = login
+        self._streams: tuple[asyncio.StreamReader, asyncio.StreamWriter] | None = None
+        self._versions: dict[int, tuple[int, int]] = {}
+        self._correlation = 0
+        self._lock = asyncio.Lock()
+
+    async def ask(self, request: Body, kind: type[B], *, highest: int = 1 << 15) -> B:
+        """Send a request in the newest common version up to ``highest``, and return the response.
+
+        Raises CorgiError "mirror-source-failed", "authentication-failed", "tls-failed" or "unsupported-version".
+        """
+        name = f"the source broker {self.address[0]}:{self.address[1]}"
+        async with self._lock:
+            try:
+                if self._streams is None:
+                    await self._connect()
+                return await self._exchange(request, kind, highest)
+            except BaseException as error:
+                self.close()
+                if isinstance(error, ssl.SSLError):
+                    hint = "check --from-ca, --from-cert and the broker's host name"
+                    raise CorgiError("tls-failed", f"{name}: {error}", hint=hint) from None
+                if isinstance(error, EOFError | ConnectionResetError):
+                    text = f"{name} closed the connection; it may be stopping, or require TLS or a login"
+                    raise CorgiError("mirror-source-failed", text) from None
+                if isinstance(error, OSError | UnicodeError):
+                    raise CorgiError("mirror-source-failed", f"{name}: {str(error) or 'no response'}") from None
+                raise
+
+    def close(self) -> None:
+        if self._streams is not None:
+            self._streams[1].transport.abort()
+            self._streams = None
+
+    async def _connect(self) -> None:
+        login = self._login
+        server_name = login.tls.server_name if login.tls else None
+        async with asyncio.timeout(CONNECT_S):
+            self._streams = await asyncio.open_connection(
+                *self.address, ssl=login.context(), server_hostname=server_name, limit=8 * MIB
+            )
+            self._versions = {APIS[api_versions.Request].key: (0, 0)}
+            offered = await self._exchange(api_versions.Request(), api_versions.Response)
+        self._versions = {one.key: (one.lowest, one.highest) for one in offered.apis}
+        if login.user:
+            await self._log_in(login)
+
+    async def _log_in(self, login: Login) -> None:
+        handshake = await self._exchange(sasl_handshake.Request(login.mechanism), sasl_handshake.Response)
+        if handshake.error:
+            offered = ", ".join(handshake.mechanisms) or "none"
+            text = f"the source does not accept {login.mechanism}; its SASL mechanisms are: {offered}"
+            raise CorgiError("authentication-failed", text, hint="choose one with --from-sasl")
+        if login.mechanism == "PLAIN":
+            await self._authenticate(f"\0{login.user}\0{login.password}".encode())
+            return
+        scram = ScramClient(login.user, login.password.encode(), secrets.token_hex(16), Derivation.run)
+        challenge = await self._authenticate(scram.first())
+        scram.verify(await self._authenticate(scram.final(login.mechanism, challenge)))
+
+    async def _authenticate(self, token: bytes) -> bytes:
+        response = await self._exchange(sasl_authenticate.Request(token), sasl_authenticate.Response)
+        if response.error:
+            text = f"the source refused the login: {response.message or error_name(response.error)}"
+            raise CorgiError("authentication-failed", text, hint="check --from-user and its password")
+        return response.token
+
+    async def _exchange(self, request: Body, kind: type[B], highest: int = 1 << 15) -> B:
+        assert self._streams is not None
+        reader, writer = self._streams
+        api = APIS[type(request)]
+        lowest, offered = self._versions.get(api.key, (0, -1))
+        version = min(api.highest, offered, highest)
+        if version < max(lowest, api.lowest):
+            text = f"the source does not support {api.name} in a version from {api.lowest} to {api.highest}"
+            raise CorgiError("unsupported-version", text, hint="the mirror needs Kafka 2.1 or later")
+        flexible = version >= api.flexible
+        out = bytearray(_REQUEST.size + flexible)
+        write_body(request, version, out, flexible=flexible)
+        self._correlation = (self._correlation + 1) % 2**31
+        _REQUEST.pack_into(out, 0, len(out) - 4, api.key, version, self._correlation, len(_CLIENT_ID), _CLIENT_ID)
+        writer.write(out)
+        async with asyncio.timeout(REQUEST_S):
+            size, correlation = _RESPONSE.unpack(await reader.readexactly(_RESPONSE.size))
+            if correlation != self._correlation or not 4 <= size <= RESPONSE_BYTES_MAX:
+                text = f"{self.address[0]}:{self.address[1]} does not answer in Kafka's protocol"
+                hint = "use --from-tls for a TLS listener, and corgi://HOST:PORT for a Corgi cluster"
+                raise CorgiError("mirror-source-failed", text, hint=hint)
+            frame = await reader.readexactly(size - 4)
+        response = decode_response(api, version, memoryview(frame))
+        assert isinstance(response, kind)
+        return response
+
+
+def error_name(number: int) -> str:
+    """Return the name of a Kafka error code."""
+    try:
+        return Code(number).name
+    except ValueError:
+        return f"Kafka error {number}"

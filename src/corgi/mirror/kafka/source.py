@@ -1,0 +1,240 @@
+"""The ``Source`` for Kafka. A lane is a broker, which has one connection for fetches and one for everything else.
+
+Every read of a partition names the leader epoch that the mirror knows, so it fails after a change of leader. The mirror
+then checks for truncation before it continues (KIP-320). From Kafka 3.1 on, fetches also name the topic's ID (KIP-516).
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import TypeVar
+
+from corgi.base.errors import CorgiError
+from corgi.base.mirrors import OFFSET_MAX, CopiedCursor
+from corgi.client.transport.addresses import parse_addresses
+from corgi.kafka import acls
+from corgi.kafka.apis import describe_acls, describe_configs, find_coordinator, list_groups, list_offsets, offset_fetch
+from corgi.kafka.apis import offset_for_leader_epoch as epochs
+from corgi.kafka.codec import NO_UUID
+from corgi.kafka.errors import Code
+from corgi.mirror.kafka import messages as m
+from corgi.mirror.kafka.connection import Connection, Login, error_name
+from corgi.mirror.kafka.translation import translate_acls, translate_settings
+from corgi.mirror.source import NO_LEADER, Acl, Bounds, Fetched, Groups, Leader, Place, Position, Settings, SourceTopic
+
+T = TypeVar("T")
+TOPICS_PER_REQUEST = 200
+_TOPIC_RESOURCE = 2
+_EARLIEST, _LATEST = -2, -1
+_CONSUMER = -1  # as a replica ID
+_BY_NAME = 12  # the last version of Fetch that names topics
+_METADATA_MAX = 4096
+
+
+class KafkaSource:
+    """A Kafka cluster. ``overrides`` replace the values of topic configuration keys."""
+
+    def __init__(self, servers: str, login: Login, overrides: Mapping[str, str] | None = None) -> None:
+        self.address = servers
+        self._login = login
+        self._overrides = overrides or {}
+        self._seeds = [Connection(one.host, one.port, login) for one in parse_addresses(servers)]
+        self._any = self._seeds[0]  # the broker that last answered
+        self._brokers: dict[int, tuple[Connection, Connection]] = {}
+        self._coordinators: dict[str, int] = {}
+
+    async def topics(self) -> dict[str, SourceTopic]:
+        metadata = await self._metadata()
+        listed = {one.node: (one.host, one.port) for one in metadata.brokers}
+        for node in [node for node, pair in self._brokers.items() if listed.get(node) != pair[0].address]:
+            for connection in self._brokers.pop(node):
+                connection.close()
+        for node in listed.keys() - self._brokers.keys():
+            self._brokers[node] = (Connection(*listed[node], self._login), Connection(*listed[node], self._login))
+        found = {}
+        for topic in metadata.topics:
+            if topic.name and topic.partitions and not topic.internal:
+                known = {one.partition: Leader(one.leader, one.epoch) for one in topic.partitions}
+                leaders = tuple([known.get(p, Leader(NO_LEADER, -1)) for p in range(len(known))])
+                topic_id = "" if topic.topic_id == NO_UUID else topic.topic_id.hex()
+                found[topic.name] = SourceTopic(topic.name, metadata.cluster or "", topic_id, leaders)
+        return found
+
+    async def settings(self, names: Sequence[str], replicas: int) -> Mapping[str, Settings]:
+        found = {}
+        for at in range(0, len(names), TOPICS_PER_REQUEST):
+            wanted = [describe_configs.Resource(_TOPIC_RESOURCE, name) for name in names[at : at + TOPICS_PER_REQUEST]]
+            response = await self._any.ask(describe_configs.Request(tuple(wanted)), describe_configs.Response)
+            for one in response.results:
+                unreadable = Settings({}, refusal=f"its settings cannot be read: {error_name(one.error)}")
+                found[one.name] = (
+                    unreadable if one.error else translate_settings(one.configs, self._overrides, replicas)
+                )
+        return found
+
+    async def fetch(
+        self, lane: int, positions: Sequence[Position], bytes_max: int, wait_s: float
+    ) -> dict[Place, Fetched]:
+        topics = [
+            m.FetchTopic(
+                topic.name,
+                bytes.fromhex(topic.id) or NO_UUID,
+                tuple([m.FetchPartition(one.partition, _epoch(one), one.offset, bytes_max=bytes_max) for one in some]),
+            )
+            for topic, some in _by_topic(positions)
+        ]
+        names = {topic.topic_id: topic.name for topic in topics}
+        request = m.FetchRequest(wait_ms=int(wait_s * 1000), bytes_max=bytes_max, topics=tuple(topics))
+        highest = _BY_NAME if NO_UUID in names else _BY_NAME + 1
+        response = await self._broker(lane, fetching=True).ask(request, m.FetchResponse, highest=highest)
+        _check(response.error, "a fetch")
+        return {
+            (topic.name or names.get(topic.topic_id, ""), one.partition): _fetched(one)
+            for topic in response.topics
+            for one in topic.partitions
+        }
+
+    async def bounds(self, partitions: Sequence[Position]) -> dict[Place, Bounds]:
+        found = {}
+        for lane, some in _grouped(partitions, _lane).items():
+            starts, stables, ends = [
+                await self._offsets(lane, some, *one) for one in ((_EARLIEST, 0), (_LATEST, 1), (_LATEST, 0))
+            ]
+            found.update({one.place: Bounds(starts[one.place], stables[one.place], ends[one.place]) for one in some})
+        return found
+
+    async def truncated(self, positions: Sequence[Position]) -> dict[Place, bool]:
+        found = {one.place: False for one in positions if one.epoch < 0}
+        for lane, some in _grouped([one for one in positions if one.epoch >= 0], _lane).items():
+            topics = [
+                epochs.Topic(topic.name, tuple([epochs.RequestPartition(p.partition, _epoch(p), p.epoch) for p in its]))
+                for topic, its in _by_topic(some)
+            ]
+            response = await self._broker(lane).ask(epochs.Request(_CONSUMER, tuple(topics)), epochs.Response)
+            answers = {(topic.name, one.partition): one for topic in response.topics for one in topic.partitions}
+            for one in some:
+                answer = answers.get(one.place)
+                if answer is not None and not answer.error and answer.end >= 0:
+                    found[one.place] = answer.epoch != one.epoch or answer.end < one.offset
+                elif answer is not None and not answer.error:  # the leader has no epoch that high, or none at all
+                    found[one.place] = (await self.bounds([one]))[one.place].start < one.offset
+        return found
+
+    async def groups(self) -> Groups:
+        request = list_groups.Request()
+        responses = await asyncio.gather(
+            *(pair[0].ask(request, list_groups.Response) for pair in self._brokers.values())
+        )
+        kinds = {}
+        for response in responses:
+            _check(response.error, "the list of consumer groups")
+            kinds.update({one.group: one.protocol_type for one in response.groups})
+        others = {name for name, kind in kinds.items() if kind == "share" or not 1 <= len(name) <= 249}
+        return Groups(sorted(kinds.keys() - others), sorted(others))
+
+    async def cursors(self, group: str, *, stable: bool) -> list[tuple[Place, CopiedCursor]]:
+        try:
+            response = await self._committed(group, stable=stable)
+        except CorgiError:
+            self._coordinators.pop(group, None)
+            raise
+        found = []
+        for topic in response.topics:
+            for one in topic.partitions:
+                _check(one.error, f"the offsets of the consumer group {group!r}")
+                if one.offset >= 0:
+                    cursor = CopiedCursor(
+                        group, 0, min(one.offset, OFFSET_MAX), (), (one.metadata or "")[:_METADATA_MAX]
+                    )
+                    found.append(((topic.name, one.partition), cursor))
+        return found
+
+    async def acls(self) -> list[Acl]:
+        everything = describe_acls.Request(acls.ANY, None, acls.ANY, None, None, acls.ANY, acls.ANY)
+        response = await self._any.ask(everything, describe_acls.Response)
+        if response.error == Code.SECURITY_DISABLED:
+            return []
+        _check(response.error, "the ACLs")
+        return translate_acls(response.resources)
+
+    def close(self) -> None:
+        for connection in (*self._seeds, *(one for pair in self._brokers.values() for one in pair)):
+            connection.close()
+
+    async def _metadata(self) -> m.MetadataResponse:
+        """Query the broker that last answered, or else any other."""
+        errors = []
+        for connection in dict.fromkeys([self._any, *(pair[0] for pair in self._brokers.values()), *self._seeds]):
+            try:
+                metadata = await connection.ask(m.MetadataRequest(), m.MetadataResponse)
+            except CorgiError as error:
+                errors.append(error)
+            else:
+                self._any = connection
+                return metadata
+        raise errors[0]
+
+    def _broker(self, node: int, *, fetching: bool = False) -> Connection:
+        if node not in self._brokers:
+            raise CorgiError("mirror-source-failed", "a leader or coordinator in the source is not available")
+        return self._brokers[node][fetching]
+
+    async def _offsets(self, lane: int, partitions: Sequence[Position], time: int, isolation: int) -> dict[Place, int]:
+        topics = [
+            list_offsets.Topic(
+                topic.name, tuple([list_offsets.RequestPartition(one.partition, _epoch(one), time) for one in some])
+            )
+            for topic, some in _by_topic(partitions)
+        ]
+        request = list_offsets.Request(_CONSUMER, isolation, tuple(topics))
+        response = await self._broker(lane).ask(request, list_offsets.Response)
+        answers = {(topic.name, one.partition): one for topic in response.topics for one in topic.partitions}
+        for one in partitions:
+            error = answers[one.place].error if one.place in answers else Code.UNKNOWN_TOPIC_OR_PARTITION
+            _check(error, f"the offsets of {one.topic.name}/{one.partition}")
+        return {place: answer.offset for place, answer in answers.items()}
+
+    async def _committed(self, group: str, *, stable: bool) -> offset_fetch.Response:
+        if group not in self._coordinators:
+            located = await self._any.ask(find_coordinator.Request(group), find_coordinator.Response)
+            _check(located.error, f"the coordinator of the consumer group {group!r}")
+            self._coordinators[group] = located.node
+        request = offset_fetch.Request(group, None, stable=stable)
+        response = await self._broker(self._coordinators[group]).ask(request, offset_fetch.Response)
+        if response.error != Code.GROUP_ID_NOT_FOUND:
+            _check(response.error, f"the offsets of the consumer group {group!r}")
+        return response
+
+
+def _fetched(one: m.FetchedPartition) -> Fetched:
+    if one.error:
+        problem = f"the source answers {error_name(one.error)}"
+        return Fetched(problem=problem, out_of_range=one.error == Code.OFFSET_OUT_OF_RANGE)
+    aborted = [(transaction.producer_id, transaction.first) for transaction in one.aborted or ()]
+    return Fetched(Bounds(one.start, one.stable, one.end), one.records or b"", aborted)
+
+
+def _check(error: int, what: str) -> None:
+    if error:
+        raise CorgiError("mirror-source-failed", f"the source answers {error_name(error)} for {what}")
+
+
+def _lane(position: Position) -> int:
+    return position.topic.leaders[position.partition].lane
+
+
+def _epoch(position: Position) -> int:
+    return position.topic.leaders[position.partition].epoch
+
+
+def _by_topic(positions: Iterable[Position]) -> list[tuple[SourceTopic, list[Position]]]:
+    """Group the positions by topic. The topics are in the order of their first positions."""
+    return [(some[0].topic, some) for some in _grouped(positions, lambda one: one.topic.name).values()]
+
+
+def _grouped(positions: Iterable[Position], key: Callable[[Position], T]) -> dict[T, list[Position]]:
+    found: dict[T, list[Position]] = {}
+    for one in positions:
+        found.setdefault(key(one), []).append(one)
+    return found

@@ -1,0 +1,149 @@
+"""The decisions about one copied partition: where to read, what to write, and when to stop. It does no I/O.
+
+The position here is only a guess that saves round trips. Every write names it, and the target refuses a write from a
+wrong one. After any failed write, the position is read from the target again.
+"""
+
+from __future__ import annotations
+
+from corgi.base.errors import CorgiError
+from corgi.base.mirrors import PROBLEM_CHARACTERS_MAX, MirrorEntry
+from corgi.mirror.batches import UncopyableError, prepare
+from corgi.mirror.source import Bounds, Fetched, Leader, Position, SourceTopic
+from corgi.mirror.target import Write
+from corgi.state.settings import compacted, delete_retention_ms
+from corgi.wire.messages import TopicInfo
+from corgi.wire.mirror_messages import MirrorInfo
+
+REPORT_S = 3.0  # between the entries for an idle partition
+TRUNCATED = "the source was truncated: it has lost messages that the copy has, before offset {}"
+
+
+class Partition:
+    """One partition of a copy. Times are monotonic seconds.
+
+    Attributes:
+        end: The end of the copy once the pending writes have succeeded, or None if it must be read.
+        verified: The source's leader epoch in which the source was last found to continue the copy.
+        generation: Changes with ``end`` being reset, which voids the results of earlier fetches.
+    """
+
+    def __init__(self, source: SourceTopic, target: TopicInfo, number: int) -> None:
+        self.source = source
+        self.target = target
+        self.number = number
+        self.end: int | None = None
+        self.verified: int | None = None
+        self.generation = 0
+        self.stopped = False
+        self.retry_at = 0.0
+        self.served_at = 0.0  # when a fetch last returned data
+        self._epoch = -1
+        self._first = 0  # where an empty copy begins to read
+        self._start = 0
+        self._complete_at = 0.0
+        self._report_at = 0.0
+        self._problem = ""
+
+    @property
+    def leader(self) -> Leader:
+        return self.source.leaders[self.number]
+
+    @property
+    def position(self) -> Position:
+        return Position(self.source, self.number, self.end or self._first, self._epoch)
+
+    def load(self, info: MirrorInfo, now: float) -> None:
+        """Continue from the target's state."""
+        self.forget()
+        self.end, self._start, self._epoch, self.stopped = info.end, info.start, info.epoch, info.stopped
+        self._complete_at, self._report_at, self._problem = now - info.behind_ms / 1000, 0.0, info.problem
+
+    def forget(self) -> None:
+        self.end = self.verified = None
+        self.generation += 1
+
+    def fetched(self, fetched: Fetched, began: float, now: float) -> list[Write]:
+        """Return the writes for a successful fetch from ``position``, which began at ``began``."""
+        assert self.end is not None
+        start, stable, source_end = fetched.bounds
+        onward = self._first if not self.end and source_end == self._first else fetched.onward
+        try:
+            runs, has_gaps = prepare(fetched.records, fetched.aborted, self.end, self._epoch, onward)
+        except UncopyableError as error:
+            return self.stop(str(error))
+        except CorgiError as error:
+            return self.report(error.message, now)
+        if not self.end:
+            self._complete_at = began
+        elif has_gaps and self._may_miss_tombstones(now):
+            return self.stop(
+                "the copy was behind for longer than delete.retention.ms, so the source's compaction may have removed "
+                "tombstones that it lacks"
+            )
+        start, stable = max(start, 0), max(stable, 0)
+        entries = [(run.after, run.data, run.batches, run.records, run.epoch) for run in runs]
+        if runs:
+            self.end, self._epoch, self.served_at = runs[-1].end, runs[-1].epoch, now
+        elif now >= self._report_at or self._problem or min(start, self.end) > self._start:
+            entries = [(self.end, bytearray(), 0, 0, -1)]
+        if self.end >= stable:
+            self._complete_at = began
+        if entries:
+            self._start, self._report_at, self._problem = min(start, self.end), now + REPORT_S, ""
+        topic, number, group = self.target.topic, self.number, self.target.groups[self.number]
+        return [
+            Write(group, MirrorEntry(topic, number, after, len(data), epoch, start, stable), data, batches, records)
+            for after, data, batches, records, epoch in entries
+        ]
+
+    def out_of_range(self, bounds: Bounds) -> list[Write]:
+        """Return the writes after the source has refused ``position``, given its current offsets."""
+        offset = self.position.offset
+        if not self.end:
+            self._first = bounds.start
+        elif offset < bounds.start:
+            text = (
+                f"the source's retention has deleted the offsets {offset} to {bounds.start - 1} before they were copied"
+            )
+            return self.stop(text, bounds.stable)
+        elif offset > bounds.end:
+            return self.stop(TRUNCATED.format(offset))
+        return []
+
+    def stop(self, problem: str, source_end: int = -1) -> list[Write]:
+        """Return the write that stops the partition. It fails if another mirror has moved the end meanwhile."""
+        end = -1 if self.end is None else self.end
+        self.forget()
+        return self._write(
+            MirrorEntry(
+                self.target.topic,
+                self.number,
+                end,
+                source_end=source_end,
+                problem=problem[:PROBLEM_CHARACTERS_MAX],
+                stop=True,
+            )
+        )
+
+    def report(self, problem: str, now: float) -> list[Write]:
+        """Return the write that records a temporary problem, unless one was recorded just now.
+
+        It carries the source's start, so that a full disk is still freed.
+        """
+        if self._problem and now < self._report_at:
+            return []
+        self._problem, self._report_at = problem[:PROBLEM_CHARACTERS_MAX], now + REPORT_S
+        return self._write(MirrorEntry(self.target.topic, self.number, source_start=self._start, problem=self._problem))
+
+    def _write(self, entry: MirrorEntry) -> list[Write]:
+        return [Write(self.target.groups[self.number], entry)]
+
+    def _may_miss_tombstones(self, now: float) -> bool:
+        """Return whether the source may have dropped a tombstone whose older records are in the copy.
+
+        Such a tombstone was written, or first compacted, after the copy was last complete or began. The source keeps it
+        for delete.retention.ms from then on.
+        """
+        config = self.target.config
+        return compacted(config) and (now - self._complete_at) * 1000 > delete_retention_ms(config)

@@ -1,0 +1,121 @@
+"""The comparison of the source's topics with the target's: what to create, change, leave or stop. It does no I/O."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Literal
+
+from corgi.base import mirrors
+from corgi.base.errors import CorgiError
+from corgi.mirror.source import Settings, SourceTopic
+from corgi.state.settings import check_compatible, check_partition_count, check_topic_name
+from corgi.wire.messages import TopicInfo
+
+EVERYTHING = ".*"
+RECREATED = "the source topic was recreated or restored, so its offsets no longer match the copy"
+Action = Literal["create", "follow", "promoted", "skip", "stop"]
+
+
+@dataclass(frozen=True, slots=True)
+class Selection:
+    """Regular expressions that the whole name of a topic or consumer group must match."""
+
+    topics: str = EVERYTHING
+    groups: str = EVERYTHING
+
+    def has_topic(self, name: str) -> bool:
+        return re.fullmatch(self.topics, name) is not None
+
+    def has_group(self, name: str) -> bool:
+        return re.fullmatch(self.groups, name, re.DOTALL) is not None
+
+    @classmethod
+    def of(cls, settings: Mapping[str, str]) -> Selection:
+        """Return the selection of the mirror that created a topic. Raises CorgiError "invalid-argument"."""
+        return cls(*(pattern([settings.get(key, EVERYTHING)]) for key in (mirrors.TOPICS, mirrors.GROUPS)))
+
+
+@dataclass(frozen=True, slots=True)
+class TopicPlan:
+    """What to do with one source topic.
+
+    Attributes:
+        target: The topic of that name in the target, if there is one.
+        changes: The settings to create the copy with, or to change. None removes one.
+        reason: Why the topic is skipped or stopped, or why its settings are not updated.
+    """
+
+    source: SourceTopic
+    target: TopicInfo | None
+    action: Action
+    settings: Settings
+    changes: dict[str, str | None] = field(default_factory=dict)
+    reason: str = ""
+
+    @property
+    def more_partitions(self) -> int:
+        """The partition count to grow the copy to, or 0."""
+        wanted = len(self.source.leaders)
+        return wanted if self.target is not None and len(self.target.groups) < wanted else 0
+
+
+def pattern(include: Sequence[str], exclude: Sequence[str] = ()) -> str:
+    """Combine regular expressions into one. Raises CorgiError "invalid-argument"."""
+    combined = "|".join(include) or EVERYTHING
+    if exclude:
+        combined = f"(?!(?:{'|'.join(exclude)})$)(?:{combined})"
+    for text in (*include, *exclude, combined):
+        try:
+            re.compile(text)
+        except re.error as error:
+            hint = "patterns are regular expressions, such as 'orders.*'"
+            raise CorgiError("invalid-argument", f"{text!r} is not a valid pattern: {error}", hint=hint) from None
+    return combined
+
+
+def plan_topic(source: SourceTopic, target: TopicInfo | None, settings: Settings, link: Mapping[str, str]) -> TopicPlan:
+    """Plan one topic. ``link`` has the settings that describe the mirror, to be stored if they differ."""
+    if target is None:
+        reason = settings.refusal or _refusal(source, settings)
+        changes: dict[str, str | None] = {
+            **settings.values,
+            **link,
+            mirrors.ORIGIN: source.origin,
+            mirrors.STATE: mirrors.FOLLOWING,
+        }
+        return TopicPlan(source, None, "skip" if reason else "create", settings, changes, reason)
+    action, reason = relation(source, target)
+    if action != "follow" or settings.refusal:
+        return TopicPlan(
+            source, target, action, settings, reason=reason or (settings.refusal if action == "follow" else "")
+        )
+    own = target.config.keys() - {mirrors.STATE, *mirrors.LINK}
+    wanted = {**dict.fromkeys(own), **settings.values, **link}
+    changes = {key: value for key, value in wanted.items() if target.config.get(key) != value}
+    return TopicPlan(source, target, action, settings, changes)
+
+
+def relation(source: SourceTopic, target: TopicInfo) -> tuple[Action, str]:
+    """Return whether the target topic is a copy of the source topic that can be continued, and why not."""
+    if mirrors.STATE not in target.config:
+        return "skip", "this cluster has a topic of that name that is not a copy"
+    cluster, _, topic_id = target.config.get(mirrors.ORIGIN, "").rpartition("/")
+    if cluster != source.cluster:
+        return "skip", f"this cluster's topic is a copy from another cluster ({target.config.get(mirrors.SOURCE)})"
+    if not mirrors.is_following(target.config):
+        return "promoted", ""
+    if topic_id and source.id and topic_id != source.id:
+        return "stop", RECREATED
+    return "follow", ""
+
+
+def _refusal(source: SourceTopic, settings: Settings) -> str:
+    try:
+        check_topic_name(source.name)
+        check_partition_count(len(source.leaders))
+        check_compatible(settings.values)
+    except CorgiError as error:
+        return error.message
+    return ""

@@ -1,0 +1,254 @@
+"""Promotion: verifying that copies are complete, and opening them for writing.
+
+The steps are:
+1. Read the source twice, some time apart. Its end offsets and committed offsets must not move.
+2. Wait until the copy has the same end offsets, and check that the source has not been truncated.
+3. Copy the committed offsets a last time.
+4. Change each topic's setting ``mirror``. Once that has reached a partition, it refuses every mirror.
+5. Read the source again, because nothing here can keep a producer from writing to it.
+
+A forced promotion does as much of this as it can, and reports what it finds instead of refusing.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import AbstractAsyncContextManager, AsyncExitStack
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from corgi.base import mirrors
+from corgi.base.errors import CorgiError
+from corgi.base.formatting import format_duration, plural
+from corgi.base.mirrors import CopiedCursor, MirrorEntry
+from corgi.mirror.groups import GroupPass, copy_offsets, read_offsets
+from corgi.mirror.pace import monotonic
+from corgi.mirror.plan import Selection, relation
+from corgi.mirror.source import Bounds, Place, Position, Source
+from corgi.mirror.target import Target, Write
+from corgi.wire.messages import TopicInfo
+from corgi.wire.mirror_messages import MirrorInfo
+
+CHECK_S = 0.1
+PASSES_MAX = 10  # over the committed offsets
+SHOWN_MAX = 5
+
+
+class Missing(NamedTuple):
+    """Offsets from ``first`` up to ``end`` (exclusive) that the source had, and the copy lacks."""
+
+    topic: str
+    partition: int
+    first: int
+    end: int
+
+
+@dataclass(slots=True)
+class Promotion:
+    """The result of a promotion. Only a forced one has ``problems``, and ``missing`` unless the source grew late."""
+
+    topics: list[str]
+    missing: list[Missing] = field(default_factory=list)
+    problems: list[str] = field(default_factory=list)
+    warnings: list[str] = field(default_factory=list)
+
+
+class Waits(NamedTuple):
+    """``quiet`` waits between the two readings of the source. A copy that lags gets ``catch_up_s`` more."""
+
+    quiet: Callable[[], Awaitable[object]]
+    catch_up_s: float
+
+
+async def promote_topics(
+    target: Target,
+    wanted: Selection,
+    open_source: Callable[[str], AbstractAsyncContextManager[Source]],
+    waits: Waits,
+    *,
+    force: bool = False,
+) -> Promotion:
+    """Promote the mirrored topics that ``wanted`` selects. It can be repeated after a failure.
+
+    ``open_source`` receives the address that a mirror has stored. Raises CorgiError "promotion-refused" before any
+    topic is promoted, or "unknown-topic" if none is selected.
+    """
+    selected = [info for name, info in sorted((await target.topics()).items()) if wanted.has_topic(name)]
+    if not any(mirrors.STATE in info.config for info in selected):
+        raise CorgiError("unknown-topic", "no mirrored topic is selected", hint="see: corgi mirror status")
+    by_address: dict[str, list[TopicInfo]] = {}
+    for info in selected:
+        if mirrors.is_following(info.config):
+            by_address.setdefault(info.config.get(mirrors.SOURCE, ""), []).append(info)
+    result = Promotion([info.name for topics in by_address.values() for info in topics])
+    async with AsyncExitStack() as stack:
+        promoters = [_Promoter(target, topics, wanted, waits, result) for topics in by_address.values()]
+        for address, promoter in zip(by_address, promoters, strict=True):
+            try:
+                await promoter.verify(await stack.enter_async_context(open_source(address)), force=force)
+            except CorgiError as error:
+                result.problems.append(f"the copy could not be verified: {error.message}")
+        if result.problems and not force:
+            more = len(result.problems) - SHOWN_MAX
+            shown = "; ".join(result.problems[:SHOWN_MAX])
+            raise CorgiError("promotion-refused", f"{shown}; and {more} more" if more > 0 else shown)
+        for promoter in promoters:
+            await promoter.promote()
+    return result
+
+
+class _Promoter:
+    """The promotion of the copies from one source. It adds its findings to ``result``."""
+
+    def __init__(
+        self, target: Target, topics: Sequence[TopicInfo], wanted: Selection, waits: Waits, result: Promotion
+    ) -> None:
+        self._target = target
+        self._topics = topics
+        self._wanted = wanted
+        self._waits = waits
+        self._result = result
+        self._source: Source | None = None  # once its offsets were read
+        self._selections: dict[Selection, list[TopicInfo]] = {}
+        for info in topics:
+            self._selections.setdefault(Selection.of(info.config), []).append(info)
+        self._positions: list[Position] = []  # of the source partitions that continue their copies
+        self._bounds: dict[Place, Bounds] = {}
+
+    async def promote(self) -> None:
+        """Do steps 4 and 5."""
+        result = self._result
+        copies = await self._copies()
+        for info in self._topics:
+            await self._target.alter(info.name, 0, {mirrors.STATE: mirrors.PROMOTED})
+        ends = {place: bounds.stable for place, bounds in self._bounds.items()}
+        if self._source is not None:
+            try:
+                ends = {place: bounds.end for place, bounds in (await self._source.bounds(self._positions)).items()}
+            except CorgiError as error:
+                result.warnings.append(f"the source could not be checked again after the promotion: {error.message}")
+        for place, copy in copies.items():
+            if (end := ends.get(place, copy.source_end)) > copy.end:
+                result.missing.append(Missing(*place, copy.end, end))
+        silent = [copy.silent_ms for place, copy in copies.items() if place not in ends]
+        if silent:
+            when = "never" if min(silent) < 0 else f"last {format_duration(max(silent) / 1000)} ago"
+            result.warnings.append(f"the mirror reached the source {when}; anything written there since is missing too")
+
+    async def verify(self, source: Source, *, force: bool) -> None:
+        """Do steps 1 to 3. Raises CorgiError if a cluster cannot be read."""
+        problems = self._result.problems
+        await self._match_topics(source)
+        before, committed = await source.bounds(self._positions), await self._committed(source)
+        await self._waits.quiet()
+        self._bounds = bounds = await source.bounds(self._positions)
+        self._source = source
+        grown = sorted({place[0] for place in bounds if bounds[place].end != before[place].end})
+        problems += [f"the source's {name} still grows" for name in grown]
+        problems += [f"{_name(place)} has an open transaction" for place, one in bounds.items() if one.stable < one.end]
+        moved = sorted({cursor.group for _, cursor in committed ^ await self._committed(source)})
+        problems += [f"the consumer group {name} still commits in the source" for name in moved]
+        if problems and not force:
+            return
+        copies = await self._catch_up(bounds)
+        at_ends = [at._replace(offset=copies[at.place].end, epoch=copies[at.place].epoch) for at in self._positions]
+        truncated = await source.truncated(at_ends)
+        for at in at_ends:
+            lag = bounds[at.place].stable - at.offset
+            if copies[at.place].stopped:
+                problems.append(f"{_name(at.place)} is stopped: {copies[at.place].problem}")
+            elif at.place not in truncated:
+                problems.append(f"{_name(at.place)} has no leader in the source")
+            elif truncated[at.place] or (at.offset > bounds[at.place].end and not grown):
+                problems.append(f"{_name(at.place)} was truncated in the source")
+            elif lag > 0:
+                problems.append(f"{_name(at.place)} lags by {plural(lag, 'offset')}")
+        if force or not problems:
+            await self._copy_last_changes(source)
+
+    async def _match_topics(self, source: Source) -> None:
+        """Find the source's partitions, and the topics and partitions that are in only one of the clusters."""
+        problems = self._result.problems
+        topics, present = await source.topics(), await self._target.topics()
+        for info in self._topics:
+            topic = topics.get(info.name)
+            reason = "the source has no such topic" if topic is None else relation(topic, info)[1]
+            if topic is None or reason:
+                problems.append(f"{info.name}: {reason}")
+                continue
+            if len(topic.leaders) != len(info.groups):
+                problems.append(
+                    f"{info.name} has {len(topic.leaders)} partitions in the source, and {len(info.groups)} here"
+                )
+            self._positions += [Position(topic, p, 0) for p in range(min(len(topic.leaders), len(info.groups)))]
+        for name, topic in sorted(topics.items()):
+            selected = self._wanted.has_topic(name) and any(one.has_topic(name) for one in self._selections)
+            if (
+                selected
+                and name not in self._result.topics
+                and (name not in present or relation(topic, present[name])[0] == "skip")
+            ):
+                problems.append(f"the source's {name} has no copy; to leave it behind, name it with --exclude")
+
+    async def _committed(self, source: Source) -> set[tuple[Place, CopiedCursor]]:
+        listed = (await source.groups()).with_offsets
+        names = [name for name in listed if any(one.has_group(name) for one in self._selections)]
+        found, topics = (await read_offsets(source, names))[0], set(self._result.topics)
+        return {(place, cursor) for place, cursors in found.items() if place[0] in topics for cursor in cursors}
+
+    async def _copies(self) -> dict[Place, MirrorInfo]:
+        partitions = [(info, p) for info in self._topics for p in range(len(info.groups))]
+        found = await self._target.describe(partitions)
+        if len(found) < len(partitions):
+            raise CorgiError("promotion-refused", "a topic is being created, promoted or deleted", hint="try again")
+        return {(info.name, p): found[info.topic, p] for info, p in partitions}
+
+    async def _catch_up(self, bounds: dict[Place, Bounds]) -> dict[Place, MirrorInfo]:
+        deadline = monotonic() + self._waits.catch_up_s
+        while True:
+            copies = await self._copies()
+            lagging = any(copies[place].end < one.stable for place, one in bounds.items())
+            if not lagging or monotonic() >= deadline or any(copy.stopped for copy in copies.values()):
+                return copies
+            await asyncio.sleep(CHECK_S)
+
+    async def _copy_last_changes(self, source: Source) -> None:
+        """Copy the log starts and the committed offsets, which a mirror follows with a delay."""
+        topics, infos = {at.topic.name: at.topic for at in self._positions}, {info.name: info for info in self._topics}
+        starts = [
+            Write(infos[name].groups[p], MirrorEntry(infos[name].topic, p, source_start=max(0, bounds.start)))
+            for (name, p), bounds in self._bounds.items()
+        ]
+        if not self._result.problems and (failure := next(filter(None, await self._target.write(starts)), None)):
+            raise failure
+        for selection, its in self._selections.items():
+            await self._copy_offsets(source, [info for info in its if info.name in topics], selection)
+
+    async def _copy_offsets(self, source: Source, topics: Sequence[TopicInfo], selection: Selection) -> None:
+        """Repeat the final pass until one finds nothing to change."""
+        done = GroupPass(set(), set(), [], {})
+        for _ in range(PASSES_MAX):
+            done = await copy_offsets(source, self._target, topics, selection, final=True)
+            if done.failure is not None and done.failure.code != "mirror-conflict":
+                raise done.failure
+            if done.failure is None and not done.differing:
+                break
+        else:
+            self._result.problems.append(
+                f"the offsets of {', '.join(sorted(done.differing)) or 'consumer groups'} could not be copied"
+            )
+        self._result.problems += [
+            f"the consumer group {name} has members here, but is further ahead in the source"
+            for name in sorted(done.active)
+        ]
+        self._result.problems += [
+            f"{text}; to leave it behind, run the mirror with --groups" for text in done.unreadable.values()
+        ]
+        self._result.warnings += [
+            f"the progress of {name} in queues or as a share group is not copied" for name in done.others
+        ]
+
+
+def _name(place: Place) -> str:
+    return f"{place[0]}/{place[1]}"

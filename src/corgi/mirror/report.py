@@ -1,0 +1,69 @@
+"""What a mirror would copy and what it would leave behind, for ``--dry-run``."""
+
+from __future__ import annotations
+
+import msgspec
+
+from corgi.base.errors import CorgiError
+from corgi.mirror.groups import read_offsets
+from corgi.mirror.plan import Action, Selection, TopicPlan
+from corgi.mirror.source import Position, Source
+
+
+class TopicReport(msgspec.Struct, frozen=True):
+    """One source topic. ``offsets`` is the number that it holds, and ``dropped`` its settings without an equivalent."""
+
+    name: str
+    action: Action
+    reason: str
+    partitions: int
+    offsets: int | None
+    settings: dict[str, str]
+    dropped: tuple[str, ...]
+
+
+class AclReport(msgspec.Struct, frozen=True):
+    """An access rule, which is never copied. ``problem`` says why it cannot be created in Corgi either."""
+
+    rule: str
+    problem: str
+
+
+class Report(msgspec.Struct, frozen=True):
+    """The result of a dry run. ``warnings`` lists what could not be read."""
+
+    topics: list[TopicReport]
+    groups: list[str]
+    groups_not_copied: list[str]
+    acls: list[AclReport]
+    warnings: list[str]
+
+
+async def survey(source: Source, plans: list[TopicPlan], selection: Selection) -> Report:
+    """Read the sizes of the planned topics, their consumer groups and the ACLs. This changes nothing."""
+    report = Report([], [], [], [], [])
+    for plan in plans:
+        topic, offsets = plan.source, None
+        try:
+            bounds = await source.bounds([Position(topic, p, 0) for p in range(len(topic.leaders))])
+            offsets = sum(one.stable - one.start for one in bounds.values())
+        except CorgiError as error:
+            report.warnings.append(error.message)
+        values, dropped = plan.settings.values, plan.settings.dropped
+        report.topics.append(
+            TopicReport(topic.name, plan.action, plan.reason, len(topic.leaders), offsets, values, dropped)
+        )
+    copied = {plan.source.name for plan in plans if plan.action in ("create", "follow")}
+    try:
+        listed = await source.groups()
+        report.groups_not_copied.extend(filter(selection.has_group, listed.others))
+        cursors, unreadable = await read_offsets(source, list(filter(selection.has_group, listed.with_offsets)))
+        report.warnings.extend(unreadable.values())
+        report.groups.extend(sorted({one.group for place, its in cursors.items() if place[0] in copied for one in its}))
+    except CorgiError as error:
+        report.warnings.append(f"the consumer groups cannot be read: {error.message}")
+    try:
+        report.acls.extend(AclReport(*one) for one in await source.acls())
+    except CorgiError as error:
+        report.warnings.append(f"the access rules cannot be read: {error.message}")
+    return report

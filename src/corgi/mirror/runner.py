@@ -1,0 +1,197 @@
+"""A running mirror: it keeps the target's topics like the source's, and drives the copying of messages and offsets.
+
+It stores nothing locally, so it can be killed at any time, and several can run at once.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Callable
+from math import inf
+
+from corgi.base import mirrors
+from corgi.base.errors import CorgiError
+from corgi.base.ids import TopicId
+from corgi.mirror.copier import Copier, Totals
+from corgi.mirror.groups import copy_offsets
+from corgi.mirror.pace import Pace, monotonic
+from corgi.mirror.partition import Partition
+from corgi.mirror.plan import Selection, TopicPlan, plan_topic
+from corgi.mirror.source import Settings, Source
+from corgi.mirror.target import Target
+from corgi.wire.messages import TopicInfo
+
+REPEAT_S = 60.0  # before the same warning is given again
+SAID_MAX = 10_000
+_FATAL = ("unsupported-version", "permission-denied")  # at the start
+
+
+class Mirror:
+    """Copies the selected topics from ``source`` to ``target``. ``say`` receives events and warnings as text."""
+
+    def __init__(
+        self, source: Source, target: Target, selection: Selection, say: Callable[[str], None], pace: Pace | None = None
+    ) -> None:
+        self._source = source
+        self._target = target
+        self._selection = selection
+        self._say = say
+        self._pace = pace or Pace()
+        self._copier = Copier(source, target, self._pace, self._warn)
+        self._partitions: dict[tuple[TopicId, int], Partition] = {}
+        self._following: list[TopicInfo] = []
+        self._settings: dict[tuple[str, str], Settings] = {}  # by the source topic's name and ID
+        self._settings_at = -inf
+        self._link = {
+            mirrors.SOURCE: source.address,
+            mirrors.TOPICS: selection.topics,
+            mirrors.GROUPS: selection.groups,
+        }
+        self._started = False
+        self._quiet_until: dict[str, float] = {}
+
+    @property
+    def totals(self) -> Totals:
+        return self._copier.totals
+
+    async def plan(self) -> list[TopicPlan]:
+        """Return what would be done with each selected topic, in the order of their names. This changes nothing."""
+        topics = {name: one for name, one in (await self._source.topics()).items() if self._selection.has_topic(name)}
+        present = await self._target.topics()
+        if monotonic() >= self._settings_at + self._pace.settings_s:
+            self._settings, self._settings_at = {}, monotonic()
+        unknown = [name for name, one in topics.items() if (name, one.id) not in self._settings]
+        for name, settings in (await self._source.settings(unknown, self._target.replicas)).items():
+            self._settings[name, topics[name].id] = settings
+        return [
+            plan_topic(
+                one,
+                present.get(name),
+                self._settings[name, one.id],
+                {} if self._started and name in present else self._link,
+            )
+            for name, one in sorted(topics.items())
+            if (name, one.id) in self._settings
+        ]
+
+    async def run(self) -> None:
+        """Copy until cancelled, or until all selected topics are promoted.
+
+        Raises CorgiError if the first look at the clusters fails. Later failures are reported and retried.
+        """
+        plans = await self._reconcile()
+        if not plans:
+            self._say(f"no topic of the source matches {self._selection.topics!r} yet")
+        self._started = True
+        async with asyncio.TaskGroup() as tasks:
+            offsets = tasks.create_task(self._follow_groups())
+            lanes: dict[int, asyncio.Task[None]] = {}
+            while not _finished(plans):
+                for lane in self._copier.lanes.keys() - lanes.keys():
+                    lanes[lane] = tasks.create_task(self._copier.run(lane))
+                await self._until_stale()
+                try:
+                    plans = await self._reconcile()
+                except CorgiError as error:
+                    self._warn(error.message)
+            for task in (offsets, *lanes.values()):
+                task.cancel()
+        self._say("all topics are promoted")
+
+    async def _until_stale(self) -> None:
+        await asyncio.sleep(self._pace.retry_s)
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(self._pace.topics_s):
+                await self._copier.stale.wait()
+        self._copier.stale.clear()
+
+    async def _reconcile(self) -> list[TopicPlan]:
+        plans = await self.plan()
+        if any([await self._carry_out(plan) for plan in plans]):
+            plans = await self.plan()
+        before, self._partitions = self._partitions, {}
+        following = []
+        for plan in plans:
+            if plan.target is None or plan.action not in ("follow", "stop"):
+                continue
+            count = min(len(plan.target.groups), len(plan.source.leaders))
+            its = [before.get((plan.target.topic, p)) or Partition(plan.source, plan.target, p) for p in range(count)]
+            self._partitions.update({(plan.target.topic, one.number): one for one in its})
+            if plan.action == "follow" and not any(one.stopped for one in its):
+                following.append((plan, plan.target, its))
+        lanes: dict[int, list[Partition]] = {}
+        for plan, target, its in following:
+            for one in its:
+                one.source, one.target = plan.source, target
+                lanes.setdefault(one.leader.lane, []).append(one)
+        self._copier.lanes, self._following = lanes, [target for _, target, _ in following]
+        await self._stop_recreated(plans)
+        for name in {one.source.name for one in before.values()} - {plan.source.name for plan in plans}:
+            self._warn(f"the source no longer lists the topic {name}; its copy is kept")
+        return plans
+
+    async def _carry_out(self, plan: TopicPlan) -> bool:
+        """Create or change a topic as planned. Return whether that changed anything."""
+        name, partitions = plan.source.name, len(plan.source.leaders)
+        if plan.action in ("create", "follow"):
+            for setting in plan.settings.dropped:
+                self._warn(f"a setting is not copied: {setting}", inf)
+        if plan.reason and plan.action != "stop":
+            self._warn(
+                f"{'the settings of ' if plan.action == 'follow' else ''}{name} cannot be copied: {plan.reason}", inf
+            )
+        try:
+            if plan.action == "create":
+                settings = {key: value for key, value in plan.changes.items() if value is not None}
+                await self._target.create(name, partitions, settings, plan.settings.anchor)
+                self._say(f"created {name}")
+            elif plan.action == "follow" and (plan.changes or plan.more_partitions):
+                # Naming the state makes the change fail if the topic was promoted meanwhile.
+                await self._target.alter(name, plan.more_partitions, plan.changes | {mirrors.STATE: mirrors.FOLLOWING})
+                self._say(f"updated {name}")
+            else:
+                return False
+        except CorgiError as error:
+            if not self._started and error.code in _FATAL:
+                raise
+            self._warn(f"{name} cannot be {'created' if plan.action == 'create' else 'updated'}: {error.message}")
+            return False
+        return True
+
+    async def _stop_recreated(self, plans: list[TopicPlan]) -> None:
+        for plan in plans:
+            if plan.action == "stop" and plan.target is not None:
+                first = self._partitions[plan.target.topic, 0]
+                if not first.stopped:
+                    first.forget()
+                    await self._copier.write([(first, write) for write in first.stop(plan.reason)])
+
+    async def _follow_groups(self) -> None:
+        while True:
+            try:
+                result = await copy_offsets(self._source, self._target, self._following, self._selection)
+            except CorgiError as error:
+                self._warn(f"offsets cannot be copied: {error.message}")
+            else:
+                if result.failure is not None and not result.failure.code.startswith("mirror-"):
+                    self._warn(f"offsets cannot be copied: {result.failure.message}")
+                for problem in result.unreadable.values():
+                    self._warn(f"offsets cannot be copied: {problem}")
+                for name in sorted(result.active):
+                    self._warn(f"the consumer group {name} has members in this cluster, so its offsets are not copied")
+                for name in result.others:
+                    self._warn(f"the progress of {name} in queues or as a share group is not copied", inf)
+            await asyncio.sleep(self._pace.groups_s)
+
+    def _warn(self, text: str, repeat_s: float = REPEAT_S) -> None:
+        now = monotonic()
+        if now >= self._quiet_until.get(text, -inf):
+            if len(self._quiet_until) >= SAID_MAX:
+                self._quiet_until.clear()
+            self._quiet_until[text] = now + repeat_s
+            self._say(f"warning: {text}")
+
+
+def _finished(plans: list[TopicPlan]) -> bool:
+    return {plan.action for plan in plans} - {"skip"} == {"promoted"}

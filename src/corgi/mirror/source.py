@@ -1,0 +1,144 @@
+"""What a mirror needs from the cluster that it copies."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import NamedTuple, Protocol
+
+from corgi.base.command import Buffer
+from corgi.base.mirrors import CopiedCursor
+
+NO_LEADER = -1
+Place = tuple[str, int]  # topic name, partition
+
+
+class Leader(NamedTuple):
+    """Where a partition is read. The partitions of one ``lane`` can be fetched together.
+
+    After ``epoch`` has changed, the source may have lost the end of the partition.
+    """
+
+    lane: int
+    epoch: int
+
+
+class SourceTopic(NamedTuple):
+    """A topic of the source. ``id`` changes when it is recreated, and is "" if the source has no topic IDs."""
+
+    name: str
+    cluster: str
+    id: str
+    leaders: tuple[Leader, ...]
+
+    @property
+    def origin(self) -> str:
+        """The value of the copy's setting ``mirror_origin``."""
+        return f"{self.cluster}/{self.id}"
+
+
+class Settings(NamedTuple):
+    """A source topic's settings, translated.
+
+    Attributes:
+        values: The settings of the copy.
+        dropped: Descriptions of the settings that have no equivalent.
+        refusal: Why the topic must not be copied with these settings, or "".
+        anchor: The Paxos group of partition 0, which keeps colocated topics together, or -1.
+    """
+
+    values: dict[str, str]
+    dropped: tuple[str, ...] = ()
+    refusal: str = ""
+    anchor: int = -1
+
+
+class Position(NamedTuple):
+    """An offset in a source partition, and the leader epoch of the batch before it, or -1."""
+
+    topic: SourceTopic
+    partition: int
+    offset: int
+    epoch: int = -1
+
+    @property
+    def place(self) -> Place:
+        return self.topic.name, self.partition
+
+
+class Bounds(NamedTuple):
+    """A partition's log start offset, last stable offset and end offset."""
+
+    start: int
+    stable: int
+    end: int
+
+
+class Fetched(NamedTuple):
+    """The result of fetching one partition.
+
+    Attributes:
+        records: Record batches below the last stable offset. The last may be incomplete.
+        aborted: The producer ID and first offset of each aborted transaction in them.
+        onward: The offset after any batches that the source has filtered out, or -1.
+        problem: Why nothing was fetched, or "". ``out_of_range`` is the one that a retry does not cure.
+    """
+
+    bounds: Bounds = Bounds(-1, -1, -1)
+    records: Buffer = b""
+    aborted: Sequence[tuple[int, int]] = ()
+    onward: int = -1
+    problem: str = ""
+    out_of_range: bool = False
+
+
+class Groups(NamedTuple):
+    """The source's consumer groups: those with committed offsets, and those whose progress cannot be copied."""
+
+    with_offsets: list[str]
+    others: list[str]
+
+
+class Acl(NamedTuple):
+    """A description of an access rule, and why Corgi's rules cannot express it, or ""."""
+
+    rule: str
+    problem: str = ""
+
+
+class Source(Protocol):
+    """A cluster to read from. Its methods raise CorgiError, and may be called concurrently."""
+
+    @property
+    def address(self) -> str:
+        """The value for ``--from``, without credentials."""
+        ...
+
+    async def topics(self) -> dict[str, SourceTopic]:
+        """Return all topics except the source's internal ones."""
+        ...
+
+    async def settings(self, names: Sequence[str], replicas: int) -> Mapping[str, Settings]:
+        """Return the effective settings of topics, for a target with this replica count."""
+        ...
+
+    async def fetch(
+        self, lane: int, positions: Sequence[Position], bytes_max: int, wait_s: float
+    ) -> dict[Place, Fetched]:
+        """Read committed data, waiting up to ``wait_s`` for some. Earlier positions have priority."""
+        ...
+
+    async def bounds(self, partitions: Sequence[Position]) -> dict[Place, Bounds]:
+        """Return the current offsets of all the partitions."""
+        ...
+
+    async def truncated(self, positions: Sequence[Position]) -> dict[Place, bool]:
+        """Return whether the source has lost data before each position. Those that it cannot judge now are omitted."""
+        ...
+
+    async def groups(self) -> Groups: ...
+
+    async def cursors(self, group: str, *, stable: bool) -> list[tuple[Place, CopiedCursor]]:
+        """Return a group's committed offsets. With ``stable``, fail while an open transaction may still move one."""
+        ...
+
+    async def acls(self) -> list[Acl]: ...

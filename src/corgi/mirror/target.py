@@ -1,0 +1,120 @@
+"""The cluster that a mirror writes to."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import NamedTuple
+
+import msgspec
+
+from corgi.base import mirrors
+from corgi.base.command import Buffer
+from corgi.base.errors import CorgiError, error_from_number
+from corgi.base.ids import TopicId
+from corgi.base.limits import KIB, MIB
+from corgi.base.mirrors import MirrorEntry
+from corgi.client.admin.mirrors import describe_partitions
+from corgi.client.transport.requests import ask_for
+from corgi.client.transport.shell import Shell
+from corgi.wire.group_messages import ListGroups, ListGroupsReply
+from corgi.wire.messages import AlterTopic, CreateTopic, Metadata, MetadataReply, TopicInfo, TopicReply
+from corgi.wire.mirror_messages import GROUPS_MAX, MirrorInfo, WriteMirror, WriteMirrorReply
+
+REQUEST_BYTES = 2 * MIB  # of batches, unless one entry has more
+TABLE_BYTES = 512 * KIB  # of encoded entries
+
+
+class Write(NamedTuple):
+    """An entry, the Paxos group of its partition, and its batches with their number and that of their records."""
+
+    group: int
+    entry: MirrorEntry
+    data: Buffer = b""
+    batches: int = 0
+    records: int = 0
+
+
+class Target:
+    """The requests of a mirror. Every method raises CorgiError unless it says otherwise."""
+
+    def __init__(self, shell: Shell) -> None:
+        self._shell = shell
+        self.replicas = 1  # as of the last call to ``topics``
+
+    async def topics(self) -> dict[str, TopicInfo]:
+        reply = await ask_for(self._shell, Metadata(None, confirm=True), MetadataReply)
+        self.replicas = len(reply.groups[0].replicas)
+        return {info.name: info for info in reply.topics if not info.error}
+
+    async def create(self, name: str, partitions: int, settings: Mapping[str, str], anchor: int) -> None:
+        """Create a topic, unless it exists."""
+        try:
+            await ask_for(self._shell, CreateTopic(name, partitions, dict(settings), anchor=anchor), TopicReply)
+        except CorgiError as error:
+            if error.code != "topic-exists":
+                raise
+
+    async def alter(self, name: str, partitions: int, settings: Mapping[str, str | None]) -> None:
+        await ask_for(self._shell, AlterTopic(name, partitions, dict(settings)), TopicReply)
+
+    async def describe(
+        self, partitions: Iterable[tuple[TopicInfo, int]], groups: Sequence[str] = ()
+    ) -> dict[tuple[TopicId, int], MirrorInfo]:
+        """Return those of the partitions that are mirrored, with the cursors of the consumer groups ``groups``."""
+        partitions = list(partitions)
+        found = await describe_partitions(self._shell, partitions, groups[:GROUPS_MAX])
+        for at in range(GROUPS_MAX, len(groups), GROUPS_MAX):
+            for key, more in (await describe_partitions(self._shell, partitions, groups[at : at + GROUPS_MAX])).items():
+                if (info := found.get(key)) is not None:
+                    found[key] = msgspec.structs.replace(
+                        info, cursors=info.cursors + more.cursors, local=info.local + more.local
+                    )
+        return found
+
+    async def active_groups(self) -> set[str]:
+        """Return the consumer groups that have members."""
+        reply = await ask_for(self._shell, ListGroups(), ListGroupsReply)
+        return {group.name for group in reply.groups if group.members}
+
+    async def write(self, writes: Sequence[Write]) -> list[CorgiError | None]:
+        """Apply the writes, in order within each Paxos group, and return the error of each. This never raises."""
+        results: list[CorgiError | None] = [None] * len(writes)
+        by_group: dict[int, list[int]] = {}
+        for i, write in enumerate(writes):
+            by_group.setdefault(write.group, []).append(i)
+
+        async def send(group: int, indexes: list[int]) -> None:
+            for some in _requests(writes, indexes):
+                for i, error in zip(some, await self._send(group, [writes[i] for i in some]), strict=True):
+                    results[i] = error
+
+        await asyncio.gather(*(send(group, indexes) for group, indexes in by_group.items()))
+        return results
+
+    async def _send(self, group: int, writes: Sequence[Write]) -> Sequence[CorgiError | None]:
+        message = WriteMirror(tuple([write.entry for write in writes]))
+        payload = [write.data for write in writes if write.data]
+        try:
+            reply = await ask_for(self._shell, message, WriteMirrorReply, group=group, payload=payload)
+        except CorgiError as error:
+            payload.clear()
+            return [error.copy()] * len(writes)
+        payload.clear()  # the finished request is in a reference cycle, which would keep the batches for a long time
+        return [error_from_number(number) if number else None for number, _ in reply.results]
+
+
+def _requests(writes: Sequence[Write], indexes: list[int]) -> Iterator[list[int]]:
+    """Divide the indexes into runs that fit in one request."""
+    limits = (mirrors.ENTRIES_MAX, mirrors.BATCHES_MAX, mirrors.CURSORS_MAX, REQUEST_BYTES, TABLE_BYTES)
+    some: list[int] = []
+    used = [0] * len(limits)
+    for i in indexes:
+        _, entry, data, batches, _ = writes[i]
+        needs = [1, batches, len(entry.cursors), len(data), len(msgspec.msgpack.encode(entry))]
+        used = [before + more for before, more in zip(used, needs, strict=True)]
+        if some and any(amount > limit for amount, limit in zip(used, limits, strict=True)):
+            yield some
+            some, used = [], needs
+        some.append(i)
+    yield some

@@ -1,0 +1,144 @@
+"""The two steps around a change of the number of pods. Both can be repeated and interrupted.
+
+1. Before the StatefulSet changes, the nodes of the surplus pods are drained. They stay members, so that a rollback only
+   needs to cancel the drain.
+2. Kubernetes deletes and creates pods. New pods join by themselves (``pod_node``).
+3. Afterwards the drained nodes are removed.
+
+Nodes that do not run in the pods are left alone.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from collections.abc import Awaitable, Callable, Sequence
+
+from corgi.base.errors import CorgiError
+from corgi.client.admin.health import linked_nodes
+from corgi.client.admin.nodes import ClusterNode
+from corgi.client.corgi import Corgi
+from corgi.server.kubernetes.members import Connect, ask_any, poll_delays
+from corgi.server.kubernetes.pods import PODS_MAX, Pods
+
+_NO_SUCH_NAME = (socket.EAI_NONAME, getattr(socket, "EAI_NODATA", socket.EAI_NONAME))
+
+Step = Callable[[Corgi], Awaitable[str]]  # does what it can, and returns what it is still waiting for, or ""
+
+
+class Resize:
+    """Brings a cluster to the size of ``pods``. ``report`` receives each new line of progress."""
+
+    def __init__(self, pods: Pods, connect: Connect, timeout_s: float, report: Callable[[str], None]) -> None:
+        self._pods = pods
+        self._connect = connect
+        self._timeout_s = timeout_s
+        self._report = report
+        self._reported: set[str] = set()
+
+    async def prepare(self) -> None:
+        """Return once the surplus pods can be deleted. Raises CorgiError "timeout", or the cluster's refusal.
+
+        If no surplus pod exists, the cluster need not answer. An upgrade must be able to repair a broken cluster.
+        """
+        try:
+            if not await self._run(self._prepare):
+                return
+        except CorgiError as error:
+            if not await self._has_surplus_pods():
+                self._say(f"no pod will be deleted, so the upgrade continues without the cluster: {error.message}")
+                return
+        await self._repeat(self._prepare)
+
+    async def finish(self) -> None:
+        """Remove the nodes of the deleted pods, and wait for the new pods to join. Raises like ``prepare``."""
+        await self._repeat(self._remove)
+        await self._repeat(self._await_joins)
+
+    async def _prepare(self, mq: Corgi) -> str:
+        nodes = await mq.nodes.list()
+        addresses = [one.address for one in nodes]
+        for one in nodes:
+            replaced = addresses.count(one.address) > 1
+            if one.leaving and not replaced and self._pods.number_of(one.address) in self._pods.numbers:
+                await mq.nodes.drain(one.node, cancel=True)
+                self._say(f"cancelled the drain of {self._describe(one)}")
+        return await self._drain(mq, self._surplus(nodes))
+
+    async def _remove(self, mq: Corgi) -> str:
+        surplus = self._surplus(await mq.nodes.list())
+        if waiting := await self._drain(mq, surplus):
+            return waiting
+        for one in surplus:
+            await mq.nodes.remove(one.node)
+            self._say(f"removed {self._describe(one)}")
+        return ""
+
+    async def _await_joins(self, mq: Corgi) -> str:
+        present = {self._pods.number_of(one.address) for one in await mq.nodes.list()}
+        missing = [self._pods.name(number) for number in self._pods.numbers if number not in present]
+        return f"pod {missing[0]} has not joined yet" if missing else ""
+
+    async def _drain(self, mq: Corgi, surplus: Sequence[ClusterNode]) -> str:
+        if not surplus:
+            return ""
+        plan = await mq.nodes.plan()
+        if self._pods.count < (wanted := max(group.replicas for group in plan.groups)):
+            self._say(f"warning: data with {wanted} replicas will have only {self._pods.count}")
+        starting = [one for one in surplus if not one.leaving]
+        for one in starting:
+            await mq.nodes.drain(one.node, force=True)
+        if busy := [one for one in surplus if one.groups or one.coming or one in starting]:
+            paused = ", and moves are paused: corgi cluster resume" if plan.paused else ""
+            return f"{self._describe(busy[0])} still hosts {busy[0].groups} Paxos groups{paused}"
+        await linked_nodes(mq)
+        spooling = {reply.node for reply in await mq.status() if reply.counters.get("spool_bytes")}
+        return next((f"{self._describe(one)} has spooled messages" for one in surplus if one.node in spooling), "")
+
+    async def _repeat(self, step: Step) -> None:
+        loop = asyncio.get_running_loop()
+        deadline, delays = loop.time() + self._timeout_s, poll_delays()
+        while True:
+            try:
+                waiting = await self._run(step)
+            except CorgiError as error:
+                if error.code == "authentication-failed":
+                    hint = "resizing needs an administrator's certificate: check the chart's admin.secretName"
+                    raise CorgiError(error.code, error.message, hint=hint) from None
+                if not error.retryable:
+                    raise
+                waiting = error.message
+            if not waiting:
+                return
+            if loop.time() >= deadline:
+                hint = "see corgi node list and corgi cluster plan, then repeat the upgrade"
+                raise CorgiError(
+                    "timeout", f"the change to {self._pods.count} nodes is unfinished: {waiting}", hint=hint
+                )
+            self._say(f"waiting: {waiting}")
+            await asyncio.sleep(next(delays))
+
+    async def _run(self, step: Step) -> str:
+        return await ask_any(self._connect, map(self._pods.address, self._pods.numbers), step)
+
+    async def _has_surplus_pods(self) -> bool:
+        """Return whether a pod beyond the new size has an address. A failing name server counts as a yes."""
+        for number in range(self._pods.count + 1, PODS_MAX + 1):
+            try:
+                await asyncio.to_thread(socket.getaddrinfo, self._pods.host(number), None)
+            except socket.gaierror as error:
+                if error.errno in _NO_SUCH_NAME:
+                    continue
+            return True
+        return False
+
+    def _surplus(self, nodes: Sequence[ClusterNode]) -> list[ClusterNode]:
+        return [one for one in nodes if self._pods.number_of(one.address) > self._pods.count]
+
+    def _describe(self, node: ClusterNode) -> str:
+        return f"node {node.node} in pod {self._pods.name(self._pods.number_of(node.address))}"
+
+    def _say(self, line: str) -> None:
+        if line not in self._reported:
+            self._reported.add(line)
+            self._report(line)

@@ -1,0 +1,58 @@
+"""Mutants of the lease layer. Each breaks one rule of ADR 35."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+from typing import Any
+
+from corgi.broker.queues.dispatch.timed_leases import TimedLeases
+from corgi.broker.queues.sessions import WorkerSessions
+from corgi.client.consume.leases.queue_partition import QueuePartition
+from corgi.sim.mutants.mutant import Mutant
+from corgi.sim.run import Options
+
+Patch = tuple[object, str, Callable[..., Any]]
+
+
+def charge_reserved_messages() -> Patch:
+    expire = WorkerSessions._expire
+
+    def harsh(self: WorkerSessions, worker: Any) -> None:
+        worker.started.update(worker.out)
+        expire(self, worker)
+
+    return WorkerSessions, "_expire", harsh
+
+
+def drop_settlements_on_a_lapse() -> Patch:
+    return QueuePartition, "lapsed", QueuePartition.lost
+
+
+def keep_the_first_deadline() -> Patch:
+    put = TimedLeases.put
+
+    def unchanged(self: TimedLeases, offset: Any, lease: Any) -> None:
+        if not (offset in self.leases and self.leases[offset].until_ms):
+            put(self, offset, lease)
+
+    return TimedLeases, "put", unchanged
+
+
+LEASES = Options(focus="leases", shrink=False)
+
+LEASE_MUTANTS: dict[str, Mutant] = {
+    "reserved-messages-charged": Mutant(
+        "only a started message uses up an attempt", (charge_reserved_messages,), ("lease-charged",), 0.5, LEASES
+    ),
+    "lapse-drops-settlements": Mutant(
+        "a task that ends during an outage is acknowledged afterwards",
+        (drop_settlements_on_a_lapse,),
+        ("lease-repeated",),
+        0.2,
+        replace(LEASES, faults=("power-all", "client-cut")),
+    ),
+    "extension-ignored": Mutant(
+        "an extension moves the deadline", (keep_the_first_deadline,), ("lease-broken",), 0.2, LEASES
+    ),
+}

@@ -1,0 +1,73 @@
+"""Settings of the whole cluster, which an operator changes at run time. They are a record in `__meta/0`.
+
+The retention defaults are copied into a topic when it is created, so changing them never deletes stored messages.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import NamedTuple
+
+from corgi.base import mirrors
+from corgi.base.dead_letters import holds_letters
+from corgi.base.errors import CorgiError
+from corgi.state.settings import UNLIMITED, check_settings, has_queues
+
+TRANSACTION_TIMEOUT = "transaction_timeout_max_ms"
+TRANSACTION_TIMEOUT_MS_MAX = 12 * 3600 * 1000  # well below the expiry of an idle producer
+RETENTION = ("retention_ms", "retention_bytes")
+
+
+class ClusterSetting(NamedTuple):
+    """A setting's default, its name among Kafka's broker keys, and its meaning."""
+
+    default: str
+    kafka_key: str
+    what: str
+
+
+CLUSTER_SETTINGS = {
+    "retention_ms": ClusterSetting(str(UNLIMITED), "log.retention.ms", "the retention time of new topics"),
+    "retention_bytes": ClusterSetting(str(UNLIMITED), "log.retention.bytes", "the partition size limit of new topics"),
+    TRANSACTION_TIMEOUT: ClusterSetting(
+        "900000", "transaction.max.timeout.ms", "the longest transaction timeout of a Kafka producer"
+    ),
+}
+
+
+def check_cluster_settings(changes: Mapping[str, str | None]) -> None:
+    """Raise CorgiError "invalid-argument" for an unknown key or an invalid value. None selects the default."""
+    for key, text in changes.items():
+        if key not in CLUSTER_SETTINGS:
+            known = ", ".join(CLUSTER_SETTINGS)
+            raise CorgiError("invalid-argument", f"a cluster has no setting {key[:100]!r}; the settings are {known}")
+        if key in RETENTION:
+            check_settings({key: text})
+        elif text is not None and not _is_timeout(text):
+            what = f"a whole number from 1 to {TRANSACTION_TIMEOUT_MS_MAX}"
+            raise CorgiError("invalid-argument", f"{key} must be {what}, not {text[:100]!r}")
+
+
+def effective(stored: Mapping[str, str]) -> dict[str, str]:
+    """Return every setting, with the default of those that are not stored."""
+    return {key: stored.get(key, setting.default) for key, setting in CLUSTER_SETTINGS.items()}
+
+
+def transaction_timeout_max_ms(stored: Mapping[str, str]) -> int:
+    """Return the longest transaction timeout that a Kafka producer may request."""
+    return int(effective(stored)[TRANSACTION_TIMEOUT])
+
+
+def topic_defaults(stored: Mapping[str, str], name: str, config: Mapping[str, str]) -> dict[str, str]:
+    """Return the retention settings that a topic gets unless it has its own.
+
+    Queues, dead letters and retries are unfinished work, and a compacted topic is state. They get none, and
+    neither does a mirrored topic, which has the settings of its source.
+    """
+    if mirrors.STATE in config or has_queues(config) or holds_letters(name) or config.get("cleanup") == "compact":
+        return {}
+    return {key: stored[key] for key in RETENTION if key in stored}
+
+
+def _is_timeout(text: str) -> bool:
+    return text.isascii() and text.isdigit() and len(text) < 20 and 1 <= int(text) <= TRANSACTION_TIMEOUT_MS_MAX

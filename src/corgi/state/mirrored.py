@@ -1,0 +1,188 @@
+"""The MIRRORED command: batches at the offsets that they have in another cluster, and that cluster's cursors (ADR 41).
+
+The body is the length of a msgpack list of ``MirrorEntry`` (u32), that list, and the entries' batches. Entries succeed
+or fail independently. Each result has the partition's end offset afterwards.
+
+Invariants: a batch is stored only if the partition ends where its sender expects, so a repeated or competing command
+stores nothing twice. After its promotion, a partition accepts no entry.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Sequence
+
+import msgspec
+
+from corgi.base import errors, levels
+from corgi.base.batch import ATTRIBUTE_CODEC, ATTRIBUTE_LOG_APPEND_TIME, HEADER_BYTES, LENGTH_OVERHEAD, MAGIC
+from corgi.base.command import Buffer
+from corgi.base.dead_letters import LARGE_LETTER_BYTES_MAX
+from corgi.base.errors import CorgiError
+from corgi.base.ids import Offset, TopicId
+from corgi.base.mirrors import OFFSET_MAX, CopiedCursor, MirrorEntry
+from corgi.state.cursors import CursorKey, check_ranges
+from corgi.state.group_state import GroupState
+from corgi.state.index import MirrorState, PartitionLog
+from corgi.state.outcomes import AppendResult
+
+# Base offset, length, magic, attributes, last offset delta, max timestamp, producer id, record count
+_BATCH = struct.Struct(">qi4xb4xhi8xqq6xi")
+_LENGTH = struct.Struct(">I")
+_CODEC_MAX = 4
+_NOWHERE = Offset(-1)
+_decode = msgspec.msgpack.Decoder(list[MirrorEntry]).decode
+
+Placed = tuple[int, int, int, int, int]  # base offset, position in the value, size, span, max timestamp
+
+assert _BATCH.size == HEADER_BYTES
+
+
+def encode_mirrored(entries: Sequence[MirrorEntry], batches: Buffer) -> bytes:
+    """Return the body of the command."""
+    table = msgspec.msgpack.encode(entries)
+    return b"".join((_LENGTH.pack(len(table)), table, batches))
+
+
+def holds_batches(body: Buffer) -> bool:
+    """Return whether the body of a command has batches. Those without take little space, and may free some."""
+    return len(body) >= _LENGTH.size and len(body) > _LENGTH.size + _LENGTH.unpack_from(body)[0]
+
+
+def apply_mirrored(state: GroupState, value: Buffer, at: int, end: int) -> tuple[int, tuple[AppendResult, ...]]:
+    """Apply the command whose body is ``value[at:end]``. Return its error number, and a result for each entry."""
+    if state.level < levels.MIRRORS:
+        return errors.BY_CODE["unsupported-version"].number, ()
+    if end - at < _LENGTH.size:
+        return errors.INVALID_ARGUMENT, ()
+    batch_at = at + _LENGTH.size + _LENGTH.unpack_from(value, at)[0]
+    try:
+        entries = _decode(value[at + _LENGTH.size : min(batch_at, end)])
+    except (msgspec.DecodeError, ValueError):
+        return errors.INVALID_ARGUMENT, ()
+    if not entries or batch_at + sum(entry.length for entry in entries) != end:
+        return errors.INVALID_ARGUMENT, ()
+    results = []
+    for entry in entries:
+        results.append(_apply_entry(state, entry, value, batch_at))
+        batch_at += entry.length
+    return (results[0].error if all(result.error for result in results) else errors.OK), tuple(results)
+
+
+def place_batches(value: Buffer, at: int, length: int, first: int) -> list[Placed] | None:
+    """Return the batches in ``value[at : at + length]``, or None unless they are in order from the offset ``first`` on.
+
+    A batch has no producer, and may have fewer records than offsets, or none. Checksums are not verified.
+    """
+    found: list[Placed] = []
+    end = at + length
+    while at < end:
+        if end - at < HEADER_BYTES:
+            return None
+        base, declared, magic, attributes, delta, newest_ms, producer_id, count = _BATCH.unpack_from(value, at)
+        size = declared + LENGTH_OVERHEAD
+        if not (
+            HEADER_BYTES <= size <= min(end - at, LARGE_LETTER_BYTES_MAX)
+            and magic == MAGIC
+            and not attributes & ~(ATTRIBUTE_CODEC | ATTRIBUTE_LOG_APPEND_TIME)
+            and attributes & ATTRIBUTE_CODEC <= _CODEC_MAX
+            and producer_id < 0
+            and 0 <= count <= delta + 1
+            and first <= base <= base + delta < OFFSET_MAX
+        ):
+            return None
+        found.append((base, at, size, delta + 1, newest_ms))
+        at, first = at + size, base + delta + 1
+    return found
+
+
+def _apply_entry(state: GroupState, entry: MirrorEntry, value: Buffer, at: int) -> AppendResult:
+    log = state.partitions.get((TopicId(entry.topic), entry.partition))
+    if log is None:
+        return AppendResult(errors.PARTITION_NOT_OPEN, _NOWHERE)
+    mirror = log.mirror
+    if mirror is None:
+        return AppendResult(errors.MIRROR_FENCED, log.end)
+    if not _is_current(entry, log, mirror):
+        return AppendResult(errors.MIRROR_CONFLICT, log.end)
+    batches = place_batches(value, at, entry.length, log.end)
+    if batches is None:
+        return AppendResult(errors.CORRUPT_BATCH, log.end)
+    state.work += 1 + len(entry.cursors)
+    start = min(entry.source_start, batches[-1][0] + batches[-1][3] if batches else log.end)
+    if batches or start > log.start:
+        state.moved(log)
+    else:
+        state.touch(log)
+    for base, place, size, span, newest_ms in batches:
+        if base != log.end:
+            log.skip_to(Offset(base))
+        log.append(state.applied, place, size, span, newest_ms, state.epoch)
+    state.stored += len(batches)
+    if start > log.start:
+        _trim(state, log, Offset(start))
+    if entry.round >= 0:
+        mirror = mirror._replace(round=mirror.round + 1, copied=_copy_cursors(state, log, mirror, entry.cursors))
+    log.mirror = _after(mirror, entry, log.end, state.log_time_ms)
+    return AppendResult(errors.OK, log.end)
+
+
+def _is_current(entry: MirrorEntry, log: PartitionLog, mirror: MirrorState) -> bool:
+    """Return whether the sender knew the state on which its entry depends."""
+    if entry.length and (entry.end < 0 or mirror.stopped):
+        return False
+    return entry.end in (-1, log.end) and entry.round in (-1, mirror.round)
+
+
+def _trim(state: GroupState, log: PartitionLog, start: Offset) -> None:
+    first = log.start
+    state.dropped.extend(log.trim(start))
+    log.start = start  # also in a gap, where a consumer group's offset may be
+    state.settled.trimmed(log, first)
+
+
+def _after(mirror: MirrorState, entry: MirrorEntry, end: Offset, now_ms: int) -> MirrorState:
+    if entry.length:
+        mirror = mirror._replace(epoch=entry.epoch)
+    if entry.source_end >= 0:
+        complete_ms = now_ms if end >= entry.source_end or not mirror.seen_ms else mirror.complete_ms
+        mirror = mirror._replace(source_end=entry.source_end, seen_ms=now_ms, complete_ms=complete_ms)
+    if not mirror.stopped and (entry.problem or entry.source_end >= 0):
+        mirror = mirror._replace(problem=entry.problem, stopped=entry.stop)
+    return mirror
+
+
+def _copy_cursors(
+    state: GroupState, log: PartitionLog, mirror: MirrorState, cursors: Sequence[CopiedCursor]
+) -> dict[str, int]:
+    """Set the cursors that have no new owner, and return the new ``MirrorState.copied``.
+
+    A cursor that a consumer has moved in this cluster is only ever moved forward. The source's offset may be an old
+    one, of a consumer group that has already switched clusters.
+    """
+    copied = dict(mirror.copied)
+    for wanted in (one.up_to(log.end) for one in cursors):
+        key = CursorKey(wanted.group, log.topic, log.partition, wanted.slice)
+        name = cursor_name(wanted.group, wanted.slice)
+        present = state.cursors.get(key)
+        if wanted.owner_epoch != present.owner_epoch or wanted.offset < 0:
+            continue
+        if wanted.offset <= present.offset and copied.get(name) != present.version:
+            continue
+        checkpoint = (wanted.offset, wanted.ranges, wanted.metadata)
+        try:
+            check_ranges(wanted.offset, wanted.ranges)
+            moved = state.cursors.move(
+                key, (present.owner_epoch, present.member), checkpoint, log.end, state.log_time_ms, reset=True
+            )
+        except CorgiError:  # locked by a transaction, or too many; the sender reads the cursors again
+            continue
+        state.cursors.put(key, moved)
+        copied[name] = moved.version
+    cursors_here = state.cursors.by_partition.get((log.topic, log.partition), ())
+    return {name: copied[name] for name in sorted(copied.keys() & {cursor_name(*one) for one in cursors_here})}
+
+
+def cursor_name(group: str, slice_: int) -> str:
+    """Return a cursor's key in ``MirrorState.copied``."""
+    return f"{slice_}/{group}"

@@ -1,0 +1,95 @@
+"""The requests with which a mirror writes to its topics and reads its progress. See the protocol reference."""
+
+from __future__ import annotations
+
+from typing import ClassVar
+
+from corgi.base.errors import CorgiError
+from corgi.base.ids import Offset, TopicId
+from corgi.base.mirrors import CURSORS_MAX, ENTRIES_MAX, CopiedCursor, MirrorEntry
+from corgi.wire.messages import WireMessage
+from corgi.wire.ranges import TIMEOUT_MS_MAX, check_partition, check_range, check_text
+
+GROUPS_MAX = 256  # consumer groups per DescribeMirror
+
+
+class WriteMirror(WireMessage, frozen=True, array_like=True, gc=False):
+    """Changes mirrored partitions of one Paxos group. The payload has the batches of the entries, in order."""
+
+    TYPE: ClassVar[int] = 90
+    entries: tuple[MirrorEntry, ...]
+    timeout_ms: int = 10_000
+
+
+class WriteMirrorReply(WireMessage, frozen=True, array_like=True, gc=False):
+    """For each entry: error number, and the partition's end offset afterwards. It is empty if ``error`` is set."""
+
+    TYPE: ClassVar[int] = 218
+    error: int
+    message: str = ""
+    results: tuple[tuple[int, Offset], ...] = ()
+
+
+class DescribeMirror(WireMessage, frozen=True, array_like=True, gc=False):
+    """Reads mirrored partitions of one Paxos group linearizably, with the cursors of the consumer groups ``groups``."""
+
+    TYPE: ClassVar[int] = 91
+    partitions: tuple[tuple[TopicId, int], ...]
+    groups: tuple[str, ...] = ()
+    timeout_ms: int = 10_000
+
+
+class MirrorInfo(WireMessage, frozen=True, array_like=True, gc=False):
+    """A mirrored partition. ``epoch``, ``source_end``, ``problem`` and ``round`` are as in ``MirrorEntry``.
+
+    Attributes:
+        silent_ms: The time since a mirror last reached the source partition, or -1 if none has.
+        behind_ms: The time since the copy was last complete, or else since it began.
+        local: The names of the consumer groups that have moved one of ``cursors`` in this cluster.
+    """
+
+    topic: TopicId
+    partition: int
+    start: Offset
+    end: Offset
+    epoch: int
+    source_end: int
+    silent_ms: int
+    behind_ms: int
+    problem: str
+    stopped: bool
+    round: int
+    cursors: tuple[CopiedCursor, ...] = ()
+    local: tuple[str, ...] = ()
+
+
+class DescribeMirrorReply(WireMessage, frozen=True, array_like=True, gc=False):
+    """``partitions`` omits those that are promoted, deleted or not mirrored."""
+
+    TYPE: ClassVar[int] = 219
+    error: int
+    message: str = ""
+    partitions: tuple[MirrorInfo, ...] = ()
+
+
+def check_write_mirror(message: WriteMirror, payload: memoryview) -> None:
+    """Raise CorgiError "invalid-argument" or "malformed-frame" for an invalid request."""
+    check_range("timeout_ms", message.timeout_ms, 0, TIMEOUT_MS_MAX)
+    check_range("number of entries", len(message.entries), 1, ENTRIES_MAX)
+    check_range("number of cursors", sum(len(entry.cursors) for entry in message.entries), 0, CURSORS_MAX)
+    for entry in message.entries:
+        check_partition(entry.topic, entry.partition)
+    total = sum(entry.length for entry in message.entries)
+    if total != len(payload):
+        raise CorgiError("malformed-frame", f"the entries name {total} bytes, but the payload has {len(payload)}")
+
+
+def check_describe_mirror(message: DescribeMirror) -> None:
+    """Raise CorgiError "invalid-argument" for an invalid request."""
+    check_range("timeout_ms", message.timeout_ms, 0, TIMEOUT_MS_MAX)
+    check_range("number of partitions", len(message.partitions), 1, ENTRIES_MAX)
+    check_range("number of consumer groups", len(message.groups), 0, GROUPS_MAX)
+    for topic, partition in message.partitions:
+        check_partition(topic, partition)
+    for name in message.groups:
+        check_text("group name", name)

@@ -1,0 +1,79 @@
+"""Polls: single requests that wait for messages of a topic with queues, and give them timed leases."""
+
+from __future__ import annotations
+
+from typing import ClassVar
+
+from corgi.base.ids import Offset, TopicId
+from corgi.wire.group_bounds import NAME_CHARS_MAX
+from corgi.wire.messages import WireMessage
+from corgi.wire.queue_bounds import LEASE_MS_MAX
+from corgi.wire.ranges import I64, TIMEOUT_MS_MAX, check_partition, check_range
+
+POLLED_MAX = 500  # messages of one poll
+
+
+class Poll(WireMessage, frozen=True, array_like=True, gc=False):
+    """Leases messages of a partition. Several may have the same key, and are then in order.
+
+    Attributes:
+        call: Identifies the request on its connection, for EndPoll.
+        holder: Names the leases in receipts. If it has leases already, those are renewed and returned instead, so the
+            request may be repeated.
+        limit: The maximum number of new messages. With 0, the request only renews.
+        wait_ms: How long to wait for a message. With 0, an empty reply is sent only after a barrier.
+        unordered: If the consumer group's ``key_concurrency`` is 1, lift that limit first.
+    """
+
+    TYPE: ClassVar[int] = 70
+    topic: TopicId
+    partition: int
+    group: str
+    call: int
+    holder: str
+    limit: int
+    lease_ms: int
+    wait_ms: int = 0
+    unordered: bool = False
+
+
+class PollReply(WireMessage, frozen=True, array_like=True, gc=False):
+    """The payload has batches of these ``lengths``. Only the records in ``leased``, as (offset, attempt), count."""
+
+    TYPE: ClassVar[int] = 198
+    error: int
+    message: str = ""
+    lengths: tuple[int, ...] = ()
+    leased: tuple[tuple[Offset, int], ...] = ()
+    resets: int = 0
+
+
+class EndPoll(WireMessage, frozen=True, array_like=True, gc=False):
+    """Ends a waiting poll. The leases of ``holder``, unless that is empty, end too and count as no attempt."""
+
+    TYPE: ClassVar[int] = 71
+    topic: TopicId
+    partition: int
+    group: str
+    call: int
+    holder: str = ""
+
+
+class EndPollReply(WireMessage, frozen=True, array_like=True, gc=False):
+    TYPE: ClassVar[int] = 199
+    error: int
+    message: str = ""
+
+
+def check_end_poll(message: EndPoll | Poll) -> None:
+    check_partition(message.topic, message.partition)
+    check_range("the length of a consumer group's name", len(message.group), 1, NAME_CHARS_MAX)
+    check_range("the length of a holder's name", len(message.holder), int(isinstance(message, Poll)), NAME_CHARS_MAX)
+    check_range("call", message.call, 0, I64)
+
+
+def check_poll(message: Poll) -> None:
+    check_end_poll(message)
+    check_range("limit", message.limit, 0, POLLED_MAX)
+    check_range("lease_ms", message.lease_ms, 0, LEASE_MS_MAX)
+    check_range("wait_ms", message.wait_ms, 0, TIMEOUT_MS_MAX)

@@ -1,0 +1,423 @@
+"""Polls at the leader: one request leases messages, may be repeated, and moves exhausted messages to another topic."""
+
+from __future__ import annotations
+
+import random
+from typing import Any
+
+import pytest
+from queue_world import GROUP, TOPIC, Client, World
+
+from corgi.base.errors import BY_NUMBER, CorgiError
+from corgi.base.job_headers import EXPIRES_AT
+from corgi.base.levels import Level
+from corgi.base.queue_controls import CONCURRENCY_MAX, ControlChange
+from corgi.base.records import encode_batch
+from corgi.broker.queues import polls
+from corgi.broker.queues.dispatch import timed_leases
+from corgi.broker.queues.settlement.dead_letters import DeadLetters
+from corgi.delivery.values import Values
+from corgi.state import settled
+from corgi.state.settings import check_level
+from corgi.wire.messages import AlterTopic, CreateTopic, DeleteRecords, DeleteTopic, Produce
+from corgi.wire.poll_messages import EndPoll, Poll
+from corgi.wire.queue_messages import ControlQueues, PurgeQueues, SettleMessages
+from memory_cluster import Cluster
+
+HOUR_MS = 3_600_000
+REDRIVEN = {"cleanup": "settled", "cleanup_groups": "app", "redrive_topic": "failed", "redrive_attempts": "2"}
+
+
+def final(world: World, message: Any) -> Any:
+    """Send a request on a connection of its own, until its outcome is final."""
+    for _ in range(20):
+        client = Client()
+        world.request(message, client=client)
+        for _ in range(10):
+            if not client.replies:
+                world.run(0.1)
+        reply = client.replies[0]
+        if not (reply.error and BY_NUMBER[reply.error].retryable):
+            break
+    return reply
+
+
+def poll(world: World, holder: str, limit: int = 10, ms: int = HOUR_MS, **fields: Any) -> list[tuple[int, int]]:
+    """Return the offset and attempt of each leased message."""
+    reply = final(world, Poll(TOPIC, 0, "app", 1, holder, limit, ms, **fields))
+    assert not reply.error, reply
+    return list(reply.leased)
+
+
+def waiting(world: World, holder: str, wait_ms: int = 60_000) -> Client:
+    client = Client()
+    assert world.request(Poll(TOPIC, 0, "app", 1, holder, 10, HOUR_MS, wait_ms), client=client) is None
+    return client
+
+
+def settle(world: World, holder: str, attempt: int = 1, done: tuple = (), extended: tuple = ()) -> tuple[int, ...]:
+    """Return the stale offsets."""
+    attempts = tuple([(at, attempt) for at in (*done, *dict(extended))])
+    fields = {"holder": holder, "attempts": attempts, "attempts_max": 1, "extended": extended, "polled": True}
+    reply = final(world, SettleMessages(TOPIC, 0, "app", done, resets=0, **fields))
+    assert not reply.error, reply
+    return reply.stale
+
+
+def length_of(world: World, name: str) -> int:
+    node = world.nodes[world.leader()]
+    topic = node.groups[GROUP].machine.topics.by_name[name]
+    return node.groups[topic.group_of(0)].machine.partitions[topic.topic, 0].end
+
+
+@pytest.fixture(params=["same leader", "new leader"])
+def maybe_fail_over(request: pytest.FixtureRequest):
+    def fail_over(world: World) -> None:
+        if request.param == "new leader":
+            world.kill(world.leader())
+            world.run(2.0)
+
+    return fail_over
+
+
+def test_a_key_has_one_holder(maybe_fail_over) -> None:
+    world = World()
+    world.publish(b"a", b"a", b"a")
+    assert poll(world, "first", 2) == [(0, 1), (1, 1)]
+    maybe_fail_over(world)
+    world.publish(b"b")
+    assert poll(world, "second") == [(3, 1)]
+    settle(world, "first", done=(0,))
+    assert poll(world, "third") == []
+    settle(world, "first", done=(1,))
+    assert poll(world, "third") == [(2, 1)]
+
+
+def test_a_repeated_poll_renews_its_leases(maybe_fail_over) -> None:
+    world = World()
+    world.publish(b"a", b"b", b"c")
+    first = poll(world, "same", 2, 4_000)
+    maybe_fail_over(world)
+    assert poll(world, "same", 2) == poll(world, "same", 0) == first
+    world.run(5.0)
+    assert len(poll(world, "other")) == 1
+
+
+def test_a_repeated_poll_skips_no_message_of_a_key(maybe_fail_over) -> None:
+    world = World()
+    world.publish(b"a", b"a")
+    first = poll(world, "same")
+    settle(world, "same", extended=((0, 0),))
+    maybe_fail_over(world)
+    assert poll(world, "same") == first
+
+
+def test_a_lease_lasts_until_its_deadline(maybe_fail_over) -> None:
+    world = World()
+    world.publish(b"a")
+    poll(world, "first", ms=5_000)
+    maybe_fail_over(world)
+    client = waiting(world, "second")
+    world.run(2.0)
+    assert client.replies == []
+    world.run(3.2)
+    assert client.replies[0].leased == ((0, 2),)
+    assert settle(world, "first", done=(0,)) == (0,)
+
+
+@pytest.mark.parametrize("shortened", [0, 1])
+@pytest.mark.parametrize("end", ["deleted", "expired"])
+def test_a_key_returns_when_its_last_lease_ends(maybe_fail_over, shortened: int, end: str) -> None:
+    world, other = World(), 1 - shortened
+    world.publish(b"a", b"a")
+    poll(world, "first")
+    assert settle(world, "first", extended=((shortened, 0),)) == ()
+    maybe_fail_over(world)
+    assert poll(world, "second") == []
+    assert settle(world, "first", **({"done": (other,)} if end == "deleted" else {"extended": ((other, 0),)})) == ()
+    assert poll(world, "second")[0] == (shortened if end == "deleted" else 0, 2)
+
+
+def test_a_purge_can_include_leased_messages(maybe_fail_over) -> None:
+    world = World()
+    world.publish(b"a", b"a", b"b")
+    poll(world, "first", 2)
+    maybe_fail_over(world)
+    assert final(world, PurgeQueues(TOPIC, 0, "app", before=3, leased=True)).count == 3
+    world.publish(b"a")
+    assert (poll(world, "first"), world.left()) == ([(3, 1)], [3])
+
+
+def test_one_message_wakes_one_poll() -> None:
+    world = World()
+    clients = [waiting(world, name, 2_000) for name in "abc"]
+    world.publish(b"a")
+    assert [reply.leased for client in clients for reply in client.replies] == [((0, 1),)]
+    world.run(2.0)
+    assert [len(client.replies) for client in clients] == [1, 1, 1]
+    assert world.services.led_partitions.partitions[TOPIC, 0].works["app"].pooled == 0
+
+
+@pytest.mark.parametrize("how", ["ended", "disconnected"])
+def test_an_abandoned_poll_takes_nothing(how: str) -> None:
+    world = World()
+    client = waiting(world, "gone")
+    if how == "ended":
+        world.ask(EndPoll(TOPIC, 0, "app", 1), client=client)
+    else:
+        world.disconnect(world.leader(), client)
+    world.publish(b"a")
+    assert poll(world, "next") == [(0, 1)]
+
+
+def test_ending_a_poll_refunds_its_attempts(maybe_fail_over) -> None:
+    world = World()
+    world.publish(b"a", b"a", b"b")
+    poll(world, "gone")
+    maybe_fail_over(world)
+    assert not final(world, EndPoll(TOPIC, 0, "app", 1, "gone")).error
+    assert poll(world, "next") == [(0, 1), (1, 1), (2, 1)]
+
+
+def test_a_leader_without_a_majority_reports_no_messages_and_no_empty_queue() -> None:
+    world = World()
+    world.publish(b"a")
+    poll(world, "warm", 0)
+    leader, clients = world.leader(), [Client(), Client()]
+    for node in [node for node in world.nodes if node != leader]:
+        world.kill(node)
+    for holder, client in zip("ab", clients, strict=True):
+        world.send(leader, client, Poll(TOPIC, 0, "app", 1, holder, 1, HOUR_MS))
+    world.run(12.0)
+    assert all(client.replies[0].error for client in clients)
+
+
+def test_unordered_keys_share_turns(maybe_fail_over) -> None:
+    world = World()
+    world.publish(*[b"noisy"] * 50, b"quiet")
+    assert (50, 1) in poll(world, "first", 4, unordered=True)
+    maybe_fail_over(world)
+    assert len(poll(world, "second", unordered=True)) == 10
+    assert world.settled().controls.key_concurrency == CONCURRENCY_MAX
+
+
+def test_an_operators_limits_apply() -> None:
+    world = World()
+    world.publish(*[b"a"] * 5)
+    world.ask(ControlQueues(TOPIC, 0, "app", ControlChange(key_concurrency=2, paused=True)))
+    assert poll(world, "first", unordered=True) == []
+    world.ask(ControlQueues(TOPIC, 0, "app", ControlChange(paused=False)))
+    assert len(poll(world, "first", unordered=True)) == 2
+
+
+def test_a_poll_and_a_worker_share_the_messages() -> None:
+    world = World()
+    world.publish(b"a", b"a", b"b")
+    assert poll(world, "first", 1) == [(0, 1)]
+    worker = world.attach("worker")
+    settle(world, "first", done=(0,))
+    assert (worker.taken, poll(world, "second")) == ([2, 1], [])
+
+
+def test_an_exhausted_message_moves_and_frees_its_key(maybe_fail_over) -> None:
+    world = World(**REDRIVEN)
+    world.ask(CreateTopic("failed", 1, {"queues": "true"}))
+    world.publish(b"a", b"a")
+    assert poll(world, "first", ms=0) == [(0, 1), (1, 1)]
+    assert poll(world, "second", ms=0) == [(0, 2)]
+    maybe_fail_over(world)
+    assert poll(world, "third", wait_ms=500) == [(1, 1)]
+    assert (world.left(), length_of(world, "failed")) == ([1], 1)
+
+
+def test_without_its_target_an_exhausted_message_is_delivered() -> None:
+    world = World(**REDRIVEN)
+    world.ask(CreateTopic("failed", 1, {"queues": "true"}))
+    world.ask(DeleteTopic("failed"))
+    world.publish(b"a")
+    assert [poll(world, name, ms=0) for name in "abc"] == [[(0, 1)], [(0, 2)], [(0, 3)]]
+
+
+class TwoGroups(World):
+    """The topics "inbox" and "failed" in different Paxos groups."""
+
+    def __init__(self) -> None:
+        Cluster.__init__(self, nodes=3, groups=2, rise_after_s=0.5)
+        self.run(2.0)
+        self.client = Client()
+        self.ask(CreateTopic("inbox", 1, {"queues": "true", **REDRIVEN}, anchor=0))
+        self.ask(CreateTopic("failed", 1, {"queues": "true"}, anchor=1))
+
+
+def test_a_move_to_another_paxos_group_is_not_repeated(monkeypatch: pytest.MonkeyPatch) -> None:
+    world, submit = TwoGroups(), DeadLetters._submit
+    world.publish(b"a", b"b")
+    for holder in "ab":
+        poll(world, holder, ms=0)
+    with monkeypatch.context() as patch:  # the leader stores a copy, and dies before it settles the message
+        patch.setattr(DeadLetters, "_submit", lambda *given: len(given[2]) > 1 and submit(*given))
+        assert poll(world, "c") == []
+        assert (world.left(), length_of(world, "failed")) == ([0, 1], 1)
+    world.kill(world.leader())
+    world.run(3.0)
+    assert poll(world, "d", wait_ms=500) == []
+    assert (world.left(), length_of(world, "failed")) == ([], 2)
+
+
+@pytest.mark.parametrize("how", ["expired", "deleted"])
+def test_a_repeated_poll_omits_a_message_that_is_gone(how: str) -> None:
+    world = World()
+    headers = [(EXPIRES_AT, b"%d" % (world.clock.wall_ms() + 2_000))] * (how == "expired")
+    batch = encode_batch([(b"a", b"v", headers, 0)])
+    world.ask(Produce(2, 5000, ((TOPIC, 0, len(batch)),)), batch)
+    assert poll(world, "same") == [(0, 1)]
+    world.publish(b"a")
+    if how == "deleted":
+        world.ask(DeleteRecords(((TOPIC, 0, 1),), 5000))
+    world.run(2.0)
+    assert poll(world, "same", wait_ms=500) == [(1, 1)]
+    assert settle(world, "same", done=(1,)) == ()
+
+
+@pytest.mark.parametrize("meanwhile", ["nothing", "its wait ends", "it is abandoned", "the read fails"])
+def test_a_poll_waits_for_the_disk(monkeypatch: pytest.MonkeyPatch, meanwhile: str) -> None:
+    world, get, waiters = World(), Values.get, []
+    client = waiting(world, "slow", 1_000)
+    with monkeypatch.context() as patch:
+
+        def from_disk(values: Values, group: int, slot: int, waiter: Any, **options: Any) -> Any:
+            return (
+                waiters.append(waiter)
+                if isinstance(waiter, polls._Poll)
+                else get(values, group, slot, waiter, **options)
+            )
+
+        patch.setattr(Values, "get", from_disk)
+        world.publish(b"a", b"a")
+        world.run(1.5 if meanwhile == "its wait ends" else 0.1)
+        assert (client.replies, poll(world, "other")) == ([], [])
+        if meanwhile == "it is abandoned":
+            world.disconnect(world.leader(), client)
+        elif meanwhile == "the read fails":
+            patch.setattr(Values, "get", lambda *_, **__: CorgiError("record-damaged"))
+            waiters[0].value_ready()
+            world.run(0.1)
+    waiters[0].value_ready()
+    world.run(0.2)
+    served = meanwhile in ("nothing", "its wait ends")
+    assert (list(client.replies[0].leased) if served else poll(world, "other")) == [(0, 1), (1, 1)]
+
+
+def test_a_waiting_poll_is_sent_to_the_next_leader() -> None:
+    world = World()
+    client = waiting(world, "a")
+    world.hand_over()
+    assert BY_NUMBER[client.replies[0].error].code == "not-leader"
+
+
+def test_a_reply_has_a_size_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(polls, "REPLY_BYTES", 1_500)
+    world, batch = World(), encode_batch([(b"a", bytes(1_000), (), 0)])
+    for _ in range(3):
+        world.ask(Produce(2, 5000, ((TOPIC, 0, len(batch)),)), batch)
+    assert poll(world, "first") == [(0, 1), (1, 1)]
+    settle(world, "first", done=(0, 1))
+    assert poll(world, "second") == [(2, 1)]
+
+
+def test_a_full_retry_table_refuses_polls_and_loses_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(settled, "TRIES_MAX", 1)
+    world = World()
+    world.publish(b"a", b"b", b"c")
+    first = poll(world, "first", 2)
+    assert BY_NUMBER[final(world, Poll(TOPIC, 0, "app", 1, "second", 1, HOUR_MS)).error].code == "overloaded"
+    settle(world, "first", done=tuple(dict(first)))
+    assert poll(world, "second") == [(2, 1)]
+
+
+def test_a_connection_has_a_limit_of_polls(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(polls, "WORKERS_MAX", 1)
+    world = World()
+    reply = world.request(Poll(TOPIC, 0, "app", 2, "b", 1, HOUR_MS, 1_000), client=waiting(world, "a"))
+    assert BY_NUMBER[reply.error].code == "too-many-subscriptions"
+
+
+def test_the_index_of_holders_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(timed_leases, "STALE_MAX", 2)
+    leases = timed_leases.TimedLeases(settled.NO_RETRIES, 0, 0)
+    leases.put(0, timed_leases.TimedLease(7, 1, 5))
+    for holder in range(100, 200):
+        leases.put(1, timed_leases.TimedLease(holder, 1, 5))
+    assert [leases.of_holder(holder) for holder in (7, 198, 199)] == [[0], [], [1]]
+    assert len(leases._by_holder) < 10
+
+
+@pytest.mark.parametrize("config", [{"label.a": ""}, REDRIVEN])
+def test_sqs_settings_need_level_4(config: dict[str, str]) -> None:
+    with pytest.raises(CorgiError, match="feature level 4"):
+        check_level(config, Level(3))
+
+
+@pytest.mark.timeout(900)
+def test_random_polls_keep_leases_and_order_through_failovers() -> None:
+    for seed in range(30):
+        poll_at_random(seed)
+
+
+def poll_at_random(seed: int) -> None:
+    """A holder's messages stay its own until their deadlines, each key stays in order, and nothing is left over."""
+    world, chance, ordered = World(), random.Random(seed), seed % 2 == 0
+    keys: list[bytes] = []
+    deleted: set[int] = set()
+    held: dict[int, tuple[str, int, float]] = {}  # the holder, the attempt, and the earliest time at which it ends
+
+    def receive(holder: str, ms: int) -> None:
+        began, limit = world.clock.now(), chance.randint(1, 5)
+        leased = dict(poll(world, holder, limit, ms, unordered=not ordered))
+        for offset, attempt in leased.items():
+            rivals = [at for at in held if keys[at] == keys[offset]] if ordered else held.keys() & {offset}
+            assert all(held[at][0] == holder or held[at][2] <= world.clock.now() for at in rivals)
+            earlier = {at for at in range(offset) if keys[at] == keys[offset]} if ordered else set()
+            assert offset not in deleted
+            assert earlier <= deleted | leased.keys()
+            held[offset] = holder, attempt, began + ms / 1000
+
+    for step in range(60):
+        action, offset = chance.randrange(20), chance.choice([*held] or [None])
+        if action < 4:
+            keys += (new := chance.choices([b"a", b"b", b"c"], k=chance.randint(1, 4)))
+            world.publish(*new)
+        elif action == 4:
+            world.kill(leader := world.leader())
+            world.run(2.0)
+            world.start(leader)
+            world.run(1.0)
+        elif action < 11 or offset is None:
+            receive(held[offset][0] if offset and action == 5 else f"poll {step}", chance.choice([0, 1_000, 9_000]))
+        elif action < 16:
+            holder, attempt, until = held.pop(offset)
+            if not settle(world, holder, attempt, done=(offset,)):
+                deleted.add(offset)
+            else:
+                assert until <= world.clock.now()
+        else:
+            (holder, attempt, until), ms, began = held[offset], chance.choice([0, 5_000]), world.clock.now()
+            if not settle(world, holder, attempt, extended=((offset, ms),)):
+                held[offset] = holder, attempt, began + ms / 1000
+            else:
+                assert until <= world.clock.now()
+    world.run(9.2)
+    while leased := poll(world, "last", unordered=not ordered):
+        assert deleted.isdisjoint(dict(leased))
+        deleted.update(dict(leased))
+        world.ask(SettleMessages(TOPIC, 0, "app", tuple(dict(leased)), holder="last"))
+    assert (deleted, world.left()) == (set(range(len(keys))), [])
+
+
+@pytest.mark.parametrize(
+    "config",
+    [{"redrive_topic": "failed"}, {"redrive_topic": "no name"}, {f"label.{number}": "" for number in range(129)}],
+    ids=["no attempts", "bad name", "labels"],
+)
+def test_invalid_settings_are_refused(config: dict[str, str]) -> None:
+    assert BY_NUMBER[World().request(AlterTopic("inbox", config=config)).error].code.startswith("invalid-")

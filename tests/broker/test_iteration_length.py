@@ -1,0 +1,18 @@
+"""The work per event loop iteration is bounded at any scale, because the longest iteration delays all other work."""
+
+from __future__ import annotations
+
+import pytest
+
+from large_worlds import WORLDS
+from whole_node import WholeNode, lines
+
+SIZE = 500
+LINES_MAX = 112_000  # Python lines per iteration: about five milliseconds
+
+
+@pytest.mark.parametrize("world", WORLDS)
+def test_iterations_stay_short_in_a_large_cluster(world: str) -> None:
+    node = WholeNode(cost=lines)
+    took = {step: node.measure(work) for step, work in WORLDS[world](node, SIZE)}
+    assert {step: count for step, count in took.items() if count > LINES_MAX} == {}

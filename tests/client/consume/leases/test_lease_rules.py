@@ -1,0 +1,240 @@
+"""The rules of the lease layer, against a running broker."""
+
+from __future__ import annotations
+
+import asyncio
+import copy
+import pickle
+import threading
+
+import pytest
+
+import corgi
+
+
+@pytest.fixture
+async def mq(servers, monkeypatch):
+    monkeypatch.setattr("corgi.broker.queues.sessions.CLOSED_GRACE_S", 0.05)
+    async with corgi.connect(servers) as client:
+        yield client
+
+
+async def fill(mq, topic, count, partitions=1):
+    await mq.topics.create(topic, queues=True, partitions=partitions)
+    await mq.publish_many(topic, [(f"k{n}", b"%d" % n) for n in range(count)])
+
+
+async def take(receiver, count):
+    messages = []
+    while len(messages) < count:
+        messages += await receiver.receive(count - len(messages))
+    return sorted(messages, key=lambda message: message.value)
+
+
+async def crash(client):
+    """Disconnect without stopping the workers, after the leaders have heard of all starts."""
+    workers = client._shell.core.queue_workers
+    for work in workers.attachments():
+        workers.report_starts(work)
+    await client.topics.list()
+    await client._shell.close()
+
+
+async def test_a_crash_costs_only_the_started_message_an_attempt(mq, name, servers):
+    await fill(mq, name, 3)
+    dying = await corgi.connect(servers)
+    reserved = await take(dying.receiver(name, group="g", reserve=True), 3)
+    await reserved[0].start()
+    await crash(dying)
+    async with mq.receiver(name, group="g") as receiver:
+        assert [(one.attempt, one.suspect) for one in await take(receiver, 3)] == [(2, True), (1, True), (1, True)]
+    traces = [await mq.trace(name, at=(0, offset)) for offset in range(3)]
+    assert [[event.kind for event in trace.events].count("failed") for [trace] in traces] == [1, 0, 0]
+
+
+async def test_suspects_in_the_inbox_survive_the_crashes_of_a_poison_message(mq, name, servers):
+    await fill(mq, name, 4)
+    for _ in range(2):
+        dying = await corgi.connect(servers)
+        [poison] = await dying.receiver(name, group="g", attempts=2).receive()
+        assert poison.value == b"0"
+        await crash(dying)
+    async with mq.receiver(name, group="g", attempts=2) as receiver:
+        assert [(one.value, one.attempt) for one in await take(receiver, 3)] == [(b"1", 1), (b"2", 1), (b"3", 1)]
+    assert [letter.value async for letter in mq.replay(f"{name}.dead.g")] == [b"0"]
+
+
+async def test_drain_revokes_reserved_messages_and_keeps_started_ones(mq, name):
+    await fill(mq, name, 6)
+    revoked = []
+    async with mq.receiver(name, group="g", reserve=True, on_revoked=revoked.extend) as stopping:
+        started, *reserved = await take(stopping, 3)
+        await started.start()
+        stopping.drain()
+        assert (revoked, [message.leased for message in (started, *reserved)]) == (reserved, [True, False, False])
+        with pytest.raises(corgi.CorgiError, match="taken from this consumer"):
+            await reserved[0].start()
+        async with mq.receiver(name, group="g") as other:
+            assert [(one.value, one.attempt) for one in await take(other, 5)] == [(b"%d" % n, 1) for n in range(1, 6)]
+        assert await stopping.receive(timeout=0) == []
+        await started.ack()
+        stopping.set_prefetch(5)
+        assert len(await take(stopping, 5)) == 5
+
+
+async def test_a_stopping_run_returns_its_prefetched_messages_before_its_handler_ends(mq, name):
+    await fill(mq, name, 10, partitions=4)
+    stop, finish, handled = asyncio.Event(), asyncio.Event(), []
+
+    async def handle(message):
+        handled.append(message.value)
+        stop.set()
+        await finish.wait()
+
+    run = asyncio.create_task(mq.run(handle, name, group="g", concurrency=1, attempts=1, stop=stop))
+    await stop.wait()
+    async with mq.receiver(name, group="g") as other:
+        assert {message.attempt for message in await take(other, 9)} == {1}
+        finish.set()
+        await run
+    assert len(handled) == 1
+
+
+@pytest.mark.parametrize("loop", ["asyncio", "uvloop"])
+def test_a_blocked_loop_keeps_started_messages_and_returns_reserved_ones(name, servers, loop):
+    async def connect_and_block():
+        async with corgi.connect(servers) as mq:
+            await block(mq, name, servers)
+
+    pytest.importorskip(loop).run(connect_and_block())
+
+
+async def block(mq, name, servers):
+    await fill(mq, name, 3)
+    revoked = []
+    options = {"reserve": True, "on_revoked": revoked.extend, "session_timeout": "2s"}
+    async with mq.receiver(name, group="g", **options) as receiver:
+        started, *reserved = await take(receiver, 3)
+        await started.start()
+        with corgi.connect_sync(servers) as other, other.receiver(name, group="g") as competitor:  # blocks the loop
+            moved = [next(competitor) for _ in reserved]
+            assert competitor.receive(timeout="2s") == [], "the session would have expired by now"
+            for message in moved:
+                message.ack().result()
+        assert sorted([(message.value, message.attempt) for message in moved]) == [(b"1", 1), (b"2", 1)]
+        with pytest.raises(corgi.CorgiError):
+            await reserved[0].start()
+        await started.ack()
+        await mq.publish(name, b"3", key="k0")
+        assert [message.value for message in await receiver.receive()] == [b"3"]
+        assert reserved[1] in revoked
+
+
+async def test_the_keeper_ends_with_its_client(servers, name):
+    before = set(threading.enumerate())
+    async with corgi.connect(servers) as client:
+        await fill(client, name, 1)
+        async with client.receiver(name, group="g"), client.receiver(name, group="h"):
+            [keeper] = [thread for thread in set(threading.enumerate()) - before if thread.name == "corgi-leases"]
+    await asyncio.to_thread(keeper.join)
+
+
+@pytest.mark.parametrize("duplicate", [copy.deepcopy, lambda message: pickle.loads(pickle.dumps(message))])  # noqa: S301
+async def test_a_copy_of_a_message_has_its_data_and_no_lease(mq, name, duplicate):
+    await fill(mq, name, 1)
+    async with mq.receiver(name, group="g") as receiver, mq.queue(name, "k0", group="h") as reader:
+        for message in (await anext(receiver), await anext(reader)):
+            twin = duplicate(message)
+            assert (type(twin) in type(message).__mro__, twin.key, twin.value, twin.attempt) == (True, b"k0", b"0", 1)
+            with pytest.raises(corgi.CorgiError, match="already settled"):
+                twin.ack()
+            message.ack()
+
+
+async def test_a_timed_lease_outlasts_its_client(mq, name, servers):
+    await fill(mq, name, 3, partitions=2)
+    async with corgi.connect(servers) as other:
+        leased = []
+        while len(leased) < 3:
+            leased += await other.leases.receive(name, group="g", limit=3, lease="1h", attempts=2)
+    assert await mq.leases.receive(name, group="g", wait=0) == []
+    done, bad, slow = leased
+    verdicts = [
+        corgi.Verdict(done.receipt, "ack"),
+        corgi.Verdict(bad.receipt, "reject", reason=KeyError()),
+        slow.receipt,
+    ]
+    assert [error and error.code for error in await mq.leases.settle(name, verdicts)] == [
+        None,
+        None,
+        "invalid-argument",
+    ]
+    await mq.leases.extend(name, slow.receipt, 0)
+    [again] = await mq.leases.receive(name, group="g", lease="1h", attempts=2)
+    assert (again.message, again.attempt) == (slow.message, 2)
+    with pytest.raises(corgi.CorgiError, match="lease has ended"):
+        await mq.leases.extend(name, slow.receipt, "1h")
+    await mq.leases.settle(name, [corgi.Verdict(again.receipt, "retry")])
+    letters = {letter.value async for letter in mq.replay(f"{name}.dead.g")}
+    assert letters == {bad.message.value, slow.message.value}
+    [trace] = await mq.trace(name, at=(slow.message.partition, slow.message.offset))
+    assert [event.kind for event in trace.events] == ["published", "failed", "dead"]
+
+
+@pytest.mark.parametrize("settler", ["receiver", "another client"])
+async def test_extending_a_received_message_frees_its_prefetch_slot(mq, name, servers, settler):
+    await mq.topics.create(name, queues=True)
+    await mq.publish_many(name, [("a", b"0"), ("b", b"1"), ("a", b"2")])
+    async with mq.receiver(name, group="g", prefetch=1) as receiver, corgi.connect(servers) as other:
+        first = await anext(receiver)
+        await other.leases.extend(name, first.receipt, "1h")
+        second = await anext(receiver)
+        await second.ack()
+        if settler == "receiver":
+            await first.ack()
+        else:
+            assert await other.leases.settle(name, [corgi.Verdict(first.receipt, "ack")]) == [None]
+        assert [message.value for message in (first, second, await anext(receiver))] == [b"0", b"1", b"2"]
+
+
+async def test_a_poll_dead_letters_a_message_without_attempts(mq, name):
+    await fill(mq, name, 1)
+    async with mq.receiver(name, group="g") as receiver:
+        await (await anext(receiver)).retry("1ms")
+        receiver.drain()
+    assert await mq.leases.receive(name, group="g", attempts=1, wait="500ms") == []
+    assert [letter.value async for letter in mq.replay(f"{name}.dead.g")] == [b"0"]
+
+
+async def test_a_crash_makes_suspects_of_the_messages_behind_the_first(mq, name, servers):
+    """The worker may have finished the first and started the second, without having sent either report."""
+    await mq.topics.create(name, queues=True, partitions=1)
+    await mq.publish_many(name, [("k", b"0"), ("k", b"1")])
+    dying = await corgi.connect(servers)
+    [first] = await dying.receiver(name, group="g", prefetch=10, reserve=True).receive()
+    assert len(first._lease.message.followers) == 1
+    await crash(dying)
+    async with mq.receiver(name, group="g") as receiver:
+        for value in (b"0", b"1"):
+            [message] = await receiver.receive()
+            assert (message.value, message.attempt, message.suspect) == (value, 1, True)
+            await message.ack()
+
+
+async def test_the_leader_writes_the_dead_letters_of_a_receiver(mq, name, monkeypatch):
+    monkeypatch.delattr("corgi.client.consume.dead_letters.DeadLetterWriter.place")
+    await fill(mq, name, 300)
+    await mq.publish(name, b"next", key="k0")
+    async with mq.receiver(name, group="g", prefetch=400) as receiver:
+        await asyncio.gather(*[one.reject(f"bad {one.value.decode()}") for one in await take(receiver, 300)])
+        assert [(one.value, one.attempt) for one in await receiver.receive()] == [(b"next", 1)]
+    letters = [(one.value, one.header("corgi-error")) async for one in mq.replay(f"{name}.dead.g")]
+    assert sorted(letters) == sorted((b"%d" % n, b"bad %d" % n) for n in range(300))
+
+
+async def test_a_worker_writes_the_dead_letter_if_the_leader_has_no_copy(mq, name, monkeypatch):
+    monkeypatch.setattr("corgi.broker.queues.settlement.dead_letters._entry_of", lambda *_: None)
+    await fill(mq, name, 1)
+    async with mq.receiver(name, group="g") as receiver:
+        await (await receiver.receive())[0].reject("bad")
+    assert [one.value async for one in mq.replay(f"{name}.dead.g")] == [b"0"]

@@ -1,0 +1,147 @@
+"""The prefetch policy of a queue worker, against a model of partitions with a leader that fills every credit."""
+
+from __future__ import annotations
+
+from collections import Counter, deque
+
+import pytest
+
+from corgi.client.consume.leases.prefetch import WAIT_CHECKS, Prefetch, even_credit, prefetch_limit
+
+
+class Partition:
+    """Every message has its own key, unless ``one_key`` is set."""
+
+    def __init__(self, backlog: int, credit: int) -> None:
+        self.backlog = backlog
+        self.credit = credit
+        self.waiting: deque[int] = deque()  # the check at which each message arrived
+        self.running = 0
+        self.one_key = False
+        self.changes = 0
+
+    @property
+    def held_count(self) -> int:
+        return len(self.waiting) + self.running
+
+    @property
+    def ready_since(self) -> int | None:
+        return self.waiting[0] if self.waiting and not (self.one_key and self.running) else None
+
+    @property
+    def has_unstarted(self) -> bool:
+        return bool(self.waiting)
+
+    def set_credit(self, credit: int, *, return_unstarted: bool = False) -> None:
+        self.credit, self.changes = credit, self.changes + 1
+        if return_unstarted:
+            self.backlog += len(self.waiting)
+            self.waiting.clear()
+
+
+class Worker:
+    """Time advances in steps, ten to a check. A handler takes ``steps`` of them."""
+
+    def __init__(self, backlogs: list[int], concurrency: int, steps: int, message_bytes: int = 100) -> None:
+        credit = even_credit(prefetch_limit(concurrency), len(backlogs))
+        self.partitions = [Partition(backlog, credit) for backlog in backlogs]
+        self.prefetch = Prefetch(self.partitions, concurrency, 1_000_000)
+        self.started: Counter[Partition] = Counter()
+        self.running: deque[tuple[int, Partition]] = deque()
+        self._rotation = deque(self.partitions)
+        self._concurrency, self._steps, self._message_bytes = concurrency, steps, message_bytes
+        self._now = 0
+
+    @property
+    def held(self) -> int:
+        return sum(partition.held_count for partition in self.partitions)
+
+    def run(self, checks: int) -> None:
+        for _ in range(10 * checks):
+            self._now += 1
+            for partition in self.partitions:
+                self._deliver(partition)
+                self._start()
+            while self.running and self.running[0][0] <= self._now:
+                self.running.popleft()[1].running -= 1
+                self._start(finished=True)
+            if self._now % 10 == 0:
+                self.prefetch.check(idle=len(self.running) < self._concurrency)
+
+    def _deliver(self, partition: Partition) -> None:
+        count = min(partition.backlog, partition.credit - partition.held_count)
+        if count > 0 and not (partition.one_key and partition.held_count):
+            partition.backlog -= count
+            partition.waiting.extend([self.prefetch.checks] * count)
+            self.prefetch.delivered(partition, count, count * self._message_bytes)
+
+    def _start(self, *, finished: bool = False) -> None:
+        while len(self.running) < self._concurrency:
+            partition = next((one for one in self._rotation if one.ready_since is not None), None)
+            if partition is None:
+                if finished:
+                    self.prefetch.starved()
+                return
+            self._rotation.rotate(-self._rotation.index(partition) - 1)
+            partition.waiting.popleft()
+            partition.running += 1
+            self.started[partition] += 1
+            self.running.append((self._now + self._steps, partition))
+            self.prefetch.started(partition)
+
+
+def test_a_busy_worker_returns_everything_that_it_has_not_started() -> None:
+    worker = Worker([5] * 16, concurrency=1, steps=1000)
+    worker.run(WAIT_CHECKS + 2)
+    assert worker.held == 1
+    changes = sum(partition.changes for partition in worker.partitions)
+    worker.run(50)
+    assert (worker.held, sum(partition.changes for partition in worker.partitions)) == (1, changes)
+
+
+@pytest.mark.parametrize("steps", [1, 7, 25, 100])
+@pytest.mark.parametrize("partitions", [2, 16])
+def test_every_partition_is_served_however_slow_the_handler_is(steps: int, partitions: int) -> None:
+    worker = Worker([10**6] * partitions, concurrency=1, steps=steps)
+    worker.run(steps * partitions)  # time for ten messages of each
+    assert min(worker.started[partition] for partition in worker.partitions) >= 3
+
+
+@pytest.mark.parametrize("steps", [1, 5, 30, 200])
+@pytest.mark.parametrize("backlogs", [[10**6] * 8, [10**6] + [0] * 63, [10**6] * 48], ids=["even", "skewed", "many"])
+def test_handlers_stay_busy_within_the_limit(steps: int, backlogs: list[int]) -> None:
+    worker = Worker(backlogs, concurrency=64, steps=steps)
+    worker.run(20)
+    before = worker.started.total()
+    for _ in range(100):
+        worker.run(1)
+        assert worker.held <= prefetch_limit(64) + len(backlogs)
+    assert worker.started.total() - before >= 0.9 * 64 * 1000 / steps
+
+
+def test_a_worker_that_keeps_up_changes_no_credit() -> None:
+    worker = Worker([10**6] * 8, concurrency=64, steps=1)
+    worker.run(50)
+    assert [partition.changes for partition in worker.partitions] == [0] * 8
+
+
+def test_large_messages_lower_the_limit() -> None:
+    worker = Worker([10**6] * 4, concurrency=8, steps=2, message_bytes=500_000)
+    worker.run(10)
+    assert worker.held <= 8
+
+
+def test_a_stuck_key_does_not_keep_the_credit_of_its_partition() -> None:
+    worker = Worker([10**6], concurrency=4, steps=10**6)
+    [partition] = worker.partitions
+    partition.one_key = True
+    worker.run(WAIT_CHECKS + 2)
+    assert partition.held_count == 1 < partition.credit
+
+
+def test_checks_stop_when_nothing_is_held() -> None:
+    worker = Worker([3, 3], concurrency=1, steps=60)
+    worker.run(60)
+    assert worker.started.total() == 6
+    assert not worker.prefetch.active
+    assert all(partition.credit for partition in worker.partitions)

@@ -1,0 +1,50 @@
+"""``cleanup=settled`` through the SDK: workers, stuck messages, groups that are declared late, and resets."""
+
+from __future__ import annotations
+
+import asyncio
+
+import corgi
+
+
+async def test_cleanup_empties_the_log_and_groups_see_unsettled_messages(servers: str, name: str) -> None:
+    async with corgi.connect(servers) as mq, asyncio.timeout(60):
+        first, late = f"{name}, first", f"{name}-late"
+        await mq.topics.create(name, queues=True, cleanup="settled", cleanup_groups=[first])
+        for chunk in range(3):
+            keys = ["stuck" if chunk == 0 and number in (4, 7) else f"key-{number}" for number in range(10)]
+            (await mq.publish_many(name, [(key, b"%d%d" % (chunk, n)) for n, key in enumerate(keys)])).raise_first()
+
+        async def handle(group: str, count: int, *, skip_stuck: bool = False) -> list[int]:
+            """Return the offsets of ``count`` acknowledged messages."""
+            offsets, stop = list[int](), asyncio.Event()
+
+            async def handler(message: corgi.Delivered[bytes]) -> None:
+                assert int(message.value or b"") == message.offset
+                if skip_stuck and message.key == b"stuck":
+                    message.retry(after="1h")
+                    return
+                offsets.append(message.offset)
+                if len(offsets) == count:
+                    stop.set()
+
+            await mq.run(handler, name, group=group, start="earliest", stop=stop)
+            return sorted(offsets)
+
+        async def wait_until_start(offset: int) -> None:
+            while await mq.topics.offsets(name, "earliest") != {0: offset}:
+                pass
+
+        async def wait_until_stored(expected: list[int]) -> None:
+            while [message.offset async for message in mq.replay(name)] != expected:
+                pass
+
+        await handle(first, 28, skip_stuck=True)
+        left = [4, 7, *range(20, 30)]  # the newest batch is not rewritten
+        await wait_until_start(4)  # a replay fails if the log start overtakes it
+        await wait_until_stored(left)
+        await mq.topics.alter(name, cleanup_groups=[first, late])
+        await mq.groups.reset(first, name, "earliest")
+        assert await handle(first, len(left)) == left
+        assert await handle(late, len(left)) == left
+        await wait_until_start(30)

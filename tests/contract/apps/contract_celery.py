@@ -1,0 +1,22 @@
+"""The Celery application."""
+
+from celery import Celery
+from celery.result import AsyncResult
+from contract_task import URL, perform
+from contract_terms import ATTEMPTS
+from kombu.exceptions import OperationalError
+
+import corgi.contrib.celery  # noqa: F401 - registers the URLs
+
+ERRORS = OperationalError
+app = Celery("contract", broker=URL, backend=URL)
+app.conf.update(broker_transport_options={"attempts": ATTEMPTS}, task_acks_late=True, task_reject_on_worker_lost=True)
+task = app.task(perform)
+
+
+def send(queue: str, name: str) -> AsyncResult:
+    return task.apply_async((name,), queue=queue)
+
+
+def outcome(result: AsyncResult) -> str | None:
+    return ("failed" if result.failed() else result.result) if result.ready() else None

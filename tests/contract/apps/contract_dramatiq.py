@@ -1,0 +1,28 @@
+"""The Dramatiq application."""
+
+import dramatiq
+from contract_task import QUEUE, URL, perform
+from contract_terms import ATTEMPTS
+from dramatiq.errors import ConnectionClosed
+from dramatiq.results import ResultFailure, ResultMissing, Results
+
+from corgi.contrib.dramatiq import CorgiBackend, CorgiBroker
+
+ERRORS = ConnectionClosed
+broker = CorgiBroker(URL, crashes=ATTEMPTS)
+broker.add_middleware(Results(backend=CorgiBackend(URL)))
+dramatiq.set_broker(broker)
+actor = dramatiq.actor(perform, queue_name=QUEUE or "default", store_results=True)
+
+
+def send(queue: str, name: str) -> dramatiq.Message:
+    return broker.enqueue(actor.message(name).copy(queue_name=queue))
+
+
+def outcome(message: dramatiq.Message) -> str | None:
+    try:
+        return message.get_result()
+    except ResultMissing:
+        return None
+    except ResultFailure:
+        return "failed"

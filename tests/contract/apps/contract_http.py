@@ -1,0 +1,69 @@
+"""A worker on the HTTP API, as one would write it in any language: ``python -m contract_http``."""
+
+import json
+import os
+import signal
+import threading
+from contextlib import suppress
+from http.client import HTTPException
+from urllib.error import HTTPError
+from urllib.request import ProxyHandler, Request, build_opener
+
+from contract_task import QUEUE, perform
+from contract_terms import ATTEMPTS, SESSION_S, SLOTS
+
+ERRORS = HTTPError
+LEASE = f"{SESSION_S // 2}s"
+RETRY_S = 0.5
+_open = build_opener(ProxyHandler({})).open
+
+
+def post(queue: str, action: str, body: object = None) -> dict:
+    url = f"{os.environ['CONTRACT_GATEWAY']}/v1/topics/http.{queue}/{action}"
+    with _open(Request(url, json.dumps(body).encode(), {"Content-Type": "application/json"})) as response:
+        return json.load(response)
+
+
+def send(queue: str, name: str) -> None:
+    post(queue, "messages", name)
+
+
+def handle(message: dict) -> None:
+    def extend() -> None:
+        while not finished.wait(1):
+            with suppress(OSError, HTTPException):
+                post(QUEUE, "settle", {"extend": [{"receipt": message["receipt"], "lease": LEASE}]})
+
+    finished = threading.Event()
+    threading.Thread(target=extend, daemon=True).start()
+    perform(json.loads(message["value"]))
+    finished.set()
+    while True:
+        try:
+            post(QUEUE, "settle", {"ack": [message["receipt"]]})
+            return
+        except HTTPError as error:
+            if error.code < 500:  # the message was delivered again
+                return
+        threading.Event().wait(RETRY_S)
+
+
+def work(stop: threading.Event) -> None:
+    while not stop.is_set():
+        try:
+            messages = post(QUEUE, f"receive?group=workers&wait=1s&lease={LEASE}&attempts={ATTEMPTS}")["messages"]
+        except HTTPError:
+            stop.wait(RETRY_S)
+            continue
+        for message in messages:
+            handle(message)
+
+
+if __name__ == "__main__":
+    stopping = threading.Event()
+    signal.signal(signal.SIGTERM, lambda *_: stopping.set())
+    threads = [threading.Thread(target=work, args=(stopping,)) for _ in range(SLOTS)]
+    for thread in threads:
+        thread.start()
+    for thread in threads:
+        thread.join()

@@ -1,0 +1,65 @@
+"""Workers on the SDK: ``python -m contract_sdk run`` and ``python -m contract_sdk receiver``."""
+
+import asyncio
+import functools
+import signal
+import sys
+import threading
+
+from contract_task import QUEUE, URL, perform, perform_async
+from contract_terms import ATTEMPTS, POLL_S, SLOTS
+
+import corgi
+
+ERRORS = corgi.CorgiError
+_client = functools.cache(lambda: corgi.connect_sync(URL, publish_timeout="5s"))
+
+
+def send(queue: str, name: str) -> None:
+    try:
+        _client().publish(f"sdk.{queue}", name)
+    except corgi.CorgiError:
+        if (error := _client().connection_error) and error.code == "wrong-cluster":
+            _client().close()
+            _client.cache_clear()
+        raise
+
+
+async def run() -> None:
+    async def handle(message: corgi.Delivered[bytes]) -> None:
+        await perform_async(message.value.decode())
+
+    stop = asyncio.Event()
+    asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, stop.set)
+    async with corgi.connect(URL) as mq:
+        await mq.run(handle, f"sdk.{QUEUE}", group="workers", concurrency=SLOTS, attempts=ATTEMPTS, stop=stop)
+
+
+def receive() -> None:
+    def work() -> None:
+        while not stop.is_set():
+            for message in receiver.receive(timeout=POLL_S * 4):
+                try:
+                    message.start().result()
+                except corgi.CorgiError:
+                    continue
+                with message:
+                    perform(message.value.decode())
+
+    def drain(*_: object) -> None:
+        receiver.drain()
+        stop.set()
+
+    stop = threading.Event()
+    options = {"group": "workers", "prefetch": 4 * SLOTS, "attempts": ATTEMPTS, "reserve": True}
+    with corgi.connect_sync(URL) as mq, mq.receiver(f"sdk.{QUEUE}", **options) as receiver:
+        signal.signal(signal.SIGTERM, drain)
+        threads = [threading.Thread(target=work) for _ in range(SLOTS)]
+        for thread in threads:
+            thread.start()
+        for thread in threads:
+            thread.join()
+
+
+if __name__ == "__main__":
+    asyncio.run(run()) if sys.argv[1] == "run" else receive()

@@ -1,0 +1,66 @@
+"""The one task of the contract suite, which every framework wraps. It logs each start and finish in a journal.
+
+A task's name ends with its behaviour:
+
+- ``…-held`` waits until a file of its name exists.
+- ``…-blocking`` does the same, but never yields to its event loop or to other greenlets.
+- ``…-poison`` kills its process.
+- Any other task returns at once.
+"""
+
+import asyncio
+import os
+import select
+import signal
+import sys
+import threading
+from pathlib import Path
+
+from contract_terms import POLL_S
+
+URL = os.environ["CONTRACT_URL"]
+QUEUE = os.environ.get("CONTRACT_QUEUE", "")  # only workers have the others
+FOLDER = Path(os.environ.get("CONTRACT_FOLDER", ""))
+WORKER = os.environ.get("CONTRACT_WORKER")
+
+
+def perform(name: str) -> str:
+    _begin(name)
+    while _waits(name, "held"):
+        threading.Event().wait(POLL_S)
+    return _finish(name)
+
+
+async def perform_async(name: str) -> str:
+    _begin(name)
+    while _waits(name, "held"):  # noqa: ASYNC110 - it waits for a file
+        await asyncio.sleep(POLL_S)
+    return _finish(name)
+
+
+def _begin(name: str) -> None:
+    _log("start", name)
+    if name.endswith("poison"):
+        _block(float(os.environ["CONTRACT_CRASH_AFTER_S"]))
+        os.kill(os.getpid(), signal.SIGKILL)
+    while _waits(name, "blocking"):
+        _block(POLL_S)
+
+
+def _finish(name: str) -> str:
+    _log("finish", name)
+    return name
+
+
+def _waits(name: str, behaviour: str) -> bool:
+    return name.endswith(behaviour) and not (FOLDER / name).exists()
+
+
+def _block(seconds: float) -> None:
+    monkey = sys.modules.get("gevent.monkey")
+    (select.select if monkey is None else monkey.get_original("select", "select"))([], [], [], seconds)
+
+
+def _log(event: str, name: str) -> None:
+    with (FOLDER / "journal").open("a") as journal:
+        journal.write(f"{event} {name} {WORKER}\n")

@@ -1,0 +1,38 @@
+"""The Taskiq application."""
+
+import asyncio
+import functools
+import threading
+
+from contract_task import QUEUE, URL, perform_async
+from contract_terms import ATTEMPTS
+from taskiq import AsyncTaskiqTask
+from taskiq.exceptions import SendTaskError
+
+from corgi.contrib.taskiq import CorgiBroker, CorgiResultBackend
+
+ERRORS = SendTaskError
+broker = CorgiBroker(URL, queues=QUEUE or "default", crashes=ATTEMPTS).with_result_backend(CorgiResultBackend(URL))
+task = broker.register_task(perform_async, "perform")
+
+
+def send(queue: str, name: str) -> AsyncTaskiqTask:
+    return _wait(task.kicker().with_labels(queue_name=queue).kiq(name))
+
+
+def outcome(sent: AsyncTaskiqTask) -> str | None:
+    if not _wait(sent.is_ready()):
+        return None
+    result = _wait(sent.get_result())
+    return "failed" if result.is_err else result.return_value
+
+
+def _wait(coroutine):
+    return asyncio.run_coroutine_threadsafe(coroutine, _loop()).result()
+
+
+@functools.cache
+def _loop() -> asyncio.AbstractEventLoop:
+    loop = asyncio.new_event_loop()
+    threading.Thread(target=loop.run_forever, daemon=True).start()
+    return loop

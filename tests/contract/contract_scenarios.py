@@ -1,0 +1,239 @@
+"""The scenarios that every worker must pass, whatever its framework. Each counts every start of every task."""
+
+from __future__ import annotations
+
+import signal
+import threading
+import time
+from collections.abc import Collection, Mapping
+
+from apps.contract_terms import ATTEMPTS, SESSION_S, SLOTS
+from contract_fleet import Fleet, Team, pause
+
+RUNNING = ("first-held", "second-held")
+WAITING = tuple(f"waiting{number}" for number in range(6))
+LATER = tuple(f"later{number}" for number in range(4))
+OUTAGE_S = 35  # longer than a session, and than the SDK's default publish timeout
+REFUSAL_S = 15  # how soon a publish fails without a cluster, on a busy machine
+assert len(RUNNING) == SLOTS
+
+
+def leader_killed(fleet: Fleet) -> None:
+    """A failover repeats no task, whether it is running, prefetched or being sent."""
+    fleet.each(occupy)
+    fleet.cluster.kill(fleet.leader())
+    fleet.each(lambda team: (team.release(RUNNING[0]), team.send(*LATER)))
+    fleet.each(lambda team: finish(team, (*WAITING, *LATER)))
+    fleet.each(verify)
+    fleet.start_nodes()
+
+
+def rolling_restart(fleet: Fleet) -> None:
+    """Tasks keep running, and keep their leases, while each node restarts."""
+    fleet.each(occupy)
+    fleet.each(lambda team: team.release(RUNNING[0]))
+    for number, name in zip(sorted(range(1, 4), key=fleet.leader().__ne__), LATER, strict=False):
+        fleet.stop_node(number)
+        fleet.each(lambda team, name=name: (team.send(name), finish(team, [name])))
+        fleet.start_nodes()
+    fleet.each(verify)
+
+
+def outage(fleet: Fleet) -> None:
+    """All nodes are down for longer than any lease. Workers survive, and neither lose nor repeat a task.
+
+    One task finishes at the start of the outage, and one after its lease has expired. Their slots are then free for
+    prefetched tasks, of which one is still running when the cluster returns.
+    """
+    straddling = "third-held"
+
+    def check(team: Team) -> None:
+        finish(team, RUNNING)
+        team.until("the held task started", lambda: team.starts()[straddling])
+        team.send(*LATER)
+        finish(team, LATER)
+        verify(team, {"refused": (0, 1)} | dict.fromkeys(RUNNING * team.driver.timed_leases, (1, 2)))
+
+    fleet.each(lambda team: occupy(team, (straddling, *WAITING)))
+    fleet.kill_nodes()
+    began = time.monotonic()
+    fleet.each(lambda team: (team.release(RUNNING[0]), refuse(team)))
+    pause(began + 2 * SESSION_S - time.monotonic())
+    fleet.each(lambda team: team.release(RUNNING[1]))
+    pause(began + OUTAGE_S - time.monotonic())
+    fleet.start_nodes()
+    fleet.each(check)
+
+
+def stall(fleet: Fleet) -> None:
+    """All nodes freeze with their connections open. A task that is sent meanwhile is stored at most once."""
+    fleet.each(lambda team: (team.send(WAITING[0]), verify(team)))
+    fleet.signal_nodes(signal.SIGSTOP)
+    resume = threading.Timer(REFUSAL_S, fleet.signal_nodes, [signal.SIGCONT])
+    resume.start()
+    fleet.each(lambda team: team.send("stalled") if team.driver.outwaits_stalls else refuse(team))
+    resume.join()
+    fleet.each(lambda team: (send_eventually(team, LATER[0]), verify(team, {"refused": (0, 1)})))
+
+
+def sigterm(fleet: Fleet) -> None:
+    """A stopping worker returns its prefetched tasks at once and for free, takes no others, and finishes its own."""
+
+    def deploy(team: Team) -> None:
+        occupy(team)
+        (old,) = team.workers
+        team.workers[old].terminate()
+        team.until("the prefetched tasks were returned", lambda: team.stats().running == SLOTS, SESSION_S)
+        assert not (charged := team.charged(len(WAITING))), f"attempts were used by {charged}"
+        team.start_worker()
+        finish(team, WAITING)
+        team.release(RUNNING[0])
+        finish(team, RUNNING[:1])
+        team.send(*LATER)
+        finish(team, LATER)
+        team.release(RUNNING[1])
+        team.await_exit(old)
+        assert set(team.starts(old)) == set(RUNNING)
+        verify(team)
+
+    fleet.each(deploy)
+
+
+def sigkill(fleet: Fleet) -> None:
+    """A dead worker loses its leases within seconds. Only the tasks that were running start again."""
+
+    def crash(team: Team) -> None:
+        occupy(team)
+        team.kill_workers()
+        team.until("the leases ended", lambda: team.stats().running == 0, SESSION_S + 5)
+        assert (charged := team.charged(len(team.sent))) <= set(RUNNING), f"attempts were used by {charged}"
+        team.start_worker()
+        verify(team, dict.fromkeys(RUNNING, (2,)))
+
+    fleet.each(crash)
+
+
+def poison(fleet: Fleet) -> None:
+    """A task that kills its worker is dead-lettered. The tasks that run or wait beside it are not."""
+
+    def crash_repeatedly(team: Team) -> None:
+        team.supervised = True
+        occupy(team, (WAITING[0], "poison", *WAITING[1:]))
+        team.release(RUNNING[0])
+        team.until("the poison task started", lambda: team.starts()["poison"])
+        pause(1)
+        team.release(RUNNING[1])
+        team.until("the poison task was dead-lettered", team.dead_letters, (ATTEMPTS + 2) * 2 * SESSION_S)
+        # The first crash is free if the broker cannot tell which task caused it. Each may interrupt other tasks.
+        starts = dict.fromkeys(team.sent, range(1, ATTEMPTS + 2)) | {"poison": (ATTEMPTS, ATTEMPTS + 1)}
+        verify(team, starts, failed={"poison"})
+
+    fleet.each(crash_repeatedly)
+
+
+def blocked_loop(fleet: Fleet) -> None:
+    """A task that blocks its event loop for longer than a session keeps its lease, though another worker is idle."""
+
+    def block(team: Team) -> None:
+        team.send("task-blocking")
+        team.until("the task started", team.starts)
+        began, idle = time.monotonic(), team.start_worker()
+        pause(began + SESSION_S * 1.5 - time.monotonic())
+        assert not team.starts(idle), "the task was delivered to another worker"
+        assert team.stats().running == 1
+        verify(team)
+
+    fleet.each(block)
+
+
+def late_cluster(fleet: Fleet) -> None:
+    """A framework's worker that starts before the cluster waits for it."""
+    fleet.each(Team.kill_workers)
+    fleet.kill_nodes()
+    fleet.each(lambda team: team.driver.adapter and team.start_worker())
+    pause(2 * SESSION_S)
+    fleet.start_nodes()
+    fleet.each(lambda team: (team.driver.adapter or team.start_worker(), send_eventually(team, LATER[0]), verify(team)))
+
+
+def new_incarnation(fleet: Fleet) -> None:
+    """The cluster is founded again under its old ID. Workers and publishers continue in the new one."""
+    _replace_cluster(fleet, same_id=True)
+
+
+def new_cluster(fleet: Fleet) -> None:
+    """A cluster with another ID takes over the addresses. Workers and publishers continue in the new one."""
+    _replace_cluster(fleet, same_id=False)
+
+
+def _replace_cluster(fleet: Fleet, *, same_id: bool) -> None:
+    def continue_(team: Team) -> None:
+        team.forget_cluster()
+        if not team.driver.adapter:  # the application decides what to do with "cluster-replaced"
+            team.kill_workers()
+            team.create_topic()
+            team.start_worker()
+        send_eventually(team, LATER[0])
+        team.send(*LATER[1:])
+        verify(team, dict.fromkeys(RUNNING, (1,)) | dict.fromkeys(WAITING, (0, 1)))
+
+    fleet.each(occupy)
+    fleet.found_again(same_id=same_id)
+    fleet.each(continue_)
+
+
+SCENARIOS = (
+    leader_killed, sigterm, sigkill, poison, blocked_loop, rolling_restart, outage, stall, late_cluster,
+    new_incarnation, new_cluster,
+)  # fmt: skip
+
+
+# Steps
+
+
+def occupy(team: Team, waiting: Collection[str] = WAITING) -> None:
+    """Fill the worker's slots with held tasks, and its buffer with waiting ones."""
+    for name in RUNNING:
+        team.send(name)
+        team.until(f"{name} started", lambda name=name: team.starts()[name])
+    team.send(*waiting)
+    if team.driver.prefetches:
+        team.until("the worker prefetched a task", lambda: team.stats().running > SLOTS)
+
+
+def finish(team: Team, names: Collection[str]) -> None:
+    team.until(f"{', '.join(names)} finished", lambda: team.finishes().keys() >= set(names))
+
+
+def refuse(team: Team) -> None:
+    """Check that a publish without a cluster fails soon, with the framework's own error."""
+    began = time.monotonic()
+    reply = team.try_to_send("refused")
+    assert reply.get("own"), f"expected the framework's error, got {reply.get('error')}"
+    assert (seconds := time.monotonic() - began) < REFUSAL_S, f"the publish failed only after {seconds:.0f} s"
+
+
+def send_eventually(team: Team, name: str) -> None:
+    """Wait until the publisher has found the cluster again, and then send a task."""
+    team.until("the publisher recovered", lambda: not team.try_to_send("probe"))
+    team.send(name)
+
+
+def verify(team: Team, starts: Mapping[str, Collection[int]] | None = None, failed: Collection[str] = ()) -> None:
+    """Let all tasks finish. Then check that each has its result, and started once or as often as ``starts`` allows."""
+
+    def empty() -> bool:
+        stats = team.stats()
+        return not stats.ready + stats.running + stats.retrying
+
+    team.release(*team.sent, *team.starts())
+    finish(team, [name for name in team.sent if name not in failed])
+    team.until("every task was acknowledged", lambda: empty() and empty())  # a task may move between two counts
+    allowed, counted = dict.fromkeys(team.sent, (1,)) | dict(starts or {}), team.starts()
+    wrong = {name: counted[name] for name, counts in allowed.items() if counted[name] not in counts}
+    assert not wrong, f"wrong numbers of starts: {wrong}"
+    assert team.dead_letters() == len(failed), f"{team.dead_letters()} dead letters"
+    for name in team.sent if team.driver.adapter else ():
+        expected = "failed" if name in failed else "done"
+        team.until(f"{name} had a result", lambda name=name: team.outcome(name), SESSION_S)
+        assert team.outcome(name) == expected, f"the result of {name} is not {expected}"

@@ -1,0 +1,276 @@
+"""Celery's publishers and result backend while the cluster is stalled, down or replaced."""
+
+from __future__ import annotations
+
+import copy
+import pickle
+import threading
+import time
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any
+
+import celery_tasks
+import kombu
+import pytest
+from celery import Celery
+from celery.app.amqp import AMQP
+from celery.exceptions import BackendError, BackendGetMetaError, BackendStoreError
+from celery_support import Node
+from kombu.exceptions import KombuError, OperationalError
+
+import corgi
+from corgi.contrib import jobs
+from corgi.contrib.celery import CorgiBackend, backend, errors, outages, publications, worker
+
+WAIT_S = 60
+BRIEF_S = 0.05
+
+
+@pytest.fixture
+def node(tmp_path: Path) -> Iterator[Node]:
+    started = Node(tmp_path / "node")
+    try:
+        yield started
+        jobs.close_clients()
+    finally:
+        started.close()
+
+
+@pytest.fixture
+def app(node: Node) -> Iterator[Celery]:
+    """An application that has published one task."""
+    with celery_tasks.create(f"corgi://{node.servers}") as own:
+        own.tasks["echo"].delay("first")
+        yield own
+
+
+@pytest.fixture
+def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(outages, "RECONNECT_S", BRIEF_S)
+    monkeypatch.setattr(backend, "UNAVAILABLE_S", BRIEF_S)
+
+
+def stored(node: Node, topic: str = "celery.celery") -> list[bytes | None]:
+    with corgi.connect_sync(node.servers) as mq:
+        return [message.header("argsrepr") for message in mq.replay(topic)]
+
+
+def wait_until_noticed(app: Celery) -> None:
+    """Wait until the process's client has lost its connection."""
+    client, deadline = app.connection().transport.broker.client, time.monotonic() + WAIT_S
+
+    async def error(mq: corgi.Corgi) -> object:
+        return mq.connection_error
+
+    while client.call(error) is None:
+        assert time.monotonic() < deadline
+
+
+def retrying(node_resumes: threading.Event, after: int) -> dict[str, Any]:
+    """Return options with which a publish times out several times, and then succeeds."""
+    failures: list[object] = []
+
+    def failed(error: object, _: object) -> None:
+        failures.append(error)
+        if len(failures) >= after:
+            node_resumes.set()
+
+    return {"timeout": BRIEF_S, "retry_policy": {"max_retries": 1000, "errback": failed}}
+
+
+@pytest.mark.parametrize("options", [{}, {"countdown": 3600}, {"headers": {"corgi_key": "k"}}])
+def test_retries_in_a_stall_store_one_task(app: Celery, node: Node, options: dict[str, Any]) -> None:
+    with node.stalled() as resume:
+        app.tasks["echo"].apply_async(["once"], **options, **retrying(resume, 1))
+    assert app.control.purge() == 2
+
+
+@pytest.mark.skipif(not hasattr(AMQP, "_retry_publish"), reason="needs Celery 5.7")
+def test_retries_of_a_callback_store_one_task(app: Celery, node: Node) -> None:
+    policy = {"max_retries": 100, "interval_step": 0.01}
+    with node.stalled() as resume:
+        threading.Timer(4 * BRIEF_S, resume.set).start()
+        app.amqp._retry_publish(app.tasks["echo"].apply_async, ["once"], timeout=BRIEF_S, retry_policy=policy)
+    assert app.control.purge() == 2
+
+
+def test_equal_messages_are_not_taken_for_retries(app: Celery, node: Node) -> None:
+    with app.connection() as connection:
+        producer, headers = connection.Producer(), {"shared": 1}
+        with node.stalled(), pytest.raises(errors.ClusterUnavailable, match="may still be stored"):
+            producer.publish("same", routing_key="celery", headers=headers, timeout=BRIEF_S)
+        producer.publish("same", routing_key="celery", headers=headers)
+    assert len(stored(node)) == 3
+
+
+def test_nothing_is_sent_behind_an_overdue_task(
+    app: Celery, node: Node, monkeypatch: pytest.MonkeyPatch, impatient: None
+) -> None:
+    monkeypatch.setattr(publications, "OVERDUE_S", 0)
+    with node.stalled():
+        with pytest.raises(OperationalError, match="may still be stored"):
+            app.tasks["echo"].apply_async(["sent"], retry=False, timeout=BRIEF_S)
+        with pytest.raises(OperationalError, match="has not confirmed an earlier message"):
+            app.tasks["echo"].delay("refused")
+    monkeypatch.undo()
+    app.tasks["echo"].delay("last")
+    assert stored(node) == [b"('first',)", b"['sent']", b"('last',)"]
+
+
+def test_an_unknown_outcome_is_not_retried(app: Celery, node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(publications, "SENDING_DELAYED_S", BRIEF_S)
+    with node.stalled(), pytest.raises(OperationalError, match="outcome-unknown"):
+        app.tasks["echo"].apply_async([1], countdown=3600, retry_policy={"max_retries": None})
+
+
+@pytest.mark.long
+def test_delay_fails_within_seconds_while_down_and_stores_nothing(app: Celery, node: Node) -> None:
+    with node.down():
+        wait_until_noticed(app)
+        started = time.monotonic()
+        with pytest.raises(OperationalError, match="unreachable"):
+            app.tasks["echo"].delay("refused")
+        assert time.monotonic() - started < 10
+    app.tasks["echo"].apply_async(("last",), retry_policy={"max_retries": None})
+    assert stored(node) == [b"('first',)", b"('last',)"]
+
+
+@pytest.mark.parametrize(("options", "retries"), [({"retry": False}, 0), ({}, 3)])
+def test_the_retry_policy_limits_the_attempts(
+    app: Celery, node: Node, impatient: None, options: dict[str, Any], retries: int
+) -> None:
+    pauses: list[float] = []
+    policy = {"interval_start": 0.01, "interval_step": 0.01, "errback": lambda _, pause: pauses.append(pause)}
+    with node.down():
+        wait_until_noticed(app)
+        with pytest.raises(OperationalError):
+            app.tasks["echo"].apply_async([1], retry_policy=policy, **options)
+    assert [round(pause, 2) for pause in pauses if pause] == [0.01, 0.02, 0.03][:retries]
+
+
+def test_a_publish_in_a_task_waits_for_the_cluster(app: Celery, node: Node, impatient: None) -> None:
+    @app.task(shared=False)
+    def parent() -> None:
+        app.tasks["echo"].apply_async(("child",), retry=False)
+
+    with ThreadPoolExecutor(1) as pool:
+        with node.down():
+            wait_until_noticed(app)
+            call = pool.submit(parent)
+            with pytest.raises(TimeoutError):
+                call.result(4 * BRIEF_S)
+        call.result(WAIT_S)
+    assert stored(node)[-1] == b"('child',)"
+
+
+@pytest.mark.parametrize("same_id", [True, False])
+def test_a_publisher_declares_its_bindings_again_in_a_new_cluster(app: Celery, node: Node, same_id: bool) -> None:
+    queue = kombu.Queue("mail", kombu.Exchange("orders", "topic"), "order.#")
+    options = {"queue": queue, "routing_key": "order.1", "retry_policy": {"max_retries": None}}
+    app.tasks["echo"].apply_async(("old",), **options)
+    node.replace(same_id=same_id)
+    app.tasks["echo"].apply_async(("new",), **options)
+    assert stored(node, "celery.mail") == [b"('new',)"]
+
+
+def test_the_backend_raises_celerys_errors(app: Celery, node: Node, impatient: None) -> None:
+    with node.down():
+        wait_until_noticed(app)
+        with pytest.raises(BackendGetMetaError, match="unreachable"):
+            app.AsyncResult("task").ready()
+        with pytest.raises(BackendStoreError, match="unreachable"):
+            app.AsyncResult("task").forget()
+
+
+def test_a_worker_stores_a_result_after_an_outage_and_a_caller_waits_for_it(
+    app: Celery, node: Node, impatient: None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(CorgiBackend, "in_worker", True)
+    with ThreadPoolExecutor(2) as pool:
+        with node.down():
+            wait_until_noticed(app)
+            result = pool.submit(lambda: app.AsyncResult("task").get(WAIT_S))
+            storing = pool.submit(lambda: app.backend.mark_as_done("task", 7))
+            with pytest.raises(TimeoutError):
+                storing.result(4 * BRIEF_S)
+        assert result.result(WAIT_S) == 7
+
+
+@pytest.mark.parametrize("always_retry", [False, True])
+def test_a_worker_honours_the_backends_retry_limit(
+    node: Node, impatient: None, monkeypatch: pytest.MonkeyPatch, always_retry: bool
+) -> None:
+    monkeypatch.setattr(CorgiBackend, "in_worker", True)
+    with celery_tasks.create(f"corgi://{node.servers}") as app:
+        app.conf.update(result_backend_max_retries=1, result_backend_always_retry=always_retry)
+        app.backend.mark_as_started("task")
+        with node.down():
+            wait_until_noticed(app)
+            with pytest.raises(BackendError):
+                app.backend.mark_as_done("task", 7)
+
+
+def test_a_waiting_caller_gets_its_result_from_a_new_cluster(app: Celery, node: Node) -> None:
+    for step in range(3):
+        app.backend.store_result("task", step, "PROGRESS")
+    seen = threading.Event()
+    with ThreadPoolExecutor(1) as pool:
+        result = pool.submit(lambda: app.AsyncResult("task").get(WAIT_S, on_message=lambda _: seen.set()))
+        assert seen.wait(WAIT_S)
+        node.replace(same_id=True)
+        with celery_tasks.create(app.conf.broker_url) as other:
+            other.conf.result_backend_always_retry = True
+            other.backend.mark_as_done("task", 7)
+        assert result.result(WAIT_S) == 7
+
+
+@pytest.mark.parametrize(
+    ("kind", "framework_kind"),
+    [
+        (errors.RequestRefused, KombuError),
+        (errors.ResultNotRead, BackendGetMetaError),
+        (errors.ResultNotStored, BackendStoreError),
+    ],
+)
+def test_errors_survive_pickling_and_celerys_json(kind: Any, framework_kind: type) -> None:
+    error = kind("timeout", "too slow", "wait")
+    results = Celery(set_as_current=False).backend
+    from_json = results.exception_to_python(results.prepare_exception(error, "json"))
+    for one in (pickle.loads(pickle.dumps(error)), copy.deepcopy(error), from_json):  # noqa: S301
+        assert isinstance(one, framework_kind)
+        assert (type(one), one.code, str(one), repr(one)) == (kind, "timeout", str(error), repr(error))
+
+
+def test_a_connection_error_survives_pickling() -> None:
+    assert str(pickle.loads(pickle.dumps(errors.ClusterUnavailable("down")))) == "down"  # noqa: S301
+
+
+@pytest.mark.parametrize(
+    ("url", "given", "limit"),
+    [
+        ("corgi://a:1", {}, None),
+        ("corgi://a:1", {"CELERY_BROKER_CONNECTION_MAX_RETRIES": 100}, 100),
+        ("memory://", {}, 100),
+    ],
+)
+def test_a_worker_reconnects_without_a_default_limit(url: str, given: dict[str, int], limit: int | None) -> None:
+    with Celery(broker=url, set_as_current=False) as app:
+        app.config_from_object(given, namespace="CELERY")
+        worker.keep_reconnecting(app)
+        assert app.conf.broker_connection_max_retries == limit
+
+
+def test_a_new_connection_publishes_in_a_stall_without_declaring_again(app: Celery, node: Node) -> None:
+    with node.stalled(), app.connection() as fresh, pytest.raises(OperationalError, match="may still be stored"):
+        app.tasks["echo"].apply_async([1], connection=fresh, retry=False, timeout=BRIEF_S)
+
+
+def test_a_new_connection_declares_a_deleted_queue_again(app: Celery, node: Node) -> None:
+    queue = kombu.Queue("mail", kombu.Exchange("orders", "topic"), "order.#")
+    for name in ("deleted", "kept"):
+        with app.connection() as fresh:
+            fresh.default_channel.queue_delete("mail")
+            app.tasks["echo"].apply_async((name,), connection=fresh, queue=queue, routing_key="order.1")
+    assert stored(node, "celery.mail") == [b"('kept',)"]

@@ -1,0 +1,193 @@
+"""The manifests that the Helm chart renders."""
+
+from __future__ import annotations
+
+import json
+import re
+import shutil
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+import yaml
+from chart_support import CHART, CLUSTER_ID, ROOT, SERVICE, Manifests, render, template_of, tool, unpack_release
+
+from corgi.server.config import load
+
+SECURE: dict[str, Any] = {"clusterId": CLUSTER_ID, "tls": {"secretName": "tls"}}
+INSECURE: dict[str, Any] = {"clusterId": CLUSTER_ID, "insecure": True}
+PLACEMENT = {
+    "nodeSelector": {"pool": "a"},
+    "tolerations": [{"key": "dedicated", "operator": "Exists"}],
+    "topologySpreadConstraints": [{"topologyKey": "topology.kubernetes.io/zone", "maxSkew": 2}],
+    "podAnnotations": {"team": "a"},
+    "priorityClassName": "high",
+}
+WORKLOADS = ("StatefulSet", "Deployment", "Job", "CronJob")
+
+
+def guide_values() -> Iterator[dict[str, Any]]:
+    text = (ROOT / "docs/guides/operations/kubernetes.md").read_text()
+    return map(yaml.safe_load, re.findall(r"```yaml\n(.*?)```", text, re.DOTALL))
+
+
+def full_values() -> dict[str, Any]:
+    values = {"clusterId": CLUSTER_ID, "tls": {"issuerRef": {"name": "ca"}}}
+    for block in guide_values():
+        values |= block
+    return values | PLACEMENT | {"gateway": values["gateway"] | PLACEMENT, "jobs": PLACEMENT}
+
+
+@pytest.fixture(scope="module")
+def full() -> Manifests:
+    return render(full_values() | {"annotations": {"a": "b"}, "service": {"annotations": {"c": "d"}}})
+
+
+def templates(manifests: Manifests) -> dict[str, dict[str, Any]]:
+    return {name: template_of(one) for (kind, name), one in manifests.items() if kind in WORKLOADS}
+
+
+def node_environment(manifests: Manifests) -> dict[str, str]:
+    """Return the variables of pod 1."""
+    [container] = templates(manifests)["mq"]["spec"]["containers"]
+    found = {one["name"]: one.get("value", "") for one in container["env"]}
+    assert len(found) == len(container["env"]), "server-side apply refuses a repeated name"
+    members = found["CORGI_MEMBERS"] or manifests["ConfigMap", "mq"]["data"]["members"]
+    return found | {"CORGI_NODE": "1", "CORGI_MEMBERS": members}
+
+
+def test_lint_passes(tmp_path: Path) -> None:
+    (tmp_path / "values.json").write_text(json.dumps(full_values()))
+    tool("helm", "lint", "--strict", CHART, "--kube-version=1.31.0", "--values", tmp_path / "values.json")
+
+
+@pytest.mark.parametrize(
+    ("values", "message"),
+    [
+        ({"clusterId": CLUSTER_ID}, "tls.secretName"),
+        ({"insecure": True}, "clusterId"),
+        (SECURE | {"nodes": 10}, "1 to 9"),
+        (SECURE | {"gateway": {"enabled": True}}, "the gateway needs TLS"),
+        (SECURE | {"gateway": {"enabled": True, "ingress": {"enabled": True}}}, "ingress.host"),
+        (SECURE | {"backup": {"schedule": "@daily", "location": "s3://b/p"}}, "admin.secretName"),
+        (INSECURE | {"backup": {"schedule": "@daily", "location": "/backups"}}, "claimName"),
+        (INSECURE | {"restore": {"location": "s3://b/p"}}, "restore.id"),
+    ],
+)
+def test_incomplete_values_are_refused(values: dict[str, Any], message: str) -> None:
+    with pytest.raises(AssertionError, match=message):
+        render(values)
+
+
+@pytest.mark.parametrize(
+    ("values", "ports"),
+    [
+        (SECURE, {"default": 9092}),
+        (SECURE | {"kafka": {"enabled": False}}, {}),
+        (SECURE | {"ipv6": True, "kafka": {"port": 9093}}, {"default": 9093}),
+        (
+            INSECURE | {"config": {"kafka_listen": "a=0.0.0.0:9092, b=[::]:9094", "log_format": "text"}},
+            {"a": 9092, "b": 9094},
+        ),
+    ],
+)
+def test_every_pod_advertises_its_kafka_listeners(values: dict[str, Any], ports: dict[str, int]) -> None:
+    manifests = render(values)
+    config, warnings = load(None, node_environment(manifests))
+    expected = {name: {n: (f"mq-{n}.{SERVICE}", port) for n in (1, 2, 3)} for name, port in ports.items()}
+    assert (config.kafka_advertised, warnings) == (expected, [])
+    assert {one["port"] for one in manifests["Service", "mq"]["spec"]["ports"]} == {7450, 9450, *ports.values()}
+
+
+def test_only_the_nodes_match_their_selectors(full: Manifests) -> None:
+    budget = full["PodDisruptionBudget", "mq"]["spec"]["selector"]["matchLabels"]
+    selectors = {"mq": budget, "mq-gateway": full["Service", "mq-gateway"]["spec"]["selector"]}
+    assert full["Service", "mq"]["spec"]["selector"] == budget
+    for owner, selector in selectors.items():
+        labels = {name: one["metadata"]["labels"] for name, one in templates(full).items()}
+        assert [name for name, own in labels.items() if selector.items() <= own.items()] == [owner]
+
+
+def test_every_pod_is_placed_and_unprivileged(full: Manifests) -> None:
+    assert templates(full).keys() == {"mq", "mq-gateway", "mq-backup", "mq-before-upgrade", "mq-after-upgrade"}
+    for template in templates(full).values():
+        spec, selector = template["spec"], {"matchLabels": template["metadata"]["labels"]}
+        assert all(spec[key] == PLACEMENT[key] for key in ("nodeSelector", "tolerations", "priorityClassName"))
+        assert template["metadata"]["annotations"] == PLACEMENT["podAnnotations"]
+        [spread] = spec["topologySpreadConstraints"]
+        assert (spread["maxSkew"], spread["whenUnsatisfiable"], spread["labelSelector"]) == (
+            2,
+            "DoNotSchedule",
+            selector,
+        )
+        assert (spec["securityContext"]["runAsNonRoot"], spec["automountServiceAccountToken"]) == (True, False)
+        for container in [*spec.get("initContainers", ()), *spec["containers"]]:
+            assert container["securityContext"]["capabilities"] == {"drop": ["ALL"]}
+    assert full["StatefulSet", "mq"]["metadata"]["annotations"] == {"a": "b"}
+    assert full["Service", "mq"]["metadata"]["annotations"] == {"c": "d"}
+
+
+def test_jobs_follow_the_nodes_by_default() -> None:
+    spec = templates(render(INSECURE | PLACEMENT))["mq-before-upgrade"]["spec"]
+    assert (spec["nodeSelector"], spec["tolerations"]) == (PLACEMENT["nodeSelector"], PLACEMENT["tolerations"])
+
+
+def test_keys_reach_only_the_pods_that_need_them(full: Manifests) -> None:
+    def whole_secrets(template: dict[str, Any]) -> set[str]:
+        secrets = [one["secret"] for one in template["spec"]["volumes"]]
+        assert all(one["items"] == [{"key": "ca.crt", "path": "ca.crt"}] for one in secrets if "items" in one)
+        return {one["secretName"] for one in secrets if "items" not in one}
+
+    found = {name: whole_secrets(template) for name, template in templates(full).items()}
+    assert (found.pop("mq"), found.pop("mq-gateway")) == ({"mq-tls", "mq-admin"}, set())
+    assert all(secrets == {"mq-admin"} for secrets in found.values())
+
+
+def test_the_ingress_leads_to_the_gateway(full: Manifests) -> None:
+    ingress = full["Ingress", "mq-gateway"]["spec"]
+    [rule], [port] = ingress["rules"], full["Service", "mq-gateway"]["spec"]["ports"]
+    [path], [container] = rule["http"]["paths"], templates(full)["mq-gateway"]["spec"]["containers"]
+    assert path["backend"]["service"] == {"name": "mq-gateway", "port": {"number": port["port"]}}
+    assert container["ports"][0]["containerPort"] == port["port"]
+    assert {f"--allow-host={rule['host']}", f"--root-path={path['path']}"} <= set(container["args"])
+    assert ingress["tls"] == [{"hosts": [rule["host"]], "secretName": "mq-example-com"}]
+
+
+def test_backups_are_pruned_only_after_a_new_one(full: Manifests) -> None:
+    spec = templates(full)["mq-backup"]["spec"]
+    [take], [prune] = spec["initContainers"], spec["containers"]
+    assert take["args"] == ["backup", "s3://bucket/corgi"]
+    assert prune["args"] == ["backup", "prune", "s3://bucket/corgi", "--keep=14"]
+    assert take["envFrom"] == prune["envFrom"] == [{"secretRef": {"name": "aws-keys"}}]
+    values = full_values()
+    kept = templates(render(values | {"backup": values["backup"] | {"keep": 0}}))["mq-backup"]["spec"]
+    assert ("initContainers" in kept, kept["containers"]) == (False, [take])
+
+
+def test_resizing_changes_no_pod_template(full: Manifests) -> None:
+    before, after = templates(full), templates(render(full_values() | {"nodes": 5}))
+    assert {name for name in before if before[name] != after[name]} == {"mq-before-upgrade", "mq-after-upgrade"}
+
+
+@pytest.mark.parametrize("reuse_values", [False, True])
+def test_a_release_of_0_3_0_keeps_its_immutable_fields(tmp_path: Path, reuse_values: bool) -> None:
+    old_chart, chart = unpack_release(tmp_path, "deploy/helm") / "deploy/helm/corgi", tmp_path / "new"
+    shutil.copytree(CHART, chart)
+    if reuse_values:
+        shutil.copy(old_chart / "values.yaml", chart)
+    values = SECURE | {"storage": {"className": "fast"}, "config": {"tail_bytes": 33554432}}
+    old, new = render(values, old_chart), render(values, chart)
+    mutable = {"template": None}
+    assert old["StatefulSet", "mq"]["spec"] | mutable == new["StatefulSet", "mq"]["spec"] | mutable
+    assert old["Service", "mq"]["spec"] | {"ports": None} == new["Service", "mq"]["spec"] | {"ports": None}
+    assert load(None, node_environment(new))[0].tail_bytes == 33554432
+    assert templates(new).keys() == {"mq", "mq-before-upgrade"}
+
+
+def test_configured_members_keep_the_plain_server() -> None:
+    manifests = render(SECURE | {"config": {"members": "1=a.example:7450,2=b.example:7450"}})
+    assert [one["spec"]["containers"][0]["args"] for one in templates(manifests).values()] == [
+        ["server", "--bootstrap-if-empty"]
+    ]
+    assert load(None, node_environment(manifests))[0].tls_cert == "/etc/corgi/node-$(CORGI_NODE).crt"

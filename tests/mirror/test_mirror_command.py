@@ -1,0 +1,91 @@
+"""``corgi mirror`` as a process."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import subprocess
+import sys
+from pathlib import Path
+
+import httpx
+import pytest
+from mirror_world import PATIENCE_S, two_clusters, until
+
+from corgi import CorgiError, MirroredTopic
+from corgi.cli.mirror import SourceOptions, _overrides, _progress_bars, _rate
+from corgi.server.ports import reserve_free
+
+
+async def test_from_a_dry_run_to_the_promotion() -> None:
+    async with two_clusters(native=False) as world:
+        await world.source.topics.create("orders", partitions=2, retention_ms=604_800_000)
+        await world.source.topics.create("other")
+        await world.fill("orders", 3)
+        await world.commit("billing", 2, "orders")
+
+        async def corgi(*words: str) -> subprocess.CompletedProcess[str]:
+            command = [sys.executable, "-m", "corgi", "mirror", *words, "--cluster", world.target_broker.servers]
+            return await asyncio.to_thread(subprocess.run, command, capture_output=True, text=True, timeout=PATIENCE_S)
+
+        run = ("run", "--from", world.address, "--topics", "o.*", "--exclude", "other")
+        dry = await corgi(*run, "--dry-run", "--set", "min.insync.replicas=3")
+        for text in ("orders", "create", "retention_ms=604800000", "min.insync.replicas=3", "billing"):
+            assert text in dry.stdout, dry.stderr
+        assert await world.target.topics.list() == []
+
+        reservation = reserve_free(1)
+        metrics = f"127.0.0.1:{reservation.ports[0]}"
+        running = asyncio.create_task(corgi(*run, "--rate", "1MB", "--metrics", metrics))
+        try:
+            await world.caught_up("orders")
+
+            async def exported() -> bool:
+                async with httpx.AsyncClient(trust_env=False, verify=False) as http:
+                    text = (await http.get(f"http://{metrics}/metrics")).text
+                return 'lag_messages{topic="orders"} 0.0' in text and "corgi_mirror_messages_total 3.0" in text
+
+            await until(exported)
+            status = await corgi("status")
+            assert status.stdout.split()[-6:-3] == ["orders", world.address, "following"]
+            promoted = await corgi("promote", "--quiet-for", "1ms", "--output", "json")
+            assert json.loads(promoted.stdout) == {"topics": ["orders"], "missing": [], "problems": [], "warnings": []}
+        finally:
+            reservation.release()
+            ended = await running
+        assert (ended.returncode, ended.stderr.splitlines()[-1]) == (0, "all topics are promoted")
+
+
+@pytest.mark.parametrize(("text", "rate"), [(None, 0), ("500", 500), ("50MB", 50_000_000), ("1.5 KiB/s", 1536)])
+def test_rates(text: str | None, rate: int) -> None:
+    assert _rate(text) == rate
+
+
+@pytest.mark.parametrize("text", ["", "0", "fast", "-1MB", "1TB"])
+def test_an_invalid_rate_is_refused(text: str) -> None:
+    with pytest.raises(CorgiError, match="--rate 50MB"):
+        _rate(text)
+
+
+def test_overrides() -> None:
+    assert _overrides(["a=1", "b="]) == {"a": "1", "b": ""}
+    with pytest.raises(CorgiError, match="KEY=VALUE"):
+        _overrides(["=1"])
+
+
+def test_the_password_comes_from_a_variable_or_a_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    with pytest.raises(CorgiError, match="needs a password"):
+        SourceOptions(from_user="ada").login()
+    monkeypatch.setenv("CORGI_FROM_PASSWORD", "one")
+    (tmp_path / "password").write_text("two\n", encoding="utf-8")
+    logins = [SourceOptions(from_user="ada", from_password_file=file).login() for file in (None, tmp_path / "password")]
+    assert [(login.password, login.tls) for login in logins] == [("one", None), ("two", None)]
+    assert SourceOptions(from_ca="ca.pem").login().tls is not None
+
+
+def test_progress_bars_are_drawn(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
+    monkeypatch.setenv("FORCE_COLOR", "1")
+    monkeypatch.setenv("TERM", "xterm")
+    with _progress_bars() as show:
+        show([MirroredTopic("orders", "kafka:9092", "following", 1, copied=250, lag=750, lag_s=2)])
+    assert "25%" in capsys.readouterr().err
