@@ -358,8 +358,8 @@ class SimWal:
                 self._close_at = when
                 self.world.at(when, self._close, when)
             return
-        self._batch_since = self._queued_since
-        self._queued_since = self.world.now
+        self._batch_since = self._queued_since or self.world.now  # a closing batch has no record that waited
+        self._queued_since = self.world.now if journal.pending else 0.0
         disk = self.disk
         disk.write(batch.segment, batch.offset, b"".join(batch.buffers))
         written = done = self.world.now + WRITE_S

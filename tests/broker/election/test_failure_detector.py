@@ -342,6 +342,17 @@ def test_a_disk_is_not_blamed_after_the_own_one_was_as_slow(detector: FailureDet
     assert detector.linked(PEER)
 
 
+def test_a_stalled_loop_is_not_reported_as_a_stuck_disk(detector: FailureDetector) -> None:
+    detector.loop_lagged(12.0)
+    detector.own_disk(12.25)
+    assert detector.own_disk_age_s == 0.25
+    detector.own_disk(15.0)
+    assert detector.own_disk_age_s == 3.0, "the write is still unfinished"
+    detector.own_disk(0.0)
+    detector.own_disk(2.0)
+    assert detector.own_disk_age_s == 2.0, "the next write gets no allowance"
+
+
 def test_patience_lasts_while_tolerated_silences_continue(detector: FailureDetector, clock: TestClock) -> None:
     suspected = []
     for _ in range(40):

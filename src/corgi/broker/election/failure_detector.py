@@ -119,6 +119,7 @@ class FailureDetector:
         self.own_disk_age_s = 0.0
         self.idle = False  # this node's last heartbeat allowed its peers to pause
         self._own_sync_s = 0.0  # the longest recent local write, decaying
+        self._write_stalled_s = 0.0  # for how long the event loop was stalled during the current write
         self._number = 0
         self._sent: deque[tuple[int, float, float]] = deque(maxlen=512)  # number, time and pause of heartbeats
 
@@ -316,8 +317,13 @@ class FailureDetector:
         return self._number
 
     def own_disk(self, age_s: float) -> None:
-        """Record how long the local disk's current write has taken; 0.0 if it is idle."""
-        self.own_disk_age_s = age_s
+        """Record how long the local disk's current write has taken; 0.0 if it is idle.
+
+        A stalled event loop cannot see a write finish, so that time is not reported as the disk's.
+        """
+        if self._write_stalled_s:
+            self._write_stalled_s = min(self._write_stalled_s, age_s)
+        self.own_disk_age_s = age_s - self._write_stalled_s
         self._own_sync_s = max(self._own_sync_s, age_s)
 
     def round_s(self) -> float:
@@ -338,6 +344,7 @@ class FailureDetector:
             view.heard_at = min(view.heard_at + seconds, now)
             view.heartbeat_at = min(view.heartbeat_at + seconds, now)
             view.acknowledged_at = max(view.acknowledged_at, min(view.acknowledged_at + seconds, now))
+        self._write_stalled_s += seconds
         self.stalls.own(now, seconds)
         self._allow_for_stalls()
 
