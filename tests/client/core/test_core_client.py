@@ -379,6 +379,17 @@ def test_refused_request_goes_to_another_node_after_a_pause() -> None:
     assert not question.repeated
 
 
+def test_retry_that_falls_due_after_a_flush_keeps_its_timer() -> None:
+    cluster = ModelCluster()
+    Question(cluster).open().reply(BUSY)
+    cluster.client.advance()
+    cluster.client.flush()
+    retry_at = cluster.client.next_deadline()
+    assert retry_at < cluster.clock.time + 0.1
+    cluster.clock.time += 0.1
+    assert cluster.client.next_deadline() == retry_at
+
+
 def test_lost_request_is_resent_and_marked_as_such() -> None:
     cluster = ModelCluster()
     question = Question(cluster)

@@ -68,6 +68,7 @@ class Client:
         self.routing = Routing()
         self.credentials = Credentials(options)
         self._refusal: CorgiError | None = None  # set once the client is closed or has failed
+        self._flushed_at = clock.now()
         self._broken = False
         self.clock = clock
         self._wake = wake
@@ -255,7 +256,7 @@ class Client:
         """Send everything that is ready, at the end of a loop iteration."""
         if self.closed:
             return
-        now = self.clock.now()
+        now = self._flushed_at = self.clock.now()
         if self._topics_wanted:
             self._ask_topics()
         self.producer.sender.flush(now)
@@ -266,14 +267,13 @@ class Client:
 
     def next_deadline(self) -> float | None:
         """Return when ``advance`` is next due, in the clock's seconds."""
-        now = self.clock.now()
         times = [
             time
             for time in (
                 self._peers.next_deadline(),
-                self.requests.next_deadline(now),
+                self.requests.next_deadline(self._flushed_at),
                 self.producer.next_deadline(),
-                self.consumer.next_deadline(now),
+                self.consumer.next_deadline(self._flushed_at),
                 self.memberships.next_deadline(),
                 self.queue_workers.next_deadline(),
             )

@@ -159,9 +159,9 @@ class Consumer:
         if self._owing:
             self._grant()
 
-    def next_deadline(self, now: float) -> float | None:
-        """Return the next retry. Retries that are already due are waiting for a link and need no timer."""
-        return min([stream.retry_at for stream in self._detached if stream.retry_at > now], default=None)
+    def next_deadline(self, flushed_at: float) -> float | None:
+        """Return the next retry. Retries that the last flush left wait for a link, and need no timer."""
+        return min([stream.retry_at for stream in self._detached if stream.retry_at > flushed_at], default=None)
 
     def close(self, error: CorgiError) -> None:
         """Fail all current and future subscriptions with ``error``."""

@@ -144,11 +144,11 @@ class RequestTracker:
             del self._out[ask], self._hedged[ask]
             self._waiting[ask] = None
 
-    def next_deadline(self, now: float) -> float | None:
-        """Return the next retry or timeout. Retries that are already due are waiting for a link and need no timer."""
+    def next_deadline(self, flushed_at: float) -> float | None:
+        """Return the next retry or timeout. Retries that the last flush left wait for a link, and need no timer."""
         if not self._waiting and not self._out:
             return None
-        retries = [ask.retry_at for ask in self._waiting if ask.retry_at > now]
+        retries = [ask.retry_at for ask in self._waiting if ask.retry_at > flushed_at]
         return min([self._timeout_at, *retries, *map(self._hedge_at, self._hedged)])
 
     def close(self, error: CorgiError) -> None:
