@@ -90,7 +90,7 @@ def receipt_of(message: Delivered[Any], attempts: int, resets: int) -> Receipt:
 def parse_receipt(text: str) -> Receipt:
     """Raises CorgiError "invalid-argument"."""
     try:
-        return _decode_receipt(base64.urlsafe_b64decode(text + "=="))
+        return _decode_receipt(base64.b64decode(text.replace("-", "+").replace("_", "/") + "=="))
     except (ValueError, TypeError, msgspec.DecodeError, RecursionError):
         raise CorgiError("invalid-argument", "the receipt is malformed", hint="send it unchanged") from None
 
