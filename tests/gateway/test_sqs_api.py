@@ -375,7 +375,7 @@ def test_the_sdk_and_the_console_see_a_queue(site: Site, http: httpx.Client) -> 
     queue.send("job", MessageAttributes=TYPED)
     queue.delete(*queue.expect(1))
     eventually(lambda: "label.sqs.CreatedTimestamp" in http.get("/topic/settings", params={"name": queue.name}).text)
-    trace = site.run(site.mq.trace(queue.name, at=(0, 0)))
+    trace = site.run(site.mq.trace(queue.name, at=(0, 0), include_deleted=True))  # the cleanup may have run
     assert "done" in str(trace)
 
 
