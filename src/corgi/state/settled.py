@@ -377,7 +377,7 @@ def settle(settled: Settled, settlement: Settlement, end: Offset, level: Level =
     if settlement.tries or settlement.given or (tries and settlement.done):
         tries = _retries_after(Settled(floor, pieces, tries), settlement, end, level)
     if settlement.joined or settlement.left:
-        present = dict(workers)
+        present = workers.copy() if isinstance(workers, dict) else dict(workers)  # dict() is slow after a removal
         for name in settlement.left:
             present.pop(name, None)
         present.update(settlement.joined)
