@@ -136,6 +136,18 @@ def test_one_key_gets_more_while_its_acknowledgement_is_written() -> None:
     assert world.settled().floor == 0
 
 
+def test_runs_grow_for_a_worker_that_finishes_them_at_once() -> None:
+    world = World()
+    world.work(500)
+    world.publish(*[b"a"] * 1_000)
+    runs = []
+    for _ in range(4):
+        runs.append(world.client.taken[sum(map(len, runs)) :])
+        acknowledge(world, *runs[-1])
+    assert list(map(len, runs)) == [RUN_MAX, 2 * RUN_MAX, 4 * RUN_MAX, 4 * RUN_MAX]
+    assert world.client.taken == list(range(len(world.client.taken)))
+
+
 def test_a_continued_run_returns_in_order_after_a_failure() -> None:
     world = World()
     world.work(500)

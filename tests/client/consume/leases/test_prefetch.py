@@ -6,7 +6,7 @@ from collections import Counter, deque
 
 import pytest
 
-from corgi.client.consume.leases.prefetch import WAIT_CHECKS, Prefetch, even_credit, prefetch_limit
+from corgi.client.consume.leases.prefetch import HYSTERESIS, WAIT_CHECKS, Prefetch, even_credit, prefetch_limit
 
 
 class Partition:
@@ -123,6 +123,37 @@ def test_a_worker_that_keeps_up_changes_no_credit() -> None:
     worker = Worker([10**6] * 8, concurrency=64, steps=1)
     worker.run(50)
     assert [partition.changes for partition in worker.partitions] == [0] * 8
+
+
+def run_instantly(prefetch: Prefetch, partition: Partition, checks: int) -> None:
+    """Handle each delivery at once. Ten of them fit between two checks."""
+    for _ in range(checks):
+        partition.running = partition.credit
+        prefetch.delivered(partition, partition.credit, partition.credit * 100)
+        for _ in range(10 * partition.credit):
+            prefetch.started(partition)
+        partition.running = 0
+        prefetch.check(idle=True)
+
+
+@pytest.mark.parametrize(
+    ("concurrency", "bytes_max", "limit", "expected"),
+    [(1, 10**6, 0, 250), (64, 10**6, 0, 4_000), (64, 100_000, 0, 1_000), (64, 10**6, 100, 100)],
+    ids=["per handler", "in total", "by size", "set by the caller"],
+)
+def test_fast_handlers_raise_the_limit_to_its_cap(concurrency: int, bytes_max: int, limit: int, expected: int) -> None:
+    partition = Partition(0, limit or prefetch_limit(concurrency))
+    run_instantly(Prefetch([partition], concurrency, bytes_max, limit), partition, 12)
+    assert expected / HYSTERESIS < partition.credit < expected * HYSTERESIS
+
+
+def test_a_raised_limit_falls_when_the_handlers_become_slow() -> None:
+    worker = Worker([10**6], concurrency=8, steps=20)
+    run_instantly(worker.prefetch, worker.partitions[0], 12)
+    worker.run(1)
+    assert worker.held > 1_000
+    worker.run(WAIT_CHECKS + 3)
+    assert worker.held <= prefetch_limit(8)
 
 
 def test_large_messages_lower_the_limit() -> None:

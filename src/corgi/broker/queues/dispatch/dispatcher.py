@@ -35,6 +35,7 @@ from corgi.broker.queues.dispatch.withheld import Withheld
 from corgi.state.settled import Settled
 
 RUN_MAX = 64  # messages of one queue that a worker receives at once
+LONG_RUN_FACTOR = 4  # for a worker that finishes whole runs within one write
 EXPIRED_MAX = 10_000  # nothing is delivered while this many expired messages wait to be settled
 
 assert RUN_MAX <= CAREFUL_MAX
@@ -183,7 +184,8 @@ class Dispatcher:
         if queue is None or held_up or self.throttle.controls is not NO_CONTROLS or self.leases.busy:
             return []
         unhandled = sum([offset not in acknowledged for offset in queue.out])
-        return self.turns.continue_run(queue, taker, min(limit, taker.run_max - unhandled))
+        run = min(max(taker.run_max, 2 * len(acknowledged)), LONG_RUN_FACTOR * taker.run_max)
+        return self.turns.continue_run(queue, taker, min(limit, run - unhandled))
 
     def _allowance(self, limit: int) -> int:
         return 0 if self.purging or len(self.expired) >= EXPIRED_MAX else self.throttle.allowance(limit)

@@ -9,6 +9,9 @@ The leader of each partition delivers up to that partition's *credit* of unsettl
    budget to what it can start promptly.
 3. Paused partitions resume as handlers become free, least recently served first.
 
+Each refill of a credit costs a consensus round. Unless the caller sets the limit, it therefore rises to the number of
+messages that the worker starts between two checks.
+
 This module does no I/O and reads no clock.
 """
 
@@ -25,6 +28,8 @@ WAIT_CHECKS = 3
 BACKLOG_CHECKS = 2  # consecutive checks at its credit after which a partition has a backlog
 PREFETCH_PER_HANDLER = 4
 PREFETCH_MIN = 16
+FAST_PREFETCH_MAX = 4_000
+FAST_PER_HANDLER = 250  # after a crash, each of them waits for a round before it starts (``suspects``)
 RATE_WEIGHT = 0.3  # of the latest interval in the average rate
 HYSTERESIS = 1.5  # a credit changes only by at least this factor, since each change costs a request
 
@@ -61,7 +66,7 @@ class _Usage:
 
 
 def prefetch_limit(concurrency: int) -> int:
-    """Return how many messages a worker may hold, including those that are running."""
+    """Return how many messages a worker with slow handlers may hold, including those that are running."""
     return concurrency + max(PREFETCH_MIN, PREFETCH_PER_HANDLER * concurrency)
 
 
@@ -82,6 +87,7 @@ class Prefetch:
         self._concurrency = concurrency
         self._bytes_max = bytes_max
         self._budget = self._limit = limit or prefetch_limit(concurrency)
+        self._fast_limit = limit or min(FAST_PREFETCH_MAX, FAST_PER_HANDLER * concurrency)
         self._share = even_credit(self._budget, len(partitions))
         self._paused: deque[CreditedPartition] = deque()
         self._started = 0  # since the last check
@@ -122,12 +128,14 @@ class Prefetch:
         self._rate += (started - self._rate) * RATE_WEIGHT
         for partition, usage in self._usage.items():
             usage.full_checks = usage.full_checks + 1 if usage.peak >= partition.credit else 0
-        sustainable = self._concurrency + int(self._rate)
         waits = [since for partition in self._usage if (since := partition.ready_since) is not None]
         overloaded = bool(waits) and self.checks - min(waits) > WAIT_CHECKS
+        if overloaded and self._budget > self._limit:  # the handlers are no longer fast
+            self._rate = min(self._rate, started)
+        sustainable = self._concurrency + int(self._rate)
         budget = sustainable if overloaded else max(self._budget, sustainable)
         by_size = max(self._concurrency, int(self._bytes_max / self._message_bytes))
-        self._budget = min(budget, self._limit, by_size)
+        self._budget = min(budget, max(self._limit, min(sustainable, self._fast_limit)), by_size)
         if overloaded:
             self._pause()
         else:
