@@ -3,6 +3,7 @@
 import asyncio
 import logging
 import socket
+from collections import Counter
 from collections.abc import AsyncIterator
 from unittest.mock import Mock
 
@@ -27,7 +28,7 @@ from corgi.paxos.messages import PeerHello
 from corgi.runtime import listening, net
 from corgi.runtime.connection import FRAMES_PER_TURN, FrameConnection, Hold
 from corgi.runtime.net import Listener
-from corgi.runtime.turn import Turn
+from corgi.runtime.turn import READERS_PER_TURN, Turn
 from corgi.wire import messages as m
 from corgi.wire.frame import FRAME, encode_frame
 from corgi.wire.receiver import Scratch
@@ -277,6 +278,26 @@ async def test_busy_client_does_not_starve_others(port: Port) -> None:
     await until(lambda: sum(turns.values()) == 2000)
     assert max(turns.values()) <= FRAMES_PER_TURN
     await probe.close()
+
+
+async def test_a_burst_of_clients_is_served_over_several_iterations(port: Port) -> None:
+    probes = [await Probe.connect(port.port) for _ in range(3 * READERS_PER_TURN + 1)]
+    served: Counter[int] = Counter()
+
+    def answer(session: ClientSession, correlation: int, *_: object) -> None:
+        served[port.turn.number] += 1
+        session.reply(correlation, m.Pong())
+
+    port.events.answer = answer
+    for _ in range(2):  # the deferred connections are read again
+        for probe in probes:
+            probe.request(m.Ping())
+        await probes.pop().close()
+        for probe in probes:
+            assert (await probe.take()).message == m.Pong()
+    assert max(served.values()) <= READERS_PER_TURN
+    for probe in probes:
+        await probe.close()
 
 
 async def test_the_same_correlation_twice_is_an_error(port: Port) -> None:

@@ -11,6 +11,7 @@ import asyncio
 import socket
 from collections import deque
 from enum import IntEnum
+from functools import partial
 from typing import Protocol, cast
 
 from corgi.base.errors import CorgiError
@@ -35,6 +36,7 @@ class Hold(IntEnum):
     OUTPUT = 4  # the other side is not reading its output
     ASKED = 8  # the broker requested a pause
     QUOTA = 16  # its user is over the quota of bytes per second
+    CROWDED = 32  # too many other clients have sent requests in this loop iteration
 
 
 class Owner(Protocol):
@@ -88,6 +90,7 @@ class FrameConnection(asyncio.BufferedProtocol):
         self.secure = False  # it uses TLS; final before the first frame, like ``certificate``
         self.certificate = ""  # the name in the other side's verified certificate, if it presented one
         self.closed = False
+        self.deferrable = False  # it belongs to a client, so it may have to wait for others
         self.bytes_received = 0
         self.bytes_queued = 0
         self.output_max = output_max
@@ -145,6 +148,12 @@ class FrameConnection(asyncio.BufferedProtocol):
         frames = self.receiver.received(nbytes)
         if frames:
             self._turn_frames += len(frames)
+            if self.deferrable and not self._holds:
+                if self._turn.readers_left:
+                    self._turn.readers_left -= 1
+                else:
+                    self.hold(Hold.CROWDED)
+                    self._turn.defer(partial(self.release, Hold.CROWDED))
             if self._holds or self._turn_frames > FRAMES_PER_TURN:
                 self._waiting.extend(frames)
                 self.hold(Hold.FAIRNESS)

@@ -274,7 +274,7 @@ class Unidentified:
             self._listener.peers.accept(connection, frame)
             return
         port = ClientPort(connection, self._listener)
-        connection.owner = port
+        connection.owner, connection.deferrable = port, True
         port.frame_received(frame)
 
     def protocol_failed(self, error: CorgiError) -> None:

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from queue_world import GROUP, TOPIC, World
+from queue_world import GROUP, TOPIC, Client, World
 
 from corgi.base.ids import Offset, TopicId
 from corgi.base.records import encode_batch
@@ -20,7 +20,7 @@ from corgi.broker.queues.dispatch.turns import Turns
 from corgi.state.index import PartitionLog
 from corgi.state.settled import Settled, Settlement, ranges_of, settle
 from corgi.wire.messages import Produce
-from corgi.wire.queue_messages import SettleMessages
+from corgi.wire.queue_messages import SettleMessages, Work, WorkEnded
 from effort import cases
 
 
@@ -180,3 +180,16 @@ def test_a_run_is_not_continued_while_another_key_waits() -> None:
     world.publish(b"b")
     acknowledge(world, 0)
     assert world.client.taken == [0, 1, 2, 3, 4, 20]
+
+
+def test_a_fleet_learns_of_an_ended_partition_in_steps() -> None:
+    world, clients = World(), [Client() for _ in range(1_000)]
+    node = world.nodes[world.leader()]
+    for number, client in enumerate(clients):
+        node.client_request(client, 1, Work(1, TOPIC, 0, "app", f"w{number}", 1, session_ms=60_000), memoryview(b""))
+    world.run(0.5)
+    node.stop(5.0)
+    assert 0 < sum(len(client.pushes) for client in clients) <= 400
+    for _ in range(5):
+        node.flush()
+    assert all(list(map(type, client.pushes)) == [WorkEnded] for client in clients)

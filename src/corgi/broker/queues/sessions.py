@@ -29,7 +29,7 @@ from corgi.broker.queues.partition import GroupConsumers, Partition
 from corgi.broker.queues.workers import Attachment, Worker
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.service import Handler, Service, plain
-from corgi.broker.service.steps import in_steps
+from corgi.broker.service.steps import STEP, in_steps
 from corgi.state.outcomes import Outcome
 from corgi.state.settings import cleanup_groups
 from corgi.state.settled import Settlement, Try
@@ -327,13 +327,25 @@ class WorkerSessions(Service):
 
     def _ended(self, part: Partition, error: int, text: str) -> None:
         self._heartbeat_barriers.tick()  # the ticks stop with the last partition
+        uninformed = []
         for work in part.works.values():
             for worker in cast("Iterable[Worker]", work.workers.values()):
-                worker.end(error, text)
+                if not worker.ended:
+                    worker.ended = True
+                    uninformed.append(worker)
                 self._lost.pop(worker, None)
                 mine = self._workers.get(worker.client)
                 if mine is not None and mine.get(worker.attachment.number) is worker:
                     del mine[worker.attachment.number]
+
+        def notify(worker: Worker) -> int:
+            worker.notify_ended(error, text)
+            return REQUEST_WEIGHT
+
+        if len(uninformed) * REQUEST_WEIGHT <= STEP:
+            list(map(notify, uninformed))
+        else:  # each costs a socket write
+            self._host.steps.run(in_steps(uninformed, notify))
 
     @staticmethod
     def _reset(work: GroupConsumers) -> None:

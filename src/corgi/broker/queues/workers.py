@@ -124,8 +124,11 @@ class Worker:
         """Deliver nothing more, and notify the client."""
         if not self.ended:
             self.ended = True
-            if not self.client.closed:
-                self.client.push(WorkEnded(self.attachment.number, error, text, (), timed_out), ())
+            self.notify_ended(error, text, timed_out=timed_out)
+
+    def notify_ended(self, error: int, text: str, *, timed_out: bool = False) -> None:
+        if not self.client.closed:
+            self.client.push(WorkEnded(self.attachment.number, error, text, (), timed_out), ())
 
     def request_reattach(self, error: int = NOT_LEADER, text: str = "report the messages in flight again") -> None:
         """Ask the client to attach again, and report its messages in flight and the keys of deleted ones."""
