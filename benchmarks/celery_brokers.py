@@ -30,6 +30,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from benchmarks import celery_load
 from benchmarks.brokers.packages import Packages
+from benchmarks.brokers.report import aligned, ratio, shown
 from benchmarks.brokers.servers.rabbitmq import RabbitMQ
 
 import corgi
@@ -41,6 +42,9 @@ from corgi.server.ports import reserve_free
 PARTS = ("rates", "failover", "long", "kill", "eta")
 MULTIPLIERS = (4, 64)
 WAIT_S = 120.0
+SINGLE_TASKS = 100
+SINGLE_APART_S = 0.01
+RABBITMQ = "RabbitMQ, quorum queue"
 _numbers = itertools.count()
 
 
@@ -83,11 +87,17 @@ class Run:
                     os.killpg(process.pid, signal.SIGKILL)
 
 
-def drain_rate(run: Run, multiplier: int, count: int) -> float:
+def drain(run: Run, multiplier: int, count: int) -> tuple[float, float]:
+    """Return the tasks per second of a backlog, and then the idle worker's p50 in ms from `delay()` to the start."""
     run.fill(count)
     with run.worker(multiplier):
-        times = sorted(at for _, at in run.started(count))
-    return (len(times) - 1) / (times[-1] - times[0])
+        times, sent = sorted(at for _, at in run.started(count)), {}
+        for number in range(count, count + SINGLE_TASKS):
+            time.sleep(SINGLE_APART_S)
+            sent[number] = time.monotonic()
+            run.send(number)
+        waits = [at - sent[number] for number, at in run.started(count + SINGLE_TASKS) if number in sent]
+    return (len(times) - 1) / (times[-1] - times[0]), statistics.median(waits) * 1000
 
 
 def delay_ms(run: Run, count: int = 300) -> float:
@@ -100,15 +110,19 @@ def delay_ms(run: Run, count: int = 300) -> float:
 
 
 def rates(brokers: dict[str, tuple[str, str]], folder: Path, rounds: int, count: int) -> None:
-    found: dict[tuple[str, int], list[float]] = defaultdict(list)
+    found: dict[tuple[str, object], list[float]] = defaultdict(list)
     for _, multiplier, (name, (url, _)) in itertools.product(range(rounds), MULTIPLIERS, brokers.items()):
-        found[name, 0].append(delay_ms(Run(url, folder)))
-        found[name, multiplier].append(drain_rate(Run(url, folder), multiplier, count))
-    print("| broker | tasks/s, multiplier 4 | tasks/s, multiplier 64 | `delay()` p50 | a published task is |")
-    print("|---|---|---|---|---|")
+        found[name, "delay"].append(delay_ms(Run(url, folder)))
+        rate, start_ms = drain(Run(url, folder), multiplier, count)
+        found[name, multiplier].append(rate)
+        found[name, "start"].append(start_ms)
+    keys = (*MULTIPLIERS, "delay", "start")
+    rows = [["", *(f"tasks/s at {one}" for one in MULTIPLIERS), "delay() p50, ms", "start p50, ms", "a task is"]]
     for name, (_, durability) in brokers.items():
-        small, large, delay = (statistics.median(found[name, key]) for key in (*MULTIPLIERS, 0))
-        print(f"| {name} | {small:,.0f} | {large:,.0f} | {delay:.2f} ms | {durability} |", flush=True)
+        rows.append([name, *(shown(statistics.median(found[name, key])) for key in keys), durability])
+    if RABBITMQ in brokers:
+        rows.append(["Corgi / RabbitMQ", *(ratio(found["Corgi", key], found[RABBITMQ, key]) for key in keys), ""])
+    print(aligned(rows), flush=True)
 
 
 def failover(run: Run, cluster: LocalCluster, count: int = 10_000) -> str:
@@ -204,7 +218,7 @@ def start_peers(stack: ExitStack, folder: Path, names: list[str], *, install: bo
         else:
             found["Redis, defaults"] = start_redis(stack, folder / "redis"), "in the memory of 1 node"
             url = start_redis(stack, folder / "redis-synced", "--appendonly", "yes", "--appendfsync", "always")
-            found["Redis, `appendfsync always`"] = url, "synced on the disk of 1 node"
+            found["Redis, appendfsync always"] = url, "synced on the disk of 1 node"
     if "rabbitmq" in names:
         if shutil.which("rabbitmq-server") is None:
             print("RabbitMQ is skipped: it needs rabbitmq-server", file=sys.stderr)
@@ -212,7 +226,7 @@ def start_peers(stack: ExitStack, folder: Path, names: list[str], *, install: bo
             rabbit = RabbitMQ(folder / "rabbitmq", packages, synced=True)
             stack.callback(rabbit.stop)
             rabbit.start()
-            found["RabbitMQ, quorum queue"] = f"amqp://127.0.0.1:{rabbit.ports[0]}", rabbit.acknowledged()
+            found[RABBITMQ] = f"amqp://127.0.0.1:{rabbit.ports[0]}", rabbit.acknowledged()
     return found
 
 

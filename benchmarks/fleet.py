@@ -34,16 +34,17 @@ from corgi.server.local import LocalCluster, LocalOptions
 from corgi.server.local_node import LocalNode
 
 TOPIC = "jobs"
-PATIENCE_S = 300.0
+PATIENCE_S = 900.0
 PROCESS_WORKERS = 2_500  # each has three sockets
 PUBLISH_S = 0.01
 SETTLE_S = 8.0  # for workers to fall asleep
 
 WORKERS = """
-import asyncio, gc, json, logging, os, sys, time, uvloop, corgi
-from corgi.client.consume.leases import queue_source
+import asyncio, contextlib, gc, json, logging, os, sys, time, uvloop, corgi
 
-queue_source.keep_leases = lambda shell: None
+with contextlib.suppress(ImportError):  # earlier releases have no such thread
+    from corgi.client.consume.leases import queue_source
+    queue_source.keep_leases = lambda shell: None
 logging.disable(logging.ERROR)
 gc.disable()
 os.nice(5)
@@ -77,6 +78,8 @@ class Fleet:
     ) -> None:
         self._cluster, self._mq, self._workers, self._count = cluster, mq, workers, count
         self._published = 0
+        self.down = (0.0, 0.0)  # when node 3 was killed, and when it was ready again
+        self.phases: dict[str, dict[str, float | None]] = {}
         self._runs: Counter[int] = Counter()
 
     async def progress(self) -> tuple[int, int, float]:
@@ -119,12 +122,15 @@ class Fleet:
                 await asyncio.sleep(0.1)
 
     def suspicions(self) -> int:
+        """Count the suspicions of running nodes. A killed one is silent until the kernel has closed its sockets."""
         lines = [line for node in self._cluster.nodes for line in node.log.read_text().splitlines()]
-        return sum("silent for" in line or "without a majority for" in line for line in lines)
+        events = [json.loads(line) for line in lines if "silent for" in line or "without a majority for" in line]
+        first, last = self.down
+        return sum(not (first <= one["monotonic_s"] <= last and one["detail"].startswith("node 3,")) for one in events)
 
     @asynccontextmanager
     async def phase(self, name: str, *, same_nodes: bool = True) -> AsyncIterator[None]:
-        """Print a row of figures for the block."""
+        """Record the figures of the block."""
         before, began, suspicions = await self.progress(), time.monotonic(), self.suspicions()
         used_s = cpu_s(self._cluster)
         yield
@@ -140,8 +146,12 @@ class Fleet:
             "longest lag so far, ms": max(one.counters.get("loop_lag_max_ms", 0) for one in await self._mq.status()),
             "largest node, MB": max(map(resident_mb, self._cluster.nodes)),
         }
-        shown = {key: value for key, value in row.items() if value is not None}
-        print(f"{name}: {json.dumps(shown, ensure_ascii=False)}", flush=True)
+        self.phases[name] = row
+
+    def print_table(self) -> None:
+        for title in ("", *next(iter(self.phases.values()), ())):
+            cells = [row[title] if title else name for name, row in self.phases.items()]
+            print(f"{title:<24}", *(f"{'–' if cell is None else cell:>14}" for cell in cells), flush=True)
 
 
 def resident_mb(node: LocalNode) -> int:
@@ -165,7 +175,8 @@ async def measure(cluster: LocalCluster, options: argparse.Namespace) -> None:
             counts = [min(left, PROCESS_WORKERS) for left in range(options.workers, 0, -PROCESS_WORKERS)]
             processes = [stack.enter_context(start_workers(servers, count, environment)) for count in counts]
             fleet = Fleet(cluster, mq, processes, options.workers)
-            async with fleet.phase(f"{options.workers:,} workers join"):
+            stack.callback(fleet.print_table)
+            async with fleet.phase("joining"):
                 await fleet.until_attached()
             await asyncio.sleep(SETTLE_S)
             async with fleet.phase("idle"):
@@ -173,10 +184,11 @@ async def measure(cluster: LocalCluster, options: argparse.Namespace) -> None:
             async with fleet.phase(f"{options.rate:,} jobs/s"):
                 await fleet.work(options.rate, options.seconds)
             if options.restart:
-                async with fleet.phase("a node is killed and restarts", same_nodes=False):
-                    cluster.kill(3)
+                async with fleet.phase("node restart", same_nodes=False):
+                    killed_at = cluster.kill(3)
                     cluster.ended()
                     await asyncio.to_thread(cluster.start_nodes, [cluster.node(3)])
+                    fleet.down = killed_at, time.monotonic()
                     await fleet.until_attached()
                     await fleet.work(10, RETURN_S)
                     await fleet.until_attached()
@@ -197,7 +209,8 @@ def main() -> None:
         if options.old is not None:
             releases["old"] = {**os.environ, "PYTHONPATH": str(unpacked(options.old.resolve(), folder / "release"))}
         for release, environment in releases.items():
-            print(f"{release} release")
+            if options.old is not None:
+                print(f"{release} release")
             kind = TlsCluster if options.secure else LocalCluster
             with kind(LocalOptions(folder / release, environment=environment)) as cluster:
                 time.sleep(RETURN_S)

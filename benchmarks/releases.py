@@ -1,6 +1,6 @@
 """The cost of single messages and of idle nodes, compared with an older release in the same run.
 
-    python benchmarks/releases.py corgi_mq-0.2.0-py3-none-any.whl
+    python benchmarks/releases.py corgi_mq-0.3.0-py3-none-any.whl
 
 The argument is the old release's wheel, or the folder that contains its ``corgi`` package. Three nodes of each release
 run at once, and this release's SDK uses them in turns. Only the rows for jobs use each release's own SDK, because
@@ -23,6 +23,8 @@ from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
 
+from confluent_kafka import Producer
+
 import corgi
 from corgi.bench.failover import FailoverOptions, failover
 from corgi.bench.target import Target, fresh_topic
@@ -30,6 +32,7 @@ from corgi.server.local import LocalCluster, LocalOptions
 
 VALUE = bytes(100)
 TRICKLE = 100
+BULK = 100_000  # messages per round
 WARM_UP = 100  # publishes
 SETTLE_S = 1.5  # for background work to end before idle nodes are measured
 RETURN_S = 7.0  # for leadership to return to a node that has restarted, or was the last to start
@@ -84,6 +87,24 @@ async def publish(cluster: LocalCluster, count: int, *, queues: bool) -> Figures
         used = cpu_s(cluster) - before
     name = "publish to a queue" if queues else "publish"
     return {f"{name}: CPU, ms": used / count * 1000, f"{name}: p50, ms": statistics.median(waits) * 1000}
+
+
+async def bulk(cluster: LocalCluster) -> Figures:
+    """Publish messages of 1 KiB as fast as librdkafka can."""
+    async with corgi.connect(cluster.native) as mq:
+        topic, value = fresh_topic(), os.urandom(1024)
+        await mq.topics.create(topic, partitions=3)
+        settings = {"enable.idempotence": True, "queue.buffering.max.messages": BULK, "log_level": 0}
+        producer = Producer({"bootstrap.servers": cluster.kafka, **settings})
+        for count in (WARM_UP, BULK):
+            before, began = cpu_s(cluster), time.perf_counter()
+            for number in range(count):
+                producer.produce(topic, value, partition=number % 3)
+            producer.flush(60)
+        took_s, used_s = time.perf_counter() - began, cpu_s(cluster) - before
+        stored = sum((await mq.topics.offsets(topic)).values()) - WARM_UP
+        await mq.topics.delete(topic)
+    return {"bulk publish: messages/s": stored / took_s, "bulk publish: CPU, µs": used_s / stored * 1e6}
 
 
 async def jobs(cluster: LocalCluster, count: int, keys: int, way: str) -> Figures:
@@ -174,7 +195,7 @@ def main() -> None:
     parser.add_argument(
         "--only",
         nargs="+",
-        choices=["idle", "publish", "queue", "keyed", "keyless", "ordered", "trickle", "receiver", "failover"],
+        choices=["idle", "publish", "queue", "bulk", "keyed", "keyless", "ordered", "trickle", "receiver", "failover"],
     )
     options = parser.parse_args()
     if not options.old.exists():
@@ -183,6 +204,7 @@ def main() -> None:
         "idle": partial(idle, seconds=options.idle_seconds),
         "publish": partial(publish, count=options.messages, queues=False),
         "queue": partial(publish, count=options.messages, queues=True),
+        "bulk": bulk,
         "keyed": partial(jobs, count=options.jobs, keys=10_000, way="run"),
         "keyless": partial(jobs, count=options.jobs, keys=0, way="run"),
         "ordered": partial(jobs, count=options.jobs // 6, keys=1, way="run"),
@@ -193,8 +215,8 @@ def main() -> None:
     with ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="corgi-releases-")))
         environment = {**os.environ, "PYTHONPATH": str(unpacked(options.old.resolve(), folder / "release"))}
-        old = stack.enter_context(LocalCluster(LocalOptions(folder / "old", environment=environment)))
-        new = stack.enter_context(LocalCluster(LocalOptions(folder / "new")))
+        old = stack.enter_context(LocalCluster(LocalOptions(folder / "old", kafka_port=0, environment=environment)))
+        new = stack.enter_context(LocalCluster(LocalOptions(folder / "new", kafka_port=0)))
         time.sleep(RETURN_S)
         print(f"{'':<30} {'old':>8} {'new':>8}   new / old")
         for name in options.only or parts:

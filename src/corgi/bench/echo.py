@@ -36,6 +36,7 @@ class EchoOptions:
     partitions: int = 8
     durability: str = "fsync"
     warm_up_share: float = 0.1  # share of the records excluded at the start
+    keys: int = 0  # distinct keys at a fixed rate; 0 publishes without keys
 
     def check(self) -> None:
         """Raises CorgiError "invalid-argument"."""
@@ -75,7 +76,8 @@ async def _at_rate(mq: Corgi, topic: str, options: EchoOptions) -> None:
     stamps = Stamps(options.size)
     pending: list[PendingReceipt] = []
     async for number, due_s in schedule(options.rate, options.records):
-        pending.append(mq.publish_nowait(topic, stamps.value(number, due_s)))
+        key = b"%d" % (number % options.keys) if options.keys else None
+        pending.append(mq.publish_nowait(topic, stamps.value(number, due_s), key=key))
     for receipt in pending:
         await receipt
 
