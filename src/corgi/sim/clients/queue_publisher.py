@@ -39,7 +39,7 @@ class QueuePublisher:
     async def run(self) -> None:
         interval_s = self._chance.choice((0.05, 0.1, 0.3))
         pending: set[asyncio.Task[None]] = set()
-        while self._topic.context.producing:
+        while self._topic.context.producing or not self._published:  # an outage may have delayed the topic
             for _ in range(self._chance.choice((1, 1, 2, 8))):
                 task = self._loop.create_task(self._send())
                 pending.add(task)

@@ -101,7 +101,7 @@ QUEUE_FEATURE_MUTANTS: dict[str, Mutant] = {
     "index-holes-are-empty": Mutant(
         "a lookup waits for index runs that were lost or torn",
         (seal_runs_early, treat_holes_as_empty),
-        ("queue-lookup", "queue-lost", "queue-results", "key-order", "stuck"),
+        ("queue-lookup", "queue-lost", "queue-results", "key-order", "stuck", "trace-wrong"),
         rate=0.15,
         options=_with(features.LOOKUPS, faults=("power-all", "kill")),
     ),
