@@ -262,6 +262,11 @@ def test_the_handlers_of_consumer_groups_run() -> None:
     assert run(7, 1, replace(options, short=True, minimum=False))["group_attempts"]
 
 
+def test_transactional_clients_are_killed() -> None:
+    options = replace(BARE, transactions=True, nodes=1, faults=("kill",))
+    assert any(run(seed, 1, options)["transactor_kills"] for seed in range(1, 21))
+
+
 def test_groups_and_transactions_pass() -> None:
     run_until_met(OF_GROUPS, first=401, least=6, most=30, options=Options(groups=True, transactions=True, queues=False))
 

@@ -131,7 +131,7 @@ class TransactionalClient:
         if machine is not self.machine or not machine.alive or self.healed:
             return
         fate = self.chance.random()
-        if not self.context.history.transactions:  # a short run could end before the first one
+        if not self.transactions:  # a short run could end before the first one
             self.world.after(self.chance.expovariate(1 / self.plan.life_s), self._inject_fault, machine)
         elif fate < 0.5:
             machine.loop.stand_still(self.chance.choice((0.3, 1.5, 5.0)))
