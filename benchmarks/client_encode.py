@@ -71,6 +71,9 @@ class AgreeableNode:
     def buffered(self) -> int:
         return 0
 
+    def awaits_answer(self) -> bool:
+        return False
+
     def heard_at(self) -> float:
         return self._shell.loop.time()
 

@@ -71,7 +71,8 @@ async def no_topic(mq: corgi.Corgi) -> Values:
 
 
 async def a_topic(mq: corgi.Corgi) -> Values:
-    await mq.topics.create("spare", partitions=1, exist_ok=True)
+    await no_topic(mq)  # an earlier case may have made it a queue
+    await mq.topics.create("spare", partitions=1)
     return {}
 
 
