@@ -95,6 +95,7 @@ def test_members_of_all_clients_take_each_message_once_in_the_order_of_its_key(
 def test_a_rolling_restart_stalls_no_key(cluster: LocalCluster, topic: str) -> None:
     """Workers and share consumers are busy throughout. A stalled key would wait 30 s for its lock or session."""
     asyncio.run(_publish(cluster, topic, range(KEYS)))
+    _configure(cluster.kafka, "app", {"share.record.lock.duration.ms": "30000"})  # another test shortens it
     said = threading.Condition()
     sharers = [Sharer(client, cluster.kafka, topic, 0, said) for client in ("java", "franz-go", "librdkafka")]
     try:

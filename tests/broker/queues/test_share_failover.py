@@ -62,6 +62,19 @@ def test_a_member_that_dropped_its_acknowledgements_receives_the_messages_again(
     assert (one.ask({0: ACCEPT, 2: RELEASE}, fetch=False), two.ask(), two.has) == ("", "", {1: 1, 2: 2})
 
 
+@pytest.mark.parametrize("delivered_again", [False, True])
+def test_a_message_of_an_earlier_leader_that_is_released_does_not_wait_for_its_old_lock(delivered_again: bool) -> None:
+    """The member arrives before the new leader has looked up the queue, and fetches before its release is written."""
+    world, _, _ = holding()
+    world.hand_over()
+    one = returning(world)
+    if delivered_again:
+        assert (one.ask(), one.has) == ("", {0: 1, 2: 1})
+    one.ask({0: RELEASE, 2: RELEASE})
+    one.ask(wait_s=1.0)
+    assert one.has == {0: 2, 2: 2}
+
+
 def test_a_new_session_on_the_same_leader_receives_its_messages_again_a_few_times() -> None:
     world, _, two = holding()
     received = []

@@ -64,6 +64,11 @@ class Queue:
         """No message that waits for delivery is before this offset."""
         return self.known[0] if self.known else self.next
 
+    @property
+    def packable(self) -> bool:
+        """Whether a QueueTable would keep ``cleared``. Without it, a released message would wait for its old lock."""
+        return self.cleared <= self.known[0] if self.known else self.cleared < self.next
+
 
 class QueueTable:
     """Queues without a reader and without messages in flight, in sorted arrays. Only the head of each is kept."""

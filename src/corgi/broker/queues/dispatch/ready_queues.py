@@ -175,7 +175,7 @@ class ReadyQueues:
         return len(self.unpacked) > UNPACKED_MIN and self._host.packing
 
     def pack(self, queue: Queue) -> None:
-        if queue.reader is None:
+        if queue.reader is None and queue.packable:
             del self.unpacked[queue.name]
             self.packed.put(queue)
 
