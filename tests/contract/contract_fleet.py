@@ -105,7 +105,11 @@ class Fleet:
         return client.wait_for(lambda: client.connection.persist(question, "answer the suite"), PATIENCE_S)
 
     def leader(self) -> int:
-        return max((group.term, group.leader) for node in self.ask(corgi.Corgi.status) for group in node.groups)[1]
+        return self.tenure()[1]
+
+    def tenure(self) -> tuple[int, int]:
+        """Return the latest term and its leader."""
+        return max((group.term, group.leader) for node in self.ask(corgi.Corgi.status) for group in node.groups)
 
     def stop_node(self, number: int) -> None:
         process = self.cluster.node(number).process

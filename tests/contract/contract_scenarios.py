@@ -124,10 +124,13 @@ def poison(fleet: Fleet) -> None:
         pause(1)
         team.release(RUNNING[1])
         team.until("the poison task was dead-lettered", team.dead_letters, (ATTEMPTS + 2) * 2 * SESSION_S)
-        # The first crash is free if the broker cannot tell which task caused it. Each may interrupt other tasks.
-        starts = dict.fromkeys(team.sent, range(1, ATTEMPTS + 2)) | {"poison": (ATTEMPTS, ATTEMPTS + 1)}
+        # The first crash is free if the broker cannot tell which task caused it. So is one during a change of leader,
+        # as when the node of an earlier scenario takes its group back. Each crash may interrupt other tasks.
+        most = ATTEMPTS + 1 + (fleet.tenure() != tenure)
+        starts = dict.fromkeys(team.sent, range(1, most + 1)) | {"poison": range(ATTEMPTS, most + 1)}
         verify(team, starts, failed={"poison"})
 
+    tenure = fleet.tenure()
     fleet.each(crash_repeatedly)
 
 
