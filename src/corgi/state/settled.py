@@ -32,6 +32,7 @@ from corgi.state.commands import Natural
 from corgi.state.cursors import NAME_MAX, SETTLEMENT, CheckpointKey
 from corgi.state.index import PartitionLog
 from corgi.state.retry_table import NO_RETRIES, RetryTable, Try, is_timed
+from corgi.state.session_table import updated_sessions
 from corgi.state.settings import compacted
 
 __all__ = ["Settled", "SettledKey", "SettledSets", "Settlement", "Try"]
@@ -377,10 +378,7 @@ def settle(settled: Settled, settlement: Settlement, end: Offset, level: Level =
     if settlement.tries or settlement.given or (tries and settlement.done):
         tries = _retries_after(Settled(floor, pieces, tries), settlement, end, level)
     if settlement.joined or settlement.left:
-        present = workers.copy() if isinstance(workers, dict) else dict(workers)  # dict() is slow after a removal
-        for name in settlement.left:
-            present.pop(name, None)
-        present.update(settlement.joined)
+        present = updated_sessions(workers, settlement.left, settlement.joined)
         limit = WORKERS_MAX if level >= levels.LARGE_RETRY_TABLES else LEVEL_2_WORKERS_MAX
         if len(present) > limit:
             raise CorgiError("overloaded", f"at most {limit} clients of a group can consume one partition")
