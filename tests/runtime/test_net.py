@@ -379,6 +379,7 @@ async def test_a_client_that_never_reads_is_cut_off_by_time(port: Port, monkeypa
     probe.request(m.Ping())
     await until(lambda: port.events.requests)
     session = port.events.requests[0][0]
+    await until(lambda: all(one.established for one in port.listener.connections))  # the sweep now skips them
     probe.writer.transport.pause_reading()  # type: ignore[attr-defined]
     while session.buffered() < CLIENT_OUTPUT_HIGH:
         session.push(m.Deliver(1, Offset(0), (256 * KIB,)), (b"x" * 256 * KIB,))

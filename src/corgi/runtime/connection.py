@@ -91,6 +91,7 @@ class FrameConnection(asyncio.BufferedProtocol):
         self.certificate = ""  # the name in the other side's verified certificate, if it presented one
         self.closed = False
         self.deferrable = False  # it belongs to a client, so it may have to wait for others
+        self.established = False  # it has no deadline, unless its output stalls
         self.bytes_received = 0
         self.bytes_queued = 0
         self.output_max = output_max
@@ -105,7 +106,7 @@ class FrameConnection(asyncio.BufferedProtocol):
         self._unwanted = False  # aborted, possibly before it was established
         self._said_eof = False
         self._notify_drained = False
-        self._kernel_full = False  # as of the last write
+        self.kernel_full = False  # as of the last write
         self._turn_number = 0
         self._turn_frames = 0
         self._turn_bytes = 0
@@ -197,7 +198,7 @@ class FrameConnection(asyncio.BufferedProtocol):
 
     def buffered(self) -> int:
         """Like ``waiting``. A result of CLIENT_OUTPUT_LOW or more also requests an ``output_drained`` call."""
-        if not self._kernel_full and self.outbox.bytes < CLIENT_OUTPUT_LOW:
+        if not self.kernel_full and self.outbox.bytes < CLIENT_OUTPUT_LOW:
             return self.outbox.bytes
         size = self.waiting()
         if size >= CLIENT_OUTPUT_LOW:
@@ -243,7 +244,7 @@ class FrameConnection(asyncio.BufferedProtocol):
             else:
                 transport.writelines(buffers)
             left = transport.get_write_buffer_size()
-            self._kernel_full = left > 0
+            self.kernel_full = left > 0
             if left > self.output_max:
                 self.owner.output_overflowed()
                 return

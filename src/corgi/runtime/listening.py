@@ -58,7 +58,7 @@ class Listening(ABC):
 
     @abstractmethod
     def check_connection(self, connection: FrameConnection, now: float) -> None:
-        """Close the connection if it has stalled. Called once a second."""
+        """Close the connection if it has stalled. Called once a second, unless it is established and keeps up."""
 
     async def bind(self, host: str, port: int) -> int:
         """Bind the port and return it. Port 0 picks a free one. Connections are accepted only after ``listen``.
@@ -145,7 +145,7 @@ class Listening(ABC):
                 self.check_connection(connection, self._turn.loop.time())
 
         self._warned = 0
-        sweep(list(self.connections), check)
+        sweep([one for one in self.connections if one.kernel_full or not one.established], check)
         self._sweep = self._turn.loop.call_later(SWEEP_S, self._sweep_connections)
 
 

@@ -220,11 +220,13 @@ class ClientPort:
     # Called by the listener
 
     def watch(self, now: float) -> None:
-        """Disconnect a client that has read nothing for STALL_S, or is late to log in. Called once a second."""
+        """Disconnect a client that has read nothing for STALL_S, or is late to log in."""
         if self._guard is not None and self._guard.stranger and not self.closed:
             self._since = now if self._since is None else self._since
             if now - self._since > HELLO_S and not self._pending:
                 self.protocol_failed(CorgiError("timeout", f"the client did not log in within {HELLO_S:.0f} s"))
+        else:
+            self._connection.established = True
         if self._unread.seconds(self._connection, now) > STALL_S:
             self._cut_off(f"has read nothing for {STALL_S:.0f} s")
 

@@ -42,6 +42,7 @@ RECENT_SHARE = 1 / 3  # for this fraction of a session timeout, a confirmation o
 PATIENT_SESSION_MS = 3_000  # with such a session timeout, the answer to a heartbeat may wait for a tick
 DATED_SHARE = 0.1  # of the session timeout: the oldest barrier that answers a dated heartbeat
 EXPIRIES_AT_ONCE = 250
+SOON_S = 1.0  # between scans of all clients for sessions that may time out
 RECONFIRM_S = 0.5  # after this, a worker that claims a settled message is asked whether it still has it
 
 
@@ -59,6 +60,8 @@ class WorkerSessions(Service):
         self._workers: dict[ClientSession, dict[int, Worker]] = {}
         self._heard: dict[ClientSession, float] = {}
         self._expiry_check_at: dict[ClientSession, float] = {}  # none of the client's workers times out before then
+        self._checks_soon: dict[ClientSession, None] = {}  # includes each client whose check is before ``_soon_until``
+        self._soon_until = -inf
         self._lost: dict[Worker, float] = {}  # workers without a connection, and until when they are waited for
         self._reconfirm_at: dict[Worker, float] = {}
         self._heartbeat_barriers = HeartbeatBarriers(host)
@@ -112,6 +115,7 @@ class WorkerSessions(Service):
         self._workers.setdefault(client, {})[message.number] = worker
         now = self._host.clock.now()
         self._expiry_check_at[client] = min(self._expiry_check_at.get(client, inf), now + message.session_ms / 1000)
+        self._checks_soon[client] = None
         if message.held:
             self._reconfirm_at[worker] = now + RECONFIRM_S
         if queue is not None:
@@ -255,6 +259,7 @@ class WorkerSessions(Service):
     def client_closed(self, client: ClientSession) -> None:
         self._heard.pop(client, None)
         self._expiry_check_at.pop(client, None)
+        self._checks_soon.pop(client, None)
         now = self._host.clock.now()
         for worker in self._workers.pop(client, {}).values():
             worker.at.confirmed.pop(worker.attachment.session, None)
@@ -362,7 +367,10 @@ class WorkerSessions(Service):
     def _tick(self, now: float) -> None:
         """Expire workers that are dead, or that their client no longer names in its heartbeats."""
         self._heartbeat_barriers.tick()
-        for client in [client for client, at in self._expiry_check_at.items() if now >= at]:
+        if now >= self._soon_until:
+            until = self._soon_until = now + SOON_S
+            self._checks_soon = {client: None for client, at in self._expiry_check_at.items() if at < until}
+        for client in [client for client in self._checks_soon if now >= self._expiry_check_at[client]]:
             self._check_client(client, now)
         for worker in [worker for worker, at in self._reconfirm_at.items() if now >= at]:
             if worker.ended or (
