@@ -101,6 +101,21 @@ class Partition:
                 del self.hands[offset]
 
 
+def test_a_backlog_of_many_short_queues_needs_no_lookup(monkeypatch: pytest.MonkeyPatch) -> None:
+    partition, worker, keys = Partition(), Worker("one"), list(range(1, 1_001)) * 8
+    partition.packing = False
+    random.Random(1).shuffle(keys)
+    partition.publish(*keys)
+    monkeypatch.setattr(scanner.Scanner, "look_up", lambda *_: pytest.fail("the scan has passed every message"))
+    while partition.dispatch.scan():
+        pass
+    delivered = []
+    while taken := partition.dispatch.take(worker, 500):
+        delivered += taken
+        partition.dispatch.done(taken)
+    assert sorted(delivered, key=keys.__getitem__) == sorted(range(len(keys)), key=keys.__getitem__)
+
+
 def test_queues_take_turns() -> None:
     partition, worker = Partition(), Worker("one")
     partition.publish(*[1] * 1000, 2, 3)

@@ -17,7 +17,7 @@ from corgi.base.ids import GroupId, Offset
 from corgi.base.job_headers import EXPIRES_AT
 from corgi.base.limits import MIB
 from corgi.base.ports import DerivedFiles
-from corgi.base.records import read_batch
+from corgi.base.records import may_hold, read_batch
 from corgi.broker.key_index.index import UNREADABLE, KeyIndex
 from corgi.broker.key_index.memtable import Memtable
 from corgi.broker.key_index.merging import choose_merge, merge
@@ -144,7 +144,7 @@ class Indexer:
             hashes = [UNREADABLE] * entry.records
         else:
             hashes = self.index.names_of(records)
-            if not table.expiring:
+            if not table.expiring and may_hold(batch, EXPIRES_AT.encode()):
                 table.expiring = EXPIRES_AT in [name for record in records for name, _ in record.headers]
             if len(records) != entry.records:  # cleanup has removed some
                 offsets = [record.offset - header.base_offset + entry.base_offset for record in records]

@@ -39,8 +39,8 @@ class Memtable:
         return not self.offsets or end - self.offsets[0] < SPAN_MAX
 
     def add(self, offsets: Iterable[int], hashes: Iterable[int]) -> None:
-        self.offsets.extend(offsets)
-        self.hashes.extend(hashes)
+        self.offsets.fromlist(list(offsets))  # faster than ``extend``
+        self.hashes.fromlist(list(hashes))
 
     def find(self, key_hash: int, first: int, limit: int) -> list[int]:
         """Return the first ``limit`` offsets of a key at or after ``first``."""

@@ -128,6 +128,7 @@ class Attachment:
     Attributes:
         node: The leader that it is attached to, in ``term``.
         confirmed_at: The time of the last heartbeat that a leader confirmed.
+        held_s: How long after that it keeps its in-flight messages.
         known_as: The node and number of its latest attachment.
         unnamed: In-flight messages that were deleted, and whose keys the leader has asked for.
         resets: How often the consumer group had been reset when it last attached, or -1 if that is unknown.
@@ -141,7 +142,7 @@ class Attachment:
     """
 
     __slots__ = (
-        "asleep", "backoff", "confirmed_at", "early", "ended", "has_started", "kept", "known_as", "listener",
+        "asleep", "backoff", "confirmed_at", "early", "ended", "has_started", "held_s", "kept", "known_as", "listener",
         "may_sleep", "node", "number", "on_stopped", "resets", "retry_at", "spec", "term", "unanswered", "unnamed",
         "used", "worker_set",
     )  # fmt: skip
@@ -158,6 +159,7 @@ class Attachment:
         self.node = NO_NODE
         self.known_as = NO_NODE, -1
         self.confirmed_at = now
+        self.held_s = spec.session_ms / 1000 * HELD_SHARE - LEASE_CHECK_S
         self.retry_at = now  # time of the next attach attempt
         self.unnamed: tuple[Offset, ...] = ()
         self.resets = -1
@@ -166,11 +168,6 @@ class Attachment:
         self.early: list[tuple[Taken, bytes]] = []
         self.unanswered = 0
         self.on_stopped: Callable[[], None] | None = None
-
-    @property
-    def held_s(self) -> float:
-        """How long after a confirmed heartbeat it keeps its in-flight messages."""
-        return self.spec.session_ms / 1000 * HELD_SHARE - LEASE_CHECK_S
 
     def trusted_at(self, now: float) -> bool:
         """Return whether the lease is valid at this time. This only reads, so any thread may call it."""

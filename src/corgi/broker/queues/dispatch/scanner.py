@@ -9,7 +9,8 @@ Invariant: a queue that the dispatcher does not know has no unsettled message be
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
+from typing import cast
 
 from corgi.base.ids import Offset
 from corgi.broker.key_index.census import unsettled
@@ -21,6 +22,8 @@ from corgi.broker.queues.dispatch.ready_queues import QUEUE_COST, STEP_QUEUES, R
 KNOWN_MAX = 16  # messages of one queue that are looked up in advance
 SKIP_MAX = 8_192  # settled messages that one lookup passes over
 SCAN_STEP = 2_048  # offsets: 0.5 ms, or up to 10 ms if each belongs to a new queue
+SINGLY_MAX = 4  # with this few messages per queue in a step, admitting each is cheaper than a later lookup
+BEHIND_STEPS = 16  # a scan that is closer to the end of the log gets there soon; admitting from there costs lookups
 LOOKUP_COST = 4 * QUEUE_COST  # of one lookup in the index
 READY_MIN = 2_000  # this many queues may always be ready; more only while the node has capacity
 WAITING_MAX = 4_000_000  # the scan pauses while this many queues wait for a retry
@@ -81,7 +84,7 @@ class Scanner:
                 self.skip(gap_first + 1, gap_end)
         self._admit(offsets, names, complete=True)
         queues.scanned_to = stop
-        tail = max(self._tail_scanned_to, stop + SCAN_STEP)
+        tail = max(self._tail_scanned_to, stop + BEHIND_STEPS * SCAN_STEP)
         if tail < end and not self._host.crowded:
             self._tail_scanned_to = min(tail + SCAN_STEP, end)
             self._admit(*self._source.between(tail, self._tail_scanned_to), complete=False)
@@ -95,20 +98,22 @@ class Scanner:
             name_at = dict(zip(offsets, names, strict=True))
             offsets, names = still_open, [name_at[offset] for offset in still_open]
         lasts = dict(zip(names, offsets, strict=True))
-        firsts = lasts if len(lasts) == len(names) else dict(zip(reversed(names), reversed(offsets), strict=True))
-        lasts.pop(UNREADABLE, None)
         backlog.cost += QUEUE_COST * (len(lasts) + len(names) // 32)
+        if len(names) <= SINGLY_MAX * len(lasts):
+            spans = zip(names, offsets, offsets, strict=True)
+        else:
+            firsts = dict(zip(reversed(names), reversed(offsets), strict=True))
+            spans = zip(lasts, map(firsts.__getitem__, lasts), lasts.values(), strict=True)
         tries = backlog.settled.tries
         wall_ms, steady_ms = (self._host.wall_ms(), self._host.steady_ms()) if tries else (0, 0)
-        for name, last in lasts.items():
+        for name, first, last in cast("Iterable[tuple[int, Offset, Offset]]", spans):
             queue = queues.unpacked.get(name)
             if queue is None:
-                if queues.packed.count and queues.packed.note_message(name, last):
+                if name == UNREADABLE or (queues.packed.count and queues.packed.note_message(name, last)):
                     continue
                 queue = queues.unpacked[name] = Queue(name, queues.scanned_to, more=False)
-            if last < queue.next:
+            if last < queue.next or name == UNREADABLE:
                 continue
-            first = Offset(firsts[name])
             if complete and not queue.more and first >= queue.next and len(queue.known) < KNOWN_MAX:
                 queue.known.append(first)
                 queue.next = Offset(first + 1)

@@ -15,7 +15,7 @@ import logging
 import threading
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Sequence
-from typing import Any, NamedTuple, Protocol
+from typing import Any, NamedTuple, Protocol, cast
 
 from corgi.base.errors import CorgiError, error_from_number
 from corgi.base.ids import Offset, TopicId
@@ -46,7 +46,7 @@ Watcher = Callable[[CorgiError | None], None]
 class QueueMessage(Delivered[Any], gc=True):
     """A message of a queue. The garbage collector tracks it, since it and its partition refer to each other."""
 
-    followers: Any = None  # the deque of messages that wait behind it in its queue
+    followers: Any = None  # the list of messages that wait behind it in its queue
     lane: bytes | int = b""  # what names its queue: its key, or its offset if it is leased alone
     ready_since: int = 0
     state: int = RESERVED
@@ -114,7 +114,7 @@ class QueuePartition:
         self._revocations = 0
         self._shell = shell
         self._events = events
-        self._followers: dict[bytes | int, deque[QueueMessage]] = {}  # by lane, for each queue that has a head here
+        self._followers: dict[bytes | int, list[QueueMessage]] = {}  # by lane, for each queue that has a head here
         self._acks: dict[int, None] = {}
         self._retries: dict[int, _Retry] = {}
         self._failed_queues: dict[bytes | int, int] = {}  # the offset of a failure that the leader has not confirmed
@@ -155,7 +155,7 @@ class QueuePartition:
     # Listener
 
     def held(self) -> Sequence[Offset]:
-        return [Offset(offset) for offset in (*self.open, *self._unconfirmed())]
+        return cast("list[Offset]", [*self.open, *self._unconfirmed()])
 
     def busy(self) -> Sequence[Offset]:
         return [*self.started(unreported=False), *map(Offset, self._unconfirmed())]
@@ -176,15 +176,13 @@ class QueuePartition:
         return message.lane, priority_of(message.headers)
 
     def taken(self, message: Taken, payload: memoryview) -> None:
-        tries, unordered = dict(message.tries), frozenset(message.unordered)
-        suspects = frozenset(message.orphans)
         if message.settled:
             self._handed_over(message.settled)
-        before, at = len(self.open), 0
+        before, at, records = len(self.open), 0, []
         for length in message.lengths:
-            for record in read_batch(payload[at : at + length], checked=True):
-                self._admit(record, 1 + tries.get(Offset(record.offset), 0), unordered, suspects)
+            records += read_batch(payload[at : at + length], checked=True)
             at += length
+        self._admit(records, message)
         self._events.delivered(self, len(self.open) - before, at)
 
     def attached(self) -> None:
@@ -272,28 +270,29 @@ class QueuePartition:
         if self._followers.get(message.lane) is not followers:
             return  # the lease was lost
         if followers:
-            self._events.reached_head(followers.popleft())
+            self._events.reached_head(followers.pop(0))
         else:
             del self._followers[message.lane]
 
-    def _admit(self, record: Any, attempt: int, unordered: Collection[int], suspects: Collection[int]) -> None:
-        key = record.key
-        lane = record.offset if key is None or record.offset in unordered else key
-        if record.offset in self.open or lane in self._failed_queues:
-            return  # sent before the leader learned of a failure in this queue; it will be redelivered in order
-        followers = self._followers.get(lane)
-        first = followers is None
-        if followers is None:
-            followers = self._followers[lane] = deque()
-        message = self.open[record.offset] = QueueMessage(
-            self.topic, self.work.spec.partition, record.offset, record.timestamp, key, record.value,
-            tuple(record.headers) if record.headers else (), attempt, self, None, record.value,
-            record.offset in suspects, followers, lane,
-        )  # fmt: skip
-        if first:
-            self._events.reached_head(message)
-        else:
-            followers.append(message)
+    def _admit(self, records: Iterable[Any], delivery: Taken) -> None:
+        tries, unordered, suspects = dict(delivery.tries), frozenset(delivery.unordered), frozenset(delivery.orphans)
+        topic, partition, reached_head = self.topic, self.work.spec.partition, self._events.reached_head
+        leased, lanes, failed = self.open, self._followers, self._failed_queues
+        for record in records:
+            offset, key, value = record.offset, record.key, record.value
+            lane = offset if key is None or offset in unordered else key
+            if offset in leased or lane in failed:
+                continue  # sent before the leader learned of a failure in this queue; it will be redelivered in order
+            followers = lanes.get(lane)
+            message = leased[offset] = QueueMessage(
+                topic, partition, offset, record.timestamp, key, value, tuple(record.headers),
+                1 + tries.get(offset, 0), self, None, value, offset in suspects, followers, lane,
+            )  # fmt: skip
+            if followers is None:
+                message.followers = lanes[lane] = []
+                reached_head(message)
+            else:
+                followers.append(message)
 
     def _drop(self, messages: list[QueueMessage]) -> int:
         """Forget these messages, which include all that are ready or wait behind another. Return their number."""
@@ -400,7 +399,7 @@ class QueuePartition:
         if self.work.number == -1 and not self.work.ended:
             self._flush_soon()  # after the attach request of this iteration, which would otherwise have to be repeated
             return
-        acks = tuple([Offset(offset) for offset in self._acks][: self._entries_max])
+        acks = cast("tuple[Offset, ...]", tuple(self._acks)[: self._entries_max])
         space = self._entries_max if self._entries_max == ENTRIES_MAX else self._entries_max - len(acks)
         retries = {Offset(offset): self._retries.pop(offset) for offset in list(self._retries)[:space]}
         self._in_flight = frozenset((*acks, *retries))
