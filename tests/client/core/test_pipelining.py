@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from tests.client.model import ModelCluster
 
-from corgi.client.core.options import ClientOptions
+from corgi.client.core.options import BATCH_BYTES, ClientOptions
+from corgi.client.core.pace import FLOOD_RECORDS, FLOOD_S
 
 TICK_S = 0.001
 
@@ -48,3 +49,45 @@ def test_distant_node_gets_a_full_pipeline() -> None:
 
 def test_in_flight_limit_of_one_is_respected() -> None:
     assert stream(0.020, 200, ClientOptions(requests_in_flight=1))[0] == 1
+
+
+def flood(records: int, iterations: int, value: bytes = b"value") -> tuple[ModelCluster, int]:
+    """Publish in each loop iteration of 1 ms to a node that responds in the next. Return the number of requests."""
+    cluster, requests = ModelCluster(), 0
+    cluster.publish(b"first")
+    cluster.settle()
+    for _ in range(iterations):
+        earlier, cluster.produces[:] = cluster.produces[:], []
+        cluster.clock.time += TICK_S
+        for _ in range(records):
+            cluster.publish(value)
+        cluster.client.flush()
+        requests += len(cluster.produces)
+        for request in earlier:
+            request.reply(cluster.apply(request))
+    return cluster, requests
+
+
+def test_a_publisher_in_a_tight_loop_sends_large_batches_at_a_bounded_interval() -> None:
+    assert flood(FLOOD_RECORDS, round(5.5 * FLOOD_S / TICK_S))[1] == 5
+
+
+def test_a_publisher_of_few_records_never_waits() -> None:
+    assert flood(FLOOD_RECORDS - 1, 50)[1] == 50
+
+
+def test_full_batches_never_wait() -> None:
+    assert flood(FLOOD_RECORDS, 5, bytes(BATCH_BYTES // FLOOD_RECORDS))[1] >= 5
+
+
+def test_gathered_records_are_sent_in_the_first_iteration_without_new_ones() -> None:
+    cluster, requests = flood(FLOOD_RECORDS, 3)
+    woken = []
+    cluster.client._wake = lambda: woken.append(True)
+    for _ in range(FLOOD_RECORDS):
+        cluster.publish(b"value")
+    cluster.client.flush()
+    assert (requests, cluster.produces, woken) == (0, [], [True])
+    cluster.client.flush()
+    cluster.apply(*cluster.produces)
+    assert len(cluster.values()) == 1 + 4 * FLOOD_RECORDS

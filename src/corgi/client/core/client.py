@@ -259,7 +259,10 @@ class Client:
         now = self._flushed_at = self.clock.now()
         if self._topics_wanted:
             self._ask_topics()
-        self.producer.sender.flush(now)
+        if self.producer.sender.gathers(now):
+            self._wake()
+        else:
+            self.producer.sender.flush(now)
         self.consumer.flush(now)
         self.queue_workers.flush(now)
         self.requests.flush(now)

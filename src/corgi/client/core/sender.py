@@ -166,6 +166,10 @@ class Sender:
 
     # Sending
 
+    def gathers(self, now: float) -> bool:
+        """Return whether the ``flush`` at the end of this loop iteration should be left to the next one."""
+        return bool(self._dirty) and self._pace.gathers(self._dirty, now, in_flight=bool(self._out))
+
     def flush(self, now: float) -> None:
         """Send as much as the windows allow."""
         while self._dirty:
@@ -185,6 +189,7 @@ class Sender:
             if not batches:
                 return
             self._send(group, node, link, batches, now)
+            self._pace.sent(now)
 
     def _node_for(self, group: GroupQueue) -> NodeId:
         """Return the preferred node or, if it has just refused, each of the others in turn."""
