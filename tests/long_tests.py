@@ -134,6 +134,20 @@ LONG = (
     "test_redrive",
     "test_exactly_once_across_groups",
     "test_disk_recovery",
+    "test_fuzz",
+    "test_timed_leases",
+    "test_admin_apis",
+    "test_membership_requests",
+    "test_feature_levels",
+    "test_queue_limits",
+    "test_classic_takeover",
+    "test_sleeping_workers",
+    "test_access_apis",
+    "test_certificate_reload",
+    "test_tls_with_users",
+    "test_catching_up",
+    "test_spools",
+    "test_flow",
 )
 
 # Tests that only `make campaign` runs, so that CI ends within its time limit.
