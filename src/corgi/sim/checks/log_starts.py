@@ -12,6 +12,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, NamedTuple, TypeAlias
 
 from corgi.base.command import Buffer, CommandKind, iter_commands
+from corgi.base.errors import NOT_LEADER, UNSETTLED
 from corgi.base.ids import FIRST_USER_TOPIC, GroupId, NodeId, Offset, Slot, TopicId
 from corgi.broker.topics.retention import system_bytes
 from corgi.state.commands import decode_log_start
@@ -35,6 +36,7 @@ class _Move(NamedTuple):
 
     The actual ``start`` may be higher if compaction left nothing there. ``last_bytes`` is the length of the last whole
     batch that is deleted. ``compactions`` is the partition's count of compaction commands before the value.
+    ``command`` is the position of its command in the value.
     """
 
     log: PartitionLog
@@ -42,6 +44,7 @@ class _Move(NamedTuple):
     start: Offset
     last_bytes: int
     compactions: int
+    command: int
 
 
 class LogStarts:
@@ -79,9 +82,9 @@ class LogStarts:
                 if first and log.start != before:
                     self._known.setdefault((log.topic, log.partition), []).append((slot, log.start))
                 self._compare(node, slot, log)
+            for move in _effective(moves, outcomes) if first else ():
+                self._judge(slot, move)
             for move in moves:
-                if first:
-                    self._judge(slot, move)
                 self._compare(node, slot, move.log)
             return outcomes
 
@@ -129,21 +132,26 @@ def _name(log: PartitionLog) -> str:
 
 
 def _moves(machine: Machine, value: Buffer) -> list[_Move]:
-    """Return the log start moves that this value will make."""
-    found: dict[PartitionKey, _Move] = {}
-    for command in iter_commands(value):
+    """Return the log start moves that this value asks for."""
+    found: list[_Move] = []
+    for position, command in enumerate(iter_commands(value)):
         wanted = decode_log_start(command.body) if command.kind in MOVING else None
         for topic, partition, offset in wanted.starts if wanted is not None else ():
             log = machine.partitions.get((TopicId(topic), partition))
             if log is None or not log.open or not log.count or offset <= log.start:
                 continue
-            before = found.get((log.topic, log.partition))
-            if before is None or before.wanted < offset:
-                i = log.find(Offset(offset))
-                start = log.end if i == log.count else max(Offset(offset), log.entry(i).base_offset)
-                last_bytes = log.entry(i - 1).length if i else 0
-                found[log.topic, log.partition] = _Move(log, Offset(offset), start, last_bytes, log.cleaned.commands)
-    return list(found.values())
+            i = log.find(Offset(offset))
+            start = log.end if i == log.count else max(Offset(offset), log.entry(i).base_offset)
+            last_bytes = log.entry(i - 1).length if i else 0
+            found.append(_Move(log, Offset(offset), start, last_bytes, log.cleaned.commands, position))
+    return found
+
+
+def _effective(moves: list[_Move], outcomes: list[Outcome]) -> list[_Move]:
+    """Return the furthest move of each partition. A command that is fenced or abandoned must move nothing."""
+    valid = [move for move in moves if outcomes[move.command].error not in (NOT_LEADER, UNSETTLED)]
+    valid.sort(key=lambda move: move.wanted)
+    return list({(move.log.topic, move.log.partition): move for move in valid}.values())
 
 
 def _over_retention(move: _Move) -> bool:
