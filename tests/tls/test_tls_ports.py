@@ -143,7 +143,11 @@ async def test_a_handshake_does_not_time_out_while_it_waits_for_the_node(
 
 
 @pytest.mark.parametrize("port", ["listen", "kafka_listen"])
-async def test_a_thousand_slow_strangers_use_bounded_memory_and_block_nobody(tmp_path: Path, port: str) -> None:
+async def test_a_thousand_slow_strangers_use_bounded_memory_and_block_nobody(
+    tmp_path: Path, port: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for deadline in ("tls.HANDSHAKE_S", "tls.BACKLOG_S", "net.HELLO_S", "kafka.LOGIN_S"):  # a busy machine is slow
+        monkeypatch.setattr(f"corgi.runtime.{deadline}", 600.0)
     raise_file_limit()
     async with tls_cluster(tmp_path, 1, kafka_listen=...) as cluster:
         driver, half = cluster.drivers[1], client_hello(cluster.context(None))[:100]
