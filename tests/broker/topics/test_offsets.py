@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from corgi.base import errors
 from corgi.base.ids import TopicId
 from corgi.base.records import encode_batch
@@ -41,6 +43,18 @@ def test_a_time_gives_the_first_record_that_is_not_older() -> None:
     asked = [0, 1000, 1001, 3000, 3001]
     reply = client.call(m.ListOffsets(tuple([(topic, 0, time) for time in asked])))
     assert reply.partitions == ((0, 0, 995), (0, 1, 1000), (0, 2, 1995), (0, 5, 3000), (0, 6, -1))
+
+
+def test_the_end_is_not_before_the_result_of_a_slower_lookup_by_time(monkeypatch: pytest.MonkeyPatch) -> None:
+    node, searches = OneNode(), []
+    topic, client, find = node.create(), node.client(), node.services.time_lookups.find
+    monkeypatch.setattr(node.services.time_lookups, "find", lambda *arguments: searches.append(arguments))
+    correlation = client.ask(m.ListOffsets(((topic, 0, 2**62), (topic, 0, -1))))
+    node.turns()
+    node.produce(topic, 0, b"after the end was read")
+    find(*searches.pop())
+    node.turns()
+    assert client.answer(correlation).partitions == ((0, 1, -1), (0, 1, -1))
 
 
 def test_errors_are_reported_per_partition() -> None:

@@ -115,6 +115,10 @@ class OffsetQueries(Service):
         def collect(some: Mapping[Wanted, Answer]) -> None:
             found.update(some)
             if len(found) == len(distinct):
+                for one in times:  # a search may have begun after the end was read
+                    error, end, _ = found.get((*one[:2], END), found[one])
+                    if not error and end < found[one][1]:
+                        found[*one[:2], END] = OK, found[one][1], NO_TIME
                 client.reply(correlation, ListOffsetsReply(tuple([found[wanted] for wanted in message.partitions])))
 
         times = [one for one in distinct if one[2] >= 0]
