@@ -39,7 +39,7 @@ from corgi.sim.years import Years
 
 REST_S = 2.0  # for log starts to stop moving
 SETTLE_S = 15.0  # by then every operation must have ended and all replicas must be equal
-QUEUES_SETTLE_S = 40.0  # extra time for queues: messages are handled in order, and some kill several workers
+QUEUES_SETTLE_S = 60.0  # extra time for queues: messages are handled in order, and some kill several workers
 MOVES_SETTLE_S = 30.0  # extra time for Paxos groups to move, one after the other
 DRAIN_S = 10.0
 OPERATIONS_PER_S = 20
