@@ -322,6 +322,21 @@ def test_removed_leader_hands_over_to_an_eligible_replica() -> None:
     assert any(scene.node(node).groups[BUSY].replica.leading for node in others)
 
 
+@pytest.mark.parametrize("replicas", [(4,), (4, 5)])
+def test_a_group_elects_a_leader_although_all_of_its_replicas_have_wrong_clocks(replicas: tuple[int, ...]) -> None:
+    scene = Moves(5)
+    scene.move(0, 1, 2, 3, 4, 5)  # nodes compare clocks if they share a group
+    scene.move(BUSY, *replicas)
+    for node in replicas:
+        scene.cluster.computers[node].clock.jump(60_000)
+    scene.run(2.0)
+    assert not any(scene.node(node).leadership.fit for node in replicas)
+    leader = scene.node(4).groups[BUSY].replica.leader
+    scene.call(leader, partial(scene.node(leader).groups[BUSY].replica.proposer.step_down, "a test"))
+    assert scene.try_write(1) == errors.OK
+    assert abs(scene.node(4).groups[BUSY].machine.log_time_ms - scene.node(1).clock.wall_ms()) < 5_000
+
+
 def test_write_at_a_non_replica_triggers_a_takeover() -> None:
     """The first successor cannot lead, and without a write the second would wait for 250 ms."""
     scene, told = Moves(4), []

@@ -85,8 +85,18 @@ class Leadership:
         return not self.memory_barred and self._detector.clock_trusted(memory=True)
 
     def fit_for(self, group: GroupId) -> bool:
-        """Return ``fit`` or ``memory_fit``. Whether this particular group is in doubt is left to its replica."""
-        return not self.barred and self._detector.clock_trusted(memory=self._is_memory(group))
+        """Return ``fit`` or ``memory_fit``. Whether this particular group is in doubt is left to its replica.
+
+        A wrong clock does not count if no other replica is fit, because the better clocks may all be on other nodes.
+        """
+        if self.barred:
+            return False
+        trusted = self._detector.clock_trusted(memory=self._is_memory(group))
+        return trusted or not self._has_fit_replica(group)
+
+    def _has_fit_replica(self, group: GroupId) -> bool:
+        fit = self._detector.successors(memory=self._is_memory(group))
+        return any(node in fit for node in self._ctx.groups[group].replica.replicas)
 
     def successors_of(self, group: Group) -> list[NodeId]:
         """Implement ``Host.successors``. A node that has just reconnected comes last, because it must catch up."""
