@@ -87,7 +87,7 @@ async def test_results_and_checkpoints_are_in_the_database_and_the_cursor_follow
     assert {unit.partition: unit.checkpoint for unit in units} == stored
 
 
-async def test_it_goes_on_where_the_database_says_and_not_the_cursor(
+async def test_the_stored_position_takes_precedence_over_the_cursor(
     mq: corgi.Corgi, name: str, engine: sa.Engine
 ) -> None:
     await fill(mq, name)
@@ -126,9 +126,7 @@ def _checkpoints(database: Database, group: str) -> Any:
         return ()  # the table is not there yet
 
 
-async def test_cancelled_in_the_midst_again_and_again_each_result_is_there_once(
-    mq: corgi.Corgi, name: str, engine: sa.Engine
-) -> None:
+async def test_repeated_cancellation_stores_each_result_once(mq: corgi.Corgi, name: str, engine: sa.Engine) -> None:
     await fill(mq, name)
     database = Database(engine)
     loop = asyncio.get_running_loop()
@@ -167,9 +165,7 @@ async def test_killed_processes_leave_each_result_once(
     assert booked(engine) == everything()
 
 
-async def test_a_poison_message_ends_among_the_dead_and_takes_nobody_with_it(
-    mq: corgi.Corgi, name: str, engine: sa.Engine
-) -> None:
+async def test_only_the_poison_message_becomes_a_dead_letter(mq: corgi.Corgi, name: str, engine: sa.Engine) -> None:
     await fill(mq, name)
     tries = 0
 
@@ -190,9 +186,7 @@ async def test_a_poison_message_ends_among_the_dead_and_takes_nobody_with_it(
     assert (dead.value, dead.header("corgi-error")) == (b"100", b"ValueError: poison")
 
 
-async def test_trouble_with_the_database_is_waited_out_and_blames_no_message(
-    mq: corgi.Corgi, name: str, engine: sa.Engine
-) -> None:
+async def test_a_database_outage_costs_no_attempt(mq: corgi.Corgi, name: str, engine: sa.Engine) -> None:
     await fill(mq, name)
     database = Database(engine)
     left = 0
@@ -244,7 +238,7 @@ async def test_two_consumers_may_make_the_table_at_the_same_time(engine: sa.Engi
     assert (others, database.checkpoints("g")) == ([True], [])
 
 
-def test_what_the_database_refuses_when_the_table_is_made_is_raised(tmp_path: Path) -> None:
+def test_a_failure_to_create_the_table_is_raised(tmp_path: Path) -> None:
     with pytest.raises(sa.exc.OperationalError):
         Database(sa.create_engine(f"sqlite:///{tmp_path}/no-folder/database.sqlite")).create_table()
 
@@ -296,7 +290,7 @@ async def test_a_new_owner_waits_for_a_transaction_of_the_old_one_and_begins_beh
     new.close()
 
 
-async def test_what_a_handler_did_before_it_raised_is_rolled_back(engine: sa.Engine) -> None:
+async def test_the_writes_of_a_failed_handler_are_rolled_back(engine: sa.Engine) -> None:
     database = Database(engine)
     database.create_table()
 
@@ -314,7 +308,7 @@ async def test_what_a_handler_did_before_it_raised_is_rolled_back(engine: sa.Eng
     store.close()
 
 
-async def test_a_database_that_is_not_there_is_trouble_and_no_message_s_fault(tmp_path: Path) -> None:
+async def test_a_missing_database_fails_no_message(tmp_path: Path) -> None:
     database = Database(sa.create_engine(f"sqlite:///{tmp_path}/no-folder/database.sqlite"))
     store = _Store(database, book)
     with pytest.raises(StoreTroubleError):
@@ -322,7 +316,7 @@ async def test_a_database_that_is_not_there_is_trouble_and_no_message_s_fault(tm
     store.close()
 
 
-async def test_a_group_that_was_deleted_and_made_anew_is_told_of(mq: corgi.Corgi, name: str, engine: sa.Engine) -> None:
+async def test_a_recreated_group_is_reported(mq: corgi.Corgi, name: str, engine: sa.Engine) -> None:
     await fill(mq, name)
     database = Database(engine)
     await run_until_booked(mq, database, name)
@@ -336,7 +330,7 @@ async def test_a_group_that_was_deleted_and_made_anew_is_told_of(mq: corgi.Corgi
     assert booked(engine) == everything() + everything()
 
 
-async def test_wrong_words_are_refused(mq: corgi.Corgi, engine: sa.Engine) -> None:
+async def test_invalid_arguments_are_refused(mq: corgi.Corgi, engine: sa.Engine) -> None:
     async def coroutine(connection: Any, messages: Any) -> None: ...
 
     for wrong in (coroutine, 5):
@@ -358,7 +352,7 @@ async def test_wrong_words_are_refused(mq: corgi.Corgi, engine: sa.Engine) -> No
     assert nowhere.value.code == "unknown-topic"
 
 
-async def test_typed_messages_are_booked_and_what_does_not_decode_is_among_the_dead(
+async def test_typed_messages_are_stored_and_undecodable_ones_become_dead_letters(
     mq: corgi.Corgi, name: str, engine: sa.Engine
 ) -> None:
     await mq.topics.create(name)
@@ -383,7 +377,7 @@ async def test_typed_messages_are_booked_and_what_does_not_decode_is_among_the_d
 @pytest.mark.parametrize(
     ("dialect", "collation"), [(mysql.dialect(), "utf8mb4_bin"), (mssql.dialect(), "Latin1_General_BIN2")]
 )
-def test_names_are_compared_letter_by_letter_where_that_has_to_be_said(dialect: Any, collation: str) -> None:
+def test_names_get_an_exact_collation_where_needed(dialect: Any, collation: str) -> None:
     table = str(CreateTable(Database(sa.create_engine("sqlite://")).table).compile(dialect=dialect))
     assert table.count(f"COLLATE {collation}") == 2
 

@@ -93,7 +93,7 @@ def test_a_late_change_changes_nothing() -> None:
     assert changed(present, Slot(12), late) is present
 
 
-def test_a_change_stands_alone_in_its_value() -> None:
+def test_a_change_is_the_only_command_of_its_value() -> None:
     body = encode_change(ReplicaSet(), nodes_of(1, 2, 3), nodes_of(1, 2))
     assert changed(ReplicaSet(), Slot(7), value_of(body, body)) == ReplicaSet()
 

@@ -213,7 +213,7 @@ def test_the_epoch_in_force_at_apply_counts() -> None:
         assert epochs == [1, 2]
 
 
-def test_a_commit_makes_chosen_only_what_was_accepted_in_its_ballot() -> None:
+def test_a_commit_chooses_only_the_values_of_its_ballot() -> None:
     """A commit index makes a slot chosen at a follower only if it accepted that slot in the committing ballot."""
     cluster = settled_cluster()
     a = followers(cluster)[0]

@@ -155,7 +155,7 @@ def test_producer_ids_last_until_2089() -> None:
     assert number < 2**63
 
 
-def test_a_clock_beyond_2089_makes_ids_as_well() -> None:
+def test_ids_are_generated_after_2089() -> None:
     """Log time may have jumped past 2089 briefly, and every later ID is based on it."""
     ids = ProducerIds(NodeId(1))
     given = [ids.next(EPOCH_MS + 5, [EPOCH_MS + 2**41 + ahead_ms]) for ahead_ms in (0, 2**40, 2**41)]
