@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import itertools
 import logging
 import math
 import traceback
@@ -39,7 +40,8 @@ from corgi.sim.years import Years
 
 REST_S = 2.0  # for log starts to stop moving
 SETTLE_S = 15.0  # by then every operation must have ended and all replicas must be equal
-QUEUES_SETTLE_S = 60.0  # extra time for queues: messages are handled in order, and some kill several workers
+QUEUES_SETTLE_S = 40.0  # extra time for queues: messages are handled in order, and some kill several workers
+PROGRESS_S = 10.0  # the time is extended by this much while the backlog of the queues shrinks
 MOVES_SETTLE_S = 30.0  # extra time for Paxos groups to move, one after the other
 DRAIN_S = 10.0
 OPERATIONS_PER_S = 20
@@ -365,17 +367,18 @@ class _Run:
             limit += QUEUES_SETTLE_S
         if self.operator is not None:
             limit += MOVES_SETTLE_S
-        if self._run_until(
-            limit,
-            lambda: (
+
+        def finished() -> bool:
+            return (
                 self.world.now >= rest
                 and self.workload.idle()
                 and not self.scenario.unfinished()
                 and self.memory_topic.idle()
                 and self.cluster.replicas_equal()
                 and self.cluster.rest_compaction()
-            ),
-        ):
+            )
+
+        if self._run_while_draining(limit, finished):
             return True
         if not self.cluster.rest_compaction():
             self.history.unfinished.append("compaction does not finish")
@@ -404,6 +407,19 @@ class _Run:
         while self.world.now < limit and not done():
             if self._until(min(limit, self.world.now + 0.05)):
                 return True
+        return False
+
+    def _run_while_draining(self, limit: float, done: Callable[[], bool]) -> bool:
+        """Like ``_run_until``, but continue beyond ``limit`` while slow consumers keep settling messages."""
+        queues, backlog = self.workload.queues, 0
+        limit -= PROGRESS_S
+        for extension in itertools.count():
+            if self._run_until(limit, done):
+                return True
+            before, backlog = backlog, 0 if queues is None else len(queues.unsettled())
+            if self.world.now < limit or (extension and backlog >= before):
+                break
+            limit += PROGRESS_S
         return False
 
     def _check_size(self) -> None:

@@ -111,7 +111,7 @@ class QueueTopic(QueueContext):
             if group.held and (self.topic, partition) in group.machine.partitions
         }
 
-    def _unsettled(self) -> list[str]:
+    def unsettled(self) -> list[str]:
         """Describe the pending timers, and the stored messages that some group has not settled."""
         waiting = self.delayed.waiting(self._processes())
         found = [f"{len(waiting)} timers"] if waiting else []
@@ -132,7 +132,7 @@ class QueueTopic(QueueContext):
         if self._phase == "working" and not driven and self.topic:
             if self.delayed.late(self._processes()) and (self._canceller is None or not self._canceller.alive):
                 self._canceller = self._spawn("canceller", self.delayed.cancel_all)
-            self._quiet = 0 if self._unsettled() else self._quiet + 1
+            self._quiet = 0 if self.unsettled() else self._quiet + 1
             if self._quiet < QUIET_POLLS:
                 return False
             self._phase = "leaving"
@@ -152,7 +152,7 @@ class QueueTopic(QueueContext):
     def unfinished(self) -> list[str]:
         if self.idle():
             return []
-        unsettled, running = self._unsettled(), [machine.name for machine in self.machines if machine.alive]
+        unsettled, running = self.unsettled(), [machine.name for machine in self.machines if machine.alive]
         return [
             f"queues are {self._phase}: {len(unsettled)} messages are unsettled, {unsettled[:8]}, running {running}"
         ]
