@@ -17,6 +17,8 @@ from corgi.base.records import encode_batch
 from corgi.broker.recovery import snapshot_install as installs
 from corgi.broker.recovery.snapshot_install import ASK_AGAIN_S, SnapshotInstaller
 from corgi.broker.replication.group import Group
+from corgi.broker.storage import segment_rewriting
+from corgi.broker.storage.segment_rewriting import SegmentRewriter
 from corgi.paxos.messages import AskSnapshot, SnapshotPart
 from corgi.sim.snapshots import SimSnapshots
 from corgi.wire.messages import CreateTopic
@@ -273,6 +275,28 @@ def test_retention_by_age_empties_a_quiet_partition() -> None:
         assert (scene.log(node).count, scene.log(node).start) == (0, 20)
     scene.write(2, 1, trim=False)
     assert scene.stored(2) == [21]
+
+
+def test_small_values_are_moved_a_few_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
+    move, in_flight, topics = SegmentRewriter._move, [], []
+
+    def counting(rewriter: SegmentRewriter, *place: int) -> None:
+        move(rewriter, *place)
+        in_flight.append(len(rewriter._in_flight))
+
+    monkeypatch.setattr(SegmentRewriter, "_move", counting)
+    monkeypatch.setattr(segment_rewriting, "IN_FLIGHT_VALUES", 3)
+    scene = Scene(config={"retention_bytes": str(20 * 2048)})
+    create = scene.cluster.process_of(NodeId(1)).node.services.administration.create
+    scene.call(
+        1, lambda: create(CreateTopic("lasting", 1, {}, anchor=BUSY), lambda *told: topics.append(told[2].topic))
+    )
+    scene.until(lambda: bool(topics))
+    for _ in range(12):
+        scene.submit(1, BUSY, CommandKind.DATA, encode_data([(topics[0], 0, encode_batch([(None, b"small", (), 1)]))]))
+    scene.write(1, 150, trim=False)
+    scene.until(lambda: all(min(one.disk.segments) > 2 for one in scene.cluster.computers.values()))
+    assert max(in_flight) == 3
 
 
 def test_sparse_segments_are_rewritten_and_survive_a_restart() -> None:

@@ -4,8 +4,8 @@ Only segments that no startup scan needs are considered, so recent data is never
 record, which is not a vote. Its slot points to the new position once that is durable, unless the value has died
 meanwhile. An unreadable value is first repaired from a peer, and moved later.
 
-Invariant: one segment is rewritten at a time, within ``rewrite_bytes_per_s`` and with at most IN_FLIGHT_BYTES in
-flight.
+Invariant: one segment is rewritten at a time, within ``rewrite_bytes_per_s`` and with at most IN_FLIGHT_BYTES and
+IN_FLIGHT_VALUES in flight.
 """
 
 from __future__ import annotations
@@ -24,6 +24,7 @@ from corgi.broker.storage.snapshots import Snapshotter
 from corgi.broker.storage.values import Values
 
 IN_FLIGHT_BYTES = 4 * MIB
+IN_FLIGHT_VALUES = 512  # each takes about 1 KiB of objects, however small it is
 BLOCKS_PER_STEP = 64  # slot table blocks searched in one step
 THINNED_BELOW = 0.8  # the live fraction below which a segment that held a dropped group is rewritten
 REST_S = 5.0  # delay before retrying a segment that could not be emptied
@@ -70,7 +71,8 @@ class SegmentRewriter:
 
     def _may_write(self) -> bool:
         in_flight = sum(self._in_flight.values())
-        return in_flight < IN_FLIGHT_BYTES and self._disk_space.for_copies(in_flight)
+        within_limits = in_flight < IN_FLIGHT_BYTES and len(self._in_flight) < IN_FLIGHT_VALUES
+        return within_limits and self._disk_space.for_copies(in_flight)
 
     def stored(self, group: GroupId, slot: Slot) -> None:
         """Record that a moved value is durable at its new position."""
