@@ -47,6 +47,7 @@ class DelayedMessages:
         self.cancelled: set[bytes] = set()
         self.doubtful: set[bytes] = set()
         self.bursts: list[list[bytes]] = []  # confirmed messages with one key and due time, in publishing order
+        self.header_bursts: list[list[bytes]] = []  # the same by header; a wrong clock publishes them at once
         self._sent_at: dict[bytes, float] = {}
         self._nameless_cancelled = False  # a timer set by a header was cancelled
 
@@ -73,7 +74,7 @@ class DelayedMessages:
         """Publish messages with the same key and due time, each after the previous one was confirmed."""
         due_ms, by_header = self._draw_due_ms(), self._by_header()
         burst: list[bytes] = []
-        self.bursts.append(burst)
+        (self.header_bursts if by_header else self.bursts).append(burst)
         for value in values:
             await self._schedule(publisher, key, partition, value, due_ms, by_header=by_header)
             if by_header and WALL_AT_ZERO_MS + self._world.now * 1000 > due_ms - SKEW_MS:

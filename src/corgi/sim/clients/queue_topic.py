@@ -162,7 +162,7 @@ class QueueTopic(QueueContext):
         history, coverage = self.history, self.context.connections.cluster.coverage
         clocks_right = not coverage["clock_jumps"] and not coverage["wrong_years"]
         history.sends += self.delayed.sends(self._processes(), clocks_right=clocks_right)
-        history.bursts = self.delayed.bursts
+        history.bursts = self.delayed.bursts + (self.delayed.header_bursts if clocks_right else [])
         history.counts_attempts = all(self.record(n).retries_max < settled.TRIES_MAX for n in range(self.partitions))
         found = self._drop_deleted_topics()
         if self._phase != "over":
