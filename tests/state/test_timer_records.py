@@ -10,6 +10,7 @@ from corgi.base.batch import parse_header
 from corgi.base.command import Buffer, CommandKind, encode_command, encode_data, encode_value
 from corgi.base.errors import BY_NUMBER
 from corgi.base.ids import DELAY, GroupId, Offset, Slot, TopicId, make_origin
+from corgi.base.limits import CLOCK_STEP_MS
 from corgi.base.records import encode_batch, encode_claim, read_batch
 from corgi.state import timers as module
 from corgi.state.commands import encode_feature_level, encode_partition_open, guard_producer_at
@@ -104,6 +105,15 @@ def test_repeated_request_sets_no_new_timer() -> None:
     assert group.set(b"one") == "", "the ID has expired from the history"
 
 
+@pytest.mark.parametrize(("level", "expected"), [(3, ""), (4, "unsettled")])
+def test_a_retry_after_a_clock_step_sets_no_new_timer_from_level_4_on(level: int, expected: str) -> None:
+    group = Group(level=level)
+    group.set(b"one")
+    group.release(b"one")
+    group.now_ms += CLOCK_STEP_MS + 30_000
+    assert group.set(b"one") == expected
+
+
 def test_timer_count_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "TIMERS_MAX", 3)
     group = Group()
@@ -152,14 +162,15 @@ def test_an_older_cluster_knows_no_timers() -> None:
 @pytest.mark.parametrize("level", [levels.DELAYS, levels.NEWEST])
 def test_a_replica_that_starts_from_a_snapshot_behaves_the_same(level: int) -> None:
     twins = Group(level=level), Group(level=level)
+    remembered_ms = REMEMBERED_MS if level == levels.NEWEST else module.LEVEL_3_REMEMBERED_MS
     ids = [b"%d" % number for number in range(3_000)]
     for group in twins:
         group.set(*ids)
         group.set(b"far", due_ms=2**53)
         group.release(*ids[:500])
-        group.now_ms += REMEMBERED_MS // 2
+        group.now_ms += remembered_ms // 2
         group.release(*ids[500:600])
-        group.now_ms += REMEMBERED_MS // 2
+        group.now_ms += remembered_ms // 2
         group.release(ids[600], cancelled=True)  # the first 500 have expired, but are not freed yet
     twins[1].restore(twins[1].sections())
     for group in twins:
