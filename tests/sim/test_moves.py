@@ -110,6 +110,32 @@ def test_power_loss_while_dropping_a_replica_is_safe(after_s: float) -> None:
     assert scene.stored(3) == list(range(1, 41))
 
 
+def test_a_lone_replica_does_not_add_a_node_that_has_just_dropped_its_copy() -> None:
+    """The node's last heartbeat still shows the copy. As a voter without one, it would block every election."""
+    scene = Moves()
+    scene.write(1, 5, trim=False)
+    scene.move(BUSY, 1)
+
+    def announce(*learners: int) -> None:
+        scene.node(1).announcements._learners = lambda group: learners * (group.id == BUSY)
+        scene.call(1, scene.node(1).announcements.refresh)
+        scene.run(0.0001)
+
+    announce(2)
+    scene.run(2.0)
+    assert scene.holders(BUSY) == {1, 2}
+    announce()
+    while not scene.node(2).groups[BUSY].absent and scene.world.now < 20:
+        scene.run(0.0001)
+    for learners in ((), (2,)):  # before and after the leader wants the node again
+        announce(*learners)
+        with pytest.raises(CorgiError, match="not caught up"):
+            scene.node(1).replica_sets.change(BUSY, (1, 2))
+    del scene.node(1).announcements._learners
+    scene.move(BUSY, 1, 2)
+    assert scene.try_write(1) == errors.OK
+
+
 def test_former_replica_cannot_elect_a_laggard() -> None:
     """Node 2 knows only the first replica set. With node 3 it would form a majority that missed all later changes."""
     scene = Moves(5)

@@ -81,8 +81,9 @@ class Announcements:
 
     def _lead(self, group: Group) -> Announcement:
         """Build a group's announcement, and start sending proposals to the learners that have its state."""
-        _ctx, replica = self._ctx, group.replica
-        learners = self._learners(group)
+        replica, learners = group.replica, self._learners(group)
+        if group.announced is None or group.announced.learners != learners:
+            self._replica_sets.learners_since[group.id] = self._ctx.clock.now()
         following = [peer for peer in learners if group.id in self._detector.peers[peer].leads]
         replica.proposer.followers.hold((*replica.members.nodes, *following))
         group.announced = Announcement(

@@ -23,6 +23,7 @@ from corgi.broker.recovery.backfill import Backfill
 from corgi.broker.replication.group import Group
 
 LAG_SLOTS = 256  # allowed lag of a new member; heartbeats are a few milliseconds old
+ANNOUNCED_S = 0.1  # a margin, in case a heartbeat overtakes an announcement
 
 
 class ReplicaSets:
@@ -32,6 +33,7 @@ class ReplicaSets:
         self._ctx = ctx
         self._detector = detector
         self._backfill = backfill
+        self.learners_since: dict[GroupId, float] = {}  # when the announced learners last changed
 
     def change(self, number: GroupId, nodes: Sequence[NodeId]) -> None:
         """Propose ``nodes`` as the group's voters, with the preferred leader first. The result shows in the group's
@@ -110,5 +112,16 @@ class ReplicaSets:
             lead = None  # it may have to start again
         # A learner without any slot drops its copy for a snapshot. If it votes, no leader may be left to send one.
         behind = lead is None or not lead.learner or lead.prefix < max(group.replica.prefix - LAG_SLOTS, 1)
+        behind = behind or self._may_drop(group, node)
         if behind or view.barred or self._lacks(group, node) or not self._detector.linked(node):
             raise CorgiError("overloaded", f"node {node} has not caught up with group {group.id} yet")
+
+    def _may_drop(self, group: Group, node: NodeId) -> bool:
+        """Return whether a second voter may have sent its last heartbeat before it knew that its copy is wanted.
+
+        If it has dropped the copy since, the group would never have a majority again.
+        """
+        if group.announced is None or len(group.replica.members.nodes) > 1:
+            return False
+        informed = self._detector.peers[node].echo_sent_at > self.learners_since.get(group.id, 0.0) + ANNOUNCED_S
+        return node not in group.announced.learners or not informed
