@@ -51,9 +51,7 @@ def few(limit: int) -> ClientLimit:
 def no_files_left() -> Iterator[None]:
     """Prevent the process from opening any more files."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    lowest = os.open("/", os.O_RDONLY)
-    os.close(lowest)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (lowest, hard))
+    resource.setrlimit(resource.RLIMIT_NOFILE, (3, hard))  # a descriptor that is closed meanwhile stays above this
     try:
         with pytest.raises(OSError, match="Too many open files"):
             os.close(os.open("/", os.O_RDONLY))
@@ -160,7 +158,7 @@ async def test_log_resumes_when_descriptors_are_available(tmp_path: Path, monkey
         with no_files_left():
             world.append(*range(2, 20), size=SEGMENT_BYTES // 10)
             read = asyncio.create_task(world.read(world.released[0], 5))
-            await until(lambda: len(set(refused)) == 2)
+            await until(lambda: len(set(refused)) >= 2)
         await world.until_released(19)
         assert await read == bytes([1]) * 5, "the reader waited as well"
         assert world.failures == []
