@@ -485,6 +485,13 @@ class Cluster:
             if len(set(prints.values())) > 1:
                 self.findings.violate("diverged", f"states of group {group} differ: {prints}")
 
+    def check_repairs(self) -> None:
+        """Check that no missing value waits for a reader to request it."""
+        for node in self.members:
+            process = self.process_of(node)
+            if process is not None and (neglected := process.node.repairs.neglected()):
+                self.findings.violate("stuck", f"node {node} does not fetch the values {neglected[:10]}")
+
     def describe(self) -> list[str]:
         """Return one line for each node and Paxos group, for failure reports."""
         lines: list[str] = []

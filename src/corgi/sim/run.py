@@ -380,15 +380,16 @@ class _Run:
 
         if self._run_while_draining(limit, finished):
             return True
-        if not self.cluster.rest_compaction():
-            self.history.unfinished.append("compaction does not finish")
         self.history.unfinished.extend([*self.workload.unfinished(), *self.scenario.unfinished()])
         if not self.cluster.replicas_equal():
             self.history.unfinished.extend(["replicas differ", *self.cluster.describe()])
+        if not self.cluster.rest_compaction() and not self.history.unfinished:
+            self.history.unfinished.append("compaction does not finish")
         return self._until(max(self.world.now + 0.5, self.phases.seconds_min - 1.0))
 
     def _drain(self) -> bool:
         """Read everything back from every node."""
+        self.cluster.check_repairs()
         self.context.reading = False
         members = self.cluster.members
         drainers: list[Client] = [Drainer(self.context, node) for node in members]

@@ -269,8 +269,8 @@ def overtaken(vote: bytes) -> Story:
 def test_a_vote_that_a_snapshot_overtakes_is_kept_and_is_not_the_value() -> None:
     story = overtaken(REJECTED)
     assert len(REJECTED) == len(CHOSEN)
-    assert story.values.read(G, S, lambda _: None) is None
     assert story.wanted == [S], "the value must come from a peer"
+    assert story.values.read(G, S, lambda _: None) is None
     assert not story.values.is_local(G, S)
     assert story.values.tables[G].missing == 1
     assert story.values.damaged_segments() == {0}, "the vote's segment is kept"
@@ -296,6 +296,7 @@ def test_a_vote_that_reaches_the_disk_after_a_snapshot_overtook_it_is_kept() -> 
     story = overtaken(REJECTED + b"x")
     story.placed(CHOSEN)
     assert story.values.faulty[G] == {S: Faulty(Position(300), len(CHOSEN), Ballot(1), proven=False)}
+    assert story.wanted == [S], "the backfill skips faulty slots, so only a reader would request it"
     story.values.tables[G].release(S, 1)
     assert story.values.forget_unneeded(G, S)
 

@@ -408,9 +408,6 @@ class SnapshotInstaller:
         self._submitter.settle_from_snapshot(group)
         self._applier.state_replaced(group)
         replica.learned(lost)
-        for voted in votes:
-            if voted in self._values.faulty[group.id]:
-                self._repairs.want(group.id, voted)
         self._backfill.unasked.add(group.id)
         ctx.count("snapshot_installs")
-        ctx.note("snapshot-installed", group.id, f"slot {slot}, {group.slots.missing} values left to fetch")
+        ctx.note("snapshot-installed", group.id, f"slot {slot}")

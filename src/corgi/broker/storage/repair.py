@@ -133,6 +133,11 @@ class Repairs:
         """The groups with missing values that a member may still have."""
         return {key[0] for key, want in self._wants.items() if not want.lost}
 
+    def neglected(self) -> list[tuple[GroupId, Slot]]:
+        """Return the faulty values that are neither requested nor being written. There should be none."""
+        faulty = [(group.id, slot) for group in self._ctx.groups for slot in self._values.faulty[group.id]]
+        return [key for key in faulty if key not in self._wants and not self._values.is_being_written(*key)]
+
     def may_fetch_from(self, peer: NodeId, group: GroupId, last: Slot) -> bool:
         """Return whether a value up to slot ``last`` is missing here that this peer may still supply."""
         return any(
@@ -164,6 +169,8 @@ class Repairs:
         ``done`` is called later with the value, with "record-damaged" if the repair takes too long, or with
         "record-lost".
         """
+        if done is None and not self._ctx.started:
+            return  # the scan may still find a copy, and ``start`` requests the rest
         key = (group, slot)
         want = self._wants.get(key)
         if want is None:

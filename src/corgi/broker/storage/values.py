@@ -437,7 +437,8 @@ class Values:
             return
         if vote.length == table.length(slot) and (known is None or known.position < 0 or not known.proven):
             self._lose(group, slot, vote)
-            self.forget_unneeded(group, slot)
+            if not self.forget_unneeded(group, slot):
+                self._mend(group, slot, None)
 
     def _lose(self, group: GroupId, slot: Slot, faulty: Faulty) -> None:
         self.faulty[group][slot] = faulty
