@@ -4,26 +4,37 @@ from __future__ import annotations
 
 import pytest
 
+from corgi.base import levels
 from corgi.base.errors import CorgiError
-from corgi.state.dedup import RETRY_MS, Claim, DedupIds
+from corgi.base.limits import CLOCK_STEP_MS, REMEMBERED_MS
+from corgi.state.dedup import Claim, DedupIds
 
 
-def claim(ids: DedupIds, number: int, now_ms: int, window_ms: int = 1_000) -> None:
+def claim(ids: DedupIds, number: int, now_ms: int, window_ms: int = 1_000, level: int = levels.NEWEST) -> None:
     record = Claim(number.to_bytes(16), now_ms.to_bytes(12), window_ms)
-    ids.check(record, now_ms)
+    ids.check(record, now_ms, level)
     ids.add(record, number, now_ms)
 
 
 def test_new_claims_free_expired_ones_in_the_same_way_on_a_restored_copy() -> None:
     ids, restored = DedupIds(), DedupIds()
     for number in range(3_000):
-        claim(ids, number, 0, 10 * RETRY_MS if number < 10 else 1_000)
+        claim(ids, number, 0, 10 * REMEMBERED_MS if number < 10 else 1_000)
     for section in ids.freeze().sections():
         restored.load(section)
     for table in (ids, restored):
         for number in range(3_000, 3_200):
-            claim(table, number, 2 * RETRY_MS)
+            claim(table, number, 2 * REMEMBERED_MS)
         assert len(table) == 210
         with pytest.raises(CorgiError, match="duplicate"):
-            claim(table, 9, 2 * RETRY_MS)
+            claim(table, 9, 2 * REMEMBERED_MS)
     assert ids.freeze() == restored.freeze()
+
+
+@pytest.mark.parametrize(("level", "remembered"), [(3, False), (4, True)])
+def test_a_claim_outlasts_a_step_of_the_clocks_from_level_4_on(level: int, remembered: bool) -> None:
+    ids = DedupIds()
+    claim(ids, 0, 0, window_ms=0)
+    for number in range(1, 200):
+        claim(ids, number, CLOCK_STEP_MS + 30_000, level=level)
+    assert (ids.find(bytes(16)) is not None) == remembered

@@ -10,7 +10,7 @@ from corgi.base.batch import parse_header
 from corgi.base.command import Buffer, CommandKind, encode_command, encode_data, encode_value
 from corgi.base.errors import BY_NUMBER
 from corgi.base.ids import DELAY, GroupId, Offset, Slot, TopicId, make_origin
-from corgi.base.limits import CLOCK_STEP_MS
+from corgi.base.limits import CLOCK_STEP_MS, LEVEL_3_REMEMBERED_MS, REMEMBERED_MS
 from corgi.base.records import encode_batch, encode_claim, read_batch
 from corgi.state import timers as module
 from corgi.state.commands import encode_feature_level, encode_partition_open, guard_producer_at
@@ -18,7 +18,7 @@ from corgi.state.fingerprint import fingerprint
 from corgi.state.machine import Machine
 from corgi.state.snapshot import Capture, Restorer, SectionKind
 from corgi.state.timer_table import Timer
-from corgi.state.timers import REMEMBERED_MS, encode_ended, encode_timer, message_of
+from corgi.state.timers import encode_ended, encode_timer, message_of
 from whole_node import lines
 
 ORDERS = TopicId(20)
@@ -162,7 +162,7 @@ def test_an_older_cluster_knows_no_timers() -> None:
 @pytest.mark.parametrize("level", [levels.DELAYS, levels.NEWEST])
 def test_a_replica_that_starts_from_a_snapshot_behaves_the_same(level: int) -> None:
     twins = Group(level=level), Group(level=level)
-    remembered_ms = REMEMBERED_MS if level == levels.NEWEST else module.LEVEL_3_REMEMBERED_MS
+    remembered_ms = REMEMBERED_MS if level == levels.NEWEST else LEVEL_3_REMEMBERED_MS
     ids = [b"%d" % number for number in range(3_000)]
     for group in twins:
         group.set(*ids)

@@ -12,6 +12,7 @@ from __future__ import annotations
 from typing import NewType
 
 from corgi.base.errors import CorgiError
+from corgi.base.limits import LEVEL_3_REMEMBERED_MS, REMEMBERED_MS
 
 Level = NewType("Level", int)
 
@@ -55,7 +56,7 @@ CLUSTER_SETTINGS = Level(4)  # `__meta` holds default retention and the limit on
 TRIMMED_META = Level(4)  # old records of `__meta` are deleted, like those of other internal topics
 OWNERS = Level(4)  # removed users, ended sessions, the owners of schedules and the sources of dead-letter topics
 POLLS = Level(4)  # timed leases in one request, and the topic settings for labels and redrives, which SQS queues use
-LONGER_TIMER_HISTORY = Level(4)  # the ids of ended timers outlast a step of the clocks
+LONGER_HISTORY = Level(4)  # ended timers and deduplication claims outlast a step of the clocks
 MIRRORS = Level(4)  # mirrored topics, which store batches at the offsets that they have in another cluster
 
 # The peer protocol version of the first release of each level.
@@ -88,3 +89,8 @@ def require(active: Level, recorded: Level, needed: Level, feature: str) -> None
     if recorded >= needed:
         raise CorgiError("unsettled", f"feature level {needed}, which is required for {feature}, is being activated")
     raise not_active(feature, needed)
+
+
+def remembered_ms(level: Level) -> int:
+    """Return how long the state recognises a repeated request, after its timer or deduplication window has ended."""
+    return REMEMBERED_MS if level >= LONGER_HISTORY else LEVEL_3_REMEMBERED_MS

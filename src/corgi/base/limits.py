@@ -71,8 +71,12 @@ RISE_AFTER_S = 86_400.0  # downgrade window after all members run a new release
 CLOCK_SKEW_MS_MAX = 5_000  # a node further from its peers' median cannot lead, and its timestamps are clamped
 CLOCK_STEP_MS = 60_000  # a forward clock jump larger than this is not trusted until CLOCK_HOLD_S has passed
 CLOCK_HOLD_S = 600.0  # time synchronisation corrects a wrong boot clock within minutes
+LEVEL_3_REMEMBERED_MS = 60_000
+REMEMBERED_MS = LEVEL_3_REMEMBERED_MS + CLOCK_STEP_MS  # how long ended timers, claims and prepared messages are known
+REPEAT_S = 55.0  # how long a client repeats a request that relies on this
 
 assert CLOCK_SKEW_MS_MAX < CLOCK_STEP_MS
+assert REPEAT_S * 1000 + CLOCK_SKEW_MS_MAX <= LEVEL_3_REMEMBERED_MS
 assert HELLO_BYTES_MAX <= 64 * KIB
 assert WINDOW_SLOTS < SLOTS_MAX
 assert VALUE_BYTES_MAX <= COMMAND_BYTES_MAX < FRAME_BYTES_MAX

@@ -18,12 +18,12 @@ import msgspec
 from msgspec import Meta
 
 from corgi.base.errors import CorgiError
+from corgi.base.levels import Level, remembered_ms
 from corgi.state.packed_table import BucketRun, FrozenTable, PackedTable
 
 IDS_MAX = 2_000_000  # in one Paxos group; 48 bytes each
 ID_BYTES = 16
 TOKEN_BYTES = 12
-RETRY_MS = 60_000  # an entry outlives its window by this long, for the retries of the call that made it
 SWEEPS_WHEN_FULL = 64  # buckets
 
 _TIME_BYTES = 6
@@ -90,7 +90,7 @@ class DedupIds:
         _, stored, result, token = _HEAD.unpack_from(record)
         return Published(token, int.from_bytes(stored, "big"), max(result, -1), max(-result - 1, -1))
 
-    def check(self, claim: Claim, log_time_ms: int) -> None:
+    def check(self, claim: Claim, log_time_ms: int, level: Level) -> None:
         """Raise CorgiError "duplicate" or "too-many-dedup-ids" unless the claim may be added."""
         now_ms, record = log_time_ms + self._ahead_ms, self._table.get(claim.id)
         if record is not None:
@@ -98,8 +98,9 @@ class DedupIds:
             if token == claim.token or expires > _time(now_ms):
                 raise CorgiError("duplicate")
             return
+        forgotten = _time(now_ms - remembered_ms(level))  # an entry outlives its window, for the retries of its call
         for _ in range(SWEEPS_WHEN_FULL):
-            self._next_bucket = self._table.trim_bucket(ID_BYTES, self._next_bucket, _time(now_ms - RETRY_MS))
+            self._next_bucket = self._table.trim_bucket(ID_BYTES, self._next_bucket, forgotten)
             if len(self._table) < IDS_MAX:
                 return
         raise CorgiError("too-many-dedup-ids", f"a Paxos group remembers at most {IDS_MAX} deduplication IDs")

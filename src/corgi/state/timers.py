@@ -36,8 +36,6 @@ from corgi.state.timer_table import Timer, TimerTable, firing_key
 
 TIMERS_MAX = 10_000_000  # in one Paxos group
 ID_BYTES_MAX = 64
-LEVEL_3_REMEMBERED_MS = 60_000
-REMEMBERED_MS = 120_000  # a minute, and the largest step that log time takes at once (CLOCK_STEP_MS)
 ADDED_MAX = 10_000  # keys that wait for the release service; beyond this it reads the table instead
 _HEAD = struct.Struct(">QII")  # due time, topic, partition
 _CANCELLED = "cancelled"  # header of a record that ends a timer without publishing its message
@@ -110,8 +108,7 @@ class Timers:
         """
         if parse_header(batch).attributes & ATTRIBUTE_CODEC:
             raise CorgiError("corrupt-batch", "batches of __delay must not be compressed")
-        remembered_ms = REMEMBERED_MS if level >= levels.LONGER_TIMER_HISTORY else LEVEL_3_REMEMBERED_MS
-        self.history.expire(log_time_ms - remembered_ms)
+        self.history.expire(log_time_ms - levels.remembered_ms(level))
         changes: Changes = {}
         started = 0
         for offset, record in enumerate(read_batch(batch), base_offset):

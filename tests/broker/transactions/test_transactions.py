@@ -434,7 +434,7 @@ def test_rolled_back_message_is_never_visible() -> None:
     assert code(client.call(t.Settle("one", topic, 0, False))) == "ok"
     assert code(client.call(t.Settle("one", topic, 0, True))) == "transaction-aborted"
     assert code(client.call(t.Settle("two", topic, 0, True))) == "unknown-transaction"
-    node.wait(61.0)
+    node.wait(121.0)
     assert code(client.call(t.Settle("one", topic, 0, True))) == "unknown-transaction"
     assert (fetch(node, topic, 0), node.groups[node.group_of(topic, 0)].machine.transaction_records.by_key) == ([], {})
 

@@ -16,6 +16,9 @@ from corgi.client.core.options import ClientOptions
 from corgi.client.core.requests import PendingRequest
 from corgi.client.core.routing import NO_NODE, Routing
 from corgi.wire import messages as m
+from corgi.wire.dedup_messages import PublishOnce
+from corgi.wire.delay_messages import PublishLater
+from corgi.wire.transaction_messages import Prepare
 
 
 def greeting(node: int, cluster: str = "c" * 32) -> m.HelloReply:
@@ -333,11 +336,12 @@ def test_a_topic_without_a_readable_limit_has_the_default() -> None:
 
 
 class Question:
-    def __init__(self, cluster: ModelCluster, timeout_s: float = 5.0) -> None:
+    def __init__(self, cluster: ModelCluster, timeout_s: float = 5.0, message: Any = None) -> None:
         self.cluster = cluster
+        self.message = message or m.DeleteTopic("t")
         self.answers: list[Any] = []
         self.repeated = False
-        cluster.client.ask(m.DeleteTopic("t"), self._done, judge=self._judge, timeout_s=timeout_s)
+        cluster.client.ask(self.message, self._done, judge=self._judge, timeout_s=timeout_s)
         cluster.settle()
 
     def _done(self, ask: PendingRequest, answer: Any, _: memoryview) -> None:
@@ -349,9 +353,7 @@ class Question:
 
     def open(self) -> Any:
         """Return the outstanding request."""
-        [request] = [
-            r for link in self.cluster.links.values() for r in link.open if isinstance(r.message, m.DeleteTopic)
-        ]
+        [request] = [r for link in self.cluster.links.values() for r in link.open if r.message is self.message]
         return request
 
 
@@ -398,6 +400,28 @@ def test_lost_request_is_resent_and_marked_as_such() -> None:
     question.open().reply(ANSWER)
     assert question.answers == [ANSWER]
     assert question.repeated
+
+
+@pytest.mark.parametrize("margin_s", [-1, 1])
+@pytest.mark.parametrize(
+    ("message", "repeatable_s"),
+    [
+        (PublishLater(b"id", 16, 0, 0, delay_ms=5_000), 60),
+        (PublishOnce(bytes(12), 16, 0, 0, b"id", window_ms=600_000), 655),
+        (Prepare("id", "shop", 16, 0, 0), 55),
+    ],
+)
+def test_a_publish_is_not_repeated_once_the_cluster_may_have_forgotten_it(message, repeatable_s, margin_s) -> None:
+    cluster = ModelCluster()
+    question = Question(cluster, 3_600.0, message)
+    for node in (1, 2, 3):
+        cluster.cut(node)
+    cluster.clock.time += repeatable_s + margin_s
+    cluster.connect(2)
+    cluster.pass_time(0.1)
+    resent = any(request.message is message for request in cluster.links[2].open)
+    errors = [error.code for error in question.answers]
+    assert (resent, errors) == ((True, []) if margin_s < 0 else (False, ["outcome-unknown"]))
 
 
 def test_failing_request_times_out_with_the_last_error() -> None:

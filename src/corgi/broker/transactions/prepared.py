@@ -2,8 +2,8 @@
 
 A commit is one command that appends the batch and updates the record, so readers never wait for a prepared message. If
 the producer stays silent, each node sends checks to its own clients that watch the producer's name. After the last
-round of checks, the message stays listed until it is settled. A settled record is kept for a minute, so that a commit
-or rollback can be retried.
+round of checks, the message stays listed until it is settled. A settled record is kept for two minutes, so that a
+commit or rollback can be retried.
 
 Invariant: a prepared message is appended at most once, and only by a commit.
 """
@@ -22,6 +22,7 @@ from corgi.base.batch import check_batch
 from corgi.base.command import CommandKind, encode_data
 from corgi.base.errors import BY_CODE, BY_NUMBER, OK, UNSETTLED, CorgiError
 from corgi.base.ids import TRANSACTIONS, GroupId, Offset, TopicId
+from corgi.base.limits import REMEMBERED_MS
 from corgi.base.ports import ClientSession, Message
 from corgi.base.records import encode_batch
 from corgi.broker.service.bounds import timeout_s
@@ -39,7 +40,6 @@ from corgi.wire import transaction_messages as t
 
 SCAN_S = 0.25  # how often checks are sent and settled records are deleted
 QUERY_S = 1.0  # how often Paxos groups on other nodes are queried for the producers watched here
-REMEMBERED_MS = 60_000
 DELETED_PER_SCAN = 500
 CHECKED_PER_SCAN = 1_000  # prepared messages of one group; the next scan continues with the rest
 SUBMIT_TIMEOUT_S = 5.0

@@ -1,7 +1,8 @@
 """Request-response calls with retries: each goes to a suitable node, and to another after a loss or retryable error.
 
 Requests must be safe to repeat. For one that is not idempotent, such as a create or delete, the caller uses
-``repeated`` to see whether an earlier attempt may have taken effect.
+``repeated`` to see whether an earlier attempt may have taken effect. Some publishes are idempotent only while the
+cluster remembers them. They fail with "outcome-unknown" before it may have forgotten, whatever their timeout.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ from math import inf
 
 from corgi.base.command import Buffer
 from corgi.base.errors import CorgiError
+from corgi.base.limits import REPEAT_S
 from corgi.client.core.backoff import Backoff
 from corgi.client.core.links import Answer, Chance, Clock
 from corgi.client.core.options import ClientOptions
@@ -19,6 +21,7 @@ from corgi.client.core.routing import NO_NODE, Routing
 from corgi.wire.dedup_messages import PublishOnce
 from corgi.wire.delay_messages import CancelTimer, PublishLater
 from corgi.wire.messages import InitProducer, Metadata, WireMessage
+from corgi.wire.transaction_messages import Prepare
 
 ErrorExtractor = Callable[[WireMessage], CorgiError | None]  # extracts the error from a response, if any
 _NO_LEADER = frozenset(("not-leader", "outcome-unknown", "recovering", "timeout"))  # errors that a lost quorum causes
@@ -42,6 +45,7 @@ class PendingRequest:
         "message",
         "node",
         "payload",
+        "repeat_until",
         "repeated",
         "retry_at",
         "sent_at",
@@ -69,6 +73,7 @@ class PendingRequest:
         self.backoff = backoff
         self.node = NO_NODE  # the node of the latest attempt
         self.repeated = False
+        self.repeat_until = inf
         self.retry_at = 0.0
         self.sent_at = 0.0
         self.term = 0  # of the Paxos group, as known when the request was last sent
@@ -115,7 +120,7 @@ class RequestTracker:
 
     def flush(self, now: float) -> None:
         """Send the requests that are due and have a link."""
-        for ask in [ask for ask in self._waiting if ask.retry_at <= now]:
+        for ask in [ask for ask in self._waiting if ask.retry_at <= now < ask.repeat_until]:
             if ask.beside:
                 node = self._routing.coordinator((ask.group, *ask.beside))
             else:
@@ -140,7 +145,7 @@ class RequestTracker:
                 self._finish(ask, self._timeout_error(ask), memoryview(b""))
             self._timeout_at = min([ask.deadline for ask in (*self._waiting, *self._out)], default=inf)
         for ask in [ask for ask in self._hedged if self._hedge_at(ask) <= now]:
-            ask.repeated = True
+            self._in_doubt(ask)
             del self._out[ask], self._hedged[ask]
             self._waiting[ask] = None
 
@@ -179,12 +184,20 @@ class RequestTracker:
         if not lost and not error.retryable:
             self._finish(ask, error, payload)
             return
-        ask.repeated |= lost or error.code == "timeout"
+        if error.code in ("outcome-unknown", "timeout"):
+            self._in_doubt(ask)
         ask.last_error = error
         ask.retry_at = 0.0 if lost else self._clock.now() + ask.backoff.next()
         del self._out[ask]
         self._hedged.pop(ask, None)
         self._waiting[ask] = None
+
+    def _in_doubt(self, ask: PendingRequest) -> None:
+        """Record that the cluster may have acted on the latest attempt."""
+        ask.repeated = True
+        ask.repeat_until = min(ask.repeat_until, ask.sent_at + _repeatable_s(ask.message))
+        ask.deadline = min(ask.deadline, ask.repeat_until)
+        self._timeout_at = min(self._timeout_at, ask.deadline)
 
     def _finish(self, ask: PendingRequest, answer: Answer, payload: memoryview) -> None:
         self._waiting.pop(ask, None)
@@ -195,6 +208,9 @@ class RequestTracker:
         ask.done(ask, answer, payload)
 
     def _timeout_error(self, ask: PendingRequest) -> CorgiError:
+        if ask.deadline >= ask.repeat_until:
+            text = "the message may be stored or not, and the cluster would no longer recognise a retry"
+            return CorgiError("outcome-unknown", text, hint="publish with a dedup_id to retry for longer")
         last_error = ask.last_error
         if (last_error is None or last_error.code in _NO_LEADER) and (
             alone := self._routing.no_majority(ask.group, "the request timed out")
@@ -207,3 +223,12 @@ class RequestTracker:
         if ask.node == NO_NODE or not self._routing.links:
             return CorgiError("unreachable")
         return CorgiError("timeout", f"node {ask.node} did not answer in time")
+
+
+def _repeatable_s(message: WireMessage) -> float:
+    """Return how long after a request the cluster is certain to recognise its repetition."""
+    if isinstance(message, PublishLater):
+        return REPEAT_S + message.delay_ms / 1000
+    if isinstance(message, PublishOnce):
+        return REPEAT_S + message.window_ms / 1000
+    return REPEAT_S if isinstance(message, Prepare) else inf

@@ -16,11 +16,11 @@ from collections.abc import Awaitable, Callable
 from kombu.exceptions import OperationalError
 
 from corgi import CorgiError
+from corgi.base.limits import REPEAT_S
 from corgi.contrib import jobs
 from corgi.contrib.celery.records import Envelope
 
 SENDING_S = 86_400.0  # how long a message is resent
-SENDING_DELAYED_S = 55.0  # the cluster recognises a repeated timer only for a minute after it has fired
 OVERDUE_S = 4.0
 KEPT_S = 3_600.0  # how long the outcome of an interrupted publish waits for its retry
 
@@ -84,7 +84,7 @@ class Publications:
         if task is None or not task.done():
             await self._wait_for_overdue(topic, publication.wait_s)
         if task is None:
-            timeout_s = SENDING_DELAYED_S if delayed else SENDING_S
+            timeout_s = REPEAT_S if delayed else SENDING_S
             task = publication.sends[topic] = self._client.spawn(self._send(publication, topic, send, timeout_s))
             self._sending.setdefault(topic, {})[task] = time.monotonic()
         if (error := await asyncio.shield(task)) is None:
