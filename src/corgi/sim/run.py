@@ -41,7 +41,7 @@ from corgi.sim.years import Years
 REST_S = 2.0  # for log starts to stop moving
 SETTLE_S = 15.0  # by then every operation must have ended and all replicas must be equal
 QUEUES_SETTLE_S = 40.0  # extra time for queues: messages are handled in order, and some kill several workers
-PROGRESS_S = 10.0  # the time is extended by this much while the backlog of the queues shrinks
+PROGRESS_S = 10.0  # the time is extended by this much while the backlog of the consumers shrinks
 MOVES_SETTLE_S = 30.0  # extra time for Paxos groups to move, one after the other
 DRAIN_S = 10.0
 OPERATIONS_PER_S = 20
@@ -412,12 +412,13 @@ class _Run:
 
     def _run_while_draining(self, limit: float, done: Callable[[], bool]) -> bool:
         """Like ``_run_until``, but continue beyond ``limit`` while slow consumers keep settling messages."""
-        queues, backlog = self.workload.queues, 0
+        queues, classic, backlog = self.workload.queues, self.workload.classic, 0
         limit -= PROGRESS_S
         for extension in itertools.count():
             if self._run_until(limit, done):
                 return True
             before, backlog = backlog, 0 if queues is None else len(queues.unsettled())
+            backlog += 0 if classic is None else sum(classic.backlog().values())
             if self.world.now < limit or (extension and backlog >= before):
                 break
             limit += PROGRESS_S

@@ -73,14 +73,18 @@ class ClassicGroup:
         """Return whether the committed offsets have passed every acknowledged message."""
         return self.writer.idle() and not self.unfinished()
 
-    def unfinished(self) -> list[str]:
+    def backlog(self) -> dict[int, int]:
+        """Return the number of acknowledged messages beyond the committed offset, in each partition that has any."""
         ends: dict[int, int] = {}
         for send in self.context.history.sends:
             if send.partition.topic == TOPIC and send.status == OK and send.offset >= 0:
                 number = send.partition.number
                 ends[number] = max(ends.get(number, 0), send.offset + len(send.values))
-        left = {number: end for number, end in ends.items() if self.committed.get(number, 0) < end}
-        return [f"{GROUP} is to reach {left}, is at {self.committed}", *map(str, self.members)] if left else []
+        return {number: left for number, end in ends.items() if (left := end - self.committed.get(number, 0)) > 0}
+
+    def unfinished(self) -> list[str]:
+        left = self.backlog()
+        return [f"{GROUP} has {left} left after {self.committed}", *map(str, self.members)] if left else []
 
     def record_results(self) -> None:
         """Add the group's final offsets to the history."""
