@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+from unittest.mock import Mock
+
+import pytest
 from tests.client.model import ModelCluster
 
+from corgi.client.core.batch import GroupQueue
 from corgi.client.core.options import BATCH_BYTES, ClientOptions
-from corgi.client.core.pace import FLOOD_RECORDS, FLOOD_S
+from corgi.client.core.pace import BUSY_REQUESTS, FLOOD_RECORDS, FLOOD_S, Pace
 
 TICK_S = 0.001
 
@@ -49,6 +53,23 @@ def test_distant_node_gets_a_full_pipeline() -> None:
 
 def test_in_flight_limit_of_one_is_respected() -> None:
     assert stream(0.020, 200, ClientOptions(requests_in_flight=1))[0] == 1
+
+
+@pytest.mark.parametrize(
+    ("own", "others", "trip_s", "full", "allowed"),
+    [
+        (1, BUSY_REQUESTS, 0.001, False, False),
+        (0, BUSY_REQUESTS, 0.001, False, True),
+        (1, BUSY_REQUESTS - 1, 0.001, False, True),
+        (1, BUSY_REQUESTS, 0.020, False, True),
+        (1, BUSY_REQUESTS, 0.001, True, True),
+    ],
+)
+def test_a_second_small_request_waits_while_nearby_nodes_are_busy(own, others, trip_s, full, allowed) -> None:
+    pace, group = Pace(2), GroupQueue(1, -1)
+    pace.answered(1, trip_s)
+    group.requests, group.ready = own, {Mock(sealed=full, stale=False): None}
+    assert pace.allows(group, 1, 0.0, own + others) == allowed
 
 
 def flood(records: int, iterations: int, value: bytes = b"value") -> tuple[ModelCluster, int]:

@@ -3,7 +3,7 @@
 Two requests in flight hide the latency to a nearby node, and the next batches grow in the meantime. To a distant node
 that would allow only two batches per round trip at any load. So there, another request is sent after each fraction of
 the round trip. The round trip is the node's fastest response so far, so that a busy node is not mistaken for a distant
-one.
+one. While requests of other groups keep the nearby nodes busy, a second one would only queue, so it needs a full batch.
 
 A nearby node answers so quickly that a publisher in a tight loop would send small batches, each with a consensus round.
 Its batches therefore grow for as long as every loop iteration adds many records. They are sent as soon as it pauses.
@@ -20,12 +20,13 @@ from corgi.client.core.batch import GroupQueue
 FAR_S = 0.004  # a node that responds faster than this is nearby
 APART_MIN_S = 0.002  # minimum interval between a group's requests, since each has a cost on the nodes
 REQUESTS_MAX = 16  # in flight per group, however slow the responses are
+BUSY_REQUESTS = 3  # in flight in the other groups
 FLOOD_RECORDS = 32  # in each loop iteration
 FLOOD_S = 0.020  # the longest interval between the requests of such a publisher
 
 
 class Pace:
-    """``at_once`` requests per group may always be in flight. A value of 1 is a strict limit."""
+    """``at_once`` requests per group may be in flight to a nearby node. A value of 1 is a strict limit."""
 
     __slots__ = ("_at_once", "_fastest_s", "_gathered", "_sent_at", "_waiting")
 
@@ -59,11 +60,14 @@ class Pace:
         if seconds < self._fastest_s.get(node, float("inf")):
             self._fastest_s[node] = seconds
 
-    def allows(self, group: GroupQueue, node: NodeId, now: float) -> bool:
+    def allows(self, group: GroupQueue, node: NodeId, now: float, in_flight: int) -> bool:
         """Return whether the group may send to ``node`` now. If it only has to wait, ``due`` returns it later."""
-        if group.requests < self._at_once:
+        if not group.requests:
             return True
         trip_s = self._fastest_s.get(node, 0.0)
+        if group.requests < self._at_once:
+            busy = in_flight - group.requests >= BUSY_REQUESTS and 0 < trip_s < FAR_S
+            return not busy or any(queue.sealed or queue.stale for queue in group.ready)
         if trip_s < FAR_S or self._at_once == 1 or group.requests >= REQUESTS_MAX:
             return False
         # Two are sent when responses arrive. With the paced ones, that fills a partition's window in each round trip.

@@ -178,7 +178,7 @@ class Sender:
 
     def _flush_group(self, group: GroupQueue, now: float) -> None:
         routing = self._routing
-        while group.ready and self._pace.allows(group, self._routing.preferred(group.group), now):
+        while group.ready and self._pace.allows(group, routing.preferred(group.group), now, len(self._out)):
             node = self._spooling.node_for(group) if type(group) is SpoolQueue else self._node_for(group)
             if node == NO_NODE:
                 return
