@@ -3,7 +3,7 @@
     python benchmarks/fleet.py --workers 10000 --rate 1000 --secure
     python benchmarks/fleet.py --workers 2000 --rate 100 --old OLD_WHEEL
 
-The workers use the SDK, in a few processes of low priority, without the thread that guards each client's event loop.
+The workers use the SDK, in a few processes of low priority.
 With --secure they connect with TLS and log in with a token. With --old, nodes and workers of that release run too,
 afterwards.
 """
@@ -40,11 +40,8 @@ PUBLISH_S = 0.01
 SETTLE_S = 8.0  # for workers to fall asleep
 
 WORKERS = """
-import asyncio, contextlib, gc, json, logging, os, sys, time, uvloop, corgi
+import asyncio, gc, json, logging, os, sys, time, uvloop, corgi
 
-with contextlib.suppress(ImportError):  # earlier releases have no such thread
-    from corgi.client.consume.leases import queue_source
-    queue_source.keep_leases = lambda shell: None
 logging.disable(logging.ERROR)
 gc.disable()
 os.nice(5)

@@ -130,13 +130,14 @@ async def block(mq, name, servers):
         assert reserved[1] in revoked
 
 
-async def test_the_keeper_ends_with_its_client(servers, name):
+async def test_the_clients_of_a_loop_share_a_watcher_that_ends_with_them(servers, name):
     before = set(threading.enumerate())
-    async with corgi.connect(servers) as client:
-        await fill(client, name, 1)
-        async with client.receiver(name, group="g"), client.receiver(name, group="h"):
-            [keeper] = [thread for thread in set(threading.enumerate()) - before if thread.name == "corgi-leases"]
-    await asyncio.to_thread(keeper.join)
+    for topic in (name, f"{name}-later"):
+        async with corgi.connect(servers) as one, corgi.connect(servers) as other:
+            await fill(one, topic, 1)
+            async with one.receiver(topic, group="g"), one.receiver(topic, group="h"), other.receiver(topic, group="g"):
+                [watcher] = [thread for thread in set(threading.enumerate()) - before if thread.name == "corgi-leases"]
+        await asyncio.to_thread(watcher.join)
 
 
 @pytest.mark.parametrize("duplicate", [copy.deepcopy, lambda message: pickle.loads(pickle.dumps(message))])  # noqa: S301

@@ -1,7 +1,7 @@
 """Keeps a client's leases alive from another thread while a handler blocks its event loop.
 
-1. The keeper's thread sees that the loop has stopped, and that a heartbeat is overdue.
-2. It marks all attachments as ``kept``, so that no further message starts, and then reads which ones have started.
+1. The loop's watcher sees that it has stopped and that a heartbeat is overdue, and starts the client's keeper.
+2. The keeper marks all attachments as ``kept``, so that no further message starts, and reads which ones have started.
 3. With a client of its own, it attaches under the same worker names, without credit. It claims the started messages
    and those whose settlement is pending. The leaders give the others to other workers.
 4. When the loop runs again, it finds the marks. It stops the keeper, drops its unstarted messages and attaches again.
@@ -28,11 +28,12 @@ from corgi.wire.queue_messages import Taken
 logger = logging.getLogger("corgi.client")
 
 CHECK_S = 0.25  # between checks of the event loop, or less for short sessions
+CHECKS_PER_SESSION = 12
 BLOCKED_S = 1.5 * LEASE_CHECK_S  # a running loop advances the workers more often than this
 OVERDUE_SHARE = 0.5  # of the session timeout; a heartbeat is due after a third
 STOP_CHECK_S = 0.01
 
-_keepers: weakref.WeakSet[Shell] = weakref.WeakSet()
+_watchers: weakref.WeakKeyDictionary[asyncio.AbstractEventLoop, _Watcher] = weakref.WeakKeyDictionary()
 
 
 class Keepable(Listener, Protocol):
@@ -45,11 +46,53 @@ class Keepable(Listener, Protocol):
         ...
 
 
-def keep_leases(shell: Shell) -> None:
+def keep_leases(shell: Shell, session_s: float) -> None:
     """Watch the client's event loop until the client is closed."""
-    if shell.sibling is not None and shell not in _keepers:
-        _keepers.add(shell)
-        _Keeper(shell, shell.sibling).start()
+    if shell.sibling is not None:
+        watcher = _watchers.get(shell.loop)
+        if watcher is None or not watcher.add(shell, shell.sibling, session_s):
+            watcher = _watchers[shell.loop] = _Watcher()
+            watcher.add(shell, shell.sibling, session_s)
+            threading.Thread(target=watcher.run, args=(shell.loop,), name="corgi-leases", daemon=True).start()
+
+
+class _Watcher:
+    """Watches one event loop. A thread for each of its clients would starve it of the GIL."""
+
+    def __init__(self) -> None:
+        self._keepers: dict[Shell, _Keeper] = {}
+        self._lock = threading.Lock()
+        self._interval_s = CHECK_S
+        self._ended = False
+
+    def add(self, shell: Shell, sibling: Callable[[], Shell], session_s: float) -> bool:
+        """Return False if the watcher has ended."""
+        with self._lock:
+            if not self._ended and shell not in self._keepers:
+                self._keepers[shell] = _Keeper(shell, sibling)
+            self._interval_s = min(self._interval_s, session_s / CHECKS_PER_SESSION)
+            return not self._ended
+
+    def run(self, loop: asyncio.AbstractEventLoop) -> None:
+        pause, responded = threading.Event(), threading.Event()
+        responded.set()
+        while keepers := self._open_keepers(loop):
+            if responded.is_set():
+                responded.clear()
+                with suppress(RuntimeError):  # the loop has just been closed
+                    loop.call_soon_threadsafe(responded.set)
+            else:
+                for keeper in keepers:
+                    keeper.check()
+            pause.wait(self._interval_s)
+
+    def _open_keepers(self, loop: asyncio.AbstractEventLoop) -> list[_Keeper]:
+        with self._lock:
+            closed = loop.is_closed()
+            for shell in [shell for shell in self._keepers if closed or shell.core.closed]:
+                del self._keepers[shell]
+            self._ended = not self._keepers
+            return list(self._keepers.values())
 
 
 class _Keeper:
@@ -57,6 +100,7 @@ class _Keeper:
         self._shell = shell
         self._sibling = sibling
         self._workers = shell.core.queue_workers
+        self._thread: threading.Thread | None = None
         self._marking = threading.Lock()
         self._resumed = threading.Event()
         self._keeping = threading.RLock()  # held while the stand-in runs, and while the loop takes over from it
@@ -64,19 +108,24 @@ class _Keeper:
         self._twins: dict[Attachment, _Twin] = {}
         self._workers.on_kept = self._reclaim
 
-    def start(self) -> None:
-        threading.Thread(target=self._watch, name="corgi-leases", daemon=True).start()
+    def check(self) -> None:
+        """Start the keeper's thread if it is needed."""
+        if self._is_needed() and not (self._thread and self._thread.is_alive()):
+            self._thread = threading.Thread(target=self._run, name="corgi-stand-in", daemon=True)
+            with suppress(RuntimeError):  # no thread is available; the next check tries again
+                self._thread.start()
+
+    def _is_needed(self) -> bool:
+        now = self._shell.precise_time()
+        blocked = now - self._workers.advanced_at > BLOCKED_S
+        return blocked and any(_is_overdue(work, now) for work in self._workers.attachments())
 
     # The keeper's thread
 
-    def _watch(self) -> None:
-        shell, pause = self._shell, threading.Event()
-        while not (shell.core.closed or shell.loop.is_closed()):
-            pause.wait(min([CHECK_S, *[work.held_s / 10 for work in self._workers.attachments()]]))
-            with self._keeping:
-                now, works = shell.precise_time(), self._workers.attachments()
-                if now - self._workers.advanced_at > BLOCKED_S and any(_is_overdue(work, now) for work in works):
-                    self._keep(works, now)
+    def _run(self) -> None:
+        with self._keeping:
+            if self._is_needed():
+                self._keep(self._workers.attachments(), self._shell.precise_time())
 
     def _keep(self, works: list[Attachment], now: float) -> None:
         with self._marking:

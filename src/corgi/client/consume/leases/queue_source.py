@@ -110,7 +110,7 @@ class QueueSource:
         pooled = queue is None and not exact
         self._prefetch = Prefetch(self.partitions, concurrency, prefetch_bytes) if pooled else None
         shell.on_close[self.close] = None
-        keep_leases(shell)
+        keep_leases(shell, session_ms / 1000)
 
     def select(self, routes: Sequence[TopicRoute], limit: int) -> None:
         """Share a budget of ``limit`` messages among the partitions of ``routes``.
