@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from corgi.client.consume.api import ConsumerApi
+from corgi.client.core.queue_workers import ALIGN_S
 from corgi.history.model import History
 from corgi.sim.clients.context import RunContext
 from corgi.sim.clients.machines import Machine
@@ -87,6 +88,16 @@ def test_an_idle_worker_is_almost_silent_and_writes_nothing(fleet: Fleet) -> Non
     assert fleet.requests == {"StillWorking": 5, "Ping": 2}
     assert fleet.leader().node.groups[0].replica.prefix == slot
     assert fleet.attached() == 1
+
+
+def test_the_heartbeats_of_sleeping_workers_coincide(fleet: Fleet) -> None:
+    machines, times = [fleet.worker(name) for name in "abcd"], []
+    fleet.wait(ASLEEP_S)
+    for machine in machines:
+        machine.asked = lambda _, wall=machine.shell.wall: times.append(wall() / ALIGN_S)
+    fleet.wait(4 * SESSION_S)
+    assert len(times) == 8
+    assert times == pytest.approx([round(time) for time in times], abs=0.02)
 
 
 def test_a_sleeping_worker_starts_a_job_promptly(fleet: Fleet) -> None:

@@ -50,6 +50,7 @@ LATE_SHARE = 0.45  # of the session timeout: a lease of this age shows that a he
 HELD_SHARE = 0.95  # share of the session for which the client trusts a lease; a margin for clock drift
 HELD_CLOSED_S = 2.5  # lease after a disconnect; the leader waits 3 s
 ATTACH_S = 5.0
+ALIGN_S = 0.25  # sleeping workers send their heartbeats at multiples of this on the wall clock
 NAMED_BYTES_MAX = HEADER_BYTES_MAX // 2  # keys in one attach request; the leader asks again for the others
 
 
@@ -180,6 +181,7 @@ class QueueWorkers:
     Attributes:
         isolation: The suspects that they are running.
         advanced_at: When the event loop last called ``advance``.
+        wall_offset_s: The wall clock minus the client's clock.
         on_kept: Called when this object finds an attachment that is ``kept``. It must call ``reclaim`` for all of them.
     """
 
@@ -194,6 +196,7 @@ class QueueWorkers:
     ) -> None:
         self.isolation = Isolation()
         self.advanced_at = clock.now()
+        self.wall_offset_s = 0.0
         self.on_kept: Callable[[], None] = lambda: None
         self._options = options
         self._routing = routing
@@ -532,11 +535,12 @@ class QueueWorkers:
             work.used, work.asleep = False, work.asleep or not busy
         session_s = min([work.spec.session_ms for work in here]) / 1000
         renewed = {work: work.number for work in here} if busy else {}
-        if not renewed and now < (due := self._spoke_at[node] + SLEEP_SESSIONS * session_s):
+        if not renewed and now < (due := self._sleep_until(self._spoke_at[node], session_s)):
             self._heartbeat_at[node] = due
             return
         self._spoke_at[node] = now
-        self._heartbeat_at[node] = now + session_s * (1 / HEARTBEATS_PER_SESSION if renewed else SLEEP_SESSIONS)
+        renew_at = now + session_s / HEARTBEATS_PER_SESSION
+        self._heartbeat_at[node] = renew_at if renewed else self._sleep_until(now, session_s)
 
         def on_answer(answer: Answer, _: memoryview) -> None:
             if not isinstance(answer, StillWorkingReply):
@@ -554,6 +558,11 @@ class QueueWorkers:
         asleep = tuple([work.number for work in here if work not in renewed])
         link.request(StillWorking(tuple(renewed.values()), asleep=asleep, dated=True), (), on_answer)
         self._wake()
+
+    def _sleep_until(self, spoke_at: float, session_s: float) -> float:
+        """Return the time of the next heartbeat. A fleet's heartbeats coincide, so that many share a node's wake-up."""
+        due = spoke_at + SLEEP_SESSIONS * session_s
+        return due - (due + self.wall_offset_s) % min(ALIGN_S, session_s)
 
     def _wake_up(self, work: Attachment, link: Link) -> None:
         """Pass on the deliveries that have waited for the lease."""

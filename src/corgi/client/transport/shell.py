@@ -101,6 +101,7 @@ class Shell:
             wake=self.wake,
             name=self.process_name,
         )
+        self.core.queue_workers.wall_offset_s = wall() - self.precise_time()
         self.core.on_replaced = lambda error: logger.warning("%s; pending calls and consumers end", error.message)
 
     async def start(self) -> None:
