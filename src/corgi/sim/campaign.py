@@ -133,6 +133,7 @@ class Campaign:
 
     def _spread(self, seeds: Iterator[int]) -> Iterator[SeedOutcome]:
         context = multiprocessing.get_context("spawn")
+        unrelated = set(context.active_children())
         with ProcessPoolExecutor(self.jobs, mp_context=context, initializer=_live_with_the_parent) as pool:
             running = {pool.submit(_bounded, self.task, seed): seed for seed in islice(seeds, self.jobs * AHEAD)}
             try:
@@ -143,7 +144,8 @@ class Campaign:
                     for seed in islice(seeds, self.jobs * AHEAD - len(running)):
                         running[pool.submit(_bounded, self.task, seed)] = seed
             finally:
-                pool.shutdown(wait=False, cancel_futures=True)
+                for worker in set(context.active_children()) - unrelated if running else ():
+                    worker.kill()  # waiting for its seed is slow, and hangs for ever if a second interrupt arrives
 
     # ---- the journal
 
