@@ -1,7 +1,7 @@
 """A fleet of queue workers, each with a client of its own: idle, under load, and when a node restarts.
 
     python benchmarks/fleet.py --workers 10000 --rate 1000 --secure
-    python benchmarks/fleet.py --workers 2000 --rate 100 --old OLD_WHEEL
+    python benchmarks/fleet.py --workers 2000 --rate 0 --no-restart --old OLD_WHEEL
 
 The workers use the SDK, in a few processes of low priority.
 With --secure they connect with TLS and log in with a token. With --old, nodes and workers of that release run too,
@@ -34,8 +34,9 @@ from corgi.server.local import LocalCluster, LocalOptions
 from corgi.server.local_node import LocalNode
 
 TOPIC = "jobs"
-PATIENCE_S = 900.0
+PATIENCE_S = 400.0
 PROCESS_WORKERS = 2_500  # each has three sockets
+JOINING = 60  # workers that connect at a time
 PUBLISH_S = 0.01
 SETTLE_S = 8.0  # for workers to fall asleep
 
@@ -57,7 +58,7 @@ async def worker(joining):
     await mq.run(handle, "jobs", group="workers", concurrency=1)
 
 async def main():
-    joining = asyncio.Semaphore(5)
+    joining = asyncio.Semaphore(int(sys.argv[3]))
     tasks = [asyncio.create_task(worker(joining)) for _ in range(int(sys.argv[2]))]
     while await asyncio.to_thread(sys.stdin.readline):
         failed = [repr(task.exception()) for task in tasks if task.done()]
@@ -155,8 +156,8 @@ def resident_mb(node: LocalNode) -> int:
     return int(Path(f"/proc/{node.pid}/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE") // 10**6
 
 
-def start_workers(servers: str, count: int, environment: dict[str, str]) -> subprocess.Popen[str]:
-    command, pipe = (sys.executable, "-c", WORKERS, servers, str(count)), subprocess.PIPE
+def start_workers(servers: str, count: int, joining: int, environment: dict[str, str]) -> subprocess.Popen[str]:
+    command, pipe = (sys.executable, "-c", WORKERS, servers, str(count), str(joining)), subprocess.PIPE
     return subprocess.Popen(command, stdin=pipe, stdout=pipe, text=True, env=environment)
 
 
@@ -170,7 +171,8 @@ async def measure(cluster: LocalCluster, options: argparse.Namespace) -> None:
             environment["FLEET_TOKEN"] = (await mq.tokens.create("worker")).secret
         with ExitStack() as stack:
             counts = [min(left, PROCESS_WORKERS) for left in range(options.workers, 0, -PROCESS_WORKERS)]
-            processes = [stack.enter_context(start_workers(servers, count, environment)) for count in counts]
+            joining = max(JOINING // len(counts), 1)
+            processes = [stack.enter_context(start_workers(servers, count, joining, environment)) for count in counts]
             fleet = Fleet(cluster, mq, processes, options.workers)
             stack.callback(fleet.print_table)
             async with fleet.phase("joining"):
@@ -178,8 +180,9 @@ async def measure(cluster: LocalCluster, options: argparse.Namespace) -> None:
             await asyncio.sleep(SETTLE_S)
             async with fleet.phase("idle"):
                 await asyncio.sleep(options.seconds)
-            async with fleet.phase(f"{options.rate:,} jobs/s"):
-                await fleet.work(options.rate, options.seconds)
+            if options.rate:
+                async with fleet.phase(f"{options.rate:,} jobs/s"):
+                    await fleet.work(options.rate, options.seconds)
             if options.restart:
                 async with fleet.phase("node restart", same_nodes=False):
                     killed_at = cluster.kill(3)
@@ -194,7 +197,7 @@ async def measure(cluster: LocalCluster, options: argparse.Namespace) -> None:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--workers", type=int, default=10_000)
-    parser.add_argument("--rate", type=int, default=1_000, help="jobs per second")
+    parser.add_argument("--rate", type=int, default=1_000, help="jobs per second; 0 skips the load")
     parser.add_argument("--seconds", type=float, default=20.0, help="of the idle phase, and of the load")
     parser.add_argument("--secure", action="store_true")
     parser.add_argument("--restart", action=argparse.BooleanOptionalAction, default=True)

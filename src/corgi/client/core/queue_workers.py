@@ -81,7 +81,7 @@ class Listener(Protocol):
     """The worker's callbacks."""
 
     def held(self) -> Sequence[Offset]:
-        """Return the offsets of the in-flight messages."""
+        """Return the offsets of the in-flight messages. Any thread may call this."""
         ...
 
     def queue_of(self, offset: Offset) -> tuple[bytes | None, int]:

@@ -10,6 +10,7 @@ import threading
 import pytest
 
 import corgi
+from corgi.client.consume.leases import keeper
 
 
 @pytest.fixture
@@ -128,6 +129,16 @@ async def block(mq, name, servers):
         await mq.publish(name, b"3", key="k0")
         assert [message.value for message in await receiver.receive()] == [b"3"]
         assert reserved[1] in revoked
+
+
+async def test_a_blocked_loop_gets_no_stand_in_for_a_worker_that_holds_nothing(mq, name):
+    await fill(mq, name, 1)
+    async with mq.receiver(name, group="g", session_timeout="20s") as receiver:
+        [message] = await take(receiver, 1)
+        [work] = mq._shell.core.queue_workers.attachments()
+        assert keeper._is_overdue(work, work.confirmed_at + 15)
+        await message.ack()
+        assert not keeper._is_overdue(work, work.confirmed_at + 15)
 
 
 async def test_the_clients_of_a_loop_share_a_watcher_that_ends_with_them(servers, name):

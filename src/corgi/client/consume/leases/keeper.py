@@ -170,8 +170,10 @@ class _Keeper:
 
 
 def _is_overdue(work: Attachment, now: float) -> bool:
+    """Return whether a lease is in danger. Standing in for idle workers would only burden an overloaded loop."""
     age_s = now - work.confirmed_at
-    return work.trusted_at(now) and not work.asleep and age_s > work.spec.session_ms / 1000 * OVERDUE_SHARE
+    late = work.trusted_at(now) and age_s > work.spec.session_ms / 1000 * OVERDUE_SHARE
+    return late and bool(work.listener.held())
 
 
 class _Twin:
