@@ -7,7 +7,7 @@ clients retry. "unknown-topic" is only for ids that were deleted or can never ha
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Mapping
 from typing import NamedTuple
 
 from corgi.base.errors import CorgiError
@@ -82,7 +82,7 @@ class PartitionRouter(Service):
     def __init__(self, host: ServiceHost) -> None:
         self._host = host
         self._routes: dict[tuple[TopicId, int], PartitionRoute] = {}
-        self._queues: dict[TopicId, KeyedPartitions] = {}  # for topics with queues
+        self._queues: dict[TopicId, KeyedPartitions] = {}
 
     @property
     def topics(self) -> Topics:
@@ -136,15 +136,9 @@ class PartitionRouter(Service):
                 raise CorgiError(
                     "unknown-partition", f"{found.name} has partitions 0 to {found.partitions - 1}, not {partition}"
                 )
-            return _route_by_log(group, log)
-        queues = self._queues.setdefault(topic, KeyedPartitions(found.partitions)) if has_queues(found.config) else None
-        delays = self._host.wall_ms if has_delays(found.config) else None
-        bounds = timestamp_bounds(found.config)
-        timestamps = None if bounds == (UNLIMITED, UNLIMITED) else TimestampBounds(*bounds, self._host.wall_ms)
-        route = PartitionRoute(
-            group, batch_bytes_max(found.config), compacted(found.config), queues, partition, delays,
-            priorities(found.config), accepts_keyless(found.config), timestamps, mirrored=is_following(found.config),
-        )  # fmt: skip
+            return self._route_by_log(group, log)
+        queues = self._queues.setdefault(topic, KeyedPartitions(found.partitions))
+        route = self._route(group, partition, found.config, queues)
         if len(self._routes) >= ROUTES_MAX:
             self._routes.clear()
         self._routes[topic, partition] = route
@@ -157,12 +151,29 @@ class PartitionRouter(Service):
         for group in self._host.groups:
             log = log_in(group, topic, partition)
             if log is not None:
-                return _route_by_log(group.id, log)
+                return self._route_by_log(group.id, log)
         if topic >= FIRST_USER_TOPIC + topics.end + IDS_AHEAD_MAX:
             raise CorgiError("unknown-topic", f"no topic has the id {topic}")
         raise CorgiError("partition-not-open", f"this node does not know a topic with the id {topic} yet")
 
+    def _route_by_log(self, group: GroupId, log: PartitionLog) -> PartitionRoute:
+        """Return the route to an open partition that this node's view of `__meta` does not have yet."""
+        return self._route(group, log.partition, log.config, _UnknownPartitions(0))
 
-def _route_by_log(group: GroupId, log: PartitionLog) -> PartitionRoute:
-    """Return the route to an open partition that this node's view of `__meta` does not have yet."""
-    return PartitionRoute(group, log.batch_bytes_max, compacted(log.config), mirrored=log.mirror is not None)
+    def _route(
+        self, group: GroupId, partition: int, config: Mapping[str, str], queues: KeyedPartitions
+    ) -> PartitionRoute:
+        delays = self._host.wall_ms if has_delays(config) else None
+        bounds = timestamp_bounds(config)
+        timestamps = None if bounds == (UNLIMITED, UNLIMITED) else TimestampBounds(*bounds, self._host.wall_ms)
+        return PartitionRoute(
+            group, batch_bytes_max(config), compacted(config), queues if has_queues(config) else None, partition,
+            delays, priorities(config), accepts_keyless(config), timestamps, mirrored=is_following(config),
+        )  # fmt: skip
+
+
+class _UnknownPartitions(KeyedPartitions):
+    """Only `__meta` has the number of partitions, so a key's partition cannot be checked yet."""
+
+    def __missing__(self, key: bytes) -> int:
+        raise CorgiError("partition-not-open", "this node does not know the topic's partitions yet")
