@@ -96,3 +96,14 @@ def test_identical_promises_may_complete_each_other() -> None:
     heard(found, second[:2])
     assert found.has_quorum()
     assert proposed_again(found, 0) == list(range(1, 11))
+
+
+@pytest.mark.parametrize(
+    ("promised", "removed", "wins"), [({1, 2}, set(), False), ({1, 2}, {3}, True), ({1}, {2, 3}, False)]
+)
+def test_lossy_promises_need_a_majority_with_every_member_that_was_not_removed(promised, removed, wins) -> None:
+    candidate = Candidate(NEW, Slot(1), Members((ME, VOTER, OTHER)), forced=False, now=0.0)
+    candidate.removed = removed.__contains__
+    for node in promised:
+        candidate.on_promise(node, Promise(GroupId(0), NEW, Slot(0), (), 0, True, Slot(-1), 7), memoryview(b""))
+    assert candidate.has_quorum() == wins

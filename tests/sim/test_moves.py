@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 from functools import partial
+from unittest.mock import Mock
 
 import pytest
 from full_disk_scene import FullScene
@@ -20,6 +21,7 @@ from corgi.sim.cluster import Cluster, ClusterOptions, address_of
 from corgi.sim.world import World
 from corgi.state.nodes import GroupPlacement, NodeRecord, encode_changes, node_change, placement_change
 from corgi.wire.messages import CreateTopic
+from corgi.wire.node_messages import RemoveNode
 
 MEMORY = BUSY + 1
 
@@ -134,6 +136,22 @@ def test_a_lone_replica_does_not_add_a_node_that_has_just_dropped_its_copy() -> 
     del scene.node(1).announcements._learners
     scene.move(BUSY, 1, 2)
     assert scene.try_write(1) == errors.OK
+
+
+def test_a_voter_of_a_leaderless_group_is_not_removed_by_a_node_that_does_not_know_its_voters() -> None:
+    scene = Moves(5)
+    scene.move(BUSY, 3, 4, 5)
+    scene.run(2.0)
+    for node in (1, 4, 5, 3):
+        scene.cluster.kill(node)
+    scene.cluster.start(1)
+    scene.run(2.0)
+    scene.record(placement_change(BUSY, GroupPlacement((3, 4, 2))))
+    client = Mock(closed=False)
+    scene.call(1, lambda: scene.node(1).client_request(client, 1, RemoveNode(5), memoryview(b"")))
+    scene.run(1.0)
+    assert 5 in scene.cluster.recorded().nodes
+    assert "has no leader" in client.reply.call_args.args[1].message
 
 
 def test_former_replica_cannot_elect_a_laggard() -> None:

@@ -60,6 +60,10 @@ class Host(Protocol):
         """Return a chosen value if it is cached in memory."""
         ...
 
+    def removed(self, peer: NodeId) -> bool:
+        """Return whether the node has left the cluster for good."""
+        ...
+
     def linked(self, peer: NodeId) -> bool:
         """Return whether the data connection is up and the peer was heard within the suspicion time."""
         ...

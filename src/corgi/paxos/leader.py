@@ -60,6 +60,7 @@ class Candidate:
         self.waits = False  # needs more promises, because a vote is unreadable on all acceptors so far
         self.mask = 0
         self.lossy: dict[NodeId, int] = {}  # acceptors that may have lost votes
+        self.removed: Callable[[NodeId], bool] = lambda _: False  # see ``Host.removed``
         self.polite = 0  # mask of the acceptors that answered LeaderLives
         self.votes: dict[Slot, dict[Ballot, _BallotVotes]] = {}
         self.prefix = Slot(0)  # highest chosen prefix among the promises
@@ -138,8 +139,8 @@ class Candidate:
     @property
     def unanimous(self) -> bool:
         """Whether every member has promised and those with intact state are not a majority."""
-        everybody = self.mask.bit_count() == len(self.members.nodes)
-        return everybody and bool(self.lossy) and not self.members.has_majority(self._reliable(self.mask))
+        everybody = bool(self.lossy) and self.members.has_everybody(self.mask, self.removed)
+        return everybody and not self.members.has_majority(self._reliable(self.mask))
 
     def won(self, first: Slot) -> Tenure:
         """Return the tenure of this ballot, whose first slot is ``first``."""

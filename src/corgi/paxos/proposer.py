@@ -86,6 +86,7 @@ class Proposer:
         now = self._host.now()
         self._renews_until = now + RENEWAL_S if renews else 0.0
         self.candidate = Candidate(ballot, Slot(self._learner.prefix + 1), self.members, forced=forced, now=now)
+        self.candidate.removed = self._host.removed
         self._host.prepares(self._group, self._view.leader, self._view.ballot, forced=forced)
         self._acceptor.promise(ballot, self._learner.prefix)  # the Prepare is sent once this is durable
         self._host.wake_at(now + PREPARE_RETRY_S)

@@ -5,7 +5,7 @@ Votes are bit masks over member indexes, so counting is one instruction and dupl
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 
 from corgi.base.errors import check
 from corgi.base.ids import GroupId, NodeId
@@ -30,6 +30,14 @@ class Members:
         self.majority = len(self.nodes) // 2 + 1
         self.fewest = max(1, self.majority - 1) if home else self.majority
         self.bit: dict[NodeId, int] = {node: 1 << i for i, node in enumerate(self.nodes)}
+
+    def has_everybody(self, mask: int, removed: Callable[[NodeId], bool]) -> bool:
+        """Return whether ``mask`` is a majority with every member that is still in the cluster.
+
+        A removed node never returns, so nothing that only it knows can reappear. Votes for a change of the members are
+        synced, so the majority reports any that was chosen.
+        """
+        return self.has_majority(mask) and all(mask & bit or removed(node) for node, bit in self.bit.items())
 
     def has_majority(self, mask: int) -> bool:
         return mask.bit_count() >= self.majority

@@ -111,4 +111,4 @@ class Takeover:
         for peer in members.others(self._me):
             if self._host.linked(peer):
                 mask |= members.bit[peer]
-        return mask.bit_count() == len(members.nodes) if everybody else members.has_majority(mask)
+        return members.has_everybody(mask, self._host.removed) if everybody else members.has_majority(mask)

@@ -106,6 +106,9 @@ class View(NamedTuple):
             return self
         return self[:-1] if self.incarnation else self[:-2] if self.names else self[:-3]
 
+    def is_removed(self, node: NodeId) -> bool:
+        return node <= self.highest and node not in self.nodes
+
 
 _encode = msgspec.msgpack.Encoder().encode
 _FORMS: dict[str, msgspec.msgpack.Decoder[Value]] = {

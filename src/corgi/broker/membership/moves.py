@@ -125,6 +125,11 @@ class ReplicaMover(Service):
         """Return the number of groups that a node hosts or is about to host."""
         return sum(node in (*replicas_of(group), *self._facts_of(group).place.nodes) for group in self._host.groups)
 
+    def unannounced(self) -> list[GroupId]:
+        """Return the durable groups that any node may host, as far as this one knows, so that none may be removed."""
+        unknown = [group.id for group in self._host.groups if not (group.held or group.newest_set.nodes)]
+        return [group for group in unknown if not self._host.options.is_memory(group)]
+
     def advance(self, now: float) -> None:
         """Plan and step. Called with the heartbeats, which is often enough."""
         if now < self._check_at and self._view is self._checked_view:
@@ -206,7 +211,7 @@ class ReplicaMover(Service):
     def _is_replaced(self, node: NodeId) -> bool:
         """Return whether a node has a replacement and hosts no groups any more."""
         record = self._view.nodes.get(node)
-        return record is not None and record.replaced and not self.holds(node)
+        return record is not None and record.replaced and not (self.holds(node) or self.unannounced())
 
     def _record(self, changes: list[Change], fence: Fence = None) -> None:
         if not changes:

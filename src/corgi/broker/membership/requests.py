@@ -247,7 +247,7 @@ class MembershipRequests(Service):
 
     def _remove(self, client: ClientSession, correlation: int, message: RemoveNode) -> None:
         def make(view: View) -> list[Change]:
-            if message.node <= view.highest and message.node not in view.nodes:
+            if view.is_removed(message.node):
                 return []  # a repeated request: the reply may have been lost with the node
             record = _known(self._recorded(view), message.node)
             if held := self._movers.holds(message.node):
@@ -255,6 +255,8 @@ class MembershipRequests(Service):
                     raise CorgiError("unsettled", f"a move to node {message.node} is still being cancelled")
                 what = f"node {message.node} still hosts {held} Paxos groups: drain it first"
                 raise CorgiError("invalid-argument", what)
+            if unknown := self._movers.unannounced():
+                raise CorgiError("unsettled", f"Paxos group {unknown[0]} has no leader, and may still need the node")
             return [node_change(message.node, None)]
 
         self._change(client, message.timeout_ms, make, _answer(client, correlation))

@@ -160,7 +160,7 @@ class Roster:
             if node not in options.members and node != options.node:
                 self._add_peer(node, (view.nodes[node].host, view.nodes[node].port))
         for node in list(self._detector.peers):
-            if node not in view.nodes and node <= view.highest:
+            if view.is_removed(node):
                 self._forget(node)
 
     def _add_peer(self, peer: NodeId, address: tuple[str, int]) -> None:

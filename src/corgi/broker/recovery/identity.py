@@ -242,7 +242,8 @@ class Identity:
         options = self._ctx.options
         members = [self._known_sets.members(group) for group in options.memory if group in self._nonces]
         needed = {peer for one in members if options.node in one.bit for peer in one.others(options.node)}
-        if self.state != VotingStatus.ASKING and needed <= self._peer_promises.keys():
+        silent = needed - self._peer_promises.keys()
+        if self.state != VotingStatus.ASKING and all(map(self._ctx.meta.nodes.view.is_removed, silent)):
             self.unsynced_votes.asked(self._nonces, self._peer_promises.values())
 
     def _own_groups(self) -> list[int]:

@@ -56,6 +56,9 @@ class PaxosHost:
     def send_unhurried(self, peer: NodeId, message: PeerMessage, payload: Buffer = b"") -> None:
         self._ctx.network.send_unhurried(peer, message, payload)
 
+    def removed(self, peer: NodeId) -> bool:
+        return self._ctx.meta.nodes.view.is_removed(peer)
+
     def jitter(self) -> float:
         return self._ctx.random.random()
 
