@@ -41,7 +41,7 @@ from corgi.sim.years import Years
 REST_S = 2.0  # for log starts to stop moving
 SETTLE_S = 15.0  # by then every operation must have ended and all replicas must be equal
 QUEUES_SETTLE_S = 40.0  # extra time for queues: messages are handled in order, and some kill several workers
-PROGRESS_S = 10.0  # the time is extended by this much while the backlog of the consumers shrinks
+PROGRESS_S = 10.0  # the time is extended by this much while the backlog of consumers and replicas shrinks
 MOVES_SETTLE_S = 30.0  # extra time for Paxos groups to move, one after the other
 DRAIN_S = 10.0
 OPERATIONS_PER_S = 20
@@ -411,18 +411,27 @@ class _Run:
         return False
 
     def _run_while_draining(self, limit: float, done: Callable[[], bool]) -> bool:
-        """Like ``_run_until``, but continue beyond ``limit`` while slow consumers keep settling messages."""
-        queues, classic, backlog = self.workload.queues, self.workload.classic, 0
+        """Like ``_run_until``, but continue beyond ``limit`` while slow consumers or replicas catch up."""
+        backlog = 0
         limit -= PROGRESS_S
         for extension in itertools.count():
             if self._run_until(limit, done):
                 return True
-            before, backlog = backlog, 0 if queues is None else len(queues.unsettled())
-            backlog += 0 if classic is None else sum(classic.backlog().values())
+            before, backlog = backlog, self._backlog()
             if self.world.now < limit or (extension and backlog >= before):
                 break
             limit += PROGRESS_S
         return False
+
+    def _backlog(self) -> int:
+        queues, classic = self.workload.queues, self.workload.classic
+        processes = filter(None, map(self.cluster.process_of, self.cluster.members))
+        learners = [group.replica.learner for process in processes for group in process.node.local_groups.here]
+        return (
+            sum(max(learner.known - learner.prefix, 0) for learner in learners)
+            + (0 if queues is None else len(queues.unsettled()))
+            + (0 if classic is None else sum(classic.backlog().values()))
+        )
 
     def _check_size(self) -> None:
         operations = self.history.operations()
