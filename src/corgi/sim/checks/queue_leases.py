@@ -20,7 +20,7 @@ from corgi.history.model import NEVER
 from corgi.sim.checks.queue_retries import Delivery, RetryCheck
 from corgi.sim.clients.machines import Machine
 from corgi.state.settled import Settled
-from corgi.wire.queue_messages import Taken
+from corgi.wire.queue_messages import Taken, WorkEnded
 
 AWAKE_S = 0.002  # a process needs a few iterations after a stall to notice expired sessions
 
@@ -87,8 +87,7 @@ class Watch:
         fresh = set(self._place.open) - before
         self.handled.difference_update(fresh)
         now = self.machine.world.now
-        awake = now - self.machine.loop.still_until > AWAKE_S
-        self.taken_at.update(dict.fromkeys(fresh, now if awake else NEVER))
+        self.taken_at.update(dict.fromkeys(fresh, self._leases.arrived_at.pop(id(message), NEVER)))
         settled = self._leases.settled(self.spec)
         for offset in sorted(fresh):
             self._leases.retries.delivered(self._delivery(offset), self._place.open[offset].attempt, settled, now)
@@ -136,11 +135,17 @@ class LeaseCheck:
         self.was_reset: Callable[[str, float, float], bool] = lambda _group, _first, _last: False
         self._violate = violate
         self._watches: list[Watch] = []
+        self.arrived_at: dict[int, float] = {}  # by the id() of a delivery, which a sleeping worker passes on later
 
     def watch(self, machine: Machine) -> None:
         """Watch every attachment that this process will make."""
         works = machine.shell.core.queue_workers
-        begin = works.begin
+        begin, pushed = works.begin, works.pushed
+
+        def arrived(message: Taken | WorkEnded, payload: memoryview) -> None:
+            now = machine.world.now
+            self.arrived_at[id(message)] = now if now - machine.loop.still_until > AWAKE_S else NEVER
+            pushed(message, payload)
 
         def begun(spec: WorkerSpec, listener: Listener) -> Attachment:
             watch = Watch(self, machine, spec, listener)
@@ -149,7 +154,7 @@ class LeaseCheck:
             watch.work = begin(spec, watch)
             return watch.work
 
-        works.begin = begun  # type: ignore[method-assign]
+        works.begin, works.pushed = begun, arrived  # type: ignore[method-assign]
 
     def taken_at(self, machine: Machine, partition: int, offset: int) -> float:
         """Return when the process received a message, or NEVER if that is unknown."""
