@@ -280,6 +280,7 @@ def test_leader_in_doubt_recovers_through_its_own_ballot(doubtful: tuple[NodeId,
     replica = SimpleNamespace(acceptor=acceptor, tenure=tenure, prefix=epoch, members=members, me=ME)
     node = LoneNode()
     node.options = replace(node.options, groups=0, memory_groups=1, memory_lost="x", accept_lost_memory=True)
+    node.meta = SimpleNamespace(nodes=SimpleNamespace(view=SimpleNamespace(is_removed=lambda _: False)))
     node.wal = SimpleNamespace(append=lambda _: None)  # type: ignore[attr-defined]
     node.random = SimpleNamespace(getrandbits=lambda _: nonce)  # type: ignore[attr-defined]
     first = {

@@ -311,3 +311,30 @@ def test_a_trusted_member_whose_disk_lacks_the_group_takes_part_once_the_loss_is
     assert all(node.groups[MEMORY].replica.acceptor.voting for node in made.nodes.values())
     assert put(made, lacking, b"after")
     assert len(made.prefixes(MEMORY)) == 1
+
+
+def test_a_leader_does_not_reuse_the_ballot_of_its_lost_disk_after_its_durable_groups_have_recovered() -> None:
+    made, leader, *others = cluster()
+    assert put(made, leader, b"before")
+    used = made.nodes[leader].groups[MEMORY].replica.ballot
+    made.kill(leader)
+    for node in others:
+        made.kill(node)
+        made.memory_lost[node] = "power loss"
+    for node in others:
+        made.start(node)
+    replace_disk(made, leader)
+    made.run(3.0)
+    assert made.nodes[leader].identity.voting
+    assert made.nodes[leader].identity.recovers(MEMORY)
+    made.accepting.update(made.members)
+    made.kill(leader)
+    acceptor = made.start(leader).groups[MEMORY].replica.acceptor
+    made.run(1.0)
+    assert acceptor.lossy
+    assert not acceptor.takes(used)
+    for node in others:
+        made.kill(node)
+        made.start(node)
+    made.run(5.0)
+    assert put(made, leader, b"after")

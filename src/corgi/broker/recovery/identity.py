@@ -95,7 +95,7 @@ class Identity:
         options = ctx.options
         self.state = VotingStatus.ASKING
         self.recovered: Callable[[], None] | None = None  # called once when a recovery is complete and durable
-        self.unsynced_votes = MemoryDoubt(self, ctx, values, applier, snapshots, known_sets, local_groups, replay)
+        self.unsynced_votes = MemoryDoubt(self, ctx, values, applier, snapshots, local_groups, replay)
         self.peer_disks = peer_disks
         self._trusted_by: set[NodeId] = set()
         self._latest_by: set[NodeId] = set()  # those of _trusted_by that know of no later vote
@@ -238,13 +238,13 @@ class Identity:
             self._patience_until = self._ctx.clock.now() + RECALL_PATIENCE_S
 
     def _release_memory_groups(self) -> None:
-        """Let memory groups proceed once all their members have reported their promises."""
-        options = self._ctx.options
-        members = [self._known_sets.members(group) for group in options.memory if group in self._nonces]
-        needed = {peer for one in members if options.node in one.bit for peer in one.others(options.node)}
-        silent = needed - self._peer_promises.keys()
-        if self.state != VotingStatus.ASKING and all(map(self._ctx.meta.nodes.view.is_removed, silent)):
-            self.unsynced_votes.asked(self._nonces, self._peer_promises.values())
+        """Let each memory group in doubt proceed once its other members have reported their promises."""
+        options, removed = self._ctx.options, self._ctx.meta.nodes.view.is_removed
+        for group in options.memory if self.state != VotingStatus.ASKING else ():
+            members = self._known_sets.members(group)
+            reported = all(peer in self._peer_promises or removed(peer) for peer in members.others(options.node))
+            if reported and group in self._nonces and options.node in members.bit:
+                self.unsynced_votes.take_part(group, self._nonces[group], self._promised(group))
 
     def _own_groups(self) -> list[int]:
         """Return the groups in which this node may vote once trusted, including those known only from peers."""
@@ -270,8 +270,7 @@ class Identity:
     def _trust(self) -> None:
         self._become(VotingStatus.VOTING)
         self._set_voting(True)
-        self.unsynced_votes.asked(self._nonces)
-        self._release_memory_groups()  # those that this disk lacks need the members' promises
+        self._release_memory_groups()
 
     def _set_voting(self, voting: bool) -> None:
         for group in self._ctx.groups:

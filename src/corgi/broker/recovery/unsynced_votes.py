@@ -7,7 +7,7 @@ until the operator accepts the loss on every node in doubt. They then continue i
 anything it has applied:
 
 1. A node in doubt falls back to what it has applied, and answers Prepare with a flag that it may have forgotten votes.
-   If it may also have forgotten promises, it first asks every member for its promises, and takes part only above them.
+   It may also have forgotten promises, so it first asks every member for theirs, and takes part only above them.
 2. Such promises count only if all members have promised. The highest prefix and the votes among them are then
    everything that any node knows.
 3. A node that has everything up to the epoch record of that ballot is no longer in doubt.
@@ -17,7 +17,7 @@ Invariant: whether a doubt is settled is recorded in the log after its cause or,
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Protocol
 
 from corgi.base.errors import CorgiError
@@ -25,7 +25,6 @@ from corgi.base.ids import Ballot, GroupId, Slot
 from corgi.base.ports import Hole
 from corgi.broker.context import NodeContext
 from corgi.broker.membership.local_groups import LocalGroups
-from corgi.broker.recovery.known_sets import KnownSets
 from corgi.broker.recovery.node_records import NodeRecord
 from corgi.broker.recovery.replay import Replay
 from corgi.broker.replication.applier import Applier
@@ -58,7 +57,6 @@ class MemoryDoubt:
         values: Values,
         applier: Applier,
         snapshots: Snapshotter,
-        known_sets: KnownSets,
         local_groups: LocalGroups,
         replay: Replay,
     ) -> None:
@@ -68,7 +66,6 @@ class MemoryDoubt:
         self._values = values
         self._applier = applier
         self._snapshots = snapshots
-        self._known_sets = known_sets
         self._local_groups = local_groups
         self._replay = replay
         self._groups = options.memory
@@ -198,29 +195,25 @@ class MemoryDoubt:
         another = bool(self.suspects)
         return NodeRecord(0, own, recovering=True, repeated=repeated, memory=name, another=another)
 
-    def asked(self, nonces: Mapping[GroupId, int], promises: Collection[Sequence[Ballot]] = ()) -> None:
-        """If the operator has accepted the loss, let the groups in doubt take part as voters that may have forgotten
-        votes.
+    def take_part(self, number: GroupId, nonce: int, floor: Ballot) -> None:
+        """If the operator has accepted the loss, take part in a group as a voter that may have forgotten votes.
 
-        Either the disk is this node's own and recent enough to contain all its promises, or the node itself is
-        recovering. In that case ``promises`` has what every other member had promised, per group, when this process
-        asked. The lost disk cannot have voted in a higher ballot, or promised one that could still win, because a
-        proposer promises its own ballot first. Ballots that start now are higher.
+        Even a trusted disk may lack promises, if only its durable groups have recovered since it was replaced.
+        ``floor`` is the highest ballot that another member had promised when this process asked. The lost disk cannot
+        have voted in a higher one, or promised one that could still win, because a proposer promises its own ballot
+        first. Ballots that start now are higher.
         """
-        if not self._active or not self._ctx.options.accept_lost_memory:
+        group = self._ctx.groups[number]
+        if not self._active or not self._ctx.options.accept_lost_memory or group.replica.acceptor.lossy:
             return
-        for group in self._groups:
-            replica = self._ctx.groups[group].replica
-            if group in nonces and not replica.acceptor.lossy and replica.me in self._known_sets.members(group).bit:
-                if group in self._local_groups.absent:  # a member that lost its disk has no leader to ask
-                    if not promises or self._snapshots.is_leaving(group):
-                        continue
-                    self._local_groups.set_absent(self._ctx.groups[group], absent=False)
-                    self.suspects.add(group)
-                self.give_up(group)
-                replica.acceptor.lossy = nonces[group]
-                replica.acceptor.floor = max((promised[group] for promised in promises), default=Ballot(0))
-                replica.proposer.saw(replica.acceptor.floor)
+        if number in self._local_groups.absent:  # a member that lost its disk has no leader to ask
+            if self._snapshots.is_leaving(number):
+                return
+            self._local_groups.set_absent(group, absent=False)
+            self.suspects.add(number)
+        self.give_up(number)
+        group.replica.acceptor.lossy, group.replica.acceptor.floor = nonce, floor
+        group.replica.proposer.saw(floor)
 
     def _accept(self) -> None:
         """Discard the slots that the scan did not apply, and log that first, so that later scans do the same."""
