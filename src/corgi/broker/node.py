@@ -435,7 +435,7 @@ class Node(NodeContext):
 
     def _only_votes(self, accept: Accept) -> bool:
         """Return whether this node merely follows the group's known leader, and has no command of its own in it."""
-        if not 0 <= accept.group < len(self.groups):
+        if not META_GROUP < accept.group < len(self.groups):
             return False
         group = self.groups[accept.group]
         return accept.ballot == group.replica.view.ballot and not len(group.proposals)

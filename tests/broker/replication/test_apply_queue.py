@@ -7,19 +7,12 @@ from typing import Any
 
 import pytest
 
-from corgi.base.command import CommandKind, encode_append, encode_command, encode_value
-from corgi.base.ids import FIRST_USER_TOPIC, META, GroupId, Slot
+from corgi.base.command import CommandKind, encode_command, encode_value
+from corgi.base.ids import GroupId, Slot
 from corgi.broker.replication import apply_queue as applying
 from corgi.broker.replication.apply_queue import ApplyQueue
 
 ROOM = 10
-
-
-def value_of(*topics: int, kind: int = CommandKind.DATA) -> bytes:
-    return encode_value(0, [encode_command(kind, 1, 1, 0, encode_append(topic, 0, bytes(24))) for topic in topics])
-
-
-MESSAGE = value_of(FIRST_USER_TOPIC)  # of 100 bytes
 
 
 class Host:
@@ -40,7 +33,7 @@ class Host:
 
     def chosen(self, group: int, *slots: int) -> None:
         for slot in slots:
-            self.applying.chosen(GroupId(group), Slot(slot), MESSAGE)
+            self.applying.chosen(GroupId(group), Slot(slot), b"x" * 100)
 
     def turn(self) -> list[tuple[int, int]]:
         """End an event loop iteration and return the (group, slot) pairs that it applied."""
@@ -132,19 +125,9 @@ def test_too_many_deferred_values_request_flushes_until_all_are_applied() -> Non
     assert host.groups[0].machine.applied == applying.APPLY_DEFERRED_MAX + 1
 
 
-@pytest.mark.parametrize(
-    ("group", "value"),
-    [
-        (0, value_of(0, kind=CommandKind.RECONFIGURE)),
-        (1, value_of(0, kind=CommandKind.RECONFIGURE)),
-        (0, value_of(0, kind=CommandKind.USERS)),
-        (0, value_of(FIRST_USER_TOPIC, META)),
-        (0, MESSAGE[:-1]),
-    ],
-    ids=["first set", "other set", "users", "topics", "malformed"],
-)
-def test_a_change_of_metadata_or_of_a_replica_set_is_never_deferred(group: int, value: bytes) -> None:
+def test_a_replica_set_change_is_never_deferred() -> None:
     host = Host()
     host.applying.deferring = True
-    host.applying.chosen(GroupId(group), Slot(1), value)
-    assert host.done == [(group, 1)]
+    change = encode_value(0, [encode_command(CommandKind.RECONFIGURE, 1, 1, 0, b"")])
+    host.applying.chosen(GroupId(0), Slot(1), change)
+    assert host.done == [(0, 1)]

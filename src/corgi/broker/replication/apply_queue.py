@@ -15,12 +15,11 @@ from __future__ import annotations
 
 from collections import deque
 
-from corgi.base.command import Buffer, CommandKind, decode_data, iter_commands
-from corgi.base.errors import CorgiError
-from corgi.base.ids import META, GroupId, Slot
+from corgi.base.command import Buffer
+from corgi.base.ids import GroupId, Slot
 from corgi.base.limits import APPLY_DEFERRED_MAX, APPLY_WAITING_BYTES
 from corgi.base.replica_sets import may_change_set
-from corgi.broker.context import META_GROUP, NodeContext
+from corgi.broker.context import NodeContext
 from corgi.broker.replication.applier import Applier
 
 
@@ -48,7 +47,7 @@ class ApplyQueue:
 
     def chosen(self, group: GroupId, slot: Slot, value: Buffer) -> None:
         """Apply a group's next value now or soon. Values after an unreadable one are left to ``Replay``."""
-        defer = self.deferring and self.deferred < APPLY_DEFERRED_MAX and _may_wait(group, value)
+        defer = self.deferring and self.deferred < APPLY_DEFERRED_MAX and not may_change_set(value)
         waiting = self.waiting.get(group)
         if waiting is None:
             if self._ctx.groups[group].machine.applied + 1 != slot:
@@ -97,16 +96,3 @@ class ApplyQueue:
     def _apply(self, group: GroupId, slot: Slot, value: Buffer) -> None:
         self._applier.apply(group, slot, value)
         self._budget -= self._ctx.groups[group].machine.work
-
-
-def _may_wait(group: GroupId, value: Buffer) -> bool:
-    """Return whether a value leaves the replica set and the cluster's metadata unchanged."""
-    if group != META_GROUP:
-        return not may_change_set(value)
-    try:
-        return all(
-            command.kind == CommandKind.DATA and all(one.topic != META for one in decode_data(command.body, 0).appends)
-            for command in iter_commands(value)
-        )
-    except CorgiError:
-        return False  # the state machine rejects it
