@@ -338,3 +338,17 @@ def test_a_leader_does_not_reuse_the_ballot_of_its_lost_disk_after_its_durable_g
         made.start(node)
     made.run(5.0)
     assert put(made, leader, b"after")
+
+
+def test_a_group_resumes_when_its_silent_member_is_removed_after_the_loss_was_accepted(monkeypatch) -> None:
+    made, leader, other, gone = cluster()
+    for node in made.members:
+        made.kill(node)
+        made.memory_lost[node] = "power loss"
+    made.accepting.update(made.members)
+    for node in (leader, other):
+        made.start(node)
+    assert not put(made, leader, b"stalled", 3.0)
+    monkeypatch.setattr("corgi.state.nodes.View.is_removed", lambda _view, node: node == gone)
+    made.run(5.0)
+    assert put(made, leader, b"after")

@@ -398,6 +398,7 @@ class Identity:
         self._finish_groups()
         if self._nonces and self.state != VotingStatus.ASKING and not self._beginnings and now >= self._rejoin_at:
             self._rejoin_at = now + REJOIN_RETRY_S
+            self._release_memory_groups()  # a silent member may have been removed
             self._request_rejoins()
         if now >= self._reaffirm_at:
             self.reaffirm()
