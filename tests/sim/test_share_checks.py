@@ -67,6 +67,13 @@ def test_a_new_leader_must_send_locked_messages_first(
     assert group.found == found
 
 
+def test_a_lock_from_an_unsent_response_may_come_first(group: Any) -> None:
+    group.topic.record(0).settled[SHARE_GROUP] = Settled(tries=NO_RETRIES.updated([(1, Try(9, 1, holder=3))]))
+    group.fetched("one", 0, [1], 1, 10.0)
+    group.fetched("one", 0, [0], 2, 10.0, resent=True)
+    assert not group.found
+
+
 def test_a_locked_message_must_not_be_deleted(group: Any) -> None:
     group.given(member("one"), b"k", 1, 10.0)
     group.check_locks()

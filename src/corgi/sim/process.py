@@ -156,7 +156,7 @@ class Process:
         self.derived = SimDerivedFiles(self, computer.disk, self.world.stream(f"derived/{self.id}/{computer.starts}"))
         self.node = Node(options, self.clock, chance, self.wal, _Port(self), self.snapshots)
         self.seen: list[int] = []  # chosen prefixes that the ledger has checked
-        self.held: list[bool] = []  # by Paxos group, when the last turn ended
+        self.remote_until: list[int] = []  # by Paxos group: the last turn that began without a usable replica
         for group in self.node.groups:
             self._watch(group)
         self.node.group_added = self._watch
@@ -169,7 +169,7 @@ class Process:
         apply = self.cluster.log_starts.watched(self.id, group.machine)
         setattr(group.machine, "apply", self._counted(group.machine, apply))  # noqa: B010 - it looks, and changes nothing
         self.seen.append(0)
-        self.held.append(False)
+        self.remote_until.append(self.turns + 1)
 
     def start(self) -> bool:
         """Recover from the disk and start the node. Return False if that fails."""

@@ -6,6 +6,7 @@ events overall. History checks run only at the end, so their excerpts end at the
 
 from __future__ import annotations
 
+import platform
 from collections.abc import Iterable, Iterator
 
 from corgi.sim.checks.findings import Focus
@@ -39,6 +40,7 @@ def explain(result: Result, mutant: str = "") -> str:
     stood = [text for text in traced.replicas if here in text or text.endswith(": down")]
     parts += _titled("final state of the replicas", stood)
     flags = result.options.flags() + (f" --mutant {mutant}" if mutant else "")
+    parts.append(f"Python {platform.python_version()}; other versions may schedule the SDK's tasks differently")
     return "\n".join([*parts, f"repeat: corgi sim --seed {result.seed}{flags} --trace"])
 
 

@@ -426,9 +426,9 @@ class _Run:
     def _backlog(self) -> int:
         queues, classic = self.workload.queues, self.workload.classic
         processes = filter(None, map(self.cluster.process_of, self.cluster.members))
-        learners = [group.replica.learner for process in processes for group in process.node.local_groups.here]
+        groups = [group for process in processes for group in process.node.local_groups.here]
         return (
-            sum(max(learner.known - learner.prefix, 0) for learner in learners)
+            sum(max(group.replica.learner.known - group.machine.applied, 0) for group in groups)
             + (0 if queues is None else len(queues.unsettled()))
             + (0 if classic is None else sum(classic.backlog().values()))
         )

@@ -247,10 +247,11 @@ class Ledger:
 
     def turn_ended(self, process: ObservedProcess) -> None:
         """Compare the node's view of chosen slots with the durable votes."""
-        seen, held, founded = process.seen, process.held, self.votes.founders
+        seen, founded = process.seen, self.votes.founders
         for group in process.node.groups:  # after every turn, so it bypasses the replica's properties
             number, replica = group.id, group.replica
-            held[number] = group.held
+            if not group.held:
+                process.remote_until[number] = process.turns + 1
             tenure = replica.proposer.tenure
             if tenure is not None and tenure.lossy and (group.id, tenure.ballot) not in self._lossy_seen:
                 self._lossy_seen.add((group.id, tenure.ballot))
@@ -286,13 +287,13 @@ class Ledger:
 
     # ---- clients
 
-    def answered(self, process: ObservedProcess, request: WireMessage, reply: WireMessage) -> None:
-        """Check that a node has applied the appends that it confirms."""
+    def answered(self, process: ObservedProcess, request: WireMessage, reply: WireMessage, turn: int) -> None:
+        """Check that a node has applied the appends that it confirms, unless it lacked their replica since ``turn``."""
         if not isinstance(request, Produce) or not isinstance(reply, ProduceReply) or request.acks != 2:
             return
         for (topic, partition, _), (error, offset, _) in zip(request.batches, reply.results, strict=True):
             if error == 0:
-                groups = [group for group in process.node.groups if group.held and process.held[group.id]]
+                groups = [one for one in process.node.groups if one.held and process.remote_until[one.id] <= turn]
                 found = (group.machine.partitions.get((topic, partition)) for group in groups)
                 logs = [log for log in found if log is not None]
                 if offset < 0 and any(has_delays(log.config) for log in logs):

@@ -19,7 +19,8 @@ class ObservedProcess(Protocol):
     doubted: int
     forgotten: int
     seen: list[int]
-    held: list[bool]
+    turns: int
+    remote_until: list[int]
 
     @property
     def cluster(self) -> ObservedCluster: ...

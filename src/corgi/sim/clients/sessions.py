@@ -55,7 +55,7 @@ class SimSession:
         self._process = process
         self._open = True
         self._correlation = 0
-        self._requests: dict[int, WireMessage] = {}
+        self._requests: dict[int, tuple[WireMessage, int]] = {}  # with the node's count of turns when it was sent
         self._sent = 0.0  # arrival of the last request
         self._arrival = 0.0  # arrival of the last answer
         self._buffered = 0
@@ -72,7 +72,7 @@ class SimSession:
         """Send a request and return its correlation number."""
         self._correlation += 1
         number = self._correlation
-        self._requests[number] = message
+        self._requests[number] = message, self._process.turns
         self._sent = max(self._world.now + self._delay(), self._sent)
         self._world.at(self._sent, self._deliver, number, message, payload)
         return number
@@ -84,7 +84,8 @@ class SimSession:
 
     def neglected(self, number: int, asked_at: float) -> bool:
         """Return whether the node has exceeded the request's timeout although it ran without a pause."""
-        process, limit_ms = self._process, getattr(self._requests.get(number), "timeout_ms", None)
+        request, _ = self._requests.get(number, (None, 0))
+        process, limit_ms = self._process, getattr(request, "timeout_ms", None)
         if limit_ms is None or self.closed or not process.alive or process.paused:
             return False
         return process.runs_since <= asked_at and self._world.now - asked_at > limit_ms / 1000 + GRACE_S
@@ -113,9 +114,9 @@ class SimSession:
     # ---- the node's side
 
     def reply(self, correlation: int, response: Message, payload: Sequence[Buffer] = ()) -> None:
-        request = self._requests.pop(correlation)
+        request, turn = self._requests.pop(correlation)
         assert isinstance(response, WireMessage)
-        self._cluster.ledger.answered(self._process, request, response)
+        self._cluster.ledger.answered(self._process, request, response, turn)
         self._carry(correlation, response, b"".join(payload))
 
     def push(self, message: Message, payload: Sequence[Buffer]) -> None:

@@ -113,12 +113,24 @@ class ShareGroup:
             bool(self.context.connections.cluster.coverage["disk_full"]) or SHARE_GROUP in self.topic.history.undeclared
         )
 
-    def fetched(self, member: str, partition: int, offsets: Collection[int], ballot: int, asked_at: float) -> None:
-        """Check that the leader of ``ballot`` sends a member its locked messages before any others."""
+    def fetched(
+        self,
+        member: str,
+        partition: int,
+        offsets: Collection[int],
+        ballot: int,
+        asked_at: float,
+        *,
+        resent: bool = False,
+    ) -> None:
+        """Check that the leader of ``ballot`` sends a member its locked messages before any others.
+
+        ``resent`` covers the messages that an earlier leader locked for a response that it never sent.
+        """
         granted, tries = self._granted.setdefault(member, {}), self._locks(partition)
         earlier = [offset for offset, one in granted.items() if one.ballot < ballot and one.lock == tries.get(offset)]
         stalled = [offset for offset in earlier if self.world.now < granted[offset].until - SKEW_S]
-        if stalled and not any(offset in granted for offset in offsets):
+        if stalled and not resent and not any(offset in granted for offset in offsets):
             text = f"{member} received {sorted(offsets)}, while {stalled} wait for its locks to expire"
             self.topic.unless_clocks_are_wrong("share-stalled", text)
         for offset in offsets:
@@ -285,7 +297,8 @@ class ShareMember(Client):
                 for one in parts:
                     if one.acquired and one.share is not None:
                         offsets = [at for some in one.acquired for at in range(some.first, some.last + 1)]
-                        self.group.fetched(request.member, self.partition, offsets, one.share.at.part.ballot, asked_at)
+                        ballot, resent = one.share.at.part.ballot, bool(one.resent)
+                        self.group.fetched(request.member, self.partition, offsets, ballot, asked_at, resent=resent)
                 done(parts)
 
             try:
