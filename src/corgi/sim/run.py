@@ -12,7 +12,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from corgi.base.limits import PROMISE_CHUNK_BYTES, RESTART_WORK_MAX
+from corgi.base.limits import CLOCK_HOLD_S, PROMISE_CHUNK_BYTES, RESTART_WORK_MAX
 from corgi.history.checks import check_history
 from corgi.history.model import History, Violation
 from corgi.sim import limits
@@ -380,6 +380,10 @@ class _Run:
 
         if self._run_while_draining(limit, finished):
             return True
+        if self.years.log_time_is_ahead():  # locks and retries from that time wait until it is set back
+            self._waited_s = CLOCK_HOLD_S
+            if self._run_while_draining(limit + CLOCK_HOLD_S, finished):
+                return True
         self.history.unfinished.extend([*self.workload.unfinished(), *self.scenario.unfinished()])
         if not self.cluster.replicas_equal():
             self.history.unfinished.extend(["replicas differ", *self.cluster.describe()])
@@ -436,7 +440,7 @@ class _Run:
     def _check_size(self) -> None:
         operations = self.history.operations()
         too_few = self.options.background and operations < OPERATIONS_PER_S * max(
-            self.phases.seconds_min, self.world.now
+            self.phases.seconds_min, self.world.now - self._waited_s
         )
         if self.options.minimum and (too_few or self.faults.injected < 1):
             text = f"{operations} operations and {self.faults.injected} faults are too few to prove anything"

@@ -55,6 +55,12 @@ class Years:
             self._cluster.computers[node].clock.jump(ahead_ms - self._ahead_ms)
         self._ahead_ms = ahead_ms
 
+    def log_time_is_ahead(self) -> bool:
+        """Return whether a leader's log time is far ahead of its own time."""
+        nodes = [process.node for process in map(self._cluster.process_of, self._cluster.members) if process]
+        led = [(node, group) for node in nodes for group in node.groups if group.replica.leading]
+        return any(group.machine.log_time_ms > node.timekeeper.latest_ms() + DAY_MS for node, group in led)
+
     def verify(self) -> None:
         """Check at the end of a run that log time has not run ahead."""
         true_ms = WALL_AT_ZERO_MS + int(self._world.now * 1000)
