@@ -12,7 +12,7 @@ from corgi.state.dedup import Claim, DedupIds
 
 def claim(ids: DedupIds, number: int, now_ms: int, window_ms: int = 1_000, level: int = levels.NEWEST) -> None:
     record = Claim(number.to_bytes(16), now_ms.to_bytes(12), window_ms)
-    ids.check(record, now_ms, level)
+    ids.check(record, now_ms, level, now_ms)
     ids.add(record, number, now_ms)
 
 

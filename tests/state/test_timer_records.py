@@ -12,8 +12,11 @@ from corgi.base.errors import BY_NUMBER
 from corgi.base.ids import DELAY, GroupId, Offset, Slot, TopicId, make_origin
 from corgi.base.limits import CLOCK_STEP_MS, LEVEL_3_REMEMBERED_MS, REMEMBERED_MS
 from corgi.base.records import encode_batch, encode_claim, read_batch
+from corgi.state import dedup
 from corgi.state import timers as module
 from corgi.state.commands import encode_feature_level, encode_partition_open, guard_producer_at
+from corgi.state.data_records import data_record
+from corgi.state.dedup import Claim
 from corgi.state.fingerprint import fingerprint
 from corgi.state.machine import Machine
 from corgi.state.snapshot import Capture, Restorer, SectionKind
@@ -22,6 +25,7 @@ from corgi.state.timers import encode_ended, encode_timer, message_of
 from whole_node import lines
 
 ORDERS = TopicId(20)
+DAY_MS = 86_400_000
 WHOLE = [guard_producer_at(0, 0)]
 MESSAGE = encode_batch([(b"key", b"later", (), 5)])
 
@@ -53,6 +57,16 @@ class Group:
         appends: list[tuple[TopicId, int, Buffer]] = [] if cancelled else [(ORDERS, 0, MESSAGE) for _ in ids]
         over = encode_ended(list(ids), self.now_ms, cancelled=cancelled)
         return self.run(CommandKind.DATA, encode_data([*appends, (DELAY, 0, over)], WHOLE))
+
+    def claim(self, number: int) -> str:
+        record = data_record(Claim(number.to_bytes(16), bytes(12), 0))
+        return self.run(CommandKind.DATA, encode_data([(ORDERS, 0, MESSAGE)], records=[record]))
+
+    def keep_busy(self, ms: int) -> None:
+        """Let time pass, with a refused timer command every ten seconds."""
+        for _ in range(ms // 10_000):
+            self.release(b"unknown")
+            self.now_ms += 10_000
 
     def sections(self) -> list[tuple[int, bytes]]:
         self.machine.take_appended()
@@ -101,7 +115,7 @@ def test_repeated_request_sets_no_new_timer() -> None:
     assert group.set(b"one") == "unsettled"
     group.release(b"one")
     assert group.set(b"one") == "unsettled"
-    group.now_ms += REMEMBERED_MS
+    group.keep_busy(REMEMBERED_MS)
     assert group.set(b"one") == "", "the ID has expired from the history"
 
 
@@ -112,6 +126,40 @@ def test_a_retry_after_a_clock_step_sets_no_new_timer_from_level_4_on(level: int
     group.release(b"one")
     group.now_ms += CLOCK_STEP_MS + 30_000
     assert group.set(b"one") == expected
+
+
+@pytest.mark.parametrize("steps_ms", [(CLOCK_STEP_MS, CLOCK_STEP_MS), (DAY_MS,), (DAY_MS, DAY_MS)])
+@pytest.mark.parametrize("busy_ms", [0, 200_000, 210_000, 220_000])
+def test_retries_are_recognised_after_clock_steps_of_any_size(steps_ms: tuple[int, ...], busy_ms: int) -> None:
+    group = Group()
+    group.keep_busy(busy_ms)
+    assert [group.set(b"one"), group.release(b"one"), group.claim(0)] == [""] * 3
+    group.keep_busy(30_000)
+    for step_ms in steps_ms:
+        group.now_ms += step_ms
+        group.keep_busy(10_000)
+    group.restore(group.sections())
+    assert not any(map(group.claim, range(1, 50)))
+    assert [group.set(b"one"), group.claim(0)] == ["unsettled", "duplicate"]
+
+
+def test_history_expires_after_log_time_was_set_back() -> None:
+    group = Group()
+    group.now_ms = DAY_MS
+    assert [group.set(b"one"), group.release(b"one")] == ["", ""]
+    group.now_ms = 5_000
+    group.machine.set_time_back(group.now_ms)
+    assert group.set(b"one") == "unsettled"
+    group.keep_busy(REMEMBERED_MS)
+    assert group.set(b"one") == ""
+
+
+def test_expired_claims_do_not_fill_the_table_of_an_idle_group(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(dedup, "IDS_MAX", 2)
+    group = Group()
+    assert [group.claim(number) for number in range(3)] == ["", "", "too-many-dedup-ids"]
+    group.now_ms += DAY_MS
+    assert group.claim(2) == ""
 
 
 def test_timer_count_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -168,9 +216,9 @@ def test_a_replica_that_starts_from_a_snapshot_behaves_the_same(level: int) -> N
         group.set(*ids)
         group.set(b"far", due_ms=2**53)
         group.release(*ids[:500])
-        group.now_ms += remembered_ms // 2
+        group.keep_busy(remembered_ms // 2)
         group.release(*ids[500:600])
-        group.now_ms += remembered_ms // 2
+        group.keep_busy(remembered_ms // 2)
         group.release(ids[600], cancelled=True)  # the first 500 have expired, but are not freed yet
     twins[1].restore(twins[1].sections())
     for group in twins:
@@ -197,7 +245,8 @@ def test_work_does_not_grow_with_the_number_of_timers() -> None:
         group.now_ms += 1
         group.release(ids[-1])
         restore = lines(lambda: group.restore(group.sections()))[0]
-        group.now_ms += REMEMBERED_MS - 1
+        group.now_ms -= 1
+        group.keep_busy(REMEMBERED_MS)
         return [restore, lines(lambda: group.set(b"one more"))[0]]
 
     for few, many in zip(costs(500), costs(5_000), strict=True):

@@ -55,7 +55,7 @@ def stage_record(state: GroupState, items: Sequence[Item]) -> Commit:
     except (msgspec.DecodeError, ValueError):
         raise CorgiError("invalid-argument", f"a record of kind {item.kind} is malformed") from None
     if isinstance(record, Claim):
-        state.dedup_ids.check(record, state.log_time_ms, state.level)
+        state.dedup_ids.check(record, state.log_time_ms, state.level, state.advance_retry_horizon())
         return lambda results: state.dedup_ids.add(record, results[0].base_offset if results else 0, state.log_time_ms)
     if isinstance(record, Schedule):
         if (record.topic, record.partition) not in state.partitions:

@@ -90,7 +90,7 @@ class DedupIds:
         _, stored, result, token = _HEAD.unpack_from(record)
         return Published(token, int.from_bytes(stored, "big"), max(result, -1), max(-result - 1, -1))
 
-    def check(self, claim: Claim, log_time_ms: int, level: Level) -> None:
+    def check(self, claim: Claim, log_time_ms: int, level: Level, horizon_ms: int) -> None:
         """Raise CorgiError "duplicate" or "too-many-dedup-ids" unless the claim may be added."""
         now_ms, record = log_time_ms + self._ahead_ms, self._table.get(claim.id)
         if record is not None:
@@ -98,7 +98,8 @@ class DedupIds:
             if token == claim.token or expires > _time(now_ms):
                 raise CorgiError("duplicate")
             return
-        forgotten = _time(now_ms - remembered_ms(level))  # an entry outlives its window, for the retries of its call
+        old_ms = now_ms - remembered_ms(level)  # an entry outlives its window, for the retries of its call
+        forgotten = _time(old_ms if len(self._table) >= IDS_MAX else min(old_ms, horizon_ms + self._ahead_ms))
         for _ in range(SWEEPS_WHEN_FULL):
             self._next_bucket = self._table.trim_bucket(ID_BYTES, self._next_bucket, forgotten)
             if len(self._table) < IDS_MAX:

@@ -49,6 +49,7 @@ from corgi.state.outcomes import AppendResult, Window
 from corgi.state.partition_transactions import Aborted, PartitionTransactions
 from corgi.state.producer_names import ProducerNames
 from corgi.state.producers import Producer, judge
+from corgi.state.retry_horizon import RetryHorizon
 from corgi.state.schedules import Schedules
 from corgi.state.settings import uses_append_time
 from corgi.state.settled import SettledKey, SettledSets
@@ -93,6 +94,7 @@ class GroupState:
         self.log_time_ms = 0
         self.log_time_was_ms = 0  # the highest log time before any correction
         self.timeline = Timeline()
+        self.retry_horizon = RetryHorizon()
         self.epoch = LeaderEpoch(0)
         self.leader_node = 0
         self.leader_ballot = 0
@@ -281,6 +283,7 @@ class GroupState:
         self.applied, self.log_time_ms, self.epoch = other.applied, other.log_time_ms, other.epoch
         self.level = other.level
         self.log_time_was_ms, self.timeline = other.log_time_was_ms, other.timeline
+        self.retry_horizon = other.retry_horizon
         self.leader_node, self.leader_ballot = other.leader_node, other.leader_ballot
         self.replica_set = other.replica_set
         self.backups = other.backups
@@ -332,6 +335,13 @@ class GroupState:
                 self.moved(log)
         self.partitions = {}
 
+    def advance_retry_horizon(self) -> int:
+        """Return the log time up to which ended timers and claims may be forgotten, once they are old enough."""
+        if self.level < levels.LONGER_HISTORY:
+            return self.log_time_ms
+        self.retry_horizon = self.retry_horizon.at(self.log_time_ms)
+        return self.retry_horizon.time_ms
+
     def set_time_back(self, log_time_ms: int) -> None:
         """Correct a log time that ran ahead: clamp it, and every timestamp derived from it, to ``log_time_ms``."""
         self.log_time_was_ms = max(self.log_time_was_ms, self.log_time_ms)
@@ -351,6 +361,7 @@ class GroupState:
                 self.cursors.put(key, cursor._replace(log_time_ms=log_time_ms))
         self.settled.set_time_back(log_time_ms)
         self.timers.set_time_back(log_time_ms)
+        self.retry_horizon = RetryHorizon()
         for fence in self.transactions.fences.values():
             fence.log_time_ms = min(fence.log_time_ms, log_time_ms)
         records = self.transaction_records
@@ -452,7 +463,8 @@ class GroupState:
         timers = self.timers
         if self.level < levels.DELAYS:
             return lambda: None
-        before = timers.commit(timers.stage(batch, base_offset, self.log_time_ms, self.level))
+        horizon_ms = self.advance_retry_horizon()
+        before = timers.commit(timers.stage(batch, base_offset, self.log_time_ms, self.level, horizon_ms))
         self.work += len(before) - 1
         return lambda: timers.roll_back(before)
 

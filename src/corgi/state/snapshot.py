@@ -40,6 +40,7 @@ from corgi.state.nodes import Nodes, View
 from corgi.state.outcomes import AppendResult, Outcome, Window
 from corgi.state.partition_transactions import Aborted
 from corgi.state.producers import Producer
+from corgi.state.retry_horizon import RetryHorizon
 from corgi.state.schedules import Schedule
 from corgi.state.settled import FULL, Settled, SettledKey, Try
 from corgi.state.timeline import Timeline
@@ -142,9 +143,10 @@ class _ProducerWithHoles(_Producer, frozen=True, array_like=True):
     holes: tuple[tuple[int, int], ...] = ()
 
 
-class _LogTime(msgspec.Struct, frozen=True, array_like=True):
+class _LogTime(NamedTuple):
     was_ms: int
     marks: list[tuple[int, int]]
+    retry_ticks: tuple[int, ...] = ()  # since levels.LONGER_HISTORY
 
 
 class _Settled(msgspec.Struct, frozen=True, array_like=True):
@@ -213,7 +215,7 @@ class Capture:
                 machine.digest, topics.end if topics else 0,
             ),
             machine.level,
-            _LogTime(machine.log_time_was_ms, machine.timeline.marks()),
+            _LogTime(machine.log_time_was_ms, machine.timeline.marks(), machine.retry_horizon.ticks),
             machine.replica_set,
             machine.backups,
             machine.nodes.view,
@@ -292,7 +294,8 @@ def _level_sections(scalars: Scalars) -> Iterator[Section]:
     if scalars.level > levels.FIRST:
         yield SectionKind.LEVEL, [_encode(scalars.level)]
     if scalars.level >= levels.LOG_TIME:
-        yield SectionKind.LOG_TIME, [_encode(scalars.log_time)]
+        log_time = scalars.log_time
+        yield SectionKind.LOG_TIME, [_encode(log_time if log_time.retry_ticks else log_time[:2])]
     if scalars.backups != NO_BACKUPS:
         yield SectionKind.BACKUPS, [_encode(scalars.backups)]
     if scalars.replica_set.slot or scalars.nodes != Nodes().view:
@@ -465,6 +468,7 @@ class Restorer:
     def _take_log_time(self, section: _LogTime) -> None:
         self.state.log_time_was_ms = section.was_ms
         self.state.timeline = Timeline(section.marks)
+        self.state.retry_horizon = RetryHorizon(section.retry_ticks)
 
     def _take_topics(self, topics: list[Topic]) -> None:
         self._topics.update({topic.name: topic for topic in topics})

@@ -4,8 +4,9 @@ A record's key is the timer's id, chosen by the client. Its value holds the due 
 batch to publish. A record without a value ends the timer. The message is published in the same command, which is
 refused if the timer has already ended. So each message is published once, and is invisible until then.
 
-Ended ids are remembered for REMEMBERED_MS, with their outcome. A client that repeats a request after a lost reply
-therefore does not start the timer again, and learns whether a cancellation came too late.
+Ended ids are remembered with their outcome for REMEMBERED_MS, and until the retry horizon unless the group is full.
+A client that repeats a request after a lost reply therefore does not start the timer again, and learns whether a
+cancellation came too late.
 
 An id that the application has named (``base.origin_headers``) is not remembered, so it can be used again at once. A
 deduplication claim protects its request against retries instead, and the TIMERS_AT guard protects its successor
@@ -99,16 +100,19 @@ class Timers:
         self.added: list[bytes] = []
         self.renewed = False
 
-    def stage(self, batch: Buffer, base_offset: Offset, log_time_ms: int, level: Level) -> Changes:
+    def stage(self, batch: Buffer, base_offset: Offset, log_time_ms: int, level: Level, horizon_ms: int) -> Changes:
         """Return the changes that a batch would make.
 
         Raises:
             CorgiError: The same on every replica. "unsettled" if a new timer's id is in use or an ended timer is not
                 pending, "out-of-order-sequence" if a predecessor is missing, "overloaded" at TIMERS_MAX.
         """
-        if parse_header(batch).attributes & ATTRIBUTE_CODEC:
+        header = parse_header(batch)
+        if header.attributes & ATTRIBUTE_CODEC:
             raise CorgiError("corrupt-batch", "batches of __delay must not be compressed")
-        self.history.expire(log_time_ms - levels.remembered_ms(level))
+        old_ms = log_time_ms - levels.remembered_ms(level)
+        full = len(self.by_id) + len(self.history) + header.record_count > TIMERS_MAX
+        self.history.expire(old_ms if full else min(old_ms, horizon_ms))
         changes: Changes = {}
         started = 0
         for offset, record in enumerate(read_batch(batch), base_offset):

@@ -427,6 +427,18 @@ def test_prepared_message_blocks_nothing_and_appears_at_commit() -> None:
     assert fetch(node, topic, 0) == [b"plain", b"v"]
 
 
+def test_settled_message_is_remembered_after_a_clock_step(monkeypatch: pytest.MonkeyPatch) -> None:
+    node, topic = two_partitions()
+    client = node.client()
+    prepare(client, topic, "one")
+    assert code(client.call(t.Settle("one", topic, 0, True))) == "ok"
+    tomorrow_ms = node.wall_ms() + 86_400_000
+    monkeypatch.setattr(node, "wall_ms", lambda: tomorrow_ms)
+    node.wait(5.0)
+    assert code(client.call(t.Settle("one", topic, 0, True))) == "ok"
+    assert fetch(node, topic, 0) == [b"v"]
+
+
 def test_rolled_back_message_is_never_visible() -> None:
     node, topic = two_partitions()
     client = node.client()

@@ -75,7 +75,7 @@ class Prepared:
         self._host = host
         self._router = router
         self._waiting: dict[GroupId, dict[bytes, PreparedRecord]] = defaultdict(dict)
-        self._settled: dict[GroupId, dict[bytes, StoredRecord]] = defaultdict(dict)
+        self._settled: dict[GroupId, dict[bytes, float]] = defaultdict(dict)  # until when, on the monotonic clock
         self._watchers: dict[str, dict[ClientSession, None]] = {}
         self._seen_at: dict[bytes, float] = {}  # when this node first saw each pending message
         self._asked: dict[bytes, int] = {}  # rounds of checks sent
@@ -210,8 +210,8 @@ class Prepared:
             kept = None if stored is None else _decode(stored.body)
             waiting.pop(key, None)
             settled.pop(key, None)
-            if kept is not None and stored is not None and kept.settled:
-                settled[key] = stored
+            if kept is not None and kept.settled:
+                settled[key] = self._host.clock.now() + REMEMBERED_MS / 1000
             elif kept is not None:
                 waiting[key] = kept
                 self._seen_at.setdefault(key, self._host.clock.now())
@@ -240,7 +240,7 @@ class Prepared:
                 for key, kept, age_ms in self._due(group.id, now_ms):
                     self._ask(key, kept, age_ms)
             if group.replica.leading:
-                self._forget(group, now_ms)
+                self._forget(group, now, now_ms)
 
     def _now_ms(self, group: PaxosGroup) -> int:
         return max(group.machine.log_time_ms if group.held else 0, self._host.wall_ms())
@@ -301,13 +301,9 @@ class Prepared:
             what = t.CheckBack(kept.producer, key[1:].decode(), kept.topic, kept.partition, age_ms, round_)
             client.push(what, ())
 
-    def _forget(self, group: PaxosGroup, now_ms: int) -> None:
+    def _forget(self, group: PaxosGroup, now: float, now_ms: int) -> None:
         settled = self._settled[group.id]
-        old = [
-            key
-            for key, stored in islice(settled.items(), DELETED_PER_SCAN)
-            if now_ms - stored.log_time_ms >= REMEMBERED_MS
-        ]
+        old = [key for key, until in islice(settled.items(), DELETED_PER_SCAN) if now >= until]
         if not old:
             return
         batch = encode_batch([(key, None, (), now_ms) for key in old])
