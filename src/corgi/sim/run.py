@@ -207,6 +207,7 @@ class _Run:
         scenario = FOCUSES.get(options.focus, Scenario)
         self.phases = options.phases
         self.trace = trace
+        self._waited_s = 0.0  # for log time to be set back
         self.world = World(seed, keep_transcript=trace)
         queues = queues_wanted(self.world, options.queues)
         shape = self._shape()
