@@ -32,7 +32,8 @@ def test_table_matches_a_dict_and_old_versions_are_immutable(seed: int, monkeypa
             table = table.without(ranges)
             plain = {at: one for at, one in plain.items() if not any(first <= at < end for first, end in ranges)}
         else:
-            table, plain = table.not_after(50), {at: Try(min(one[0], 50), *one[1:]) for at, one in plain.items()}
+            table = table.moved(50, lambda _: 50)
+            plain = {at: Try(min(one[0], 50), *one[1:]) for at, one in plain.items()}
         versions.append((table, plain))
     for table, plain in versions:
         assert list(table.entries()) == sorted(plain.items())

@@ -56,6 +56,7 @@ CLUSTER_SETTINGS = Level(4)  # `__meta` holds default retention and the limit on
 TRIMMED_META = Level(4)  # old records of `__meta` are deleted, like those of other internal topics
 OWNERS = Level(4)  # removed users, ended sessions, the owners of schedules and the sources of dead-letter topics
 POLLS = Level(4)  # timed leases in one request, and the topic settings for labels and redrives, which SQS queues use
+MOVED_DEADLINES = Level(4)  # backoffs and locks survive when log time is set back
 LONGER_HISTORY = Level(4)  # ended timers and deduplication claims outlast a step of the clocks
 MIRRORS = Level(4)  # mirrored topics, which store batches at the offsets that they have in another cluster
 

@@ -345,6 +345,7 @@ class GroupState:
     def set_time_back(self, log_time_ms: int) -> None:
         """Correct a log time that ran ahead: clamp it, and every timestamp derived from it, to ``log_time_ms``."""
         self.log_time_was_ms = max(self.log_time_was_ms, self.log_time_ms)
+        self.settled.set_time_back(log_time_ms, self.log_time_ms - log_time_ms, self.level)
         self.dedup_ids.set_time_back(self.log_time_ms - log_time_ms)
         self.log_time_ms = log_time_ms
         self.timeline.correct(log_time_ms, self.applied, log_time_ms)
@@ -359,7 +360,6 @@ class GroupState:
         for key, cursor in list(self.cursors.items()):
             if cursor.log_time_ms > log_time_ms:
                 self.cursors.put(key, cursor._replace(log_time_ms=log_time_ms))
-        self.settled.set_time_back(log_time_ms)
         self.timers.set_time_back(log_time_ms)
         self.retry_horizon = RetryHorizon()
         for fence in self.transactions.fences.values():

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from array import array
 from bisect import bisect_left, bisect_right
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import repeat
 from typing import Any, NamedTuple
 
@@ -173,14 +173,15 @@ class RetryTable(Mapping[int, Try]):
                     table._cut(at, low, high)
         return table
 
-    def not_after(self, time_ms: int) -> RetryTable:
-        """Return a table in which no retry is later than ``time_ms``, or this table if none is."""
+    def moved(self, after_ms: int, move: Callable[[int], int]) -> RetryTable:
+        """Return a table with ``move`` applied to the times after ``after_ms``, or this table if there are none."""
         table = self
         for number, page in enumerate(self._pages):
-            if max(page.times) > time_ms:
+            if max(page.times) > after_ms:
                 if table is self:
                     table = self._copy()
-                table._pages[number] = page._replace(times=array("q", [min(one, time_ms) for one in page.times]))
+                times = array("q", [move(one) if one > after_ms else one for one in page.times])
+                table._pages[number] = page._replace(times=times)
         return table
 
     def _copy(self) -> RetryTable:

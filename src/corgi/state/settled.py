@@ -357,10 +357,13 @@ class SettledSets:
             self.changed.unlocked.append((key, settlement))
         return present._replace(resets=present.resets + 1) if settlement.reset >= 0 else present
 
-    def set_time_back(self, log_time_ms: int) -> None:
-        """Make retries due that were scheduled while log time was ahead."""
+    def set_time_back(self, log_time_ms: int, by_ms: int, level: Level) -> None:
+        """Move the deadlines that are nearer to the wrong log time than to the right one. Old levels end them all."""
         for key, settled in list(self.items()):
-            tries = settled.tries.not_after(log_time_ms)
+            if level >= levels.MOVED_DEADLINES:
+                tries = settled.tries.moved(log_time_ms + by_ms // 2, lambda ms: max(ms - by_ms, log_time_ms))
+            else:
+                tries = settled.tries.moved(log_time_ms, lambda _: log_time_ms)
             if tries is not settled.tries:
                 self.put(key, settled._replace(tries=tries))
 
