@@ -64,6 +64,7 @@ class Handled(NamedTuple):
     outcome: str
     taken: float = NEVER  # when the worker received the message; NEVER if it was stalled then
     value: bytes = b""
+    rebuilds: int = 0  # how many damaged key index files the leader had found when the attempt began
 
 
 class Traced(NamedTuple):
@@ -246,7 +247,7 @@ def queue_attempts(history: QueueHistory) -> Iterator[Violation]:
 
     A failure is not counted if the worker was interrupted before it could report it. Of two deaths in a row at least
     one counts: the first may be blamed on the previous message, whose acknowledgement had not arrived. A new leader
-    does not know which workers have died.
+    does not know which workers have died, and neither does one that has rebuilt a damaged key index.
     """
     for place, tries in history.by_message():
         for before, after in pairwise(tries):
@@ -257,7 +258,7 @@ def queue_attempts(history: QueueHistory) -> Iterator[Violation]:
         for before, between, after in zip(tries, tries[1:], tries[2:], strict=False):
             died = before.outcome == between.outcome == DIED and before.term == between.term == after.term
             counted = history.counts_attempts and not history.was_reset(place.group, 0.0, after.started)
-            if died and counted and after.attempt <= before.attempt:
+            if died and counted and before.rebuilds == after.rebuilds and after.attempt <= before.attempt:
                 text = (
                     f"{place}: two workers died in attempt {before.attempt}, and {after.worker} began {after.attempt}"
                 )

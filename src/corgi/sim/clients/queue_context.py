@@ -123,6 +123,11 @@ class QueueContext:
         terms = [Term(int(replica.leader), int(replica.ballot)) for replica in replicas]
         return max(terms, key=lambda term: term.ballot, default=Term(0, 0))
 
+    def rebuilds(self, term: Term) -> int:
+        """Return how many damaged key index files a leader has found."""
+        leaders = [process.node for process in self._processes() if process.id == term.node]
+        return sum(int(node.counters.get("key_index_damage", 0)) for node in leaders)
+
     def _processes(self) -> list[Process]:
         cluster = self.context.connections.cluster
         return [process for node in cluster.members if (process := cluster.process_of(node)) is not None]

@@ -229,6 +229,7 @@ class QueueWorker:
             HANDLING_DONE,
             taken,
             message.value,
+            self.topic.rebuilds(term),
         )
         outcome = LEFT
         try:
