@@ -47,6 +47,18 @@ def test_duelling_proposers_back_off_up_to_a_limit() -> None:
     assert wait_s() == pytest.approx(0.02)
 
 
+@pytest.mark.parametrize(("late", "expected_s"), [(False, RANK_DELAY_S), (True, 4.0)])
+def test_only_late_promises_lengthen_the_rank_delay_until_a_ballot_wins(late: bool, expected_s: float) -> None:
+    takeover = takeover_of(Host())
+    for _ in range(20):
+        if late:
+            takeover.late_promise(None)
+        takeover.back_off()
+    assert takeover.turn_s == expected_s
+    takeover.settled()
+    assert (takeover.turn_s, takeover.plan(0.0)) == (RANK_DELAY_S, True)
+
+
 def test_takeover_delay_adapts_to_the_vote_time() -> None:
     assert takeover_of(Host()).turn_s == RANK_DELAY_S
     assert takeover_of(Host(0.2)).turn_s == 0.2

@@ -105,6 +105,8 @@ class Proposer:
             self.candidate.heard_at = self._host.now()
             self.candidate.on_promise(sender, message, payload)
             self.try_to_lead()
+        elif message.ballot > self._view.ballot:
+            self._takeover.late_promise(self.candidate)
 
     def try_to_lead(self) -> None:
         """Enter phase 2 once a quorum has promised and this node has learned its highest chosen prefix."""
@@ -273,7 +275,8 @@ class Proposer:
             self.followers.tick(now, self._learner.prefix)
 
     def _tick_candidate(self, candidate: Candidate, now: float) -> None:
-        if now - max(candidate.sent_at, candidate.heard_at) < PREPARE_RETRY_S * max(1, candidate.sent):
+        retry_s = max(PREPARE_RETRY_S, self._takeover.congestion_s)
+        if now - max(candidate.sent_at, candidate.heard_at) < retry_s * max(1, candidate.sent):
             return
         if candidate.polite and self._view.route() != 0:
             self.candidate = None  # the leader is alive and reachable through a relay

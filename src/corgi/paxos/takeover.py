@@ -10,12 +10,13 @@ from corgi.paxos.quorum import Members
 
 BACKOFF_FIRST_S = 0.010
 BACKOFF_MAX_S = 0.500
+CONGESTION_S = (0.0, 0.0, 0.0, 0.125, 0.25, 0.5, 1.0, 2.0, 4.0)  # by the number of attempts with late promises
 
 
 class Takeover:
     """One replica's planned takeover. ``at`` is its time in monotonic seconds, or None if none is planned."""
 
-    __slots__ = ("_backoff", "_group", "_host", "_me", "_not_before", "at", "forced", "members")
+    __slots__ = ("_backoff", "_group", "_heard_late", "_host", "_late", "_me", "_not_before", "at", "forced", "members")
 
     def __init__(self, group: GroupId, me: NodeId, members: Members, host: Host) -> None:
         self._group = group
@@ -26,6 +27,8 @@ class Takeover:
         self._not_before = 0.0
         self.at: float | None = None
         self.forced = False
+        self._heard_late = False  # a promise for an abandoned ballot has arrived since the last failed attempt
+        self._late = 0
 
     def plan(self, delay: float, *, forced: bool = False) -> bool:
         """Schedule an attempt after ``delay`` seconds, keeping an earlier one. Return True if it is due now."""
@@ -47,7 +50,17 @@ class Takeover:
 
         If messages or disks took longer than this, all ranks would prepare at once and none would win.
         """
-        return max(RANK_DELAY_S, self._host.round_s())
+        return max(RANK_DELAY_S, self._host.round_s(), CONGESTION_S[self._late])
+
+    @property
+    def congestion_s(self) -> float:
+        """The assumed delay of promises. It grows while they arrive too late, because otherwise:
+
+        1. Large promises queue on a slow link. Heartbeats overtake them, so a round still seems short.
+        2. The candidate gives up, and prepares again.
+        3. More promises join the queue, and none ever arrives in time.
+        """
+        return CONGESTION_S[self._late]
 
     def due(self, now: float) -> bool:
         """Return whether the planned attempt is due. If it is not yet due, schedule a wake-up."""
@@ -68,6 +81,7 @@ class Takeover:
 
     def settled(self) -> None:
         """End the waiting period, because a ballot has been won."""
+        self._late, self._heard_late = 0, False
         self._not_before = 0.0
 
     def won(self) -> None:
@@ -76,8 +90,17 @@ class Takeover:
 
     def back_off(self) -> None:
         """Separate duelling proposers with a growing random delay (rule 8, takeover on write)."""
+        self._late, self._heard_late = min(self._late + self._heard_late, len(CONGESTION_S) - 1), False
         self._backoff = min(self._backoff * 2, BACKOFF_MAX_S)
         self._wait(max(self._backoff, self.turn_s) * (0.5 + self._host.jitter()))
+
+    def late_promise(self, candidate: Candidate | None) -> None:
+        """Record a promise for an abandoned ballot. A congested link gets no new request while it delivers those."""
+        self._heard_late = True
+        if self.congestion_s:
+            self._wait(2 * self.congestion_s)
+            if candidate is not None:
+                candidate.heard_at = self._host.now()
 
     def overtaken(self, candidate: Candidate | None) -> None:
         """Give a higher ballot that is being prepared enough time to win.
