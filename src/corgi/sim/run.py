@@ -381,7 +381,8 @@ class _Run:
 
         if self._run_while_draining(limit, finished):
             return True
-        if self.years.log_time_is_ahead():  # locks and retries from that time wait until it is set back
+        unsettled = self.workload.queues is not None and self.workload.queues.unsettled()
+        if unsettled and self.years.log_time_is_ahead():  # locks from that time last until it is set back
             self._waited_s = CLOCK_HOLD_S
             if self._run_while_draining(limit + CLOCK_HOLD_S, finished):
                 return True
