@@ -6,8 +6,8 @@ Age in log time is not enough to forget a request:
 2. The clocks step forward by an hour. In the log, that looks like an hour without writes.
 3. The retry arrives a second later, and finds no trace of its timer.
 
-Time is therefore also counted in ticks, and a gap of any length is one tick. A request is remembered for longer than a
-client repeats it, even if two of its ticks were steps.
+Time is therefore also counted in ticks, and a gap of any length is one tick. A request is remembered for longer than
+REPEAT_S, even if two of its ticks were steps.
 """
 
 from __future__ import annotations
