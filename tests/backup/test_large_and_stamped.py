@@ -17,6 +17,7 @@ from backup_support import RestoredCluster, succeeds
 import corgi
 from corgi.base.limits import MIB
 from corgi.server.local import LocalCluster, LocalOptions
+from replication_waits import caught_up
 
 T = TypeVar("T")
 LIMIT = 10 * MIB
@@ -107,6 +108,7 @@ def test_a_large_spooled_message_is_stamped_when_it_is_stored(tmp_path: Path) ->
     async def work(mq: corgi.Corgi) -> list[Row]:
         await mq.topics.create("large", max_batch_bytes=LIMIT, timestamp_type="LogAppendTime", availability="available")
         await mq.publish("large", VALUES[0])
+        await caught_up(mq, 3)
         cluster.kill(2)
         cluster.kill(3)
         await mq.publish("large", VALUES[1], timestamp=LONG_AGO)

@@ -22,6 +22,7 @@ from corgi.cli.exit_codes import Exit
 from corgi.cli.main import main
 from corgi.client.corgi import connect
 from corgi.server.local import LocalOptions
+from replication_waits import caught_up
 
 
 @pytest.fixture(autouse=True)
@@ -98,6 +99,7 @@ def test_the_spool_of_a_wiped_disk_is_drained_by_the_first_node(tmp_path: Path) 
             await mq.topics.create("t", partitions=1, availability="available")
             await mq.publish("t", b"before")
             await wait_healthy(mq, 3, 60)
+            await caught_up(mq, 3)  # a node spools only for topics that it knows
             cluster.kill(1)
             cluster.kill(2)
             assert (await mq.publish("t", b"spooled")).spooled_on == 3
