@@ -135,3 +135,21 @@ def test_isolated_coordinator_reassigns_nothing(world: World) -> None:
     owners = world.owners()
     assert sorted(p for member in (one, two) for p in member.held) == list(range(PARTITIONS))
     assert {name for name, _ in owners.values()} == {"one", "two"}
+
+
+def test_isolated_coordinator_takes_nothing_from_a_member_that_it_no_longer_hears(world: World) -> None:
+    one, two = Member(world, "one"), Member(world, "two")
+    rounds(4, one, two)
+    before, home = world.owners(), world.cluster.leader(world.home)
+    world.cluster.run(SESSION_MS / 1000 - 0.4)
+    one.beat()
+    others = [node for node in world.cluster.nodes if node != home]
+    for other in others:
+        world.cluster.partition(home, other)
+    world.cluster.run(0.8)  # the session of "two" expires, but only on the isolated node
+    for other in others:
+        world.cluster.heal(home, other)
+    world.cluster.run(0.3)
+    assert world.owners() == before
+    rounds(3, one, two)
+    assert (world.owners(), one.error, two.error) == (before, "", "")

@@ -406,7 +406,8 @@ class Coordinator(Service):
     def _plans(self, term: Term, group: ConsumerGroup, until: float) -> bool:
         """Continue planning. Return True if planning is pending or has used up this iteration."""
         if group.stale:
-            if group.seen_through and self._host.clock.now() < group.planned_at + group.plan_interval_s:
+            too_soon = group.seen_through and self._host.clock.now() < group.planned_at + group.plan_interval_s
+            if too_soon or group.removal_pending:
                 self._answer_waiting(term, group)
                 return True  # advance() drives the group again
             self._begin_plan(term, group)

@@ -242,6 +242,11 @@ class ConsumerGroup:
         return self._roster != self._roster_saved
 
     @property
+    def removal_pending(self) -> bool:
+        """Whether the record still has a removed member. If this coordinator is deposed, that member may be alive."""
+        return not self.members.keys() >= self._recorded
+
+    @property
     def assignor(self) -> str:
         """The assignor that most members prefer; uniform if there is a tie, or no preference."""
         votes = Counter([member.stored.assignor for member in self.members.values()])
