@@ -19,6 +19,7 @@ from corgi.state.data_records import data_record
 from corgi.state.dedup import Claim
 from corgi.state.fingerprint import fingerprint
 from corgi.state.machine import Machine
+from corgi.state.retry_horizon import TICK_MS, TICKS
 from corgi.state.snapshot import Capture, Restorer, SectionKind
 from corgi.state.timer_table import Timer
 from corgi.state.timers import encode_ended, encode_timer, message_of
@@ -154,12 +155,16 @@ def test_history_expires_after_log_time_was_set_back() -> None:
     assert group.set(b"one") == ""
 
 
-def test_expired_claims_do_not_fill_the_table_of_an_idle_group(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_full_table_of_claims_is_kept_through_a_clock_step_and_then_expires(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(dedup, "IDS_MAX", 2)
     group = Group()
     assert [group.claim(number) for number in range(3)] == ["", "", "too-many-dedup-ids"]
     group.now_ms += DAY_MS
-    assert group.claim(2) == ""
+    assert [group.claim(2), group.claim(0)] == ["too-many-dedup-ids", "duplicate"]
+    for _ in range(TICKS):
+        group.now_ms += TICK_MS
+        result = group.claim(2)
+    assert result == ""
 
 
 def test_timer_count_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -169,7 +174,10 @@ def test_timer_count_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     assert group.set(b"4") == "overloaded"
     assert group.release(b"1") == ""
     assert group.set(b"4") == "overloaded", "remembered IDs count towards the limit"
-    group.now_ms += REMEMBERED_MS
+    for _ in range(TICKS - 1):
+        group.now_ms += DAY_MS
+        assert [group.set(b"4"), group.set(b"1")] == ["overloaded", "unsettled"], "the clock may have stepped"
+    group.now_ms += TICK_MS
     assert group.set(b"4") == ""
 
 

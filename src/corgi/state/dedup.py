@@ -99,7 +99,7 @@ class DedupIds:
                 raise CorgiError("duplicate")
             return
         old_ms = now_ms - remembered_ms(level)  # an entry outlives its window, for the retries of its call
-        forgotten = _time(old_ms if len(self._table) >= IDS_MAX else min(old_ms, horizon_ms + self._ahead_ms))
+        forgotten = _time(min(old_ms, horizon_ms + self._ahead_ms))
         for _ in range(SWEEPS_WHEN_FULL):
             self._next_bucket = self._table.trim_bucket(ID_BYTES, self._next_bucket, forgotten)
             if len(self._table) < IDS_MAX:

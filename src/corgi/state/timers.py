@@ -4,7 +4,7 @@ A record's key is the timer's id, chosen by the client. Its value holds the due 
 batch to publish. A record without a value ends the timer. The message is published in the same command, which is
 refused if the timer has already ended. So each message is published once, and is invisible until then.
 
-Ended ids are remembered with their outcome for REMEMBERED_MS, and until the retry horizon unless the group is full.
+Ended ids are remembered with their outcome for REMEMBERED_MS, and until the retry horizon.
 A client that repeats a request after a lost reply therefore does not start the timer again, and learns whether a
 cancellation came too late.
 
@@ -110,9 +110,7 @@ class Timers:
         header = parse_header(batch)
         if header.attributes & ATTRIBUTE_CODEC:
             raise CorgiError("corrupt-batch", "batches of __delay must not be compressed")
-        old_ms = log_time_ms - levels.remembered_ms(level)
-        full = len(self.by_id) + len(self.history) + header.record_count > TIMERS_MAX
-        self.history.expire(old_ms if full else min(old_ms, horizon_ms))
+        self.history.expire(min(log_time_ms - levels.remembered_ms(level), horizon_ms))
         changes: Changes = {}
         started = 0
         for offset, record in enumerate(read_batch(batch), base_offset):
