@@ -1,11 +1,13 @@
-"""Backoffs and leases when log time is set back, after the clocks were a year ahead."""
+"""Backoffs, leases and locks after the clocks were a year ahead."""
 
 from __future__ import annotations
 
 import pytest
+import share_world
 from queue_world import TOPIC, Client, World
 
 from corgi.broker.election import log_time
+from corgi.broker.queues.shares.sessions import RENEW
 from corgi.wire.queue_messages import SettleMessages, StopWork, Work
 
 HOUR_MS = 3_600_000
@@ -42,3 +44,42 @@ def test_only_deadlines_from_the_wrong_clock_move(entry: str, new_leader: bool, 
     clients = [waiting, world.attach("other", 2), world.attach("worker", 2, held=(3,))]
     world.run(3.0)
     assert [offset for client in clients for offset in client.taken] == [2]
+
+
+def run_ahead(world, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Publish a message with a wrong clock, and continue under a leader with the right one."""
+    with monkeypatch.context() as patch:
+        patch.setattr(world.nodes[world.leader()], "wall_ms", lambda: world.clock.wall_ms() + YEAR_MS)
+        world.publish(b"a")
+        world.hand_over()
+
+
+@pytest.mark.parametrize("entry", ["again", "extended"])
+@pytest.mark.parametrize("new_leader", [False, True])
+def test_deadlines_hold_while_log_time_is_ahead(entry: str, new_leader: bool, monkeypatch: pytest.MonkeyPatch):
+    world = World()
+    run_ahead(world, monkeypatch)
+    withhold(world, b"a", 0, 1_500, entry)
+    if new_leader:
+        world.hand_over()
+    worker = world.attach("worker")
+    world.run(1.0)
+    assert worker.taken == []
+    world.run(0.8)
+    assert worker.taken == [0]
+
+
+@pytest.mark.parametrize("renewed", [False, True])
+def test_share_lock_survives_a_failover_while_log_time_is_ahead(renewed: bool, monkeypatch: pytest.MonkeyPatch):
+    world = share_world.World(queues="true")
+    assert world.configure({"share.record.lock.duration.ms": "3000"}) == ""
+    run_ahead(world, monkeypatch)
+    one = share_world.Member(world, "one")
+    assert (one.ask(wait_s=1.0), one.has) == ("", {0: 1})
+    if renewed:
+        assert one.ask({0: RENEW}, fetch=False) == ""
+    world.hand_over()
+    two = share_world.Member(world, "two")
+    assert (two.ask(), two.has) == ("", {})
+    world.run(3.5, 0.05)
+    assert (two.ask(), two.has) == ("", {0: 2})

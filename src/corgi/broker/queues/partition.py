@@ -174,6 +174,7 @@ class GroupConsumers:
         return int(self.part.shared.host.clock.now() * 1000)
 
     def wall_ms(self) -> int:
+        """Return the time in which stored deadlines are written and read. It stands still while log time is ahead."""
         part, host = self.part, self.part.shared.host
         return max(host.wall_ms(), host.groups[part.group].machine.log_time_ms)
 

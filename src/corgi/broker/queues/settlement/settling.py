@@ -207,11 +207,13 @@ class Settling(Service):
         retrying = [(message.group, offset) for offset, _ in message.again]
         if not part.retrying.isdisjoint(retrying):
             raise CorgiError("unsettled", "another retry of the same message is being written")
-        message, repeated = _new_attempts(message, settled, max(now_ms, machine.log_time_ms))
+        log_ms = max(now_ms, machine.log_time_ms)
+        failed_ms = log_ms if message.attempts else now_ms  # log time can stand still: all retries would look repeated
+        message, repeated = _new_attempts(message, settled, log_ms)
         message = _without_extended(_without_locked(message, settled, now_ms), part.works.get(message.group))
         settlement = Settlement(
             ranges_of(message.done),
-            self._retries(part, message, settled, now_ms),
+            self._retries(part, message, settled, failed_ms),
             message.reopened,
             once=bool(appends),
             by=worker_label(message.worker),

@@ -125,7 +125,7 @@ class Acquisition:
     def _read_partition(self, exchange: Exchange, part: SharePart, share: Share, settings: ShareSettings) -> bool:
         """Move batches from ``part.taken`` into the response. Only its first batch may exceed the byte limit."""
         expires_at = self._host.clock.now() + settings.lock_s
-        expires_ms = self._host.wall_ms() + int(settings.lock_s * 1000)
+        expires_ms = share.at.wall_ms() + int(settings.lock_s * 1000)
         while part.taken and exchange.size < exchange.request.bytes_max:
             picked = pick(share.at, part.taken, share, 1)  # exactly one batch
             if exchange.size and exchange.size + picked.size > exchange.request.bytes_max:
