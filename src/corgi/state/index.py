@@ -11,7 +11,7 @@ only gaps are those left by compaction and by ``cleanup=settled``, and those tha
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 from corgi.base.errors import NOT_LEADER, UNKNOWN_TOPIC
@@ -459,21 +459,24 @@ class PartitionLog:
             found[0] = found[0]._replace(start=-self._starts[0])
         return found
 
-    def within(self, slots: set[Slot]) -> list[tuple[Offset, Offset]]:
-        """Return the first and last offset of each run of consecutive batches stored in these slots."""
-        found: list[tuple[Offset, Offset]] = []
+    def stored_in(self, slots: set[Slot]) -> Iterator[int]:
+        """Yield the index of each batch that is stored in these slots."""
         for number, (block, start, stop) in enumerate(self.held()):
             if start == stop:
                 continue
             if block.spans is None and not any(0 <= slot - block.slot <= block.slots[-1] for slot in slots):
                 continue  # its slots are in order
-            for j in [j for j in range(start, stop) if block.slot + block.slots[j] in slots]:
-                entry = self.entry(self._starts[number] + j)
-                last = Offset(entry.base_offset + entry.records - 1)
-                if found and found[-1][1] + 1 == entry.base_offset:
-                    found[-1] = (found[-1][0], last)
-                else:
-                    found.append((entry.base_offset, last))
+            yield from [self._starts[number] + j for j in range(start, stop) if block.slot + block.slots[j] in slots]
+
+    def within(self, slots: set[Slot]) -> list[tuple[Offset, Offset]]:
+        """Return the first and last offset of each run of consecutive batches stored in these slots."""
+        found: list[tuple[Offset, Offset]] = []
+        for entry in map(self.entry, self.stored_in(slots)):
+            last = Offset(entry.base_offset + entry.records - 1)
+            if found and found[-1][1] + 1 == entry.base_offset:
+                found[-1] = (found[-1][0], last)
+            else:
+                found.append((entry.base_offset, last))
         return found
 
     def freeze(self) -> FrozenLog:

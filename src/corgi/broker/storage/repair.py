@@ -12,6 +12,8 @@ enough, because its denials are not simultaneous:
 2. It repairs that copy from the second peer's vote, which only it can verify.
 3. The second peer denies the value, because it cannot tell that its vote is the chosen value.
 
+Before that, the highest vote of all members is tried (``storage.last_votes``).
+
 Invariant: a value is written only if it matches its own checksum and, when written in place, the header's checksum.
 """
 
@@ -31,6 +33,7 @@ from corgi.broker.election.failure_detector import FailureDetector
 from corgi.broker.recovery.catch_up import CatchUp
 from corgi.broker.recovery.known_sets import KnownSets
 from corgi.broker.replication.group import Group
+from corgi.broker.storage.last_votes import matches_index
 from corgi.broker.storage.snapshots import Snapshotter
 from corgi.broker.storage.values import Done, Faulty, Values
 from corgi.paxos.acceptor import Vote
@@ -57,7 +60,7 @@ _Key = tuple[GroupId, Slot]
 class _MissingValue:
     """The repair state of one value."""
 
-    __slots__ = ("asked", "at", "denied", "denied_before", "length", "lost", "since", "waiters")
+    __slots__ = ("asked", "at", "denied", "denied_before", "length", "lost", "own_vote", "since", "vote", "waiters")
 
     def __init__(self, now: float) -> None:
         self.waiters: list[Done] = []
@@ -68,6 +71,8 @@ class _MissingValue:
         self.denied: set[NodeId] = set()
         self.denied_before = False  # every member denied it in the previous round
         self.lost = False
+        self.vote = (Ballot(0), b"")  # the highest vote reported so far
+        self.own_vote: Faulty | None = None  # this node's vote, once ``vote`` accounts for it
 
 
 class Repairs:
@@ -313,6 +318,7 @@ class Repairs:
         elif faulty.proven and faulty.position >= 0:
             self._try_in_place(key, want, faulty, bytes(payload), sender)
         else:
+            want.vote = max(want.vote, (message.ballot, bytes(payload)))
             self._deny(key, want, sender)
 
     def _reread(self, key: _Key) -> None:
@@ -400,8 +406,10 @@ class Repairs:
     def _rest(self, key: _Key, want: _MissingValue, now: float) -> None:
         members = self._members(key[0])
         denied = want.denied.issuperset(members)
-        if denied and members and not (want.denied_before or want.lost):
+        if denied and (self._reads_own_vote(key, want) or (members and not (want.denied_before or want.lost))):
             want.denied.clear()
+        elif denied and self._restore_from_vote(key, want):
+            return
         elif denied:
             if not want.lost:
                 want.lost = True
@@ -437,6 +445,30 @@ class Repairs:
         except CorgiError:
             return False
         return faulty.position < 0 or len(payload) == faulty.length
+
+    def _reads_own_vote(self, key: _Key, want: _MissingValue) -> bool:
+        """Start reading this node's vote in the slot. Return False if there is none, or it has been read."""
+        faulty = self._values.faulty[key[0]][key[1]]
+        if faulty.proven or want.own_vote == faulty:
+            return False
+
+        def read(found: bytes | CorgiError) -> None:
+            want.own_vote = faulty
+            if isinstance(found, bytes) and self._sound(memoryview(found), faulty):
+                want.vote = max(want.vote, (faulty.ballot, found))
+
+        self._ctx.wal.read(faulty.position, faulty.length, read)
+        return True
+
+    def _restore_from_vote(self, key: _Key, want: _MissingValue) -> bool:
+        """Use the highest vote if it agrees with the index. Every member must have answered."""
+        faulty, value = self._values.faulty[key[0]][key[1]], want.vote[1]
+        logs = self._ctx.groups[key[0]].machine.partitions.values()
+        if not value or len(value) != faulty.length or not matches_index(value, key[1], logs):
+            return False
+        self._ctx.note("value-repaired", key[0], f"slot {key[1]} survived only as a vote")
+        self._restore(key, want, faulty, value)
+        return True
 
     def _try_in_place(self, key: _Key, want: _MissingValue, faulty: Faulty, value: bytes, peer: NodeId) -> None:
         """Try a peer's vote, which the peer does not know to be chosen.
