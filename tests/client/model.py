@@ -141,6 +141,7 @@ class ModelCluster:
         self.leaders = [1, 2, 3, 1]
         self.terms = [1, 1, 1, 1]
         self.producer_ids = 0
+        self.time_ms = 0
         self.incarnation: str | None = "first"
         self.wakes = 0
         self.cut_later: list[ModelLink] = []
@@ -235,7 +236,8 @@ class ModelCluster:
                 for leader, term in zip(self.leaders, self.terms, strict=True)
             ]
         )
-        return m.MetadataReply("c" * 32, NodeId(1), nodes, groups, tuple([self.topic(n) for n in names or ()]))
+        topics = tuple([self.topic(n) for n in names or ()])
+        return m.MetadataReply("c" * 32, NodeId(1), nodes, groups, topics, time_ms=self.time_ms)
 
     def topic(self, name: str) -> m.TopicInfo:
         if name not in self.topics:

@@ -37,6 +37,7 @@ class PublishOnce(WireMessage, frozen=True, array_like=True, gc=False):
     delay_ms: int = -1
     timer_name: bytes = b""
     timeout_ms: int = 10_000
+    repeat_until_ms: int = 0  # as in ``PublishLater``
 
 
 class PublishOnceReply(WireMessage, frozen=True, array_like=True, gc=False):

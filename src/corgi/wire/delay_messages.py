@@ -26,6 +26,7 @@ class PublishLater(WireMessage, frozen=True, array_like=True, gc=False):
     timeout_ms: int = 10_000
     after: bytes = b""
     not_before_ms: int = 0
+    repeat_until_ms: int = 0  # in a late retry: the cluster's time until which it knows the first attempt
 
 
 class PublishLaterReply(WireMessage, frozen=True, array_like=True, gc=False):

@@ -186,6 +186,7 @@ class MetadataReply(WireMessage, frozen=True, array_like=True, gc=False):
     memory_groups: int = 0
     version: int = 0  # version of ``nodes``; if nodes disagree, the highest wins
     incarnation: str | None = None  # as in ``HelloReply``
+    time_ms: int = 0  # the cluster's time; 0 if not reported
 
 
 class CreateTopic(WireMessage, frozen=True, array_like=True, gc=False):

@@ -13,7 +13,8 @@ from corgi.base.records import encode_batch, read_batch
 from corgi.broker.delays import schedule
 from corgi.broker.topics import compaction
 from corgi.wire import delay_messages as d
-from corgi.wire.messages import AlterTopic, CreateTopic
+from corgi.wire.dedup_messages import PublishOnce
+from corgi.wire.messages import AlterTopic, CreateTopic, Metadata
 from fake_connection import Connection
 from memory_cluster import Cluster
 
@@ -124,6 +125,19 @@ def test_a_slower_clock_does_not_put_a_message_before_its_predecessor() -> None:
         return int(world.ask(request, batch).due_ms - expected_ms)
 
     assert [due_ms(b"a", -10), due_ms(b"b", 800), due_ms(b"c", 3_600_000)] == [0, 800, 0]
+
+
+@pytest.mark.parametrize("kind", [d.PublishLater, PublishOnce])
+def test_a_late_retry_is_refused_after_the_clocks_have_passed_its_limit(kind, monkeypatch) -> None:
+    world = World()
+    batch = encode_batch([(b"key", b"x", (), 5)])
+    request = kind(bytes(12), TOPIC, 0, len(batch), delay_ms=600_000, repeat_until_ms=world.clock.wall_ms() + 655_000)
+    assert world.ask(request, batch).error == 0
+    later_ms = world.clock.wall_ms() + 3_600_000
+    for node in world.nodes.values():
+        monkeypatch.setattr(node, "wall_ms", lambda: later_ms)
+    assert world.ask(Metadata(())).time_ms == later_ms
+    assert BY_NUMBER[world.ask(request, batch).error].code == "timer-over"
 
 
 def test_refused_timer_message_blocks_no_others() -> None:

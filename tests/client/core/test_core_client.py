@@ -424,6 +424,28 @@ def test_a_publish_is_not_repeated_once_the_cluster_may_have_forgotten_it(messag
     assert (resent, errors) == ((True, []) if margin_s < 0 else (False, ["outcome-unknown"]))
 
 
+@pytest.mark.parametrize("after_s", [50, 300])
+@pytest.mark.parametrize(
+    "message", [PublishLater(b"id", 16, 0, 0, delay_ms=600_000), PublishOnce(bytes(12), 16, 0, 0, b"id", 600_000)]
+)
+def test_a_late_retry_states_its_limit_by_the_clocks_of_its_first_attempt(message, after_s) -> None:
+    cluster = ModelCluster()
+    cluster.time_ms = 1_000_000
+    cluster.cut(2)
+    cluster.connect(2)
+    question = Question(cluster, 3_600.0, message)
+    for node in (1, 2, 3):
+        cluster.cut(node)
+    cluster.clock.time += after_s
+    cluster.time_ms += 86_400_000
+    cluster.connect(2)
+    cluster.pass_time(0.1)
+    [retry] = [request for request in cluster.links[2].open if type(request.message) is type(message)]
+    assert retry.message.repeat_until_ms == pytest.approx(1_655_000 if after_s > 55 else 0, abs=1)
+    retry.reply(CorgiError("timer-over"))
+    assert [error.code for error in question.answers] == ["outcome-unknown"]
+
+
 def test_failing_request_times_out_with_the_last_error() -> None:
     cluster = ModelCluster()
     question = Question(cluster, timeout_s=2.0)

@@ -12,7 +12,7 @@ from corgi.base.errors import BY_CODE, OK, UNSETTLED
 from corgi.base.ids import DELAY
 from corgi.base.origin_headers import named_timer_id
 from corgi.base.ports import ClientSession
-from corgi.broker.delays.requests import TIMER, TimerStatus, check_plain_batch, meaning, reply
+from corgi.broker.delays.requests import TIMER, TimerStatus, check_plain_batch, check_repeatable, meaning, reply
 from corgi.broker.service.answers import QueryKind
 from corgi.broker.service.bounds import timeout_s
 from corgi.broker.service.fence import Unfenced
@@ -46,6 +46,7 @@ class Deduplication(Service):
         self._host.require_level(self._host.groups[route.group].level, levels.DATA_RECORDS, "deduplication")
         due_ms = now_ms + message.delay_ms if message.due_ms < 0 <= message.delay_ms else message.due_ms
         check_plain_batch(payload)
+        check_repeatable(self._host, route.group, message.repeat_until_ms)
         check_writable(route.due_at(due_ms), payload, later=due_ms >= 0)
         claim = Claim(_table_id(message), message.token, message.window_ms, due_ms)
         named = named_timer_id(message.topic, message.timer_name) if message.timer_name else b""

@@ -81,6 +81,7 @@ class DelayRequests(Service):
             raise CorgiError("invalid-argument", "this timer id is reserved for named timers")
         place = self._router.to_write(message.topic, message.partition)
         now_ms = self._host.wall_ms()
+        check_repeatable(self._host, place.group, message.repeat_until_ms)
         due_ms = message.due_ms if message.due_ms >= 0 else now_ms + message.delay_ms
         check_writable(place.due_at(due_ms), payload, later=True)
         if self._host.groups[place.group].level < levels.DELAYS:
@@ -258,6 +259,13 @@ def _timer(group: PaxosGroup, id_: bytes) -> Iterator[TimerStatus]:
 
 TIMER = QueryKind(14, bytes, TimerStatus, _timer)
 TIMERS = QueryKind(8, TimerQuery, TimerPage, _timers)
+
+
+def check_repeatable(host: ServiceHost, group: GroupId, until_ms: int) -> None:
+    """Refuse a retry whose first attempt may be forgotten, because the clocks have stepped forward since."""
+    found = host.groups[group]
+    if until_ms and max(host.wall_ms(), found.machine.log_time_ms if found.held else 0) > until_ms + CLOCK_SKEW_MS_MAX:
+        raise CorgiError("timer-over", "the cluster would no longer recognise this retry")
 
 
 def check_plain_batch(payload: memoryview) -> BatchHeader:

@@ -183,6 +183,7 @@ class MetadataQueries(Service):
                 len(node.groups) - node.options.groups,
                 node.meta.nodes.view.version,
                 node.options.cluster_incarnation,
+                node.wall_ms(),
             ),
         )
 

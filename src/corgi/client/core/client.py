@@ -352,6 +352,8 @@ class Client:
             if (link := self.routing.links.get(answer.node)) is not None:
                 link.close()
             return
+        if answer.time_ms:
+            self.requests.epoch_s = answer.time_ms / 1000 - self.clock.now()
         before, replicas = list(self.routing.leaders), list(self.routing.replicas)
         changed = self.routing.learn(answer)
         self._peers.follow()

@@ -3,6 +3,7 @@
 Requests must be safe to repeat. For one that is not idempotent, such as a create or delete, the caller uses
 ``repeated`` to see whether an earlier attempt may have taken effect. Some publishes are idempotent only while the
 cluster remembers them. They fail with "outcome-unknown" before it may have forgotten, whatever their timeout.
+A late retry also states that limit in the cluster's time, because the nodes' clocks may have stepped past it.
 """
 
 from __future__ import annotations
@@ -10,6 +11,8 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from functools import partial
 from math import inf
+
+from msgspec.structs import replace
 
 from corgi.base.command import Buffer
 from corgi.base.errors import CorgiError
@@ -25,6 +28,7 @@ from corgi.wire.transaction_messages import Prepare
 
 ErrorExtractor = Callable[[WireMessage], CorgiError | None]  # extracts the error from a response, if any
 _NO_LEADER = frozenset(("not-leader", "outcome-unknown", "recovering", "timeout"))  # errors that a lost quorum causes
+_FORGOTTEN = "the message may be stored or not, and the cluster would no longer recognise a retry"
 ANY_GROUP = 0  # requests that concern no partition go to the metadata group
 # Requests that a publish waits for and that leave no state on their connection. When their node is silent and another
 # has replaced it as leader, they are sent again without waiting for the connection to time out.
@@ -39,6 +43,7 @@ class PendingRequest:
         "beside",
         "deadline",
         "done",
+        "epoch_s",
         "group",
         "judge",
         "last_error",
@@ -74,6 +79,7 @@ class PendingRequest:
         self.node = NO_NODE  # the node of the latest attempt
         self.repeated = False
         self.repeat_until = inf
+        self.epoch_s: float | None = None  # that of the tracker, at the first attempt that may have been stored
         self.retry_at = 0.0
         self.sent_at = 0.0
         self.term = 0  # of the Paxos group, as known when the request was last sent
@@ -93,6 +99,7 @@ class RequestTracker:
         self._hedged: dict[PendingRequest, None] = {}  # those of ``_out`` that may be sent again
         self._timeout_at = inf  # no request times out earlier; thousands of long polls must not be scanned each time
         self._refusal: CorgiError | None = None  # set once the client is closed or has failed
+        self.epoch_s: float | None = None  # the cluster's time minus this client's clock
 
     def ask(
         self,
@@ -136,7 +143,9 @@ class RequestTracker:
             ask.node = node
             ask.sent_at = now
             ask.term = self._routing.term(ask.group)
-            self._routing.links[node].request(ask.message, ask.payload, partial(self._answered, ask, now))
+            if not ask.repeated:
+                ask.epoch_s = self.epoch_s
+            self._routing.links[node].request(_attempt(ask), ask.payload, partial(self._answered, ask, now))
 
     def advance(self, now: float) -> None:
         """Fail requests that are past their deadline, and resend those whose leader was replaced."""
@@ -180,6 +189,9 @@ class RequestTracker:
         if error is None:
             self._finish(ask, answer, payload)
             return
+        if error.code == "timer-over" and isinstance(ask.message, PublishLater | PublishOnce):
+            self._finish(ask, CorgiError("outcome-unknown", _FORGOTTEN, hint="check the nodes' clocks"), payload)
+            return
         lost = error.code == "outcome-unknown"
         if not lost and not error.retryable:
             self._finish(ask, error, payload)
@@ -209,8 +221,7 @@ class RequestTracker:
 
     def _timeout_error(self, ask: PendingRequest) -> CorgiError:
         if ask.deadline >= ask.repeat_until:
-            text = "the message may be stored or not, and the cluster would no longer recognise a retry"
-            return CorgiError("outcome-unknown", text, hint="publish with a dedup_id to retry for longer")
+            return CorgiError("outcome-unknown", _FORGOTTEN, hint="publish with a dedup_id to retry for longer")
         last_error = ask.last_error
         if (last_error is None or last_error.code in _NO_LEADER) and (
             alone := self._routing.no_majority(ask.group, "the request timed out")
@@ -223,6 +234,16 @@ class RequestTracker:
         if ask.node == NO_NODE or not self._routing.links:
             return CorgiError("unreachable")
         return CorgiError("timeout", f"node {ask.node} did not answer in time")
+
+
+def _attempt(ask: PendingRequest) -> WireMessage:
+    """Return the message to send. For REPEAT_S, the cluster recognises a retry whatever its clocks do."""
+    message = ask.message
+    if ask.repeated and ask.epoch_s is not None and isinstance(message, PublishLater | PublishOnce):
+        first_at = ask.repeat_until - _repeatable_s(message)
+        if ask.sent_at > first_at + REPEAT_S:
+            return replace(message, repeat_until_ms=int((ask.repeat_until + ask.epoch_s) * 1000))
+    return message
 
 
 def _repeatable_s(message: WireMessage) -> float:
