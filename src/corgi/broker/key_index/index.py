@@ -41,9 +41,12 @@ class KeyIndex:
     Attributes:
         wanted: The lowest offset that a consumer is waiting for. Holes are filled from there first.
         grown: Called when the covered ranges have grown.
+        shrunk: Receives a range from which removed messages were dropped, and yields the cost of each of its steps.
     """
 
-    __slots__ = ("_files", "_pins", "_retired", "_seed", "grown", "log", "priorities", "runs", "tail", "wanted")
+    __slots__ = (
+        "_files", "_pins", "_retired", "_seed", "grown", "log", "priorities", "runs", "shrunk", "tail", "wanted",
+    )  # fmt: skip
 
     def __init__(
         self, log: PartitionLog, files: DerivedFiles, seed: int, runs: Sequence[Run] = (), start: int = 0
@@ -56,6 +59,7 @@ class KeyIndex:
         self.tail = Memtable(first, log.epoch_at(Offset(first - 1)))
         self.wanted = log.end
         self.grown: Callable[[], None] | None = None
+        self.shrunk: Callable[[Offset, Offset], Iterator[int]] | None = None
         self._files = files
         self._seed = seed
         self._pins = 0

@@ -218,6 +218,8 @@ class Indexer:
             new.append((yield from self._build(task, new[-1].end, old.end)))
         self.index.replace([old], new)
         self._environment.add_to_counter("key_index_runs_shrunk")
+        if self.index.shrunk is not None:
+            yield from self.index.shrunk(old.first, old.end)
 
     def _merge(self, task: Task, runs: Sequence[Run]) -> Steps[None]:
         name = self._new_name()

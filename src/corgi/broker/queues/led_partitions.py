@@ -131,7 +131,7 @@ class LedPartitions(Service):
             self._paused.pop((topic, partition), None)
             part = self.partitions[topic, partition] = Partition(number, log, group.replica.ballot, index, self._shared)
             if index is not None:
-                index.grown = part.grown
+                index.grown, index.shrunk = part.grown, part.shrunk
             else:
                 self._unkeyed.setdefault(number, {})[part] = log.end
             self._host.submit(
@@ -165,7 +165,7 @@ class LedPartitions(Service):
         self._unkeyed.get(part.group, {}).pop(part, None)
         part.ended = True
         if part.index is not None:
-            part.index.grown = None
+            part.index.grown = part.index.shrunk = None
         for ended in self.when_ended:
             ended(part, error, text)
         waiting, part.waiting = part.waiting, []

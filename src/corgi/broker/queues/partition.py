@@ -259,6 +259,14 @@ class Partition:
             self.due.update(self.following)
             self.wake(self)
 
+    def shrunk(self, first: Offset, end: Offset) -> Iterator[int]:
+        """Settle the removed messages that the index has dropped from this range. A reset may have reopened them."""
+        for work in list(self.works.values()):
+            dispatch, at = work.dispatch, first
+            while at < min(end, dispatch.queues.scanned_to) and not self.ended and self.works.get(work.name) is work:
+                at = dispatch.scanner.skip_removed(at, end, dispatch.leases.in_flight)
+                yield dispatch.take_cost()
+
     def add_reader(self, name: int, work: GroupConsumers) -> None:
         if not self.readers and self.index is not None:
             self._announced_to = self.index.tail.end

@@ -80,8 +80,7 @@ class Scanner:
         self.scans_owed = max(self.scans_owed - 1, 0) if stop < log.end else 0
         offsets, names = self._source.between(first, stop)
         if len(offsets) < stop - first:
-            for gap_first, gap_end in zip([first - 1, *offsets], [*offsets, stop], strict=True):
-                self.skip(gap_first + 1, gap_end)
+            self._skip_gaps(first, offsets, stop)
         self._admit(offsets, names, complete=True)
         queues.scanned_to = stop
         tail = max(self._tail_scanned_to, stop + BEHIND_STEPS * SCAN_STEP)
@@ -135,6 +134,21 @@ class Scanner:
                 first = self.skipped.pop()[0]
             self.skipped.append((first, end))
             self._host.schedule()
+
+    def _skip_gaps(self, first: int, offsets: list[int], end: int) -> None:
+        for before, after in zip([first - 1, *offsets], [*offsets, end], strict=True):
+            self.skip(before + 1, after)
+
+    def skip_removed(self, first: Offset, end: Offset, in_flight: Collection[int]) -> Offset:
+        """Skip what the index no longer has, in one step of a range that it covers. Return where to continue."""
+        self._backlog.cost += LOOKUP_COST
+        first = self._backlog.settled.next_open(max(first, self._source.log.start))
+        stop = Offset(min(first + SCAN_STEP, end))
+        if first < stop:
+            kept = {*self._source.between(first, stop)[0], *filter(in_flight.__contains__, range(first, stop))}
+            self._backlog.cost += QUEUE_COST * ((stop - first) // 32)
+            self._skip_gaps(first, sorted(kept), stop)
+        return stop
 
     def look_up(self, queue: Queue, limit: int) -> None:
         """Find the next messages of a queue. It may find none although ``queue.more`` remains set."""
