@@ -278,7 +278,8 @@ def test_the_index_shrinks_with_the_log_when_one_message_is_stuck(monkeypatch: p
 def test_removed_messages_are_skipped_if_the_index_drops_them_after_the_scan(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("corgi.broker.topics.reclaim_pass.WASTE_BYTES_MIN", 1)
     world = World(cleanup="settled", cleanup_groups="app")
-    publish_mixed(world, 10)
+    for _ in range(10):
+        world.publish(*[b"star"] * 20)  # more than the dispatcher looks up in advance
     world.done(*range(1, 200))
     with monkeypatch.context() as patch:
         patch.setattr("corgi.broker.key_index.indexer.Indexer._shrunken", lambda _: None)
@@ -287,7 +288,7 @@ def test_removed_messages_are_skipped_if_the_index_drops_them_after_the_scan(mon
         world.work(1)
     world.run(5.0, 0.02)
     assert world.counted("key_index_runs_shrunk")
-    assert world.left()[0] == 0, "a stored message stays open"
+    assert world.left() == [0, *range(180, 200)], "the newest batch is never removed"
     for _ in range(25):
         world.done(*world.client.taken)
     assert world.left() == []
