@@ -224,3 +224,19 @@ def test_a_lock_that_outlasts_a_clock_step_does_not_stall_retention_and_delivery
     world.clock.offset_ms -= 3_600_000
     world.run(4.0, 0.05)  # the lock expires by the steady clock, but not by the wall clock
     assert (two.ask(), two.has.get(0)) == ("", 2)
+
+
+def test_a_shrinking_index_spares_the_lock_of_an_earlier_leader(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("corgi.broker.topics.reclaim_pass.WASTE_BYTES_MIN", 1)
+    monkeypatch.setattr("corgi.broker.key_index.memtable.MEMTABLE_POSTINGS", 20)
+    world, _, two = holding(cleanup="settled", cleanup_groups="other")
+    for _ in range(10):
+        world.publish(*[b"b"] * 20)
+    world.hand_over()
+    world.hand_over()
+    assert (two.ask(), two.has) == ("", {})
+    world.ask(SettleMessages(TOPIC, 0, "other", tuple(range(1, 204))))
+    world.run(15.0, 0.02)
+    settled = world.nodes[world.leader()].groups[GROUP].machine.settled.by_partition[TOPIC, 0]["app"]
+    assert (settled.has(2), settled.has(3)) == (False, True)
+    assert (two.ask(), two.has) == ("", {})

@@ -264,7 +264,7 @@ class Partition:
         for work in list(self.works.values()):
             dispatch, at = work.dispatch, first
             while at < min(end, dispatch.queues.scanned_to) and not self.ended and self.works.get(work.name) is work:
-                at = dispatch.scanner.skip_removed(at, end, dispatch.leases.in_flight)
+                at = dispatch.scanner.skip_removed(at, end, set(dispatch.in_flight(end)))
                 yield dispatch.take_cost()
 
     def add_reader(self, name: int, work: GroupConsumers) -> None:
