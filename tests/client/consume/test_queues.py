@@ -18,6 +18,7 @@ import corgi
 from corgi.base.errors import CorgiError
 from corgi.cli.main import main
 from corgi.client.admin.health import survey
+from corgi.client.admin.queues import fetch_each
 
 
 @pytest.fixture
@@ -414,6 +415,39 @@ async def test_limit_and_its_former_name_both_work(mq: corgi.Corgi, name: str) -
         found = await mq.queues.list(name, group="app", **{option: 2})
         assert (found.total, len(found.longest), found.exact) == (3, 2, True)
         assert len(await mq.queues.peek(name, "user-0", group="app", **{option: 3})) == 3
+
+
+@pytest.mark.parametrize("call", ["peek", "describe"])
+async def test_a_queue_does_not_appear_empty_when_its_head_is_deleted_during_the_lookup(
+    mq: corgi.Corgi, name: str, call: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await mq.topics.create(name, partitions=1, queues=True)
+    await mq.publish_many(name, [("user", b"")] * 5)
+
+    async def trim_and_fetch(*arguments, **options):
+        await mq.topics.trim(name, {0: 2})
+        return await fetch_each(*arguments, **options)
+
+    monkeypatch.setattr("corgi.client.admin.queues.fetch_each", trim_and_fetch)
+    if call == "peek":
+        assert [one.offset for one in await mq.queues.peek(name, "user", group="app", limit=2)] == [2, 3]
+    else:
+        assert (await mq.queues.describe(name, "user", group="app")).length == 3
+
+
+async def test_peek_passes_over_removed_messages_that_the_index_still_lists(
+    mq: corgi.Corgi, name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await mq.topics.create(name, partitions=1, queues=True)
+    await mq.publish_many(name, [("user", b"")] * 105)
+
+    async def fetch_from_100(*arguments, **options):
+        found = await fetch_each(*arguments, **options)
+        return {place: message if place[1] >= 100 else None for place, message in found.items()}
+
+    monkeypatch.setattr("corgi.client.admin.queues.fetch_each", fetch_from_100)
+    assert [one.offset for one in await mq.queues.peek(name, "user", group="app", limit=2)] == [100, 101]
+    assert (await mq.queues.describe(name, "user", group="app")).length == 5
 
 
 async def test_a_reset_replays_or_skips_every_partition(mq: corgi.Corgi, name: str) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import re
 from collections.abc import Sequence
+from itertools import dropwhile
 from typing import Unpack
 
 import msgspec
@@ -37,6 +38,7 @@ from corgi.wire.queue_messages import (
 
 COUNTED_MS = 2_000  # a shorter period gives no meaningful rate
 LIST_BUDGET_MS = 80  # how long a node counts queues before it estimates the rest
+LOOKUP_FACTORS = (1, 4, 32, FOUND_MAX)  # a lookup may list deleted messages, and is then repeated with a higher limit
 ONE_BATCH = 1  # bytes; a fetch always returns at least one whole batch
 
 _CURSOR = re.compile(r"([0-9]{1,9})-((?:[0-9a-f]{2}){0,32})")  # a partition, and a position in it
@@ -179,10 +181,12 @@ class Queues:
             The description. At most 1,000 messages are counted, and an empty queue has length 0.
         """
         route, partition, name = await self._queue(topic, key)
-        reply = await self._find(route, partition, group, FOUND_MAX, name)
-        for info in reply.found:
+        for info in (await self._find(route, partition, group, FOUND_MAX, name)).found:
             if first := (await self._messages(route, [(partition, info.first)]))[0]:
                 return _described(info, first)
+            for first in await self.peek(topic, key, group=group, limit=1):  # the head has been deleted
+                length = len(list(dropwhile(first.offset.__ne__, info.offsets))) or 1
+                return QueueDescription(name, partition, length, first.timestamp, 0, 0, info.worker)
         return QueueDescription(name, partition, 0, 0, 0, 0, "")
 
     async def peek(
@@ -199,9 +203,14 @@ class Queues:
         """
         limit = between(most if limit is None else limit, "limit", 1, FOUND_MAX)
         route, partition, name = await self._queue(topic, key)
-        reply = await self._find(route, partition, group, limit, name)
-        messages = await self._messages(route, [(partition, offset) for info in reply.found for offset in info.offsets])
-        return [message for message in messages if message is not None]
+        stored: Sequence[Message[bytes]] = ()
+        for factor in LOOKUP_FACTORS:
+            reply = await self._find(route, partition, group, min(factor * limit, FOUND_MAX), name)
+            messages = await self._messages(route, [(partition, at) for info in reply.found for at in info.offsets])
+            stored = [message for message in messages if message is not None]
+            if len(stored) >= min(limit, len(messages)):
+                break
+        return stored[:limit]
 
     async def stats(self, topic: str, *, group: str) -> QueueStats:
         """Count a consumer group's messages in the whole topic. The cost does not depend on the backlog.
