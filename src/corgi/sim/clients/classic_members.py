@@ -112,8 +112,10 @@ class ClassicGroup:
                 text = f"partition {number} is assigned to {owner} and to {member.identity}"
                 self.context.violate("split-generation", f"in generation {member.generation} {text}")
 
-    def read_checkpoint(self, generation: int, number: int) -> None:
+    def read_checkpoint(self, generation: int, number: int, offset: int) -> None:
         self._latest[number] = max(self._latest.get(number, 0), generation)
+        if offset > self.committed.get(number, 0):  # the response to its commit was lost
+            self.committed[number] = offset
 
     def latest(self, number: int) -> int:
         """Return the newest generation that has read the offset. A commit from an earlier one must now be refused."""
@@ -316,7 +318,7 @@ class ClassicMember(Client):
             one = found.get((self.group.topic.id, number))
             self._end(place, OK, one.offset if one is not None else None)
             self.positions[number] = self._committed_offsets[number] = one.offset if one is not None else 0
-            self.group.read_checkpoint(self.generation, number)
+            self.group.read_checkpoint(self.generation, number, self.positions[number])
         self._begun += 1
         self._step = self._work
 
