@@ -226,6 +226,47 @@ def test_a_lock_that_outlasts_a_clock_step_does_not_stall_retention_and_delivery
     assert (two.ask(), two.has.get(0)) == ("", 2)
 
 
+@pytest.mark.parametrize("floor_passed", [False, True])
+@pytest.mark.parametrize("end", ["accepted", "expired"])
+def test_a_deleted_message_keeps_its_key_when_its_member_opens_a_new_session(floor_passed: bool, end: str) -> None:
+    world, one, two = holding()
+    world.ask(DeleteRecords(((TOPIC, 0, 1),)))
+    if floor_passed:
+        assert one.ask({2: ACCEPT}, fetch=False) == ""
+    one = returning(world)
+    assert (one.ask(), one.ask(), one.has) == ("", "", {3 if floor_passed else 2: 1})
+    assert (two.ask(), two.has) == ("", {})
+    if end == "accepted":
+        assert one.ask({0: ACCEPT}, fetch=False) == ""
+    else:
+        world.run(31.0, 0.5)
+    assert (two.ask(), two.ask(), 1 in two.has) == ("", "", True)
+
+
+@pytest.mark.parametrize("returns", [False, True])
+def test_a_removed_message_keeps_its_key_across_a_change_of_leader(
+    monkeypatch: pytest.MonkeyPatch, returns: bool
+) -> None:
+    """The message is in the middle of the log, and the new leader's index no longer has it."""
+    monkeypatch.setattr("corgi.broker.topics.reclaim_pass.WASTE_BYTES_MIN", 1)
+    monkeypatch.setattr("corgi.broker.key_index.memtable.MEMTABLE_POSTINGS", 20)
+    world, _, two = holding(cleanup="settled", cleanup_groups="other")
+    for _ in range(10):
+        world.publish(*[b"b"] * 20)
+    world.ask(SettleMessages(TOPIC, 0, "other", tuple(range(1, 203))))
+    world.run(15.0, 0.02)
+    world.kill(world.leader())
+    world.run(3.0, 0.02)
+    if returns:
+        assert returning(world).ask(fetch=False) == ""
+    for _ in range(30):
+        assert (two.ask(), two.has) == ("", {})
+    world.run(16.0, 0.1)
+    for _ in range(30):
+        two.ask()
+    assert (two.has, world.left()[:2]) == ({0: 2, 184: 1}, [0, 184])  # the last batch is kept
+
+
 def test_a_shrinking_index_spares_the_lock_of_an_earlier_leader(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("corgi.broker.topics.reclaim_pass.WASTE_BYTES_MIN", 1)
     monkeypatch.setattr("corgi.broker.key_index.memtable.MEMTABLE_POSTINGS", 20)
@@ -238,5 +279,8 @@ def test_a_shrinking_index_spares_the_lock_of_an_earlier_leader(monkeypatch: pyt
     world.ask(SettleMessages(TOPIC, 0, "other", tuple(range(1, 204))))
     world.run(15.0, 0.02)
     settled = world.nodes[world.leader()].groups[GROUP].machine.settled.by_partition[TOPIC, 0]["app"]
-    assert (settled.has(2), settled.has(3)) == (False, True)
-    assert (two.ask(), two.has) == ("", {})
+    assert (settled.has(2), two.ask(), two.has) == (False, "", {})
+    world.run(16.0, 0.1)
+    for _ in range(30):
+        two.ask()
+    assert (two.has, world.left()[:2]) == ({0: 2, 184: 1}, [0, 184])  # the last batch is kept

@@ -165,7 +165,7 @@ def test_an_internal_error_while_reading_does_not_stall_the_fetch(monkeypatch: p
     world = world_with(2)
     member = Member(world, "one")
     with monkeypatch.context() as patched:
-        patched.setattr(share_acquisition, "pick", lambda *_: Picked())  # what pick returns after an internal error
+        patched.setattr(share_acquisition, "pick", lambda *_, held: Picked())  # the result after an internal error
         assert (member.ask(), member.has) == ("", {})
     assert (member.ask(), member.has) == ("", {0: 1, 1: 1})
 

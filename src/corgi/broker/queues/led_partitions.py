@@ -327,7 +327,7 @@ class LedPartitions(Service):
             if left := tuple([session for session in gone if session not in work.sessions]):  # the others have returned
                 work.leaving.update(left)
                 self.write_settlement(work.part, work.name, Settlement(left=left), partial(work.sessions_left, left))
-        if dispatch.scanner.skipped:
+        if dispatch.scanner.skipped and not work.awaits_deleted_lock():  # settling would end the lock
             ranges, dispatch.scanner.skipped = (
                 _joined(dispatch.scanner.skipped[:RANGES_MAX]),
                 dispatch.scanner.skipped[RANGES_MAX:],

@@ -25,7 +25,7 @@ from corgi.delivery.turns import Job, Turn
 from corgi.delivery.values import Values
 from corgi.state.index import PartitionLog
 from corgi.state.retry_table import is_timed
-from corgi.state.settled import Settled
+from corgi.state.settled import Settled, SettledKey, Try
 
 ANNOUNCE_STEP = 16_384  # new messages that are matched against the readers in one step
 MEMORY_FROM_READERS = 4  # a queue with this many readers moves to memory,
@@ -117,6 +117,28 @@ class GroupConsumers:
         """Return the consumer that has this message in flight, under the name that its settlements carry, or ""."""
         name = self.dispatch.leases.holder_of(offset)
         return self.shares[name].session.by if name in self.shares else name
+
+    @contained(lambda: True)
+    def awaits_deleted_lock(self) -> bool:
+        """Return whether a member holds a deleted message from an earlier leader. It could belong to any queue."""
+        while self.inherited and not self._still_locked(*self.inherited[0]):
+            self.inherited.popleft()
+        log, source = self.part.log, self.part.source
+        for offset, lock in self.inherited:
+            if offset >= max(log.start, log.cleaned.to):
+                break
+            if self._still_locked(offset, lock) and (offset < log.start or not source.hash_at(offset)):
+                return True
+        return False
+
+    def _still_locked(self, offset: int, lock: Try) -> bool:
+        """Return whether an earlier leader's lock is valid, and has not become a lease of this dispatcher."""
+        part = self.part
+        sets = part.shared.host.groups[part.group].machine.settled
+        settled = sets.find(SettledKey(self.name, part.log.topic, part.log.partition))
+        current = None if settled is None else settled.tries.get(offset)
+        valid = current is not None and current.holder == lock.holder and current.not_before_ms > self.wall_ms()
+        return valid and not self.dispatch.leases.taker_of(Offset(offset))
 
     def wake_consumers(self) -> None:
         """Wake as many consumers as there is work for."""

@@ -129,7 +129,8 @@ class ShareGroup:
         """
         granted, tries = self._granted.setdefault(member, {}), self._locks(partition)
         earlier = [offset for offset, one in granted.items() if one.ballot < ballot and one.lock == tries.get(offset)]
-        stalled = [offset for offset in earlier if self.world.now < granted[offset].until - SKEW_S]
+        deleted = self.topic.record(partition).deleted  # these cannot be sent again
+        stalled = [at for at in earlier if self.world.now < granted[at].until - SKEW_S and at not in deleted]
         if stalled and not resent and not any(offset in granted for offset in offsets):
             text = f"{member} received {sorted(offsets)}, while {stalled} wait for its locks to expire"
             self.topic.unless_clocks_are_wrong("share-stalled", text)

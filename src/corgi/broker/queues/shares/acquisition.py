@@ -5,7 +5,6 @@ from __future__ import annotations
 from corgi.base.errors import NOT_LEADER
 from corgi.base.ids import Offset
 from corgi.broker.queues.shares.dead_letters import NEVER_ACKNOWLEDGED, ShareDeadLetters
-from corgi.broker.queues.shares.locks import awaits_deleted_lock
 from corgi.broker.queues.shares.sessions import Acquired, Exchange, Share, SharePart
 from corgi.broker.queues.storage.reading import pick
 from corgi.broker.service.group_settings import ShareSettings
@@ -87,7 +86,8 @@ class Acquisition:
     def _unsent(share: Share) -> list[Offset]:
         """Return the messages to deliver again, and release those that were settled through the previous leader."""
         dispatch = share.at.dispatch
-        if settled := [offset for offset in share.unsent if dispatch.settled.has(offset)]:
+        logged = dispatch.settled  # a deleted message counts as settled, but keeps its lock
+        if settled := [offset for offset in share.unsent if logged.has(offset) and offset not in logged.tries]:
             share.unsent.difference_update(settled)
             for offset in settled:
                 share.locks.pop(offset, None)
@@ -103,7 +103,7 @@ class Acquisition:
             wanted = min(wanted, MEMBER_LOCKS_DEFAULT - len(share.out))
         else:
             wanted = min(wanted, settings.locks_max - sum([len(one.out) for one in work.shares.values()]))
-        if wanted <= 0 or work.absent or awaits_deleted_lock(self._host, work):
+        if wanted <= 0 or work.absent or work.awaits_deleted_lock():
             return []
         if work.dispatch.queues.ready_count < wanted and work.scan():
             work.part.wake(work.part)
@@ -127,7 +127,8 @@ class Acquisition:
         expires_at = self._host.clock.now() + settings.lock_s
         expires_ms = share.at.wall_ms() + int(settings.lock_s * 1000)
         while part.taken and exchange.size < exchange.request.bytes_max:
-            picked = pick(share.at, part.taken, share, 1)  # exactly one batch
+            picked = pick(share.at, part.taken, share, 1, held=share.unsent)  # exactly one batch
+            share.unsent.difference_update(picked.gone)  # the member may be handling them, so their locks remain
             if exchange.size and exchange.size + picked.size > exchange.request.bytes_max:
                 part.taken += picked.offsets
                 break

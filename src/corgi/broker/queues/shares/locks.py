@@ -17,7 +17,6 @@ from xxhash import xxh3_64_intdigest
 from corgi.base import levels
 from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId, Offset, TopicId
-from corgi.broker.queues.partition import GroupConsumers
 from corgi.broker.queues.settlement.settlements import submit_settlement
 from corgi.broker.queues.shares.sessions import Share, ShareSession
 from corgi.broker.service.fence import Unfenced
@@ -56,20 +55,6 @@ def take_over_locks(host: ServiceHost, share: Share) -> None:
     if own:
         host.count("share_locks_taken_over", len(own))
         work.dispatch.keep(share, list(share.locks))
-
-
-def awaits_deleted_lock(host: ServiceHost, work: GroupConsumers) -> bool:
-    """Return whether a member holds a deleted message from an earlier leader. It could belong to any queue."""
-    part, log = work.part, work.part.log
-    while work.inherited:
-        offset, lock = work.inherited[0]
-        settled = host.groups[part.group].machine.settled.find(SettledKey(work.name, log.topic, log.partition))
-        current = None if settled is None else settled.tries.get(offset)
-        valid = current is not None and current.holder == lock.holder and current.not_before_ms > work.wall_ms()
-        if valid and not work.dispatch.leases.taker_of(Offset(offset)):
-            return offset < log.start
-        work.inherited.popleft()
-    return False
 
 
 def forward_acceptance(

@@ -6,7 +6,7 @@ A consumer receives a whole stored batch if it has taken every record in it, and
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Iterator, Sequence
+from collections.abc import Container, Iterator, Sequence
 
 from corgi.base.batch import ATTRIBUTE_CONTROL, ATTRIBUTE_TRANSACTIONAL, parse_header
 from corgi.base.command import Buffer
@@ -25,12 +25,13 @@ EXPIRED_BYTES_MAX = MIB  # of the batches in which one call finds expired messag
 class Picked:
     """The batches to send. ``waiting``: the next message is being read from disk, and the waiter will be called."""
 
-    __slots__ = ("buffers", "error", "lengths", "offsets", "size", "waiting")
+    __slots__ = ("buffers", "error", "gone", "lengths", "offsets", "size", "waiting")
 
     def __init__(self) -> None:
         self.lengths: list[int] = []
         self.buffers: list[Buffer] = []
         self.offsets: list[Offset] = []
+        self.gone: list[Offset] = []  # held messages that are no longer stored
         self.size = 0
         self.waiting = False
         self.error: CorgiError | None = None
@@ -42,13 +43,20 @@ class Picked:
         self.offsets += offsets
 
 
-def pick(at: GroupConsumers, taken: list[Offset], waiter: Waiter, bytes_max: int, queue: int | None = None) -> Picked:
+def pick(
+    at: GroupConsumers,
+    taken: list[Offset],
+    waiter: Waiter,
+    bytes_max: int,
+    queue: int | None = None,
+    held: Container[Offset] = (),
+) -> Picked:
     """Read about ``bytes_max`` of these ascending offsets, and remove those from the list.
 
     Offsets that hold nothing to deliver, or an expired message, are removed too, and are released. ``queue``: all are
-    messages of this queue.
+    messages of this queue. ``held``: the consumer has received these before, and keeps them even if they are deleted.
     """
-    reader = _Reader(at, taken, waiter)
+    reader = _Reader(at, taken, waiter, held)
     picked = reader.picked
     try:
         while taken and picked.size < bytes_max and not picked.waiting and reader.expired_bytes < EXPIRED_BYTES_MAX:
@@ -63,12 +71,13 @@ def pick(at: GroupConsumers, taken: list[Offset], waiter: Waiter, bytes_max: int
 
 
 class _Reader:
-    def __init__(self, at: GroupConsumers, taken: list[Offset], waiter: Waiter) -> None:
+    def __init__(self, at: GroupConsumers, taken: list[Offset], waiter: Waiter, held: Container[Offset]) -> None:
         self.picked = Picked()
         self._at = at
         self._part = at.part
         self._taken = taken
         self._waiter = waiter
+        self._held = held
         self._expiring = bool(taken) and at.part.index is not None and at.part.index.may_expire(taken[0], taken[-1] + 1)
         self.expired_bytes = 0
 
@@ -85,7 +94,8 @@ class _Reader:
         return bisect_left(self._taken, end)
 
     def _discard(self, count: int) -> None:
-        self._at.dispatch.discard(self._taken[:count])
+        self.picked.gone += [offset for offset in self._taken[:count] if offset in self._held]
+        self._at.dispatch.discard([offset for offset in self._taken[:count] if offset not in self._held])
         del self._taken[:count]
 
     def _send(self, batch: StoredBatch) -> bool:
