@@ -21,8 +21,9 @@ from corgi.base.ports import ClientSession, LogRecord, RecordKind
 from corgi.broker.options import NodeOptions
 from corgi.paxos.messages import Heartbeat
 from corgi.runtime.disk import DiskOptions
-from corgi.runtime.drive import LATE_S, Driver, FolderWriter
+from corgi.runtime.drive import Driver, FolderWriter
 from corgi.runtime.folder import Folder
+from corgi.runtime.node_timer import LATE_S
 from corgi.wire import messages as m
 
 SEGMENT = DiskOptions(segment_bytes=256 * KIB)
@@ -229,11 +230,11 @@ async def test_an_earlier_deadline_moves_the_timer_and_a_later_one_does_not(driv
     driver._turn.wake()
     await asyncio.sleep(0)
     await asyncio.sleep(0)
-    far = driver._timer
+    far = driver._timer._handle
     node.deadline = now + 7200
     driver._turn.wake()
     await asyncio.sleep(0.002)
-    assert driver._timer is far
+    assert driver._timer._handle is far
     node.deadline = now + 0.01
     driver._turn.wake()
     await until(lambda: "advance" in node.calls)

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import math
 import os
 import secrets
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -38,6 +37,7 @@ from corgi.runtime.folder import Folder, fenced_error
 from corgi.runtime.kafka import KafkaStatistics
 from corgi.runtime.kafka_frontend import KafkaFrontend
 from corgi.runtime.net import Listener, ListenerStatistics
+from corgi.runtime.node_timer import NodeTimer
 from corgi.runtime.peers import LinkStatistics, Peers
 from corgi.runtime.snapshots import SnapshotFiles
 from corgi.runtime.spool import SpoolFolder
@@ -48,7 +48,6 @@ from corgi.wire.messages import ErrorReply, WireMessage
 from corgi.wire.receiver import Scratch
 from corgi.wire.tls_messages import DescribeTlsReply
 
-LATE_S = 0.020  # a timer this late indicates a stall, so pending input is read first
 RECOVERY_SLICE_S = 0.004  # recovery yields to the event loop after this long
 FOUNDING_S = 5.0
 FOUNDING_POLL_S = 0.005
@@ -175,13 +174,7 @@ class Driver:
         self._opened = False
         self._started = False
         self._stopped: asyncio.Event | None = None
-        self._timer: asyncio.TimerHandle | None = None
-        self._due = math.inf  # the deadline for which the timer is set
-        self._fires_at = math.inf
-        self._catching_up = False
-        self._lag = 0.0
-        self._lag_max = 0.0
-        self._late = 0
+        self._timer: NodeTimer
 
     # -- lifecycle ------------------------------------------------------------------------------------------------
 
@@ -274,9 +267,9 @@ class Driver:
         assert self.listener is not None
         return DriverStatistics(
             turns=self._turn.number,
-            lag_s=self._lag,
-            lag_max_s=self._lag_max,
-            late_timers=self._late,
+            lag_s=self._timer.lag_s,
+            lag_max_s=self._timer.lag_max_s,
+            late_timers=self._timer.late,
             disk=self.disk.statistics(),
             links=self.peers.statistics(),
             clients=self.listener.statistics(),
@@ -394,6 +387,7 @@ class Driver:
             options, self._clock, self._random, wal, self.peers,
             NodeSnapshots(self.snapshots, self._own),
         )  # fmt: skip
+        self._timer = NodeTimer(self.node, self._clock, self._own)
         self.node.identity.recovered = self._recovered
         self.node.levels.note = self._level_noted
         self.node.levels.acquired = self.peers.gate.acquire
@@ -486,7 +480,7 @@ class Driver:
             return
         self.failure = error
         logger.critical("the node has stopped: %s", error)
-        if self._timer is not None:
+        if self._started:
             self._timer.cancel()
         if self.listener is not None:
             self.listener.abort()
@@ -515,9 +509,8 @@ class Driver:
         self.kafka.abort()
         await listener.close()
         await self.peers.close()
-        if self._timer is not None:
+        if self._started:
             self._timer.cancel()
-        self._due = -math.inf
         self._started = False
         if self._opened:
             self.snapshots.close()
@@ -599,47 +592,4 @@ class Driver:
         if self._started and self.failure is None:
             self.disk.flush()
             if flushed:
-                self._arm()
-
-    def _arm(self) -> None:
-        """Set the timer to the node's next deadline. A timer that fires early is set again."""
-        if self._catching_up:
-            return
-        deadline = self.node.next_deadline()
-        if deadline is None or deadline >= self._due:
-            return
-        if self._timer is not None:
-            self._timer.cancel()
-        self._due = deadline
-        # Event loop timers have ms resolution. Round up, or they fire early and spin.
-        now = self._clock.now()
-        delay_s = max(1, math.ceil((deadline - now) * 1000)) / 1000
-        self._fires_at = now + delay_s
-        self._timer = self._loop.call_later(delay_s, self._timed)
-
-    def _timed(self) -> None:
-        """Handle the timer. After a stall, the peers' heartbeats are still unread in the sockets, so:
-
-        1. The timer fires late.
-        2. The stall is reported to the node, so that it does not count that time against its peers.
-        3. The loop runs once to read the pending input.
-        4. Only then does the node check its timeouts.
-        """
-        self._due = math.inf
-        self._timer = None
-        self._lag = max(0.0, self._clock.now() - self._fires_at)
-        if self._lag > self._lag_max:
-            self._lag_max = self._lag
-            self.node.counters["loop_lag_max_ms"] = round(self._lag * 1000, 1)
-        if self._lag <= LATE_S:
-            self._own(self.node.advance)
-            return
-        self._late += 1
-        self.node.counters["loop_stalls"] = self._late
-        self._own(self.node.loop_lag, self._lag)
-        self._catching_up = True
-        self._loop.call_soon(self._loop.call_soon, self._caught_up)
-
-    def _caught_up(self) -> None:
-        self._catching_up = False
-        self._own(self.node.advance)
+                self._timer.arm()

@@ -26,7 +26,7 @@ from corgi.broker.node import Node
 from corgi.broker.options import NodeOptions
 from corgi.broker.replication.group import Group
 from corgi.paxos.messages import Accepted, Gossip, Heartbeat, PeerMessage, Rejoined
-from corgi.runtime.drive import LATE_S
+from corgi.runtime.node_timer import LATE_S
 from corgi.sim.checks.disk_memory import DiskMemory
 from corgi.sim.checks.findings import Findings, Focus
 from corgi.sim.checks.ledger import Ledger
@@ -307,7 +307,7 @@ class Process:
         node, now, deadline = self.node, self.clock.now(), self._deadline
         try:
             late = 0.0 if deadline is None else now - (deadline if deadline > self._armed_at else self._armed_at)
-            if late > LATE_S:  # like runtime.drive: do not blame peers for this loop's own stall
+            if late > LATE_S:  # like runtime.node_timer: do not blame peers for this loop's own stall
                 self.cluster.count("loop_stalls")
                 node.loop_lag(late)
             news = late >= 0.0 or node.unflushed

@@ -1,0 +1,83 @@
+"""The timer that advances a node at its deadlines, and detects stalls of the event loop."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Callable
+
+from corgi.base.ports import Clock
+from corgi.broker.node import Node
+
+LATE_S = 0.020  # a timer this late indicates a stall, so pending input is read first
+
+
+class NodeTimer:
+    """One event loop timer for all deadlines of a node. It calls the node's methods through ``deliver``.
+
+    Attributes:
+        lag_s: How late the last timer fired.
+        lag_max_s: The maximum of ``lag_s``.
+        late: How many timers fired more than LATE_S late.
+    """
+
+    def __init__(self, node: Node, clock: Clock, deliver: Callable[..., None]) -> None:
+        self.lag_s = self.lag_max_s = 0.0
+        self.late = 0
+        self._node = node
+        self._clock = clock
+        self._deliver = deliver
+        self._loop = asyncio.get_running_loop()
+        self._handle: asyncio.TimerHandle | None = None
+        self._due = math.inf  # the deadline for which the timer is set
+        self._fires_at = math.inf
+        self._catching_up = False
+
+    def cancel(self) -> None:
+        """Stop the timer permanently."""
+        if self._handle is not None:
+            self._handle.cancel()
+        self._due = -math.inf
+
+    def arm(self) -> None:
+        """Set the timer to the node's next deadline. A timer that fires early is set again."""
+        if self._catching_up:
+            return
+        deadline = self._node.next_deadline()
+        if deadline is None or deadline >= self._due:
+            return
+        if self._handle is not None:
+            self._handle.cancel()
+        self._due = deadline
+        # Event loop timers have ms resolution. Round up, or they fire early and spin.
+        now = self._clock.now()
+        delay_s = max(1, math.ceil((deadline - now) * 1000)) / 1000
+        self._fires_at = now + delay_s
+        self._handle = self._loop.call_later(delay_s, self._timed)
+
+    def _timed(self) -> None:
+        """Handle the timer. After a stall, the peers' heartbeats are still unread in the sockets, so:
+
+        1. The timer fires late.
+        2. The stall is reported to the node, so that it does not count that time against its peers.
+        3. The loop runs once to read the pending input.
+        4. Only then does the node check its timeouts.
+        """
+        self._due = math.inf
+        self._handle = None
+        self.lag_s = max(0.0, self._clock.now() - self._fires_at)
+        if self.lag_s > self.lag_max_s:
+            self.lag_max_s = self.lag_s
+            self._node.counters["loop_lag_max_ms"] = round(self.lag_s * 1000, 1)
+        if self.lag_s <= LATE_S:
+            self._deliver(self._node.advance)
+            return
+        self.late += 1
+        self._node.counters["loop_stalls"] = self.late
+        self._deliver(self._node.loop_lag, self.lag_s)
+        self._catching_up = True
+        self._loop.call_soon(self._loop.call_soon, self._caught_up)
+
+    def _caught_up(self) -> None:
+        self._catching_up = False
+        self._deliver(self._node.advance)
