@@ -283,7 +283,7 @@ class Cluster:
         """Act as the operator of memory groups, once a second.
 
         If a memory group has no voting majority twice in a row although all nodes run, restart its recovering members
-        with the loss accepted.
+        with the loss accepted. Once must be enough, and further restarts would interrupt a slow recovery.
         """
         first = self.options.groups
         groups = {node: p.node.groups for node in self.up() if (p := self.process_of(node)) is not None}
@@ -292,6 +292,8 @@ class Cluster:
         now_stuck = bool(doubtful)
         if stuck and now_stuck:
             for node in doubtful:
+                if (process := self.process_of(node)) is not None and process.node.options.accept_lost_memory:
+                    continue
                 self.kill(node)
                 self.computers[node].accepts_loss = True
                 self.count("losses_accepted_by_operator")
