@@ -122,6 +122,9 @@ class Link:
 
     send_unhurried = send
 
+    def watch_output(self, peer: NodeId) -> Any:
+        return lambda: False
+
     def beat(self, peer: NodeId, message: Any) -> None:
         self.cluster.post(self.me, peer, message, b"")
 

@@ -104,6 +104,9 @@ class Nowhere:
 
     send_unhurried = send
 
+    def watch_output(self, peer: NodeId) -> Any:
+        return lambda: False
+
     def beat(self, peer: NodeId, message: Any) -> None: ...
 
 

@@ -31,6 +31,9 @@ class Voter:
     def now(self) -> float:
         return 0.0
 
+    def watch_output(self, peer: NodeId) -> Any:
+        return lambda: False
+
     def send(self, _: NodeId, message: Any, payload: Buffer = b"") -> None:
         self._sent.append((message, memoryview(payload)))
 

@@ -34,6 +34,9 @@ class Host:
     def persist(self, record: LogRecord) -> None:
         self.records.append(record)
 
+    def watch_output(self, peer: NodeId) -> Any:
+        return lambda: False
+
     def send(self, peer: NodeId, message: Any, payload: Buffer = b"") -> None:
         self.sent.append((message, bytes(payload)))
 

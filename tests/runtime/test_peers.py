@@ -120,6 +120,22 @@ async def test_unhurried_messages_wait_for_each_other_and_keep_their_order(monke
         assert [message for _, message, _ in received] == [accept(1), accept(2), COMMIT, accept(3)]
 
 
+@pytest.mark.parametrize("end", ["read", "killed"])
+async def test_watched_output_is_queued_until_the_peer_reads_it_or_the_link_breaks(end: str) -> None:
+    async with cluster(options(1, (1, 2)), options(2, (1, 2))) as machines:
+        await until(lambda: machines[1].up(2) and machines[2].up(1))
+        sender = machines[1].peers
+        for slot in range(8):
+            sender.send(NodeId(2), accept(slot), bytes(2 * MIB))
+        queued = sender.watch_output(NodeId(2))
+        assert queued()
+        if end == "killed":
+            machines[2].kill()
+        await until(lambda: len(machines[2].events.messages) == 8 or not sender.statistics()[0].data)
+        sender.send(NodeId(2), COMMIT)
+        assert (queued(), sender.watch_output(NodeId(2))()) == (False, end == "read")
+
+
 async def test_an_unhurried_message_is_sent_although_no_other_follows() -> None:
     async with cluster(options(1, (1, 2)), options(2, (1, 2))) as machines:
         await until(lambda: machines[1].up(2) and machines[2].up(1))

@@ -21,6 +21,7 @@ from corgi.broker.recovery import catch_up
 from corgi.broker.replication import paxos_host, proposals
 from corgi.broker.service.fence import Unfenced
 from corgi.paxos import acceptor, followers
+from corgi.paxos.messages import Accepted
 from corgi.sim.cluster import Cluster, ClusterOptions
 from corgi.sim.network import NetworkOptions
 from corgi.sim.world import World
@@ -158,6 +159,31 @@ def test_large_messages_run_at_disk_speed_without_blocking_small_ones() -> None:
     assert small[-1] < 0.100
     load.check()
     assert load.counted("retransmits", "resubmitted", "learned_slots") == 0
+
+
+def test_an_election_does_not_fill_a_slow_link_with_copies_of_its_promises() -> None:
+    """Every node restarts with large open votes, each of which takes 0.75 s to send."""
+    load = Load()
+    cluster, network = load.cluster, load.cluster.network
+    send = network.send
+    network.send = lambda process, peer, message, payload: (
+        type(message) is Accepted or send(process, peer, message, payload)
+    )
+    for group in range(GROUPS):
+        load.submit(load.leader(group), group, LARGE)
+    load.world.run(load.world.now + 0.5)
+    for node in cluster.members:
+        cluster.kill(node)
+    network.send, network.options.bytes_per_s, network.waiting_max = send, 100_000, 0
+    for node in cluster.members:
+        cluster.start(node)
+
+    def elected() -> bool:
+        replicas = [group.replica for node in cluster.members for group in cluster.process_of(node).node.groups]
+        return sum(one.proposer.tenure is not None and not one.proposer.tenure.flights for one in replicas) == GROUPS
+
+    load.run_until(elected, 30.0)
+    assert LARGE < network.waiting_max < GROUPS * LARGE
 
 
 def test_large_messages_are_forwarded_once_with_flow_control() -> None:

@@ -286,6 +286,10 @@ class Network(Protocol):
         """Like ``send``, but the message may wait a few milliseconds for others to share a write."""
         ...
 
+    def watch_output(self, peer: NodeId) -> Callable[[], bool]:
+        """Return a function that tells whether anything sent to the peer before this call is still queued."""
+        ...
+
     def beat(self, peer: NodeId, message: Message) -> None:
         """Send on the heartbeat connection."""
         ...

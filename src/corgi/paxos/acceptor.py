@@ -11,7 +11,7 @@ The disk preserves the order of ``persist`` calls, so a durable promise implies 
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 
 from corgi.base.command import Buffer
 from corgi.base.errors import check
@@ -76,6 +76,7 @@ class Acceptor:
         self.highest_ballot = Ballot(0)  # highest ballot voted in, as far back as the log goes
         self.chunk_bytes = PROMISE_CHUNK_BYTES  # value bytes per Promise chunk; a larger value is sent alone
         self._answered_until = 0.0  # when the last Promise sent will have arrived over a slow link
+        self._queued: dict[NodeId, Callable[[], bool]] = {}  # whether the last Promise with values has yet to leave
 
     def promise(self, ballot: Ballot, prefix: Slot) -> None:
         """Promise ``ballot``, which exceeds all earlier ones. ``Replica.durable`` replies once it is on disk."""
@@ -125,8 +126,13 @@ class Acceptor:
 
         Faulty votes are reported as faulty. A proposer that took one for absent could choose a second value in a slot
         that is already decided.
+
+        Nothing is sent while an earlier Promise waits for the same link; the proposer repeats its Prepare. Otherwise
+        the answers to repeated requests would queue faster than a slow link carries them, and all arrive too late.
         """
         to = ballot_node(ballot)
+        if to in self._queued and self._queued[to]():
+            return
         entries: list[tuple[Slot, Ballot, int]] = []
         values: list[Buffer] = []
         size = reported = 0
@@ -151,6 +157,8 @@ class Acceptor:
         self._answered_until = self.host.now() + reported / LINK_BYTES_S
         last = Promise(self.group, ballot, prefix, tuple(entries), chunk, True, readable, self.lossy)
         self.host.send(to, last, b"".join(values))
+        if reported:
+            self._queued[to] = self.host.watch_output(to)
 
     @property
     def answering(self) -> bool:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Protocol
 
 from corgi.base.command import Buffer
@@ -29,6 +30,10 @@ class Host(Protocol):
 
     def send_unhurried(self, peer: NodeId, message: PeerMessage, payload: Buffer = b"") -> None:
         """Like ``send``, and in order with it, but the message may wait a few milliseconds."""
+        ...
+
+    def watch_output(self, peer: NodeId) -> Callable[[], bool]:
+        """Return a function that tells whether anything sent to the peer before this call is still queued."""
         ...
 
     def persist(self, record: LogRecord) -> None:

@@ -435,6 +435,13 @@ class Peers:
         else:
             end.gatherer.put(encode_frame(message.TYPE, message, 0, len(payload)), payload)  # type: ignore[arg-type]
 
+    def watch_output(self, peer: NodeId) -> Callable[[], bool]:
+        """Return a function that tells whether anything sent to the peer before this call is still queued."""
+        if (end := self._data.get(peer)) is None:
+            return lambda: False
+        position = end.connection.sent() + end.connection.waiting()
+        return lambda: self._data.get(peer) is end and end.connection.sent() < position
+
     def beat(self, peer: NodeId, message: Message) -> None:
         """Queue a message on the heartbeat link, or drop it if the link is down."""
         end = self._beat.get(peer)

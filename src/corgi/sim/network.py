@@ -129,6 +129,13 @@ class SimNetwork:
         else:
             self._carry(connection, target, message, payload)
 
+    def watch_output(self, source: NodeId, peer: NodeId) -> Callable[[], bool]:
+        """Return a function that tells whether anything sent to the peer before this call is still queued."""
+        if (connection := self._connections.get(_pair(source, peer))) is None:
+            return lambda: False
+        free_at = connection.ends[peer].free_at
+        return lambda: self.world.now < free_at and not connection.broken
+
     def beat(self, process: Process, peer: NodeId, message: Heartbeat | Gossip) -> None:
         """Send a heartbeat or gossip on their separate connection."""
         source = process.id

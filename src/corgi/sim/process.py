@@ -92,6 +92,8 @@ class Links(Protocol):
 
     def send(self, process: Process, peer: NodeId, message: PeerMessage, payload: Buffer) -> None: ...
 
+    def watch_output(self, source: NodeId, peer: NodeId) -> Callable[[], bool]: ...
+
     def beat(self, process: Process, peer: NodeId, message: Heartbeat | Gossip) -> None: ...
 
     def cut(self, one: NodeId, other: NodeId) -> None: ...
@@ -463,6 +465,9 @@ class _Port:
         self._network.send(self._process, peer, message, payload)
 
     send_unhurried = send  # any message may be delayed here
+
+    def watch_output(self, peer: NodeId) -> Callable[[], bool]:
+        return self._network.watch_output(self._process.id, peer)
 
     def beat(self, peer: NodeId, message: Message) -> None:
         assert isinstance(message, Heartbeat | Gossip)

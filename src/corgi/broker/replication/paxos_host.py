@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 import msgspec
 
 from corgi.base.command import Buffer, CommandKind, encode_command, encode_value
@@ -55,6 +57,9 @@ class PaxosHost:
 
     def send_unhurried(self, peer: NodeId, message: PeerMessage, payload: Buffer = b"") -> None:
         self._ctx.network.send_unhurried(peer, message, payload)
+
+    def watch_output(self, peer: NodeId) -> Callable[[], bool]:
+        return self._ctx.network.watch_output(peer)
 
     def removed(self, peer: NodeId) -> bool:
         return self._ctx.meta.nodes.view.is_removed(peer)
