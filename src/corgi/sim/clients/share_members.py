@@ -129,7 +129,7 @@ class ShareGroup:
         """
         granted, tries = self._granted.setdefault(member, {}), self._locks(partition)
         earlier = [offset for offset, one in granted.items() if one.ballot < ballot and one.lock == tries.get(offset)]
-        deleted = self.topic.record(partition).deleted  # these cannot be sent again
+        deleted = self.topic.record(partition).deleted if self._deletes_locked() else ()  # cannot be sent again
         stalled = [at for at in earlier if self.world.now < granted[at].until - SKEW_S and at not in deleted]
         if stalled and not resent and not any(offset in granted for offset in offsets):
             text = f"{member} received {sorted(offsets)}, while {stalled} wait for its locks to expire"
