@@ -1,8 +1,9 @@
-"""The number of random cases per test: reduced in `make check`, full in `make test`."""
+"""The number of random cases per test: reduced in `make check`, and raised in `make campaign`."""
 
 import os
 
-PROFILE = os.environ.get("HYPOTHESIS_PROFILE", "default")
+CAMPAIGN = os.environ.get("CAMPAIGN") == "1"
+PROFILE = os.environ.get("HYPOTHESIS_PROFILE", "campaign" if CAMPAIGN else "default")
 QUICK_DIVISOR = 5
 
 

@@ -17,8 +17,6 @@ from typing import Any
 import pytest
 from tools.contracts import find_cycles
 
-from long_tests import LONG
-
 ROOT = Path(__file__).resolve().parent.parent
 SOURCE = ROOT / "src" / "corgi"
 
@@ -361,7 +359,3 @@ def test_test_module_names_are_unique() -> None:
     """pytest imports test modules by base name, so it cannot collect two with the same name."""
     counts = Counter(path.name for path in (ROOT / "tests").rglob("test_*.py"))
     assert [name for name, count in counts.items() if count > 1] == []
-
-
-def test_listed_long_tests_exist() -> None:
-    assert set(LONG) <= {path.stem for path in (ROOT / "tests").rglob("test_*.py")}

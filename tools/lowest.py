@@ -40,6 +40,7 @@ def main() -> int:
             "2",
             "--dist",
             "worksteal",
+            "--allow-skips",
             *TESTS,
             *sys.argv[1:],
         ]

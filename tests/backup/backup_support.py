@@ -17,8 +17,8 @@ import pytest
 from corgi.backup.stores import open_store
 from corgi.base.errors import CorgiError
 from corgi.cli.main import main
-from corgi.server.local import LocalCluster, LocalOptions
 from corgi.server.ports import reserve_free
+from process_cluster import ProcessCluster
 
 S3_CREDENTIALS = {"AWS_ACCESS_KEY_ID": "corgi", "AWS_SECRET_ACCESS_KEY": "corgi-secret", "AWS_REGION": "us-east-1"}
 LOG_CHARACTERS = 6_000
@@ -39,11 +39,11 @@ def succeeds(*words: object) -> Any:
     return document
 
 
-class RestoredCluster(LocalCluster):
+class RestoredCluster(ProcessCluster):
     """A new cluster whose nodes are restored with ``corgi backup restore WORDS`` before their first start."""
 
-    def __init__(self, options: LocalOptions, *words: object) -> None:
-        super().__init__(options)
+    def __init__(self, folder: Path, *words: object, **options: Any) -> None:
+        super().__init__(folder, **options)
         self._words = words
 
     def _write_files(self) -> None:

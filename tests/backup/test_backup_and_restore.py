@@ -21,19 +21,21 @@ from corgi.backup.stores import FolderStore
 from corgi.backup.upload import Progress, Upload
 from corgi.base.errors import CorgiError
 from corgi.client.admin.health import check_health
-from corgi.server.local import LocalCluster, LocalOptions
+from process_cluster import ProcessCluster
+
+pytestmark = pytest.mark.long
 
 GROUPS = 2
 
 
 @pytest.fixture(scope="module")
-def source(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
-    with LocalCluster(LocalOptions(tmp_path_factory.mktemp("source"), groups=GROUPS, suspicion_ms=1000)) as cluster:
+def source(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ProcessCluster]:
+    with ProcessCluster(tmp_path_factory.mktemp("source"), groups=GROUPS) as cluster:
         fill(cluster, "base", 200)
         yield cluster
 
 
-def fill(cluster: LocalCluster, topic: str, count: int) -> list[bytes]:
+def fill(cluster: ProcessCluster, topic: str, count: int) -> list[bytes]:
     values = [b"%06d" % number * 200 for number in range(count)]
 
     async def work() -> None:
@@ -49,7 +51,7 @@ async def read_all(mq: corgi.Corgi, topic: str) -> list[bytes]:
     return sorted([message.value or b"" async for message in mq.replay(topic)])
 
 
-def contents(cluster: LocalCluster, topic: str) -> list[bytes]:
+def contents(cluster: ProcessCluster, topic: str) -> list[bytes]:
     async def work() -> list[bytes]:
         async with corgi.connect(cluster.native) as mq:
             return await read_all(mq, topic)
@@ -57,7 +59,7 @@ def contents(cluster: LocalCluster, topic: str) -> list[bytes]:
     return asyncio.run(work())
 
 
-async def until_safe_to_stop(cluster: LocalCluster, node: int) -> None:
+async def until_safe_to_stop(cluster: ProcessCluster, node: int) -> None:
     deadline = time.monotonic() + 60
     async with corgi.connect(cluster.native) as mq:
         while not (check := await mq.nodes.safe_to_stop(node)):
@@ -65,12 +67,12 @@ async def until_safe_to_stop(cluster: LocalCluster, node: int) -> None:
             await asyncio.sleep(0.05)
 
 
-def take(cluster: LocalCluster, *words: object) -> dict[str, Any]:
+def take(cluster: ProcessCluster, *words: object) -> dict[str, Any]:
     document: dict[str, Any] = succeeds(*words, "--cluster", cluster.native, "--max-pause", 2000)
     return document
 
 
-def test_an_incremental_backup_restores_and_a_lost_disk_rejoins(source: LocalCluster, tmp_path: Path) -> None:
+def test_an_incremental_backup_restores_and_a_lost_disk_rejoins(source: ProcessCluster, tmp_path: Path) -> None:
     store = tmp_path / "store"
     first = take(source, store)
     values = fill(source, "later", 20)
@@ -79,8 +81,7 @@ def test_an_incremental_backup_restores_and_a_lost_disk_rejoins(source: LocalClu
     assert take(source, store, "--full")["uploaded_bytes"] > 0.9 * second["bytes"]
     assert succeeds("prune", store, "--keep", 2)["deleted"] == [first["id"]]
     assert succeeds("verify", store, "--id", second["id"])["ok"]
-    options = LocalOptions(tmp_path / "new", groups=GROUPS, suspicion_ms=1000)
-    with RestoredCluster(options, store, "--id", second["id"]) as restored:
+    with RestoredCluster(tmp_path / "new", store, "--id", second["id"], groups=GROUPS) as restored:
         assert contents(restored, "later") == values
         more = fill(restored, "new", 5)
         asyncio.run(until_safe_to_stop(restored, 3))  # a start waits only for a majority
@@ -92,7 +93,7 @@ def test_an_incremental_backup_restores_and_a_lost_disk_rejoins(source: LocalClu
         assert (contents(restored, "later"), contents(restored, "new")) == (values, more)
 
 
-def test_retention_and_timers_wait_until_they_are_resumed(source: LocalCluster, tmp_path: Path) -> None:
+def test_retention_and_timers_wait_until_they_are_resumed(source: ProcessCluster, tmp_path: Path) -> None:
     async def prepare() -> None:
         async with corgi.connect(source.native) as mq:
             await mq.topics.create("jobs", queues=True)
@@ -117,11 +118,11 @@ def test_retention_and_timers_wait_until_they_are_resumed(source: LocalCluster, 
 
     asyncio.run(prepare())
     take(source, tmp_path / "store")
-    with RestoredCluster(LocalOptions(tmp_path / "new", nodes=1, groups=GROUPS), tmp_path / "store") as restored:
+    with RestoredCluster(tmp_path / "new", tmp_path / "store", nodes=1, groups=GROUPS) as restored:
         asyncio.run(observe(restored.native))
 
 
-def test_an_interrupted_backup_is_invisible_and_is_continued(source: LocalCluster, tmp_path: Path) -> None:
+def test_an_interrupted_backup_is_invisible_and_is_continued(source: ProcessCluster, tmp_path: Path) -> None:
     class Failing(FolderStore):
         def put(self, name: str, content: bytes) -> None:
             if name.startswith("backups/"):
@@ -141,7 +142,7 @@ def test_an_interrupted_backup_is_invisible_and_is_continued(source: LocalCluste
     assert succeeds("verify", tmp_path)["ok"]
 
 
-def test_a_backup_survives_the_loss_of_the_node_that_it_reads(source: LocalCluster, tmp_path: Path) -> None:
+def test_a_backup_survives_the_loss_of_the_node_that_it_reads(source: ProcessCluster, tmp_path: Path) -> None:
     killed: list[int] = []
 
     async def work() -> Progress:
@@ -167,7 +168,7 @@ def test_a_backup_survives_the_loss_of_the_node_that_it_reads(source: LocalClust
 
 @pytest.mark.parametrize("pattern", ["*.pack", "*.index", "*.snapshot", "*.json"])
 @pytest.mark.parametrize("damage", ["flipped", "truncated", "deleted"])
-def test_damage_is_found(source: LocalCluster, tmp_path: Path, pattern: str, damage: str) -> None:
+def test_damage_is_found(source: ProcessCluster, tmp_path: Path, pattern: str, damage: str) -> None:
     store, config = tmp_path / "store", tmp_path / "node.toml"
     take(source, store)
     victim = min(store.rglob(pattern))
@@ -189,7 +190,7 @@ def test_damage_is_found(source: LocalCluster, tmp_path: Path, pattern: str, dam
     assert succeeds("restore", store, "--config", config, "--id", newest)["node"] == 1
 
 
-def test_unsafe_restores_are_refused(source: LocalCluster, tmp_path: Path) -> None:
+def test_unsafe_restores_are_refused(source: ProcessCluster, tmp_path: Path) -> None:
     store, config = tmp_path / "store", tmp_path / "node.toml"
     take(source, store)
     config.write_text(f'node = 1\ndata = "{tmp_path / "data"}"\ncluster_id = "{source.cluster_id}"\n')
@@ -206,7 +207,7 @@ def test_unsafe_restores_are_refused(source: LocalCluster, tmp_path: Path) -> No
     assert "inside the data folder" in command("restore", inside, "--config", config, "--replace")[2]
 
 
-def test_no_verify_checks_only_the_size_of_reused_packs(source: LocalCluster, tmp_path: Path) -> None:
+def test_no_verify_checks_only_the_size_of_reused_packs(source: ProcessCluster, tmp_path: Path) -> None:
     take(source, tmp_path)
     flipped, truncated = sorted(tmp_path.rglob("*.pack"))[:2]
     flipped.write_bytes(bytes(flipped.stat().st_size))
@@ -217,7 +218,7 @@ def test_no_verify_checks_only_the_size_of_reused_packs(source: LocalCluster, tm
 
 @pytest.mark.parametrize("mistake", ["no id", "unknown id", "misspelled location", "damaged"])
 def test_no_cluster_is_founded_after_a_failed_restore(
-    source: LocalCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, mistake: str
+    source: ProcessCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, mistake: str
 ) -> None:
     store = tmp_path / "store"
     newest = [take(source, store)["id"] for _ in range(2)][-1]
@@ -249,7 +250,7 @@ def files_in(folder: Path) -> dict[str, bytes]:
     return found
 
 
-def old_node(source: LocalCluster, folder: Path) -> tuple[tuple[object, ...], dict[str, bytes]]:
+def old_node(source: ProcessCluster, folder: Path) -> tuple[tuple[object, ...], dict[str, bytes]]:
     """Put a node in ``folder / "data"``. Return the arguments that replace it, and its files."""
     take(source, folder / "store")
     (folder / "node.toml").write_text(f'node = 1\ndata = "{folder / "data"}"\n')
@@ -258,7 +259,7 @@ def old_node(source: LocalCluster, folder: Path) -> tuple[tuple[object, ...], di
     return words, files_in(folder / "data")
 
 
-def test_replace_keeps_the_old_data_in_subfolders(source: LocalCluster, tmp_path: Path) -> None:
+def test_replace_keeps_the_old_data_in_subfolders(source: ProcessCluster, tmp_path: Path) -> None:
     words, old = old_node(source, tmp_path)
     first, second = (Path(succeeds(*words)["replaced"]) for _ in range(2))
     assert (first.name, second.name) == ("replaced-1", "replaced-2")
@@ -266,7 +267,7 @@ def test_replace_keeps_the_old_data_in_subfolders(source: LocalCluster, tmp_path
     assert files_in(second).keys() == old.keys()
 
 
-def test_a_damaged_backup_replaces_nothing(source: LocalCluster, tmp_path: Path) -> None:
+def test_a_damaged_backup_replaces_nothing(source: ProcessCluster, tmp_path: Path) -> None:
     words, old = old_node(source, tmp_path)
     max((tmp_path / "store").rglob("*.pack")).write_bytes(b"")
     assert "backup-damaged" in command(*words)[2]
@@ -274,7 +275,7 @@ def test_a_damaged_backup_replaces_nothing(source: LocalCluster, tmp_path: Path)
     assert not (tmp_path / "data" / "restoring").exists()
 
 
-def test_a_replacement_survives_interruption_at_every_step(source: LocalCluster, tmp_path: Path) -> None:
+def test_a_replacement_survives_interruption_at_every_step(source: ProcessCluster, tmp_path: Path) -> None:
     words, old = old_node(source, tmp_path)
     data, rename = tmp_path / "data", Path.rename
     for step in itertools.count():
@@ -298,7 +299,7 @@ def test_a_replacement_survives_interruption_at_every_step(source: LocalCluster,
     assert step == 7
 
 
-def test_a_backup_in_s3(source: LocalCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_backup_in_s3(source: ProcessCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for name, value in S3_CREDENTIALS.items():
         monkeypatch.setenv(name, value)
     with s3_server(tmp_path / "s3") as endpoint:
@@ -307,7 +308,7 @@ def test_a_backup_in_s3(source: LocalCluster, tmp_path: Path, monkeypatch: pytes
         assert second["uploaded_bytes"] < first["uploaded_bytes"] / 4
         assert succeeds("prune", *where, "--keep", 1)["deleted"] == [first["id"]]
         assert succeeds("verify", *where)["ok"]
-        with RestoredCluster(LocalOptions(tmp_path / "new", nodes=1, groups=GROUPS), *where) as restored:
+        with RestoredCluster(tmp_path / "new", *where, nodes=1, groups=GROUPS) as restored:
             assert contents(restored, "base") == contents(source, "base")
         assert "does not exist" in command("list", "s3://backups/corg", "--endpoint", endpoint)[2]
         monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "wrong")

@@ -6,6 +6,7 @@ import asyncio
 import time
 from pathlib import Path
 
+import pytest
 from backup_support import RestoredCluster, succeeds
 
 import corgi
@@ -14,7 +15,9 @@ from corgi.backup.upload import Progress, Upload
 from corgi.base.errors import CorgiError
 from corgi.history.model import OK, UNKNOWN, History, Partition, Transaction
 from corgi.history.verdicts import verify
-from corgi.server.local import LocalCluster, LocalOptions
+from process_cluster import ProcessCluster
+
+pytestmark = pytest.mark.long
 
 GROUPS = 2
 TOPICS = ("ledger", "wide")  # "wide" has its own replica count, and so its own Paxos groups
@@ -35,7 +38,7 @@ async def transact(mq: corgi.Corgi, name: str, told: list[Transaction]) -> None:
         told[at] = told[at]._replace(status=OK, ended=time.monotonic())
 
 
-async def back_up_under_load(cluster: LocalCluster, store: Path) -> list[Transaction]:
+async def back_up_under_load(cluster: ProcessCluster, store: Path) -> list[Transaction]:
     """Return all transactions. Those that were not acknowledged before the backup began may be missing from it."""
 
     def kill(_: Progress) -> None:
@@ -90,10 +93,10 @@ async def drain(address: str) -> History:
 
 def test_a_restored_cluster_passes_the_history_checker(tmp_path: Path) -> None:
     store = tmp_path / "store"
-    with LocalCluster(LocalOptions(tmp_path / "old", nodes=5, replicas=3, groups=GROUPS, suspicion_ms=1000)) as old:
+    with ProcessCluster(tmp_path / "old", nodes=5, replicas=3, groups=GROUPS) as old:
         told = asyncio.run(back_up_under_load(old, store))
     assert succeeds("verify", store)["ok"]
-    with RestoredCluster(LocalOptions(tmp_path / "new", nodes=3, groups=GROUPS, suspicion_ms=1000), store) as new:
+    with RestoredCluster(tmp_path / "new", store, nodes=3, groups=GROUPS) as new:
         history = asyncio.run(drain(new.native))
     history.transactions = told
     verdicts = verify(history)

@@ -12,12 +12,14 @@ from pathlib import Path
 from typing import TypeVar
 
 import confluent_kafka as kafka
+import pytest
 from backup_support import RestoredCluster, succeeds
 
 import corgi
 from corgi.base.limits import MIB
-from corgi.server.local import LocalCluster, LocalOptions
-from replication_waits import caught_up
+from process_cluster import ProcessCluster, caught_up
+
+pytestmark = pytest.mark.long
 
 T = TypeVar("T")
 LIMIT = 10 * MIB
@@ -26,7 +28,7 @@ LONG_AGO = datetime(2001, 1, 1, tzinfo=UTC)
 Row = tuple[int, int, int]  # offset, timestamp, and the index of the value
 
 
-def run(cluster: LocalCluster, work: Callable[[corgi.Corgi], Awaitable[T]]) -> T:
+def run(cluster: ProcessCluster, work: Callable[[corgi.Corgi], Awaitable[T]]) -> T:
     async def connected() -> T:
         async with asyncio.timeout(120), corgi.connect(cluster.native, publish_timeout="60s") as mq:
             return await work(mq)
@@ -38,7 +40,7 @@ async def rows(mq: corgi.Corgi, topic: str = "large") -> list[Row]:
     return [(one.offset, one.timestamp, VALUES.index(one.value or b"")) async for one in mq.replay(topic)]
 
 
-def kill_when_safe(cluster: LocalCluster, node: int) -> None:
+def kill_when_safe(cluster: ProcessCluster, node: int) -> None:
     async def wait(mq: corgi.Corgi) -> None:
         while not await mq.nodes.safe_to_stop(node):  # noqa: ASYNC110 - polls other processes
             await asyncio.sleep(0.1)
@@ -47,7 +49,7 @@ def kill_when_safe(cluster: LocalCluster, node: int) -> None:
     cluster.kill(node)
 
 
-def publish_with_kafka(cluster: LocalCluster, value: bytes) -> tuple[int, int]:
+def publish_with_kafka(cluster: ProcessCluster, value: bytes) -> tuple[int, int]:
     """Return the type and the value of the timestamp that the producer is given."""
     delivered: list[kafka.Message] = []
     producer = kafka.Producer({"bootstrap.servers": cluster.kafka, "message.max.bytes": 2 * LIMIT, "log_level": 0})
@@ -57,7 +59,7 @@ def publish_with_kafka(cluster: LocalCluster, value: bytes) -> tuple[int, int]:
     return delivered[0].timestamp()
 
 
-def read_with_kafka(cluster: LocalCluster, since_ms: int) -> Row:
+def read_with_kafka(cluster: ProcessCluster, since_ms: int) -> Row:
     consumer = kafka.Consumer({"bootstrap.servers": cluster.kafka, "group.id": "g", "log_level": 0})
     try:
         consumer.assign(consumer.offsets_for_times([kafka.TopicPartition("large", 0, since_ms)], 60))
@@ -69,6 +71,7 @@ def read_with_kafka(cluster: LocalCluster, since_ms: int) -> Row:
         consumer.close()
 
 
+@pytest.mark.campaign
 def test_large_stamped_messages_survive_failover_compaction_and_a_restore(tmp_path: Path) -> None:
     async def compact(mq: corgi.Corgi) -> list[Row]:
         await mq.topics.alter("large", cleanup="compact", max_compaction_lag_ms=1)
@@ -77,7 +80,7 @@ def test_large_stamped_messages_survive_failover_compaction_and_a_restore(tmp_pa
         return found
 
     start_ms = int(time.time() * 1000)
-    with LocalCluster(LocalOptions(tmp_path / "source", groups=2, suspicion_ms=1000, kafka_port=0)) as cluster:
+    with ProcessCluster(tmp_path / "source", groups=2, kafka_port=0) as cluster:
         run(cluster, lambda mq: mq.topics.create("large", max_batch_bytes=LIMIT, timestamp_type="LogAppendTime"))
         kind, first_ms = publish_with_kafka(cluster, VALUES[0])
         for node in (1, 2, 3):  # one of them leads
@@ -97,13 +100,14 @@ def test_large_stamped_messages_survive_failover_compaction_and_a_restore(tmp_pa
         assert kept == [stored[0], *stored[2:]]
         run(cluster, lambda mq: mq.nodes.configure(retention_bytes=LIMIT))
         succeeds(tmp_path / "store", "--cluster", cluster.native, "--max-pause", 5000)
-    with RestoredCluster(LocalOptions(tmp_path / "new", groups=2, suspicion_ms=1000), tmp_path / "store") as restored:
+    with RestoredCluster(tmp_path / "new", tmp_path / "store", groups=2) as restored:
         run(restored, lambda mq: mq.publish("large", VALUES[1], key="c", timestamp=LONG_AGO))
         assert run(restored, lambda mq: mq.nodes.settings())["retention_bytes"] == LIMIT
         *old, new = run(restored, rows)
         assert (old, new[1] > times[-1]) == (kept, True)
 
 
+@pytest.mark.campaign
 def test_a_large_spooled_message_is_stamped_when_it_is_stored(tmp_path: Path) -> None:
     async def work(mq: corgi.Corgi) -> list[Row]:
         await mq.topics.create("large", max_batch_bytes=LIMIT, timestamp_type="LogAppendTime", availability="available")
@@ -117,6 +121,6 @@ def test_a_large_spooled_message_is_stamped_when_it_is_stored(tmp_path: Path) ->
             await asyncio.sleep(0.2)
         return found
 
-    with LocalCluster(LocalOptions(tmp_path, groups=2, suspicion_ms=1000)) as cluster:
+    with ProcessCluster(tmp_path, groups=2) as cluster:
         first, second = run(cluster, work)
     assert (first[2], second[2], second[1] >= first[1]) == (0, 1, True)

@@ -33,6 +33,8 @@ from corgi.bench.traces import TracesOptions, traces
 from corgi.bench.values import SIZE_MIN, Stamps, make_values, read_stamp
 from corgi.cli.main import main
 
+pytestmark = pytest.mark.long
+
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Target]:
@@ -80,6 +82,7 @@ def test_failover(cluster: Target) -> None:
     assert 0 < terms["connection_closed"] <= terms["prepare"] < terms["promises"] < terms["first_accept"]
 
 
+@pytest.mark.campaign
 def test_gaps(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     words = ["bench", "gaps", "--faults", "deaf,restart", "--hold", "3", "--rate", "20", "--dir", str(tmp_path)]
     assert main([*words, "--output", "json"]) == 0
@@ -161,6 +164,7 @@ def test_duplicates_and_reordering_are_reported(monkeypatch: pytest.MonkeyPatch)
         measured(0, 1, 2, 3, 4, 4)
 
 
+@pytest.mark.campaign
 def test_rebalances_are_measured(cluster: Target) -> None:
     told = asyncio.run(rebalance(cluster, RebalanceOptions(members=4, partitions=8, step=1, rate=5)))
     assert told["steps"] == 4
@@ -178,6 +182,7 @@ def test_traces_are_measured_before_and_after_a_failover(cluster: Target) -> Non
     assert not found["history_full"]
 
 
+@pytest.mark.campaign
 def test_queue_isolation_is_measured(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("corgi.bench.queue_isolation.ROUNDS", 1)
     monkeypatch.setattr("corgi.bench.queue_isolation.SAMPLES", 3)
@@ -205,6 +210,7 @@ def test_a_stuck_message_survives_the_cleanup(cluster: Target) -> None:
     assert (result["lost"], result["settled_per_s"] > 0) == (0, True)
 
 
+@pytest.mark.campaign
 def test_queue_recovery_is_measured(cluster: Target) -> None:
     told = asyncio.run(
         queues(cluster, QueuesOptions(queues=300, attaches=30, handled=300, failing=10, partitions=2, star=500))
@@ -317,6 +323,7 @@ def test_volumes_are_reported_and_charted(cluster: Target, tmp_path: Path, capsy
     assert {"100", "400", "p50", "p90", "p99", "messages per second"} <= set(texts)
 
 
+@pytest.mark.campaign
 def test_strategies_are_compared_and_charted(
     cluster: Target, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

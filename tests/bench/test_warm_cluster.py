@@ -4,12 +4,16 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
 from corgi.bench.warm_cluster import WarmCluster
-from corgi.server.local import LocalOptions
+from process_cluster import patient_options
+
+pytestmark = pytest.mark.long
 
 
 def test_nodes_use_prestarted_interpreters_that_end_with_the_cluster(tmp_path: Path) -> None:
-    cluster = WarmCluster(LocalOptions(tmp_path, nodes=1, groups=1))
+    cluster = WarmCluster(patient_options(tmp_path, nodes=1, groups=1))
     cluster.warm(2)
     spare, used = cluster._waiting
     with cluster:

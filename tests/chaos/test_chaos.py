@@ -21,8 +21,9 @@ from corgi.chaos.health import wait_healthy
 from corgi.cli.exit_codes import Exit
 from corgi.cli.main import main
 from corgi.client.corgi import connect
-from corgi.server.local import LocalOptions
-from replication_waits import caught_up
+from process_cluster import caught_up, patient_options
+
+pytestmark = pytest.mark.long
 
 
 @pytest.fixture(autouse=True)
@@ -109,7 +110,7 @@ def test_the_spool_of_a_wiped_disk_is_drained_by_the_first_node(tmp_path: Path) 
             await wait_healthy(mq, 3, 60)
             return [message.value async for message in mq.replay("t")]
 
-    with ChaosCluster(LocalOptions(tmp_path, groups=1)) as cluster:
+    with ChaosCluster(patient_options(tmp_path, groups=1)) as cluster:
         asyncio.run(spool())
         cluster.kill(3)
         cluster.wipe(3)

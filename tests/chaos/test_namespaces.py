@@ -22,6 +22,8 @@ from corgi.cli.exit_codes import Exit
 from corgi.cli.main import main
 from process_exit import wait_until_gone
 
+pytestmark = pytest.mark.long
+
 PATIENCE_S = 20.0
 PORT = 7450
 SIZE = 200_000  # bytes; fits into the kernel's buffers without a reader
@@ -177,6 +179,7 @@ def test_namespaces_end_with_a_process_that_is_killed() -> None:
 
 
 @pytest.mark.timeout(240)
+@pytest.mark.campaign
 def test_generated_nodes_survive_packet_loss_and_a_wipe(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

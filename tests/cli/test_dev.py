@@ -23,6 +23,8 @@ from corgi.server import local
 from corgi.server.local import LocalOptions
 from process_exit import wait_until_gone
 
+pytestmark = pytest.mark.long
+
 PATIENCE_S = 30.0
 
 

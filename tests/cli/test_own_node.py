@@ -19,6 +19,8 @@ from corgi.cli.exit_codes import Exit
 from corgi.cli.main import main
 from corgi.server.ports import reserve_free
 
+pytestmark = pytest.mark.long
+
 
 @pytest.fixture(scope="module")
 def config(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:

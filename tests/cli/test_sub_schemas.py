@@ -13,6 +13,8 @@ from corgi.client.blocking.loop_thread import LoopThread
 from corgi.testing.embedded import Broker
 from schema_support import fake_registry, framed, order
 
+pytestmark = pytest.mark.long
+
 UNKNOWN = framed(99, b"\xff")
 
 

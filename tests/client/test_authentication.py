@@ -38,6 +38,8 @@ from corgi.wire.trace_messages import (
     TraceMessages,
 )
 
+pytestmark = pytest.mark.long
+
 CANARY = "canary"
 Login = Callable[..., Awaitable[Any]]
 

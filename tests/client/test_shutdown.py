@@ -19,6 +19,8 @@ from corgi.client.blocking.loop_thread import LoopThread
 from corgi.client.transport import shell
 from corgi.testing.embedded import Broker
 
+pytestmark = pytest.mark.long
+
 SOON_S = 10
 LOOPS = pytest.mark.parametrize("factory", [asyncio.new_event_loop, uvloop.new_event_loop])
 

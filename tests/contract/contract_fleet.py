@@ -24,7 +24,8 @@ from contract_drivers import Driver
 
 import corgi
 from corgi.contrib import jobs
-from corgi.server.local import LocalCluster, LocalOptions
+from corgi.server.local import LocalOptions
+from process_cluster import ProcessCluster
 
 APPS = Path(__file__).parent / "apps"
 PATIENCE_S = 60  # a busy machine starts eight workers slowly
@@ -43,7 +44,7 @@ class Fleet:
         self.folder = folder
         self.failures: dict[str, str] = {}
         # With one Paxos group, one node leads every queue, so that all frameworks share each fault.
-        self.cluster = LocalCluster(LocalOptions(folder / "cluster", groups=1))
+        self.cluster = ProcessCluster(folder / "cluster", groups=1)
         stack.callback(lambda: self.cluster.stop(grace_s=0))
         self.cluster.start()
         stack.callback(jobs.close_clients)
@@ -127,7 +128,7 @@ class Fleet:
     def kill_nodes(self) -> None:
         self.signal_nodes(signal.SIGSTOP)  # so that no node sees another one die
         for node in self.cluster.nodes:
-            self.cluster.kill(node.node)
+            self.cluster.kill_at_once(node.node)
 
     def signal_nodes(self, number: int) -> None:
         for node in self.cluster.nodes:
@@ -158,11 +159,11 @@ class Fleet:
         return process
 
 
-class _Successor(LocalCluster):
+class _Successor(ProcessCluster):
     """A new cluster on given ports, and optionally with a given ID."""
 
     def __init__(self, options: LocalOptions, ports: Sequence[int], cluster_id: str | None) -> None:
-        super().__init__(options)
+        super().__init__(options.folder, groups=options.groups)
         self._spare = [(port, 0) for port in ports]
         self._given_id = cluster_id
 

@@ -16,6 +16,7 @@ import sqlalchemy as sa
 
 from corgi.client.blocking.loop_thread import LoopThread
 from corgi.testing.embedded import Broker
+from suites.requirements import postgres_programs
 
 
 @pytest.fixture(scope="module")
@@ -36,18 +37,10 @@ def name(request: pytest.FixtureRequest) -> str:
     return "".join(c if c.isalnum() else "-" for c in request.node.name)
 
 
-def postgres_program(name: str) -> str | None:
-    """Debian keeps some of them beside the one that is on the path."""
-    server = shutil.which("postgres")
-    return None if server is None else shutil.which(name, path=str(Path(server).resolve().parent))
-
-
 @pytest.fixture(scope="session")
 def postgres() -> Iterator[str]:
-    """The URL of a server of its own; as root it runs as the user postgres, for it refuses root."""
-    initdb, server = postgres_program("initdb"), postgres_program("postgres")
-    if initdb is None or server is None:
-        pytest.skip("PostgreSQL's server is not installed")
+    """The URL of a private server. PostgreSQL refuses root, so root runs it as the user nobody."""
+    initdb, server = (str(postgres_programs() / name) for name in ("initdb", "postgres"))
     folder = Path(tempfile.mkdtemp(prefix="corgi-postgres-"))  # pytest's own folders are closed to other users
     try:
         yield from _postgres(folder, initdb, server)
@@ -58,11 +51,8 @@ def postgres() -> Iterator[str]:
 def _postgres(folder: Path, initdb: str, server: str) -> Iterator[str]:
     user = None
     if os.geteuid() == 0:
-        user = "postgres"
-        try:
-            account = pwd.getpwnam(user)
-        except KeyError:
-            pytest.skip("PostgreSQL refuses root, and there is no user postgres")
+        user = "nobody"
+        account = pwd.getpwnam(user)
         os.chown(folder, account.pw_uid, account.pw_gid)
     data, sockets = folder / "data", folder
     subprocess.run(
@@ -89,7 +79,7 @@ def _postgres(folder: Path, initdb: str, server: str) -> Iterator[str]:
         process.communicate(timeout=30)
 
 
-@pytest.fixture(params=["sqlite", "postgresql"])
+@pytest.fixture(params=["sqlite", pytest.param("postgresql", marks=pytest.mark.integration("postgresql"))])
 def engine(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[sa.Engine]:
     """An empty database with a table ``results``, which takes every result as often as it comes."""
     if request.param == "sqlite":

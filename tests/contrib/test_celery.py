@@ -19,6 +19,8 @@ import corgi
 from corgi.contrib import jobs
 from corgi.testing.embedded import Broker
 
+pytestmark = pytest.mark.long
+
 WAIT_S = 60
 
 

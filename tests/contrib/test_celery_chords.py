@@ -20,6 +20,8 @@ from corgi.contrib import jobs
 from corgi.contrib.celery import bodies, chords
 from corgi.contrib.celery.scratch import ABANDONED_S
 
+pytestmark = pytest.mark.long
+
 WAIT_S = 60
 
 

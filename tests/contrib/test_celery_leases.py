@@ -18,6 +18,8 @@ from celery_support import WAIT_S, Node, until, worker
 import corgi
 from corgi.contrib import jobs
 
+pytestmark = pytest.mark.long
+
 PREFETCH = "--prefetch-multiplier=8"
 QUEUE = "celery.celery"
 

@@ -24,6 +24,8 @@ import corgi
 from corgi.contrib import jobs
 from corgi.contrib.celery import CorgiBackend, backend, errors, outages, publications, worker
 
+pytestmark = pytest.mark.long
+
 WAIT_S = 60
 BRIEF_S = 0.05
 

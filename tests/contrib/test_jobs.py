@@ -17,7 +17,9 @@ import corgi
 from corgi.base.errors import CorgiError
 from corgi.contrib import jobs
 from corgi.contrib.jobs import results, workers
-from corgi.server.local import LocalCluster, LocalOptions
+from process_cluster import ProcessCluster
+
+pytestmark = pytest.mark.long
 
 
 @pytest.fixture(autouse=True)
@@ -127,9 +129,9 @@ async def test_connection_moves_to_another_cluster_at_its_address(tmp_path: Path
         await mq.topics.list()
         return mq.cluster
 
-    first = LocalCluster(LocalOptions(tmp_path / "first", nodes=1, groups=1))
+    first = ProcessCluster(tmp_path / "first", nodes=1, groups=1)
     await asyncio.to_thread(first.start)
-    second = LocalCluster(LocalOptions(tmp_path / "second", nodes=1, groups=1, port=first.nodes[0].port))
+    second = ProcessCluster(tmp_path / "second", nodes=1, groups=1, port=first.nodes[0].port)
     connection = jobs.Connection(first.native, {})
     try:
         old = await connection.client()
@@ -149,7 +151,7 @@ async def test_publish_times_out_beside_a_waiting_task(tmp_path: Path) -> None:
         workers.current_task.set(object())
         await workers.publish_task(connection, "jobs.default", b"retry")
 
-    cluster = LocalCluster(LocalOptions(tmp_path, nodes=1, groups=1))
+    cluster = ProcessCluster(tmp_path, nodes=1, groups=1)
     await asyncio.to_thread(cluster.start)
     connection = jobs.Connection(cluster.native, {"publish_timeout": 0.2})
     try:

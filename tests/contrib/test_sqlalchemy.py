@@ -24,6 +24,8 @@ from corgi.client.consume.database_run import HandlerFailedError, LocalUnit, Sto
 from corgi.client.consume.delivered import Delivered
 from corgi.contrib.sqlalchemy import Database, _Store
 
+pytestmark = pytest.mark.long
+
 COUNT = 300
 PARTITIONS = 3
 UNIT = LocalUnit("c" * 32, "g", "t", 7, 0)

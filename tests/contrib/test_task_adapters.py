@@ -22,8 +22,10 @@ import pytest
 
 import corgi
 from corgi.contrib import jobs
-from corgi.server.local import LocalCluster, LocalOptions
 from corgi.testing.embedded import Broker
+from process_cluster import ProcessCluster
+
+pytestmark = pytest.mark.long
 
 HERE = Path(__file__).parent
 EXAMPLES = HERE.parents[1] / "examples"
@@ -51,7 +53,7 @@ def nowhere():
 @pytest.fixture
 def node(tmp_path):
     """A cluster of one node, which a test may kill."""
-    with LocalCluster(LocalOptions(tmp_path, nodes=1, groups=1)) as cluster:
+    with ProcessCluster(tmp_path, nodes=1, groups=1) as cluster:
         yield cluster
 
 

@@ -17,9 +17,11 @@ import yaml
 
 import corgi
 from corgi.bench.tls import TlsCluster
-from corgi.server.local import LocalOptions
 from corgi.server.local_node import LocalNode
 from corgi.server.ports import reserve_free
+from process_cluster import patient_options
+
+pytestmark = pytest.mark.long
 
 MONITORING = Path(__file__).parents[2] / "deploy" / "monitoring"
 GROUPS = 2
@@ -94,9 +96,7 @@ async def record(cluster: MonitoredCluster) -> Outage:
 def outage(tmp_path_factory: pytest.TempPathFactory) -> Outage:
     if shutil.which("promtool") is None:
         pytest.skip("needs promtool")
-    with MonitoredCluster(
-        LocalOptions(tmp_path_factory.mktemp("cluster"), groups=GROUPS, suspicion_ms=1000)
-    ) as cluster:
+    with MonitoredCluster(patient_options(tmp_path_factory.mktemp("cluster"), groups=GROUPS)) as cluster:
         return asyncio.run(record(cluster))
 
 

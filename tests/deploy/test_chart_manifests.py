@@ -15,6 +15,8 @@ from chart_support import CHART, CLUSTER_ID, ROOT, SERVICE, Manifests, render, t
 
 from corgi.server.config import load
 
+pytestmark = pytest.mark.long
+
 SECURE: dict[str, Any] = {"clusterId": CLUSTER_ID, "tls": {"secretName": "tls"}}
 INSECURE: dict[str, Any] = {"clusterId": CLUSTER_ID, "insecure": True}
 PLACEMENT = {

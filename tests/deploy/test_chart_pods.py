@@ -19,7 +19,8 @@ from small_kubernetes import JobFailedError, Kubernetes
 from corgi.cli.main import main
 from corgi.tls import certificates as x
 
-pytestmark = pytest.mark.timeout(900)  # dozens of processes start, each for seconds on a busy machine
+# Dozens of processes start, each for seconds on a busy machine.
+pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 
 CLIENT = Path(__file__).with_name("chart_client.py")
 SMALL = {"groups": 3, "memory_groups": 0}  # fewer Paxos groups to move
@@ -59,7 +60,9 @@ def incarnations(cluster: Kubernetes) -> set[str | None]:
     return {cluster.incarnation(pod.index) for pod in cluster.nodes}
 
 
-@pytest.mark.parametrize("sizes", [(2, 1), (3, 5, 3)], ids=["1-2-1", "1-3-5-3"])
+@pytest.mark.parametrize(
+    "sizes", [(2, 1), pytest.param((3, 5, 3), marks=pytest.mark.campaign)], ids=["1-2-1", "1-3-5-3"]
+)
 def test_grows_and_shrinks_by_one_value(cluster: Kubernetes, tmp_path: Path, sizes: tuple[int, ...]) -> None:
     config = SMALL if max(sizes) == 2 else {}
     cluster.install(create_secrets(cluster, tmp_path / "files") | {"nodes": 1, "config": config})
@@ -79,6 +82,7 @@ def test_grows_and_shrinks_by_one_value(cluster: Kubernetes, tmp_path: Path, siz
     assert len(json.loads(first.execute("node", "list", "-o", "json"))) == sizes[-1]
 
 
+@pytest.mark.campaign
 def test_grows_again_onto_old_volumes(cluster: Kubernetes, tmp_path: Path) -> None:
     cluster.install(create_secrets(cluster, tmp_path / "files") | {"nodes": 5, "config": SMALL})
     cluster.wait_until_ready()
@@ -95,6 +99,7 @@ def test_grows_again_onto_old_volumes(cluster: Kubernetes, tmp_path: Path) -> No
         ask("check")
 
 
+@pytest.mark.campaign
 def test_a_pod_never_takes_the_id_of_another_node(cluster: Kubernetes) -> None:
     """Without TLS, no certificate keeps pod 4 from rejoining as node 4, which runs in pod 3."""
     cluster.install(INSECURE | {"nodes": 3})
@@ -107,6 +112,7 @@ def test_a_pod_never_takes_the_id_of_another_node(cluster: Kubernetes) -> None:
         ask("check")
 
 
+@pytest.mark.campaign
 def test_new_pods_wait_for_the_only_old_one(cluster: Kubernetes) -> None:
     cluster.install(INSECURE | {"nodes": 1})
     cluster.wait_until_ready()
@@ -125,6 +131,7 @@ def test_new_pods_wait_for_the_only_old_one(cluster: Kubernetes) -> None:
     assert incarnations(cluster) == founded
 
 
+@pytest.mark.campaign
 def test_lost_volumes_are_replaced(cluster: Kubernetes, tmp_path: Path) -> None:
     """The only founder loses its volume too, and must not found the cluster again."""
     cluster.install(create_secrets(cluster, tmp_path / "files") | {"nodes": 1, "config": SMALL})
@@ -146,6 +153,7 @@ def test_lost_volumes_are_replaced(cluster: Kubernetes, tmp_path: Path) -> None:
     assert incarnations(cluster) == founded
 
 
+@pytest.mark.campaign
 def test_a_founder_rejoins_and_a_majority_of_empty_volumes_waits(cluster: Kubernetes) -> None:
     cluster.install(INSECURE | {"nodes": 3})
     cluster.wait_until_ready()
@@ -166,6 +174,7 @@ def test_a_founder_rejoins_and_a_majority_of_empty_volumes_waits(cluster: Kubern
     assert incarnations(cluster) <= {founded, None}
 
 
+@pytest.mark.campaign
 def test_an_unfinished_drain_deletes_no_pod_and_is_rolled_back(cluster: Kubernetes) -> None:
     cluster.install(INSECURE | {"nodes": 3})
     cluster.wait_until_ready()
@@ -181,6 +190,7 @@ def test_an_unfinished_drain_deletes_no_pod_and_is_rolled_back(cluster: Kubernet
         ask("check")
 
 
+@pytest.mark.campaign
 def test_a_release_of_0_3_0_is_upgraded_and_then_resized(cluster: Kubernetes, tmp_path: Path) -> None:
     old, files = unpack_release(tmp_path / "old", "src", "deploy/helm"), tmp_path / "files"
     hosts = [f"mq-{number}.{SERVICE}" for number in (1, 2, 3)]
@@ -229,6 +239,7 @@ def issue_certificates(cluster: Kubernetes, values: dict[str, Any], profile: Pat
         (profile / name).write_text(text)
 
 
+@pytest.mark.campaign
 def test_gateway_backup_and_restore_with_cert_manager_on_ipv6(tmp_path: Path) -> None:
     store = {"location": "/backups/mq", "claimName": "backups"}
     values = {"nodes": 1, "ipv6": True, "clusterId": CLUSTER_ID, "tls": {"issuerRef": {"name": "ca"}}, "config": SMALL}
@@ -260,6 +271,7 @@ def test_gateway_backup_and_restore_with_cert_manager_on_ipv6(tmp_path: Path) ->
             assert ask("stored") == list(range(count))
 
 
+@pytest.mark.campaign
 def test_a_restored_cluster_grows(cluster: Kubernetes) -> None:
     """A new pod restores the backup too, and must discard it."""
     store = {"location": "/backups", "claimName": "backups"}
@@ -283,6 +295,7 @@ def test_a_restored_cluster_grows(cluster: Kubernetes) -> None:
     assert len(incarnations(cluster)) == 1
 
 
+@pytest.mark.campaign
 def test_the_gateway_serves_https(cluster: Kubernetes, tmp_path: Path) -> None:
     create_secrets(cluster, tmp_path / "files")
     gateway = {"enabled": True, "allowAnonymous": True, "tls": {"secretName": "mq-tls"}}

@@ -22,7 +22,7 @@ from corgi.cli.main import main
 from corgi.server.ports import reserve_free
 from corgi.server.systemd import unit_text
 
-pytestmark = pytest.mark.real_processes
+pytestmark = [pytest.mark.long, pytest.mark.real_processes]
 
 CORGI = (sys.executable, "-m", "corgi")
 PASSWORD = "a password for the test"

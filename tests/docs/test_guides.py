@@ -35,6 +35,8 @@ from corgi.auth.security import Security
 from corgi.client.blocking.loop_thread import LoopThread
 from corgi.testing.embedded import Broker
 
+pytestmark = pytest.mark.long
+
 ROOT = Path(__file__).resolve().parents[2]
 GUIDES = sorted((ROOT / "docs" / "guides").glob("*.md"))
 BLOCK = re.compile(r"^(?P<skip><!-- not run -->\n)?```(?P<language>\w*)\n(?P<code>.*?)^```$", re.MULTILINE | re.DOTALL)

@@ -11,6 +11,8 @@ from tools.manual.site import run_generator, stage
 
 import corgi
 
+pytestmark = pytest.mark.long
+
 SEARCHES = {
     "redelivery": "guides/retries/#redelivery",
     "backpressure": "guides/publishing/#backpressure",

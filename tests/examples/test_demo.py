@@ -11,6 +11,8 @@ import pytest
 
 from corgi import Receipt
 
+pytestmark = pytest.mark.long
+
 DEMO = Path(__file__).resolve().parents[2] / "examples" / "demo"
 sys.path.insert(0, str(DEMO))
 

@@ -16,6 +16,8 @@ from corgi.client.corgi import DEFAULT_SERVERS
 from corgi.testing.embedded import Broker
 from corgi.testing.plugin import RunningBroker
 
+pytestmark = pytest.mark.long
+
 EXAMPLES = Path(__file__).resolve().parents[2] / "examples"
 PATIENCE_S = 60.0
 

@@ -10,7 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from corgi.server.local import LocalCluster, LocalOptions
+from process_cluster import ProcessCluster
+
+pytestmark = pytest.mark.long
 
 ROOT = Path(__file__).resolve().parents[2]
 TUTORIAL = ROOT / "docs/getting-started/tutorial.md"
@@ -20,8 +22,8 @@ PATIENCE_S = 60.0
 
 
 @pytest.fixture
-def cluster(tmp_path: Path) -> Iterator[LocalCluster]:
-    with LocalCluster(LocalOptions(folder=tmp_path / "cluster")) as running:
+def cluster(tmp_path: Path) -> Iterator[ProcessCluster]:
+    with ProcessCluster(tmp_path / "cluster") as running:
         yield running
 
 
@@ -30,7 +32,7 @@ def blocks() -> list[re.Match[str]]:
 
 
 @pytest.mark.timeout(300)
-def test_every_block_does_what_the_tutorial_says(cluster: LocalCluster, tmp_path: Path) -> None:
+def test_every_block_does_what_the_tutorial_says(cluster: ProcessCluster, tmp_path: Path) -> None:
     (tmp_path / "bin").mkdir()
     command = tmp_path / "bin" / "corgi"
     command.write_text(f'#!/bin/sh\nexec {sys.executable} -m corgi "$@"\n')

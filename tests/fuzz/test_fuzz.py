@@ -18,6 +18,8 @@ from corgi.base.errors import CorgiError
 from fuzz.mutations import EDITS, Edit, mutated
 from fuzz.targets import TARGETS, Target, probe
 
+pytestmark = pytest.mark.long
+
 CORPUS = Path(__file__).parent / "corpus"
 CPU_S_MAX = 3.0  # per input, on a slow machine with allocation tracing
 FILES = sorted(path for path in CORPUS.glob("*/*") if path.is_file())

@@ -12,6 +12,8 @@ import corgi
 from corgi.client.trace import search
 from corgi.testing.embedded import Broker
 
+pytestmark = pytest.mark.long
+
 expect.set_options(timeout=60_000)
 
 

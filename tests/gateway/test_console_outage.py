@@ -3,10 +3,13 @@
 import asyncio
 from pathlib import Path
 
+import pytest
 from console_support import page_with
 from gateway_support import gateway_for
 
-from corgi.server.local import LocalCluster, LocalOptions
+from process_cluster import ProcessCluster
+
+pytestmark = pytest.mark.long
 
 
 def test_the_console_explains_a_lost_quorum(tmp_path: Path) -> None:
@@ -17,7 +20,7 @@ def test_the_console_explains_a_lost_quorum(tmp_path: Path) -> None:
             for address in ("/cluster", "/topics", "/groups", "/dead-letters", "/topic?name=a"):
                 assert "No quorum" in (await http.get(address)).text, address
 
-    with LocalCluster(LocalOptions(folder=tmp_path, nodes=3, groups=1)) as cluster:
+    with ProcessCluster(tmp_path, nodes=3, groups=1) as cluster:
         cluster.kill(2)
         cluster.kill(3)
         asyncio.run(look(cluster.native))

@@ -17,6 +17,8 @@ from corgi.gateway.console.formats import url
 from corgi.mirror.target import Target, Write
 from corgi.testing.embedded import Broker
 
+pytestmark = pytest.mark.long
+
 
 @pytest.fixture
 async def site() -> AsyncIterator[Site]:

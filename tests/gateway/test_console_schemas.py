@@ -12,6 +12,8 @@ from corgi.gateway.console import decoding
 from corgi.gateway.console.formats import url
 from schema_support import fake_registry, framed, order
 
+pytestmark = pytest.mark.long
+
 UNKNOWN = framed(99, b"\xff")
 
 

@@ -13,7 +13,7 @@ from websockets.asyncio.client import connect
 import corgi
 from corgi.testing.embedded import Broker
 
-pytestmark = pytest.mark.asyncio(loop_scope="module")
+pytestmark = [pytest.mark.long, pytest.mark.asyncio(loop_scope="module")]
 ADMIN = ("admin", "a long password")
 USERS = {"writer": {"publish": ["jobs"]}, "reader": {"consume": ["jobs"], "groups": ["app*"]}, "nobody": {}}
 

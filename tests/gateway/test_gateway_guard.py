@@ -15,7 +15,7 @@ from corgi.gateway.limits import HEAD_BYTES_MAX
 from corgi.gateway.options import GatewayOptions
 from corgi.gateway.serving import serve
 
-pytestmark = pytest.mark.asyncio(loop_scope="module")
+pytestmark = [pytest.mark.long, pytest.mark.asyncio(loop_scope="module")]
 FRIEND = "https://app.corgi.test"
 
 

@@ -15,7 +15,9 @@ import pytest
 from gateway_support import embedded_site, events_of, gateway_for, http_client, problem
 
 import corgi
-from corgi.server.local import LocalCluster, LocalOptions
+from process_cluster import ProcessCluster
+
+pytestmark = pytest.mark.long
 
 GUIDE = Path(__file__).resolve().parents[2] / "docs/guides/gateway/http.md"
 BLOCK = re.compile(r"(?<!not run -->\n)^```(sh|js)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
@@ -130,7 +132,7 @@ async def test_https_drops_a_slow_reader_and_stops_gracefully(tmp_path: Path) ->
 
 async def test_a_stream_has_no_gap_after_a_node_and_a_gateway_are_killed(tmp_path: Path) -> None:
     path, seen = "/v1/topics/news/stream", []
-    cluster = LocalCluster(LocalOptions(tmp_path, groups=1))
+    cluster = ProcessCluster(tmp_path, groups=1)
     with contextlib.ExitStack() as stack:
         stack.callback(cluster.stop)
         await asyncio.to_thread(cluster.start)
@@ -166,7 +168,7 @@ async def test_a_stream_has_no_gap_after_a_node_and_a_gateway_are_killed(tmp_pat
 
 
 async def test_an_inbox_follows_the_leader_and_its_receipts_stay_valid(tmp_path: Path) -> None:
-    cluster = LocalCluster(LocalOptions(tmp_path, groups=1))
+    cluster = ProcessCluster(tmp_path, groups=1)
     with contextlib.ExitStack() as stack:
         stack.callback(cluster.stop)
         await asyncio.to_thread(cluster.start)

@@ -22,6 +22,8 @@ from corgi.gateway.options import GatewayOptions
 from corgi.gateway.serving import serve
 from corgi.testing.embedded import Broker
 
+pytestmark = pytest.mark.long
+
 GUIDE = Path(__file__).resolve().parents[2] / "docs/guides/gateway/http.md"
 NGINX = """
 daemon off; pid nginx.pid; error_log stderr;

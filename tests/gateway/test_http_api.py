@@ -19,7 +19,7 @@ from websockets.asyncio.client import connect
 from corgi.client.admin.topics import Topics
 from corgi.gateway.limits import BODY_BYTES_MAX, JSON_DEPTH_MAX
 
-pytestmark = pytest.mark.asyncio(loop_scope="module")
+pytestmark = [pytest.mark.long, pytest.mark.asyncio(loop_scope="module")]
 HOSTILE = 'a\r\n\r\ndata: forged\nid: 9\r\nSet-Cookie: x=1\x00\x1b[2J\u2028</script>"%2F/../é'
 
 

@@ -22,6 +22,8 @@ from corgi.gateway.limits import BODY_BYTES_MAX
 from corgi.gateway.sqs import moves, sending
 from corgi.gateway.sqs.endpoint import ACTIONS
 
+pytestmark = pytest.mark.long
+
 MARKUP = "a\r\n\t<b>&amp;]]></Body><!--\"' é\U0001f415 "
 TYPED = {
     "text": {"DataType": "String", "StringValue": MARKUP},

@@ -14,7 +14,7 @@ from confluent_kafka import Producer
 from sqs_support import AWS_ENVIRONMENT, BUILT, Queue, Site, bodies, built, eventually, sqs_client, threaded_site
 
 import corgi
-from corgi.server.local import LocalCluster, LocalOptions
+from process_cluster import ProcessCluster
 
 ROOT = Path(__file__).resolve().parents[2]
 SOURCES = Path(__file__).parent / "sqs_clients"
@@ -32,7 +32,7 @@ PROGRAMS = {
     "java-query": [*JAVA, "query"],
     **{f"node-{name}": ["node", f"{BUILT}/node/client.mjs", name] for name in ("sdk", "sqs-consumer", "squiss")},
 }
-pytestmark = pytest.mark.timeout(300)
+pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
 
 
 @pytest.fixture
@@ -60,12 +60,14 @@ def example(language: str) -> str:
 
 
 @pytest.mark.parametrize("program", PROGRAMS)
+@pytest.mark.campaign
 def test_sqs_clients_of_other_languages(site: Site, program: str) -> None:
     built(program.partition("-")[0])
     assert run(site, *PROGRAMS[program]) == ["hello"] * (program in ("go", "java-json")) + ["ok"]
 
 
 @pytest.mark.parametrize("language", ["python", "js"])
+@pytest.mark.campaign
 def test_the_sqs_guide_runs(site: Site, language: str) -> None:
     words = [sys.executable, "-c"] if language == "python" else ["node", "--input-type=module", "--eval"]
     assert run(site, *words, example(language), cwd=built("node") if language == "js" else None) == ["hello"]
@@ -77,6 +79,7 @@ def test_the_compiled_examples_are_those_of_the_guide(language: str, source: str
 
 
 @pytest.mark.parametrize("pool", ["gevent", "prefork"])
+@pytest.mark.campaign
 def test_celerys_sqs_transport(site: Site, tmp_path: Path, pool: str) -> None:
     if pool == "prefork" and importlib.util.find_spec("pycurl") is None:
         pytest.skip("Celery's prefork pool needs pycurl for SQS")
@@ -94,6 +97,7 @@ def test_celerys_sqs_transport(site: Site, tmp_path: Path, pool: str) -> None:
     assert sorted(journal.read_text().split()) == ["first", "later", "retried"]
 
 
+@pytest.mark.campaign
 def test_a_kafka_producer_publishes_to_an_sqs_queue(site: Site) -> None:
     queue, producer = site.queue(fifo=True), Producer({"bootstrap.servers": site.broker.kafka_servers})
     producer.produce(queue.name, b"job", b"group", headers={"origin": "kafka"})
@@ -103,8 +107,9 @@ def test_a_kafka_producer_publishes_to_an_sqs_queue(site: Site) -> None:
     assert got["MessageAttributes"]["origin"]["StringValue"] == "kafka"
 
 
+@pytest.mark.campaign
 def test_a_visibility_timeout_outlasts_its_gateway_and_leader(tmp_path: Path) -> None:
-    cluster = LocalCluster(LocalOptions(tmp_path / "cluster", groups=1))
+    cluster = ProcessCluster(tmp_path / "cluster", groups=1)
     with contextlib.ExitStack() as stack:
         stack.callback(cluster.stop, grace_s=0)
         cluster.start()
@@ -130,6 +135,7 @@ def test_a_visibility_timeout_outlasts_its_gateway_and_leader(tmp_path: Path) ->
         assert bodies(queue.expect(1)) == ["c"]
 
 
+@pytest.mark.campaign
 def test_sqs_keeps_order_through_kills_under_load() -> None:
     words = [sys.executable, ROOT / "benchmarks/sqs.py", "--only", "faults", "--seconds", "3"]
     done = subprocess.run(words, capture_output=True, text=True, check=False)

@@ -10,6 +10,8 @@ from benchmarks.sqs import elasticmq
 from botocore.exceptions import ClientError
 from sqs_support import built, sqs_client, threaded_site
 
+pytestmark = pytest.mark.long
+
 STEPS = 300
 BODIES = ["a", "b", "<é>&\n", "x" * 300, "\x00"]
 ATTRIBUTES = {
@@ -131,6 +133,7 @@ def agree(ours: Any, theirs: Any) -> bool:
 
 
 @pytest.mark.timeout(600)
+@pytest.mark.campaign
 def test_sqs_agrees_with_elasticmq(tmp_path) -> None:
     built("elasticmq")
     with (

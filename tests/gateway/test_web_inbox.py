@@ -4,12 +4,15 @@ import asyncio
 import contextlib
 import threading
 
+import pytest
 from browser_support import browser_page
 from examples.web_inbox.backend import GROUP, TOPIC, Backend
 from gateway_support import gateway_for
 from playwright.async_api import expect
 
 import corgi
+
+pytestmark = pytest.mark.long
 
 HOSTILE = "<img src=x onerror=undefined.x>\n\ndata: forged"
 

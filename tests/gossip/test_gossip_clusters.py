@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
+from effort import CAMPAIGN
 from gossip.gossip_world import GossipWorld, Links
-from sim.breadth import CAMPAIGN, in_campaigns
 
-pytestmark = pytest.mark.timeout(7_200 if CAMPAIGN else 300)
+pytestmark = [pytest.mark.long, pytest.mark.timeout(7_200 if CAMPAIGN else 300)]
 
 NODES = 200
 KNOWN_S_MAX = 5.0
@@ -30,7 +30,7 @@ def test_a_death_is_known_to_all_within_5_s() -> None:
     assert world.bytes_per_s(0)[1] <= BYTES_S_MAX
 
 
-@pytest.mark.parametrize("count", [40, pytest.param(NODES, marks=in_campaigns)])
+@pytest.mark.parametrize("count", [40, pytest.param(NODES, marks=pytest.mark.campaign)])
 @pytest.mark.parametrize("seconds", [3.0, 30.0])
 def test_both_sides_of_a_partition_find_each_other(count: int, seconds: float) -> None:
     """No member is declared dead on its own side because the other side suspects it or considers it dead."""
@@ -45,7 +45,7 @@ def test_both_sides_of_a_partition_find_each_other(count: int, seconds: float) -
     assert world.bytes_per_s(0)[1] <= BYTES_S_MAX
 
 
-@in_campaigns
+@pytest.mark.campaign
 def test_an_hour_without_a_false_death() -> None:
     """The links lose 5% of all packets, a few members are slow, and a few links work in only one direction."""
     world = cluster(2, Links(loss=0.05))
@@ -61,7 +61,7 @@ def test_an_hour_without_a_false_death() -> None:
     assert world.disagreement() == []
 
 
-@in_campaigns
+@pytest.mark.campaign
 def test_hundreds_of_deaths_are_each_known_within_5_s() -> None:
     world = cluster(3, Links(loss=0.01))
     for first in range(0, 3 * NODES, 3):

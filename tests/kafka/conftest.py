@@ -9,7 +9,7 @@ from contextlib import ExitStack
 
 import pytest
 
-from corgi.server.local import LocalCluster, LocalOptions
+from process_cluster import ProcessCluster
 
 _numbers = itertools.count(1)
 
@@ -23,14 +23,15 @@ class SharedCluster:
     def __init__(self, folders: pytest.TempPathFactory, stack: ExitStack) -> None:
         self._folders = folders
         self._stack = stack
-        self._cluster: LocalCluster | None = None
+        self._cluster: ProcessCluster | None = None
         self._pids: list[int] = []
 
-    def get(self) -> LocalCluster:
+    def get(self) -> ProcessCluster:
         if self._cluster is None or self._pids != [node.pid for node in self._cluster.nodes]:
             self._stack.close()
-            options = LocalOptions(folder=self._folders.mktemp("kafka") / "cluster", nodes=3, groups=4, kafka_port=0)
-            self._cluster = self._stack.enter_context(LocalCluster(options))
+            self._cluster = self._stack.enter_context(
+                ProcessCluster(self._folders.mktemp("kafka") / "cluster", nodes=3, groups=4, kafka_port=0)
+            )
             self._pids = [node.pid for node in self._cluster.nodes]
         return self._cluster
 
@@ -43,7 +44,7 @@ def shared_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SharedC
 
 
 @pytest.fixture
-def cluster(shared_cluster: SharedCluster) -> LocalCluster:
+def cluster(shared_cluster: SharedCluster) -> ProcessCluster:
     return shared_cluster.get()
 
 

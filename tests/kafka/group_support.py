@@ -7,7 +7,7 @@ import asyncio
 from confluent_kafka import Producer
 
 from corgi.client.corgi import connect
-from corgi.server.local import LocalCluster
+from process_cluster import ProcessCluster
 
 PARTITIONS = 3
 
@@ -19,7 +19,7 @@ def publish(servers: str, topic: str, values: range) -> None:
     assert producer.flush(30) == 0
 
 
-def coordinator_of(cluster: LocalCluster, group: str) -> int:
+def coordinator_of(cluster: ProcessCluster, group: str) -> int:
     async def find() -> int:
         async with connect(cluster.native) as mq:
             (summary,) = [one for one in await mq.groups.list() if one.name == group]

@@ -85,6 +85,8 @@ from corgi.kafka.apis import (
 from corgi.kafka.codec import Body, write_body
 from corgi.kafka.table import APIS
 
+pytestmark = pytest.mark.long
+
 RULES = [
     Rule("alice", True, Operation.ALL, Kind.TOPIC, MINE),
     Rule("alice", True, Operation.ALL, Kind.GROUP, MINE),

@@ -14,6 +14,8 @@ from corgi.base.records import encode_batch
 from corgi.kafka.topic_config import Source
 from one_node import START_MS
 
+pytestmark = pytest.mark.long
+
 CREATE, DELETE, DELETE_RECORDS, DESCRIBE, ALTER, LOG_DIRS = 19, 20, 21, 32, 33, 35
 PARTITIONS, ELECT, INCREMENTAL, CLUSTER = 37, 43, 44, 60
 MINUTE = datetime.timedelta(minutes=1)

@@ -17,7 +17,9 @@ from confluent_kafka import admin as confluent
 from confluent_kafka.admin import AdminClient
 
 from corgi.client.corgi import connect
-from corgi.server.local import LocalCluster
+from process_cluster import ProcessCluster
+
+pytestmark = pytest.mark.long
 
 WAIT_S = 20
 
@@ -28,7 +30,7 @@ def result(futures: dict[Any, Any]) -> Any:
     return future.result(WAIT_S)
 
 
-def test_librdkafka_administers_topics(cluster: LocalCluster, topic: str) -> None:
+def test_librdkafka_administers_topics(cluster: ProcessCluster, topic: str) -> None:
     admin = AdminClient({"bootstrap.servers": cluster.kafka})
     new = confluent.NewTopic(
         topic, 2, replication_factor=3, config={"cleanup.policy": "compact", "segment.bytes": "1000"}
@@ -55,7 +57,7 @@ def test_librdkafka_administers_topics(cluster: LocalCluster, topic: str) -> Non
     assert topic not in admin.list_topics(timeout=WAIT_S).topics
 
 
-def test_librdkafka_asks_each_node_and_the_cluster(cluster: LocalCluster) -> None:
+def test_librdkafka_asks_each_node_and_the_cluster(cluster: ProcessCluster) -> None:
     admin = AdminClient({"bootstrap.servers": cluster.kafka})
     deadline = time.monotonic() + WAIT_S
     while len((described := admin.describe_cluster().result(WAIT_S)).nodes) < 3 and time.monotonic() < deadline:
@@ -68,7 +70,7 @@ def test_librdkafka_asks_each_node_and_the_cluster(cluster: LocalCluster) -> Non
         assert configs["broker.id"].value == str(node.id)
 
 
-async def test_records_deleted_by_librdkafka_are_gone_for_corgi_too(cluster: LocalCluster, topic: str) -> None:
+async def test_records_deleted_by_librdkafka_are_gone_for_corgi_too(cluster: ProcessCluster, topic: str) -> None:
     admin = AdminClient({"bootstrap.servers": cluster.kafka})
     async with connect(cluster.native) as mq:
         await mq.topics.create(topic, partitions=1)
@@ -86,7 +88,7 @@ async def test_records_deleted_by_librdkafka_are_gone_for_corgi_too(cluster: Loc
         assert await mq.topics.trim(topic, "latest") == {0: 10}
 
 
-async def test_aiokafka_administers_topics(cluster: LocalCluster, topic: str) -> None:
+async def test_aiokafka_administers_topics(cluster: ProcessCluster, topic: str) -> None:
     admin = AIOKafkaAdminClient(bootstrap_servers=cluster.kafka)
     await admin.start()
     try:
@@ -105,7 +107,7 @@ async def test_aiokafka_administers_topics(cluster: LocalCluster, topic: str) ->
         await admin.close()
 
 
-def test_kafka_python_administers_topics(cluster: LocalCluster, topic: str) -> None:
+def test_kafka_python_administers_topics(cluster: ProcessCluster, topic: str) -> None:
     """Runs in a separate process, because kafka-python leaks sockets and emits warnings."""
     program = [sys.executable, "-W", "ignore", str(Path(__file__).with_name("kafka_python_admin.py"))]
     ran = subprocess.run([*program, cluster.kafka, topic], check=False, capture_output=True, text=True, timeout=60)

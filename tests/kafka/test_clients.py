@@ -14,7 +14,9 @@ from keyed_records import COUNT, by_key, keys_of, read_by_confluent
 
 from corgi.client.blocking.corgi import connect as connect_sync
 from corgi.client.corgi import connect
-from corgi.server.local import LocalCluster
+from process_cluster import ProcessCluster
+
+pytestmark = pytest.mark.long
 
 CODECS = ["none", "gzip", "snappy", "lz4", "zstd"]
 
@@ -36,13 +38,13 @@ def publish_by_confluent(servers: str, topic: str, codec: str = "none", **more: 
 
 
 @pytest.mark.parametrize("codec", CODECS)
-def test_librdkafka_publishes_and_reads(cluster: LocalCluster, topic: str, codec: str) -> None:
+def test_librdkafka_publishes_and_reads(cluster: ProcessCluster, topic: str, codec: str) -> None:
     told = publish_by_confluent(cluster.kafka, topic, codec)
     assert len(set(told)) == COUNT
     assert by_key(read_by_confluent(cluster.kafka, topic, 3)) == by_key(keys_of())
 
 
-async def test_librdkafka_and_the_sdk_read_each_others_messages(cluster: LocalCluster, topic: str) -> None:
+async def test_librdkafka_and_the_sdk_read_each_others_messages(cluster: ProcessCluster, topic: str) -> None:
     async with connect(cluster.native) as mq:
         await mq.topics.create(topic, partitions=3)
         await asyncio.to_thread(
@@ -67,7 +69,7 @@ async def test_librdkafka_and_the_sdk_read_each_others_messages(cluster: LocalCl
     assert by_key(everything) == {key: values * 2 for key, values in by_key(keys_of()).items()}
 
 
-async def test_traces_name_kafkas_clients(cluster: LocalCluster, topic: str) -> None:
+async def test_traces_name_kafkas_clients(cluster: ProcessCluster, topic: str) -> None:
     async with asyncio.timeout(30), connect(cluster.native) as mq:
         await mq.topics.create(topic, queues=True)  # waits until the cluster reaches the required feature level
         words = {"client.id": "web-3", "enable.idempotence": True, "partitioner": "murmur2_random"}
@@ -78,7 +80,7 @@ async def test_traces_name_kafkas_clients(cluster: LocalCluster, topic: str) -> 
     assert told.node in (1, 2, 3)
 
 
-async def test_any_node_describes_share_group_members(cluster: LocalCluster, topic: str) -> None:
+async def test_any_node_describes_share_group_members(cluster: ProcessCluster, topic: str) -> None:
     async with asyncio.timeout(30), connect(cluster.native) as mq:
         await mq.topics.create(topic, queues=True)
         groups = [f"{topic}-app-{number}" for number in range(3)]  # coordinated by different nodes
@@ -104,7 +106,7 @@ async def test_any_node_describes_share_group_members(cluster: LocalCluster, top
 
 
 @pytest.mark.parametrize("codec", CODECS)
-async def test_aiokafka_publishes_and_reads(cluster: LocalCluster, topic: str, codec: str) -> None:
+async def test_aiokafka_publishes_and_reads(cluster: ProcessCluster, topic: str, codec: str) -> None:
     async with asyncio.timeout(30):
         compression = None if codec == "none" else codec
         producer = aiokafka.AIOKafkaProducer(
@@ -129,7 +131,7 @@ async def test_aiokafka_publishes_and_reads(cluster: LocalCluster, topic: str, c
     assert by_key(found) == by_key(keys_of())
 
 
-def test_idempotent_producer_survives_a_recreated_topic(cluster: LocalCluster, topic: str) -> None:
+def test_idempotent_producer_survives_a_recreated_topic(cluster: ProcessCluster, topic: str) -> None:
     """The producer continues its sequence numbers, but the new partition has no state for it."""
     fast = {"topic.metadata.refresh.interval.ms": 100, "allow.auto.create.topics": False, "message.timeout.ms": 3000}
     producer = Producer({"bootstrap.servers": cluster.kafka, "enable.idempotence": True, **fast})
@@ -153,7 +155,7 @@ def test_idempotent_producer_survives_a_recreated_topic(cluster: LocalCluster, t
         assert [message.value for message in mq.replay(topic)] == [b"first", *[b"new"] * 3]
 
 
-async def test_kafka_clients_delay_messages_by_a_header(cluster: LocalCluster, topic: str) -> None:
+async def test_kafka_clients_delay_messages_by_a_header(cluster: ProcessCluster, topic: str) -> None:
     """Idempotent producers can continue after batches whose records are all still delayed."""
     await asyncio.to_thread(create, cluster, topic, "corgi.delays")
     producer = Producer({"bootstrap.servers": cluster.kafka, "enable.idempotence": True, "linger.ms": 20})
@@ -200,14 +202,14 @@ async def test_kafka_clients_delay_messages_by_a_header(cluster: LocalCluster, t
     assert [value for value in found if value not in (b"0", b"1")] == [b"2", b"3", b"4"]
 
 
-def create(cluster: LocalCluster, topic: str, setting: str) -> None:
+def create(cluster: ProcessCluster, topic: str, setting: str) -> None:
     admin = AdminClient({"bootstrap.servers": cluster.kafka})
     new = NewTopic(topic, 3, replication_factor=3, config={setting: "true"})
     (made,) = admin.create_topics([new]).values()
     made.result(20)
 
 
-async def test_each_key_of_a_kafka_client_is_a_queue(cluster: LocalCluster, topic: str) -> None:
+async def test_each_key_of_a_kafka_client_is_a_queue(cluster: ProcessCluster, topic: str) -> None:
     await asyncio.to_thread(create, cluster, topic, "corgi.queues")
     await asyncio.to_thread(publish_by_confluent, cluster.kafka, topic, "lz4", partitioner="murmur2_random")
     wanted = by_key(keys_of())[b"key-3"]
@@ -225,7 +227,7 @@ async def test_each_key_of_a_kafka_client_is_a_queue(cluster: LocalCluster, topi
 
 @pytest.mark.parametrize("key", [b"key-3", None])
 def test_only_a_record_with_a_key_must_be_in_the_partition_of_its_queue(
-    cluster: LocalCluster, topic: str, key: bytes | None
+    cluster: ProcessCluster, topic: str, key: bytes | None
 ) -> None:
     create(cluster, topic, "corgi.queues")
     told: list[Any] = []

@@ -25,6 +25,8 @@ from corgi.kafka.primitives import Reader, put_uvarint
 from corgi.kafka.table import APIS
 from effort import cases
 
+pytestmark = pytest.mark.long
+
 HOT = {"Produce", "Fetch"}  # handwritten codecs; see tests/kafka/test_core_apis.py
 KNOWN_ERRORS = [-1, 0, 1, 3, 15, 22, 35, 79]
 

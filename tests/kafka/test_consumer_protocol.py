@@ -10,7 +10,9 @@ from confluent_kafka.admin import AdminClient, NewTopic
 from foreign import Member, command, until
 from group_support import coordinator_of, publish
 
-from corgi.server.local import LocalCluster
+from process_cluster import ProcessCluster
+
+pytestmark = pytest.mark.long
 
 PARTITIONS = 3
 RECORDS = 60
@@ -27,7 +29,7 @@ def there(client: str) -> str:
 
 
 def test_clients_of_all_kinds_share_a_topic_while_members_and_the_coordinator_die(
-    cluster: LocalCluster, topic: str
+    cluster: ProcessCluster, topic: str
 ) -> None:
     publish(cluster.kafka, topic, range(RECORDS))
     first, second, third = (Member(there(client), cluster.kafka, topic, topic, "assigned") for client in CLIENTS)
@@ -54,7 +56,7 @@ def test_clients_of_all_kinds_share_a_topic_while_members_and_the_coordinator_di
     assert _committed(cluster.kafka, topic) == [RECORDS] * PARTITIONS
 
 
-def test_librdkafka_subscribes_by_pattern_with_the_range_assignor(cluster: LocalCluster, topic: str) -> None:
+def test_librdkafka_subscribes_by_pattern_with_the_range_assignor(cluster: ProcessCluster, topic: str) -> None:
     admin = AdminClient({"bootstrap.servers": cluster.kafka})
     settings = {"bootstrap.servers": cluster.kafka, "group.id": topic, "group.protocol": "consumer"}
     consumers = [Consumer({**settings, "group.remote.assignor": "range"}) for _ in range(2)]

@@ -6,16 +6,19 @@ import asyncio
 import time
 from pathlib import Path
 
+import pytest
 from confluent_kafka import Consumer, Producer
 
 from corgi.client.corgi import connect
-from corgi.server.local import LocalCluster, LocalOptions
+from process_cluster import ProcessCluster
+
+pytestmark = pytest.mark.long
 
 GROUPS = 4
 COUNT = 60
 
 
-async def coordinator_of(cluster: LocalCluster, group: str) -> tuple[int, int]:
+async def coordinator_of(cluster: ProcessCluster, group: str) -> tuple[int, int]:
     """Return (node, generation)."""
     async with connect(cluster.native) as mq:
         described = await mq.groups.describe(group)
@@ -40,8 +43,7 @@ def read(consumers: list[Consumer], count: int, wait_s: float = 40.0) -> int:
 
 def test_members_survive_a_coordinator_failover(tmp_path: Path) -> None:
     topic = "journeys"
-    options = LocalOptions(folder=tmp_path / "cluster", nodes=3, groups=GROUPS, kafka_port=0)
-    with LocalCluster(options) as cluster:
+    with ProcessCluster(tmp_path / "cluster", nodes=3, groups=GROUPS, kafka_port=0) as cluster:
         publish(cluster.kafka, topic)
         settings = {
             "bootstrap.servers": cluster.kafka, "group.id": topic, "auto.offset.reset": "earliest",

@@ -19,7 +19,9 @@ import foreign
 import pytest
 from confluent_kafka import Producer
 
-from corgi.server.local import LocalCluster, LocalOptions
+from process_cluster import ProcessCluster
+
+pytestmark = pytest.mark.long
 
 STEADY = Path(__file__).parent / "clients" / "steady.py"
 IN_PYTHON = ["confluent", "aiokafka", "kafka-python"]
@@ -31,15 +33,15 @@ SLOW_READERS = {"kafkajs": 30.0}
 
 
 @pytest.fixture
-def cluster(tmp_path: Path) -> Iterator[LocalCluster]:
-    with LocalCluster(LocalOptions(folder=tmp_path / "cluster", nodes=3, groups=4, kafka_port=0)) as running:
+def cluster(tmp_path: Path) -> Iterator[ProcessCluster]:
+    with ProcessCluster(tmp_path / "cluster", nodes=3, groups=4, kafka_port=0) as running:
         yield running
 
 
 class Steady:
     """One running client. ``seen`` holds the number, offset and monotonic time of each record reported so far."""
 
-    def __init__(self, client: str, what: str, cluster: LocalCluster, topic: str) -> None:
+    def __init__(self, client: str, what: str, cluster: ProcessCluster, topic: str) -> None:
         python = [sys.executable, "-W", "ignore", str(STEADY), client]
         program = python if client in IN_PYTHON else foreign.command(client)
         self.process = subprocess.Popen(
@@ -89,7 +91,7 @@ def leader_of(servers: str, topic: str) -> int:
 
 @pytest.mark.parametrize("client", CLIENTS)
 def test_leader_kill_loses_and_duplicates_nothing(
-    cluster: LocalCluster, client: str, record_property: Callable[[str, object], None]
+    cluster: ProcessCluster, client: str, record_property: Callable[[str, object], None]
 ) -> None:
     topic = "steady"
     leader = leader_of(cluster.kafka, topic)

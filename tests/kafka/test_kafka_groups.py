@@ -14,7 +14,9 @@ from confluent_kafka import Consumer, ConsumerGroupTopicPartitions, Producer, To
 from confluent_kafka.admin import AdminClient
 
 from corgi.client.corgi import connect
-from corgi.server.local import LocalCluster
+from process_cluster import ProcessCluster
+
+pytestmark = pytest.mark.long
 
 PARTITIONS = 3
 COUNT = 90
@@ -64,7 +66,7 @@ def shares(consumers: list[Consumer]) -> list[int]:
 
 @pytest.mark.parametrize("strategy", ["range", "cooperative-sticky"])
 def test_consumers_share_partitions_and_resume_at_their_commits(
-    cluster: LocalCluster, topic: str, strategy: str
+    cluster: ProcessCluster, topic: str, strategy: str
 ) -> None:
     publish(cluster.kafka, topic)
     more = {"partition.assignment.strategy": strategy}
@@ -83,7 +85,7 @@ def test_consumers_share_partitions_and_resume_at_their_commits(
         assert committed.offset == 5
 
 
-def test_an_instance_that_restarts_makes_no_rebalance(cluster: LocalCluster, topic: str) -> None:
+def test_an_instance_that_restarts_makes_no_rebalance(cluster: ProcessCluster, topic: str) -> None:
     publish(cluster.kafka, topic)
     moves: list[int] = []
     with consuming(cluster.kafka, topic, topic, **{"group.instance.id": "a"}) as one:
@@ -97,7 +99,7 @@ def test_an_instance_that_restarts_makes_no_rebalance(cluster: LocalCluster, top
     assert len(moves) <= 1
 
 
-async def test_our_own_tools_see_and_reset_the_group_of_aiokafka(cluster: LocalCluster, topic: str) -> None:
+async def test_our_own_tools_see_and_reset_the_group_of_aiokafka(cluster: ProcessCluster, topic: str) -> None:
     await asyncio.to_thread(publish, cluster.kafka, topic)
     async with asyncio.timeout(60), connect(cluster.native) as mq:
         consumer = aiokafka.AIOKafkaConsumer(
@@ -121,7 +123,7 @@ async def test_our_own_tools_see_and_reset_the_group_of_aiokafka(cluster: LocalC
         assert len(await asyncio.to_thread(read, again, COUNT)) == COUNT
 
 
-def test_administrators_list_describe_alter_and_delete_groups(cluster: LocalCluster, topic: str) -> None:
+def test_administrators_list_describe_alter_and_delete_groups(cluster: ProcessCluster, topic: str) -> None:
     publish(cluster.kafka, topic)
     admin = AdminClient({"bootstrap.servers": cluster.kafka})
     with consuming(cluster.kafka, topic, topic, **{"client.id": "reader"}) as one:

@@ -16,6 +16,8 @@ from corgi.kafka.receiver import EAGER_BYTES, MODEST_BYTES
 from corgi.runtime import kafka, listening
 from corgi.testing.embedded import Broker
 
+pytestmark = pytest.mark.long
+
 API_VERSIONS, FETCH = 18, 1
 IDLE, IDLE_BYTES_MAX = 200, 10_000
 ASK_VERSIONS = struct.pack(">ihhih", 10, API_VERSIONS, 0, 7, -1)

@@ -14,7 +14,9 @@ from confluent_kafka import Consumer, Producer, TopicPartition
 from group_support import PARTITIONS, coordinator_of
 
 import corgi
-from corgi.server.local import LocalCluster, LocalOptions
+from process_cluster import ProcessCluster
+
+pytestmark = pytest.mark.long
 
 WORDS = [b"word-%d" % number for number in range(20)]
 PATIENCE_S = 120.0
@@ -63,9 +65,10 @@ def counter(command: list[str], servers: str, state: Path) -> Iterator[subproces
 
 
 @pytest.mark.timeout(600)
+@pytest.mark.campaign
 def test_counts_are_exact_after_a_killed_node_and_a_state_restore(tmp_path: Path) -> None:
     command = foreign.command("streams")
-    with LocalCluster(LocalOptions(folder=tmp_path / "cluster", nodes=3, groups=4, kafka_port=0)) as cluster:
+    with ProcessCluster(tmp_path / "cluster", nodes=3, groups=4, kafka_port=0) as cluster:
         with corgi.connect_sync(cluster.native) as mq:
             for name in ("words", "counts"):
                 mq.topics.create(name, partitions=PARTITIONS)

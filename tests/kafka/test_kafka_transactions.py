@@ -9,7 +9,9 @@ import aiokafka
 import pytest
 from confluent_kafka import OFFSET_BEGINNING, Consumer, KafkaError, KafkaException, Producer, TopicPartition
 
-from corgi.server.local import LocalCluster
+from process_cluster import ProcessCluster
+
+pytestmark = pytest.mark.long
 
 PARTITIONS = 3
 
@@ -55,7 +57,7 @@ def read(servers: str, topic: str, isolation: str) -> list[int]:
 
 
 @pytest.fixture
-def made(cluster: LocalCluster, topic: str) -> str:
+def made(cluster: ProcessCluster, topic: str) -> str:
     """Create a topic with partitions in several Paxos groups."""
     consumer = Consumer({"bootstrap.servers": cluster.kafka, "group.id": "none"})
     consumer.list_topics(topic, 10)
@@ -64,7 +66,7 @@ def made(cluster: LocalCluster, topic: str) -> str:
     return topic
 
 
-def test_only_committed_records_are_visible(cluster: LocalCluster, made: str) -> None:
+def test_only_committed_records_are_visible(cluster: ProcessCluster, made: str) -> None:
     producer = transactional(cluster.kafka, f"name-{made}")
     for number in range(4):
         producer.begin_transaction()
@@ -80,7 +82,7 @@ def test_only_committed_records_are_visible(cluster: LocalCluster, made: str) ->
     assert set(everything) <= set(range(40))
 
 
-def test_open_transaction_becomes_visible_at_commit(cluster: LocalCluster, made: str) -> None:
+def test_open_transaction_becomes_visible_at_commit(cluster: ProcessCluster, made: str) -> None:
     producer = transactional(cluster.kafka, f"name-{made}")
     producer.begin_transaction()
     publish(producer, made, range(10))
@@ -91,7 +93,7 @@ def test_open_transaction_becomes_visible_at_commit(cluster: LocalCluster, made:
     assert read(cluster.kafka, made, "read_committed") == list(range(10))
 
 
-def test_zombie_is_fenced_and_its_transaction_aborted(cluster: LocalCluster, made: str) -> None:
+def test_zombie_is_fenced_and_its_transaction_aborted(cluster: ProcessCluster, made: str) -> None:
     zombie = transactional(cluster.kafka, f"name-{made}")
     zombie.begin_transaction()
     publish(zombie, made, range(10))
@@ -106,7 +108,7 @@ def test_zombie_is_fenced_and_its_transaction_aborted(cluster: LocalCluster, mad
     assert read(cluster.kafka, made, "read_committed") == list(range(10, 20))
 
 
-def test_a_transaction_that_is_open_for_too_long_is_aborted(cluster: LocalCluster, made: str) -> None:
+def test_a_transaction_that_is_open_for_too_long_is_aborted(cluster: ProcessCluster, made: str) -> None:
     producer = transactional(cluster.kafka, f"name-{made}", **{"transaction.timeout.ms": 1_000})
     producer.begin_transaction()
     publish(producer, made, range(10))
@@ -124,7 +126,7 @@ def test_a_transaction_that_is_open_for_too_long_is_aborted(cluster: LocalCluste
     assert read(cluster.kafka, made, "read_committed") == list(range(100, 110))
 
 
-def test_a_timeout_beyond_what_is_allowed_is_refused(cluster: LocalCluster, topic: str) -> None:
+def test_a_timeout_beyond_what_is_allowed_is_refused(cluster: ProcessCluster, topic: str) -> None:
     producer = Producer(
         {"bootstrap.servers": cluster.kafka, "transactional.id": f"name-{topic}", "transaction.timeout.ms": 900_001}
     )
@@ -133,7 +135,7 @@ def test_a_timeout_beyond_what_is_allowed_is_refused(cluster: LocalCluster, topi
     assert refused.value.args[0].code() == KafkaError.INVALID_TRANSACTION_TIMEOUT
 
 
-async def test_aiokafka_commits_and_aborts(cluster: LocalCluster, made: str) -> None:
+async def test_aiokafka_commits_and_aborts(cluster: ProcessCluster, made: str) -> None:
     producer = aiokafka.AIOKafkaProducer(bootstrap_servers=cluster.kafka, transactional_id=f"name-{made}")
     await producer.start()
     try:
@@ -221,7 +223,7 @@ def committed(consumer: Consumer, topic: str) -> list[TopicPartition]:
 
 
 @pytest.mark.parametrize("killed", [False, True], ids=["calm", "a node killed"])
-def test_records_and_checkpoints_of_a_group_move_together(cluster: LocalCluster, made: str, killed: bool) -> None:
+def test_records_and_checkpoints_of_a_group_move_together(cluster: ProcessCluster, made: str, killed: bool) -> None:
     source, target, count = made, f"{made}-copy", 120
     producer = Producer({"bootstrap.servers": cluster.kafka})
     producer.list_topics(target, 10)
@@ -243,7 +245,7 @@ def test_records_and_checkpoints_of_a_group_move_together(cluster: LocalCluster,
     assert read(cluster.kafka, target, "read_committed") == list(range(count))
 
 
-def test_checkpoints_of_an_aborted_transaction_do_not_move(cluster: LocalCluster, made: str) -> None:
+def test_checkpoints_of_an_aborted_transaction_do_not_move(cluster: ProcessCluster, made: str) -> None:
     producer = transactional(cluster.kafka, f"name-{made}")
     consumer = Consumer({"bootstrap.servers": cluster.kafka, "group.id": f"group-{made}"})
     try:

@@ -18,6 +18,8 @@ from corgi.runtime.password_worker import PasswordWorker
 from corgi.testing import embedded
 from corgi.testing.embedded import Broker
 
+pytestmark = pytest.mark.long
+
 HANDSHAKE, AUTHENTICATE, METADATA = 17, 36, 3
 TOKEN = b"\0alice\0" + PASSWORD.encode()
 WRONG = b"\0alice\0wrong"

@@ -9,7 +9,9 @@ from confluent_kafka import Consumer, KafkaError, KafkaException, Producer, Topi
 from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, ConfigResource, NewTopic, ResourceType
 
 from corgi.client.corgi import connect
-from corgi.server.local import LocalCluster
+from process_cluster import ProcessCluster
+
+pytestmark = pytest.mark.long
 
 WAIT_S = 20
 PARTITIONS = 3
@@ -22,7 +24,7 @@ def result(futures: dict[Any, Any]) -> Any:
 
 
 @pytest.fixture
-def made(cluster: LocalCluster, topic: str) -> str:
+def made(cluster: ProcessCluster, topic: str) -> str:
     """An in-memory topic."""
     admin = AdminClient({"bootstrap.servers": cluster.kafka})
     new = NewTopic(topic, PARTITIONS, replication_factor=3, config={"corgi.durability": "memory"})
@@ -40,7 +42,7 @@ def change(admin: AdminClient, topic: str, key: str, value: str) -> None:
     result(admin.incremental_alter_configs([ConfigResource(ResourceType.TOPIC, topic, incremental_configs=[entry])]))
 
 
-async def test_durability_is_reported_and_immutable(cluster: LocalCluster, made: str) -> None:
+async def test_durability_is_reported_and_immutable(cluster: ProcessCluster, made: str) -> None:
     admin = AdminClient({"bootstrap.servers": cluster.kafka})
     found = configs(admin, made)
     assert (found["corgi.durability"], found["flush.messages"]) == ("memory", str(2**63 - 1))
@@ -58,7 +60,7 @@ async def test_durability_is_reported_and_immutable(cluster: LocalCluster, made:
     assert (found["corgi.durability"], found["retention.ms"], found["cleanup.policy"]) == ("memory", "-1", "compact")
 
 
-def test_default_is_synced_and_invalid_durability_is_refused(cluster: LocalCluster, topic: str) -> None:
+def test_default_is_synced_and_invalid_durability_is_refused(cluster: ProcessCluster, topic: str) -> None:
     admin = AdminClient({"bootstrap.servers": cluster.kafka})
     with pytest.raises(KafkaException, match=r"corgi\.durability must be fsync or memory"):
         result(admin.create_topics([NewTopic(topic, 1, config={"corgi.durability": "tape"})]))
@@ -67,7 +69,7 @@ def test_default_is_synced_and_invalid_durability_is_refused(cluster: LocalClust
     assert (found["corgi.durability"], found["flush.messages"]) == ("fsync", "1")
 
 
-def test_group_consumes_a_memory_topic(cluster: LocalCluster, made: str) -> None:
+def test_group_consumes_a_memory_topic(cluster: ProcessCluster, made: str) -> None:
     producer = Producer({"bootstrap.servers": cluster.kafka, "enable.idempotence": True, "linger.ms": 0})
     partitions = producer.list_topics(made, WAIT_S).topics[made].partitions
     assert {partition.leader for partition in partitions.values()} <= {1, 2, 3}
@@ -98,7 +100,7 @@ def test_group_consumes_a_memory_topic(cluster: LocalCluster, made: str) -> None
         consumer.close()
 
 
-def test_only_transactions_with_a_memory_topic_are_refused(cluster: LocalCluster, made: str, topic: str) -> None:
+def test_only_transactions_with_a_memory_topic_are_refused(cluster: ProcessCluster, made: str, topic: str) -> None:
     sure = f"{topic}-sure"
     admin = AdminClient({"bootstrap.servers": cluster.kafka})
     result(admin.create_topics([NewTopic(sure, PARTITIONS)]))

@@ -7,7 +7,9 @@ from foreign import CLIENTS, Member, run, until
 from group_support import PARTITIONS, coordinator_of, publish
 from keyed_records import COUNT, by_key, keys_of, read_by_confluent
 
-from corgi.server.local import LocalCluster
+from process_cluster import ProcessCluster
+
+pytestmark = pytest.mark.long
 
 CODECS = [
     ("kafkajs", "none"), ("kafkajs", "gzip"), ("kafka-python", "none"), ("kafka-python", "gzip"),
@@ -17,7 +19,7 @@ PLACES = {"kafkajs"}  # it reports only the offset of a batch's first record
 
 
 @pytest.mark.parametrize(("client", "codec"), CODECS)
-def test_client_publishes_and_reads(cluster: LocalCluster, topic: str, client: str, codec: str) -> None:
+def test_client_publishes_and_reads(cluster: ProcessCluster, topic: str, client: str, codec: str) -> None:
     told = run(client, "copy", cluster.kafka, topic, codec, str(COUNT))
     places = {tuple(place) for place in told["places"]}
     assert len(places) == (len(told["places"]) if client in PLACES else COUNT)
@@ -26,7 +28,7 @@ def test_client_publishes_and_reads(cluster: LocalCluster, topic: str, client: s
 
 
 @pytest.mark.parametrize("client", CLIENTS)
-def test_transactions_are_atomic(cluster: LocalCluster, topic: str, client: str) -> None:
+def test_transactions_are_atomic(cluster: ProcessCluster, topic: str, client: str) -> None:
     told = run(client, "transact", cluster.kafka, topic, f"group-{topic}", "4")
     committed = sorted([f"{number}-{partition}" for number in (0, 2) for partition in range(PARTITIONS)] + ["heir"])
     assert sorted(told["read"]) == committed
@@ -35,7 +37,7 @@ def test_transactions_are_atomic(cluster: LocalCluster, topic: str, client: str)
 
 
 @pytest.mark.parametrize("client", [client for client in CLIENTS if client != "kafka-python"])
-def test_client_administers_topics(cluster: LocalCluster, topic: str, client: str) -> None:
+def test_client_administers_topics(cluster: ProcessCluster, topic: str, client: str) -> None:
     assert run(client, "administer", cluster.kafka, topic) == {
         "nodes": 3,
         "refused": "TOPIC_ALREADY_EXISTS",
@@ -49,7 +51,7 @@ def test_client_administers_topics(cluster: LocalCluster, topic: str, client: st
 
 @pytest.mark.parametrize("client", CLIENTS)
 def test_members_share_a_topic_and_survive_a_coordinator_failover(
-    cluster: LocalCluster, topic: str, client: str
+    cluster: ProcessCluster, topic: str, client: str
 ) -> None:
     publish(cluster.kafka, topic, range(30))
     with Member(client, cluster.kafka, topic, topic) as one:

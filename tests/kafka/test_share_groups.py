@@ -15,7 +15,9 @@ from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, C
 from foreign import command, environment
 
 from corgi.client.corgi import connect
-from corgi.server.local import LocalCluster
+from process_cluster import ProcessCluster
+
+pytestmark = pytest.mark.long
 
 KEYS = 100
 MESSAGES = 2_000
@@ -68,7 +70,7 @@ class Sharer:
 
 @pytest.mark.parametrize("clients", [("java", "franz-go", "librdkafka")])
 def test_members_of_all_clients_take_each_message_once_in_the_order_of_its_key(
-    cluster: LocalCluster, topic: str, clients: tuple[str, ...]
+    cluster: ProcessCluster, topic: str, clients: tuple[str, ...]
 ) -> None:
     """Some messages are released once, and some rejected. One member of each client is killed, and a node."""
     asyncio.run(_publish(cluster, topic, range(MESSAGES // 2)))
@@ -92,7 +94,7 @@ def test_members_of_all_clients_take_each_message_once_in_the_order_of_its_key(
 
 
 @pytest.mark.timeout(300)
-def test_a_rolling_restart_stalls_no_key(cluster: LocalCluster, topic: str) -> None:
+def test_a_rolling_restart_stalls_no_key(cluster: ProcessCluster, topic: str) -> None:
     """Workers and share consumers are busy throughout. A stalled key would wait 30 s for its lock or session."""
     asyncio.run(_publish(cluster, topic, range(KEYS)))
     _configure(cluster.kafka, "app", {"share.record.lock.duration.ms": "30000"})  # another test shortens it
@@ -112,7 +114,7 @@ def test_a_rolling_restart_stalls_no_key(cluster: LocalCluster, topic: str) -> N
         assert max(finished[value] - at for value, at in published.items()) < STALL_S
 
 
-async def _restart_under_load(cluster: LocalCluster, topic: str) -> tuple[dict[int, float], list[tuple[int, float]]]:
+async def _restart_under_load(cluster: ProcessCluster, topic: str) -> tuple[dict[int, float], list[tuple[int, float]]]:
     """Return when each value was published, and when the workers handled it."""
     published: dict[int, float] = {}
     handled: list[tuple[int, float]] = []
@@ -147,7 +149,7 @@ async def _restart_under_load(cluster: LocalCluster, topic: str) -> tuple[dict[i
     return published, handled
 
 
-def test_read_committed_waits_for_open_transactions_and_skips_aborted_ones(cluster: LocalCluster, topic: str) -> None:
+def test_read_committed_waits_for_open_transactions_and_skips_aborted_ones(cluster: ProcessCluster, topic: str) -> None:
     servers = {"bootstrap.servers": cluster.kafka}
     admin = AdminClient(servers)
     admin.create_topics([NewTopic(topic, 1)])[topic].result(WAIT_S)
@@ -189,7 +191,7 @@ def test_read_committed_waits_for_open_transactions_and_skips_aborted_ones(clust
         asyncio.run(_until_no_lag(cluster, f"{topic}-read_committed", consumers["read_committed"]))
 
 
-async def _until_no_lag(cluster: LocalCluster, group: str, consumer: ShareConsumer) -> None:
+async def _until_no_lag(cluster: ProcessCluster, group: str, consumer: ShareConsumer) -> None:
     """Aborted messages and transaction markers are settled too, although no member receives them."""
     async with asyncio.timeout(WAIT_S), connect(cluster.native) as mq:
         while (await mq.groups.describe(group)).lag:
@@ -205,20 +207,20 @@ def _configure(servers: str, name: str, settings: dict[str, str]) -> None:
         done.result(WAIT_S)
 
 
-async def _publish(cluster: LocalCluster, topic: str, values: range) -> None:
+async def _publish(cluster: ProcessCluster, topic: str, values: range) -> None:
     async with connect(cluster.native) as mq:
         await mq.topics.create(topic, partitions=3, queues=True, exist_ok=True)
         (await mq.publish_many(topic, [(f"k{value % KEYS}", b"%d" % value) for value in values])).raise_first()
 
 
-async def _until_settled(cluster: LocalCluster, topic: str) -> None:
+async def _until_settled(cluster: ProcessCluster, topic: str) -> None:
     """Wait until all messages are settled. A member prints an acknowledgement before its next fetch sends it."""
     async with asyncio.timeout(WAIT_S), connect(cluster.native) as mq:
         while (await mq.queues.list(topic, group="app")).total:  # noqa: ASYNC110 - nodes must be polled
             await asyncio.sleep(POLL_S)
 
 
-async def _rejected(cluster: LocalCluster, topic: str) -> None:
+async def _rejected(cluster: ProcessCluster, topic: str) -> None:
     """Check that the dead-letter topic holds exactly the rejected messages."""
     async with connect(cluster.native) as mq:
         dead = [int(message.value) async for message in mq.replay(f"{topic}.dead.app", end="latest")]

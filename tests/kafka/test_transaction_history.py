@@ -18,7 +18,9 @@ from confluent_kafka import OFFSET_BEGINNING, Consumer, KafkaException, Producer
 
 from corgi.history.model import FAILED, NEVER, OK, UNKNOWN, History, Partition, Read, Transaction
 from corgi.history.verdicts import verify
-from corgi.server.local import LocalCluster, LocalOptions
+from process_cluster import ProcessCluster
+
+pytestmark = pytest.mark.long
 
 TOPIC = "acts"
 PARTITIONS = 3
@@ -28,8 +30,8 @@ PATIENCE_S = 30
 
 
 @pytest.fixture
-def cluster(tmp_path: Path) -> Iterator[LocalCluster]:
-    with LocalCluster(LocalOptions(folder=tmp_path / "cluster", nodes=3, groups=4, kafka_port=0)) as running:
+def cluster(tmp_path: Path) -> Iterator[ProcessCluster]:
+    with ProcessCluster(tmp_path / "cluster", nodes=3, groups=4, kafka_port=0) as running:
         yield running
 
 
@@ -157,7 +159,7 @@ async def drained(servers: str) -> dict[Partition, list[tuple[int, str]]]:
         await consumer.stop()
 
 
-def test_transactions_are_atomic_while_nodes_are_killed(cluster: LocalCluster) -> None:
+def test_transactions_are_atomic_while_nodes_are_killed(cluster: ProcessCluster) -> None:
     Producer({"bootstrap.servers": cluster.kafka}).list_topics(TOPIC, 10)
     over, looked = threading.Event(), threading.Event()
     actors = [Actor(f"actor-{i}", cluster.kafka, over) for i in range(PRODUCERS)]

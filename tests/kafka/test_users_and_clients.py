@@ -29,7 +29,9 @@ from foreign import ending, run
 from sasl_world import PASSWORD, credential
 
 from corgi.auth.credentials import MECHANISMS, PLAIN, SCRAM_SHA_256
-from corgi.server.local import LocalCluster, LocalOptions
+from process_cluster import ProcessCluster
+
+pytestmark = pytest.mark.long
 
 WAIT_S = 30
 CONFIGURATION = """
@@ -68,11 +70,10 @@ _numbers = itertools.count(1)
 
 
 @pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ProcessCluster]:
     folder: Path = tmp_path_factory.mktemp("users") / "cluster"
     more = CONFIGURATION.format(weak=credential("SCRAM-SHA-256"), strong=credential("SCRAM-SHA-512"))
-    options = LocalOptions(folder=folder, nodes=3, groups=4, kafka_port=0, configuration=more)
-    with LocalCluster(options) as running:
+    with ProcessCluster(folder, nodes=3, groups=4, kafka_port=0, configuration=more) as running:
         yield running
 
 
@@ -83,7 +84,7 @@ def mine() -> str:
 
 
 def as_user(
-    cluster: LocalCluster, user: str = "alice", password: str = PASSWORD, mechanism: str = SCRAM_SHA_256
+    cluster: ProcessCluster, user: str = "alice", password: str = PASSWORD, mechanism: str = SCRAM_SHA_256
 ) -> dict[str, Any]:
     """Return the librdkafka configuration for a user."""
     return {
@@ -130,7 +131,7 @@ def first_error(configuration: dict[str, Any]) -> int:
 
 
 @pytest.mark.parametrize("mechanism", MECHANISMS)
-def test_librdkafka_logs_in_and_works(cluster: LocalCluster, mine: str, mechanism: str) -> None:
+def test_librdkafka_logs_in_and_works(cluster: ProcessCluster, mine: str, mechanism: str) -> None:
     configuration = as_user(cluster, mechanism=mechanism)
     assert publish(configuration, mine) is None
     assert read(configuration, mine, mine) == b"hello"
@@ -138,24 +139,24 @@ def test_librdkafka_logs_in_and_works(cluster: LocalCluster, mine: str, mechanis
 
 @pytest.mark.parametrize("mechanism", MECHANISMS)
 @pytest.mark.parametrize(("user", "password"), [("alice", "wrong"), ("nobody", PASSWORD)])
-def test_librdkafka_reports_a_failed_login(cluster: LocalCluster, mechanism: str, user: str, password: str) -> None:
+def test_librdkafka_reports_a_failed_login(cluster: ProcessCluster, mechanism: str, user: str, password: str) -> None:
     assert first_error(as_user(cluster, user, password, mechanism)) == KafkaError._AUTHENTICATION
 
 
-def test_librdkafka_reports_the_supported_mechanisms(cluster: LocalCluster) -> None:
+def test_librdkafka_reports_the_supported_mechanisms(cluster: ProcessCluster) -> None:
     configuration = as_user(cluster, mechanism="OAUTHBEARER")
     configuration["enable.sasl.oauthbearer.unsecure.jwt"] = True
     configuration["sasl.oauthbearer.config"] = "principal=alice"
     assert first_error(configuration) == KafkaError._AUTHENTICATION
 
 
-def test_anonymous_client_is_refused(cluster: LocalCluster) -> None:
+def test_anonymous_client_is_refused(cluster: ProcessCluster) -> None:
     client = AdminClient({"bootstrap.servers": cluster.kafka, "log_level": 0})
     with pytest.raises(KafkaException):
         client.list_topics(timeout=2)
 
 
-def test_librdkafka_reports_denied_operations(cluster: LocalCluster, mine: str) -> None:
+def test_librdkafka_reports_denied_operations(cluster: ProcessCluster, mine: str) -> None:
     alice, root = as_user(cluster), as_user(cluster, "root")
     hidden = f"hidden.{mine}"
     assert publish(root, hidden) is None
@@ -175,7 +176,7 @@ def test_librdkafka_reports_denied_operations(cluster: LocalCluster, mine: str) 
     assert hidden in AdminClient(root).list_topics(timeout=WAIT_S).topics
 
 
-def test_transaction_belongs_to_its_user(cluster: LocalCluster, mine: str) -> None:
+def test_transaction_belongs_to_its_user(cluster: ProcessCluster, mine: str) -> None:
     producer = Producer({**as_user(cluster), "transactional.id": "alice"})
     producer.init_transactions(WAIT_S)
     producer.begin_transaction()
@@ -187,7 +188,7 @@ def test_transaction_belongs_to_its_user(cluster: LocalCluster, mine: str) -> No
     assert caught.value.args[0].code() == KafkaError.TRANSACTIONAL_ID_AUTHORIZATION_FAILED
 
 
-def test_administrators_see_rules_and_credentials(cluster: LocalCluster, mine: str) -> None:
+def test_administrators_see_rules_and_credentials(cluster: ProcessCluster, mine: str) -> None:
     root, alice = AdminClient(as_user(cluster, "root")), AdminClient(as_user(cluster))
     every = AclBindingFilter(
         ResourceType.ANY, None, ResourcePatternType.ANY, None, None, AclOperation.ANY, AclPermissionType.ANY
@@ -218,7 +219,7 @@ def test_administrators_see_rules_and_credentials(cluster: LocalCluster, mine: s
 
 
 def of_aiokafka(
-    cluster: LocalCluster, user: str = "alice", password: str = PASSWORD, mechanism: str = SCRAM_SHA_256
+    cluster: ProcessCluster, user: str = "alice", password: str = PASSWORD, mechanism: str = SCRAM_SHA_256
 ) -> dict[str, Any]:
     return {
         "bootstrap_servers": cluster.kafka,
@@ -230,7 +231,7 @@ def of_aiokafka(
 
 
 @pytest.mark.parametrize("mechanism", MECHANISMS)
-async def test_aiokafka_logs_in_and_works(cluster: LocalCluster, mine: str, mechanism: str) -> None:
+async def test_aiokafka_logs_in_and_works(cluster: ProcessCluster, mine: str, mechanism: str) -> None:
     async with asyncio.timeout(WAIT_S):
         configuration = of_aiokafka(cluster, mechanism=mechanism)
         async with aiokafka.AIOKafkaProducer(**configuration, enable_idempotence=True) as producer:
@@ -241,7 +242,7 @@ async def test_aiokafka_logs_in_and_works(cluster: LocalCluster, mine: str, mech
 
 
 @pytest.mark.parametrize("mechanism", MECHANISMS)
-async def test_aiokafka_reports_a_failed_login(cluster: LocalCluster, mechanism: str) -> None:
+async def test_aiokafka_reports_a_failed_login(cluster: ProcessCluster, mechanism: str) -> None:
     producer = aiokafka.AIOKafkaProducer(**of_aiokafka(cluster, password="wrong", mechanism=mechanism))
     try:
         async with asyncio.timeout(WAIT_S):
@@ -251,7 +252,7 @@ async def test_aiokafka_reports_a_failed_login(cluster: LocalCluster, mechanism:
         await producer.stop()
 
 
-async def test_aiokafka_reports_denied_operations(cluster: LocalCluster, mine: str) -> None:
+async def test_aiokafka_reports_denied_operations(cluster: ProcessCluster, mine: str) -> None:
     async with asyncio.timeout(WAIT_S):
         async with aiokafka.AIOKafkaProducer(**of_aiokafka(cluster)) as producer:
             await producer.send_and_wait(mine, b"hello")
@@ -266,7 +267,7 @@ async def test_aiokafka_reports_denied_operations(cluster: LocalCluster, mine: s
 
 
 def by_kafka_python(
-    cluster: LocalCluster, topic: str, group: str, *who: str, wait_ms: int = 20_000
+    cluster: ProcessCluster, topic: str, group: str, *who: str, wait_ms: int = 20_000
 ) -> tuple[dict[str, Any], str]:
     """Run the kafka-python program, and return its result and its log."""
     program = [sys.executable, "-W", "ignore", str(Path(__file__).parent / "clients" / "kafka_python_with_sasl.py")]
@@ -282,12 +283,12 @@ def by_kafka_python(
 
 
 @pytest.mark.parametrize("mechanism", MECHANISMS)
-def test_kafka_python_logs_in_and_works(cluster: LocalCluster, mine: str, mechanism: str) -> None:
+def test_kafka_python_logs_in_and_works(cluster: ProcessCluster, mine: str, mechanism: str) -> None:
     found, _ = by_kafka_python(cluster, mine, mine, mechanism, "alice", PASSWORD)
     assert found == {"read": ["hello"]}
 
 
-def test_kafka_python_reports_a_failed_login(cluster: LocalCluster, mine: str) -> None:
+def test_kafka_python_reports_a_failed_login(cluster: ProcessCluster, mine: str) -> None:
     """It retries until its timeout, and logs the reason."""
     for wait_ms in (1_000, 20_000):  # on a busy machine, the first timeout may end before the login does
         found, log = by_kafka_python(cluster, mine, mine, SCRAM_SHA_256, "alice", "wrong", wait_ms=wait_ms)
@@ -297,7 +298,7 @@ def test_kafka_python_reports_a_failed_login(cluster: LocalCluster, mine: str) -
     assert "SaslAuthenticationFailedError: authentication failed: the user or the password is wrong" in log
 
 
-def test_kafka_python_reports_denied_operations(cluster: LocalCluster, mine: str) -> None:
+def test_kafka_python_reports_denied_operations(cluster: ProcessCluster, mine: str) -> None:
     for topic, group, told in (
         ("not.mine", mine, "TopicAuthorizationFailedError"),
         (mine, "not.mine", "GroupAuthorizationFailedError"),
@@ -311,7 +312,7 @@ FOREIGN = ["kafkajs", "java", "franz-go"]
 
 @pytest.mark.parametrize("mechanism", MECHANISMS)
 @pytest.mark.parametrize("client", FOREIGN)
-def test_clients_of_other_languages_log_in(cluster: LocalCluster, mine: str, client: str, mechanism: str) -> None:
+def test_clients_of_other_languages_log_in(cluster: ProcessCluster, mine: str, client: str, mechanism: str) -> None:
     told = run(client, "copy", cluster.kafka, mine, "none", "20", sasl=f"{mechanism} root {PASSWORD}")
     assert sorted(value for _, value in told["read"]) == sorted(f"value-{i}" for i in range(20))
 
@@ -319,7 +320,7 @@ def test_clients_of_other_languages_log_in(cluster: LocalCluster, mine: str, cli
 @pytest.mark.parametrize("mechanism", [SCRAM_SHA_256, PLAIN])
 @pytest.mark.parametrize("client", ["kafkajs", "java"])
 def test_clients_of_other_languages_report_a_failed_login(
-    cluster: LocalCluster, mine: str, client: str, mechanism: str
+    cluster: ProcessCluster, mine: str, client: str, mechanism: str
 ) -> None:
     """franz-go retries forever, by design."""
     ran = ending(client, "copy", cluster.kafka, mine, "none", "20", sasl=f"{mechanism} root wrong")
@@ -327,7 +328,7 @@ def test_clients_of_other_languages_report_a_failed_login(
     assert "the user or the password is wrong" in ran.stderr
 
 
-def test_franz_go_reports_denied_operations(cluster: LocalCluster) -> None:
+def test_franz_go_reports_denied_operations(cluster: ProcessCluster) -> None:
     ran = ending("franz-go", "copy", cluster.kafka, "not.mine", "none", "20", sasl=f"PLAIN alice {PASSWORD}")
     assert ran.returncode != 0
     assert "authoriz" in ran.stderr.lower()

@@ -16,6 +16,8 @@ from corgi import CorgiError, MirroredTopic
 from corgi.cli.mirror import SourceOptions, _overrides, _progress_bars, _rate
 from corgi.server.ports import reserve_free
 
+pytestmark = pytest.mark.long
+
 
 async def test_from_a_dry_run_to_the_promotion() -> None:
     async with two_clusters(native=False) as world:

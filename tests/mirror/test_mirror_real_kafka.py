@@ -33,6 +33,8 @@ from corgi.server.ports import reserve_free
 from corgi.testing.embedded import Broker, embedded
 from corgi.tls.certificates import Authority, certificate_text, key_text, new_key
 
+pytestmark = pytest.mark.long
+
 EXAMPLE = Path(__file__).resolve().parents[2] / "examples" / "migration" / "flights.py"
 PASSWORD = "secret"
 SECURED = """
@@ -128,6 +130,7 @@ def read_to_the_end(servers: str, topic: str) -> list[int]:
 
 
 @pytest.mark.timeout(900)
+@pytest.mark.campaign
 async def test_real_kafka_is_copied_exactly(kafka: SecuredKafka) -> None:
     compact = {"cleanup.policy": "compact", "segment.ms": "100", "min.cleanable.dirty.ratio": "0.01"}
     topics = {
@@ -180,6 +183,7 @@ async def test_real_kafka_is_copied_exactly(kafka: SecuredKafka) -> None:
 
 
 @pytest.mark.timeout(900)
+@pytest.mark.campaign
 async def test_real_kafka_with_tls_sasl_and_acls(kafka: SecuredKafka) -> None:
     kafka.create("secured", 2, {"unclean.leader.election.enable": "true"})
     await send(kafka.servers, "secured", 10)
@@ -229,6 +233,7 @@ async def test_real_kafka_with_tls_sasl_and_acls(kafka: SecuredKafka) -> None:
 
 
 @pytest.mark.timeout(900)
+@pytest.mark.campaign
 async def test_real_kafka_that_loses_its_end_is_noticed(kafka: SecuredKafka) -> None:
     """A partition with one replica loses its folder, and then grows past the copy's end in a new leader epoch."""
     kafka.create("lossy", 1, {"min.insync.replicas": "1"}, replica_assignment=[[3]])
@@ -261,6 +266,7 @@ async def test_real_kafka_that_loses_its_end_is_noticed(kafka: SecuredKafka) -> 
 
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("source", ["corgi", "kafka"])
+@pytest.mark.campaign
 def test_the_flights_are_migrated(source: str, request: pytest.FixtureRequest) -> None:
     options = ["--from", request.getfixturevalue("kafka").servers] if source == "kafka" else []
     done = subprocess.run([sys.executable, EXAMPLE, *options], capture_output=True, text=True, timeout=600, check=False)

@@ -29,6 +29,8 @@ from corgi.mirror.promotion import Missing
 from corgi.mirror.target import Target, Write
 from corgi.testing.embedded import Broker, embedded
 
+pytestmark = pytest.mark.long
+
 _numbers = count(1)
 
 

@@ -39,6 +39,8 @@ from corgi.gateway.serving import serve
 from corgi.gateway.sqs.endpoint import ACTIONS
 from corgi.testing.embedded import Broker
 
+pytestmark = pytest.mark.long
+
 PATIENCE_S = 30.0
 DENIED = "permission-denied"
 # The requests that store nothing. The handlers of the last two authorize them, so ``World.state`` covers those.

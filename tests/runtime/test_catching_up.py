@@ -5,6 +5,7 @@ from __future__ import annotations
 import shutil
 from pathlib import Path
 
+import pytest
 from net_world import CLUSTER
 from three_drivers import SEGMENT_BYTES, trio
 
@@ -13,6 +14,8 @@ from corgi.base.ids import NodeId
 from corgi.base.limits import KIB
 from corgi.runtime.folder import Folder
 from corgi.runtime.segments import segment_numbers
+
+pytestmark = pytest.mark.long
 
 
 async def test_a_lost_disk_recovers_by_snapshot_and_backfill(tmp_path: Path) -> None:

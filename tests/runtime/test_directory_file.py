@@ -4,6 +4,8 @@ import asyncio
 import os
 from pathlib import Path
 
+import pytest
+
 from corgi.auth.security import Security
 from corgi.auth.tokens import RECOVERY_FILE, digest_of
 from corgi.base.directory import EMPTY, Directory, TokenRecord, UserRecord
@@ -14,6 +16,8 @@ from corgi.runtime.directory_file import DirectoryFile
 from corgi.runtime.drive import Driver
 from corgi.runtime.folder import USERS as FILE
 from corgi.runtime.folder import Folder
+
+pytestmark = pytest.mark.long
 
 CLUSTER = b"c" * 16
 TOKEN = TokenRecord(digest_of(b"corgi_x"), "admin", 2**60)

@@ -29,6 +29,8 @@ from corgi.runtime import segments
 from corgi.runtime.disk import DiskLog, DiskOptions
 from corgi.runtime.segments import segment_path
 
+pytestmark = pytest.mark.long
+
 
 async def written(folder: Path, settings: DiskOptions = SMALL, *, size: int = 2000) -> list[LogRecord]:
     """Write and close a log of 100 records that spans several segments."""

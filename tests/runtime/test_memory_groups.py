@@ -36,6 +36,8 @@ from corgi.server.assemble import Mode, open_folder
 from corgi.server.config import ServerConfig
 from corgi.state.outcomes import Outcome
 
+pytestmark = pytest.mark.long
+
 SEGMENT_BYTES = 256 * KIB
 GROUPS, MEMORY_GROUPS = 2, 2
 MESSAGES = 20

@@ -8,6 +8,8 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.long
+
 PATIENCE_S = 240.0
 
 LIKE_MACOS = """

@@ -26,6 +26,8 @@ from corgi.wire.frame import encode_frame
 from corgi.wire.messages import ErrorReply
 from corgi.wire.receiver import Scratch
 
+pytestmark = pytest.mark.long
+
 BEATS = Heartbeat(1, 0, 0, 0, ())
 COMMIT = Commit(GroupId(1), Ballot(65537), Slot(9))
 

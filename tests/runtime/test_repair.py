@@ -19,6 +19,8 @@ from corgi.base.limits import MIB
 from corgi.broker.storage import repair
 from corgi.runtime.segments import segment_path
 
+pytestmark = pytest.mark.long
+
 
 def flip(wal: Path, position: int) -> None:
     segment, offset = divmod(position, SEGMENT_BYTES)

@@ -15,15 +15,15 @@ from typing import Any
 import corgi
 from corgi.cli.main import main
 from corgi.client.admin.health import check_health
-from corgi.server.local import LocalCluster, LocalOptions
 from corgi.server.local_node import LocalNode
+from process_cluster import ProcessCluster
 
 PATIENCE_S = 60.0
 
 
-class FixedCommandCluster(LocalCluster):
+class FixedCommandCluster(ProcessCluster):
     def __init__(self, folder: Path, nodes: int = 3, **options: Any) -> None:
-        super().__init__(LocalOptions(folder=folder, nodes=nodes, groups=2, **options))
+        super().__init__(folder, nodes=nodes, groups=2, **options)
         self.flag = "--bootstrap-if-empty"
 
     def launch(self, node: LocalNode, arguments: Sequence[str]) -> subprocess.Popen[str]:

@@ -21,8 +21,10 @@ from corgi.cli.main import main
 from corgi.client.blocking.corgi import connect
 from corgi.client.transport import dialing
 from corgi.runtime.handshake import DATA, check_hello, make_hello
-from corgi.server.local import LocalCluster, LocalOptions
 from corgi.server.ports import reserve_free
+from process_cluster import ProcessCluster
+
+pytestmark = pytest.mark.long
 
 
 def test_a_dial_that_reaches_another_member_is_refused_before_it_replaces_a_link() -> None:
@@ -34,7 +36,7 @@ def test_a_dial_that_reaches_another_member_is_refused_before_it_replaces_a_link
 
 
 def test_founding_nodes_rejoin_from_new_addresses_that_only_they_know(tmp_path: Path) -> None:
-    with reserve_free(2) as free, LocalCluster(LocalOptions(folder=tmp_path, nodes=2, groups=1)) as cluster:
+    with reserve_free(2) as free, ProcessCluster(tmp_path, nodes=2, groups=1) as cluster:
         for number, port in zip((2, 1), free.ports, strict=True):
             node = cluster.node(number)
             cluster.kill(number)
@@ -70,8 +72,7 @@ def test_addresses_are_reported_to_peers_only_from_level_3() -> None:
 
 @pytest.mark.parametrize(("moves", "stays"), [(1, 2), (2, 1)])
 def test_clients_get_the_new_address_of_a_founding_node(tmp_path: Path, moves: int, stays: int) -> None:
-    options = LocalOptions(folder=tmp_path, nodes=2, groups=1, kafka_port=0)
-    with reserve_free(2) as free, LocalCluster(options) as cluster:
+    with reserve_free(2) as free, ProcessCluster(tmp_path, nodes=2, groups=1, kafka_port=0) as cluster:
         node, other = cluster.node(moves), cluster.node(stays)
         assert node.kafka_port.to_bytes(4) in kafka_metadata(other.kafka)  # now cached
         cluster.kill(moves)
@@ -100,8 +101,11 @@ def server(log: Path, *flags: str) -> Iterator[subprocess.Popen[bytes]]:
 
 def test_a_node_joins_moves_and_is_removed_without_a_warning(tmp_path: Path) -> None:
     log, data = tmp_path / "joined.log", ("--data", str(tmp_path / "joined"))
-    options = LocalOptions(folder=tmp_path / "c", nodes=2, groups=1)
-    with reserve_free(2) as free, LocalCluster(options) as cluster, connect(cluster.native) as mq:
+    with (
+        reserve_free(2) as free,
+        ProcessCluster(tmp_path / "c", nodes=2, groups=1) as cluster,
+        connect(cluster.native) as mq,
+    ):
         old, new = (f"127.0.0.1:{port}" for port in free.ports)
         logs = {path: len(path.read_text()) for path in (node.log for node in cluster.nodes)}
         with server(log, *data, "--listen", old, "--join", cluster.native, "--token", mq.nodes.invite()):
@@ -127,8 +131,8 @@ def test_a_client_skips_a_dns_answer_that_leads_to_another_cluster(
         return [(socket.AF_INET, socket.SOCK_STREAM, 6, "", ("127.0.0.1", one)) for one in found]
 
     with (
-        LocalCluster(LocalOptions(folder=tmp_path / "ours", nodes=1, groups=1)) as ours,
-        LocalCluster(LocalOptions(folder=tmp_path / "theirs", nodes=1, groups=1)) as theirs,
+        ProcessCluster(tmp_path / "ours", nodes=1, groups=1) as ours,
+        ProcessCluster(tmp_path / "theirs", nodes=1, groups=1) as theirs,
         reserve_free(1) as free,
     ):
         node, ports = ours.node(1), [ours.node(1).port]
@@ -154,7 +158,7 @@ def test_a_client_skips_a_dns_answer_that_leads_to_another_cluster(
 def test_a_support_bundle_has_diagnostics_but_no_secrets(tmp_path: Path) -> None:
     config, bundle = tmp_path / "node.toml", tmp_path / "bundle.zip"
     config.write_text('node = 1\npassword = "CANARY"\n[[users]]\nname = "a"\ncredentials = ["CANARY"]\n')
-    with LocalCluster(LocalOptions(folder=tmp_path / "c", nodes=1, groups=1)) as cluster, connect(cluster.native) as mq:
+    with ProcessCluster(tmp_path / "c", nodes=1, groups=1) as cluster, connect(cluster.native) as mq:
         mq.topics.create("orders", partitions=1)
         mq.publish("orders", b"CANARY", key="CANARY")
         assert main(["support-bundle", "--file", str(bundle), "--config", str(config), "-c", cluster.native]) == 0

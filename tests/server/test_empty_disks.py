@@ -16,7 +16,7 @@ import corgi
 from corgi.base.errors import CorgiError
 
 OLD, NEW = values("a"), values("b")
-pytestmark = pytest.mark.timeout(240)
+pytestmark = [pytest.mark.long, pytest.mark.timeout(240)]
 
 
 def contents(folder: Path) -> dict[Path, tuple[int, int]]:

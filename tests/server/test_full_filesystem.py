@@ -11,7 +11,9 @@ import pytest
 
 from corgi.base.errors import CorgiError
 from corgi.client.blocking.corgi import Corgi, connect
-from corgi.server.local import LocalCluster, LocalOptions
+from process_cluster import ProcessCluster
+
+pytestmark = pytest.mark.long
 
 PATIENCE_S = 60.0
 ROOM_MIB = 48  # for three nodes with segments of 2 MiB
@@ -59,8 +61,10 @@ def full_nodes(mq: Corgi) -> int:
 
 
 def test_a_full_file_system_is_freed_by_shortening_retention(disk: Path) -> None:
-    options = LocalOptions(folder=disk / "cluster", nodes=3, groups=2, program=("corgi.chaos.node_process",))
-    with LocalCluster(options) as cluster, connect(cluster.native, publish_timeout="2s") as mq:
+    with (
+        ProcessCluster(disk / "cluster", nodes=3, groups=2, program=("corgi.chaos.node_process",)) as cluster,
+        connect(cluster.native, publish_timeout="2s") as mq,
+    ):
         mq.topics.create("t", partitions=2)
         assert publish(mq, 1000) == "disk-full"
         until(lambda: full_nodes(mq) >= 2)  # the third node may have free space left that it cannot use

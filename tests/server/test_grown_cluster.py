@@ -17,7 +17,9 @@ import pytest
 from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, ConfigResource, NewTopic
 
 import corgi
-from corgi.server.local import LocalCluster, LocalOptions
+from process_cluster import ProcessCluster
+
+pytestmark = pytest.mark.long
 
 PATIENCE_S = 60.0
 PARTITIONS = (0, 1)  # one in each Paxos group
@@ -26,11 +28,11 @@ VALUES = [b"0", b"1"]
 
 
 def test_cluster_grows_and_replaces_its_nodes_under_load(tmp_path: Path) -> None:
-    with LocalCluster(LocalOptions(folder=tmp_path, nodes=3, groups=2, kafka_port=0)) as cluster:
+    with ProcessCluster(tmp_path, nodes=3, groups=2, kafka_port=0) as cluster:
         asyncio.run(asyncio.wait_for(use(cluster), 4 * PATIENCE_S))
 
 
-async def use(cluster: LocalCluster) -> None:
+async def use(cluster: ProcessCluster) -> None:
     async with corgi.connect(cluster.native, name="tester") as mq:
         await mq.topics.create("inbox", partitions=2, queues=True)  # waits for the feature level that names need
         async with steady_stream(mq, "growing"):
@@ -233,7 +235,7 @@ def kafka_shares(servers: str) -> None:
         consumer.commit_sync(PATIENCE_S)
 
 
-def kafka_administration(cluster: LocalCluster, replicas: list[set[int]]) -> None:
+def kafka_administration(cluster: ProcessCluster, replicas: list[set[int]]) -> None:
     for node in cluster.nodes:
         admin = AdminClient({"bootstrap.servers": node.kafka})
         told = admin.list_topics("orders", PATIENCE_S).topics["orders"].partitions

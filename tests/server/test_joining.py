@@ -14,8 +14,10 @@ from joining_support import PATIENCE_S, wait_until
 
 from corgi.base.errors import CorgiError
 from corgi.client.blocking.corgi import connect
-from corgi.server.local import LocalCluster, LocalOptions
 from corgi.server.ports import reserve_free
+from process_cluster import ProcessCluster
+
+pytestmark = pytest.mark.long
 
 
 @contextmanager
@@ -38,7 +40,7 @@ def test_a_machine_joins_and_another_one_leaves(tmp_path: Path) -> None:
     ports = reserve_free(1)
     place, data = f"127.0.0.1:{ports.ports[0]}", str(tmp_path / "new")
     with (
-        LocalCluster(LocalOptions(folder=tmp_path / "old", nodes=3, groups=3)) as cluster,
+        ProcessCluster(tmp_path / "old", nodes=3, groups=3) as cluster,
         connect(cluster.native) as mq,
     ):
         mq.topics.create("t", partitions=6)

@@ -12,7 +12,10 @@ import pytest
 
 from corgi.base.errors import CorgiError
 from corgi.client.blocking.corgi import connect
-from corgi.server.local import LocalCluster, LocalOptions
+from corgi.server.local import LocalCluster
+from process_cluster import patient_options
+
+pytestmark = pytest.mark.long
 
 PATIENCE_S = 30.0
 
@@ -27,7 +30,7 @@ def wait_until(condition: Callable[[], bool]) -> None:
 
 
 def test_killed_node_restarts_at_its_address(tmp_path: Path) -> None:
-    with LocalCluster(LocalOptions(folder=tmp_path, nodes=3, groups=2)) as cluster:
+    with LocalCluster(patient_options(tmp_path, nodes=3, groups=2)) as cluster:
         node = cluster.node(2)
         before = node.native, node.pid
         cluster.kill(2)
@@ -47,7 +50,7 @@ def test_killed_node_restarts_at_its_address(tmp_path: Path) -> None:
 
 def test_a_node_that_lost_its_disk_rejoins_and_holds_everything_again(tmp_path: Path) -> None:
     """It must not be bootstrapped again, because a node that has lost its votes must not vote."""
-    with LocalCluster(LocalOptions(folder=tmp_path, nodes=3, groups=2)) as cluster:
+    with LocalCluster(patient_options(tmp_path, nodes=3, groups=2)) as cluster:
         with connect(cluster.native) as mq:
             mq.topics.create("t", partitions=2)
             mq.publish_many("t", [b"%d" % n for n in range(500)])
@@ -65,7 +68,7 @@ def test_a_node_that_lost_its_disk_rejoins_and_holds_everything_again(tmp_path: 
 
 
 def test_a_cluster_that_cannot_start_says_why_and_leaves_nothing(tmp_path: Path) -> None:
-    cluster = LocalCluster(LocalOptions(folder=tmp_path, nodes=2))
+    cluster = LocalCluster(patient_options(tmp_path, nodes=2))
     (tmp_path / "node-2").mkdir()
     (tmp_path / "node-2" / "photos").write_text("mine")
     with pytest.raises(CorgiError, match=r"node 2: .* is not empty: it contains 'photos'") as caught:
@@ -78,7 +81,7 @@ def test_a_cluster_that_cannot_start_says_why_and_leaves_nothing(tmp_path: Path)
 
 
 def test_a_topic_is_compacted_though_its_leader_is_killed(tmp_path: Path) -> None:
-    with LocalCluster(LocalOptions(folder=tmp_path, nodes=3, groups=1)) as cluster, connect(cluster.native) as mq:
+    with LocalCluster(patient_options(tmp_path, nodes=3, groups=1)) as cluster, connect(cluster.native) as mq:
         mq.topics.create("t", cleanup="compact", min_cleanable_dirty_ratio=0)
         count = 20_000
         mq.publish_many("t", [(b"%d" % (n % 10), b"%d" % n + bytes(100)) for n in range(count)]).raise_first()

@@ -22,6 +22,8 @@ from corgi.server.example import new_cluster_id
 from corgi.server.metric_catalog import METRICS
 from corgi.server.ports import reserve_free
 
+pytestmark = pytest.mark.long
+
 PATIENCE_S = 30.0
 CLUSTER = new_cluster_id()
 # These need peers, consumers or a certificate.

@@ -24,6 +24,8 @@ from corgi.server.joining import Entry
 from corgi.server.ports import Reservation, reserve_free, reserve_from
 from corgi.server.processes import Machine
 
+pytestmark = pytest.mark.long
+
 
 def ports_in_a_row(count: int) -> Reservation:
     for _ in range(50):
@@ -114,6 +116,7 @@ def test_invalid_setup_is_refused_before_anything_is_created(
     assert not (tmp_path / "data").exists()
 
 
+@pytest.mark.campaign
 def test_the_processes_of_a_secure_machine_share_its_certificate(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -20,8 +20,10 @@ from corgi.base import levels
 from corgi.client.admin.health import survey
 from corgi.client.corgi import Corgi
 from corgi.client.messages import Message
-from corgi.server.local import LocalCluster, LocalOptions
 from corgi.server.local_node import LocalNode
+from process_cluster import ProcessCluster
+
+pytestmark = pytest.mark.long
 
 RELEASES = {"0.1.0": ("dd68ce7", 1), "0.2.0": ("4f92b05", 2), "0.3.0": ("f55f736c", 3)}  # commit and feature level
 HERE = Path(__file__).resolve().parent.parent
@@ -42,12 +44,12 @@ def source_of(commit: str, folder: Path) -> Path:
     return folder / "src"
 
 
-class MixedCluster(LocalCluster):
+class MixedCluster(ProcessCluster):
     """A cluster in which ``old`` determines the release that each node runs."""
 
     def __init__(self, folder: Path, source: Path) -> None:
         environment = {**os.environ, "PYTHONPATH": str(HERE)}
-        super().__init__(LocalOptions(folder=folder, nodes=3, groups=3, environment=environment))
+        super().__init__(folder, nodes=3, groups=3, environment=environment)
         self.source = source
         self.old = {1, 2, 3}
 

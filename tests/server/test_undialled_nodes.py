@@ -7,16 +7,19 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
 from joining_support import wait_until
 
 from corgi.client.blocking.corgi import connect
-from corgi.server.local import LocalCluster, LocalOptions
 from corgi.server.ports import reserve_free
+from process_cluster import ProcessCluster
+
+pytestmark = pytest.mark.long
 
 
 def test_copied_node_is_refused_and_the_original_continues(tmp_path: Path) -> None:
     ports = reserve_free(1)
-    with LocalCluster(LocalOptions(folder=tmp_path / "c", nodes=2, groups=1)) as cluster, connect(cluster.native) as mq:
+    with ProcessCluster(tmp_path / "c", nodes=2, groups=1) as cluster, connect(cluster.native) as mq:
         for node in cluster.nodes:  # the first node dials; the second asks to be dialled (a knock)
             cluster.kill(node.node)
             copy = shutil.copytree(node.folder, tmp_path / f"copy-{node.node}")
@@ -36,7 +39,7 @@ def test_copied_node_is_refused_and_the_original_continues(tmp_path: Path) -> No
 
 
 def test_node_rejoins_after_all_known_peers_were_replaced(tmp_path: Path) -> None:
-    with LocalCluster(LocalOptions(folder=tmp_path, nodes=3, groups=1)) as cluster:
+    with ProcessCluster(tmp_path, nodes=3, groups=1) as cluster:
         away = cluster.node(1)
         known = away.config.read_text()
         cluster.kill(1)

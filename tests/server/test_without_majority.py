@@ -14,12 +14,14 @@ import pytest
 
 from corgi.base.errors import CorgiError
 from corgi.client.corgi import Corgi, connect
-from corgi.server.local import LocalCluster, LocalOptions
+from process_cluster import ProcessCluster
+
+pytestmark = pytest.mark.long
 
 PATIENCE_S = 60.0
 
 
-def corgi(cluster: LocalCluster, *words: str, lines: str = "") -> Any:
+def corgi(cluster: ProcessCluster, *words: str, lines: str = "") -> Any:
     command = [sys.executable, "-m", "corgi", *words, "--cluster", cluster.native, "--output", "json"]
     done = subprocess.run(command, input=lines, capture_output=True, text=True, timeout=PATIENCE_S, check=False)
     assert done.stdout, done.stderr
@@ -51,7 +53,7 @@ def test_a_node_that_does_not_hold_the_group_spools_and_another_one_can_drain_it
             await drained(mq, 4)
             return [message.value async for message in mq.replay("t")]
 
-    with LocalCluster(LocalOptions(tmp_path, nodes=4, groups=1, replicas=3)) as cluster:
+    with ProcessCluster(tmp_path, nodes=4, groups=1, replicas=3) as cluster:
         replicas = corgi(cluster, "topic", "create", "t", "--availability", "available")["partitions"][0]["replicas"]
         others = [cluster.node(number) for number in replicas]
         (last,) = [node for node in cluster.nodes if node not in others]

@@ -30,6 +30,8 @@ from corgi.sim.cluster import Cluster, ClusterOptions
 from corgi.sim.limits import shrunk
 from corgi.sim.world import World
 
+pytestmark = pytest.mark.long
+
 DAY_S = 86_400.0
 MEASURED_DAYS = (*range(8, 16), 26, 27, 28, 29)
 EARLY = 8  # of those days

@@ -6,6 +6,8 @@ import pytest
 
 from corgi.sim.run import Options, run_seed
 
+pytestmark = pytest.mark.long
+
 
 @pytest.mark.parametrize(("seed", "sets"), [(1, False), (3, False), (6, True)])
 def test_cuts_are_consistent_and_complete_under_faults(seed: int, sets: bool) -> None:

@@ -19,6 +19,8 @@ from corgi.sim.report import explain
 from corgi.sim.run import Options, Result, run_seed
 from corgi.sim.world import World
 
+pytestmark = pytest.mark.long
+
 TASK = Task(Options())
 SMALL = ("--nodes", "1", "--short", "--no-groups", "--no-transactions", "--no-classic", "--no-queues", "--no-sets")
 

@@ -28,6 +28,8 @@ from corgi.sim.world import World
 from corgi.state.commands import encode_partition_open
 from corgi.state.outcomes import Outcome
 
+pytestmark = pytest.mark.long
+
 DISK_BYTES_S, LINK_BYTES_S = 5e6, 12.5e6
 VALUE_BYTES_MAX, FLIGHT_BYTES_MAX = limits.VALUE_BYTES_MAX // 100, limits.FLIGHT_BYTES_MAX // 100
 LARGE, SMALL = 75_000, 100

@@ -6,12 +6,14 @@ import asyncio
 from collections import Counter
 
 import pytest
-from breadth import CAMPAIGN
 
 from corgi.sim.clients.machines import Machine
 from corgi.sim.clients.transactions import TransactionalClient
 from corgi.sim.focus import FOCUSES, Scenario
 from corgi.sim.run import Options, run_seed
+from effort import CAMPAIGN
+
+pytestmark = pytest.mark.long
 
 
 @pytest.mark.timeout(900)

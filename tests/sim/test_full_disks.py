@@ -9,6 +9,8 @@ from corgi.base import errors
 from corgi.base.ids import NodeId
 from corgi.wire.messages import CreateTopic
 
+pytestmark = pytest.mark.long
+
 NODES = (NodeId(1), NodeId(2), NodeId(3))
 
 

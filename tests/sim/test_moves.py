@@ -23,6 +23,8 @@ from corgi.state.nodes import GroupPlacement, NodeRecord, encode_changes, node_c
 from corgi.wire.messages import CreateTopic
 from corgi.wire.node_messages import RemoveNode
 
+pytestmark = pytest.mark.long
+
 MEMORY = BUSY + 1
 
 

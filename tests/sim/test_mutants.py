@@ -1,15 +1,15 @@
 """Mutation tests: the simulator detects each deliberate protocol bug, by name, within a given number of seeds."""
 
 import pytest
-from breadth import CAMPAIGN
 from tools.mutant_seeds import caught_by, recorded
 
 from corgi.sim.mutants import MUTANTS
 from corgi.sim.mutants.failover import FAILOVER_MUTANTS
 from corgi.sim.mutants.jobs import JOB_MUTANTS
 from corgi.sim.run import run_seed
+from effort import CAMPAIGN
 
-pytestmark = pytest.mark.timeout(900)
+pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 
 
 # Mutants that take more than a few seconds to detect, or are rarely detected, run only in campaigns.

@@ -16,6 +16,8 @@ from corgi.sim.process import Process
 from corgi.sim.world import World
 from corgi.wire.node_messages import DrainNode, RemoveNode
 
+pytestmark = pytest.mark.long
+
 
 class Spread:
     """An idle cluster in which only some nodes host groups. It also acts as the operator's session."""

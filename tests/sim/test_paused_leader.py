@@ -16,6 +16,8 @@ from corgi.sim.clients.sessions import Connections
 from corgi.sim.cluster import Cluster, ClusterOptions
 from corgi.sim.world import World
 
+pytestmark = pytest.mark.long
+
 INTERVAL_S = 1 / 16
 OUTAGE_S = 2.6
 CALM_S = 0.5

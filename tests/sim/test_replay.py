@@ -5,10 +5,12 @@ import os
 import subprocess
 import sys
 
-from breadth import in_campaigns
+import pytest
 
 from corgi.sim.run import Options, run_seed
 from corgi.sim.world import World
+
+pytestmark = pytest.mark.long
 
 SEED = 6
 # Enable every kind of client.
@@ -30,12 +32,12 @@ def test_a_seed_gives_one_trace_hash_under_any_hash_seed() -> None:
     assert len(here.transcript) > 1000
 
 
-@in_campaigns
+@pytest.mark.campaign
 def test_other_seeds_give_other_traces() -> None:
     assert run_seed(SEED, GROUPS).trace_hash != run_seed(SEED + 1, GROUPS).trace_hash
 
 
-@in_campaigns
+@pytest.mark.campaign
 def test_run_leaks_no_state() -> None:
     """A leak would add up, because thousands of seeds run in one process."""
     before = {id(one): one for one in gc.get_objects() if isinstance(one, World)}  # left by other tests

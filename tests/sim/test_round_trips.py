@@ -25,6 +25,8 @@ from corgi.sim.cluster import Cluster, ClusterOptions
 from corgi.sim.network import NetworkOptions
 from corgi.sim.world import World
 
+pytestmark = pytest.mark.long
+
 TRIP_S = 0.020  # round-trip time between two nodes
 HERE = NodeId(1)  # the node next to the client
 GROUPS = 8

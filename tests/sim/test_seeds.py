@@ -8,15 +8,15 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from breadth import CAMPAIGN
 
 from corgi.sim.clients.queue_features import JOBS, ONCE, draw_features
 from corgi.sim.faults import KINDS
 from corgi.sim.report import explain
 from corgi.sim.run import OPERATIONS_PER_S, Options, run_suite
 from corgi.sim.world import World
+from effort import CAMPAIGN
 
-pytestmark = pytest.mark.timeout(900)
+pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 
 SEEDS, CHUNK = (200, 20) if CAMPAIGN else (5, 5)
 FAILED_ONCE = [

@@ -9,6 +9,8 @@ from corgi.broker.topics import compaction
 from corgi.sim import limits
 from corgi.state import settled, snapshot
 
+pytestmark = pytest.mark.long
+
 
 def test_every_listed_limit_exists() -> None:
     assert limits.unknown() == []

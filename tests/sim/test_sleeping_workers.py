@@ -18,6 +18,8 @@ from corgi.sim.clients.sessions import Connections
 from corgi.sim.cluster import Cluster, ClusterOptions
 from corgi.sim.world import World
 
+pytestmark = pytest.mark.long
+
 SESSION_S = 3.0
 ASLEEP_S = SESSION_S  # after its last job
 

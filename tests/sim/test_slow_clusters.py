@@ -12,6 +12,8 @@ from corgi.broker.election.leadership import RETURN_AFTER_S
 from corgi.sim.cluster import Cluster, ClusterOptions
 from corgi.sim.world import World
 
+pytestmark = pytest.mark.long
+
 GROUPS = 4
 EVERY_S = 0.03
 START_S = RETURN_AFTER_S + 3.0  # by then each group has its preferred leader

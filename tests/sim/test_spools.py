@@ -26,6 +26,8 @@ from corgi.sim.cluster import CLUSTER, Cluster, ClusterOptions
 from corgi.sim.world import World
 from corgi.wire.spool_messages import Spool, SpoolReply
 
+pytestmark = pytest.mark.long
+
 
 class Story:
     """A cluster and a client. The topic "t" initially holds message 0."""

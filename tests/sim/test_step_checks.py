@@ -6,7 +6,6 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
-from breadth import in_campaigns
 
 from corgi.history import checks, gaps, registers, verdicts
 from corgi.sim import report
@@ -16,6 +15,8 @@ from corgi.sim.checks.messages import MessageChecks
 from corgi.sim.checks.votes import Votes
 from corgi.sim.run import Options, run_seed
 
+pytestmark = pytest.mark.long
+
 WATCHING = (
     (Ledger, ("synced", "turn_ended", "answered")),
     (Votes, ("heard",)),
@@ -24,7 +25,7 @@ WATCHING = (
 OPTIONS = Options(groups=True, transactions=True, nodes=3, faults=("kill", "isolate", "power", "wipe"))
 
 
-@in_campaigns
+@pytest.mark.campaign
 def test_checkers_do_not_change_a_run(monkeypatch: pytest.MonkeyPatch) -> None:
     watched = run_seed(7, OPTIONS)
     for owner, names in WATCHING:
@@ -36,7 +37,7 @@ def test_checkers_do_not_change_a_run(monkeypatch: pytest.MonkeyPatch) -> None:
     assert unwatched.trace_hash == watched.trace_hash
 
 
-@in_campaigns
+@pytest.mark.campaign
 def test_checker_that_uses_randomness_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     turn_ended: Callable[..., None] = Ledger.turn_ended
 

@@ -23,6 +23,8 @@ from corgi.paxos.messages import AskSnapshot, SnapshotPart
 from corgi.sim.snapshots import SimSnapshots
 from corgi.wire.messages import CreateTopic
 
+pytestmark = pytest.mark.long
+
 
 def test_idle_groups_do_not_pin_segments() -> None:
     """Idle groups pin no segment and lose no promise or vote. The checkers verify this after each restart."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from random import Random
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from snapshot_support import joined, restore
@@ -28,6 +29,8 @@ from corgi.state.machine import Machine
 from corgi.state.snapshot import Capture
 from corgi.state.transaction_records import encode_record
 from corgi.state.transaction_rules import StagedCheckpoint, encode_marker, encode_transaction_open
+
+pytestmark = pytest.mark.long
 
 PARTITIONS = (3, 11, 19)
 

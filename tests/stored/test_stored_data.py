@@ -13,8 +13,11 @@ import pytest
 import corgi
 from corgi.base import levels
 from corgi.base.errors import CorgiError
-from corgi.server.local import IDENTITY_FILE, LocalCluster, LocalOptions
+from corgi.server.local import IDENTITY_FILE
+from process_cluster import ProcessCluster
 from stored.make import DONE, KEYS, MESSAGES
+
+pytestmark = pytest.mark.long
 
 HERE = Path(__file__).resolve().parent
 
@@ -94,9 +97,9 @@ async def test_released_cluster_grows_and_loses_its_first_node(folder: Path) -> 
         cluster.stop(grace_s=0.0)
 
 
-def local_cluster_of(folder: Path) -> LocalCluster:
+def local_cluster_of(folder: Path) -> ProcessCluster:
     told = json.loads((folder / "node.json").read_text())
     held = {"cluster": told["cluster"], "nodes": 1, "groups": told["groups"], "made": True}
     (folder.parent / IDENTITY_FILE).write_text(json.dumps(held))
     folder.rename(folder.with_name("node-1"))
-    return LocalCluster(LocalOptions(folder.parent, nodes=1, groups=told["groups"]))
+    return ProcessCluster(folder.parent, nodes=1, groups=told["groups"])

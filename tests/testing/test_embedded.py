@@ -14,6 +14,8 @@ from corgi import CorgiError
 from corgi.testing.embedded import Broker
 from corgi.testing.plugin import RunningBroker
 
+pytestmark = pytest.mark.long
+
 
 async def test_an_embedded_broker_gives_a_connected_client() -> None:
     async with corgi.embedded(compression="lz4") as mq:

@@ -32,6 +32,8 @@ from corgi.tls.layer import certificate_name
 from corgi.tls.options import TlsOptions
 from corgi.tls.verification import handshake
 
+pytestmark = pytest.mark.long
+
 CA = Authority.create("CA")
 NAME = default_name(1, CLUSTER)
 BAD_DATES = {"not yet valid": {"start": HOUR}, "has expired": {"end": -HOUR / 2}}

@@ -23,6 +23,8 @@ import pytest
 
 from corgi.runtime.folder import LOCK
 
+pytestmark = pytest.mark.long
+
 GUIDE = Path(__file__).parents[2] / "docs" / "guides" / "operations" / "production.md"
 HOSTS = {f"{name}.example": f"192.0.2.{number}" for number, name in enumerate("abcd", 1)}
 WORKSTATION = "192.0.2.9"

@@ -5,11 +5,14 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 
+import pytest
 from celery import Celery
 from tls_world import tls_cluster
 
 import corgi.contrib.celery  # noqa: F401 - registers the URLs
 from corgi.contrib import jobs
+
+pytestmark = pytest.mark.long
 
 
 async def test_tasks_and_results_use_the_tls_settings_of_the_url(tmp_path: Path) -> None:

@@ -26,6 +26,8 @@ from corgi.tls.certificates import Authority, name_of, read_certificates
 from corgi.tls.options import TlsOptions
 from corgi.wire.node_messages import JoinCluster
 
+pytestmark = pytest.mark.long
+
 FILES = {"ca": "ca.crt", "cert": "node.crt", "key": "node.key"}
 
 

@@ -27,6 +27,8 @@ from corgi.wire.client_session import CallerSession
 from corgi.wire.messages import Status
 from corgi.wire.receiver import Scratch
 
+pytestmark = pytest.mark.long
+
 
 def client_hello(context: ssl.SSLContext) -> bytes:
     outgoing = ssl.MemoryBIO()

@@ -25,6 +25,8 @@ from corgi.runtime.issue_time import issued_ms
 from corgi.server.cluster_folder import _new_authority
 from corgi.tls import certificates as x
 
+pytestmark = pytest.mark.long
+
 
 class Secured(NamedTuple):
     cluster: TlsCluster

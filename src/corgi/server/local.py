@@ -73,6 +73,8 @@ class LocalOptions:
 class LocalCluster:
     """Starts, kills, restarts and stops the node processes. As a context manager, it stops them on exit."""
 
+    leaders_timeout_s = LEADERS_TIMEOUT_S
+
     def __init__(self, options: LocalOptions) -> None:
         if not 1 <= options.nodes <= FOUNDERS_MAX:
             raise CorgiError("invalid-argument", f"nodes = {options.nodes}: expected 1 to {FOUNDERS_MAX}")
@@ -124,7 +126,7 @@ class LocalCluster:
             self.ports_known()
             self._write_files()
             self.start_nodes(self.nodes)
-            asyncio.run(_wait_until_led(self.native, new=not self._made))
+            asyncio.run(_wait_until_led(self.native, new=not self._made, timeout_s=self.leaders_timeout_s))
             if self._made:
                 self._ask(self._wait_until_known)
             self._note_made()
@@ -184,7 +186,7 @@ class LocalCluster:
     async def _wait_until_known(self, mq: Corgi) -> None:
         """Wait until the cluster advertises the current ports instead of those of an earlier run."""
         addresses = {node.node: self.client_address(node) for node in self.nodes}
-        deadline = time.monotonic() + LEADERS_TIMEOUT_S
+        deadline = time.monotonic() + self.leaders_timeout_s
         while not addresses.items() <= {(one.node, f"{one.host}:{one.port}") for one in await mq.topics.nodes()}:
             if time.monotonic() > deadline:
                 return  # the cluster is serving; `corgi status` shows any stale nodes
@@ -475,10 +477,10 @@ async def wait_until_settled(mq: Corgi, timeout_s: float) -> None:
         await asyncio.sleep(MOVES_POLL_S)
 
 
-async def _wait_until_led(native: str, *, new: bool = False) -> None:
+async def _wait_until_led(native: str, *, new: bool, timeout_s: float) -> None:
     """Wait until each group has a leader and, in a ``new`` cluster, the feature level is active."""
     try:
-        async with asyncio.timeout(LEADERS_TIMEOUT_S), connect(native) as mq:
+        async with asyncio.timeout(timeout_s), connect(native) as mq:
             while True:
                 replies = await mq.status()
                 groups = {group.group for reply in replies for group in reply.groups}

@@ -21,6 +21,8 @@ from corgi.wire import messages as m
 from fake_connection import Connection
 from memory_cluster import Cluster
 
+pytestmark = pytest.mark.long
+
 GROUP = "billing"
 PARTITIONS = 4
 

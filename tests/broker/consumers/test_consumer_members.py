@@ -32,6 +32,8 @@ from corgi.wire import group_messages as g
 from effort import cases
 from fake_connection import Connection
 
+pytestmark = pytest.mark.long
+
 FENCED = ("unknown-member", "member-epoch-over")
 
 

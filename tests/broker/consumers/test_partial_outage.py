@@ -12,6 +12,8 @@ from corgi.wire import messages as m
 from corgi.wire.node_messages import SetReplicas
 from memory_cluster import Cluster
 
+pytestmark = pytest.mark.long
+
 
 class Halves(World):
     """Six nodes with two disjoint Paxos groups.

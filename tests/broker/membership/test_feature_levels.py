@@ -11,6 +11,8 @@ from corgi.base.levels import Level
 from corgi.paxos.messages import FeatureLevel
 from memory_cluster import Cluster
 
+pytestmark = pytest.mark.long
+
 ONE, TWO, THREE = NodeId(1), NodeId(2), NodeId(3)
 OLD_RELEASE = 2  # the peer protocol version of 0.1.0
 RELEASE_0_2 = 4

@@ -16,6 +16,8 @@ from corgi.wire.node_messages import DrainNode, InviteNode, JoinCluster, ListNod
 from fake_connection import Connection
 from memory_cluster import Cluster
 
+pytestmark = pytest.mark.long
+
 ONE, TWO, THREE, FOUR = map(NodeId, (1, 2, 3, 4))
 STEP_S = 0.03
 

@@ -18,6 +18,8 @@ from corgi.broker.queues.settlement import dead_letters
 from corgi.broker.queues.shares.sessions import REJECT
 from corgi.wire.messages import AlterTopic, CreateTopic, DeleteTopic
 
+pytestmark = pytest.mark.long
+
 DEAD = "inbox.dead.app"
 
 

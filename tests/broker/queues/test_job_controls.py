@@ -25,6 +25,8 @@ from corgi.wire.queue_messages import (
     Work,
 )
 
+pytestmark = pytest.mark.long
+
 
 class Jobs(World):
     def __init__(self, **config: str) -> None:

@@ -24,6 +24,8 @@ from corgi.wire.poll_messages import EndPoll, Poll
 from corgi.wire.queue_messages import ControlQueues, PurgeQueues, SettleMessages
 from memory_cluster import Cluster
 
+pytestmark = pytest.mark.long
+
 HOUR_MS = 3_600_000
 REDRIVEN = {"cleanup": "settled", "cleanup_groups": "app", "redrive_topic": "failed", "redrive_attempts": "2"}
 
@@ -359,6 +361,7 @@ def test_sqs_settings_need_level_4(config: dict[str, str]) -> None:
 
 
 @pytest.mark.timeout(900)
+@pytest.mark.campaign
 def test_random_polls_keep_leases_and_order_through_failovers() -> None:
     for seed in range(30):
         poll_at_random(seed)

@@ -12,6 +12,8 @@ from corgi.state.settings import check_compatible, queue_limits
 from corgi.wire.messages import AlterTopic, CreateTopic
 from corgi.wire.queue_messages import SettleMessages
 
+pytestmark = pytest.mark.long
+
 
 def test_oldest_messages_expire_over_the_queue_limit() -> None:
     world = World(queue_messages_max="2")

@@ -20,6 +20,8 @@ from corgi.wire.messages import DeleteRecords, DeleteTopic, Produce
 from corgi.wire.queue_bounds import DELAY_MS_MAX
 from corgi.wire.queue_messages import FindHotQueues, FindQueues, SettleMessages, StillWorking, StopWork, Work, WorkEnded
 
+pytestmark = pytest.mark.long
+
 HOUR_MS = 3_600_000
 
 

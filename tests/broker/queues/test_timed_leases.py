@@ -12,6 +12,8 @@ from corgi.state import settled
 from corgi.state.settled import Settlement
 from corgi.wire.queue_messages import ControlQueues, CountQueues, SettleMessages, StillWorking, StopWork, Taken, Work
 
+pytestmark = pytest.mark.long
+
 HOUR_MS = 3_600_000
 
 

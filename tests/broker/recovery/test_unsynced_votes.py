@@ -12,6 +12,8 @@ from corgi.paxos.messages import Heartbeat, Rejoined
 from corgi.state.snapshot import Capture
 from memory_cluster import Cluster
 
+pytestmark = pytest.mark.long
+
 MEMORY = GroupId(1)
 
 

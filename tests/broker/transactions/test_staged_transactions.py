@@ -17,6 +17,8 @@ from corgi.wire import messages as m
 from corgi.wire import transaction_messages as t
 from one_node import a_batch
 
+pytestmark = pytest.mark.long
+
 
 def test_all_parts_are_visible_when_the_commit_is_acknowledged() -> None:
     world = RisenWorld()

@@ -33,6 +33,8 @@ from corgi.wire.schedule_messages import ChangeSchedule, ListSchedules
 from corgi.wire.spool_messages import Spool
 from corgi.wire.user_messages import CERTIFICATE, Login
 
+pytestmark = pytest.mark.long
+
 BATCH = encode_batch([(b"k", b"v", (), 1)])
 DEAD = "news.dead.reader"
 DENIED = "permission-denied"

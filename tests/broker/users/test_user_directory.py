@@ -32,6 +32,8 @@ from corgi.wire.catalog import REQUESTS
 from corgi.wire.trace_messages import ReadEvents, RecordTrace
 from corgi.wire.transaction_messages import Watch, WatchReply
 
+pytestmark = pytest.mark.long
+
 
 def test_every_request_type_has_a_row_and_one_without_is_denied(monkeypatch: pytest.MonkeyPatch) -> None:
     assert set(TABLE) == set(REQUESTS.values()) - {m.Hello}

@@ -14,6 +14,8 @@ from corgi import DeadLetters
 from corgi.base.limits import BATCH_BYTES_MAX, LARGE_BATCH_BYTES_MAX
 from corgi.client.admin import dead_letters as redrive
 
+pytestmark = pytest.mark.long
+
 
 @pytest.fixture
 async def mq(servers: str) -> AsyncIterator[corgi.Corgi]:

@@ -16,6 +16,8 @@ import corgi
 from corgi import CorgiError, Message
 from corgi.client.publish.transactions import Identity, Stored, TwoPhases
 
+pytestmark = pytest.mark.long
+
 COUNT = 300
 PARTITIONS = 2
 

@@ -15,15 +15,17 @@ import pytest
 import corgi
 from corgi.base.errors import CorgiError
 from corgi.client.admin.groups import GroupDescription
-from corgi.server.local import LocalCluster, LocalOptions
+from process_cluster import ProcessCluster
+
+pytestmark = pytest.mark.long
 
 PARTITIONS = 6
 PROGRAM = Path(__file__).with_name("consumer_process.py")
 
 
 @pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
-    with LocalCluster(LocalOptions(tmp_path_factory.mktemp("cluster"))) as running:
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ProcessCluster]:
+    with ProcessCluster(tmp_path_factory.mktemp("cluster")) as running:
         yield running
 
 
@@ -67,7 +69,7 @@ class Consumers:
 
 
 @pytest.fixture
-async def mq(cluster: LocalCluster) -> AsyncIterator[corgi.Corgi]:
+async def mq(cluster: ProcessCluster) -> AsyncIterator[corgi.Corgi]:
     async with corgi.connect(cluster.native) as client:
         yield client
 
@@ -93,7 +95,7 @@ def shares(described: GroupDescription) -> list[int]:
 
 @pytest.mark.timeout(180)
 async def test_every_message_is_handled_despite_member_and_coordinator_deaths(
-    cluster: LocalCluster, mq: corgi.Corgi
+    cluster: ProcessCluster, mq: corgi.Corgi
 ) -> None:
     await mq.topics.create("t", partitions=PARTITIONS)
     stored: set[tuple[int, int]] = set()

@@ -9,6 +9,8 @@ import pytest
 import corgi
 from corgi.broker.key_index import key_search, lookups
 
+pytestmark = pytest.mark.long
+
 KINDS = [{"cleanup": "compact"}, {"queues": True}]
 
 

@@ -10,6 +10,8 @@ import pytest
 
 import corgi
 
+pytestmark = pytest.mark.long
+
 
 @pytest.fixture
 async def mq(servers):

@@ -20,6 +20,8 @@ from corgi.cli.main import main
 from corgi.client.admin.health import survey
 from corgi.client.admin.queues import fetch_each
 
+pytestmark = pytest.mark.long
+
 
 @pytest.fixture
 async def mq(servers: str) -> AsyncIterator[corgi.Corgi]:

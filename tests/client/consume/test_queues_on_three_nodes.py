@@ -10,19 +10,21 @@ from pathlib import Path
 import pytest
 
 import corgi
-from corgi.server.local import LocalCluster, LocalOptions
+from process_cluster import ProcessCluster
+
+pytestmark = pytest.mark.long
 
 QUEUES = 100
 ROUNDS = 3
 
 
 @pytest.fixture
-def cluster(tmp_path: Path) -> Iterator[LocalCluster]:
-    with LocalCluster(LocalOptions(tmp_path / "cluster")) as running:
+def cluster(tmp_path: Path) -> Iterator[ProcessCluster]:
+    with ProcessCluster(tmp_path / "cluster") as running:
         yield running
 
 
-async def test_queues_survive_failovers(cluster: LocalCluster) -> None:
+async def test_queues_survive_failovers(cluster: ProcessCluster) -> None:
     sent: dict[bytes, list[bytes]] = defaultdict(list)
     seen: dict[bytes, list[bytes]] = defaultdict(list)
     running: Counter[bytes] = Counter()

@@ -22,6 +22,8 @@ from corgi.client.consume.dead_letters import DeadLetterWriter
 from corgi.client.consume.handlers import threads
 from corgi.client.trace.context import current_trace
 
+pytestmark = pytest.mark.long
+
 
 def variants(names: list[str]) -> pytest.MarkDecorator:
     return pytest.mark.parametrize("consumer", names, indirect=True)

@@ -15,6 +15,8 @@ from corgi.client.transport.requests import ask, ask_for
 from corgi.state import dedup, schedules
 from corgi.wire.delay_messages import CancelTimerReply
 
+pytestmark = pytest.mark.long
+
 
 @pytest.fixture
 async def mq(servers):

@@ -11,6 +11,8 @@ import pytest
 
 import corgi
 
+pytestmark = pytest.mark.long
+
 LONG_AGO = datetime(2001, 1, 1, tzinfo=UTC)
 
 

@@ -13,20 +13,22 @@ from typing import Any
 import pytest
 
 import corgi
-from corgi.server.local import LocalCluster, LocalOptions
+from process_cluster import ProcessCluster
+
+pytestmark = pytest.mark.long
 
 PARTITIONS = 6
 
 
 @pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ProcessCluster]:
     folder: Path = tmp_path_factory.mktemp("cluster")
-    with LocalCluster(LocalOptions(folder)) as running:
+    with ProcessCluster(folder) as running:
         yield running
 
 
 @pytest.fixture
-async def mq(cluster: LocalCluster) -> AsyncIterator[corgi.Corgi]:
+async def mq(cluster: ProcessCluster) -> AsyncIterator[corgi.Corgi]:
     async with corgi.connect(cluster.native) as client:
         yield client
 
@@ -98,7 +100,7 @@ async def busiest_leader(mq: corgi.Corgi, topic: str) -> int:
     return max(leaders, key=lambda node: (node != 0, leaders[node]))
 
 
-async def test_client_survives_a_killed_leader(mq: corgi.Corgi, cluster: LocalCluster, name: str) -> None:
+async def test_client_survives_a_killed_leader(mq: corgi.Corgi, cluster: ProcessCluster, name: str) -> None:
     await mq.topics.create(name, partitions=PARTITIONS)
     victim = await busiest_leader(mq, name)
 
@@ -112,7 +114,7 @@ async def test_client_survives_a_killed_leader(mq: corgi.Corgi, cluster: LocalCl
     await Traffic(mq, name).run(disturb)
 
 
-async def test_client_survives_a_paused_leader(mq: corgi.Corgi, cluster: LocalCluster, name: str) -> None:
+async def test_client_survives_a_paused_leader(mq: corgi.Corgi, cluster: ProcessCluster, name: str) -> None:
     """Its connections stay open, so silence is the only sign of the failure."""
     await mq.topics.create(name, partitions=PARTITIONS)
     victim = cluster.node(await busiest_leader(mq, name)).pid

@@ -8,6 +8,8 @@ import pytest
 
 from corgi.client.consume.leases.prefetch import HYSTERESIS, WAIT_CHECKS, Prefetch, even_credit, prefetch_limit
 
+pytestmark = pytest.mark.long
+
 
 class Partition:
     """Every message has its own key, unless ``one_key`` is set."""

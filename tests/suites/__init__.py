@@ -1,0 +1,1 @@
+"""The pytest plugins that divide the tests into suites, and keep `make test` independent of the machine."""
