@@ -9,31 +9,36 @@ PYTEST_FLAGS ?= -n $(WORKERS) --dist worksteal
 # The supported interpreters, oldest first, as commands or paths.
 PYTHONS ?= python3.11 python3.12 python3.13 python3.14 python3.15
 export PYTHON
-# Each worker and each node that tests start would compile every module anew.
+# The same order of sets in every run. Only a campaign varies it.
+test check integration coverage: export PYTHONHASHSEED = 1
+# Each worker and each node that tests start would compile every module again.
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
 .NOTPARALLEL:
-.PHONY: help venv test check pythons lint docs demo bench campaign contract clients coverage format lock lowest clean
+.PHONY: help venv test integration check pythons lint docs demo bench campaign contract compat clients coverage format lock lowest clean
 
 help: ## List the targets
 	@awk -F ':.*## ' '/^[a-z]+:.*## / { printf "  make %-10s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
-	@echo "Settings: PYTHON=python3.12 (for a new .venv), PYTEST_FLAGS='-n 3 --dist worksteal', HYPOTHESIS_PROFILE=quick|default|ci|deep"
+	@echo "Settings: PYTHON=python3.12 (for a new .venv), PYTEST_FLAGS='-n 3 --dist worksteal', HYPOTHESIS_PROFILE=quick|default|deep"
 
 venv: $(READY) ## Create .venv, or bring it up to date
 
 # The checks run beside the tests. One process first compiles the modules, or every worker would do it.
 test: WORKERS = 4
-test: $(READY) ## Run every check, and every test but the long simulations
+test: $(READY) ## Run every check, and the tests that need only Python
 	@$(MAKE) --no-print-directory lint & linting=$$!; \
 	$(BIN)/python -m pytest --collect-only --quiet > /dev/null 2>&1; \
-	$(BIN)/python -m pytest $(PYTEST_FLAGS); tested=$$?; \
+	$(BIN)/python -m pytest $(PYTEST_FLAGS) -m "not integration and not extended"; tested=$$?; \
 	wait $$linting || { echo "make lint has failed; its messages are above the tests" >&2; exit 1; }; \
 	exit $$tested
 
-check: lint ## Run every check and the tests that tell most in two minutes: for each commit
-	HYPOTHESIS_PROFILE=$${HYPOTHESIS_PROFILE:-quick} $(BIN)/python -m pytest $(PYTEST_FLAGS) -m "not long"
+integration: $(READY) ## Run the extended tests and those that need other programs, and list what to install
+	$(BIN)/python -m pytest $(PYTEST_FLAGS) -m "integration or extended" $(ARGS)
+
+check: lint ## Run every check and the fast tests, in two minutes: for each commit
+	HYPOTHESIS_PROFILE=$${HYPOTHESIS_PROFILE:-quick} $(BIN)/python -m pytest $(PYTEST_FLAGS) -m "not long and not integration and not extended"
 
 pythons: ## Run make test on the oldest and the newest of PYTHONS, and make check on those between
 	@for python in $(PYTHONS); do "$$python" --version || exit; done
@@ -59,16 +64,17 @@ demo: $(READY) ## Run the demos: a stream of flights (ARGS), then the flights as
 bench: $(READY) ## Measure a cluster on this machine: make bench ARGS="echo --rate 2000"
 	$(BIN)/python -m corgi bench $(ARGS)
 
-campaign: $(READY) ## Run simulations and faults in full: every mutant, 200 seeds, all that once failed
-	-@sh tools/make-clients.sh .clients campaign
-	CAMPAIGN=1 $(BIN)/python -m pytest $(PYTEST_FLAGS) tests/sim tests/chaos tests/gossip
-	CAMPAIGN=1 $(BIN)/python -m pytest $(PYTEST_FLAGS) -m campaign --ignore tests/sim --ignore tests/chaos
+campaign: $(READY) ## Run the tests with fresh seeds, the simulations in full, and the slowest process tests
+	CAMPAIGN=1 $(BIN)/python -m pytest $(PYTEST_FLAGS) -m "campaign or not integration" $(ARGS)
 
 contract: $(READY) ## Run every framework's workers through every fault: make contract CONTRACT=taskiq,run ARGS="-k poison"
 	CONTRACT=$${CONTRACT:-all} $(BIN)/python -m pytest -qs -p no:randomly tests/contract $(ARGS)
 
-clients: ## Fetch Kafka's clients for Node.js, Java and Go by name, for tests that are skipped without them
-	@sh tools/make-clients.sh .clients
+compat: $(READY) ## Run the programs of earlier releases, if they are beside the checkout
+	@sh tools/check-releases.sh $(BIN) ../shared/compat
+
+clients: $(READY) ## Fetch Kafka, and the Kafka and SQS clients for Node.js, Java and Go, for make integration
+	@PYTHON=$(BIN)/python sh tools/make-clients.sh .clients
 
 coverage: $(READY) ## Run the tests and show which lines and branches they miss
 	$(BIN)/python -m pytest $(PYTEST_FLAGS) --cov --cov-report=term --cov-report=html
@@ -77,10 +83,10 @@ format: $(READY) ## Format the code and repair what can be repaired
 	$(BIN)/ruff check --fix
 	$(BIN)/ruff format
 
-lock: $(READY) ## Resolve the pinned requirements anew: make lock ARGS=--upgrade
+lock: $(READY) ## Resolve the pinned requirements again: make lock ARGS=--upgrade
 	$(BIN)/python tools/lock.py $(ARGS)
 
-lowest: $(READY) ## Run the tests that tell most of the dependencies with their lowest versions
+lowest: $(READY) ## Run the tests of the dependencies with their lowest supported versions
 	$(BIN)/python -m tools.lowest $(ARGS)
 
 clean: ## Remove .venv, caches and results

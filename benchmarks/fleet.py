@@ -25,6 +25,7 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
+from benchmarks.brokers.report import NOTHING, aligned
 from benchmarks.releases import RETURN_S, cpu_s, unpacked
 
 import corgi
@@ -147,9 +148,11 @@ class Fleet:
         self.phases[name] = row
 
     def print_table(self) -> None:
-        for title in ("", *next(iter(self.phases.values()), ())):
-            cells = [row[title] if title else name for name, row in self.phases.items()]
-            print(f"{title:<24}", *(f"{'–' if cell is None else cell:>14}" for cell in cells), flush=True)
+        rows = [["", *self.phases]]
+        for title in next(iter(self.phases.values()), ()):
+            values = [phase[title] for phase in self.phases.values()]
+            rows.append([title, *(NOTHING if value is None else str(value) for value in values)])
+        print(aligned(rows), flush=True)
 
 
 def resident_mb(node: LocalNode) -> int:

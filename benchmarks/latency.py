@@ -17,7 +17,7 @@ import uvloop
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
-from benchmarks.brokers.report import ratio
+from benchmarks.brokers.report import aligned, ratio, shown
 from benchmarks.releases import RETURN_S, cpu_s, publish
 
 from corgi.bench.echo import EchoOptions, echo
@@ -39,12 +39,12 @@ async def measure(cluster: LocalCluster, rounds: int, seconds: float) -> None:
     for _ in range(rounds):
         alone.append((await publish(cluster, 500, queues=False))["publish: p50, ms"])
         runs.append([await under_load(cluster, rate, keys, seconds) for rate, keys in LOADS])
-    print(f"{'':<24} p50, ms  p99, ms  nodes, % of a core  p50 / one publish")
-    print(f"{'one sequential publish':<24} {statistics.median(alone):7.2f}")
+    rows = [["Load", "p50, ms", "p99, ms", "Nodes, % of a core", "p50 ÷ that of one publish"]]
     for (rate, keys), results in zip(LOADS, zip(*runs, strict=True), strict=True):
-        p50, p99, share = map(statistics.median, zip(*results, strict=True))
-        title, relative = f"{rate:,}/s, {keys:,} keys", ratio([one[0] for one in results], alone)
-        print(f"{title:<24} {p50:7.2f}  {p99:7.2f}  {share:18.0f}  {relative}")
+        medians = [shown(statistics.median(values)) for values in zip(*results, strict=True)]
+        relative = ratio([one[0] for one in results], alone)
+        rows.append([f"{rate:,}/s, {keys:,} keys", *medians, relative])
+    print(aligned(rows))
 
 
 def main() -> None:

@@ -22,6 +22,7 @@ from pathlib import Path
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
 from benchmarks.brokers.packages import MIRROR_MAKER, Packages
+from benchmarks.brokers.report import NOTHING, shown
 from benchmarks.brokers.servers.kafka import Kafka
 from benchmarks.peers import PACKAGES
 from confluent_kafka import Consumer, Producer, TopicPartition, admin
@@ -173,10 +174,10 @@ def peak_mb(pid: int) -> float:
     return int(status.partition("VmHWM:")[2].split()[0]) * 1024 / 1e6
 
 
-def row(title: str, *values: float, target: str = "") -> None:
-    cells = [f"{value:,.1f}" for value in values] + ["", ""]
-    ratio = f"{values[0] / values[1]:.2f}" if len(values) == 2 and values[1] else ""
-    print(f"{title:<52}{cells[0]:>14}{cells[1]:>24}{ratio:>8}  {target}", flush=True)
+def row(title: str, ours: float, theirs: float | None = None) -> None:
+    other = NOTHING if theirs is None else shown(theirs)
+    ratio = f"{ours / theirs:.2f}" if theirs else NOTHING
+    print(f"| {title} | {shown(ours)} | {other} | {ratio} |", flush=True)
 
 
 def compare(bench: Bench, jars: Path, scale: float, rounds: int) -> None:
@@ -189,12 +190,12 @@ def compare(bench: Bench, jars: Path, scale: float, rounds: int) -> None:
         copiers = (("ours", pid), ("theirs", java))
         runs = [[bench.backlog(*one, int(BACKLOG * scale)) for one in copiers] for _ in range(1 + rounds)][1:]
         rates, cpus = ([statistics.median(run[who][what] for run in runs) for who in (0, 1)] for what in (0, 1))
-        row("Backlog, 1 KiB messages per second", *rates, target="at least 1.00")
-        row("Backlog, CPU µs per message", *cpus, target="at most 0.50")
+        row("Backlog, 1 KiB messages per second", *rates)
+        row("Backlog, CPU µs per message", *cpus)
         lags, shares = zip(*[bench.lag(*one, LAG_S * scale) for one in copiers], strict=True)
-        row(f"{RATE:,} messages/s, p99 lag in ms", *lags, target="under 1,000 ms")
+        row(f"{RATE:,} messages/s, p99 lag in ms", *lags)
         row(f"{RATE:,} messages/s, CPU in % of a core", *shares)
-        row("Peak memory in MB", peak_mb(pid), peak_mb(java), target="at most 200 MB")
+        row("Peak memory in MB", peak_mb(pid), peak_mb(java))
 
 
 def grow(bench: Bench, scale: float) -> None:
@@ -202,19 +203,15 @@ def grow(bench: Bench, scale: float) -> None:
     with bench.running(OURS, bench.ours("large"), "large") as pid:
         for count in (int(SMALL_BACKLOG * scale), int(10 * SMALL_BACKLOG * scale)):
             bench.backlog("large", pid, count)
-            row(
-                f"Peak memory in MB, after a backlog of {count * VALUE_BYTES / 1e6:,.0f} MB",
-                peak_mb(pid),
-                target="the same",
-            )
+            row(f"Peak memory in MB, after a backlog of {count * VALUE_BYTES / 1e6:,.0f} MB", peak_mb(pid))
     bench.create("wide", MANY_PARTITIONS, replicas=1)
     with bench.running(OURS, bench.ours("wide"), "wide") as pid:
         title = f"{MANY_PARTITIONS:,} partitions"
         row(f"{title}, backlog messages per second", bench.backlog("wide", pid, int(BACKLOG * scale))[0])
         lag_ms, share = bench.lag("wide", pid, LAG_S * scale)
-        row(f"{title}, {RATE:,} messages/s, p99 lag in ms", lag_ms, target="under 1,000 ms")
+        row(f"{title}, {RATE:,} messages/s, p99 lag in ms", lag_ms)
         row(f"{title}, {RATE:,} messages/s, CPU in %", share)
-        row(f"{title}, peak memory in MB", peak_mb(pid), target="at most 200 MB")
+        row(f"{title}, peak memory in MB", peak_mb(pid))
 
 
 def main() -> None:
@@ -237,7 +234,7 @@ def main() -> None:
         target = stack.enter_context(LocalCluster(LocalOptions(folder / "corgi", kafka_port=0)))
         mq = stack.enter_context(corgi.connect_sync(target.native))
         bench = Bench(",".join(kafka.addresses(kafka.ways[0])), target, mq, folder)
-        print(f"{'':<52}{OURS:>14}{THEIRS:>24}{'ratio':>8}  target")
+        print(f"| | {OURS} | {THEIRS} | Ratio |\n|---|---:|---:|---:|")
         compare(bench, packages.mirror_maker, options.scale, options.rounds)
         grow(bench, options.scale)
 

@@ -19,7 +19,7 @@ from unittest.mock import patch
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
-from benchmarks.brokers.report import ratio
+from benchmarks.brokers.report import aligned, ratio
 from benchmarks.brokers.turns import ROOT
 from benchmarks.releases import RETURN_S, jobs, publish
 
@@ -46,10 +46,11 @@ def main() -> None:
                 clusters.append(stack.enter_context(LocalCluster(LocalOptions(folder / str(number)))))
         time.sleep(RETURN_S)
         rounds = [[asyncio.run(costs(cluster)) for cluster in clusters] for _ in range(options.rounds)]
-    print(f"{'CPU / ' + platform.python_version():<16} {'one publish':<18} a job of a backlog")
+    rows = [[f"CPU time ÷ that on {platform.python_version()}", "One publish", "A job of a backlog"]]
     for number, python in enumerate(pythons[1:], 1):
         cells = [ratio(*([one[who][what] for one in rounds] for who in (number, 0))) for what in (0, 1)]
-        print(f"{subprocess.check_output([python, '--version'], text=True).strip():<16} {cells[0]:<18} {cells[1]}")
+        rows.append([subprocess.check_output([python, "--version"], text=True).strip(), *cells])
+    print(aligned(rows))
 
 
 if __name__ == "__main__":

@@ -1,6 +1,6 @@
-"""The cost of single messages and of idle nodes, compared with an older release in the same run.
+"""The cost of single messages and of idle nodes, alone or compared with an older release in the same run.
 
-    python benchmarks/releases.py corgi_mq-0.3.0-py3-none-any.whl
+    python benchmarks/releases.py [corgi_mq-0.4.0-py3-none-any.whl]
 
 The argument is the old release's wheel, or the folder that contains its ``corgi`` package. Three nodes of each release
 run at once, and this release's SDK uses them in turns. Only the rows for jobs use each release's own SDK, because
@@ -18,11 +18,14 @@ import sys
 import tempfile
 import time
 import zipfile
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
 
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
+
+from benchmarks.brokers.report import aligned, shown
 from confluent_kafka import Producer
 
 import corgi
@@ -65,6 +68,7 @@ asyncio.run(main(*sys.argv[1:4], int(sys.argv[4])))
 """
 
 Figures = dict[str, float]
+Measure = Callable[[LocalCluster], Awaitable[Figures]]
 
 
 def cpu_s(cluster: LocalCluster) -> float:
@@ -121,7 +125,7 @@ async def jobs(cluster: LocalCluster, count: int, keys: int, way: str) -> Figure
         output, _ = await worker.communicate()
         used = cpu_s(cluster) - before
         await mq.topics.delete(topic)
-    name = f"{way}, {keys:,} keys"
+    name = f"mq.{way}, " + ("1 key" if keys == 1 else f"{keys:,} keys")
     return {f"{name}: jobs/s": float(output), f"{name}: CPU, µs": used / count * 1e6}
 
 
@@ -160,9 +164,16 @@ async def kill(cluster: LocalCluster) -> Figures:
     return {"write gap after kill -9, ms": result["gap_ms"]}
 
 
-def compare(
-    old: LocalCluster, new: LocalCluster, measure: Callable[[LocalCluster], Awaitable[Figures]], rounds: int
-) -> None:
+def medians_table(cluster: LocalCluster, measures: Iterable[Measure], rounds: int) -> str:
+    """Measure one cluster, and return a Markdown table with a row for each figure."""
+    rows = [["", "Median"]]
+    for measure in measures:
+        runs = [asyncio.run(measure(cluster)) for _ in range(rounds)]
+        rows += [[name, shown(statistics.median(run[name] for run in runs))] for name in runs[0]]
+    return aligned(rows)
+
+
+def compare(old: LocalCluster, new: LocalCluster, measure: Measure, rounds: int) -> None:
     """Measure both clusters in alternating order, and print a row for each figure."""
     runs: dict[LocalCluster, list[Figures]] = {old: [], new: []}
     for number in range(rounds):
@@ -187,7 +198,7 @@ def unpacked(release: Path, folder: Path) -> Path:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("old", type=Path, help="the wheel or source folder of the old release")
+    parser.add_argument("old", type=Path, nargs="?", help="the wheel or source folder of the old release")
     parser.add_argument("--rounds", type=int, default=7)
     parser.add_argument("--messages", type=int, default=1000, help="publishes per round")
     parser.add_argument("--jobs", type=int, default=60_000, help="jobs per round")
@@ -198,7 +209,7 @@ def main() -> None:
         choices=["idle", "publish", "queue", "bulk", "keyed", "keyless", "ordered", "trickle", "receiver", "failover"],
     )
     options = parser.parse_args()
-    if not options.old.exists():
+    if options.old is not None and not options.old.exists():
         parser.error(f"{options.old} does not exist")
     parts = {
         "idle": partial(idle, seconds=options.idle_seconds),
@@ -214,9 +225,13 @@ def main() -> None:
     }
     with ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="corgi-releases-")))
+        new = stack.enter_context(LocalCluster(LocalOptions(folder / "new", kafka_port=0)))
+        if options.old is None:
+            time.sleep(RETURN_S)
+            print(medians_table(new, [parts[name] for name in options.only or parts], options.rounds))
+            return
         environment = {**os.environ, "PYTHONPATH": str(unpacked(options.old.resolve(), folder / "release"))}
         old = stack.enter_context(LocalCluster(LocalOptions(folder / "old", kafka_port=0, environment=environment)))
-        new = stack.enter_context(LocalCluster(LocalOptions(folder / "new", kafka_port=0)))
         time.sleep(RETURN_S)
         print(f"{'':<30} {'old':>8} {'new':>8}   new / old")
         for name in options.only or parts:

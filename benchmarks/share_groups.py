@@ -14,7 +14,6 @@ from __future__ import annotations
 import argparse
 import asyncio
 import os
-import statistics
 import subprocess
 import sys
 import tempfile
@@ -26,7 +25,7 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
-from benchmarks.releases import RETURN_S, Figures, compare, cpu_s, unpacked
+from benchmarks.releases import RETURN_S, Figures, compare, cpu_s, medians_table, unpacked
 
 from corgi.client.corgi import connect
 from corgi.server.local import LocalCluster, LocalOptions
@@ -110,9 +109,7 @@ def main() -> None:
             print(f"{'':<30} {'old':>8} {'new':>8}   new / old")
             compare(*clusters, measure, options.rounds)
             return
-        runs = [asyncio.run(measure(clusters[0])) for _ in range(options.rounds)]
-        for name in runs[0]:
-            print(f"{name}: {statistics.median(run[name] for run in runs):.2f}")
+        print(medians_table(clusters[0], [measure], options.rounds))
 
 
 if __name__ == "__main__":

@@ -31,6 +31,7 @@ from corgi.server.local import LocalCluster, LocalOptions
 
 ROOT = Path(__file__).resolve().parents[1]
 PARTS = ("rates", "latency", "groups", "faults")
+HEADER = "| Case | Median | Compared with | Its median | Ratio |\n|---|---:|---|---:|---:|"
 BODY = "x" * 100
 BATCH = 10
 CONNECTIONS = 16
@@ -130,11 +131,12 @@ async def rate(port: int, step: Callable[[Connection], Awaitable[int]], seconds:
     return sum(await asyncio.gather(*[repeat() for _ in range(CONNECTIONS)])) / (time.perf_counter() - began)
 
 
-def report(name: str, ours: list[float], theirs: list[float], unit: str, target: str) -> None:
+def report(name: str, ours: list[float], other_name: str, theirs: list[float], unit: str) -> None:
+    """Print a row of the table that starts with HEADER."""
     ratio = statistics.median([one / other for one, other in zip(ours, theirs, strict=True)])
     form = ",.0f" if unit == "messages/s" else ".2f"
-    medians = " against ".join(format(statistics.median(values), form) for values in (ours, theirs))
-    print(f"{name}: {medians} {unit}, ratio {ratio:.2f} (target: {target})", flush=True)
+    first, second = (f"{statistics.median(values):{form}} {unit}" for values in (ours, theirs))
+    print(f"| {name} | {first} | {other_name} | {second} | {ratio:.2f} |", flush=True)
 
 
 @contextlib.contextmanager
@@ -184,8 +186,8 @@ async def measure_rates(mq: corgi.Corgi, port: int, folder: Path, rounds: int, s
         for _, name in itertools.product(range(rounds), servers):
             rates[name].append(await rate(*servers[name], seconds))
     if peer is not None:
-        report("batches of 10, against ElasticMQ", rates["sqs"], rates["peer"], "messages/s", "1 or more")
-    report("batches of 10, against the HTTP API", rates["sqs"], rates["http"], "messages/s", "0.7 or more")
+        report("Batches of 10", rates["sqs"], "ElasticMQ", rates["peer"], "messages/s")
+    report("Batches of 10", rates["sqs"], "Corgi's HTTP API", rates["http"], "messages/s")
 
 
 async def measure_latency(port: int) -> None:
@@ -210,7 +212,7 @@ async def measure_latency(port: int) -> None:
             arrived, messages = await waiting
             arrivals.append(1000 * (arrived - began))
             await receiver.sqs("DeleteMessageBatch", QueueUrl=watched, Entries=deletions(messages))
-    report("a send until a waiting poll has it, against a send", arrivals, sends, "ms", "2 or less")
+    report("A send until a waiting poll has it", arrivals, "A send alone", sends, "ms")
 
 
 async def measure_groups(mq: corgi.Corgi, port: int, rounds: int, seconds: float, groups: int) -> None:
@@ -225,7 +227,7 @@ async def measure_groups(mq: corgi.Corgi, port: int, rounds: int, seconds: float
         steps.append(partial(consume, url))
         await rate(port, steps[-1], seconds / 2)
     few, many = zip(*[[await rate(port, step, seconds) for step in steps] for _ in range(rounds)], strict=True)
-    report(f"{FEW_GROUPS:,} message groups, against {groups:,}", list(few), list(many), "messages/s", "1.5 or less")
+    report(f"{FEW_GROUPS:,} message groups", list(few), f"{groups:,} groups", list(many), "messages/s")
 
 
 async def measure_faults(cluster: LocalCluster, mq: corgi.Corgi, port: int, seconds: float) -> bool:
@@ -283,14 +285,14 @@ async def measure_faults(cluster: LocalCluster, mq: corgi.Corgi, port: int, seco
     disordered = sum(list(dict.fromkeys(one)) != sorted(set(one)) for one in handled)
     repeated = sum(len(one) - len(set(one)) for one in handled)
     counts = f"{sum(sent):,} messages ({sum(sent) - before:,} after the kills), {lost} lost, {repeated} repeated"
-    print(
-        f"a node and a gateway killed: {counts}, {disordered} groups out of order (target: none lost or out of order)"
-    )
+    print(f"\nWith a node and a gateway killed: {counts}, {disordered} groups out of order.")
     return not (lost or disordered)
 
 
 async def measure(cluster: LocalCluster, port: int, folder: Path, options: argparse.Namespace) -> bool:
     parts, rounds, seconds = [options.only] if options.only else PARTS, options.rounds, options.seconds
+    if options.only != "faults":
+        print(HEADER)
     async with corgi.connect(cluster.native) as mq:
         if "rates" in parts:
             await measure_rates(mq, port, folder, rounds, seconds)

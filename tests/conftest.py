@@ -11,7 +11,14 @@ import pytest
 from fork_server import ForkServer
 
 # The plugin of `corgi.testing` is registered here, not by its entry point (see addopts in pyproject.toml).
-pytest_plugins = ["corgi.testing.plugin", "suites.isolation", "suites.requirements", "suites.seeds", "suites.selection"]
+pytest_plugins = [
+    "corgi.testing.plugin",
+    "suites.isolation",
+    "suites.requirements",
+    "suites.seeds",
+    "suites.selection",
+    "virtual_time",
+]
 
 YOUNG_OBJECTS = 20_000  # allocations between garbage collections; Python's default is 700
 

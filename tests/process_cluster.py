@@ -13,6 +13,7 @@ from waiting import PATIENCE_S, eventually
 
 # A starved node must not lose its leadership. A killed node is still noticed at once, because its sockets close.
 SUSPICION_MS = 10_000
+LOG_CHARACTERS = 3_000
 
 
 def patient_options(folder: Path, **options: Any) -> LocalOptions:
@@ -30,6 +31,16 @@ class ProcessCluster(LocalCluster):
 
     def start_nodes(self, nodes: Sequence[LocalNode], *, timeout_s: float = PATIENCE_S) -> None:
         super().start_nodes(nodes, timeout_s=timeout_s)
+
+    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+        self.stop()
+        self.attach_logs(error)
+
+    def attach_logs(self, error: BaseException | None) -> None:
+        """Add the end of each node's log to a failure."""
+        if error is not None:
+            for node in self.nodes:
+                error.add_note(f"node {node.node}:\n{node.log.read_text()[-LOG_CHARACTERS:]}")
 
     def kill(self, *numbers: int) -> float:
         """Wait for replication, and then kill these nodes. Return the monotonic time of the first signal."""

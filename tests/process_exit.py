@@ -1,21 +1,15 @@
 """Waiting for processes that are not our children. Some builds of Python lack ``os.pidfd_open``."""
 
-import threading
-import time
 from collections.abc import Iterable
 from pathlib import Path
 
-PATIENCE_S = 30.0
-POLL_S = 0.01
+from waiting import eventually_sync
 
 
 def wait_until_gone(pids: Iterable[int]) -> None:
     """Wait until none of these processes is running. They may remain as zombies of the process that adopted them."""
-    deadline = time.monotonic() + PATIENCE_S
     for pid in pids:
-        while _runs(pid):
-            assert time.monotonic() < deadline, f"process {pid} still runs"
-            threading.Event().wait(POLL_S)
+        eventually_sync(lambda pid=pid: not _runs(pid), f"process {pid} still runs")
 
 
 def _runs(pid: int) -> bool:

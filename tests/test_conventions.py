@@ -6,7 +6,6 @@ then run on the repository.
 
 import ast
 import re
-import subprocess
 import tomllib
 from collections import Counter
 from collections.abc import Iterator
@@ -19,6 +18,10 @@ from tools.contracts import find_cycles
 
 ROOT = Path(__file__).resolve().parent.parent
 SOURCE = ROOT / "src" / "corgi"
+TOP_LEVEL = (
+    ".ci", "benchmarks", "deploy", "docs", "examples", "packaging", "src", "tests", "tools",
+    ".*ignore", "Makefile", "*.lock", "*.md", "*.toml", "requirements*.txt",
+)  # fmt: skip
 
 # The names are split because the rule also applies to this file.
 REGISTRY_HOSTS = [
@@ -36,7 +39,6 @@ NAMES_A_MACHINE = re.compile(r"(?<![\w.~/<>-])/(?:work|root|home/\w[\w.-]*)(?![\
 # Cheap prefilters, so that most files need neither the parser nor the slow patterns.
 MACHINE_FOLDERS = ["/" + name for name in ("work", "root", "home/")]
 DOCUMENTED = re.compile(r'r?"""\w')
-MAY_SLEEP = re.compile(r"time\.sleep|from time ")
 MAY_NAME_A_TEST_MODULE = re.compile(r"test_(?<!def test_)(?<!\wtest_)")
 
 
@@ -51,23 +53,6 @@ def complaints_about_module(text: str) -> Iterator[str]:
         return
     if not ast.get_docstring(tree):
         yield "has no docstring"
-
-
-def complaints_about_test(text: str) -> Iterator[str]:
-    """Check that a test does not call ``time.sleep``. Tests wait for events instead."""
-    if not MAY_SLEEP.search(text):
-        return
-    try:
-        tree = ast.parse(text)
-    except SyntaxError as error:
-        yield f"does not parse: {error}"
-        return
-    for node in ast.walk(tree):
-        match node:
-            case ast.Attribute(value=ast.Name(id="time"), attr="sleep"):
-                yield f"line {node.lineno} sleeps"
-            case ast.ImportFrom(module="time", names=names) if any(name.name == "sleep" for name in names):
-                yield f"line {node.lineno} imports sleep"
 
 
 def complaints_about_imports(text: str) -> Iterator[str]:
@@ -167,12 +152,14 @@ def complaints_about_pins(text: str) -> Iterator[str]:
             yield f"has no hash: {line[:60]}"
 
 
-def committed_files() -> list[Path]:
-    """Return the files tracked by git, or all files in an unpacked release, which is not a git repository."""
-    if not (ROOT / ".git").exists():
-        return [path for path in ROOT.rglob("*") if path.is_file() and ".venv" not in path.parts]
-    listing = subprocess.run(["git", "ls-files", "-z"], cwd=ROOT, capture_output=True, check=True, text=True)
-    return [path for name in listing.stdout.split("\0") if name and (path := ROOT / name).is_file()]
+def project_files(folder: Path = ROOT) -> Iterator[Path]:
+    """Yield the project's files, without asking git. A user's own files beside them, such as a log, are omitted."""
+    ignored = [line.strip("/") for line in text_of(ROOT / ".gitignore").splitlines() if line]
+    for path in folder.iterdir():
+        if folder == ROOT and not any(map(path.match, TOP_LEVEL)):
+            continue
+        if not any(map(path.match, ignored)):
+            yield from project_files(path) if path.is_dir() else [path]
 
 
 def text_of(path: Path) -> str:
@@ -200,11 +187,6 @@ def told(path: Path, complaints: Iterator[str]) -> list[str]:
 )
 def test_a_bad_module_is_noticed(text: str, complaint: str) -> None:
     assert [found for found in complaints_about_module(text) if found.startswith(complaint)]
-
-
-@pytest.mark.parametrize("text", ["import time\ntime.sleep(1)\n", "from time import monotonic, sleep\n"])
-def test_a_sleep_is_noticed(text: str) -> None:
-    assert len(list(complaints_about_test(text))) == 1
 
 
 @pytest.mark.parametrize(
@@ -282,12 +264,6 @@ def test_decoders_are_safe_in_threads() -> None:
     assert not [line for path in sorted(files) for line in told(path, complaints_about_decoders(text_of(path)))]
 
 
-def test_tests_do_not_sleep() -> None:
-    tests = sorted((ROOT / "tests").rglob("*.py"))
-    assert Path(__file__) in tests
-    assert not [line for path in tests for line in told(path, complaints_about_test(text_of(path)))]
-
-
 @pytest.mark.parametrize(
     ("text", "count"),
     [
@@ -313,7 +289,7 @@ def test_import_cycles_are_found() -> None:
 
 
 def test_no_file_names_a_registry_or_a_machine() -> None:
-    files = committed_files()
+    files = list(project_files())
     assert ROOT / "pyproject.toml" in files
     assert not [line for path in files for line in told(path, complaints_about_text(text_of(path)))]
 

@@ -8,8 +8,6 @@ from pathlib import Path
 
 import pytest
 
-pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="the fork server needs Linux")
-
 CHECK = [sys.executable, "-m", "corgi", "check", "/dev/stdin"]
 
 

@@ -5,7 +5,7 @@ import ast
 import pytest
 from tools.mistakes import ROOT, SOURCE, Mistake, all_mistakes
 
-from long_tests import LONG
+from suites.selection import LONG_MODULE
 
 
 @pytest.mark.parametrize("mistake", all_mistakes(), ids=str)
@@ -15,7 +15,9 @@ def test_each_mistake_applies(mistake: Mistake) -> None:
     assert ast.dump(ast.parse(broken)) != ast.dump(ast.parse(sound))
     where = ROOT / mistake.noticed_by
     assert where.exists()
-    assert where.stem not in LONG, "`make check` does not run the test that catches this mutation"
+    assert where.is_dir() or not LONG_MODULE.search(where.read_bytes()), (
+        "`make check` does not run the test that catches this mutation"
+    )
 
 
 def test_missing_or_ambiguous_line_is_reported() -> None:

@@ -10,7 +10,7 @@ import time
 from collections.abc import Callable, Iterator
 from typing import Any
 
-PATIENCE_S = 120.0
+PATIENCE_S = 120
 FIRST_PAUSE_S = 0.001
 LONGEST_PAUSE_S = 0.1
 PAUSE_GROWTH = 1.3

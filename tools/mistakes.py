@@ -24,7 +24,7 @@ ROOT = Path(__file__).resolve().parent.parent
 SOURCE = Path("src", "corgi")
 LEFT_OUT = shutil.ignore_patterns(".git", ".venv", ".clients", ".programs", ".hypothesis", "__pycache__", "build")
 ENOUGH = 0.9
-QUICK = ("-m", "not long and not integration")  # the tests of `make check`
+QUICK = ("-m", "not long and not integration and not extended")  # the tests of `make check`
 
 
 class Mistake(NamedTuple):

@@ -5,24 +5,19 @@ from __future__ import annotations
 import contextlib
 import io
 import json
-import shutil
 import subprocess
-import threading
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
-
-import pytest
 
 from corgi.backup.stores import open_store
 from corgi.base.errors import CorgiError
 from corgi.cli.main import main
 from corgi.server.ports import reserve_free
 from process_cluster import ProcessCluster
+from waiting import eventually_sync
 
 S3_CREDENTIALS = {"AWS_ACCESS_KEY_ID": "corgi", "AWS_SECRET_ACCESS_KEY": "corgi-secret", "AWS_REGION": "us-east-1"}
-LOG_CHARACTERS = 6_000
-S3_START_POLLS = 120
 
 
 def command(*words: object) -> tuple[int, Any, str]:
@@ -52,19 +47,10 @@ class RestoredCluster(ProcessCluster):
             succeeds("restore", *self._words, "--config", node.config)
         self._words = ()
 
-    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: Any) -> None:
-        """Add the end of each node's log to a failure."""
-        super().__exit__(kind, error, trace)
-        for node in self.nodes if error is not None else ():
-            error.add_note(f"node {node.node}:\n{node.log.read_text()[-LOG_CHARACTERS:]}")
-
 
 @contextlib.contextmanager
 def s3_server(folder: Path) -> Iterator[str]:
     """Run SeaweedFS on the loopback, and yield its endpoint. The caller has set S3_CREDENTIALS in the environment."""
-    weed = shutil.which("weed")
-    if weed is None:
-        pytest.skip("needs weed (SeaweedFS)")
     folder.mkdir()
     keys = {"accessKey": S3_CREDENTIALS["AWS_ACCESS_KEY_ID"], "secretKey": S3_CREDENTIALS["AWS_SECRET_ACCESS_KEY"]}
     identity = {"name": "corgi", "credentials": [keys], "actions": ["Admin", "Read", "Write", "List"]}
@@ -74,20 +60,23 @@ def s3_server(folder: Path) -> Iterator[str]:
     ports = dict(zip(names, reserved.ports, strict=True))
     reserved.release()
     arguments = [
-        weed, "server", f"-dir={folder}", "-ip=127.0.0.1", "-ip.bind=127.0.0.1", "-master.telemetry=false", "-s3",
+        "weed", "server", f"-dir={folder}", "-ip=127.0.0.1", "-ip.bind=127.0.0.1", "-master.telemetry=false", "-s3",
         f"-s3.config={folder / 's3.json'}", "-s3.port.iceberg=0", "-master.volumeSizeLimitMB=64",
         "-filer.localSocket=filer.sock", "-s3.localSocket=s3.sock",
         *(f"-{name}={port}" for name, port in ports.items()),
     ]  # fmt: skip
     endpoint = f"http://127.0.0.1:{ports['s3.port']}"
+
+    def accepts_objects() -> bool:
+        assert server.poll() is None, (folder / "log").read_text()[-2000:]
+        with contextlib.suppress(CorgiError):
+            open_store("s3://backups/probe", endpoint=endpoint).put("ready", b"1")  # creates the bucket
+            return True
+        return False
+
     with (folder / "log").open("w") as log, subprocess.Popen(arguments, stdout=log, stderr=log, cwd=folder) as server:
         try:
-            for _ in range(S3_START_POLLS):
-                assert server.poll() is None, (folder / "log").read_text()[-2000:]
-                with contextlib.suppress(CorgiError):
-                    open_store("s3://backups/probe", endpoint=endpoint).put("ready", b"1")  # creates the bucket
-                    break
-                threading.Event().wait(0.25)
+            eventually_sync(accepts_objects)
             yield endpoint
         finally:
             server.kill()

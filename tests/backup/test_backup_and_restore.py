@@ -8,7 +8,6 @@ import itertools
 import shutil
 import subprocess
 import sys
-import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -22,6 +21,7 @@ from corgi.backup.upload import Progress, Upload
 from corgi.base.errors import CorgiError
 from corgi.client.admin.health import check_health
 from process_cluster import ProcessCluster
+from waiting import PATIENCE_S, eventually
 
 pytestmark = pytest.mark.long
 
@@ -60,11 +60,8 @@ def contents(cluster: ProcessCluster, topic: str) -> list[bytes]:
 
 
 async def until_safe_to_stop(cluster: ProcessCluster, node: int) -> None:
-    deadline = time.monotonic() + 60
     async with corgi.connect(cluster.native) as mq:
-        while not (check := await mq.nodes.safe_to_stop(node)):
-            assert time.monotonic() < deadline, check.reasons
-            await asyncio.sleep(0.05)
+        await eventually(lambda: mq.nodes.safe_to_stop(node))
 
 
 def take(cluster: ProcessCluster, *words: object) -> dict[str, Any]:
@@ -102,12 +99,11 @@ def test_retention_and_timers_wait_until_they_are_resumed(source: ProcessCluster
             await mq.publish("jobs", b"waiting", key="a")
 
     async def observe(address: str) -> None:
-        async with corgi.connect(address) as mq, asyncio.timeout(60):
+        async with corgi.connect(address) as mq, asyncio.timeout(PATIENCE_S):
             await mq.topics.alter("old", retention_ms=1)
             await mq.publish("jobs", b"due", key="a", delay=0.001)
-            until = asyncio.get_running_loop().time() + 2.5  # more than two retention intervals
-            while asyncio.get_running_loop().time() < until:
-                assert ((await mq.timers.list()).total, await read_all(mq, "old")) == (1, [b"kept"])
+            await asyncio.sleep(2.5)  # nothing may happen for more than two retention intervals
+            assert ((await mq.timers.list()).total, await read_all(mq, "old")) == (1, [b"kept"])
             assert any("corgi backup resume" in warning for warning in (await check_health(mq))["warnings"])
             await asyncio.to_thread(succeeds, "resume", "--cluster", address)
             kept = [b"kept"]
@@ -151,7 +147,7 @@ def test_a_backup_survives_the_loss_of_the_node_that_it_reads(source: ProcessClu
             def report(_: Progress) -> None:
                 if not killed:
                     killed.append(mq._shell.core.routing.leaders[0])
-                    source.kill(killed[0])
+                    source.kill_at_once(killed[0])
 
             upload = Upload(mq._shell, FolderStore(str(tmp_path)), pause_ms=2000, report=report)
             await upload.run()
@@ -235,7 +231,7 @@ def test_no_cluster_is_founded_after_a_failed_restore(
     config = source.node(1).config
     assert expected in command("restore", *words, "--config", config)[2]
     server = [sys.executable, "-m", "corgi", "server", "--config", config, "--bootstrap-if-empty"]
-    refused = subprocess.run(server, capture_output=True, text=True, timeout=60, check=False)
+    refused = subprocess.run(server, capture_output=True, text=True, timeout=PATIENCE_S, check=False)
     assert refused.returncode != 0
     assert "has failed or is unfinished" in refused.stderr
 
@@ -299,6 +295,7 @@ def test_a_replacement_survives_interruption_at_every_step(source: ProcessCluste
     assert step == 7
 
 
+@pytest.mark.integration("seaweedfs")
 def test_a_backup_in_s3(source: ProcessCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for name, value in S3_CREDENTIALS.items():
         monkeypatch.setenv(name, value)

@@ -16,6 +16,7 @@ from corgi.base.errors import CorgiError
 from corgi.history.model import OK, UNKNOWN, History, Partition, Transaction
 from corgi.history.verdicts import verify
 from process_cluster import ProcessCluster
+from waiting import PATIENCE_S, eventually
 
 pytestmark = pytest.mark.long
 
@@ -43,7 +44,7 @@ async def back_up_under_load(cluster: ProcessCluster, store: Path) -> list[Trans
 
     def kill(_: Progress) -> None:
         if cluster.node(1).pid:
-            cluster.kill(1)
+            cluster.kill_at_once(1)
 
     told: list[Transaction] = []
     async with corgi.connect(cluster.native) as mq:
@@ -56,13 +57,12 @@ async def back_up_under_load(cluster: ProcessCluster, store: Path) -> list[Trans
             await mq.publish("jobs", str(number), key=str(number))
         async with mq.receiver(["jobs"], group="workers", prefetch=20) as receiver:
             for _ in range(20):
-                [message] = await receiver.receive(limit=1, timeout=30)
+                [message] = await receiver.receive(limit=1, timeout=PATIENCE_S)
                 if message.value != b"7":
                     await message.ack()
         await mq.publish("jobs", b"later", key="k", delay=3600)
         writers = [asyncio.create_task(transact(mq, f"writer-{n}", told)) for n in range(4)]
-        while sum(one.status == OK for one in told) < 40:
-            await mq.nodes.list()
+        await eventually(lambda: sum(one.status == OK for one in told) >= 40)
         began = time.monotonic()
         await Upload(mq._shell, FolderStore(str(store)), pause_ms=2000, report=kill).run()
         for writer in writers:
@@ -74,9 +74,12 @@ async def back_up_under_load(cluster: ProcessCluster, store: Path) -> list[Trans
 async def drain(address: str) -> History:
     history = History(dense=False)
     history.final = {partition: {0: []} for partition in PARTITIONS}
+
+    async def resolved() -> bool:
+        return not await mq.transactions()
+
     async with corgi.connect(address) as mq:
-        while await mq.transactions():
-            pass  # those that were in flight at the cut are being resolved
+        await eventually(resolved, "transactions that were in flight at the cut are still open")
         for topic in TOPICS:
             async for message in mq.replay(topic):
                 assert message.value is not None
@@ -84,7 +87,7 @@ async def drain(address: str) -> History:
         assert [message.value async for message in mq.replay("latest")][-1] == b"19"
         assert (await mq.timers.list()).total == 1
         async with mq.receiver(["jobs"], group="workers", prefetch=20) as receiver:
-            assert [message.value for message in await receiver.receive(limit=20, timeout=30)] == [b"7"]
+            assert [message.value for message in await receiver.receive(limit=20, timeout=PATIENCE_S)] == [b"7"]
         async with mq.atomic() as tx:
             for topic in TOPICS:
                 tx.publish(topic, b"new")

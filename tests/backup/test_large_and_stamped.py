@@ -17,7 +17,8 @@ from backup_support import RestoredCluster, succeeds
 
 import corgi
 from corgi.base.limits import MIB
-from process_cluster import ProcessCluster, caught_up
+from process_cluster import ProcessCluster
+from waiting import PATIENCE_S, eventually
 
 pytestmark = pytest.mark.long
 
@@ -30,7 +31,7 @@ Row = tuple[int, int, int]  # offset, timestamp, and the index of the value
 
 def run(cluster: ProcessCluster, work: Callable[[corgi.Corgi], Awaitable[T]]) -> T:
     async def connected() -> T:
-        async with asyncio.timeout(120), corgi.connect(cluster.native, publish_timeout="60s") as mq:
+        async with asyncio.timeout(PATIENCE_S), corgi.connect(cluster.native, publish_timeout="60s") as mq:
             return await work(mq)
 
     return asyncio.run(connected())
@@ -40,12 +41,13 @@ async def rows(mq: corgi.Corgi, topic: str = "large") -> list[Row]:
     return [(one.offset, one.timestamp, VALUES.index(one.value or b"")) async for one in mq.replay(topic)]
 
 
-def kill_when_safe(cluster: ProcessCluster, node: int) -> None:
-    async def wait(mq: corgi.Corgi) -> None:
-        while not await mq.nodes.safe_to_stop(node):  # noqa: ASYNC110 - polls other processes
-            await asyncio.sleep(0.1)
+async def rows_if_exactly(mq: corgi.Corgi, count: int) -> list[Row]:
+    found = await rows(mq)
+    return found if len(found) == count else []
 
-    run(cluster, wait)
+
+def kill_when_safe(cluster: ProcessCluster, node: int) -> None:
+    run(cluster, lambda mq: eventually(lambda: mq.nodes.safe_to_stop(node)))
     cluster.kill(node)
 
 
@@ -54,7 +56,7 @@ def publish_with_kafka(cluster: ProcessCluster, value: bytes) -> tuple[int, int]
     delivered: list[kafka.Message] = []
     producer = kafka.Producer({"bootstrap.servers": cluster.kafka, "message.max.bytes": 2 * LIMIT, "log_level": 0})
     producer.produce("large", value, b"kafka", timestamp=1, on_delivery=lambda _, message: delivered.append(message))
-    assert producer.flush(60) == 0
+    assert producer.flush(PATIENCE_S) == 0
     assert delivered[0].error() is None
     return delivered[0].timestamp()
 
@@ -63,7 +65,7 @@ def read_with_kafka(cluster: ProcessCluster, since_ms: int) -> Row:
     consumer = kafka.Consumer({"bootstrap.servers": cluster.kafka, "group.id": "g", "log_level": 0})
     try:
         consumer.assign(consumer.offsets_for_times([kafka.TopicPartition("large", 0, since_ms)], 60))
-        message = consumer.poll(60)
+        message = consumer.poll(PATIENCE_S)
         assert message is not None
         assert message.timestamp()[0] == kafka.TIMESTAMP_LOG_APPEND_TIME
         return message.offset() or 0, message.timestamp()[1], VALUES.index(message.value() or b"")
@@ -75,9 +77,7 @@ def read_with_kafka(cluster: ProcessCluster, since_ms: int) -> Row:
 def test_large_stamped_messages_survive_failover_compaction_and_a_restore(tmp_path: Path) -> None:
     async def compact(mq: corgi.Corgi) -> list[Row]:
         await mq.topics.alter("large", cleanup="compact", max_compaction_lag_ms=1)
-        while len(found := await rows(mq)) > 3:  # noqa: ASYNC110 - polls other processes
-            await asyncio.sleep(0.5)
-        return found
+        return await eventually(lambda: rows_if_exactly(mq, 3))
 
     start_ms = int(time.time() * 1000)
     with ProcessCluster(tmp_path / "source", groups=2, kafka_port=0) as cluster:
@@ -112,14 +112,10 @@ def test_a_large_spooled_message_is_stamped_when_it_is_stored(tmp_path: Path) ->
     async def work(mq: corgi.Corgi) -> list[Row]:
         await mq.topics.create("large", max_batch_bytes=LIMIT, timestamp_type="LogAppendTime", availability="available")
         await mq.publish("large", VALUES[0])
-        await caught_up(mq, 3)
-        cluster.kill(2)
-        cluster.kill(3)
+        cluster.kill(2, 3)
         await mq.publish("large", VALUES[1], timestamp=LONG_AGO)
         await asyncio.to_thread(cluster.start_nodes, [cluster.node(2)])
-        while len(found := await rows(mq)) < 2:  # noqa: ASYNC110 - polls other processes
-            await asyncio.sleep(0.2)
-        return found
+        return await eventually(lambda: rows_if_exactly(mq, 2))
 
     with ProcessCluster(tmp_path, groups=2) as cluster:
         first, second = run(cluster, work)

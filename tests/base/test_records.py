@@ -25,6 +25,7 @@ from corgi.base.records import (
     iter_batch,
     restamped,
 )
+from waiting import PATIENCE_S
 
 TIME = 1_700_000_000_000
 
@@ -293,4 +294,4 @@ def test_codec_is_imported_without_breaking_aiokafka() -> None:
         "assert record.value == b'v'\n"
         "assert ours.CorruptRecordError is aiokafka.errors.CorruptRecordException\n"
     )
-    subprocess.run([sys.executable, "-c", program], check=True, timeout=60)
+    subprocess.run([sys.executable, "-c", program], check=True, timeout=PATIENCE_S)

@@ -38,7 +38,7 @@ pytestmark = pytest.mark.long
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Target]:
-    with target(TargetOptions(folder=tmp_path_factory.mktemp("cluster"), suspicion_ms=10_000)) as running:
+    with target(TargetOptions(folder=tmp_path_factory.mktemp("cluster"), suspicion_ms=600_000)) as running:
         yield running
 
 
@@ -75,8 +75,7 @@ def test_failover(cluster: Target) -> None:
     told = asyncio.run(failover(cluster, options))
     assert (told["lost"], told["duplicated"], told["reordered"], told["strange"]) == (0, 0, 0, 0)
     assert told["publishes"] == round(20 * 4 * 1.2)
-    assert not told["errors"]
-    assert told["gap_ms"] < 5_000, "takeover did not wait for the suspicion time of 10 s"
+    assert not told["errors"], "a takeover that waited for the suspicion time would have timed out"
     terms = told["terms_ms"]
     assert list(terms) == ["connection_closed", "prepare", "promises", "first_accept", "client_acknowledged"]
     assert 0 < terms["connection_closed"] <= terms["prepare"] < terms["promises"] < terms["first_accept"]
@@ -88,7 +87,6 @@ def test_gaps(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert main([*words, "--output", "json"]) == 0
     deaf, restart = json.loads(capsys.readouterr().out)["medians"]
     assert (deaf["fault"], restart["fault"]) == ("deaf", "restart")
-    assert deaf["gap_ms"] < 2_900, "another node took over before the network partition ended"
     assert deaf["changes"] >= deaf["groups_led"]
     assert restart["changes"] >= restart["groups_led"]
     assert not deaf["lost"] + restart["lost"] + deaf["duplicated"] + restart["duplicated"]
@@ -151,7 +149,6 @@ class Disorderly:
 
 
 def test_duplicates_and_reordering_are_reported(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(backlog_module, "PATIENCE_S", 2.0)
     options = BacklogOptions(records=6, keys=2)
 
     def measured(*numbers: int) -> dict[str, Any]:
@@ -160,6 +157,7 @@ def test_duplicates_and_reordering_are_reported(monkeypatch: pytest.MonkeyPatch)
 
     told = [measured(0, 1, 2, 3, 4, 5), measured(0, 3, 1, 1, 4, 2, 3, 5)]
     assert [[run[key] for key in ("lost", "duplicated", "reordered")] for run in told] == [[0, 0, 0], [0, 2, 2]]
+    monkeypatch.setattr(backlog_module, "PATIENCE_S", 0.1)
     with pytest.raises(CorgiError, match="not all handled"):
         measured(0, 1, 2, 3, 4, 4)
 

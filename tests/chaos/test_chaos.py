@@ -21,7 +21,9 @@ from corgi.chaos.health import wait_healthy
 from corgi.cli.exit_codes import Exit
 from corgi.cli.main import main
 from corgi.client.corgi import connect
+from effort import CAMPAIGN
 from process_cluster import caught_up, patient_options
+from waiting import PATIENCE_S
 
 pytestmark = pytest.mark.long
 
@@ -29,11 +31,11 @@ pytestmark = pytest.mark.long
 @pytest.fixture(autouse=True)
 def allow_for_a_shared_machine(monkeypatch: pytest.MonkeyPatch) -> None:
     """Other tests can stall the disk for seconds, so only a campaign applies the real limit of write gaps."""
-    if not os.environ.get("CAMPAIGN"):
-        monkeypatch.setattr(conductor, "GAP_MAX_S", 20.0)
+    if not CAMPAIGN:
+        monkeypatch.setattr(conductor, "GAP_MAX_S", PATIENCE_S)
 
 
-@pytest.mark.timeout(180)
+@pytest.mark.extended
 def test_run_passes_its_checks_and_writes_a_report(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     folder = tmp_path / "run"
     words = ["chaos", "--seconds", "2", "--seed", "8", "--faults", "kill,scatter", "--partitions", "2"]
@@ -64,7 +66,6 @@ def test_run_passes_its_checks_and_writes_a_report(tmp_path: Path, capsys: pytes
     assert "not an empty folder" in capsys.readouterr().err
 
 
-@pytest.mark.timeout(180)
 async def test_stopped_run_heals_and_reports_a_loss(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def forgetful(*arguments: Any) -> AsyncGenerator[Drained, None]:
         first = True
@@ -96,10 +97,10 @@ def test_generated_files_need_namespaces(tmp_path: Path, capsys: pytest.CaptureF
 
 def test_the_spool_of_a_wiped_disk_is_drained_by_the_first_node(tmp_path: Path) -> None:
     async def spool() -> None:
-        async with connect(cluster.native, publish_timeout=60) as mq:
+        async with connect(cluster.native, publish_timeout=PATIENCE_S) as mq:
             await mq.topics.create("t", partitions=1, availability="available")
             await mq.publish("t", b"before")
-            await wait_healthy(mq, 3, 60)
+            await wait_healthy(mq, 3, PATIENCE_S)
             await caught_up(mq, 3)  # a node spools only for topics that it knows
             cluster.kill(1)
             cluster.kill(2)
@@ -107,7 +108,7 @@ def test_the_spool_of_a_wiped_disk_is_drained_by_the_first_node(tmp_path: Path) 
 
     async def stored() -> list[bytes]:
         async with connect(cluster.native) as mq:
-            await wait_healthy(mq, 3, 60)
+            await wait_healthy(mq, 3, PATIENCE_S)
             return [message.value async for message in mq.replay("t")]
 
     with ChaosCluster(patient_options(tmp_path, groups=1)) as cluster:
@@ -120,8 +121,7 @@ def test_the_spool_of_a_wiped_disk_is_drained_by_the_first_node(tmp_path: Path) 
         assert asyncio.run(stored()) == [b"before", b"spooled"]
 
 
-@pytest.mark.skipif(os.environ.get("CAMPAIGN") != "1", reason="takes more than a minute: make campaign")
-@pytest.mark.timeout(300)
+@pytest.mark.campaign
 def test_undersized_quorum_is_detected(tmp_path: Path) -> None:
     """The leader keeps acknowledging writes while it is isolated, and those writes are lost afterwards."""
     here = Path(__file__).parent

@@ -8,8 +8,8 @@ from contextlib import asynccontextmanager
 import pytest
 
 from corgi.chaos.links import HELD_BYTES_MAX, IN, LOOPBACK, OUT, Link
+from waiting import PATIENCE_S
 
-PATIENCE_S = 20.0
 CALM = {"held": [False, False], "delay_s": [0.0, 0.0], "refused": False}
 
 

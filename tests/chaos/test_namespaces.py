@@ -12,7 +12,6 @@ from pathlib import Path
 
 import pytest
 
-from corgi.base.errors import CorgiError
 from corgi.chaos import conductor
 from corgi.chaos.namespace import OWN, standing_in
 from corgi.chaos.namespaces import Namespaces, made
@@ -21,27 +20,12 @@ from corgi.chaos.schedule import turns
 from corgi.cli.exit_codes import Exit
 from corgi.cli.main import main
 from process_exit import wait_until_gone
+from waiting import PATIENCE_S
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.integration("tap-devices")]
 
-PATIENCE_S = 20.0
 PORT = 7450
 SIZE = 200_000  # bytes; fits into the kernel's buffers without a reader
-
-
-def why_not() -> str:
-    """Return the reason why namespaces cannot be created, or "" if they can."""
-    try:
-        Namespaces(1).close()
-    except CorgiError as error:
-        return error.message
-    return ""
-
-
-@pytest.fixture(scope="module", autouse=True)
-def allowed() -> None:
-    if reason := why_not():
-        pytest.skip(reason)
 
 
 @pytest.fixture
@@ -178,7 +162,6 @@ def test_namespaces_end_with_a_process_that_is_killed() -> None:
     assert not os.path.exists(path)
 
 
-@pytest.mark.timeout(240)
 @pytest.mark.campaign
 def test_generated_nodes_survive_packet_loss_and_a_wipe(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]

@@ -8,6 +8,7 @@ import random
 import corgi
 from corgi.chaos.traces import missing_in_traces
 from corgi.testing.plugin import RunningBroker
+from waiting import PATIENCE_S, eventually
 
 
 async def test_unhandled_message_is_detected(corgi_embedded: RunningBroker) -> None:
@@ -16,10 +17,13 @@ async def test_unhandled_message_is_detected(corgi_embedded: RunningBroker) -> N
         await mq.topics.create(name, partitions=1, queues=True)
         for key in ("a", "b"):
             await mq.publish(name, key, key=key)
-        async with asyncio.timeout(20), mq.queue(name, "a", group="inbox") as queue:
+        async with asyncio.timeout(PATIENCE_S), mq.queue(name, "a", group="inbox") as queue:
             (await anext(queue)).ack()
-        while (await mq.groups.describe("inbox")).lag != 1:  # noqa: ASYNC110 - there is no event to await
-            await asyncio.sleep(0.01)
-        found = await missing_in_traces(mq, name, ["inbox"], random.Random(1), 10.0)
+
+        async def acknowledged() -> bool:
+            return (await mq.groups.describe("inbox")).lag == 1
+
+        await eventually(acknowledged)
+        found = await missing_in_traces(mq, name, ["inbox"], random.Random(1), PATIENCE_S)
         assert found == [f"the trace of {name} 0@1 has no outcome for inbox"]
-        assert "could not be traced" in (await missing_in_traces(mq, "not-there", [], random.Random(1), 10.0))[0]
+        assert "could not be traced" in (await missing_in_traces(mq, "not-there", [], random.Random(1), PATIENCE_S))[0]

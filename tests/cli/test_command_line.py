@@ -15,10 +15,9 @@ from corgi.cli import errors as errors_command
 from corgi.cli import suggestions
 from corgi.cli.exit_codes import Exit, exit_of
 from corgi.cli.main import COMMANDS, main
+from waiting import PATIENCE_S
 
 pytestmark = pytest.mark.real_processes
-
-PATIENCE_S = 30.0
 
 
 def corgi(*arguments: str, **environment: str) -> subprocess.CompletedProcess[str]:

@@ -28,8 +28,8 @@ from corgi.server.ports import reserve_free
 from corgi.testing.embedded import Broker
 from corgi.testing.plugin import RunningBroker
 from corgi.wire.messages import GroupStatus, StatusReply
+from waiting import PATIENCE_S
 
-PATIENCE_S = 30.0
 FLIGHTS = Path(__file__).resolve().parents[2] / "examples" / "data" / "flights-2013-01.csv.gz"
 
 

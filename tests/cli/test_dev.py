@@ -22,10 +22,9 @@ from corgi.cli.dev import _start
 from corgi.server import local
 from corgi.server.local import LocalOptions
 from process_exit import wait_until_gone
+from waiting import PATIENCE_S
 
 pytestmark = pytest.mark.long
-
-PATIENCE_S = 30.0
 
 
 @contextmanager

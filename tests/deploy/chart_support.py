@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import os
-import shutil
 import subprocess
 import tarfile
 from collections.abc import Mapping
@@ -12,7 +11,6 @@ from io import BytesIO
 from pathlib import Path
 from typing import Any
 
-import pytest
 import yaml
 
 ROOT = Path(__file__).parents[2]
@@ -28,11 +26,8 @@ Manifests = dict[tuple[str, str], Manifest]  # by kind and name
 
 
 def tool(name: str, *arguments: object, stdin: str = "", **environment: str) -> str:
-    """Run a program and return its output. Skip the test if it is not installed."""
-    program = shutil.which(name)
-    if program is None:
-        pytest.skip(f"needs {name}")
-    words = [program, *map(str, arguments)]
+    """Run a program and return its output."""
+    words = [name, *map(str, arguments)]
     done = subprocess.run(words, input=stdin, env=os.environ | environment, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
     return done.stdout
@@ -51,12 +46,8 @@ def template_of(manifest: Manifest) -> Manifest:
 
 
 def unpack_release(folder: Path, *paths: str) -> Path:
-    """Write these paths of release 0.3.0 into ``folder``, and return it. Skip the test without the git history."""
-    done = subprocess.run(
-        [shutil.which("git") or "false", "archive", RELEASE_0_3_0, *paths], cwd=ROOT, capture_output=True, check=False
-    )
-    if done.returncode:
-        pytest.skip(f"needs git and the commit {RELEASE_0_3_0} in the history")
+    """Write these paths of release 0.3.0 into ``folder``, and return it."""
+    done = subprocess.run(["git", "archive", RELEASE_0_3_0, *paths], cwd=ROOT, capture_output=True, check=True)
     with tarfile.open(fileobj=BytesIO(done.stdout)) as archive:
         for member in archive:
             if (content := archive.extractfile(member)) is not None:

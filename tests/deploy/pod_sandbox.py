@@ -17,8 +17,6 @@ from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import IO, NamedTuple
 
-import pytest
-
 import corgi
 
 SOURCE = Path(corgi.__file__).parents[1]
@@ -44,11 +42,11 @@ class Mount(NamedTuple):
 
 
 class Network:
-    """A bridge with addresses of only one IP version, and a hosts file. Skips the test if it cannot be created."""
+    """A bridge with addresses of only one IP version, and a hosts file. Raises OSError if it cannot be created."""
 
     def __init__(self, folder: Path, *, ipv6: bool = False) -> None:
         if missing := [name for name in _PROGRAMS if not shutil.which(name, path=_SEARCHED)]:
-            pytest.skip(f"needs {missing[0]} (iproute2, util-linux)")
+            raise OSError(f"needs {missing[0]} (iproute2, util-linux)")
         self.folder, self.ipv6 = folder, ipv6
         self._numbers = itertools.count(2)
         self._lock = threading.Lock()
@@ -65,7 +63,7 @@ class Network:
         self.pid = self._switch.pid
         if why := self._set_up():
             self.close()
-            pytest.skip(f"user, network and mount namespaces are not permitted here: {why}")
+            raise OSError(f"user, network and mount namespaces are not permitted here: {why}")
 
     def _set_up(self) -> str:
         if not self._channel.recv(1):

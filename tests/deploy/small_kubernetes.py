@@ -16,7 +16,6 @@ import ssl
 import subprocess
 import sys
 import threading
-import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, TypeVar
@@ -24,8 +23,9 @@ from typing import Any, TypeVar
 from chart_support import CHART, NAMESPACE, RELEASE, Manifest, Manifests, render, template_of
 from pod_sandbox import SOURCE, Mount, Network, Sandbox
 
+from waiting import eventually_sync
+
 T = TypeVar("T")
-PATIENCE_S = 120.0
 POLL_S = 0.25
 RESTART_S = 0.5  # Kubernetes waits longer
 IMMUTABLE = ("selector", "serviceName", "podManagementPolicy", "volumeClaimTemplates")
@@ -304,13 +304,10 @@ class Kubernetes:
             self.wait_for(lambda pod=pod, kind=kind: pod.probe(kind), f"{kind} of {pod.name}")
 
     def wait_for(self, condition: Callable[[], T], what: str) -> T:
-        deadline = time.monotonic() + PATIENCE_S
-        while not (result := condition()):
-            if time.monotonic() > deadline:
-                logs = "".join(f"\n--- {pod.name}\n{pod.log[-1500:]}" for pod in self.pods.values())
-                raise AssertionError(f"timed out waiting for {what}{logs}")
-            threading.Event().wait(POLL_S)
-        return result
+        def logs() -> str:
+            return "".join(f"\n--- {pod.name}\n{pod.log[-1500:]}" for pod in self.pods.values())
+
+        return eventually_sync(condition, lambda: f"waiting for {what}{logs()}")
 
     @contextlib.contextmanager
     def client(self, script: Path, files: Path, *arguments: str) -> Iterator[Callable[[str], Any]]:

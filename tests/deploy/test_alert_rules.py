@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import json
 import re
-import shutil
 import ssl
 import subprocess
 import urllib.request
@@ -20,13 +19,13 @@ from corgi.bench.tls import TlsCluster
 from corgi.server.local_node import LocalNode
 from corgi.server.ports import reserve_free
 from process_cluster import patient_options
+from waiting import PATIENCE_S, eventually
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.integration("promtool")]
 
 MONITORING = Path(__file__).parents[2] / "deploy" / "monitoring"
 GROUPS = 2
 MINUTES = 70  # longer than any alert's `for`
-PATIENCE_S = 60.0
 SAMPLE = re.compile(r"^(corgi_\w+)(?:\{(.*)\})? (\S+)$", re.MULTILINE)
 
 Scrapes = dict[int, str]  # by node; a stopped node has none
@@ -57,12 +56,13 @@ class MonitoredCluster(TlsCluster):
 
     async def scrapes_with(self, **totals: int) -> Scrapes:
         """Scrape the running nodes until these metrics have these sums."""
-        async with asyncio.timeout(PATIENCE_S):
-            while True:
-                found = {node.node: self.scrape(node.node) for node in self.nodes if node.process.poll() is None}
-                if all(total("".join(found.values()), name) == wanted for name, wanted in totals.items()):
-                    return found
-                await asyncio.sleep(0.1)
+
+        def matching() -> Scrapes | None:
+            found = {node.node: self.scrape(node.node) for node in self.nodes if node.process.poll() is None}
+            text = "".join(found.values())
+            return found if all(total(text, name) == wanted for name, wanted in totals.items()) else None
+
+        return await eventually(matching, str(totals))
 
 
 def total(text: str, name: str) -> float:
@@ -94,8 +94,6 @@ async def record(cluster: MonitoredCluster) -> Outage:
 
 @pytest.fixture(scope="module")
 def outage(tmp_path_factory: pytest.TempPathFactory) -> Outage:
-    if shutil.which("promtool") is None:
-        pytest.skip("needs promtool")
     with MonitoredCluster(patient_options(tmp_path_factory.mktemp("cluster"), groups=GROUPS)) as cluster:
         return asyncio.run(record(cluster))
 

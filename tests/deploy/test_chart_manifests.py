@@ -15,7 +15,7 @@ from chart_support import CHART, CLUSTER_ID, ROOT, SERVICE, Manifests, render, t
 
 from corgi.server.config import load
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.integration("helm")]
 
 SECURE: dict[str, Any] = {"clusterId": CLUSTER_ID, "tls": {"secretName": "tls"}}
 INSECURE: dict[str, Any] = {"clusterId": CLUSTER_ID, "insecure": True}
@@ -173,6 +173,7 @@ def test_resizing_changes_no_pod_template(full: Manifests) -> None:
 
 
 @pytest.mark.parametrize("reuse_values", [False, True])
+@pytest.mark.integration("git-history")
 def test_a_release_of_0_3_0_keeps_its_immutable_fields(tmp_path: Path, reuse_values: bool) -> None:
     old_chart, chart = unpack_release(tmp_path, "deploy/helm") / "deploy/helm/corgi", tmp_path / "new"
     shutil.copytree(CHART, chart)

@@ -20,7 +20,7 @@ from corgi.cli.main import main
 from corgi.tls import certificates as x
 
 # Dozens of processes start, each for seconds on a busy machine.
-pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.long, pytest.mark.timeout(900), pytest.mark.integration("helm", "user-namespaces")]
 
 CLIENT = Path(__file__).with_name("chart_client.py")
 SMALL = {"groups": 3, "memory_groups": 0}  # fewer Paxos groups to move
@@ -191,6 +191,7 @@ def test_an_unfinished_drain_deletes_no_pod_and_is_rolled_back(cluster: Kubernet
 
 
 @pytest.mark.campaign
+@pytest.mark.integration("git-history")
 def test_a_release_of_0_3_0_is_upgraded_and_then_resized(cluster: Kubernetes, tmp_path: Path) -> None:
     old, files = unpack_release(tmp_path / "old", "src", "deploy/helm"), tmp_path / "files"
     hosts = [f"mq-{number}.{SERVICE}" for number in (1, 2, 3)]
@@ -240,6 +241,7 @@ def issue_certificates(cluster: Kubernetes, values: dict[str, Any], profile: Pat
 
 
 @pytest.mark.campaign
+@pytest.mark.integration("ipv6")
 def test_gateway_backup_and_restore_with_cert_manager_on_ipv6(tmp_path: Path) -> None:
     store = {"location": "/backups/mq", "claimName": "backups"}
     values = {"nodes": 1, "ipv6": True, "clusterId": CLUSTER_ID, "tls": {"issuerRef": {"name": "ca"}}, "config": SMALL}

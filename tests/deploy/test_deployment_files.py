@@ -53,6 +53,7 @@ def running(arguments: Sequence[str], environment: dict[str, str]) -> Iterator[N
     assert node.returncode == 0
 
 
+@pytest.mark.integration("systemd")
 def test_the_unit_is_valid_and_hardened(tmp_path: Path) -> None:
     assert (DEPLOY / "systemd" / "corgi.service").read_text() == unit_text()
     unit = tmp_path / "corgi.service"
@@ -92,6 +93,7 @@ def test_a_configured_node_gets_no_default_id(setting: str, tmp_path: Path, caps
     assert "'node' is missing" in capsys.readouterr().err
 
 
+@pytest.mark.integration("docker-compose")
 def test_compose_restarts_with_the_daemon_and_mounts_no_ca_key(tmp_path: Path) -> None:
     for folder, environment in ((DEPLOY / "cluster", {}), (tmp_path, {"CLUSTER_DIR": str(tmp_path)})):
         services = compose_services(**environment)
@@ -101,19 +103,21 @@ def test_compose_restarts_with_the_daemon_and_mounts_no_ca_key(tmp_path: Path) -
             assert [one["source"] for one in service["volumes"]] == [str(folder / name), f"data-{name[-1]}"]
 
 
+@pytest.mark.integration("git")
 def test_git_ignores_a_clusters_keys(tmp_path: Path) -> None:
     tool("git", "init", tmp_path)
     initialize(tmp_path / "cluster", 7450)
     assert tool("git", "-C", tmp_path, "status", "--porcelain") == ""
 
 
+@pytest.mark.integration("docker-compose")
 def test_a_restore_of_a_compose_node_brings_back_a_revoked_token(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    reserved, service = reserve_free(2), compose_services()["corgi-1"]
-    address, store = f"127.0.0.1:{reserved.ports[0]}", str(tmp_path / "store")
-    old, new = (initialize(tmp_path / name, reserved.ports[0]) for name in ("old", "new"))
-    reserved.release()
+    service = compose_services()["corgi-1"]
+    with reserve_free(2) as reserved:
+        address, store = f"127.0.0.1:{reserved.ports[0]}", str(tmp_path / "store")
+        old, new = (initialize(tmp_path / name, reserved.ports[0]) for name in ("old", "new"))
 
     def container(folder: Path) -> tuple[list[str], dict[str, str]]:
         moved = {"CORGI_LISTEN": address, "CORGI_METRICS_LISTEN": f"127.0.0.1:{reserved.ports[1]}"}

@@ -4,16 +4,13 @@ import contextlib
 from collections.abc import AsyncIterator
 from typing import Any
 
-import pytest
 from playwright.async_api import Page
-from tools.chromium import chromium, chromium_path
+from tools.chromium import chromium
 
 
 @contextlib.asynccontextmanager
 async def browser_page(**options: Any) -> AsyncIterator[Page]:
     """Yield a page, and fail on script errors and violations of the content security policy."""
-    if chromium_path() is None:
-        pytest.skip("needs chromium on PATH")
     errors: list[str] = []
     async with chromium() as browser:
         page = await browser.new_page(**options)

@@ -8,20 +8,22 @@ from typing import Any
 import httpx
 
 import corgi
+from waiting import eventually
 
 HOSTILE = "=1+1\"'><script>alert(1)</script><img src=x onerror=alert(1)>{{7*7}}/../&a=b#\u202e"
-POLL_S = 0.05
-PATIENCE_S = 60.0
 
 
 async def page_with(http: httpx.AsyncClient, address: str, text: str) -> str:
     """Reload a page until it shows ``text``, as its live updates would."""
-    deadline = asyncio.get_running_loop().time() + PATIENCE_S
-    while text not in (response := await http.get(address)).text:
+
+    async def page() -> str:
+        response = await http.get(address)
+        if text in response.text:
+            return response.text
         assert response.status_code == 200, response.text
-        assert asyncio.get_running_loop().time() < deadline, f"{address} does not show {text!r}"
-        await asyncio.sleep(POLL_S)
-    return response.text
+        return ""
+
+    return await eventually(page, f"{address} does not show {text!r}")
 
 
 def link(page: str, part: str) -> str:

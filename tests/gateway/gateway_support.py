@@ -14,6 +14,7 @@ from corgi.gateway.options import GatewayOptions
 from corgi.gateway.serving import Running, serve
 from corgi.testing.embedded import Broker
 from corgi.tls import certificates as x
+from waiting import PATIENCE_S
 
 
 class Site(NamedTuple):
@@ -44,7 +45,7 @@ async def embedded_site(**options: Any) -> AsyncIterator[Site]:
 
 def http_client(url: str, **options: Any) -> httpx.AsyncClient:
     options.setdefault("verify", False)  # loading the system's certificates takes longer than most tests
-    return httpx.AsyncClient(base_url=url, timeout=60, trust_env=False, **options)
+    return httpx.AsyncClient(base_url=url, timeout=PATIENCE_S, trust_env=False, **options)
 
 
 def write_site_certificate(folder: Path, name: str = "site") -> None:

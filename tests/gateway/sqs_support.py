@@ -7,14 +7,12 @@ import json
 import os
 import secrets
 import threading
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 from unittest import mock
 
 import botocore.session
-import pytest
 from botocore.config import Config
 from botocore.exceptions import ClientError
 
@@ -22,6 +20,7 @@ import corgi
 from corgi.gateway.options import GatewayOptions
 from corgi.gateway.serving import Running, serve
 from corgi.testing.embedded import Broker
+from waiting import PATIENCE_S
 
 BUILT = Path(__file__).resolve().parents[2] / ".clients" / "sqs"
 AWS_ENVIRONMENT = {
@@ -67,7 +66,7 @@ class Site:
         async def wait() -> Any:
             return await awaitable
 
-        return asyncio.run_coroutine_threadsafe(wait(), self._loop).result(120)
+        return asyncio.run_coroutine_threadsafe(wait(), self._loop).result(PATIENCE_S)
 
     def enter(self, manager: Any) -> Any:
         value = self.run(manager.__aenter__())
@@ -149,21 +148,6 @@ class Queue:
 
 def redrive_to(queue: Queue, receives: int = 1) -> str:
     return json.dumps({"deadLetterTargetArn": queue.arn, "maxReceiveCount": receives})
-
-
-def eventually(condition: Callable[[], Any]) -> Any:
-    deadline = time.monotonic() + 60
-    while not (found := condition()):
-        assert time.monotonic() < deadline
-        threading.Event().wait(0.02)
-    return found
-
-
-def built(name: str) -> Path:
-    """Return the folder of a foreign program, or skip the test."""
-    if not (BUILT / name / ".ready").exists():
-        pytest.skip(f"the SQS program for {name} is not built here: sh tools/make-clients.sh .clients campaign")
-    return BUILT / name
 
 
 def bodies(messages: list[dict[str, Any]]) -> list[str]:

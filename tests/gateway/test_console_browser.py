@@ -12,7 +12,7 @@ import corgi
 from corgi.client.trace import search
 from corgi.testing.embedded import Broker
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.integration("chromium")]
 
 expect.set_options(timeout=60_000)
 

@@ -21,6 +21,5 @@ def test_the_console_explains_a_lost_quorum(tmp_path: Path) -> None:
                 assert "No quorum" in (await http.get(address)).text, address
 
     with ProcessCluster(tmp_path, nodes=3, groups=1) as cluster:
-        cluster.kill(2)
-        cluster.kill(3)
+        cluster.kill(2, 3)
         asyncio.run(look(cluster.native))

@@ -3,7 +3,6 @@
 import asyncio
 import contextlib
 import re
-import shutil
 import ssl
 import subprocess
 import sys
@@ -15,16 +14,14 @@ import pytest
 from gateway_support import embedded_site, events_of, gateway_for, http_client, problem
 
 import corgi
+from corgi.tls.certificates import Authority, certificate_text, key_text, new_key
 from process_cluster import ProcessCluster
+from waiting import eventually
 
 pytestmark = pytest.mark.long
 
 GUIDE = Path(__file__).resolve().parents[2] / "docs/guides/gateway/http.md"
 BLOCK = re.compile(r"(?<!not run -->\n)^```(sh|js)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
-
-
-def needs(*programs: str) -> pytest.MarkDecorator:
-    return pytest.mark.skipif(not all(map(shutil.which, programs)), reason=f"needs {' and '.join(programs)}")
 
 
 async def output_of(*command: str | Path, folder: Path) -> str:
@@ -53,7 +50,7 @@ async def gateway_process(servers: str, *flags: str) -> AsyncIterator[tuple[asyn
         await process.communicate()
 
 
-@needs("curl", "node")
+@pytest.mark.integration("curl", "node")
 async def test_the_examples_of_the_guide_run(tmp_path: Path) -> None:
     node = ["node", "--no-warnings", "--input-type=module"]
     if "undefined" in await output_of("node", "-p", "typeof WebSocket", folder=tmp_path):
@@ -71,6 +68,7 @@ async def test_the_examples_of_the_guide_run(tmp_path: Path) -> None:
     assert reading.count("\nid: ") == 4
 
 
+@pytest.mark.extended
 async def test_schemathesis_finds_no_violation(tmp_path: Path) -> None:
     (tmp_path / "schemathesis.toml").write_text(
         '[parameters]\n"path.topic" = "jobs"\n"query.wait" = "0s"\n"query.group" = "app"\n'
@@ -89,29 +87,15 @@ async def test_schemathesis_finds_no_violation(tmp_path: Path) -> None:
     assert int(re.search(r"Tested: (\d+)", output)[1]) > 30, output
 
 
-@needs("openssl")
 async def test_https_drops_a_slow_reader_and_stops_gracefully(tmp_path: Path) -> None:
-    await output_of(
-        *(
-            "openssl",
-            "req",
-            "-x509",
-            "-newkey",
-            "ec",
-            "-pkeyopt",
-            "ec_paramgen_curve:P-256",
-            "-nodes",
-            "-subj",
-            "/CN=t",
-        ),
-        *("-addext", "subjectAltName=IP:127.0.0.1", "-keyout", "key", "-out", "cert"),
-        folder=tmp_path,
-    )
+    authority, key = Authority.create("test"), new_key()
+    (tmp_path / "cert").write_text(certificate_text(authority.sign("gateway", key.public_key(), ["127.0.0.1"])))
+    (tmp_path / "key").write_text(key_text(key))
     flags = ("--https-cert", f"{tmp_path}/cert", "--https-key", f"{tmp_path}/key")
     async with corgi.embedded() as mq, gateway_process(mq.servers, *flags) as (process, url):
         await mq.topics.create("news")
         assert url.startswith("https://")
-        trust = ssl.create_default_context(cafile=tmp_path / "cert")
+        trust = ssl.create_default_context(cadata=certificate_text(authority.certificate))
         async with http_client(url, verify=trust) as http, events_of(http, "/v1/topics/news/stream") as events:
             await anext(events)
             process.terminate()
@@ -121,12 +105,11 @@ async def test_https_drops_a_slow_reader_and_stops_gracefully(tmp_path: Path) ->
         await mq.publish_many("news", [b"\x01" * 100_000] * 30)  # 18 MB as JSON
         files = {"certificate": tmp_path / "cert", "private_key": tmp_path / "key"}
         async with gateway_for(mq.servers, slow_reader_s=0.2, **files) as (running, _):
-            _, slow = await asyncio.open_connection("127.0.0.1", running.port, ssl=trust)
-            slow.transport.pause_reading()
+            reader, slow = await asyncio.open_connection("127.0.0.1", running.port, ssl=trust)
             slow.write(b"GET /v1/topics/news/stream?start=earliest HTTP/1.1\r\nhost: localhost\r\n\r\n")
-            for expected in (1, 0):
-                while len(running.gateway.streams) != expected:  # noqa: ASYNC110
-                    await asyncio.sleep(0.01)
+            assert (await reader.readline()).startswith(b"HTTP/1.1 200")
+            slow.transport.pause_reading()
+            await eventually(lambda: not running.gateway.streams)
             slow.transport.abort()
 
 

@@ -5,7 +5,6 @@ import contextlib
 import html
 import os
 import re
-import shutil
 import socket
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -71,7 +70,7 @@ async def nginx(folder: Path, gateway_port: int) -> AsyncIterator[str]:
         await process.wait()
 
 
-@pytest.mark.skipif(not shutil.which("nginx"), reason="needs nginx on PATH")
+@pytest.mark.integration("nginx", "chromium")
 async def test_login_and_streams_work_through_nginx(tmp_path: Path) -> None:
     async with (
         browser_page(ignore_https_errors=True) as page,

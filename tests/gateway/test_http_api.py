@@ -6,6 +6,7 @@ import gzip
 import json
 import secrets
 import socket
+import time
 from collections.abc import AsyncIterator
 from typing import Any
 from urllib.parse import quote
@@ -18,6 +19,7 @@ from websockets.asyncio.client import connect
 
 from corgi.client.admin.topics import Topics
 from corgi.gateway.limits import BODY_BYTES_MAX, JSON_DEPTH_MAX
+from waiting import eventually
 
 pytestmark = [pytest.mark.long, pytest.mark.asyncio(loop_scope="module")]
 HOSTILE = 'a\r\n\r\ndata: forged\nid: 9\r\nSet-Cookie: x=1\x00\x1b[2J\u2028</script>"%2F/../é'
@@ -195,9 +197,8 @@ async def test_a_reader_that_accepts_nothing_is_disconnected(site: Site) -> None
         with socket.socket() as slow:
             slow.connect(("127.0.0.1", running.port))
             slow.sendall(f"GET {topic}/stream?start=earliest HTTP/1.1\r\nhost: localhost\r\n\r\n".encode())
-            for expected in (1, 0):
-                while len(running.gateway.streams) != expected:  # noqa: ASYNC110
-                    await asyncio.sleep(0.01)
+            assert await asyncio.to_thread(slow.recv, 12) == b"HTTP/1.1 200"
+            await eventually(lambda: not running.gateway.streams)
         assert len(running.gateway.feeds) == 0
 
 
@@ -253,16 +254,23 @@ async def test_a_lease_outlasts_a_gateway_that_stops(site: Site) -> None:
 
 @pytest.mark.parametrize("source", ["poll", "stream"])
 async def test_any_gateway_extends_and_shortens_a_lease(site: Site, other: httpx.AsyncClient, source: str) -> None:
-    topic, queue = await new_topic(site, queues=True), {"group": "app", "key": "a", "lease": "2s"}
-    await publish(site.http, topic, ("a", "1"))
-    if source == "poll":
-        [message] = await receive(site.http, topic, **queue)
-        await settle(other, topic, extend=[{"receipt": message["receipt"], "lease": "1h"}])
-    else:
-        async with events_of(site.http, f"{topic}/queue/stream", params=queue) as events:
-            _, message = await anext(events), (await anext(events)).data
-            await settle(other, topic, extend=[{"receipt": message["receipt"], "lease": "1h"}])
-    assert await receive(site.http, topic, wait="2500ms") == []
+    for lease_s in (1, 4, 16):  # the shortest lease that this machine can extend before it ends
+        topic = await new_topic(site, queues=True)
+        queue = {"group": "app", "key": "a", "lease": f"{lease_s}s"}
+        await publish(site.http, topic, ("a", "1"))
+        began = time.monotonic()
+        async with contextlib.AsyncExitStack() as stack:
+            if source == "poll":
+                [message] = await receive(site.http, topic, **queue)
+            else:
+                events = await stack.enter_async_context(events_of(site.http, f"{topic}/queue/stream", params=queue))
+                _, message = await anext(events), (await anext(events)).data
+            extension = {"receipt": message["receipt"], "lease": "1h"}
+            extended = await other.post(f"{topic}/settle", json={"extend": [extension]})
+        if time.monotonic() - began < lease_s:
+            break
+    assert extended.json() == {"settled": 1, "failed": []}
+    assert await receive(site.http, topic, wait=f"{lease_s * 1000 + 500}ms") == []
     await settle(other, topic, extend=[{"receipt": message["receipt"], "lease": "0"}])
     assert [one["attempt"] for one in await receive(site.http, topic)] == [2]
     stale = await other.post(f"{topic}/settle", json={"ack": [message["receipt"]]})

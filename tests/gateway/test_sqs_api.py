@@ -13,7 +13,7 @@ from xml.etree import ElementTree
 
 import httpx
 import pytest
-from sqs_support import Queue, Site, bodies, code_of, eventually, redrive_to, threaded_site
+from sqs_support import Queue, Site, bodies, code_of, redrive_to, threaded_site
 
 from corgi import CorgiError, Verdict
 from corgi.broker.queues import management
@@ -21,6 +21,7 @@ from corgi.cli.main import main
 from corgi.gateway.limits import BODY_BYTES_MAX
 from corgi.gateway.sqs import moves, sending
 from corgi.gateway.sqs.endpoint import ACTIONS
+from waiting import PATIENCE_S, eventually_sync
 
 pytestmark = pytest.mark.long
 
@@ -47,7 +48,7 @@ def other(site: Site) -> Any:
 
 @pytest.fixture(scope="module")
 def http(site: Site) -> Iterator[httpx.Client]:
-    with httpx.Client(base_url=site.url, timeout=60, trust_env=False, verify=False) as client:
+    with httpx.Client(base_url=site.url, timeout=PATIENCE_S, trust_env=False, verify=False) as client:
         yield client
 
 
@@ -111,7 +112,7 @@ def test_attributes_and_tags_reach_other_gateways(site: Site, other: Any) -> Non
     elsewhere, changes = Queue(other, queue.url), {"MessageRetentionPeriod": "60", "MaximumMessageSize": "1024"}
     elsewhere.send("x" * 2000)
     queue.set_queue_attributes(Attributes=changes)
-    eventually(lambda: code_of(elsewhere.send_message, MessageBody="x" * 2000) == "InvalidParameterValue")
+    eventually_sync(lambda: code_of(elsewhere.send_message, MessageBody="x" * 2000) == "InvalidParameterValue")
     assert elsewhere.attributes(*changes) == changes
     assert site.run(site.mq.topics.describe(queue.name)).config["retention_ms"] == "60000"
     queue.tag_queue(Tags={"team": "a", "cost centre": "é"})
@@ -345,8 +346,8 @@ def test_a_long_poll_whose_client_left_costs_no_receive(site: Site) -> None:
     form = urlencode({"Action": "ReceiveMessage", "QueueUrl": queue.url, "WaitTimeSeconds": 20})
     with socket.create_connection(("127.0.0.1", site.running.port)) as connection:
         connection.sendall(f"POST / HTTP/1.1\r\nhost: localhost\r\ncontent-length: {len(form)}\r\n\r\n{form}".encode())
-        eventually(lambda: len(streams))
-    eventually(lambda: not len(streams))
+        eventually_sync(lambda: len(streams))
+    eventually_sync(lambda: not len(streams))
     queue.send("x")
     assert queue.expect(1)[0]["Attributes"]["ApproximateReceiveCount"] == "1"
 
@@ -376,7 +377,9 @@ def test_the_sdk_and_the_console_see_a_queue(site: Site, http: httpx.Client) -> 
     queue = site.queue()
     queue.send("job", MessageAttributes=TYPED)
     queue.delete(*queue.expect(1))
-    eventually(lambda: "label.sqs.CreatedTimestamp" in http.get("/topic/settings", params={"name": queue.name}).text)
+    eventually_sync(
+        lambda: "label.sqs.CreatedTimestamp" in http.get("/topic/settings", params={"name": queue.name}).text
+    )
     trace = site.run(site.mq.trace(queue.name, at=(0, 0), include_deleted=True))  # the cleanup may have run
     assert "done" in str(trace)
 
@@ -468,7 +471,7 @@ def dead_lettered(site: Site, count: int, *, fifo: bool = False) -> tuple[Queue,
     dead = site.queue(fifo=fifo)
     queue = site.queue(fifo=fifo, RedrivePolicy=redrive_to(dead))
     sent = [queue.send(str(number), "g" if fifo else None, MessageAttributes=TYPED) for number in range(count)]
-    eventually(lambda: not queue.receive(VisibilityTimeout=0) and dead.counts()[0] == count)
+    eventually_sync(lambda: not queue.receive(VisibilityTimeout=0) and dead.counts()[0] == count)
     return queue, dead, sent
 
 
@@ -476,7 +479,7 @@ def task_of(site: Site, dead: Queue, status: str) -> dict[str, Any]:
     def newest() -> dict[str, Any]:
         return site.sqs.list_message_move_tasks(SourceArn=dead.arn)["Results"][0]
 
-    eventually(lambda: newest()["Status"] == status)
+    eventually_sync(lambda: newest()["Status"] == status)
     return newest()
 
 
@@ -577,12 +580,12 @@ def test_a_task_that_dies_after_copying_repeats_nothing(site: Site, monkeypatch:
         patch.setattr(moves, "_run", copy_and_die)
         patch.setattr(moves, "LOST_MS", -1_000)
         site.sqs.start_message_move_task(SourceArn=dead.arn)
-        eventually(lambda: (queue.counts()[0], dead.counts()[0]) == (2, 2))
+        eventually_sync(lambda: (queue.counts()[0], dead.counts()[0]) == (2, 2))
         assert "has stopped" in task_of(site, dead, "FAILED")["FailureReason"]
         patch.undo()
         patch.setattr(moves, "_tasks_of", lambda source, real=moves._tasks_of: [t for t in real(source) if t.moved])
         site.sqs.start_message_move_task(SourceArn=dead.arn)
-        eventually(lambda: dead.counts() == (0, 0, 0))
+        eventually_sync(lambda: dead.counts() == (0, 0, 0))
     assert queue.counts() == (2, 0, 0)
 
 

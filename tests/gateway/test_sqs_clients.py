@@ -1,7 +1,6 @@
 """Other people's SQS clients and frameworks, and real processes that are killed. Only `make campaign` runs these."""
 
 import contextlib
-import importlib.util
 import os
 import re
 import subprocess
@@ -11,10 +10,11 @@ from pathlib import Path
 
 import pytest
 from confluent_kafka import Producer
-from sqs_support import AWS_ENVIRONMENT, BUILT, Queue, Site, bodies, built, eventually, sqs_client, threaded_site
+from sqs_support import AWS_ENVIRONMENT, BUILT, Queue, Site, bodies, sqs_client, threaded_site
 
 import corgi
 from process_cluster import ProcessCluster
+from waiting import PATIENCE_S, eventually_sync
 
 ROOT = Path(__file__).resolve().parents[2]
 SOURCES = Path(__file__).parent / "sqs_clients"
@@ -32,7 +32,7 @@ PROGRAMS = {
     "java-query": [*JAVA, "query"],
     **{f"node-{name}": ["node", f"{BUILT}/node/client.mjs", name] for name in ("sdk", "sqs-consumer", "squiss")},
 }
-pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
+pytestmark = pytest.mark.long
 
 
 @pytest.fixture
@@ -48,7 +48,7 @@ def environment(site: Site) -> dict[str, str]:
 
 def run(site: Site, *words: str, cwd: Path | None = None) -> list[str]:
     done = subprocess.run(
-        words, env=environment(site), cwd=cwd, capture_output=True, text=True, timeout=120, check=False
+        words, env=environment(site), cwd=cwd, capture_output=True, text=True, timeout=PATIENCE_S, check=False
     )
     assert done.returncode == 0, done.stderr
     return done.stdout.split()
@@ -59,18 +59,17 @@ def example(language: str) -> str:
     return re.findall(rf"^```{language}\n(.*?)^```", guide, re.MULTILINE | re.DOTALL)[0]
 
 
-@pytest.mark.parametrize("program", PROGRAMS)
-@pytest.mark.campaign
+@pytest.mark.parametrize(
+    "program", [pytest.param(name, marks=pytest.mark.integration(f"sqs-{name.split('-')[0]}")) for name in PROGRAMS]
+)
 def test_sqs_clients_of_other_languages(site: Site, program: str) -> None:
-    built(program.partition("-")[0])
     assert run(site, *PROGRAMS[program]) == ["hello"] * (program in ("go", "java-json")) + ["ok"]
 
 
-@pytest.mark.parametrize("language", ["python", "js"])
-@pytest.mark.campaign
+@pytest.mark.parametrize("language", ["python", pytest.param("js", marks=pytest.mark.integration("sqs-node"))])
 def test_the_sqs_guide_runs(site: Site, language: str) -> None:
     words = [sys.executable, "-c"] if language == "python" else ["node", "--input-type=module", "--eval"]
-    assert run(site, *words, example(language), cwd=built("node") if language == "js" else None) == ["hello"]
+    assert run(site, *words, example(language), cwd=BUILT / "node" if language == "js" else None) == ["hello"]
 
 
 @pytest.mark.parametrize(("language", "source"), [("go", "go/client.go"), ("java", "java/Client.java")])
@@ -78,18 +77,16 @@ def test_the_compiled_examples_are_those_of_the_guide(language: str, source: str
     assert " ".join(example(language).split()) in " ".join((SOURCES / source).read_text(encoding="utf-8").split())
 
 
-@pytest.mark.parametrize("pool", ["gevent", "prefork"])
+@pytest.mark.parametrize("pool", ["gevent", pytest.param("prefork", marks=pytest.mark.integration("pycurl"))])
 @pytest.mark.campaign
 def test_celerys_sqs_transport(site: Site, tmp_path: Path, pool: str) -> None:
-    if pool == "prefork" and importlib.util.find_spec("pycurl") is None:
-        pytest.skip("Celery's prefork pool needs pycurl for SQS")
     journal = tmp_path / "journal"
     journal.touch()
     run(site, sys.executable, "-B", "celery_app.py", cwd=SOURCES)
     words = [sys.executable, "-B", "-m", "celery", "-A", "celery_app", "worker", "-c", "2", "-P", pool]
     with subprocess.Popen(words, env=environment(site) | {"JOURNAL": str(journal)}, cwd=SOURCES) as worker:
         try:
-            eventually(
+            eventually_sync(
                 lambda: len(journal.read_text().split()) >= 3 and Queue(site.sqs, "celery").counts() == (0, 0, 0)
             )
         finally:
@@ -97,17 +94,16 @@ def test_celerys_sqs_transport(site: Site, tmp_path: Path, pool: str) -> None:
     assert sorted(journal.read_text().split()) == ["first", "later", "retried"]
 
 
-@pytest.mark.campaign
 def test_a_kafka_producer_publishes_to_an_sqs_queue(site: Site) -> None:
     queue, producer = site.queue(fifo=True), Producer({"bootstrap.servers": site.broker.kafka_servers})
     producer.produce(queue.name, b"job", b"group", headers={"origin": "kafka"})
-    assert producer.flush(60) == 0
+    assert producer.flush(PATIENCE_S) == 0
     [got] = queue.expect(1)
     assert (got["Body"], got["Attributes"]["MessageGroupId"]) == ("job", "group")
     assert got["MessageAttributes"]["origin"]["StringValue"] == "kafka"
 
 
-@pytest.mark.campaign
+@pytest.mark.extended
 def test_a_visibility_timeout_outlasts_its_gateway_and_leader(tmp_path: Path) -> None:
     cluster = ProcessCluster(tmp_path / "cluster", groups=1)
     with contextlib.ExitStack() as stack:

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from benchmarks.sqs import elasticmq
 from botocore.exceptions import ClientError
-from sqs_support import built, sqs_client, threaded_site
+from sqs_support import sqs_client, threaded_site
 
 pytestmark = pytest.mark.long
 
@@ -132,10 +132,9 @@ def agree(ours: Any, theirs: Any) -> bool:
     return ours == theirs or (ours, theirs) in SETTLED
 
 
-@pytest.mark.timeout(600)
 @pytest.mark.campaign
+@pytest.mark.integration("elasticmq")
 def test_sqs_agrees_with_elasticmq(tmp_path) -> None:
-    built("elasticmq")
     with (
         threaded_site() as site,
         elasticmq(tmp_path) as port,

@@ -12,7 +12,7 @@ from playwright.async_api import expect
 
 import corgi
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.integration("chromium")]
 
 HOSTILE = "<img src=x onerror=undefined.x>\n\ndata: forged"
 

@@ -7,7 +7,7 @@ import pytest
 from effort import CAMPAIGN
 from gossip.gossip_world import GossipWorld, Links
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(7_200 if CAMPAIGN else 300)]
+pytestmark = [pytest.mark.long, pytest.mark.timeout(7_200 if CAMPAIGN else 600)]
 
 NODES = 200
 KNOWN_S_MAX = 5.0

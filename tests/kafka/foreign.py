@@ -18,23 +18,37 @@ from typing import Any, Self
 
 import pytest
 
+from waiting import PATIENCE_S, eventually_sync
+
 CLIENTS = ["kafkajs", "java", "franz-go", "kafka-python"]
 SOURCES = Path(__file__).parent / "clients"
 BUILT = SOURCES.parents[2] / ".clients"
-WAIT_S = 60.0
 _FOLDERS = {"kafkajs": "node", "java": "java", "franz-go": "go", "streams": "streams"}
 _JVM = ["java", "-Xmx192m", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1"]  # low memory use, fast startup
 
 
+def needs(*clients: str) -> list[pytest.MarkDecorator]:
+    """Return the markers of a test that runs these clients. Those written in Python need none."""
+    return [pytest.mark.integration(f"kafka-{_FOLDERS[client]}") for client in clients if client in _FOLDERS]
+
+
+def each(clients: list[str]) -> list[Any]:
+    """Return a test parameter for each client."""
+    return [pytest.param(client, marks=needs(client)) for client in clients]
+
+
+def together(*clients: str) -> Any:
+    """Return one test parameter for all these clients."""
+    return pytest.param(clients, marks=needs(*clients), id="+".join(dict.fromkeys(clients)))
+
+
 def command(client: str) -> list[str]:
-    """Return the program and its first arguments. Skip the test if the program is not built."""
+    """Return the program and its first arguments."""
     if client == "librdkafka":
         return [sys.executable, "-W", "ignore", str(SOURCES / "librdkafka_client.py")]
     if client == "kafka-python":
         return [sys.executable, "-W", "ignore", str(SOURCES / "kafka_python_client.py")]
     folder = BUILT / _FOLDERS[client]
-    if not (folder / ".ready").exists():
-        pytest.skip(f"the client {client} is not built here: make {'campaign' if client == 'streams' else 'clients'}")
     if client == "kafkajs":
         return ["node", str(SOURCES / "node" / "client.js")]
     if client == "java":
@@ -64,7 +78,12 @@ def run(client: str, *words: str, sasl: str = "") -> dict[str, Any]:
 def ending(client: str, *words: str, sasl: str = "") -> subprocess.CompletedProcess[str]:
     """Run a program to completion, whatever its exit code."""
     return subprocess.run(
-        [*command(client), *words], check=False, capture_output=True, text=True, timeout=WAIT_S, env=environment(sasl)
+        [*command(client), *words],
+        check=False,
+        capture_output=True,
+        text=True,
+        timeout=PATIENCE_S,
+        env=environment(sasl),
     )
 
 
@@ -92,7 +111,7 @@ class Member:
         """Leave the group gracefully and exit."""
         assert self._process.stdin is not None
         self._process.stdin.close()
-        assert self._process.wait(WAIT_S) == 0, self._process.stderr.read() if self._process.stderr else ""
+        assert self._process.wait(PATIENCE_S) == 0, self._process.stderr.read() if self._process.stderr else ""
 
     def kill(self) -> None:
         """Kill the member without notifying the group. It then holds no partitions."""
@@ -100,16 +119,16 @@ class Member:
         self._process.wait()
         self._listening.join()
         while not self._lines.empty():
-            self.take(0.0)
+            self.take()
         self.moves += [(time.monotonic(), partition, False) for partition in self.held]
         self.held = ()
 
-    def take(self, wait_s: float) -> None:
-        """Process the member's next line of output, waiting up to ``wait_s`` for it."""
+    def take(self) -> bool:
+        """Process the member's next line of output. Return False if there is none yet."""
         try:
-            line = self._lines.get(timeout=wait_s)
+            line = self._lines.get_nowait()
         except queue.Empty:
-            return
+            return False
         word, *rest = line.split()
         if word == "holds":
             self.held = tuple(map(int, rest))
@@ -117,6 +136,7 @@ class Member:
             self.read.append((int(rest[0]), int(rest[1])))
         elif word in ("gains", "loses"):
             self.moves.append((float(rest[1]), int(rest[0]), word == "gains"))
+        return True
 
     def _listen(self) -> None:
         assert self._process.stdout is not None
@@ -135,10 +155,13 @@ class Member:
                 pipe.close()
 
 
-def until(members: list[Member], holds: Callable[[], bool]) -> None:
+def follow(members: list[Member], holds: Callable[[], bool]) -> None:
     """Process the members' output until the condition holds."""
-    deadline = time.monotonic() + WAIT_S
-    while not holds():
-        assert time.monotonic() < deadline, f"it did not come to that: {[one.held for one in members]}"
-        for one in members:
-            one.take(0.02)
+
+    def progress() -> bool:
+        while not holds():
+            if not [one for one in members if one.take()]:
+                return False
+        return True
+
+    eventually_sync(progress, lambda: [one.held for one in members])

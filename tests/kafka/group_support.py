@@ -8,6 +8,7 @@ from confluent_kafka import Producer
 
 from corgi.client.corgi import connect
 from process_cluster import ProcessCluster
+from waiting import PATIENCE_S
 
 PARTITIONS = 3
 
@@ -16,7 +17,7 @@ def publish(servers: str, topic: str, values: range) -> None:
     producer = Producer({"bootstrap.servers": servers, "retry.backoff.ms": 100})
     for value in values:
         producer.produce(topic, str(value).encode(), partition=value % PARTITIONS)
-    assert producer.flush(30) == 0
+    assert producer.flush(PATIENCE_S) == 0
 
 
 def coordinator_of(cluster: ProcessCluster, group: str) -> int:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import subprocess
 import sys
-import time
 from pathlib import Path
 from typing import Any
 
@@ -18,16 +17,15 @@ from confluent_kafka.admin import AdminClient
 
 from corgi.client.corgi import connect
 from process_cluster import ProcessCluster
+from waiting import PATIENCE_S, eventually_sync
 
 pytestmark = pytest.mark.long
-
-WAIT_S = 20
 
 
 def result(futures: dict[Any, Any]) -> Any:
     """Return the only result."""
     (future,) = futures.values()
-    return future.result(WAIT_S)
+    return future.result(PATIENCE_S)
 
 
 def test_librdkafka_administers_topics(cluster: ProcessCluster, topic: str) -> None:
@@ -39,7 +37,7 @@ def test_librdkafka_administers_topics(cluster: ProcessCluster, topic: str) -> N
     with pytest.raises(KafkaException, match="TOPIC_ALREADY_EXISTS"):
         result(admin.create_topics([new]))
     result(admin.create_partitions([confluent.NewPartitions(topic, 5)]))
-    assert len(admin.list_topics(topic, WAIT_S).topics[topic].partitions) == 5
+    assert len(admin.list_topics(topic, PATIENCE_S).topics[topic].partitions) == 5
 
     resource = confluent.ConfigResource(confluent.ResourceType.TOPIC, topic)
     change = confluent.ConfigResource(
@@ -53,15 +51,14 @@ def test_librdkafka_administers_topics(cluster: ProcessCluster, topic: str) -> N
     result(admin.incremental_alter_configs([change]))
     configs = result(admin.describe_configs([resource]))
     assert (configs["retention.ms"].value, configs["cleanup.policy"].value) == ("60000", "compact,delete")
-    result(admin.delete_topics([topic], operation_timeout=WAIT_S))
-    assert topic not in admin.list_topics(timeout=WAIT_S).topics
+    result(admin.delete_topics([topic], operation_timeout=PATIENCE_S))
+    assert topic not in admin.list_topics(timeout=PATIENCE_S).topics
 
 
 def test_librdkafka_asks_each_node_and_the_cluster(cluster: ProcessCluster) -> None:
     admin = AdminClient({"bootstrap.servers": cluster.kafka})
-    deadline = time.monotonic() + WAIT_S
-    while len((described := admin.describe_cluster().result(WAIT_S)).nodes) < 3 and time.monotonic() < deadline:
-        continue  # a node lists only the peers that it has heard from lately
+    eventually_sync(lambda: len(admin.describe_cluster().result(PATIENCE_S).nodes) == 3)
+    described = admin.describe_cluster().result(PATIENCE_S)
     assert [node.id for node in described.nodes] == [1, 2, 3]
     for node in described.nodes:
         configs = result(
@@ -110,6 +107,8 @@ async def test_aiokafka_administers_topics(cluster: ProcessCluster, topic: str) 
 def test_kafka_python_administers_topics(cluster: ProcessCluster, topic: str) -> None:
     """Runs in a separate process, because kafka-python leaks sockets and emits warnings."""
     program = [sys.executable, "-W", "ignore", str(Path(__file__).with_name("kafka_python_admin.py"))]
-    ran = subprocess.run([*program, cluster.kafka, topic], check=False, capture_output=True, text=True, timeout=60)
+    ran = subprocess.run(
+        [*program, cluster.kafka, topic], check=False, capture_output=True, text=True, timeout=PATIENCE_S
+    )
     assert ran.returncode == 0, ran.stderr
     assert json.loads(ran.stdout) == {"partitions": 4, "retention": True, "nodes": 3, "there": True, "left": False}

@@ -15,6 +15,7 @@ from corgi.kafka.apis import describe_client_quotas as describe
 from corgi.kafka.codec import Reader, read_body, write_body
 from corgi.kafka.errors import Code
 from corgi.testing.embedded import Broker
+from waiting import PATIENCE_S
 
 Call = Callable[[Any, Any], Awaitable[Any]]
 BOB = (describe.Entity("user", "bob"),)
@@ -24,7 +25,7 @@ BOB = (describe.Entity("user", "bob"),)
 async def cluster() -> AsyncIterator[tuple[corgi.Corgi, Call]]:
     """An administrator's SDK client, and a function that sends a Kafka request of version 0 as that user."""
     async with (
-        asyncio.timeout(60),
+        asyncio.timeout(PATIENCE_S),
         Broker(groups=1, kafka=True, admin_password="secret") as broker,
         corgi.connect(broker.servers, user="admin", password="secret") as mq,
     ):

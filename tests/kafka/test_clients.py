@@ -15,6 +15,7 @@ from keyed_records import COUNT, by_key, keys_of, read_by_confluent
 from corgi.client.blocking.corgi import connect as connect_sync
 from corgi.client.corgi import connect
 from process_cluster import ProcessCluster
+from waiting import PATIENCE_S
 
 pytestmark = pytest.mark.long
 
@@ -32,7 +33,7 @@ def publish_by_confluent(servers: str, topic: str, codec: str = "none", **more: 
     producer = Producer({"bootstrap.servers": servers, "compression.codec": codec, "linger.ms": 5, **more})
     for key, value in keys_of():
         producer.produce(topic, key=key, value=value, headers=[("h", b"1")], on_delivery=done)
-    assert producer.flush(20) == 0
+    assert producer.flush(PATIENCE_S) == 0
     assert failed == []
     return told
 
@@ -55,7 +56,7 @@ async def test_librdkafka_and_the_sdk_read_each_others_messages(cluster: Process
             **{"enable.idempotence": True, "partitioner": "murmur2_random"},
         )
         found = []
-        async with asyncio.timeout(20), mq.subscribe(topic, start="earliest") as messages:
+        async with asyncio.timeout(PATIENCE_S), mq.subscribe(topic, start="earliest") as messages:
             async for message in messages:
                 assert message.headers == (("h", b"1"),)
                 found.append((message.key, message.value))
@@ -70,7 +71,7 @@ async def test_librdkafka_and_the_sdk_read_each_others_messages(cluster: Process
 
 
 async def test_traces_name_kafkas_clients(cluster: ProcessCluster, topic: str) -> None:
-    async with asyncio.timeout(30), connect(cluster.native) as mq:
+    async with asyncio.timeout(PATIENCE_S), connect(cluster.native) as mq:
         await mq.topics.create(topic, queues=True)  # waits until the cluster reaches the required feature level
         words = {"client.id": "web-3", "enable.idempotence": True, "partitioner": "murmur2_random"}
         await asyncio.to_thread(publish_by_confluent, cluster.kafka, topic, **words)
@@ -81,7 +82,7 @@ async def test_traces_name_kafkas_clients(cluster: ProcessCluster, topic: str) -
 
 
 async def test_any_node_describes_share_group_members(cluster: ProcessCluster, topic: str) -> None:
-    async with asyncio.timeout(30), connect(cluster.native) as mq:
+    async with asyncio.timeout(PATIENCE_S), connect(cluster.native) as mq:
         await mq.topics.create(topic, queues=True)
         groups = [f"{topic}-app-{number}" for number in range(3)]  # coordinated by different nodes
         words = {"bootstrap.servers": cluster.kafka, "client.id": "worker-7"}
@@ -107,7 +108,7 @@ async def test_any_node_describes_share_group_members(cluster: ProcessCluster, t
 
 @pytest.mark.parametrize("codec", CODECS)
 async def test_aiokafka_publishes_and_reads(cluster: ProcessCluster, topic: str, codec: str) -> None:
-    async with asyncio.timeout(30):
+    async with asyncio.timeout(PATIENCE_S):
         compression = None if codec == "none" else codec
         producer = aiokafka.AIOKafkaProducer(
             bootstrap_servers=cluster.kafka, enable_idempotence=True, compression_type=compression
@@ -133,13 +134,17 @@ async def test_aiokafka_publishes_and_reads(cluster: ProcessCluster, topic: str,
 
 def test_idempotent_producer_survives_a_recreated_topic(cluster: ProcessCluster, topic: str) -> None:
     """The producer continues its sequence numbers, but the new partition has no state for it."""
-    fast = {"topic.metadata.refresh.interval.ms": 100, "allow.auto.create.topics": False, "message.timeout.ms": 3000}
+    fast = {
+        "topic.metadata.refresh.interval.ms": 100,
+        "allow.auto.create.topics": False,
+        "topic.metadata.propagation.max.ms": 0,
+    }
     producer = Producer({"bootstrap.servers": cluster.kafka, "enable.idempotence": True, **fast})
 
     def publish(value: bytes) -> str | None:
         told: list[Any] = []
         producer.produce(topic, value, partition=0, on_delivery=lambda error, _: told.append(error))
-        assert producer.flush(20) == 0
+        assert producer.flush(PATIENCE_S) == 0
         return told[0] and told[0].name()
 
     with connect_sync(cluster.native) as mq:
@@ -170,16 +175,16 @@ async def test_kafka_clients_delay_messages_by_a_header(cluster: ProcessCluster,
 
     sent_at = time.time()
     publish(b"2", corgi_delay_ms="1500")
-    assert (await asyncio.to_thread(producer.flush, 20), told) == (0, [None]), "its offset is not known yet"
+    assert (await asyncio.to_thread(producer.flush, PATIENCE_S), told) == (0, [None]), "its offset is not known yet"
     began = time.time()
     publish(b"0")
     publish(b"3", corgi_deliver_at=str(int((began + 2.5) * 1000)))
     publish(b"1")
-    assert await asyncio.to_thread(producer.flush, 20) == 0
+    assert await asyncio.to_thread(producer.flush, PATIENCE_S) == 0
     publish(b"never", corgi_delay_ms="soon")
-    assert await asyncio.to_thread(producer.flush, 20) == 0
+    assert await asyncio.to_thread(producer.flush, PATIENCE_S) == 0
     assert told[-1].name() == "INVALID_RECORD"
-    async with asyncio.timeout(20):
+    async with asyncio.timeout(PATIENCE_S):
         other = aiokafka.AIOKafkaProducer(bootstrap_servers=cluster.kafka, enable_idempotence=True)
         await other.start()
         try:
@@ -206,7 +211,7 @@ def create(cluster: ProcessCluster, topic: str, setting: str) -> None:
     admin = AdminClient({"bootstrap.servers": cluster.kafka})
     new = NewTopic(topic, 3, replication_factor=3, config={setting: "true"})
     (made,) = admin.create_topics([new]).values()
-    made.result(20)
+    made.result(PATIENCE_S)
 
 
 async def test_each_key_of_a_kafka_client_is_a_queue(cluster: ProcessCluster, topic: str) -> None:
@@ -214,7 +219,11 @@ async def test_each_key_of_a_kafka_client_is_a_queue(cluster: ProcessCluster, to
     await asyncio.to_thread(publish_by_confluent, cluster.kafka, topic, "lz4", partitioner="murmur2_random")
     wanted = by_key(keys_of())[b"key-3"]
     found: list[bytes | None] = []
-    async with connect(cluster.native) as mq, asyncio.timeout(20), mq.queue(topic, "key-3", group="app") as queue:
+    async with (
+        connect(cluster.native) as mq,
+        asyncio.timeout(PATIENCE_S),
+        mq.queue(topic, "key-3", group="app") as queue,
+    ):
         async for message in queue:
             async with message:
                 found.append(message.value)
@@ -236,5 +245,5 @@ def test_only_a_record_with_a_key_must_be_in_the_partition_of_its_queue(
         producer.produce(
             topic, key=key, value=b"x", partition=partition, on_delivery=lambda error, _: told.append(error)
         )
-    assert producer.flush(20) == 0
+    assert producer.flush(PATIENCE_S) == 0
     assert [error.name() for error in told if error] == ["INVALID_RECORD"] * (3 if key is None else 2)

@@ -43,7 +43,7 @@ def messages() -> list[Any]:
                 if kind is not None:
                     flexible = version >= api.flexible
                     name = f"{api.name}-{side}-v{version}"
-                    marks = [pytest.mark.long] if version < api.versions[1] else []
+                    marks = pytest.mark.long if version < api.versions[1] else []
                     found.append(pytest.param(kind, load, (key, side), version, flexible, id=name, marks=marks))
     return found
 

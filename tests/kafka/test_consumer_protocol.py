@@ -2,55 +2,47 @@
 
 from __future__ import annotations
 
-import time
-
 import pytest
 from confluent_kafka import Consumer, TopicPartition
 from confluent_kafka.admin import AdminClient, NewTopic
-from foreign import Member, command, until
+from foreign import Member, follow, together
 from group_support import coordinator_of, publish
 
 from process_cluster import ProcessCluster
+from waiting import PATIENCE_S, eventually_sync
 
 pytestmark = pytest.mark.long
 
 PARTITIONS = 3
 RECORDS = 60
-CLIENTS = ("librdkafka", "java", "franz-go")
 
 
-def there(client: str) -> str:
-    """Return ``client``, or "librdkafka" if that client is not built."""
-    try:
-        command(client)
-    except pytest.skip.Exception:
-        return "librdkafka"
-    return client
-
-
-def test_clients_of_all_kinds_share_a_topic_while_members_and_the_coordinator_die(
-    cluster: ProcessCluster, topic: str
+@pytest.mark.parametrize(
+    "clients", [together("librdkafka", "librdkafka", "librdkafka"), together("librdkafka", "java", "franz-go")]
+)
+def test_group_survives_killed_members_and_coordinator(
+    cluster: ProcessCluster, topic: str, clients: tuple[str, ...]
 ) -> None:
     publish(cluster.kafka, topic, range(RECORDS))
-    first, second, third = (Member(there(client), cluster.kafka, topic, topic, "assigned") for client in CLIENTS)
+    first, second, third = (Member(client, cluster.kafka, topic, topic, "assigned") for client in clients)
     members = [first, second, third]
     with first, second, third:
-        until(members, lambda: [len(one.held) for one in members] == [1, 1, 1] and _read(members) == RECORDS)
+        follow(members, lambda: [len(one.held) for one in members] == [1, 1, 1] and _read(members) == RECORDS)
         node = coordinator_of(cluster, topic)
         moved = [len(one.moves) for one in members]
         cluster.kill(node)
         try:
             publish(cluster.kafka, topic, range(RECORDS, 2 * RECORDS))
-            until(members, lambda: _read(members) == 2 * RECORDS)
+            follow(members, lambda: _read(members) == 2 * RECORDS)
         finally:
             cluster.start_nodes([cluster.node(node)])
         assert [len(one.moves) for one in members] == moved, "no member has to rejoin"
         second.kill()
-        until(members, lambda: len(first.held) + len(third.held) == PARTITIONS)
+        follow(members, lambda: len(first.held) + len(third.held) == PARTITIONS)
         publish(cluster.kafka, topic, range(2 * RECORDS, 3 * RECORDS))
-        until(members, lambda: _read(members) == 3 * RECORDS)
+        follow(members, lambda: _read(members) == 3 * RECORDS)
         third.leave()
-        until(members, lambda: len(first.held) == PARTITIONS)
+        follow(members, lambda: len(first.held) == PARTITIONS)
         first.leave()
     _check_that_each_has_one_holder(members)
     assert _committed(cluster.kafka, topic) == [RECORDS] * PARTITIONS
@@ -63,6 +55,7 @@ def test_librdkafka_subscribes_by_pattern_with_the_range_assignor(cluster: Proce
     names: list[str] = []
 
     def held() -> list[list[tuple[str, int]]]:
+        assert [consumer.poll(0) for consumer in consumers] == [None, None]
         return sorted([sorted((one.topic, one.partition) for one in each.assignment()) for each in consumers])
 
     try:
@@ -71,12 +64,9 @@ def test_librdkafka_subscribes_by_pattern_with_the_range_assignor(cluster: Proce
         for side in ("left", "right"):  # both are created after the consumers have subscribed
             names.append(f"{topic}-{side}")
             for created in admin.create_topics([NewTopic(names[-1], 4), NewTopic(f"{names[-1]}-not", 1)]).values():
-                created.result(30)
+                created.result(PATIENCE_S)
             wanted = [[(name, partition) for name in names for partition in half] for half in ((0, 1), (2, 3))]
-            deadline = time.monotonic() + 60
-            while held() != wanted and time.monotonic() < deadline:
-                assert [consumer.poll(0.05) for consumer in consumers] == [None, None]
-            assert held() == wanted
+            eventually_sync(lambda wanted=wanted: held() == wanted, held)
     finally:
         for consumer in consumers:
             consumer.close()

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from pathlib import Path
 
 import pytest
@@ -11,6 +10,7 @@ from confluent_kafka import Consumer, Producer
 
 from corgi.client.corgi import connect
 from process_cluster import ProcessCluster
+from waiting import PATIENCE_S, eventually_sync
 
 pytestmark = pytest.mark.long
 
@@ -30,15 +30,28 @@ def publish(servers: str, topic: str) -> None:
     producer = Producer({"bootstrap.servers": servers, "retry.backoff.ms": 100})
     for i in range(COUNT):
         producer.produce(topic, value=str(i).encode(), partition=i % 3)
-    assert producer.flush(30) == 0
+    assert producer.flush(PATIENCE_S) == 0
 
 
-def read(consumers: list[Consumer], count: int, wait_s: float = 40.0) -> int:
-    found, until = 0, time.monotonic() + wait_s
-    while found < count and time.monotonic() < until:
-        for consumer in consumers:
-            found += sum(not message.error() for message in consumer.consume(count, 0.1))
-    return found
+def poll(consumers: list[Consumer], wait_s: float = 0.05) -> int:
+    """Poll each consumer once, and return the number of messages."""
+    return sum(not message.error() for consumer in consumers for message in consumer.consume(COUNT, wait_s))
+
+
+def read(consumers: list[Consumer], count: int) -> int:
+    counts = []
+
+    def complete() -> bool:
+        counts.append(poll(consumers))
+        return sum(counts) >= count
+
+    eventually_sync(complete)
+    return sum(counts)
+
+
+def shares(consumers: list[Consumer]) -> list[int]:
+    poll(consumers)
+    return sorted(len(consumer.assignment()) for consumer in consumers)
 
 
 def test_members_survive_a_coordinator_failover(tmp_path: Path) -> None:
@@ -47,7 +60,7 @@ def test_members_survive_a_coordinator_failover(tmp_path: Path) -> None:
         publish(cluster.kafka, topic)
         settings = {
             "bootstrap.servers": cluster.kafka, "group.id": topic, "auto.offset.reset": "earliest",
-            "enable.auto.commit": False, "session.timeout.ms": 10_000, "heartbeat.interval.ms": 300,
+            "enable.auto.commit": False, "session.timeout.ms": 120_000, "heartbeat.interval.ms": 300,
             "reconnect.backoff.max.ms": 500,
         }  # fmt: skip
         consumers = [Consumer(settings), Consumer(settings)]
@@ -56,10 +69,7 @@ def test_members_survive_a_coordinator_failover(tmp_path: Path) -> None:
             for consumer in consumers:
                 consumer.subscribe([topic], on_assign=lambda *_: moves.append(1))
             assert read(consumers, COUNT) == COUNT
-            until = time.monotonic() + 30
-            while sorted(len(consumer.assignment()) for consumer in consumers) != [1, 2]:
-                assert time.monotonic() < until
-                read(consumers, 1, 0.2)
+            eventually_sync(lambda: shares(consumers) == [1, 2])
             node, generation = asyncio.run(coordinator_of(cluster, topic))
             moves.clear()
             cluster.kill(node)
@@ -67,7 +77,7 @@ def test_members_survive_a_coordinator_failover(tmp_path: Path) -> None:
             assert read(consumers, COUNT) >= COUNT
             for consumer in consumers:
                 consumer.commit(asynchronous=False)
-            assert read(consumers, 1, 2.0) == 0
+            assert poll(consumers, 1.0) == 0
             after, generation_after = asyncio.run(coordinator_of(cluster, topic))
             assert after != node
             assert generation_after == generation

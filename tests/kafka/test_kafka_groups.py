@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any
@@ -15,6 +14,7 @@ from confluent_kafka.admin import AdminClient
 
 from corgi.client.corgi import connect
 from process_cluster import ProcessCluster
+from waiting import PATIENCE_S, eventually_sync
 
 pytestmark = pytest.mark.long
 
@@ -26,7 +26,7 @@ def publish(servers: str, topic: str, count: int = COUNT) -> None:
     producer = Producer({"bootstrap.servers": servers})
     for i in range(count):
         producer.produce(topic, value=str(i).encode(), partition=i % PARTITIONS)
-    assert producer.flush(20) == 0
+    assert producer.flush(PATIENCE_S) == 0
 
 
 @contextmanager
@@ -34,7 +34,7 @@ def consuming(servers: str, group: str, topic: str, **more: Any) -> Iterator[Con
     consumer = Consumer(
         {
             "bootstrap.servers": servers, "group.id": group, "auto.offset.reset": "earliest",
-            "enable.auto.commit": False, "session.timeout.ms": 6_000, "heartbeat.interval.ms": 200, **more,
+            "enable.auto.commit": False, "session.timeout.ms": 120_000, "heartbeat.interval.ms": 200, **more,
         }
     )  # fmt: skip
     consumer.subscribe([topic])
@@ -44,20 +44,26 @@ def consuming(servers: str, group: str, topic: str, **more: Any) -> Iterator[Con
         consumer.close()
 
 
-def read(consumer: Consumer, count: int, wait_s: float = 30.0) -> list[bytes]:
+def read(consumer: Consumer, count: int) -> list[bytes]:
     found: list[bytes] = []
-    until = time.monotonic() + wait_s
-    while len(found) < count and time.monotonic() < until:
-        found += [message.value() for message in consumer.consume(count, 0.2) if not message.error()]
+
+    def complete() -> bool:
+        found.extend(message.value() for message in consumer.consume(count, 0.2) if not message.error())
+        return len(found) >= count
+
+    eventually_sync(complete, lambda: found)
     return found
 
 
-def poll_until(consumers: list[Consumer], holds: Callable[[], bool], wait_s: float = 30.0) -> None:
-    until = time.monotonic() + wait_s
-    while not holds():
-        assert time.monotonic() < until, "timed out waiting for the condition"
+def poll_until(consumers: list[Consumer], holds: Callable[[], bool]) -> None:
+    def progress() -> bool:
+        if holds():
+            return True
         for consumer in consumers:
             consumer.poll(0.05)
+        return False
+
+    eventually_sync(progress)
 
 
 def shares(consumers: list[Consumer]) -> list[int]:
@@ -101,7 +107,7 @@ def test_an_instance_that_restarts_makes_no_rebalance(cluster: ProcessCluster, t
 
 async def test_our_own_tools_see_and_reset_the_group_of_aiokafka(cluster: ProcessCluster, topic: str) -> None:
     await asyncio.to_thread(publish, cluster.kafka, topic)
-    async with asyncio.timeout(60), connect(cluster.native) as mq:
+    async with asyncio.timeout(PATIENCE_S), connect(cluster.native) as mq:
         consumer = aiokafka.AIOKafkaConsumer(
             topic, bootstrap_servers=cluster.kafka, group_id=topic, auto_offset_reset="earliest",
             enable_auto_commit=False,
@@ -129,19 +135,19 @@ def test_administrators_list_describe_alter_and_delete_groups(cluster: ProcessCl
     with consuming(cluster.kafka, topic, topic, **{"client.id": "reader"}) as one:
         assert len(read(one, COUNT)) == COUNT
         one.commit(asynchronous=False)
-        listed = admin.list_consumer_groups().result(20)
+        listed = admin.list_consumer_groups().result(PATIENCE_S)
         assert listed.errors == []
         assert (topic, "STABLE") in [(group.group_id, group.state.name) for group in listed.valid]
-        described = admin.describe_consumer_groups([topic])[topic].result(20)
+        described = admin.describe_consumer_groups([topic])[topic].result(PATIENCE_S)
         (member,) = described.members
         assert (described.state.name, member.client_id) == ("STABLE", "reader")
         assert sorted(part.partition for part in member.assignment.topic_partitions) == [0, 1, 2]
         with pytest.raises(Exception, match="NON_EMPTY_GROUP"):
-            admin.delete_consumer_groups([topic])[topic].result(20)
+            admin.delete_consumer_groups([topic])[topic].result(PATIENCE_S)
     back = ConsumerGroupTopicPartitions(topic, [TopicPartition(topic, 0, 7)])
-    admin.alter_consumer_group_offsets([back])[topic].result(20)
-    asked = admin.list_consumer_group_offsets([ConsumerGroupTopicPartitions(topic)])[topic].result(20)
+    admin.alter_consumer_group_offsets([back])[topic].result(PATIENCE_S)
+    asked = admin.list_consumer_group_offsets([ConsumerGroupTopicPartitions(topic)])[topic].result(PATIENCE_S)
     assert {part.partition: part.offset for part in asked.topic_partitions} == {0: 7, 1: 30, 2: 30}
-    admin.delete_consumer_groups([topic])[topic].result(20)
-    assert topic not in [group.group_id for group in admin.list_consumer_groups().result(20).valid]
-    assert admin.describe_consumer_groups([topic])[topic].result(20).state.name == "DEAD"
+    admin.delete_consumer_groups([topic])[topic].result(PATIENCE_S)
+    assert topic not in [group.group_id for group in admin.list_consumer_groups().result(PATIENCE_S).valid]
+    assert admin.describe_consumer_groups([topic])[topic].result(PATIENCE_S).state.name == "DEAD"

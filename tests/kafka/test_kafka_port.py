@@ -15,6 +15,7 @@ from corgi.kafka.context import REQUEST_BYTES_MAX
 from corgi.kafka.receiver import EAGER_BYTES, MODEST_BYTES
 from corgi.runtime import kafka, listening
 from corgi.testing.embedded import Broker
+from waiting import PATIENCE_S
 
 pytestmark = pytest.mark.long
 
@@ -26,7 +27,7 @@ ASK_VERSIONS = struct.pack(">ihhih", 10, API_VERSIONS, 0, 7, -1)
 @pytest.fixture
 async def broker(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Broker]:
     monkeypatch.setattr(listening, "SWEEP_S", 0.01)
-    async with asyncio.timeout(30), Broker(kafka=True) as running:
+    async with asyncio.timeout(PATIENCE_S), Broker(kafka=True) as running:
         yield running
 
 
@@ -58,8 +59,13 @@ async def test_connection_with_a_pending_request_is_not_idle(broker: Broker, mon
     async with corgi.connect(broker.servers) as mq:
         await mq.topics.create("orders")
         reader, writer = await dial(broker)
-        monkeypatch.setattr(kafka, "IDLE_S", 0.1)
-        writer.write(a_fetch("orders", wait_ms=400))
+        writer.write(ASK_VERSIONS + a_fetch("orders", wait_ms=20_000))
+        await reader.readexactly(int.from_bytes(await reader.readexactly(4)))  # so the node has read the fetch too
+        idle_reader, idle_writer = await dial(broker)
+        monkeypatch.setattr(kafka, "IDLE_S", 0.02)
+        assert await idle_reader.read() == b""
+        idle_writer.close()
+        await mq.publish("orders", b"ends the fetch")
         size = int.from_bytes(await reader.readexactly(4))
         assert int.from_bytes((await reader.readexactly(size))[:4]) == 8
         writer.close()

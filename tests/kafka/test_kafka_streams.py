@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import subprocess
-import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -15,11 +14,11 @@ from group_support import PARTITIONS, coordinator_of
 
 import corgi
 from process_cluster import ProcessCluster
+from waiting import PATIENCE_S, eventually_sync
 
 pytestmark = pytest.mark.long
 
 WORDS = [b"word-%d" % number for number in range(20)]
-PATIENCE_S = 120.0
 
 
 class Counting:
@@ -42,15 +41,17 @@ class Counting:
 
     def read_until(self, count: int, application: subprocess.Popen[str], *, feed: bool = False) -> None:
         """Read until every word has reached this count. With ``feed``, keep the application busy meanwhile."""
-        deadline = time.monotonic() + PATIENCE_S
-        while not all(counts and counts[-1] >= count for counts in self.counts.values()):
+
+        def reached() -> bool:
             assert application.poll() is None, "the application has failed"
-            assert time.monotonic() < deadline, {word: counts[-1:] for word, counts in self.counts.items()}
             for message in self.consumer.consume(10_000, 0.05):
                 if message.error() is None:
                     self.counts[message.key()].append(int(message.value()))
             if feed:
                 self.send(2)
+            return all(counts and counts[-1] >= count for counts in self.counts.values())
+
+        eventually_sync(reached, lambda: {word: counts[-1:] for word, counts in self.counts.items()})
 
 
 @contextlib.contextmanager
@@ -64,8 +65,7 @@ def counter(command: list[str], servers: str, state: Path) -> Iterator[subproces
             application.kill()
 
 
-@pytest.mark.timeout(600)
-@pytest.mark.campaign
+@pytest.mark.integration("kafka-streams")
 def test_counts_are_exact_after_a_killed_node_and_a_state_restore(tmp_path: Path) -> None:
     command = foreign.command("streams")
     with ProcessCluster(tmp_path / "cluster", nodes=3, groups=4, kafka_port=0) as cluster:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from typing import Any
 
 import aiokafka
@@ -10,6 +9,7 @@ import pytest
 from confluent_kafka import OFFSET_BEGINNING, Consumer, KafkaError, KafkaException, Producer, TopicPartition
 
 from process_cluster import ProcessCluster
+from waiting import PATIENCE_S, eventually_sync
 
 pytestmark = pytest.mark.long
 
@@ -18,7 +18,7 @@ PARTITIONS = 3
 
 def transactional(servers: str, name: str, **more: Any) -> Producer:
     producer = Producer({"bootstrap.servers": servers, "transactional.id": name, "linger.ms": 0, **more})
-    producer.init_transactions(30)
+    producer.init_transactions(PATIENCE_S)
     return producer
 
 
@@ -43,7 +43,7 @@ def read(servers: str, topic: str, isolation: str) -> list[int]:
         found: list[int] = []
         ended: set[int] = set()
         while len(ended) < PARTITIONS:
-            message = consumer.poll(20)
+            message = consumer.poll(PATIENCE_S)
             assert message is not None
             error = message.error()
             if error is None:
@@ -60,8 +60,8 @@ def read(servers: str, topic: str, isolation: str) -> list[int]:
 def made(cluster: ProcessCluster, topic: str) -> str:
     """Create a topic with partitions in several Paxos groups."""
     consumer = Consumer({"bootstrap.servers": cluster.kafka, "group.id": "none"})
-    consumer.list_topics(topic, 10)
-    Producer({"bootstrap.servers": cluster.kafka}).list_topics(topic, 10)
+    consumer.list_topics(topic, PATIENCE_S)
+    Producer({"bootstrap.servers": cluster.kafka}).list_topics(topic, PATIENCE_S)
     consumer.close()
     return topic
 
@@ -72,9 +72,9 @@ def test_only_committed_records_are_visible(cluster: ProcessCluster, made: str) 
         producer.begin_transaction()
         publish(producer, made, range(10 * number, 10 * number + 10))
         if number % 2:
-            producer.abort_transaction(30)
+            producer.abort_transaction(PATIENCE_S)
         else:
-            producer.commit_transaction(30)
+            producer.commit_transaction(PATIENCE_S)
     committed = [*range(10), *range(20, 30)]
     assert read(cluster.kafka, made, "read_committed") == committed
     everything = read(cluster.kafka, made, "read_uncommitted")
@@ -86,10 +86,10 @@ def test_open_transaction_becomes_visible_at_commit(cluster: ProcessCluster, mad
     producer = transactional(cluster.kafka, f"name-{made}")
     producer.begin_transaction()
     publish(producer, made, range(10))
-    assert producer.flush(20) == 0
+    assert producer.flush(PATIENCE_S) == 0
     assert read(cluster.kafka, made, "read_committed") == []
     assert read(cluster.kafka, made, "read_uncommitted") == list(range(10))
-    producer.commit_transaction(30)
+    producer.commit_transaction(PATIENCE_S)
     assert read(cluster.kafka, made, "read_committed") == list(range(10))
 
 
@@ -97,14 +97,14 @@ def test_zombie_is_fenced_and_its_transaction_aborted(cluster: ProcessCluster, m
     zombie = transactional(cluster.kafka, f"name-{made}")
     zombie.begin_transaction()
     publish(zombie, made, range(10))
-    assert zombie.flush(20) == 0
+    assert zombie.flush(PATIENCE_S) == 0
     heir = transactional(cluster.kafka, f"name-{made}")
     with pytest.raises(KafkaException) as refused:
-        zombie.commit_transaction(30)
+        zombie.commit_transaction(PATIENCE_S)
     assert refused.value.args[0].code() == KafkaError._FENCED
     heir.begin_transaction()
     publish(heir, made, range(10, 20))
-    heir.commit_transaction(30)
+    heir.commit_transaction(PATIENCE_S)
     assert read(cluster.kafka, made, "read_committed") == list(range(10, 20))
 
 
@@ -112,17 +112,15 @@ def test_a_transaction_that_is_open_for_too_long_is_aborted(cluster: ProcessClus
     producer = transactional(cluster.kafka, f"name-{made}", **{"transaction.timeout.ms": 1_000})
     producer.begin_transaction()
     publish(producer, made, range(10))
-    assert producer.flush(20) == 0
-    deadline = time.monotonic() + 30
+    assert producer.flush(PATIENCE_S) == 0
     reader = Producer({"bootstrap.servers": cluster.kafka, "transactional.id": f"other-{made}"})
-    reader.init_transactions(30)
+    reader.init_transactions(PATIENCE_S)
     reader.begin_transaction()
     publish(reader, made, range(100, 110))
-    reader.commit_transaction(30)
-    while read(cluster.kafka, made, "read_committed") != list(range(100, 110)):
-        assert time.monotonic() < deadline
+    reader.commit_transaction(PATIENCE_S)
+    eventually_sync(lambda: read(cluster.kafka, made, "read_committed") == list(range(100, 110)))
     with pytest.raises(KafkaException):
-        producer.commit_transaction(30)
+        producer.commit_transaction(PATIENCE_S)
     assert read(cluster.kafka, made, "read_committed") == list(range(100, 110))
 
 
@@ -131,7 +129,7 @@ def test_a_timeout_beyond_what_is_allowed_is_refused(cluster: ProcessCluster, to
         {"bootstrap.servers": cluster.kafka, "transactional.id": f"name-{topic}", "transaction.timeout.ms": 900_001}
     )
     with pytest.raises(KafkaException) as refused:
-        producer.init_transactions(30)
+        producer.init_transactions(PATIENCE_S)
     assert refused.value.args[0].code() == KafkaError.INVALID_TRANSACTION_TIMEOUT
 
 
@@ -189,7 +187,7 @@ def consume_and_publish(servers: str, group: str, source: str, target: str, name
             except KafkaException as error:
                 if not error.args[0].txn_requires_abort():
                     raise
-                producer.abort_transaction(30)
+                producer.abort_transaction(PATIENCE_S)
                 for place in consumer.committed(consumer.assignment(), 30):
                     consumer.seek(place if place.offset >= 0 else TopicPartition(source, place.partition, 0))
     finally:
@@ -200,7 +198,7 @@ def commit(producer: Producer) -> None:
     """Commit, retrying until the outcome is known."""
     while True:
         try:
-            producer.commit_transaction(30)
+            producer.commit_transaction(PATIENCE_S)
         except KafkaException as error:
             if not error.args[0].retriable():
                 raise
@@ -226,14 +224,18 @@ def committed(consumer: Consumer, topic: str) -> list[TopicPartition]:
 def test_records_and_checkpoints_of_a_group_move_together(cluster: ProcessCluster, made: str, killed: bool) -> None:
     source, target, count = made, f"{made}-copy", 120
     producer = Producer({"bootstrap.servers": cluster.kafka})
-    producer.list_topics(target, 10)
+    producer.list_topics(target, PATIENCE_S)
     publish(producer, source, range(count))
-    assert producer.flush(20) == 0
+    assert producer.flush(PATIENCE_S) == 0
     copy = (cluster.kafka, f"group-{made}", source, target, f"name-{made}")
     if killed:
         consume_and_publish(*copy, until=10)
         node = (
-            Producer({"bootstrap.servers": cluster.kafka}).list_topics(target, 10).topics[target].partitions[0].leader
+            Producer({"bootstrap.servers": cluster.kafka})
+            .list_topics(target, PATIENCE_S)
+            .topics[target]
+            .partitions[0]
+            .leader
         )
         cluster.kill(node)
         try:

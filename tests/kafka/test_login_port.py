@@ -17,6 +17,7 @@ from corgi.runtime import kafka, listening, password_worker
 from corgi.runtime.password_worker import PasswordWorker
 from corgi.testing import embedded
 from corgi.testing.embedded import Broker
+from waiting import PATIENCE_S
 
 pytestmark = pytest.mark.long
 
@@ -31,7 +32,7 @@ async def broker(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Broker]:
     monkeypatch.setattr(listening, "SWEEP_S", 0.01)
     security = Security([user("alice")], {embedded.KAFKA: MECHANISMS})
     monkeypatch.setattr(embedded, "OPEN", security)
-    async with asyncio.timeout(60), Broker(kafka=True) as running:
+    async with asyncio.timeout(PATIENCE_S), Broker(kafka=True) as running:
         yield running
 
 
@@ -160,7 +161,7 @@ async def test_passwords_are_checked_serially_off_the_event_loop() -> None:
         def run(self) -> bytes:
             assert not begun.is_set(), "derivations run one at a time"
             begun.set()
-            held_up = not go_on.wait(10)
+            held_up = not go_on.wait(PATIENCE_S)
             begun.clear()
             return b"the loop stood still" if held_up else self.salt
 
@@ -170,7 +171,7 @@ async def test_passwords_are_checked_serially_off_the_event_loop() -> None:
     for i in range(3):
         beside.derive(Slow("SCRAM-SHA-512", b"secret", bytes([i]), 4096), results.append)
     beside.derive(Slow("SCRAM-SHA-512", b"secret", b"last", 4096), lambda _: done.set_result(None))
-    assert begun.wait(10)
+    assert begun.wait(PATIENCE_S)
     go_on.set()
     await done
     assert results == [b"\0", b"\1", b"\2"]

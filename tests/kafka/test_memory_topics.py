@@ -10,17 +10,17 @@ from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, C
 
 from corgi.client.corgi import connect
 from process_cluster import ProcessCluster
+from waiting import PATIENCE_S
 
 pytestmark = pytest.mark.long
 
-WAIT_S = 20
 PARTITIONS = 3
 
 
 def result(futures: dict[Any, Any]) -> Any:
     """Return the only result."""
     (future,) = futures.values()
-    return future.result(WAIT_S)
+    return future.result(PATIENCE_S)
 
 
 @pytest.fixture
@@ -71,11 +71,11 @@ def test_default_is_synced_and_invalid_durability_is_refused(cluster: ProcessClu
 
 def test_group_consumes_a_memory_topic(cluster: ProcessCluster, made: str) -> None:
     producer = Producer({"bootstrap.servers": cluster.kafka, "enable.idempotence": True, "linger.ms": 0})
-    partitions = producer.list_topics(made, WAIT_S).topics[made].partitions
+    partitions = producer.list_topics(made, PATIENCE_S).topics[made].partitions
     assert {partition.leader for partition in partitions.values()} <= {1, 2, 3}
     for value in range(30):
         producer.produce(made, str(value).encode(), partition=value % PARTITIONS)
-    assert producer.flush(WAIT_S) == 0
+    assert producer.flush(PATIENCE_S) == 0
     consumer = Consumer(
         {
             "bootstrap.servers": cluster.kafka,
@@ -88,13 +88,13 @@ def test_group_consumes_a_memory_topic(cluster: ProcessCluster, made: str) -> No
         consumer.subscribe([made])
         found: list[int] = []
         while len(found) < 30:
-            message = consumer.poll(WAIT_S)
+            message = consumer.poll(PATIENCE_S)
             assert message is not None
             assert message.error() is None
             found.append(int(message.value()))
         assert sorted(found) == list(range(30))
         consumer.commit(asynchronous=False)
-        places = consumer.committed([TopicPartition(made, number) for number in range(PARTITIONS)], WAIT_S)
+        places = consumer.committed([TopicPartition(made, number) for number in range(PARTITIONS)], PATIENCE_S)
         assert [place.offset for place in places] == [10] * PARTITIONS
     finally:
         consumer.close()
@@ -105,15 +105,15 @@ def test_only_transactions_with_a_memory_topic_are_refused(cluster: ProcessClust
     admin = AdminClient({"bootstrap.servers": cluster.kafka})
     result(admin.create_topics([NewTopic(sure, PARTITIONS)]))
     producer = Producer({"bootstrap.servers": cluster.kafka, "transactional.id": made, "linger.ms": 0})
-    producer.init_transactions(WAIT_S)
+    producer.init_transactions(PATIENCE_S)
     producer.begin_transaction()
     producer.produce(sure, b"lost", partition=0)
     producer.produce(made, b"lost", partition=0)
     with pytest.raises(KafkaException) as caught:
-        producer.commit_transaction(WAIT_S)
+        producer.commit_transaction(PATIENCE_S)
     assert caught.value.args[0].code() != KafkaError._TIMED_OUT
     assert caught.value.args[0].txn_requires_abort()
-    producer.abort_transaction(WAIT_S)
+    producer.abort_transaction(PATIENCE_S)
     producer.begin_transaction()
     producer.produce(sure, b"there", partition=1)
-    producer.commit_transaction(WAIT_S)
+    producer.commit_transaction(PATIENCE_S)

@@ -1,9 +1,9 @@
-"""Unmodified Kafka clients in other languages against three nodes. Clients that are not built are skipped."""
+"""Unmodified Kafka clients in other languages against three nodes."""
 
 from __future__ import annotations
 
 import pytest
-from foreign import CLIENTS, Member, run, until
+from foreign import CLIENTS, Member, each, follow, needs, run
 from group_support import PARTITIONS, coordinator_of, publish
 from keyed_records import COUNT, by_key, keys_of, read_by_confluent
 
@@ -18,7 +18,7 @@ CODECS = [
 PLACES = {"kafkajs"}  # it reports only the offset of a batch's first record
 
 
-@pytest.mark.parametrize(("client", "codec"), CODECS)
+@pytest.mark.parametrize(("client", "codec"), [pytest.param(*case, marks=needs(case[0])) for case in CODECS])
 def test_client_publishes_and_reads(cluster: ProcessCluster, topic: str, client: str, codec: str) -> None:
     told = run(client, "copy", cluster.kafka, topic, codec, str(COUNT))
     places = {tuple(place) for place in told["places"]}
@@ -27,7 +27,7 @@ def test_client_publishes_and_reads(cluster: ProcessCluster, topic: str, client:
     assert by_key(read_by_confluent(cluster.kafka, topic, PARTITIONS)) == by_key(keys_of())
 
 
-@pytest.mark.parametrize("client", CLIENTS)
+@pytest.mark.parametrize("client", each(CLIENTS))
 def test_transactions_are_atomic(cluster: ProcessCluster, topic: str, client: str) -> None:
     told = run(client, "transact", cluster.kafka, topic, f"group-{topic}", "4")
     committed = sorted([f"{number}-{partition}" for number in (0, 2) for partition in range(PARTITIONS)] + ["heir"])
@@ -36,7 +36,7 @@ def test_transactions_are_atomic(cluster: ProcessCluster, topic: str, client: st
     assert told["fenced"]
 
 
-@pytest.mark.parametrize("client", [client for client in CLIENTS if client != "kafka-python"])
+@pytest.mark.parametrize("client", each([client for client in CLIENTS if client != "kafka-python"]))
 def test_client_administers_topics(cluster: ProcessCluster, topic: str, client: str) -> None:
     assert run(client, "administer", cluster.kafka, topic) == {
         "nodes": 3,
@@ -49,26 +49,26 @@ def test_client_administers_topics(cluster: ProcessCluster, topic: str, client: 
     }
 
 
-@pytest.mark.parametrize("client", CLIENTS)
+@pytest.mark.parametrize("client", each(CLIENTS))
 def test_members_share_a_topic_and_survive_a_coordinator_failover(
     cluster: ProcessCluster, topic: str, client: str
 ) -> None:
     publish(cluster.kafka, topic, range(30))
     with Member(client, cluster.kafka, topic, topic) as one:
-        until([one], lambda: len(one.held) == PARTITIONS and len(one.read) == 30)
+        follow([one], lambda: len(one.held) == PARTITIONS and len(one.read) == 30)
         with Member(client, cluster.kafka, topic, topic) as two:
             both = [one, two]
-            until(both, lambda: sorted([len(one.held), len(two.held)]) == [1, 2])
+            follow(both, lambda: sorted([len(one.held), len(two.held)]) == [1, 2])
             node = coordinator_of(cluster, topic)
             cluster.kill(node)
             try:
                 publish(cluster.kafka, topic, range(30, 60))
-                until(both, lambda: len({*one.read, *two.read}) == 60)
+                follow(both, lambda: len({*one.read, *two.read}) == 60)
             finally:
                 cluster.start_nodes([cluster.node(node)])
             two.leave()
-            until([one], lambda: len(one.held) == PARTITIONS)
+            follow([one], lambda: len(one.held) == PARTITIONS)
         publish(cluster.kafka, topic, range(60, 90))
-        until(both, lambda: len({*one.read, *two.read}) == 90)
+        follow(both, lambda: len({*one.read, *two.read}) == 90)
         one.leave()
     assert len(one.read) + len(two.read) < 180, "committed records are not read repeatedly"

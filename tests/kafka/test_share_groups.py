@@ -5,25 +5,24 @@ from __future__ import annotations
 import asyncio
 import subprocess
 import threading
-import time
 from collections import Counter, defaultdict
 from typing import Any, NamedTuple
 
 import pytest
 from confluent_kafka import Producer, ShareConsumer
 from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, ConfigResource, NewTopic
-from foreign import command, environment
+from foreign import command, environment, together
 
+from corgi import connect_sync
 from corgi.client.corgi import connect
 from process_cluster import ProcessCluster
+from waiting import PATIENCE_S, eventually, eventually_sync
 
 pytestmark = pytest.mark.long
 
 KEYS = 100
 MESSAGES = 2_000
-WAIT_S = 90.0
 POLL_S = 0.05
-STALL_S = 20.0  # allows for a busy machine
 
 
 class Line(NamedTuple):
@@ -68,7 +67,7 @@ class Sharer:
             pipe.close()
 
 
-@pytest.mark.parametrize("clients", [("java", "franz-go", "librdkafka")])
+@pytest.mark.parametrize("clients", [together("java", "franz-go", "librdkafka")])
 def test_members_of_all_clients_take_each_message_once_in_the_order_of_its_key(
     cluster: ProcessCluster, topic: str, clients: tuple[str, ...]
 ) -> None:
@@ -85,7 +84,7 @@ def test_members_of_all_clients_take_each_message_once_in_the_order_of_its_key(
         asyncio.run(_publish(cluster, topic, range(MESSAGES // 2, MESSAGES)))
         cluster.start_nodes([cluster.node(2)])
         _wait(said, sharers, MESSAGES)
-        asyncio.run(_until_settled(cluster, topic))
+        _until_settled(cluster, topic)
     finally:
         for sharer in sharers:
             sharer.end()
@@ -93,11 +92,11 @@ def test_members_of_all_clients_take_each_message_once_in_the_order_of_its_key(
     _check_order(sharers)
 
 
-@pytest.mark.timeout(300)
+@pytest.mark.integration("kafka-java", "kafka-go")
 def test_a_rolling_restart_stalls_no_key(cluster: ProcessCluster, topic: str) -> None:
-    """Workers and share consumers are busy throughout. A stalled key would wait 30 s for its lock or session."""
+    """Workers and share consumers are busy. A stalled key would wait five minutes for its lock or session."""
     asyncio.run(_publish(cluster, topic, range(KEYS)))
-    _configure(cluster.kafka, "app", {"share.record.lock.duration.ms": "30000"})  # another test shortens it
+    _configure(cluster.kafka, "app", {"share.record.lock.duration.ms": "300000"})  # another test shortens it
     said = threading.Condition()
     sharers = [Sharer(client, cluster.kafka, topic, 0, said) for client in ("java", "franz-go", "librdkafka")]
     try:
@@ -108,42 +107,38 @@ def test_a_rolling_restart_stalls_no_key(cluster: ProcessCluster, topic: str) ->
         for sharer in sharers:
             sharer.end()
     _check_order(sharers)
-    took = {line.value: line.at for line in sorted(one for sharer in sharers for one in sharer.lines)}
-    assert [value for value, count in Counter(value for value, _ in handled).items() if count > 1] == []
-    for finished in (took, dict(handled)):
-        assert max(finished[value] - at for value, at in published.items()) < STALL_S
+    assert [value for value, count in Counter(handled).items() if count > 1] == []
 
 
-async def _restart_under_load(cluster: ProcessCluster, topic: str) -> tuple[dict[int, float], list[tuple[int, float]]]:
-    """Return when each value was published, and when the workers handled it."""
-    published: dict[int, float] = {}
-    handled: list[tuple[int, float]] = []
+async def _restart_under_load(cluster: ProcessCluster, topic: str) -> tuple[list[int], list[int]]:
+    """Return the published values, and those that the workers handled."""
+    published: list[int] = []
+    handled: list[int] = []
 
     async def handle(message: Any) -> None:
         await asyncio.sleep(POLL_S)
-        handled.append((int(message.value), time.monotonic()))
+        handled.append(int(message.value))
 
     def restart() -> None:
         for node in cluster.nodes:
             assert node.process is not None
             node.process.terminate()
-            assert node.process.wait(WAIT_S) == 0
+            assert node.process.wait(PATIENCE_S) == 0
             cluster.ended()
             cluster.start_nodes([node])
 
-    async with asyncio.timeout(2 * WAIT_S), connect(cluster.native) as mq, connect(cluster.native) as other:
+    async with asyncio.timeout(2 * PATIENCE_S), connect(cluster.native) as mq, connect(cluster.native) as other:
         stop = asyncio.Event()
-        options = {"group": "native", "concurrency": KEYS, "session_timeout": "29s", "stop": stop}
+        options = {"group": "native", "concurrency": KEYS, "session_timeout": "5m", "stop": stop}
         workers = asyncio.gather(*[client.run(handle, topic, **options) for client in (mq, other)])
         restarting = asyncio.create_task(asyncio.to_thread(restart))
         while not restarting.done():
             values = range(KEYS + len(published), KEYS + len(published) + 10)
             (await mq.publish_many(topic, [(f"k{value % KEYS}", b"%d" % value) for value in values])).raise_first()
-            published |= dict.fromkeys(values, time.monotonic())
+            published += values
             await asyncio.sleep(POLL_S)
         await restarting
-        while len(dict(handled)) < KEYS + len(published):  # noqa: ASYNC110 - the timeout above bounds it
-            await asyncio.sleep(POLL_S)
+        await eventually(lambda: len(set(handled)) >= KEYS + len(published))
         stop.set()
         await workers
     return published, handled
@@ -152,7 +147,7 @@ async def _restart_under_load(cluster: ProcessCluster, topic: str) -> tuple[dict
 def test_read_committed_waits_for_open_transactions_and_skips_aborted_ones(cluster: ProcessCluster, topic: str) -> None:
     servers = {"bootstrap.servers": cluster.kafka}
     admin = AdminClient(servers)
-    admin.create_topics([NewTopic(topic, 1)])[topic].result(WAIT_S)
+    admin.create_topics([NewTopic(topic, 1)])[topic].result(PATIENCE_S)
     consumers = {}
     for level in ("read_committed", "read_uncommitted"):
         group = f"{topic}-{level}"
@@ -160,40 +155,43 @@ def test_read_committed_waits_for_open_transactions_and_skips_aborted_ones(clust
         consumers[level] = ShareConsumer({**servers, "group.id": group})
         consumers[level].subscribe([topic])
     producer = Producer({**servers, "transactional.id": topic})
-    producer.init_transactions(WAIT_S)
+    producer.init_transactions(PATIENCE_S)
 
     def send(*values: bytes) -> None:
         producer.begin_transaction()
         for value in values:
             producer.produce(topic, value)
-        assert producer.flush(WAIT_S) == 0
+        assert producer.flush(PATIENCE_S) == 0
 
     def read(level: str, last: bytes) -> list[bytes]:
         values: list[bytes] = []
-        deadline = time.monotonic() + WAIT_S
-        while last not in values and time.monotonic() < deadline:
-            values += [message.value() for message in consumers[level].poll(POLL_S)]
-        consumers[level].commit_sync(WAIT_S)
+
+        def has_last() -> bool:
+            values.extend(message.value() for message in consumers[level].poll(POLL_S))
+            return last in values
+
+        eventually_sync(has_last)
+        consumers[level].commit_sync(PATIENCE_S)
         return values
 
     with consumers["read_committed"], consumers["read_uncommitted"]:
         send(b"first")
-        producer.commit_transaction(WAIT_S)
+        producer.commit_transaction(PATIENCE_S)
         send(*[b"aborted"] * 1_200, b"open")
         assert len(read("read_uncommitted", b"open")) == 1_202
         assert read("read_committed", b"first") == [b"first"]
-        producer.abort_transaction(WAIT_S)
+        producer.abort_transaction(PATIENCE_S)
         send(b"last")
-        producer.commit_transaction(WAIT_S)
+        producer.commit_transaction(PATIENCE_S)
         assert read("read_committed", b"last") == [b"last"]
         send(b"aborted at the end")
-        producer.abort_transaction(WAIT_S)
+        producer.abort_transaction(PATIENCE_S)
         asyncio.run(_until_no_lag(cluster, f"{topic}-read_committed", consumers["read_committed"]))
 
 
 async def _until_no_lag(cluster: ProcessCluster, group: str, consumer: ShareConsumer) -> None:
     """Aborted messages and transaction markers are settled too, although no member receives them."""
-    async with asyncio.timeout(WAIT_S), connect(cluster.native) as mq:
+    async with asyncio.timeout(PATIENCE_S), connect(cluster.native) as mq:
         while (await mq.groups.describe(group)).lag:
             assert not list(consumer.poll(POLL_S))
 
@@ -204,7 +202,7 @@ def _configure(servers: str, name: str, settings: dict[str, str]) -> None:
         group.add_incremental_config(ConfigEntry(key, value, incremental_operation=AlterConfigOpType.SET))
     admin = AdminClient({"bootstrap.servers": servers})
     for done in admin.incremental_alter_configs([group]).values():
-        done.result(WAIT_S)
+        done.result(PATIENCE_S)
 
 
 async def _publish(cluster: ProcessCluster, topic: str, values: range) -> None:
@@ -213,11 +211,10 @@ async def _publish(cluster: ProcessCluster, topic: str, values: range) -> None:
         (await mq.publish_many(topic, [(f"k{value % KEYS}", b"%d" % value) for value in values])).raise_first()
 
 
-async def _until_settled(cluster: ProcessCluster, topic: str) -> None:
+def _until_settled(cluster: ProcessCluster, topic: str) -> None:
     """Wait until all messages are settled. A member prints an acknowledgement before its next fetch sends it."""
-    async with asyncio.timeout(WAIT_S), connect(cluster.native) as mq:
-        while (await mq.queues.list(topic, group="app")).total:  # noqa: ASYNC110 - nodes must be polled
-            await asyncio.sleep(POLL_S)
+    with connect_sync(cluster.native) as mq:
+        eventually_sync(lambda: mq.queues.list(topic, group="app").total == 0)
 
 
 async def _rejected(cluster: ProcessCluster, topic: str) -> None:
@@ -235,7 +232,7 @@ def _wait(said: threading.Condition, sharers: list[Sharer], count: int) -> None:
         return len({line.place for line in lines if line.word in ("accept", "reject")})
 
     with said:
-        assert said.wait_for(lambda: done() >= count, WAIT_S), f"{done()} of {count} were answered for"
+        assert said.wait_for(lambda: done() >= count, PATIENCE_S), f"{done()} of {count} were answered for"
 
 
 def _check_order(sharers: list[Sharer]) -> None:

@@ -19,6 +19,7 @@ from confluent_kafka import OFFSET_BEGINNING, Consumer, KafkaException, Producer
 from corgi.history.model import FAILED, NEVER, OK, UNKNOWN, History, Partition, Read, Transaction
 from corgi.history.verdicts import verify
 from process_cluster import ProcessCluster
+from waiting import PATIENCE_S, eventually_sync
 
 pytestmark = pytest.mark.long
 
@@ -26,7 +27,6 @@ TOPIC = "acts"
 PARTITIONS = 3
 PRODUCERS = 3
 CALM_S, WITHOUT_S = 1.0, 1.5  # seconds with all nodes up, and with one node killed
-PATIENCE_S = 30
 
 
 @pytest.fixture
@@ -159,8 +159,9 @@ async def drained(servers: str) -> dict[Partition, list[tuple[int, str]]]:
         await consumer.stop()
 
 
+@pytest.mark.extended
 def test_transactions_are_atomic_while_nodes_are_killed(cluster: ProcessCluster) -> None:
-    Producer({"bootstrap.servers": cluster.kafka}).list_topics(TOPIC, 10)
+    Producer({"bootstrap.servers": cluster.kafka}).list_topics(TOPIC, PATIENCE_S)
     over, looked = threading.Event(), threading.Event()
     actors = [Actor(f"actor-{i}", cluster.kafka, over) for i in range(PRODUCERS)]
     onlooker = Onlooker(cluster.kafka, looked)
@@ -169,12 +170,10 @@ def test_transactions_are_atomic_while_nodes_are_killed(cluster: ProcessCluster)
             thread.start()
         for node in cluster.nodes:
             assert not over.wait(CALM_S)
-            cluster.kill(node.node)
+            cluster.kill_at_once(node.node)
             assert not over.wait(WITHOUT_S)
             cluster.start_nodes([node])
-        until = time.monotonic() + PATIENCE_S
-        while not all(actor.did_enough for actor in actors) and time.monotonic() < until:
-            assert not over.wait(CALM_S)
+        eventually_sync(lambda: all(actor.did_enough or actor.fault for actor in actors))
     finally:
         over.set()
         for actor in actors:
@@ -182,7 +181,7 @@ def test_transactions_are_atomic_while_nodes_are_killed(cluster: ProcessCluster)
         looked.set()
         onlooker.join(PATIENCE_S)
     assert [actor.fault for actor in actors] == [None] * PRODUCERS
-    final = asyncio.run(asyncio.wait_for(drained(cluster.kafka), 60))
+    final = asyncio.run(asyncio.wait_for(drained(cluster.kafka), PATIENCE_S))
     history = History(
         transactions=[one for actor in actors for one in actor.told],
         reads=onlooker.reads,

@@ -25,15 +25,15 @@ from confluent_kafka.admin import (
     ResourcePatternType,
     ResourceType,
 )
-from foreign import ending, run
+from foreign import each, ending, run
 from sasl_world import PASSWORD, credential
 
 from corgi.auth.credentials import MECHANISMS, PLAIN, SCRAM_SHA_256
 from process_cluster import ProcessCluster
+from waiting import PATIENCE_S
 
 pytestmark = pytest.mark.long
 
-WAIT_S = 30
 CONFIGURATION = """
 kafka_mechanisms = "SCRAM-SHA-256,SCRAM-SHA-512,PLAIN"
 
@@ -99,9 +99,9 @@ def as_user(
 
 def publish(configuration: dict[str, Any], topic: str, value: bytes = b"hello") -> KafkaError | None:
     told: list[KafkaError | None] = []
-    producer = Producer({**configuration, "message.timeout.ms": WAIT_S * 1000})
+    producer = Producer({**configuration, "message.timeout.ms": PATIENCE_S * 1000})
     producer.produce(topic, value, on_delivery=lambda error, _message: told.append(error))
-    assert producer.flush(WAIT_S) == 0
+    assert producer.flush(PATIENCE_S) == 0
     return told[0]
 
 
@@ -110,7 +110,7 @@ def read(configuration: dict[str, Any], topic: str, group: str) -> bytes | Kafka
     consumer = Consumer({**configuration, "group.id": group, "auto.offset.reset": "earliest"})
     try:
         consumer.subscribe([topic])
-        message = consumer.poll(WAIT_S)
+        message = consumer.poll(PATIENCE_S)
         assert message is not None
         error = message.error()
         return error if error is not None else message.value()
@@ -122,7 +122,7 @@ def first_error(configuration: dict[str, Any]) -> int:
     """Return the first error code reported by a client that cannot log in."""
     told: list[KafkaError] = []
     client = AdminClient({**configuration, "error_cb": told.append})
-    for _ in range(WAIT_S * 10):
+    for _ in range(PATIENCE_S * 10):
         client.poll(0.1)
         codes = [error.code() for error in told if error.code() != KafkaError._ALL_BROKERS_DOWN]
         if codes:
@@ -170,21 +170,21 @@ def test_librdkafka_reports_denied_operations(cluster: ProcessCluster, mine: str
     found = read(alice, mine, hidden)
     assert isinstance(found, KafkaError)
     assert found.code() == KafkaError.GROUP_AUTHORIZATION_FAILED
-    listed = AdminClient(alice).list_topics(timeout=WAIT_S).topics
+    listed = AdminClient(alice).list_topics(timeout=PATIENCE_S).topics
     assert mine in listed
     assert all(name.startswith("alice.") for name in listed)
-    assert hidden in AdminClient(root).list_topics(timeout=WAIT_S).topics
+    assert hidden in AdminClient(root).list_topics(timeout=PATIENCE_S).topics
 
 
 def test_transaction_belongs_to_its_user(cluster: ProcessCluster, mine: str) -> None:
     producer = Producer({**as_user(cluster), "transactional.id": "alice"})
-    producer.init_transactions(WAIT_S)
+    producer.init_transactions(PATIENCE_S)
     producer.begin_transaction()
     producer.produce(mine, b"in a transaction")
-    producer.commit_transaction(WAIT_S)
+    producer.commit_transaction(PATIENCE_S)
     assert read({**as_user(cluster), "isolation.level": "read_committed"}, mine, mine) == b"in a transaction"
     with pytest.raises(KafkaException) as caught:
-        Producer({**as_user(cluster), "transactional.id": "another"}).init_transactions(WAIT_S)
+        Producer({**as_user(cluster), "transactional.id": "another"}).init_transactions(PATIENCE_S)
     assert caught.value.args[0].code() == KafkaError.TRANSACTIONAL_ID_AUTHORIZATION_FAILED
 
 
@@ -193,28 +193,28 @@ def test_administrators_see_rules_and_credentials(cluster: ProcessCluster, mine:
     every = AclBindingFilter(
         ResourceType.ANY, None, ResourcePatternType.ANY, None, None, AclOperation.ANY, AclPermissionType.ANY
     )
-    rules = root.describe_acls(every).result(WAIT_S)
+    rules = root.describe_acls(every).result(PATIENCE_S)
     assert [(rule.name, rule.principal) for rule in rules if rule.restype == ResourceType.TOPIC] == [
         ("alice.", "User:alice")
     ]
-    credentials = root.describe_user_scram_credentials().result(WAIT_S)
+    credentials = root.describe_user_scram_credentials().result(PATIENCE_S)
     assert sorted(credentials) == ["alice", "root"]
     assert {info.iterations for info in credentials["alice"].scram_credential_infos} == {4096}
-    assert alice.describe_acls(every).result(WAIT_S) == [], "librdkafka ignores the authorization error"
+    assert alice.describe_acls(every).result(PATIENCE_S) == [], "librdkafka ignores the authorization error"
     rule = AclBinding(
         ResourceType.TOPIC, "x", ResourcePatternType.LITERAL, "User:alice", "*", AclOperation.READ,
         AclPermissionType.ALLOW,
     )  # fmt: skip
     with pytest.raises(KafkaException) as caught:
-        alice.create_acls([rule])[rule].result(WAIT_S)
+        alice.create_acls([rule])[rule].result(PATIENCE_S)
     assert caught.value.args[0].code() == KafkaError.CLUSTER_AUTHORIZATION_FAILED
     for client, name, code in ((alice, mine, None), (alice, "other", KafkaError.TOPIC_AUTHORIZATION_FAILED)):
         made = client.create_topics([NewTopic(name, 1, 3)])[name]
         if code is None:
-            made.result(WAIT_S)
+            made.result(PATIENCE_S)
             continue
         with pytest.raises(KafkaException) as caught:
-            made.result(WAIT_S)
+            made.result(PATIENCE_S)
         assert caught.value.args[0].code() == code
 
 
@@ -232,7 +232,7 @@ def of_aiokafka(
 
 @pytest.mark.parametrize("mechanism", MECHANISMS)
 async def test_aiokafka_logs_in_and_works(cluster: ProcessCluster, mine: str, mechanism: str) -> None:
-    async with asyncio.timeout(WAIT_S):
+    async with asyncio.timeout(PATIENCE_S):
         configuration = of_aiokafka(cluster, mechanism=mechanism)
         async with aiokafka.AIOKafkaProducer(**configuration, enable_idempotence=True) as producer:
             await producer.send_and_wait(mine, b"hello")
@@ -245,7 +245,7 @@ async def test_aiokafka_logs_in_and_works(cluster: ProcessCluster, mine: str, me
 async def test_aiokafka_reports_a_failed_login(cluster: ProcessCluster, mechanism: str) -> None:
     producer = aiokafka.AIOKafkaProducer(**of_aiokafka(cluster, password="wrong", mechanism=mechanism))
     try:
-        async with asyncio.timeout(WAIT_S):
+        async with asyncio.timeout(PATIENCE_S):
             with pytest.raises((AuthenticationFailedError, aiokafka.errors.KafkaConnectionError)):
                 await producer.start()
     finally:
@@ -253,7 +253,7 @@ async def test_aiokafka_reports_a_failed_login(cluster: ProcessCluster, mechanis
 
 
 async def test_aiokafka_reports_denied_operations(cluster: ProcessCluster, mine: str) -> None:
-    async with asyncio.timeout(WAIT_S):
+    async with asyncio.timeout(PATIENCE_S):
         async with aiokafka.AIOKafkaProducer(**of_aiokafka(cluster)) as producer:
             await producer.send_and_wait(mine, b"hello")
             with pytest.raises(TopicAuthorizationFailedError):
@@ -276,7 +276,7 @@ def by_kafka_python(
         check=False,
         capture_output=True,
         text=True,
-        timeout=60,
+        timeout=PATIENCE_S,
     )
     assert ran.returncode == 0, ran.stderr
     return json.loads(ran.stdout), ran.stderr
@@ -311,14 +311,14 @@ FOREIGN = ["kafkajs", "java", "franz-go"]
 
 
 @pytest.mark.parametrize("mechanism", MECHANISMS)
-@pytest.mark.parametrize("client", FOREIGN)
+@pytest.mark.parametrize("client", each(FOREIGN))
 def test_clients_of_other_languages_log_in(cluster: ProcessCluster, mine: str, client: str, mechanism: str) -> None:
     told = run(client, "copy", cluster.kafka, mine, "none", "20", sasl=f"{mechanism} root {PASSWORD}")
     assert sorted(value for _, value in told["read"]) == sorted(f"value-{i}" for i in range(20))
 
 
 @pytest.mark.parametrize("mechanism", [SCRAM_SHA_256, PLAIN])
-@pytest.mark.parametrize("client", ["kafkajs", "java"])
+@pytest.mark.parametrize("client", each(["kafkajs", "java"]))
 def test_clients_of_other_languages_report_a_failed_login(
     cluster: ProcessCluster, mine: str, client: str, mechanism: str
 ) -> None:
@@ -328,6 +328,7 @@ def test_clients_of_other_languages_report_a_failed_login(
     assert "the user or the password is wrong" in ran.stderr
 
 
+@pytest.mark.integration("kafka-go")
 def test_franz_go_reports_denied_operations(cluster: ProcessCluster) -> None:
     ran = ending("franz-go", "copy", cluster.kafka, "not.mine", "none", "20", sasl=f"PLAIN alice {PASSWORD}")
     assert ran.returncode != 0

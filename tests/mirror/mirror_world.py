@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 from aiokafka import AIOKafkaConsumer, AIOKafkaProducer, TopicPartition
@@ -22,20 +23,17 @@ from corgi.mirror.runner import Mirror
 from corgi.mirror.target import Target
 from corgi.testing.embedded import Broker
 from corgi.wire.group_messages import Commit, CommitEntry, CommitReply
+from waiting import eventually
 
 FAST = Pace(poll_s=0.05, linger_s=0.02, retry_s=0.02, topics_s=0.05, settings_s=0.0, groups_s=0.05)
-PATIENCE_S = 120
 Row = tuple[int, int, int, bytes | None, bytes | None, tuple[Any, ...]]
 
 
-async def until(check: Callable[[], Awaitable[object]]) -> None:
-    """Wait until a check of another task's progress passes. A topic that is still missing counts as failing."""
-    async with asyncio.timeout(PATIENCE_S):
-        while True:
-            with suppress(corgi.CorgiError):
-                if await check():
-                    return
-            await asyncio.sleep(0.02)
+async def false_on_error(check: Callable[[], Awaitable[object]]) -> object:
+    """Run a check of the mirror's progress. It raises while the mirror has not yet created its topic."""
+    with suppress(corgi.CorgiError):
+        return await check()
+    return False
 
 
 async def rows(mq: corgi.Corgi, topic: str) -> list[Row]:
@@ -115,20 +113,20 @@ class Copying:
         async def check() -> bool:
             return (await self.state(topic)).state == "stopped"
 
-        await until(check)
+        await eventually(partial(false_on_error, check))
         return (await self.state(topic)).problem
 
     async def heard(self, text: str) -> None:
         async def check() -> bool:
             return any(text in line for line in self.said)
 
-        await until(check)
+        await eventually(partial(false_on_error, check))
 
     async def has_offsets(self, group: str, offsets: dict[int, int]) -> None:
         async def check() -> bool:
             return await committed(self.target, group) == offsets
 
-        await until(check)
+        await eventually(partial(false_on_error, check))
 
 
 class World(Copying):
@@ -157,7 +155,7 @@ class World(Copying):
             one, other = [[(p.start, p.end) for p in (await mq.topics.describe(topic)).partitions] for mq in clusters]
             return one == other and (await self.state(topic)).state == "following"
 
-        await until(check)
+        await eventually(partial(false_on_error, check))
 
     async def copy(self, topic: str) -> None:
         """Run a mirror until the topic has caught up."""

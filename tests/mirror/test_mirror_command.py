@@ -6,15 +6,17 @@ import asyncio
 import json
 import subprocess
 import sys
+from functools import partial
 from pathlib import Path
 
 import httpx
 import pytest
-from mirror_world import PATIENCE_S, two_clusters, until
+from mirror_world import false_on_error, two_clusters
 
 from corgi import CorgiError, MirroredTopic
 from corgi.cli.mirror import SourceOptions, _overrides, _progress_bars, _rate
 from corgi.server.ports import reserve_free
+from waiting import PATIENCE_S, eventually
 
 pytestmark = pytest.mark.long
 
@@ -47,7 +49,7 @@ async def test_from_a_dry_run_to_the_promotion() -> None:
                     text = (await http.get(f"http://{metrics}/metrics")).text
                 return 'lag_messages{topic="orders"} 0.0' in text and "corgi_mirror_messages_total 3.0" in text
 
-            await until(exported)
+            await eventually(partial(false_on_error, exported))
             status = await corgi("status")
             assert status.stdout.split()[-6:-3] == ["orders", world.address, "following"]
             promoted = await corgi("promote", "--quiet-for", "1ms", "--output", "json")

@@ -1,16 +1,13 @@
-"""The mirror against Apache Kafka, and the migration example.
-
-CORGI_PEERS names the folder in which `python benchmarks/mirror.py --install` has put Kafka's jars.
-"""
+"""The mirror against Apache Kafka, and the migration example."""
 
 from __future__ import annotations
 
 import asyncio
-import os
 import signal
 import subprocess
 import sys
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -20,7 +17,7 @@ from benchmarks.brokers.packages import Packages
 from benchmarks.brokers.servers.kafka import Kafka
 from confluent_kafka import Consumer, KafkaError, admin
 from confluent_kafka import TopicPartition as Place
-from mirror_world import Copying, kafka_rows, rows, transact, until
+from mirror_world import Copying, false_on_error, kafka_rows, rows, transact
 
 import corgi
 from corgi.mirror.kafka.connection import Login
@@ -32,6 +29,8 @@ from corgi.mirror.target import Target
 from corgi.server.ports import reserve_free
 from corgi.testing.embedded import Broker, embedded
 from corgi.tls.certificates import Authority, certificate_text, key_text, new_key
+from suites.requirements import CLIENTS
+from waiting import PATIENCE_S, eventually
 
 pytestmark = pytest.mark.long
 
@@ -88,14 +87,8 @@ class SecuredKafka(Kafka):
 
 @pytest.fixture(scope="module")
 def kafka(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SecuredKafka]:
-    if "CORGI_PEERS" not in os.environ:
-        pytest.skip("needs Kafka: set CORGI_PEERS to the folder of python benchmarks/mirror.py --install")
-    cluster = SecuredKafka(
-        tmp_path_factory.mktemp("kafka") / "nodes", Packages(Path(os.environ["CORGI_PEERS"])), synced=False
-    )
+    cluster = SecuredKafka(tmp_path_factory.mktemp("kafka") / "nodes", Packages(CLIENTS), synced=False)
     try:
-        if missing := cluster.missing():
-            pytest.skip(f"needs Kafka: {missing}")
         cluster.start()
         yield cluster
         cluster.secure.release()
@@ -119,7 +112,7 @@ def read_to_the_end(servers: str, topic: str) -> list[int]:
     try:
         consumer.assign([Place(topic, 0, -2)])
         found = []
-        while (message := consumer.poll(60)) is not None and not message.error():
+        while (message := consumer.poll(PATIENCE_S)) is not None and not message.error():
             found.append(message.offset() or 0)
         assert message is not None
         assert (error := message.error()) is not None
@@ -130,7 +123,7 @@ def read_to_the_end(servers: str, topic: str) -> list[int]:
 
 
 @pytest.mark.timeout(900)
-@pytest.mark.campaign
+@pytest.mark.integration("kafka")
 async def test_real_kafka_is_copied_exactly(kafka: SecuredKafka) -> None:
     compact = {"cleanup.policy": "compact", "segment.ms": "100", "min.cleanable.dirty.ratio": "0.01"}
     topics = {
@@ -151,7 +144,7 @@ async def test_real_kafka_is_copied_exactly(kafka: SecuredKafka) -> None:
         await send(kafka.servers, "x.compact", 1)
         return (await kafka_rows(kafka.servers, "x.compact", 1))[0][1] > 40
 
-    await until(is_compacted)
+    await eventually(partial(false_on_error, is_compacted))
     place = TopicPartition("x.txn", 0)
     async with AIOKafkaConsumer(bootstrap_servers=kafka.servers, group_id="g", enable_auto_commit=False) as consumer:
         consumer.assign([place])
@@ -160,7 +153,7 @@ async def test_real_kafka_is_copied_exactly(kafka: SecuredKafka) -> None:
         copying = Copying(kafka.servers, mq)
         async with copying.mirror(r"x\..*", settings_s=5.0) as running:
             await copying.has_offsets("g", {0: 54})
-            leader = client.list_topics("x.plain", 30).topics["x.plain"].partitions[0].leader
+            leader = client.list_topics("x.plain", PATIENCE_S).topics["x.plain"].partitions[0].leader
             kafka.kill(leader - 1)
             await asyncio.to_thread(kafka.restart)
             await send(kafka.servers, "x.plain", 20)
@@ -168,7 +161,7 @@ async def test_real_kafka_is_copied_exactly(kafka: SecuredKafka) -> None:
             async def promoted() -> bool:
                 return bool((await copying.promote(catch_up_s=30)).topics)
 
-            await until(promoted)
+            await eventually(partial(false_on_error, promoted))
             await running
         for name in topics:
             expected, found = await kafka_rows(kafka.servers, name, 1), await rows(mq, name)
@@ -184,6 +177,7 @@ async def test_real_kafka_is_copied_exactly(kafka: SecuredKafka) -> None:
 
 @pytest.mark.timeout(900)
 @pytest.mark.campaign
+@pytest.mark.integration("kafka")
 async def test_real_kafka_with_tls_sasl_and_acls(kafka: SecuredKafka) -> None:
     kafka.create("secured", 2, {"unclean.leader.election.enable": "true"})
     await send(kafka.servers, "secured", 10)
@@ -227,13 +221,14 @@ async def test_real_kafka_with_tls_sasl_and_acls(kafka: SecuredKafka) -> None:
             ]  # fmt: skip
             assert [bool(one.problem) for one in report.acls] == [True, False, False, False]
             async with copying.mirror(groups="secured.*"):
-                await until(lambda: copying.state("secured"))  # noqa: B023
+                await eventually(lambda: copying.state("secured"))  # noqa: B023
                 await copying.promote(catch_up_s=60)
             assert await rows(mq, "secured") == await kafka_rows(kafka.servers, "secured", 2)
 
 
 @pytest.mark.timeout(900)
 @pytest.mark.campaign
+@pytest.mark.integration("kafka")
 async def test_real_kafka_that_loses_its_end_is_noticed(kafka: SecuredKafka) -> None:
     """A partition with one replica loses its folder, and then grows past the copy's end in a new leader epoch."""
     kafka.create("lossy", 1, {"min.insync.replicas": "1"}, replica_assignment=[[3]])
@@ -248,7 +243,7 @@ async def test_real_kafka_that_loses_its_end_is_noticed(kafka: SecuredKafka) -> 
                 async def copied(name: str = name) -> bool:
                     return len(await rows(mq, name)) == 20
 
-                await until(copied)
+                await eventually(partial(false_on_error, copied))
         kafka.kill(2)
         for segment in (kafka.folder / "data-2" / "lossy-0").glob("*.log"):
             segment.write_bytes(b"")
@@ -265,7 +260,7 @@ async def test_real_kafka_that_loses_its_end_is_noticed(kafka: SecuredKafka) -> 
 
 
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize("source", ["corgi", "kafka"])
+@pytest.mark.parametrize("source", ["corgi", pytest.param("kafka", marks=pytest.mark.integration("kafka"))])
 @pytest.mark.campaign
 def test_the_flights_are_migrated(source: str, request: pytest.FixtureRequest) -> None:
     options = ["--from", request.getfixturevalue("kafka").servers] if source == "kafka" else []

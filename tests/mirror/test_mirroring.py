@@ -7,6 +7,7 @@ import gc
 import weakref
 from collections.abc import AsyncIterator, Iterator
 from contextlib import ExitStack
+from functools import partial
 from itertools import count
 from unittest.mock import Mock
 
@@ -14,7 +15,7 @@ import pytest
 from aiokafka import AIOKafkaConsumer, AIOKafkaProducer, TopicPartition
 from aiokafka.errors import PolicyViolationError
 from aiokafka.structs import OffsetAndMetadata
-from mirror_world import PATIENCE_S, Copying, World, committed, kafka_rows, rows, transact, two_clusters, until
+from mirror_world import Copying, World, committed, false_on_error, kafka_rows, rows, transact, two_clusters
 
 import corgi
 from corgi import CorgiError
@@ -28,6 +29,7 @@ from corgi.mirror.pace import Pace
 from corgi.mirror.promotion import Missing
 from corgi.mirror.target import Target, Write
 from corgi.testing.embedded import Broker, embedded
+from waiting import PATIENCE_S, eventually
 
 pytestmark = pytest.mark.long
 
@@ -103,7 +105,7 @@ async def test_an_open_transaction_holds_back_the_copy_and_the_promotion(world: 
         await producer.begin_transaction()
         await producer.send_and_wait("t", b"undecided", partition=0)
         async with world.mirror():
-            await until(lambda: rows(world.target, "t"))
+            await eventually(partial(false_on_error, lambda: rows(world.target, "t")))
             with pytest.raises(CorgiError, match="t/0 has an open transaction"):
                 await world.promote()
             assert len(await rows(world.target, "t")) == 1
@@ -138,7 +140,7 @@ async def test_new_topics_partitions_and_settings_are_picked_up(world: World) ->
         async def has_retention() -> bool:
             return (await world.target.topics.describe("t")).config.get("retention_ms") == "99000000"
 
-        await until(has_retention)
+        await eventually(partial(false_on_error, has_retention))
     configs = {topic.name: topic.config for topic in await world.target.topics.list()}
     assert configs.keys() == {"t", "later"}
     assert (configs["later"]["cleanup"], configs["later"]["delete_retention_ms"]) == ("compact", "77000000")
@@ -147,7 +149,7 @@ async def test_new_topics_partitions_and_settings_are_picked_up(world: World) ->
 async def test_two_mirrors_that_are_killed_again_and_again_copy_each_message_once(world: World) -> None:
     for _ in range(4):
         async with world.mirror(), world.mirror():
-            await until(lambda: world.state("t"))
+            await eventually(partial(false_on_error, lambda: world.state("t")))
             await asyncio.gather(world.fill("t", 12), world.fill("t", 12, partition=1))
     await world.copy("t")
     await world.assert_same("t")
@@ -394,7 +396,7 @@ async def test_a_source_with_sasl() -> None:
         assert raised.group_contains(CorgiError, match="authentication-failed")
         copying.login = Login(None, mechanism, "admin", password)
         async with copying.mirror():
-            await until(lambda: rows(target, "t"))
+            await eventually(partial(false_on_error, lambda: rows(target, "t")))
 
 
 async def test_append_times_are_kept_and_the_targets_default_retention_is_not_added(standby: World) -> None:

@@ -38,10 +38,10 @@ from corgi.gateway.options import GatewayOptions
 from corgi.gateway.serving import serve
 from corgi.gateway.sqs.endpoint import ACTIONS
 from corgi.testing.embedded import Broker
+from waiting import PATIENCE_S
 
 pytestmark = pytest.mark.long
 
-PATIENCE_S = 30.0
 DENIED = "permission-denied"
 # The requests that store nothing. The handlers of the last two authorize them, so ``World.state`` covers those.
 # InitTransactions is the exception that the security page names.
@@ -68,7 +68,9 @@ class World:
             servers = (await enter(self.broker)).servers
             self.admin = mq = await enter(corgi.connect(servers, user="admin", password="secret"))
             self.url = (await enter(serve(GatewayOptions(servers)))).url
-            self.http = await enter(httpx.AsyncClient(base_url=self.url, trust_env=False, verify=False, timeout=60))
+            self.http = await enter(
+                httpx.AsyncClient(base_url=self.url, trust_env=False, verify=False, timeout=PATIENCE_S)
+            )
             for topic in ("log", "jobs"):
                 await mq.topics.create(topic, partitions=1, queues=topic == "jobs")
                 await mq.publish(topic, b"{}", key="k")

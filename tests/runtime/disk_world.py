@@ -24,6 +24,7 @@ from corgi.runtime.disk import DiskLog, DiskOptions
 from corgi.runtime.preparer import FillOptions
 from corgi.runtime.segments import write_fully
 from corgi.runtime.syncer import Done, Written
+from waiting import eventually
 
 CLUSTER = b"c" * 16
 NODE = NodeId(3)
@@ -53,7 +54,6 @@ class World:
         self.holes: list[Hole] = []
         self.faulty: list[int] = []
         self.on_release: Callable[[Sequence[LogRecord]], None] = lambda records: None
-        self._changed = asyncio.Event()
         self.log = DiskLog(
             folder,
             CLUSTER,
@@ -81,15 +81,8 @@ class World:
     def slots(self) -> list[int]:
         return [record.slot for record in self.released]
 
-    async def until(self, condition: Callable[[], bool]) -> None:
-        """Wait until ``condition`` holds, checking it after each callback of the log."""
-        async with asyncio.timeout(20):
-            while not condition():
-                self._changed.clear()
-                await self._changed.wait()
-
     async def until_released(self, count: int) -> None:
-        await self.until(lambda: len(self.released) >= count)
+        await eventually(lambda: len(self.released) >= count)
 
     async def read(self, record: LogRecord, length: int) -> bytes | CorgiError:
         answer: asyncio.Future[bytes | CorgiError] = asyncio.get_running_loop().create_future()
@@ -100,19 +93,15 @@ class World:
     def _synced(self, records: Sequence[LogRecord]) -> None:
         self.on_release(records)
         self.released += records
-        self._changed.set()
 
     def _written(self, records: Sequence[LogRecord]) -> None:
         self.written += records
-        self._changed.set()
 
     def _failed(self, error: CorgiError) -> None:
         self.failures.append(error)
-        self._changed.set()
 
     def _full(self, full: bool) -> None:
         self.fullness.append(full)
-        self._changed.set()
 
 
 @contextlib.asynccontextmanager
@@ -147,15 +136,6 @@ async def in_hand(
     finally:
         world.log.abort()
         await world.log.close()
-
-
-async def eventually(condition: Callable[[], bool]) -> None:
-    """Poll for a condition that no callback signals."""
-    for _ in range(10_000):
-        if condition():
-            return
-        await asyncio.sleep(0.001)
-    raise TimeoutError
 
 
 async def turns(count: int = 5) -> None:
@@ -258,13 +238,11 @@ async def told_by_killed(folder: Path, body: str, lines: int) -> list[int]:
 
     ``body`` is an endless program that uses ``world``, a recovered and started World in ``folder``.
     """
-    head = (
-        "import asyncio, sys\nfrom pathlib import Path\nsys.path.insert(0, sys.argv[2])\nfrom disk_world import World\n"
-    )
+    head = "import asyncio, sys\nfrom pathlib import Path\nsys.path[:0] = sys.argv[2:]\nfrom disk_world import World\n"
     begun = "    world = World(Path(sys.argv[1]))\n    world.recover()\n    world.log.start()\n"
     program = f"{head}async def main():\n{begun}{textwrap.indent(textwrap.dedent(body), '    ')}\nasyncio.run(main())\n"
     process = await asyncio.create_subprocess_exec(
-        sys.executable, "-c", program, str(folder), str(Path(__file__).parent), stdout=asyncio.subprocess.PIPE
+        sys.executable, "-c", program, str(folder), *Path(__file__).parents[:2], stdout=asyncio.subprocess.PIPE
     )
     assert process.stdout is not None
     printed = [await process.stdout.readline() for _ in range(lines)]

@@ -14,22 +14,17 @@ from corgi.paxos.messages import Heartbeat, PeerMessage
 from corgi.wire.client_session import Answer, CallerSession
 from corgi.wire.messages import WireMessage
 from corgi.wire.receiver import Scratch
+from process_cluster import SUSPICION_MS
+from waiting import PATIENCE_S
 
 CLUSTER = bytes(range(16))
 HOST = "127.0.0.1"
-PATIENCE_S = 90.0
 
 
 def options(node: int = 1, members: Sequence[int] = (1, 2, 3), **changes: Any) -> NodeOptions:
     settings: dict[str, Any] = {"cluster": CLUSTER, "incarnation": bytes([node]) * 16, "boot": 1, "groups": 4}
+    settings["suspicion_s"] = SUSPICION_MS / 1000
     return NodeOptions(node=NodeId(node), members=tuple(NodeId(n) for n in members), **{**settings, **changes})
-
-
-async def until(condition: Callable[[], object], turns_s: float = 0.001) -> None:
-    """Let the loop run until the condition holds."""
-    async with asyncio.timeout(PATIENCE_S):
-        while not condition():  # noqa: ASYNC110 - no event signals an arbitrary condition
-            await asyncio.sleep(turns_s)
 
 
 class Witness:

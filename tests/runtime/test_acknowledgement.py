@@ -22,6 +22,7 @@ from corgi.runtime.drive import Driver
 from corgi.runtime.folder import Folder
 from corgi.runtime.segments import write_fully
 from corgi.runtime.syncer import Done, Written
+from waiting import PATIENCE_S
 
 MARK = b"the record to be found on disks"
 
@@ -111,7 +112,7 @@ async def test_two_disks_are_needed(tmp_path: Path, held: tuple[int, ...]) -> No
         syncers[held[0]].release()
         if len(held) == 3:
             syncers[held[1]].release()
-        await asyncio.wait_for(receipt, 20)
+        await asyncio.wait_for(receipt, PATIENCE_S)
         assert holders(syncers) >= 2
 
 

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 from disk_world import NO_FILL, SEGMENT_BYTES, running
-from net_world import CLUSTER, HOST, Probe, Witness, until
+from net_world import CLUSTER, HOST, Probe, Witness
 from peer_witness import PeerWitness
 
 import corgi
@@ -31,6 +31,7 @@ from corgi.runtime.turn import Turn
 from corgi.testing.embedded import Broker
 from corgi.wire.frame import encode_frame
 from corgi.wire.receiver import Scratch
+from waiting import PATIENCE_S, eventually
 
 
 class Abortable:
@@ -117,10 +118,10 @@ async def test_excess_client_gets_an_error_and_peers_still_connect() -> None:
         hello = PeerHello(1, 1, CLUSTER, NodeId(2), bytes(16), 1, "data", 8)
         _, writer = await asyncio.open_connection(HOST, port)
         writer.write(encode_frame(PeerHello.TYPE, hello, 0, 0))
-        await until(lambda: bool(peers.frames))
+        await eventually(lambda: bool(peers.frames))
         writer.close()
         await inside.pop().close()
-        await until(lambda: listener.client_limit.taken == 1)
+        await eventually(lambda: listener.client_limit.taken == 1)
         await (await Probe.connect(port)).close()
         await inside.pop().close()
     finally:
@@ -128,7 +129,7 @@ async def test_excess_client_gets_an_error_and_peers_still_connect() -> None:
 
 
 async def test_excess_kafka_client_gets_an_error() -> None:
-    async with asyncio.timeout(30), Broker(kafka=True) as broker:
+    async with asyncio.timeout(PATIENCE_S), Broker(kafka=True) as broker:
         broker._driver.client_limit._free = 0
         host, _, port = broker.kafka_servers.partition(":")
         reader, writer = await asyncio.open_connection(host, int(port))
@@ -153,12 +154,12 @@ async def test_log_resumes_when_descriptors_are_available(tmp_path: Path, monkey
     async with running(tmp_path) as world:
         world.append(1)
         await world.until_released(1)
-        await until(lambda: world.log.statistics().segments_made == 2)  # the next segment exists
+        await eventually(lambda: world.log.statistics().segments_made == 2)  # the next segment exists
         monkeypatch.setattr(os, "open", opened)
         with no_files_left():
             world.append(*range(2, 20), size=SEGMENT_BYTES // 10)
             read = asyncio.create_task(world.read(world.released[0], 5))
-            await until(lambda: len(set(refused)) >= 2)
+            await eventually(lambda: len(set(refused)) >= 2)
         await world.until_released(19)
         assert await read == bytes([1]) * 5, "the reader waited as well"
         assert world.failures == []
@@ -175,8 +176,8 @@ async def test_segment_is_created_when_descriptors_are_available(tmp_path: Path)
     try:
         with no_files_left():
             preparer.make(7)
-            await until(lambda: told[:1] == [True])
-        await until(lambda: told[-2:] == [False, 7])
+            await eventually(lambda: told[:1] == [True])
+        await eventually(lambda: told[-2:] == [False, 7])
         assert segment_numbers(tmp_path) == [7]
     finally:
         preparer.close()

@@ -20,6 +20,7 @@ from corgi.runtime import page_cache
 from corgi.runtime import reads as reads_module
 from corgi.runtime.reads import Reads
 from corgi.runtime.segments import segment_path
+from waiting import PATIENCE_S, eventually
 
 SEGMENT_BYTES = 64 * 1024
 CONTENT = os.urandom(SEGMENT_BYTES)
@@ -70,7 +71,7 @@ async def read(reads: Reads, offset: int, length: int = 10) -> bytes | CorgiErro
     answer: asyncio.Future[bytes | CorgiError] = asyncio.get_running_loop().create_future()
     reads.read(Position(AT + offset), length, answer.set_result)
     assert not answer.done(), "the callback never runs before read returns"
-    return await asyncio.wait_for(answer, 20)
+    return await asyncio.wait_for(answer, PATIENCE_S)
 
 
 def failing(code: int) -> Answer:
@@ -193,11 +194,11 @@ async def test_a_miss_starts_read_ahead_in_a_thread(
     await miss(reads, memory, 5)
     for offset in (10, 20, SEGMENT_BYTES // 4, SEGMENT_BYTES // 2, SEGMENT_BYTES - 100):
         await read(reads, offset)
-    requests = [await asyncio.wait_for(fetched.get(), 20) for _ in range(4)]
+    requests = [await asyncio.wait_for(fetched.get(), PATIENCE_S) for _ in range(4)]
     assert sorted(requests) == [*[(1, n * SEGMENT_BYTES // 4) for n in (1, 2, 3)], (2, 0)]
     await miss(reads, memory, 30)
     await read(reads, 40)
-    assert await asyncio.wait_for(fetched.get(), 20) == (1, SEGMENT_BYTES // 4), "it may have been evicted too"
+    assert await asyncio.wait_for(fetched.get(), PATIENCE_S) == (1, SEGMENT_BYTES // 4), "it may have been evicted too"
 
 
 async def miss(reads: Reads, memory: Memory, offset: int) -> None:
@@ -262,11 +263,7 @@ async def test_a_freed_segment_is_not_kept_open_by_the_loop(reads: Reads, memory
 async def test_idle_threads_do_not_keep_a_freed_segment_open(reads: Reads, tmp_path: Path) -> None:
     await read(reads, 0)
     reads.freed([1])
-    for _ in range(200):
-        if not open_files(tmp_path):
-            break
-        await asyncio.sleep(0.05)
-    assert not open_files(tmp_path)
+    await eventually(lambda: not open_files(tmp_path))
 
 
 async def test_where_the_loop_may_open_no_file_threads_read(

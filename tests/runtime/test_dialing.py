@@ -1,6 +1,7 @@
 """Clients cope with the DNS answers of a headless service. The resolver is a mock."""
 
 import asyncio
+import importlib
 import socket
 import threading
 from typing import Any
@@ -10,6 +11,7 @@ import pytest
 from corgi.client.transport import dialing
 from corgi.client.transport.dialing import Connector
 from corgi.server.ports import reserve_free
+from waiting import PATIENCE_S
 
 
 class Resolver:
@@ -24,7 +26,7 @@ class Resolver:
     def __call__(self, host: str, port: int, *arguments: Any, **named: Any) -> Any:
         if host != "nodes":
             return self._numeric(host, port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST)
-        self.released.wait(30)
+        self.released.wait(PATIENCE_S)
         if not self.ports:
             raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
         mapped = [(socket.AF_INET6, socket.SOCK_STREAM, 6, "", ("::ffff:127.0.0.1", self.ports[0], 0, 0))]
@@ -89,4 +91,4 @@ def test_a_socket_that_closes_while_it_is_handed_over_keeps_no_descriptor(loop: 
             await protocol.lost.wait()
             return sock.detach()
 
-    assert pytest.importorskip(loop).run(descriptor_afterwards()) == -1
+    assert importlib.import_module(loop).run(descriptor_afterwards()) == -1

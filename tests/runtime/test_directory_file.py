@@ -16,6 +16,7 @@ from corgi.runtime.directory_file import DirectoryFile
 from corgi.runtime.drive import Driver
 from corgi.runtime.folder import USERS as FILE
 from corgi.runtime.folder import Folder
+from waiting import PATIENCE_S
 
 pytestmark = pytest.mark.long
 
@@ -54,7 +55,7 @@ async def test_a_started_node_logs_clients_in_from_the_file_alone(tmp_path: Path
     await store(folder.path)  # the node's log has never contained these users
     driver = Driver(options, folder.path, security=Security(native="required"))
     try:
-        async with asyncio.timeout(30), connect(f"127.0.0.1:{await driver.start()}", token="corgi_x") as mq:
+        async with asyncio.timeout(PATIENCE_S), connect(f"127.0.0.1:{await driver.start()}", token="corgi_x") as mq:
             assert (await mq.whoami()).admin
     finally:
         await driver.stop()

@@ -20,9 +20,7 @@ from disk_world import (
     NoSync,
     World,
     accept,
-    eventually,
     in_hand,
-    kernel_counts_pages,
     running,
     told_by_killed,
     turns,
@@ -38,17 +36,9 @@ from corgi.runtime.preparer import FillOptions
 from corgi.runtime.segments import segment_path, write_fully
 from corgi.runtime.syncer import Syncer, ThreadSyncer, UringSyncer, best_syncer
 from corgi.runtime.uring import SyncRing
+from waiting import PATIENCE_S, eventually
 
-
-def io_uring_is_there() -> bool:
-    try:
-        SyncRing().close()
-    except OSError:
-        return False
-    return True
-
-
-needs_io_uring = pytest.mark.skipif(not io_uring_is_there(), reason="needs a kernel that allows io_uring")
+needs_io_uring = pytest.mark.integration("io-uring")
 
 
 @pytest.fixture(params=[pytest.param(UringSyncer, marks=needs_io_uring), ThreadSyncer])
@@ -144,17 +134,15 @@ async def dirty_at_release(folder: Path, settings: DiskOptions) -> list[int]:
     return found
 
 
+@pytest.mark.integration("cachestat")
 async def test_the_kernel_has_written_everything_that_is_released(tmp_path: Path, options: DiskOptions) -> None:
-    if not kernel_counts_pages(tmp_path):
-        pytest.skip("needs cachestat(2) and a file system on a disk")
     found = await dirty_at_release(tmp_path, options)
     assert len(found) == 20
     assert not any(found)
 
 
+@pytest.mark.integration("cachestat")
 async def test_the_witness_notices_a_sync_that_does_nothing(tmp_path: Path) -> None:
-    if not kernel_counts_pages(tmp_path):
-        pytest.skip("needs cachestat(2) and a file system on a disk")
     assert all(await dirty_at_release(tmp_path, replace(SMALL, make_syncer=NoSync)))
 
 
@@ -246,7 +234,7 @@ async def test_a_fault_in_the_states_of_the_groups_stops_the_log(
     monkeypatch.setattr("disk_world.states", broken)
     async with running(tmp_path) as world:
         world.append(1)
-        await world.until(lambda: bool(world.failures))
+        await eventually(lambda: bool(world.failures))
         assert [failure.code for failure in world.failures] == ["invariant-failed"]
 
 
@@ -272,7 +260,7 @@ async def test_full_disk_is_reported_and_loses_nothing(tmp_path: Path, monkeypat
     async with running(tmp_path) as world:
         disk.full = True
         world.append(*range(100), size=2000)
-        await world.until(lambda: world.log.full)
+        await eventually(lambda: world.log.full)
         tries = disk.tries
         await eventually(lambda: disk.tries >= tries + 3)
         before = len(world.released)
@@ -294,7 +282,7 @@ async def test_a_node_can_stop_while_the_disk_is_full(tmp_path: Path, monkeypatc
     async with running(tmp_path) as world:
         disk.full = True
         world.append(*range(100), size=2000)
-        await world.until(lambda: world.log.full and len(world.released) > 20)
+        await eventually(lambda: world.log.full and len(world.released) > 20)
     released = world.slots()
     again = World(tmp_path)
     assert again.recover()[: len(released)] == released
@@ -445,14 +433,14 @@ async def test_a_write_waits_for_the_zeros_that_it_would_overtake(
 
     def slow_zeros(fd: int, start: int, end: int) -> None:
         loop.call_soon_threadsafe(begun.set)
-        assert finish.wait(20)
+        assert finish.wait(PATIENCE_S)
         segments.write_zeros(fd, start, end)
 
     monkeypatch.setattr(segments, "FIRST_FILL_BYTES", 0)
     monkeypatch.setattr(preparer, "write_zeros", slow_zeros)
     fill = FillOptions(ahead_bytes=SEGMENT_BYTES, chunk_bytes=8192, margin_bytes=8192, idle_pause_s=0.0)
     async with in_hand(tmp_path, fill=fill) as (world, syncer):
-        await asyncio.wait_for(begun.wait(), 20)
+        await asyncio.wait_for(begun.wait(), PATIENCE_S)
         world.append(1, size=2000)  # ends before the zeros
         await turns()
         assert len(syncer.writes) == 1
@@ -498,7 +486,7 @@ RELEASING = """
         slot += 1
         world.append(slot, size=slot * 37 % 3000)
         if slot % 3 == 0:
-            await world.until(lambda: len(world.released) >= slot - 20)
+            await eventually(lambda: len(world.released) >= slot - 20)
 """
 
 

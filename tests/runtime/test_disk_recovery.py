@@ -10,17 +10,7 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from disk_world import (
-    SEGMENT_BYTES,
-    SMALL,
-    World,
-    eventually,
-    in_hand,
-    kernel_counts_pages,
-    running,
-    turns,
-    unwritten_pages,
-)
+from disk_world import SEGMENT_BYTES, SMALL, World, in_hand, running, turns, unwritten_pages
 
 from corgi.base.errors import CorgiError
 from corgi.base.ids import NodeId
@@ -28,6 +18,7 @@ from corgi.base.ports import LogRecord
 from corgi.runtime import segments
 from corgi.runtime.disk import DiskLog, DiskOptions
 from corgi.runtime.segments import segment_path
+from waiting import eventually
 
 pytestmark = pytest.mark.long
 
@@ -207,9 +198,8 @@ async def test_a_torn_tail_is_cut_and_cleared(tmp_path: Path) -> None:
     await again.log.close()
 
 
+@pytest.mark.integration("cachestat")
 async def test_page_cache_of_a_killed_process_is_synced_before_use(tmp_path: Path) -> None:
-    if not kernel_counts_pages(tmp_path):
-        pytest.skip("needs cachestat(2) and a file system on a disk")
     async with in_hand(tmp_path) as (world, _):
         world.append(1, size=5000)
         await turns()
@@ -219,10 +209,9 @@ async def test_page_cache_of_a_killed_process_is_synced_before_use(tmp_path: Pat
         assert not unwritten_pages(path)
 
 
+@pytest.mark.integration("cachestat")
 def test_rewriting_makes_pages_dirty_that_the_kernel_thinks_are_written(tmp_path: Path) -> None:
     """After a failed sync the kernel marks pages as clean. Reading them proves nothing, so they must be rewritten."""
-    if not kernel_counts_pages(tmp_path):
-        pytest.skip("needs cachestat(2) and a file system on a disk")
     path = tmp_path / "file"
     path.write_bytes(os.urandom(100_000))
     content = path.read_bytes()

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any, cast
 
 import pytest
-from net_world import CLUSTER, HOST, FakeNode, Probe, options, until
+from net_world import CLUSTER, HOST, FakeNode, Probe, options
 
 from corgi.base.errors import CorgiError, InvariantError
 from corgi.base.ids import Ballot, GroupId, NodeId, Slot, TopicId
@@ -25,6 +25,7 @@ from corgi.runtime.drive import Driver, FolderWriter
 from corgi.runtime.folder import Folder
 from corgi.runtime.node_timer import LATE_S
 from corgi.wire import messages as m
+from waiting import PATIENCE_S, eventually
 
 SEGMENT = DiskOptions(segment_bytes=256 * KIB)
 
@@ -62,7 +63,7 @@ async def test_batch_of_events_is_flushed_once_and_answered(driver: Driver) -> N
         assert (await probe.take()).message == m.Pong()
     assert node.calls == ["request"] * 10 + ["flush"]
     await probe.close()
-    await until(lambda: len(node.closed) == 1)
+    await eventually(lambda: len(node.closed) == 1)
 
 
 async def test_a_client_is_sent_to_the_address_that_was_bound(tmp_path: Path) -> None:
@@ -79,13 +80,13 @@ async def test_records_come_back_synced_and_after_a_restart(tmp_path: Path) -> N
     node = fake(driver)
     node.wal.append(record(1))
     node.wal.append(record(2))
-    await until(lambda: len(node.synced) == 2)
+    await eventually(lambda: len(node.synced) == 2)
     read: list[bytes | CorgiError] = []
     node.calls.clear()
     node.wal.read(node.synced[1].position, 5, read.append)
-    await until(lambda: read)
+    await eventually(lambda: read)
     assert read == [b"value"]
-    await until(lambda: node.calls == ["flush"])
+    await eventually(lambda: node.calls == ["flush"])
     await driver.stop()
     again = driver_of(tmp_path)
     await again.start()
@@ -118,7 +119,7 @@ async def test_iteration_writes_sockets_first_and_the_log_once(driver: Driver, m
     monkeypatch.setattr(driver.disk, "flush", look)
     before = driver.disk.statistics().writes
     await probe.ask(m.Ping())
-    await until(lambda: len(node.synced) == 2)
+    await eventually(lambda: len(node.synced) == 2)
     assert waiting[0] == 0
     assert driver.disk.statistics().writes == before + 1
     await probe.close()
@@ -219,7 +220,7 @@ async def test_timer_fires_at_the_deadline(driver: Driver) -> None:
         node.calls.clear()
         node.deadline = due = node.clock.now() + delay
         driver._turn.wake()
-        await until(lambda: "advance" in node.calls, 0)
+        await eventually(lambda: "advance" in node.calls)
         assert node.clock.now() >= due - 0.001
 
 
@@ -237,7 +238,7 @@ async def test_an_earlier_deadline_moves_the_timer_and_a_later_one_does_not(driv
     assert driver._timer._handle is far
     node.deadline = now + 0.01
     driver._turn.wake()
-    await until(lambda: "advance" in node.calls)
+    await eventually(lambda: "advance" in node.calls)
     assert node.clock.now() < now + 3600
 
 
@@ -254,7 +255,7 @@ async def test_input_is_read_before_timers_after_a_stall(driver: Driver) -> None
     probe.request(m.Ping())
     while time.monotonic() < since + 0.010 + 2 * LATE_S:
         pass  # block the event loop
-    await until(lambda: "advance" in node.calls, 0)
+    await eventually(lambda: "advance" in node.calls)
     assert node.calls.index("lag") < node.calls.index("advance")
     assert node.calls.index("request") < node.calls.index("advance")
     assert node.lags[0] > LATE_S
@@ -270,7 +271,7 @@ async def test_a_deadline_that_was_over_long_ago_is_no_stall(driver: Driver) -> 
     node.calls.clear()
     node.deadline = node.clock.now() - 7200
     driver._turn.wake()
-    await until(lambda: "advance" in node.calls)
+    await eventually(lambda: "advance" in node.calls)
     assert driver.statistics().lag_max_s < 3600
     assert all(lag < 3600 for lag in node.lags)
 
@@ -285,7 +286,7 @@ async def test_work_left_by_a_flush_runs_in_the_next_iteration(driver: Driver) -
 
     node.on_flush = flushed
     driver._turn.wake()
-    await until(lambda: not node.unflushed)
+    await eventually(lambda: not node.unflushed)
     for _ in range(10):
         await asyncio.sleep(0)
     assert node.calls == ["flush"] * 3
@@ -298,7 +299,7 @@ async def test_a_graceful_stop_waits_until_the_node_has_stopped(tmp_path: Path) 
     node.on_stop = lambda: None
     probe = await Probe.connect(driver.port)
     stopping = asyncio.create_task(driver.stop())
-    await until(lambda: "stop" in node.calls)
+    await eventually(lambda: "stop" in node.calls)
     with pytest.raises(ConnectionRefusedError):
         await asyncio.open_connection(HOST, driver.port)
     node.answer = lambda session, correlation, *_: session.reply(correlation, m.Pong())
@@ -330,7 +331,7 @@ async def test_a_second_stop_does_not_wait(tmp_path: Path) -> None:
     await driver.start()
     fake(driver).on_stop = lambda: None
     stopping = asyncio.create_task(driver.stop(timeout_s=3600))
-    await until(lambda: "stop" in fake(driver).calls)
+    await eventually(lambda: "stop" in fake(driver).calls)
     await driver.stop()
     await stopping
 
@@ -367,22 +368,22 @@ async def real_cluster(tmp_path: Path, count: int) -> AsyncIterator[dict[int, Dr
 
 async def answered(probe: Probe, message: m.WireMessage) -> Any:
     """Repeat a request until it succeeds, since a new cluster has no leaders yet."""
-    async with asyncio.timeout(20):
-        while True:
-            reply = (await probe.ask(message)).message
-            if not getattr(reply, "error", 0):
-                return reply
-            await asyncio.sleep(0.01)
+
+    async def attempt() -> Any:
+        reply = (await probe.ask(message)).message
+        return None if getattr(reply, "error", 0) else reply
+
+    return await eventually(attempt)
 
 
 async def known(probe: Probe, name: str) -> Any:
     """Wait until the node knows the topic, and return its metadata."""
-    async with asyncio.timeout(20):
-        while True:
-            reply = cast(m.MetadataReply, (await probe.ask(m.Metadata((name,)))).message)
-            if not reply.topics[0].error:
-                return reply
-            await asyncio.sleep(0.01)
+
+    async def attempt() -> Any:
+        reply = cast(m.MetadataReply, (await probe.ask(m.Metadata((name,)))).message)
+        return None if reply.topics[0].error else reply
+
+    return await eventually(attempt)
 
 
 @pytest.mark.parametrize("count", [1, 3])
@@ -443,7 +444,7 @@ async def test_driver_stops_despite_errors_while_closing(tmp_path: Path) -> None
     fake(driver).stopped = True
     with pytest.raises(ValueError, match="a fault"):
         await driver.stop()
-    await asyncio.wait_for(driver.wait(), 5.0)
+    await asyncio.wait_for(driver.wait(), PATIENCE_S)
 
 
 async def test_no_marker_is_written_without_memory_groups(tmp_path: Path) -> None:
@@ -463,7 +464,7 @@ async def test_sync_failure_at_startup_is_recorded(tmp_path: Path, monkeypatch: 
     first = Noted().driver(tmp_path)
     await first.start()
     first.disk.append(record(1))
-    await until(lambda: first.disk.statistics().syncs > 0)
+    await eventually(lambda: first.disk.statistics().syncs > 0)
     first.disk.abort()
     await first.stop()
 
@@ -501,7 +502,7 @@ async def test_disk_failure_is_recorded_after_links_close(
     driver = noted.driver(tmp_path)
     await driver.start()
     with socket.create_connection((HOST, driver.port)) as sock:
-        await until(lambda: driver.statistics().clients.connections == 1)
+        await eventually(lambda: driver.statistics().clients.connections == 1)
         sock.settimeout(1.0)
         driver.disk._fail(CorgiError("disk-failed", "the sync said no"))
         with pytest.raises(CorgiError, match="the sync said no"):

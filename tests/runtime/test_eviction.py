@@ -8,7 +8,7 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from disk_world import SMALL, World, accept, eventually, in_hand, running
+from disk_world import SMALL, World, accept, in_hand, running
 
 from corgi.base.ids import NodeId, Position
 from corgi.base.limits import KIB, MIB
@@ -17,6 +17,7 @@ from corgi.paxos.messages import Accepted
 from corgi.runtime import disk, eviction, platform
 from corgi.runtime.eviction import JOB_BYTES, RUN_BYTES_MIN, Evictor
 from corgi.runtime.segments import segment_path
+from waiting import eventually
 
 SEGMENT_BYTES = 64 * MIB
 HEADER = 40

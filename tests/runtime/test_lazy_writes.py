@@ -9,23 +9,14 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from disk_world import SMALL, World, eventually, in_hand, running, told_by_killed, turns
+from disk_world import SMALL, World, in_hand, running, told_by_killed, turns
 
 from corgi.runtime.disk import DiskOptions
 from corgi.runtime.syncer import Syncer, ThreadSyncer, UringSyncer
-from corgi.runtime.uring import SyncRing
-
-
-def io_uring_is_there() -> bool:
-    try:
-        SyncRing().close()
-    except OSError:
-        return False
-    return True
-
+from waiting import eventually
 
 BOTH = [
-    pytest.param(UringSyncer, marks=pytest.mark.skipif(not io_uring_is_there(), reason="io_uring is not allowed")),
+    pytest.param(UringSyncer, marks=pytest.mark.integration("io-uring")),
     ThreadSyncer,
 ]
 
@@ -86,10 +77,10 @@ async def test_both_syncers_report_the_write_and_then_the_sync(tmp_path: Path, o
         for slot in range(1, 61, 2):
             world.append(slot)
             world.append(slot + 1, lazy=True)
-            await world.until(lambda slot=slot: len(world.released) == (slot + 1) // 2)
+            await eventually(lambda slot=slot: len(world.released) == (slot + 1) // 2)
             assert [record.slot for record in world.written] == list(range(2, slot + 2, 2))
         world.append(100, lazy=True)
-        await world.until(lambda: world.written[-1].slot == 100)
+        await eventually(lambda: world.written[-1].slot == 100)
         assert world.slots() == list(range(1, 61, 2))
         await eventually(lambda: world.log.at_rest)
         assert world.log.synced_position > world.written[-1].position, "an idle log is synced"
@@ -140,7 +131,7 @@ TELLING = """
         lazy = slot % 7 != 0
         world.append(slot, size=slot * 37 % 3000, lazy=lazy)
         told = world.written if lazy else world.released
-        await world.until(lambda: told and told[-1].slot == slot)
+        await eventually(lambda: told and told[-1].slot == slot)
         print(slot, flush=True)
 """
 

@@ -7,7 +7,7 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 
 import pytest
-from net_world import CLUSTER, HOST, options, until
+from net_world import CLUSTER, HOST, options
 
 import corgi
 from corgi.base.errors import CorgiError
@@ -20,6 +20,7 @@ from corgi.runtime.segments import segment_path
 from corgi.server.assemble import Mode
 from corgi.server.config import check
 from corgi.server.run import run_node
+from waiting import eventually
 
 SEGMENT_BYTES = 256 * KIB
 MESSAGES = 20
@@ -88,8 +89,8 @@ async def test_lost_votes_are_accepted_explicitly_and_then_reported(tmp_path: Pa
         assert node.identity.voting
         behind, whole = node.groups[hit], node.groups[1 - hit]
         assert behind.machine.applied < behind.replica.prefix
-        await until(lambda: node.repairs.lost == [(behind.id, behind.machine.applied + 1)])
-        await until(lambda: whole.replica.leading)
+        await eventually(lambda: node.repairs.lost == [(behind.id, behind.machine.applied + 1)])
+        await eventually(lambda: whole.replica.leading)
         before = whole.machine.applied
         async with corgi.connect(server) as mq:
             (part,) = [key for key, log in whole.machine.partitions.items() if log.count == MESSAGES // 2]

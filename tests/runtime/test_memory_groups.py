@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from net_world import CLUSTER, HOST, options, until
+from net_world import CLUSTER, HOST, options
 
 import corgi
 from corgi.base.command import Buffer, CommandKind
@@ -35,6 +35,7 @@ from corgi.runtime.segments import segment_path
 from corgi.server.assemble import Mode, open_folder
 from corgi.server.config import ServerConfig
 from corgi.state.outcomes import Outcome
+from waiting import PATIENCE_S, eventually
 
 pytestmark = pytest.mark.long
 
@@ -148,7 +149,7 @@ async def test_power_loss_stalls_only_memory_groups(tmp_path: Path) -> None:
         (loss,) = driver.node.identity.given_up
         assert "the computer lost its power" in loss
         assert driver.node.counters["lossy_restarts"] == MEMORY_GROUPS
-        await until(lambda: not driver.node.identity.unsynced_votes.reason)
+        await eventually(lambda: not driver.node.identity.unsynced_votes.reason)
     async with alone(tmp_path, kernel="another life") as (driver, server):
         assert not driver.node.identity.unsynced_votes.reason, "the doubt is resolved permanently"
         assert driver.node.identity.given_up == [loss]
@@ -207,7 +208,7 @@ async def test_consumer_group_resumes_when_memory_groups_recover(
                     still.clear()
                 if len(found) == 2 * MESSAGES:
                     break
-            await until(lambda: begun[0].ended and node.services.terms.known("readers"))
+            await eventually(lambda: begun[0].ended and node.services.terms.known("readers"))
             (again,) = node.services.terms.all()
             assert not again.unseen
             assert again.ballot == begun[0].ballot
@@ -222,7 +223,7 @@ async def test_unused_memory_groups_are_not_queried(tmp_path: Path) -> None:
         for group in driver.node.groups[GROUPS:]:
             group.replica.acceptor.voting = False
         await mq.topics.create("sure")
-        assert await mq.groups.list(timeout="10s") == []
+        assert await mq.groups.list(timeout=PATIENCE_S) == []
 
 
 async def test_only_single_command_transactions_may_use_memory_topics(tmp_path: Path) -> None:
@@ -256,7 +257,7 @@ async def test_stalled_memory_groups_accept_no_new_topic(tmp_path: Path) -> None
         assert refused.value.code == "recovering"
         await mq.topics.create("more")
         assert [topic.name for topic in await mq.topics.list()] == ["more", "sure"]
-        assert await mq.groups.list(timeout="20s") == []
+        assert await mq.groups.list(timeout=PATIENCE_S) == []
     async with alone(tmp_path, kernel="another life", accept="memory") as (_, server), corgi.connect(server) as mq:
         await mq.topics.create("quick", durability="memory")
         await mq.publish("quick", b"x")
@@ -294,7 +295,7 @@ async def test_damage_on_a_single_node_needs_one_acceptance_for_all_groups(
     async with alone(tmp_path) as (driver, _):
         assert {group.replica.role for group in driver.node.groups} == {"recovering"}
     async with alone(tmp_path, accept="votes") as (driver, server):
-        await until(lambda: not driver.node.identity.unsynced_votes.reason)
+        await eventually(lambda: not driver.node.identity.unsynced_votes.reason)
         assert driver.node.identity.voting
         await publish(server, "quick", MESSAGES, 2)
     async with alone(tmp_path) as (driver, server):
@@ -335,11 +336,11 @@ async def test_log_space_pinned_by_a_stalled_group_is_reported(tmp_path: Path, l
         for _ in range(8 * SEGMENT_BYTES // len(LARGE)):
             await mq.publish("sure", LARGE, partition=0)
         durable = driver.node.groups[:GROUPS]
-        await until(lambda: min(snapshots.first_segment(group.id) for group in durable) > 4)
+        await eventually(lambda: min(snapshots.first_segment(group.id) for group in durable) > 4)
         if lost:
             assert snapshots.held_in_doubt(driver.node.identity.recovers) >= 4 * SEGMENT_BYTES
         else:
-            await until(lambda: min(snapshots.first_segment(group.id) for group in driver.node.groups) > 4)
+            await eventually(lambda: min(snapshots.first_segment(group.id) for group in driver.node.groups) > 4)
             assert snapshots.held_in_doubt(driver.node.identity.recovers) == 0
     async with alone(tmp_path, kernel="another life", accept="memory") as (driver, _):
-        await until(lambda: driver.node.status().counters["memory_log_bytes_held"] == 0)
+        await eventually(lambda: driver.node.status().counters["memory_log_bytes_held"] == 0)

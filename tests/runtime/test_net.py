@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator
 from unittest.mock import Mock
 
 import pytest
-from net_world import CLUSTER, HOST, Probe, Witness, until
+from net_world import CLUSTER, HOST, Probe, Witness
 from peer_witness import PeerWitness
 
 from corgi.base.errors import BY_CODE, CorgiError
@@ -32,6 +32,7 @@ from corgi.runtime.turn import READERS_PER_TURN, Turn
 from corgi.wire import messages as m
 from corgi.wire.frame import FRAME, encode_frame
 from corgi.wire.receiver import Scratch
+from waiting import PATIENCE_S, eventually
 
 ONE_BATCH = ((TopicId(16), 0, 61),)
 BATCH = b"b" * 61
@@ -81,7 +82,7 @@ async def test_a_client_greets_asks_and_is_answered(port: Port) -> None:
     session, correlation, message, payload = port.events.requests[-1]
     assert (correlation, message, payload) == (3, m.Produce(2, 100, ONE_BATCH), BATCH)
     await probe.close()
-    await until(lambda: port.events.closed == [session])
+    await eventually(lambda: port.events.closed == [session])
     assert session.closed
     session.reply(9, m.Pong())
     session.push(m.TopicsChanged(("t",)), ())
@@ -91,7 +92,7 @@ async def test_a_client_greets_asks_and_is_answered(port: Port) -> None:
 async def test_replies_of_one_iteration_share_a_write(port: Port) -> None:
     probe = await Probe.connect(port.port)
     probe.request(m.Ping())
-    await until(lambda: port.events.requests)
+    await eventually(lambda: port.events.requests)
     session = port.events.requests[0][0]
     writes = []
     transport = session._connection._transport  # type: ignore[attr-defined]
@@ -114,7 +115,7 @@ async def test_replies_of_one_iteration_share_a_write(port: Port) -> None:
 
 async def test_small_packets_do_not_wait_for_others(port: Port) -> None:
     probe = await Probe.connect(port.port)
-    await until(lambda: port.listener.statistics().clients == 1)
+    await eventually(lambda: port.listener.statistics().clients == 1)
     (connection,) = port.listener.connections
     plug = connection._transport.get_extra_info("socket")
     assert plug.getsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY)
@@ -146,7 +147,7 @@ async def test_garbage_gets_one_error_one_line_in_the_log_and_harms_nobody(
         assert caught.value.code == code
         assert await bad.rest() == b""
         bad.writer.close()
-        await until(lambda: port.listener.statistics().connections == 1)
+        await eventually(lambda: port.listener.statistics().connections == 1)
     assert len(caplog.records) == 1
     assert code in caplog.text
     assert "127.0.0.1" in caplog.text
@@ -165,7 +166,7 @@ async def test_garbage_after_good_requests_is_answered_after_them(port: Port) ->
     with pytest.raises(CorgiError, match="frame-too-large"):
         await probe.take()
     assert await probe.rest() == b""
-    await until(lambda: len(port.events.closed) == 1)
+    await eventually(lambda: len(port.events.closed) == 1)
     probe.writer.close()
 
 
@@ -194,14 +195,14 @@ async def test_pipelining_client_gets_back_pressure(port: Port) -> None:
     big = ((TopicId(16), 0, MIB),)
     for _ in range(20):
         greedy.request(m.Produce(2, 0, big), (b"x" * MIB,))
-    await until(lambda: sum(len(payload) for *_, payload in port.events.requests) > CLIENT_PENDING_BYTES)
+    await eventually(lambda: sum(len(payload) for *_, payload in port.events.requests) > CLIENT_PENDING_BYTES)
     modest.request(m.Ping())
-    await until(lambda: any(isinstance(message, m.Ping) for _, _, message, _ in port.events.requests))
+    await eventually(lambda: any(isinstance(message, m.Ping) for _, _, message, _ in port.events.requests))
     held = len(port.events.requests)
     assert held <= CLIENT_PENDING_BYTES // MIB + 2
     answered = 0
     while answered < 20:
-        await until(lambda: any(isinstance(r[2], m.Produce) for r in port.events.requests[:]))
+        await eventually(lambda: any(isinstance(r[2], m.Produce) for r in port.events.requests[:]))
         for request in list(port.events.requests):
             if isinstance(request[2], m.Produce):
                 port.events.requests.remove(request)
@@ -218,7 +219,7 @@ async def test_requests_are_counted_too(port: Port) -> None:
     for _ in range(CLIENT_PENDING_REQUESTS + 3 * FRAMES_PER_TURN):
         probe.session.request(m.Ping())
     probe.send()
-    await until(lambda: len(port.events.requests) == CLIENT_PENDING_REQUESTS)
+    await eventually(lambda: len(port.events.requests) == CLIENT_PENDING_REQUESTS)
     other = await Probe.connect(port.port)
     assert len(port.events.requests) == CLIENT_PENDING_REQUESTS
     port.events.answer = pong
@@ -275,7 +276,7 @@ async def test_busy_client_does_not_starve_others(port: Port) -> None:
     for _ in range(2000):
         probe.session.request(m.Ping())
     probe.send()
-    await until(lambda: sum(turns.values()) == 2000)
+    await eventually(lambda: sum(turns.values()) == 2000)
     assert max(turns.values()) <= FRAMES_PER_TURN
     await probe.close()
 
@@ -333,7 +334,7 @@ async def test_slow_reader_is_paused_and_its_drain_reported(port: Port) -> None:
     for _ in range(pushed):
         assert isinstance((await slow.take()).message, m.Deliver)
     assert [(await slow.take()).message for _ in range(2)] == [m.Pong(), m.Pong()]
-    await until(lambda: session in port.events.drained)
+    await eventually(lambda: session in port.events.drained)
     assert session.buffered() < CLIENT_OUTPUT_LOW
     await slow.close()
     await quick.close()
@@ -342,11 +343,11 @@ async def test_slow_reader_is_paused_and_its_drain_reported(port: Port) -> None:
 async def test_drain_is_reported_after_an_immediate_write(port: Port) -> None:
     probe = await Probe.connect(port.port)
     probe.request(m.Ping())
-    await until(lambda: port.events.requests)
+    await eventually(lambda: port.events.requests)
     session = port.events.requests[0][0]
     session.push(m.Deliver(1, Offset(0), (CLIENT_OUTPUT_LOW,)), (b"x" * CLIENT_OUTPUT_LOW,))
     assert session.buffered() > CLIENT_OUTPUT_LOW
-    await until(lambda: port.events.drained == [session])
+    await eventually(lambda: port.events.drained == [session])
     await probe.take()
     await probe.close()
 
@@ -354,7 +355,7 @@ async def test_drain_is_reported_after_an_immediate_write(port: Port) -> None:
 async def test_a_client_that_never_reads_is_cut_off_by_bytes(port: Port, caplog: pytest.LogCaptureFixture) -> None:
     probe = await Probe.connect(port.port, limit=KIB)
     probe.request(m.Ping())
-    await until(lambda: port.events.requests)
+    await eventually(lambda: port.events.requests)
     session = port.events.requests[0][0]
     probe.writer.transport.pause_reading()  # type: ignore[attr-defined]
     payload = b"x" * (4 * MIB)
@@ -377,26 +378,27 @@ async def test_a_client_that_never_reads_is_cut_off_by_time(port: Port, monkeypa
     port.events.answer = pong
     probe, reader = await Probe.connect(port.port, limit=KIB), await Probe.connect(port.port)
     probe.request(m.Ping())
-    await until(lambda: port.events.requests)
+    await eventually(lambda: port.events.requests)
     session = port.events.requests[0][0]
-    await until(lambda: all(one.established for one in port.listener.connections))  # the sweep now skips them
+    await eventually(lambda: all(one.established for one in port.listener.connections))  # the sweep now skips them
     probe.writer.transport.pause_reading()  # type: ignore[attr-defined]
     while session.buffered() < CLIENT_OUTPUT_HIGH:
         session.push(m.Deliver(1, Offset(0), (256 * KIB,)), (b"x" * 256 * KIB,))
         await asyncio.sleep(0)
-    await until(lambda: session.closed)
+    await eventually(lambda: session.closed)
     assert (await reader.ask(m.Ping())).message == m.Pong()
     await probe.close()
     await reader.close()
 
 
 async def test_silent_connection_is_closed(port: Port, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(net, "HELLO_S", 0.02)
     monkeypatch.setattr(listening, "SWEEP_S", 0.01)
     port.listener._sweep_connections()
     greeted = await Probe.connect(port.port)
     silent = await Probe.connect(port.port, hello=False)
     silent.writer.write(b"\x00\x00")
+    await eventually(lambda: port.listener.statistics().connections == 2)
+    monkeypatch.setattr(net, "HELLO_S", 0.0)
     assert await silent.rest() == b""
     assert port.listener.statistics().connections == 1
     await silent.close()
@@ -407,7 +409,7 @@ async def test_many_slow_connections_block_nobody(port: Port) -> None:
     port.events.answer = pong
     good = await Probe.connect(port.port)
     idle = [await asyncio.open_connection(HOST, port.port) for _ in range(300)]
-    await until(lambda: port.listener.statistics().connections == 301)
+    await eventually(lambda: port.listener.statistics().connections == 301)
     for _ in range(3):
         for _, writer in idle:
             writer.write(b"\x00")
@@ -416,7 +418,7 @@ async def test_many_slow_connections_block_nobody(port: Port) -> None:
     assert held <= 300 * 3
     for _, writer in idle:
         writer.transport.abort()
-    await until(lambda: port.listener.statistics().connections == 1)
+    await eventually(lambda: port.listener.statistics().connections == 1)
     await good.close()
 
 
@@ -447,7 +449,7 @@ async def test_close_notifies_every_client_without_waiting() -> None:
     with pytest.raises(CorgiError, match="the node is shutting down"):
         await polite.take()
     polite.writer.close()
-    async with asyncio.timeout(5):
+    async with asyncio.timeout(PATIENCE_S):
         await closing
     assert port.listener.statistics().connections == 0
     with pytest.raises(ConnectionRefusedError):
@@ -461,7 +463,7 @@ async def test_a_connection_that_comes_while_the_port_is_closed_is_not_waited_fo
     await port.open()
     port.listener.stop_listening()
     port.listener._accept()
-    async with asyncio.timeout(5):
+    async with asyncio.timeout(PATIENCE_S):
         await port.listener.close()
 
 

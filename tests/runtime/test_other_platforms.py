@@ -8,9 +8,10 @@ from pathlib import Path
 
 import pytest
 
+from waiting import PATIENCE_S
+
 pytestmark = pytest.mark.long
 
-PATIENCE_S = 240.0
 
 LIKE_MACOS = """
 import fcntl, mmap, os, pathlib, select, signal, socket, sys

@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
 import pytest
-from net_world import CLUSTER, HOST, PATIENCE_S, Probe, Witness, options, until
+from net_world import CLUSTER, HOST, Probe, Witness, options
 
 from corgi.base import levels
 from corgi.base.errors import CorgiError
@@ -25,6 +25,7 @@ from corgi.runtime.turn import Turn
 from corgi.wire.frame import encode_frame
 from corgi.wire.messages import ErrorReply
 from corgi.wire.receiver import Scratch
+from waiting import PATIENCE_S, eventually
 
 pytestmark = pytest.mark.long
 
@@ -84,7 +85,7 @@ async def cluster(*all_options: NodeOptions) -> AsyncIterator[dict[int, Machine]
 
 async def test_every_pair_has_data_and_beat_links_and_messages_keep_their_order() -> None:
     async with cluster(options(1), options(2), options(3)) as machines:
-        await until(lambda: all(m.up(*({1, 2, 3} - {n})) for n, m in machines.items()))
+        await eventually(lambda: all(m.up(*({1, 2, 3} - {n})) for n, m in machines.items()))
         assert all(
             sorted(m.events.events) == sorted(("connected", n) for n in {1, 2, 3} - {i}) for i, m in machines.items()
         )
@@ -95,8 +96,8 @@ async def test_every_pair_has_data_and_beat_links_and_messages_keep_their_order(
             machines[3].peers.send(NodeId(2), COMMIT)
         machines[1].peers.beat(NodeId(3), BEATS)
         machines[3].peers.beat(NodeId(1), BEATS)
-        await until(lambda: len(machines[2].events.messages) == 10)
-        await until(lambda: machines[3].events.beats and machines[1].events.beats)
+        await eventually(lambda: len(machines[2].events.messages) == 10)
+        await eventually(lambda: machines[3].events.beats and machines[1].events.beats)
         from_one = [m for m in machines[2].events.messages if m[0] == 1]
         assert from_one == [(1, accept(slot), value[: slot * 500_000]) for slot in range(5)]
         assert [m for m in machines[2].events.messages if m[0] == 3] == [(3, COMMIT, b"")] * 5
@@ -106,26 +107,26 @@ async def test_every_pair_has_data_and_beat_links_and_messages_keep_their_order(
 @pytest.mark.long
 async def test_unhurried_messages_wait_for_each_other_and_keep_their_order(monkeypatch: pytest.MonkeyPatch) -> None:
     async with cluster(options(1, (1, 2)), options(2, (1, 2))) as machines:
-        await until(lambda: machines[1].up(2) and machines[2].up(1))
+        await eventually(lambda: machines[1].up(2) and machines[2].up(1))
         sender, received = machines[1].peers, machines[2].events.messages
         monkeypatch.setattr("corgi.runtime.gathering.QUIET_S", 3600.0)
         sender.send_unhurried(NodeId(2), accept(1), b"isolated")
-        await until(lambda: len(received) == 1)
+        await eventually(lambda: len(received) == 1)
         sender.send_unhurried(NodeId(2), accept(2), b"waits")
         sender.beat(NodeId(2), BEATS)
-        await until(lambda: machines[2].events.beats)
+        await eventually(lambda: machines[2].events.beats)
         assert sender.statistics()[0].output_bytes > 0
         sender.send(NodeId(2), COMMIT)
-        await until(lambda: len(received) == 3)
+        await eventually(lambda: len(received) == 3)
         sender.send_unhurried(NodeId(2), accept(3), bytes(GATHER_BYTES))
-        await until(lambda: len(received) == 4)
+        await eventually(lambda: len(received) == 4)
         assert [message for _, message, _ in received] == [accept(1), accept(2), COMMIT, accept(3)]
 
 
 @pytest.mark.parametrize("end", ["read", "killed"])
 async def test_watched_output_is_queued_until_the_peer_reads_it_or_the_link_breaks(end: str) -> None:
     async with cluster(options(1, (1, 2)), options(2, (1, 2))) as machines:
-        await until(lambda: machines[1].up(2) and machines[2].up(1))
+        await eventually(lambda: machines[1].up(2) and machines[2].up(1))
         sender = machines[1].peers
         for slot in range(8):
             sender.send(NodeId(2), accept(slot), bytes(2 * MIB))
@@ -133,26 +134,26 @@ async def test_watched_output_is_queued_until_the_peer_reads_it_or_the_link_brea
         assert queued()
         if end == "killed":
             machines[2].kill()
-        await until(lambda: len(machines[2].events.messages) == 8 or not sender.statistics()[0].data)
+        await eventually(lambda: len(machines[2].events.messages) == 8 or not sender.statistics()[0].data)
         sender.send(NodeId(2), COMMIT)
         assert (queued(), sender.watch_output(NodeId(2))()) == (False, end == "read")
 
 
 async def test_an_unhurried_message_is_sent_although_no_other_follows() -> None:
     async with cluster(options(1, (1, 2)), options(2, (1, 2))) as machines:
-        await until(lambda: machines[1].up(2) and machines[2].up(1))
+        await eventually(lambda: machines[1].up(2) and machines[2].up(1))
         sender, received = machines[1].peers, machines[2].events.messages
         sender.send_unhurried(NodeId(2), accept(1), b"isolated")
         await asyncio.sleep(0)
         sender.send_unhurried(NodeId(2), accept(2), b"waits")
-        await until(lambda: len(received) == 2)
+        await eventually(lambda: len(received) == 2)
 
 
 async def test_a_node_keeps_its_links_to_the_most_nodes_that_a_cluster_has() -> None:
     raise_file_limit()
     last, others = NODES_MAX, range(1, NODES_MAX)
     async with cluster(options(last, (*others, last)), *[options(node, (node, last)) for node in others]) as machines:
-        await until(lambda: machines[last].up(*others), 0.05)
+        await eventually(lambda: machines[last].up(*others))
 
         def all_have_heard() -> bool:
             """Repeat the heartbeat, as a node does, because a link may time out and return on a busy machine."""
@@ -161,7 +162,7 @@ async def test_a_node_keeps_its_links_to_the_most_nodes_that_a_cluster_has() -> 
                 machines[last].peers.beat(NodeId(node), BEATS)
             return not silent
 
-        await until(all_have_heard, 0.05)
+        await eventually(all_have_heard)
 
 
 async def test_nothing_is_buffered_for_a_disconnected_peer() -> None:
@@ -176,53 +177,56 @@ async def test_nothing_is_buffered_for_a_disconnected_peer() -> None:
 async def test_a_dead_node_is_known_at_once_and_found_again(victim: int) -> None:
     survivor = 3 - victim
     async with cluster(options(1, (1, 2)), options(2, (1, 2))) as machines:
-        await until(lambda: machines[1].up(2) and machines[2].up(1))
+        await eventually(lambda: machines[1].up(2) and machines[2].up(1))
         lived = machines[survivor].events
         machines[victim].kill()
-        await until(lambda: lived.events[-1] == ("lost", victim), 0)
+        await eventually(lambda: lived.events[-1] == ("lost", victim))
         await machines[victim].close()
         reborn = Machine(options(victim, (1, 2), boot=2))
         machines[victim + 10] = reborn
         await reborn.listen(machines[victim].port)
         reborn.peers.start({NodeId(survivor): (HOST, machines[survivor].port)})
-        await until(lambda: reborn.up(survivor) and machines[survivor].up(victim))
+        await eventually(lambda: reborn.up(survivor) and machines[survivor].up(victim))
         assert lived.events == [("connected", victim), ("lost", victim), ("connected", victim)]
 
 
-async def test_a_broken_link_is_back_within_twenty_milliseconds() -> None:
+async def test_a_broken_link_is_redialled_after_the_shortest_pause(monkeypatch: pytest.MonkeyPatch) -> None:
+    pauses = []
+
+    async def sleep(seconds: float, real=asyncio.sleep) -> None:
+        if asyncio.current_task().get_coro().__name__ == "_dial":
+            pauses.append(seconds)
+        await real(seconds)
+
+    monkeypatch.setattr(asyncio, "sleep", sleep)
     async with cluster(options(1, (1, 2)), options(2, (1, 2))) as machines:
-        await until(lambda: machines[1].up(2) and machines[2].up(1))
-        loop = asyncio.get_running_loop()
-        for _ in range(100):  # on a busy machine most attempts are too slow
+        for _ in range(5):  # the pause does not grow
+            await eventually(lambda: machines[1].up(2) and machines[2].up(1))
+            pauses.clear()
             machines[2].peers._data[NodeId(1)].connection.abort()
-            since = loop.time()
-            await until(lambda: not machines[1].up(2), 0)
-            await until(lambda: machines[1].up(2), 0)
-            took = loop.time() - since
-            await until(lambda: machines[2].up(1), 0)
-            if took < 0.020:
-                break
-        assert took < 0.020
+            await eventually(lambda: pauses)
+            assert pauses[0] < 0.005
         assert ("lost", 1) in machines[2].events.events
 
 
 async def test_a_broken_heartbeat_link_is_no_lost_node() -> None:
     async with cluster(options(1, (1, 2)), options(2, (1, 2))) as machines:
-        await until(lambda: machines[1].up(2) and machines[2].up(1))
-        machines[1].peers._beat[NodeId(2)].connection.abort()
-        await until(lambda: not machines[1].up(2) and not machines[2].up(1), 0)
-        await until(lambda: machines[1].up(2) and machines[2].up(1))
+        await eventually(lambda: machines[1].up(2) and machines[2].up(1))
+        broken = machines[1].peers._beat[NodeId(2)]
+        broken.connection.abort()
+        await eventually(lambda: machines[1].peers._beat.get(NodeId(2), broken) is not broken)
+        await eventually(lambda: machines[1].up(2) and machines[2].up(1))
         assert machines[1].events.events == [("connected", 2)]
         assert machines[2].events.events == [("connected", 1)]
 
 
 async def test_a_new_connection_of_a_node_replaces_its_old_one() -> None:
     async with cluster(options(1, (1, 2)), options(2, (1, 2))) as machines:
-        await until(lambda: machines[2].up(1))
+        await eventually(lambda: machines[2].up(1))
         again = Machine(options(1, (1, 2), boot=2, incarnation=b"x" * 16))
         machines[11] = again
         again.peers.start({NodeId(2): (HOST, machines[2].port)})
-        await until(lambda: machines[2].events.incarnations[1] == b"x" * 16)
+        await eventually(lambda: machines[2].events.incarnations[1] == b"x" * 16)
         assert machines[2].events.events[:3] == [("connected", 1), ("lost", 1), ("connected", 1)]
 
 
@@ -230,12 +234,12 @@ async def test_a_new_connection_of_a_node_replaces_its_old_one() -> None:
 async def test_a_second_process_of_a_node_is_refused(node: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(peers_module, "WATCH_S", 0.02)
     async with cluster(*[options(each, (1, 2), level=levels.NEWEST) for each in (1, 2)]) as machines:
-        await until(lambda: machines[1].up(2) and machines[2].up(1))
+        await eventually(lambda: machines[1].up(2) and machines[2].up(1))
         refusals: list[CorgiError] = []
         copy = machines[11] = Machine(options(node, (1, 2), boot=2, level=levels.NEWEST))
         copy.peers.displaced = refusals.append
         copy.peers.start({NodeId(each): (HOST, machines[each].port) for each in (1, 2)})
-        await until(lambda: refusals)
+        await eventually(lambda: refusals)
         assert refusals[0].code == "node-id-in-use"
         assert copy.events.events == []
         assert machines[3 - node].events.events == [("connected", node)]
@@ -248,12 +252,12 @@ async def test_a_restarted_node_is_taken_although_its_old_links_never_closed(
     monkeypatch.setattr(peers_module, "WATCH_S", 0.005)
     async with cluster(options(3, (2, 3), level=levels.NEWEST)) as machines:
         old = [await dial(machines[3], encode_frame(PeerHello.TYPE, hello(purpose=each), 0, 0)) for each in purposes]
-        await until(lambda: machines[3].peers.statistics()[0].connects == len(old))
+        await eventually(lambda: machines[3].peers.statistics()[0].connects == len(old))
         again = machines[2] = Machine(options(2, (2, 3), boot=2))
         refusals: list[CorgiError] = []
         again.peers.displaced = refusals.append
         again.peers.start({NodeId(3): (HOST, machines[3].port)})
-        await until(lambda: again.up(3))
+        await eventually(lambda: again.up(3))
         assert refusals == []
         assert machines[3].events.events == [("connected", 2), ("lost", 2), ("connected", 2)]
         for probe in old:
@@ -279,7 +283,7 @@ async def test_mismatched_peer_is_refused_and_logged_once(
     try:
         port = await two.listen()
         one.peers.start({NodeId(2): (HOST, port)})
-        await until(lambda: two.listener.statistics().accepted >= 8)
+        await eventually(lambda: two.listener.statistics().accepted >= 8)
         assert one.events.events == []
         assert two.events.events == [] or other.node == 3  # node 3 knows node 1, which dialled the wrong address
         assert code in caplog.text
@@ -324,7 +328,7 @@ async def test_a_node_of_an_older_release_is_spoken_to_in_its_version() -> None:
     assert check_hello(options(1), hello(version_max=1)) == 1
     async with cluster(options(3, (2, 3))) as machines:
         probe = await dial(machines[3], encode_frame(PeerHello.TYPE, hello(version_max=1), 0, 0))
-        await until(lambda: machines[3].events.versions == {2: 1})
+        await eventually(lambda: machines[3].events.versions == {2: 1})
         probe.writer.close()
 
 
@@ -359,7 +363,7 @@ async def test_malformed_peer_frame_closes_the_link(frame: bytes) -> None:
         assert said[12] == PeerHello.TYPE
         assert ErrorReply.TYPE in said[24:]
         probe.writer.close()
-        await until(lambda: machines[3].events.events == [("connected", 2), ("lost", 2)])
+        await eventually(lambda: machines[3].events.events == [("connected", 2), ("lost", 2)])
 
 
 async def test_rejected_message_closes_the_link() -> None:
@@ -374,17 +378,17 @@ async def test_rejected_message_closes_the_link() -> None:
         )
         assert b"no such group" in await probe.rest()
         probe.writer.close()
-        await until(lambda: machines[3].events.events == [("connected", 2), ("lost", 2)])
+        await eventually(lambda: machines[3].events.events == [("connected", 2), ("lost", 2)])
 
 
 async def test_burst_does_not_close_the_link_to_a_reading_peer() -> None:
     value = b"v" * (8 * MIB)
     async with cluster(options(1, (1, 2)), options(2, (1, 2))) as machines:
-        await until(lambda: machines[1].up(2) and machines[2].up(1))
+        await eventually(lambda: machines[1].up(2) and machines[2].up(1))
         for slot in range(10):
             machines[1].peers.send(NodeId(2), accept(slot), value)
         heard = machines[2].events
-        await until(lambda: len(heard.messages) == 10)
+        await eventually(lambda: len(heard.messages) == 10)
         assert [(message, len(payload)) for _, message, payload in heard.messages] == [
             (accept(slot), len(value)) for slot in range(10)
         ]
@@ -397,16 +401,16 @@ async def test_a_node_that_reads_nothing_for_long_loses_its_link(monkeypatch: py
     monkeypatch.setattr(peers_module, "WATCH_S", 0.005)
     async with cluster(options(3, (2, 3))) as machines:
         probe = await dial(machines[3], encode_frame(PeerHello.TYPE, hello(), 0, 0))
-        await until(lambda: machines[3].events.events)
+        await eventually(lambda: machines[3].events.events)
         end = machines[3].peers._data[NodeId(2)]
         looks = []
         look = end.count_stalls
         monkeypatch.setattr(PeerEnd, "count_stalls", lambda _: looks.append(look()) or looks[-1])
-        await until(lambda: len(looks) > 2 * SILENT_WATCHES)
+        await eventually(lambda: len(looks) > 2 * SILENT_WATCHES)
         assert not any(looks)
         probe.writer.transport.pause_reading()  # type: ignore[attr-defined]
         machines[3].peers.send(NodeId(2), accept(1), b"v" * (16 * MIB))
-        await until(lambda: ("lost", 2) in machines[3].events.events)
+        await eventually(lambda: ("lost", 2) in machines[3].events.events)
         assert looks[-SILENT_WATCHES - 1 :] == list(range(1, SILENT_WATCHES + 2))
         await probe.close()
 
@@ -416,7 +420,7 @@ async def test_beats_do_not_wait_behind_data_that_is_not_read() -> None:
         data = await dial(machines[3], encode_frame(PeerHello.TYPE, hello(), 0, 0))
         data.writer.transport.pause_reading()  # type: ignore[attr-defined]
         beat = await dial(machines[3], encode_frame(PeerHello.TYPE, hello(purpose=BEAT), 0, 0))
-        await until(lambda: machines[3].up(2))
+        await eventually(lambda: machines[3].up(2))
         for _ in range(8):
             machines[3].peers.send(NodeId(2), accept(1), b"v" * (4 * MIB))
         machines[3].peers.beat(NodeId(2), BEATS)
@@ -433,29 +437,36 @@ async def test_silence_on_the_heartbeat_link_cuts_both(asking: PeerMessage, monk
     async with cluster(options(3, (2, 3))) as machines:
         data = await dial(machines[3], encode_frame(PeerHello.TYPE, hello(), 0, 0))
         beat = await dial(machines[3], encode_frame(PeerHello.TYPE, hello(purpose=BEAT), 0, 0))
-        await until(lambda: machines[3].up(2))
+        await eventually(lambda: machines[3].up(2))
         looks: list[None] = []
         monkeypatch.setattr(PeerEnd, "count_stalls", lambda _: looks.append(None) or 0)
         machines[3].peers.beat(NodeId(2), HeartbeatReply(1, 0, 0, 0, ()))
-        await until(lambda: len(looks) > 2 * SILENT_WATCHES)
+        await eventually(lambda: len(looks) > 2 * SILENT_WATCHES)
         assert machines[3].up(2), "a peer may be silent if no reply is expected"
         machines[3].peers.beat(NodeId(2), asking)
-        await until(lambda: ("lost", 2) in machines[3].events.events)
+        await eventually(lambda: ("lost", 2) in machines[3].events.events)
         assert not machines[3].peers._beat
         await data.close()
         await beat.close()
 
 
-async def test_unreachable_address_is_redialled() -> None:
+async def test_unreachable_address_is_redialled(monkeypatch: pytest.MonkeyPatch) -> None:
     empty = Machine(options(2, (1, 2)))
     port = await empty.listen()
     await empty.close()
     one, two = Machine(options(1, (1, 2))), Machine(options(2, (1, 2)))
+    attempts = []
+
+    async def reach(*arguments: object, real=Peers._reach) -> object:
+        attempts.append(await real(*arguments))
+        return attempts[-1]
+
+    monkeypatch.setattr(Peers, "_reach", reach)
     try:
         one.peers.start({NodeId(2): (HOST, port)})
-        await asyncio.sleep(0.05)
+        await eventually(lambda: len(attempts) >= 4)
         await two.listen(port)
-        await until(lambda: one.up(2))
+        await eventually(lambda: one.up(2))
     finally:
         await one.close()
         await two.close()

@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from corgi.runtime import platform
+from waiting import PATIENCE_S
 
 F_FULLFSYNC = 51
 
@@ -73,5 +74,5 @@ def test_a_process_that_does_not_exit_is_killed(monkeypatch: pytest.MonkeyPatch,
         monkeypatch.delattr(os, "pidfd_open", raising=False)  # some builds of Python lack it anyway
     with subprocess.Popen([sys.executable, "-S", "-c", "input()"], stdin=subprocess.PIPE) as process:
         platform.wait_or_kill(process.pid, 0.03)
-        assert process.wait(30) == -9
+        assert process.wait(PATIENCE_S) == -9
     platform.wait_or_kill(process.pid, 0.03)

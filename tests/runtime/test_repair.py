@@ -10,7 +10,7 @@ import shutil
 from pathlib import Path
 
 import pytest
-from three_drivers import NODES, PATIENCE_S, SEGMENT_BYTES, Trio, trio
+from three_drivers import NODES, SEGMENT_BYTES, Trio, trio
 
 import corgi
 from corgi.base.errors import CorgiError
@@ -18,6 +18,7 @@ from corgi.base.ids import Slot
 from corgi.base.limits import MIB
 from corgi.broker.storage import repair
 from corgi.runtime.segments import segment_path
+from waiting import PATIENCE_S, eventually
 
 pytestmark = pytest.mark.long
 
@@ -58,10 +59,10 @@ async def test_flipped_bit_is_repaired_from_peers(tmp_path: Path) -> None:
         flip(nodes.wal(2), position + length // 2)
         assert content(nodes.wal(2), position, length) != before
         await nodes.start(2)
-        await nodes.until(lambda: nodes.counted(2, "repaired_in_place") == 1)
+        await eventually(lambda: nodes.counted(2, "repaired_in_place") == 1)
         assert content(nodes.wal(2), position, length) == before
         assert nodes.counted(2, "damaged_records") == 1
-        await nodes.until(lambda: nodes.applied(2) == nodes.applied(3))
+        await eventually(lambda: nodes.applied(2) == nodes.applied(3))
         await nodes.stop(2)
         await nodes.start(2)
         assert nodes.counted(2, "damaged_records") == 0, "the segment is fully restored"
@@ -77,8 +78,8 @@ async def test_different_damage_on_every_node_loses_nothing(tmp_path: Path) -> N
             for position, length in places[node]:
                 flip(nodes.wal(node), position + length - 5)
         await nodes.start(*NODES)
-        await nodes.until(lambda: all(nodes.counted(node, "repaired_in_place") == 2 for node in NODES))
-        await nodes.until(lambda: all(nodes.applied(node) >= len(expected) for node in NODES))
+        await eventually(lambda: all(nodes.counted(node, "repaired_in_place") == 2 for node in NODES))
+        await eventually(lambda: all(nodes.applied(node) >= len(expected) for node in NODES))
         for node in NODES:
             assert [await nodes.value(node, Slot(slot)) for slot in range(1, len(expected) + 1)] == expected
         assert await everything(nodes, 90) == list(range(90))
@@ -91,7 +92,7 @@ async def test_deleted_segment_is_fetched_again(tmp_path: Path, newest: bool) ->
     An old segment that a snapshot covers held only values.
     """
     async with trio(tmp_path, 120, 8000) as nodes:
-        await nodes.until(lambda: all(name is not None for name in nodes.drivers[2].node.snapshots.durable))
+        await eventually(lambda: all(name is not None for name in nodes.drivers[2].node.snapshots.durable))
         segment = nodes.drivers[2].disk.segment if newest else 1
         assert nodes.drivers[2].disk.segment >= 4
         await nodes.stop(2)
@@ -99,9 +100,9 @@ async def test_deleted_segment_is_fetched_again(tmp_path: Path, newest: bool) ->
         await nodes.start(2)
         identity = nodes.drivers[2].node.identity
         assert not identity.voting
-        await nodes.until(lambda: identity.voting and nodes.applied(2) == nodes.applied(3))
+        await eventually(lambda: identity.voting and nodes.applied(2) == nodes.applied(3))
         node = nodes.drivers[2].node
-        await nodes.until(lambda: not (node.values.counting or node.groups[0].slots.missing or node.repairs.wanted))
+        await eventually(lambda: not (node.values.counting or node.groups[0].slots.missing or node.repairs.wanted))
         assert nodes.counted(2, "log_holes") == nodes.counted(2, "recoveries") == newest
         last = nodes.applied(3)
         live = [slot for slot in map(Slot, range(1, last + 1)) if nodes.drivers[2].node.groups[0].slots.count(slot)]
@@ -110,9 +111,9 @@ async def test_deleted_segment_is_fetched_again(tmp_path: Path, newest: bool) ->
             assert await nodes.value(2, slot) == await nodes.value(3, slot)
         await nodes.stop(2)
         await nodes.start(2)
-        await nodes.until(lambda: nodes.drivers[2].node.identity.voting)
+        await eventually(lambda: nodes.drivers[2].node.identity.voting)
         assert nodes.counted(2, "recoveries") == 0, "the recovery recorded after the hole resolves it"
-        await nodes.until(lambda: nodes.applied(2) >= last)
+        await eventually(lambda: nodes.applied(2) >= last)
         await nodes.stop(1)
         assert await everything(nodes, 120) == list(range(120))
 
@@ -124,8 +125,8 @@ async def test_deleted_log_is_treated_as_a_replaced_disk(tmp_path: Path) -> None
         await nodes.start(2)
         identity = nodes.drivers[2].node.identity
         assert not identity.voting
-        await nodes.until(lambda: identity.voting and nodes.applied(2) == nodes.applied(3))
-        await nodes.until(lambda: not nodes.folders[2].recovering)
+        await eventually(lambda: identity.voting and nodes.applied(2) == nodes.applied(3))
+        await eventually(lambda: not nodes.folders[2].recovering)
         await nodes.stop(1)
         assert await everything(nodes, 60) == list(range(60))
 
@@ -136,7 +137,7 @@ async def test_scrubber_repairs_unread_data(tmp_path: Path) -> None:
         assert position // SEGMENT_BYTES < nodes.drivers[3].disk.segment, "the value is in a sealed segment"
         before = content(nodes.wal(3), position, length)
         flip(nodes.wal(3), position + 4000)
-        await nodes.until(lambda: nodes.counted(3, "repaired_in_place") == 1)
+        await eventually(lambda: nodes.counted(3, "repaired_in_place") == 1)
         assert content(nodes.wal(3), position, length) == before
         assert nodes.counted(3, "scrub_damaged") == 1
 
@@ -171,5 +172,5 @@ async def test_data_lost_everywhere_is_reported_exactly(tmp_path: Path, monkeypa
             assert leader.counters["values_lost"] == 1
         position, length = places[2]
         flip(nodes.wal(2), position + length - 9)
-        await nodes.until(lambda: all(not driver.node.repairs.wanted for driver in nodes.drivers.values()))
+        await eventually(lambda: all(not driver.node.repairs.wanted for driver in nodes.drivers.values()))
         assert await everything(nodes, 60) == list(range(60))

@@ -10,6 +10,7 @@ from corgi.base.ids import NodeId, Position
 from corgi.log.record import DATA_FROM, RECORD_HEADER_BYTES, LogIdentity
 from corgi.runtime.reads import Reads
 from corgi.runtime.segments import make_segment, repair_record, segment_path
+from waiting import PATIENCE_S
 
 IDENTITY = LogIdentity(b"c" * 16, NodeId(1))
 SEGMENT_BYTES = 64 * 1024
@@ -39,11 +40,11 @@ async def test_reader_thread_survives_a_failing_job(tmp_path: Path) -> None:
         for _ in range(4):  # more than there are threads
             told: asyncio.Future[CorgiError | None] = asyncio.get_running_loop().create_future()
             reads.call(fail, told.set_result)
-            error = await asyncio.wait_for(told, 20)
+            error = await asyncio.wait_for(told, PATIENCE_S)
             assert error is not None
             assert error.code == "invariant-failed"
         read: asyncio.Future[bytes | CorgiError] = asyncio.get_running_loop().create_future()
         reads.read(Position(SEGMENT_BYTES), 8, read.set_result)
-        assert await asyncio.wait_for(read, 20) == b"CORGIWAL"
+        assert await asyncio.wait_for(read, PATIENCE_S) == b"CORGIWAL"
     finally:
         reads.close()

@@ -9,7 +9,7 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 
 import pytest
-from net_world import CLUSTER, HOST, options, until
+from net_world import CLUSTER, HOST, options
 
 import corgi
 from corgi.base.errors import CorgiError
@@ -21,6 +21,7 @@ from corgi.runtime.drive import Driver
 from corgi.runtime.folder import Folder
 from corgi.runtime.segments import segment_numbers
 from corgi.runtime.snapshots import SnapshotFiles
+from waiting import eventually
 
 SEGMENT = 256 * KIB
 GROUPS = 2
@@ -189,7 +190,7 @@ async def test_many_small_values_are_not_left_to_the_next_start(tmp_path: Path) 
         assert driver.disk.segment == 1
         done = [driver.node.snapshots.work.done(group.id) for group in driver.node.groups]
         assert sum(done) > 1_200
-        await until(lambda: not driver.node.snapshots.work.due(1, [1] * GROUPS))
+        await eventually(lambda: not driver.node.snapshots.work.due(1, [1] * GROUPS))
         driver.disk.abort()
     async with node(tmp_path / "node", restart_work_max=300) as driver:
         left = [driver.node.snapshots.work.done(group.id) for group in driver.node.groups]

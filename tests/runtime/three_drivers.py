@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
 
@@ -16,11 +16,11 @@ from corgi.base.limits import KIB
 from corgi.runtime.disk import DiskOptions
 from corgi.runtime.drive import Driver
 from corgi.runtime.folder import Folder
+from waiting import PATIENCE_S, eventually
 
 SEGMENT_BYTES = 256 * KIB
 NODES = (1, 2, 3)
 G = GroupId(0)
-PATIENCE_S = 20.0
 
 
 class Trio:
@@ -75,13 +75,6 @@ class Trio:
         port = self.addresses[NodeId(node)][1] if self.addresses else 0
         self.drivers[node] = Driver(told, folder.path, port=port, disk=disk, recovered=folder.mark_recovered)
 
-    async def until(self, condition: Callable[[], bool]) -> None:
-        async with asyncio.timeout(PATIENCE_S):
-            while not condition():
-                turn = asyncio.Event()
-                asyncio.get_running_loop().call_later(0.005, turn.set)
-                await turn.wait()
-
     def positions(self, node: int) -> dict[Slot, tuple[Position, int]]:
         """Return the position and length of each value in the node's log."""
         group = self.drivers[node].node.groups[0]
@@ -113,7 +106,7 @@ async def trio(path: Path, messages: int, size: int, **changes: int) -> AsyncIte
             await mq.topics.create("t", partitions=1)
             for number in range(messages):
                 await mq.publish("t", b"%06d" % number + bytes([number % 256]) * size)
-        await nodes.until(lambda: len({nodes.applied(node) for node in NODES}) == 1)
+        await eventually(lambda: len({nodes.applied(node) for node in NODES}) == 1)
         yield nodes
     finally:
         await nodes.stop(*nodes.drivers)

@@ -17,8 +17,7 @@ from corgi.cli.main import main
 from corgi.client.admin.health import check_health
 from corgi.server.local_node import LocalNode
 from process_cluster import ProcessCluster
-
-PATIENCE_S = 60.0
+from waiting import eventually
 
 
 class FixedCommandCluster(ProcessCluster):
@@ -36,15 +35,13 @@ class FixedCommandCluster(ProcessCluster):
 
     async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         await asyncio.to_thread(self.stop, grace_s=0.0)
-        for node in self.nodes if error is not None else ():
-            error.add_note(f"node {node.node}:\n{node.log.read_text()[-4000:]}")
+        self.attach_logs(error)
 
     async def up(self, *numbers: int) -> None:
         await asyncio.to_thread(self.start_nodes, [self.node(number) for number in numbers])
 
     def down(self, *numbers: int) -> None:
-        for number in numbers:
-            self.kill(number)
+        self.kill(*numbers)
 
     def wipe(self, *numbers: int) -> None:
         for number in numbers:
@@ -56,19 +53,24 @@ class FixedCommandCluster(ProcessCluster):
 
     async def health(self, good: Callable[[dict[str, Any]], bool] = lambda report: report["healthy"]) -> dict[str, Any]:
         """Poll the report of `corgi status` until it satisfies ``good``."""
-        report = None
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(PATIENCE_S), corgi.connect(self.native) as mq:
-                while not good(report := await check_health(mq, links_s=0.2)):  # noqa: ASYNC110 - there is no event
-                    await asyncio.sleep(0.05)
-                return report
-        raise AssertionError(report and report["problems"])
+        report: dict[str, Any] = {}
+
+        async def is_good() -> bool:
+            nonlocal report
+            report = await check_health(mq, links_s=0.2)
+            return good(report)
+
+        async with corgi.connect(self.native) as mq:
+            await eventually(is_good, lambda: report["problems"])
+        return report
 
     async def logged(self, number: int, text: str) -> None:
-        async with asyncio.timeout(PATIENCE_S):
-            while text not in (log := self.node(number).log.read_text()):
-                assert '"event": "removed"' not in log
-                await asyncio.sleep(0.05)
+        def has_text() -> bool:
+            log = self.node(number).log.read_text()
+            assert text in log or '"event": "removed"' not in log
+            return text in log
+
+        await eventually(has_text, text)
 
     async def finding(self, code: str) -> None:
         await self.health(lambda report: code in [one["code"] for one in report["findings"]])

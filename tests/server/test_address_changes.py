@@ -11,7 +11,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from joining_support import wait_until
 
 from corgi.base import levels
 from corgi.base.errors import CorgiError
@@ -23,6 +22,7 @@ from corgi.client.transport import dialing
 from corgi.runtime.handshake import DATA, check_hello, make_hello
 from corgi.server.ports import reserve_free
 from process_cluster import ProcessCluster
+from waiting import PATIENCE_S, eventually_sync
 
 pytestmark = pytest.mark.long
 
@@ -46,7 +46,7 @@ def test_founding_nodes_rejoin_from_new_addresses_that_only_they_know(tmp_path: 
             node.port = port
             cluster.start_nodes([node])
             with connect(new) as mq:
-                wait_until(lambda: all(peer[1] for reply in mq.status() for peer in reply.peers))
+                eventually_sync(lambda: all(peer[1] for reply in mq.status() for peer in reply.peers))
                 mq.topics.create(f"t{number}", partitions=1)  # needs both nodes
 
 
@@ -58,7 +58,7 @@ def advertised_by(seed: str, node: int) -> str:
 def kafka_metadata(address: str) -> bytes:
     """Return the response to a Metadata request of version 1 for no topics."""
     host, port = address.split(":")
-    with socket.create_connection((host, int(port)), timeout=30) as sock, sock.makefile("rb") as stream:
+    with socket.create_connection((host, int(port)), timeout=PATIENCE_S) as sock, sock.makefile("rb") as stream:
         sock.sendall(bytes.fromhex("0000000e 0003 0001 00000001 ffff 00000000"))
         return stream.read(int.from_bytes(stream.read(4)))
 
@@ -80,11 +80,11 @@ def test_clients_get_the_new_address_of_a_founding_node(tmp_path: Path, moves: i
         node.config.write_text(node.config.read_text().replace(node.native, native).replace(node.kafka, kafka))
         node.port, node.kafka_port = free.ports
         cluster.start_nodes([node])
-        wait_until(lambda: "node-address-changed" in other.log.read_text())
+        eventually_sync(lambda: "node-address-changed" in other.log.read_text())
         assert advertised_by(other.native, moves) == native
-        wait_until(lambda: node.kafka_port.to_bytes(4) in kafka_metadata(other.kafka))
+        eventually_sync(lambda: node.kafka_port.to_bytes(4) in kafka_metadata(other.kafka))
         with connect(other.native) as mq:
-            wait_until(lambda: len(mq.status()) == 2)
+            eventually_sync(lambda: len(mq.status()) == 2)
 
 
 @contextmanager
@@ -109,15 +109,15 @@ def test_a_node_joins_moves_and_is_removed_without_a_warning(tmp_path: Path) -> 
         old, new = (f"127.0.0.1:{port}" for port in free.ports)
         logs = {path: len(path.read_text()) for path in (node.log for node in cluster.nodes)}
         with server(log, *data, "--listen", old, "--join", cluster.native, "--token", mq.nodes.invite()):
-            wait_until(lambda: advertised_by(cluster.native, 3) == old)
+            eventually_sync(lambda: advertised_by(cluster.native, 3) == old)
         with server(log, *data, "--listen", new) as process:
-            wait_until(lambda: advertised_by(cluster.native, 3) == new)
-            wait_until(lambda: len(mq.status()) == 3)  # a client that was connected all along follows it
+            eventually_sync(lambda: advertised_by(cluster.native, 3) == new)
+            eventually_sync(lambda: len(mq.status()) == 3)  # a client that was connected all along follows it
             cluster.settle()
             mq.nodes.drain(3, force=True)
             cluster.settle()
             mq.nodes.remove(3)
-            assert process.wait(60) == 0
+            assert process.wait(PATIENCE_S) == 0
         lines = "".join(path.read_text()[start:] for path, start in (logs | {log: 0}).items()).splitlines()
     assert any("node 3 was removed" in line for line in lines)
     assert [line for line in lines if "warning" in line] == []

@@ -10,13 +10,14 @@ from itertools import combinations
 from pathlib import Path
 
 import pytest
-from founding_support import PATIENCE_S, FixedCommandCluster, values
+from founding_support import FixedCommandCluster, values
 
 import corgi
 from corgi.base.errors import CorgiError
+from waiting import PATIENCE_S
 
 OLD, NEW = values("a"), values("b")
-pytestmark = [pytest.mark.long, pytest.mark.timeout(240)]
+pytestmark = pytest.mark.long
 
 
 def contents(folder: Path) -> dict[Path, tuple[int, int]]:
@@ -142,6 +143,7 @@ async def test_a_cluster_is_recovered_from_one_disk(tmp_path: Path) -> None:
         assert await cluster.read() == OLD + NEW
 
 
+@pytest.mark.extended
 async def test_a_recovery_from_two_of_five_keeps_every_kind_of_state(tmp_path: Path) -> None:
     large = [value * 20_000 for value in values("c", 600)]  # more than a log segment
     async with FixedCommandCluster(tmp_path / "cluster", nodes=5) as cluster:

@@ -2,9 +2,7 @@
 
 import os
 import subprocess
-import threading
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -12,10 +10,10 @@ import pytest
 from corgi.base.errors import CorgiError
 from corgi.client.blocking.corgi import Corgi, connect
 from process_cluster import ProcessCluster
+from waiting import eventually_sync
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.integration("root")]
 
-PATIENCE_S = 60.0
 ROOM_MIB = 48  # for three nodes with segments of 2 MiB
 VALUE = os.urandom(100_000)
 
@@ -26,24 +24,11 @@ def disk(tmp_path: Path) -> Iterator[Path]:
     folder = tmp_path / "disk"
     folder.mkdir()
     options = ["-t", "tmpfs", "-o", f"size={ROOM_MIB}m", "corgi-test", str(folder)]
-    try:
-        mounted = subprocess.run(["mount", *options], check=False, capture_output=True).returncode == 0
-    except FileNotFoundError:
-        mounted = False
-    if not mounted:
-        pytest.skip("mounting a file system needs root; the simulator shows the same without")
+    subprocess.run(["mount", *options], check=True)
     try:
         yield folder
     finally:
         subprocess.run(["umount", str(folder)], check=True)
-
-
-def until(condition: Callable[[], bool]) -> None:
-    deadline = time.monotonic() + PATIENCE_S
-    pause = threading.Event()
-    while not condition():
-        assert time.monotonic() < deadline
-        pause.wait(0.1)
 
 
 def publish(mq: Corgi, times: int) -> str:
@@ -67,16 +52,16 @@ def test_a_full_file_system_is_freed_by_shortening_retention(disk: Path) -> None
     ):
         mq.topics.create("t", partitions=2)
         assert publish(mq, 1000) == "disk-full"
-        until(lambda: full_nodes(mq) >= 2)  # the third node may have free space left that it cannot use
+        eventually_sync(lambda: full_nodes(mq) >= 2)  # the third node may have free space left that it cannot use
         assert publish(mq, 1) == "disk-full"
         with pytest.raises(CorgiError, match="disk-full"):
             mq.topics.create("more", timeout="2s")
-        cluster.kill(2)  # a node can restart even while the disk is full
+        cluster.kill_at_once(2)  # a node can restart even while the disk is full
         cluster.start_nodes([cluster.node(2)])
-        until(lambda: len(mq.status()) == 3)
+        eventually_sync(lambda: len(mq.status()) == 3)
         mq.topics.alter("t", retention_bytes=1_000_000)
-        until(lambda: full_nodes(mq) == 0)
+        eventually_sync(lambda: full_nodes(mq) == 0)
         for _ in range(60):  # more than would fit unless space was freed
-            until(lambda: publish(mq, 1) == "")
+            eventually_sync(lambda: publish(mq, 1) == "")
         assert sum(mq.topics.offsets("t").values()) > 160
         assert not cluster.ended()

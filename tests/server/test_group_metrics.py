@@ -8,6 +8,7 @@ from datetime import UTC, datetime, timedelta
 import corgi
 from corgi.server.samples import samples
 from corgi.testing.embedded import Broker
+from waiting import PATIENCE_S
 
 
 def consumers(broker: Broker) -> dict[tuple[str, str, str], float]:
@@ -28,7 +29,7 @@ async def read(mq: corgi.Corgi, topic: str, count: int) -> None:
         if len(seen) == count:
             stop.set()
 
-    async with asyncio.timeout(20):
+    async with asyncio.timeout(PATIENCE_S):
         await mq.run(take, topic, group="mail", start="earliest", stop=stop)
 
 

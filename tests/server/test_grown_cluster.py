@@ -6,7 +6,6 @@ This is a single test, because setting up the cluster takes most of the time.
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, closing
 from pathlib import Path
@@ -18,15 +17,16 @@ from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, C
 
 import corgi
 from process_cluster import ProcessCluster
+from waiting import PATIENCE_S, eventually_sync
 
 pytestmark = pytest.mark.long
 
-PATIENCE_S = 60.0
 PARTITIONS = (0, 1)  # one in each Paxos group
 NAMES = ("a", "d")  # their records are stored in different Paxos groups
 VALUES = [b"0", b"1"]
 
 
+@pytest.mark.extended
 def test_cluster_grows_and_replaces_its_nodes_under_load(tmp_path: Path) -> None:
     with ProcessCluster(tmp_path, nodes=3, groups=2, kafka_port=0) as cluster:
         asyncio.run(asyncio.wait_for(use(cluster), 4 * PATIENCE_S))
@@ -185,11 +185,12 @@ async def further_groups(mq: corgi.Corgi) -> None:
 
 def polled(poll: Callable[[], Any]) -> list[bytes]:
     found: list[bytes] = []
-    deadline = time.monotonic() + PATIENCE_S
-    while len(found) < len(VALUES):
-        if time.monotonic() > deadline:
-            pytest.fail(f"only {found} came")
-        found += [message.value() for message in poll() if not message.error()]
+
+    def complete() -> bool:
+        found.extend(message.value() for message in poll() if not message.error())
+        return len(found) >= len(VALUES)
+
+    eventually_sync(complete, lambda: found)
     return sorted(found)
 
 

@@ -10,12 +10,12 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
-from joining_support import PATIENCE_S, wait_until
 
 from corgi.base.errors import CorgiError
 from corgi.client.blocking.corgi import connect
 from corgi.server.ports import reserve_free
 from process_cluster import ProcessCluster
+from waiting import PATIENCE_S, eventually_sync
 
 pytestmark = pytest.mark.long
 
@@ -49,11 +49,11 @@ def test_a_machine_joins_and_another_one_leaves(tmp_path: Path) -> None:
         word = mq.nodes.invite()
         with server("--join", cluster.native, "--word", word, "--listen", place, "--data", data) as told:
             assert told["node"] == 4
-            wait_until(lambda: any(one.node == 4 and one.groups and not one.coming for one in mq.nodes.list()))
+            eventually_sync(lambda: any(one.node == 4 and one.groups and not one.coming for one in mq.nodes.list()))
             with pytest.raises(CorgiError, match="join token is unknown"), connect(cluster.native) as other:
                 join_again(other, word)
             mq.nodes.drain(2)
-            wait_until(lambda: not next(one for one in mq.nodes.list() if one.node == 2).groups)
+            eventually_sync(lambda: not next(one for one in mq.nodes.list() if one.node == 2).groups)
             cluster.kill(2)
             mq.nodes.remove(2)
             assert [one.node for one in mq.nodes.list()] == [1, 3, 4]
@@ -77,7 +77,7 @@ def join_again(mq: object, word: str) -> None:
 
 def test_join_needs_a_token(tmp_path: Path) -> None:
     command = [sys.executable, "-m", "corgi", "server", "--join", "127.0.0.1:9", "--data", str(tmp_path / "new")]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
+    done = subprocess.run(command, capture_output=True, text=True, timeout=PATIENCE_S, check=False)
     assert done.returncode != 0
     assert "needs a join token" in done.stderr
     assert "corgi node invite" in done.stderr

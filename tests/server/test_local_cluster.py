@@ -3,9 +3,6 @@
 import json
 import os
 import shutil
-import threading
-import time
-from collections.abc import Callable
 from pathlib import Path
 
 import pytest
@@ -14,19 +11,9 @@ from corgi.base.errors import CorgiError
 from corgi.client.blocking.corgi import connect
 from corgi.server.local import LocalCluster
 from process_cluster import patient_options
+from waiting import eventually_sync
 
 pytestmark = pytest.mark.long
-
-PATIENCE_S = 30.0
-
-
-def wait_until(condition: Callable[[], bool]) -> None:
-    """Poll until the condition holds, and fail on timeout."""
-    deadline = time.monotonic() + PATIENCE_S
-    pause = threading.Event()
-    while not condition():
-        assert time.monotonic() < deadline
-        pause.wait(0.02)
 
 
 def test_killed_node_restarts_at_its_address(tmp_path: Path) -> None:
@@ -57,7 +44,7 @@ def test_a_node_that_lost_its_disk_rejoins_and_holds_everything_again(tmp_path: 
             cluster.kill(2)
             shutil.rmtree(cluster.node(2).folder)
             cluster.start_nodes([cluster.node(2)])
-            wait_until(lambda: any(reply.node == 2 and reply.voting for reply in mq.status()))
+            eventually_sync(lambda: any(reply.node == 2 and reply.voting for reply in mq.status()))
             cluster.kill(1)  # now a majority needs node 2
             mq.publish_many("t", [b"more"] * 10).raise_first()
             with mq.subscribe("t", start="earliest") as subscription:
@@ -87,7 +74,7 @@ def test_a_topic_is_compacted_though_its_leader_is_killed(tmp_path: Path) -> Non
         mq.publish_many("t", [(b"%d" % (n % 10), b"%d" % n + bytes(100)) for n in range(count)]).raise_first()
         cluster.kill(mq.topics.describe("t").partitions[0].leader)
         end = mq.publish("t", b"head", key=b"head").offset + 1
-        wait_until(lambda: mq.topics.describe("t").partitions[0].compacted_to > end // 2)
+        eventually_sync(lambda: mq.topics.describe("t").partitions[0].compacted_to > end // 2)
         ended = [node for node, _ in cluster.ended()]
         cluster.start_nodes(ended)
         found: dict[bytes | None, int] = {}

@@ -21,10 +21,10 @@ from corgi.cli.main import main
 from corgi.server.example import new_cluster_id
 from corgi.server.metric_catalog import METRICS
 from corgi.server.ports import reserve_free
+from waiting import PATIENCE_S
 
 pytestmark = pytest.mark.long
 
-PATIENCE_S = 30.0
 CLUSTER = new_cluster_id()
 # These need peers, consumers or a certificate.
 CONDITIONAL_METRICS = {name for name in METRICS if name.startswith(("peer_", "consumer_", "tls_"))}

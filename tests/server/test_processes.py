@@ -14,7 +14,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from joining_support import PATIENCE_S, wait_until
 
 import corgi
 from corgi.auth.tokens import RECOVERY_FILE, RECOVERY_PREFIX
@@ -23,6 +22,7 @@ from corgi.cli.main import main
 from corgi.server.joining import Entry
 from corgi.server.ports import Reservation, reserve_free, reserve_from
 from corgi.server.processes import Machine
+from waiting import PATIENCE_S, eventually_sync
 
 pytestmark = pytest.mark.long
 
@@ -71,8 +71,8 @@ def test_processes_are_started_again_replaced_and_stopped(tmp_path: Path, capsys
             word = command("node", "replace", "2")["token"]
             with server(log, "--join", first, "--token", word, "--listen", third, "--data", str(tmp_path / "b")) as new:
                 assert ready(new)["node"] == 3
-                wait_until(lambda: "node 2 was removed from the cluster" in log.read_text())
-                wait_until(lambda: not command("cluster", "plan")["moves"])
+                eventually_sync(lambda: "node 2 was removed from the cluster" in log.read_text())
+                eventually_sync(lambda: not command("cluster", "plan")["moves"])
                 told = command("status")
                 assert [(n["node"], n["label"]) for n in told["nodes"]] == [(1, "rack"), (3, "rack")]
                 assert told["groups"][0]["replicas"] == [1, 3]
@@ -148,7 +148,7 @@ def test_the_processes_of_a_secure_machine_share_its_certificate(
             with server(tmp_path / "log", *flags) as parent:
                 assert {ready(parent)["node"] for _ in range(3)} == {1, 2, 3}
                 command("cluster", "replicas", "3")
-                wait_until(lambda: not command("cluster", "plan")["moves"])
+                eventually_sync(lambda: not command("cluster", "plan")["moves"])
                 assert asyncio.run(publish()) == start
                 assert command("status")["groups"][0]["replicas"] == [1, 2, 3]
                 if start:

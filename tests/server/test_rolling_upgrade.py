@@ -22,23 +22,18 @@ from corgi.client.corgi import Corgi
 from corgi.client.messages import Message
 from corgi.server.local_node import LocalNode
 from process_cluster import ProcessCluster
+from waiting import PATIENCE_S, eventually
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.integration("git-history")]
 
 RELEASES = {"0.1.0": ("dd68ce7", 1), "0.2.0": ("4f92b05", 2), "0.3.0": ("f55f736c", 3)}  # commit and feature level
 HERE = Path(__file__).resolve().parent.parent
-PATIENCE_S = 60.0
-LOOK_S = 0.2
 KEYS = 16
 ROUND_S = 0.04  # pause between rounds of one message per key
 
 
 def source_of(commit: str, folder: Path) -> Path:
     """Unpack the source of a release from the repository's history into ``folder``."""
-    git = shutil.which("git")
-    asked = [git or "false", "cat-file", "-e", commit]
-    if subprocess.run(asked, cwd=HERE, check=False, capture_output=True).returncode:
-        pytest.skip(f"needs git and the commit {commit} in the history")
     packed = subprocess.run(["git", "archive", commit, "src"], cwd=HERE.parent, capture_output=True, check=True)
     subprocess.run(["tar", "-x", "-C", str(folder)], input=packed.stdout, check=True)
     return folder / "src"
@@ -76,17 +71,16 @@ class MixedCluster(ProcessCluster):
         self.start_nodes([self.node(number)])
 
 
-async def look_until(mq: Corgi, good: Callable[[dict[str, Any]], bool]) -> dict[str, Any]:
+async def status_when(mq: Corgi, good: Callable[[dict[str, Any]], bool]) -> dict[str, Any]:
     """Poll the `corgi status` report until it satisfies ``good``, and return it."""
-    async with asyncio.timeout(PATIENCE_S):
-        while True:
-            told = survey(mq.cluster, await mq.topics.nodes(), await mq.status())
-            if good(told):
-                return told
-            await asyncio.sleep(LOOK_S)
+
+    async def good_report() -> dict[str, Any] | None:
+        report = survey(mq.cluster, await mq.topics.nodes(), await mq.status())
+        return report if good(report) else None
+
+    return await eventually(good_report)
 
 
-@pytest.mark.timeout(300)
 @pytest.mark.parametrize("release", RELEASES)
 async def test_rolling_upgrade_loses_and_duplicates_nothing(tmp_path: Path, release: str) -> None:
     commit, old_level = RELEASES[release]
@@ -111,18 +105,18 @@ async def test_rolling_upgrade_loses_and_duplicates_nothing(tmp_path: Path, rele
         async with corgi.connect(cluster.native) as mq:
             await mq.topics.create("in", partitions=6)
             await mq.topics.create("out", partitions=6, colocate_with="in")
-            await look_until(mq, lambda told: told["feature_level"]["level"] == old_level)
+            await status_when(mq, lambda told: told["feature_level"]["level"] == old_level)
             publishing = asyncio.create_task(publish(mq))
             working = asyncio.create_task(mq.run(double, "in", group="g", semantics="exactly_once", start="earliest"))
             for number, old in ((1, False), (1, True), (2, False), (3, False), (1, False)):  # node 1 is downgraded once
                 wipe = number == 2 and old_level > levels.FIRST  # it must find the history of the earlier release
                 await asyncio.to_thread(cluster.change, number, old=old, wipe=wipe)
-                told = await look_until(mq, lambda told: bool(told["healthy"]))
+                told = await status_when(mq, lambda told: bool(told["healthy"]))
                 assert told["feature_level"]["level"] == old_level
             assert cluster.incarnations() == {""}
             assert await mq.raise_level() == levels.NEWEST
-            await look_until(mq, lambda told: told["feature_level"]["level"] == levels.NEWEST)
-            await look_until(mq, lambda _: len(ids := cluster.incarnations()) == 1 and ids != {""})
+            await status_when(mq, lambda told: told["feature_level"]["level"] == levels.NEWEST)
+            await status_when(mq, lambda _: len(ids := cluster.incarnations()) == 1 and ids != {""})
             stop.set()
             published = await publishing
             async with asyncio.timeout(PATIENCE_S):
@@ -134,7 +128,7 @@ async def test_rolling_upgrade_loses_and_duplicates_nothing(tmp_path: Path, rele
             await asyncio.wait([working])
             assert published > 25 * KEYS
             assert dict(results) == {f"k{n}": [2 * m for m in range(n, published, KEYS)] for n in range(KEYS)}
-            told = await look_until(mq, lambda told: bool(told["healthy"]))
+            told = await status_when(mq, lambda told: bool(told["healthy"]))
             assert [group["differing"] for group in told["groups"]] == [[]] * len(told["groups"])
         # From now on, the old release refuses the data folder and leaves it unchanged.
         with pytest.raises(corgi.CorgiError) as refused:

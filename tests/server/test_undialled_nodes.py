@@ -8,11 +8,11 @@ import sys
 from pathlib import Path
 
 import pytest
-from joining_support import wait_until
 
 from corgi.client.blocking.corgi import connect
 from corgi.server.ports import reserve_free
 from process_cluster import ProcessCluster
+from waiting import PATIENCE_S, eventually_sync
 
 pytestmark = pytest.mark.long
 
@@ -27,7 +27,7 @@ def test_copied_node_is_refused_and_the_original_continues(tmp_path: Path) -> No
             mq.topics.create(f"t{node.node}", partitions=1)  # needs both nodes, so the restart was accepted
             flags = ["--config", str(node.config), "--data", str(copy), "--listen", f"127.0.0.1:{ports.ports[0]}"]
             command = [sys.executable, "-m", "corgi", "server", *flags, "--kafka-listen", ""]
-            done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
+            done = subprocess.run(command, capture_output=True, text=True, timeout=PATIENCE_S, check=False)
             assert done.returncode != 0
             assert f"node {node.node} is already running" in done.stderr
             assert "[node-id-in-use]" in done.stderr
@@ -50,7 +50,7 @@ def test_node_rejoins_after_all_known_peers_were_replaced(tmp_path: Path) -> Non
             mq.topics.create("t", partitions=1)
             away.config.write_text(known)
             cluster.start_nodes([away])
-            wait_until(lambda: all(one.connected for one in mq.nodes.list()))
+            eventually_sync(lambda: all(one.connected for one in mq.nodes.list()))
         with connect(away.native) as mq:
             assert [one.node for one in mq.nodes.list()] == [1, 4]
             assert mq.publish("t", b"x").offset == 0

@@ -15,10 +15,9 @@ import pytest
 from corgi.base.errors import CorgiError
 from corgi.client.corgi import Corgi, connect
 from process_cluster import ProcessCluster
+from waiting import PATIENCE_S, eventually
 
 pytestmark = pytest.mark.long
-
-PATIENCE_S = 60.0
 
 
 def corgi(cluster: ProcessCluster, *words: str, lines: str = "") -> Any:
@@ -28,12 +27,8 @@ def corgi(cluster: ProcessCluster, *words: str, lines: str = "") -> Any:
     return json.loads(done.stdout)
 
 
-async def drained(mq: Corgi, nodes: int) -> None:
-    for _ in range(1200):
-        if [one.counters["spool_bytes"] for one in await mq.status()] == [0] * nodes:
-            return
-        await asyncio.sleep(0.05)
-    raise AssertionError("the spools are not drained")
+async def drained(mq: Corgi, nodes: int) -> bool:
+    return [one.counters["spool_bytes"] for one in await mq.status()] == [0] * nodes
 
 
 def test_a_node_that_does_not_hold_the_group_spools_and_another_one_can_drain_its_files(tmp_path: Path) -> None:
@@ -41,8 +36,7 @@ def test_a_node_that_does_not_hold_the_group_spools_and_another_one_can_drain_it
         async with connect(cluster.native, publish_timeout=PATIENCE_S) as mq:
             before = await mq.publish("t", b"0")
             assert (before.offset, before.spooled_on) == (0, 0)
-            for node in others:
-                cluster.kill(node.node)
+            cluster.kill(*replicas)
             receipts = [await mq.publish("t", value) for value in (b"1", b"2")]
             assert {(one.offset, one.spooled_on) for one in receipts} == {(-1, last.node)}
             with pytest.raises(CorgiError, match=f"in the spool of node {last.node}"):
@@ -50,7 +44,7 @@ def test_a_node_that_does_not_hold_the_group_spools_and_another_one_can_drain_it
 
     async def afterwards() -> list[bytes]:
         async with connect(cluster.native) as mq:
-            await drained(mq, 4)
+            await eventually(lambda: drained(mq, 4))
             return [message.value async for message in mq.replay("t")]
 
     with ProcessCluster(tmp_path, nodes=4, groups=1, replicas=3) as cluster:

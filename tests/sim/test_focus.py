@@ -25,6 +25,7 @@ def test_focus_passes(name: str, first: int) -> None:
 
 
 @pytest.mark.parametrize("name", FOCUSES)
+@pytest.mark.extended
 def test_focus_is_deterministic(name: str) -> None:
     assert len({run_seed(3, Options(focus=name)).trace_hash for _ in range(2)}) == 1
 

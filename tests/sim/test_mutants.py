@@ -71,6 +71,7 @@ SLOW = {
 
 
 @pytest.mark.parametrize("name", [name for name in MUTANTS if CAMPAIGN or name not in SLOW])
+@pytest.mark.extended
 def test_a_mutant_is_caught(name: str) -> None:
     mutant = MUTANTS[name]
     result = caught_by(mutant, recorded().get(name, 1))

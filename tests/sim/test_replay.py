@@ -20,12 +20,11 @@ PROGRAM = f"from corgi.sim.run import *; print(run_seed({SEED}, {GROUPS}).trace_
 
 def hash_elsewhere(hash_seed: str) -> str:
     environment = {**os.environ, "PYTHONHASHSEED": hash_seed, "PYTHONPATH": os.pathsep.join(sys.path)}
-    done = subprocess.run(
-        [sys.executable, "-c", PROGRAM], env=environment, capture_output=True, text=True, check=True, timeout=100
-    )
+    done = subprocess.run([sys.executable, "-c", PROGRAM], env=environment, capture_output=True, text=True, check=True)
     return done.stdout.strip()
 
 
+@pytest.mark.extended
 def test_a_seed_gives_one_trace_hash_under_any_hash_seed() -> None:
     here = run_seed(SEED, GROUPS, trace=True)
     assert hash_elsewhere("4711") == here.trace_hash

@@ -170,6 +170,7 @@ SOUGHT = {
 
 
 @pytest.mark.parametrize("what", SOUGHT)
+@pytest.mark.extended
 def test_rare_events_pass_their_checks(what: str) -> None:
     options, counters = SOUGHT[what]
     options = replace(

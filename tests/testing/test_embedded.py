@@ -13,6 +13,7 @@ import corgi
 from corgi import CorgiError
 from corgi.testing.embedded import Broker
 from corgi.testing.plugin import RunningBroker
+from waiting import PATIENCE_S
 
 pytestmark = pytest.mark.long
 
@@ -34,7 +35,7 @@ async def test_a_given_folder_keeps_its_messages(tmp_path: Path, durability: str
         (await mq.publish_many("orders", [b"%d" % number for number in range(1_000)])).raise_first()
     async with corgi.embedded(tmp_path / "data") as mq:
         await mq.publish("orders", b"more", partition=0)
-        async with asyncio.timeout(10):
+        async with asyncio.timeout(PATIENCE_S):
             values = set()
             async for message in mq.subscribe("orders", start="earliest"):
                 values.add(message.value)
@@ -79,7 +80,7 @@ async def test_the_fixture_serves_asynchronous_tests(corgi_embedded: RunningBrok
 
 
 async def test_an_embedded_broker_serves_kafkas_clients_too() -> None:
-    async with Broker(kafka=True) as broker, asyncio.timeout(20), corgi.connect(broker.servers) as mq:
+    async with Broker(kafka=True) as broker, asyncio.timeout(PATIENCE_S), corgi.connect(broker.servers) as mq:
         await mq.topics.create("orders")
         producer = aiokafka.AIOKafkaProducer(bootstrap_servers=broker.kafka_servers)
         await producer.start()

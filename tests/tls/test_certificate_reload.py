@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 from certificate_support import HOUR, mount, secret
-from tls_world import CLUSTER, HOST, until
+from tls_world import CLUSTER, HOST
 
 import corgi
 from corgi.base.errors import CorgiError
@@ -31,6 +31,7 @@ from corgi.tls.contexts import REST_MAX_S, Reloading, accepting_context, diallin
 from corgi.tls.layer import certificate_name
 from corgi.tls.options import TlsOptions
 from corgi.tls.verification import handshake
+from waiting import eventually
 
 pytestmark = pytest.mark.long
 
@@ -144,7 +145,7 @@ async def test_gateway_serves_a_renewed_certificate(tmp_path: Path, port: int, m
             reloads = []
             monkeypatch.setattr(Https, "refresh", lambda self, real=Https.refresh: reloads.append(real(self)))
             mount(tmp_path, secret("new", CA, hosts))
-            await until(lambda: reloads)
+            await eventually(lambda: reloads)
             assert [served((await connect(host))[1]) for host in hosts] == ["new", "new"], "without and with SNI"
             writer.write(b"GET /livez HTTP/1.1\r\nhost: localhost\r\n\r\n")
             assert (await reader.readline()).startswith(b"HTTP/1.1 204")

@@ -10,7 +10,7 @@ from datetime import timedelta
 from pathlib import Path
 
 import pytest
-from tls_world import CLUSTER, HOST, make_authority, until
+from tls_world import CLUSTER, HOST, make_authority
 
 from corgi.base.errors import CorgiError
 from corgi.base.node_names import default_name
@@ -21,6 +21,7 @@ from corgi.server.config import check
 from corgi.server.provisioning import parse_invitation
 from corgi.tls.contexts import dialling_context
 from corgi.tls.identity import Identity, load_identity
+from waiting import eventually
 
 
 def identity_in(folder: Path) -> Identity:
@@ -119,11 +120,11 @@ async def test_handshakes_get_a_time_budget_and_peers_go_first() -> None:
     first_iteration: asyncio.Future[list[int]] = loop.create_future()
     loop.call_soon(lambda: first_iteration.set_result(list(done)))
     assert await first_iteration == [6, 0, 1]
-    await until(lambda: len(done) == 7)
+    await eventually(lambda: len(done) == 7)
 
 
 async def test_a_sweep_of_many_connections_takes_several_iterations() -> None:
     visited: list[int] = []
     sweep(range(1000), visited.append)
     assert len(visited) == ITEMS_PER_ITERATION
-    await until(lambda: visited == list(range(1000)))
+    await eventually(lambda: visited == list(range(1000)))

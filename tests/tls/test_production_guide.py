@@ -11,7 +11,6 @@ import json
 import os
 import re
 import secrets
-import shutil
 import signal
 import subprocess
 import sys
@@ -23,7 +22,7 @@ import pytest
 
 from corgi.runtime.folder import LOCK
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.integration("root", "ip")]
 
 GUIDE = Path(__file__).parents[2] / "docs" / "guides" / "operations" / "production.md"
 HOSTS = {f"{name}.example": f"192.0.2.{number}" for number, name in enumerate("abcd", 1)}
@@ -55,7 +54,7 @@ VERIFY = """
 python - <<'END'
 import asyncio, corgi
 async def main():
-    async with asyncio.timeout(60), corgi.connect() as mq:
+    async with asyncio.timeout(PATIENCE_S), corgi.connect() as mq:
         while [(node.node, node.coming) for node in await mq.nodes.list()] != [(1, 0), (2, 0), (THIRD, 0)]:
             await asyncio.sleep(0.2)
         async with mq.subscribe("invoices", start="earliest") as messages:
@@ -73,14 +72,9 @@ def ip(*commands: str) -> None:
 @pytest.fixture
 def prefix() -> Iterator[str]:
     """The name of a namespace with a bridge, to which one namespace per host is attached. None has a route out."""
-    if os.geteuid() or not (shutil.which("ip") and shutil.which("nsenter")):
-        pytest.skip("network namespaces need root, ip (iproute2) and nsenter (util-linux)")
     name = f"corgi-{secrets.token_hex(4)}"
     with contextlib.ExitStack() as stack:
-        try:
-            ip(f"netns add {name}")
-        except subprocess.CalledProcessError as error:
-            pytest.skip(f"network namespaces cannot be created: {error.stderr.decode().strip()}")
+        ip(f"netns add {name}")
         stack.callback(ip, f"netns del {name}")
         ip(f"-n {name} link add switch type bridge", f"-n {name} link set switch up")
         for number, address in enumerate([*HOSTS.values(), WORKSTATION]):
@@ -112,7 +106,6 @@ def guide_as_script() -> str:
     return "\n".join([*steps, VERIFY.replace("THIRD", "3")])
 
 
-@pytest.mark.timeout(300)
 def test_the_production_guide_works_as_written(tmp_path: Path, prefix: str) -> None:
     programs, output = tmp_path / "bin", tmp_path / "output"
     programs.mkdir()

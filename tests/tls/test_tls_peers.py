@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 from certificate_support import secret
-from tls_world import HOST, PATIENCE_S, TlsCluster, steady_load, tls_cluster, until
+from tls_world import HOST, TlsCluster, steady_load, tls_cluster
 
 import corgi
 from corgi.base.errors import CorgiError
@@ -25,6 +25,7 @@ from corgi.server.local import wait_until_settled
 from corgi.tls.certificates import Authority, name_of, read_certificates
 from corgi.tls.options import TlsOptions
 from corgi.wire.node_messages import JoinCluster
+from waiting import PATIENCE_S, eventually
 
 pytestmark = pytest.mark.long
 
@@ -44,7 +45,9 @@ async def remove(cluster: TlsCluster, mq: corgi.Corgi, node: int) -> None:
     await mq.nodes.drain(node)
     await wait_until_settled(mq, PATIENCE_S)
     await mq.nodes.remove(node, force=True)
-    await until(lambda: all(node not in one.peers.options.members for n, one in cluster.drivers.items() if n != node))
+    await eventually(
+        lambda: all(node not in one.peers.options.members for n, one in cluster.drivers.items() if n != node)
+    )
 
 
 @pytest.mark.parametrize("purpose", ["data", "knock"])
@@ -73,7 +76,7 @@ async def test_a_dialled_node_must_have_its_own_certificate(tmp_path: Path, capl
         assert identity is not None
         await cluster.stop(2, 3, timeout_s=0.0)
         async with await asyncio.start_server(impostor, HOST, cluster.ports[3], ssl=identity.accepting):
-            await until(lambda: "node 3 must have a certificate named" in caplog.text)
+            await eventually(lambda: "node 3 must have a certificate named" in caplog.text)
         assert not any(received)
         assert not any(link.data for link in cluster.drivers[1].peers.statistics())
 
@@ -112,7 +115,7 @@ async def test_the_name_of_a_removed_node_stays_refused(tmp_path: Path, capsys: 
         await cluster.start(4)
         await cluster.linked()
         await remove(cluster, mq, 4)
-        await until(lambda: cluster.drivers[4].peers.removed)
+        await eventually(lambda: cluster.drivers[4].peers.removed)
         await cluster.stop(4)
         del cluster.ports[4]
         shutil.rmtree(values["data"])
@@ -146,7 +149,7 @@ async def test_the_ca_is_rotated_under_load_without_a_restart(tmp_path: Path) ->
         for node, driver in cluster.drivers.items():
             before = driver.tls.identity
             cluster.install(node)
-            await until(lambda: driver.tls.identity is not before and not driver.tls.rejected)  # noqa: B023
+            await eventually(lambda: driver.tls.identity is not before and not driver.tls.rejected)  # noqa: B023
             assert driver.listener is not None
             for connection in [*driver.listener.connections, *(end.connection for end in driver.peers._ends)]:
                 connection.abort()  # so that every link needs a handshake in this mixed state
@@ -176,14 +179,14 @@ async def test_a_bad_file_keeps_the_old_certificate(tmp_path: Path, damage: str)
             file.unlink()
         else:
             shutil.copytree(cluster.pki.path / "node-2", file.parent, dirs_exist_ok=True)
-        await until(lambda: driver.tls.rejected)
+        await eventually(lambda: driver.tls.rejected)
         async with cluster.connect() as mq:
             (problem,) = (await check_tls(mq))["problems"]
             assert problem.startswith("node 1 still uses its previous certificates")
             for reasons in ((await mq.nodes.safe_to_stop(1)).reasons, unsafe_to_stop_reasons(driver.node)):
                 assert reasons[-1].startswith("node 1 has rejected its certificate files")
         cluster.install(1)
-        await until(lambda: not driver.tls.rejected)
+        await eventually(lambda: not driver.tls.rejected)
 
 
 async def test_stop_check_sees_new_files_at_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

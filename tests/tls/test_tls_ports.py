@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 from confluent_kafka import KafkaException, Producer
-from tls_world import HOST, PATIENCE_S, first_error, make_authority, tls_cluster, until
+from tls_world import HOST, first_error, make_authority, tls_cluster
 
 import corgi
 from corgi.base.limits import KIB, MIB
@@ -26,6 +26,7 @@ from corgi.tls.contexts import dialling_context
 from corgi.wire.client_session import CallerSession
 from corgi.wire.messages import Status
 from corgi.wire.receiver import Scratch
+from waiting import PATIENCE_S, eventually
 
 pytestmark = pytest.mark.long
 
@@ -85,7 +86,7 @@ async def test_a_tls_client_that_never_reads_is_cut_off(tmp_path: Path, monkeypa
             largest = max(largest, listener.output_bytes())
             return listener.cut_off == 1 and not listener.connections
 
-        await until(cut_off)
+        await eventually(cut_off)
         assert MIB < largest < 16 * MIB, "unsent TLS output is counted, and pauses the client"
 
 
@@ -117,7 +118,7 @@ async def test_failed_and_silent_handshakes_leave_nothing_behind(
                 writer.write(data)
                 await asyncio.wait_for(reader.read(), PATIENCE_S)
         assert driver.listener is not None
-        await until(lambda: not (driver.tls.pending or driver.kafka.connections() or driver.listener.connections))
+        await eventually(lambda: not (driver.tls.pending or driver.kafka.connections() or driver.listener.connections))
         assert (driver.tls.handshakes, driver.tls.failures) == (0, len(inputs))
 
 
@@ -131,7 +132,7 @@ async def test_a_handshake_does_not_time_out_while_it_waits_for_the_node(
         with monkeypatch.context() as backlog:
             backlog.setattr(driver.tls._queue, "_schedule", lambda: None)
             opening = asyncio.ensure_future(asyncio.open_connection(*address, ssl=cluster.context(None)))
-            await until(lambda: any(one.queued for one in driver.tls._pending.values()))
+            await eventually(lambda: any(one.queued for one in driver.tls._pending.values()))
             backlog.setattr(tls, "HANDSHAKE_S", 0.0)
             backlog.setattr(net, "HELLO_S", 0.0)
             reader, silent = await asyncio.open_connection(*address)
@@ -141,7 +142,7 @@ async def test_a_handshake_does_not_time_out_while_it_waits_for_the_node(
         driver.tls._queue._schedule()
         _, writer = await opening
         stack.callback(writer.transport.abort)
-        await until(lambda: driver.tls.handshakes == 1)
+        await eventually(lambda: driver.tls.handshakes == 1)
 
 
 @pytest.mark.parametrize("port", ["listen", "kafka_listen"])
@@ -165,7 +166,7 @@ async def test_a_thousand_slow_strangers_use_bounded_memory_and_block_nobody(
                 await mq.topics.create("t")
             assert driver.tls.pending >= 900
             assert tracemalloc.get_traced_memory()[0] < 1000 * 24 * KIB, "for both ends, without OpenSSL's buffers"
-        await until(lambda: not driver.tls.pending)
+        await eventually(lambda: not driver.tls.pending)
 
 
 async def test_the_first_frame_is_limited_inside_tls_too(tmp_path: Path) -> None:
@@ -205,7 +206,7 @@ async def test_metrics_need_tls_and_both_they_and_the_status_warn_of_expiry(tmp_
         cluster.pki.renew(timedelta(days=10))
         before = driver.tls.identity
         cluster.install(1)
-        await until(lambda: driver.tls.identity is not before)
+        await eventually(lambda: driver.tls.identity is not before)
         assert (await check_health(mq))["warnings"] == [
             "the certificate of node 1 expires in 10 d: corgi cluster tls renew"
         ]

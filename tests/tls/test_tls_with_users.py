@@ -16,7 +16,7 @@ from unittest.mock import Mock
 import httpx
 import pytest
 from confluent_kafka import KafkaError, Producer
-from tls_world import PATIENCE_S, TlsCluster, tls_cluster
+from tls_world import TlsCluster, tls_cluster
 
 import corgi
 from corgi.gateway.options import GatewayOptions
@@ -24,6 +24,7 @@ from corgi.gateway.serving import serve
 from corgi.runtime.issue_time import issued_ms
 from corgi.server.cluster_folder import _new_authority
 from corgi.tls import certificates as x
+from waiting import PATIENCE_S, eventually
 
 pytestmark = pytest.mark.long
 
@@ -147,9 +148,7 @@ async def test_closed_connections_leave_no_cycles_in_the_node(secured: Secured) 
         producer = secured.producer("shop")
         assert await asyncio.to_thread(deliver, producer, "invoices", b"1") is None
         del producer
-        async with asyncio.timeout(PATIENCE_S):
-            while driver.client_limit.taken > 1:  # noqa: ASYNC110 - there is no event
-                await asyncio.sleep(0.01)
+        await eventually(lambda: driver.client_limit.taken <= 1)
         await secured.admin.publish("invoices", b"2")
         gc.collect()
         kinds = {f"{type(one).__module__}.{type(one).__name__}" for one in gc.garbage}

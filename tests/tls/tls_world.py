@@ -30,19 +30,12 @@ from corgi.wire.codec import Codec
 from corgi.wire.frame import encode_frame
 from corgi.wire.messages import ErrorReply
 from corgi.wire.receiver import Receiver, Scratch
+from process_cluster import SUSPICION_MS
+from waiting import PATIENCE_S, eventually
 
 HOST = "127.0.0.1"
 CLUSTER = bytes(range(16))
-PATIENCE_S = 30.0
 PORTS = 12
-
-
-async def until(condition: Callable[[], object]) -> None:
-    async with asyncio.timeout(PATIENCE_S):
-        while not condition():
-            tick = asyncio.Event()
-            asyncio.get_running_loop().call_later(0.005, tick.set)
-            await tick.wait()
 
 
 def make_authority(path: Path, nodes: int = 3) -> ClusterFolder:
@@ -125,7 +118,7 @@ class TlsCluster:
         def links(driver: Driver) -> set[int]:
             return {link.peer for link in driver.peers.statistics() if link.data and link.beat}
 
-        await until(lambda: all(links(one) >= self.drivers.keys() - {node} for node, one in self.drivers.items()))
+        await eventually(lambda: all(links(one) >= self.drivers.keys() - {node} for node, one in self.drivers.items()))
 
     async def greet_as(self, node: int, at: int, context: ssl.SSLContext | None, purpose: str = "data") -> str:
         """Send a PeerHello that claims to come from ``node``. Return the error code, or "accepted"."""
@@ -153,7 +146,7 @@ class TlsCluster:
             "listen": f"{HOST}:{port}",
             "groups": 2,
             "memory_groups": 0,
-            "suspicion_ms": 2000,  # the nodes share one event loop
+            "suspicion_ms": SUSPICION_MS,
             "tls_cert": str(files / "node.crt"),
             "tls_key": str(files / "node.key"),
             "tls_ca": str(files / "ca.crt"),
@@ -186,7 +179,9 @@ async def tls_cluster(path: Path, nodes: int = 3, **changes: Any) -> AsyncIterat
             changes = {key: cluster.free_address() if value is ... else value for key, value in changes.items()}
             await cluster.start(*cluster.ports, **changes)
             nodes_started = [driver.node for driver in cluster.drivers.values()]
-            await until(lambda: all(group.level == levels.NEWEST for node in nodes_started for group in node.groups))
+            await eventually(
+                lambda: all(group.level == levels.NEWEST for node in nodes_started for group in node.groups)
+            )
             yield cluster
         finally:
             await cluster.stop(*cluster.drivers, timeout_s=0.0)
@@ -209,7 +204,7 @@ async def steady_load(mq: corgi.Corgi, topic: str) -> AsyncIterator[Callable[[],
 
     async def progress() -> None:
         wanted = acknowledged + 3
-        await until(lambda: acknowledged >= wanted or task.done())
+        await eventually(lambda: acknowledged >= wanted or task.done())
 
     task = asyncio.create_task(publish())
     try:

@@ -1,0 +1,132 @@
+"""The plugins, in a small checkout on a machine that has Helm, a git history and the folder ``shared``."""
+
+import os
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+pytestmark = pytest.mark.long
+
+TESTS = Path(__file__).resolve().parents[1]
+SAMPLE = """
+import contextlib, os, shutil, subprocess, sys
+from pathlib import Path
+import pytest
+from hypothesis import given, strategies
+
+@pytest.fixture(scope="module")
+def helm():
+    subprocess.run(["helm"], check=True)
+
+@pytest.fixture(scope="module")
+def broken():
+    raise AssertionError
+
+def test_bad_program(): subprocess.run(["helm"])
+def test_bad_absolute_program(): subprocess.run([Path("../bin/helm").resolve()])
+def test_bad_script(): subprocess.run("helm", shell=True, check=True)
+def test_bad_fixture(helm): pass
+def test_bad_history(): Path(".git/HEAD").read_text()
+def test_bad_shared(): os.listdir("../shared")
+def test_bad_argument(): subprocess.run(["ls", "../shared"])
+def test_bad_skip(): shutil.which("helm") or pytest.skip("needs helm")
+def test_bad_root(tmp_path): os.chown(tmp_path, os.getuid() + 1, -1)
+def test_bad_root_in_child(): subprocess.run([sys.executable, "-c", "import os; os.chroot('/')"], check=True)
+
+@pytest.mark.skipif(True, reason="needs luck")
+def test_bad_skip_marker(): pass
+
+def test_bad_caught():
+    with contextlib.suppress(OSError):
+        subprocess.run(["helm"])
+
+def test_good_script(): subprocess.run("python -c 'import pytest; print(1)' | grep 1", shell=True, check=True)
+def test_good_environment(): assert "CORGI_CLUSTER" not in os.environ
+
+@given(strategies.integers())
+def test_good_property(number):
+    with open("examples", "a") as file:
+        print(number, file=file)
+
+@pytest.mark.integration("helm")
+def test_marked(helm): Path(".git/HEAD").read_text()
+
+@pytest.mark.integration("nginx")
+def test_missing(broken): pass
+
+@pytest.mark.campaign
+def test_slow(): pass
+"""
+
+
+@pytest.fixture
+def checkout(tmp_path: Path) -> Path:
+    files = {
+        "bin/helm": "#!/bin/sh\n",
+        "shared/data": "",
+        "tmp/data": "",
+        "checkout/.git/HEAD": "",
+        "checkout/pytest.ini": "[pytest]\nmarkers = integration\n campaign\n",
+        "checkout/test_sample.py": SAMPLE,
+    }
+    for name, text in files.items():
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text(text)
+    (tmp_path / "bin/helm").chmod(0o755)
+    return tmp_path / "checkout"
+
+
+def run(checkout: Path, *arguments: str, **variables: str) -> tuple[dict[str, str], str]:
+    """Return the outcome of each test in the order of the run, and the output."""
+    inherited = {name: value for name, value in os.environ.items() if not re.match("PYTEST|HYPOTHESIS|CAMPAIGN", name)}
+    environment = inherited | variables
+    environment |= {
+        "PATH": f"{checkout.parent / 'bin'}:{os.environ['PATH']}",
+        "TMPDIR": str(checkout.parent / "tmp"),
+        "PYTHONPATH": str(TESTS),
+        "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1",
+        "PYTEST_PLUGINS": "pytest_randomly,suites.isolation,suites.requirements,suites.seeds,suites.selection",
+        "CORGI_CLUSTER": "127.0.0.1:1",
+    }
+    command = [sys.executable, "-m", "pytest", "-v", "--tb=no", *arguments]
+    done = subprocess.run(command, cwd=checkout, env=environment, capture_output=True, text=True, check=False)
+    assert done.returncode in (0, 1), done.stdout + done.stderr
+    return dict(re.findall(r"^test_sample.py::(\w+) (\w+)", done.stdout, re.MULTILINE)), done.stdout
+
+
+def test_unmarked_tests_cannot_use_the_machine(checkout: Path) -> None:
+    outcomes, _ = run(checkout, "-m", "not integration")
+    failed = {name for name, outcome in outcomes.items() if outcome in ("FAILED", "ERROR")}
+    assert failed == set(re.findall(r"test_bad\w+", SAMPLE))
+    assert outcomes.keys() - failed == set(re.findall(r"test_good\w+", SAMPLE))
+
+
+def test_a_missing_program_skips_before_any_fixture(checkout: Path) -> None:
+    outcomes, output = run(checkout, "-m", "integration")
+    assert outcomes == {"test_marked": "PASSED", "test_missing": "SKIPPED"}
+    assert "needs nginx: install nginx\n    test_sample.py::test_missing" in output
+
+
+def test_only_a_campaign_has_fresh_seeds(checkout: Path) -> None:
+    def draws(**variables: str) -> tuple[list[str], list[str], list[str]]:
+        (checkout / "examples").write_text("")
+        outcomes, output = run(checkout, "-k", "property or environment or slow", **variables)
+        return list(outcomes), re.findall(r"randomly-seed=\d+", output), (checkout / "examples").read_text().split()
+
+    tests, seed, examples = draws()
+    assert draws() == (tests, seed, examples)
+    more_tests, fresh_seed, fresh_examples = draws(CAMPAIGN="1")
+    assert set(more_tests) - set(tests) == {"test_slow"}
+    assert fresh_seed != seed
+    assert fresh_examples[:10] != examples[:10]
+
+
+def test_missing_release_checks_are_reported(tmp_path: Path) -> None:
+    command = ["sh", TESTS.parent / "tools/check-releases.sh", Path(sys.executable).parent]
+    missing = subprocess.run([*command, tmp_path / "absent"], capture_output=True, text=True, check=True)
+    assert missing.stdout.startswith("SKIPPED")
+    empty = subprocess.run([*command, tmp_path], capture_output=True, text=True, check=False)
+    assert (empty.returncode, "FAILED: 7e9e8d43/check.py" in empty.stderr) == (1, True)
