@@ -1,17 +1,18 @@
 """The public names for code that connects Corgi to a framework, a database or a tracer.
 
-Applications rarely need them. The adapters and the gateway use only these and the other names of ``corgi``.
+Applications rarely need them. Deprecated names keep working, and give a ``DeprecationWarning`` that says what to use.
 """
 
+import warnings
+from typing import TYPE_CHECKING
+
+from corgi import _internal
 from corgi.base.limits import BATCH_BYTES_MAX, TOPIC_NAME_MAX
 from corgi.base.records import Header
-from corgi.client.admin.queues import count_messages, purge_with_leases
-from corgi.client.arguments import NAME_MAX, OFFSET_MAX, Duration, StartAt, as_datetime, between, seconds, seconds_in
+from corgi.client.admin.queues import purge_with_leases
+from corgi.client.arguments import NAME_MAX, OFFSET_MAX, Duration, StartAt, seconds
 from corgi.client.consume.handlers.threads import future_safe
-from corgi.client.consume.leases.lender import LeaseTerms, Lender
 from corgi.client.consume.leases.polls import PollTerms
-from corgi.client.consume.leases.queue_client import QueueClients
-from corgi.client.consume.options import session_milliseconds
 from corgi.client.consume.retry_policy import ATTEMPTS_MAX, Rejected
 from corgi.client.consume.store import (
     NOT_BEGUN,
@@ -21,11 +22,9 @@ from corgi.client.consume.store import (
     Store,
     StoreTroubleError,
 )
-from corgi.client.consume.timed import cached_settings, open_lender, poll_leases, settler_of
-from corgi.client.decoding import DECODER_LOCK
+from corgi.client.consume.timed import poll_leases
 from corgi.client.trace.context import TraceHeaders, current_trace, follow_trace, trace_of
 from corgi.client.transport.endpoint import resolve
-from corgi.wire.queue_bounds import HOT_MAX
 
 __all__ = [
     "ATTEMPTS_MAX",
@@ -67,3 +66,48 @@ __all__ = [
     "settler_of",
     "trace_of",
 ]
+
+# These stay in `__all__`, so that `import *` still provides them.
+_DEPRECATED = {
+    "DECODER_LOCK": "create your msgspec decoders at import, or use mq.topic(name, type)",
+    "HOT_MAX": "use 100, the highest limit of mq.queues.top()",
+    "LeaseTerms": "use the arguments of mq.leases.receive()",
+    "Lender": "use mq.leases.receive() or mq.receiver()",
+    "QueueClients": "use mq.queue() or mq.receiver()",
+    "as_datetime": "use message.time, or datetime.fromtimestamp(ms / 1000, UTC)",
+    "between": "check the range yourself, and raise CorgiError('invalid-argument')",
+    "cached_settings": "use the config of mq.topics.describe()",
+    "count_messages": "use mq.queues.stats()",
+    "open_lender": "use mq.leases.receive() or mq.receiver()",
+    "seconds_in": "use corgi.integration.seconds()",
+    "session_milliseconds": "use corgi.integration.seconds(); the SDK validates session_timeout",
+    "settler_of": "use mq.leases.settle()",
+}
+
+if TYPE_CHECKING:
+    from corgi._internal import (
+        DECODER_LOCK,
+        HOT_MAX,
+        LeaseTerms,
+        Lender,
+        QueueClients,
+        as_datetime,
+        between,
+        cached_settings,
+        count_messages,
+        open_lender,
+        seconds_in,
+        session_milliseconds,
+        settler_of,
+    )
+else:
+
+    def __getattr__(name: str) -> object:
+        if name not in _DEPRECATED:
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        warnings.warn(f"{__name__}.{name} is deprecated: {_DEPRECATED[name]}", DeprecationWarning, stacklevel=2)
+        return getattr(_internal, name)
+
+
+def __dir__() -> list[str]:
+    return list(__all__)

@@ -16,7 +16,7 @@ import msgspec
 import pytest
 
 import corgi
-from corgi import integration
+from corgi import _internal, integration
 from corgi.client.transport.addresses import Address
 from corgi.wire.messages import StatusReply
 from corgi.wire.tls_messages import DescribeTlsReply
@@ -30,8 +30,9 @@ NEED_A_CLIENT = {"Outcomes", "Timer", "TimerList"}  # tested below
 HOLD_A_LEASE = {"Delivered", "Received"}  # tested with the consumers
 CLASSES = {
     name: found
-    for module in (corgi, integration)
+    for module in (corgi, integration, _internal)
     for name in module.__all__
+    if module is not integration or name not in integration._DEPRECATED
     if inspect.isclass(found := getattr(module, name)) and not is_typeddict(found) and get_origin(found) is None
 }
 VALUES = [kind for name, kind in CLASSES.items() if name not in HANDLES | NEED_A_CLIENT | HOLD_A_LEASE]

@@ -1,1 +1,1 @@
-"""Integrations with other packages. Each is an optional extra: ``pip install corgi-mq[sqlalchemy]``."""
+"""Integrations with other packages. Each needs its package, which the extra of the same name installs."""

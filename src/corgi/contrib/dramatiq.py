@@ -14,7 +14,7 @@ from typing import Any, TypeVar, cast
 from dramatiq import Broker, Consumer, Message, MessageProxy, Middleware
 from dramatiq.errors import BrokerError, ConnectionClosed, DecodeError, QueueJoinTimeout, QueueNotFound
 from dramatiq.middleware import SkipMessage
-from dramatiq.results.backend import DEFAULT_TIMEOUT, Missing, ResultBackend
+from dramatiq.results.backend import DEFAULT_TIMEOUT, Missing
 from dramatiq.results.errors import ResultTimeout
 
 from corgi import Corgi, CorgiError, Received
@@ -41,6 +41,7 @@ from corgi.contrib.jobs.workers import (
     task_headers,
     wait_for,
 )
+from corgi.contrib.private import dramatiq as private
 
 logger = logging.getLogger("corgi.dramatiq")
 T = TypeVar("T")
@@ -76,6 +77,7 @@ class CorgiBroker(Broker):
         crashes: int = CRASHES_DEFAULT,
         **connect_options: Any,
     ) -> None:
+        private.check_broker()
         super().__init__(middleware=middleware)
         self._client = partial(client_for, url, **TIMEOUTS | connect_options)
         with _translated():
@@ -224,12 +226,14 @@ class _Consumer(Consumer):
     def ack(self, message: MessageProxy) -> None:
         if message.withdrawn:
             return
-        if message._exception is not None:  # the Retries middleware has enqueued another message
-            self.source.settle(partial(message.received.record_failure, message._exception))
+        error = private.exception_of(message)
+        if error is not None:  # the Retries middleware has enqueued another message
+            self.source.settle(partial(message.received.record_failure, error))
         self.source.settle(message.received.ack)
 
     def nack(self, message: MessageProxy) -> None:
-        self.source.settle(partial(message.received.reject, message._exception or "the message was marked as failed"))
+        reason = private.exception_of(message) or "the message was marked as failed"
+        self.source.settle(partial(message.received.reject, reason))
 
     def requeue(self, messages: Iterable[MessageProxy]) -> None:
         for message in messages:
@@ -240,7 +244,7 @@ class _Consumer(Consumer):
         self.source.close()
 
 
-class CorgiBackend(ResultBackend):
+class CorgiBackend(private.Backend):
     """A result backend in the compacted topic ``PREFIX-results``. The arguments are those of `CorgiBroker`."""
 
     def __init__(self, url: str | None = None, *, prefix: str = "dramatiq", **connect_options: Any) -> None:
@@ -254,19 +258,19 @@ class CorgiBackend(ResultBackend):
         if not block:
             return super().get_result(message)
         wait_s = (DEFAULT_TIMEOUT if timeout is None else timeout) / 1000
-        result = self._get(self.build_message_key(message), wait_s)
+        result = self._read_result(self.build_message_key(message), wait_s)
         if result is Missing:
             raise ResultTimeout(message)
         unwrap: Any = self.unwrap_result  # untyped in Dramatiq
         return unwrap(result)
 
-    def _get(self, message_key: str, wait_s: float = 0) -> Any:
-        value = _call(self._client, lambda mq: self._results.get(mq, message_key, wait_s=wait_s))
+    def _read_result(self, key: str, wait_s: float = 0) -> Any:
+        value = _call(self._client, lambda mq: self._results.get(mq, key, wait_s=wait_s))
         return Missing if value is None else self.encoder.decode(value)
 
-    def _store(self, message_key: str, result: Any, ttl: int) -> None:
+    def _put_result(self, key: str, result: Any, ttl_ms: int) -> None:
         value = self.encoder.encode(result)
-        _call(self._client, lambda mq: self._results.put(mq, message_key, value, expires_s=ttl / 1000))
+        _call(self._client, lambda mq: self._results.put(mq, key, value, expires_s=ttl_ms / 1000))
 
 
 def _withdrawn(arguments: tuple[object, ...]) -> bool:

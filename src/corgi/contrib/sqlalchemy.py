@@ -27,6 +27,7 @@ from sqlalchemy.exc import DBAPIError, IntegrityError, InterfaceError, Operation
 from sqlalchemy.exc import TimeoutError as PoolTimeoutError
 
 from corgi import Corgi, CorgiError, Delivered, Topic
+from corgi._internal import between
 from corgi.integration import (
     NAME_MAX,
     NOT_BEGUN,
@@ -37,7 +38,6 @@ from corgi.integration import (
     Rejected,
     StartAt,
     StoreTroubleError,
-    between,
     future_safe,
 )
 

@@ -23,7 +23,6 @@ from taskiq import (
 from taskiq.abc.serializer import TaskiqSerializer
 from taskiq.depends.progress_tracker import TaskProgress
 from taskiq.exceptions import ListenError, NoResultError, ResultGetError, ResultSetError, TaskiqError
-from taskiq.receiver import Receiver
 from taskiq.serializers import JSONSerializer
 
 from corgi import Corgi, CorgiError, Received
@@ -41,6 +40,7 @@ from corgi.contrib.jobs.workers import (
     start,
     task_headers,
 )
+from corgi.contrib.private import taskiq as private
 
 logger = logging.getLogger("corgi.taskiq")
 T = TypeVar("T")
@@ -167,6 +167,7 @@ class _Deliveries(TaskiqMiddleware):
     """
 
     def __init__(self) -> None:
+        private.check()
         super().__init__()
         self.waiting: dict[str, list[Received[bytes]]] = {}
         self._threads: asyncio.Semaphore | None = None  # the free places in the pool for synchronous tasks
@@ -205,7 +206,7 @@ class _Deliveries(TaskiqMiddleware):
         known, task = self.broker.find_task(message.task_name), asyncio.current_task()
         if known is None or task is None or inspect.iscoroutinefunction(known.original_func):
             return
-        if self._threads is None and (size := _pool_size()):
+        if self._threads is None and (size := private.pool_size()):
             self._threads = asyncio.Semaphore(size)
         if self._threads is not None:
             await self._threads.acquire()
@@ -216,14 +217,6 @@ class _Deliveries(TaskiqMiddleware):
         if self._threads is not None and task in self._in_pool:
             self._in_pool.remove(task)
             self._threads.release()
-
-
-def _pool_size() -> int:
-    """Return the size of the calling receiver's pool, or 0. Taskiq does not pass the receiver to middlewares."""
-    frame = inspect.currentframe()
-    while frame is not None and not isinstance(frame.f_locals.get("self"), Receiver):
-        frame = frame.f_back
-    return 0 if frame is None else int(getattr(frame.f_locals["self"].executor, "_max_workers", 0))
 
 
 def _retry_if_abandoned(received: Received[bytes], task: asyncio.Task[Any]) -> None:

@@ -14,6 +14,7 @@ from litestar.di import Provide
 from litestar.types import ControllerRouterHandler, Scope
 
 from corgi import Corgi
+from corgi._internal import DECODER_LOCK
 from corgi.gateway.api.routes import api_router
 from corgi.gateway.bodies import GatewayRequest
 from corgi.gateway.console.routes import Console
@@ -21,7 +22,6 @@ from corgi.gateway.context import Gateway, gateway_of
 from corgi.gateway.limits import BODY_BYTES_MAX
 from corgi.gateway.problems import problem_response
 from corgi.gateway.schema import build_schema
-from corgi.integration import DECODER_LOCK
 
 SWEEP_S = 5.0
 

@@ -14,10 +14,10 @@ import msgspec
 from litestar import Request
 from litestar.types import Scope
 
+from corgi._internal import DECODER_LOCK
 from corgi.base.errors import CorgiError
 from corgi.gateway.limits import BODY_BYTES_MAX, GZIP_MEMBERS_MAX, JSON_DEPTH_MAX
 from corgi.gateway.problems import body_too_large
-from corgi.integration import DECODER_LOCK
 
 T = TypeVar("T")
 JSON = "application/json"

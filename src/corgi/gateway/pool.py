@@ -12,11 +12,12 @@ from collections.abc import AsyncIterator, Callable, Sequence
 from functools import partial
 
 from corgi import TLS, Corgi, Verdict, connect
+from corgi._internal import LeaseTerms, Lender, QueueClients, settler_of
 from corgi.base.errors import CorgiError
 from corgi.base.limits import MIB
 from corgi.gateway.callers import ANONYMOUS, Credentials
 from corgi.gateway.options import GatewayOptions
-from corgi.integration import LeaseTerms, Lender, QueueClients, resolve, settler_of
+from corgi.integration import resolve
 
 CONNECT_TIMEOUT_S = 3.0
 CLOSE_TIMEOUT_S = 3.0

@@ -5,7 +5,7 @@
 
     app = Celery("shop", broker="corgi://localhost:7450", backend="corgi://localhost:7450")
 
-It needs the extra `corgi-client[celery]` or `corgi-mq[celery]`.
+It needs Celery 5.5 or later.
 """
 
 from typing import Any

@@ -12,10 +12,8 @@ from functools import partial
 from typing import Any, ClassVar, TypeVar
 
 from celery import maybe_signature, states
-from celery.backends.base import KeyValueStoreBackend
 from celery.exceptions import BackendError, ChordError, TimeoutError
 from celery.result import GroupResult, allow_join_result, result_from_tuple
-from celery.utils import log
 from celery.utils.time import get_exponential_backoff_interval
 
 from corgi import Corgi, CorgiError
@@ -25,6 +23,7 @@ from corgi.contrib.celery.errors import ResultNotRead, ResultNotStored, is_trans
 from corgi.contrib.celery.outages import patience_s, reachable
 from corgi.contrib.celery.settings import Cluster, masked
 from corgi.contrib.celery.watch import Watch
+from corgi.contrib.private import celery as private
 
 logger = logging.getLogger("corgi.celery")
 T = TypeVar("T")
@@ -34,7 +33,7 @@ PARENTS_SHARE = 0.1  # of the time of a wait, for reading the states of a large 
 UNAVAILABLE_S = 2.0  # how long a call outside a task waits for a node
 
 
-class CorgiBackend(KeyValueStoreBackend):  # type: ignore[misc]
+class CorgiBackend(private.Backend):
     """Stores results in the compacted topic `PREFIX-results`.
 
     Attributes:
@@ -96,7 +95,7 @@ class CorgiBackend(KeyValueStoreBackend):  # type: ignore[misc]
         results = self._results
         self._write(lambda mq: results.put(mq, key, _bytes(value), expires_s=expires_s))
 
-    def _set_with_state(self, key: bytes, value: str | bytes, state: str) -> None:
+    def _put_result(self, key: bytes, value: str | bytes, state: str) -> None:
         self.set(key, value, self._failure_expires if state == states.FAILURE else None)
 
     def delete(self, key: bytes) -> None:
@@ -135,7 +134,7 @@ class CorgiBackend(KeyValueStoreBackend):  # type: ignore[misc]
                 self._read_ahead = {}
 
         meta = self.wait_for(result.id, timeout, interval, no_ack, check_parents, on_message)
-        result._maybe_set_cache(meta)
+        private.cache_outcome(result, meta)
         if meta["status"] in states.PROPAGATE_STATES:
             next_check = 0.0
             check_parents()  # a header task's own exception takes precedence over the body's ChordError
@@ -150,7 +149,7 @@ class CorgiBackend(KeyValueStoreBackend):  # type: ignore[misc]
         on_interval: Callable[[], object] | None = None,
         on_message: Callable[[Any], object] | None = None,
     ) -> Any:
-        self._ensure_not_eager()
+        private.warn_if_eager(self)
         with closing(self.get_many([task_id], timeout, interval, no_ack, on_message, on_interval)) as ready:
             return next(ready)[1]
 
@@ -192,21 +191,21 @@ class CorgiBackend(KeyValueStoreBackend):  # type: ignore[misc]
 
     def iter_native(self, result: Any, **options: Any) -> Iterator[tuple[str, Any]]:
         """Yield the results of a group's members, and cache them in the members."""
-        self._ensure_not_eager()
+        private.warn_if_eager(self)
         members = {}
         for member in result.results:
-            if not hasattr(member, "_cache"):
+            if not private.has_cache(member):
                 yield member.id, member.results  # a nested group
-            elif member._cache is not None:
-                yield member.id, member._cache
+            elif (cached := private.cached_outcome(member)) is not None:
+                yield member.id, cached
             else:
                 members[member.id] = member
         if not members:
             return
-        parent = [result.parent.id] if hasattr(result.parent, "_cache") else []
+        parent = [result.parent.id] if private.has_cache(result.parent) else []
         for task_id, meta in self.get_many([*members, *parent], **options):
             if task_id in members:
-                yield task_id, members.pop(task_id)._maybe_set_cache(meta)
+                yield task_id, private.cache_outcome(members.pop(task_id), meta)
             elif meta["status"] in states.PROPAGATE_STATES:  # the task before the group has failed, so it never starts
                 yield from [(never_started, meta) for never_started in members]
                 return
@@ -328,7 +327,7 @@ class CorgiBackend(KeyValueStoreBackend):  # type: ignore[misc]
             except BackendError as error:
                 repeats = not retried if self.always_retry else self.in_worker
                 # A cold shutdown stores the state of the tasks that it cancels, in its signal handler.
-                if not (repeats and is_transient(error)) or retries >= self.max_retries or log._in_sighandler:
+                if not (repeats and is_transient(error)) or retries >= self.max_retries or private.in_signal_handler():
                     raise
                 if not retries:
                     logger.warning("waiting for the result backend: %s", error)
@@ -341,7 +340,7 @@ def _unfinished(result: Any) -> Iterator[str]:
     """Yield the ids of the tasks in a result and its parents whose outcome has not been read."""
     while result is not None:
         for member in getattr(result, "results", [result]):
-            if getattr(member, "_cache", True) is None:
+            if private.has_cache(member) and private.cached_outcome(member) is None:
                 yield member.id
         result = result.parent
 

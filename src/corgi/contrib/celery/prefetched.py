@@ -16,6 +16,8 @@ from celery import bootsteps, signals
 from celery.worker import state
 
 from corgi.contrib.celery.channel import Channel, Message
+from corgi.contrib.private import celery as celery_private
+from corgi.contrib.private import kombu as kombu_private
 
 
 class Leases(bootsteps.StartStopStep):  # type: ignore[misc]
@@ -25,6 +27,9 @@ class Leases(bootsteps.StartStopStep):  # type: ignore[misc]
 
     def __init__(self, consumer: Any, **options: Any) -> None:
         super().__init__(consumer, **options)
+        # An error here stops the worker. In a handler of `worker_init`, Celery would only log it.
+        celery_private.check_worker(consumer)
+        kombu_private.check()
         self._channel: Channel | None = None
         signals.worker_shutting_down.connect(self.stop)  # a running task may keep the worker from stopping its steps
 
@@ -41,7 +46,7 @@ class Leases(bootsteps.StartStopStep):  # type: ignore[misc]
 def drop_withdrawn(consumer: Any) -> None:
     """Remove the withdrawn tasks from all of a worker's buffers. This runs in the consumer's thread."""
     if (semaphore := consumer.controller.semaphore) is not None:
-        _remove(semaphore._waiting, lambda waiter: next(iter(waiter[1]), None))
+        _remove(kombu_private.waiters_of(semaphore), lambda waiter: next(iter(waiter[1]), None))
     for bucket in consumer.task_buckets.values():
         if bucket:
             _remove(bucket.contents, lambda entry: entry[0])

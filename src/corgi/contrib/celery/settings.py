@@ -10,8 +10,9 @@ from typing import Any
 from urllib.parse import unquote
 
 from corgi import TLS, CorgiError, Endpoint
+from corgi._internal import between, session_milliseconds
 from corgi.contrib import jobs
-from corgi.integration import ATTEMPTS_MAX, between, resolve, seconds, session_milliseconds
+from corgi.integration import ATTEMPTS_MAX, resolve, seconds
 
 SCHEMES = ("corgi", "corgis")
 DEFAULT_PREFIX = "celery"

@@ -31,6 +31,7 @@ from corgi.contrib.celery.channel import Message
 from corgi.contrib.celery.records import Envelope
 from corgi.contrib.celery.settings import SCHEMES
 from corgi.contrib.celery.transport import DRIVER, Transport
+from corgi.contrib.private import celery as private
 
 logger = logging.getLogger("corgi.celery")
 DEFAULT_STRATEGY = "celery.worker.strategy:default"
@@ -64,13 +65,13 @@ def _task_received(sender: Any, request: Any, **_: Any) -> None:
     request.__class__ = _reporting(request.__class__)
     # Celery would wait for its event loop, which the solo pool blocks. The exception is after a reconnection, when
     # its own callbacks also restore the prefetch limit.
-    if sender._maximum_prefetch_restored:
-        request._on_ack, request.on_reject = message.ack_log_error, message.reject_log_error
+    if private.has_full_prefetch(sender):
+        private.set_callbacks(request, message.ack_log_error, message.reject_log_error)
     if request.eta is not None:
         if message.arrival.revoked:
             state.revoked.add(request.id)
         if request.eta.timestamp() <= time.time():
-            request._eta = None  # the worker would raise its prefetch limit by one for each such task
+            private.clear_eta(request)  # the worker would raise its prefetch limit by one for each such task
 
 
 @cache
@@ -115,23 +116,7 @@ def _methods(base: Any) -> dict[str, Callable[..., Any]]:
         handle = partial(base.on_timeout, request, soft, timeout)
         return handle() if soft else _report(request, TimeLimitExceeded(timeout), handle)
 
-    def _retry_worker_lost(request: Any, *arguments: Any) -> Any:
-        request.corgi_retried = base._retry_worker_lost(request, *arguments)
-        return request.corgi_retried
-
-    def _success_was_stored(request: Any) -> Any:
-        request.corgi_succeeded = base._success_was_stored(request)
-        return request.corgi_succeeded
-
-    methods = (
-        execute_using_pool,
-        on_accepted,
-        on_success,
-        on_failure,
-        on_timeout,
-        _retry_worker_lost,
-        _success_was_stored,
-    )
+    methods = (execute_using_pool, on_accepted, on_success, on_failure, on_timeout, *private.lost_process_hooks(base))
     return {method.__name__: method for method in methods if hasattr(base, method.__name__)}
 
 
@@ -141,12 +126,12 @@ def _report(request: Any, error: BaseException, handle: Callable[[], Any]) -> An
     if harmless or getattr(request, "corgi_reported", False):
         return handle()
     acknowledged_early, requeued = request.acknowledged, []
-    callbacks = request._on_ack, request.on_reject
-    request._on_ack, request.on_reject = lambda *_: None, lambda _, __, requeue: requeued.append(requeue)
+    callbacks = request.on_ack, request.on_reject
+    private.set_callbacks(request, lambda *_: None, lambda _, __, requeue: requeued.append(requeue))
     try:
         return handle()
     finally:
-        request._on_ack, request.on_reject = callbacks
+        private.set_callbacks(request, *callbacks)
         if request.acknowledged:
             request.corgi_reported = True
             _settle(request, error, held=not acknowledged_early, requeue=any(requeued))
@@ -189,7 +174,7 @@ def _give_up(request: Any, cause: str) -> None:
     request.acknowledged = True
     try:
         request.task.backend.mark_as_failure(
-            request.id, error, info.traceback, request=request._context, store_result=request.store_errors
+            request.id, error, info.traceback, request=private.context_of(request), store_result=request.store_errors
         )
     except Exception:
         logger.exception("The failure of task %s[%s] could not be stored", request.name, request.id)

@@ -28,6 +28,7 @@ from corgi.contrib.jobs.workers import (
     task_headers,
     wait_for,
 )
+from corgi.contrib.private import django as private
 
 _DEFAULTS: dict[str, Any] = {
     "URL": None,
@@ -55,6 +56,7 @@ class CorgiBackend(BaseTaskBackend):  # type: ignore[misc]
     supports_priority = True
 
     def __init__(self, alias: str, params: dict[str, Any]) -> None:
+        private.check(base.TaskResult)
         super().__init__(alias, params)
         if unknown := sorted(self.options.keys() - _DEFAULTS.keys()):
             raise ImproperlyConfigured(f"TASKS[{alias!r}] has no option {unknown[0]!r}; use {', '.join(_DEFAULTS)}")

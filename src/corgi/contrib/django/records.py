@@ -10,6 +10,7 @@ from django.core.exceptions import SuspiciousOperation
 from django.utils.module_loading import import_string
 
 from corgi.contrib.django.framework import base
+from corgi.contrib.private import django as private
 
 Record = dict[str, Any]
 _TIMES = ("enqueued_at", "started_at", "finished_at", "last_attempted_at")
@@ -33,7 +34,7 @@ def record_of(result: Any) -> Record:
         "status": str(result.status.value),
         "errors": [[error.exception_class_path, error.traceback] for error in result.errors],
         "worker_ids": result.worker_ids,
-        "return_value": result._return_value,
+        "return_value": private.return_value_of(result),
         **{name: _text(getattr(result, name)) for name in _TIMES},
     }
 
@@ -55,7 +56,7 @@ def result_of(record: Record, alias: str) -> Any:
         errors=[base.TaskError(exception_class_path=path, traceback=text) for path, text in record["errors"]],
         **{name: _time(record[name]) for name in _TIMES},
     )  # fmt: skip
-    update(result, _return_value=record["return_value"])
+    private.set_return_value(result, record["return_value"])
     return result
 
 

@@ -23,6 +23,7 @@ from corgi.contrib.django.framework import base, normalize_json, signals
 from corgi.contrib.django.records import Record, record_of, result_of, update
 from corgi.contrib.jobs import queue_topic
 from corgi.contrib.jobs.workers import BlockingSource, current_task, lost_workers
+from corgi.contrib.private import django as private
 
 logger = logging.getLogger("corgi.django")
 RECEIVE_S = 0.5  # how soon an idle thread notices a shutdown
@@ -117,12 +118,14 @@ class Worker:
             signals.task_started.send(sender, task_result=result)
             context = [base.TaskContext(task_result=result)] if task.takes_context else []
             value = normalize_json(task.call(*context, *result.args, **result.kwargs))
-            update(result, status=base.TaskResultStatus.SUCCESSFUL, finished_at=timezone.now(), _return_value=value)
+            update(result, status=base.TaskResultStatus.SUCCESSFUL, finished_at=timezone.now())
+            private.set_return_value(result, value)
             self._backend.save(record_of(result))
         except BaseException as error:  # noqa: BLE001 - the task's failure, even if it calls sys.exit()
             path, text = _described(error)
             result.errors.append(base.TaskError(exception_class_path=path, traceback=text))
-            update(result, status=base.TaskResultStatus.FAILED, finished_at=timezone.now(), _return_value=None)
+            update(result, status=base.TaskResultStatus.FAILED, finished_at=timezone.now())
+            private.set_return_value(result, None)
             self._backend.save(record_of(result))
             signals.task_finished.send_robust(sender, task_result=result)  # here, so that receivers see the exception
             return error

@@ -12,10 +12,11 @@ from litestar.di import NamedDependency
 from litestar.params import PathParameter, QueryParameter, SkipValidation
 
 from corgi import Corgi
+from corgi._internal import seconds_in
 from corgi.base.errors import CorgiError
 from corgi.gateway.context import Gateway
 from corgi.gateway.limits import PAGE_ITEMS_MAX
-from corgi.integration import NAME_MAX, seconds_in
+from corgi.integration import NAME_MAX
 
 T = TypeVar("T")
 DURATION_PATTERN = r"^(?:[0-9]{1,9}(?:\.[0-9]{1,9})?|(?:[0-9]{1,9}(?:\.[0-9]{1,9})?(?:ms|s|m|h|d)){1,5})$"

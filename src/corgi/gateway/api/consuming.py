@@ -15,6 +15,7 @@ from litestar.types import Scope
 from msgspec import Meta
 
 from corgi import CorgiError, Leased, Verdict
+from corgi._internal import LeaseTerms, Lender, open_lender
 from corgi.gateway.api.common import (
     DURATION_PATTERN,
     Client,
@@ -38,7 +39,7 @@ from corgi.gateway.messages import StoredMessage, to_json
 from corgi.gateway.problems import Problem, error_of, problem_of
 from corgi.gateway.responses import KEEP_ALIVE_S, Encoded, EventStream, event
 from corgi.gateway.streams import Stream
-from corgi.integration import ATTEMPTS_MAX, LeaseTerms, Lender, open_lender
+from corgi.integration import ATTEMPTS_MAX
 
 DELAY_S_MAX = 30 * 86_400
 LEASE_S_MIN = 0.1

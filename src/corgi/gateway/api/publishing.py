@@ -16,6 +16,7 @@ from litestar.types import Receive, Scope, Send
 from msgspec import Meta
 
 from corgi import Corgi, Receipt, Timer
+from corgi._internal import DECODER_LOCK
 from corgi.base.errors import CorgiError
 from corgi.gateway.api.common import Client, Duration, PartitionNumber, TopicPath, bytes_of, seconds_of
 from corgi.gateway.api.request_headers import kept_headers, traced
@@ -24,7 +25,6 @@ from corgi.gateway.context import gateway_of
 from corgi.gateway.limits import BATCH_MESSAGES_MAX
 from corgi.gateway.problems import Problem, problem_of
 from corgi.gateway.responses import Encoded, Handled, send_json
-from corgi.integration import DECODER_LOCK
 
 TASKS_AT_ONCE = 500  # messages with options that are published concurrently
 _ABSENT: Any = msgspec.UNSET  # a Raw field cannot be in a union, and null is a value

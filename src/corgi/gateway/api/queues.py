@@ -10,6 +10,7 @@ from litestar.params import JSONBody
 from msgspec import UNSET, Meta, UnsetType
 
 from corgi import QueueControls, QueueDescription, QueueStats
+from corgi._internal import HOT_MAX
 from corgi.base.queue_controls import CONCURRENCY_MAX
 from corgi.gateway.api.common import (
     After,
@@ -24,7 +25,6 @@ from corgi.gateway.api.common import (
     required_key,
 )
 from corgi.gateway.messages import StoredMessage, text_or_base64, to_json
-from corgi.integration import HOT_MAX
 
 _Concurrency = Annotated[int, Meta(ge=1, le=CONCURRENCY_MAX)]
 

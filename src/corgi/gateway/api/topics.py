@@ -11,9 +11,9 @@ from litestar.params import JSONBody
 from msgspec import Meta
 
 from corgi import GroupDescription, GroupSummary, Lateness, TopicDescription, TopicSettings
+from corgi._internal import as_datetime
 from corgi.base.errors import CorgiError
 from corgi.gateway.api.common import After, Client, GroupPath, Limit, Name, Offset, Page, TopicPath, page_of
-from corgi.integration import as_datetime
 
 Settings = dict[str, str | int | float | bool | None]
 _Partitions = Annotated[int, Meta(ge=1, lt=2**31)]

@@ -6,7 +6,7 @@ import re
 import time
 from urllib.parse import quote, urlencode
 
-from corgi.integration import as_datetime
+from corgi._internal import as_datetime
 
 MISSING = "–"
 _MEMBER_SUFFIX = re.compile(r"-[0-9a-f]{16}(?:-[0-9a-f]+)?(?=, |$)")

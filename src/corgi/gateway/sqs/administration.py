@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 from time import time
 from typing import Any
 
+from corgi._internal import count_messages
 from corgi.base.errors import CorgiError
 from corgi.base.limits import MIB
 from corgi.gateway.sqs import shapes
@@ -25,7 +26,7 @@ from corgi.gateway.sqs.queues import (
     find_queue,
 )
 from corgi.gateway.sqs.shapes import Result
-from corgi.integration import count_messages, purge_with_leases
+from corgi.integration import purge_with_leases
 
 LISTED_MAX = 1_000
 SETTINGS_MAX = 64  # in one request to a node

@@ -14,6 +14,7 @@ from typing import Any
 import msgspec
 from litestar.types import Scope
 
+from corgi._internal import DECODER_LOCK
 from corgi.base.errors import CorgiError
 from corgi.base.limits import KIB
 from corgi.gateway.bodies import decode_json, read_body
@@ -25,7 +26,6 @@ from corgi.gateway.sqs.errors import SqsError, invalid, missing, sqs_error
 from corgi.gateway.sqs.queues import Call
 from corgi.gateway.sqs.records import uuid_of
 from corgi.gateway.sqs.shapes import Result
-from corgi.integration import DECODER_LOCK
 
 THREAD_FROM_BYTES = 64 * KIB  # a larger form takes too long to parse in the event loop
 _TARGET, _TOKEN = b"x-amz-target", b"x-amz-security-token"

@@ -17,6 +17,7 @@ from typing import Any
 import msgspec
 
 from corgi import Corgi, Leased, Verdict
+from corgi._internal import count_messages
 from corgi.base import dead_letters
 from corgi.base.errors import CorgiError
 from corgi.base.origin_headers import DEDUP_ID
@@ -27,7 +28,7 @@ from corgi.gateway.sqs.errors import SqsError, invalid, within
 from corgi.gateway.sqs.queues import ATTRIBUTE, GROUP, Call, Queue, alter_queue, find_queue, name_in_arn
 from corgi.gateway.sqs.sending import Outgoing, publish_in_order
 from corgi.gateway.sqs.shapes import CancelMove, ListMoves, Result, StartMove
-from corgi.integration import PollTerms, count_messages, poll_leases
+from corgi.integration import PollTerms, poll_leases
 
 TASK, CANCELLED = ATTRIBUTE + "move.", ATTRIBUTE + "cancelled"
 TASKS_MAX = 10  # that a queue remembers

@@ -14,12 +14,12 @@ from typing import Any, NamedTuple
 from litestar.types import Scope
 
 from corgi import Corgi
+from corgi._internal import cached_settings
 from corgi.base.errors import CorgiError
 from corgi.base.limits import MIB
 from corgi.gateway.callers import Credentials
 from corgi.gateway.context import Gateway
 from corgi.gateway.sqs.errors import SqsError, missing
-from corgi.integration import cached_settings
 
 GROUP = "sqs"
 ACCOUNT = "000000000000"

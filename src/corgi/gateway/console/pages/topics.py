@@ -10,6 +10,7 @@ from functools import partial
 from typing import Any
 
 from corgi import Message, TopicDescription, TopicSettings
+from corgi._internal import as_datetime, seconds_in
 from corgi.base import dead_letters
 from corgi.base.errors import CorgiError
 from corgi.gateway.console.decoding import Search
@@ -17,7 +18,6 @@ from corgi.gateway.console.downloads import as_csv
 from corgi.gateway.console.formats import count, iso, message_url, url
 from corgi.gateway.console.monitor import TopicTotals
 from corgi.gateway.console.visit import Download, Redirect, Result, View, Visit, confirm, page
-from corgi.integration import as_datetime, seconds_in
 
 MESSAGES = 25  # per page
 CSV_MESSAGES_MAX, CSV_STEPS_MAX, CSV_STEP_MESSAGES = 10_000, 600, 500

@@ -1,0 +1,29 @@
+"""The client's internals that the gateway and the adapters use. This module is not a public API.
+
+``corgi.integration`` has deprecated aliases for some of these names, which must therefore keep working.
+"""
+
+from corgi.client.admin.queues import count_messages
+from corgi.client.arguments import as_datetime, between, seconds_in
+from corgi.client.consume.leases.lender import LeaseTerms, Lender
+from corgi.client.consume.leases.queue_client import QueueClients
+from corgi.client.consume.options import session_milliseconds
+from corgi.client.consume.timed import cached_settings, open_lender, settler_of
+from corgi.client.decoding import DECODER_LOCK
+from corgi.wire.queue_bounds import HOT_MAX
+
+__all__ = [
+    "DECODER_LOCK",
+    "HOT_MAX",
+    "LeaseTerms",
+    "Lender",
+    "QueueClients",
+    "as_datetime",
+    "between",
+    "cached_settings",
+    "count_messages",
+    "open_lender",
+    "seconds_in",
+    "session_milliseconds",
+    "settler_of",
+]

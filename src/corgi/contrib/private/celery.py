@@ -1,0 +1,108 @@
+"""The private attributes of Celery that the result backend and the worker use."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+import celery
+from celery.backends.base import KeyValueStoreBackend
+from celery.result import AsyncResult
+from celery.utils import log
+
+from corgi.contrib.private.checks import require
+
+_require = partial(require, "Celery", tested="5.5 to 5.7")
+
+
+# The result backend
+
+
+class Backend(KeyValueStoreBackend):  # type: ignore[misc]
+    """A key-value backend that checks Celery when it is created, and learns the state of each result that it stores."""
+
+    def __init__(self, app: Any, **options: Any) -> None:
+        super().__init__(app, **options)
+        _require(KeyValueStoreBackend, "_set_with_state", "_ensure_not_eager")
+        _require(AsyncResult("sample", backend=self, app=app), "_cache", "_maybe_set_cache")
+        _require(log, "_in_sighandler")
+
+    def _put_result(self, key: bytes, value: str | bytes, state: str) -> None:
+        raise NotImplementedError
+
+    def _set_with_state(self, key: bytes, value: str | bytes, state: str) -> None:
+        self._put_result(key, value, state)
+
+
+def warn_if_eager(backend: Backend) -> None:
+    """Give Celery's warning that `task_always_eager` stores no results."""
+    backend._ensure_not_eager()
+
+
+def has_cache(result: Any) -> bool:
+    """Return whether this is the result of a single task. A group has no cache."""
+    return hasattr(result, "_cache")
+
+
+def cached_outcome(result: Any) -> Any:
+    """Return a task's final state and value, or None if they have not been read."""
+    return result._cache
+
+
+def cache_outcome(result: Any, meta: Any) -> Any:
+    """Cache a task's state and value if they are final, and return them."""
+    return result._maybe_set_cache(meta)
+
+
+def in_signal_handler() -> bool:
+    return bool(log._in_sighandler)
+
+
+# The worker
+
+
+def check_worker(consumer: Any) -> None:
+    """Raise CorgiError "unsupported-version" if an attribute for the functions below is missing."""
+    from celery.worker.request import Request  # publishers do not need Celery's worker
+
+    _require(consumer, "_maximum_prefetch_restored")
+    _require(Request, "_on_ack", "_eta", "_context")
+    if celery.VERSION >= (5, 7):
+        _require(Request, "_retry_worker_lost", "_success_was_stored")
+
+
+def has_full_prefetch(consumer: Any) -> bool:
+    """Return False while the prefetch limit is still reduced after a reconnection."""
+    return bool(consumer._maximum_prefetch_restored)
+
+
+def set_callbacks(request: Any, on_ack: Callable[..., object], on_reject: Callable[..., object]) -> None:
+    request._on_ack = on_ack
+    request.on_reject = on_reject
+
+
+def clear_eta(request: Any) -> None:
+    request._eta = None
+
+
+def context_of(request: Any) -> Any:
+    """Return a request in the form that result backends take."""
+    return request._context
+
+
+def lost_process_hooks(base: Any) -> tuple[Callable[..., Any], ...]:
+    """Return methods for a subclass of `Request` that record Celery's decision about a task whose process has died.
+
+    They set `corgi_retried` and `corgi_succeeded`. Celery 5.5 has neither method.
+    """
+
+    def _retry_worker_lost(request: Any, *arguments: Any) -> Any:
+        request.corgi_retried = base._retry_worker_lost(request, *arguments)
+        return request.corgi_retried
+
+    def _success_was_stored(request: Any) -> Any:
+        request.corgi_succeeded = base._success_was_stored(request)
+        return request.corgi_succeeded
+
+    return _retry_worker_lost, _success_was_stored

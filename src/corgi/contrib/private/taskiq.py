@@ -1,0 +1,24 @@
+"""The size of a Taskiq worker's pool, which only the call stack and a private attribute of Python's executors give."""
+
+from __future__ import annotations
+
+import inspect
+from concurrent.futures import ThreadPoolExecutor
+
+from taskiq.receiver import Receiver
+
+from corgi.contrib.private.checks import require
+
+
+def check() -> None:
+    """Raise CorgiError "unsupported-version" if an attribute is missing."""
+    with ThreadPoolExecutor(1) as sample:  # it starts no thread
+        require("Python", sample, "_max_workers", tested="3.11 to 3.15")
+
+
+def pool_size() -> int:
+    """Return the size of the calling receiver's pool, or 0. Taskiq does not pass the receiver to middlewares."""
+    frame = inspect.currentframe()
+    while frame is not None and not isinstance(frame.f_locals.get("self"), Receiver):
+        frame = frame.f_back
+    return 0 if frame is None else int(getattr(frame.f_locals["self"].executor, "_max_workers", 0))
