@@ -40,7 +40,7 @@ def check_installation(site: str) -> bool:
     if client and full and client != full:
         raise ImportError(
             f"corgi-client {client} and corgi-mq {full} have overwritten each other's files in {site}. "
-            f"Run '{_UNINSTALL}', and install only one: corgi-mq contains the client."
+            f"Run '{_UNINSTALL}', then 'pip install .' in a checkout of Corgi: corgi-mq contains the client."
         )
     if client and not full:
         sys.meta_path.append(MissingServer)
@@ -51,7 +51,7 @@ def needs_server(name: str) -> ModuleNotFoundError:
     """Return the error for using ``name`` without the server."""
     return ModuleNotFoundError(
         f"{name} needs the Corgi server, and only corgi-client is installed. "
-        "Run 'pip uninstall corgi-client', and install corgi-mq, which contains the client.",
+        "Run 'pip uninstall corgi-client', then 'pip install .' in a checkout of Corgi: corgi-mq contains the client.",
         name=name,
     )
 

@@ -108,7 +108,7 @@ class BucketStore:
         try:
             from obstore.store import S3Store
         except ImportError:
-            hint = "install it with: pip install 'corgi-mq[s3]'"
+            hint = "in a checkout of Corgi, run: pip install '.[s3]'"
             raise CorgiError("invalid-argument", "s3:// locations need the obstore package", hint=hint) from None
         self.location = location
         bucket, _, prefix = location.removeprefix("s3://").partition("/")

@@ -37,7 +37,7 @@ class Decoder:
         """Raises CorgiError "invalid-argument" for a malformed URL, or if the libraries are not installed."""
         self._registry = Registry(url)
         if not all(map(find_spec, ("fastavro", "google"))) or not find_spec("google.protobuf"):
-            hint = "install them with: pip install 'corgi-mq[schemas]'"
+            hint = "in a checkout of Corgi, run: pip install '.[schemas]'"
             raise CorgiError(
                 "invalid-argument", "a schema registry needs the packages fastavro and protobuf", hint=hint
             )

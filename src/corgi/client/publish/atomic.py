@@ -122,7 +122,7 @@ class Atomic:
         time_ms = int(self._blocks.wall() * 1000) if timestamp is None else milliseconds(timestamp)
         self._bytes += len(raw_key or b"") + len(raw_value or b"") + 64
         if self._bytes > ATOMIC_BYTES_MAX:
-            raise CorgiError("record-too-large", f"one transaction has at limit {ATOMIC_BYTES_MAX} bytes")
+            raise CorgiError("record-too-large", f"a transaction can have at most {ATOMIC_BYTES_MAX} bytes")
         if partition is not None and (type(partition) is not int or partition < 0):
             raise CorgiError("invalid-argument", f"partition must be a non-negative integer, not {partition!r}")
         fields = with_current_trace([] if headers is None else header_list(headers)) or []
@@ -214,11 +214,11 @@ class AtomicBlocks:
         given: object = name
         if not isinstance(given, str) or len(name) > NAME_MAX:
             raise CorgiError(
-                "invalid-argument", f"a transactional name has at limit {NAME_MAX} characters, not {name!r}"
+                "invalid-argument", f"a transactional name has at most {NAME_MAX} characters, not {name!r}"
             )
         timeout_s = seconds(timeout, "timeout")
         if timeout_s > LIFE_S_MAX:
-            raise CorgiError("invalid-argument", f"a transaction takes at limit {LIFE_S_MAX:.0f} s")
+            raise CorgiError("invalid-argument", f"timeout must be at most {LIFE_S_MAX:.0f} s, not {timeout!r}")
         return Atomic(self, name, timeout_s)
 
     async def commit(
