@@ -1,15 +1,15 @@
-"""Runs the commands of the performance page, and replaces their output there.
+"""Runs the commands of the performance page, and replaces their tables there.
 
-    python benchmarks/page.py --old OLD_WHEEL     every command
-    python benchmarks/page.py sqs mirror          the commands that contain one of these words
+    python benchmarks/page.py                every command
+    python benchmarks/page.py sqs mirror     the commands that contain one of these words
 
-A command is the first line of a text block, after "$ ". The comparison with other brokers is written by peers.py.
+A section starts with BEGIN and a shell block with its command, which must print Markdown. The comparison with other
+brokers is written by peers.py.
 """
 
 from __future__ import annotations
 
 import argparse
-import os
 import re
 import shlex
 import subprocess
@@ -19,35 +19,32 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[1]
 PAGE = ROOT / "docs" / "reference" / "performance.md"
-BLOCK = re.compile(r"^```text\n\$ ([^\n]+)\n.*?^```$", re.MULTILINE | re.DOTALL)
-OLD = "OLD_WHEEL"
+BEGIN, END = "<!-- figures of this command -->", "<!-- end of the figures -->"
+BLOCK = re.compile(rf"^{BEGIN}\n```sh\n([^\n]+)\n```\n.*?^{END}$", re.MULTILINE | re.DOTALL)
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("words", nargs="*")
-    parser.add_argument("--old", type=Path, help="the wheel of the previous release")
     options = parser.parse_args()
     commands = BLOCK.findall(PAGE.read_text(encoding="utf-8"))
     commands = [one for one in commands if any(word in one for word in options.words or [""])]
     if not commands:
         parser.error(f"no command contains {' or '.join(options.words)}")
-    if options.old is None and any(OLD in one for one in commands):
-        parser.error("some of the commands need --old")
-    failed = update(PAGE, commands, options.old and options.old.resolve())
+    failed = update(PAGE, commands)
     for command in failed:
         print(f"failed, so its figures are unchanged: {command}", file=sys.stderr)
     return int(bool(failed))
 
 
-def update(page: Path, commands: Sequence[str], old: Path | None) -> list[str]:
+def update(page: Path, commands: Sequence[str]) -> list[str]:
     """Run the commands, and save the page after each. Return those that failed."""
-    replaced = {"python": [sys.executable], "corgi": [sys.executable, "-m", "corgi"], OLD: [str(old)]}
-    environment, failed = {**os.environ, "COLUMNS": "120"}, []
+    replaced = {"python": [sys.executable], "corgi": [sys.executable, "-m", "corgi"]}
+    failed = []
     for command in commands:
         print(f"$ {command}", flush=True)
         words = [part for word in shlex.split(command) for part in replaced.get(word, [word])]
-        result = subprocess.run(words, cwd=ROOT, env=environment, stdout=subprocess.PIPE, text=True, check=False)
+        result = subprocess.run(words, cwd=ROOT, stdout=subprocess.PIPE, text=True, check=False)
         print(result.stdout, flush=True)
         if result.returncode:
             failed.append(command)
@@ -57,8 +54,7 @@ def update(page: Path, commands: Sequence[str], old: Path | None) -> list[str]:
 
 
 def with_output(text: str, command: str, output: str) -> str:
-    lines = [line.rstrip() for line in output.splitlines() if line.strip()]
-    block = "\n".join(["```text", f"$ {command}", *lines, "```"])
+    block = f"{BEGIN}\n```sh\n{command}\n```\n\n{output.strip()}\n\n{END}"
     return BLOCK.sub(lambda found: block if found[1] == command else found[0], text)
 
 

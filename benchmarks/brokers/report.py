@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 from corgi.bench.chart import Chart, draw
 
 Document = Mapping[str, Any]
+Pairs = Mapping[str, tuple[str, str]]  # by column, the names of the numerator and the denominator
 BEGIN, END = "<!-- figures of benchmarks/peers.py -->", "<!-- end of the figures -->"
 CORGI, SAME_CLIENT, KAFKA = "Corgi", "Corgi, librdkafka", "Kafka"
 NOTHING = "–"
@@ -70,32 +71,38 @@ def figures_table(document: Document) -> str:
     return aligned(rows)
 
 
-def peers_table(document: Document, figures: Sequence[Figure] = FIGURES) -> str:
+def peers_table(document: Document) -> str:
     """Return Corgi's ratios to the other brokers. Against Kafka both sides use librdkafka, except for jobs."""
+    return _ratios_table(document, "Corgi ÷ other broker", _peer_pairs(document))
+
+
+def _peer_pairs(document: Document) -> Pairs:
     others = [peer["name"] for peer in _brokers(document) if peer["name"] not in (CORGI, SAME_CLIENT)]
-    pairs = {name: (SAME_CLIENT if name == KAFKA else CORGI, name) for name in others}
-    return _ratios_table(document, "Corgi ÷ other broker", pairs, figures)
+    return {name: (SAME_CLIENT if name == KAFKA else CORGI, name) for name in others}
 
 
 def options_table(document: Document) -> str:
     """Return the ratios of Corgi's options to its defaults."""
     pairs = {peer["name"]: (peer["name"], CORGI) for peer in document["peers"] if peer["variant"]}
-    return _ratios_table(document, "Corgi with an option ÷ without", pairs, FIGURES)
+    return _ratios_table(document, "Corgi with an option ÷ without", pairs)
 
 
-def _ratios_table(
-    document: Document, corner: str, pairs: Mapping[str, tuple[str, str]], figures: Sequence[Figure]
-) -> str:
-    """Return a table with a column per (numerator, denominator), or "" if nothing can be compared."""
+def _ratios_table(document: Document, corner: str, pairs: Pairs) -> str:
+    """Return a table with a column per pair, or "" if nothing can be compared."""
+    rows = _ratio_rows(document, pairs, FIGURES)
+    return aligned([[corner, "Better", *pairs], *rows]) if rows else ""
+
+
+def _ratio_rows(document: Document, pairs: Pairs, figures: Sequence[Figure]) -> list[list[str]]:
     runs = {peer["name"]: peer["runs"] for peer in document["peers"]}
     if SAME_CLIENT in runs:
         runs[SAME_CLIENT] = {key: one for key, one in runs.get(CORGI, {}).items() if "job" in key} | runs[SAME_CLIENT]
-    rows = [[corner, "Better", *pairs]]
+    rows = []
     for figure in figures:
         cells = [ratio(*(runs.get(name, {}).get(figure.key, ()) for name in pair)) for pair in pairs.values()]
         if set(cells) - {NOTHING}:
             rows.append([figure.title, "higher" if figure.higher else "lower", *cells])
-    return aligned(rows) if len(rows) > 1 else ""
+    return rows
 
 
 def ratio(ours: Sequence[float | None], theirs: Sequence[float | None]) -> str:
@@ -187,17 +194,26 @@ def chart(document: Document) -> str:
 
 
 def headline(document: Document) -> list[str]:
-    """Return the paragraphs for the README."""
-    return [peers_table(document, [figure for figure in FIGURES if figure.headline])]
+    """Return the README's table: Corgi's own figures, and its ratios to the other brokers."""
+    figures = {figure.title: figure for figure in FIGURES if figure.headline}
+    runs = next((peer["runs"] for peer in document["peers"] if peer["name"] == CORGI), {})
+    pairs = _peer_pairs(document)
+    rows = [["", CORGI, "Better", *(f"÷ {name}" for name in pairs)]]
+    for title, *cells in _ratio_rows(document, pairs, list(figures.values())):
+        value = _value(figures[title], runs)
+        absolute = NOTHING if value is None else f"{shown(value)} {figures[title].unit}"
+        without_ranges = [cell.partition(" (")[0] for cell in cells]
+        rows.append([title, absolute, *without_ranges])
+    return [aligned(rows)]
 
 
 def comparison(document: Document, picture: str) -> list[str]:
     """Return the paragraphs for the performance page."""
     return [
         method(document),
+        figures_table(document),
         peers_table(document),
         options_table(document),
-        figures_table(document),
         f"![Messages of 1 KiB per second]({picture})",
         meanings_table(document),
         *(f"Left out: {name}, {why}." for name, why in document["left_out"].items()),

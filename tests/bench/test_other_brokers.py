@@ -9,7 +9,17 @@ from typing import Any
 import pytest
 from benchmarks.brokers.cluster import Cluster
 from benchmarks.brokers.packages import Packages
-from benchmarks.brokers.report import BEGIN, END, aligned, figures_table, options_table, peers_table, ratio, shown
+from benchmarks.brokers.report import (
+    BEGIN,
+    END,
+    aligned,
+    figures_table,
+    headline,
+    options_table,
+    peers_table,
+    ratio,
+    shown,
+)
 from benchmarks.brokers.servers.kafka import Kafka
 from benchmarks.brokers.servers.nats import Nats
 from benchmarks.brokers.servers.rabbitmq import RabbitMQ
@@ -86,6 +96,13 @@ def test_kafka_is_compared_through_the_same_client_and_options_with_the_sdk(docu
     assert "TLS" not in figures_table(document)
 
 
+def test_headline_has_absolute_figures_beside_the_ratios(document: dict[str, Any]) -> None:
+    document["peers"][1]["runs"]["published_1024"] = [200_000, 100_000]
+    lines = cells(*headline(document))
+    assert lines[""] == ["Corgi", "Better", "÷ Other"]
+    assert lines["Publish rate, 1 KiB"] == ["90,000 messages/s", "higher", "0.70"]
+
+
 def test_one_run_replaces_the_figures_in_both_documents_and_nothing_else(
     document: dict[str, Any], tmp_path: Path
 ) -> None:
@@ -98,7 +115,7 @@ def test_one_run_replaces_the_figures_in_both_documents_and_nothing_else(
     write(tmp_path, document)
     assert (tmp_path / PAGE).read_text() == first.replace("2026-01-02", "2027-03-04")
     assert "2027-03-04" in (tmp_path / PAGE).with_suffix(".svg").read_text()
-    assert readme.read_text() == f"Before.\n\n{BEGIN}\n\n{peers_table(document)}\n\n{END}\n\nAfter.\n"
+    assert readme.read_text() == f"Before.\n\n{BEGIN}\n\n{headline(document)[0]}\n\n{END}\n\nAfter.\n"
 
 
 @pytest.mark.parametrize(
