@@ -1,6 +1,7 @@
 """Celery with Corgi as its broker and result backend. Start `corgi dev`, then run this file.
 
-It starts a worker for itself, as `celery -A celery_app worker` would. It needs `corgi-mq[celery]`.
+It starts a worker for itself, as `celery -A celery_app worker` would.
+Install its requirements in the checkout: pip install ".[celery]"
 """
 
 import subprocess

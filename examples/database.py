@@ -1,6 +1,7 @@
 """Consume into your own database exactly once: python examples/database.py URL [HOST:PORT,…]
 
-URL is a SQLAlchemy URL, for example sqlite:///stock.sqlite. Requires: pip install "corgi-mq[sqlalchemy]"
+URL is a SQLAlchemy URL, for example sqlite:///stock.sqlite.
+Install its requirements in the checkout: pip install ".[sqlalchemy]"
 """
 
 import asyncio

@@ -45,7 +45,7 @@ async def main(servers: str) -> None:
             backoff="10ms",
             stop=everything,
         )
-        print(f"{statistics.handled} delivered, {statistics.dead} dead, {statistics.failed} tries failed")
+        print(f"{statistics.handled} delivered, {statistics.dead} dead, {statistics.failed} attempts failed")
         async for dead in mq.replay("parcels.dead.couriers"):
             print(f"{dead.value!r}: {dead.header('corgi-error')!r}")
 

@@ -40,7 +40,7 @@ async def main(servers: str) -> None:
         await mq.publish("inbox", "Ben: hello?", key="fan-17")
         await waiting
 
-        longest = await mq.queues.list("inbox", group="app", most=1)
+        longest = await mq.queues.list("inbox", group="app", limit=1)
         print(f"{longest.total} people have something to read")
 
 

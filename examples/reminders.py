@@ -17,8 +17,8 @@ async def main(servers: str) -> None:
         await mq.topics.create("lapsed", exist_ok=True)
 
         timers: dict[str, str] = {}  # a real shop stores the timer ids with its orders
-        for order in ("order-1", "order-2", "order-3"):
-            timer = await mq.publish("lapsed", order, key=order, delay="1s")  # a real shop might use "30m"
+        for order, time_to_pay in {"order-1": "1s", "order-2": "30m", "order-3": "1s"}.items():
+            timer = await mq.publish("lapsed", order, key=order, delay=time_to_pay)
             timers[order] = timer.id
 
         await mq.timers.cancel(timers["order-2"])

@@ -14,8 +14,9 @@ import tarfile
 import tomllib
 import venv
 import zipfile
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from importlib import metadata
+from importlib.util import cache_from_source
 from pathlib import Path
 from typing import Any
 
@@ -24,26 +25,25 @@ from packaging.requirements import Requirement
 
 import corgi
 from corgi._installation import SERVER_PACKAGES
-from corgi.client.blocking.loop_thread import LoopThread
-from corgi.testing.embedded import Broker
+from waiting import PATIENCE_S
 
 ROOT = Path(__file__).resolve().parent.parent
 CLIENT = Path("packaging", "corgi-client")
 SOURCE = ROOT / "src" / "corgi"
 DEPENDENCY_BYTES_MAX = 15_000_000
 
-USE_CLIENT = """
+USE_CLIENT = f"""
 import importlib, pkgutil, sys
 import corgi, corgi.client
 from corgi import *
 for module in pkgutil.walk_packages(corgi.client.__path__, "corgi.client."):
     importlib.import_module(module.name)
-with corgi.connect_sync(sys.argv[1], compression="zstd") as mq:
+with corgi.connect_sync(sys.argv[1], compression="zstd", request_timeout={PATIENCE_S}) as mq:
     topic = mq.topics.create(sys.argv[2], queues=True).name
     mq.publish(topic, b"job" * 100, key="k")
     mq.schedules.put("nightly", topic, b"", cron="0 3 * * *", key="k", zone="Europe/Oslo")
     with mq.receiver(topic, group="g") as receiver:
-        [message] = receiver.receive(timeout="10s")
+        [message] = receiver.receive(timeout={PATIENCE_S})
         message.ack().result()
     assert message.value == b"job" * 100 and mq.trace(topic, key="k")
 """
@@ -91,6 +91,18 @@ def closure(requirements: Iterable[str]) -> dict[str, metadata.Distribution]:
     return found
 
 
+def reuse_bytecode(package: Path) -> None:
+    """Copy the checkout's bytecode for each identical module. Compiling would take most of a test's time."""
+    for module in list(package.rglob("*.py")):
+        original = SOURCE / module.relative_to(package)
+        cached = Path(cache_from_source(original))
+        if cached.exists() and original.read_bytes() == module.read_bytes():
+            shutil.copystat(original, module)  # the bytecode is valid for that modification time
+            copy = Path(cache_from_source(module))
+            copy.parent.mkdir(parents=True, exist_ok=True)
+            shutil.copyfile(cached, copy)
+
+
 class Site:
     """A folder of unpacked wheels. Its programs see nothing else but the standard library."""
 
@@ -99,6 +111,8 @@ class Site:
         for wheel in wheels:
             with zipfile.ZipFile(wheel) as archive:
                 archive.extractall(folder)
+        if requirements:
+            reuse_bytecode(folder / "corgi")
         for one in closure(requirements).values():
             for name in {file.parts[0] for file in one.files or ()} - {"..", "__pycache__"}:
                 if not (folder / name).exists():
@@ -125,17 +139,6 @@ def full_wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
 @pytest.fixture(scope="module")
 def client_site(client_wheel: Path, tmp_path_factory: pytest.TempPathFactory) -> Site:
     return Site(tmp_path_factory.mktemp("site"), client_wheel, requirements=project(CLIENT)["project"]["dependencies"])
-
-
-@pytest.fixture
-def servers() -> Iterator[str]:
-    thread, broker = LoopThread(), Broker()
-    try:
-        thread.call(broker.start)
-        yield broker.servers
-        thread.call(broker.stop)
-    finally:
-        thread.close()
 
 
 # Metadata
@@ -196,8 +199,8 @@ def test_client_sdist_builds_the_same_wheel(client_wheel: Path, tmp_path: Path) 
 
 
 @pytest.mark.long
-def test_client_wheel_publishes_and_consumes(client_site: Site, servers: str) -> None:
-    client_site.check(USE_CLIENT, servers, "jobs")
+def test_client_wheel_publishes_and_consumes(client_site: Site, corgi_embedded) -> None:
+    client_site.check(USE_CLIENT, corgi_embedded.servers, "jobs")
 
 
 @pytest.mark.long
@@ -226,7 +229,7 @@ def test_client_wheel_has_the_adapters(client_wheel: Path, tmp_path: Path) -> No
 def test_client_wheel_explains_the_missing_server(client_site: Site, arguments: tuple[str, ...], name: str) -> None:
     last = client_site.python(*arguments).stderr.splitlines()[-1]
     assert last.startswith(f"ModuleNotFoundError: {name} needs the Corgi server")
-    assert "install corgi-mq" in last
+    assert "'pip install .' in a checkout" in last
 
 
 @pytest.mark.long
@@ -250,12 +253,7 @@ def test_both_installed_must_have_one_version(client_wheel: Path, full_wheel: Pa
 @pytest.fixture(scope="module")
 def git_url(tmp_path_factory: pytest.TempPathFactory) -> str:
     """The URL of a repository with the working tree's sources, which need not be committed yet."""
-    if shutil.which("git") is None:
-        pytest.skip("needs git")
     folder = tmp_path_factory.mktemp("repository")
-    probe = ("download", "--no-deps", "--no-cache-dir", "--retries=0", "--timeout=5", "cronsim")
-    if run(sys.executable, "-m", "pip", *probe, cwd=tmp_path_factory.mktemp("probe")).returncode:
-        pytest.skip("needs pip and a package index")
     for name in ("src", "packaging"):
         shutil.copytree(ROOT / name, folder / name, ignore=shutil.ignore_patterns("__pycache__"))
     for name in ("pyproject.toml", "README.md", "LICENSE", ".gitignore"):
@@ -266,13 +264,13 @@ def git_url(tmp_path_factory: pytest.TempPathFactory) -> str:
     return f"git+file://localhost{folder}"  # pip 23 needs the host in "NAME @ URL"
 
 
-@pytest.mark.long
-def test_pip_installs_both_from_a_git_url(git_url: str, servers: str, tmp_path: Path) -> None:
+@pytest.mark.integration("git", "package-index")
+def test_pip_installs_both_from_a_git_url(git_url: str, corgi_embedded, tmp_path: Path) -> None:
     """The client gets its dependencies from the index. Those of the server are too large, and are linked."""
     venv.create(tmp_path / "venv", symlinks=True)
     python, pip = tmp_path / "venv" / "bin" / "python", (sys.executable, "-m", "pip")
     succeed(*pip, "--python", python, "install", "--no-compile", f"corgi-client @ {git_url}#subdirectory={CLIENT}")
-    succeed(python, "-c", USE_CLIENT, servers, "jobs", cwd=tmp_path)
+    succeed(python, "-c", USE_CLIENT, corgi_embedded.servers, "jobs", cwd=tmp_path)
     assert not (tmp_path / "venv" / "bin" / "corgi").exists()
 
     site = tmp_path / "site"

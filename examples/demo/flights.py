@@ -15,13 +15,14 @@ import tempfile
 from pathlib import Path
 
 import uvloop
+from demo_cluster import DemoCluster
 from journey import PARTITIONS, Journey, Plan, travel
 from rich.console import Console
 from rich.panel import Panel
 from rich.table import Table
 
 from corgi import CorgiError
-from corgi.server.local import LocalCluster, LocalOptions
+from corgi.server.local import LocalOptions
 
 NODES = 3
 
@@ -58,7 +59,7 @@ def run(plan: Plan, console: Console) -> Journey:
     """Run the demo on a temporary cluster."""
     with (
         tempfile.TemporaryDirectory(prefix="corgi-demo-") as folder,
-        LocalCluster(LocalOptions(folder=Path(folder), nodes=NODES)) as cluster,
+        DemoCluster(LocalOptions(folder=Path(folder), nodes=NODES)) as cluster,
         asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner,
     ):
         return runner.run(travel(cluster, plan, console))

@@ -21,6 +21,8 @@ from contextlib import closing, suppress
 from pathlib import Path
 
 import uvloop
+from demo_client import TIMEOUT_S, connect
+from demo_cluster import DemoCluster
 from job_audit import DiskUsage, Job, Position, Run
 from job_worker import FAILED, GROUP, TOPIC, Attempt
 from journey import Flight, read_flights
@@ -30,7 +32,7 @@ from rich.table import Table
 
 import corgi
 from corgi.bench.failover import busiest_leader
-from corgi.server.local import LocalCluster, LocalOptions
+from corgi.server.local import LocalOptions
 
 PARTITIONS = 4
 WORKERS = 2
@@ -39,7 +41,7 @@ NODE_PROGRAM = ("corgi.chaos.node_process",)
 PUBLISH_CHUNK_BYTES = 1_000_000
 TRACES_AT_ONCE = 64
 POLL_S = 0.02
-STALL_S = 60.0  # without progress, after which the demo verifies what it has
+DISK_POLL_S = 0.25
 MEGABYTE = 1_000_000
 
 
@@ -58,9 +60,7 @@ def main() -> int:
     try:
         with (
             tempfile.TemporaryDirectory(prefix="corgi-demo-") as folder,
-            LocalCluster(
-                LocalOptions(folder=Path(folder, "nodes"), groups=PARTITIONS, program=NODE_PROGRAM)
-            ) as cluster,
+            DemoCluster(LocalOptions(folder=Path(folder, "nodes"), groups=PARTITIONS, program=NODE_PROGRAM)) as cluster,
             closing(Workers(cluster.native, Path(folder))) as workers,
             asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner,
         ):
@@ -112,7 +112,7 @@ class Workers:
         """Stop the workers gracefully, by closing their standard input."""
         for process in self.processes:
             try:
-                process.communicate(timeout=STALL_S)
+                process.communicate(timeout=TIMEOUT_S)
             except subprocess.TimeoutExpired:
                 process.kill()
                 process.wait()
@@ -121,7 +121,7 @@ class Workers:
 class Demo:
     """The steps of the demo, on a running cluster."""
 
-    def __init__(self, cluster: LocalCluster, workers: Workers, folder: Path, console: Console) -> None:
+    def __init__(self, cluster: DemoCluster, workers: Workers, folder: Path, console: Console) -> None:
         self._cluster = cluster
         self._workers = workers
         self._folder = folder
@@ -130,19 +130,20 @@ class Demo:
 
     async def run(self, flights: list[Flight], job_bytes: int) -> Run:
         run = self._run
-        async with corgi.connect(self._cluster.native) as mq:
+        async with connect(self._cluster.native) as mq:
             await mq.topics.create(TOPIC, partitions=PARTITIONS, queues=True, cleanup="settled", cleanup_groups=[GROUP])
             empty = self._disk_usage()
             await self._publish(mq, flights, job_bytes)
             peak = self._disk_usage()
             self._console.print(f"  published; the nodes use {peak / MEGABYTE:.0f} MB of disk")
             await self._work(mq)
-            await wait_until(lambda: DiskUsage(empty, peak, self._disk_usage()).reclaimed, self._disk_usage)
+            run.disk = await self._wait_for_disk_space(empty, peak)
             self._workers.poll()
             await self._read_dead_letters(mq)
             self._console.print("  reading the trace of every flight")
             await self._read_traces(mq)
-            run.disk = DiskUsage(empty, peak, self._disk_usage())
+            if run.disk.reclaimed:  # more segments have been deleted since
+                run.disk = await self._wait_for_disk_space(empty, peak)
         return run
 
     async def _publish(self, mq: corgi.Corgi, flights: list[Flight], job_bytes: int) -> None:
@@ -181,7 +182,7 @@ class Demo:
 
         await wait_until(lambda: workers.poll() >= total, workers.poll)
         with suppress(TimeoutError):
-            async with asyncio.timeout(STALL_S):
+            async with asyncio.timeout(TIMEOUT_S):
                 while (await mq.queues.list(TOPIC, group=GROUP)).total:  # noqa: ASYNC110 - the cluster has to be polled
                     await asyncio.sleep(POLL_S)
         run.seconds = time.monotonic() - began
@@ -203,6 +204,15 @@ class Demo:
         remaining = iter(self._run.jobs)
         await asyncio.gather(*[read(remaining) for _ in range(TRACES_AT_ONCE)])
 
+    async def _wait_for_disk_space(self, empty: int, peak: int) -> DiskUsage:
+        """Return the disk usage once the backlog's space is free, or after TIMEOUT_S."""
+        deadline = time.monotonic() + TIMEOUT_S
+        while True:
+            usage = DiskUsage(empty, peak, self._disk_usage())
+            if usage.reclaimed or time.monotonic() > deadline:
+                return usage
+            await asyncio.sleep(DISK_POLL_S)
+
     def _disk_usage(self) -> int:
         total = 0
         for path in self._folder.rglob("*"):
@@ -212,13 +222,13 @@ class Demo:
 
 
 async def wait_until(done: Callable[[], bool], progress: Callable[[], int]) -> None:
-    """Poll until ``done``, or until ``progress`` has returned no new value for STALL_S."""
+    """Poll until ``done``, or until ``progress`` has returned no new value for TIMEOUT_S."""
     seen: set[int] = set()
     deadline = float("inf")
     while not done() and time.monotonic() < deadline:
         if (value := progress()) not in seen:
             seen.add(value)
-            deadline = time.monotonic() + STALL_S
+            deadline = time.monotonic() + TIMEOUT_S
         await asyncio.sleep(POLL_S)
 
 

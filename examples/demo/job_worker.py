@@ -13,6 +13,8 @@ import zlib
 from pathlib import Path
 from typing import BinaryIO, NamedTuple
 
+from demo_client import connect
+
 import corgi
 
 TOPIC = "flight-jobs"
@@ -58,7 +60,7 @@ async def work(servers: str, log: BinaryIO) -> None:
     stop, loop = asyncio.Event(), asyncio.get_running_loop()
     loop.add_signal_handler(signal.SIGTERM, stop.set)
     loop.add_reader(sys.stdin, stop.set)
-    async with corgi.connect(servers) as mq:
+    async with connect(servers) as mq:
         await mq.run(
             handle,
             TOPIC,

@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from demo_client import TIMEOUT_S, connect
 from rich.console import Console
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeElapsedColumn
 
@@ -25,8 +26,8 @@ DATA = Path(__file__).resolve().parent.parent / "data" / "flights-2013-01.csv.gz
 TOPIC = "flights"
 PARTITIONS = 8
 KILL_AT, RESTART_AT = 0.5, 0.75  # shares of the publishing time
+HOLD_AT = 0.7  # later flights wait for the kill, in case a slow machine delays it
 WARM_S = 0.5  # earlier gaps measure startup rather than steady operation
-DRAIN_S = 60.0  # for pending messages after publishing should have ended
 UNJUDGED = Verdict(0, 0, 0, 0)
 
 Flight = tuple[bytes, bytes]  # the aircraft, and the flight's unique line in the data file
@@ -50,6 +51,7 @@ class Journey:
     ended: float = 0.0
     killed: float = float("inf")
     restarted: float = float("inf")
+    after_kill: asyncio.Event = field(default_factory=asyncio.Event)
     victim: int = 0
     groups: set[int] = field(default_factory=set)
     due: dict[bytes, float] = field(default_factory=dict)
@@ -141,11 +143,11 @@ async def travel(cluster: LocalCluster, plan: Plan, console: Console) -> Journey
         TextColumn("{task.fields[note]}"),
     )
     with Progress(*columns, console=console) as progress:
-        async with corgi.connect(cluster.native) as mq, corgi.connect(cluster.native) as reader:
+        async with connect(cluster.native) as mq, connect(cluster.native) as reader:
             await mq.topics.create(TOPIC, partitions=PARTITIONS)
             watch = asyncio.create_task(_watch(journey, progress))
             try:
-                async with asyncio.timeout(plan.seconds + DRAIN_S), asyncio.TaskGroup() as tasks:
+                async with asyncio.timeout(plan.seconds + TIMEOUT_S), asyncio.TaskGroup() as tasks:
                     tasks.create_task(_consume(reader, journey, len(flights)))
                     tasks.create_task(_publish(mq, journey, plan))
                     if plan.kill:
@@ -165,6 +167,8 @@ async def _publish(mq: corgi.Corgi, journey: Journey, plan: Plan) -> None:
     journey.began = time.monotonic()
     async with asyncio.TaskGroup() as tasks:
         async for number, due in schedule(count / plan.seconds, count, start_s=journey.began):
+            if plan.kill and number >= count * HOLD_AT:
+                await journey.after_kill.wait()
             aircraft, line = journey.flights[number]
             journey.due[line] = due
             pending = mq.publish_nowait(TOPIC, line, key=aircraft)
@@ -206,6 +210,7 @@ async def _kill(mq: corgi.Corgi, journey: Journey, cluster: LocalCluster, plan: 
     await asyncio.sleep(plan.seconds * KILL_AT)
     journey.victim, journey.groups = busiest_leader(await mq.topics.describe(TOPIC))
     journey.killed = await asyncio.to_thread(cluster.kill, journey.victim)
+    journey.after_kill.set()
     progress.console.print(f"  kill -9 node {journey.victim}, which led {len(journey.groups)} of the topic's groups")
     await asyncio.sleep(plan.seconds * (RESTART_AT - KILL_AT))
     journey.restarted = time.monotonic()
@@ -215,9 +220,9 @@ async def _kill(mq: corgi.Corgi, journey: Journey, cluster: LocalCluster, plan: 
 
 async def _read_again(native: str, journey: Journey) -> None:
     """Read the whole topic again on a new connection."""
-    async with corgi.connect(native) as mq:
+    async with connect(native) as mq:
         ends = {partition: end for partition, end in (await mq.topics.offsets(TOPIC, "latest")).items() if end}
-        async with asyncio.timeout(DRAIN_S), mq.subscribe(TOPIC, start="earliest") as subscription:
+        async with asyncio.timeout(TIMEOUT_S), mq.subscribe(TOPIC, start="earliest") as subscription:
             async for batch in subscription.batches():
                 journey.reread.extend((message.key or b"", message.value or b"") for message in batch)
                 if batch[-1].offset + 1 >= ends.get(batch[-1].partition, 0):

@@ -22,6 +22,7 @@ import ast
 import asyncio
 import inspect
 import re
+import runpy
 import shlex
 import sys
 from collections.abc import AsyncIterator
@@ -34,6 +35,7 @@ import corgi
 from corgi.auth.security import Security
 from corgi.client.blocking.loop_thread import LoopThread
 from corgi.testing.embedded import Broker
+from waiting import PATIENCE_S
 
 pytestmark = pytest.mark.long
 
@@ -45,6 +47,8 @@ PRINTS = re.compile(r"<!-- prints: (.*?) -->")
 DEFAULT_CONNECT = re.compile(r"\b(connect|connect_sync)\(\)")
 NAME = re.compile(r'"([A-Za-z][\w.-]*)"')
 FRAMEWORKS = {"celery", "django", "dramatiq", "taskiq"}  # their topics start with their name
+OWN_PROCESS = {*FRAMEWORKS, "faststream"}  # their programs change global state
+TIMEOUT = re.compile(r'\b((?:publish_)?timeout)=(?:"\d+s"|\d+\b)')
 ADMINISTRATION = {"ListNodes", "AlterTopic", "DeleteTopic", "DeleteRecords", "DeleteGroup", "ListDenials"}
 
 
@@ -65,6 +69,7 @@ async def broker() -> AsyncIterator[Broker]:
 def retarget(code: str, broker: Broker, login: str = "") -> str:
     """Replace the addresses of ``corgi dev`` with those of the test's broker. ``login`` is USER:PASSWORD@ or empty."""
     code = DEFAULT_CONNECT.sub(rf"\1({f'corgi://{login}{broker.servers}'!r})", code)
+    code = TIMEOUT.sub(rf"\1={PATIENCE_S}", code)
     servers = r"(corgi://)?127\.0\.0\.1:745\d(,127\.0\.0\.1:745\d)*"
     code = re.sub(servers, lambda found: f"{'corgi://' if login or found[1] else ''}{login}{broker.servers}", code)
     return re.sub(r"(127\.0\.0\.1|localhost):9092", broker.kafka_servers, code)
@@ -85,7 +90,7 @@ async def run_file(path: Path, *arguments: str) -> str:
         sys.executable, path, *arguments, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE
     )
     try:
-        async with asyncio.timeout(50):
+        async with asyncio.timeout(PATIENCE_S):
             output, errors = await process.communicate()
     finally:
         if process.returncode is None:
@@ -97,9 +102,7 @@ async def run_file(path: Path, *arguments: str) -> str:
 
 
 @pytest.mark.parametrize("page", GUIDES, ids=lambda page: page.stem)
-async def test_the_code_of_a_guide_runs(
-    page: Path, broker: Broker, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
+async def test_the_code_of_a_guide_runs(page, broker, tmp_path, monkeypatch, capsys, caplog) -> None:
     text = page.read_text(encoding="utf-8")
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("CORGI_CLUSTER", broker.servers)
@@ -113,7 +116,11 @@ async def test_the_code_of_a_guide_runs(
     login = await add_user(broker, page, python)
     monkeypatch.setenv("CORGI_CLUSTER", f"corgi://{login}{broker.servers}")
     program.write_text(retarget(first["code"], broker, login), encoding="utf-8")
-    output += await run_file(program)
+    if page.stem in OWN_PROCESS:
+        output += await run_file(program)
+    else:  # the first run has shown that it works in a new interpreter
+        await asyncio.to_thread(runpy.run_path, str(program), run_name="__main__")
+        assert not [record for record in caplog.records if record.exc_info]
     async with corgi.connect() as mq:
         scope: dict[str, Any] = {"__name__": "guide", "asyncio": asyncio, "corgi": corgi, "mq": mq}
         for block in others:

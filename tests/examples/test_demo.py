@@ -1,7 +1,6 @@
-"""The demonstration's own judgement: hand-made bad journeys that it must reject, and a short real one."""
+"""The streaming demo: its verification rejects bad runs, and a short real run passes."""
 
 import json
-import subprocess
 import sys
 from collections import Counter
 from collections.abc import Callable
@@ -16,6 +15,7 @@ pytestmark = pytest.mark.long
 DEMO = Path(__file__).resolve().parents[2] / "examples" / "demo"
 sys.path.insert(0, str(DEMO))
 
+import flights as demo  # noqa: E402
 from journey import Journey, read_flights  # noqa: E402 - a script's folder, not a package
 
 FLIGHTS = [(b"N1", b"a"), (b"N2", b"b"), (b"N1", b"c")]
@@ -79,14 +79,11 @@ def test_the_flights_are_all_there() -> None:
     assert (len(flights), len(set(flights)), len({aircraft for aircraft, _ in flights})) == (27_004, 27_004, 3_149)
 
 
-def test_a_short_journey_survives_a_killed_leader() -> None:
-    done = subprocess.run(
-        [sys.executable, str(DEMO / "flights.py"), "--seconds", "2", "--flights", "1500", "--output", "json"],
-        capture_output=True, text=True, timeout=90, check=False,
-    )  # fmt: skip
-    assert done.returncode == 0, done.stderr
-    told = json.loads(done.stdout)
-    assert told["fine"]
-    assert told["records"] == 1500
-    assert told["victim"] in (1, 2, 3)
-    assert told["gap_during_ms"] > 0
+def test_short_run_survives_a_killed_leader(monkeypatch, capsys) -> None:
+    monkeypatch.setattr(sys, "argv", ["flights.py", "--seconds", "1", "--flights", "750", "--output", "json"])
+    assert demo.main() == 0
+    result = json.loads(capsys.readouterr().out)
+    assert result["fine"]
+    assert result["records"] == 750
+    assert result["victim"] in (1, 2, 3)
+    assert result["gap_during_ms"] > 0

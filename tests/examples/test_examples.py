@@ -15,11 +15,11 @@ from corgi.client.blocking.loop_thread import LoopThread
 from corgi.client.corgi import DEFAULT_SERVERS
 from corgi.testing.embedded import Broker
 from corgi.testing.plugin import RunningBroker
+from waiting import PATIENCE_S
 
 pytestmark = pytest.mark.long
 
 EXAMPLES = Path(__file__).resolve().parents[2] / "examples"
-PATIENCE_S = 60.0
 
 
 # The least that each example needs. It publishes to and consumes its topics.
@@ -72,10 +72,10 @@ def test_publish_then_subscribe() -> None:
 
 
 @pytest.mark.parametrize(
-    ("name", "told"),
+    ("name", "expected"),
     [
         ("typed.py", {"ada wants 3 apples", "bob wants 5 pears"}),
-        ("group.py", {"99 delivered, 1 dead, 4 tries failed", "b'parcel 13': b'ValueError: no such address'"}),
+        ("group.py", {"99 delivered, 1 dead, 4 attempts failed", "b'parcel 13': b'ValueError: no such address'"}),
         (
             "exactly_once.py",
             {
@@ -99,30 +99,34 @@ def test_publish_then_subscribe() -> None:
                 "99999 people have something to read",
             },
         ),
-        (
-            "reminders.py",
-            {
-                "order-2 is paid",
-                "not paid in time: order-1, order-3",
-                "order-1 cannot be paid any more: timer-over",
-            },
-        ),
         ("sync.py", {"a is stored at offset 0", "read b'a'", "read b'b'", "read b'c'"}),
     ],
 )
-def test_an_example_runs_with_minimal_roles(name: str, told: set[str]) -> None:
+def test_an_example_runs_with_minimal_roles(name: str, expected: set[str]) -> None:
     with minimal_user(name) as url:
-        assert told <= set(run(name, url).splitlines())
+        assert expected <= set(run(name, url).splitlines())
+
+
+def test_reminders_example_cancels_the_paid_order() -> None:
+    with minimal_user("reminders.py") as url:
+        lines = run("reminders.py", url).splitlines()
+        with corgi.connect_sync(url) as mq:
+            assert mq.timers.list("lapsed").total == 0
+    assert lines == [
+        "order-2 is paid",
+        "not paid in time: order-1, order-3",
+        "order-1 cannot be paid any more: timer-over",
+    ]
 
 
 def test_database_example_stores_each_delivery_once(tmp_path: Path) -> None:
     with minimal_user("database.py") as url:
-        told = run("database.py", f"sqlite:///{tmp_path}/stock.sqlite", url)
+        output = run("database.py", f"sqlite:///{tmp_path}/stock.sqlite", url)
     pieces = [sum(n % 10 for n in range(fruit, 1_000, 3)) for fruit in range(3)]
-    assert told.splitlines() == [f"apple {pieces[0]}", f"fig {pieces[2]}", f"pear {pieces[1]}"]
+    assert output.splitlines() == [f"apple {pieces[0]}", f"fig {pieces[2]}", f"pear {pieces[1]}"]
 
 
-def test_embedded_needs_nothing() -> None:
+def test_embedded_example_needs_no_cluster() -> None:
     assert run("embedded.py") == "b'nobody else needs to run'\n"
 
 
@@ -146,8 +150,10 @@ def test_examples_default_to_the_clients_address(name: str) -> None:
 
 
 def test_endless_subscription_prints_a_notice(corgi_embedded: RunningBroker) -> None:
-    run("publish.py", corgi_embedded.servers)
-    command = [sys.executable, str(EXAMPLES / "subscribe.py"), corgi_embedded.servers]
+    with corgi_embedded.connect_sync() as mq:
+        mq.topics.create("orders")
+        mq.publish("orders", b"3 apples", key="ada")
+    command = [sys.executable, "-u", str(EXAMPLES / "subscribe.py"), corgi_embedded.servers]
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as process:
         assert process.stdout is not None
         assert process.stderr is not None

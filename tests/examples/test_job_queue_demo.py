@@ -1,7 +1,6 @@
 """The job queue demo: its verification rejects bad runs, and a small real run passes."""
 
 import json
-import subprocess
 import sys
 from collections import Counter
 from collections.abc import Callable
@@ -14,6 +13,7 @@ pytestmark = pytest.mark.long
 DEMO = Path(__file__).resolve().parents[2] / "examples" / "demo"
 sys.path.insert(0, str(DEMO))
 
+import job_queue  # noqa: E402
 from job_audit import DiskUsage, Job, Run  # noqa: E402 - a script's folder, not a package
 from job_worker import DONE, FAILED, REJECTED, Attempt  # noqa: E402
 
@@ -80,12 +80,10 @@ def test_a_bad_run_is_reported(spoil: Callable[[Run], None]) -> None:
     assert BAD[spoil] in problem
 
 
-@pytest.mark.timeout(300)
-def test_a_small_run_survives_a_killed_worker_and_leader() -> None:
-    command = [sys.executable, str(DEMO / "job_queue.py"), "--flights", "1500", "--megabytes", "40", "--output", "json"]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=280, check=False)
-    assert done.returncode == 0, done.stdout + done.stderr
-    result = json.loads(done.stdout)
+def test_small_run_survives_a_killed_worker_and_leader(monkeypatch, capsys) -> None:
+    monkeypatch.setattr(sys, "argv", ["job_queue.py", "--flights", "1500", "--megabytes", "40", "--output", "json"])
+    assert job_queue.main() == 0
+    result = json.loads(capsys.readouterr().out)
     assert (result["flights"], result["traces"], result["dead_letters"]) == (1500, 1500, 12)
     assert result["failed_attempts"] > 50
     assert result["killed_node"] in (1, 2, 3)

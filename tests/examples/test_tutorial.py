@@ -3,14 +3,17 @@
 import json
 import os
 import re
+import shlex
 import subprocess
 import sys
 from collections.abc import Iterator
+from itertools import takewhile
 from pathlib import Path
 
 import pytest
 
 from process_cluster import ProcessCluster
+from waiting import PATIENCE_S
 
 pytestmark = pytest.mark.long
 
@@ -18,7 +21,8 @@ ROOT = Path(__file__).resolve().parents[2]
 TUTORIAL = ROOT / "docs/getting-started/tutorial.md"
 BLOCK = re.compile(r"^(?P<skip><!-- not run -->\n)?```(?P<language>\w+)\n(?P<code>.*?)^```$", re.MULTILINE | re.DOTALL)
 CONNECT = re.compile(r"\b(connect|connect_sync)\(\)")
-PATIENCE_S = 60.0
+PATIENT = f"connect_timeout={PATIENCE_S}, request_timeout={PATIENCE_S}, publish_timeout={PATIENCE_S}"
+SIMPLE_COMMAND = re.compile(r"corgi [\w\s./%'-]+")
 
 
 @pytest.fixture
@@ -31,7 +35,18 @@ def blocks() -> list[re.Match[str]]:
     return list(BLOCK.finditer(TUTORIAL.read_text(encoding="utf-8")))
 
 
-@pytest.mark.timeout(300)
+def commands_of(block: re.Match[str]) -> list[list[str]]:
+    """Return the commands that run a block. Those that need no shell start faster, from the fork server."""
+    if block["language"] == "python":
+        return [[sys.executable, "-c", CONNECT.sub(rf"\1({PATIENT})", block["code"])]]
+    lines = block["code"].splitlines()
+    simple = list(takewhile(SIMPLE_COMMAND.fullmatch, lines))
+    commands = [[sys.executable, "-m", *shlex.split(line)] for line in simple]
+    if script := "\n".join(lines[len(simple) :]):
+        commands.append(["bash", "-e", "-o", "pipefail", "-c", script])
+    return commands
+
+
 def test_every_block_does_what_the_tutorial_says(cluster: ProcessCluster, tmp_path: Path) -> None:
     (tmp_path / "bin").mkdir()
     command = tmp_path / "bin" / "corgi"
@@ -44,18 +59,14 @@ def test_every_block_does_what_the_tutorial_says(cluster: ProcessCluster, tmp_pa
         "CORGI_CLUSTER": cluster.native,
     }
     output = ""
-    for block in blocks():
-        if block["skip"]:
-            continue
-        code = block["code"]
-        if block["language"] == "sh":
-            words = ["bash", "-e", "-o", "pipefail", "-c", code]
-        else:
-            words = [sys.executable, "-c", CONNECT.sub(rf"\1({cluster.native!r})", code)]
+    commands = [words for block in blocks() if not block["skip"] for words in commands_of(block)]
+    for words in commands:
+        if words[-1] == "status":  # it precedes the kill, and fails while a node lags
+            cluster.wait_for_replication()
         done = subprocess.run(
             words, cwd=tmp_path, env=environment, capture_output=True, text=True, timeout=PATIENCE_S, check=False
         )
-        assert done.returncode == 0, f"{code}\n{done.stdout}\n{done.stderr}"
+        assert done.returncode == 0, f"{words}\n{done.stdout}\n{done.stderr}"
         assert "Traceback" not in done.stderr
         output += done.stdout + done.stderr
     assert [node.node for node in cluster.nodes if not node.pid], "nothing was killed"

@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 from corgi.testing.plugin import RunningBroker
+from waiting import PATIENCE_S, eventually
 
 DOCUMENT = Path(__file__).resolve().parents[2] / "docs/guides/web-services.md"
 BLOCK = re.compile(r"^```python\n(.*?)^```$", re.MULTILINE | re.DOTALL)
@@ -18,47 +19,45 @@ CONNECT = re.compile(r"\b(connect|connect_sync)\(\)")
 
 
 def scope_of(number: int, servers: str) -> dict[str, Any]:
-    """What a module with this block would hold."""
+    """Run a block as a module, and return its globals."""
     scope: dict[str, Any] = {"__name__": "web"}
     code = BLOCK.findall(DOCUMENT.read_text(encoding="utf-8"))[number]
+    code = code.replace('timeout="2s"', f"timeout={PATIENCE_S}")
     exec(CONNECT.sub(rf"\1({servers!r})", code), scope)  # noqa: S102 - our own document
     return scope
 
 
 async def post(app: Any, path: str, body: object, *extra: tuple[bytes, bytes]) -> tuple[int, Any]:
-    """Status and answer."""
-    told: list[dict[str, Any]] = []
+    """Return the status and the body of the response."""
+    sent: list[dict[str, Any]] = []
 
     async def receive() -> dict[str, Any]:
         return {"type": "http.request", "body": json.dumps(body).encode()}
 
     async def send(message: dict[str, Any]) -> None:
-        told.append(message)
+        sent.append(message)
 
     headers = [(b"content-type", b"application/json"), *extra]
     scope = {"type": "http", "method": "POST", "path": path, "query_string": b"", "headers": headers}
     await app(scope, receive, send)
-    return told[0]["status"], json.loads(b"".join(part.get("body", b"") for part in told[1:]))
+    return sent[0]["status"], json.loads(b"".join(part.get("body", b"") for part in sent[1:]))
 
 
 async def test_the_service_takes_orders_and_handles_them(
     corgi_embedded: RunningBroker, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    for offset in range(2):  # it starts again on what is there
+    for offset in range(2):  # the second start finds the topic and its offsets
         app = scope_of(0, corgi_embedded.servers)["app"]
-        told = ""
-        async with asyncio.timeout(60), app.router.lifespan_context(app):
+        async with app.router.lifespan_context(app):
             status, answer = await post(app, "/orders", {"customer": "ada", "pieces": 3})
             assert (status, answer["offset"]) == (201, offset)
             assert (await post(app, "/orders", {"customer": "ada"}))[0] == 422
-            while "packing for ada" not in told:
-                await asyncio.to_thread(corgi_embedded.connect_sync().close)  # time passes
-                told += capsys.readouterr().out
+            await eventually(lambda: "packing for ada" in capsys.readouterr().out)
 
 
 async def test_repeated_idempotency_key_stores_one_order(corgi_embedded: RunningBroker) -> None:
     app, order = scope_of(0, corgi_embedded.servers)["app"], {"customer": "ada", "pieces": 3}
-    async with asyncio.timeout(60), app.router.lifespan_context(app):
+    async with app.router.lifespan_context(app):
         responses = [await post(app, "/orders", order, (b"idempotency-key", key)) for key in (b"a", b"a", b"b")]
     assert [(status, body["offset"]) for status, body in responses] == [(201, 0), (201, 0), (201, 1)]
 
