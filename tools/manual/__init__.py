@@ -1,1 +1,1 @@
-"""The build of the manual's site."""
+"""The manual's generated references, and the build of its site."""

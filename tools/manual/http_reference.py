@@ -3,16 +3,15 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Iterator
 from typing import Any
 
 from corgi.gateway.api.routes import SUBJECTS
 from corgi.gateway.app import api_schema
+from tools.manual.markdown import table
 
-Table = Callable[[Sequence[str], Iterable[Sequence[str]]], str]
 
-
-def http(table: Table) -> str:
+def http() -> str:
     document = api_schema()
     operations = [(path, method, one) for path, item in document["paths"].items() for method, one in item.items()]
     parts = []
@@ -20,18 +19,18 @@ def http(table: Table) -> str:
         parts.append(f"## {subject}")
         for path, method, operation in operations:
             if subject in operation["tags"]:
-                parts += _operation(f"{method.upper()} {path}", operation, table)
+                parts += _operation(f"{method.upper()} {path}", operation)
     parts.append("## Types")
     for name, schema in sorted(document["components"]["schemas"].items()):
-        rows = [(f"`{field}`", _type(one), one.get("description", "")) for field, one in schema["properties"].items()]
+        rows = [(f"`{field}`", _type(one), _description(one)) for field, one in schema["properties"].items()]
         parts += [f"### {_short(name)}", schema.get("description", ""), table(("Field", "Type", "Meaning"), rows)]
     return "\n\n".join(filter(None, parts))
 
 
-def _operation(request: str, operation: dict[str, Any], table: Table) -> Iterator[str]:
+def _operation(request: str, operation: dict[str, Any]) -> Iterator[str]:
     yield from (f"### {operation['summary']}", f"`{request}`", operation["description"])
     rows = [
-        (f"`{one['name']}`", one["in"], _default(one), one.get("description", ""))
+        (f"`{one['name']}`", one["in"], _default(one), _description(one))
         for one in operation["parameters"]
         if one["in"] != "path"
     ]
@@ -40,6 +39,10 @@ def _operation(request: str, operation: dict[str, Any], table: Table) -> Iterato
     status, response = next(iter(operation["responses"].items()))
     body = f"Body: {_content(operation['requestBody'])}. " if "requestBody" in operation else ""
     yield f"{body}Response {status}: {_content(response) or 'no content'}."
+
+
+def _description(field: dict[str, Any]) -> str:
+    return " ".join(field.get("description", "").split())
 
 
 def _default(parameter: dict[str, Any]) -> str:

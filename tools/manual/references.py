@@ -1,13 +1,11 @@
 """The generated parts of the reference, as Markdown."""
 
 import asyncio
-import html
 import inspect
 import json
 import re
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from functools import partial
-from pkgutil import resolve_name
+from collections.abc import Callable, Iterator
+from functools import cache, partial
 from typing import Any
 
 import msgspec
@@ -24,33 +22,33 @@ from corgi.server.config import NESTED, ServerConfig
 from corgi.server.config_keys import describe_keys
 from corgi.server.metric_catalog import SECTIONS
 from tools.manual.http_reference import http
+from tools.manual.markdown import escape, table
+from tools.manual.sdk_reference import describe
 
 ENTRY_POINTS = ("connect", "connect_sync", "embedded")
-INTEGRATIONS = ("corgi.contrib.sqlalchemy:Database", "corgi.contrib.otel:traced", "corgi.contrib.otel:trace_headers")
+INTEGRATIONS = ("corgi.contrib.sqlalchemy.Database", "corgi.contrib.otel.traced", "corgi.contrib.otel.trace_headers")
+DEPRECATED: dict[str, str] = vars(integration)["_DEPRECATED"]
 COMMON_OPTIONS = ("--cluster", "--output")  # described once, at the top of the page
 
 
 def sdk() -> str:
-    """Return a mkdocstrings directive for each public name."""
-    lines = []
-    for title, paths in sdk_sections().items():
-        lines.append(f"## {title}")
-        lines += [
-            f"::: {path}\n    options:\n      heading: {name}\n      toc_label: {name}" for name, path in paths.items()
-        ]
-    return "\n\n".join(lines)
+    """Return a section for each public name."""
+    rows = [(f"`integration.{name}`", escape(advice)) for name, advice in DEPRECATED.items()]
+    note = "These names keep working, and give a `DeprecationWarning`."
+    return "\n\n".join([describe(sdk_sections()), "## Deprecated names", note, table(("Name", "Instead"), rows)])
 
 
 def sdk_sections() -> dict[str, dict[str, str]]:
-    """Return, by section and heading, where each public object is defined. All of it comes from the code."""
+    """Return the import path of each public object, by section and heading."""
+    current = [name for name in integration.__all__ if name not in DEPRECATED]
     others = sorted(set(corgi.__all__) - {*ENTRY_POINTS, "Corgi", "sync", "__version__"})
     return {
         "Connect": {f"corgi.{name}": _path(getattr(corgi, name)) for name in ENTRY_POINTS},
         "Client": {"Corgi": _path(corgi.Corgi)},
         "Administration": {f"mq.{name}": _path(kind) for name, kind in client_attributes().items()},
         "Types": {name: f"{vars(corgi)['_WHERE'][name]}.{name}" for name in others},
-        "Integrations": {path.replace(":", "."): _path(resolve_name(path)) for path in INTEGRATIONS},
-        "Writing an integration": {f"integration.{name}": f"corgi.integration.{name}" for name in integration.__all__},
+        "Integrations": {path: path for path in INTEGRATIONS},
+        "Writing an integration": {f"integration.{name}": f"corgi.integration.{name}" for name in current},
     }
 
 
@@ -67,6 +65,7 @@ def _path(target: Any) -> str:
     return f"{target.__module__}.{target.__qualname__}"
 
 
+@cache
 def cli() -> str:
     """Return the help of every command. Only the first name of a command or option is shown, not its aliases."""
     root = build()
@@ -76,7 +75,7 @@ def cli() -> str:
 def _command(app: App, words: list[str]) -> Iterator[str]:
     yield f"{'#' * len(words)} {' '.join(words)}"
     if app.default_command is None:
-        yield _escape(app.help)
+        yield escape(app.help)
     else:
         yield from _description(app, words)
     for name in app:
@@ -89,10 +88,10 @@ def _description(app: App, words: list[str]) -> Iterator[str]:
     details = re.split(r"^(?:Parameters\n-+|Args:)$", details, flags=re.MULTILINE)[0].strip()
     arguments = [one for one in app.assemble_argument_collection(parse_docstring=True) if one.show]
     usage = [_usage(one) for one in arguments if one.is_positional_only() or one.required]
-    yield _escape(summary)
+    yield escape(summary)
     yield f"```text\n{' '.join([*words, *usage])} [OPTIONS]\n\n{details}".rstrip() + "\n```"
     if rows := [_option_row(one) for one in arguments if one.name not in COMMON_OPTIONS]:
-        yield _table(("Argument", "Default", "Description"), rows)
+        yield table(("Argument", "Default", "Description"), rows)
 
 
 def _usage(argument: Argument) -> str:
@@ -102,7 +101,7 @@ def _usage(argument: Argument) -> str:
 def _option_row(argument: Argument) -> tuple[str, str, str]:
     names = [argument.name, *(name for name in argument.names if len(name) == 2), *argument.negatives]
     default = argument.field_info.default
-    text = _escape(argument.parameter.help or "")
+    text = escape(argument.parameter.help or "")
     if choices := [choice for choice in argument.get_choices() or () if choice]:
         text += " One of " + ", ".join(f"`{choice}`" for choice in choices) + "."
     shown = "" if default in (None, "", ()) or default is False else f"`{default}`"
@@ -116,8 +115,8 @@ def configuration(struct: type[msgspec.Struct]) -> str:
         default = "required" if key.default is msgspec.NODEFAULT else ""
         if not default and key.default not in (None, "", ()):
             default = f"`{json.dumps(key.default)}`"
-        rows.append((f"`{key.name}`", default, key.accepts, _escape(key.description)))
-    return _table(("Key", "Default", "Value", "Description"), rows)
+        rows.append((f"`{key.name}`", default, key.accepts, escape(key.description)))
+    return table(("Key", "Default", "Value", "Description"), rows)
 
 
 def metrics() -> str:
@@ -125,20 +124,20 @@ def metrics() -> str:
     parts = []
     for title, section in SECTIONS.items():
         rows = [
-            (f"`corgi_{name}{'_total' if info.counter else ''}`", ", ".join(info.labels), _escape(info.help))
+            (f"`corgi_{name}{'_total' if info.counter else ''}`", ", ".join(info.labels), escape(info.help))
             for name, info in section.items()
         ]
-        parts += [f"## {title}", _table(("Metric", "Labels", "Description"), rows)]
+        parts += [f"## {title}", table(("Metric", "Labels", "Description"), rows)]
     return "\n\n".join(parts)
 
 
 def errors() -> str:
     """Return the table of error codes."""
     rows = [
-        (f"`{code}`", str(kind.number), "yes" if kind.retryable else "no", _escape(kind.meaning), _escape(kind.hint))
+        (f"`{code}`", str(kind.number), "yes" if kind.retryable else "no", escape(kind.meaning), escape(kind.hint))
         for code, kind in sorted(BY_CODE.items())
     ]
-    return _table(("Code", "Number", "Retryable", "Meaning", "Hint"), rows)
+    return table(("Code", "Number", "Retryable", "Meaning", "Hint"), rows)
 
 
 def kafka_topic_keys() -> str:
@@ -147,22 +146,13 @@ def kafka_topic_keys() -> str:
     for key, row in (KAFKA_KEYS | FORMER_KEYS | CORGI_KEYS).items():
         setting = [f"`{row.setting}`"] if isinstance(row, Applied) else []
         what = f"{row.what[0].upper()}{row.what[1:]}.{' Removed in Kafka 4.' if key in FORMER_KEYS else ''}"
-        rows[row.treatment].append([f"`{key}`", *setting, row.default or "none", _escape(what)])
+        rows[row.treatment].append([f"`{key}`", *setting, row.default or "none", escape(what)])
     headers = {
         Treatment.HONOURED: ("Key", "Corgi setting", "Default", "Meaning"),
         Treatment.HARMLESS: ("Key", "Default", "Why it has no effect"),
         Treatment.REFUSED: ("Key", "Accepted value", "Reason"),
     }
-    return "\n\n".join(f"### {one.title()} keys\n\n{_table(headers[one], rows[one])}" for one in Treatment)
-
-
-def _table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
-    return "\n".join(f"| {' | '.join(row)} |" for row in (header, ["---"] * len(header), *rows))
-
-
-def _escape(text: str) -> str:
-    """Turn plain text into one line of Markdown."""
-    return re.sub(r"[*_|\[\]\\]", r"\\\g<0>", html.escape(" ".join(text.split()), quote=False))
+    return "\n\n".join(f"### {one.title()} keys\n\n{table(headers[one], rows[one])}" for one in Treatment)
 
 
 GENERATORS: dict[str, Callable[[], str]] = {
@@ -173,5 +163,5 @@ GENERATORS: dict[str, Callable[[], str]] = {
     "metrics": metrics,
     "errors": errors,
     "kafka_topic_keys": kafka_topic_keys,
-    "http": partial(http, _table),
+    "http": http,
 }

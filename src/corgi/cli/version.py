@@ -10,7 +10,7 @@ from corgi.cli.version_info import python_version, release_line
 def version(*, output: OutputOption = "table") -> None:
     """Show the versions of Corgi and Python.
 
-    JSON: {"corgi": "0.5.0", "python": "3.11.7"}
+    JSON: {"corgi", "python"}
     """
     if output == "json":
         print_json({"corgi": corgi.__version__, "python": python_version()})

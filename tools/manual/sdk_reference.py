@@ -1,0 +1,207 @@
+"""The SDK reference, as Markdown.
+
+Signatures and docstrings are read from the source files, so the text does not depend on the interpreter's version.
+"""
+
+import re
+from collections.abc import Iterator
+from pathlib import Path
+
+import griffe
+
+import corgi
+from tools.manual.markdown import table
+
+# Private members, and those that only other parts of the SDK call.
+HIDDEN = re.compile(r"_.*|open_.*|add_each|add_run|decoded|held|join|next_batch|topic_known|verdict")
+HIDDEN_PARAMETERS = ("self", "cls", "most")  # `most` is the former name of `limit`
+SIGNATURE_WIDTH = 100
+CONSTRUCTED = ("Codec", "Database")  # with errors, the classes whose constructors applications call
+
+
+def describe(sections: dict[str, dict[str, str]]) -> str:
+    """Return the reference. ``sections`` has the import path of each object, by section and heading."""
+    sources = Sources()
+    parts = []
+    for title, paths in sections.items():
+        parts.append(f"## {title}")
+        for name, path in paths.items():
+            parts += _entry(name, sources.find(path), sources)
+    return "\n\n".join(filter(None, parts))
+
+
+class Sources:
+    """The definitions in Corgi's modules. A module is parsed when it is first needed."""
+
+    def __init__(self) -> None:
+        self._modules: dict[str, griffe.Module] = {}
+
+    def find(self, path: str) -> griffe.Object:
+        """Return the definition of a module's member, following imports."""
+        module, _, name = path.rpartition(".")
+        member = self._module(module).members[name]
+        return self.find(member.target_path) if isinstance(member, griffe.Alias) else member
+
+    def members(self, kind: griffe.Class) -> dict[str, griffe.Object]:
+        """Return the members of a class, including those that it inherits from Corgi's classes."""
+        members: dict[str, griffe.Object] = {}
+        for base in reversed(kind.bases):
+            if isinstance(base, griffe.Expr) and base.canonical_path.startswith("corgi."):
+                parent = self.find(base.canonical_path)
+                assert isinstance(parent, griffe.Class), base
+                members |= self.members(parent)
+        return members | {name: one for name, one in kind.members.items() if isinstance(one, griffe.Object)}
+
+    def _module(self, name: str) -> griffe.Module:
+        if name not in self._modules:
+            stem = Path(corgi.__file__).parents[1].joinpath(*name.split("."))
+            file = stem / "__init__.py" if stem.is_dir() else stem.with_suffix(".py")
+            text = file.read_text(encoding="utf-8")
+            lines = griffe.LinesCollection()
+            lines[file] = text.splitlines()
+            self._modules[name] = griffe.visit(name, file, text, lines_collection=lines)
+        return self._modules[name]
+
+
+def _entry(name: str, target: griffe.Object, sources: Sources) -> Iterator[str]:
+    yield f"### {name}"
+    if isinstance(target, griffe.Class):
+        yield from _class(name, target, sources)
+        return
+    if isinstance(target, griffe.Function):
+        yield _code(_definition(target, name.rpartition(".")[2]))
+    else:
+        yield _code(target.source)
+    yield from _docstring(target)
+
+
+def _class(name: str, kind: griffe.Class, sources: Sources) -> Iterator[str]:
+    members = sources.members(kind)
+    constructor = members.get("__init__")
+    if isinstance(constructor, griffe.Function) and _is_created_by_users(kind):
+        yield _code(_signature(constructor, kind.name).removesuffix(" -> None"))
+        yield from _docstring(constructor)
+    yield from _docstring(kind)
+    public = [member for member in members.values() if not HIDDEN.fullmatch(member.name)]
+    if rows := [_attribute_row(member, kind) for member in public if isinstance(member, griffe.Attribute)]:
+        yield table(("Attribute", "Type", "Default", "Description"), rows, drop_empty_columns=True)
+    for member in public:
+        if isinstance(member, griffe.Function):
+            yield f"#### {name}.{member.name}"
+            yield _code(_definition(member, member.name))
+            yield from _docstring(member)
+
+
+def _is_created_by_users(kind: griffe.Class) -> bool:
+    return kind.name in CONSTRUCTED or kind.name.endswith("Error")
+
+
+def _attribute_row(attribute: griffe.Attribute, kind: griffe.Class) -> list[str]:
+    has_default = "class-attribute" in attribute.labels and attribute.value is not None
+    default = re.sub(r"^field\(default=(.*), repr=False\)$", r"\1", str(attribute.value))
+    return [
+        f"`{attribute.name}`",
+        _type_cell(attribute.annotation),
+        f"`{default}`" if has_default else "",
+        _cell(_attribute_description(attribute, kind)),
+    ]
+
+
+def _attribute_description(attribute: griffe.Attribute, kind: griffe.Class) -> str:
+    """Return the attribute's docstring, its entry in a class's docstring, or the comment on its line."""
+    if attribute.docstring:
+        return attribute.docstring.value
+    assert attribute.parent is not None
+    for section in _sections(kind) + _sections(attribute.parent):
+        if isinstance(section, griffe.DocstringSectionAttributes):
+            for item in section.value:
+                if attribute.name in re.findall(r"\w+", item.name):
+                    return item.description
+    comment = re.search(r"  # (?!noqa|type:)(.*)", attribute.lines[-1])
+    return comment[1] if comment else ""
+
+
+def _type_cell(annotation: object) -> str:
+    """Format a type without "|", which Markdown renderers treat differently in a table's code spans."""
+    return "" if annotation is None else f"`{annotation}`".replace(" | ", " or ")
+
+
+def _definition(function: griffe.Function, name: str) -> str:
+    head = f"{'async ' if 'async' in function.labels else ''}def {name}"
+    return _signature(function, head)
+
+
+def _signature(function: griffe.Function, head: str) -> str:
+    parameters = list(_parameters(function))
+    result = f" -> {function.returns}" if function.returns else ""
+    line = f"{head}({', '.join(parameters)}){result}"
+    if len(line) <= SIGNATURE_WIDTH:
+        return line
+    return "\n".join([f"{head}(", *(f"    {parameter}," for parameter in parameters), f"){result}"])
+
+
+def _parameters(function: griffe.Function) -> Iterator[str]:
+    kinds = griffe.ParameterKind
+    stars = {kinds.var_positional: "*", kinds.var_keyword: "**"}
+    previous = None
+    for parameter in function.parameters:
+        if parameter.name in HIDDEN_PARAMETERS:
+            continue
+        assert parameter.kind is not None
+        if previous is kinds.positional_only and parameter.kind is not previous:
+            yield "/"
+        if parameter.kind is kinds.keyword_only and previous not in (kinds.keyword_only, kinds.var_positional):
+            yield "*"
+        star = stars.get(parameter.kind, "")
+        default = "" if star or parameter.default is None else f" = {parameter.default}"
+        yield f"{star}{parameter.name}: {parameter.annotation}{default}"
+        previous = parameter.kind
+    if previous is kinds.positional_only:
+        yield "/"
+
+
+def _sections(target: griffe.Object) -> list[griffe.DocstringSection]:
+    if target.docstring is None:
+        return []
+    return griffe.parse_google(
+        griffe.Docstring(target.docstring.value),
+        warnings=False,
+        returns_multiple_items=False,
+        returns_named_value=False,
+    )
+
+
+def _docstring(target: griffe.Object) -> Iterator[str]:
+    for section in _sections(target):
+        match section.kind.value:
+            case "text":
+                yield _prose(section.value)
+            case "parameters" | "other parameters":
+                items = [item for item in section.value if item.name not in HIDDEN_PARAMETERS]
+                rows = [(f"`{item.name}`", _cell(item.description)) for item in items]
+                yield table(("Parameter", "Description"), rows)
+            case "returns" | "yields" | "raises":
+                for item in section.value:
+                    yield f"**{section.kind.value.title()}:** " + _cell(_with_prefix(item))
+            case "attributes":
+                pass  # they are in the class's table
+            case other:
+                raise ValueError(f"the docstring of {target.path} has a section of the unsupported kind {other!r}")
+
+
+def _with_prefix(item: griffe.DocstringElement) -> str:
+    """Restore the text before the first colon, which the parser takes for a type."""
+    return f"{item.annotation}: {item.description}" if item.annotation else item.description
+
+
+def _prose(text: str) -> str:
+    """Convert the reStructuredText of a docstring. Its indented literal blocks are valid Markdown already."""
+    return re.sub(r"::$", ":", text.replace("``", "`"), flags=re.MULTILINE)
+
+
+def _cell(text: str) -> str:
+    return " ".join(_prose(text).split()).replace("|", r"\|")
+
+
+def _code(text: str) -> str:
+    return f"```python\n{text}\n```"
