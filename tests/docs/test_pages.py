@@ -5,10 +5,11 @@ import tomllib
 from pathlib import Path
 
 import pytest
-from tools.manual.references import cli
+from tools.manual.pages import SECTION
 
 import corgi
 from corgi.base.compression import CODECS
+from corgi.base.errors import BY_CODE
 from corgi.cli.exit_codes import INTERRUPTED, TERMINATED, Exit
 from corgi.client.admin.topics import TopicSettings
 from corgi.client.core.options import ACKS
@@ -24,6 +25,11 @@ MANUAL = [ROOT / "README.md", *(page for page in sorted(DOCS.rglob("*.md")) if p
 
 def read(name: str) -> str:
     return (DOCS / name).read_text(encoding="utf-8")
+
+
+def prose(page: Path) -> str:
+    """Return a page without its generated sections."""
+    return SECTION.sub("", page.read_text(encoding="utf-8"))
 
 
 def test_every_page_is_in_the_navigation() -> None:
@@ -42,12 +48,12 @@ def test_links_from_outside_the_site_lead_to_a_page_and_heading(name: str) -> No
 
 
 def test_commands_in_the_manual_use_existing_standard_names() -> None:
-    sections = re.findall(r"^#+ corgi ([^\n]+)\n(.*?)(?=^##|\Z)", cli(), re.MULTILINE | re.DOTALL)
+    sections = re.findall(r"^#+ corgi ([^\n]+)\n(.*?)(?=^##|\Z)", read("reference/cli.md"), re.MULTILINE | re.DOTALL)
     options = {name: set(re.findall(r"`(--[\w-]+)`", text)) for name, text in sections}
     groups = {name.split()[0] for name in options if " " in name}
     wrong = []
     for page in MANUAL:
-        for line in re.findall(r"(?:^|`|\| |&& )corgi ([a-z][^`|&#\n]*)", page.read_text(encoding="utf-8"), re.M):
+        for line in re.findall(r"(?:^|`|\| |&& )corgi ([a-z][^`|&#\n]*)", prose(page), re.M):
             words = line.split()
             command = " ".join(words[: 2 if words[0] in groups else 1])
             command = nested if (nested := " ".join(words[:3])) in options else command
@@ -60,11 +66,19 @@ def test_commands_in_the_manual_use_existing_standard_names() -> None:
 
 
 def test_metrics_in_the_manual_exist() -> None:
-    named = {name for page in MANUAL for name in re.findall(r"`corgi_(\w+)`", page.read_text(encoding="utf-8"))}
+    named = {name for page in MANUAL for name in re.findall(r"`corgi_(\w+)`", prose(page))}
     assert "voting" in named
     of_mirror = {family.name.removeprefix("corgi_") for family in MirrorMetrics(Totals()).collect()}
     not_metrics = {"embedded", "checkpoints", "worker", "key", "dedup_id"}  # a fixture, table, command, task options
     assert not {name.removesuffix("_total") for name in named} - {*METRICS, *not_metrics, *of_mirror}
+
+
+def test_troubleshooting_names_existing_errors_and_findings() -> None:
+    named = set(re.findall(r"`([a-z]+(?:-[a-z]+)+)`", read("guides/operations/troubleshooting.md")))
+    health = (ROOT / "src/corgi/client/admin/health.py").read_text(encoding="utf-8")
+    findings = re.findall(r'"([a-z-]+)"', health)
+    assert {"no-quorum", "short-of-cpu"} <= named
+    assert not named - {*BY_CODE, *findings, "corgi-client"}
 
 
 def test_every_exit_code_is_listed() -> None:
