@@ -6,7 +6,6 @@ import asyncio
 from collections.abc import Sequence
 from contextlib import aclosing
 from datetime import UTC, datetime, timedelta
-from time import time
 
 import msgspec
 
@@ -50,7 +49,7 @@ async def lateness(shell: Shell, topics: Topics, groups: Groups, group: GroupDes
     late = sorted([unit for unit in group.units if unit.lag], key=lambda unit: -unit.lag)[:OLDEST_MAX]
     if not late:
         return Lateness(0.0, 0.0)
-    since = datetime.now(UTC) - timedelta(seconds=LOOK_BACK_S)
+    since = datetime.fromtimestamp(shell.wall(), UTC) - timedelta(seconds=LOOK_BACK_S)
     names = sorted({unit.topic for unit in late})
     ends = dict(zip(names, await asyncio.gather(*[topics.offsets(name, since) for name in names]), strict=True))
     oldest = await groups.oldest(group)
@@ -59,7 +58,7 @@ async def lateness(shell: Shell, topics: Topics, groups: Groups, group: GroupDes
         max(unit.checkpoint - before.get((unit.topic, unit.partition, unit.slice), unit.checkpoint), 0) for unit in late
     )
     published = sum(unit.end - ends[unit.topic].get(unit.partition, unit.end) for unit in late)
-    return Lateness.estimate(oldest, sum(unit.lag for unit in late), (published - done) / LOOK_BACK_S, time())
+    return Lateness.estimate(oldest, sum(unit.lag for unit in late), (published - done) / LOOK_BACK_S, shell.wall())
 
 
 async def _before(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from datetime import datetime, timedelta
 from time import time
 
@@ -12,7 +13,9 @@ from corgi.client.arguments import Headers, between, header_list, moment, second
 Expiry = datetime | timedelta | float | str
 
 
-def job_headers(headers: Headers | None, priority: int | None, expires: Expiry | None) -> list[Header]:
+def job_headers(
+    headers: Headers | None, priority: int | None, expires: Expiry | None, wall: Callable[[], float] = time
+) -> list[Header]:
     """Return the headers with those for a priority and an expiry time. Raises "invalid-argument"."""
     added: dict[str, bytes] = {}
     if priority is not None:
@@ -20,6 +23,6 @@ def job_headers(headers: Headers | None, priority: int | None, expires: Expiry |
     if isinstance(expires, datetime):
         added[EXPIRES_AT] = b"%d" % moment(expires, "expires")
     elif expires is not None:
-        added[EXPIRES_AT] = b"%d" % int((time() + seconds(expires, "expires")) * 1000)
+        added[EXPIRES_AT] = b"%d" % int((wall() + seconds(expires, "expires")) * 1000)
     kept = [] if headers is None else [header for header in header_list(headers) if header[0] not in added]
     return [*kept, *added.items()]

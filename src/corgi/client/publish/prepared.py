@@ -11,10 +11,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import secrets
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
-from time import time
 from typing import TYPE_CHECKING
 
 import msgspec
@@ -145,18 +143,18 @@ class PreparedMessages:
         """See ``Corgi.prepare``."""
         name = topic_name(topic)
         raw_key, raw_value = as_bytes(key, "key"), as_bytes(value, "value")
-        time_ms = int(time() * 1000) if timestamp is None else milliseconds(timestamp)
+        time_ms = int(self._shell.wall() * 1000) if timestamp is None else milliseconds(timestamp)
         fields = with_current_trace([] if headers is None else header_list(headers)) or []
         check_ms = int(seconds(check_after, "check_after") * 1000)
         route = await route_of(self._shell, name)
         if raw_key is None and route.needs_key:
             raise route.keyless()
         if partition is None:
-            partition = secrets.randbelow(route.partitions) if raw_key is None else route.keyed[raw_key]
+            partition = int(self._shell.chance() * route.partitions) if raw_key is None else route.keyed[raw_key]
         between(partition, "partition", 0, PARTITIONS_MAX)
         if partition >= route.partitions:
             raise CorgiError("unknown-partition", f"{name} has partitions 0 to {route.partitions - 1}")
-        id_ = id or secrets.token_hex(16)
+        id_ = id or self._shell.token() + self._shell.token()
         batch = encode_batch([(raw_key, raw_value, fields, time_ms)])
         message = t.Prepare(id_, producer, route.topic, partition, len(batch), check_ms, checks)
         await ask_for(self._shell, message, t.PrepareReply, group=int(route.groups[partition]), payload=(batch,))

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterable, Iterable, Iterator
 from contextlib import suppress
-from time import time
 from typing import TypedDict, TypeVar, Unpack, overload
 
 from corgi.base.errors import CorgiError
@@ -154,7 +153,7 @@ class Publisher:
         self._shell.check_loop()
         timeout_s = 0.0 if timeout is None else seconds(timeout, "timeout")
         if priority is not None or expires is not None:
-            headers = job_headers(headers, priority, expires)
+            headers = job_headers(headers, priority, expires, self._shell.wall)
             if not self._producer.knows(topic_name(topic)):
                 await self.topic_known(topic)
             self._check_job_options(topic, priority, expires)
@@ -220,13 +219,14 @@ class Publisher:
                 then or periodically.
         """
         if priority is not None or expires is not None:
-            headers = job_headers(headers, priority, expires)
+            headers = job_headers(headers, priority, expires, self._shell.wall)
             self._check_job_options(topic_name(topic), priority, expires)
         plain = headers is None and timestamp is None and current_trace() is None
         if plain and type(value) is bytes and (key is None or type(key) is bytes):
             mode = QUORUM if acks == "quorum" else acks_number(acks)
             try:
-                outcome, index = self._producer.publish(topic, key, value, None, int(time() * 1000), partition, mode)
+                now_ms = int(self._shell.wall() * 1000)
+                outcome, index = self._producer.publish(topic, key, value, None, now_ms, partition, mode)
             except TypeError:
                 topic_name(topic)
                 raise
@@ -309,7 +309,7 @@ class Publisher:
             None
             if headers is None and current_trace() is None
             else with_current_trace(None if headers is None else header_list(headers)),
-            int(time() * 1000) if timestamp is None else milliseconds(timestamp),
+            int(self._shell.wall() * 1000) if timestamp is None else milliseconds(timestamp),
             partition,
             QUORUM if acks == "quorum" else acks_number(acks),
             timeout_s,
@@ -319,7 +319,8 @@ class Publisher:
         try:
             if isinstance(item, Message):
                 timestamp = item.timestamp
-                timestamp = int(time() * 1000) if type(timestamp) is int and timestamp < 0 else milliseconds(timestamp)
+                unset = type(timestamp) is int and timestamp < 0
+                timestamp = int(self._shell.wall() * 1000) if unset else milliseconds(timestamp)
                 outcome, index = self._producer.publish(
                     topic,
                     as_bytes(item.key, "key"),
@@ -331,7 +332,7 @@ class Publisher:
                 )
             else:
                 key, value = pair_of(item) if isinstance(item, tuple) else (None, item)
-                headers, now_ms = with_current_trace(None), int(time() * 1000)
+                headers, now_ms = with_current_trace(None), int(self._shell.wall() * 1000)
                 outcome, index = self._producer.publish(
                     topic, as_bytes(key, "key"), as_bytes(value, "value"), headers, now_ms, None, acks
                 )
@@ -374,7 +375,7 @@ class Publisher:
             if self._producer.full and not await self._wait_while_progressing():
                 self._reject(outcomes, topic, len(values) - at)
                 break
-            runs, at = self._producer.publish_values(topic, values, at, int(time() * 1000), acks)
+            runs, at = self._producer.publish_values(topic, values, at, int(self._shell.wall() * 1000), acks)
             for outcome, first, count in runs:
                 outcomes.add_run(outcome, first, count)
             if self._producer.published - yielded_at >= YIELD_BYTES:
@@ -390,7 +391,8 @@ class Publisher:
             if self._producer.full and not await self._wait_while_progressing():
                 self._reject(outcomes, topic, len(pairs) - at)
                 break
-            done, places = self._producer.publish_pairs(topic, pairs, at, len(pairs), int(time() * 1000), acks)
+            now_ms = int(self._shell.wall() * 1000)
+            done, places = self._producer.publish_pairs(topic, pairs, at, len(pairs), now_ms, acks)
             outcomes.add_each(done, places)
             at += len(done)
             if at < len(pairs):
