@@ -30,7 +30,9 @@ WIND_UP_TURNS = 20_000
 class SimTask(asyncio.Task[T]):
     """A task whose hash is its number."""
 
-    number = 0
+    def __init__(self, number: int, coro: Generator[Any, None, T] | Coroutine[Any, Any, T], **options: Any) -> None:
+        self.number = number  # first, because the base class adds the task to a set
+        super().__init__(coro, **options)
 
     def __hash__(self) -> int:
         return self.number
@@ -132,9 +134,8 @@ class SimLoop(asyncio.BaseEventLoop):
         name: object = None,
         context: Context | None = None,
     ) -> asyncio.Task[T]:
-        task = SimTask(coro, loop=self, name=str(name), context=context)
         self._number += 1
-        task.number = self._number
+        task = SimTask(self._number, coro, loop=self, name=str(name), context=context)
         self._tasks.append(task)
         return task
 
