@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import zlib
 from collections.abc import Callable
 
@@ -12,8 +11,9 @@ from corgi.base.ids import Offset
 from corgi.client.transport.requests import ask
 from corgi.wire import group_messages as g
 from corgi.wire.messages import WireMessage
+from waiting import eventually
 
-BEAT_S = 0.05
+SESSION_MS = 3_600_000  # it sends heartbeats only on request
 
 
 class GroupMember:
@@ -42,7 +42,14 @@ class GroupMember:
         """Send a heartbeat and adopt the assignment. Raise CorgiError for a permanent error ("unknown-member")."""
         owned = tuple((*unit, one.owner_epoch) for unit, one in self.held.items())
         message = g.GroupHeartbeat(
-            self.group, self.name, self.epoch, self.topics, slices=self.slices, owned=owned, leave=leave
+            self.group,
+            self.name,
+            self.epoch,
+            self.topics,
+            slices=self.slices,
+            owned=owned,
+            leave=leave,
+            session_ms=SESSION_MS,
         )
 
         def judge(answer: WireMessage) -> CorgiError | None:
@@ -62,11 +69,13 @@ class GroupMember:
 
     async def until(self, condition: Callable[[], bool], *others: GroupMember) -> None:
         """Send heartbeats for this member and ``others`` until ``condition`` holds."""
-        async with asyncio.timeout(30):
-            while not condition():
-                for member in (self, *others):
-                    await member.beat()
-                await asyncio.sleep(BEAT_S)
+
+        async def holds_after_heartbeats() -> bool:
+            for member in (self, *others):
+                await member.beat()
+            return condition()
+
+        await eventually(holds_after_heartbeats)
 
     async def commit(self, unit: g.Unit, offset: int) -> str:
         """Commit an offset. Return the error code, or "" on success."""

@@ -1,9 +1,13 @@
-"""One embedded broker per test module. Each test uses its own topic."""
+"""Fixtures of the SDK's tests.
+
+``mq`` is a client in virtual time, unless a module defines its own. Tests that need threads, sockets or processes use
+``servers`` or ``real_mq``: one embedded broker per module, on which each test has its own topic.
+"""
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import Iterator
+import socket
+from collections.abc import AsyncIterator, Iterator
 
 import pytest
 
@@ -12,6 +16,7 @@ from corgi.base import levels
 from corgi.client.blocking.loop_thread import LoopThread
 from corgi.client.publish.transactions import TwoPhases
 from corgi.testing.embedded import Broker
+from waiting import PATIENCE_S, eventually
 
 
 @pytest.fixture(scope="module")
@@ -21,18 +26,36 @@ def servers() -> Iterator[str]:
     broker = Broker()
     try:
         thread.call(broker.start)
-        thread.call(lambda: _risen(broker.servers))
+        thread.call(lambda: _wait_for_newest_level(broker.servers))
         yield broker.servers
         thread.call(broker.stop)
     finally:
         thread.close()
 
 
-async def _risen(servers: str) -> None:
-    """Wait until the cluster has the newest feature level."""
-    async with asyncio.timeout(10), corgi.connect(servers) as mq:
-        while min([node.counters["feature_level"] for node in await mq.status()]) < levels.NEWEST:
-            pass
+async def _wait_for_newest_level(servers: str) -> None:
+    async def is_newest() -> bool:
+        return [node.counters["feature_level"] for node in await mq.status()] == [levels.NEWEST]
+
+    async with corgi.connect(servers) as mq:
+        await eventually(is_newest)
+
+
+@pytest.fixture
+async def real_mq(servers: str) -> AsyncIterator[corgi.Corgi]:
+    """A client of the module's broker, in real time."""
+    async with corgi.connect(servers, request_timeout=PATIENCE_S, publish_timeout=PATIENCE_S) as client:
+        yield client
+
+
+@pytest.fixture
+def mq(virtual_cluster) -> corgi.Corgi:
+    """A client of the test's own simulated cluster, in virtual time."""
+
+    async def connect() -> corgi.Corgi:
+        return await corgi.connect(virtual_cluster.servers)
+
+    return virtual_cluster.run(connect())
 
 
 @pytest.fixture
@@ -49,3 +72,11 @@ def step_by_step(monkeypatch: pytest.MonkeyPatch) -> None:
 def name(request: pytest.FixtureRequest) -> str:
     """A topic name that no other test uses."""
     return "".join(c if c.isalnum() else "-" for c in request.node.name)
+
+
+@pytest.fixture
+def closed_port() -> Iterator[str]:
+    """An address that refuses connections."""
+    with socket.socket() as reserved:
+        reserved.bind(("127.0.0.1", 0))
+        yield f"127.0.0.1:{reserved.getsockname()[1]}"

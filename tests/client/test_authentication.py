@@ -37,6 +37,7 @@ from corgi.wire.trace_messages import (
     RecordTraceReply,
     TraceMessages,
 )
+from waiting import PATIENCE_S, eventually
 
 pytestmark = pytest.mark.long
 
@@ -46,7 +47,7 @@ Login = Callable[..., Awaitable[Any]]
 
 @pytest.fixture
 async def broker(tmp_path: Path) -> AsyncIterator[Broker]:
-    async with asyncio.timeout(60), Broker(tmp_path / "data", groups=2, kafka=True, admin_password="secret") as running:
+    async with Broker(tmp_path / "data", groups=2, kafka=True, admin_password="secret") as running:
         yield running
 
 
@@ -115,7 +116,7 @@ async def test_minimal_roles_cover_retries_dead_letters_and_transactions(admin: 
     )
     async with aclosing(reader.events(kinds=("dead",), start="earliest")) as dead:
         first = asyncio.ensure_future(anext(dead))
-        await asyncio.wait((running, first), timeout=10, return_when=asyncio.FIRST_COMPLETED)
+        await asyncio.wait((running, first), timeout=PATIENCE_S, return_when=asyncio.FIRST_COMPLETED)
         first.cancel()
         await asyncio.wait((first,))
     assert await admin.users.denials() == []
@@ -193,7 +194,7 @@ async def test_kafka_records_only_real_denials_and_marks_letters(
     producer = Producer(kafka_settings(broker, "app", "pw") | {"enable.idempotence": True})
     for name in ("out", "in.dead.app"):
         producer.produce(name, b"x")
-    assert await asyncio.to_thread(producer.flush, 30) == 0
+    assert await asyncio.to_thread(producer.flush, PATIENCE_S) == 0
     assert [[one.headers async for one in admin.replay(name)] for name in ("out", "in.dead.app")] == [
         [()], [((UNVERIFIED, b""),)],
     ]  # fmt: skip
@@ -231,7 +232,7 @@ async def test_a_user_without_permission_learns_no_canary(broker: Broker, admin:
     real, absent = await refusal(mq.topics.describe(CANARY)), await refusal(mq.topics.describe("absent"))
     assert str(real).replace(CANARY, "absent") == str(absent)
     client = kafka_admin(broker, "eve", "pw")
-    seen.append((await asyncio.to_thread(client.list_topics, timeout=10)).topics)
+    seen.append((await asyncio.to_thread(client.list_topics, timeout=PATIENCE_S)).topics)
     assert "own" in repr(seen[-1])
     assert CANARY not in repr(seen)
     assert CANARY in repr(await admin.trace("own"))
@@ -249,7 +250,7 @@ async def test_events_do_not_count_the_commits_of_other_users(
         return await ask_for(mq._shell, ReadEvents(group, **fields), ReadEventsReply)
 
     monkeypatch.setattr(events, "STEP_BYTES", 1)
-    monkeypatch.setattr(events, "REQUEST_S", 30.0)
+    monkeypatch.setattr(events, "REQUEST_S", PATIENCE_S)
     ids = {"own": (await admin.topics.create("own", partitions=1)).id}
     ids["other"] = (await admin.topics.create("other", partitions=1, colocate_with="own")).id
     mq, [group] = await login("eve", consume="own"), (await route_of(admin._shell, "own")).groups
@@ -295,14 +296,19 @@ async def test_a_denied_batch_does_not_fail_its_neighbours_and_acks_none_disconn
 
 
 @pytest.mark.parametrize("how", ["revoke", "remove", "token", "expiry"])
-async def test_losing_a_right_ends_an_open_subscription(broker: Broker, admin: corgi.Corgi, how: str) -> None:
+async def test_losing_a_right_ends_an_open_subscription(
+    broker: Broker, admin: corgi.Corgi, how: str, monkeypatch
+) -> None:
     await admin.topics.create("news", partitions=1)
     await admin.users.add("app", consume="news")
-    token = await admin.tokens.create("app", expires="1500ms" if how == "expiry" else "1h")
+    token = await admin.tokens.create("app", expires="1h")
     async with corgi.connect(broker.servers, token=token.secret) as mq, mq.subscribe("news") as messages:
         if how == "revoke":
             await admin.users.revoke("app", consume="news")
-        elif how != "expiry":
+        elif how == "expiry":
+            await messages.ready()
+            monkeypatch.setattr(broker._driver.node, "wall_ms", lambda: token.expires_ms)
+        else:
             await (admin.users.remove("app") if how == "remove" else admin.tokens.revoke(token.id))
         if how != "expiry":
             await admin.publish("news", b"too late")
@@ -331,8 +337,7 @@ async def test_a_denied_watch_is_logged(login: Login, caplog: pytest.LogCaptureF
 
     mq = await login("app", publish="orders")
     async with mq.answer("shop", decide):
-        while "gets no checks" not in caplog.text:
-            await mq.whoami()
+        await eventually(lambda: "gets no checks" in caplog.text)
     assert "the transactional name 'shop'" in caplog.text
 
 
@@ -466,8 +471,10 @@ async def test_a_monitor_describes_but_reads_nothing(admin: corgi.Corgi, login: 
 
 async def test_quotas_limit_connections_and_bytes(broker: Broker, admin: corgi.Corgi, login: Login) -> None:
     mq = await login("app", publish="t", connections=1, bytes_per_s=100_000)
-    error = await refusal(corgi.connect(broker.servers, user="app", password="pw", connect_timeout="500ms"))
-    assert "1 connections per node" in error.message
+    second = corgi.connect(broker.servers, user="app", password="pw")._make_shell()
+    second.core.start()
+    await eventually(lambda: "1 connections per node" in second.core.unreachable().message)
+    await second.close()
     await mq.topics.create("t", partitions=1)
     began = asyncio.get_running_loop().time()
     for _ in range(2):
@@ -478,11 +485,14 @@ async def test_quotas_limit_connections_and_bytes(broker: Broker, admin: corgi.C
 @pytest.mark.parametrize("then", [b"", FRAME.pack(1_000_000, 2, 0, 44, 0, 0)], ids=["silent", "oversized"])
 async def test_limits_last_until_the_login(monkeypatch: pytest.MonkeyPatch, then: bytes) -> None:
     monkeypatch.setattr(listening, "SWEEP_S", 0.01)
-    monkeypatch.setattr(net, "HELLO_S", 30.0 if then else 0.2)
-    async with asyncio.timeout(20), Broker(groups=1, admin_password="secret") as broker:
+    monkeypatch.setattr(net, "HELLO_S", 3600.0)
+    async with asyncio.timeout(PATIENCE_S), Broker(groups=1, admin_password="secret") as broker:
         host, _, port = broker.servers.partition(":")
         reader, writer = await asyncio.open_connection(host, int(port))
         writer.write(encode_frame(1, m.Hello(1, 2), 1, 0) + then)
+        await reader.readexactly(1)  # the node has received the Hello
+        if not then:
+            monkeypatch.setattr(net, "HELLO_S", 0.0)
         assert (b"the limit is 4096" if then else b"did not log in") in await reader.read()
         writer.close()
         await writer.wait_closed()

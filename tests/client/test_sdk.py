@@ -14,18 +14,18 @@ import uvloop
 import corgi
 from corgi import CorgiError, Message
 from corgi.base.murmur2 import partition_of
+from waiting import PATIENCE_S, eventually
 
 
 @pytest.fixture
-async def mq(servers: str) -> AsyncIterator[corgi.Corgi]:
-    async with corgi.connect(servers) as client:
-        yield client
+def mq(real_mq: corgi.Corgi) -> corgi.Corgi:
+    return real_mq
 
 
 async def read(subscription: Any, count: int) -> list[Message[Any]]:
     """Read the next ``count`` messages."""
     out = []
-    async with asyncio.timeout(10):
+    async with asyncio.timeout(PATIENCE_S):
         async for message in subscription:
             out.append(message)
             if len(out) == count:
@@ -38,17 +38,17 @@ async def read(subscription: Any, count: int) -> list[Message[Any]]:
 
 async def test_receipt_points_to_the_stored_message(mq: corgi.Corgi, name: str) -> None:
     await mq.topics.create(name, partitions=3)
-    before = datetime.now(UTC)
+    before = datetime.now(UTC) - timedelta(milliseconds=1)
     receipt = await mq.publish(name, b"value", key="key", headers={"h": b"1", "n": None})
     assert (receipt.topic, receipt.partition, receipt.offset) == (name, partition_of(b"key", 3), 0)
-    assert abs(receipt.time - before) < timedelta(seconds=10)
+    assert before <= receipt.time <= datetime.now(UTC)
     [message] = await read(mq.subscribe(name, start="earliest"), 1)
     assert (message.topic, message.partition, message.offset) == (name, receipt.partition, 0)
     assert (message.key, message.value) == (b"key", b"value")
     assert message.headers == (("h", b"1"), ("n", None))
     assert message.header("h") == b"1"
     assert message.header("missing") is None
-    assert abs(message.time - before) < timedelta(seconds=10)
+    assert before <= message.time <= datetime.now(UTC)
 
 
 async def test_a_timestamp_is_kept(mq: corgi.Corgi, name: str) -> None:
@@ -533,23 +533,33 @@ async def test_cluster_describes_itself(mq: corgi.Corgi, servers: str) -> None:
 # Connecting
 
 
-async def test_failed_connect_reports_why() -> None:
+async def test_failed_connect_reports_why(virtual_cluster) -> None:
+    virtual_cluster.nodes.kill(1)
+    began = virtual_cluster.now
     with pytest.raises(CorgiError) as caught:
-        await corgi.connect("127.0.0.1:1", connect_timeout="200ms")
+        await corgi.connect(virtual_cluster.servers, connect_timeout="20s")
+    assert virtual_cluster.now - began == pytest.approx(20, abs=0.01)
     assert caught.value.code == "unreachable"
-    assert "127.0.0.1:1" in str(caught.value)
+    assert virtual_cluster.servers in str(caught.value)
     assert caught.value.retryable
 
 
-async def test_one_living_seed_is_enough(servers: str, name: str) -> None:
-    async with corgi.connect(f"127.0.0.1:1, corgi://{servers}") as mq:
+async def test_refused_connection_is_reported(closed_port: str) -> None:
+    shell = corgi.connect(closed_port)._make_shell()
+    shell.core.start()
+    await eventually(lambda: f"{closed_port}: Connection refused" in str(shell.core.unreachable()))
+    await shell.close()
+
+
+async def test_one_living_seed_is_enough(servers: str, name: str, closed_port: str) -> None:
+    async with corgi.connect(f"{closed_port}, corgi://{servers}") as mq:
         await mq.topics.create(name)
         await mq.publish(name, b"x")
 
 
-async def test_another_cluster_is_refused(servers: str) -> None:
+async def test_another_cluster_is_refused(virtual_cluster) -> None:
     with pytest.raises(CorgiError) as caught:
-        await corgi.connect(servers, cluster="ab" * 16, connect_timeout="500ms")
+        await corgi.connect(virtual_cluster.servers, cluster="ab" * 16, connect_timeout="1h")
     assert caught.value.code == "wrong-cluster"
 
 
@@ -638,14 +648,16 @@ async def test_a_compacted_topic_is_read_in_order_though_offsets_have_holes(mq: 
     count = 20_000
     (await mq.publish_many(name, [(b"%d" % (n % 10), b"%d" % n + bytes(100)) for n in range(count)])).raise_first()
     last = await mq.publish(name, b"head", key=b"head")
-    async with asyncio.timeout(20):
-        while (await mq.topics.describe(name)).partitions[0].compacted_to < count // 2:
-            pass  # each poll is a round trip
+
+    async def is_compacted() -> bool:
+        return (await mq.topics.describe(name)).partitions[0].compacted_to >= count // 2
+
+    await eventually(is_compacted)
     [partition] = (await mq.topics.describe(name)).partitions
     assert (partition.start, partition.end) == (0, count + 1)
     assert 0 < partition.dirty_ratio <= 1
     found = []
-    async with asyncio.timeout(10):
+    async with asyncio.timeout(PATIENCE_S):
         async for message in mq.subscribe(name, start="earliest"):
             found.append((message.offset, message.key, message.value))
             if message.offset == last.offset:

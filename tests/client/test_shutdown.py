@@ -7,7 +7,7 @@ import gc
 import subprocess
 import sys
 import threading
-from collections.abc import AsyncIterator, Callable, Coroutine
+from collections.abc import Callable, Coroutine
 from typing import Any
 
 import pytest
@@ -15,13 +15,11 @@ import uvloop
 
 import corgi
 from corgi import CorgiError
-from corgi.client.blocking.loop_thread import LoopThread
 from corgi.client.transport import shell
-from corgi.testing.embedded import Broker
+from waiting import PATIENCE_S, eventually
 
 pytestmark = pytest.mark.long
 
-SOON_S = 10
 LOOPS = pytest.mark.parametrize("factory", [asyncio.new_event_loop, uvloop.new_event_loop])
 
 
@@ -75,7 +73,9 @@ mq = corgi.connect_sync({servers!r})
 for _ in range(1_000):
     mq.publish_nowait({topic!r}, b"x")
 """
-    ran = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=60, check=False)
+    ran = subprocess.run(
+        [sys.executable, "-c", program], capture_output=True, text=True, timeout=PATIENCE_S, check=False
+    )
     assert (ran.returncode, ran.stderr) == (0, "")
     assert stored(servers, topic) == 1_000
 
@@ -110,14 +110,8 @@ async def test_unawaited_failure_is_logged(servers: str, caplog: pytest.LogCaptu
 # Waiting calls
 
 
-@pytest.fixture
-async def waiting(servers: str, topic: str) -> AsyncIterator[corgi.Corgi]:
-    async with corgi.connect(servers) as mq:
-        yield mq
-
-
-async def test_close_fails_pending_calls(waiting: corgi.Corgi, topic: str) -> None:
-    mq = waiting
+async def test_close_fails_pending_calls(mq: corgi.Corgi) -> None:
+    topic = (await mq.topics.create("empty")).name
 
     async def handle(message: Any) -> None:
         raise AssertionError("nothing is there")
@@ -144,7 +138,7 @@ async def test_close_fails_pending_calls(waiting: corgi.Corgi, topic: str) -> No
         )
     ]
     await mq.topics.offsets(topic)  # all calls have started
-    async with asyncio.timeout(SOON_S):
+    async with asyncio.timeout(1):
         await mq.close()
         ends = await asyncio.gather(*waits, return_exceptions=True)
     assert [getattr(end, "code", end) for end in ends] == ["closed"] * len(waits)
@@ -165,7 +159,7 @@ def test_close_from_another_thread_fails_a_waiting_call(servers: str, topic: str
     reader = threading.Thread(target=read)
     reader.start()
     mq.close()
-    reader.join(SOON_S)
+    reader.join(PATIENCE_S)
     assert told == ["closed"]
 
 
@@ -211,7 +205,7 @@ def test_use_after_the_event_loop_ended_raises(
         )
         for call in calls:
             with pytest.raises(CorgiError, match="event loop") as caught:
-                async with asyncio.timeout(SOON_S):
+                async with asyncio.timeout(PATIENCE_S):
                     await call()
             assert (caught.value.code, "asyncio.run" in caught.value.hint) == ("closed", True)
 
@@ -241,43 +235,32 @@ def test_use_from_another_event_loop_raises(servers: str, topic: str) -> None:
 # An unavailable cluster
 
 
-@pytest.fixture
-async def left(name: str) -> AsyncIterator[corgi.Corgi]:
-    """Yield a client whose cluster has stopped."""
-    thread = LoopThread()
-    broker = Broker()
-    try:
-        await asyncio.to_thread(thread.call, broker.start)
-        async with corgi.connect(broker.servers, publish_timeout="500ms", buffer_bytes=300_000) as mq:
-            await mq.topics.create(name)
-            await mq.publish(name, b"x", timeout="30s")
-            await asyncio.to_thread(thread.call, broker.stop)
-            yield mq
-    finally:
-        await asyncio.to_thread(thread.close)
-
-
-async def test_consumers_wait_through_an_outage_and_log_it(
-    left: corgi.Corgi, name: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    told: asyncio.Future[str] = asyncio.get_running_loop().create_future()
-    monkeypatch.setattr(shell, "UNREACHABLE_WARNING_S", 0.1)
-    monkeypatch.setattr(shell.logger, "warning", lambda text, *values: told.set_result(text % values))
-    waiting = asyncio.ensure_future(_next(left.subscribe(name)))
-    text = await asyncio.wait_for(told, SOON_S)
-    assert text.startswith("no node can be reached: 127.0.0.1:")
-    assert not waiting.done()
-    waiting.cancel()
-
-
-async def _next(messages: corgi.Subscription[bytes]) -> corgi.Message[bytes]:
-    return await anext(messages)
+async def test_consumers_wait_through_an_outage_and_log_it(virtual_cluster, mq, name, caplog) -> None:
+    await mq.topics.create(name)
+    virtual_cluster.nodes.kill(1)
+    waiting = asyncio.ensure_future(anext(mq.subscribe(name, start="earliest")))
+    await asyncio.sleep(shell.UNREACHABLE_WARNING_S)
+    assert caplog.messages == []
+    await asyncio.sleep(2)
+    [warning] = caplog.messages
+    assert warning.startswith(f"no node can be reached: {mq.servers}")
+    await asyncio.sleep(600)
+    virtual_cluster.nodes.start(1)
+    await mq.publish(name, b"after")
+    assert (await waiting).value == b"after"
+    await eventually(lambda: caplog.messages == [warning, "a node is reachable again"])
 
 
 @pytest.mark.parametrize("item", [b"x" * 1_000, (b"k", b"x" * 1_000), corgi.Message(value=b"x" * 1_000)])
-async def test_bulk_load_times_out_in_an_outage(left: corgi.Corgi, name: str, item: Any) -> None:
-    async with asyncio.timeout(SOON_S):
-        outcomes = await left.publish_many(name, [item] * 20_000)
+async def test_bulk_load_times_out_in_an_outage(virtual_cluster, name: str, item: Any) -> None:
+    mq = await corgi.connect(virtual_cluster.servers, publish_timeout="30s", buffer_bytes=300_000)
+    await mq.topics.create(name)
+    await mq.publish(name, b"x")
+    virtual_cluster.nodes.kill(1)
+    await asyncio.sleep(1)
+    began = virtual_cluster.now
+    outcomes = await mq.publish_many(name, [item] * 20_000)
+    assert 30 <= virtual_cluster.now - began < 61, "the timeout does not start again for each full buffer"
     assert len(outcomes) == 20_000
     assert {error.code for error in outcomes.errors.values()} == {"unreachable", "overloaded"}
     assert len(outcomes.errors) == 20_000

@@ -34,16 +34,9 @@ class Point:
     y: int
 
 
-@pytest.fixture
-async def mq(servers: str) -> AsyncIterator[corgi.Corgi]:
-    async with corgi.connect(servers) as client:
-        yield client
-
-
 async def first(subscription: corgi.Subscription[Any]) -> Message[Any]:
-    async with asyncio.timeout(10):
-        async for message in subscription:
-            return message
+    async for message in subscription:
+        return message
     raise AssertionError("the subscription ended")
 
 
@@ -99,9 +92,9 @@ async def test_many_typed_items(mq: corgi.Corgi, name: str) -> None:
     assert ids == [1, 2, 4, 3, 5]
 
 
-async def test_replay_returns_typed_values(mq: corgi.Corgi, name: str, servers: str) -> None:
-    await mq.topics.create(name)
-    orders = mq.topic(name, Order)
+async def test_replay_returns_typed_values(real_mq: corgi.Corgi, name: str, servers: str) -> None:
+    await real_mq.topics.create(name)
+    orders = real_mq.topic(name, Order)
     (await orders.publish_many([Order(1, "a"), Order(2, "b")])).raise_first()
     assert [message.value async for message in orders.replay(start=1)] == [Order(2, "b")]
 

@@ -15,7 +15,6 @@ import pytest
 import corgi
 from corgi import CorgiError, Message, Outcomes
 
-SOON_S = 10.0  # below every call timeout
 REFUSED = {"invalid-argument", "invalid-topic-name"}
 THING = object()
 ANY: tuple[Any, ...] = (None, 7, -1, 2**70, 1.5, True, "", "\ud800", b"x", THING, [], [1], {}, {1: 2})
@@ -157,7 +156,7 @@ CALLS: dict[str, tuple[tuple[Any, ...], Call]] = {
 async def code_of(make: Callable[[], Any]) -> str:
     """Return the error code of a call, which must fail promptly."""
     try:
-        async with asyncio.timeout(SOON_S):
+        async with asyncio.timeout(1):
             made = make()
             result = await made if inspect.isawaitable(made) else made
             if isinstance(result, Outcomes):
@@ -168,18 +167,18 @@ async def code_of(make: Callable[[], Any]) -> str:
 
 
 @pytest.mark.parametrize("what", CALLS)
-async def test_a_value_of_a_wrong_type_is_refused_and_does_no_harm(servers: str, name: str, what: str) -> None:
+async def test_a_value_of_a_wrong_type_is_refused_and_does_no_harm(virtual_cluster, name: str, what: str) -> None:
     values, call = CALLS[what]
     assert values
-    async with corgi.connect(servers) as mq:
+    async with corgi.connect(virtual_cluster.servers) as mq:
         await mq.topics.create(name, partitions=2)
         codes = {repr(value): await code_of(lambda value=value: call(mq, name, value)) for value in values}  # type: ignore[misc]
         assert set(codes.values()) <= REFUSED, codes
         assert (await mq.publish(name, b"still works")).topic == name
 
 
-async def test_a_client_that_is_used_before_it_is_connected_says_how_to_connect(servers: str) -> None:
-    connecting: Any = corgi.connect(servers)
+async def test_a_client_that_is_used_before_it_is_connected_says_how_to_connect(virtual_cluster) -> None:
+    connecting: Any = corgi.connect(virtual_cluster.servers)
     for attribute in ("publish", "publish_nowait", "subscribe", "topics", "topic", "close", "cluster"):
         with pytest.raises(CorgiError, match="before the client is connected") as caught:
             getattr(connecting, attribute)

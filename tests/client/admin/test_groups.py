@@ -1,9 +1,8 @@
-"""``mq.groups`` and `corgi group` against a real node: inspecting and managing consumer groups."""
+"""``mq.groups`` and `corgi group`: inspecting and managing consumer groups."""
 
 from __future__ import annotations
 
 import json
-from collections.abc import AsyncIterator
 
 import pytest
 
@@ -12,12 +11,6 @@ from corgi.base.errors import CorgiError
 from corgi.cli.main import main
 from corgi.client.blocking.corgi import connect as connect_sync
 from group_member import GroupMember
-
-
-@pytest.fixture
-async def mq(servers: str) -> AsyncIterator[corgi.Corgi]:
-    async with corgi.connect(servers) as client:
-        yield client
 
 
 async def consuming(mq: corgi.Corgi, name: str, *, messages: int = 10) -> GroupMember:
@@ -122,11 +115,11 @@ async def test_invalid_partitions_are_refused(mq: corgi.Corgi, name: str) -> Non
 
 
 async def test_the_command_line_shows_and_changes_the_same(
-    mq: corgi.Corgi, name: str, servers: str, capsys: pytest.CaptureFixture[str]
+    real_mq: corgi.Corgi, name: str, servers: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     import asyncio
 
-    member = await consuming(mq, name)
+    member = await consuming(real_mq, name)
 
     async def corgi_(*words: str) -> tuple[int, str, str]:
         code = await asyncio.to_thread(main, ["group", *words, "-c", servers])
@@ -140,6 +133,7 @@ async def test_the_command_line_shows_and_changes_the_same(
     _, out, _ = await corgi_("describe", name, "-o", "json")
     told = json.loads(out)
     assert (told["group"], told["lag"], len(told["units"])) == (name, 10, 2)
+    await member.beat()
     assert "stable" in (await corgi_("describe", name))[1]
     _, out, _ = await corgi_("reset", name, name, "--to", "latest", "--partition", "0", "-o", "json")
     assert json.loads(out) == {"group": name, "topic": name, "offsets": {"0": 10}}

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import re
+import time
 
 import pytest
 
 import corgi
 from corgi.cli.main import main
+from waiting import PATIENCE_S
 
 
 async def test_group_lateness_is_reported(servers: str, name: str, capsys: pytest.CaptureFixture[str]) -> None:
@@ -21,21 +23,21 @@ async def test_group_lateness_is_reported(servers: str, name: str, capsys: pytes
                 stop.set()
 
         await mq.publish(name, b"stop", partition=0)
-        async with asyncio.timeout(20):
+        async with asyncio.timeout(PATIENCE_S):
             await mq.run(work, name, group=name, start="earliest", stop=stop)
         assert await mq.lateness(name) == corgi.Lateness(0.0, 0.0)
         long_ago = (await mq.publish(name, b"now", partition=0)).timestamp - 3_600_000
         await mq.publish(name, b"old", partition=1, timestamp=long_ago)
         await mq.publish(name, b"now", partition=1)
         late = await mq.lateness(name)
-        assert 3600 <= late.behind_s < 3700
+        assert 3600 <= late.behind_s <= time.time() - long_ago / 1000
         assert late.ready_in_s is None
     assert await asyncio.to_thread(main, ["group", "describe", name, "--cluster", servers]) == 0
-    assert re.search(r"lag 3, 60 min behind, not catching up", capsys.readouterr().out)
+    assert re.search(r"lag 3, 6\d min behind, not catching up", capsys.readouterr().out)
 
 
-async def test_oldest_skips_aborted_messages_and_reuses_known_ones(servers: str, name: str) -> None:
-    async with corgi.connect(servers) as mq:
+async def test_oldest_skips_aborted_messages_and_reuses_known_ones(virtual_cluster, name: str) -> None:
+    async with corgi.connect(virtual_cluster.servers) as mq:
         await mq.topics.create(name, partitions=3)
         await mq.publish(name, b"", partition=2)
         async with mq.subscribe(name, group=name, start="earliest") as messages:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import AsyncIterator
 from typing import Any
 
 import pytest
@@ -15,12 +14,6 @@ from corgi.base.limits import BATCH_BYTES_MAX, LARGE_BATCH_BYTES_MAX
 from corgi.client.admin import dead_letters as redrive
 
 pytestmark = pytest.mark.long
-
-
-@pytest.fixture
-async def mq(servers: str) -> AsyncIterator[corgi.Corgi]:
-    async with corgi.connect(servers) as client:
-        yield client
 
 
 async def reject(mq: corgi.Corgi, topic: str, count: int) -> DeadLetters:
@@ -131,11 +124,13 @@ async def test_replay_keeps_a_letter_that_its_topic_no_longer_accepts(mq: corgi.
     assert await values(letters) == [incompressible]
 
 
-async def test_an_incompressible_message_of_the_largest_size_is_dead_lettered_whole(mq: corgi.Corgi, name: str) -> None:
-    await mq.topics.create(name, queues=True, max_batch_bytes=BATCH_BYTES_MAX)
+async def test_an_incompressible_message_of_the_largest_size_is_dead_lettered_whole(
+    real_mq: corgi.Corgi, name: str
+) -> None:
+    await real_mq.topics.create(name, queues=True, max_batch_bytes=BATCH_BYTES_MAX)
     value = random.Random(1).randbytes(BATCH_BYTES_MAX - 100)
-    await mq.publish(name, value, key="k")
-    assert await values(await reject(mq, name, 1)) == [value]
+    await real_mq.publish(name, value, key="k")
+    assert await values(await reject(real_mq, name, 1)) == [value]
 
 
 async def test_a_message_that_is_only_accepted_compressed_is_dead_lettered_whole(servers: str, name: str) -> None:
@@ -183,12 +178,12 @@ async def test_a_selection_with_more_ranges_than_a_commit_holds_loses_no_other_l
 
 @pytest.mark.parametrize("queues", [False, True])
 async def test_a_delayed_message_of_16_mib_is_dead_lettered_and_replayed(
-    mq: corgi.Corgi, name: str, queues: bool
+    real_mq: corgi.Corgi, name: str, queues: bool
 ) -> None:
-    await mq.topics.create(name, queues=queues, max_batch_bytes=LARGE_BATCH_BYTES_MAX)
+    await real_mq.topics.create(name, queues=queues, max_batch_bytes=LARGE_BATCH_BYTES_MAX)
     value = random.Random(1).randbytes(LARGE_BATCH_BYTES_MAX - 100)
-    await mq.publish(name, value, key="k", delay="1ms")
-    letters = await reject(mq, name, 1)
+    await real_mq.publish(name, value, key="k", delay="1ms")
+    letters = await reject(real_mq, name, 1)
     assert await values(letters) == [value]
     assert await letters.replay() == (1, 0)
-    assert [message.value == value async for message in mq.replay(name)] == [True, True]
+    assert [message.value == value async for message in real_mq.replay(name)] == [True, True]

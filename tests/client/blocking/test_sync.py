@@ -10,6 +10,7 @@ import pytest
 
 import corgi
 from corgi import CorgiError, Message
+from waiting import PATIENCE_S
 
 
 @pytest.fixture
@@ -20,7 +21,7 @@ def mq(servers: str) -> Iterator[corgi.sync.Corgi]:
 
 def test_publish_and_read(mq: corgi.sync.Corgi, name: str) -> None:
     mq.topics.create(name, partitions=2)
-    receipt = mq.publish(name, "text", key="k", headers={"h": b"1"}, timeout="10s")
+    receipt = mq.publish(name, "text", key="k", headers={"h": b"1"}, timeout=PATIENCE_S)
     assert receipt.offset == 0
     pending = [mq.publish_nowait(name, b"%d" % number, partition=1 - receipt.partition) for number in range(10)]
     assert [p.result().offset for p in pending] == list(range(10))
@@ -92,10 +93,10 @@ def test_many_threads_share_a_client(mq: corgi.sync.Corgi, name: str) -> None:
     assert sorted(offsets) == list(range(160))
 
 
-def test_failed_connect_reports_why_and_leaves_no_thread() -> None:
+def test_failed_connect_reports_why_and_leaves_no_thread(closed_port: str) -> None:
     before = set(threading.enumerate())
     with pytest.raises(CorgiError) as caught:
-        corgi.connect_sync("127.0.0.1:1", connect_timeout="200ms")
+        corgi.connect_sync(closed_port, connect_timeout="200ms")
     assert caught.value.code == "unreachable"
     assert not set(threading.enumerate()) - before
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import corgi
+from waiting import PATIENCE_S
 
 
 def test_dead_letters_are_listed_retried_and_dropped(servers: str, name: str) -> None:
@@ -12,7 +13,7 @@ def test_dead_letters_are_listed_retried_and_dropped(servers: str, name: str) ->
         letters = mq.dead_letters(name, group=name)
         with mq.receiver(name, group=name) as receiver:
             for _ in range(3):
-                [message] = receiver.receive(timeout="10s")
+                [message] = receiver.receive(timeout=PATIENCE_S)
                 message.reject(f"no order {message.offset}").result()
             first = letters.page(limit=2)
             rest = letters.page(after=first.next)
@@ -22,7 +23,7 @@ def test_dead_letters_are_listed_retried_and_dropped(servers: str, name: str) ->
             assert (letter.error[-10:], letter.error_pattern[-10:]) == ("no order 1", "no order …")
 
             assert letters.retry(lambda one: one.id == letter.id) == (1, 0)
-            assert [one.offset for one in receiver.receive(timeout="10s")] == [1]
+            assert [one.offset for one in receiver.receive(timeout=PATIENCE_S)] == [1]
         assert letters.replay(lambda one: one.key == b"c") == (1, 0)
         assert mq.search(name, limit=1).items[0].offset == 3
         assert letters.drop() == (1, 0)
@@ -44,7 +45,7 @@ def test_inspection_methods(servers: str, name: str) -> None:
         timers.items[0].cancel()
         assert mq.users.audit_page() == corgi.Page([], None)
         with mq.receiver(name, group=name) as receiver:
-            receiver.receive(timeout="10s")
+            receiver.receive(timeout=PATIENCE_S)
             assert mq.groups.oldest(name) == [(name, 0, 0, 1_000, b"k")]
 
         report = mq.health(connect_wait=0)

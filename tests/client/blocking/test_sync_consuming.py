@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import threading
-import time
 from collections.abc import Iterator
 from typing import Any
 
@@ -13,6 +12,7 @@ import pytest
 import corgi
 from corgi import CorgiError
 from corgi.client.blocking.corgi import Delivered
+from waiting import PATIENCE_S, eventually_sync
 
 
 @pytest.fixture
@@ -74,17 +74,9 @@ def test_batches_seek_pause_and_message_methods_work(mq: corgi.sync.Corgi, name:
         assert (again.offset, again.attempt) == (18, 2)
         again.ack()
         second.reject("no good")
-        assert dead_is_there(mq, name)
+        eventually_sync(lambda: f"{name}.dead.{name}" in [topic.name for topic in mq.topics.list()])
         dead = next(mq.subscribe(f"{name}.dead.{name}", start="earliest"))
         assert dead.value == b"19"
-
-
-def dead_is_there(mq: corgi.sync.Corgi, name: str) -> bool:
-    until = time.monotonic() + 20
-    while time.monotonic() < until:
-        if any(topic.name == f"{name}.dead.{name}" for topic in mq.topics.list()):
-            return True
-    return False
 
 
 def test_threaded_handlers_can_settle_and_return_results(mq: corgi.sync.Corgi, name: str) -> None:
@@ -97,7 +89,7 @@ def test_threaded_handlers_can_settle_and_return_results(mq: corgi.sync.Corgi, n
     done: set[int] = set()
 
     def handler(m: Delivered[bytes], tx: Any) -> None:
-        m.extend("10s")
+        m.extend("1h")
         tries.append(m.offset)
         if m.offset == 4 and m.attempt == 1:
             m.retry("1ms")
@@ -110,7 +102,7 @@ def test_threaded_handlers_can_settle_and_return_results(mq: corgi.sync.Corgi, n
             stop.set()
 
     statistics = mq.run(
-        handler, name, group=name, semantics="exactly_once", start="earliest", handler_timeout="10s", stop=stop
+        handler, name, group=name, semantics="exactly_once", start="earliest", handler_timeout="1h", stop=stop
     )
     assert (statistics.failed, tries.count(4)) == (1, 2)
     made = {int(m.value or b""): m.header("traceparent") for m in mq.replay(f"{name}-out")}
@@ -145,10 +137,10 @@ def test_transactions_and_prepared_messages_work(mq: corgi.sync.Corgi, name: str
         tx.publish(name, b"a", partition=0)
         tx.publish(name, b"b", partition=1)
     assert tx.receipt.two_phase
-    prepared = mq.prepare(name, b"c", producer=name, partition=0)
+    prepared = mq.prepare(name, b"c", producer=name, partition=0, check_after="1h")
     assert [m.value for m in mq.replay(name)] == [b"a", b"b"]
     assert prepared.commit().partition == prepared.partition == 0
-    mq.prepare(name, b"never", producer=name, partition=0).rollback()
+    mq.prepare(name, b"never", producer=name, partition=0, check_after="1h").rollback()
     asked: list[str] = []
     settled = threading.Event()
 
@@ -159,10 +151,10 @@ def test_transactions_and_prepared_messages_work(mq: corgi.sync.Corgi, name: str
 
     with mq.answer(name, decide):
         forgotten = mq.prepare(name, b"d", producer=name, partition=1, check_after="100ms")
-        assert settled.wait(20)
+        assert settled.wait(PATIENCE_S)
         assert asked[0] == forgotten.id
         forgotten.commit()  # idempotent
-    left = mq.prepare(name, b"e", producer=name, partition=1)
+    left = mq.prepare(name, b"e", producer=name, partition=1, check_after="1h")
     [told] = [one for one in mq.transactions() if one.id == left.id]
     mq.settle(told, commit=True)
     assert [m.value for m in mq.replay(name, partitions=[1])] == [b"b", b"d", b"e"]

@@ -15,7 +15,7 @@ async def main(servers: str, topic: str, group: str) -> None:
             sys.stdout.write(f"{message.partition} {message.offset}\n")
             sys.stdout.flush()
 
-        await mq.run(handle, topic, group=group, start="earliest", order="partition")
+        await mq.run(handle, topic, group=group, start="earliest", order="partition", session_timeout="60s")
 
 
 if __name__ == "__main__":

@@ -16,6 +16,7 @@ from corgi.base.dead_letters import dead_topic
 from corgi.base.murmur2 import partition_of
 from corgi.client.consume.store import HandlerFailedError, LocalUnit
 from corgi.contrib.sqlalchemy import Database
+from waiting import eventually
 
 PARTITIONS = 4
 # One key for each partition. A database orders by partition, so only these keys are independent on every source.
@@ -74,15 +75,17 @@ class Consumer:
 
     async def dead_letters(self, count: int) -> list[corgi.Message[bytes]]:
         """Wait until there are at least ``count`` dead letters, and return all."""
-        while True:
+
+        async def enough_letters() -> list[corgi.Message[bytes]]:
             try:
                 letters = [letter async for letter in self.mq.replay(dead_topic(self.topic, self.group))]
             except corgi.CorgiError as error:
                 if error.code != "unknown-topic":
                     raise
                 letters = []
-            if len(letters) >= count:
-                return letters
+            return letters if len(letters) >= count else []
+
+        return await eventually(enough_letters)
 
     def start(self, handler: Handler, topics: Any = None, **options: Any) -> asyncio.Task[Any]:
         """Start a run that ends when ``stop`` is set."""

@@ -16,12 +16,6 @@ from corgi.client.core.subscriber import Subscription
 from corgi.client.publish.transactions import Identity, TwoPhases
 
 
-@pytest.fixture
-async def mq(servers: str) -> AsyncIterator[corgi.Corgi]:
-    async with corgi.connect(servers) as client:
-        yield client
-
-
 @pytest.fixture(params=["asked for", "streamed", "streamed to a late end"], autouse=True)
 def ways(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
     """Select the read path.
@@ -35,8 +29,7 @@ def ways(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Non
 
 
 async def values(replay: AsyncIterator[corgi.Message[bytes]]) -> list[bytes | None]:
-    async with asyncio.timeout(20):
-        return [message.value async for message in replay]
+    return [message.value async for message in replay]
 
 
 def at(second: int) -> datetime:
@@ -151,31 +144,31 @@ async def test_readers_of_uncommitted_data_do_not_wait(
             tx.publish(name, b"x", partition=1)
 
     acting = asyncio.ensure_future(act())
-    await asyncio.wait_for(inside.wait(), 10)
+    await inside.wait()
     committed = mq.subscribe(name, start="earliest")
     waiting = asyncio.ensure_future(anext(committed))
     uncommitted = mq.subscribe(name, start="earliest", read="uncommitted")
-    assert (await asyncio.wait_for(anext(uncommitted), 10)).value == b"x"
+    assert (await anext(uncommitted)).value == b"x"
     seen = asyncio.Event()
 
     async def handler(m: Any) -> None:
         seen.set()
 
     run = asyncio.ensure_future(mq.run(handler, name, group=name, start="earliest", read="uncommitted", stop=seen))
-    await asyncio.wait_for(run, 10)
+    await run
     async with mq.subscribe(name, group=f"{name}-2", start="earliest", read="uncommitted") as messages:
-        assert (await asyncio.wait_for(anext(messages), 10)).value == b"x"
+        assert (await anext(messages)).value == b"x"
     assert not waiting.done()
     go_on.set()
     await acting
-    assert (await asyncio.wait_for(waiting, 10)).value == b"x"
+    assert (await waiting).value == b"x"
 
 
 async def test_replay_does_not_wait_for_an_end_beyond_the_log(mq: corgi.Corgi, name: str) -> None:
     await mq.topics.create(name)
     await mq.publish(name, b"a")
     for end in (5, {0: 5}):
-        assert await asyncio.wait_for(values(mq.replay(name, "earliest", end)), 10) == [b"a"]
+        assert await values(mq.replay(name, "earliest", end)) == [b"a"]
 
 
 async def test_invalid_arguments_are_refused(mq: corgi.Corgi, name: str) -> None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator
 from typing import Any
 
 import pytest
@@ -13,12 +12,7 @@ import corgi
 from corgi import CorgiError
 from corgi.client.consume.delivered import Delivered, UnitState
 from corgi.client.consume.partitions import streams
-
-
-@pytest.fixture
-async def mq(servers: str) -> AsyncIterator[corgi.Corgi]:
-    async with corgi.connect(servers) as client:
-        yield client
+from waiting import eventually
 
 
 async def fill(mq: corgi.Corgi, name: str, count: int, partitions: int = 1, **config: Any) -> None:
@@ -53,13 +47,11 @@ async def test_a_checkpoint_under_a_stale_owner_epoch_is_fenced(mq: corgi.Corgi,
         )
         await mq.groups.reset(name, name, "earliest")  # the unit is revoked, then reassigned under a new epoch
         assert await refused(moved(mq, name, name, 3, **mine)) == "consumer-fenced"
-        async with asyncio.timeout(20):
-            while message.held.state is not UnitState.GONE:
-                await mq.topics.offsets(name)  # let time pass
+        await eventually(lambda: message.held.state is UnitState.GONE)
         with pytest.raises(CorgiError) as late:
             message.ack()
         assert late.value.code == "not-delivered"
-        assert (await asyncio.wait_for(anext(messages), 20)).offset == 0
+        assert (await anext(messages)).offset == 0
 
 
 async def test_checkpoint_of_an_undelivered_offset_is_refused(mq: corgi.Corgi, name: str) -> None:
@@ -78,7 +70,7 @@ async def test_checkpoint_of_an_undelivered_offset_is_refused(mq: corgi.Corgi, n
 
 
 async def test_rebalance_cancels_a_hanging_handler_and_redelivers(
-    servers: str, mq: corgi.Corgi, name: str, caplog: pytest.LogCaptureFixture
+    mq: corgi.Corgi, name: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     await fill(mq, name, 0, partitions=2)
     for partition in range(2):
@@ -103,14 +95,14 @@ async def test_rebalance_cancels_a_hanging_handler_and_redelivers(
     first = asyncio.ensure_future(
         mq.run(hangs, name, group=name, start="earliest", rebalance_timeout="500ms", stop=first_stop)
     )
-    await asyncio.wait_for(begun.wait(), 20)
-    async with corgi.connect(servers) as other:
+    await begun.wait()
+    async with corgi.connect(mq.servers) as other:
         run = other.run(queue_workers, name, group=name, start="earliest", rebalance_timeout="500ms", stop=elsewhere)
-        await asyncio.wait_for(run, 30)
+        await run
     assert cancelled.is_set()
     assert "was reassigned while handlers were running" in caplog.text
     first_stop.set()
-    await asyncio.wait_for(first, 30)  # it waits for the other member no longer than a rebalance
+    await asyncio.wait_for(first, 0.6)  # it waits for the other member no longer than a rebalance
 
 
 async def test_group_overtaken_by_retention_warns_and_resumes_at_the_start(
@@ -127,9 +119,11 @@ async def test_group_overtaken_by_retention_warns_and_resumes_at_the_start(
     assert await checkpoint(mq, name) == 1
     for _ in range(20):
         await mq.publish(name, bytes(5_000))
-    async with asyncio.timeout(30):
-        while (await mq.topics.offsets(name, "earliest"))[0] <= 1:
-            await mq.topics.describe(name)  # let time pass
+
+    async def is_overtaken() -> bool:
+        return (await mq.topics.offsets(name, "earliest"))[0] > 1
+
+    await eventually(is_overtaken)
     oldest = (await mq.topics.offsets(name, "earliest"))[0]
     seen: list[int] = []
     stop.clear()
@@ -140,7 +134,7 @@ async def test_group_overtaken_by_retention_warns_and_resumes_at_the_start(
             stop.set()
 
     with caplog.at_level(logging.WARNING, "corgi.client"):
-        await asyncio.wait_for(mq.run(rest, name, group=name, order="partition", stop=stop), 30)
+        await mq.run(rest, name, group=name, order="partition", stop=stop)
     assert seen[0] >= oldest
     assert seen == list(range(seen[0], 21))
     assert f"retention deleted offsets 1 to {seen[0] - 1}" in caplog.text
@@ -154,7 +148,7 @@ async def test_extend_gives_a_handler_more_time(mq: corgi.Corgi, name: str) -> N
     async def slow(m: Delivered[bytes]) -> None:
         attempts.append(m.attempt)
         for _ in range(5):
-            await asyncio.sleep(0.1)
+            await asyncio.sleep(2.9)
             m.extend("5s")
         stop.set()
 
@@ -176,7 +170,8 @@ async def test_extend_gives_a_handler_more_time(mq: corgi.Corgi, name: str) -> N
     sums = await mq.run(
         renews, name, group=f"{name}-2", start="earliest", handler_timeout="60s", backoff="1ms", stop=stop
     )
-    assert (sums.failed, sums.handled) == (1, 1)  # the shorter timeout counts from when it was requested
+    assert (sums.failed, sums.handled) == (1, 1)
+    assert renewed[1] - renewed[0] == pytest.approx(0.05, abs=0.01)  # counted from the call
 
 
 async def test_externally_cancelled_handler_is_retried(mq: corgi.Corgi, name: str) -> None:
@@ -233,9 +228,7 @@ async def test_retry_backlog_does_not_stop_reading(mq: corgi.Corgi, name: str, m
     run = asyncio.ensure_future(
         mq.run(handler, name, group=name, start="earliest", order="none", backoff="1h", backoff_max="1h", stop=stop)
     )
-    async with asyncio.timeout(30):
-        while failed < 400:
-            await mq.topics.offsets(name)  # let time pass
-        await mq.publish(name, b"good")
-        sums = await run
+    await eventually(lambda: failed == 400)
+    await mq.publish(name, b"good")
+    sums = await run
     assert (sums.handled, sums.retried) == (1, 400)

@@ -1,4 +1,4 @@
-"""Consumer groups against a real node: which messages are handled, in what order and how often, and which are not."""
+"""Consumer groups in virtual time: which messages are handled, in what order and how often, and which are not."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import asyncio
 import json
 import threading
 from collections import Counter, defaultdict
-from collections.abc import AsyncIterator, Callable
+from collections.abc import Callable
 from typing import Any
 
 import pytest
@@ -15,14 +15,9 @@ import corgi
 from corgi import CorgiError, Message
 from corgi.cli.main import main
 from corgi.client.consume.delivered import Delivered
-from corgi.client.consume.partitions import idle_warnings, streams
+from corgi.client.consume.partitions import streams
 from corgi.client.transport import shell
-
-
-@pytest.fixture
-async def mq(servers: str) -> AsyncIterator[corgi.Corgi]:
-    async with corgi.connect(servers) as client:
-        yield client
+from waiting import eventually
 
 
 class Until:
@@ -68,14 +63,11 @@ async def test_run_handles_each_message_once_and_the_next_run_resumes(mq: corgi.
 
 @pytest.mark.parametrize("keys", [1, 50])
 async def test_blocking_handlers_do_not_all_start_in_one_loop_iteration(
-    mq: corgi.Corgi, name: str, monkeypatch: pytest.MonkeyPatch, keys: int
+    virtual_cluster, mq: corgi.Corgi, name: str, keys: int
 ) -> None:
     """This holds at any concurrency. Otherwise the group's heartbeats would wait for all the handlers."""
     await fill(mq, name, 50, keys=keys, partitions=1)
     loop = asyncio.get_running_loop()
-    blocked_s, clock = 0.0, loop.time
-    monkeypatch.setattr(loop, "time", lambda: clock() + blocked_s)
-    monkeypatch.setattr(mq._shell, "precise_time", loop.time)
     turns, seen_in = 0, []
     until = Until(50)
 
@@ -86,8 +78,7 @@ async def test_blocking_handlers_do_not_all_start_in_one_loop_iteration(
             loop.call_soon(others)
 
     async def handler(m: Message[bytes]) -> None:
-        nonlocal blocked_s
-        blocked_s += 0.15
+        virtual_cluster.stall(0.15)
         seen_in.append(turns)
         until.one()
 
@@ -135,7 +126,7 @@ async def test_blocked_key_delays_only_itself_and_is_redelivered_after_restart(m
         until.one()
 
     run = asyncio.ensure_future(mq.run(handler, name, group=name, start="earliest"))
-    await asyncio.wait_for(until.event.wait(), 10)
+    await until.event.wait()
     run.cancel()
     with pytest.raises(asyncio.CancelledError):
         await run
@@ -187,11 +178,13 @@ async def test_poison_message_is_dead_lettered_with_its_history(mq: corgi.Corgi,
     run = asyncio.ensure_future(
         mq.run(handler, name, group=name, start="earliest", attempts=3, backoff="1ms", order=order, stop=stop)
     )
-    await asyncio.wait_for(until.event.wait(), 10)
-    async with asyncio.timeout(10):
-        while not any(topic.name == f"{name}.dead.{name}" for topic in await mq.topics.list()):
-            await mq.publish(name, b"9", key=b"k0")  # let time pass
-        dead = await anext(mq.subscribe(f"{name}.dead.{name}", start="earliest"))
+    await until.event.wait()
+
+    async def has_dead_letter_topic() -> bool:
+        return f"{name}.dead.{name}" in [topic.name for topic in await mq.topics.list()]
+
+    await eventually(has_dead_letter_topic)
+    dead = await anext(mq.subscribe(f"{name}.dead.{name}", start="earliest"))
     stop.set()
     await run
     assert tries == 3
@@ -304,20 +297,19 @@ async def test_at_most_once_run_leaves_unstarted_messages_for_the_next(mq: corgi
             handler, name, group=name, start="earliest", semantics="at_most_once", concurrency=5, order=order,
             stop=until.event,
         )  # fmt: skip
-        await asyncio.wait_for(run, 20)
+        await run
     assert sorted(seen) == list(range(300))
 
 
 async def test_at_most_once_iteration_leaves_unread_messages_for_the_next(mq: corgi.Corgi, name: str) -> None:
     await fill(mq, name, 100, partitions=1)
     seen: list[int] = []
-    async with asyncio.timeout(20):
-        while len(seen) < 100:
-            async with mq.subscribe(name, group=name, start="earliest", semantics="at_most_once") as messages:
-                async for message in messages:
-                    seen.append(message.offset)
-                    if len(seen) % 30 == 0 or len(seen) == 100:
-                        break
+    while len(seen) < 100:
+        async with mq.subscribe(name, group=name, start="earliest", semantics="at_most_once") as messages:
+            async for message in messages:
+                seen.append(message.offset)
+                if len(seen) % 30 == 0 or len(seen) == 100:
+                    break
     assert seen == list(range(100))
 
 
@@ -331,11 +323,13 @@ async def test_abandoned_iterator_leaves_the_group_once_settled(mq: corgi.Corgi,
     if when == "after":
         assert len((await mq.groups.describe(name)).members) == 1
         message.ack()
-    async with asyncio.timeout(20):
-        while (await mq.groups.describe(name)).members:
-            pass  # each poll is a round trip
-        async with mq.subscribe(name, group=name) as others:
-            assert (await anext(others)).offset == 1
+
+    async def is_empty() -> bool:
+        return not (await mq.groups.describe(name)).members
+
+    await eventually(is_empty)
+    async with mq.subscribe(name, group=name) as others:
+        assert (await anext(others)).offset == 1
 
 
 async def test_exactly_once_stores_results_with_the_checkpoint(mq: corgi.Corgi, name: str) -> None:
@@ -374,7 +368,7 @@ async def test_exactly_once_survives_cancellations(mq: corgi.Corgi, name: str) -
     for _ in range(4):
         crash = asyncio.Event()
         run = asyncio.ensure_future(mq.run(handler, name, group=name, semantics="exactly_once", start="earliest"))
-        await asyncio.wait_for(crash.wait(), 10)
+        await crash.wait()
         run.cancel()
         await asyncio.wait([run])
     stop = asyncio.Event()
@@ -382,18 +376,17 @@ async def test_exactly_once_survives_cancellations(mq: corgi.Corgi, name: str) -
         mq.run(handler, name, group=name, semantics="exactly_once", start="earliest", stop=stop)
     )
     out: list[bytes | None] = []
-    async with asyncio.timeout(20):
-        async for m in mq.subscribe(f"{name}-out", start="earliest"):
-            out.append(m.value)
-            if len(out) == 400:
-                break
+    async for m in mq.subscribe(f"{name}-out", start="earliest"):
+        out.append(m.value)
+        if len(out) == 400:
+            break
     stop.set()
     await run
     assert Counter(out) == Counter(b"%d" % n for n in range(400))
     assert sum((await mq.topics.offsets(f"{name}-out")).values()) == 400
 
 
-async def test_rebalances_cause_no_duplicates(servers: str, mq: corgi.Corgi, name: str) -> None:
+async def test_rebalances_cause_no_duplicates(mq: corgi.Corgi, name: str) -> None:
     await fill(mq, name, 600, keys=50, partitions=4)
     seen: Counter[bytes | None] = Counter()
     by: dict[bytes | None, list[int]] = defaultdict(list)
@@ -409,14 +402,14 @@ async def test_rebalances_cause_no_duplicates(servers: str, mq: corgi.Corgi, nam
         return handler
 
     stops = [asyncio.Event(), asyncio.Event()]
-    async with corgi.connect(servers) as other:
+    async with corgi.connect(mq.servers) as other:
         runs = [
             asyncio.ensure_future(
                 client.run(handler_of(n), name, group=name, start="earliest", concurrency=4, stop=stops[n])
             )
             for n, client in enumerate((mq, other))
         ]
-        await asyncio.wait_for(until.event.wait(), 20)
+        await until.event.wait()
         for stop in stops:
             stop.set()
         statistics = await asyncio.gather(*runs)
@@ -426,7 +419,7 @@ async def test_rebalances_cause_no_duplicates(servers: str, mq: corgi.Corgi, nam
     assert all(one.handled for one in statistics)
 
 
-async def test_sharing_by_key_lets_consumers_work_on_one_partition(servers: str, mq: corgi.Corgi, name: str) -> None:
+async def test_sharing_by_key_lets_consumers_work_on_one_partition(mq: corgi.Corgi, name: str) -> None:
     await fill(mq, name, 600, keys=60, partitions=1)
     seen: Counter[bytes | None] = Counter()
     by: dict[bytes | None, list[int]] = defaultdict(list)
@@ -439,14 +432,14 @@ async def test_sharing_by_key_lets_consumers_work_on_one_partition(servers: str,
         until.one()
 
     stop = asyncio.Event()
-    async with corgi.connect(servers) as other:
+    async with corgi.connect(mq.servers) as other:
         runs = [
             asyncio.ensure_future(
                 client.run(handler, name, group=name, sharing="key", start="earliest", concurrency=2, stop=stop)
             )
             for client in (mq, other)
         ]
-        await asyncio.wait_for(until.event.wait(), 20)
+        await until.event.wait()
         stop.set()
         statistics = await asyncio.gather(*runs)
     assert max(seen.values()) == 1
@@ -510,11 +503,11 @@ async def test_consumer_that_never_settles_is_warned(
             pass
 
     reading = asyncio.ensure_future(only_read())
-    async with asyncio.timeout(20):
-        while "none acknowledged, so it receives no more; acknowledge each message with ack()" not in caplog.text:
-            await mq.topics.offsets(name)  # let time pass
-        await subscription.close()
-        await reading
+    await eventually(
+        lambda: "none acknowledged, so it receives no more; acknowledge each message with ack()" in caplog.text
+    )
+    await subscription.close()
+    await reading
     assert len(caplog.messages) == 1
     async with mq.subscribe(name, group=name) as again:
         await anext(again)
@@ -528,14 +521,14 @@ async def test_consumer_that_never_settles_is_warned(
     assert len(caplog.messages) == 2
 
 
-async def test_blocked_event_loop_is_reported(
-    mq: corgi.Corgi, name: str, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(shell, "STALL_WARNING_S", -1.0)  # as if every timer were late
+async def test_blocked_event_loop_is_reported(virtual_cluster, mq, name, caplog) -> None:
     await mq.topics.create(name)
-    async with asyncio.timeout(20), mq.subscribe(name, group=name):
-        while "the event loop was blocked for " not in caplog.text:
-            await mq.topics.offsets(name)  # let time pass
+    async with mq.subscribe(name, group=name) as messages:
+        await messages.ready()
+        for stall_s, warnings in ((shell.STALL_WARNING_S - 0.1, 0), (shell.STALL_WARNING_S + 2, 1)):
+            virtual_cluster.stall(stall_s)
+            await asyncio.sleep(1)
+            assert caplog.text.count("the event loop was blocked for ") == warnings
 
 
 async def test_batches_are_acknowledged_as_a_whole(mq: corgi.Corgi, name: str) -> None:
@@ -567,7 +560,7 @@ async def test_seek_pause_and_resume(mq: corgi.Corgi, name: str) -> None:
         subscription.pause()
         await subscription.seek(2)
         with pytest.raises(TimeoutError):
-            await asyncio.wait_for(anext(subscription), 0.05)
+            await asyncio.wait_for(anext(subscription), 30)
         subscription.resume()
         assert (await anext(subscription)).offset == 2
         with pytest.raises(CorgiError) as refused:
@@ -599,9 +592,12 @@ async def test_broadcast_gives_everything_to_each_instance(mq: corgi.Corgi, name
         assert sorted(seen) == list(range(20))
 
 
-async def test_new_process_fences_the_old_one_of_its_instance(servers: str, mq: corgi.Corgi, name: str) -> None:
+async def test_new_process_fences_the_old_one_of_its_instance(mq: corgi.Corgi, name: str) -> None:
     await fill(mq, name, 5, partitions=1)
-    async with corgi.connect(servers) as other, mq.subscribe(name, group=name, instance="i", start="earliest") as old:
+    async with (
+        corgi.connect(mq.servers) as other,
+        mq.subscribe(name, group=name, instance="i", start="earliest") as old,
+    ):
         await anext(old)
         async with asyncio.timeout(5), other.subscribe(name, group=name, instance="i", start="earliest") as new:
             assert (await anext(new)).offset == 0
@@ -712,7 +708,7 @@ def test_sub_resumes_at_the_group_offset(servers: str, name: str, capfdbinary: p
         assert capfdbinary.readouterr().out.split() == [b"%d" % n for n in expected]
 
 
-@pytest.mark.parametrize("began_as", ["a member that goes on", "a group that is away meanwhile"])
+@pytest.mark.parametrize("began_as", ["an active member", "an empty group"])
 async def test_a_group_that_began_at_latest_gets_all_of_partitions_that_are_added_later(
     mq: corgi.Corgi, name: str, began_as: str
 ) -> None:
@@ -728,22 +724,21 @@ async def test_a_group_that_began_at_latest_gets_all_of_partitions_that_are_adde
         await first.ready()
         await mq.publish(name, b"0")
         (await anext(first)).ack()
-        if began_as == "a member that goes on":
+        if began_as == "an active member":
             await mq.topics.alter(name, partitions=3)
             for partition in (1, 2):
                 await mq.publish(name, b"%d" % partition, partition=partition)
-            async with asyncio.timeout(20):
-                assert {(await anext(first)).value for _ in range(2)} == {b"1", b"2"}
+            assert {(await anext(first)).value for _ in range(2)} == {b"1", b"2"}
             return
     await mq.topics.alter(name, partitions=3)
     for partition in (1, 2):
         await mq.publish(name, b"%d" % partition, partition=partition)
     until.left = 2
-    await asyncio.wait_for(mq.run(handler, name, group=name, stop=until.event), 20)
+    await mq.run(handler, name, group=name, stop=until.event)
     assert sorted(seen) == [b"1", b"2"]
 
 
-async def test_latest_skips_existing_messages_in_every_partition(servers: str, mq: corgi.Corgi, name: str) -> None:
+async def test_latest_skips_existing_messages_in_every_partition(mq: corgi.Corgi, name: str) -> None:
     await fill(mq, name, 100, partitions=8)
     seen: list[bytes] = []
 
@@ -752,26 +747,28 @@ async def test_latest_skips_existing_messages_in_every_partition(servers: str, m
             seen.append(message.value)
             message.ack()
 
-    async with corgi.connect(servers) as other, asyncio.timeout(20):
+    async with corgi.connect(mq.servers) as other:
         members = [one.subscribe(name, group=name) for one in (mq, other)]
         for member in members:
             await member.ready()
         readers = [asyncio.ensure_future(read(member)) for member in members]
         for partition in range(8):
             await mq.publish(name, b"new", partition=partition)
-        while sum((await checkpoints(mq, name)).values()) < 108:
-            pass  # each poll is a round trip
+
+        async def all_committed() -> bool:
+            return sum((await checkpoints(mq, name)).values()) == 108
+
+        await eventually(all_committed)
         for member in members:
             await member.close()
         await asyncio.gather(*readers)
     assert seen == [b"new"] * 8
 
 
-async def test_consumer_without_partitions_becomes_ready(servers: str, mq: corgi.Corgi, name: str) -> None:
+async def test_consumer_without_partitions_becomes_ready(mq: corgi.Corgi, name: str) -> None:
     await mq.topics.create(name)
     async with (
-        corgi.connect(servers) as other,
-        asyncio.timeout(20),
+        corgi.connect(mq.servers) as other,
         mq.subscribe(name, group=name) as first,
         other.subscribe(name, group=name) as second,
     ):
@@ -784,7 +781,7 @@ async def test_messages_published_after_ready_are_delivered(mq: corgi.Corgi, nam
     for number in range(20):
         topic = f"{name}-{number}"
         await mq.topics.create(topic, partitions=3)
-        async with asyncio.timeout(20), mq.subscribe(topic, group=topic) as messages:
+        async with mq.subscribe(topic, group=topic) as messages:
             await messages.ready()
             await mq.publish(topic, b"x", partition=number % 3)
             assert (await anext(messages)).value == b"x"
@@ -811,7 +808,7 @@ async def test_consumer_is_not_ready_until_its_assignment_starts(
 async def test_group_waiting_for_a_topic_logs_it_and_misses_nothing(
     mq: corgi.Corgi, name: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    async with asyncio.timeout(20), mq.subscribe(name, group=name) as messages:
+    async with mq.subscribe(name, group=name) as messages:
         await messages.ready()
         assert f"is waiting for topics that do not exist: {name}" in caplog.text
         await mq.topics.create(name)
@@ -820,19 +817,18 @@ async def test_group_waiting_for_a_topic_logs_it_and_misses_nothing(
 
 
 async def test_idle_worker_logs_who_owns_the_partitions(
-    mq: corgi.Corgi, name: str, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+    mq: corgi.Corgi, name: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(idle_warnings, "POLL_S", 0.05)
     await mq.topics.create(name)
     first = mq.subscribe(name, group=name, start="earliest")
     await first.ready()
     holder = first.statistics().member
-    async with asyncio.timeout(20), mq.subscribe(name, group=name, start="earliest") as second:
-        while f"consumer group {name!r}: is idle because other members own all partitions" not in caplog.text:
-            await mq.topics.offsets(name)  # let time pass
+    async with mq.subscribe(name, group=name, start="earliest") as second:
+        await eventually(
+            lambda: f"consumer group {name!r}: is idle because other members own all partitions" in caplog.text
+        )
         assert f"{holder} (last heartbeat" in caplog.text
         await first.close()
         await mq.publish(name, b"x")
         assert (await anext(second)).value == b"x"
-        while f"consumer group {name!r}: has resumed" not in caplog.text:
-            await mq.topics.offsets(name)
+        await eventually(lambda: f"consumer group {name!r}: has resumed" in caplog.text)

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import AsyncIterator
 from typing import Any
 
 import pytest
@@ -15,6 +14,7 @@ import pytest
 import corgi
 from corgi import CorgiError, Message
 from corgi.client.publish.transactions import Identity, Stored, TwoPhases
+from waiting import eventually
 
 pytestmark = pytest.mark.long
 
@@ -23,20 +23,14 @@ PARTITIONS = 2
 
 
 @pytest.fixture
-async def mq(servers: str) -> AsyncIterator[corgi.Corgi]:
-    async with corgi.connect(servers) as client:
-        yield client
-
-
-@pytest.fixture
-async def out(mq: corgi.Corgi, name: str) -> str:
+def out(virtual_cluster, mq: corgi.Corgi, name: str) -> str:
     """Fill the input topic, and return the name of the output topic.
 
     Output partition p + 1 is in a different Paxos group than input partition p.
     """
-    await mq.topics.create(name, partitions=PARTITIONS)
-    await mq.topics.create(f"{name}-out", partitions=PARTITIONS + 1, max_batch_bytes=2_000)
-    await mq.publish_many(name, [(b"k%d" % (n % 10), b"%d" % n) for n in range(COUNT)])
+    virtual_cluster.run(mq.topics.create(name, partitions=PARTITIONS))
+    virtual_cluster.run(mq.topics.create(f"{name}-out", partitions=PARTITIONS + 1, max_batch_bytes=2_000))
+    virtual_cluster.run(mq.publish_many(name, [(b"k%d" % (n % 10), b"%d" % n) for n in range(COUNT)]))
     return f"{name}-out"
 
 
@@ -53,11 +47,10 @@ async def all_values(mq: corgi.Corgi, topic: str) -> Counter[bytes | None]:
     partitions = len((await mq.topics.describe(topic)).partitions)
     for partition in range(partitions):
         await mq.publish(topic, b"end", partition=partition)
-    async with asyncio.timeout(30):
-        async for message in mq.subscribe(topic, start="earliest"):
-            found[message.value] += 1
-            if found[b"end"] == partitions:
-                break
+    async for message in mq.subscribe(topic, start="earliest"):
+        found[message.value] += 1
+        if found[b"end"] == partitions:
+            break
     del found[b"end"]
     return found
 
@@ -68,11 +61,12 @@ async def run_to_the_end(mq: corgi.Corgi, name: str, handler: Any) -> corgi.RunS
     run = asyncio.ensure_future(
         mq.run(handler, name, group=name, semantics="exactly_once", start="earliest", stop=stop)
     )
-    async with asyncio.timeout(30):
-        while not run.done():
-            units = (await mq.groups.describe(name)).units if await known(mq, name) else ()
-            if sum(max(unit.checkpoint, 0) for unit in units) == COUNT:
-                break
+
+    async def is_finished() -> bool:
+        units = (await mq.groups.describe(name)).units if await known(mq, name) else ()
+        return run.done() or sum(max(unit.checkpoint, 0) for unit in units) == COUNT
+
+    await eventually(is_finished)
     stop.set()
     return await run
 
@@ -137,7 +131,7 @@ async def test_repeated_cancellation_stores_each_result_once(mq: corgi.Corgi, na
     for _ in range(4):
         crash.clear()
         run = asyncio.ensure_future(mq.run(handler, name, group=name, semantics="exactly_once", start="earliest"))
-        await asyncio.wait_for(crash.wait(), 30)
+        await crash.wait()
         run.cancel()
         await asyncio.wait([run])
     finishing = True
@@ -211,6 +205,6 @@ async def test_result_for_an_unknown_topic_or_partition_ends_the_run(mq: corgi.C
             tx.publish(topic, m.value, partition=partition)
 
         with pytest.raises(CorgiError) as refused:
-            await asyncio.wait_for(mq.run(handler, name, group=name, semantics="exactly_once", start="earliest"), 20)
+            await mq.run(handler, name, group=name, semantics="exactly_once", start="earliest")
         assert refused.value.code == code
     assert await all_values(mq, out) == Counter()

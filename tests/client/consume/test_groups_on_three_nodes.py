@@ -16,6 +16,7 @@ import corgi
 from corgi.base.errors import CorgiError
 from corgi.client.admin.groups import GroupDescription
 from process_cluster import ProcessCluster
+from waiting import PATIENCE_S, eventually
 
 pytestmark = pytest.mark.long
 
@@ -25,7 +26,7 @@ PROGRAM = Path(__file__).with_name("consumer_process.py")
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ProcessCluster]:
-    with ProcessCluster(tmp_path_factory.mktemp("cluster")) as running:
+    with ProcessCluster(tmp_path_factory.mktemp("cluster"), groups=3) as running:
         yield running
 
 
@@ -70,22 +71,23 @@ class Consumers:
 
 @pytest.fixture
 async def mq(cluster: ProcessCluster) -> AsyncIterator[corgi.Corgi]:
-    async with corgi.connect(cluster.native) as client:
+    async with corgi.connect(cluster.native, publish_timeout=PATIENCE_S, request_timeout=PATIENCE_S) as client:
         yield client
 
 
-async def resting(mq: corgi.Corgi, group: str, fine: Callable[[GroupDescription], bool]) -> GroupDescription:
-    """Wait until the group is stable and satisfies ``fine``, and return its description."""
-    async with asyncio.timeout(60):
-        while True:
-            try:
-                described = await mq.groups.describe(group)
-                if described.state == "stable" and fine(described):
-                    return described
-            except CorgiError as error:
-                if error.code != "unknown-group":
-                    raise
-            await asyncio.sleep(0.1)
+async def stable_group(mq: corgi.Corgi, group: str, condition: Callable[[GroupDescription], bool]) -> GroupDescription:
+    """Wait until the group is stable and satisfies ``condition``, and return its description."""
+
+    async def matching() -> GroupDescription | None:
+        try:
+            described = await mq.groups.describe(group)
+        except CorgiError as error:
+            if error.code != "unknown-group":
+                raise
+            return None
+        return described if described.state == "stable" and condition(described) else None
+
+    return await eventually(matching)
 
 
 def shares(described: GroupDescription) -> list[int]:
@@ -93,7 +95,6 @@ def shares(described: GroupDescription) -> list[int]:
     return sorted(held.count(member.member) for member in described.members)
 
 
-@pytest.mark.timeout(180)
 async def test_every_message_is_handled_despite_member_and_coordinator_deaths(
     cluster: ProcessCluster, mq: corgi.Corgi
 ) -> None:
@@ -107,33 +108,34 @@ async def test_every_message_is_handled_despite_member_and_coordinator_deaths(
             receipt = await mq.publish("t", b"%d" % number, partition=number % PARTITIONS)
             stored.add((receipt.partition, receipt.offset))
             number += 1
+            await asyncio.sleep(0.01)  # limits the load
 
     consumers = Consumers(cluster.native, "t", "g")
     publisher = asyncio.create_task(publish())
     try:
         first = await consumers.start()
-        before = await resting(mq, "g", lambda told: shares(told) == [6])
+        before = await stable_group(mq, "g", lambda group: shares(group) == [6])
         await consumers.start()
-        joined = await resting(mq, "g", lambda told: shares(told) == [3, 3])
+        joined = await stable_group(mq, "g", lambda group: shares(group) == [3, 3])
         epochs = {unit.partition: unit.owner_epoch for unit in before.units}
         moved = [unit for unit in joined.units if unit.owner_epoch != epochs[unit.partition]]
         assert len(moved) == 3, "units that did not have to move keep their owner epoch"
 
-        (home,) = {told.coordinator for told in await mq.groups.list() if told.name == "g"}
-        cluster.kill(home)
+        (home,) = {group.coordinator for group in await mq.groups.list() if group.name == "g"}
+        await asyncio.to_thread(cluster.kill, home)
         count = len(stored)
-        await resting(mq, "g", lambda told: shares(told) == [3, 3] and len(stored) > count + 50)
+        await stable_group(mq, "g", lambda group: shares(group) == [3, 3] and len(stored) > count + 50)
         after = await mq.groups.describe("g")
         owned = {unit.partition: (unit.member, unit.owner_epoch) for unit in joined.units}
         assert {unit.partition: (unit.member, unit.owner_epoch) for unit in after.units} == owned
 
         await consumers.kill(first)
-        await resting(mq, "g", lambda told: shares(told) == [6])
-        cluster.start_nodes([cluster.node(home)])
+        await stable_group(mq, "g", lambda group: shares(group) == [6])
+        await asyncio.to_thread(cluster.start_nodes, [cluster.node(home)])
         done.set()
         await publisher
-        await resting(mq, "g", lambda told: told.lag == 0)
-        assert consumers.all() >= stored
+        await stable_group(mq, "g", lambda group: group.lag == 0)
+        await eventually(lambda: consumers.all() >= stored)  # their output may still be in the pipes
     finally:
         done.set()
         await publisher

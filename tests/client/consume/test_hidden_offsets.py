@@ -3,20 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
 from datetime import UTC, datetime
 from typing import Any
 
-import pytest
-
 import corgi
 from corgi import Message
-
-
-@pytest.fixture
-async def mq(servers: str) -> AsyncIterator[corgi.Corgi]:
-    async with corgi.connect(servers) as client:
-        yield client
+from waiting import eventually
 
 
 async def in_two_phases(mq: corgi.Corgi, name: str) -> None:
@@ -28,10 +20,12 @@ async def in_two_phases(mq: corgi.Corgi, name: str) -> None:
 
 async def described(mq: corgi.Corgi, group: str, lag: int) -> corgi.GroupDescription:
     """Poll until the group has this lag, because a node reports only the state that it has applied."""
-    async with asyncio.timeout(20):
-        while (found := await mq.groups.describe(group)).lag != lag:
-            pass
-    return found
+
+    async def has_lag() -> bool:
+        return (await mq.groups.describe(group)).lag == lag
+
+    await eventually(has_lag)
+    return await mq.groups.describe(group)
 
 
 async def test_markers_are_not_lag_and_an_empty_group_owns_nothing(mq: corgi.Corgi, name: str) -> None:

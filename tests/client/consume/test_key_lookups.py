@@ -1,4 +1,4 @@
-"""mq.get and mq.history against a running broker."""
+"""mq.get and mq.history in virtual time."""
 
 from __future__ import annotations
 
@@ -8,16 +8,11 @@ import pytest
 
 import corgi
 from corgi.broker.key_index import key_search, lookups
+from waiting import eventually
 
 pytestmark = pytest.mark.long
 
 KINDS = [{"cleanup": "compact"}, {"queues": True}]
-
-
-@pytest.fixture
-async def mq(servers):
-    async with corgi.connect(servers) as client:
-        yield client
 
 
 async def pending(mq):
@@ -25,8 +20,11 @@ async def pending(mq):
 
 
 async def until_pending(mq, count):
-    while await pending(mq) != count:
-        pass
+
+    async def has_count() -> bool:
+        return await pending(mq) == count
+
+    await eventually(has_count, timeout_s=1)
 
 
 @pytest.mark.parametrize("settings", KINDS)
@@ -55,9 +53,11 @@ async def test_many_waiting_calls_each_get_their_own_key(mq, name, settings):
     assert await pending(mq) == 0
 
 
-async def test_a_wait_ends_with_none_and_after_waits_for_a_change(mq, name):
+async def test_a_wait_ends_with_none_and_after_waits_for_a_change(virtual_cluster, mq, name):
     await mq.topics.create(name, cleanup="compact")
-    assert await mq.get(name, "k", wait="20ms") is None
+    began = virtual_cluster.now
+    assert await mq.get(name, "k", wait="25s") is None
+    assert virtual_cluster.now - began == pytest.approx(25, abs=0.1)
     first = await mq.publish(name, b"started", key="k")
     change = asyncio.ensure_future(mq.history(name, "k", after=first.offset, wait="1m"))
     await until_pending(mq, 1)
@@ -91,9 +91,9 @@ async def test_only_committed_transactions_are_visible(mq, name):
         assert (await mq.get(name, "k")).value == expected
 
 
-async def test_waiting_ends_when_the_topic_is_deleted_or_the_client_leaves(mq, name, servers):
+async def test_waiting_ends_when_the_topic_is_deleted_or_the_client_leaves(mq, name):
     await mq.topics.create(name, cleanup="compact")
-    async with corgi.connect(servers) as other:
+    async with corgi.connect(mq.servers) as other:
         left = asyncio.ensure_future(other.get(name, "k", wait="1m"))
         await until_pending(mq, 1)
     with pytest.raises(corgi.CorgiError, match="closed"):

@@ -1,4 +1,4 @@
-"""The pull receiver against a running broker."""
+"""The pull receiver in virtual time."""
 
 from __future__ import annotations
 
@@ -9,14 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 import corgi
-
-pytestmark = pytest.mark.long
-
-
-@pytest.fixture
-async def mq(servers):
-    async with corgi.connect(servers) as client:
-        yield client
+from waiting import PATIENCE_S
 
 
 async def fill(mq, topic, count, *, partitions=1):
@@ -173,12 +166,13 @@ def test_the_descriptor_is_readable_while_messages_wait(servers, name):
             assert receiver.receive(timeout=0.01) == []
             assert select.select([receiver], [], [], 0)[0] == []
             mq.publish(name, b"x", key="k")
-            assert select.select([receiver], [], [], 30)[0] == [receiver]
+            assert select.select([receiver], [], [], PATIENCE_S)[0] == [receiver]
             (message,) = receiver.receive(limit=8, timeout=0)
             assert select.select([receiver], [], [], 0)[0] == []
             message.ack().result()
 
 
+@pytest.mark.long
 def test_any_thread_may_receive_and_acknowledge(servers, name):
     with corgi.connect_sync(servers) as mq, ThreadPoolExecutor(8) as pool:
         mq.topics.create(name, queues=True, partitions=2)

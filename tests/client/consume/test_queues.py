@@ -8,7 +8,6 @@ import json
 import sys
 import weakref
 from collections import Counter, defaultdict
-from collections.abc import AsyncIterator
 from pathlib import Path
 
 import msgspec
@@ -20,14 +19,6 @@ from corgi.cli.main import main
 from corgi.client.admin.health import survey
 from corgi.client.admin.queues import fetch_each
 
-pytestmark = pytest.mark.long
-
-
-@pytest.fixture
-async def mq(servers: str) -> AsyncIterator[corgi.Corgi]:
-    async with corgi.connect(servers) as client:
-        yield client
-
 
 async def inbox(mq: corgi.Corgi, name: str, queues: int = 3, messages: int = 4) -> str:
     """A topic with two partitions and messages for each of several users."""
@@ -38,7 +29,7 @@ async def inbox(mq: corgi.Corgi, name: str, queues: int = 3, messages: int = 4) 
 
 async def values(reader: corgi.QueueReader[bytes], count: int) -> list[bytes | None]:
     found = []
-    async with asyncio.timeout(20):
+    async with asyncio.timeout(5):  # less than a session
         async for message in reader:
             async with message:
                 found.append(message.value)
@@ -92,7 +83,7 @@ async def test_a_reader_that_is_closed_is_freed_with_its_messages(mq: corgi.Corg
 async def test_failing_message_is_retried_then_dead_lettered(mq: corgi.Corgi, name: str) -> None:
     await inbox(mq, name, queues=1, messages=2)
     attempts = []
-    async with asyncio.timeout(20), mq.queue(name, "user-0", group="app", attempts=3, backoff="20ms") as reader:
+    async with mq.queue(name, "user-0", group="app", attempts=3, backoff="20ms") as reader:
         async for message in reader:
             async with message:
                 if message.value == b"1":
@@ -104,10 +95,11 @@ async def test_failing_message_is_retried_then_dead_lettered(mq: corgi.Corgi, na
     assert (dead.key, dead.value, dead.header("corgi-error")) == (b"user-0", b"0", b"ValueError: no stamp")
 
 
+@pytest.mark.virtual_cluster(memory_groups=1)
 async def test_memory_topics_dead_letter_too(mq: corgi.Corgi, name: str) -> None:
     await mq.topics.create(name, queues=True, durability="memory")
     await mq.publish(name, b"0", key="user-0")
-    async with asyncio.timeout(20), mq.queue(name, "user-0", group="app", attempts=1) as reader:
+    async with mq.queue(name, "user-0", group="app", attempts=1) as reader:
         async for message in reader:
             async with message:
                 if message.value == b"last":
@@ -117,8 +109,9 @@ async def test_memory_topics_dead_letter_too(mq: corgi.Corgi, name: str) -> None
     assert [message.value async for message in mq.replay(f"{name}.dead.app")] == [b"0"]
 
 
-async def test_retried_dead_letters_are_handled_in_place(mq: corgi.Corgi, name: str, servers: str) -> None:
-    await inbox(mq, name, queues=2, messages=3)
+@pytest.mark.long
+async def test_retried_dead_letters_are_handled_in_place(real_mq: corgi.Corgi, name: str, servers: str) -> None:
+    await inbox(real_mq, name, queues=2, messages=3)
     mended, seen, stop = False, list[tuple[bytes | None, bytes | None]](), asyncio.Event()
 
     async def handle(message: corgi.Delivered[bytes]) -> None:
@@ -134,17 +127,16 @@ async def test_retried_dead_letters_are_handled_in_place(mq: corgi.Corgi, name: 
         told, _ = await process.communicate()
         return json.loads(told)
 
-    async with asyncio.timeout(30):
-        await mq.run(handle, name, group="app", attempts=1, stop=stop)
-        assert await retry() == {"retried": 2}
-        assert await retry() == {"retried": 0}
-        mended, stop = True, asyncio.Event()
-        seen.clear()
-        await mq.run(handle, name, group="app", attempts=1, stop=stop)
+    await real_mq.run(handle, name, group="app", attempts=1, stop=stop)
+    assert await retry() == {"retried": 2}
+    assert await retry() == {"retried": 0}
+    mended, stop = True, asyncio.Event()
+    seen.clear()
+    await real_mq.run(handle, name, group="app", attempts=1, stop=stop)
     assert sorted(seen) == [(b"user-0", b"1"), (b"user-1", b"1")]
-    _, traced, *_ = await mq.trace(name, key="user-1")
+    _, traced, *_ = await real_mq.trace(name, key="user-1")
     assert [event.kind for event in traced.events] == ["published", "dead", "reopened", "done"]
-    assert (await mq.queues.list(name, group="app")).total == 0
+    assert (await real_mq.queues.list(name, group="app")).total == 0
 
 
 CONSUMER = """
@@ -162,7 +154,7 @@ async def main(servers: str, topic: str) -> None:
 
         async def watch() -> None:
             while (await mq.queues.list(topic, group="app")).total:
-                continue
+                await asyncio.sleep(0.02)
             stop.set()
 
         async with asyncio.TaskGroup() as both:
@@ -174,18 +166,18 @@ asyncio.run(main(*sys.argv[1:]))
 
 
 @pytest.mark.long
-async def test_a_message_that_kills_its_consumers_takes_no_other_to_the_dead_letters(
-    mq: corgi.Corgi, name: str, servers: str
+async def test_only_the_message_that_kills_its_consumers_is_dead_lettered(
+    real_mq: corgi.Corgi, name: str, servers: str, monkeypatch
 ) -> None:
-    await mq.topics.create(name, partitions=4, queues=True)
-    await mq.publish_many(name, [("bad", b"kill"), *[(f"user-{number}", b"fine") for number in range(20)]])
+    monkeypatch.setattr("corgi.broker.queues.sessions.CLOSED_GRACE_S", 0.5)
+    await real_mq.topics.create(name, partitions=4, queues=True)
+    await real_mq.publish_many(name, [("bad", b"kill"), *[(f"user-{number}", b"fine") for number in range(20)]])
     codes = []
-    async with asyncio.timeout(60):
-        while not codes or codes[-1]:
-            process = await asyncio.create_subprocess_exec(sys.executable, "-c", CONSUMER, servers, name)
-            codes.append(await process.wait())
+    while 0 not in codes and len(codes) < 5:
+        process = await asyncio.create_subprocess_exec(sys.executable, "-c", CONSUMER, servers, name)
+        codes.append(await process.wait())
     assert codes in ([9, 9, 0], [9, 9, 9, 0]), "the first crash may come before the start is reported"
-    assert [message.value async for message in mq.replay(f"{name}.dead.app")] == [b"kill"]
+    assert [message.value async for message in real_mq.replay(f"{name}.dead.app")] == [b"kill"]
 
 
 async def test_the_next_message_waits_until_the_last_is_settled(mq: corgi.Corgi, name: str) -> None:
@@ -203,14 +195,13 @@ async def test_the_next_message_waits_until_the_last_is_settled(mq: corgi.Corgi,
         assert (await anext(reader)).value == b"1"
 
 
-async def test_a_newer_reader_takes_the_queue_over(mq: corgi.Corgi, name: str, servers: str) -> None:
+async def test_a_newer_reader_takes_the_queue_over(mq: corgi.Corgi, name: str) -> None:
     await inbox(mq, name)
     old = mq.queue(name, "user-0", group="app")
     assert (await anext(old)).value == b"0"
-    async with corgi.connect(servers) as other, other.queue(name, "user-0", group="app") as new:
+    async with corgi.connect(mq.servers) as other, other.queue(name, "user-0", group="app") as new:
         await new.ready()
-        async with asyncio.timeout(20):
-            assert (await anext(new)).value == b"0"  # the old consumer has released it
+        assert (await anext(new)).value == b"0"  # the old consumer has released it
         with pytest.raises(CorgiError) as taken:
             (await anext(old)).ack()
         assert taken.value.code in ("consumer-fenced", "invalid-argument")
@@ -234,10 +225,9 @@ async def test_handlers_get_messages_of_all_queues_each_in_order(mq: corgi.Corgi
         if sum(map(len, seen.values())) == 200:
             stop.set()
 
-    async with asyncio.timeout(30):
-        told = await asyncio.gather(
-            *[mq.run(handle, name, group="app", concurrency=10, stop=stop, backoff="20ms") for _ in range(2)]
-        )
+    told = await asyncio.gather(
+        *[mq.run(handle, name, group="app", concurrency=10, stop=stop, backoff="20ms") for _ in range(2)]
+    )
     assert all(found == list(range(10)) for found in seen.values())
     assert sum(run.handled for run in told) == 200
     assert sum(run.retried for run in told) == 1
@@ -256,8 +246,7 @@ async def test_a_handler_that_always_fails_holds_back_its_queue_only(mq: corgi.C
         if seen.total() == 24:
             stop.set()
 
-    async with asyncio.timeout(30):
-        await mq.run(handle, name, group="app", concurrency=4, stop=stop, backoff="10s")
+    await mq.run(handle, name, group="app", concurrency=4, stop=stop, backoff="10s")
     [left] = (await mq.queues.list(name, group="app")).longest
     assert (left.key, left.length, left.attempts, left.not_before_ms > 0) == (b"user-0", 6, 1, True)
 
@@ -275,8 +264,7 @@ async def test_results_are_stored_with_the_settlement(mq: corgi.Corgi, name: str
             stop.set()
         return f"{name}-out", b"done " + (message.value or b""), message.key
 
-    async with asyncio.timeout(30):
-        await mq.run(handle, name, group="app", semantics="exactly_once", stop=stop)
+    await mq.run(handle, name, group="app", semantics="exactly_once", stop=stop)
     results = Counter([(message.key, message.value) async for message in mq.replay(f"{name}-out")])
     assert results == Counter([(b"user-%d" % user, b"done %d" % number) for user in range(4) for number in range(5)])
 
@@ -292,19 +280,15 @@ async def test_at_most_once_never_redelivers(mq: corgi.Corgi, name: str) -> None
             stop.set()
         raise ValueError("whatever")
 
-    async with asyncio.timeout(30):
-        await mq.run(handle, name, group="app", semantics="at_most_once", stop=stop)
+    await mq.run(handle, name, group="app", semantics="at_most_once", stop=stop)
     assert len(seen) == 6
     assert (await mq.queues.list(name, group="app")).total == 0
 
 
-async def test_a_message_that_kills_its_consumers_goes_to_the_dead_letters(
-    mq: corgi.Corgi, name: str, servers: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("corgi.broker.queues.sessions.CLOSED_GRACE_S", 0.05)
+async def test_a_message_that_kills_its_consumers_goes_to_the_dead_letters(mq: corgi.Corgi, name: str) -> None:
     await inbox(mq, name, queues=1, messages=2)
     for _ in range(3):  # the first death comes before the start is reported
-        dying = await corgi.connect(servers)
+        dying = await corgi.connect(mq.servers)
         reader = dying.queue(name, "user-0", group="app")
         reader._shell.core.queue_workers.report_starts = lambda _: None
         assert (await anext(reader)).value == b"0"
@@ -323,7 +307,7 @@ async def test_typed_values_are_decoded(mq: corgi.Corgi, name: str) -> None:
     topic = mq.topic(name, Notice)
     await mq.publish(name, b"no json", key="anna")
     await topic.publish(Notice("Anna liked your photo"), key="anna")
-    async with asyncio.timeout(20), topic.queue("anna", group="app") as reader:
+    async with topic.queue("anna", group="app") as reader:
         message = await anext(reader)
         assert message.value == Notice("Anna liked your photo")
         message.ack()
@@ -358,12 +342,12 @@ async def test_a_group_that_worked_on_queues_is_listed_and_deleted(mq: corgi.Cor
             await mq.groups.delete(name)
         assert refused.value.code == "group-not-empty"
     assert name in {group.name for group in await mq.groups.list()}
-    async with asyncio.timeout(10):
-        await mq.groups.delete(name)
+    await mq.groups.delete(name)
     assert name not in {group.name for group in await mq.groups.list()}
     assert (await mq.queues.describe(name, "user-1", group=name)).length == 4
 
 
+@pytest.mark.long
 def test_queues_can_be_listed_and_purged(servers: str, name: str, capsys: pytest.CaptureFixture[str]) -> None:
     def told(*words: str) -> object:
         assert main(["queue", *words, "--group", "app", "--cluster", servers, "-o", "json"]) == 0
@@ -399,14 +383,13 @@ async def test_a_group_that_works_on_queues_is_described(mq: corgi.Corgi, name: 
     async with mq.queue(name, "a", group=f"{name}-app") as reader:
         (await anext(reader)).ack()
         await anext(reader)
-        while True:
-            told = await mq.groups.describe(f"{name}-app")
-            if told.lag == 2:
-                break
-        assert (told.kind, told.state) == ("queues", "stable")
+        await asyncio.sleep(0.1)
+        group = await mq.groups.describe(f"{name}-app")
+        assert group.lag == 2
+        assert (group.kind, group.state) == ("queues", "stable")
         [listed] = [one for one in await mq.groups.list() if one.name == f"{name}-app"]
         assert (listed.kind, listed.members, listed.topics) == ("queues", 1, (name,))
-        [unit] = told.units
+        [unit] = group.units
         assert (unit.topic, unit.checkpoint, unit.end, unit.lag) == (name, 1, 3, 2)
         assert unit.member
 
@@ -518,12 +501,13 @@ async def test_jobs_are_paused_counted_traced_and_run_by_priority(mq: corgi.Corg
         else:
             await together.wait()
 
-    await asyncio.wait_for(mq.run(handle, name, group="app", concurrency=4, stop=together), 20)
+    await mq.run(handle, name, group="app", concurrency=4, stop=together)
     assert started == [(1, b"high"), (0, b"low"), (0, b"low")]
     assert await mq.queues.stats(name, group="app") == corgi.QueueStats(0, 0, 0, 0, 1, False)
     assert (await mq.trace(name, at=(0, 0)))[0].events[-1].kind == "expired"
 
 
+@pytest.mark.long
 def test_the_commands_control_jobs(servers: str, name: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     def queue(*words: str) -> object:
         capsys.readouterr()

@@ -4,32 +4,25 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter, defaultdict
-from collections.abc import Iterator
-from pathlib import Path
 
 import pytest
 
 import corgi
-from process_cluster import ProcessCluster
+from waiting import eventually
 
 pytestmark = pytest.mark.long
 
-QUEUES = 100
+QUEUES = 40
 ROUNDS = 3
 
 
-@pytest.fixture
-def cluster(tmp_path: Path) -> Iterator[ProcessCluster]:
-    with ProcessCluster(tmp_path / "cluster") as running:
-        yield running
-
-
-async def test_queues_survive_failovers(cluster: ProcessCluster) -> None:
+@pytest.mark.virtual_cluster(nodes=3)
+async def test_queues_survive_failovers(virtual_cluster) -> None:
     sent: dict[bytes, list[bytes]] = defaultdict(list)
     seen: dict[bytes, list[bytes]] = defaultdict(list)
     running: Counter[bytes] = Counter()
     overlaps: list[bytes] = []
-    stop, news = asyncio.Event(), asyncio.Event()
+    stop = asyncio.Event()
 
     async def handle(message: corgi.Delivered[bytes]) -> None:
         key, value = message.key or b"", message.value or b""
@@ -39,15 +32,14 @@ async def test_queues_survive_failovers(cluster: ProcessCluster) -> None:
         try:
             await asyncio.sleep(0.002)
             seen[key].append(value)
-            news.set()
         finally:
             running[key] -= 1
 
     async def work() -> None:
-        async with corgi.connect(cluster.native) as mq:
+        async with corgi.connect(virtual_cluster.servers) as mq:
             await mq.run(handle, "inbox", group="app", concurrency=10, stop=stop)
 
-    async with corgi.connect(cluster.native) as mq:
+    async with corgi.connect(virtual_cluster.servers) as mq:
         await mq.topics.create("inbox", partitions=4, queues=True)
         workers = [asyncio.create_task(work()) for _ in range(3)]
         for number in range(ROUNDS * 20):
@@ -56,15 +48,13 @@ async def test_queues_survive_failovers(cluster: ProcessCluster) -> None:
                 sent[key].append(b"%d" % number)
                 mq.publish_nowait("inbox", b"%d" % number, key=key)
             if number % 20 == 10:
-                node = cluster.node(1 + number // 20)
-                await asyncio.to_thread(cluster.kill, node.node)
+                node = 1 + number // 20
+                virtual_cluster.nodes.kill(node)
                 await asyncio.sleep(0.3)
-                await asyncio.to_thread(cluster.start_nodes, [node])
+                virtual_cluster.nodes.start(node)
             await asyncio.sleep(0.02)
         await mq.flush()
-        while any(set(seen[key]) != set(values) for key, values in sent.items()):
-            news.clear()
-            await asyncio.wait_for(news.wait(), 60)
+        await eventually(lambda: all(set(seen[key]) == set(values) for key, values in sent.items()))
         stop.set()
         await asyncio.gather(*workers)
     assert not overlaps

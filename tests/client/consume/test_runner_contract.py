@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import gc
-import threading
 import weakref
 from collections import Counter, defaultdict
 from collections.abc import AsyncIterator
+from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
@@ -21,6 +21,7 @@ from corgi.base.limits import BATCH_BYTES_MAX
 from corgi.client.consume.dead_letters import DeadLetterWriter
 from corgi.client.consume.handlers import threads
 from corgi.client.trace.context import current_trace
+from waiting import PATIENCE_S, eventually
 
 pytestmark = pytest.mark.long
 
@@ -36,14 +37,21 @@ each_source = variants(["partitions-async", "queues-async", "database-async"])
 
 
 @pytest.fixture
-async def consumer(request: pytest.FixtureRequest, servers: str, name: str, tmp_path: Path) -> AsyncIterator[Consumer]:
-    async with corgi.connect(servers) as mq:
-        consumer = Consumer(request.param, mq, name[-100:], tmp_path)
-        await consumer.create()
-        try:
-            yield consumer
-        finally:
-            await consumer.close()
+def consumer(request: pytest.FixtureRequest, name: str, tmp_path: Path) -> Consumer:
+    """The variants without threads run in virtual time."""
+    if not request.param.endswith("-async"):
+        return request.getfixturevalue("real_consumer")
+    consumer = Consumer(request.param, request.getfixturevalue("mq"), name[-100:], tmp_path)
+    request.getfixturevalue("virtual_cluster").run(consumer.create())
+    return consumer
+
+
+@pytest.fixture
+async def real_consumer(request, real_mq: corgi.Corgi, name: str, tmp_path: Path) -> AsyncIterator[Consumer]:
+    consumer = Consumer(request.node.callspec.params["consumer"], real_mq, name[-100:], tmp_path)
+    await consumer.create()
+    yield consumer
+    await consumer.close()
 
 
 async def forever() -> None:
@@ -190,7 +198,8 @@ async def test_a_backoff_delays_neither_other_keys_nor_shutdown(consumer: Consum
             raise ValueError
         consumer.stop.set()
 
-    await consumer.start(handler, backoff="400d", backoff_max="400d", rebalance_timeout="1h", concurrency=1)
+    run = consumer.start(handler, backoff="400d", backoff_max="400d", rebalance_timeout="1h", concurrency=1)
+    await asyncio.wait_for(run, PATIENCE_S)
     assert seen == [b"bad", b"other"]
 
 
@@ -220,13 +229,13 @@ async def test_a_timeout_fails_only_the_message_that_hangs(consumer: Consumer) -
 
     async def handler(message: Any) -> None:
         if message.value == b"quick":
-            message.extend("1h")
             consumer.stop.set()
         else:
             attempts.append(message)
+            message.extend("1ms")
             await forever()
 
-    totals = await consumer.start(handler, concurrency=1, attempts=3, handler_timeout="150ms")
+    totals = await consumer.start(handler, concurrency=1, attempts=3, handler_timeout="1h")
     [letter] = await consumer.dead_letters(1)
     assert (letter.value, totals.handled) == (b"hangs", 1)
     assert b"handler-timeout" in (letter.header("corgi-error") or b"")
@@ -240,16 +249,25 @@ async def test_waiting_for_a_thread_does_not_count_towards_the_timeout(
 ) -> None:
     monkeypatch.setattr(threads, "SPARE_THREADS", 0)
     await consumer.publish(b"hangs", b"quick")
+    loop, hanging = asyncio.get_running_loop(), asyncio.Event()
+
+    def exceed_timeout() -> None:
+        clock = loop.time
+        monkeypatch.setattr(loop, "time", lambda: clock() + 61)
+        monkeypatch.setattr(consumer.mq._shell, "precise_time", loop.time)
 
     async def handler(message: Any) -> None:
         if message.value == b"hangs":
+            hanging.set()
             await forever()
         consumer.stop.set()
 
-    run = consumer.start(handler, concurrency=1, attempts=1, handler_timeout="150ms")
-    while "abandoned handler threads" not in caplog.text:
-        await consumer.mq.topics.list()
-    await asyncio.wait([run], timeout=0.3)
+    run = consumer.start(handler, concurrency=1, attempts=1, handler_timeout="60s", session_timeout="1h")
+    await hanging.wait()
+    exceed_timeout()
+    await eventually(lambda: "abandoned handler threads" in caplog.text)
+    exceed_timeout()
+    await consumer.mq.topics.list()  # runs the timers that are due
     consumer.release_threads()
     totals = await run
     assert (totals.handled, totals.dead) == (1, 1)
@@ -321,7 +339,7 @@ async def test_a_delay_beyond_the_limit_of_queues_fails_only_its_message(consume
 @variants(["partitions-async"])
 @pytest.mark.parametrize("outcome", ["returns", "raises"])
 async def test_a_handler_that_blocks_the_loop_beyond_its_session_does_not_run_forever(
-    consumer: Consumer, outcome: str, caplog: pytest.LogCaptureFixture
+    virtual_cluster, consumer: Consumer, outcome: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     await consumer.publish(b"blocks", b"next")
     attempts = []
@@ -331,17 +349,48 @@ async def test_a_handler_that_blocks_the_loop_beyond_its_session_does_not_run_fo
             consumer.stop.set()
             return
         attempts.append(message.attempt)
-        threading.Event().wait(0.3)  # counts as blocking even if a busy machine has already let the session expire
-        with corgi.connect_sync(consumer.mq.servers) as mq:
-            while mq.groups.describe(consumer.group).members:
-                threading.Event().wait(0.01)
+        virtual_cluster.stall(15)
         if outcome == "raises":
             raise ValueError
 
-    await consumer.start(handler, attempts=3, session_timeout="500ms")
+    await consumer.start(handler, attempts=3, session_timeout="10s")
     await consumer.drain()
     assert attempts == ([1] if outcome == "returns" else [1, 2, 3])
     assert f"the handler of {consumer.topic}/0 at offset 0 blocked the event loop" in caplog.text
+
+
+@each_source
+async def test_the_backoff_doubles_up_to_its_maximum(virtual_cluster, consumer: Consumer) -> None:
+    await consumer.publish(b"")
+    starts = []
+
+    async def handler(message: Any) -> None:
+        starts.append(virtual_cluster.now)
+        if message.attempt < 6:
+            raise ValueError
+        consumer.stop.set()
+
+    await consumer.start(handler, attempts=6, backoff="2s", backoff_max="8s")
+    pauses = [later - earlier for earlier, later in pairwise(starts)]
+    assert pauses == pytest.approx([2, 4, 8, 8, 8], rel=0.26)  # the jitter is 25 %
+
+
+@each_source
+@pytest.mark.parametrize("timeout_name", ["handler_timeout", "rebalance_timeout"])
+async def test_a_handler_is_cancelled_at_its_timeout(virtual_cluster, consumer: Consumer, timeout_name: str) -> None:
+    await consumer.publish(b"")
+    durations = []
+
+    async def handler(_: Any) -> None:
+        began = virtual_cluster.now
+        consumer.stop.set()
+        try:
+            await forever()
+        finally:
+            durations.append(virtual_cluster.now - began)
+
+    await consumer.start(handler, **{"handler_timeout": "1h", "rebalance_timeout": "1h", timeout_name: "45s"})
+    assert durations == pytest.approx([45], abs=0.1)
 
 
 # Semantics and traces
@@ -488,6 +537,7 @@ async def test_any_group_name_has_a_dead_letter_topic(consumer: Consumer, group:
     assert (await letters.drop(), await letters.drop()) == ((1, 0), (0, 0))
 
 
+@pytest.mark.virtual_cluster(segment_bytes=3 * BATCH_BYTES_MAX)
 @each_source
 async def test_the_largest_message_can_be_dead_lettered_and_replayed(consumer: Consumer) -> None:
     await consumer.mq.topics.alter(consumer.topic, max_batch_bytes=BATCH_BYTES_MAX)
@@ -496,6 +546,7 @@ async def test_the_largest_message_can_be_dead_lettered_and_replayed(consumer: C
     assert await consumer.mq.dead_letters(consumer.topic, group=consumer.group).replay() == (1, 0)
 
 
+@pytest.mark.virtual_cluster(memory_groups=1)
 @each_source
 @pytest.mark.parametrize(
     "settings",
@@ -528,8 +579,12 @@ async def test_the_dead_letter_topic_may_change_during_a_run(consumer: Consumer,
             operator.topics.delete(name) if change == "deleted" else operator.topics.alter(name, max_batch_bytes=1024)
         )
     await consumer.publish(b"x" * 5000)
-    while (await consumer.dead_letters(1))[-1].value == b"first":
+
+    async def has_second_letter() -> bool:
         assert not run.done()
+        return (await consumer.dead_letters(1))[-1].value != b"first"
+
+    await eventually(has_second_letter)
 
 
 @each_source

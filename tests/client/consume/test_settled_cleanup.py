@@ -5,10 +5,11 @@ from __future__ import annotations
 import asyncio
 
 import corgi
+from waiting import eventually
 
 
-async def test_cleanup_empties_the_log_and_groups_see_unsettled_messages(servers: str, name: str) -> None:
-    async with corgi.connect(servers) as mq, asyncio.timeout(60):
+async def test_cleanup_empties_the_log_and_groups_see_unsettled_messages(virtual_cluster, name: str) -> None:
+    async with corgi.connect(virtual_cluster.servers) as mq:
         first, late = f"{name}, first", f"{name}-late"
         await mq.topics.create(name, queues=True, cleanup="settled", cleanup_groups=[first])
         for chunk in range(3):
@@ -32,12 +33,18 @@ async def test_cleanup_empties_the_log_and_groups_see_unsettled_messages(servers
             return sorted(offsets)
 
         async def wait_until_start(offset: int) -> None:
-            while await mq.topics.offsets(name, "earliest") != {0: offset}:
-                pass
+
+            async def has_start() -> bool:
+                return await mq.topics.offsets(name, "earliest") == {0: offset}
+
+            await eventually(has_start)
 
         async def wait_until_stored(expected: list[int]) -> None:
-            while [message.offset async for message in mq.replay(name)] != expected:
-                pass
+
+            async def is_stored() -> bool:
+                return [message.offset async for message in mq.replay(name)] == expected
+
+            await eventually(is_stored)
 
         await handle(first, 28, skip_stuck=True)
         left = [4, 7, *range(20, 30)]  # the newest batch is not rewritten

@@ -1,9 +1,9 @@
-"""``mq.atomic()`` against a real node: all or nothing, in one command or in two phases."""
+"""``mq.atomic()`` in virtual time: all or nothing, in one command or in two phases."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import Sequence
 
 import pytest
 
@@ -16,20 +16,13 @@ from corgi.wire.messages import WireMessage
 from corgi.wire.transaction_messages import TransactReply
 
 
-@pytest.fixture
-async def mq(servers: str) -> AsyncIterator[corgi.Corgi]:
-    async with corgi.connect(servers) as client:
-        yield client
-
-
 async def read(mq: corgi.Corgi, topic: str, count: int) -> list[tuple[int, bytes]]:
     """Return (partition, value) of the first messages, in order of arrival."""
     found = []
-    async with asyncio.timeout(10):
-        async for message in mq.subscribe(topic, start="earliest"):
-            found.append((message.partition, message.value))
-            if len(found) == count:
-                break
+    async for message in mq.subscribe(topic, start="earliest"):
+        found.append((message.partition, message.value))
+        if len(found) == count:
+            break
     return found
 
 
@@ -105,7 +98,7 @@ async def test_ended_block_refuses_publishes(mq: corgi.Corgi, name: str) -> None
     assert again.value.code == "transaction-ended"
 
 
-async def test_newest_client_of_a_name_wins(servers: str, mq: corgi.Corgi, name: str) -> None:
+async def test_newest_client_of_a_name_wins(mq: corgi.Corgi, name: str) -> None:
     await mq.topics.create(name, partitions=2)
 
     async def act(client: corgi.Corgi, value: bytes, *partitions: int) -> None:
@@ -114,7 +107,7 @@ async def test_newest_client_of_a_name_wins(servers: str, mq: corgi.Corgi, name:
                 tx.publish(name, value, partition=partition)
 
     await act(mq, b"first", 0, 1)
-    async with corgi.connect(servers) as other:
+    async with corgi.connect(mq.servers) as other:
         await act(other, b"second", 0, 1)
         for partitions in ((0, 1), (0,)):
             with pytest.raises(CorgiError) as fenced:

@@ -1,4 +1,4 @@
-"""Deduplication IDs, timer IDs and recurring schedules against a running broker."""
+"""Deduplication IDs, timer IDs and recurring schedules in virtual time."""
 
 from __future__ import annotations
 
@@ -14,14 +14,6 @@ from corgi.client.core.client import Client
 from corgi.client.transport.requests import ask, ask_for
 from corgi.state import dedup, schedules
 from corgi.wire.delay_messages import CancelTimerReply
-
-pytestmark = pytest.mark.long
-
-
-@pytest.fixture
-async def mq(servers):
-    async with corgi.connect(servers) as client:
-        yield client
 
 
 async def code_of(call):
@@ -45,10 +37,12 @@ async def test_one_of_many_concurrent_publishes_with_an_id_is_stored(mq, name):
 async def test_an_id_belongs_to_its_topic_and_its_window(mq, name):
     for topic in (name, f"{name}-2"):
         await mq.topics.create(topic, colocate_with="" if topic == name else name)
-        assert not (await mq.publish(topic, b"", dedup_id="a", dedup_for="20ms")).duplicate
-    while (receipt := await mq.publish(name, b"", dedup_id="a")).duplicate:
-        pass
-    assert receipt.offset == 1
+        assert not (await mq.publish(topic, b"", dedup_id="a", dedup_for="1m")).duplicate
+    await asyncio.sleep(59.8)
+    assert (await mq.publish(name, b"", dedup_id="a")).duplicate
+    await asyncio.sleep(0.2)
+    receipt = await mq.publish(name, b"", dedup_id="a")
+    assert (receipt.duplicate, receipt.offset) == (False, 1)
 
 
 async def test_a_duplicate_of_a_delayed_message_returns_its_timer(mq, name):
@@ -153,7 +147,7 @@ async def test_a_schedule_publishes_until_it_is_deleted(mq, name):
     first = await mq.get(name, "k", wait="1m")
     second = await mq.get(name, "k", after=first.offset, wait="1m")
     assert (first.value, first.header("h"), first.header("corgi-schedule"), first.priority) == (b"v", b"1", b"tick", 1)
-    assert int(second.header("corgi-scheduled-at")) == second.timestamp > first.timestamp
+    assert int(second.header("corgi-scheduled-at")) == second.timestamp == first.timestamp + 1000
     assert "tick" in (await mq.trace(name, at=(0, 0)))[0].events[0].text
     assert (await mq.schedules.get("tick", name)).last is not None
     await mq.schedules.delete("tick")

@@ -1,9 +1,6 @@
-"""``mq.prepare()`` against a real node: messages settled by their producer, or by another client on its behalf."""
+"""``mq.prepare()`` in virtual time: messages settled by their producer, or by another client on its behalf."""
 
 from __future__ import annotations
-
-import asyncio
-from collections.abc import AsyncIterator
 
 import pytest
 
@@ -11,19 +8,12 @@ import corgi
 from corgi import CorgiError
 
 
-@pytest.fixture
-async def mq(servers: str) -> AsyncIterator[corgi.Corgi]:
-    async with corgi.connect(servers) as client:
-        yield client
-
-
 async def first(mq: corgi.Corgi, topic: str, count: int = 1) -> list[bytes]:
     found = []
-    async with asyncio.timeout(10):
-        async for message in mq.subscribe(topic, start="earliest"):
-            found.append(message.value)
-            if len(found) == count:
-                break
+    async for message in mq.subscribe(topic, start="earliest"):
+        found.append(message.value)
+        if len(found) == count:
+            break
     return found
 
 
@@ -51,9 +41,9 @@ async def test_prepared_message_is_gone_after_rollback(mq: corgi.Corgi, name: st
     assert await first(mq, name) == [b"now"]
 
 
-async def test_resolver_is_asked_about_open_messages(servers: str, mq: corgi.Corgi, name: str) -> None:
+async def test_resolver_is_asked_about_open_messages(mq: corgi.Corgi, name: str) -> None:
     await mq.topics.create(name)
-    async with corgi.connect(servers) as dying:
+    async with corgi.connect(mq.servers) as dying:
         prepared = await dying.prepare(name, "left behind", producer=name, check_after="100ms")
     asked: list[corgi.Check] = []
 

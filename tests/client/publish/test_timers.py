@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
-from collections.abc import AsyncIterator
-from datetime import UTC, datetime, timedelta
-from time import time
+from datetime import UTC, datetime
 from typing import Any
 
 import pytest
@@ -18,25 +16,23 @@ from corgi.client.publish import timers
 
 
 @pytest.fixture
-async def mq(servers: str, name: str) -> AsyncIterator[corgi.Corgi]:
-    async with corgi.connect(servers) as client:
-        await client.topics.create(name, partitions=2)
-        yield client
+def mq(virtual_cluster, mq: corgi.Corgi, name: str) -> corgi.Corgi:
+    virtual_cluster.run(mq.topics.create(name, partitions=2))
+    return mq
 
 
 async def read(mq: corgi.Corgi, topic: str, count: int) -> list[tuple[bytes | None, float]]:
     """Return the values of the first messages, and the arrival time of each."""
     found: list[tuple[bytes | None, float]] = []
-    async with asyncio.timeout(20):
-        async for message in mq.subscribe(topic, start="earliest"):
-            found.append((message.value, time()))
-            if len(found) == count:
-                break
+    async for message in mq.subscribe(topic, start="earliest"):
+        found.append((message.value, mq._shell.wall()))
+        if len(found) == count:
+            break
     return found
 
 
-async def test_messages_come_when_they_are_due_and_not_before(mq: corgi.Corgi, name: str) -> None:
-    due = datetime.now(UTC) + timedelta(seconds=1)
+async def test_messages_come_when_they_are_due_and_not_before(virtual_cluster, mq: corgi.Corgi, name: str) -> None:
+    due = datetime.fromtimestamp(virtual_cluster.wall() + 60, UTC)
     reading = asyncio.create_task(read(mq, name, 4))
     later = await mq.publish(name, b"later", key="k", deliver_at=due)
     soon = await mq.publish(name, b"soon", delay="300ms", headers={"from": b"me"})
@@ -45,8 +41,8 @@ async def test_messages_come_when_they_are_due_and_not_before(mq: corgi.Corgi, n
     assert later.time == due.replace(microsecond=due.microsecond // 1000 * 1000)
     came = dict(await reading)
     assert set(came) == {b"later", b"soon", b"past", b"now"}
-    assert came[b"later"] >= due.timestamp() - 0.001
-    assert came[b"soon"] >= soon.due / 1000
+    assert 0 <= came[b"later"] - later.due / 1000 < 0.05
+    assert 0 <= came[b"soon"] - soon.due / 1000 < 0.05
     assert (await mq.timers.list(name)).total == 0
     found = [message async for message in mq.replay(name)]
     assert {message.timestamp for message in found if message.value == b"later"} == {later.due}
@@ -55,7 +51,7 @@ async def test_messages_come_when_they_are_due_and_not_before(mq: corgi.Corgi, n
 
 @pytest.mark.parametrize("how", ["delay", "deliver_at"])
 async def test_concurrent_messages_of_a_key_keep_their_order_when_requests_are_reordered(
-    mq: corgi.Corgi, name: str, how: str, monkeypatch: pytest.MonkeyPatch
+    virtual_cluster, mq: corgi.Corgi, name: str, how: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     ask_for, late = timers.ask_for, set[bytes]()
 
@@ -66,21 +62,24 @@ async def test_concurrent_messages_of_a_key_keep_their_order_when_requests_are_r
         return await ask_for(shell, message, *arguments, **options)
 
     monkeypatch.setattr(timers, "ask_for", sometimes_late)
-    when: dict[str, Any] = {"delay": "50ms"} if how == "delay" else {"deliver_at": int(time() * 1000) + 200}
+    when: dict[str, Any] = (
+        {"delay": "50ms"} if how == "delay" else {"deliver_at": int(virtual_cluster.wall() * 1000) + 200}
+    )
     values = [b"%d" % number for number in range(60)]
     await asyncio.gather(*[mq.publish(name, value, key="k", **when) for value in values])
     assert late
     assert [value for value, _ in await read(mq, name, len(values))] == values
 
 
-async def test_limit_has_the_alias_most(mq: corgi.Corgi, name: str, servers: str, capsys: Any) -> None:
+async def test_limit_has_the_alias_most(real_mq: corgi.Corgi, name: str, servers: str, capsys: Any) -> None:
+    await real_mq.topics.create(name, partitions=2)
     for hours in (3, 1, 2):
-        await mq.publish(name, b"x", delay=f"{hours}h")
-    first = [one.id for one in (await mq.timers.list(name)).next[:2]]
-    assert [one.id for one in (await mq.timers.list(name, limit=2)).next] == first
-    assert [one.id for one in (await mq.timers.list(name, most=2)).next] == first
+        await real_mq.publish(name, b"x", delay=f"{hours}h")
+    first = [one.id for one in (await real_mq.timers.list(name)).next[:2]]
+    assert [one.id for one in (await real_mq.timers.list(name, limit=2)).next] == first
+    assert [one.id for one in (await real_mq.timers.list(name, most=2)).next] == first
     with pytest.raises(CorgiError, match="only limit"):
-        await mq.timers.list(name, limit=1, most=2)
+        await real_mq.timers.list(name, limit=1, most=2)
     for command, flag in (("ls", "--most"), ("list", "--limit")):
         assert (
             await asyncio.to_thread(main, ["timer", command, name, flag, "2", "--cluster", servers, "-o", "json"]) == 0
@@ -92,7 +91,7 @@ async def test_a_message_can_be_cancelled_until_it_is_published(mq: corgi.Corgi,
     timer = await mq.publish(name, b"pay, or lose it", key="order-17", delay="1h")
     other = await mq.publish(name, b"first", delay=1800)
     assert [one.id for one in (await mq.timers.list(name)).next] == [other.id, timer.id]
-    assert (await mq.timers.list(most=1)).total >= 2
+    assert (await mq.timers.list(most=1)).total == 2
     await mq.timers.cancel(timer.id)
     await timer.cancel()
     assert [one.id for one in (await mq.timers.list(name)).next] == [other.id]
@@ -107,7 +106,7 @@ async def test_deleting_a_topic_cancels_its_timers(mq: corgi.Corgi, name: str) -
     timer = await mq.publish(name, b"never", delay="300ms")
     await mq.topics.delete(name)
     await mq.topics.create(name, partitions=2)
-    await asyncio.sleep(max(timer.due / 1000 - time(), 0) + 0.3)
+    await asyncio.sleep(1)
     with pytest.raises(CorgiError, match="timer-over"):
         await timer.cancel()
     assert [message async for message in mq.replay(name)] == []
@@ -117,7 +116,7 @@ async def test_queue_topics_support_delays(mq: corgi.Corgi, name: str) -> None:
     inbox = f"{name}.inbox"
     await mq.topics.create(inbox, partitions=4, queues=True)
     await mq.publish(inbox, b"How was your trip?", key="user-17", delay="200ms")
-    async with asyncio.timeout(20), mq.queue(inbox, "user-17", group="app") as queue:
+    async with mq.queue(inbox, "user-17", group="app") as queue:
         async for message in queue:
             async with message:
                 assert message.value == b"How was your trip?"
@@ -130,8 +129,11 @@ async def test_queue_topics_support_delays(mq: corgi.Corgi, name: str) -> None:
     assert await mq.queues.purge_all(inbox, group="app") == 1
 
 
-async def test_typed_topics_and_the_synchronous_client_support_delays(mq: corgi.Corgi, name: str, servers: str) -> None:
-    numbers = mq.topic(name, list[int])
+async def test_typed_topics_and_the_synchronous_client_support_delays(
+    real_mq: corgi.Corgi, name: str, servers: str
+) -> None:
+    await real_mq.topics.create(name, partitions=2)
+    numbers = real_mq.topic(name, list[int])
     await (await numbers.publish([1], key="k", delay="1h")).cancel()
 
     def work() -> None:

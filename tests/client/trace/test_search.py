@@ -65,10 +65,10 @@ FILTERS = {
 
 @pytest.mark.parametrize(("limit", "step_s"), [pytest.param(1, 0.0, marks=pytest.mark.long), (4, 60.0), (100, 60.0)])
 async def test_search_returns_each_match_once_newest_first(
-    servers: str, name: str, monkeypatch: pytest.MonkeyPatch, limit: int, step_s: float
+    virtual_cluster, name: str, monkeypatch: pytest.MonkeyPatch, limit: int, step_s: float
 ) -> None:
     monkeypatch.setattr(search, "STEP_S", step_s)
-    async with corgi.connect(servers) as mq:
+    async with corgi.connect(virtual_cluster.servers) as mq:
         await fill(mq, name)
         for label, (options, wanted) in FILTERS.items():
             expected = [n for n in reversed(range(COUNT)) if wanted(n)]
@@ -79,18 +79,18 @@ async def test_search_returns_each_match_once_newest_first(
 
 
 async def test_text_match_is_returned_before_other_partitions_are_exhausted(
-    servers: str, name: str, monkeypatch: pytest.MonkeyPatch
+    virtual_cluster, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(search, "STEP_S", 0.0)
-    async with corgi.connect(servers) as mq:
+    async with corgi.connect(virtual_cluster.servers) as mq:
         await fill(mq, name)
         page = await mq.search(name, text="Value 59", limit=2)
         assert (numbers(page.items), page.scanned) == ([59], 8)
         assert (await mq.search(name, text="Value 59", limit=2, after=page.next)).scanned > 40  # the rounds grow
 
 
-async def test_trace_pages_are_the_reverse_of_trace(servers: str, name: str) -> None:
-    async with corgi.connect(servers) as mq:
+async def test_trace_pages_are_the_reverse_of_trace(virtual_cluster, name: str) -> None:
+    async with corgi.connect(virtual_cluster.servers) as mq:
         await fill(mq, name)
         paged = await all_pages(partial(mq.trace_page, name, header=("h", "1")), 7)
         whole = await mq.trace(name, header=("h", "1"), limit=COUNT)
@@ -98,8 +98,8 @@ async def test_trace_pages_are_the_reverse_of_trace(servers: str, name: str) -> 
     assert [one.message for one in paged] == [one.message for one in reversed(whole)]
 
 
-async def test_search_continues_after_a_deletion_and_ignores_new_messages(servers: str, name: str) -> None:
-    async with corgi.connect(servers) as mq:
+async def test_search_continues_after_a_deletion_and_ignores_new_messages(virtual_cluster, name: str) -> None:
+    async with corgi.connect(virtual_cluster.servers) as mq:
         await mq.topics.create(name)
         await mq.publish_many(name, [b"v %d" % n for n in range(10)])
         first = await mq.search(name, limit=3)
@@ -110,8 +110,8 @@ async def test_search_continues_after_a_deletion_and_ignores_new_messages(server
         assert (numbers(rest.items), rest.next) == ([6, 5], None)
 
 
-async def test_search_hides_uncommitted_messages(servers: str, name: str) -> None:
-    async with corgi.connect(servers) as mq:
+async def test_search_hides_uncommitted_messages(virtual_cluster, name: str) -> None:
+    async with corgi.connect(virtual_cluster.servers) as mq:
         await mq.topics.create(name)
         await mq.publish(name, b"v 0")
         await (await mq.prepare(name, b"v 1", producer=name)).rollback()
@@ -122,8 +122,8 @@ async def test_search_hides_uncommitted_messages(servers: str, name: str) -> Non
         assert numbers(await all_pages(partial(mq.search, name), 2)) == [3, 2, 0]
 
 
-async def test_fetch_and_read(servers: str, name: str) -> None:
-    async with corgi.connect(servers) as mq:
+async def test_fetch_and_read(virtual_cluster, name: str) -> None:
+    async with corgi.connect(virtual_cluster.servers) as mq:
         described = await mq.topics.create(name, partitions=2)
         for n in range(4):
             await mq.publish(name, b"v %d" % n, partition=1)
@@ -141,8 +141,8 @@ async def test_fetch_and_read(servers: str, name: str) -> None:
             await mq.topics.fetch(described, 0, 0)
 
 
-async def test_bad_arguments_are_refused(servers: str, name: str) -> None:
-    async with corgi.connect(servers) as mq:
+async def test_bad_arguments_are_refused(virtual_cluster, name: str) -> None:
+    async with corgi.connect(virtual_cluster.servers) as mq:
         await mq.topics.create(name, queues=True, delays=True)
         pages = (
             partial(mq.search, name), partial(mq.trace_page, name), partial(mq.queues.page, name, group="g"),

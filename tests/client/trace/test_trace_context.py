@@ -11,6 +11,7 @@ import pytest
 
 import corgi
 from corgi.client.trace.context import follow_trace, trace_of, with_current_trace
+from waiting import PATIENCE_S
 
 TRACE = {"traceparent": b"00-" + b"1" * 32 + b"-" + b"2" * 16 + b"-01", "tracestate": b"ot=th:8"}
 
@@ -54,7 +55,7 @@ def trace_in(message: corgi.Message[Any]) -> dict[str, bytes | None]:
 async def test_every_way_of_publishing_continues_the_trace(servers: str, name: str, queues: bool) -> None:
     out, stop = f"{name}-out", asyncio.Event()
     expected = [b"returned", b"result"]
-    async with asyncio.timeout(30), corgi.connect(servers) as mq:
+    async with asyncio.timeout(PATIENCE_S), corgi.connect(servers) as mq:
         await mq.topics.create(name, partitions=1, queues=queues)
         await mq.topics.create(out, partitions=1, colocate_with=name)
 
@@ -74,7 +75,7 @@ async def test_retries_and_dead_letters_keep_the_trace(servers: str, name: str) 
     async def fail(_: corgi.Delivered[bytes]) -> None:
         raise ValueError
 
-    async with asyncio.timeout(30), corgi.connect(servers) as mq:
+    async with asyncio.timeout(PATIENCE_S), corgi.connect(servers) as mq:
         await mq.topics.create(name, partitions=1)
         await mq.topics.create(f"{name}.dead.g", partitions=1, colocate_with=name)
         await mq.publish(name, b"x", headers=TRACE)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
 from typing import Any
 
 import pytest
@@ -14,12 +13,7 @@ from corgi.wire import session
 from corgi.wire.catalog import REQUESTS
 from corgi.wire.codec import Codec
 from corgi.wire.trace_messages import FindMessages, RecordTrace, TraceMessages
-
-
-@pytest.fixture
-async def mq(servers: str) -> AsyncIterator[corgi.Corgi]:
-    async with asyncio.timeout(60), corgi.connect(servers, name="worker-7") as client:
-        yield client
+from waiting import eventually
 
 
 def kinds(trace: corgi.MessageTrace) -> list[str]:
@@ -30,8 +24,12 @@ async def run_until(mq: corgi.Corgi, topic: str, outcomes: int, handler: Any, gr
     """Run a handler until the traces of ``outcomes`` messages end in `done` or `dead`."""
     stop = asyncio.Event()
     running = asyncio.create_task(mq.run(handler, topic, group=group, backoff="1ms", stop=stop, **options))
-    while sum(kinds(trace)[-1] in ("done", "dead") for trace in await mq.trace(topic)) < outcomes:
-        assert not (await asyncio.wait([running], timeout=0.02))[0]
+
+    async def has_outcomes() -> bool:
+        assert not running.done()
+        return sum(kinds(trace)[-1] in ("done", "dead") for trace in await mq.trace(topic)) >= outcomes
+
+    await eventually(has_outcomes)
     stop.set()
     await running
 
@@ -51,7 +49,7 @@ async def test_failed_attempts_and_one_dead_letter_on_a_plain_topic(
     expected = {2: ["failed", "done"], 5: ["failed", "dead"]}
     assert [kinds(trace)[1:] for trace in traces] == [expected.get(offset, ["done"]) for offset in range(10)]
     failed = traces[5].events[1]
-    assert (failed.attempt, failed.text, failed.by) == (1, r"ValueError: card \udc80 declined", "worker-7")
+    assert (failed.attempt, failed.text, failed.by) == (1, r"ValueError: card \udc80 declined", "client-1")
     stream = [(place.offset, event.kind) async for place, event in mq.events(name, start="earliest", follow=False)]
     assert sorted(stream) == [(2, "failed"), (5, "dead"), (5, "failed")]
 
@@ -100,7 +98,7 @@ async def test_messages_in_flight_and_purged(mq: corgi.Corgi, name: str) -> None
         taken, purged = await mq.trace(name)
         message.ack()
     assert (kinds(taken), kinds(purged)) == (["published", "in_flight"], ["published", "purged"])
-    assert taken.events[1].by.startswith("worker-7")
+    assert taken.events[1].by.startswith("client-1")
     stream = mq.events(name, kinds=["done", "purged"], start="earliest", follow=False)
     assert [(place.offset, event.kind) async for place, event in stream] == [(1, "purged"), (0, "done")]
 

@@ -15,6 +15,7 @@ import pytest
 import corgi
 from corgi.base.errors import CorgiError
 from corgi.cli.main import main
+from waiting import PATIENCE_S
 
 
 @pytest.fixture
@@ -36,10 +37,10 @@ async def handle(mq: corgi.Corgi, topic: str, count: int) -> None:
             raise ValueError("card declined")
         left -= 1
         if not left:
-            asyncio.get_running_loop().call_later(0.2, stop.set)
+            stop.set()
         return corgi.Message(f"{topic}-made", message.partition, key=message.key, value=message.value)
 
-    async with asyncio.timeout(20):
+    async with asyncio.timeout(PATIENCE_S):
         await mq.run(
             work, topic, group="billing", semantics="exactly_once", attempts=2, backoff="10ms", stop=stop
         )  # fmt: skip
@@ -77,7 +78,7 @@ async def test_events_report_failures_live(
     mq: corgi.Corgi, servers: str, name: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     await mq.publish_many(name, [("table-4", value) for value in (b"good", b"late", b"bad", b"last")])
-    async with asyncio.timeout(20), asyncio.TaskGroup() as both:
+    async with asyncio.timeout(PATIENCE_S), asyncio.TaskGroup() as both:
         both.create_task(handle(mq, name, 3))
         coming = mq.events(name, start="earliest")
         live = [await anext(coming) for _ in range(3)]
@@ -126,7 +127,7 @@ async def test_a_checkpoint_settles_all_before_it(mq: corgi.Corgi, name: str) ->
         if message.value == b"2":
             stop.set()
 
-    async with asyncio.timeout(20):
+    async with asyncio.timeout(PATIENCE_S):
         await mq.run(work, topic, group="g", start="earliest", concurrency=1, stop=stop)
     await mq.publish(topic, b"3")
     *handled, left = await mq.trace(topic)
@@ -137,8 +138,9 @@ async def test_a_checkpoint_settles_all_before_it(mq: corgi.Corgi, name: str) ->
 
 
 async def test_limit_keeps_the_newest_messages(mq: corgi.Corgi, name: str) -> None:
+    first_ms = time.time_ns() // 1_000_000 - 10
     for i in range(5):
-        await mq.publish(name, b"%d" % i, key=f"k{i % 2}")
+        await mq.publish(name, b"%d" % i, key=f"k{i % 2}", timestamp=first_ms + i)
     assert [one.message.value for one in await mq.trace(name, most=2)] == [b"3", b"4"]
     assert [one.message.value for one in await mq.trace(name, key=b"k0", most=2)] == [b"2", b"4"]
     assert await mq.trace(name, key="nobody") == []
@@ -158,7 +160,8 @@ async def test_a_request_is_followed_by_its_header_and_time(mq: corgi.Corgi, nam
     for at, span in enumerate(
         (f"00-{request}-00f067aa0ba902b7-01", f"00-{request}-53ce929d0e0e4736-01", "00-other-1-01")
     ):
-        await mq.publish(name, b"%d" % at, key=f"k{at}", headers={"traceparent": span.encode()})
+        sent = begun - timedelta(milliseconds=10 - at)
+        await mq.publish(name, b"%d" % at, key=f"k{at}", headers={"traceparent": span.encode()}, timestamp=sent)
     await mq.publish(name, request, key="k3")
     found = await mq.trace(name, header=("traceparent", request))
     assert [one.message.value for one in found] == [b"0", b"1"]

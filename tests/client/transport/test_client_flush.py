@@ -17,9 +17,9 @@ def shell_of(mq: corgi.Corgi) -> Shell:
     return mq._shell
 
 
-async def test_requests_of_one_iteration_are_flushed_together(servers: str) -> None:
+async def test_requests_of_one_iteration_are_flushed_together(virtual_cluster) -> None:
     """This also holds if the flush was already scheduled by something else."""
-    async with corgi.connect(servers) as mq:
+    async with corgi.connect(virtual_cluster.servers) as mq:
         shell = shell_of(mq)
         told: list[str] = []
         flush = shell.core.flush
@@ -44,8 +44,8 @@ async def test_requests_of_one_iteration_are_flushed_together(servers: str) -> N
         assert told == ["first", "second", "flush", "third", "flush"], "an iteration always ends"
 
 
-async def test_error_during_a_flush_fails_the_client(servers: str) -> None:
-    async with corgi.connect(servers) as mq:
+async def test_error_during_a_flush_fails_the_client(virtual_cluster) -> None:
+    async with corgi.connect(virtual_cluster.servers) as mq:
 
         def broken() -> None:
             raise ZeroDivisionError("a bug")
@@ -58,10 +58,10 @@ async def test_error_during_a_flush_fails_the_client(servers: str) -> None:
 
 
 async def test_result_is_sent_in_the_iteration_that_ends_its_handler(
-    servers: str, name: str, monkeypatch: pytest.MonkeyPatch
+    virtual_cluster, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Each extra event loop iteration adds latency to all exactly-once processing."""
-    async with corgi.connect(servers) as mq:
+    async with corgi.connect(virtual_cluster.servers) as mq:
         await mq.topics.create(name, partitions=1)
         out = f"{name}-out"
         await mq.topics.create(out, partitions=1, colocate_with=name)
@@ -87,14 +87,12 @@ async def test_result_is_sent_in_the_iteration_that_ends_its_handler(
             mq.run(handler, name, group=name, semantics="exactly_once", start="earliest", stop=stop)
         )
         await mq.publish(name, b"to be there")
-        async with asyncio.timeout(10):
-            await results(mq, out, 1)
+        await results(mq, out, 1)
         monkeypatch.setattr(Shell, "_finish_turn", finished)
         monkeypatch.setattr(Committer, "_send", sent)
         turns.clear()
         await mq.publish(name, b"timed")
-        async with asyncio.timeout(10):
-            await results(mq, out, 2)
+        await results(mq, out, 2)
         stop.set()
         await working
         handled, left = turns[:2]
@@ -102,9 +100,9 @@ async def test_result_is_sent_in_the_iteration_that_ends_its_handler(
 
 
 async def test_oversized_result_ends_only_its_consumer(
-    servers: str, name: str, monkeypatch: pytest.MonkeyPatch
+    virtual_cluster, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async with corgi.connect(servers) as mq:
+    async with corgi.connect(virtual_cluster.servers) as mq:
         await mq.topics.create(name, partitions=1)
 
         def refused(*_: object) -> bytes:
@@ -116,8 +114,7 @@ async def test_oversized_result_ends_only_its_consumer(
         monkeypatch.setattr(commits, "encode_batch", refused)
         await mq.publish(name, b"v")
         with pytest.raises(CorgiError, match="it does not fit"):
-            async with asyncio.timeout(10):
-                await mq.run(handler, name, group=name, semantics="exactly_once", start="earliest")
+            await mq.run(handler, name, group=name, semantics="exactly_once", start="earliest")
         await mq.publish(name, b"others go on")
 
 

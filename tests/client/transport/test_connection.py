@@ -21,6 +21,7 @@ from corgi.client.transport.shell import Shell
 from corgi.wire import messages as m
 from corgi.wire.catalog import REQUESTS
 from corgi.wire.frame import FRAME, LENGTH_BYTES, encode_frame
+from waiting import PATIENCE_S, eventually
 
 Serve = Callable[[asyncio.StreamReader, asyncio.StreamWriter], Any]
 GREETING = m.HelloReply(1, "c" * 32, NodeId(1), 2**26)
@@ -101,10 +102,10 @@ def topic_info(name: str) -> m.TopicInfo:
     return m.TopicInfo(name, TopicId(16), (0,), {})
 
 
-async def error_of_connecting(serve: Serve) -> CorgiError:
-    async with port(serve) as address:
+async def error_of_connecting(serve: Serve, connect_timeout: str = "1h") -> CorgiError:
+    async with asyncio.timeout(PATIENCE_S), port(serve) as address:
         with pytest.raises(CorgiError) as caught:
-            await corgi.connect(address, connect_timeout="400ms")
+            await corgi.connect(address, connect_timeout=connect_timeout)
     return caught.value
 
 
@@ -125,7 +126,12 @@ async def test_foreign_protocol_is_reported() -> None:
 async def test_closing_port_is_reported() -> None:
     async def nothing(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None: ...
 
-    error = await error_of_connecting(nothing)
+    async with port(nothing) as address:
+        shell = corgi.connect(address)._make_shell()
+        shell.core.start()
+        await eventually(lambda: address in str(shell.core.unreachable()))
+        error = shell.core.unreachable()
+        await shell.close()
     assert error.code == "unreachable"
     assert "closed before the handshake" in str(error) or "reset" in str(error)
 
@@ -134,7 +140,7 @@ async def test_silent_port_is_reported() -> None:
     async def silent(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.read()
 
-    error = await error_of_connecting(silent)
+    error = await error_of_connecting(silent, connect_timeout="200ms")
     assert error.code == "unreachable"
 
 
@@ -157,7 +163,7 @@ async def test_permanent_error_is_reported_at_once() -> None:
         writer.write(frame(m.ErrorReply(BY_CODE["unsupported-version"].number), correlation))
         await reader.read()
 
-    async with asyncio.timeout(5), port(refuse) as address:
+    async with asyncio.timeout(PATIENCE_S), port(refuse) as address:
         with pytest.raises(CorgiError) as caught:
             await corgi.connect(address, connect_timeout="1h")
     assert caught.value.code == "unsupported-version"
@@ -175,18 +181,17 @@ async def test_unexpected_reply_to_hello_is_reported() -> None:
 # A node that loses responses
 
 
-async def test_per_call_timeout_is_honoured() -> None:
-    def answer(request: m.WireMessage, _: int) -> Any:
-        return m.InitProducerReply(1, 0) if isinstance(request, m.InitProducer) else ...
-
-    async with port(ScriptedNode(answer)) as address:
-        mq = await corgi.connect(address)
-        with pytest.raises(CorgiError) as caught:
-            await mq.publish("t", b"x", timeout="1s")  # long enough for the request to be sent
-        assert caught.value.code == "timeout"
-        assert "stored or not" in str(caught.value)
-        async with asyncio.timeout(5):  # much shorter than the default publish timeout
-            await mq.close()
+async def test_per_call_timeout_is_honoured(virtual_cluster, mq) -> None:
+    await mq.topics.create("t")
+    await mq.publish("t", b"first")
+    virtual_cluster.nodes.pause(1)
+    began = virtual_cluster.now
+    with pytest.raises(CorgiError) as caught:
+        await mq.publish("t", b"x", timeout="1s")
+    assert caught.value.code == "timeout"
+    assert "stored or not" in str(caught.value)
+    await mq.close()
+    assert virtual_cluster.now - began == pytest.approx(1, abs=0.01)
 
 
 async def test_create_retried_after_a_lost_reply_succeeds() -> None:
@@ -261,7 +266,8 @@ async def test_an_error_that_closes_the_connection_is_survived() -> None:
 
 
 @pytest.mark.parametrize("order", [1, -1])
-async def test_seeds_of_two_clusters_are_refused_with_both_addresses_and_ids(order: int) -> None:
+async def test_seeds_of_two_clusters_are_refused_with_both_addresses_and_ids(order: int, monkeypatch) -> None:
+    monkeypatch.setattr("corgi.client.transport.shell.SEEDS_S", PATIENCE_S)
     async with corgi.embedded() as one, corgi.embedded() as other:
         with pytest.raises(CorgiError) as caught:
             await corgi.connect([one.servers, other.servers][::order])
@@ -285,7 +291,7 @@ async def test_late_seed_of_another_cluster_logs_a_warning(
 
     async with corgi.embedded() as one, port(slow) as late, corgi.connect([one.servers, late]) as mq:
         connected.set()
-        await asyncio.wait_for(warned.wait(), 10)
+        await asyncio.wait_for(warned.wait(), PATIENCE_S)
         assert mq.cluster == one.cluster
         [record] = [record for record in caplog.records if record.name == "corgi.client"]
         assert late in record.getMessage()
@@ -308,7 +314,7 @@ def test_client_closes_during_a_new_connection(
         monkeypatch.setattr(Shell, "opened", tell)
         [address] = parse_addresses(servers)
         mq._shell.dial(address)
-        async with asyncio.timeout(5):
+        async with asyncio.timeout(PATIENCE_S):
             await made.wait()
             await mq.close()  # in the same event loop iteration
 

@@ -1,10 +1,8 @@
-"""Client failover on three node processes: no message is lost, duplicated or reordered when one node fails."""
+"""Client failover on three nodes: no message is lost, duplicated or reordered when one node fails."""
 
 from __future__ import annotations
 
 import asyncio
-import os
-import signal
 from collections import Counter
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
@@ -14,22 +12,22 @@ import pytest
 
 import corgi
 from process_cluster import ProcessCluster
+from waiting import PATIENCE_S, eventually
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.virtual_cluster(nodes=3)]
 
 PARTITIONS = 6
 
 
-@pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ProcessCluster]:
-    folder: Path = tmp_path_factory.mktemp("cluster")
-    with ProcessCluster(folder) as running:
+@pytest.fixture
+def cluster(tmp_path: Path) -> Iterator[ProcessCluster]:
+    with ProcessCluster(tmp_path, groups=3) as running:
         yield running
 
 
 @pytest.fixture
-async def mq(cluster: ProcessCluster) -> AsyncIterator[corgi.Corgi]:
-    async with corgi.connect(cluster.native) as client:
+async def real_mq(cluster: ProcessCluster) -> AsyncIterator[corgi.Corgi]:
+    async with corgi.connect(cluster.native, publish_timeout=PATIENCE_S, request_timeout=PATIENCE_S) as client:
         yield client
 
 
@@ -42,6 +40,7 @@ class Traffic:
         self.receipts: dict[tuple[int, int], bytes] = {}
         self.read: dict[int, list[tuple[int, bytes | None]]] = {partition: [] for partition in range(PARTITIONS)}
         self.sent = [0] * PARTITIONS
+        self.acknowledged = [0] * PARTITIONS
         self.stopped = False
         self.subscription = mq.subscribe(topic, start="earliest")
 
@@ -57,7 +56,8 @@ class Traffic:
                 value, pending = window.pop(0)
                 receipt = await pending
                 self.receipts[receipt.partition, receipt.offset] = value
-            await asyncio.sleep(0)
+                self.acknowledged[partition] += 1
+            await asyncio.sleep(0 if self.sent[partition] % 5 else 0.005)  # in bursts, which limits the load
 
     async def consume(self) -> None:
         async for message in self.subscription:
@@ -70,7 +70,7 @@ class Traffic:
 
     async def run(self, disturb: Any) -> None:
         """Generate traffic while ``disturb`` runs, then read everything and compare."""
-        async with asyncio.timeout(60), asyncio.TaskGroup() as group:
+        async with asyncio.TaskGroup() as group:
             reader = group.create_task(self.consume())
             writers = [group.create_task(self.publish(partition)) for partition in range(PARTITIONS)]
             await disturb(self)
@@ -87,12 +87,8 @@ class Traffic:
 
     async def progress(self, records: int) -> None:
         """Wait until the given number of additional messages is acknowledged in every partition."""
-        before = Counter(partition for partition, _ in self.receipts)
-        while True:
-            now = Counter(partition for partition, _ in self.receipts)
-            if all(now[partition] - before[partition] >= records for partition in range(PARTITIONS)):
-                return
-            await asyncio.sleep(0)
+        before = list(self.acknowledged)
+        await eventually(lambda: all(self.acknowledged[p] >= before[p] + records for p in range(PARTITIONS)))
 
 
 async def busiest_leader(mq: corgi.Corgi, topic: str) -> int:
@@ -100,9 +96,9 @@ async def busiest_leader(mq: corgi.Corgi, topic: str) -> int:
     return max(leaders, key=lambda node: (node != 0, leaders[node]))
 
 
-async def test_client_survives_a_killed_leader(mq: corgi.Corgi, cluster: ProcessCluster, name: str) -> None:
-    await mq.topics.create(name, partitions=PARTITIONS)
-    victim = await busiest_leader(mq, name)
+async def test_client_survives_a_killed_leader(real_mq: corgi.Corgi, cluster: ProcessCluster, name: str) -> None:
+    await real_mq.topics.create(name, partitions=PARTITIONS)
+    victim = await busiest_leader(real_mq, name)
 
     async def disturb(traffic: Traffic) -> None:
         await traffic.progress(50)
@@ -111,21 +107,19 @@ async def test_client_survives_a_killed_leader(mq: corgi.Corgi, cluster: Process
         await asyncio.to_thread(cluster.start_nodes, [cluster.node(victim)])
         await traffic.progress(50)
 
-    await Traffic(mq, name).run(disturb)
+    await Traffic(real_mq, name).run(disturb)
 
 
-async def test_client_survives_a_paused_leader(mq: corgi.Corgi, cluster: ProcessCluster, name: str) -> None:
+async def test_client_survives_a_paused_leader(virtual_cluster, mq: corgi.Corgi, name: str) -> None:
     """Its connections stay open, so silence is the only sign of the failure."""
     await mq.topics.create(name, partitions=PARTITIONS)
-    victim = cluster.node(await busiest_leader(mq, name)).pid
+    victim = await busiest_leader(mq, name)
 
     async def disturb(traffic: Traffic) -> None:
         await traffic.progress(50)
-        os.kill(victim, signal.SIGSTOP)
-        try:
-            await traffic.progress(50)
-        finally:
-            os.kill(victim, signal.SIGCONT)
+        virtual_cluster.nodes.pause(victim)
+        await traffic.progress(50)
+        virtual_cluster.nodes.resume(victim)
         await traffic.progress(50)
 
     await Traffic(mq, name).run(disturb)

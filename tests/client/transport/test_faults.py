@@ -14,7 +14,7 @@ from corgi import CorgiError
 from corgi.base.records import BatchBuilder
 from corgi.client.transport.shell import Shell
 
-SOON_S = 5.0  # far below the call timeouts, which are 60 s here
+PROMPTLY_S = 2.0  # of virtual time, far below the timeouts of calls
 
 
 def broken(*_: Any, **__: Any) -> Any:
@@ -25,13 +25,9 @@ def shell_of(mq: corgi.Corgi) -> Shell:
     return mq._shell
 
 
-def patient(servers: str) -> Any:
-    return corgi.connect(servers, publish_timeout=60, request_timeout=60)
-
-
 async def code_of(call: Awaitable[Any]) -> str:
     with pytest.raises(CorgiError) as caught:
-        async with asyncio.timeout(SOON_S):
+        async with asyncio.timeout(PROMPTLY_S):
             await call
     assert "ZeroDivisionError: a bug" in caught.value.message
     assert "report the bug" in caught.value.hint
@@ -54,13 +50,13 @@ def spoil_time(mq: corgi.Corgi, monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.parametrize("spoil", [spoil_flush, spoil_answers, spoil_time])
 async def test_internal_error_fails_pending_and_later_calls(
-    servers: str,
+    virtual_cluster,
     name: str,
     monkeypatch: pytest.MonkeyPatch,
     caplog: pytest.LogCaptureFixture,
     spoil: Callable[[corgi.Corgi, pytest.MonkeyPatch], None],
 ) -> None:
-    async with patient(servers) as mq:
+    async with corgi.connect(virtual_cluster.servers) as mq:
         await mq.topics.create(name)
         subscription = mq.subscribe(name)
         await subscription.ready()
@@ -85,7 +81,7 @@ async def test_internal_error_fails_pending_and_later_calls(
             assert await code_of(call) == "internal-error"
         with pytest.raises(CorgiError, match="internal-error"):
             mq.publish_nowait(name, b"8")
-        async with asyncio.timeout(SOON_S):
+        async with asyncio.timeout(PROMPTLY_S):
             await mq.flush()
     told = [record for record in caplog.records if record.name == "corgi.client"]
     assert told[0].levelno == logging.CRITICAL
@@ -93,9 +89,9 @@ async def test_internal_error_fails_pending_and_later_calls(
 
 
 async def test_batch_that_fails_to_encode_gets_an_outcome(
-    servers: str, name: str, monkeypatch: pytest.MonkeyPatch
+    virtual_cluster, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async with patient(servers) as mq:
+    async with corgi.connect(virtual_cluster.servers) as mq:
         await mq.topics.create(name)
         await mq.publish(name, b"1")
 
@@ -106,10 +102,12 @@ async def test_batch_that_fails_to_encode_gets_an_outcome(
         assert await code_of(mq.publish(name, b"2")) == "internal-error"
 
 
-async def test_internal_error_while_connecting_is_raised_at_once(servers: str, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_internal_error_while_connecting_is_raised_at_once(
+    virtual_cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("corgi.client.core.peers.Peers.link_up", broken)
 
     async def connect() -> None:
-        await corgi.connect(servers, connect_timeout=60)
+        await corgi.connect(virtual_cluster.servers, connect_timeout=60)
 
     assert await code_of(connect()) == "internal-error"

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import pytest
@@ -42,12 +42,6 @@ class Memory:
         if messages and self.lost_answers:
             self.lost_answers -= 1
             raise StoreTroubleError("the answer is lost")
-
-
-@pytest.fixture
-async def mq(servers: str) -> AsyncIterator[corgi.Corgi]:
-    async with corgi.connect(servers) as client:
-        yield client
 
 
 async def test_backoff_does_not_block_the_same_partition_of_another_topic(mq: corgi.Corgi, name: str) -> None:

@@ -1,4 +1,4 @@
-"""The rules of the lease layer, against a running broker."""
+"""The rules of the lease layer. Only the tests of the lease keeper's thread run in real time."""
 
 from __future__ import annotations
 
@@ -8,16 +8,12 @@ import pickle
 import threading
 
 import pytest
+import uvloop
 
 import corgi
 from corgi.client.consume.leases import keeper
-
-
-@pytest.fixture
-async def mq(servers, monkeypatch):
-    monkeypatch.setattr("corgi.broker.queues.sessions.CLOSED_GRACE_S", 0.05)
-    async with corgi.connect(servers) as client:
-        yield client
+from corgi.client.core import queue_workers
+from waiting import PATIENCE_S, eventually_sync
 
 
 async def fill(mq, topic, count, partitions=1):
@@ -41,9 +37,9 @@ async def crash(client):
     await client._shell.close()
 
 
-async def test_a_crash_costs_only_the_started_message_an_attempt(mq, name, servers):
+async def test_a_crash_costs_only_the_started_message_an_attempt(mq, name):
     await fill(mq, name, 3)
-    dying = await corgi.connect(servers)
+    dying = await corgi.connect(mq.servers)
     reserved = await take(dying.receiver(name, group="g", reserve=True), 3)
     await reserved[0].start()
     await crash(dying)
@@ -53,10 +49,10 @@ async def test_a_crash_costs_only_the_started_message_an_attempt(mq, name, serve
     assert [[event.kind for event in trace.events].count("failed") for [trace] in traces] == [1, 0, 0]
 
 
-async def test_suspects_in_the_inbox_survive_the_crashes_of_a_poison_message(mq, name, servers):
+async def test_suspects_in_the_inbox_survive_the_crashes_of_a_poison_message(mq, name):
     await fill(mq, name, 4)
     for _ in range(2):
-        dying = await corgi.connect(servers)
+        dying = await corgi.connect(mq.servers)
         [poison] = await dying.receiver(name, group="g", attempts=2).receive()
         assert poison.value == b"0"
         await crash(dying)
@@ -101,34 +97,54 @@ async def test_a_stopping_run_returns_its_prefetched_messages_before_its_handler
     assert len(handled) == 1
 
 
-@pytest.mark.parametrize("loop", ["asyncio", "uvloop"])
-def test_a_blocked_loop_keeps_started_messages_and_returns_reserved_ones(name, servers, loop):
+@pytest.mark.long
+@pytest.mark.parametrize("loop", [asyncio, uvloop])
+@pytest.mark.parametrize("session_s", [3600, pytest.param(10, marks=pytest.mark.campaign)])
+def test_a_blocked_loop_keeps_started_messages_and_returns_reserved_ones(name, servers, loop, session_s, monkeypatch):
+    """The block outlasts the short session. With the long one, the keeper starts early, and its renewals are seen."""
+
+    async def block(mq):
+        await fill(mq, name, 3)
+        revoked = []
+        options = {"reserve": True, "on_revoked": revoked.extend, "session_timeout": session_s}
+        async with mq.receiver(name, group="g", **options) as receiver:
+            started, *reserved = await take(receiver, 3)
+            await started.start()
+            with corgi.connect_sync(servers) as other, other.receiver(name, group="g") as competitor:  # blocks the loop
+                if session_s > PATIENCE_S:
+                    monkeypatch.setattr(keeper, "_is_overdue", lambda work, _: work.spec.session_ms == session_s * 1000)
+                    monkeypatch.setattr(queue_workers, "HEARTBEATS_PER_SESSION", 10 * session_s)
+                moved = [competitor.receive(timeout=PATIENCE_S)[0] for _ in reserved]
+                if session_s > PATIENCE_S:
+                    wait_for_renewal(mq)
+                    wait_for_renewal(mq)
+                    assert competitor.receive(timeout=0) == []
+                else:
+                    assert competitor.receive(timeout=session_s) == [], "the session would have expired by now"
+                monkeypatch.undo()
+                for message in moved:
+                    message.ack().result()
+            assert sorted([(message.value, message.attempt) for message in moved]) == [(b"1", 1), (b"2", 1)]
+            with pytest.raises(corgi.CorgiError):
+                await reserved[0].start()
+            await started.ack()
+            await mq.publish(name, b"3", key="k0")
+            assert [message.value for message in await receiver.receive()] == [b"3"]
+            assert reserved[1] in revoked
+
     async def connect_and_block():
         async with corgi.connect(servers) as mq:
-            await block(mq, name, servers)
+            await block(mq)
 
-    pytest.importorskip(loop).run(connect_and_block())
+    loop.run(connect_and_block())
 
 
-async def block(mq, name, servers):
-    await fill(mq, name, 3)
-    revoked = []
-    options = {"reserve": True, "on_revoked": revoked.extend, "session_timeout": "2s"}
-    async with mq.receiver(name, group="g", **options) as receiver:
-        started, *reserved = await take(receiver, 3)
-        await started.start()
-        with corgi.connect_sync(servers) as other, other.receiver(name, group="g") as competitor:  # blocks the loop
-            moved = [next(competitor) for _ in reserved]
-            assert competitor.receive(timeout="2s") == [], "the session would have expired by now"
-            for message in moved:
-                message.ack().result()
-        assert sorted([(message.value, message.attempt) for message in moved]) == [(b"1", 1), (b"2", 1)]
-        with pytest.raises(corgi.CorgiError):
-            await reserved[0].start()
-        await started.ack()
-        await mq.publish(name, b"3", key="k0")
-        assert [message.value for message in await receiver.receive()] == [b"3"]
-        assert reserved[1] in revoked
+def wait_for_renewal(mq):
+    """Block until the node confirms a new heartbeat of the keeper."""
+    shell = mq._shell
+    [twin] = keeper._watchers[shell.loop]._keepers[shell]._twins.values()
+    since = shell.precise_time()
+    eventually_sync(lambda: twin.work.confirmed_at > since)
 
 
 async def test_a_blocked_loop_gets_no_stand_in_for_a_worker_that_holds_nothing(mq, name):
@@ -163,9 +179,9 @@ async def test_a_copy_of_a_message_has_its_data_and_no_lease(mq, name, duplicate
             message.ack()
 
 
-async def test_a_timed_lease_outlasts_its_client(mq, name, servers):
+async def test_a_timed_lease_outlasts_its_client(mq, name):
     await fill(mq, name, 3, partitions=2)
-    async with corgi.connect(servers) as other:
+    async with corgi.connect(mq.servers) as other:
         leased = []
         while len(leased) < 3:
             leased += await other.leases.receive(name, group="g", limit=3, lease="1h", attempts=2)
@@ -194,10 +210,10 @@ async def test_a_timed_lease_outlasts_its_client(mq, name, servers):
 
 
 @pytest.mark.parametrize("settler", ["receiver", "another client"])
-async def test_extending_a_received_message_frees_its_prefetch_slot(mq, name, servers, settler):
+async def test_extending_a_received_message_frees_its_prefetch_slot(mq, name, settler):
     await mq.topics.create(name, queues=True)
     await mq.publish_many(name, [("a", b"0"), ("b", b"1"), ("a", b"2")])
-    async with mq.receiver(name, group="g", prefetch=1) as receiver, corgi.connect(servers) as other:
+    async with mq.receiver(name, group="g", prefetch=1) as receiver, corgi.connect(mq.servers) as other:
         first = await anext(receiver)
         await other.leases.extend(name, first.receipt, "1h")
         second = await anext(receiver)
@@ -218,11 +234,11 @@ async def test_a_poll_dead_letters_a_message_without_attempts(mq, name):
     assert [letter.value async for letter in mq.replay(f"{name}.dead.g")] == [b"0"]
 
 
-async def test_a_crash_makes_suspects_of_the_messages_behind_the_first(mq, name, servers):
+async def test_a_crash_makes_suspects_of_the_messages_behind_the_first(mq, name):
     """The worker may have finished the first and started the second, without having sent either report."""
     await mq.topics.create(name, queues=True, partitions=1)
     await mq.publish_many(name, [("k", b"0"), ("k", b"1")])
-    dying = await corgi.connect(servers)
+    dying = await corgi.connect(mq.servers)
     [first] = await dying.receiver(name, group="g", prefetch=10, reserve=True).receive()
     assert len(first._lease.message.followers) == 1
     await crash(dying)
@@ -250,3 +266,36 @@ async def test_a_worker_writes_the_dead_letter_if_the_leader_has_no_copy(mq, nam
     async with mq.receiver(name, group="g") as receiver:
         await (await receiver.receive())[0].reject("bad")
     assert [one.value async for one in mq.replay(f"{name}.dead.g")] == [b"0"]
+
+
+async def test_a_timed_lease_expires_on_time(virtual_cluster, mq, name):
+    await fill(mq, name, 1)
+    [first] = await mq.leases.receive(name, group="g", lease="30s")
+    await asyncio.sleep(29)
+    await mq.leases.extend(name, first.receipt, "15s")
+    extended_at = virtual_cluster.now
+    [again] = await mq.leases.receive(name, group="g", wait="20s")
+    assert again.attempt == 2
+    assert virtual_cluster.now - extended_at == pytest.approx(15, abs=0.1)
+
+
+@pytest.mark.parametrize("queues", [False, True])
+async def test_a_suspended_consumer_loses_its_message_after_its_session(virtual_cluster, mq, name, queues):
+    await mq.topics.create(name, queues=queues)
+    await mq.publish(name, b"", key="k")
+
+    def consume(client):
+        options = {"group": "g", "session_timeout": "30s"}
+        return client.receiver(name, **options) if queues else client.subscribe(name, start="earliest", **options)
+
+    async def take_over():
+        async with corgi.connect(mq.servers) as other, consume(other) as messages:
+            (await anext(messages)).ack()
+            return virtual_cluster.now
+
+    async with consume(mq) as messages:
+        await anext(messages)
+        suspended_at = virtual_cluster.now
+        takeover = virtual_cluster.spawn(take_over())
+        virtual_cluster.stall(60)
+        assert 29.9 < await takeover - suspended_at < 31
