@@ -20,6 +20,7 @@ from __future__ import annotations
 
 import ast
 import asyncio
+import gc
 import inspect
 import re
 import runpy
@@ -47,7 +48,7 @@ PRINTS = re.compile(r"<!-- prints: (.*?) -->")
 DEFAULT_CONNECT = re.compile(r"\b(connect|connect_sync)\(\)")
 NAME = re.compile(r'"([A-Za-z][\w.-]*)"')
 FRAMEWORKS = {"celery", "django", "dramatiq", "taskiq"}  # their topics start with their name
-OWN_PROCESS = {*FRAMEWORKS, "faststream"}  # their programs change global state
+OWN_PROCESS = {*FRAMEWORKS, "database", "faststream"}  # they change global state, or keep a connection pool open
 TIMEOUT = re.compile(r'\b((?:publish_)?timeout)=(?:"\d+s"|\d+\b)')
 ADMINISTRATION = {"ListNodes", "AlterTopic", "DeleteTopic", "DeleteRecords", "DeleteGroup", "ListDenials"}
 
@@ -120,6 +121,7 @@ async def test_the_code_of_a_guide_runs(page, broker, tmp_path, monkeypatch, cap
         output += await run_file(program)
     else:  # the first run has shown that it works in a new interpreter
         await asyncio.to_thread(runpy.run_path, str(program), run_name="__main__")
+        gc.collect()  # a leak must fail this test, not a later one
         assert not [record for record in caplog.records if record.exc_info]
     async with corgi.connect() as mq:
         scope: dict[str, Any] = {"__name__": "guide", "asyncio": asyncio, "corgi": corgi, "mq": mq}
