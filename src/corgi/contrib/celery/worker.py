@@ -116,7 +116,8 @@ def _methods(base: Any) -> dict[str, Callable[..., Any]]:
         handle = partial(base.on_timeout, request, soft, timeout)
         return handle() if soft else _report(request, TimeLimitExceeded(timeout), handle)
 
-    methods = (execute_using_pool, on_accepted, on_success, on_failure, on_timeout, *private.lost_process_hooks(base))
+    methods: list[Callable[..., Any]] = [execute_using_pool, on_accepted, on_success, on_failure, on_timeout]
+    methods += private.lost_process_hooks(base)
     return {method.__name__: method for method in methods if hasattr(base, method.__name__)}
 
 
