@@ -1,95 +1,142 @@
-"""Compatibility with data folders of earlier releases: they open intact and keep working. See ``make.py``."""
-
-from __future__ import annotations
+"""The data folders and backups of every release open intact and keep working. ``record.py`` records a release."""
 
 import asyncio
 import json
-import subprocess
-from collections import defaultdict
-from pathlib import Path
+import os
+import socket
+import tarfile
+import time
+from contextlib import asynccontextmanager, closing
 
 import pytest
 
 import corgi
+from corgi.backup.source import resume_restored
 from corgi.base import levels
-from corgi.base.errors import CorgiError
+from corgi.cli.main import main
+from corgi.server import config
+from corgi.server.assemble import Mode, assemble, open_folder
 from corgi.server.local import IDENTITY_FILE
 from process_cluster import ProcessCluster
-from stored.make import DONE, KEYS, MESSAGES
+from stored import contents
+from stored.contents import PATIENT, values_by_key
+from stored.releases import RELEASES, archive_path, number
 
 pytestmark = pytest.mark.long
 
-HERE = Path(__file__).resolve().parent
+SINCE_RECORDING_S = 60
+SHIFTED_CLOCK = "import time\nreal_ns = time.time_ns\ntime.time_ns = lambda: real_ns() + {}\n"
 
 
-async def everything(mq: corgi.Corgi, topic: str) -> dict[str, list[bytes]]:
-    """Return the values in a topic, grouped by key and in order."""
-    found = defaultdict(list)
-    async for message in mq.replay(topic):
-        found[(message.key or b"").decode()].append(message.value)
-    return dict(found)
+def level_of(release):
+    with tarfile.open(archive_path(release)) as archive:
+        return json.load(archive.extractfile("node/node.json")).get("level", levels.FIRST)
 
 
-@pytest.fixture(params=sorted(HERE.glob("*.tar.xz")), ids=lambda archive: archive.name.removesuffix(".tar.xz"))
-def folder(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
-    """Unpack and return a node's data folder as a release left it."""
-    subprocess.run(["tar", "-xf", str(request.param), "-C", str(tmp_path)], check=True)
+@pytest.fixture
+def folder(release, tmp_path, monkeypatch):
+    """A release's data folder, beside its backup. Nodes get the time of the recording, so that nothing has expired."""
+    with tarfile.open(archive_path(release)) as archive:
+        archive.extraction_filter = getattr(tarfile, "data_filter", None)  # new in Python 3.11.4
+        for member in archive:
+            archive.extract(member, tmp_path, set_attrs=False)
+        recorded_s = int(archive.getmember("node/node.json").mtime)
+    real_ns = time.time_ns
+    shift_ns = (recorded_s + SINCE_RECORDING_S) * 10**9 - real_ns()
+    monkeypatch.setattr(time, "time_ns", lambda: real_ns() + shift_ns)
+    (tmp_path / "sitecustomize.py").write_text(SHIFTED_CLOCK.format(shift_ns))
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
     return tmp_path / "node"
 
 
-async def test_released_data_folder_opens_and_continues(folder: Path) -> None:
-    numbers = {f"k{k}": [b"%d" % n for n in range(k, MESSAGES, KEYS)] for k in range(KEYS)}
-    async with corgi.embedded(folder) as mq:
-        assert await everything(mq, "numbers") == {**numbers, "a": [b"together"]}
-        newest = await everything(mq, "newest")
-        assert {key: values[-1] for key, values in newest.items()} == {
-            **{f"k{n % 4}": b"%d" % n for n in range(16, 20)},
-            "a": b"together",
-        }
-        assert [(m.value, m.headers) async for m in mq.replay("fast")] == [
-            (b"%d" % n, (("number", b"%d" % n),)) for n in range(20)
-        ]
-        assert [topic.name for topic in await mq.topics.list()] == ["doubled", "fast", "newest", "numbers"]
-        before = await everything(mq, "doubled")
-        assert sum(map(len, before.values())) == DONE
-        told = (await mq.status())[0].counters
-        assert told["feature_level"] == levels.FIRST, "the node can still be downgraded"
+@asynccontextmanager
+async def opened(folder, level):
+    """Run the node in this process, assembled as by ``corgi server``, and yield a client."""
+    with socket.socket() as reserved:
+        reserved.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        reserved.bind(("127.0.0.1", 0))
+        address = f"127.0.0.1:{reserved.getsockname()[1]}"
+        settings = config.check(contents.node_settings(level) | {"data": str(folder), "listen": address})
+        async with running(settings), corgi.connect(contents.admin_url(address, level), **PATIENT) as mq:
+            yield mq
+
+
+@asynccontextmanager
+async def running(settings):
+    with closing(open_folder(settings, Mode.CONTINUE)) as data:
+        driver = assemble(settings, data, software="test")
+        try:
+            await driver.start()
+            yield
+        finally:
+            await driver.stop()
+
+
+async def check_contents(mq, level):
+    await contents.check_level_1(mq)
+    for each_level in range(2, level + 1):
+        for prefix in contents.PREFIXES:
+            await contents.CHECKS[each_level](mq, prefix)
+
+
+async def all_messages(mq):
+    return {topic.name: await values_by_key(mq, topic.name) for topic in await mq.topics.list()}
+
+
+def test_every_released_level_and_version_is_recorded():
+    assert set(map(level_of, RELEASES)) >= set(range(levels.FIRST, levels.NEWEST)), "only the newest can be unreleased"
+    major, minor, _ = number(corgi.__version__)
+    assert set(RELEASES) >= {f"{major}.{earlier}.0" for earlier in range(minor)} - {"0.0.0"}
+
+
+@pytest.mark.parametrize("release", RELEASES)
+async def test_released_data_folder_opens_and_continues(release, folder):
+    level = level_of(release)
+    async with opened(folder, level) as mq:
+        before = await all_messages(mq)
+        [status] = await mq.status()
+        assert status.counters["feature_level"] == level, "the node can still be downgraded"
         assert await mq.raise_level() == levels.NEWEST
-
-    async with corgi.embedded(folder) as mq:
-        left, stop = MESSAGES + 1 - DONE, asyncio.Event()
-
-        async def double(message: corgi.Message) -> list[tuple[str, bytes, bytes | None]]:
-            nonlocal left
-            left -= 1
-            if not left:
-                stop.set()
-            value = message.value if message.value == b"together" else b"%d" % (2 * int(message.value))
-            return [("doubled", value, message.key)]
-
-        await mq.run(double, "numbers", group="worker", semantics="exactly_once", stop=stop)
-        doubled = {key: [b"%d" % (2 * int(value)) for value in values] for key, values in numbers.items()}
-        assert await everything(mq, "doubled") == {**doubled, "a": [b"together"]}
-        receipt = await mq.publish("newest", b"new", key="k1")
-        assert receipt.offset > 20
+    async with opened(folder, level) as mq:
+        assert await all_messages(mq) == before
+        await contents.check_memory_topic(mq)
+        await check_contents(mq, level)
 
 
-async def test_released_cluster_grows_and_loses_its_first_node(folder: Path) -> None:
-    async def state(mq: corgi.Corgi) -> object:
-        topics = {topic.name: await everything(mq, topic.name) for topic in await mq.topics.list()}
-        return topics, (await mq.groups.describe("worker")).lag
+@pytest.mark.parametrize("release", [release for release in RELEASES if number(release) >= (0, 3)])
+async def test_released_backup_is_restored(release, folder):
+    level = level_of(release)
+    restored, settings = folder.with_name("restored"), folder.with_name("restored.toml")
+    settings.write_text(f'node = 1\ndata = "{restored}"\n')
+    assert main(["backup", "restore", str(folder.with_name("backup")), "--config", str(settings)]) == 0
+    async with opened(restored, level) as mq:
+        await resume_restored(mq._shell)
+        await check_contents(mq, level)
 
-    cluster = local_cluster_of(folder)
+
+@pytest.mark.parametrize("release", RELEASES[:1])
+async def test_embedded_broker_opens_a_released_folder(folder):
+    async with corgi.embedded(folder, **PATIENT) as mq:
+        await contents.check_level_1(mq)
+        assert (await mq.status())[0].counters["feature_level"] == levels.FIRST
+
+
+@pytest.mark.parametrize("release", RELEASES[:1])
+async def test_released_cluster_grows_and_loses_its_first_node(folder):
+    async def state(mq):
+        return await all_messages(mq), (await mq.groups.describe("worker")).lag
+
+    cluster = cluster_of(folder)
     try:
         await asyncio.to_thread(cluster.start)
-        async with corgi.connect(cluster.native) as mq:
+        async with corgi.connect(cluster.native, **PATIENT) as mq:
             before = await state(mq)
-            with pytest.raises(CorgiError, match="feature level"):
+            with pytest.raises(corgi.CorgiError, match="feature level"):
                 await mq.nodes.invite()
             await mq.raise_level()
         await asyncio.to_thread(cluster.grow, 2)
         await asyncio.to_thread(cluster.shrink, 1, force=True)
-        async with corgi.connect(cluster.native) as mq:
+        async with corgi.connect(cluster.native, **PATIENT) as mq:
             assert [one.node for one in await mq.nodes.list()] == [2, 3]
             assert await state(mq) == before
             assert (await mq.publish("newest", b"new", key="k1")).offset > 20
@@ -97,9 +144,11 @@ async def test_released_cluster_grows_and_loses_its_first_node(folder: Path) -> 
         cluster.stop(grace_s=0.0)
 
 
-def local_cluster_of(folder: Path) -> ProcessCluster:
-    told = json.loads((folder / "node.json").read_text())
-    held = {"cluster": told["cluster"], "nodes": 1, "groups": told["groups"], "made": True}
-    (folder.parent / IDENTITY_FILE).write_text(json.dumps(held))
-    folder.rename(folder.with_name("node-1"))
-    return ProcessCluster(folder.parent, nodes=1, groups=told["groups"])
+def cluster_of(folder):
+    node = json.loads((folder / "node.json").read_text())
+    identity = {"cluster": node["cluster"], "nodes": 1, "groups": node["groups"], "made": True}
+    root = folder.with_name("cluster")
+    root.mkdir()
+    (root / IDENTITY_FILE).write_text(json.dumps(identity))
+    folder.rename(root / "node-1")
+    return ProcessCluster(root, nodes=1, groups=node["groups"])

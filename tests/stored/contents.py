@@ -1,0 +1,212 @@
+"""The characteristic state of each feature level: a function that writes it, and one that checks and uses it.
+
+A release runs the writers of its own level and all earlier ones, with its own SDK. Never change what a released writer
+stores. From level 2 on, each writer runs twice: the topics ``snapshot-*`` are in the snapshots, and ``log-*`` only in
+the log. The checks run shortly after the recording, by the node's clock.
+"""
+
+import asyncio
+from collections import defaultdict
+from datetime import UTC, datetime
+
+import pytest
+
+import corgi
+from waiting import PATIENCE_S, eventually
+
+MESSAGES = 300
+KEYS = 7
+DONE = 120  # messages that the group "worker" has handled
+PREFIXES = ("snapshot", "log")
+FUTURE = datetime(2200, 1, 1, tzinfo=UTC)
+PASSWORD = "stored-password"
+GROUP = "workers"
+PATIENT = dict.fromkeys(("connect_timeout", "request_timeout", "publish_timeout"), PATIENCE_S)
+
+
+def node_settings(level):
+    settings = {"node": 1, "snapshot_segments": 1}
+    return settings | ({"authentication": "required"} if level >= 3 else {})
+
+
+def admin_url(address, level):
+    return f"corgi://admin:{PASSWORD}@{address}" if level >= 3 else address
+
+
+async def values_by_key(mq, topic):
+    found = defaultdict(list)
+    async for message in mq.replay(topic):
+        found[(message.key or b"").decode()].append(message.value)
+    return dict(found)
+
+
+# Level 1: topics of each kind, an exactly-once consumer group and a transaction
+
+
+async def write_level_1(mq):
+    await mq.topics.create("numbers", partitions=3)
+    await mq.topics.create("doubled", partitions=3, colocate_with="numbers")
+    await mq.topics.create("newest", partitions=1, cleanup="compact")
+    await mq.topics.create("fast", partitions=1, durability="memory")
+    numbers = [(f"k{n % KEYS}", b"%d" % n) for n in range(MESSAGES)]
+    (await mq.publish_many("numbers", numbers[:DONE])).raise_first()
+    for number in range(20):
+        await mq.publish("newest", b"%d" % number, key=f"k{number % 4}")
+        await mq.publish("fast", b"%d" % number, headers={"number": b"%d" % number})
+    await _double(mq, DONE)
+    (await mq.publish_many("numbers", numbers[DONE:])).raise_first()
+    async with mq.atomic() as tx:
+        tx.publish("numbers", b"together", key="a")
+        tx.publish("newest", b"together", key="a")
+
+
+async def check_level_1(mq):
+    numbers = {f"k{k}": [b"%d" % n for n in range(k, MESSAGES, KEYS)] for k in range(KEYS)}
+    assert await values_by_key(mq, "numbers") == {**numbers, "a": [b"together"]}
+    newest = {key: values[-1] for key, values in (await values_by_key(mq, "newest")).items()}
+    assert newest == {"k0": b"16", "k1": b"17", "k2": b"18", "k3": b"19", "a": b"together"}
+    topics = [topic.name for topic in await mq.topics.list() if not topic.name.startswith(PREFIXES)]
+    assert topics == ["doubled", "fast", "newest", "numbers"]
+    assert sum(map(len, (await values_by_key(mq, "doubled")).values())) == DONE
+
+    await _double(mq, MESSAGES + 1 - DONE)
+    doubled = {key: [b"%d" % (2 * int(value)) for value in values] for key, values in numbers.items()}
+    assert await values_by_key(mq, "doubled") == {**doubled, "a": [b"together"]}
+    assert (await mq.publish("newest", b"new", key="k1")).offset > 20
+
+
+async def check_memory_topic(mq):
+    """Check the messages that a data folder has, but a backup omits."""
+    fast = [(message.value, message.headers) async for message in mq.replay("fast")]
+    assert fast == [(b"%d" % n, (("number", b"%d" % n),)) for n in range(20)]
+
+
+async def _double(mq, count):
+    seen = set()
+    stop = asyncio.Event()
+
+    async def double(message):
+        seen.add(message.value)
+        if len(seen) == count:
+            stop.set()
+        value = message.value if message.value == b"together" else b"%d" % (2 * int(message.value))
+        return [("doubled", value, message.key)]
+
+    await mq.run(double, "numbers", group="worker", semantics="exactly_once", start="earliest", stop=stop)
+
+
+# Level 2: queues with a backoff and a dead letter, delayed messages, and a topic with a spool
+
+
+async def write_level_2(mq, prefix):
+    inbox, later = f"{prefix}-inbox", f"{prefix}-later"
+    await mq.topics.create(inbox, queues=True)
+    for verdict, arguments in {"ack": (), "retry": ("30d",), "reject": ("unreadable",)}.items():
+        await mq.publish(inbox, b"first", key=verdict)
+        async with mq.queue(inbox, verdict, group=GROUP) as queue:
+            getattr(await anext(queue), verdict)(*arguments)
+        await mq.publish(inbox, b"second", key=verdict)
+    await mq.topics.create(later, delays=True)
+    await mq.publish(later, b"waiting", deliver_at=FUTURE)
+    cancelled = await mq.publish(later, b"cancelled", deliver_at=FUTURE)
+    await cancelled.cancel()
+    await mq.topics.create(f"{prefix}-readings", availability="available")
+
+
+async def check_level_2(mq, prefix):
+    inbox, later = f"{prefix}-inbox", f"{prefix}-later"
+    waiting = await mq.queues.describe(inbox, "retry", group=GROUP)
+    assert (waiting.length, waiting.attempts) == (2, 1)
+    assert waiting.not_before_ms > 0
+    for key in ("ack", "reject"):
+        async with mq.queue(inbox, key, group=GROUP) as queue:
+            assert (await anext(queue)).value == b"second"
+    assert await values_by_key(mq, f"{inbox}.dead.{GROUP}") == {"reject": [b"first"]}
+    [timer] = (await mq.timers.list(later)).next
+    assert timer.time == FUTURE
+    await timer.cancel()
+    assert (await mq.timers.list(later)).total == 0
+    assert (await mq.topics.describe(f"{prefix}-readings")).config["availability"] == "available"
+
+
+# Level 3: a job queue, a deduplication ID, a schedule, a named timer, a user and tokens
+
+
+async def write_level_3(mq, prefix):
+    jobs = f"{prefix}-jobs"
+    await mq.topics.create(jobs, queues=True, priorities=3)
+    await mq.publish(jobs, b"low", dedup_id="once", dedup_for="30d")
+    await mq.publish(jobs, b"high", priority=2)
+    await mq.publish(jobs, b"named", deliver_at=FUTURE, timer_id="named")
+    await mq.schedules.put("leap-day", jobs, b"report", cron="0 3 29 2 *")
+    await mq.users.add(prefix, password=PASSWORD, publish=jobs)
+    await mq.topics.create(f"{prefix}-tokens")
+    for name in ("valid", "revoked"):
+        token = await mq.tokens.create(prefix, expires="30d")
+        await mq.publish(f"{prefix}-tokens", token.secret, key=name)
+    await mq.tokens.revoke(token.id)
+
+
+async def check_level_3(mq, prefix):
+    jobs = f"{prefix}-jobs"
+    tokens = await values_by_key(mq, f"{prefix}-tokens")
+    for login in ({"user": prefix, "password": PASSWORD}, {"token": tokens["valid"][0].decode()}):
+        async with corgi.connect(mq.servers, **login, **PATIENT) as user:
+            assert (await user.publish(jobs, b"again", dedup_id="once")).duplicate
+            with pytest.raises(corgi.CorgiError, match="permission-denied"):
+                await user.publish("numbers", b"")
+    with pytest.raises(corgi.CorgiError, match="authentication-failed"):
+        await corgi.connect(mq.servers, token=tokens["revoked"][0].decode(), **PATIENT)
+    async with mq.receiver(jobs, group=GROUP, prefetch=1, session_timeout=PATIENCE_S) as receiver:
+        for value in (b"high", b"low"):
+            message = await anext(receiver)
+            assert message.value == value
+            await message.ack()
+    assert "named" in [timer.name for timer in (await mq.timers.list(jobs)).next]
+    assert [(one.name, one.cron) for one in await mq.schedules.list(jobs)] == [("leap-day", "0 3 29 2 *")]
+
+
+# Level 4: a timed lease, the redrive of SQS queues, owners, compacted transactions, and topic and cluster settings
+
+
+async def write_level_4(mq, prefix):
+    leased, receipts = f"{prefix}-leased", f"{prefix}-receipts"
+    settings = {"queues": True, "keyless": True, "cleanup": "settled", "cleanup_groups": GROUP}
+    dead = await mq.topics.create(f"{prefix}-redriven", **settings)
+    await mq.topics.create(leased, **settings, redrive_topic=dead.name, redrive_attempts=9)
+    await mq.publish(leased, b"job")
+    [job] = await mq.leases.receive(leased, group=GROUP, lease="12h", wait="20s")
+    await mq.leases.extend(leased, job.receipt, "11h")
+    await mq.topics.create(receipts, timestamp_type="LogAppendTime", max_batch_bytes=16 * 2**20)
+    await mq.publish(receipts, job.receipt, timestamp=1000)
+    await mq.nodes.configure(transaction_timeout_max_ms=3_600_000)
+
+    async def is_compacted():
+        return (await values_by_key(mq, changes))["key"] == [b"new"]
+
+    changes = f"{prefix}-changes"
+    await mq.topics.create(changes, cleanup="compact", min_cleanable_dirty_ratio=0.01, max_compaction_lag_ms=1000)
+    await mq.topics.create(f"{prefix}-spread", partitions=4)
+    for value in (b"old", b"new"):
+        async with mq.atomic() as tx:  # it has markers, because it spans Paxos groups
+            tx.publish(changes, value, key="key")
+            for partition in range(4):
+                tx.publish(f"{prefix}-spread", value, partition=partition)
+    await eventually(is_compacted)
+
+
+async def check_level_4(mq, prefix):
+    leased = f"{prefix}-leased"
+    [receipt] = [message async for message in mq.replay(f"{prefix}-receipts")]
+    assert receipt.timestamp > 1000
+    assert (await mq.topics.describe(leased)).config["redrive_topic"] == f"{prefix}-redriven"
+    assert await mq.leases.settle(leased, [corgi.Verdict(receipt.value.decode(), "retry", "1ms")]) == [None]
+    [job] = await eventually(lambda: mq.leases.receive(leased, group=GROUP, lease="1h"))
+    assert (job.message.value, job.attempt) == (b"job", 2)
+    assert int((await mq.nodes.settings())["transaction_timeout_max_ms"]) == 3_600_000
+    assert [one.owner for one in await mq.schedules.list(f"{prefix}-jobs")] == ["admin"]
+    assert await values_by_key(mq, f"{prefix}-changes") == {"key": [b"new"]}
+
+
+WRITERS = {2: write_level_2, 3: write_level_3, 4: write_level_4}
+CHECKS = {2: check_level_2, 3: check_level_3, 4: check_level_4}
