@@ -9,7 +9,6 @@ import signal
 import socket
 import subprocess
 import sys
-import threading
 import time
 import traceback
 from collections import Counter
@@ -19,22 +18,23 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
-from apps.contract_terms import ATTEMPTS, PACKET_BYTES, POLL_S
+from apps.contract_terms import ATTEMPTS, PACKET_BYTES
 from contract_drivers import Driver
 
 import corgi
 from corgi.contrib import jobs
 from corgi.server.local import LocalOptions
 from process_cluster import ProcessCluster
+from waiting import PATIENCE_S, eventually_sync
 
 APPS = Path(__file__).parent / "apps"
-PATIENCE_S = 60  # a busy machine starts eight workers slowly
+STEP_S = 2 * PATIENCE_S  # eight workers may be starting at once
 LOG_LINES = 15
 
 
 def pause(seconds: float) -> None:
     """Let time pass, for a fault that must last."""
-    threading.Event().wait(seconds)
+    time.sleep(max(seconds, 0))
 
 
 class Fleet:
@@ -120,10 +120,7 @@ class Fleet:
     def start_nodes(self) -> None:
         """Start the nodes that are down, and wait until the client sees them all."""
         self.cluster.start_nodes([node for node in self.cluster.nodes if not node.pid])
-        deadline = time.monotonic() + PATIENCE_S
-        while len(self.ask(corgi.Corgi.status)) < len(self.cluster.nodes):
-            assert time.monotonic() < deadline, "a node has not returned"
-            pause(POLL_S)
+        eventually_sync(lambda: len(self.ask(corgi.Corgi.status)) == len(self.cluster.nodes), "a node has not returned")
 
     def kill_nodes(self) -> None:
         self.signal_nodes(signal.SIGSTOP)  # so that no node sees another one die
@@ -183,7 +180,7 @@ class Team:
         self._sqs = driver.prefix == "sqs"
         self._group = "sqs" if self._sqs else jobs.GROUP
         self._publisher = publisher
-        self._publisher.settimeout(PATIENCE_S)
+        self._publisher.settimeout(STEP_S)
         self._scenario = ""
         self._queues = self._started = self._requests = 0
         self._dead_before = 0
@@ -302,16 +299,19 @@ class Team:
     def dead_letters(self) -> int:
         return self.stats().dead - self._dead_before
 
-    def until(self, what: str, condition: Callable[[], object], timeout_s: float = PATIENCE_S) -> None:
+    def until(self, what: str, condition: Callable[[], object], timeout_s: float = STEP_S) -> None:
         """Wait for a condition. A worker that exits meanwhile is a failure, unless the team is supervised."""
-        deadline = time.monotonic() + timeout_s
-        while not condition():
+
+        def holds() -> bool:
+            if condition():
+                return True
             for name in [name for name, process in self.workers.items() if process.poll() is not None]:
                 assert self.supervised, f"{name} exited with {self.workers[name].returncode} before {what}"
                 self._kill(name)
                 self.start_worker()
-            assert time.monotonic() < deadline, f"{timeout_s} s passed before {what}"
-            pause(2 * POLL_S)
+            return False
+
+        eventually_sync(holds, f"expected that {what}", timeout_s=timeout_s)
 
     def report(self) -> str:
         parts = [f"journal: {[' '.join(entry) for entry in self._journal()]}"]

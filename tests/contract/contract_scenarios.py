@@ -83,7 +83,7 @@ def sigterm(fleet: Fleet) -> None:
         occupy(team)
         (old,) = team.workers
         team.workers[old].terminate()
-        team.until("the prefetched tasks were returned", lambda: team.stats().running == SLOTS, SESSION_S)
+        team.until("the prefetched tasks were returned", lambda: team.stats().running == SLOTS)
         assert not (charged := team.charged(len(WAITING))), f"attempts were used by {charged}"
         team.start_worker()
         finish(team, WAITING)
@@ -123,7 +123,7 @@ def poison(fleet: Fleet) -> None:
         team.until("the poison task started", lambda: team.starts()["poison"])
         pause(1)
         team.release(RUNNING[1])
-        team.until("the poison task was dead-lettered", team.dead_letters, (ATTEMPTS + 2) * 2 * SESSION_S)
+        team.until("the poison task was dead-lettered", team.dead_letters)
         # The first crash is free if the broker cannot tell which task caused it. So is one during a change of leader,
         # as when the node of an earlier scenario takes its group back. Each crash may interrupt other tasks.
         most = ATTEMPTS + 1 + (fleet.tenure() != tenure)
@@ -238,5 +238,5 @@ def verify(team: Team, starts: Mapping[str, Collection[int]] | None = None, fail
     assert team.dead_letters() == len(failed), f"{team.dead_letters()} dead letters"
     for name in team.sent if team.driver.adapter else ():
         expected = "failed" if name in failed else "done"
-        team.until(f"{name} had a result", lambda name=name: team.outcome(name), SESSION_S)
+        team.until(f"{name} had a result", lambda name=name: team.outcome(name))
         assert team.outcome(name) == expected, f"the result of {name} is not {expected}"

@@ -15,7 +15,7 @@ from contract_fleet import Fleet
 from contract_scenarios import SCENARIOS, leader_killed, sigterm
 
 SELECTED = os.environ.get("CONTRACT", "")
-pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 
 
 @pytest.fixture(scope="module")

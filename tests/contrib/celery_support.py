@@ -10,8 +10,7 @@ import socket
 import subprocess
 import sys
 import threading
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
@@ -22,15 +21,15 @@ from celery import Celery
 from corgi.base.incarnation import FoundingState, Incarnation
 from corgi.client.blocking.loop_thread import LoopThread
 from corgi.paxos.founding import Founding
+from waiting import PATIENCE_S
 
-WAIT_S = 60
-POLL_S = 0.01
 embedded = importlib.import_module("corgi.testing.embedded")
 
 
 @contextmanager
 def worker(app: Celery, pool: str, concurrency: int = 2, *options: str) -> Iterator[subprocess.Popen[bytes]]:
     settings = {"TEST_CELERY_URL": app.conf.broker_url, "TEST_CELERY_BACKEND": app.conf.result_backend}
+    settings["TEST_CELERY_SESSION_S"] = str(app.conf.broker_transport_options["session_timeout"])
     command = [sys.executable, "-m", "celery", "-A", "celery_tasks", "worker", "-P", pool, "-c", str(concurrency)]
     with subprocess.Popen(
         [*command, "-E", "--without-mingle", "-n", "one@test", *options],
@@ -45,27 +44,21 @@ def worker(app: Celery, pool: str, concurrency: int = 2, *options: str) -> Itera
                 os.killpg(process.pid, signal.SIGKILL)
 
 
-def until(condition: Callable[[], object]) -> None:
-    """Poll state that has no event to wait for, such as that of another process."""
-    deadline = time.monotonic() + WAIT_S
-    while not condition():
-        assert time.monotonic() < deadline
-        threading.Event().wait(POLL_S)
-
-
 class Node:
     """A one-node cluster that a test can stall, stop, restart and replace, always at the same address."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
         self._thread = LoopThread()
-        self._broker = embedded.Broker(folder)
-        self._port = 0
+        self._broker = embedded.Broker(folder, groups=2)
+        self._holder = socket.socket()  # keeps other processes from taking the port while the node is down
+        self._holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        self._holder.bind(("127.0.0.1", 0))
+        self._port = self._holder.getsockname()[1]
         self._cluster = b"c" * 16
         self._incarnation = "first"
         self.start()
         self.servers: str = self._broker.servers
-        self._port = int(self.servers.rpartition(":")[2])
 
     def start(self) -> None:
         bootstrap = embedded.Folder.bootstrap
@@ -93,12 +86,9 @@ class Node:
 
     @contextmanager
     def down(self) -> Iterator[None]:
-        """Refuse connections, and keep other processes from taking the port."""
+        """Refuse connections until the block ends."""
         self.stop()
-        with socket.socket() as holder:
-            holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-            holder.bind(("127.0.0.1", self._port))
-            yield
+        yield
         self.start()
 
     @contextmanager
@@ -108,7 +98,7 @@ class Node:
 
         async def stall() -> None:
             stalled.set()
-            resume.wait(60)
+            resume.wait(PATIENCE_S)
 
         caller = threading.Thread(target=self._thread.call, args=(stall,))
         caller.start()
@@ -122,3 +112,4 @@ class Node:
     def close(self) -> None:
         self.stop()
         self._thread.close()
+        self._holder.close()

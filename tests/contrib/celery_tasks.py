@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import signal
-import threading
+import time
 from typing import Any
 
 from celery import Celery
@@ -13,10 +13,18 @@ from celery.exceptions import Reject
 
 import corgi.contrib.celery  # noqa: F401 - registers the URLs
 
+LONG_S = 900  # for timeouts that must not expire
 
-def create(url: str, backend: str | None = None) -> Celery:
+
+def create(url: str, backend: str | None = None, session_s: float = LONG_S) -> Celery:
     app = Celery("tests", broker=url, backend=backend or url, set_as_current=False)
-    app.conf.update(broker_transport_options={"attempts": 2, "session_timeout": 2}, worker_prefetch_multiplier=1)
+    app.conf.update(
+        broker_connection_timeout=LONG_S,
+        broker_transport_options={"attempts": 2, "session_timeout": session_s, "publish_timeout": LONG_S},
+        result_backend_transport_options={"publish_timeout": LONG_S},
+        worker_prefetch_multiplier=1,
+        worker_proc_alive_timeout=LONG_S,
+    )
 
     def task(**options: Any) -> Any:
         return lambda function: app.task(name=function.__name__, shared=False, **options)(function)
@@ -61,7 +69,7 @@ def create(url: str, backend: str | None = None) -> Celery:
 
     @task(bind=True, acks_late=True)
     def slow(self: Any, seconds: float) -> bool:
-        threading.Event().wait(seconds)
+        time.sleep(seconds)
         return self.request.delivery_info["redelivered"]
 
     @task()
@@ -70,7 +78,7 @@ def create(url: str, backend: str | None = None) -> Celery:
         with open(f"{folder}/starts", "a") as file:
             print(name, file=file)
         while os.path.exists(f"{folder}/hold"):
-            threading.Event().wait(0.01)
+            time.sleep(0.01)
         return name
 
     task_options = {"note_late": {"acks_late": True}, "note_limited": {"rate_limit": "1/h"}}
@@ -81,4 +89,9 @@ def create(url: str, backend: str | None = None) -> Celery:
 
 
 if "TEST_CELERY_URL" in os.environ:
-    app = create(os.environ["TEST_CELERY_URL"], os.environ.get("TEST_CELERY_BACKEND"))
+    from corgi.contrib.celery import worker
+    from corgi.contrib.jobs import process_client
+
+    worker.SCHEDULED_S = process_client.CLOSE_S = LONG_S
+    session_s = float(os.environ["TEST_CELERY_SESSION_S"])
+    app = create(os.environ["TEST_CELERY_URL"], os.environ["TEST_CELERY_BACKEND"], session_s)

@@ -15,8 +15,21 @@ import pytest
 import sqlalchemy as sa
 
 from corgi.client.blocking.loop_thread import LoopThread
+from corgi.contrib.jobs import workers
 from corgi.testing.embedded import Broker
 from suites.requirements import postgres_programs
+from waiting import PATIENCE_S
+
+
+@pytest.fixture(scope="module")
+def patient_adapters() -> Iterator[None]:
+    """Lengthen the timeouts with which the adapters make a web request fail within seconds."""
+    with pytest.MonkeyPatch.context() as patch:
+        for option in workers.TIMEOUTS:
+            patch.setitem(workers.TIMEOUTS, option, PATIENCE_S)
+        for constant in ("backend.UNAVAILABLE_S", "outages.RECONNECT_S", "publications.OVERDUE_S", "sources.GET_S"):
+            patch.setattr(f"corgi.contrib.celery.{constant}", PATIENCE_S)
+        yield
 
 
 @pytest.fixture(scope="module")
@@ -76,14 +89,14 @@ def _postgres(folder: Path, initdb: str, server: str) -> Iterator[str]:
         yield f"postgresql+psycopg://corgi@127.0.0.1:{port}/postgres"
     finally:
         process.terminate()
-        process.communicate(timeout=30)
+        process.communicate(timeout=PATIENCE_S)
 
 
 @pytest.fixture(params=["sqlite", pytest.param("postgresql", marks=pytest.mark.integration("postgresql"))])
 def engine(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[sa.Engine]:
     """An empty database with a table ``results``, which takes every result as often as it comes."""
     if request.param == "sqlite":
-        url = f"sqlite:///{tmp_path}/database.sqlite"
+        url = f"sqlite:///{tmp_path}/database.sqlite?timeout={PATIENCE_S}"
     else:
         url = request.getfixturevalue("postgres")
     made = sa.create_engine(url)

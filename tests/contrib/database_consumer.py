@@ -1,4 +1,4 @@
-"""A process that consumes into a database and tells of each transaction before that ends: to be killed in its midst."""
+"""A consumer to be killed during a transaction. Before each commit, it prints a line and waits for one."""
 
 from __future__ import annotations
 
@@ -26,6 +26,7 @@ def book(connection: sa.Connection, messages: Sequence[corgi.Delivered[bytes]]) 
         connection.execute(sa.insert(results).values(row))
     sys.stdout.write(f"{len(messages)}\n")
     sys.stdout.flush()
+    sys.stdin.readline()
 
 
 async def main() -> None:

@@ -10,7 +10,10 @@ from django.utils import timezone
 
 import corgi
 from corgi.contrib.django.framework import exceptions, signals
+from corgi.contrib.jobs.workers import TIMEOUTS
+from waiting import PATIENCE_S, eventually_sync
 
+TIMEOUTS.update(dict.fromkeys(TIMEOUTS, PATIENCE_S))
 ran = []
 signals.task_finished.connect(lambda task_result, **_: ran.append(task_result.id), weak=False)
 
@@ -20,12 +23,13 @@ async def position(context):
     return [len(ran), context.attempt]
 
 
+def is_finished(result):
+    result.refresh()
+    return result.is_finished
+
+
 def finished(result):
-    with corgi.connect_sync() as mq:
-        after = -1
-        while not result.is_finished:
-            after = mq.get("django-results", result.id, after=after, wait="1m").offset
-            result.refresh()
+    eventually_sync(lambda: is_finished(result))
     return result
 
 
@@ -40,14 +44,20 @@ def work():
     execute_from_command_line(["", "corgi_worker", "--burst", "--threads", "1"])
 
 
+def work_until(condition):
+    def work_and_check():
+        work()
+        return condition()
+
+    eventually_sync(work_and_check)
+
+
 def check_exhausted_task():
     position.get_backend().settings["CRASHES"] = 1
     exhausted = position.enqueue()
     with corgi.connect_sync() as mq, mq.receiver("django.default", group="workers") as receiver:
         receiver.receive()[0].retry(after=0.001).result()
-    while not exhausted.is_finished:
-        work()
-        exhausted.refresh()
+    work_until(lambda: is_finished(exhausted))
     assert exhausted.errors[0].exception_class.__name__ == "WorkerLostError"
     ran.clear()
 
@@ -83,5 +93,4 @@ def check_errors():
 def check_example():
     client = threading.Thread(target=django_app.main)
     client.start()
-    while client.is_alive():
-        work()
+    work_until(lambda: not client.is_alive())

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -18,10 +19,9 @@ from celery_support import worker
 import corgi
 from corgi.contrib import jobs
 from corgi.testing.embedded import Broker
+from waiting import PATIENCE_S, eventually_sync
 
-pytestmark = pytest.mark.long
-
-WAIT_S = 60
+pytestmark = [pytest.mark.long, pytest.mark.usefixtures("patient_adapters")]
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -34,7 +34,7 @@ def _close_clients(servers: str) -> Iterator[None]:
 def app(servers: str) -> Iterator[Celery]:
     """An application with a prefork worker."""
     with celery_tasks.create(f"corgi://{servers}/shared") as shared, worker(shared, "prefork"):
-        assert shared.tasks["add"].delay(1, 1).get(WAIT_S) == 2
+        assert shared.tasks["add"].delay(1, 1).get(PATIENCE_S) == 2
         yield shared
 
 
@@ -58,21 +58,21 @@ def outcome(servers: str, topic: str, task_id: str, kind: str) -> str:
 
 def test_chains_groups_and_chords(app: Celery) -> None:
     add, echo, fail = (app.tasks[name] for name in ("add", "echo", "fail"))
-    assert (add.s(1, 2) | add.s(3)).delay().get(WAIT_S) == 6
-    assert group([add.s(n, n) for n in range(30)]).delay().get(WAIT_S) == list(range(0, 60, 2))
-    assert chord([add.s(n, 0) for n in range(30)], echo.s()).delay().get(WAIT_S) == list(range(30))
+    assert (add.s(1, 2) | add.s(3)).delay().get(PATIENCE_S) == 6
+    assert group([add.s(n, n) for n in range(30)]).delay().get(PATIENCE_S) == list(range(0, 60, 2))
+    assert chord([add.s(n, 0) for n in range(30)], echo.s()).delay().get(PATIENCE_S) == list(range(30))
     nested = chord([add.s(0, 1), add.s(1, 1) | group(add.s(1), add.s(2))], echo.s())
-    assert nested.delay().get(WAIT_S) == [1, [3, 4]]
+    assert nested.delay().get(PATIENCE_S) == [1, [3, 4]]
     with pytest.raises(ValueError, match="no stock"):
-        chord([add.s(1, 1), fail.s("no stock")], echo.s()).delay().get(WAIT_S)
+        chord([add.s(1, 1), fail.s("no stock")], echo.s()).delay().get(PATIENCE_S)
     with pytest.raises(ValueError, match="too early"):
-        (fail.s("too early") | group(echo.s(), echo.s())).delay().get(WAIT_S)
+        (fail.s("too early") | group(echo.s(), echo.s())).delay().get(PATIENCE_S)
 
 
 def test_retries_report_each_state_and_are_traced(app: Celery, servers: str) -> None:
     states: list[str] = []
     result = app.tasks["flaky"].delay()
-    assert result.get(WAIT_S, on_message=lambda meta: states.append(meta["status"])) == 2
+    assert result.get(PATIENCE_S, on_message=lambda meta: states.append(meta["status"])) == 2
     assert (states.count("PROGRESS"), states[-1]) == (3, "SUCCESS")
     assert outcome(servers, "shared.celery", result.id, "failed").startswith("KeyError: 'not yet'")
     result.forget()
@@ -83,7 +83,7 @@ def test_retries_report_each_state_and_are_traced(app: Celery, servers: str) -> 
 def test_a_failure_is_traced_and_dead_lettered(app: Celery, servers: str, task: str) -> None:
     result = app.send_task(task, ["card declined"])
     with pytest.raises(NotRegistered if task == "unknown" else ValueError):
-        result.get(WAIT_S)
+        result.get(PATIENCE_S)
     text = "NotRegistered: 'unknown'" if task == "unknown" else "ValueError: card declined"
     assert outcome(servers, "shared.celery", result.id, "dead") == text
     with corgi.connect_sync(servers) as mq:
@@ -94,19 +94,19 @@ def test_a_failure_is_traced_and_dead_lettered(app: Celery, servers: str, task: 
 def test_a_task_that_kills_its_pool_process_is_given_up(app: Celery, servers: str) -> None:
     result = app.tasks["crash"].delay()
     with pytest.raises(WorkerLostError, match="gave up after 2 attempts"):
-        result.get(WAIT_S)
+        result.get(PATIENCE_S)
     assert "SIGKILL" in outcome(servers, "shared.celery", result.id, "dead")
 
 
 def test_inspect_lists_delayed_tasks_and_events_arrive(app: Celery) -> None:
     delayed = app.tasks["add"].apply_async((4, 5), countdown=3600)
-    [entry] = app.control.inspect(["one@test"], timeout=WAIT_S).scheduled()["one@test"]
+    [entry] = app.control.inspect(["one@test"], timeout=PATIENCE_S).scheduled()["one@test"]
     assert (entry["request"]["id"], entry["request"]["args"]) == (delayed.id, [4, 5])
     with app.connection() as connection:
         events: list[Any] = []
         receiver = app.events.Receiver(connection, handlers={"*": events.append}, routing_key="task.#")
         receiver.on_consume_ready = lambda *_, **__: app.tasks["echo"].delay("seen")
-        for _ in receiver.consume(timeout=WAIT_S):
+        for _ in receiver.consume(timeout=PATIENCE_S):
             if any(event.get("result") == "'seen'" for event in events):
                 break
 
@@ -122,8 +122,8 @@ def test_priorities_expiry_and_revocation_without_a_running_worker(idle: Celery)
     with worker(idle, "solo", 1):
         for result in (expired, revoked, revoked_with_pickle):
             with pytest.raises(TaskRevokedError):
-                result.get(WAIT_S)
-        assert [result.get(WAIT_S) for result in ranked] == [0, 9, 3]
+                result.get(PATIENCE_S)
+        assert [result.get(PATIENCE_S) for result in ranked] == [0, 9, 3]
     assert [result.result for result in sorted(ranked, key=lambda result: result.date_done)] == [9, 3, 0]
 
 
@@ -158,16 +158,25 @@ def test_invalid_options_fail_at_the_call(idle: Celery, options: dict[str, Any])
     assert isinstance(raised.value, kombu.exceptions.KombuError)
 
 
-@pytest.mark.parametrize(("pool", "backend"), [("threads", "rpc://"), ("gevent", None)])
-def test_other_pools_run_a_long_task_once_and_stop_gracefully(idle: Celery, pool: str, backend: str | None) -> None:
-    with celery_tasks.create(idle.conf.broker_url, backend) as own, worker(own, pool, 4) as process:
-        slow = own.tasks["slow"].delay(3)  # longer than the session timeout
-        assert [result.get(WAIT_S) for result in [own.tasks["add"].delay(n, 1) for n in range(8)]] == [*range(1, 9)]
-        assert slow.get(WAIT_S) is False
-        assert own.control.ping(["one@test"], timeout=WAIT_S) == [{"one@test": {"ok": "pong"}}]
-        process.terminate()
-        assert process.wait(WAIT_S) == 0
-        assert own.control.purge() == 0
+def test_other_pools_run_a_long_task_once_and_stop_gracefully(servers: str) -> None:
+    session_s = 10
+
+    def check(pool: str, backend: str | None) -> None:
+        with (
+            celery_tasks.create(f"corgi://{servers}/{pool}", backend, session_s) as own,
+            worker(own, pool, 4) as process,
+        ):
+            slow = own.tasks["slow"].delay(session_s + 2)
+            sums = [own.tasks["add"].delay(n, 1) for n in range(8)]
+            assert [result.get(PATIENCE_S) for result in sums] == [*range(1, 9)]
+            assert slow.get(PATIENCE_S) is False
+            assert own.control.ping(["one@test"], timeout=PATIENCE_S) == [{"one@test": {"ok": "pong"}}]
+            process.terminate()
+            assert process.wait(PATIENCE_S) == 0
+            assert own.control.purge() == 0
+
+    with ThreadPoolExecutor(2) as threads:  # both spend most of their time waiting
+        list(threads.map(check, ["threads", "gevent"], ["rpc://", None]))
 
 
 def test_bindings_are_shared_between_processes(idle: Celery) -> None:
@@ -183,18 +192,20 @@ def test_bindings_are_shared_between_processes(idle: Celery) -> None:
 
 
 def test_a_requeued_task_is_marked_as_redelivered(app: Celery) -> None:
-    assert app.tasks["requeue"].delay().get(WAIT_S) == "redelivered"
+    assert app.tasks["requeue"].delay().get(PATIENCE_S) == "redelivered"
 
 
 async def test_a_user_with_the_documented_roles_runs_tasks_and_keeps_its_password(tmp_path: Path) -> None:
     def use(url: str) -> None:
         with celery_tasks.create(url) as own, worker(own, "threads"):
             add = own.tasks["add"]
-            assert chord([add.s(1, 1).set(countdown=0.1)], own.tasks["echo"].s()).delay().get(WAIT_S) == [2]
+            assert chord([add.s(1, 1).set(countdown=0.1)], own.tasks["echo"].s()).delay().get(PATIENCE_S) == [2]
             with pytest.raises(ValueError, match="declined"):
-                own.tasks["fail_late"].delay("declined").get(WAIT_S)
+                own.tasks["fail_late"].delay("declined").get(PATIENCE_S)
+            with corgi.connect_sync(url) as mq:  # the result is stored before the dead letter
+                eventually_sync(lambda: mq.queues.stats("celery.celery", group=jobs.GROUP).dead)
             add.apply_async((1, 1), countdown=3600).revoke()
-            inspect = own.control.inspect(["one@test"], timeout=WAIT_S)
+            inspect = own.control.inspect(["one@test"], timeout=PATIENCE_S)
             assert len(inspect.scheduled()["one@test"]) == 1
             assert "hunter2" not in repr([inspect.stats(), inspect.conf(), inspect.report()])
             assert own.control.purge() == 1

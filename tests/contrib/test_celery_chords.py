@@ -12,17 +12,15 @@ import pytest
 from celery import Celery, chord, group
 from celery.app.task import Context
 from celery.exceptions import ChordError
-from celery_support import until
 from kombu.exceptions import KombuError
 
 import corgi
 from corgi.contrib import jobs
 from corgi.contrib.celery import bodies, chords
 from corgi.contrib.celery.scratch import ABANDONED_S
+from waiting import PATIENCE_S, eventually, eventually_sync
 
-pytestmark = pytest.mark.long
-
-WAIT_S = 60
+pytestmark = [pytest.mark.long, pytest.mark.usefixtures("patient_adapters")]
 
 
 @pytest.fixture
@@ -68,7 +66,7 @@ def test_records_outlast_result_expires_until_the_chord_ends(
     assert unsettled(servers, topic) == 3
     finish(app, take(app))
     assert take(app).payload[0] == [[1, 2]]
-    until(lambda: not unsettled(servers, topic))
+    eventually_sync(lambda: not unsettled(servers, topic))
 
 
 @pytest.mark.skipif(celery.VERSION < (5, 7), reason="needs Celery 5.7: earlier, a nested group has its header's id")
@@ -91,7 +89,7 @@ def test_a_chord_fails_if_results_are_missing(app: Celery, servers: str, prefix:
         mq.publish(f"{prefix}-chords", chords.PART + first.headers["id"].encode(), key=first.headers["group"])
     finish(app, take(app))
     with pytest.raises(ChordError, match="only 1 of 2 results"):
-        app.AsyncResult(result.id).get(WAIT_S)
+        app.AsyncResult(result.id).get(PATIENCE_S)
     assert take(app) is None
 
 
@@ -115,14 +113,17 @@ def test_a_chord_that_another_process_ends_leaves_memory(
     async def run(mq: corgi.Corgi) -> None:
         await one.set_size(mq, "chord", 2)
         assert await one.finish_part(mq, "chord", "a", b"1") is None
-        await asyncio.sleep(0.05)
-        assert one.tallies or kept_parts_min > 1
+        if kept_parts_min > 1:
+            await eventually(lambda: not one.tallies)
+        else:
+            await asyncio.sleep(5 * chords.SWEEP_S)  # sweeps must keep it
+            assert one.tallies
         header = await other.finish_part(mq, "chord", "b", b"2")
         assert header == (2, [b"1", b"2"], None)
         await other.end(mq, "chord", header)
 
     client.call(run)
-    until(lambda: not one.tallies and not other.tallies)
+    eventually_sync(lambda: not one.tallies and not other.tallies)
     jobs.close_clients()
 
 
@@ -134,7 +135,6 @@ def test_ending_a_chord_keeps_the_records_of_its_next_use(servers: str, prefix: 
         assert [message.offset for message in mq.queues.peek(prefix, "chord", group=jobs.GROUP)] == offsets[2:]
 
 
-@pytest.mark.long
 def test_results_above_the_record_limit_reach_the_body(app: Celery) -> None:
     echo, results = app.tasks["echo"], [letter * 3 * 2**20 for letter in "abc"]
     chord([echo.s(n) for n in range(3)], echo.s()).delay()
@@ -162,5 +162,6 @@ def test_a_task_without_its_body_is_dead_lettered(
         app.control.purge()
         mq.publish(task.topic, b"", headers=[*task.headers, (bodies.HEADER, reference)])
         assert take(app) is None
+        eventually_sync(lambda: mq.queues.stats(task.topic, group=jobs.GROUP).dead)
         [letter] = mq.replay(f"{prefix}.celery.dead.workers")
     assert reason.encode() in (letter.header("corgi-error") or b"")

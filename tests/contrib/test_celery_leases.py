@@ -13,15 +13,17 @@ import celery_tasks
 import pytest
 from celery import Celery
 from celery.exceptions import TaskRevokedError, WorkerLostError
-from celery_support import WAIT_S, Node, until, worker
+from celery_support import Node, worker
 
 import corgi
 from corgi.contrib import jobs
+from waiting import PATIENCE_S, eventually_sync
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.usefixtures("patient_adapters")]
 
 PREFETCH = "--prefetch-multiplier=8"
 QUEUE = "celery.celery"
+EXPIRING_SESSION_S = 3  # if it also expires too early, the worker only fetches its waiting tasks again
 
 
 class Shop:
@@ -45,7 +47,7 @@ class Shop:
         return jobs.client_for(self.node.servers).call(lambda mq: mq.queues.stats(topic, group=jobs.GROUP))
 
     def inspect(self, what: str) -> list[Any]:
-        return getattr(self.app.control.inspect(["one@test"], timeout=WAIT_S), what)()["one@test"]
+        return getattr(self.app.control.inspect(["one@test"], timeout=PATIENCE_S), what)()["one@test"]
 
 
 @pytest.fixture
@@ -67,14 +69,14 @@ def test_a_stopping_worker_returns_prefetched_tasks_at_once(shop: Shop, pool: st
     for task in ("note", "note_late", "note"):
         shop.send(task, "prefetched")
     with worker(shop.app, pool, 1, PREFETCH) as process:
-        until(lambda: shop.starts() and shop.stats().running == 4)
+        eventually_sync(lambda: shop.starts() and shop.stats().running == 4)
         process.terminate()
-        until(lambda: shop.stats().ready == 3)
+        eventually_sync(lambda: shop.stats().ready == 3)
         shop.send("note", "new")
         shop.release()
-        assert process.wait(WAIT_S) == 0
+        assert process.wait(PATIENCE_S) == 0
     stats = shop.stats()
-    assert (running.get(WAIT_S), shop.starts()) == ("running", ["running"])
+    assert (running.get(PATIENCE_S), shop.starts()) == ("running", ["running"])
     assert (stats.ready, stats.running, stats.retrying) == (4, 0, 0)
 
 
@@ -83,17 +85,18 @@ def test_each_task_starts_once_after_a_restart_of_the_cluster(shop: Shop, pool: 
     names = [str(number) for number in range(5)]
     results = [shop.send("note_late" if int(name) % 2 else "note", name) for name in names]
     with worker(shop.app, pool, 1, PREFETCH) as process:
-        until(lambda: shop.starts() and shop.stats().running == 4)
+        eventually_sync(lambda: shop.starts() and shop.stats().running == 4)
         with shop.node.down():
             shop.release()  # the running task cannot store its result yet
-        assert [result.get(WAIT_S) for result in results] == names
-        assert shop.send("note", "last").get(WAIT_S) == "last"
+        assert [result.get(PATIENCE_S) for result in results] == names
+        assert shop.send("note", "last").get(PATIENCE_S) == "last"
         assert process.poll() is None
     assert shop.starts() == [*names, "last"]
 
 
 @pytest.mark.parametrize("pool", ["prefork", "threads", "gevent"])
 def test_a_paused_worker_drops_the_tasks_that_another_has_taken(shop: Shop, pool: str) -> None:
+    shop.app.conf.broker_transport_options["session_timeout"] = EXPIRING_SESSION_S
     count = 400 if pool == "prefork" else 3  # more than Celery could skip recursively
     shop.send("note", "taken", eta=datetime.now(UTC).replace(tzinfo=None) + timedelta(hours=1))  # held by the worker
     shop.send("note", "running")
@@ -103,17 +106,20 @@ def test_a_paused_worker_drops_the_tasks_that_another_has_taken(shop: Shop, pool
         *_, last = mq.replay(QUEUE)
         mq.publish_many(QUEUE, [last] * (count - 1)).raise_first()
     with worker(shop.app, pool, 1, "--prefetch-multiplier=500") as process:
-        until(lambda: shop.starts() and shop.stats().running == count + 3)
-        assert len(shop.inspect("scheduled")) == 1
-        until(lambda: pool == "gevent" or len(shop.inspect("reserved")) > count)  # a full gevent pool blocks deliveries
+        eventually_sync(lambda: shop.starts() and shop.stats().running == count + 3)
+        eventually_sync(lambda: len(shop.inspect("scheduled")) == 1)
+        eventually_sync(
+            lambda: pool == "gevent" or len(shop.inspect("reserved")) > count
+        )  # a full gevent pool blocks deliveries
         os.kill(process.pid, signal.SIGSTOP)
-        with corgi.connect_sync(shop.node.servers) as mq, mq.receiver(QUEUE, group=jobs.GROUP, prefetch=500) as other:
+        options = {"group": jobs.GROUP, "prefetch": 500, "session_timeout": PATIENCE_S}
+        with corgi.connect_sync(shop.node.servers) as mq, mq.receiver(QUEUE, **options) as other:
             for _ in range(count + 3):
-                other.receive(1, WAIT_S)[0].ack()
+                other.receive(1, PATIENCE_S)[0].ack()
         shop.release()
         os.kill(process.pid, signal.SIGCONT)
-        assert shop.send("note", "last").get(WAIT_S) == "last"
-        assert (shop.inspect("reserved"), shop.inspect("scheduled")) == ([], [])
+        assert shop.send("note", "last").get(PATIENCE_S) == "last"
+        eventually_sync(lambda: shop.inspect("reserved") == shop.inspect("scheduled") == [])
     assert shop.starts() == ["last", "running"]
 
 
@@ -122,32 +128,32 @@ def test_a_task_that_kills_its_worker_costs_its_neighbours_nothing(shop: Shop) -
     poison, neighbours = shop.app.tasks["crash"].delay(), [shop.send("note_late", name) for name in "abc"]
     for _ in range(5):
         with worker(shop.app, "solo", 1, PREFETCH) as process:
-            until(lambda: process.poll() is not None or all(one.ready() for one in (poison, *neighbours)))
+            eventually_sync(lambda: process.poll() is not None or all(one.ready() for one in (poison, *neighbours)))
             if process.poll() is None:
                 break
     with pytest.raises(WorkerLostError, match="gave up after 2 attempts"):
-        poison.get(WAIT_S)
-    assert [one.get(WAIT_S) for one in neighbours] == shop.starts() == ["a", "b", "c"]
+        poison.get(PATIENCE_S)
+    assert [one.get(PATIENCE_S) for one in neighbours] == shop.starts() == ["a", "b", "c"]
 
 
 def test_a_worker_continues_in_a_new_cluster(shop: Shop) -> None:
     shop.release()
     with worker(shop.app, "prefork", 1):
-        assert shop.send("note", "old").get(WAIT_S) == "old"
+        assert shop.send("note", "old").get(PATIENCE_S) == "old"
         for same_id in (True, False):
             shop.node.replace(same_id=same_id)
-            assert shop.send("note", "new").get(WAIT_S) == "new"
+            assert shop.send("note", "new").get(PATIENCE_S) == "new"
             with pytest.raises(TaskRevokedError):
-                shop.send("note", "expired", expires=0.001).get(WAIT_S)
-        assert shop.inspect("reserved") == []
+                shop.send("note", "expired", expires=0.001).get(PATIENCE_S)
+        eventually_sync(lambda: shop.inspect("reserved") == [])
 
 
 def test_a_large_body_is_kept_until_its_task_succeeds(shop: Shop) -> None:
     large = b"x" * 9 * 2**20
     with worker(shop.app, "solo", 1):
-        assert shop.app.tasks["size"].delay(large.decode()).get(WAIT_S) == len(large)
-        until(lambda: not shop.stats("celery-bodies").ready)
+        assert shop.app.tasks["size"].delay(large.decode()).get(PATIENCE_S) == len(large)
+        eventually_sync(lambda: not shop.stats("celery-bodies").ready)
         with pytest.raises(TypeError):
-            shop.app.send_task("size", [large.decode(), "one too many"]).get(WAIT_S)
-        until(lambda: shop.stats().dead)
+            shop.app.send_task("size", [large.decode(), "one too many"]).get(PATIENCE_S)
+        eventually_sync(lambda: shop.stats().dead)
     assert shop.stats("celery-bodies").ready == 3

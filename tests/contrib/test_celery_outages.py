@@ -5,11 +5,11 @@ from __future__ import annotations
 import copy
 import pickle
 import threading
-import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import celery_tasks
 import kombu
@@ -22,12 +22,13 @@ from kombu.exceptions import KombuError, OperationalError
 
 import corgi
 from corgi.contrib import jobs
-from corgi.contrib.celery import CorgiBackend, backend, errors, outages, publications, worker
+from corgi.contrib.celery import CorgiBackend, Transport, backend, errors, outages, publications, worker
+from waiting import PATIENCE_S, eventually_sync
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.usefixtures("patient_adapters")]
 
-WAIT_S = 60
 BRIEF_S = 0.05
+DEFAULT_RECONNECT_S = outages.RECONNECT_S
 
 
 @pytest.fixture
@@ -61,13 +62,12 @@ def stored(node: Node, topic: str = "celery.celery") -> list[bytes | None]:
 
 def wait_until_noticed(app: Celery) -> None:
     """Wait until the process's client has lost its connection."""
-    client, deadline = app.connection().transport.broker.client, time.monotonic() + WAIT_S
+    client = app.connection().transport.broker.client
 
     async def error(mq: corgi.Corgi) -> object:
         return mq.connection_error
 
-    while client.call(error) is None:
-        assert time.monotonic() < deadline
+    eventually_sync(lambda: client.call(error))
 
 
 def retrying(node_resumes: threading.Event, after: int) -> dict[str, Any]:
@@ -91,9 +91,16 @@ def test_retries_in_a_stall_store_one_task(app: Celery, node: Node, options: dic
 
 @pytest.mark.skipif(not hasattr(AMQP, "_retry_publish"), reason="needs Celery 5.7")
 def test_retries_of_a_callback_store_one_task(app: Celery, node: Node) -> None:
-    policy = {"max_retries": 100, "interval_step": 0.01}
-    with node.stalled() as resume:
-        threading.Timer(4 * BRIEF_S, resume.set).start()
+    publish = Transport.publish
+
+    def publish_then_resume(*arguments: Any) -> None:  # Celery calls no errback for these retries
+        try:
+            publish(*arguments)
+        finally:
+            resume.set()
+
+    policy = {"max_retries": 1000, "interval_step": 0.01}
+    with node.stalled() as resume, mock.patch.object(Transport, "publish", publish_then_resume):
         app.amqp._retry_publish(app.tasks["echo"].apply_async, ["once"], timeout=BRIEF_S, retry_policy=policy)
     assert app.control.purge() == 2
 
@@ -107,7 +114,7 @@ def test_equal_messages_are_not_taken_for_retries(app: Celery, node: Node) -> No
     assert len(stored(node)) == 3
 
 
-def test_nothing_is_sent_behind_an_overdue_task(
+def test_nothing_is_sent_after_an_overdue_task(
     app: Celery, node: Node, monkeypatch: pytest.MonkeyPatch, impatient: None
 ) -> None:
     monkeypatch.setattr(publications, "OVERDUE_S", 0)
@@ -127,14 +134,15 @@ def test_an_unknown_outcome_is_not_retried(app: Celery, node: Node, monkeypatch:
         app.tasks["echo"].apply_async([1], countdown=3600, retry_policy={"max_retries": None})
 
 
-@pytest.mark.long
-def test_delay_fails_within_seconds_while_down_and_stores_nothing(app: Celery, node: Node) -> None:
+def test_delay_fails_after_brief_attempts_while_down_and_stores_nothing(
+    app: Celery, node: Node, impatient: None
+) -> None:
+    """The application's timeouts are longer than the test's, so only RECONNECT_S can end each attempt."""
+    assert DEFAULT_RECONNECT_S <= 1
     with node.down():
         wait_until_noticed(app)
-        started = time.monotonic()
         with pytest.raises(OperationalError, match="unreachable"):
             app.tasks["echo"].delay("refused")
-        assert time.monotonic() - started < 10
     app.tasks["echo"].apply_async(("last",), retry_policy={"max_retries": None})
     assert stored(node) == [b"('first',)", b"('last',)"]
 
@@ -163,7 +171,7 @@ def test_a_publish_in_a_task_waits_for_the_cluster(app: Celery, node: Node, impa
             call = pool.submit(parent)
             with pytest.raises(TimeoutError):
                 call.result(4 * BRIEF_S)
-        call.result(WAIT_S)
+        call.result(PATIENCE_S)
     assert stored(node)[-1] == b"('child',)"
 
 
@@ -193,11 +201,11 @@ def test_a_worker_stores_a_result_after_an_outage_and_a_caller_waits_for_it(
     with ThreadPoolExecutor(2) as pool:
         with node.down():
             wait_until_noticed(app)
-            result = pool.submit(lambda: app.AsyncResult("task").get(WAIT_S))
+            result = pool.submit(lambda: app.AsyncResult("task").get(PATIENCE_S))
             storing = pool.submit(lambda: app.backend.mark_as_done("task", 7))
             with pytest.raises(TimeoutError):
                 storing.result(4 * BRIEF_S)
-        assert result.result(WAIT_S) == 7
+        assert result.result(PATIENCE_S) == 7
 
 
 @pytest.mark.parametrize("always_retry", [False, True])
@@ -219,13 +227,13 @@ def test_a_waiting_caller_gets_its_result_from_a_new_cluster(app: Celery, node: 
         app.backend.store_result("task", step, "PROGRESS")
     seen = threading.Event()
     with ThreadPoolExecutor(1) as pool:
-        result = pool.submit(lambda: app.AsyncResult("task").get(WAIT_S, on_message=lambda _: seen.set()))
-        assert seen.wait(WAIT_S)
+        result = pool.submit(lambda: app.AsyncResult("task").get(PATIENCE_S, on_message=lambda _: seen.set()))
+        assert seen.wait(PATIENCE_S)
         node.replace(same_id=True)
         with celery_tasks.create(app.conf.broker_url) as other:
             other.conf.result_backend_always_retry = True
             other.backend.mark_as_done("task", 7)
-        assert result.result(WAIT_S) == 7
+        assert result.result(PATIENCE_S) == 7
 
 
 @pytest.mark.parametrize(

@@ -18,6 +18,7 @@ from corgi.base.errors import CorgiError
 from corgi.contrib import jobs
 from corgi.contrib.jobs import results, workers
 from process_cluster import ProcessCluster
+from waiting import PATIENCE_S
 
 pytestmark = pytest.mark.long
 
@@ -52,7 +53,7 @@ def test_a_call_that_times_out_is_cancelled(servers: str) -> None:
     client.call(lambda mq: mq.status())
     with pytest.raises(CorgiError, match="no answer"):
         client.call(forever, 0.01)
-    assert cancelled.wait(30)
+    assert cancelled.wait(PATIENCE_S)
 
 
 def test_every_call_tries_to_connect_until_one_succeeds() -> None:
@@ -93,15 +94,15 @@ with ThreadPoolExecutor(20) as pool:
 @pytest.mark.parametrize("mode", ["threads", "gevent"])
 def test_parent_and_child_keep_working_after_a_fork(servers: str, mode: str) -> None:
     program = [sys.executable, "-W", "ignore::DeprecationWarning", "-c", PROGRAM, servers, mode]
-    done = subprocess.run(program, capture_output=True, text=True, timeout=60, check=False)
+    done = subprocess.run(program, capture_output=True, text=True, timeout=PATIENCE_S, check=False)
     assert (done.stderr, done.stdout.split()) == ("", [str(offset) for offset in range(2, 22)])
 
 
 async def test_results_are_replaced_deleted_and_awaited(servers: str, name: str) -> None:
-    store = jobs.ResultStore(name, 60)
+    store = jobs.ResultStore(name, 3600)
     async with corgi.connect(servers) as mq:
         assert await store.get(mq, "a") is None
-        waiting = asyncio.create_task(store.get(mq, "a", wait_s=30))
+        waiting = asyncio.create_task(store.get(mq, "a", wait_s=PATIENCE_S))
         first = await store.put(mq, "a", b"started")
         assert await waiting == b"started"
         await store.put(mq, "a", b"done")
@@ -113,13 +114,13 @@ async def test_results_are_replaced_deleted_and_awaited(servers: str, name: str)
 async def test_a_result_expires_before_retention_deletes_it(
     servers: str, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    store = jobs.ResultStore(name, 60)
+    store = jobs.ResultStore(name, 3600)
     async with corgi.connect(servers) as mq:
         await store.put(mq, "short", b"1")
-        await store.put(mq, "long", b"2", expires_s=600)
+        await store.put(mq, "long", b"2", expires_s=36_000)
         await jobs.ResultStore(name, 5).put(mq, "other", b"3")
-        assert (await mq.topics.describe(name)).config["retention_ms"] == "600000"
-        later = results.time.time() + 61
+        assert (await mq.topics.describe(name)).config["retention_ms"] == "36000000"
+        later = results.time.time() + 3601
         monkeypatch.setattr(results, "time", type("Clock", (), {"time": lambda: later}))
         assert [await store.get(mq, key) for key in ("short", "long")] == [None, b"2"]
 
@@ -159,12 +160,14 @@ async def test_publish_times_out_beside_a_waiting_task(tmp_path: Path) -> None:
         cluster.kill(1)
         waiting = asyncio.create_task(from_a_task())
         with pytest.raises(CorgiError) as raised:
-            await asyncio.wait_for(asyncio.create_task(workers.publish_task(connection, "jobs.default", b"web")), 10)
+            await asyncio.wait_for(
+                asyncio.create_task(workers.publish_task(connection, "jobs.default", b"web")), PATIENCE_S
+            )
         assert jobs.is_transient(raised.value)
         await asyncio.to_thread(cluster.start_nodes, cluster.nodes)
         await waiting
         stored = [message.value async for message in (await connection.client()).replay("jobs.default")]
         assert stored.count(b"retry") == 2
     finally:
-        await asyncio.wait([asyncio.create_task(connection.close())], timeout=5)
+        await asyncio.wait([asyncio.create_task(connection.close())], timeout=PATIENCE_S)
         cluster.stop()

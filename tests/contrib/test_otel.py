@@ -17,6 +17,7 @@ from corgi.client.trace.context import with_current_trace
 from corgi.contrib import otel
 from corgi.contrib.otel import trace_headers, traced
 from corgi.testing.plugin import RunningBroker
+from waiting import PATIENCE_S
 
 
 @pytest.fixture
@@ -47,11 +48,11 @@ async def test_handlers_have_spans_in_the_trace_of_their_messages(
 
         with otel._tracer.start_as_current_span("asked") as asked:
             await mq.publish("orders", b"soup", headers=trace_headers({"table": b"4"}))
-        async with asyncio.timeout(20), asyncio.TaskGroup() as both:
-            words = {"start": "earliest", "stop": stop, "backoff": "10ms"}
-            both.create_task(mq.run(traced(cook), "orders", group="kitchen", **words))
-            both.create_task(mq.run(traced(serve), "meals", group="waiters", **words))
-    burnt, cooked, served = [span for span in spans.get_finished_spans() if span.name != "asked"]
+        async with asyncio.timeout(PATIENCE_S), asyncio.TaskGroup() as both:
+            options = {"start": "earliest", "stop": stop, "backoff": "10ms"}
+            both.create_task(mq.run(traced(cook), "orders", group="kitchen", **options))
+            both.create_task(mq.run(traced(serve), "meals", group="waiters", **options))
+    _, burnt, cooked, served = sorted(spans.get_finished_spans(), key=lambda span: span.start_time)
     context = asked.get_span_context()
     assert {span.context.trace_id for span in (burnt, cooked, served)} == {context.trace_id}
     assert [burnt.parent.span_id, cooked.parent.span_id] == [context.span_id] * 2

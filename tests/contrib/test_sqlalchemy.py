@@ -23,6 +23,7 @@ from corgi import CorgiError
 from corgi.client.consume.database_run import HandlerFailedError, LocalUnit, StoreTroubleError
 from corgi.client.consume.delivered import Delivered
 from corgi.contrib.sqlalchemy import Database, _Store
+from waiting import PATIENCE_S, eventually
 
 pytestmark = pytest.mark.long
 
@@ -63,12 +64,15 @@ async def run_until_booked(
 ) -> Any:
     """Run until the database has so many results; returns the statistics."""
     stop = asyncio.Event()
+    options["session_timeout"] = PATIENCE_S
     run = asyncio.ensure_future(database.run(mq, handler, name, group=name, start="earliest", stop=stop, **options))
-    async with asyncio.timeout(60):
-        while not run.done() and (await asyncio.to_thread(booked, database.engine)).total() < count:
-            await mq.topics.offsets(name)  # time passes
-        stop.set()
-        return await run
+
+    async def is_complete() -> bool:
+        return run.done() or (await asyncio.to_thread(booked, database.engine)).total() >= count
+
+    await eventually(is_complete)
+    stop.set()
+    return await asyncio.wait_for(run, PATIENCE_S)
 
 
 def everything() -> Counter[str]:
@@ -111,9 +115,7 @@ async def test_latest_is_decided_once(mq: corgi.Corgi, name: str, engine: sa.Eng
     await fill(mq, name)
     database = Database(engine)
     run = asyncio.ensure_future(database.run(mq, book, name, group=name, start="latest"))
-    async with asyncio.timeout(30):
-        while len([row for row in _checkpoints(database, name) if row.next_offset > 0]) < PARTITIONS:
-            await mq.topics.offsets(name)  # time passes
+    await eventually(lambda: sum(row.next_offset > 0 for row in _checkpoints(database, name)) == PARTITIONS)
     run.cancel()
     await asyncio.wait([run])
     await mq.publish(name, b"while nobody was there", partition=1)
@@ -140,14 +142,13 @@ async def test_repeated_cancellation_stores_each_result_once(mq: corgi.Corgi, na
             loop.call_soon_threadsafe(crash.set)
 
         run = asyncio.ensure_future(database.run(mq, handle, name, group=name, start="earliest", batch=7))
-        await asyncio.wait_for(crash.wait(), 30)
+        await asyncio.wait_for(crash.wait(), PATIENCE_S)
         run.cancel()
         await asyncio.wait([run])
     await run_until_booked(mq, database, name, batch=7)
     assert booked(engine) == everything()
 
 
-@pytest.mark.timeout(120)
 async def test_killed_processes_leave_each_result_once(
     servers: str, mq: corgi.Corgi, name: str, engine: sa.Engine
 ) -> None:
@@ -156,11 +157,18 @@ async def test_killed_processes_leave_each_result_once(
     database = Database(engine)
     for _ in range(2):
         process = await asyncio.create_subprocess_exec(
-            sys.executable, str(CONSUMER), servers, name, url, stdout=asyncio.subprocess.PIPE
+            sys.executable,
+            str(CONSUMER),
+            servers,
+            name,
+            url,
+            stdin=asyncio.subprocess.PIPE,
+            stdout=asyncio.subprocess.PIPE,
         )
+        process.stdin.write(b"\n" * 4)  # so the fifth transaction stays open
         assert process.stdout is not None
         for _ in range(5):
-            assert await asyncio.wait_for(process.stdout.readline(), 60)
+            assert await asyncio.wait_for(process.stdout.readline(), PATIENCE_S)
         os.kill(process.pid, signal.SIGKILL)
         await process.communicate()
     await run_until_booked(mq, database, name, batch=7)
@@ -184,7 +192,7 @@ async def test_only_the_poison_message_becomes_a_dead_letter(mq: corgi.Corgi, na
     )
     assert (statistics.dead, tries) == (1, 3)
     assert booked(engine) == everything() - Counter(["100"])
-    dead = await asyncio.wait_for(anext(mq.subscribe(f"{name}.dead.{name}", start="earliest")), 10)
+    dead = await asyncio.wait_for(anext(mq.subscribe(f"{name}.dead.{name}", start="earliest")), PATIENCE_S)
     assert (dead.value, dead.header("corgi-error")) == (b"100", b"ValueError: poison")
 
 
@@ -267,26 +275,26 @@ async def test_an_old_owner_is_fenced_in_the_database(engine: sa.Engine) -> None
     store.close()
 
 
-async def test_a_new_owner_waits_for_a_transaction_of_the_old_one_and_begins_behind_it(engine: sa.Engine) -> None:
+async def test_new_owner_continues_after_the_old_owners_transaction(engine: sa.Engine) -> None:
     database = Database(engine)
     database.create_table()
-    inside, go_on = threading.Event(), threading.Event()
+    inside, resume = threading.Event(), threading.Event()
 
     def slow(connection: sa.Connection, messages: Sequence[Delivered[bytes]]) -> None:
         inside.set()
-        assert go_on.wait(10)
+        assert resume.wait(PATIENCE_S)
         book(connection, messages)
 
     old, new = _Store(database, slow), _Store(database, book)
     await old.claim(UNIT, 1)
     acting = asyncio.ensure_future(old.act(UNIT, 1, [message(0)], 1))
-    await asyncio.to_thread(inside.wait, 10)
+    await asyncio.to_thread(inside.wait, PATIENCE_S)
     claiming = asyncio.ensure_future(new.claim(UNIT, 2))
     await asyncio.wait([claiming], timeout=0.05)
     assert not claiming.done()
-    go_on.set()
+    resume.set()
     await acting
-    assert await asyncio.wait_for(claiming, 10) == 1
+    assert await asyncio.wait_for(claiming, PATIENCE_S) == 1
     assert booked(engine) == Counter(["0"])
     old.close()
     new.close()
@@ -325,7 +333,7 @@ async def test_a_recreated_group_is_reported(mq: corgi.Corgi, name: str, engine:
     with engine.begin() as connection:
         connection.execute(sa.update(database.table).values(owner_epoch=1_000))
     with pytest.raises(CorgiError) as refused:
-        await asyncio.wait_for(database.run(mq, book, name, group=name), 30)
+        await asyncio.wait_for(database.run(mq, book, name, group=name), PATIENCE_S)
     assert (refused.value.code, "deleted" in refused.value.hint) == ("invalid-argument", True)
     assert database.forget(name) == PARTITIONS
     await run_until_booked(mq, database, name, 2 * COUNT)

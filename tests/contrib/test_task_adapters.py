@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import asyncio
+import importlib
 import os
 import pickle
 import runpy
@@ -13,6 +14,7 @@ import socket
 import subprocess
 import sys
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager, contextmanager
 from datetime import UTC, datetime
@@ -24,11 +26,13 @@ import corgi
 from corgi.contrib import jobs
 from corgi.testing.embedded import Broker
 from process_cluster import ProcessCluster
+from waiting import PATIENCE_S
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.usefixtures("patient_adapters")]
 
 HERE = Path(__file__).parent
 EXAMPLES = HERE.parents[1] / "examples"
+PATIENCE_MS = int(PATIENCE_S * 1000)
 DIVISION = "ZeroDivisionError: division by zero"
 IMPATIENT = {"connect_timeout": 0.5, "request_timeout": 0.5, "publish_timeout": 0.5}
 # Python 3.15 warns when it formats a traceback of code that `runpy.run_path` has loaded.
@@ -73,7 +77,7 @@ def use_an_attempt(topic):
 
 def outlast_timeouts(node):
     """Start a killed node again, after the calls of an impatient client would have failed."""
-    threading.Event().wait(3 * IMPATIENT["publish_timeout"])
+    time.sleep(3 * IMPATIENT["publish_timeout"])
     node.start_nodes(node.nodes)
 
 
@@ -89,7 +93,7 @@ def dramatiq_worker(broker):
     try:
         yield worker
     finally:
-        worker.stop(timeout=10_000)
+        worker.stop(timeout=PATIENCE_MS)
 
 
 def dramatiq_actor(function, url, prefix, crashes=5, **options):
@@ -106,7 +110,7 @@ def dramatiq_actor(function, url, prefix, crashes=5, **options):
 
 
 def dramatiq_result(actor, message):
-    return message.get_result(backend=actor.broker.get_results_backend(), block=True, timeout=60_000)
+    return message.get_result(backend=actor.broker.get_results_backend(), block=True, timeout=PATIENCE_MS)
 
 
 @raises_in_run_path
@@ -117,13 +121,13 @@ def test_dramatiq_results_retries_and_dead_letters(capsys):
     broker, divide = application["broker"], application["divide"]
     with dramatiq_worker(broker):
         with pytest.raises(ResultFailure, match="ZeroDivisionError"):
-            divide.send(1, 0).get_result(block=True, timeout=60_000)
+            divide.send(1, 0).get_result(block=True, timeout=PATIENCE_MS)
         never = divide.send_with_options(args=(1, 1), delay=3_600_000)
         with pytest.raises(ResultTimeout):
             never.get_result(block=True, timeout=10)
         broker.flush("default")
         messages = [divide.send_with_options(args=(n, 1), corgi_key="k") for n in range(20)]
-        broker.join("default", timeout=60_000)
+        broker.join("default", timeout=PATIENCE_MS)
         assert sum(message.get_result() for message in messages) == 190
         runpy.run_path(str(EXAMPLES / "dramatiq_app.py"), run_name="__main__")
     assert capsys.readouterr().out == "2.0\n"
@@ -165,7 +169,7 @@ def test_dramatiq_retry_survives_an_outage(node):
     patient = dramatiq_actor(flaky, node.native, "outage")
     message = patient.send()
     with dramatiq_worker(actor.broker):
-        assert killed.wait(60)
+        assert killed.wait(PATIENCE_S)
         outlast_timeouts(node)
         assert dramatiq_result(patient, message) == 2
 
@@ -209,7 +213,7 @@ def taskiq_broker(url, prefix, crashes=5, **options):
 
 
 async def taskiq_result(sent):
-    return await sent.wait_result(check_interval=0.02, timeout=60)
+    return await sent.wait_result(check_interval=0.02, timeout=PATIENCE_S)
 
 
 @raises_in_run_path
@@ -255,16 +259,16 @@ async def test_taskiq_returns_tasks_that_wait_for_a_thread(servers):
     def block():
         ran.append(None)
         running.set()
-        finish.wait(60)
+        finish.wait(PATIENCE_S)
 
     task = broker.register_task(block, "task")
     for _ in range(4):
         await task.kiq()
     with ThreadPoolExecutor(1) as pool:
         async with taskiq_worker(broker, executor=pool, max_async_tasks=10) as stop, corgi.connect(servers) as mq:
-            await asyncio.to_thread(running.wait, 60)
+            await asyncio.to_thread(running.wait, PATIENCE_S)
             stop.set()
-            async with mq.receiver("pool.default", group="workers") as other, asyncio.timeout(20):
+            async with mq.receiver("pool.default", group="workers") as other, asyncio.timeout(PATIENCE_S):
                 assert [(await other.receive(1))[0].attempt for _ in range(3)] == [1, 1, 1]
                 finish.set()
     assert len(ran) == 1
@@ -333,11 +337,11 @@ async def test_taskiq_schedules_are_shared_and_single_ones_are_deleted(servers):
 def test_django_priorities_delays_transactions_and_failures(monkeypatch):
     monkeypatch.setenv(
         "PYTHONPATH",
-        os.pathsep.join((str(EXAMPLES), str(HERE))),
+        os.pathsep.join((str(EXAMPLES), str(HERE), str(HERE.parent))),
         prepend=os.pathsep if os.environ.get("PYTHONPATH") else None,
     )
     program = [sys.executable, "-c", "import django_scenario; django_scenario.check()"]
-    done = subprocess.run(program, capture_output=True, text=True, timeout=100, check=False)
+    done = subprocess.run(program, capture_output=True, text=True, timeout=PATIENCE_S, check=False)
     assert (done.returncode, done.stdout) == (0, "2.0\n"), done.stderr
     assert failures("django.default", 1)[1][-1] == DIVISION
 
@@ -345,7 +349,7 @@ def test_django_priorities_delays_transactions_and_failures(monkeypatch):
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")
 @pytest.mark.parametrize("flavour", ["kafka", "confluent"])
 async def test_faststream_works_through_the_kafka_protocol(flavour):
-    module = pytest.importorskip(f"faststream.{flavour}")
+    module = importlib.import_module(f"faststream.{flavour}")
     node = Broker(kafka=True)
     await node.start()
     try:

@@ -3,7 +3,7 @@
 from celery import Celery
 from celery.result import AsyncResult
 from contract_task import URL, perform
-from contract_terms import ATTEMPTS
+from contract_terms import ATTEMPTS, LONG_S, QUICK
 from kombu.exceptions import OperationalError
 
 import corgi.contrib.celery  # noqa: F401 - registers the URLs
@@ -11,6 +11,8 @@ import corgi.contrib.celery  # noqa: F401 - registers the URLs
 ERRORS = OperationalError
 app = Celery("contract", broker=URL, backend=URL)
 app.conf.update(broker_transport_options={"attempts": ATTEMPTS}, task_acks_late=True, task_reject_on_worker_lost=True)
+if QUICK:
+    app.conf.update(broker_connection_timeout=LONG_S, worker_proc_alive_timeout=LONG_S)
 task = app.task(perform)
 
 

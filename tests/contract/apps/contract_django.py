@@ -2,12 +2,12 @@
 
 import contract_task
 import django
-from contract_terms import ATTEMPTS
+from contract_terms import ATTEMPTS, TIMEOUTS
 from django.conf import settings
 from django.core.management import execute_from_command_line
 
 if not settings.configured:
-    options = {"URL": contract_task.URL, "CRASHES": ATTEMPTS}
+    options = {"URL": contract_task.URL, "CRASHES": ATTEMPTS, "CONNECT": TIMEOUTS}
     settings.configure(
         INSTALLED_APPS=["corgi.contrib.django"],
         TASKS={"default": {"BACKEND": "corgi.contrib.django.CorgiBackend", "QUEUES": [], "OPTIONS": options}},

@@ -2,15 +2,15 @@
 
 import dramatiq
 from contract_task import QUEUE, URL, perform
-from contract_terms import ATTEMPTS
+from contract_terms import ATTEMPTS, TIMEOUTS
 from dramatiq.errors import ConnectionClosed
 from dramatiq.results import ResultFailure, ResultMissing, Results
 
 from corgi.contrib.dramatiq import CorgiBackend, CorgiBroker
 
 ERRORS = ConnectionClosed
-broker = CorgiBroker(URL, crashes=ATTEMPTS)
-broker.add_middleware(Results(backend=CorgiBackend(URL)))
+broker = CorgiBroker(URL, crashes=ATTEMPTS, **TIMEOUTS)
+broker.add_middleware(Results(backend=CorgiBackend(URL, **TIMEOUTS)))
 dramatiq.set_broker(broker)
 actor = dramatiq.actor(perform, queue_name=QUEUE or "default", store_results=True)
 

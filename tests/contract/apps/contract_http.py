@@ -4,16 +4,17 @@ import json
 import os
 import signal
 import threading
+import time
 from contextlib import suppress
 from http.client import HTTPException
 from urllib.error import HTTPError
 from urllib.request import ProxyHandler, Request, build_opener
 
 from contract_task import QUEUE, perform
-from contract_terms import ATTEMPTS, SESSION_S, SLOTS
+from contract_terms import ATTEMPTS, LONG_S, QUICK, SESSION_S, SLOTS
 
 ERRORS = HTTPError
-LEASE = f"{SESSION_S // 2}s"
+LEASE = f"{LONG_S if QUICK else SESSION_S // 2}s"
 RETRY_S = 0.5
 _open = build_opener(ProxyHandler({})).open
 
@@ -45,7 +46,7 @@ def handle(message: dict) -> None:
         except HTTPError as error:
             if error.code < 500:  # the message was delivered again
                 return
-        threading.Event().wait(RETRY_S)
+        time.sleep(RETRY_S)
 
 
 def work(stop: threading.Event) -> None:

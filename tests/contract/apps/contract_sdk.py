@@ -7,12 +7,12 @@ import sys
 import threading
 
 from contract_task import QUEUE, URL, perform, perform_async
-from contract_terms import ATTEMPTS, POLL_S, SLOTS
+from contract_terms import ATTEMPTS, POLL_S, SLOTS, TIMEOUTS
 
 import corgi
 
 ERRORS = corgi.CorgiError
-_client = functools.cache(lambda: corgi.connect_sync(URL, publish_timeout="5s"))
+_client = functools.cache(lambda: corgi.connect_sync(URL, **{"publish_timeout": "5s"} | TIMEOUTS))
 
 
 def send(queue: str, name: str) -> None:
@@ -31,7 +31,7 @@ async def run() -> None:
 
     stop = asyncio.Event()
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, stop.set)
-    async with corgi.connect(URL) as mq:
+    async with corgi.connect(URL, **TIMEOUTS) as mq:
         await mq.run(handle, f"sdk.{QUEUE}", group="workers", concurrency=SLOTS, attempts=ATTEMPTS, stop=stop)
 
 
@@ -52,7 +52,7 @@ def receive() -> None:
 
     stop = threading.Event()
     options = {"group": "workers", "prefetch": 4 * SLOTS, "attempts": ATTEMPTS, "reserve": True}
-    with corgi.connect_sync(URL) as mq, mq.receiver(f"sdk.{QUEUE}", **options) as receiver:
+    with corgi.connect_sync(URL, **TIMEOUTS) as mq, mq.receiver(f"sdk.{QUEUE}", **options) as receiver:
         signal.signal(signal.SIGTERM, drain)
         threads = [threading.Thread(target=work) for _ in range(SLOTS)]
         for thread in threads:

@@ -3,6 +3,7 @@
 import os
 import signal
 import threading
+import time
 from contextlib import suppress
 
 import boto3
@@ -43,7 +44,7 @@ def handle(message: dict) -> None:
         except ClientError as error:
             if error.response["ResponseMetadata"]["HTTPStatusCode"] < 500:
                 return
-        threading.Event().wait(RETRY_S)
+        time.sleep(RETRY_S)
 
 
 def work(stop: threading.Event) -> None:

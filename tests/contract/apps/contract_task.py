@@ -13,7 +13,7 @@ import os
 import select
 import signal
 import sys
-import threading
+import time
 from pathlib import Path
 
 from contract_terms import POLL_S
@@ -27,7 +27,7 @@ WORKER = os.environ.get("CONTRACT_WORKER")
 def perform(name: str) -> str:
     _begin(name)
     while _waits(name, "held"):
-        threading.Event().wait(POLL_S)
+        time.sleep(POLL_S)
     return _finish(name)
 
 

@@ -5,14 +5,15 @@ import functools
 import threading
 
 from contract_task import QUEUE, URL, perform_async
-from contract_terms import ATTEMPTS
+from contract_terms import ATTEMPTS, TIMEOUTS
 from taskiq import AsyncTaskiqTask
 from taskiq.exceptions import SendTaskError
 
 from corgi.contrib.taskiq import CorgiBroker, CorgiResultBackend
 
 ERRORS = SendTaskError
-broker = CorgiBroker(URL, queues=QUEUE or "default", crashes=ATTEMPTS).with_result_backend(CorgiResultBackend(URL))
+broker = CorgiBroker(URL, queues=QUEUE or "default", crashes=ATTEMPTS, **TIMEOUTS)
+broker.with_result_backend(CorgiResultBackend(URL, **TIMEOUTS))
 task = broker.register_task(perform_async, "perform")
 
 

@@ -1,7 +1,14 @@
 """The numbers on which the scenarios and the applications agree."""
 
+import os
+
+# No timeout should expire in the quick scenarios. The others test the defaults, and need an idle machine.
+QUICK = not os.environ.get("CONTRACT")
+LONG_S = 300
+
 SLOTS = 2  # tasks that a worker runs at once
 ATTEMPTS = 2
 SESSION_S = 10  # the default session timeout, which the applications do not change
-POLL_S = 0.05
+POLL_S = 0.1
 PACKET_BYTES = 100_000  # of a request to the publisher, or its reply
+TIMEOUTS = dict.fromkeys(("connect_timeout", "request_timeout", "publish_timeout"), LONG_S) if QUICK else {}
