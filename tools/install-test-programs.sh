@@ -13,9 +13,10 @@ mkdir -p "$folder/bin"
 
 [ "$(id -u)" = 0 ] && command -v apt-get >/dev/null 2>&1 || exit 0
 packages=
-for pair in chromium:chromium ip:iproute2 systemd-analyze:systemd; do
+for pair in chromium:chromium curl:curl git:git ip:iproute2 systemd-analyze:systemd; do
     missing "${pair%%:*}" && packages="$packages ${pair#*:}"
 done
+missing postgres && ! ls /usr/lib/postgresql/*/bin/postgres >/dev/null 2>&1 && packages="$packages postgresql"
 [ -n "$packages" ] || missing promtool || missing nginx || exit 0
 apt-get update -qq
 # shellcheck disable=SC2086 # a list of names

@@ -1,8 +1,7 @@
 #!/bin/sh
-# Install Kafka clients for other languages into the folder $1, and build the test programs in tests/kafka/clients.
-# A language without a toolchain is skipped, and so are its tests.
-# With the second argument "campaign", it also builds the Kafka Streams application, whose libraries take 90 MB, and
-# the SQS clients in tests/gateway/sqs_clients with ElasticMQ. With "elasticmq", it fetches only that.
+# Install Kafka, ElasticMQ and the clients of other languages into the folder $1, and build the test programs in
+# tests/kafka/clients and tests/gateway/sqs_clients. A language without a toolchain is skipped, and so are its tests.
+# With the second argument "elasticmq", it fetches only that.
 # Builds that are up to date are kept.
 set -u
 
@@ -80,12 +79,22 @@ offer_languages() {
     offer go go
 }
 
-[ "${2:-}" = elasticmq ] || offer_languages
-[ "${2:-}" = campaign ] && offer streams java javac mvn
-if [ -n "${2:-}" ]; then
-    folder=$folder/sqs
-    sources=$sources/../../gateway/sqs_clients
-    offer elasticmq java mvn
-    [ "$2" = campaign ] && offer_languages
+fetch_kafka() (
+    cd "$sources/../../.." && "${PYTHON:-python3}" - "$folder" <<'END'
+import sys
+from pathlib import Path
+from benchmarks.brokers.packages import Packages
+Packages(Path(sys.argv[1])).install(["kafka"])
+END
+)
+
+if [ "${2:-}" != elasticmq ]; then
+    offer_languages
+    offer streams java javac mvn
+    fetch_kafka || failed=1
 fi
+folder=$folder/sqs
+sources=$sources/../../gateway/sqs_clients
+offer elasticmq java mvn
+[ "${2:-}" = elasticmq ] || offer_languages
 exit "$failed"
