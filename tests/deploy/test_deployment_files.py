@@ -69,6 +69,7 @@ def test_the_image_copies_files_that_exist() -> None:
     assert all((ROOT / source).exists() for source in sources)
 
 
+@pytest.mark.integration("user-namespaces")
 def test_the_images_default_command_runs_a_node(tmp_path: Path) -> None:
     lines = dict(re.findall(r"^(ENV|CMD|VOLUME) (.+)$", (DEPLOY / "Containerfile").read_text(), re.MULTILINE))
     environment = dict(re.findall(r"(CORGI_\w+)=(\S+)", lines["ENV"])) | {"PYTHONPATH": str(SOURCE)}

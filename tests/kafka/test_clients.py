@@ -8,7 +8,7 @@ from typing import Any
 
 import aiokafka
 import pytest
-from confluent_kafka import Producer, ShareConsumer
+from confluent_kafka import KafkaException, Producer, ShareConsumer
 from confluent_kafka.admin import AdminClient, NewTopic
 from keyed_records import COUNT, by_key, keys_of, read_by_confluent
 
@@ -143,7 +143,11 @@ def test_idempotent_producer_survives_a_recreated_topic(cluster: ProcessCluster,
 
     def publish(value: bytes) -> str | None:
         told: list[Any] = []
-        producer.produce(topic, value, partition=0, on_delivery=lambda error, _: told.append(error))
+        try:
+            producer.produce(topic, value, partition=0, on_delivery=lambda error, _: told.append(error))
+        except KafkaException as refused:  # the client knows that the topic is gone
+            producer.list_topics(topic, PATIENCE_S)
+            return refused.args[0].name()
         assert producer.flush(PATIENCE_S) == 0
         return told[0] and told[0].name()
 

@@ -15,7 +15,7 @@ from corgi.kafka.context import REQUEST_BYTES_MAX
 from corgi.kafka.receiver import EAGER_BYTES, MODEST_BYTES
 from corgi.runtime import kafka, listening
 from corgi.testing.embedded import Broker
-from waiting import PATIENCE_S
+from waiting import PATIENCE_S, eventually
 
 pytestmark = pytest.mark.long
 
@@ -96,8 +96,7 @@ async def test_many_slow_large_requests_use_little_memory(broker: Broker, sent: 
     assert driver is not None
     (listener,) = driver.kafka._listeners
     arrived = (4 + sent) * len(writers)
-    while sum(one.bytes_received for one in listener.connections) < arrived:  # noqa: ASYNC110 - no event
-        await asyncio.sleep(0)
+    await eventually(lambda: not (sum(one.bytes_received for one in listener.connections) < arrived))
     held = [connection.receiver.held() for connection in listener.connections]
     assert len(held) == len(writers)
     assert max(held) <= cost
@@ -117,8 +116,7 @@ async def test_idle_connections_cost_little(broker: Broker) -> None:
         plugs = [socket.create_connection((host, int(port))) for _ in range(IDLE)]
         for plug in plugs:
             plug.sendall(ASK_VERSIONS)
-        while sum(one.bytes_queued > 0 for one in listener.connections) < IDLE:  # noqa: ASYNC110 - no event
-            await asyncio.sleep(0)
+        await eventually(lambda: not (sum(one.bytes_queued > 0 for one in listener.connections) < IDLE))
         after, _ = tracemalloc.get_traced_memory()
     finally:
         tracemalloc.stop()

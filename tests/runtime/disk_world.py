@@ -239,6 +239,7 @@ async def told_by_killed(folder: Path, body: str, lines: int) -> list[int]:
     ``body`` is an endless program that uses ``world``, a recovered and started World in ``folder``.
     """
     head = "import asyncio, sys\nfrom pathlib import Path\nsys.path[:0] = sys.argv[2:]\nfrom disk_world import World\n"
+    head += "from waiting import eventually\n"
     begun = "    world = World(Path(sys.argv[1]))\n    world.recover()\n    world.log.start()\n"
     program = f"{head}async def main():\n{begun}{textwrap.indent(textwrap.dedent(body), '    ')}\nasyncio.run(main())\n"
     process = await asyncio.create_subprocess_exec(

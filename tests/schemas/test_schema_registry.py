@@ -84,7 +84,7 @@ def test_a_malformed_url_is_refused(url: str) -> None:
 
 def test_missing_libraries_name_the_extra(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(decoder, "find_spec", lambda _: None)
-    with pytest.raises(CorgiError, match=r"corgi-mq\[schemas\]"):
+    with pytest.raises(CorgiError, match=r"pip install '\.\[schemas\]'"):
         Decoder("http://localhost")
 
 

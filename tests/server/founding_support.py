@@ -41,7 +41,7 @@ class FixedCommandCluster(ProcessCluster):
         await asyncio.to_thread(self.start_nodes, [self.node(number) for number in numbers])
 
     def down(self, *numbers: int) -> None:
-        self.kill(*numbers)
+        self.kill_at_once(*numbers)  # nodes with empty disks or different histories never catch up
 
     def wipe(self, *numbers: int) -> None:
         for number in numbers:

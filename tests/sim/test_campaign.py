@@ -82,7 +82,6 @@ def test_a_file_of_other_options_or_other_code_is_refused(
         seeds_of(journal, range(2))
 
 
-@pytest.mark.timeout(300)
 def test_parallel_seeds_give_the_same_results(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     words = ["sim", "--seed", "6", "--seeds", "2", *SMALL, "-o", "json"]
     assert main([*words, "--jobs", "2", "--journal", str(tmp_path / "j")]) == 0
@@ -94,7 +93,6 @@ def test_parallel_seeds_give_the_same_results(tmp_path: Path, capsys: pytest.Cap
     assert {one.seed: one.trace_hash for one in kept} == {one["seed"]: one["trace_hash"] for one in alone}
 
 
-@pytest.mark.timeout(300)
 def test_processes_that_run_seeds_end_with_their_parent() -> None:
     words = [sys.executable, "-m", "corgi", "sim", "--seed", "1", "--seeds", "1000", "--jobs", "2", *SMALL]
     environment = {**os.environ, "PYTHONPATH": os.pathsep.join(sys.path)}

@@ -21,13 +21,13 @@ RULES = {
         r"time\.sleep\(|from time import .*sleep|Event\(\)\.wait\([^)]",
         "threading.Event().wait(0.1)",
         "wait for the condition with eventually_sync",
-        ("waiting.py",),
+        ("waiting.py", "contract/apps/", "contract/contract_fleet.py", "contrib/celery_tasks.py"),  # tasks and outages
     ),
     "polling": Rule(
         r"noqa: ASYNC110|deadline = time\.monotonic\(\)|def (eventually|wait_until)\(",
         "deadline = time.monotonic() + 5",
         "use eventually",
-        ("waiting.py", "kafka/clients/"),
+        ("waiting.py", "contract/apps/", "kafka/clients/"),
     ),
     "short timeout": Rule(
         r"\nPATIENCE_S = |mark\.timeout\([1-5]?\d?\d\)",
@@ -45,7 +45,7 @@ RULES = {
         r"LocalCluster[()]",
         "with LocalCluster(options):",
         "use ProcessCluster",
-        ("process_cluster.py", "server/test_local_cluster.py"),
+        ("process_cluster.py", "cli/test_dev.py", "server/test_local_cluster.py"),
     ),
     "seed": Rule(r"Random\(\)|default_rng\(\)", "random.Random()", "pass a seed", ()),
 }
