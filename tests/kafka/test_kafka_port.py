@@ -96,7 +96,7 @@ async def test_many_slow_large_requests_use_little_memory(broker: Broker, sent: 
     assert driver is not None
     (listener,) = driver.kafka._listeners
     arrived = (4 + sent) * len(writers)
-    await eventually(lambda: not (sum(one.bytes_received for one in listener.connections) < arrived))
+    await eventually(lambda: sum(one.bytes_received for one in listener.connections) >= arrived)
     held = [connection.receiver.held() for connection in listener.connections]
     assert len(held) == len(writers)
     assert max(held) <= cost
@@ -116,7 +116,7 @@ async def test_idle_connections_cost_little(broker: Broker) -> None:
         plugs = [socket.create_connection((host, int(port))) for _ in range(IDLE)]
         for plug in plugs:
             plug.sendall(ASK_VERSIONS)
-        await eventually(lambda: not (sum(one.bytes_queued > 0 for one in listener.connections) < IDLE))
+        await eventually(lambda: sum(one.bytes_queued > 0 for one in listener.connections) >= IDLE)
         after, _ = tracemalloc.get_traced_memory()
     finally:
         tracemalloc.stop()

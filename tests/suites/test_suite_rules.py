@@ -17,11 +17,18 @@ class Rule(NamedTuple):
 
 
 RULES = {
+    # Tasks and outages that must last may sleep.
     "sleep": Rule(
         r"time\.sleep\(|from time import .*sleep|Event\(\)\.wait\([^)]",
         "threading.Event().wait(0.1)",
         "wait for the condition with eventually_sync",
-        ("waiting.py", "contract/apps/", "contract/contract_fleet.py", "contrib/celery_tasks.py"),  # tasks and outages
+        (
+            "waiting.py",
+            "contract/apps/",
+            "contract/contract_fleet.py",
+            "contrib/celery_tasks.py",
+            "contrib/test_task_adapters.py",
+        ),
     ),
     "polling": Rule(
         r"noqa: ASYNC110|deadline = time\.monotonic\(\)|def (eventually|wait_until)\(",
