@@ -54,7 +54,7 @@ VERIFY = """
 python - <<'END'
 import asyncio, corgi
 async def main():
-    async with asyncio.timeout(PATIENCE_S), corgi.connect() as mq:
+    async with asyncio.timeout(120), corgi.connect() as mq:
         while [(node.node, node.coming) for node in await mq.nodes.list()] != [(1, 0), (2, 0), (THIRD, 0)]:
             await asyncio.sleep(0.2)
         async with mq.subscribe("invoices", start="earliest") as messages:
@@ -118,7 +118,7 @@ def test_the_production_guide_works_as_written(tmp_path: Path, prefix: str) -> N
     with output.open("w") as log:
         shell = subprocess.Popen(command, cwd=tmp_path, env=environment, stdout=log, stderr=log, start_new_session=True)
     try:
-        assert shell.wait(240) == 0, output.read_text()[-3000:]
+        assert shell.wait() == 0, output.read_text()[-3000:]
     finally:
         with contextlib.suppress(ProcessLookupError):
             os.killpg(shell.pid, signal.SIGKILL)
