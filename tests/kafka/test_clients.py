@@ -8,7 +8,7 @@ from typing import Any
 
 import aiokafka
 import pytest
-from confluent_kafka import KafkaException, Producer, ShareConsumer
+from confluent_kafka import Producer, ShareConsumer
 from confluent_kafka.admin import AdminClient, NewTopic
 from keyed_records import COUNT, by_key, keys_of, read_by_confluent
 
@@ -134,20 +134,12 @@ async def test_aiokafka_publishes_and_reads(cluster: ProcessCluster, topic: str,
 
 def test_idempotent_producer_survives_a_recreated_topic(cluster: ProcessCluster, topic: str) -> None:
     """The producer continues its sequence numbers, but the new partition has no state for it."""
-    fast = {
-        "topic.metadata.refresh.interval.ms": 100,
-        "allow.auto.create.topics": False,
-        "topic.metadata.propagation.max.ms": 0,
-    }
+    fast = {"topic.metadata.refresh.interval.ms": 100, "allow.auto.create.topics": False, "message.timeout.ms": 3000}
     producer = Producer({"bootstrap.servers": cluster.kafka, "enable.idempotence": True, **fast})
 
     def publish(value: bytes) -> str | None:
         told: list[Any] = []
-        try:
-            producer.produce(topic, value, partition=0, on_delivery=lambda error, _: told.append(error))
-        except KafkaException as refused:  # the client knows that the topic is gone
-            producer.list_topics(topic, PATIENCE_S)
-            return refused.args[0].name()
+        producer.produce(topic, value, partition=0, on_delivery=lambda error, _: told.append(error))
         assert producer.flush(PATIENCE_S) == 0
         return told[0] and told[0].name()
 
