@@ -1,6 +1,8 @@
 """The generated references in the repository are current and complete."""
 
 import re
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -20,8 +22,12 @@ def read(name):
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.stem)
 def test_generated_reference_is_current(page):
+    """It is generated in a new process, as in `make docs`, because earlier tests can affect the result."""
     text = page.read_text(encoding="utf-8")
-    assert text.splitlines() == regenerated(text).splitlines(), "update it with: make docs ARGS=--write"
+    program = "import sys; from tools.manual.pages import regenerated; sys.stdout.write(regenerated(sys.stdin.read()))"
+    command = [sys.executable, "-X", "utf8", "-c", program]
+    current = subprocess.check_output(command, input=text, cwd=DOCS.parent, encoding="utf-8")
+    assert text.splitlines() == current.splitlines(), "update it with: make docs ARGS=--write"
 
 
 def test_every_reference_is_generated():
