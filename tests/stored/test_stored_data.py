@@ -93,8 +93,6 @@ def test_every_released_level_and_version_is_recorded():
 async def test_released_data_folder_opens_and_continues(release, folder):
     level = level_of(release)
     async with opened(folder, level) as mq:
-        await mq.topics.create("barrier", partitions=1)  # until a write, the list of topics may lack the newest
-        await mq.topics.delete("barrier")
         before = await all_messages(mq)
         [status] = await mq.status()
         assert status.counters["feature_level"] == level, "the node can still be downgraded"

@@ -1,8 +1,9 @@
 """Metadata requests for nodes, leaders and topics, and change notifications once per event loop iteration.
 
 Before a named topic is reported as unknown, the node catches up with Paxos group 0: another node may have just created
-it. A known topic may already be deleted; a client that needs certainty sets ``confirm``. Changes of nodes and replica
-sets are reported as a change of `__meta`.
+it. A node that does not lead that group also catches up before it lists all topics. A known topic may already be
+deleted; a client that needs certainty sets ``confirm``. Changes of nodes and replica sets are reported as a change of
+`__meta`.
 """
 
 from __future__ import annotations
@@ -85,7 +86,7 @@ class MetadataQueries(Service):
             self._watchers.setdefault(client, _Pending())
         names = message.topics
         if names is None:
-            missing = awaits_topics(self._host)
+            missing = awaits_topics(self._host) or self._can_catch_up()
         else:
             missing = any(self._administration.topic_info(name).error for name in names)
         if not missing and not message.confirm:
@@ -100,6 +101,17 @@ class MetadataQueries(Service):
                 self._answer(client, correlation, names, error)
 
         self._barriers.confirm(client, (META_GROUP,), CONFIRM_S, confirmed)
+
+    def _can_catch_up(self) -> bool:
+        """Return whether this node may lack the newest topics, and reaches a majority that has them.
+
+        Clients ask the leader, so this happens mainly after a restart or during a failover.
+        """
+        host = self._host
+        group = host.groups[META_GROUP]
+        replicas = replicas_of(group)
+        reachable = [node for node in replicas if node == host.options.node or host.linked(node)]
+        return not group.replica.leading and 2 * len(reachable) > len(replicas)
 
     def client_closed(self, client: ClientSession) -> None:
         self._watchers.pop(client, None)
