@@ -1,10 +1,9 @@
 """The generated references in the repository are current and complete."""
 
 import re
-import subprocess
-import sys
 from pathlib import Path
 
+import msgspec
 import pytest
 from tools.manual.pages import END, regenerated, write
 from tools.manual.references import client_attributes, sdk_sections
@@ -22,12 +21,14 @@ def read(name):
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.stem)
 def test_generated_reference_is_current(page):
-    """It is generated in a new process, as in `make docs`, because earlier tests can affect the result."""
     text = page.read_text(encoding="utf-8")
-    program = "import sys; from tools.manual.pages import regenerated; sys.stdout.write(regenerated(sys.stdin.read()))"
-    command = [sys.executable, "-X", "utf8", "-c", program]
-    current = subprocess.check_output(command, input=text, cwd=DOCS.parent, encoding="utf-8")
-    assert text.splitlines() == current.splitlines(), "update it with: make docs ARGS=--write"
+    assert text.splitlines() == regenerated(text).splitlines(), "update it with: make docs ARGS=--write"
+
+
+def test_http_reference_ignores_a_struct_of_the_same_name():
+    parent = msgspec.defstruct("Parent", [])
+    namesake = msgspec.defstruct("Batch", ["entries"], bases=(parent,), module="corgi.gateway.other")
+    assert f"### {namesake.__name__}\n\nMessages to publish." in regenerated(read("http"))
 
 
 def test_every_reference_is_generated():

@@ -73,9 +73,10 @@ def build_schema(router: Any, dependencies: Json) -> Json:
             for method, (handler, _) in route.route_handler_map.items():
                 if operation := document["paths"].get(route.path_format, {}).get(method.lower()):
                     _complete(operation, handler)
-    structs = {kind.__name__: kind for kind in _structs(msgspec.Struct.__subclasses__())}
+    structs = {_key(kind.__name__, kind.__struct_fields__): kind for kind in _structs(msgspec.Struct.__subclasses__())}
     for schema in components["schemas"].values():
-        if kind := structs.get(schema.get("title", "").partition("[")[0]):
+        name = schema.get("title", "").partition("[")[0]
+        if kind := structs.get(_key(name, schema.get("properties", {}))):
             _describe(schema, kind)
     return document
 
@@ -110,8 +111,13 @@ def _complete(operation: Json, handler: HTTPRouteHandler) -> None:
         }
 
 
+def _key(name: str, fields: Iterable[str]) -> tuple[str, frozenset[str]]:
+    """Identify a struct or its schema. The HTTP API and the SQS API have structs of the same name."""
+    return name, frozenset(fields)
+
+
 def _structs(kinds: Iterable[type[msgspec.Struct]]) -> Iterator[type[msgspec.Struct]]:
-    """Yield the structs of the SDK and then of the gateway, which take precedence if names collide."""
+    """Yield the structs of the SDK and then of the gateway, which take precedence if their keys collide."""
     found = list(kinds)
     for kind in found:
         found += kind.__subclasses__()
@@ -122,8 +128,6 @@ def _structs(kinds: Iterable[type[msgspec.Struct]]) -> Iterator[type[msgspec.Str
 def _describe(schema: Json, kind: type[msgspec.Struct]) -> None:
     """Copy the summary and the ``Attributes:`` of a struct's docstring, and those of its bases, into its schema."""
     properties = schema.get("properties", {})
-    if set(properties) != set(kind.__struct_fields__):
-        return
     schema["description"] = " ".join(inspect.cleandoc(kind.__doc__ or "").partition("\n\n")[0].split())
     if kind.__struct_config__.forbid_unknown_fields:
         schema["additionalProperties"] = False
