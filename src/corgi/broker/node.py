@@ -623,10 +623,6 @@ class Node(NodeContext):
         """Return (node, connected, seconds of silence, clock offset in ms) for each peer."""
         return self.detector.status()
 
-    def linked(self, peer: NodeId) -> bool:
-        """Return whether a peer is connected and responsive."""
-        return self.detector.linked(peer)
-
     def stop(self, timeout_s: float = STOP_PATIENCE_S) -> None:
         """Start a graceful shutdown. ``stopped`` becomes True once all groups are handed over, or on timeout."""
         self.stopping = True
