@@ -6,6 +6,7 @@ import datetime
 from typing import Any
 
 import pytest
+from access_world import put
 from kafka_world import KafkaClient, KafkaNode, encoded, fields_of, nested, request, versions
 
 from corgi.base import levels
@@ -14,7 +15,7 @@ from corgi.base.errors import NOT_LEADER
 from corgi.base.ids import TopicId
 from corgi.base.records import encode_batch, restamped
 from corgi.broker.consumers.classic.commits import ClassicCommits
-from corgi.kafka.apis import describe_transactions
+from corgi.kafka.apis import describe_transactions, offset_fetch
 from corgi.kafka.codec import read_body
 from corgi.kafka.errors import Code
 from corgi.kafka.primitives import Reader
@@ -201,6 +202,37 @@ def test_checkpoints_move_when_the_transaction_commits(world: KafkaNode, version
         assert producer.end(commit=commit) == 0
         assert checkpoint() == after
     assert producer.move("readers", "a", {0: 1}, version) == [48]
+
+
+def fetch_offsets(world: KafkaNode, *, stable: bool, named: bool = True) -> tuple[int, list[tuple[int, int]]]:
+    """Return the error of the group `readers`, and the offset and the error of each partition."""
+    group = offset_fetch.Group("readers", topics=(offset_fetch.Topic("a", (0,)),) if named else None)
+    (found,) = put(world.client(), offset_fetch, offset_fetch.Request(groups=(group,), stable=stable)).groups
+    return found.error, [(one.offset, one.error) for topic in found.topics for one in topic.partitions]
+
+
+def test_offset_is_unstable_until_its_transaction_ends(world: KafkaNode) -> None:
+    topic = world.node.create("a", 1)
+    world.node.produce(topic, 0, b"x", b"y", b"z")
+    producer = Producer(world)
+    for before, offset, after in ((-1, 3, -1), (-1, 1, 1), (1, 2, 2)):
+        assert producer.add_offsets("readers") == 0
+        assert producer.move("readers", "a", {0: offset}) == [0]
+        assert fetch_offsets(world, stable=True) == (0, [(-1, Code.UNSTABLE_OFFSET_COMMIT)])
+        assert fetch_offsets(world, stable=False) == (0, [(before, 0)])
+        assert fetch_offsets(world, stable=False, named=False) == (0, [(before, 0)] if before >= 0 else [])
+        assert producer.end(commit=offset == after) == 0
+        assert fetch_offsets(world, stable=True) == (0, [(after, 0)])
+
+
+def test_moved_coordinator_marks_stable_offsets_as_unstable(world: KafkaNode, monkeypatch: pytest.MonkeyPatch) -> None:
+    def refuse(self, client, name, units, patience_s, done, *member):
+        done(NOT_LEADER, {})
+
+    world.node.create("a", 1)
+    monkeypatch.setattr(ClassicCommits, "fetch", refuse)
+    assert fetch_offsets(world, stable=True) == (Code.NOT_COORDINATOR, [(-1, Code.UNSTABLE_OFFSET_COMMIT)])
+    assert fetch_offsets(world, stable=False) == (Code.NOT_COORDINATOR, [(-1, Code.NOT_COORDINATOR)])
 
 
 def test_checkpoints_commit_despite_an_old_coordinators_claim(world: KafkaNode) -> None:

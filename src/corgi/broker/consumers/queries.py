@@ -169,7 +169,8 @@ def _cursors(group: PaxosGroup, asked: CursorsOf) -> Iterator[PartitionCursors |
             yield None
             continue
         mine = cursors.in_partition(name, topic, partition)
-        held = tuple([slice_ for slice_ in mine if cursors.held(CursorKey(name, topic, partition, slice_))])
+        slices = mine or (0,)  # a transaction can lock a cursor that its commit will create
+        held = tuple([slice_ for slice_ in slices if cursors.held(CursorKey(name, topic, partition, slice_))])
         yield PartitionCursors(name, topic, partition, log.start, log.end, mine, held)
 
 

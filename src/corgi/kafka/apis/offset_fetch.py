@@ -22,6 +22,7 @@ PATIENCE_S = 5.0
 PARTITIONS_MAX = 10_000
 _FLEXIBLE = 6
 _GROUPS_SINCE = 8
+_TRANSIENT = (Code.NOT_COORDINATOR, Code.COORDINATOR_LOAD_IN_PROGRESS)
 _NONE = Found(-1, -1, "", unstable=False)
 
 
@@ -136,6 +137,10 @@ def _refused(group: Group, code: Code) -> tuple[TopicOffsets, ...]:
 
 def _topic(call: Call[Request], wanted: Topic, found: dict[tuple[TopicId, int], Found], code: int) -> TopicOffsets:
     topic = call.context.topic(wanted.name)
+    if code in _TRANSIENT and call.request.stable:
+        # The group's error makes every client retry, except librdkafka. It only looks up the coordinator, and never
+        # reads the partition unless that has this code.
+        code = Code.UNSTABLE_OFFSET_COMMIT
     code = call.refusal(Operation.DESCRIBE, Kind.TOPIC, wanted.name) or code
     each = [(at, found.get((topic.topic, at), _NONE) if topic else _NONE) for at in wanted.partitions]
     return TopicOffsets(wanted.name, tuple([_partition(call, at, one, code) for at, one in each]))
@@ -145,7 +150,7 @@ def _all(call: Call[Request], found: dict[tuple[TopicId, int], Found]) -> list[T
     by_id = call.context.services.router.topics.by_id
     parts: dict[str, list[PartitionOffset]] = {}
     for (topic, partition), one in sorted(found.items()):
-        if topic in by_id and call.may(Operation.DESCRIBE, Kind.TOPIC, by_id[topic].name):
+        if one.offset >= 0 and topic in by_id and call.may(Operation.DESCRIBE, Kind.TOPIC, by_id[topic].name):
             parts.setdefault(by_id[topic].name, []).append(_partition(call, partition, one, Code.NONE))
     return [TopicOffsets(name, tuple(partitions)) for name, partitions in parts.items()]
 

@@ -378,10 +378,10 @@ class ClassicCommits:
         found: dict[Partition, Found] = {}
 
         def add(one: PartitionCursors) -> None:
-            if one.cursors and self._router.exists(one.topic):
+            if self._router.exists(one.topic):
                 moving = one.held or any((one.topic, one.partition, slice_) in left for slice_ in one.cursors)
-                checkpoint = _of_slices(one.cursors, unstable=bool(moving))
-                if checkpoint.offset >= 0:
+                checkpoint = _of_slices(one.cursors or {0: NEW}, unstable=bool(moving))
+                if checkpoint.offset >= 0 or checkpoint.unstable:  # the first commit may be under way
                     found[one.topic, one.partition] = checkpoint
 
         self._host.steps.run(for_client(client, results.all(), add, lambda: then(found)))
