@@ -26,7 +26,9 @@ from waiting import PATIENCE_S, eventually
 
 pytestmark = [pytest.mark.long, pytest.mark.integration("git-history")]
 
-RELEASES = {"0.1.0": ("dd68ce7", 1), "0.2.0": ("4f92b05", 2), "0.3.0": ("f55f736c", 3)}  # commit and feature level
+# The commit and the feature level of each release.
+RELEASES = {"0.1.0": ("dd68ce7", 1), "0.2.0": ("4f92b05", 2), "0.3.0": ("f55f736c", 3), "0.4.0": ("7e9e8d43", 4)}
+INCARNATIONS_LEVEL = 4
 HERE = Path(__file__).resolve().parent.parent
 KEYS = 16
 ROUND_S = 0.04  # pause between rounds of one message per key
@@ -113,7 +115,8 @@ async def test_rolling_upgrade_loses_and_duplicates_nothing(tmp_path: Path, rele
                 await asyncio.to_thread(cluster.change, number, old=old, wipe=wipe)
                 told = await status_when(mq, lambda told: bool(told["healthy"]))
                 assert told["feature_level"]["level"] == old_level
-            assert cluster.incarnations() == {""}
+            [incarnation] = cluster.incarnations()
+            assert bool(incarnation) == (old_level >= INCARNATIONS_LEVEL)
             assert await mq.raise_level() == levels.NEWEST
             await status_when(mq, lambda told: told["feature_level"]["level"] == levels.NEWEST)
             await status_when(mq, lambda _: len(ids := cluster.incarnations()) == 1 and ids != {""})
@@ -130,6 +133,8 @@ async def test_rolling_upgrade_loses_and_duplicates_nothing(tmp_path: Path, rele
             assert dict(results) == {f"k{n}": [2 * m for m in range(n, published, KEYS)] for n in range(KEYS)}
             told = await status_when(mq, lambda told: bool(told["healthy"]))
             assert [group["differing"] for group in told["groups"]] == [[]] * len(told["groups"])
+        if old_level == levels.NEWEST:
+            return
         # From now on, the old release refuses the data folder and leaves it unchanged.
         with pytest.raises(corgi.CorgiError) as refused:
             await asyncio.to_thread(cluster.change, 3, old=True)
