@@ -71,7 +71,7 @@ COVERED = (
     "compaction_commands",
     "levels_noted",
 )
-# Events that all seeds together must cover, in addition to those in SOUGHT.
+# Events that all seeds together must cover, in addition to those in RARE_EVENTS.
 RARE_FAULTS = {"mumble", "clock-jump", "header-flip", "old-disk", "outvote"}
 COVERED_BY_ALL = (
     *COVERED,
@@ -135,48 +135,48 @@ def test_seeds_pass(first: int, suite: Path) -> None:
         assert not [name for name in COVERED_BY_ALL if not total[name]]
 
 
-FIRST_SOUGHT = 317  # this seed and the next three check for cold damage, as one seed in three does
+FIRST_RARE_SEED = 317  # this seed and the next three check for cold damage, as one seed in three does
 # Events that random seeds rarely cover: the options that provoke each, and the counters that show it.
-SOUGHT = {
+RARE_EVENTS = {
     "gaps are filled with no-ops": (Options(rough=True, faults=("mumble",)), ("fault mumble", "noop_fills")),
     "torn tails are cut": (Options(faults=("power", "power-all")), ("torn_writes", "tail_cuts")),
     "lost disks recover": (
         Options(faults=("wipe", "kill", "clock-jump")),
         ("fault clock-jump", "recoveries", "wiped_disks"),
     ),
-    "old disks are told": (Options(faults=("old-disk", "kill")), ("old_disks", "old_disks_behind_restarts")),
+    "old disks are detected": (Options(faults=("old-disk", "kill")), ("old_disks", "old_disks_behind_restarts")),
     "damaged values are repaired": (
         Options(faults=("bit-flip", "kill")),
         ("flipped_values", "damaged_records", "repaired_values", "repaired_in_place"),
     ),
-    "damaged votes are told": (
+    "damaged votes are reported": (
         Options(rough=True, faults=("bit-flip", "mumble")),
         ("faulty_votes_told",),
     ),
-    "lower votes beside damaged ones are told apart": (
+    "lower votes beside damaged ones are distinguished": (
         Options(faults=("outvote",)),
         ("fault outvote", "faulty_votes_told", "outvoted_values_told"),
     ),
     "cold damage is found": (Options(faults=("bit-flip",)), ("scrub_passes", "scrub_damaged")),
-    "holes are settled while a node runs": (
+    "holes are repaired while a node runs": (
         Options(faults=("header-flip",)),
         ("fault header-flip", "scrub_holes", "reaffirmed"),
     ),
-    "lost records are made up for": (
+    "lost records are recovered": (
         Options(faults=("header-flip", "lost-segment")),
         ("log_holes", "recoveries", "repaired_values"),
     ),
 }
 
 
-@pytest.mark.parametrize("what", SOUGHT)
+@pytest.mark.parametrize("what", RARE_EVENTS)
 @pytest.mark.extended
 def test_rare_events_pass_their_checks(what: str) -> None:
-    options, counters = SOUGHT[what]
+    options, counters = RARE_EVENTS[what]
     options = replace(
         options, groups=False, transactions=False, classic=False, queues=False, sets=False, available=False
     )
-    run_until_met(counters, FIRST_SOUGHT, least=3, most=18, options=options)
+    run_until_met(counters, FIRST_RARE_SEED, least=3, most=18, options=options)
 
 
 BARE = Options(groups=False, transactions=False, classic=False, queues=False, years=False, short=True, minimum=False)
