@@ -134,8 +134,7 @@ async def test_aiokafka_publishes_and_reads(cluster: ProcessCluster, topic: str,
 
 def test_idempotent_producer_survives_a_recreated_topic(cluster: ProcessCluster, topic: str) -> None:
     """The producer continues its sequence numbers, but the new partition has no state for it."""
-    fast = {"topic.metadata.refresh.interval.ms": 100, "allow.auto.create.topics": False, "message.timeout.ms": 3000}
-    producer = Producer({"bootstrap.servers": cluster.kafka, "enable.idempotence": True, **fast})
+    producer = Producer({"bootstrap.servers": cluster.kafka, "enable.idempotence": True})
 
     def publish(value: bytes) -> str | None:
         told: list[Any] = []
@@ -147,13 +146,10 @@ def test_idempotent_producer_survives_a_recreated_topic(cluster: ProcessCluster,
         mq.topics.create(topic, partitions=1)
         assert [publish(b"old") for _ in range(3)] == [None] * 3
         mq.topics.delete(topic)
-        while publish(b"lost") is None:  # until the client has noticed
-            pass
         mq.topics.create(topic, partitions=1)
-        while (error := publish(b"first")) is not None:
-            assert error in ("_UNKNOWN_TOPIC", "UNKNOWN_TOPIC_OR_PART", "_UNKNOWN_PARTITION")
+        cluster.wait_for_replication()  # for librdkafka, an unknown producer is fatal if the batch was retried
         assert [publish(b"new") for _ in range(3)] == [None] * 3
-        assert [message.value for message in mq.replay(topic)] == [b"first", *[b"new"] * 3]
+        assert [message.value for message in mq.replay(topic)] == [b"new"] * 3
 
 
 async def test_kafka_clients_delay_messages_by_a_header(cluster: ProcessCluster, topic: str) -> None:

@@ -109,12 +109,16 @@ async def test_excess_client_gets_an_error_and_peers_still_connect() -> None:
     listener = Listener(Witness(), peers, turn, Scratch(), cluster=CLUSTER, node=NodeId(1), client_limit=few(limit=2))
     port = await listener.bind(HOST, 0)
     await listener.listen()
+
+    async def refusal() -> str:
+        """Return the node's reason, or nothing if the client gave up before the response."""
+        with pytest.raises(CorgiError) as caught:
+            await corgi.connect(f"{HOST}:{port}", connect_timeout="0.5s")
+        return str(caught.value).partition("at most ")[2]
+
     try:
         inside = [await Probe.connect(port) for _ in range(2)]
-        with pytest.raises(CorgiError) as caught:
-            async with corgi.connect(f"{HOST}:{port}", connect_timeout="0.5s"):
-                pass
-        assert "at most 2 clients, because it is limited to 1024 open files" in str(caught.value)
+        assert (await eventually(refusal)).startswith("2 clients, because it is limited to 1024 open files")
         hello = PeerHello(1, 1, CLUSTER, NodeId(2), bytes(16), 1, "data", 8)
         _, writer = await asyncio.open_connection(HOST, port)
         writer.write(encode_frame(PeerHello.TYPE, hello, 0, 0))

@@ -503,7 +503,7 @@ async def test_disk_failure_is_recorded_after_links_close(
     await driver.start()
     with socket.create_connection((HOST, driver.port)) as sock:
         await eventually(lambda: driver.statistics().clients.connections == 1)
-        sock.settimeout(1.0)
+        sock.settimeout(PATIENCE_S)
         driver.disk._fail(CorgiError("disk-failed", "the sync said no"))
         with pytest.raises(CorgiError, match="the sync said no"):
             await driver.wait()

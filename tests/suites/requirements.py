@@ -133,7 +133,6 @@ REQUIREMENTS = {
     "ip": _program("ip", "iproute2"),
     "nginx": _program("nginx", "nginx"),
     "node": _program("node", "Node.js"),
-    "openssl": _program("openssl", "openssl"),
     "postgresql": Requirement(postgres_programs, "install PostgreSQL's server"),
     "promtool": _program("promtool", "prometheus"),
     "seaweedfs": _program("weed", "SeaweedFS (seaweedfs on conda-forge)"),
