@@ -77,7 +77,7 @@ clients: $(READY) ## Fetch Kafka, and the Kafka and SQS clients for Node.js, Jav
 	@PYTHON=$(BIN)/python sh tools/make-clients.sh .clients
 
 coverage: $(READY) ## Run the tests and show which lines and branches they miss
-	$(BIN)/python -m pytest $(PYTEST_FLAGS) --cov --cov-report=term --cov-report=html
+	$(BIN)/python -m pytest $(PYTEST_FLAGS) -p pytest_cov --cov --cov-report=term --cov-report=html
 
 format: $(READY) ## Format the code and repair what can be repaired
 	$(BIN)/ruff check --fix
