@@ -94,6 +94,7 @@ async def drain(address: str) -> History:
     return history
 
 
+@pytest.mark.extended
 def test_a_restored_cluster_passes_the_history_checker(tmp_path: Path) -> None:
     store = tmp_path / "store"
     with ProcessCluster(tmp_path / "old", nodes=5, replicas=3, groups=GROUPS) as old:

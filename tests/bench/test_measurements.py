@@ -33,7 +33,7 @@ from corgi.bench.traces import TracesOptions, traces
 from corgi.bench.values import SIZE_MIN, Stamps, make_values, read_stamp
 from corgi.cli.main import main
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.extended]
 
 
 @pytest.fixture(scope="module")

@@ -66,6 +66,7 @@ def test_run_passes_its_checks_and_writes_a_report(tmp_path: Path, capsys: pytes
     assert "not an empty folder" in capsys.readouterr().err
 
 
+@pytest.mark.extended
 async def test_stopped_run_heals_and_reports_a_loss(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def forgetful(*arguments: Any) -> AsyncGenerator[Drained, None]:
         first = True

@@ -23,7 +23,7 @@ class Driver:
         prefetches: Whether a busy worker always holds further tasks.
         timed_leases: Whether a lease ends at a deadline, even if its worker is alive.
         outwaits_stalls: Whether a publish that gets no answer waits for a minute, instead of failing within seconds.
-        quick: Whether ``make test`` includes it.
+        quick: Whether ``make integration`` includes it.
     """
 
     name: str

@@ -1,7 +1,7 @@
 """The worker contract: the same scenarios for every way to consume a queue, with real worker processes.
 
-``make test`` runs the quick scenarios. ``make contract`` sets CONTRACT=all and runs every scenario. CONTRACT can also
-list drivers, as in ``CONTRACT=taskiq,run pytest tests/contract -k poison``.
+``make integration`` runs the quick scenarios. ``make contract`` sets CONTRACT=all and runs every scenario. CONTRACT can
+also list drivers, as in ``CONTRACT=taskiq,run pytest tests/contract -k poison``.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from contract_fleet import Fleet
 from contract_scenarios import SCENARIOS, leader_killed, sigterm
 
 SELECTED = os.environ.get("CONTRACT", "")
-pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.long, pytest.mark.timeout(900), pytest.mark.extended]
 
 
 @pytest.fixture(scope="module")

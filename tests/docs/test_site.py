@@ -27,6 +27,7 @@ def site(tmp_path_factory) -> Path:
     return folder / "site"
 
 
+@pytest.mark.extended
 def test_site_builds_and_indexes_the_standard_terms(site: Path) -> None:
     sections = {item["location"]: item for item in json.loads((site / "search.json").read_bytes())["items"]}
 

@@ -142,6 +142,7 @@ def small_limits() -> Iterator[None]:
 
 
 @pytest.mark.usefixtures("small_limits")
+@pytest.mark.extended
 def test_state_stays_the_same_size(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(process, "Node", lambda options, *ports: Node(replace(options, trace_bytes=1_024), *ports))
     monkeypatch.setattr(retention.system_bytes, "__defaults__", (1_024,))

@@ -82,6 +82,7 @@ def test_a_file_of_other_options_or_other_code_is_refused(
         seeds_of(journal, range(2))
 
 
+@pytest.mark.extended
 def test_parallel_seeds_give_the_same_results(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     words = ["sim", "--seed", "6", "--seeds", "2", *SMALL, "-o", "json"]
     assert main([*words, "--jobs", "2", "--journal", str(tmp_path / "j")]) == 0

@@ -122,6 +122,7 @@ async def test_embedded_broker_opens_a_released_folder(folder):
 
 
 @pytest.mark.parametrize("release", RELEASES[:1])
+@pytest.mark.extended
 async def test_released_cluster_grows_and_loses_its_first_node(folder):
     async def state(mq):
         return await all_messages(mq), (await mq.groups.describe("worker")).lag

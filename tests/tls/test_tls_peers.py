@@ -212,6 +212,7 @@ async def test_stop_check_sees_new_files_at_once(tmp_path: Path, monkeypatch: py
         assert unsafe_to_stop_reasons(cluster.drivers[1].node)[-1] == reason
 
 
+@pytest.mark.extended
 async def test_every_mix_of_adjacent_modes_works_under_load_forwards_and_back(tmp_path: Path) -> None:
     async def step(mq: corgi.Corgi, topic: str, *modes: str) -> None:
         async with steady_load(mq, topic) as progress:
