@@ -7,7 +7,10 @@ folder=$1
 missing() { ! PATH="$folder/bin:$PATH" command -v "$1" >/dev/null 2>&1; }
 
 if command -v micromamba >/dev/null 2>&1 && missing weed; then
-    micromamba create --yes --quiet --prefix "$folder" --channel conda-forge seaweedfs kubernetes-helm docker-compose
+    set -- seaweedfs kubernetes-helm docker-compose
+    # Debian's package of PostgreSQL would start a server.
+    missing postgres && ! ls /usr/lib/postgresql/*/bin/postgres >/dev/null 2>&1 && set -- "$@" postgresql
+    micromamba create --yes --quiet --prefix "$folder" --channel conda-forge "$@"
 fi
 mkdir -p "$folder/bin"
 
@@ -16,7 +19,6 @@ packages=
 for pair in chromium:chromium curl:curl git:git ip:iproute2 systemd-analyze:systemd; do
     missing "${pair%%:*}" && packages="$packages ${pair#*:}"
 done
-missing postgres && ! ls /usr/lib/postgresql/*/bin/postgres >/dev/null 2>&1 && packages="$packages postgresql"
 [ -n "$packages" ] || missing promtool || missing nginx || exit 0
 apt-get update -qq
 # shellcheck disable=SC2086 # a list of names
