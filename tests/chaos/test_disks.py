@@ -129,6 +129,10 @@ class Inner:
         self.closed = True
 
 
+def real_ms() -> int:
+    return time.time_ns() // 1_000_000
+
+
 async def test_disk_faults_follow_the_control_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     inner = Inner()
     monkeypatch.setattr(node_process, "best_syncer", lambda loop: inner)
@@ -140,11 +144,11 @@ async def test_disk_faults_follow_the_control_file(tmp_path: Path, monkeypatch: 
         syncer.write(0, (), 1, lambda *_: None)
         assert inner.written == [1]
         clock = node_process.WrongClock(faults)
-        assert abs(clock.wall_ms() - time.time() * 1000) < 10_000
+        assert real_ms() <= clock.wall_ms() <= real_ms()
         path.write_text('{"slow_s": 3600.0, "full": true, "clock_ms": -60000}', encoding="utf-8")
         os.kill(os.getpid(), signal.SIGUSR1)
         assert faults.slow_s == 3600.0
-        assert abs(clock.wall_ms() - time.time() * 1000 + 60_000) < 10_000
+        assert real_ms() <= clock.wall_ms() + 60_000 <= real_ms()
         assert clock.now() <= time.monotonic()
         syncer.write(0, (), 2, lambda *_: None)
         assert inner.written == [1]
