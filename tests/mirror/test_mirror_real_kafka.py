@@ -221,7 +221,7 @@ async def test_real_kafka_with_tls_sasl_and_acls(kafka: SecuredKafka) -> None:
             ]  # fmt: skip
             assert [bool(one.problem) for one in report.acls] == [True, False, False, False]
             async with copying.mirror(groups="secured.*"):
-                await eventually(lambda: copying.state("secured"))  # noqa: B023
+                await eventually(partial(false_on_error, partial(copying.state, "secured")))
                 await copying.promote(catch_up_s=60)
             assert await rows(mq, "secured") == await kafka_rows(kafka.servers, "secured", 2)
 
