@@ -127,7 +127,9 @@ class Bench:
         producer.init_transactions(PATIENCE_S)
         producer.begin_transaction()
         self.send(topic, count, producer)
-        wanted, cpu, began = self.end(topic) + count, cpu_s(pid), time.monotonic()
+        markers = 0 if topic == "theirs" else min(count, self._partitions[topic])  # our copy keeps their offsets
+        wanted = self.end(topic) + count + markers
+        cpu, began = cpu_s(pid), time.monotonic()
         producer.commit_transaction(PATIENCE_S)
         self.wait(lambda: self.end(topic) >= wanted)
         return count / (time.monotonic() - began), (cpu_s(pid) - cpu) / count * 1e6
