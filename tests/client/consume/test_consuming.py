@@ -10,6 +10,7 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
+from consuming_support import Until, checkpoints, fill
 
 import corgi
 from corgi import CorgiError, Message
@@ -18,29 +19,6 @@ from corgi.client.consume.delivered import Delivered
 from corgi.client.consume.partitions import streams
 from corgi.client.transport import shell
 from waiting import eventually
-
-
-class Until:
-    """Stops a run after ``count`` messages have been handled."""
-
-    def __init__(self, count: int) -> None:
-        self.event = asyncio.Event()
-        self.left = count
-
-    def one(self) -> None:
-        self.left -= 1
-        if self.left <= 0:
-            self.event.set()
-
-
-async def checkpoints(mq: corgi.Corgi, group: str) -> dict[int, int]:
-    """Return the group's checkpoint for each partition."""
-    return {unit.partition: unit.checkpoint for unit in (await mq.groups.describe(group)).units if unit.topic == group}
-
-
-async def fill(mq: corgi.Corgi, name: str, count: int, keys: int = 10, partitions: int = 2, **config: Any) -> None:
-    await mq.topics.create(name, partitions=partitions, **config)
-    await mq.publish_many(name, [(b"k%d" % (n % keys), b"%d" % n) for n in range(count)])
 
 
 async def test_run_handles_each_message_once_and_the_next_run_resumes(mq: corgi.Corgi, name: str) -> None:
@@ -235,84 +213,6 @@ async def test_handler_can_retry_or_reject(mq: corgi.Corgi, name: str) -> None:
         break
 
 
-async def test_at_most_once_stores_the_checkpoint_before_the_handler_is_called(mq: corgi.Corgi, name: str) -> None:
-    await fill(mq, name, 50, partitions=1)
-    until = Until(50)
-    early: list[int] = []
-
-    async def handler(m: Message[bytes]) -> None:
-        if m.offset % 10 == 0:
-            if (await checkpoints(mq, name))[0] <= m.offset:
-                early.append(m.offset)
-            until.one()
-            raise ValueError("lost for good")
-        until.one()
-
-    statistics = await mq.run(handler, name, group=name, semantics="at_most_once", start="earliest", stop=until.event)
-    assert not early
-    assert (statistics.handled, statistics.failed, statistics.retried, statistics.dead) == (45, 5, 0, 0)
-
-
-async def test_at_most_once_allows_extend_and_ack(mq: corgi.Corgi, name: str) -> None:
-    await fill(mq, name, 10, partitions=1)
-    until = Until(10)
-
-    async def handler(m: Delivered[bytes]) -> None:
-        m.extend("10s")
-        m.ack()
-        until.one()
-
-    words: dict[str, Any] = {"group": name, "semantics": "at_most_once"}
-    statistics = await mq.run(handler, name, start="earliest", handler_timeout="5s", stop=until.event, **words)
-    assert (statistics.handled, statistics.failed) == (10, 0)
-    await mq.publish(name, b"more")
-    async with mq.subscribe(name, **words) as messages:
-        message = await anext(messages)
-        message.extend()
-        message.ack()
-
-
-async def test_at_most_once_iteration_decodes_typed_values(mq: corgi.Corgi, name: str) -> None:
-    await mq.topics.create(name)
-    topic = mq.topic(name, dict)
-    await mq.publish(name, b"no JSON")
-    await topic.publish({"a": 1})
-    async with topic.subscribe(group=name, start="earliest", semantics="at_most_once") as messages:
-        assert (await anext(messages)).value == {"a": 1}
-
-
-@pytest.mark.parametrize("order", ["key", "partition", "none"])
-async def test_at_most_once_run_leaves_unstarted_messages_for_the_next(mq: corgi.Corgi, name: str, order: Any) -> None:
-    await fill(mq, name, 300, partitions=2)
-    seen: list[int] = []
-
-    async def handler(m: Delivered[bytes]) -> None:
-        seen.append(int(m.value or b""))
-        until.one()
-        await asyncio.sleep(0)
-
-    while len(seen) < 300:
-        until = Until(min(70, 300 - len(seen)))
-        run = mq.run(
-            handler, name, group=name, start="earliest", semantics="at_most_once", concurrency=5, order=order,
-            stop=until.event,
-        )  # fmt: skip
-        await run
-    assert sorted(seen) == list(range(300))
-
-
-async def test_at_most_once_iteration_leaves_unread_messages_for_the_next(mq: corgi.Corgi, name: str) -> None:
-    await fill(mq, name, 100, partitions=1)
-    seen: list[int] = []
-    while len(seen) < 100:
-        async with mq.subscribe(name, group=name, start="earliest", semantics="at_most_once") as messages:
-            async for message in messages:
-                seen.append(message.offset)
-                if len(seen) % 30 == 0 or len(seen) == 100:
-                    break
-    assert seen == list(range(100))
-
-
 @pytest.mark.parametrize("when", ["before", "after"])
 async def test_abandoned_iterator_leaves_the_group_once_settled(mq: corgi.Corgi, name: str, when: str) -> None:
     await fill(mq, name, 10, partitions=1)
@@ -330,60 +230,6 @@ async def test_abandoned_iterator_leaves_the_group_once_settled(mq: corgi.Corgi,
     await eventually(is_empty)
     async with mq.subscribe(name, group=name) as others:
         assert (await anext(others)).offset == 1
-
-
-async def test_exactly_once_stores_results_with_the_checkpoint(mq: corgi.Corgi, name: str) -> None:
-    await fill(mq, name, 300, partitions=3)
-    await mq.topics.create(f"{name}-out", partitions=3, colocate_with=name)
-    until = Until(300)
-
-    async def handler(m: Message[bytes]) -> Message[bytes]:
-        until.one()
-        return Message(topic=f"{name}-out", key=m.key, value=(m.value or b"") + b"!")
-
-    await mq.run(handler, name, group=name, semantics="exactly_once", start="earliest", stop=until.event)
-    out: list[bytes] = []
-    async for m in mq.subscribe(f"{name}-out", start="earliest"):
-        out.append(m.value or b"")
-        if len(out) == 300:
-            break
-    assert sorted(out) == sorted(b"%d!" % n for n in range(300))
-    assert await mq.topics.offsets(f"{name}-out") == await mq.topics.offsets(name)
-    assert await checkpoints(mq, name) == await mq.topics.offsets(name)
-
-
-async def test_exactly_once_survives_cancellations(mq: corgi.Corgi, name: str) -> None:
-    await fill(mq, name, 400, partitions=2)
-    await mq.topics.create(f"{name}-out", partitions=2, colocate_with=name)
-    handled = 0
-
-    async def handler(m: Message[bytes], tx: Any) -> None:
-        nonlocal handled
-        handled += 1
-        await asyncio.sleep(0)
-        tx.publish(f"{name}-out", m.value, key=m.key)
-        if handled % 60 == 0:
-            crash.set()
-
-    for _ in range(4):
-        crash = asyncio.Event()
-        run = asyncio.ensure_future(mq.run(handler, name, group=name, semantics="exactly_once", start="earliest"))
-        await crash.wait()
-        run.cancel()
-        await asyncio.wait([run])
-    stop = asyncio.Event()
-    run = asyncio.ensure_future(
-        mq.run(handler, name, group=name, semantics="exactly_once", start="earliest", stop=stop)
-    )
-    out: list[bytes | None] = []
-    async for m in mq.subscribe(f"{name}-out", start="earliest"):
-        out.append(m.value)
-        if len(out) == 400:
-            break
-    stop.set()
-    await run
-    assert Counter(out) == Counter(b"%d" % n for n in range(400))
-    assert sum((await mq.topics.offsets(f"{name}-out")).values()) == 400
 
 
 async def test_rebalances_cause_no_duplicates(mq: corgi.Corgi, name: str) -> None:
@@ -569,15 +415,6 @@ async def test_seek_pause_and_resume(mq: corgi.Corgi, name: str) -> None:
     assert await checkpoints(mq, name) == {0: 2}
 
 
-async def test_latest_is_decided_once_for_a_group(mq: corgi.Corgi, name: str) -> None:
-    await fill(mq, name, 5, partitions=1)
-    async with mq.subscribe(name, group=name) as subscription:
-        await subscription.ready()
-    await mq.publish(name, b"while nobody listened")
-    async with mq.subscribe(name, group=name) as subscription:
-        assert (await anext(subscription)).value == b"while nobody listened"
-
-
 async def test_broadcast_gives_everything_to_each_instance(mq: corgi.Corgi, name: str) -> None:
     await fill(mq, name, 20)
     for instance in ("a", "b"):
@@ -706,129 +543,3 @@ def test_sub_resumes_at_the_group_offset(servers: str, name: str, capfdbinary: p
         words = ["sub", name, "--group", name, "--start", "earliest", "--count", str(len(expected)), "-c", servers]
         assert main(words) == 0
         assert capfdbinary.readouterr().out.split() == [b"%d" % n for n in expected]
-
-
-@pytest.mark.parametrize("began_as", ["an active member", "an empty group"])
-async def test_a_group_that_began_at_latest_gets_all_of_partitions_that_are_added_later(
-    mq: corgi.Corgi, name: str, began_as: str
-) -> None:
-    await fill(mq, name, 10, partitions=1)
-    seen: list[bytes] = []
-    until = Until(3)
-
-    async def handler(m: Message[bytes]) -> None:
-        seen.append(m.value or b"")
-        until.one()
-
-    async with mq.subscribe(name, group=name) as first:
-        await first.ready()
-        await mq.publish(name, b"0")
-        (await anext(first)).ack()
-        if began_as == "an active member":
-            await mq.topics.alter(name, partitions=3)
-            for partition in (1, 2):
-                await mq.publish(name, b"%d" % partition, partition=partition)
-            assert {(await anext(first)).value for _ in range(2)} == {b"1", b"2"}
-            return
-    await mq.topics.alter(name, partitions=3)
-    for partition in (1, 2):
-        await mq.publish(name, b"%d" % partition, partition=partition)
-    until.left = 2
-    await mq.run(handler, name, group=name, stop=until.event)
-    assert sorted(seen) == [b"1", b"2"]
-
-
-async def test_latest_skips_existing_messages_in_every_partition(mq: corgi.Corgi, name: str) -> None:
-    await fill(mq, name, 100, partitions=8)
-    seen: list[bytes] = []
-
-    async def read(messages: Any) -> None:
-        async for message in messages:
-            seen.append(message.value)
-            message.ack()
-
-    async with corgi.connect(mq.servers) as other:
-        members = [one.subscribe(name, group=name) for one in (mq, other)]
-        for member in members:
-            await member.ready()
-        readers = [asyncio.ensure_future(read(member)) for member in members]
-        for partition in range(8):
-            await mq.publish(name, b"new", partition=partition)
-
-        async def all_committed() -> bool:
-            return sum((await checkpoints(mq, name)).values()) == 108
-
-        await eventually(all_committed)
-        for member in members:
-            await member.close()
-        await asyncio.gather(*readers)
-    assert seen == [b"new"] * 8
-
-
-async def test_consumer_without_partitions_becomes_ready(mq: corgi.Corgi, name: str) -> None:
-    await mq.topics.create(name)
-    async with (
-        corgi.connect(mq.servers) as other,
-        mq.subscribe(name, group=name) as first,
-        other.subscribe(name, group=name) as second,
-    ):
-        await first.ready()
-        await second.ready()
-        assert sum([len(one.statistics().units) for one in (first, second)]) <= 1
-
-
-async def test_messages_published_after_ready_are_delivered(mq: corgi.Corgi, name: str) -> None:
-    for number in range(20):
-        topic = f"{name}-{number}"
-        await mq.topics.create(topic, partitions=3)
-        async with mq.subscribe(topic, group=topic) as messages:
-            await messages.ready()
-            await mq.publish(topic, b"x", partition=number % 3)
-            assert (await anext(messages)).value == b"x"
-
-
-async def test_consumer_is_not_ready_until_its_assignment_starts(
-    mq: corgi.Corgi, name: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """The group is stable and the coordinator has assigned units, but the last heartbeat's response has not arrived."""
-    await mq.topics.create(name)
-    messages = mq.subscribe(name, group=name)
-    await messages.ready()
-    given = dict(messages._member.units)
-    monkeypatch.setattr(messages._member, "units", {})
-    assert not await messages._is_spare()
-    messages._member.units.update(given)
-    await messages.close()
-    async with mq.subscribe(name, group=name) as first, mq.subscribe(name, group=name) as spare:
-        await first.ready()
-        await spare.ready()  # it is assigned no partition
-        assert not (first._member.units and spare._member.units)
-
-
-async def test_group_waiting_for_a_topic_logs_it_and_misses_nothing(
-    mq: corgi.Corgi, name: str, caplog: pytest.LogCaptureFixture
-) -> None:
-    async with mq.subscribe(name, group=name) as messages:
-        await messages.ready()
-        assert f"is waiting for topics that do not exist: {name}" in caplog.text
-        await mq.topics.create(name)
-        await mq.publish(name, b"first")
-        assert (await anext(messages)).value == b"first"
-
-
-async def test_idle_worker_logs_who_owns_the_partitions(
-    mq: corgi.Corgi, name: str, caplog: pytest.LogCaptureFixture
-) -> None:
-    await mq.topics.create(name)
-    first = mq.subscribe(name, group=name, start="earliest")
-    await first.ready()
-    holder = first.statistics().member
-    async with mq.subscribe(name, group=name, start="earliest") as second:
-        await eventually(
-            lambda: f"consumer group {name!r}: is idle because other members own all partitions" in caplog.text
-        )
-        assert f"{holder} (last heartbeat" in caplog.text
-        await first.close()
-        await mq.publish(name, b"x")
-        assert (await anext(second)).value == b"x"
-        await eventually(lambda: f"consumer group {name!r}: has resumed" in caplog.text)
