@@ -331,7 +331,7 @@ def test_queue_top_shows_the_busiest_queues(corgi: Shell, monkeypatch: pytest.Mo
         mq.publish_many("inbox", [("busy", b"x")] * 20 + [("\x1b[2Jevil\nkey", b"x")] * 10 + [("quiet", b"x")])
     found = corgi.json("queue", "top", "inbox", "--once", "--most", "2")
     assert [one["key"] for one in found["queues"]] == ["busy", "\x1b[2Jevil\nkey"]
-    assert found["total"] > 0
+    assert 0 < found["total"] <= 16
     _, out, _ = corgi("queue", "top", "inbox")
     assert [line.split()[0] for line in out.splitlines()] == ["inbox:", "queue", "busy", r"\x1b[2Jevil\x0akey", "quiet"]
 
