@@ -152,6 +152,31 @@ def test_idempotent_producer_survives_a_recreated_topic(cluster: ProcessCluster,
         assert [message.value for message in mq.replay(topic)] == [b"new"] * 3
 
 
+@pytest.mark.campaign
+def test_producer_continues_after_a_timeout_on_a_deleted_topic(cluster: ProcessCluster, topic: str) -> None:
+    """It waits for librdkafka's real message timeout, which a stalled machine could also reach."""
+    fast = {"topic.metadata.refresh.interval.ms": 100, "allow.auto.create.topics": False, "message.timeout.ms": 3000}
+    producer = Producer({"bootstrap.servers": cluster.kafka, "enable.idempotence": True, **fast})
+
+    def publish(value: bytes) -> str | None:
+        told: list[Any] = []
+        producer.produce(topic, value, partition=0, on_delivery=lambda error, _: told.append(error))
+        assert producer.flush(PATIENCE_S) == 0
+        return told[0] and told[0].name()
+
+    with connect_sync(cluster.native) as mq:
+        mq.topics.create(topic, partitions=1)
+        assert [publish(b"old") for _ in range(3)] == [None] * 3
+        mq.topics.delete(topic)
+        while publish(b"lost") is None:  # until the client has noticed
+            pass
+        mq.topics.create(topic, partitions=1)
+        while (error := publish(b"first")) is not None:
+            assert error in ("_UNKNOWN_TOPIC", "UNKNOWN_TOPIC_OR_PART", "_UNKNOWN_PARTITION")
+        assert [publish(b"new") for _ in range(3)] == [None] * 3
+        assert [message.value for message in mq.replay(topic)] == [b"first", *[b"new"] * 3]
+
+
 async def test_kafka_clients_delay_messages_by_a_header(cluster: ProcessCluster, topic: str) -> None:
     """Idempotent producers can continue after batches whose records are all still delayed."""
     await asyncio.to_thread(create, cluster, topic, "corgi.delays")
