@@ -1,7 +1,7 @@
-"""What a test may need besides Python: ``@pytest.mark.integration("helm", "git-history")``.
+"""Requirements of tests besides Python: ``@pytest.mark.integration("helm", "git-history")``.
 
 This is the only place that skips a test. It does so before any fixture runs, so a skip leaves nothing open. The summary
-of the run says what to install.
+of the run lists the missing programs.
 """
 
 import functools
@@ -183,7 +183,7 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
-    """List the skipped tests under what they need."""
+    """List the skipped tests by their missing requirement."""
     skipped: dict[str, list[str]] = {}
     for report in terminalreporter.stats.get("skipped", []):
         reason = report.longrepr[2].removeprefix("Skipped: ")

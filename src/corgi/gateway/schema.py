@@ -1,6 +1,6 @@
-"""The OpenAPI document: what the framework derives from the handlers, plus errors, security and field descriptions.
+"""The OpenAPI document: the framework's description of the handlers, plus errors, security and field descriptions.
 
-A handler's ``opt`` can add what its signature does not show:
+A handler's ``opt`` can add properties that its signature does not show:
 
 - ``raw_body``: the body is a message value of any type.
 - ``query``: a struct whose fields are query parameters.
