@@ -14,7 +14,7 @@ from corgi.base.ids import GroupId, NodeId, Position
 from corgi.base.levels import Level
 from corgi.base.limits import RISE_AFTER_S
 from corgi.base.ports import Hole, LogRecord, RecordKind, SnapshotName
-from corgi.broker.node import Node
+from corgi.broker.node.node import Node
 from corgi.broker.options import NodeOptions
 from corgi.broker.service.fence import Unfenced
 from corgi.paxos.messages import PEER_VERSION

@@ -9,7 +9,7 @@ from typing import Any
 from corgi.base.command import Buffer
 from corgi.base.errors import CorgiError
 from corgi.base.ports import SnapshotName, Stored
-from corgi.broker.node import Node
+from corgi.broker.node.node import Node
 from corgi.broker.options import NodeOptions
 
 

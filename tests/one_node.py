@@ -14,14 +14,14 @@ from corgi.base.levels import Level, require
 from corgi.base.limits import SUSPICION_S
 from corgi.base.ports import Message
 from corgi.base.records import Record, decode_batch, encode_batch
-from corgi.broker.election.failure_detector import FailureDetector
 from corgi.broker.membership.feature_levels import FeatureLevels
+from corgi.broker.node.requests import Requests
+from corgi.broker.node.services import Services
+from corgi.broker.node.status import status_reply
 from corgi.broker.options import NodeOptions
-from corgi.broker.requests import Requests
+from corgi.broker.peers.failure_detector import FailureDetector
 from corgi.broker.service.host import AppendReceiver
 from corgi.broker.service.steps import Steps
-from corgi.broker.services import Services
-from corgi.broker.status import status_reply
 from corgi.paxos.messages import PeerMessage
 from corgi.paxos.quorum import Members
 from corgi.state.commands import encode_epoch

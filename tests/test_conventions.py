@@ -94,7 +94,18 @@ def complaints_about_names(text: str) -> Iterator[str]:
             yield f"names {name}, which is not there"
 
 
-REPLICA_PACKAGES = ("replication", "election", "storage", "recovery", "membership", "backup")
+REPLICA_PACKAGES = (
+    "replication",
+    "election",
+    "groups",
+    "node",
+    "peers",
+    "time",
+    "storage",
+    "recovery",
+    "membership",
+    "backup",
+)
 LED = ("term.group", "part.group", "partition.group")  # groups that this node is known to lead
 
 

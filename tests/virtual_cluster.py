@@ -10,7 +10,7 @@ from typing import Any, Self
 import pytest
 
 from corgi.base import levels, limits
-from corgi.broker.node import Node
+from corgi.broker.node.node import Node
 from corgi.client.corgi import Connecting
 from corgi.sim.clients.machines import CLIENT_FAILED
 from corgi.sim.clients.sessions import Connections

@@ -18,7 +18,7 @@ from corgi.base.command import Buffer
 from corgi.base.errors import CorgiError
 from corgi.base.ids import NodeId, Position
 from corgi.base.ports import Message, SnapshotName
-from corgi.broker.node import Node
+from corgi.broker.node.node import Node
 from corgi.broker.options import NodeOptions
 from corgi.kafka.codec import Body, write_body
 from corgi.kafka.context import KafkaContext, KafkaOptions

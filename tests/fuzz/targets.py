@@ -39,7 +39,7 @@ from corgi.base.ids import META, Ballot, GroupId, NodeId, Offset, Slot, TopicId,
 from corgi.base.limits import KIB, MIB
 from corgi.base.ports import LogRecord, RecordKind
 from corgi.base.records import decode_batch, encode_batch
-from corgi.broker.node import Node
+from corgi.broker.node.node import Node
 from corgi.broker.options import NodeOptions
 from corgi.cli.input_csv import ColumnKeys, CsvFormat, join_rows, skip_titles
 from corgi.client.consume.leases.receipts import Receipt, parse_receipt

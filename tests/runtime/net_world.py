@@ -76,7 +76,7 @@ class FakeIdentity:
 
 
 class FakeNode(Witness):
-    """A stand-in for ``broker.node.Node`` that records its events and the order of its calls."""
+    """A stand-in for ``broker.node.node.Node`` that records its events and the order of its calls."""
 
     def __init__(self, node_options: NodeOptions, clock: Any, chance: Any, wal: Any, network: Any, snaps: Any) -> None:
         super().__init__()

@@ -17,7 +17,7 @@ from typing import Any
 
 import pytest
 
-from corgi.broker.node import Node
+from corgi.broker.node.node import Node
 from corgi.broker.topics import retention
 from corgi.client.admin.groups import Groups
 from corgi.client.consume.api import ConsumerApi

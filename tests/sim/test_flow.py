@@ -17,9 +17,10 @@ from corgi.base import limits
 from corgi.base.command import CommandKind, encode_data
 from corgi.base.ids import GroupId, NodeId, TopicId
 from corgi.base.records import encode_batch
-from corgi.broker.recovery import catch_up
-from corgi.broker.replication import paxos_host, proposals
+from corgi.broker.groups import proposals
+from corgi.broker.node import paxos_host
 from corgi.broker.service.fence import Unfenced
+from corgi.broker.storage import catch_up
 from corgi.paxos import acceptor, followers
 from corgi.paxos.messages import Accepted
 from corgi.sim.cluster import Cluster, ClusterOptions

@@ -9,8 +9,8 @@ import pytest
 
 from corgi.base.errors import CorgiError
 from corgi.base.ids import NodeId
-from corgi.broker.election.failure_detector import WATCH_S
-from corgi.broker.node import Node
+from corgi.broker.node.node import Node
+from corgi.broker.peers.failure_detector import WATCH_S
 from corgi.sim.cluster import Cluster, ClusterOptions
 from corgi.sim.process import Process
 from corgi.sim.world import World

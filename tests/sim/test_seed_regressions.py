@@ -13,11 +13,11 @@ from corgi.base.ids import Ballot, GroupId, NodeId, Position, Slot, make_ballot,
 from corgi.base.limits import IDLE_PAUSE_S
 from corgi.base.ports import Hole, LogRecord, RecordKind
 from corgi.base.replica_sets import ReplicaSet
-from corgi.broker.election.failure_detector import FailureDetector
-from corgi.broker.node import Node
+from corgi.broker.groups.known_sets import KnownSets
+from corgi.broker.node.node import Node
 from corgi.broker.options import NodeOptions
+from corgi.broker.peers.failure_detector import FailureDetector
 from corgi.broker.recovery.identity import Identity
-from corgi.broker.recovery.known_sets import KnownSets
 from corgi.broker.recovery.node_records import NodeRecord
 from corgi.broker.recovery.peer_disks import PeerDisks
 from corgi.broker.recovery.unsynced_votes import A_HOLE

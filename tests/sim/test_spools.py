@@ -12,7 +12,7 @@ import pytest
 from corgi.base.errors import CorgiError
 from corgi.base.ids import NodeId
 from corgi.base.records import encode_batch, restamped
-from corgi.broker.node import Node
+from corgi.broker.node.node import Node
 from corgi.client.admin.topics import Topics
 from corgi.client.consume.replay import replay
 from corgi.client.publish.publishing import Publisher

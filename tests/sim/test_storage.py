@@ -14,9 +14,9 @@ from corgi.base.errors import CorgiError
 from corgi.base.ids import NodeId, Position, Slot
 from corgi.base.ports import SnapshotName
 from corgi.base.records import encode_batch
+from corgi.broker.groups.group import Group
 from corgi.broker.recovery import snapshot_install as installs
 from corgi.broker.recovery.snapshot_install import ASK_AGAIN_S, SnapshotInstaller
-from corgi.broker.replication.group import Group
 from corgi.broker.storage import segment_rewriting
 from corgi.broker.storage.segment_rewriting import SegmentRewriter
 from corgi.paxos.messages import AskSnapshot, SnapshotPart

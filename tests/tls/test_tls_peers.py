@@ -15,7 +15,7 @@ from tls_world import HOST, TlsCluster, steady_load, tls_cluster
 
 import corgi
 from corgi.base.errors import CorgiError
-from corgi.broker.probes import unsafe_to_stop_reasons
+from corgi.broker.node.probes import unsafe_to_stop_reasons
 from corgi.cli.main import main
 from corgi.client.admin.tls_report import MODES, check_tls
 from corgi.runtime import tls

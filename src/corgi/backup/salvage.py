@@ -25,8 +25,8 @@ from corgi.base.errors import CorgiError
 from corgi.base.ids import Ballot, GroupId, NodeId, Slot, make_origin
 from corgi.base.incarnation import REPLACED_MAX, FoundingState, Incarnation, same_history
 from corgi.base.replica_sets import REPLICAS_MAX, ReplicaSet
+from corgi.broker.groups.group import Group
 from corgi.broker.membership.moves import REPLICAS
-from corgi.broker.replication.group import Group
 from corgi.runtime.durable import make_folder, replace_file
 from corgi.runtime.folder import SPOOL, Folder
 from corgi.state.machine import Machine

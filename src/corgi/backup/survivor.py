@@ -14,9 +14,9 @@ from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId, NodeId, Slot
 from corgi.base.levels import Level
 from corgi.base.ports import Hole, Network, SnapshotName, Wal
-from corgi.broker.node import Node
+from corgi.broker.groups.group import Group
+from corgi.broker.node.node import Node
 from corgi.broker.options import NodeOptions
-from corgi.broker.replication.group import Group
 from corgi.log.record import LogIdentity
 from corgi.log.recovery import Scan
 from corgi.log.snapshot import name_of, stem

@@ -1,6 +1,6 @@
 """The rule for whether nodes can be stopped without making a Paxos group unavailable.
 
-A node applies it to its peers' heartbeats (``broker/probes``), and the SDK to the nodes' status replies.
+A node applies it to its peers' heartbeats (``broker/node/probes``), and the SDK to the nodes' status replies.
 """
 
 from __future__ import annotations

@@ -22,7 +22,7 @@ from corgi.state.settings import own_replicas
 from corgi.state.topics import Topic
 
 if TYPE_CHECKING:
-    from corgi.broker.node import Node
+    from corgi.broker.node.node import Node
 
 REQUEST_BYTES_MAX = 32 * MIB
 NO_LEADER = NodeId(-1)

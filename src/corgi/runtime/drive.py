@@ -22,7 +22,7 @@ from corgi.base.ids import NodeId
 from corgi.base.levels import Level
 from corgi.base.ports import ClientSession, Clock, LogRecord, Random, Wal
 from corgi.broker.membership.node_names import NodeNames
-from corgi.broker.node import Node
+from corgi.broker.node.node import Node
 from corgi.broker.options import NodeOptions
 from corgi.kafka.context import KafkaOptions
 from corgi.paxos.founding import Founding

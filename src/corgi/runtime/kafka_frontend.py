@@ -12,7 +12,7 @@ from dataclasses import replace
 from typing import Protocol
 
 from corgi.base.errors import CorgiError, InvariantError
-from corgi.broker.node import Node
+from corgi.broker.node.node import Node
 from corgi.kafka.context import KafkaContext, KafkaOptions
 from corgi.kafka.session import KafkaSession
 from corgi.kafka.table import APIS

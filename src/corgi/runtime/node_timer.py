@@ -7,7 +7,7 @@ import math
 from collections.abc import Callable
 
 from corgi.base.ports import Clock
-from corgi.broker.node import Node
+from corgi.broker.node.node import Node
 
 LATE_S = 0.020  # a timer this late indicates a stall, so pending input is read first
 

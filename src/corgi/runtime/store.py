@@ -9,7 +9,7 @@ from corgi.base.command import Buffer
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Position
 from corgi.base.ports import SnapshotName, Stored
-from corgi.broker.node import Node
+from corgi.broker.node.node import Node
 from corgi.log.snapshot import stem
 from corgi.runtime.disk import DiskLog
 from corgi.runtime.snapshots import SnapshotFiles

@@ -1,6 +1,6 @@
 """Builds a node from its configuration: opens the data folder, derives the options and creates the driver.
 
-The simulator builds ``broker.node.Node`` from the same options, with its own implementations of the ports.
+The simulator builds ``broker.node.node.Node`` from the same options, with its own implementations of the ports.
 """
 
 from __future__ import annotations

@@ -18,8 +18,8 @@ from typing import Any, Protocol
 from corgi.base import levels
 from corgi.base.errors import CorgiError
 from corgi.base.incarnation import Incarnation
-from corgi.broker.node import Node
-from corgi.broker.probes import unready_reasons, unsafe_to_stop_reasons
+from corgi.broker.node.node import Node
+from corgi.broker.node.probes import unready_reasons, unsafe_to_stop_reasons
 from corgi.runtime import platform
 from corgi.runtime.collector import Collector
 from corgi.runtime.disk import DiskOptions

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from corgi.broker.consumers.lags import lags
-from corgi.broker.probes import groups_served
-from corgi.broker.status import memory_gauges, placement_gauges
+from corgi.broker.node.probes import groups_served
+from corgi.broker.node.status import memory_gauges, placement_gauges
 from corgi.runtime.drive import Driver
 from corgi.server.metrics import Sample
 

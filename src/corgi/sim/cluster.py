@@ -13,8 +13,8 @@ from corgi.base.ids import NodeId, Slot, next_boot
 from corgi.base.levels import Level
 from corgi.base.limits import APPLY_PER_TURN, PROMISE_CHUNK_BYTES, RESTART_WORK_MAX
 from corgi.base.ports import SnapshotName
+from corgi.broker.groups.group import Group
 from corgi.broker.options import NodeOptions
-from corgi.broker.replication.group import Group
 from corgi.log.record import LogIdentity
 from corgi.paxos.learner import FAR_SLOTS
 from corgi.sim.checks.disk_memory import DiskMemory

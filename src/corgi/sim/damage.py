@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from corgi.base.ids import GroupId, NodeId, Slot
 from corgi.base.ports import FaultyRecord, Hole, LogRecord, RecordKind
-from corgi.broker.storage.values import NOWHERE
+from corgi.broker.groups.values import NOWHERE
 from corgi.log.record import BATCH_HEADER_BYTES, RECORD_HEADER_BYTES, SECOND_HEADER_AT
 from corgi.log.recovery import Scan
 from corgi.sim.cluster import Cluster

@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from typing import Protocol
 
 from corgi.base.ports import LogRecord
-from corgi.broker.node import Node
+from corgi.broker.node.node import Node
 from corgi.sim.world import World
 
 

@@ -22,9 +22,9 @@ from corgi.base.ids import Ballot, GroupId, NodeId, Slot
 from corgi.base.levels import Level
 from corgi.base.limits import GROUPS_MAX
 from corgi.base.ports import Hole, LogRecord, Message, RecordKind, SnapshotName
-from corgi.broker.node import Node
+from corgi.broker.groups.group import Group
+from corgi.broker.node.node import Node
 from corgi.broker.options import NodeOptions
-from corgi.broker.replication.group import Group
 from corgi.paxos.messages import Accepted, Gossip, Heartbeat, PeerMessage, Rejoined
 from corgi.runtime.node_timer import LATE_S
 from corgi.sim.checks.disk_memory import DiskMemory

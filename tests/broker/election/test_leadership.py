@@ -7,8 +7,8 @@ from msgspec.structs import replace
 
 from corgi.base.ids import NodeId
 from corgi.base.records import encode_batch
-from corgi.broker.election.failure_detector import DISK_PATIENCE
 from corgi.broker.election.leadership import RETURN_AFTER_S
+from corgi.broker.peers.failure_detector import DISK_PATIENCE
 from corgi.paxos.messages import Accept, Handover, Heartbeat
 from memory_cluster import Cluster
 

@@ -8,8 +8,8 @@ import pytest
 
 from corgi.base.ids import NodeId
 from corgi.base.limits import ECHO_APART_S, HEARTBEAT_S, SUSPICION_S
-from corgi.broker.election.failure_detector import FailureDetector
 from corgi.broker.election.liveness import CHECK_S, WAIT_S, LivenessChecks
+from corgi.broker.peers.failure_detector import FailureDetector
 from corgi.paxos.messages import Heartbeat
 from memory_cluster import Cluster
 

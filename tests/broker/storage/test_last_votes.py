@@ -4,7 +4,7 @@ import pytest
 
 from corgi.base.command import CommandKind, encode_append, encode_command, encode_value
 from corgi.base.records import encode_batch
-from corgi.broker.storage.values import NOWHERE, Faulty
+from corgi.broker.groups.values import NOWHERE, Faulty
 from corgi.wire.messages import CreateTopic
 from fake_connection import Connection
 from memory_cluster import Cluster

@@ -9,8 +9,8 @@ from corgi.base.errors import CorgiError
 from corgi.base.ids import Ballot, GroupId, NodeId, Position, Slot
 from corgi.base.limits import KIB
 from corgi.base.ports import SnapshotName
+from corgi.broker.groups.values import Faulty
 from corgi.broker.storage.repair import ASK_RETRY_S, ASKED_BYTES_MAX, UNKNOWN_BYTES
-from corgi.broker.storage.values import Faulty
 from corgi.paxos.messages import ReadSlot, ReadSlots, SlotRead, SlotsRead, SnapshotOffer
 from corgi.state.commands import encode_log_start
 from memory_cluster import Cluster

@@ -12,7 +12,7 @@ from corgi.base.batch import parse_header
 from corgi.base.command import CommandKind, encode_append, encode_command, encode_value
 from corgi.base.ids import GroupId, LeaderEpoch, NodeId, Offset, Origin, Slot, TopicId
 from corgi.base.records import decode_batch, encode_batch
-from corgi.broker.node import Node
+from corgi.broker.node.node import Node
 from corgi.broker.storage.disk_space import holds_messages, is_message
 from corgi.broker.topics.compaction import due
 from corgi.state.commands import encode_log_start

@@ -16,8 +16,8 @@ from corgi.base.command import CommandKind, encode_command, encode_value
 from corgi.base.ids import GroupId, NodeId, Slot
 from corgi.base.limits import SLOTS_MAX
 from corgi.broker.backup.exports import Exports
-from corgi.broker.context import NodeContext
-from corgi.broker.replication.group import Group
+from corgi.broker.groups.context import NodeContext
+from corgi.broker.groups.group import Group
 from corgi.paxos.leader import Tenure
 from corgi.paxos.messages import CutReply, CutRequest, CutStep
 from corgi.state.backups import encode_barrier

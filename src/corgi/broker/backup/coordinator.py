@@ -19,7 +19,7 @@ from corgi.base import levels
 from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId, NodeId
 from corgi.base.ports import ClientSession
-from corgi.broker.context import META_GROUP, NodeContext
+from corgi.broker.groups.context import META_GROUP, NodeContext
 from corgi.paxos.messages import CutReply, CutRequest, CutStep
 from corgi.wire.backup_messages import CutPart, TakeCut, TakeCutReply
 

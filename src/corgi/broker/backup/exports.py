@@ -15,11 +15,11 @@ from corgi.base.command import Buffer
 from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId, Slot
 from corgi.base.limits import MIB
-from corgi.broker.context import NodeContext
-from corgi.broker.replication.group import Group
+from corgi.broker.groups.context import NodeContext
+from corgi.broker.groups.group import Group
+from corgi.broker.groups.values import Values
 from corgi.broker.service.steps import Steps
 from corgi.broker.storage.disk_space import DiskSpace
-from corgi.broker.storage.values import Values
 from corgi.log.snapshot import encode_snapshot
 from corgi.state.snapshot import Capture
 

@@ -18,7 +18,7 @@ from corgi.base.ports import ClientSession
 from corgi.broker.backup.barriers import CutBarriers
 from corgi.broker.backup.coordinator import CutCoordinator
 from corgi.broker.backup.exports import Export, Exports, Found
-from corgi.broker.context import NodeContext
+from corgi.broker.groups.context import NodeContext
 from corgi.broker.replication.submitter import Submitter
 from corgi.broker.service.all_of import AllOf
 from corgi.broker.service.bounds import timeout_s

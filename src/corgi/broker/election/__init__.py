@@ -1,1 +1,1 @@
-"""Failure detection, heartbeats, leadership and the cluster's time."""
+"""Heartbeats, gossip and leadership transfer."""

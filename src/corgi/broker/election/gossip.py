@@ -10,10 +10,10 @@ from __future__ import annotations
 
 from corgi.base.gossip import Kind, Packet, Status
 from corgi.base.ids import GroupId, NodeId
-from corgi.broker.context import NodeContext
-from corgi.broker.election.failure_detector import FailureDetector
-from corgi.broker.membership.local_groups import LocalGroups
+from corgi.broker.groups.context import NodeContext
+from corgi.broker.groups.local_groups import LocalGroups
 from corgi.broker.membership.roster import Roster
+from corgi.broker.peers.failure_detector import FailureDetector
 from corgi.broker.recovery.identity import Identity
 from corgi.broker.recovery.peer_disks import PeerDisks
 from corgi.broker.storage.disk_space import DiskSpace

@@ -16,9 +16,9 @@ from collections.abc import Collection, Sequence
 
 from corgi.base import levels
 from corgi.base.limits import HEARTBEAT_S, IDLE_PAUSE_S, URGENT_HEARTBEAT_S
-from corgi.broker.context import NodeContext
-from corgi.broker.election.failure_detector import FailureDetector, PeerView
-from corgi.broker.replication.group import Group
+from corgi.broker.groups.context import NodeContext
+from corgi.broker.groups.group import Group
+from corgi.broker.peers.failure_detector import FailureDetector, PeerView
 from corgi.gossip.probes import PROBE_S
 
 URGENT_NEIGHBOURS_MAX = 2  # with more neighbours, urgent heartbeats cost as much as a light load

@@ -12,15 +12,15 @@ from collections.abc import Sequence, Sized
 
 from corgi.base.ids import NodeId, Slot, ballot_node
 from corgi.base.limits import ECHO_APART_S
-from corgi.broker.context import NodeContext
-from corgi.broker.election.failure_detector import FailureDetector
 from corgi.broker.election.heartbeat_pace import HeartbeatPace
 from corgi.broker.election.leadership import Leadership
-from corgi.broker.membership.local_groups import LocalGroups
+from corgi.broker.groups.context import NodeContext
+from corgi.broker.groups.group import Group
+from corgi.broker.groups.local_groups import LocalGroups
+from corgi.broker.peers.failure_detector import FailureDetector
 from corgi.broker.recovery.backfill import Backfill
 from corgi.broker.recovery.identity import Identity
 from corgi.broker.recovery.peer_disks import PeerDisks
-from corgi.broker.replication.group import Group
 from corgi.broker.storage.disk_space import DiskSpace
 from corgi.paxos.messages import Heartbeat, HeartbeatReply, Lead
 

@@ -13,12 +13,12 @@ Invariants, which ensure that a flapping node never receives a group:
 from __future__ import annotations
 
 from corgi.base.ids import GroupId, NodeId
-from corgi.broker.context import META_GROUP, NodeContext
-from corgi.broker.election.failure_detector import FailureDetector
-from corgi.broker.membership.local_groups import LocalGroups
+from corgi.broker.groups.context import META_GROUP, NodeContext
+from corgi.broker.groups.group import Group
+from corgi.broker.groups.local_groups import LocalGroups
 from corgi.broker.membership.roster import Roster
+from corgi.broker.peers.failure_detector import FailureDetector
 from corgi.broker.recovery.identity import Identity
-from corgi.broker.replication.group import Group
 from corgi.broker.storage.disk_space import DiskSpace
 
 SKEW_PATIENCE_S = 1.0

@@ -22,7 +22,7 @@ from collections.abc import Callable, Collection
 from corgi.base.ids import NodeId
 from corgi.base.limits import ECHO_APART_S
 from corgi.base.ports import ClientSession
-from corgi.broker.election.failure_detector import FailureDetector
+from corgi.broker.peers.failure_detector import FailureDetector
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.service import Service
 

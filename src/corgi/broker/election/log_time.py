@@ -14,11 +14,11 @@ from corgi.base import levels
 from corgi.base.command import CommandKind
 from corgi.base.ids import GroupId
 from corgi.base.limits import CLOCK_HOLD_S, CLOCK_STEP_MS
-from corgi.broker.context import NodeContext
-from corgi.broker.election.timekeeper import Timekeeper
-from corgi.broker.replication.group import Group
+from corgi.broker.groups.context import NodeContext
+from corgi.broker.groups.group import Group
 from corgi.broker.replication.submitter import Submitter
 from corgi.broker.service.producer_ids import EPOCH_MS
+from corgi.broker.time.timekeeper import Timekeeper
 from corgi.state.commands import encode_log_time
 
 CHECK_S = 1.0

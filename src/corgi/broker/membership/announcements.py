@@ -13,11 +13,11 @@ from msgspec.structs import replace
 
 from corgi.base.ids import GroupId, NodeId
 from corgi.base.replica_sets import ReplicaSet
-from corgi.broker.context import NodeContext
-from corgi.broker.election.failure_detector import FailureDetector
-from corgi.broker.membership.local_groups import LocalGroups
+from corgi.broker.groups.context import NodeContext
+from corgi.broker.groups.group import Group
+from corgi.broker.groups.local_groups import LocalGroups
 from corgi.broker.membership.replica_sets import ReplicaSets
-from corgi.broker.replication.group import Group
+from corgi.broker.peers.failure_detector import FailureDetector
 from corgi.broker.storage.disk_space import DiskSpace
 from corgi.paxos.messages import Announce, Announcement
 

@@ -25,7 +25,7 @@ from corgi.base.errors import CorgiError
 from corgi.base.ids import META, GroupId, NodeId
 from corgi.base.incarnation import UPGRADED
 from corgi.base.levels import Level
-from corgi.broker.context import META_GROUP, NodeContext
+from corgi.broker.groups.context import META_GROUP, NodeContext
 from corgi.broker.membership.roster import Roster
 from corgi.broker.replication.submitter import Submitter
 from corgi.paxos.messages import FeatureLevel

@@ -18,9 +18,9 @@ from msgspec.structs import astuple
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Ballot, GroupId, NodeId, Offset, Position, Slot
 from corgi.base.ports import LogRecord, RecordKind
-from corgi.broker.context import META_GROUP, NodeContext
-from corgi.broker.election.failure_detector import FailureDetector
+from corgi.broker.groups.context import META_GROUP, NodeContext
 from corgi.broker.membership.roster import Roster
+from corgi.broker.peers.failure_detector import FailureDetector
 from corgi.broker.replication.applier import Applier
 from corgi.paxos.messages import AskMeta, MetaUpdate
 from corgi.state.catalog import Update

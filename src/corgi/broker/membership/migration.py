@@ -26,16 +26,16 @@ from functools import partial
 
 from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId, NodeId, Position, ballot_node
-from corgi.broker.context import META_GROUP, NodeContext
-from corgi.broker.membership.local_groups import LocalGroups
+from corgi.broker.groups.context import META_GROUP, NodeContext
+from corgi.broker.groups.group import Group
+from corgi.broker.groups.local_groups import LocalGroups
+from corgi.broker.groups.values import Values
 from corgi.broker.membership.meta_sync import MetaSync
 from corgi.broker.recovery.identity import Identity
 from corgi.broker.recovery.replay import Replay
 from corgi.broker.replication.applier import Applier
-from corgi.broker.replication.group import Group
 from corgi.broker.storage.repair import Repairs
 from corgi.broker.storage.snapshots import Snapshotter
-from corgi.broker.storage.values import Values
 from corgi.paxos.messages import Announce, Announcement, Learn
 
 CHECK_S = 0.1

@@ -17,10 +17,10 @@ from corgi.base.command import CommandKind, encode_command, encode_value
 from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId, NodeId
 from corgi.base.replica_sets import REPLICAS_MAX, encode_change
-from corgi.broker.context import NodeContext
-from corgi.broker.election.failure_detector import FailureDetector
+from corgi.broker.groups.context import NodeContext
+from corgi.broker.groups.group import Group
+from corgi.broker.peers.failure_detector import FailureDetector
 from corgi.broker.recovery.backfill import Backfill
-from corgi.broker.replication.group import Group
 
 LAG_SLOTS = 256  # allowed lag of a new member; heartbeats are a few milliseconds old
 ANNOUNCED_S = 0.1  # a margin, in case a heartbeat overtakes an announcement

@@ -14,12 +14,12 @@ from dataclasses import replace
 from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId, NodeId
 from corgi.base.limits import NODES_MAX
-from corgi.broker.context import META_GROUP, NodeContext
-from corgi.broker.election.failure_detector import FailureDetector
+from corgi.broker.groups.context import META_GROUP, NodeContext
+from corgi.broker.groups.group import Group
+from corgi.broker.groups.local_groups import LocalGroups
 from corgi.broker.membership.announcements import Announcements
-from corgi.broker.membership.local_groups import LocalGroups
+from corgi.broker.peers.failure_detector import FailureDetector
 from corgi.broker.recovery.peer_disks import PeerDisks
-from corgi.broker.replication.group import Group
 from corgi.broker.storage.repair import Repairs
 from corgi.paxos.messages import PeerHello
 from corgi.state.nodes import GroupPlacement, NodeRecord, View

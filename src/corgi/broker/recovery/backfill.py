@@ -14,13 +14,13 @@ from collections.abc import Iterator, Sequence
 
 from corgi.base.ids import GroupId, Slot
 from corgi.base.limits import MOVED_VALUE_BYTES, UNWRITTEN_BYTES_MAX
-from corgi.broker.context import NodeContext
-from corgi.broker.membership.local_groups import LocalGroups
-from corgi.broker.replication.group import Group
+from corgi.broker.groups.context import NodeContext
+from corgi.broker.groups.group import Group
+from corgi.broker.groups.local_groups import LocalGroups
+from corgi.broker.groups.values import Values
 from corgi.broker.storage.disk_space import DiskSpace
 from corgi.broker.storage.repair import Repairs
 from corgi.broker.storage.snapshots import Snapshotter
-from corgi.broker.storage.values import Values
 
 VALUES_MAX = 1024  # being fetched at once
 STEP_S = 0.020  # minimum interval between the steps of a move

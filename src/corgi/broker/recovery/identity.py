@@ -32,9 +32,10 @@ from corgi.base.command import CommandKind
 from corgi.base.errors import CorgiError, check
 from corgi.base.ids import Ballot, GroupId, NodeId, Slot
 from corgi.base.ports import Hole, LogRecord, RecordKind
-from corgi.broker.context import META_GROUP, NodeContext
-from corgi.broker.membership.local_groups import LocalGroups
-from corgi.broker.recovery.known_sets import KnownSets
+from corgi.broker.groups.context import META_GROUP, NodeContext
+from corgi.broker.groups.known_sets import KnownSets
+from corgi.broker.groups.local_groups import LocalGroups
+from corgi.broker.groups.values import Values
 from corgi.broker.recovery.node_records import NodeRecord, log_record
 from corgi.broker.recovery.peer_disks import PeerDisks
 from corgi.broker.recovery.replay import Replay
@@ -42,7 +43,6 @@ from corgi.broker.recovery.unsynced_votes import MemoryDoubt
 from corgi.broker.replication.applier import Applier
 from corgi.broker.replication.submitter import Submitter
 from corgi.broker.storage.snapshots import Snapshotter
-from corgi.broker.storage.values import Values
 from corgi.paxos.messages import Recall, Rejoin, Rejoined, Remembered
 from corgi.state.outcomes import Outcome
 

@@ -9,7 +9,7 @@ Invariant: nothing is remembered about a disk that has been replaced.
 from __future__ import annotations
 
 from corgi.base.ids import Ballot, NodeId, Slot
-from corgi.broker.context import NodeContext
+from corgi.broker.groups.context import NodeContext
 from corgi.broker.recovery.node_records import NodeRecord, log_record
 from corgi.paxos.messages import Accepted, Promise, Recall
 

@@ -15,9 +15,9 @@ from corgi.base.command import Buffer
 from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId, Slot
 from corgi.base.limits import MIB
-from corgi.broker.context import NodeContext
+from corgi.broker.groups.context import NodeContext
+from corgi.broker.groups.group import Group
 from corgi.broker.replication.applier import Applier
-from corgi.broker.replication.group import Group
 
 AHEAD_VALUES = 32
 AHEAD_BYTES = 8 * MIB

@@ -15,7 +15,7 @@ Invariant: the prefix moves to a snapshot's slot only after that snapshot is dur
 from __future__ import annotations
 
 from array import array
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from functools import partial
 
 from corgi.base.command import Buffer
@@ -23,20 +23,19 @@ from corgi.base.errors import CorgiError
 from corgi.base.ids import Ballot, GroupId, NodeId, Position, Slot
 from corgi.base.limits import KIB
 from corgi.base.ports import Snapshots
-from corgi.broker.context import NodeContext
-from corgi.broker.election.failure_detector import FailureDetector
-from corgi.broker.membership.local_groups import LocalGroups
-from corgi.broker.membership.meta_sync import MetaSync
+from corgi.broker.groups.context import NodeContext
+from corgi.broker.groups.group import Group
+from corgi.broker.groups.local_groups import LocalGroups
+from corgi.broker.groups.values import Faulty, Values
+from corgi.broker.peers.failure_detector import FailureDetector
 from corgi.broker.recovery.backfill import Backfill
-from corgi.broker.recovery.catch_up import CatchUp
 from corgi.broker.recovery.identity import Identity
 from corgi.broker.recovery.replay import Replay
 from corgi.broker.replication.applier import Applier
-from corgi.broker.replication.group import Group
 from corgi.broker.replication.submitter import Submitter
+from corgi.broker.storage.catch_up import CatchUp
 from corgi.broker.storage.repair import Repairs
 from corgi.broker.storage.snapshots import Snapshotter
-from corgi.broker.storage.values import Faulty, Values
 from corgi.log.slots import Run
 from corgi.log.snapshot import HEADER_BYTES, HOLDING, SLOTS, SectionReader, decode_header, decode_run
 from corgi.paxos.messages import AskSnapshot, SnapshotOffer, SnapshotPart
@@ -141,7 +140,7 @@ class SnapshotInstaller:
         replay: Replay,
         identity: Identity,
         backfill: Backfill,
-        meta_sync: MetaSync,
+        meta_applied: Callable[[], None],
         catch_up: CatchUp,
         port: Snapshots | None,
     ) -> None:
@@ -156,7 +155,7 @@ class SnapshotInstaller:
         self._replay = replay
         self._identity = identity
         self._backfill = backfill
-        self._meta_sync = meta_sync
+        self._meta_applied = meta_applied
         self._port = port
         self._fetch: _Fetch | None = None
         self._offers: dict[GroupId, tuple[NodeId, SnapshotOffer]] = {}  # the latest offer for each other group
@@ -404,7 +403,7 @@ class SnapshotInstaller:
             self._local_groups.arrived(group)
         group.update_replica_set()
         self._replay.overtaken(group)
-        self._meta_sync.applied()
+        self._meta_applied()
         self._submitter.settle_from_snapshot(group)
         self._applier.state_replaced(group)
         replica.learned(lost)

@@ -23,13 +23,13 @@ from typing import Protocol
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Ballot, GroupId, Slot
 from corgi.base.ports import Hole
-from corgi.broker.context import NodeContext
-from corgi.broker.membership.local_groups import LocalGroups
+from corgi.broker.groups.context import NodeContext
+from corgi.broker.groups.local_groups import LocalGroups
+from corgi.broker.groups.values import Values
 from corgi.broker.recovery.node_records import NodeRecord
 from corgi.broker.recovery.replay import Replay
 from corgi.broker.replication.applier import Applier
 from corgi.broker.storage.snapshots import Snapshotter
-from corgi.broker.storage.values import Values
 
 A_HOLE = "-"  # the name of a loss found in the log; the data folder names each power loss
 

@@ -1,1 +1,1 @@
-"""The write path of a Paxos group: batching, proposing, forwarding and applying commands."""
+"""The write path of a Paxos group: admitting, proposing, forwarding and applying commands."""

@@ -11,11 +11,11 @@ from corgi.base.command import Buffer, CommandKind, iter_commands
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Ballot, GroupId, Slot
 from corgi.base.replica_sets import may_change_set
-from corgi.broker.context import META_GROUP, NodeContext
-from corgi.broker.replication.group import Group
+from corgi.broker.groups.context import META_GROUP, NodeContext
+from corgi.broker.groups.group import Group
+from corgi.broker.groups.values import Values
 from corgi.broker.replication.submitter import Submitter
 from corgi.broker.storage.restart_work import RestartWork
-from corgi.broker.storage.values import Values
 
 
 class Applier:

@@ -19,7 +19,7 @@ from corgi.base.command import Buffer
 from corgi.base.ids import GroupId, Slot
 from corgi.base.limits import APPLY_DEFERRED_MAX, APPLY_WAITING_BYTES
 from corgi.base.replica_sets import may_change_set
-from corgi.broker.context import NodeContext
+from corgi.broker.groups.context import NodeContext
 from corgi.broker.replication.applier import Applier
 
 

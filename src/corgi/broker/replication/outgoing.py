@@ -13,12 +13,12 @@ from corgi.base.command import Buffer, encode_value
 from corgi.base.errors import DISK_FULL
 from corgi.base.ids import Slot
 from corgi.base.limits import SLOT_APART_S, SLOTS_MAX, VALUE_COMMANDS_MAX
-from corgi.broker.context import NodeContext
-from corgi.broker.election.failure_detector import FailureDetector
+from corgi.broker.groups.context import NodeContext
+from corgi.broker.groups.group import Group
+from corgi.broker.groups.proposals import NO_FENCE, Pending
+from corgi.broker.peers.failure_detector import FailureDetector
 from corgi.broker.replication.append_time import with_append_time
 from corgi.broker.replication.apply_queue import ApplyQueue
-from corgi.broker.replication.group import Group
-from corgi.broker.replication.proposals import NO_FENCE, Pending
 from corgi.broker.storage.disk_space import DiskSpace, is_message
 from corgi.paxos.leader import Tenure
 from corgi.paxos.messages import Forward, WantLeader

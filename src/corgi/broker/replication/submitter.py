@@ -9,10 +9,10 @@ from corgi.base import errors
 from corgi.base.command import Buffer, CommandKind
 from corgi.base.errors import TIMEOUT
 from corgi.base.ids import Ballot, GroupId, Origin, TopicId, make_origin, next_boot, origin_boot
-from corgi.broker.context import NodeContext
+from corgi.broker.groups.context import NodeContext
+from corgi.broker.groups.group import Group
+from corgi.broker.groups.proposals import NO_FENCE, Proposals
 from corgi.broker.replication.fencing import seal
-from corgi.broker.replication.group import Group
-from corgi.broker.replication.proposals import NO_FENCE, Proposals
 from corgi.broker.service.fence import Fence, Unfenced
 from corgi.broker.service.host import AppendReceiver
 from corgi.broker.storage.disk_space import DiskSpace

@@ -27,9 +27,9 @@ from corgi.base.command import (
     peek_command,
 )
 from corgi.base.ids import DELAY, FIRST_USER_TOPIC, GroupId, NodeId, TopicId
-from corgi.broker.context import NodeContext
-from corgi.broker.election.failure_detector import FailureDetector
-from corgi.broker.replication.group import Group
+from corgi.broker.groups.context import NodeContext
+from corgi.broker.groups.group import Group
+from corgi.broker.peers.failure_detector import FailureDetector
 from corgi.state.mirrored import holds_batches
 
 MESSAGES_SHARE = 1 / 2  # this part of the last segment is closed to new messages

@@ -28,14 +28,14 @@ from corgi.base.errors import CorgiError
 from corgi.base.ids import Ballot, GroupId, NodeId, Offset, Slot, TopicId
 from corgi.base.limits import KIB, MIB, VALUE_BYTES_MAX
 from corgi.base.ports import LogRecord, RecordKind
-from corgi.broker.context import NodeContext
-from corgi.broker.election.failure_detector import FailureDetector
-from corgi.broker.recovery.catch_up import CatchUp
-from corgi.broker.recovery.known_sets import KnownSets
-from corgi.broker.replication.group import Group
+from corgi.broker.groups.context import NodeContext
+from corgi.broker.groups.group import Group
+from corgi.broker.groups.known_sets import KnownSets
+from corgi.broker.groups.values import Done, Faulty, Values
+from corgi.broker.peers.failure_detector import FailureDetector
+from corgi.broker.storage.catch_up import CatchUp
 from corgi.broker.storage.last_votes import matches_index
 from corgi.broker.storage.snapshots import Snapshotter
-from corgi.broker.storage.values import Done, Faulty, Values
 from corgi.paxos.acceptor import Vote
 from corgi.paxos.messages import ReadSlot, ReadSlots, SlotRead, SlotsRead
 

@@ -9,12 +9,13 @@ waiting for peers.
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from corgi.base.command import Buffer
 from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId, Position
 from corgi.base.ports import FaultyRecord, Hole, LogRecord, RecordKind
-from corgi.broker.context import NodeContext
-from corgi.broker.recovery.identity import Identity
+from corgi.broker.groups.context import NodeContext
 from corgi.broker.storage.repair import Repairs
 from corgi.log.record import LogIdentity
 from corgi.log.scrub import Scrub, Wanted, scrub_segment
@@ -26,10 +27,10 @@ PAUSE_S = 0.25
 class Scrubber:
     """``segment`` is the one being read, or 0 between passes. ``passed_at`` is when the last pass ended."""
 
-    def __init__(self, ctx: NodeContext, repairs: Repairs, identity: Identity) -> None:
+    def __init__(self, ctx: NodeContext, repairs: Repairs, reaffirm_identity: Callable[[], None]) -> None:
         self._ctx = ctx
         self._repairs = repairs
-        self._identity = identity
+        self._reaffirm_identity = reaffirm_identity
         self._rate = ctx.options.scrub_bytes_s
         self._scrub: Scrub | None = None
         self._reading = False
@@ -112,7 +113,7 @@ class Scrubber:
         self._ctx.count("scrub_holes")
         where = f"segment {hole.segment:016x} at {hole.start}: {hole.what}"
         self._ctx.note("scrub-hole", GroupId(0), where)
-        self._identity.reaffirm()
+        self._reaffirm_identity()
 
     def _faulty(self, record: FaultyRecord) -> None:
         """Repair a damaged record: from a peer if it is the copy in use, otherwise from this node's memory."""

@@ -17,11 +17,11 @@ from corgi.base.errors import CorgiError
 from corgi.base.ids import Ballot, GroupId, Position, Slot
 from corgi.base.limits import MIB
 from corgi.base.ports import LogRecord, RecordKind
-from corgi.broker.context import NodeContext
+from corgi.broker.groups.context import NodeContext
+from corgi.broker.groups.values import Values
 from corgi.broker.storage.disk_space import DiskSpace
 from corgi.broker.storage.repair import Repairs
 from corgi.broker.storage.snapshots import Snapshotter
-from corgi.broker.storage.values import Values
 
 IN_FLIGHT_BYTES = 4 * MIB
 IN_FLIGHT_VALUES = 512  # each takes about 1 KiB of objects, however small it is

@@ -26,12 +26,11 @@ from corgi.base.errors import CorgiError, check
 from corgi.base.ids import Ballot, GroupId, Position, Slot
 from corgi.base.limits import GROUPS_MAX, KIB, MIB
 from corgi.base.ports import LogRecord, RecordKind, SnapshotName, Snapshots
-from corgi.broker.context import NodeContext
-from corgi.broker.replication.apply_queue import ApplyQueue
-from corgi.broker.replication.group import Group
+from corgi.broker.groups.context import NodeContext
+from corgi.broker.groups.group import Group
+from corgi.broker.groups.values import Values
 from corgi.broker.storage.disk_space import DiskSpace
 from corgi.broker.storage.restart_work import RestartWork
-from corgi.broker.storage.values import Values
 from corgi.log.slots import Run
 from corgi.log.snapshot import (
     HOLDING,
@@ -85,7 +84,7 @@ class Snapshotter:
         ctx: NodeContext,
         disk_space: DiskSpace,
         values: Values,
-        apply_queue: ApplyQueue,
+        forget_applies: Callable[[GroupId], None],
         add_groups: Callable[[int], None],
         port: Snapshots | None,
         work: RestartWork,
@@ -93,7 +92,7 @@ class Snapshotter:
         self._ctx = ctx
         self._disk_space = disk_space
         self._values = values
-        self._apply_queue = apply_queue
+        self._forget_applies = forget_applies
         self._add_groups = add_groups
         self._port = port
         groups = ctx.options.all_groups
@@ -197,7 +196,7 @@ class Snapshotter:
         self.sizes[group.id] = 0
         self._moved[group.id] = self._moved_now[group.id] = False
         self.on_reset(group)
-        self._apply_queue.forget(group.id)
+        self._forget_applies(group.id)
         values = self._values
         values.covered[group.id] = Slot(0)
         values.cut(group.id, Slot(0))

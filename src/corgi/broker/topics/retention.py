@@ -2,7 +2,7 @@
 
 The leader proposes the new start, and every replica trims in the same way when it applies the command. Each node frees
 unreferenced data later, on its own. A batch's age is that of its newest record, measured by the time the nodes' clocks
-agree on (``broker.election.timekeeper``). A batch with a future timestamp is aged by when the log stored it. The newest
+agree on (``broker.time.timekeeper``). A batch with a future timestamp is aged by when the log stored it. The newest
 batch of a partition is exempt from the size limit, but not from the age limit.
 
 Only a later value dates the slots after the timeline's last mark. An idle group has none, so its leader proposes one

@@ -19,7 +19,7 @@ from corgi.kafka.errors import Code, group_code_of
 
 if TYPE_CHECKING:
     from corgi.broker.consumers.terms import CoordinatedGroup
-    from corgi.broker.node import Node
+    from corgi.broker.node.node import Node
 
 CONFIRM_S = 10.0
 _FLEXIBLE = 3

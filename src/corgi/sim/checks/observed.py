@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Protocol
 
 from corgi.base.ids import GroupId, NodeId
-from corgi.broker.node import Node
+from corgi.broker.node.node import Node
 from corgi.sim.checks.disk_memory import DiskMemory
 from corgi.sim.checks.log_starts import LogStarts
 

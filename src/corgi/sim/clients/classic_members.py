@@ -16,7 +16,7 @@ from corgi.base.ids import Offset, TopicId
 from corgi.broker.consumers.classic.commits import Committer, Entry, Found
 from corgi.broker.consumers.classic.member import Fault, Join, Joined, Sync, Synced
 from corgi.broker.consumers.protocol import TYPE, encode_assignment, encode_subscription, partitions_assigned
-from corgi.broker.node import Node
+from corgi.broker.node.node import Node
 from corgi.history.model import FAILED, NEVER, OK, OPEN, UNKNOWN, Call, Checkpoint, Handling, Partition
 from corgi.sim.clients.client import RECONNECT_S, Client, values_of
 from corgi.sim.clients.context import RunContext, Topic

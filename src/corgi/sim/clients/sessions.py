@@ -11,7 +11,7 @@ from corgi.base.command import Buffer
 from corgi.base.errors import CorgiError
 from corgi.base.ids import NodeId
 from corgi.base.ports import Message
-from corgi.broker.node import Node
+from corgi.broker.node.node import Node
 from corgi.sim.process import Process
 from corgi.sim.world import World
 from corgi.wire.messages import WireMessage

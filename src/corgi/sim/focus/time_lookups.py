@@ -7,7 +7,7 @@ from functools import partial
 
 from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId
-from corgi.broker.node import Node
+from corgi.broker.node.node import Node
 from corgi.broker.topics.time_lookups import NEWEST, Found
 from corgi.sim.clients.client import Client
 from corgi.sim.clients.sessions import SimSession

@@ -7,7 +7,7 @@ from dataclasses import replace
 
 from corgi.base.ids import NodeId
 from corgi.broker.backup.coordinator import CutCoordinator
-from corgi.broker.storage.values import Values
+from corgi.broker.groups.values import Values
 from corgi.paxos.messages import CutReply, CutRequest, CutStep
 from corgi.sim.mutants.mutant import PLAIN, Mutant
 

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 
-from corgi.broker.election.timekeeper import Timekeeper
+from corgi.broker.time.timekeeper import Timekeeper
 from corgi.sim.mutants.mutant import PLAIN, Mutant
 
 

@@ -8,9 +8,9 @@ from typing import Any
 
 from corgi.base.command import VALUE_HEADER_BYTES, Buffer
 from corgi.base.ids import Ballot, GroupId, NodeId, Slot, ballot_node
-from corgi.broker.replication.forwarded import ForwardedCommands
-from corgi.broker.replication.paxos_host import PaxosHost
-from corgi.broker.replication.peer_dispatch import PeerDispatch
+from corgi.broker.groups.forwarded import ForwardedCommands
+from corgi.broker.node.paxos_host import PaxosHost
+from corgi.broker.node.peer_dispatch import PeerDispatch
 from corgi.paxos.acceptor import Acceptor
 from corgi.paxos.leader import Candidate, _Chunks
 from corgi.paxos.learner import Learner

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from corgi.broker.election import failure_detector, stalls
+from corgi.broker.peers import failure_detector, stalls
 from corgi.sim.mutants.mutant import Mutant
 from corgi.sim.run import Options
 

@@ -11,11 +11,11 @@ import msgspec
 from corgi.base.command import Buffer
 from corgi.base.ids import Ballot, NodeId, Slot
 from corgi.base.ports import FaultyRecord, Hole, LogRecord, SnapshotName
-from corgi.broker.node import Node
+from corgi.broker.groups.values import Faulty
+from corgi.broker.node.node import Node
 from corgi.broker.recovery.identity import Identity
 from corgi.broker.recovery.unsynced_votes import MemoryDoubt
 from corgi.broker.storage.repair import Repairs
-from corgi.broker.storage.values import Faulty
 from corgi.broker.topics import compaction as broker_compaction
 from corgi.log.recovery import Scan
 from corgi.log.writer import LogEnd

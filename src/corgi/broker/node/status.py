@@ -5,16 +5,16 @@ from __future__ import annotations
 from typing import Protocol
 
 from corgi.base.ids import NodeId
-from corgi.broker.election.failure_detector import FailureDetector
+from corgi.broker.groups.group import Group
+from corgi.broker.groups.values import Values
 from corgi.broker.membership.feature_levels import FeatureLevels
+from corgi.broker.node.services import Services
 from corgi.broker.options import NodeOptions
+from corgi.broker.peers.failure_detector import FailureDetector
 from corgi.broker.recovery.identity import Identity
-from corgi.broker.replication.group import Group
-from corgi.broker.services import Services
 from corgi.broker.storage.disk_space import DiskSpace
 from corgi.broker.storage.repair import Repairs
 from corgi.broker.storage.snapshots import Snapshotter
-from corgi.broker.storage.values import Values
 from corgi.state.catalog import Catalog
 from corgi.wire.messages import GroupStatus, StatusReply
 

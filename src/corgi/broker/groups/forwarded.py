@@ -12,7 +12,7 @@ from collections.abc import Callable
 from corgi.base.command import Buffer, peek_command
 from corgi.base.ids import Ballot, Origin
 from corgi.base.limits import PENDING_BYTES_MAX
-from corgi.broker.replication.command_queue import CommandQueue
+from corgi.broker.groups.command_queue import CommandQueue
 
 COMMANDS_MAX = 100_000
 

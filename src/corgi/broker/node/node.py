@@ -37,50 +37,50 @@ from corgi.base.ports import (
 )  # fmt: skip
 from corgi.broker.backup.exports import Exports
 from corgi.broker.backup.service import Backups
-from corgi.broker.context import META_GROUP, NodeContext
-from corgi.broker.election.failure_detector import FailureDetector
 from corgi.broker.election.gossip import GossipDriver
 from corgi.broker.election.heartbeats import Heartbeats
 from corgi.broker.election.leadership import STOP_PATIENCE_S, Leadership
 from corgi.broker.election.log_time import LogTimeCorrector
-from corgi.broker.election.timekeeper import Timekeeper
+from corgi.broker.groups.context import META_GROUP, NodeContext
+from corgi.broker.groups.group import Group
+from corgi.broker.groups.known_sets import KnownSets
+from corgi.broker.groups.local_groups import LocalGroups
+from corgi.broker.groups.proposals import Proposals
+from corgi.broker.groups.values import Values
 from corgi.broker.membership.announcements import Announcements
 from corgi.broker.membership.feature_levels import FeatureLevels
-from corgi.broker.membership.local_groups import LocalGroups
 from corgi.broker.membership.meta_sync import OF_NODES, MetaSync
 from corgi.broker.membership.migration import Migration
 from corgi.broker.membership.replica_sets import ReplicaSets
 from corgi.broker.membership.roster import Roster
+from corgi.broker.node.maintenance import Maintenance
+from corgi.broker.node.overdue import OverdueDeadlines
+from corgi.broker.node.paxos_host import PaxosHost
+from corgi.broker.node.peer_dispatch import PeerDispatch
+from corgi.broker.node.requests import Requests
+from corgi.broker.node.services import Services
+from corgi.broker.node.status import status_reply
 from corgi.broker.options import NodeOptions
-from corgi.broker.overdue import OverdueDeadlines
+from corgi.broker.peers.failure_detector import FailureDetector
 from corgi.broker.recovery.backfill import Backfill
-from corgi.broker.recovery.catch_up import CatchUp
 from corgi.broker.recovery.identity import Identity
-from corgi.broker.recovery.known_sets import KnownSets
 from corgi.broker.recovery.peer_disks import PeerDisks
 from corgi.broker.recovery.replay import Replay
 from corgi.broker.recovery.snapshot_install import SnapshotInstaller
 from corgi.broker.recovery.witness import Witness
 from corgi.broker.replication.applier import Applier
 from corgi.broker.replication.apply_queue import ApplyQueue
-from corgi.broker.replication.group import Group
 from corgi.broker.replication.outgoing import Outgoing
-from corgi.broker.replication.paxos_host import PaxosHost
-from corgi.broker.replication.peer_dispatch import PeerDispatch
-from corgi.broker.replication.proposals import Proposals
 from corgi.broker.replication.submitter import Submitter
-from corgi.broker.requests import Requests
 from corgi.broker.service.steps import Steps
-from corgi.broker.services import Services
-from corgi.broker.status import status_reply
+from corgi.broker.storage.catch_up import CatchUp
 from corgi.broker.storage.disk_space import DiskSpace
-from corgi.broker.storage.maintenance import Maintenance
 from corgi.broker.storage.repair import Repairs
 from corgi.broker.storage.restart_work import RestartWork
 from corgi.broker.storage.scrub import Scrubber
 from corgi.broker.storage.segment_rewriting import SegmentRewriter
 from corgi.broker.storage.snapshots import Snapshotter
-from corgi.broker.storage.values import Values
+from corgi.broker.time.timekeeper import Timekeeper
 from corgi.paxos.messages import PEER_VERSION, Accept, Accepted, Gossip, PeerMessage
 from corgi.paxos.quorum import NOBODY, Members
 from corgi.paxos.replica import Replica
@@ -149,7 +149,7 @@ class Node(NodeContext):
 
     def _build_storage(self, port: Snapshots | None) -> None:
         self.snapshots = Snapshotter(
-            self, self.disk_space, self.values, self.apply_queue, self.add_groups, port, self._restart_work
+            self, self.disk_space, self.values, self.apply_queue.forget, self.add_groups, port, self._restart_work
         )
         self.known_sets = KnownSets(self)
         self.catch_up = CatchUp(self.values, self.network, self.options.chunk_bytes)
@@ -160,7 +160,13 @@ class Node(NodeContext):
 
     def _build_recovery(self) -> None:
         self.peer_disks = PeerDisks(self)
-        self.local_groups = LocalGroups(self, self.snapshots, self.known_sets, self.peer_disks, self.heartbeat_soon)
+        self.local_groups = LocalGroups(
+            self,
+            self.known_sets,
+            self.peer_disks.forget_length,
+            self.heartbeat_soon,
+            has_snapshots=self.snapshots.possible,
+        )
         self.replay = Replay(self, self.applier)
         self.identity = Identity(
             self,
@@ -175,7 +181,7 @@ class Node(NodeContext):
         )
         self.witness = Witness(self, self.local_groups, self.identity)
         self.backfill = Backfill(self, self.disk_space, self.values, self.snapshots, self.repairs, self.local_groups)
-        self.scrubber = Scrubber(self, self.repairs, self.identity)
+        self.scrubber = Scrubber(self, self.repairs, self.identity.reaffirm)
 
     def _build_membership(self, port: Snapshots | None) -> None:
         detector, local_groups, identity = self.detector, self.local_groups, self.identity
@@ -221,7 +227,7 @@ class Node(NodeContext):
             self.replay,
             identity,
             self.backfill,
-            self.meta_sync,
+            self.meta_sync.applied,
             self.catch_up,
             port,
         )

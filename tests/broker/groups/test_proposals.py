@@ -12,7 +12,7 @@ from corgi.base.command import COMMAND_HEADER_BYTES, CommandKind, encode_data, e
 from corgi.base.ids import DELAY, Ballot, GroupId, NodeId, Offset, TopicId, ballot_node, make_ballot, make_origin
 from corgi.base.limits import FORWARD_RETRY_S, SLOW_BYTES_S, VALUE_BYTES_MAX
 from corgi.base.records import encode_batch, encode_claim
-from corgi.broker.replication.proposals import Pending, Proposals
+from corgi.broker.groups.proposals import Pending, Proposals
 from corgi.broker.storage.disk_space import is_message
 from corgi.state.commands import guard_producer_at
 from corgi.state.outcomes import AppendResult, Outcome

@@ -9,7 +9,7 @@ from corgi.base.command import encode_value
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Ballot, GroupId, LeaderEpoch, Position, Slot, TopicId
 from corgi.base.ports import FaultyRecord, LogRecord, RecordKind
-from corgi.broker.storage.values import Faulty, Values
+from corgi.broker.groups.values import Faulty, Values
 from corgi.log.slots import Run
 from corgi.state.index import Dropped, PartitionLog
 

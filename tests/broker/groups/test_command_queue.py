@@ -5,8 +5,8 @@ from __future__ import annotations
 from corgi.base.command import Buffer, CommandKind, encode_command, encode_data, peek_command
 from corgi.base.ids import Ballot, NodeId, Origin, TopicId, make_origin
 from corgi.base.limits import PENDING_BYTES_MAX
-from corgi.broker.replication.command_queue import CommandQueue
-from corgi.broker.replication.forwarded import ForwardedCommands
+from corgi.broker.groups.command_queue import CommandQueue
+from corgi.broker.groups.forwarded import ForwardedCommands
 
 ORIGIN = make_origin(NodeId(1), 1)
 LARGE_BYTES = 1000

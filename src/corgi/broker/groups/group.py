@@ -6,10 +6,10 @@ from corgi.base import levels
 from corgi.base.ids import GroupId, LeaderEpoch, NodeId, Slot
 from corgi.base.levels import Level
 from corgi.base.replica_sets import ReplicaSet
-from corgi.broker.replication.forwarded import ForwardedCommands
-from corgi.broker.replication.proposals import Proposals
-from corgi.broker.replication.remote_outcomes import RemoteOutcomes
-from corgi.broker.storage.values import Values
+from corgi.broker.groups.forwarded import ForwardedCommands
+from corgi.broker.groups.proposals import Proposals
+from corgi.broker.groups.remote_outcomes import RemoteOutcomes
+from corgi.broker.groups.values import Values
 from corgi.log.slots import SlotTable
 from corgi.paxos.messages import Announcement
 from corgi.paxos.quorum import NOBODY, Members

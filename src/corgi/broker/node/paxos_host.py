@@ -12,14 +12,14 @@ from corgi.base.limits import UNWRITTEN_BYTES_MAX
 from corgi.base.ports import (
     LogRecord,
 )
-from corgi.broker.context import NodeContext
-from corgi.broker.election.failure_detector import FailureDetector
 from corgi.broker.election.leadership import Leadership
+from corgi.broker.groups.context import NodeContext
+from corgi.broker.groups.values import Values
+from corgi.broker.peers.failure_detector import FailureDetector
 from corgi.broker.recovery.identity import Identity
 from corgi.broker.recovery.replay import Replay
 from corgi.broker.replication.apply_queue import ApplyQueue
 from corgi.broker.storage.disk_space import DiskSpace
-from corgi.broker.storage.values import Values
 from corgi.paxos.messages import PeerMessage
 
 

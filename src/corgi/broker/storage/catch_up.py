@@ -12,7 +12,7 @@ from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId, NodeId, Slot
 from corgi.base.limits import MIB
 from corgi.base.ports import Network
-from corgi.broker.storage.values import Values
+from corgi.broker.groups.values import Values
 from corgi.paxos.messages import Learn, Learned
 
 READS_MAX = 64  # requests with outstanding disk reads

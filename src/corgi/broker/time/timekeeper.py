@@ -17,8 +17,8 @@ from __future__ import annotations
 
 from corgi.base.ids import GroupId
 from corgi.base.limits import CLOCK_HOLD_S, CLOCK_SKEW_MS_MAX, CLOCK_STEP_MS
-from corgi.broker.context import NodeContext
-from corgi.broker.election.failure_detector import FailureDetector
+from corgi.broker.groups.context import NodeContext
+from corgi.broker.peers.failure_detector import FailureDetector
 
 _HOLD_MS = int(CLOCK_HOLD_S * 1000)
 

@@ -10,8 +10,8 @@ from collections.abc import Sequence
 
 from corgi.base.ids import GroupId, NodeId
 from corgi.base.stop_check import CATCHING_UP, LAG_SLOTS_MAX, UNREACHABLE, certificate_blockers, stop_blockers
-from corgi.broker.node import Node
-from corgi.broker.replication.group import Group
+from corgi.broker.groups.group import Group
+from corgi.broker.node.node import Node
 
 
 def unready_reasons(node: Node) -> list[str]:

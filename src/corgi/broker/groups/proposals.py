@@ -31,8 +31,8 @@ from corgi.base.command import (
 )
 from corgi.base.ids import Ballot, GroupId, NodeId, Origin, ballot_node
 from corgi.base.limits import FORWARD_RETRY_S, PENDING_BYTES_MAX, RETRANSMIT_MAX_S, SLOW_BYTES_S, VALUE_BYTES_MAX
-from corgi.broker.replication.batching import SharedCommand
-from corgi.broker.replication.command_queue import CommandQueue
+from corgi.broker.groups.batching import SharedCommand
+from corgi.broker.groups.command_queue import CommandQueue
 from corgi.state.outcomes import AppendResult, Outcome
 
 DEPOSED = "another leader has taken over"

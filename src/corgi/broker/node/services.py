@@ -23,9 +23,8 @@ from corgi.broker.delays.release import Release
 from corgi.broker.delays.requests import TIMER, TIMERS, DelayRequests
 from corgi.broker.delays.schedule_requests import SCHEDULES, ScheduleRequests
 from corgi.broker.delays.scheduler import Scheduler
-from corgi.broker.election.failure_detector import FailureDetector
 from corgi.broker.election.liveness import LivenessChecks
-from corgi.broker.election.timekeeper import Timekeeper
+from corgi.broker.groups.values import Values
 from corgi.broker.key_index.lookups import KeyLookups
 from corgi.broker.key_index.service import KeyIndexes
 from corgi.broker.membership.feature_levels import FeatureLevels
@@ -39,6 +38,7 @@ from corgi.broker.messages.producer_expiry import ProducerExpiry
 from corgi.broker.messages.producer_requests import ProducerRequests
 from corgi.broker.messages.subscriptions import Subscriptions
 from corgi.broker.node_requests import NodeRequests
+from corgi.broker.peers.failure_detector import FailureDetector
 from corgi.broker.queues.inspection import Inspection
 from corgi.broker.queues.led_partitions import LedPartitions
 from corgi.broker.queues.lookup import Lookup
@@ -66,7 +66,7 @@ from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.service import Service
 from corgi.broker.spool.spools import Spools
 from corgi.broker.storage.disk_space import DiskSpace
-from corgi.broker.storage.values import Values
+from corgi.broker.time.timekeeper import Timekeeper
 from corgi.broker.topics.administration import OPENED, Administration
 from corgi.broker.topics.compaction import Compaction
 from corgi.broker.topics.deletions import Deletions

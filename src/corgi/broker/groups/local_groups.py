@@ -5,11 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from corgi.base.ids import Ballot, GroupId, NodeId
-from corgi.broker.context import NodeContext
-from corgi.broker.recovery.known_sets import KnownSets
-from corgi.broker.recovery.peer_disks import PeerDisks
-from corgi.broker.replication.group import Group
-from corgi.broker.storage.snapshots import Snapshotter
+from corgi.broker.groups.context import NodeContext
+from corgi.broker.groups.group import Group
+from corgi.broker.groups.known_sets import KnownSets
 
 
 class LocalGroups:
@@ -22,15 +20,16 @@ class LocalGroups:
     def __init__(
         self,
         ctx: NodeContext,
-        snapshots: Snapshotter,
         known_sets: KnownSets,
-        peer_disks: PeerDisks,
+        new_neighbour: Callable[[NodeId], None],
         heartbeat_soon: Callable[[], None],
+        *,
+        has_snapshots: bool,
     ) -> None:
         self._ctx = ctx
-        self._snapshots = snapshots
+        self._has_snapshots = has_snapshots
         self._known_sets = known_sets
-        self._peer_disks = peer_disks
+        self._new_neighbour = new_neighbour
         self._heartbeat_soon = heartbeat_soon
         self.here = list(ctx.groups)
         self.absent: set[GroupId] = set()
@@ -49,7 +48,7 @@ class LocalGroups:
         """Decide whether a group is hosted here. If the disk has nothing of it, only its founders host it."""
         replica = group.replica
         unknown = not replica.prefix and not replica.acceptor.votes
-        elsewhere = unknown and bool(group.founders) and not replica.votes and self._snapshots.possible
+        elsewhere = unknown and bool(group.founders) and not replica.votes and self._has_snapshots
         self.set_absent(group, absent=group.absent or elsewhere)
 
     def set_absent(self, group: Group, *, absent: bool) -> None:
@@ -64,7 +63,7 @@ class LocalGroups:
     def update_neighbours(self) -> None:
         before, self.neighbours = self.neighbours, self._neighbours()
         for peer in self.neighbours - before:
-            self._peer_disks.forget_length(peer)
+            self._new_neighbour(peer)
 
     def _neighbours(self) -> frozenset[NodeId]:
         ctx, found = self._ctx, set[NodeId]()

@@ -13,8 +13,8 @@ from corgi.base.command import CommandKind, encode_append
 from corgi.base.ids import GroupId, NodeId, TopicId
 from corgi.base.limits import CLOCK_HOLD_S, CLOCK_SKEW_MS_MAX, CLOCK_STEP_MS
 from corgi.base.records import encode_batch
-from corgi.broker.election.timekeeper import SteadyClock
-from corgi.broker.node import Node
+from corgi.broker.node.node import Node
+from corgi.broker.time.timekeeper import SteadyClock
 from corgi.state.commands import encode_feature_level, encode_partition_open
 from corgi.state.outcomes import Outcome
 from corgi.wire.messages import InitProducer
@@ -291,5 +291,6 @@ def test_only_clock_checks_read_the_wall_clock() -> None:
         if re.search(r"clock\.wall_ms\(\)", path.read_text())
     ]
     assert reads == [
-        f"broker/election/{name}.py" for name in ("failure_detector", "gossip", "heartbeats", "timekeeper")
+        f"broker/{name}.py"
+        for name in ("election/gossip", "election/heartbeats", "peers/failure_detector", "time/timekeeper")
     ]

@@ -6,7 +6,7 @@ from typing import Any
 
 from corgi.base import errors
 from corgi.base.command import CommandKind
-from corgi.broker.replication.batching import BATCHES_MAX
+from corgi.broker.groups.batching import BATCHES_MAX
 from corgi.broker.service.bounds import GATHERED_BYTES_MAX
 from corgi.wire import messages as m
 from fake_connection import Connection

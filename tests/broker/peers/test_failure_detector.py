@@ -6,7 +6,7 @@ import pytest
 
 from corgi.base.ids import GroupId, NodeId, Slot, make_ballot
 from corgi.base.limits import HEARTBEAT_S
-from corgi.broker.election.failure_detector import DISK_PATIENCE, GAPS_FORGIVEN, PATIENCE_MAX, FailureDetector
+from corgi.broker.peers.failure_detector import DISK_PATIENCE, GAPS_FORGIVEN, PATIENCE_MAX, FailureDetector
 from corgi.paxos.messages import Heartbeat, Lead
 from memory_cluster import TestClock
 

@@ -21,7 +21,7 @@ from collections import deque
 from corgi.base.ids import Ballot, GroupId, NodeId, ballot_node
 from corgi.base.limits import CLOCK_SKEW_MS_MAX, HEARTBEAT_S, IDLE_PAUSE_S
 from corgi.base.ports import Clock
-from corgi.broker.election.stalls import Stalls
+from corgi.broker.peers.stalls import Stalls
 from corgi.paxos.messages import Gossip, Heartbeat, Lead
 from corgi.paxos.quorum import Members
 from corgi.paxos.replica import Replica

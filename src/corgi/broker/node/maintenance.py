@@ -10,12 +10,12 @@ from typing import Protocol
 
 from corgi.base.ids import Position
 from corgi.base.ports import LogRecord
-from corgi.broker.context import NodeContext
+from corgi.broker.groups.context import NodeContext
+from corgi.broker.groups.values import Values
 from corgi.broker.recovery.backfill import Backfill
 from corgi.broker.recovery.snapshot_install import SnapshotInstaller
 from corgi.broker.storage.segment_rewriting import SegmentRewriter
 from corgi.broker.storage.snapshots import Snapshotter
-from corgi.broker.storage.values import Values
 
 INTERVAL_S = 0.050
 COUNTED_PER_TURN = 4096  # batches whose slot references are counted in one iteration

@@ -17,8 +17,8 @@ from corgi.base.ports import (
     Random,
     Wal,
 )
+from corgi.broker.groups.group import Group
 from corgi.broker.options import NodeOptions
-from corgi.broker.replication.group import Group
 from corgi.state.catalog import Catalog
 
 EVENTS_MAX = 1000

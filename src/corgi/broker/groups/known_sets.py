@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from corgi.base.replica_sets import ReplicaSet
-from corgi.broker.context import NodeContext
+from corgi.broker.groups.context import NodeContext
 from corgi.paxos.quorum import NOBODY, Members
 
 

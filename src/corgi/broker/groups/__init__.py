@@ -1,0 +1,1 @@
+"""A Paxos group on this node, and which groups the node hosts."""

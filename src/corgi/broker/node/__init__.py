@@ -1,0 +1,1 @@
+"""The wiring of a node, and the routing of events, requests and peer messages to its parts."""

@@ -1,0 +1,1 @@
+"""Failure detection: what this node knows about the liveness of its peers."""

@@ -1,0 +1,1 @@
+"""The cluster's date, and the elapsed time of each Paxos group."""
