@@ -17,7 +17,7 @@ from corgi.base.limits import LEVEL_3_REMEMBERED_MS, REMEMBERED_MS
 Level = NewType("Level", int)
 
 FIRST = Level(1)  # release 0.1.0
-NEWEST = Level(4)  # release 0.4.0
+NEWEST = Level(5)  # release 0.5.0
 
 # Level 2, release 0.2.0
 LOG_TIME = Level(2)  # log time can be set back
@@ -60,8 +60,14 @@ MOVED_DEADLINES = Level(4)  # backoffs and locks survive when log time is set ba
 LONGER_HISTORY = Level(4)  # ended timers and deduplication claims outlast a step of the clocks
 MIRRORS = Level(4)  # mirrored topics, which store batches at the offsets that they have in another cluster
 
+# Level 5, release 0.5.0
+ELAPSED_TIME = Level(5)  # durations are measured in a Paxos group's elapsed time, and log time is the latest date
+VALUE_CHECKSUMS = Level(5)  # a snapshot keeps the checksum of each retained value
+FENCED_CLAIMS = Level(5)  # a Paxos group refuses the claims of a deposed coordinator
+PROMISED_COPIES = Level(5)  # a learner promises to keep its copy before it becomes a voter
+
 # The peer protocol version of the first release of each level.
-PEER_VERSIONS = {FIRST: 1, Level(2): 4, Level(3): 5, Level(4): 6}
+PEER_VERSIONS = {FIRST: 1, Level(2): 4, Level(3): 5, Level(4): 6, Level(5): 7}
 
 assert list(PEER_VERSIONS) == list(range(FIRST, NEWEST + 1))
 

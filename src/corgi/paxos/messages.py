@@ -560,5 +560,5 @@ PEER_TYPES: dict[int, type[PeerMessage]] = {
         DirectorySync,
     )
 }  # fmt: skip
-# Versions 2 to 4 added message types; 5 and 6 add feature levels 3 and 4. An unknown type closes the link.
-PEER_VERSION = 6
+# Versions 2 to 4 added message types; 5 to 7 add feature levels 3 to 5. An unknown type closes the link.
+PEER_VERSION = 7
