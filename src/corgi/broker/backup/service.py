@@ -23,6 +23,7 @@ from corgi.broker.replication.submitter import Submitter
 from corgi.broker.service.all_of import AllOf
 from corgi.broker.service.bounds import timeout_s
 from corgi.broker.service.fence import Unfenced
+from corgi.broker.service.peer_handlers import PeerHandlers
 from corgi.broker.service.service import Handler, Service, plain
 from corgi.paxos.messages import CutReply, CutRequest
 from corgi.wire.backup_messages import (
@@ -68,6 +69,12 @@ class Backups(Service):
         }
 
     # -- cuts ----------------------------------------------------------------------------------------------------------
+
+    def peer_handlers(self) -> PeerHandlers:
+        return {
+            CutRequest: lambda sender, m, _: self.received(sender, m),
+            CutReply: lambda sender, m, _: self.received(sender, m),
+        }
 
     def received(self, sender: NodeId, message: CutRequest | CutReply) -> None:
         """Handle a message from a coordinator or a leader."""

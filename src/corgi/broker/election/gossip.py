@@ -16,6 +16,7 @@ from corgi.broker.membership.roster import Roster
 from corgi.broker.peers.failure_detector import FailureDetector
 from corgi.broker.recovery.identity import Identity
 from corgi.broker.recovery.peer_disks import PeerDisks
+from corgi.broker.service.peer_handlers import PeerHandlers
 from corgi.broker.storage.disk_space import DiskSpace
 from corgi.gossip.membership import Membership
 from corgi.paxos.messages import Gossip
@@ -64,6 +65,9 @@ class GossipDriver:
         self._membership.reached(peer)
         if self._reported_full and peer in self._detector.distant:
             self._send_disk_state(peer)
+
+    def peer_handlers(self) -> PeerHandlers:
+        return {Gossip: lambda sender, m, _: self.received(sender, m)}
 
     def received(self, sender: NodeId, message: Gossip) -> None:
         ctx = self._ctx

@@ -28,6 +28,7 @@ from corgi.base.levels import Level
 from corgi.broker.groups.context import META_GROUP, NodeContext
 from corgi.broker.membership.roster import Roster
 from corgi.broker.replication.submitter import Submitter
+from corgi.broker.service.peer_handlers import PeerHandlers
 from corgi.paxos.messages import FeatureLevel
 from corgi.state.commands import encode_feature_level
 from corgi.state.nodes import encode_changes, incarnation_change
@@ -75,6 +76,9 @@ class FeatureLevels:
 
     def peer_lost(self, peer: NodeId) -> None:
         self._knows.pop(peer, None)
+
+    def peer_handlers(self) -> PeerHandlers:
+        return {FeatureLevel: lambda sender, m, _: self.on_feature_level(sender, m)}
 
     def on_feature_level(self, sender: NodeId, message: FeatureLevel) -> None:
         """Adopt the level that a peer has recorded."""

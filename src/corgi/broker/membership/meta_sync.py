@@ -22,6 +22,7 @@ from corgi.broker.groups.context import META_GROUP, NodeContext
 from corgi.broker.membership.roster import Roster
 from corgi.broker.peers.failure_detector import FailureDetector
 from corgi.broker.replication.applier import Applier
+from corgi.broker.service.peer_handlers import PeerHandlers
 from corgi.paxos.messages import AskMeta, MetaUpdate
 from corgi.state.catalog import Update
 from corgi.state.nodes import View
@@ -45,6 +46,7 @@ class MetaSync:
         self._written = ctx.meta.nodes.view
         self._writing: deque[Callable[[Position], None] | None] = deque()
         self._ask_at = 0.0
+        self.on_updated: Callable[[], None] = lambda: None  # called after each update from a peer
 
     def applied(self) -> None:
         """Update the catalog after group 0 has changed locally, and send the change to non-members if this node
@@ -67,6 +69,12 @@ class MetaSync:
             self._ask_at = ctx.clock.now() + ASK_AGAIN_S
             ctx.network.send(peer, AskMeta(ctx.meta.end))
 
+    def peer_handlers(self) -> PeerHandlers:
+        return {
+            AskMeta: lambda sender, m, _: self.on_ask(sender, m),
+            MetaUpdate: lambda sender, _, payload: self.on_update(sender, payload),
+        }
+
     def on_ask(self, sender: NodeId, message: AskMeta) -> None:
         if self._ctx.meta.end > message.end:
             self._send([sender], message.end)
@@ -83,6 +91,7 @@ class MetaSync:
             self._applier.meta_changed()
         else:
             self.on_peer_meta_end(sender, update.end)
+        self.on_updated()
 
     def _send(self, peers: list[NodeId], since: Offset) -> None:
         if self._ctx.meta.whole:

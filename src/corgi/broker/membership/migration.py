@@ -34,6 +34,7 @@ from corgi.broker.membership.meta_sync import MetaSync
 from corgi.broker.recovery.identity import Identity
 from corgi.broker.recovery.replay import Replay
 from corgi.broker.replication.applier import Applier
+from corgi.broker.service.peer_handlers import PeerHandlers
 from corgi.broker.storage.repair import Repairs
 from corgi.broker.storage.snapshots import Snapshotter
 from corgi.paxos.messages import Announce, Announcement, Learn
@@ -68,6 +69,9 @@ class Migration:
         self._meta_sync = meta_sync
         self._leader_changed = leader_changed
         self._check_at = 0.0
+
+    def peer_handlers(self) -> PeerHandlers:
+        return {Announce: lambda sender, m, _: self.on_announce(sender, m)}
 
     def on_announce(self, sender: NodeId, message: Announce) -> None:
         """Process a peer's announcements. Raises CorgiError "malformed-frame"."""

@@ -53,9 +53,11 @@ from corgi.broker.membership.meta_sync import OF_NODES, MetaSync
 from corgi.broker.membership.migration import Migration
 from corgi.broker.membership.replica_sets import ReplicaSets
 from corgi.broker.membership.roster import Roster
+from corgi.broker.node.forwarding import Forwarding
 from corgi.broker.node.maintenance import Maintenance
 from corgi.broker.node.overdue import OverdueDeadlines
 from corgi.broker.node.paxos_host import PaxosHost
+from corgi.broker.node.paxos_messages import PaxosMessages
 from corgi.broker.node.peer_dispatch import PeerDispatch
 from corgi.broker.node.requests import Requests
 from corgi.broker.node.services import Services
@@ -72,6 +74,7 @@ from corgi.broker.replication.applier import Applier
 from corgi.broker.replication.apply_queue import ApplyQueue
 from corgi.broker.replication.outgoing import Outgoing
 from corgi.broker.replication.submitter import Submitter
+from corgi.broker.service.peer_handlers import PeerReceiver
 from corgi.broker.service.steps import Steps
 from corgi.broker.storage.catch_up import CatchUp
 from corgi.broker.storage.disk_space import DiskSpace
@@ -118,6 +121,7 @@ class Node(NodeContext):
         self._build_groups(meta_state)
         self._build_backups()
         self._build_services()
+        self._build_dispatch()
 
     # -- wiring: each part is built after the parts that it calls. Lambdas are the few calls in the other direction. --
 
@@ -282,27 +286,23 @@ class Node(NodeContext):
         )
         self.heartbeat = self._heartbeats.received
         self._overdue = OverdueDeadlines(self, self.requests.owner_of)
-        self.dispatch = PeerDispatch(
-            self,
-            self.detector,
-            self.disk_space,
-            self.submitter,
-            self.peer_disks,
-            self.catch_up,
+
+    def _build_dispatch(self) -> None:
+        receivers: tuple[PeerReceiver, ...] = (
+            PaxosMessages(self, self.detector, self.disk_space, self.peer_disks),
+            Forwarding(self, self.detector, self.submitter, self.meta_sync),
             self.repairs,
-            self.local_groups,
             self.identity,
             self.witness,
+            self.installs,
             self.meta_sync,
             self.migration,
-            self.installs,
             self.levels,
             self.gossip,
             self.backups,
-            services.answers,
-            services.queries,
-            services.users.copy.received,
+            *self.services.peer_receivers,
         )
+        self.dispatch = PeerDispatch(self, self.local_groups, self.identity.unsynced_votes, receivers)
 
     def _new_group(self, number: GroupId, machine: Machine, founders: tuple[NodeId, ...]) -> Group:
         options = self.options

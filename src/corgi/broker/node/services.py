@@ -60,6 +60,7 @@ from corgi.broker.service.barriers import Barriers
 from corgi.broker.service.delivering import DeliveryService
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.new_producers import LOG_TIME, NewProducers
+from corgi.broker.service.peer_handlers import PeerReceiver
 from corgi.broker.service.producer_names import PRODUCER_NAME, ProducerNameLog
 from corgi.broker.service.queries import Queries
 from corgi.broker.service.router import PartitionRouter
@@ -206,6 +207,7 @@ class Services:
         self.scheduler = Scheduler(node, self.users)
         self.deduplication = Deduplication(node, self.router, self.queries)
         self.key_lookups = KeyLookups(node, self.router, self.key_indexes, self.delivering)
+        self.peer_receivers: tuple[PeerReceiver, ...] = (self.answers, self.queries, self.users.copy)
         self.registered: tuple[Service, ...] = (
             self.metadata,
             self.router,

@@ -42,6 +42,7 @@ from corgi.broker.recovery.replay import Replay
 from corgi.broker.recovery.unsynced_votes import MemoryDoubt
 from corgi.broker.replication.applier import Applier
 from corgi.broker.replication.submitter import Submitter
+from corgi.broker.service.peer_handlers import PeerHandlers
 from corgi.broker.storage.snapshots import Snapshotter
 from corgi.paxos.messages import Recall, Rejoin, Rejoined, Remembered
 from corgi.state.outcomes import Outcome
@@ -204,6 +205,12 @@ class Identity:
         )
         voted = tuple([group.replica.acceptor.highest_ballot for group in self._ctx.groups])
         return Recall(self._ctx.options.incarnation, marks, self._ctx.durable_to, voted)
+
+    def peer_handlers(self) -> PeerHandlers:
+        return {
+            Remembered: lambda sender, m, _: self.on_remembered(sender, m),
+            Rejoined: lambda sender, m, _: self.on_rejoined(sender, m),
+        }
 
     def on_remembered(self, sender: NodeId, message: Remembered) -> None:
         if len(message.promised) >= self._ctx.options.first_groups:

@@ -33,12 +33,13 @@ from corgi.broker.recovery.identity import Identity
 from corgi.broker.recovery.replay import Replay
 from corgi.broker.replication.applier import Applier
 from corgi.broker.replication.submitter import Submitter
+from corgi.broker.service.peer_handlers import PeerHandlers
 from corgi.broker.storage.catch_up import CatchUp
 from corgi.broker.storage.repair import Repairs
 from corgi.broker.storage.snapshots import Snapshotter
 from corgi.log.slots import Run
 from corgi.log.snapshot import HEADER_BYTES, HOLDING, SLOTS, SectionReader, decode_header, decode_run
-from corgi.paxos.messages import AskSnapshot, SnapshotOffer, SnapshotPart
+from corgi.paxos.messages import AskSnapshot, Learn, SnapshotOffer, SnapshotPart
 from corgi.state.machine import Machine
 from corgi.state.snapshot import Restorer
 
@@ -156,6 +157,7 @@ class SnapshotInstaller:
         self._identity = identity
         self._backfill = backfill
         self._meta_applied = meta_applied
+        self._catch_up = catch_up
         self._port = port
         self._fetch: _Fetch | None = None
         self._offers: dict[GroupId, tuple[NodeId, SnapshotOffer]] = {}  # the latest offer for each other group
@@ -165,7 +167,22 @@ class SnapshotInstaller:
         catch_up.nearer = self.offer_if_less
         snapshots.on_reset = self.forget
 
+    def peer_handlers(self) -> PeerHandlers:
+        groups = self._ctx.groups
+        return {
+            Learn: lambda sender, m, _: self._on_learn(sender, m, groups[m.group]),
+            SnapshotOffer: lambda sender, m, _: self.on_offer(sender, m, groups[m.group]),
+            AskSnapshot: lambda sender, m, _: self.on_ask(sender, m, groups[m.group]),
+            SnapshotPart: self.on_part,
+        }
+
     # -- serving ------------------------------------------------------------------------------------------------------
+
+    def _on_learn(self, sender: NodeId, message: Learn, group: Group) -> None:
+        if message.arrives:
+            self.offer_fresh(sender, group, message.first)
+        else:
+            self._catch_up.on_learn(sender, message, group.replica.prefix)
 
     def offer(self, peer: NodeId, group: GroupId, slot: Slot, *, lean: bool = False) -> bool:
         """Offer a snapshot to a peer that requested an unavailable slot. Return whether one was offered.

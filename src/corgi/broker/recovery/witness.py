@@ -11,6 +11,7 @@ from corgi.base.ids import Ballot, GroupId, NodeId, Slot
 from corgi.broker.groups.context import NodeContext
 from corgi.broker.groups.local_groups import LocalGroups
 from corgi.broker.recovery.identity import Identity, VotingStatus
+from corgi.broker.service.peer_handlers import PeerHandlers
 from corgi.paxos.leader import Tenure
 from corgi.paxos.messages import Recall, Rejoin, Rejoined, Remembered
 
@@ -24,6 +25,12 @@ class Witness:
         self._identity = identity
         # the nonce, and the highest ballot seen when it arrived
         self._wanted: dict[tuple[GroupId, NodeId], tuple[int, Ballot]] = {}
+
+    def peer_handlers(self) -> PeerHandlers:
+        return {
+            Recall: lambda sender, m, _: self.on_recall(sender, m),
+            Rejoin: lambda sender, m, _: self.on_rejoin(sender, m, self._ctx.incarnations.get(sender, b"")),
+        }
 
     def on_recall(self, sender: NodeId, message: Recall) -> None:
         """Answer a Recall. Only a node whose own disk is not old can judge which of the peer's two disks is newer."""

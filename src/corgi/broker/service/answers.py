@@ -22,6 +22,7 @@ from corgi.base.ids import GroupId, NodeId
 from corgi.base.limits import KIB, MIB
 from corgi.broker.service.bounds import TIMEOUT_S_MAX
 from corgi.broker.service.host import PaxosGroup, ServiceHost
+from corgi.broker.service.peer_handlers import PeerHandlers
 from corgi.broker.service.steps import STEP
 from corgi.paxos.messages import Answer, PeerMessage, Question
 from corgi.state.outcomes import Outcome
@@ -159,6 +160,9 @@ class Answers:
         done(OK if source.held else NOT_LEADER)
 
     # -- queries from peers --------------------------------------------------------------------------------------------
+
+    def peer_handlers(self) -> PeerHandlers:
+        return {Question: self.on_question}
 
     def on_question(self, sender: NodeId, message: Question, payload: memoryview) -> None:
         """Answer a peer that takes this node for the leader, or that has neither a leader nor its own copy to ask.

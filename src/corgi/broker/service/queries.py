@@ -36,6 +36,7 @@ from corgi.base.ports import ClientSession
 from corgi.broker.service.answers import UNSUPPORTED, Answers, QueryKind, Send
 from corgi.broker.service.barriers import memory_in_use
 from corgi.broker.service.host import PaxosGroup, ServiceHost, replicas_of
+from corgi.broker.service.peer_handlers import PeerHandlers
 from corgi.broker.service.service import Service
 from corgi.paxos.messages import Answer, Question
 
@@ -395,6 +396,9 @@ class Queries(Service):
 
     def next_deadline(self) -> float | None:
         return self._check_at if self._sent else None
+
+    def peer_handlers(self) -> PeerHandlers:
+        return {Answer: self.on_answer}
 
     def on_answer(self, sender: NodeId, message: Answer, payload: memoryview) -> None:
         """Process a part of an answer. Raises CorgiError "malformed-frame"."""

@@ -33,6 +33,7 @@ from corgi.broker.groups.group import Group
 from corgi.broker.groups.known_sets import KnownSets
 from corgi.broker.groups.values import Done, Faulty, Values
 from corgi.broker.peers.failure_detector import FailureDetector
+from corgi.broker.service.peer_handlers import PeerHandlers
 from corgi.broker.storage.catch_up import CatchUp
 from corgi.broker.storage.last_votes import matches_index
 from corgi.broker.storage.snapshots import Snapshotter
@@ -219,6 +220,15 @@ class Repairs:
                 self._reread(key)
                 self._again(key, want)
         self._pump(now)
+
+    def peer_handlers(self) -> PeerHandlers:
+        groups = self._ctx.groups
+        return {
+            ReadSlot: lambda sender, m, _: self.on_read_slot(sender, m),
+            ReadSlots: lambda sender, m, _: self.on_read_slots(sender, m, groups[m.group]),
+            SlotRead: self.on_slot_read,
+            SlotsRead: self.on_slots_read,
+        }
 
     def on_read_slot(self, sender: NodeId, message: ReadSlot) -> None:
         """Serve a peer's request for one value, or reply that it cannot be read here."""

@@ -20,6 +20,7 @@ from corgi.base.directory import EMPTY, Directory, Removal, RuleRecord, TokenRec
 from corgi.base.errors import CorgiError
 from corgi.base.ids import NodeId
 from corgi.broker.service.host import PaxosGroup, ServiceHost, replicas_of
+from corgi.broker.service.peer_handlers import PeerHandlers
 from corgi.paxos.messages import DirectorySync, PeerMessage
 
 K = TypeVar("K")
@@ -111,6 +112,9 @@ class DirectoryCopy:
         self._owed.pop(peer, None)
         if self.directory.version:  # only then is every peer certain to know the message
             self._send(peer, DirectorySync(self.directory.version, asks=True), b"")
+
+    def peer_handlers(self) -> PeerHandlers:
+        return {DirectorySync: self.received}
 
     def received(self, sender: NodeId, message: DirectorySync, payload: memoryview) -> None:
         """Handle a peer's message. Raises CorgiError "malformed-frame"."""

@@ -9,8 +9,8 @@ from typing import Any
 from corgi.base.command import VALUE_HEADER_BYTES, Buffer
 from corgi.base.ids import Ballot, GroupId, NodeId, Slot, ballot_node
 from corgi.broker.groups.forwarded import ForwardedCommands
+from corgi.broker.node.forwarding import Forwarding
 from corgi.broker.node.paxos_host import PaxosHost
-from corgi.broker.node.peer_dispatch import PeerDispatch
 from corgi.paxos.acceptor import Acceptor
 from corgi.paxos.leader import Candidate, _Chunks
 from corgi.paxos.learner import Learner
@@ -158,15 +158,15 @@ def deaf_to_higher_ballots() -> tuple[object, str, Callable[..., Any]]:
 
 
 def propose_any_forward() -> tuple[object, str, Callable[..., Any]]:
-    forward = PeerDispatch._forward
+    forward = Forwarding._forward
 
-    def greedy(self: PeerDispatch, sender: NodeId, message: Forward, payload: memoryview) -> None:
-        tenure = self._group(message.group).replica.tenure
+    def greedy(self: Forwarding, sender: NodeId, message: Forward, payload: memoryview) -> None:
+        tenure = self._ctx.groups[message.group].replica.tenure
         if tenure is not None:
             message = Forward(message.group, tenure.ballot, message.hops)
         forward(self, sender, message, payload)
 
-    return PeerDispatch, "_forward", greedy
+    return Forwarding, "_forward", greedy
 
 
 def read_another_group() -> tuple[object, str, Callable[..., Any]]:

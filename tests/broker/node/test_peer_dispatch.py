@@ -1,0 +1,32 @@
+"""Registration for peer messages, and the checks that come before every handler."""
+
+from __future__ import annotations
+
+import pytest
+
+from corgi.base.errors import CorgiError, InvariantError
+from corgi.base.ids import Ballot, GroupId, NodeId, Slot
+from corgi.broker.node.peer_dispatch import PeerDispatch
+from corgi.paxos import messages as m
+from memory_cluster import Cluster
+
+OTHER_CONNECTIONS = {m.Heartbeat, m.HeartbeatReply, m.PeerHello, m.Knock}
+
+
+def test_every_data_message_has_a_handler() -> None:
+    node = Cluster(groups=1).nodes[NodeId(1)]
+    assert set(node.dispatch._handlers) == set(m.PEER_TYPES.values()) - OTHER_CONNECTIONS
+
+
+def test_two_parts_cannot_register_for_one_type() -> None:
+    node = Cluster(groups=1).nodes[NodeId(1)]
+    with pytest.raises(InvariantError, match="only one part"):
+        PeerDispatch(node, node.local_groups, node.identity.unsynced_votes, (node.repairs, node.repairs))
+
+
+@pytest.mark.parametrize("group", [GroupId(-1), GroupId(99)])
+def test_message_for_unknown_group_is_malformed(group: GroupId) -> None:
+    node = Cluster(groups=1).nodes[NodeId(1)]
+    for message in m.Commit(group, Ballot(1), Slot(1)), m.ReadSlot(group, Slot(1)), m.Rejoin(group, 1):
+        with pytest.raises(CorgiError, match="does not exist"):
+            node.dispatch.received(NodeId(2), message, memoryview(b""))
