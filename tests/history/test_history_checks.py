@@ -4,6 +4,7 @@ from collections.abc import Callable
 
 import pytest
 
+from corgi.history import registers
 from corgi.history.checks import CHECKS, check_history
 from corgi.history.model import (
     AT_MOST_ONCE,
@@ -26,6 +27,7 @@ from corgi.history.model import (
     Send,
     Transaction,
 )
+from corgi.history.verdicts import check_and_count
 
 P = Partition("t", 0)
 OUT = Partition("out", 0)
@@ -466,3 +468,23 @@ def test_wrong_clock_excuses_early_delivery() -> None:
     see_too_early(history)
     history.faults.append(Fault("clock-jump", "node 2", 0.6, 0.8))
     assert check_history(history) == []
+
+
+def test_lagging_replica_is_stuck_but_loses_no_write() -> None:
+    history = good()
+    first = min(history.final[P], key=str)
+    history.final[P][first] = history.final[P][first][:1]
+    assert {violation.name for violation in check_history(history)} == {"stuck"}
+
+
+def test_undecided_search_is_a_violation(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(registers, "STEPS_MAX", 0)
+    history = History(calls=[Call("p", "r", "write", None, 1, OK, 1.0, 2.0)])
+    assert [violation.name for violation in check_history(history)] == ["linearizability"]
+
+
+def test_message_below_the_log_start_is_excused_and_not_judged() -> None:
+    history = History(sends=good().sends, final={P: {1: [(1, b"b"), (2, b"c")]}}, starts={P: 1})
+    assert check_and_count(history, ["lost-write"]) == []
+    assert history.tally.judged == {"lost-write": 1}
+    assert history.tally.excused == {"lost-write": {"below the log start": 1}}

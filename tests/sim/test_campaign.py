@@ -27,7 +27,10 @@ SMALL = ("--nodes", "1", "--short", "--no-groups", "--no-transactions", "--no-cl
 
 def outcome_of(task: Task, seed: int) -> SeedOutcome:
     """Return a stub outcome without running the seed."""
-    return SeedOutcome(seed, f"hash {seed}", 30.0, 1000, 3, {"takeovers": 2}, f"seed {seed}: ok")
+    judged, excused = {name: 2 for name in task.checks if name != "early"}, {"early": {"wrong clocks": 1}}
+    return SeedOutcome(
+        seed, f"hash {seed}", 30.0, 1000, 3, {"takeovers": 2}, f"seed {seed}: ok", judged=judged, excused=excused
+    )
 
 
 @pytest.fixture
@@ -80,6 +83,30 @@ def test_a_file_of_other_options_or_other_code_is_refused(
     journal.write_text("what is this\n")
     with pytest.raises(CorgiError, match="not a campaign journal"):
         seeds_of(journal, range(2))
+
+
+def test_summary_adds_up_cases_from_the_journal(
+    tmp_path: Path, runs: list[int], capsys: pytest.CaptureFixture[str]
+) -> None:
+    for seeds in ("2", "3"):
+        assert main(["sim", "--seed", "1", "--seeds", seeds, "--journal", str(tmp_path / "j"), "-o", "json"]) == 0
+    summary = json.loads(capsys.readouterr().out.splitlines()[-1])
+    assert summary["checks"]["agreement"] == {"judged": 6, "excused": 0, "exemptions": {}}
+    assert summary["checks"]["early"] == {"judged": 0, "excused": 3, "exemptions": {"wrong clocks": 3}}
+    assert summary["unjudged"] == []
+
+
+def test_campaign_fails_if_a_check_judged_nothing(runs: list[int], capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["sim", "--seed", "1", "--seeds", str(module.CAMPAIGN_SEEDS_MIN)]) == 1
+    words = capsys.readouterr()
+    assert words.err.endswith("judged no case: early\n")
+    assert ["early", "0", "500", "wrong", "clocks:", "500"] in [line.split() for line in words.out.splitlines()]
+
+
+@pytest.mark.parametrize("flags", ["--seeds 499", "--short", "--no-queues", "--focus users", "--faults kill"])
+def test_narrowed_run_may_leave_checks_idle(runs: list[int], flags: str) -> None:
+    seeds = [] if "--seeds" in flags else ["--seeds", str(module.CAMPAIGN_SEEDS_MIN)]
+    assert main(["sim", "--seed", "1", *seeds, *flags.split()]) == 0
 
 
 @pytest.mark.extended

@@ -5,7 +5,7 @@ from __future__ import annotations
 import secrets
 import sys
 import time
-from collections import Counter
+from collections import Counter, defaultdict
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -56,8 +56,12 @@ def sim(
 
     A seed determines the nodes, links, disks, clocks, faults and clients of one
     run in virtual time, so every run can be reproduced. A failure prints its
-    seed, the violated invariant and the events that led to it. The exit code is
-    1 if any seed fails.
+    seed, the violated invariant and the events that led to it. The summary shows
+    how many cases each check judged, and how many an exemption excused.
+
+    The exit code is 1 if any seed fails. It is also 1 if a check judged nothing
+    in a full campaign: 500 seeds or more, with no option that shapes the runs
+    except --focus all.
 
     Examples:
 
@@ -76,7 +80,8 @@ def sim(
     "time_s"}], "trace_hash", "virtual_s", "operations", "faults"}, with a
     "report" if it failed and a "transcript" if it was traced; at the end
     {"seeds", "failed": [seed], "virtual_s", "seconds", "coverage":
-    {name: count}}
+    {name: count}, "checks": {name: {"judged", "excused", "exemptions":
+    {name: count}}}, "unjudged": [name]}
 
     Parameters
     ----------
@@ -89,7 +94,7 @@ def sim(
     journal
         Record outcomes in this file, skip the seeds already in it, and print only failures.
     focus
-        Run only this workload, for a few virtual seconds. An unknown name lists them all.
+        Run only this workload, for a few virtual seconds, or "all" in turn. An unknown name lists them.
     nodes
         The number of nodes. Default: chosen by the seed.
     faults
@@ -140,7 +145,7 @@ def sim(
     _check(count, first, jobs)
     if seed is None:
         say(f"the first seed is {first}")
-    reporter = Reporter(count, output, quiet=journal is not None, trace=trace)
+    reporter = Reporter(task, count, output, quiet=journal is not None)
     with Campaign(task, jobs=jobs, journal=journal) as campaign:
         if campaign.known:
             say(f"{len(campaign.known)} seeds are already recorded in {journal}")
@@ -181,7 +186,7 @@ def _task(faults: str, asked: dict[str, Any], mutant: str, *, trace: bool) -> Ta
 
     from corgi.sim.campaign import Task
     from corgi.sim.faults import KINDS
-    from corgi.sim.focus import FOCUSES
+    from corgi.sim.focus import ALL, FOCUSES
     from corgi.sim.mutants import MUTANTS
     from corgi.sim.run import Options
 
@@ -189,8 +194,9 @@ def _task(faults: str, asked: dict[str, Any], mutant: str, *, trace: bool) -> Ta
         raise CorgiError("invalid-argument", f"--nodes {asked['nodes']}: expected 1 to 9")
     if mutant and mutant not in MUTANTS:
         raise CorgiError("invalid-argument", f"unknown mutant {mutant!r}", hint="use one of " + ", ".join(MUTANTS))
-    if (focus := asked["focus"]) is not None and focus not in FOCUSES:
-        raise CorgiError("invalid-argument", f"unknown focus {focus!r}", hint="use one of " + ", ".join(FOCUSES))
+    if (focus := asked["focus"]) is not None and focus not in (*FOCUSES, ALL):
+        hint = "use one of " + ", ".join((*FOCUSES, ALL))
+        raise CorgiError("invalid-argument", f"unknown focus {focus!r}", hint=hint)
     kinds = tuple(filter(None, (kind.strip() for kind in faults.split(","))))
     for kind in kinds:
         if kind not in KINDS:
@@ -203,11 +209,13 @@ def _task(faults: str, asked: dict[str, Any], mutant: str, *, trace: bool) -> Ta
 class Reporter:
     """Prints outcomes as they arrive, and a summary at the end."""
 
-    def __init__(self, count: int, output: str, *, quiet: bool, trace: bool) -> None:
+    def __init__(self, task: Task, count: int, output: str, *, quiet: bool) -> None:
+        self._task = task
         self._count = count
         self._output = output
         self._quiet = quiet
-        self._trace = trace
+        self._judged = Counter(dict.fromkeys(task.checks, 0))
+        self._excused: defaultdict[str, Counter[str]] = defaultdict(Counter)
         self._coverage: Counter[str] = Counter()
         self._failed: dict[int, str] = {}
         self._ran = self._fresh = 0
@@ -217,6 +225,9 @@ class Reporter:
     def add(self, outcome: SeedOutcome, *, known: bool) -> None:
         self._ran += 1
         self._coverage.update(outcome.coverage)
+        self._judged.update(outcome.judged)
+        for name, cases in outcome.excused.items():
+            self._excused[name].update(cases)
         self._virtual_s += outcome.virtual_s
         if not known:
             self._fresh += 1
@@ -231,6 +242,8 @@ class Reporter:
     def end(self) -> int:
         """Print the summary and return the exit code."""
         took = time.monotonic() - self._began
+        checks = self._checks()
+        unjudged = [name for name in self._task.required(self._ran) if not self._judged[name]]
         if self._output == "json":
             print_json(
                 {
@@ -239,17 +252,32 @@ class Reporter:
                     "virtual_s": round(self._virtual_s, 1),
                     "seconds": round(took, 1),
                     "coverage": dict(sorted(self._coverage.items())),
+                    "checks": checks,
+                    "unjudged": unjudged,
                 }
             )
         else:
             print_table(("event", ">times"), sorted(self._coverage.items()))
+            print_table(("check", ">judged", ">excused", "exemptions"), [_row(*one) for one in checks.items()])
             if len(self._failed) > 1:
                 print_table(("failed seed", "first broken rule"), sorted(self._failed.items())[:FAILURES_SHOWN])
             rate = f", {self._fresh_s / took * 60:.0f} a minute" if self._fresh_s else ""
             failed = ", ".join(map(str, sorted(self._failed)[:FAILURES_SHOWN])) or "none"
             more = f" and {len(self._failed) - FAILURES_SHOWN} more" if len(self._failed) > FAILURES_SHOWN else ""
             say(f"{self._ran} seeds, {self._virtual_s:.0f} virtual seconds{rate}, failed: {failed}{more}")
-        return Exit.FAILURE if self._failed else Exit.OK
+        if unjudged:
+            say(f"the campaign fails because these checks judged no case: {', '.join(unjudged)}")
+        return Exit.FAILURE if self._failed or unjudged else Exit.OK
+
+    def _checks(self) -> dict[str, dict[str, Any]]:
+        return {
+            name: {
+                "judged": self._judged[name],
+                "excused": self._excused[name].total(),
+                "exemptions": dict(sorted(self._excused[name].items())),
+            }
+            for name in sorted({*self._judged, *self._excused})
+        }
 
     def _show(self, outcome: SeedOutcome) -> None:
         if self._quiet and outcome.ok:
@@ -257,7 +285,7 @@ class Reporter:
         if self._output == "json":
             print_json(_document(outcome))
             return
-        if self._trace:
+        if self._task.trace:
             sys.stdout.write("\n".join(outcome.transcript) + "\n")
         print(outcome.report, flush=True)
 
@@ -265,6 +293,11 @@ class Reporter:
         rate = self._fresh / (time.monotonic() - self._began)
         left = (self._count - self._ran) / rate / 60 if rate else 0.0
         say(f"{self._ran} of {self._count} seeds, {len(self._failed)} failed, {rate:.2f} a second, {left:.0f} min left")
+
+
+def _row(name: str, counts: dict[str, Any]) -> tuple[str, int, int, str]:
+    exemptions = ", ".join(f"{exemption}: {cases}" for exemption, cases in counts["exemptions"].items())
+    return name, counts["judged"], counts["excused"], exemptions
 
 
 def _document(outcome: SeedOutcome) -> dict[str, Any]:

@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from corgi.history.consuming import exactly_once, handled_twice, key_order, unhandled
 from corgi.history.gaps import fault_gaps, partition_gaps
 from corgi.history.model import (
+    BELOW_START,
     FAILED,
     NEVER,
     OK,
@@ -25,7 +26,7 @@ from corgi.history.model import (
     Value,
     Violation,
 )
-from corgi.history.registers import verify_registers
+from corgi.history.registers import UNDECIDED, verify_registers
 from corgi.history.transactions import aborted_transaction_read, precommitted_read, torn_transaction
 
 Check = Callable[[History], Iterator[Violation]]
@@ -51,15 +52,23 @@ def lost_write(history: History) -> Iterator[Violation]:
         if send.status == OK and there is not None:
             for index, value in enumerate(send.values):
                 at = send.offset + index if send.offset >= 0 else 0  # without a reported offset it may be anywhere
-                if value not in there and (send.young or at >= start):
+                if value in there:
+                    continue
+                if send.young or at >= start:
                     yield Violation("lost-write", f"{send}: {value!r} was acknowledged and is gone", send.ended)
+                else:
+                    history.tally.excuse("lost-write", BELOW_START)
     for read in history.reads:
         there = stored.get(read.partition)
         if there is not None:
             for offset, value in read.records:
-                if value not in there and offset >= history.starts.get(read.partition, 0):
+                if value in there:
+                    continue
+                if offset >= history.starts.get(read.partition, 0):
                     text = f"{read.reader} saw {value!r} at {read.partition}@{offset}, and it is gone"
                     yield Violation("lost-write", text, read.time)
+                else:
+                    history.tally.excuse("lost-write", BELOW_START)
 
 
 def lost_key(history: History) -> Iterator[Violation]:
@@ -74,9 +83,13 @@ def lost_key(history: History) -> Iterator[Violation]:
             last = known.newest_of(history.final[partition][node])
             for key, (offset, value) in known.newest.items():
                 found = last.get(key)
-                if (found is not None and found[0] >= offset) or offset < history.starts.get(partition, 0):
+                if (found is not None and found[0] >= offset) or (found is None and value in known.tombstones):
                     continue
-                if found is None and (value in known.tombstones or key in known.perhaps_deleted):
+                if offset < history.starts.get(partition, 0):
+                    history.tally.excuse("lost-key", BELOW_START)
+                    continue
+                if found is None and key in known.perhaps_deleted:
+                    history.tally.excuse("lost-key", "tombstone in doubt")
                     continue
                 there = "nothing" if found is None else f"{found[1]!r} at {found[0]}"
                 text = f"{partition} of node {node}: the newest of {key!r} is {value!r} at {offset}, found {there}"
@@ -295,10 +308,15 @@ def _furthest(facts: list[tuple[float, int, Send | Bound]]) -> tuple[list[float]
 
 
 def linearizability(history: History) -> Iterator[Violation]:
-    """Each register has one order of its operations that respects real time and explains every response."""
+    """Each register has one order of its operations that respects real time and explains every response.
+
+    A search that gives up proves nothing, so it is reported too.
+    """
     for name, outcome in verify_registers(history.calls):
         if outcome.broken:
             yield Violation("linearizability", f"{name}: {outcome.broken}", outcome.time)
+        elif outcome.undecided:
+            yield Violation("linearizability", f"{name}: {UNDECIDED}", 0.0)
 
 
 def write_gap(history: History) -> Iterator[Violation]:
@@ -362,12 +380,11 @@ CHECKS: dict[str, Check] = {
 
 
 def _stored(history: History) -> dict[Partition, dict[Value, int]]:
-    """Map each value to its offset in each drained partition, using the first replica. ``stuck`` compares replicas."""
+    """Map each value that any replica serves to its first offset, for each drained partition."""
     out: dict[Partition, dict[Value, int]] = {}
-    for partition, replicas in sorted(history.final.items()):
-        records = replicas[_replicas(replicas)[0]] if replicas else []
+    for partition in sorted(history.final):
         stored: dict[Value, int] = {}
-        for offset, value in records:
+        for offset, value in history.drained(partition):
             stored.setdefault(value, offset)
         out[partition] = stored
     return out

@@ -99,9 +99,8 @@ def exactly_once(history: History) -> Iterator[Violation]:
             text = f"{result.group} {result.partition}@{result.offset}: results {first!r} and {result.values!r}"
             yield Violation("exactly-once", text, result.time)
     stored: Counter[Value] = Counter()
-    for replicas in history.final.values():
-        if replicas:
-            stored.update(value for _, value in replicas[min(replicas, key=str)])
+    for partition in history.final:
+        stored.update(value for _, value in history.drained(partition))
     for checkpoint in history.checkpoints:
         if checkpoint.semantics == EXACTLY_ONCE:
             yield from _once(history, checkpoint, made.get((checkpoint.group, checkpoint.partition), {}), stored)
@@ -124,8 +123,6 @@ def _once(
 
 def _passed(history: History, checkpoint: Checkpoint) -> Iterator[tuple[int, Value]]:
     """Yield the stored messages that the checkpoint passes, from the group's start offset."""
-    replicas = history.final.get(checkpoint.partition)
-    if replicas:
-        for offset, value in replicas[min(replicas, key=str)]:
-            if offset >= checkpoint.start and checkpoint.passes(offset):
-                yield offset, value
+    for offset, value in history.drained(checkpoint.partition):
+        if offset >= checkpoint.start and checkpoint.passes(offset):
+            yield offset, value

@@ -10,6 +10,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple, TypeAlias
 
+from corgi.history.tally import Tally
+
 OPEN: Final = "open"  # no outcome yet
 OK: Final = "ok"  # acknowledged
 FAILED: Final = "failed"  # definitely not stored, now or later
@@ -24,6 +26,7 @@ HANDLING_FAILED: Final = "failed"
 HANDLING_GIVEN_UP: Final = "given-up"
 
 NEVER = -1.0  # the time of an event that has not happened
+BELOW_START = "below the log start"  # an exemption
 
 Value: TypeAlias = bytes | str  # identifies a message
 Replica: TypeAlias = int | str
@@ -229,6 +232,7 @@ class History:
     - ``dense``: offsets have no holes. If false, only drained offsets count as skipped.
     - ``compacted``: partitions that keep only the newest record of each key, so their offsets have holes.
     - ``sparse``: partitions with holes for another reason, such as control batches.
+    - ``tally``: where the checks count the cases that they excuse.
     """
 
     sends: list[Send] = field(default_factory=list)
@@ -250,6 +254,7 @@ class History:
     compacted: set[Partition] = field(default_factory=set)
     sparse: set[Partition] = field(default_factory=set)
     limits: Limits = Limits()
+    tally: Tally = field(default_factory=Tally, compare=False, repr=False)
 
     def operations(self) -> int:
         asked = len(self.transactions) + len(self.bounds) + len(self.handlings) + len(self.calls)
@@ -258,3 +263,9 @@ class History:
     def partitions(self) -> list[Partition]:
         seen = {send.partition for send in self.sends} | {read.partition for read in self.reads}
         return sorted(seen | set(self.final))
+
+    def drained(self, partition: Partition) -> list[tuple[int, Value]]:
+        """Return the records that any replica serves at the end, in offset order. ``stuck`` compares the replicas."""
+        replicas = self.final.get(partition, {})
+        by_offset = {offset: value for node in sorted(replicas, key=str) for offset, value in replicas[node]}
+        return sorted(by_offset.items())

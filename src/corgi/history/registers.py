@@ -18,6 +18,7 @@ from corgi.history.model import FAILED, OK, REFUSED, Call, State
 
 CONFIGURATIONS_MAX = 200_000  # at one time for one register: about 100 MB
 STEPS_MAX = 1_000_000  # in total for one register: about 5 s
+UNDECIDED = "too many possible orders: too many operations were concurrent or had unknown outcomes"
 
 Doubt: TypeAlias = tuple[str, State, State]  # action, old, new of an operation whose outcome is unknown
 

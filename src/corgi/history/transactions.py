@@ -7,13 +7,13 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from corgi.history.model import FAILED, NEVER, OK, History, Partition, Transaction, Value, Violation
+from corgi.history.model import BELOW_START, FAILED, NEVER, OK, History, Partition, Transaction, Value, Violation
 
 
 def torn_transaction(history: History) -> Iterator[Violation]:
     """Each replica ends with all of a transaction or none of it, and with all of it if it was acknowledged.
 
-    Partitions that were not drained, or whose log start has moved, are not checked.
+    Partitions that were not drained are not checked. A message may be missing if its log start has moved.
     """
     stored = {
         (partition, replica): {value for _, value in records}
@@ -23,14 +23,13 @@ def torn_transaction(history: History) -> Iterator[Violation]:
     replicas = sorted({replica for _, replica in stored}, key=str)
     for transaction in history.transactions:
         for replica in replicas:
-            drained = [
-                (partition, value)
-                for partition, value in transaction.messages
-                if (partition, replica) in stored and not history.starts.get(partition)
-            ]
+            drained = [one for one in transaction.messages if (one[0], replica) in stored]
             there = [value for partition, value in drained if value in stored[partition, replica]]
+            trimmed = [p for p, value in drained if history.starts.get(p) and value not in stored[p, replica]]
             wanted = len(drained) if there or transaction.status == OK else 0
-            if len(there) != wanted:
+            if len(there) != wanted and len(there) + len(trimmed) == wanted:
+                history.tally.excuse("torn-transaction", BELOW_START)
+            elif len(there) != wanted:
                 text = f"{transaction}: replica {replica} has {len(there)} of its {len(drained)} messages"
                 yield Violation("torn-transaction", text, transaction.ended)
 

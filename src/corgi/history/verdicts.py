@@ -6,7 +6,7 @@ A check without any data is ``idle`` rather than clean. A check that gave up is 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import dataclass
 from itertools import islice
 from typing import Literal, TypeAlias
@@ -14,7 +14,7 @@ from typing import Literal, TypeAlias
 from corgi.base.errors import CorgiError
 from corgi.history.checks import CHECKS
 from corgi.history.model import AT_LEAST_ONCE, AT_MOST_ONCE, EXACTLY_ONCE, OK, History, Violation
-from corgi.history.registers import verify_registers
+from corgi.history.registers import UNDECIDED, verify_registers
 
 Status: TypeAlias = Literal["clean", "broken", "undecided", "idle", "skipped"]
 KEPT = 10  # violations kept for each check
@@ -45,6 +45,17 @@ def verify(history: History, skip: Collection[str] = (), kept: int = KEPT) -> li
     return [Verdict(name, "skipped", 0) if name in skip else _verdict(name, history, kept) for name in CHECKS]
 
 
+def check_and_count(history: History, names: Iterable[str] = CHECKS) -> list[Violation]:
+    """Return every violation of these checks, and add the cases that they judged to the history's tally."""
+    tally, found = history.tally, list[Violation]()
+    for name in names:
+        before = tally.excused_cases(name)
+        found += CHECKS[name](history)
+        excused = tally.excused_cases(name) - before
+        tally.judge(name, max(0, _SUBJECTS[name](history) - excused))
+    return found
+
+
 def _verdict(name: str, history: History, kept: int) -> Verdict:
     looked_at = _SUBJECTS[name](history)
     if name == "linearizability":
@@ -62,8 +73,7 @@ def _of_registers(history: History, looked_at: int, kept: int) -> Verdict:
         if outcome.broken:
             broken.append(Violation("linearizability", f"{name}: {outcome.broken}", outcome.time))
         elif outcome.undecided:
-            text = f"{name}: too many possible orders: too many operations were concurrent or had unknown outcomes"
-            undecided.append(Violation("linearizability", text, 0.0))
+            undecided.append(Violation("linearizability", f"{name}: {UNDECIDED}", 0.0))
     status: Status = "broken" if broken else "undecided" if undecided else "clean" if looked_at else "idle"
     found = broken or undecided
     return Verdict("linearizability", status, looked_at, len(found), tuple(found[:kept]))

@@ -26,6 +26,8 @@ import msgspec
 
 import corgi
 from corgi.base.errors import CorgiError
+from corgi.sim.checks.catalog import GENERAL
+from corgi.sim.focus import ALL, FOCUSES
 from corgi.sim.mutants import MUTANTS
 from corgi.sim.report import explain
 from corgi.sim.run import RUNAWAY, Options, run_seed
@@ -34,6 +36,7 @@ FORMAT = 1
 JOBS_MAX = 256
 SEED_WALL_S = 900  # a run that takes longer is considered hung
 AHEAD = 2  # seeds queued for each process
+CAMPAIGN_SEEDS_MIN = 500  # with this many, the rarest check misses all seeds with a probability below one in a million
 
 
 class Task(msgspec.Struct, frozen=True):
@@ -42,6 +45,20 @@ class Task(msgspec.Struct, frozen=True):
     options: Options
     mutant: str = ""
     trace: bool = False
+
+    @property
+    def checks(self) -> tuple[str, ...]:
+        """The checks that the workloads of these seeds can apply, without those that a focus shares with others."""
+        focus = self.options.focus
+        if not focus:
+            return GENERAL
+        scenarios = FOCUSES.values() if focus == ALL else [FOCUSES[focus]]
+        return tuple(dict.fromkeys(name for scenario in scenarios for name in scenario.checks))
+
+    def required(self, seeds: int) -> tuple[str, ...]:
+        """Return the checks that must judge a case in this many seeds. Few seeds or narrowed options may omit any."""
+        unrestricted = not self.mutant and self.options in (Options(), Options(focus=ALL))
+        return self.checks if unrestricted and seeds >= CAMPAIGN_SEEDS_MIN else ()
 
 
 class Found(msgspec.Struct, frozen=True):
@@ -64,6 +81,8 @@ class SeedOutcome(msgspec.Struct, frozen=True, omit_defaults=True):
     report: str
     violations: tuple[Found, ...] = ()
     transcript: tuple[str, ...] = ()
+    judged: dict[str, int] = {}  # cases, by check
+    excused: dict[str, dict[str, int]] = {}  # cases, by check and exemption
 
     @property
     def ok(self) -> bool:
@@ -93,6 +112,7 @@ def run_one(task: Task, seed: int) -> SeedOutcome:
         seed, result.trace_hash, round(result.seconds, 3), result.operations, result.faults, dict(result.coverage),
         report, tuple(Found(v.name, v.detail, round(v.time, 6)) for v in result.violations),
         tuple(result.transcript) if task.trace else (),
+        dict(result.tally.judged), {name: dict(cases) for name, cases in result.tally.excused.items()},
     )  # fmt: skip
 
 

@@ -273,6 +273,7 @@ class Cluster:
 
     def _acquire(self, process: Process, incarnation: str) -> None:
         """Store the incarnation id of an upgraded cluster, as the data folder does."""
+        self.findings.tally.judge("founded-twice")
         if others := {*self._acquired.values()} - {incarnation}:
             self.findings.violate("founded-twice", f"node {process.id} acquired {incarnation}, and others {others}")
         self._acquired[process.id] = incarnation

@@ -93,6 +93,7 @@ class EmptyStarts:
 
     def _check(self, node: NodeId, founding: Founding) -> None:
         found, violate = founding.state.incarnation, self._cluster.findings.violate
+        self._cluster.findings.tally.judge("founded-twice")
         if found is None:
             return
         if found.id == self._history.id:

@@ -186,7 +186,8 @@ class Process:
             found = self.wal.open(first_segment)
             records = [item for item in found if not isinstance(item, Hole)]
             damage = [item for item in found if isinstance(item, Hole) and not item.lazy]
-            if damage and not self.computer.disk.damaged:
+            exemption = "damaged disk" if self.computer.disk.damaged else ""
+            if self.cluster.findings.tally.fails("hole-without-damage", damage, exemption):
                 self.cluster.findings.violate("hole-without-damage", f"node {self.id}: {damage}", Focus(self.id))
             holes = len(damage) + self.computer.recovering
             lazy = sum(isinstance(item, Hole) and item.lazy for item in found)
@@ -376,6 +377,7 @@ class Process:
         Its deferred values are hidden meanwhile. They may wait, and must stay deferred as on a real node.
         """
         queue = self.node.apply_queue
+        self.cluster.findings.tally.judged["left-waiting"] += 1
         waiting, deferred = queue.waiting, queue.deferred
         queue.waiting, queue.deferred, self._idle = {}, 0, True
         self.node.flush()

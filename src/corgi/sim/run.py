@@ -13,8 +13,9 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from corgi.base.limits import CLOCK_HOLD_S, PROMISE_CHUNK_BYTES, RESTART_WORK_MAX
-from corgi.history.checks import check_history
 from corgi.history.model import History, Violation
+from corgi.history.tally import Tally
+from corgi.history.verdicts import check_and_count
 from corgi.sim import limits
 from corgi.sim.checks.findings import NOWHERE, Focus
 from corgi.sim.clients.available_topic import AvailableTopic
@@ -31,7 +32,7 @@ from corgi.sim.clients.sessions import Connections
 from corgi.sim.clients.workload import Workload
 from corgi.sim.cluster import Cluster, ClusterOptions
 from corgi.sim.faults import Faults
-from corgi.sim.focus import FOCUSES, Scenario
+from corgi.sim.focus import ALL, FOCUSES, Scenario
 from corgi.sim.network import NetworkOptions
 from corgi.sim.replica_sets import SetChanges
 from corgi.sim.replica_sets import wanted as sets_wanted
@@ -139,6 +140,7 @@ class Result:
     replicas: list[str] = field(default_factory=list)  # the state of each replica after a failure
     notes: Sequence[Note] = ()  # the raw transcript; complete if the run was traced
     traced: bool = False
+    tally: Tally = field(default_factory=Tally)
 
     @property
     def ok(self) -> bool:
@@ -158,6 +160,8 @@ def run_seed(seed: int, options: Options | None = None, *, trace: bool = False) 
     gc.disable()  # a run's objects live until it ends
     logger.disabled = True  # the transcript already has the clients' events
     options = options or Options()
+    if options.focus == ALL:
+        options = replace(options, focus=list(FOCUSES)[seed % len(FOCUSES)])
     chosen = limits.choose(World(seed).stream("limits"), _focused(seed, options).shrink)
     try:
         with limits.shrunk(chosen):
@@ -237,7 +241,7 @@ class _Run:
         self.cluster = Cluster(self.world, shape)
         self.cluster.sets_change = sets
         self.connections = Connections(self.cluster)
-        self.history = History()
+        self.history = History(tally=self.cluster.findings.tally)
         self.context = RunContext(
             self.world, self.connections, self.cluster.members, self.history, self.cluster.findings.violate
         )
@@ -331,7 +335,7 @@ class _Run:
             self.replicas = self.cluster.describe()
             self.cluster.finish()
             self.workload.record_results()
-            self.violations.extend(check_history(self.history))
+            self.violations.extend(check_and_count(self.history))
             self._check_size()
             self._check_progress()
         result = self._result()
@@ -461,6 +465,8 @@ class _Run:
     def _result(self) -> Result:
         coverage = self.cluster.coverage
         coverage["chosen_slots"] = self.cluster.ledger.votes.chosen_slots
+        for name in ("node-failed", "restless"):  # they apply to every turn
+            self.context.tally.judge(name, coverage["turns"])
         coverage["acknowledged"] = sum(send.status == "ok" for send in self.history.sends)
         coverage["torn_writes"] = sum(computer.disk.torn_writes for computer in self.cluster.computers.values())
         failed = bool(self.violations)
@@ -478,4 +484,5 @@ class _Run:
             (self.replicas or self.cluster.describe()) if failed else [],
             self.world.transcript if failed or self.trace else (),
             self.trace,
+            self.cluster.findings.tally,
         )

@@ -70,6 +70,7 @@ class Years:
             process = self._cluster.process_of(node)
             for group in process.node.groups if process is not None else ():
                 ahead_ms = group.machine.log_time_ms - true_ms
+                self._context.tally.judge("log-time-ahead")
                 if ahead_ms > DAY_MS:
                     text = f"log time of group {group.id} is {ahead_ms // DAY_MS} days ahead at node {node}"
                     self._context.violate("log-time-ahead", text)

@@ -1,4 +1,4 @@
-"""The violations of a run. The first one ends it."""
+"""The violations of a run, and its counts of judged and excused cases. The first violation ends the run."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from typing import NamedTuple
 from corgi.base.ids import Ballot, NodeId, ballot_round
 from corgi.base.ports import LogRecord
 from corgi.history.model import Violation
+from corgi.history.tally import Tally
 from corgi.sim.world import World
 
 
@@ -30,11 +31,12 @@ def show(ballot: Ballot) -> str:
 
 
 class Findings:
-    """The violations so far. ``focus`` is the location of the first."""
+    """The violations so far. ``focus`` is the location of the first. Every check counts its cases in ``tally``."""
 
     def __init__(self, world: World) -> None:
         self.violations: list[Violation] = []
         self.focus = NOWHERE
+        self.tally = Tally()
         self._world = world
 
     def violate(self, name: str, detail: str, focus: Focus | None = None) -> None:

@@ -44,6 +44,8 @@ class Ledger:
         # nodes promised. From that slot on, votes in lower ballots choose nothing.
         self.restarted: dict[GroupId, list[tuple[Slot, Ballot]]] = {}
         self.findings = findings
+        self._tally = findings.tally
+        self._judged = findings.tally.judged
         self._lossy_seen: set[tuple[GroupId, Ballot]] = set()
         self._digests: dict[tuple[GroupId, Slot], tuple[int, NodeId]] = {}
         self._taken: dict[tuple[NodeId, GroupId], list[Ballot]] = {}  # ballots granted to a recovering node
@@ -56,6 +58,7 @@ class Ledger:
             self._record(node, memory, record)
             self.messages.own_proposal(node, record)
             if record.kind in _CHOSEN_VALUES:
+                self._judged["learned-unchosen"] += 1
                 ballots = self.votes.slots.get((record.group, record.slot))
                 if ballots is None or not ballots.chosen or ballots.value != record.payload:
                     self.findings.violate("learned-unchosen", f"node {node} learned {record}", focus_of(node, record))
@@ -92,8 +95,10 @@ class Ledger:
             memory.votes -= {vote for vote in memory.votes - found.votes if self._superseded(node, vote, found)}
         lost = holes > 0 and found.lacks(memory)
         if lost:
+            self._tally.excuse("synced-record-lost", "damaged disk", len(memory.votes) + len(memory.promised))
             self.votes.forget_unheard(node, found)
             memory.promised, memory.written, memory.votes = {}, {}, set()
+        self._tally.judge("synced-record-lost", len(memory.votes) + len(memory.promised))
         for group, ballot in sorted(memory.promised.items()):
             if found.promised.get(group, 0) < ballot:
                 self.findings.violate(
@@ -204,6 +209,7 @@ class Ledger:
         _raise_to(memory.promised, group, ballot)
         if kind is not _STATE:
             written = _raise_to(memory.written, group, ballot)
+            self._judged["promise-went-back"] += 1
             if ballot < written:
                 text = f"node {node}: {record} after a promise of {show(written)}"
                 self.findings.violate("promise-went-back", text, focus_of(node, record))
@@ -265,6 +271,7 @@ class Ledger:
                     if ballots is None or not ballots.chosen:
                         text = f"node {process.id} takes slot {slot} of group {number} as chosen"
                         self.findings.violate("chosen-without-quorum", text, Focus(process.id, number, slot))
+                self._judged["chosen-without-quorum"] += max(0, prefix - seen[number])
                 seen[number] = prefix
                 if prefix > self.votes.highest.get(number, 0):
                     self.votes.highest[number] = prefix
@@ -281,6 +288,7 @@ class Ledger:
 
     def _compare(self, process: ObservedProcess, group: GroupId, applied: Slot, digest: int) -> None:
         known = self._digests.setdefault((group, applied), (digest, process.id))
+        self._judged["diverged"] += known[1] != process.id
         if known[0] != digest:
             text = f"group {group} after slot {applied}: node {process.id} differs from node {known[1]}"
             self.findings.violate("diverged", text, Focus(process.id, group, applied))
@@ -297,8 +305,10 @@ class Ledger:
                 found = (group.machine.partitions.get((topic, partition)) for group in groups)
                 logs = [log for log in found if log is not None]
                 if offset < 0 and any(has_delays(log.config) for log in logs):
-                    continue  # part of the batch is delayed
+                    self._tally.excuse("early-answer", "partly delayed batch")
+                    continue
                 ends = [log.end for log in logs]
+                self._judged["early-answer"] += bool(ends)
                 if ends and not any(0 <= offset < end for end in ends):  # no log: deleted in the same iteration
                     text = f"node {process.id} confirms {topic}/{partition}@{offset}, its end is {ends}"
                     self.findings.violate("early-answer", text, Focus(process.id))

@@ -32,6 +32,7 @@ class MessageChecks:
         self._memory = memory
         self._votes = votes
         self._findings = findings
+        self._judged = findings.tally.judged
         self._committed: dict[tuple[GroupId, Ballot], Slot] = {}  # the highest announced commit index
         self._forwards: dict[tuple[Origin, int], set[Ballot]] = {}  # command -> the ballots that may propose it
         # the slot of a replica set change, which ends its ballot
@@ -41,6 +42,7 @@ class MessageChecks:
     def sent(self, process: ObservedProcess, peer: NodeId, message: PeerMessage, payload: Buffer) -> None:
         """Check a message that a node sends."""
         if isinstance(message, Accepted):
+            self._judged["answer-not-durable"] += 1
             vote = (message.group, message.slot, message.ballot)
             if vote not in process.memory.votes and vote not in process.memory.excused:
                 text = f"node {process.id} sends {message} without a synced vote"
@@ -57,6 +59,7 @@ class MessageChecks:
                 _, origin, counter = peek_command(command)
                 self._forwards.setdefault((origin, counter), set()).add(message.ballot)
         elif isinstance(message, Promise | Prepare):
+            self._judged["answer-not-durable"] += 1
             if process.memory.promised.get(message.group, 0) < message.ballot:
                 text = f"node {process.id} sends {message} without a synced promise"
                 self._findings.violate("answer-not-durable", text, Focus(process.id, message.group))
@@ -81,6 +84,7 @@ class MessageChecks:
         if commit <= announced:
             return
         self._committed[group, ballot] = commit
+        self._judged["false-commit"] += commit - announced
         for slot in range(announced + 1, commit + 1):
             ballots = self._votes.slots.get((group, Slot(slot)))
             vote = ballots.by_ballot.get(ballot) if ballots is not None else None
@@ -110,6 +114,7 @@ class MessageChecks:
         known.append(value)
         for command in iter_commands(value):
             if origin_node(command.origin) != node:
+                self._judged["forward-out-of-ballot"] += 1
                 ballots = self._forwards.get((command.origin, command.counter), ())
                 if message.ballot not in ballots:
                     forward = f"command {command.counter} of node {origin_node(command.origin)}"
@@ -126,6 +131,7 @@ class MessageChecks:
             text = f"node {node} proposes {message} after a change of the replica set"
             self._findings.violate("change-out-of-turn", text, Focus(node, group, slot))
         if may_change_set(value):
+            self._judged["change-out-of-turn"] += 1
             self._changes.setdefault((group, message.ballot), slot)
             if message.commit < slot - 1 and value not in self._proposed.get((group, slot), ()):
                 text = f"node {node} proposes a change of the replica set in {message}, with slots open before it"
@@ -134,9 +140,11 @@ class MessageChecks:
     def _check_doubt(self, process: ObservedProcess, group: GroupId, ballot: Ballot) -> None:
         memory = group in self._memory
         if memory and process.node.groups[group].replica.acceptor.lossy:
+            self._findings.tally.excuse("amnesiac-vote", "accepted loss")
             return  # it declares the loss, and counts only together with all other nodes
         losses = process.doubted + (process.forgotten if memory else 0)
         if losses:
+            self._judged["amnesiac-vote"] += 1
             granted = self.granted.get((process.id, losses, group))
             if granted is None or ballot < granted:
                 text = f"node {process.id} lost its state and acts in group {group} in {show(ballot)}"

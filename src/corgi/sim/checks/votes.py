@@ -39,6 +39,7 @@ class Votes:
         # lost from disk, but possibly still in transit
         self._unheard: set[tuple[NodeId, GroupId, Slot, Ballot]] = set()
         self._findings = findings
+        self._judged = findings.tally.judged
 
     def add(self, node: NodeId, record: LogRecord) -> None:
         """Record a vote that is durable on the disk of ``node``."""
@@ -49,6 +50,7 @@ class Votes:
         known = ballots.by_ballot.get(record.ballot)
         if known is None:
             known = ballots.by_ballot[record.ballot] = (bytes(record.payload), set())
+        self._judged["agreement"] += 1
         value, voters = known
         if value != record.payload:
             self._findings.violate(

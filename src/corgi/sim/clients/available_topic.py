@@ -188,7 +188,8 @@ class AvailableTopic:
             self._check_there(sent, offset)
             if offset is not None and len(handed) <= 1:
                 way = (sent.publisher, outcome.partition, next(iter(handed), 0))
-                if offset < last.get(way, -1) and not (handed and sent.value in self._produced):
+                exemption = "also sent the normal way" if handed and sent.value in self._produced else ""
+                if self._context.tally.fails("reordered", offset < last.get(way, -1), exemption):
                     violate("reordered", f"{TOPIC}: {sent.value!r} of {way} is at {offset}, before {last[way]}")
                 last[way] = max(offset, last.get(way, -1))
             self._cluster.count("spooled_on_several_nodes", len(handed) > 1)
@@ -200,6 +201,9 @@ class AvailableTopic:
             self._context.violate(
                 "lost-write", f"{TOPIC}: {sent.value!r} was acknowledged at {expected}, but is at {offset}"
             )
-        missing = offset is None and node in self._cluster.members
-        if missing and self._spooled_on[sent.value][node] == self._cluster.computers[node].disk.wipes:
+        if not node:
+            return
+        kept = self._spooled_on[sent.value][node] == self._cluster.computers[node].disk.wipes
+        exemption = "" if kept and node in self._cluster.members else "spool on a lost disk"
+        if self._context.tally.fails("lost-write", offset is None, exemption):
             self._context.violate("lost-write", f"{TOPIC}: {sent.value!r} was spooled on node {node}, but is lost")

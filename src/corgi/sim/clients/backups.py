@@ -52,6 +52,7 @@ class BackupClient(Client):
         self._cluster.count("backup_cuts")
         last = max(self._chosen_as(part, part.slot) for part in reply.parts)
         for part in reply.parts:
+            self.context.tally.judge("backup-inconsistent")
             if self._chosen_as(part, part.slot + 1) < last:
                 text = f"group {part.group} chose slot {part.slot + 1} before the last slot of the cut {reply.parts}"
                 self.context.violate("backup-inconsistent", text)
@@ -108,6 +109,7 @@ class _PartReader:
     def _check_values(self, lengths: tuple[int, ...], payload: bytes) -> None:
         at = 0
         for slot, length in zip(self._slots, lengths, strict=False):
+            self._context.tally.judge("backup-incomplete", bool(length))
             if length and payload[at : at + length] != self._cluster.ledger.votes.slots[self._part.group, slot].value:
                 self._context.violate("backup-incomplete", f"slot {slot} of group {self._part.group} has another value")
             at += length

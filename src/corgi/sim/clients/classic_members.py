@@ -101,6 +101,7 @@ class ClassicGroup:
         leader = reply.leader.rpartition("-")[0] if self._static else reply.leader
         self.count("classic_generations", reply.generation not in self._leaders)
         known = self._leaders.setdefault(reply.generation, leader)
+        self.context.tally.judge("split-generation")
         if known != leader:
             text = f"{leader} leads generation {reply.generation} for {reply.member}, {known} for others"
             self.context.violate("split-generation", text)
@@ -350,6 +351,7 @@ class ClassicMember(Client):
             if entry.partition in self._committed_offsets and generation == self.generation:
                 self._committed_offsets[entry.partition] = entry.offset
             self.group.committed[entry.partition] = entry.offset
+            self.context.tally.judge("stale-commit")
             if generation < latest[entry.partition]:
                 text = f"{self.name} moves the checkpoint of partition {entry.partition} in generation {generation}"
                 self.context.violate("stale-commit", f"{text}, and {latest[entry.partition]} has read it before")

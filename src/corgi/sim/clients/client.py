@@ -93,6 +93,9 @@ class Client:
         pending = self._pending.pop(correlation, None)
         self.world.note(self.name, (session.node, correlation, reply, len(payload)))
         if pending is not None:
+            judged = self.context.tally.judged
+            judged["unanswered"] += 1
+            judged["corrupt-read"] += bool(payload)
             try:
                 pending[1](reply, payload)
             except CorgiError as error:
@@ -125,6 +128,8 @@ class Client:
             if session.neglected(number, asked_at):
                 text = f"{self.name} got no response from node {session.node} to {self._pending[number][0]}"
                 self.context.violate("unanswered", text)
+            else:
+                self.context.tally.excuse("unanswered", "node or connection interrupted")
             self.change_node()
 
     def _reconnect(self) -> None:

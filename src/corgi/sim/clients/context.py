@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 
 from corgi.base.ids import NodeId, TopicId
 from corgi.history.model import History, Partition
+from corgi.history.tally import Tally
 from corgi.sim.clients.sessions import Connections
 from corgi.sim.world import World
 
@@ -59,6 +60,11 @@ class RunContext:
     producing: bool = True
     reading: bool = True
     padding: int = 0
+
+    @property
+    def tally(self) -> Tally:
+        """Where the checks count the cases that they judge and excuse."""
+        return self.connections.cluster.findings.tally
 
     def compacted(self, partition: Partition) -> bool:
         return partition in self.history.compacted

@@ -224,6 +224,7 @@ class Machine:
             self.shell.core.close()
 
     def _over(self, task: asyncio.Task[None]) -> None:
+        self.context.tally.judge(CLIENT_FAILED)
         if task.cancelled():
             self.failed("its program was cancelled")
             return

@@ -160,6 +160,7 @@ class IdempotentProducer(Client):
         lane.must_resend = True
         if error == errors.OUT_OF_ORDER_SEQUENCE and not first:
             return
+        self.context.tally.judge("unjustified-refusal")
         if error != -1 and error not in TRANSIENT:
             text = f"{send} was refused with {errors.BY_NUMBER[error].code}"
             self.context.violate("unjustified-refusal", text)

@@ -85,6 +85,7 @@ class Administrator(Client):
                 else:
                     self._done(what, topic, reply.topic)
                 return
+        self.context.tally.judge("unjustified-refusal")
         if error is not None and error != -1 and error not in TRANSIENT:
             text = f"to {what} {topic.name} was refused with {errors.BY_NUMBER[error].code}"
             self.context.violate("unjustified-refusal", text)
@@ -119,6 +120,7 @@ class Administrator(Client):
 
     def _compare(self, what: str, topic: Topic, info: TopicInfo) -> None:
         """Check that all clients that create or grow a topic get the same description."""
+        self.context.tally.judge("wrong-topic")
         if topic.id and topic.id != info.topic:
             self.context.violate("wrong-topic", f"{topic.name} has the id {topic.id} for some, {info.topic} for others")
         if len(info.groups) < (topic.partitions if what == "grow" else topic.open):

@@ -15,7 +15,9 @@ from corgi.sim.focus.time_lookups import TimeLookups
 from corgi.sim.focus.transactions import Transactions
 from corgi.sim.focus.users import Users
 
-__all__ = ["FOCUSES", "Scenario"]
+__all__ = ["ALL", "FOCUSES", "Scenario"]
+
+ALL = "all"  # selects the focuses in turn, by the seed
 
 FOCUSES: dict[str, type[Scenario]] = {
     "compaction": Compaction,

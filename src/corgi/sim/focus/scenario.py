@@ -28,6 +28,7 @@ class Scenario:
         calm_s: How long the clients continue after the faults have healed.
         settle_s: Extra time for ``unfinished`` to become empty.
         required: Coverage counters that every run must raise. Otherwise it fails as ``idle-workload``.
+        checks: The names of the checks that only this workload applies. A campaign fails if one judges no case.
     """
 
     workloads: ClassVar[Mapping[str, object]] = {}
@@ -36,11 +37,13 @@ class Scenario:
     calm_s: ClassVar[float] = 0.5
     settle_s: ClassVar[float] = 0.0
     required: ClassVar[tuple[str, ...]] = ()
+    checks: ClassVar[tuple[str, ...]] = ()
 
     def __init__(self, context: RunContext, faults: Faults) -> None:
         self.context = context
         self.faults = faults
         self.world = context.world
+        self.tally = context.tally
         self.cluster = context.connections.cluster
         self.chance = context.world.stream("scenario")
         self.machines: list[Machine] = []
