@@ -4,6 +4,7 @@
 """
 
 from corgi.client.admin.queues import count_messages
+from corgi.client.admin.topics import history_of
 from corgi.client.arguments import as_datetime, between, seconds_in
 from corgi.client.consume.leases.lender import LeaseTerms, Lender
 from corgi.client.consume.leases.queue_client import QueueClients
@@ -22,6 +23,7 @@ __all__ = [
     "between",
     "cached_settings",
     "count_messages",
+    "history_of",
     "open_lender",
     "seconds_in",
     "session_milliseconds",

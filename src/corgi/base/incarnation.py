@@ -6,15 +6,18 @@ history under that id. It is created when a cluster is founded, restored from a 
 
 from __future__ import annotations
 
+from hashlib import blake2b
 from typing import Annotated, Literal
 
 import msgspec
 from msgspec import Meta
 
+from corgi.base.errors import CorgiError
 from corgi.base.ids import NodeId
 from corgi.base.limits import FOUNDERS_MAX
 
 UPGRADED = "upgraded-"  # prefix of the id that a cluster of an earlier release acquires at feature level 4
+HISTORY_BYTES = 8
 REPLACED_MAX = 32  # earlier incarnations that a recovered cluster remembers
 
 _Text = Annotated[str, Meta(max_length=64)]
@@ -86,3 +89,18 @@ def same_history(one: str, other: str) -> bool:
     A node of an upgraded cluster learns its id from the log, so it must be able to connect before it has one.
     """
     return one == other or ("" in (one, other) and (one or other).startswith(UPGRADED))
+
+
+def history_id(cluster: str, incarnation: str) -> str:
+    """Return the name of a history in handles that outlast a connection, such as receipts.
+
+    It covers the cluster id, because all upgraded clusters count as the incarnation "".
+    """
+    name = f"{cluster}/{'' if incarnation.startswith(UPGRADED) else incarnation}"
+    return blake2b(name.encode(), digest_size=HISTORY_BYTES).hexdigest()
+
+
+def foreign_receipt() -> CorgiError:
+    """Return the error for a receipt that names another history."""
+    text = "the receipt is from another cluster, or from before this one was recovered"
+    return CorgiError("not-delivered", text, hint="if the message still exists, it is delivered again")

@@ -64,6 +64,7 @@ MIRRORS = Level(4)  # mirrored topics, which store batches at the offsets that t
 ELAPSED_TIME = Level(5)  # durations are measured in a Paxos group's elapsed time, and log time is the latest date
 VALUE_CHECKSUMS = Level(5)  # a snapshot keeps the checksum of each retained value
 FENCED_CLAIMS = Level(5)  # a Paxos group refuses the claims of a deposed coordinator
+HISTORY_CURSORS = Level(5)  # the cursors of the HTTP API name their history, which gateways of 0.4.0 cannot parse
 PROMISED_COPIES = Level(5)  # a learner promises to keep its copy before it becomes a voter
 
 # The peer protocol version of the first release of each level.

@@ -10,6 +10,8 @@ from datetime import datetime
 from typing import NamedTuple
 
 from corgi import Corgi, Fetched, TopicDescription
+from corgi._internal import history_of
+from corgi.base import levels
 from corgi.base.errors import CorgiError
 from corgi.base.limits import KIB, MIB
 from corgi.gateway.cursors import format_cursor, parse_cursor
@@ -18,6 +20,7 @@ from corgi.gateway.streams import Signal
 
 FETCH_BYTES = 128 * KIB
 READ_BYTES = 1 * MIB  # a read stops at the partition that exceeds this
+START_AGAIN = "start again from earliest, latest or a time"
 STALLED_S = 0.5  # between fetches from a partition that an open transaction holds back
 
 
@@ -40,6 +43,8 @@ class TopicReader:
     def __init__(self, mq: Corgi, feeds: Feeds, topic: str, key: bytes | None = None) -> None:
         self.topic_id = 0
         self.offsets: list[int] = []
+        self._history = ""  # of the offsets
+        self._names_history = False
         self._mq = mq
         self._feeds = feeds
         self._topic = topic
@@ -52,7 +57,10 @@ class TopicReader:
 
     @property
     def cursor(self) -> str:
-        return format_cursor(self.topic_id, self.offsets)
+        return self.cursor_at(self.offsets)
+
+    def cursor_at(self, offsets: list[int]) -> str:
+        return format_cursor(self.topic_id, offsets, self._history if self._names_history else "")
 
     async def seek(self, start: str) -> None:
         """Move to "earliest", "latest", an RFC 3339 time or a cursor.
@@ -62,9 +70,15 @@ class TopicReader:
         """
         time = _time_in(start)
         self._follows_start = start == "earliest" or time is not None
+        history = ""
         if time is None and start not in ("earliest", "latest"):
-            self.topic_id, self.offsets = parse_cursor(start)
+            self.topic_id, self.offsets, history = parse_cursor(start)
         described = self._described = await self._mq.topics.describe(self._topic)
+        self._history, level = history_of(self._mq.topics)
+        self._names_history = level >= levels.HISTORY_CURSORS
+        if history not in ("", self._history):
+            message = "the cursor is from another cluster, or from before this one was recovered"
+            raise CorgiError("offset-out-of-range", message, hint=START_AGAIN)
         self._ends = {one.partition: one.end for one in described.partitions}
         if time is not None:
             self.offsets = [offset for _, offset in sorted((await self._mq.topics.offsets(self._topic, time)).items())]
@@ -75,7 +89,7 @@ class TopicReader:
             same_topic = self.topic_id == described.id and len(self.offsets) <= len(described.partitions)
             if not same_topic or not all(one.start <= offset <= one.end for offset, one in stored):
                 message = f"the cursor refers to messages that {self._topic!r} does not store"
-                raise CorgiError("offset-out-of-range", message, hint="start again from earliest, latest or a time")
+                raise CorgiError("offset-out-of-range", message, hint=START_AGAIN)
         self.topic_id = described.id
 
     async def follow(self) -> None:

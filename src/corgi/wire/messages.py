@@ -187,6 +187,7 @@ class MetadataReply(WireMessage, frozen=True, array_like=True, gc=False):
     version: int = 0  # version of ``nodes``; if nodes disagree, the highest wins
     incarnation: str | None = None  # as in ``HelloReply``
     time_ms: int = 0  # the cluster's time; 0 if not reported
+    level: int = 0  # the active feature level; 0 if not reported
 
 
 class CreateTopic(WireMessage, frozen=True, array_like=True, gc=False):

@@ -92,6 +92,8 @@ class SettleMessages(WireMessage, frozen=True, array_like=True, gc=False):
         polled: The receipts are from a Poll. An extension then applies to its own message only, and an expiry never
             dead-letters the message.
         patient: Nothing on the client waits for the reply, so the write may be delayed by a few tens of milliseconds.
+        history: The ``history_id`` in the receipts. The request is refused if the cluster has another. Receipts of
+            release 0.4.0 have none, and settle only the messages that their ``holder`` still has.
     """
 
     TYPE: ClassVar[int] = 35
@@ -114,6 +116,7 @@ class SettleMessages(WireMessage, frozen=True, array_like=True, gc=False):
     attempts_max: int = 0
     polled: bool = False
     patient: bool = False
+    history: str = ""
 
 
 class SettleMessagesReply(WireMessage, frozen=True, array_like=True, gc=False):

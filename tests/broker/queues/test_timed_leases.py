@@ -6,6 +6,7 @@ import pytest
 from queue_world import TOPIC, Client, World
 
 from corgi.base.errors import BY_NUMBER
+from corgi.base.incarnation import history_id
 from corgi.base.queue_controls import ControlChange
 from corgi.broker.queues.settlement import receipts
 from corgi.state import settled
@@ -17,11 +18,15 @@ pytestmark = pytest.mark.long
 HOUR_MS = 3_600_000
 
 
-def by_receipt(world: World, holder: str = "poll", attempt: int = 1, limit: int = 5, **entries: tuple):
+def by_receipt(
+    world: World, holder: str = "poll", attempt: int = 1, limit: int = 5, history: str | None = None, **entries: tuple
+):
     """Send a request with receipts on a connection of its own, until the outcome is final."""
+    own = history_id(world.nodes[world.leader()].options.cluster.hex(), "")
     offsets = [entry if isinstance(entry, int) else entry[0] for some in entries.values() for entry in some]
     attempts = tuple([(offset, attempt) for offset in offsets])
     fields = {"done": (), **entries, "holder": holder, "attempts": attempts, "attempts_max": limit, "resets": 0}
+    fields["history"] = own if history is None else history
     for _ in range(20):
         reply = world.request(SettleMessages(TOPIC, 0, "app", **fields), client=Client())
         if not (reply.error and BY_NUMBER[reply.error].retryable):
@@ -129,6 +134,50 @@ def test_a_late_acknowledgement_counts_if_nobody_has_started_the_message() -> No
     world.run(0.3)
     assert by_receipt(world, extended=((0, 1_000),)).stale == (0,)
     assert (by_receipt(world, done=(0,)).stale, world.left()) == ((), [])
+
+
+def test_receipt_of_another_history_is_refused() -> None:
+    world = World()
+    world.publish(b"a")
+    lend(world, 0)
+    assert (BY_NUMBER[by_receipt(world, history="f" * 16, done=(0,)).error].code, world.left()) == (
+        "not-delivered",
+        [0],
+    )
+
+
+def test_receipt_without_history_settles_only_its_own_lease(maybe_fail_over) -> None:
+    world = World()
+    world.publish(b"a", b"b", b"c")
+    lend(world, 0)
+    maybe_fail_over(world)
+    assert by_receipt(world, "other", history="", done=(0,)).stale == (0,)
+    assert by_receipt(world, history="", done=(0, 1), dead=((2, "bad"),)).stale == (1, 2)
+    assert by_receipt(world, history="", done=(0,), again=((1, HOUR_MS),)).stale == ()
+    assert (world.left(), deliveries(world.attach("other"))) == ([1, 2], [(1, 1), (2, 1)])
+
+
+def test_receipt_without_history_waits_for_its_worker_after_a_failover() -> None:
+    world = World()
+    world.publish(b"a")
+    world.attach("poll", delegated=True)
+    world.kill(world.leader())
+    world.run(1.0)
+    request = SettleMessages(TOPIC, 0, "app", (0,), holder="poll", attempts=((0, 1),), attempts_max=5)
+    assert BY_NUMBER[world.request(request, client=Client()).error].retryable
+    world.attach("poll", held=(0,), delegated=True)
+    assert (by_receipt(world, history="", done=(0,)).stale, world.left()) == ((), [])
+
+
+def test_deposed_leader_does_not_call_a_receipt_without_history_stale() -> None:
+    world, client = World(), Client()
+    world.publish(b"a")
+    assert by_receipt(world, history="", done=(0,)).stale == (0,)
+    old = world.leader()
+    for other in world.nodes.keys() - {old}:
+        world.partition(old, other)
+    world.send(old, client, SettleMessages(TOPIC, 0, "app", (0,), holder="poll", attempts=((0, 1),), attempts_max=5))
+    assert all(reply.error for reply in client.replies)
 
 
 @pytest.mark.parametrize("ending", ["expires", "rejected"])

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 from tests.client.model import NOTHING, ModelCluster
 
+from corgi.base.incarnation import history_id
 from corgi.wire import messages as m
 
 
@@ -46,6 +47,11 @@ def test_the_same_history_keeps_pending_work(before: str, after: str) -> None:
     reconnect(cluster, after)
     assert not pending.done
     assert (cluster.producer_ids, cluster.client.routing.incarnation) == (1, before or after)
+
+
+def test_history_id_survives_only_an_upgrade() -> None:
+    assert history_id("a", "") == history_id("a", "upgraded-1")
+    assert len({history_id(cluster, one) for cluster in "ab" for one in ("", "first", "second")}) == 6
 
 
 def test_another_incarnation_is_refused_while_the_current_one_is_connected() -> None:

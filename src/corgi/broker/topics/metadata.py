@@ -196,6 +196,7 @@ class MetadataQueries(Service):
                 node.meta.nodes.view.version,
                 node.options.cluster_incarnation,
                 node.wall_ms(),
+                node.meta.level,
             ),
         )
 

@@ -403,7 +403,10 @@ class Topics:
         return _description(await info_of(self._shell, topic_name(topic)), ())
 
     async def _metadata(self, names: tuple[str, ...] | None, *, confirm: bool = False) -> MetadataReply:
-        return await ask_for(self._shell, Metadata(names, confirm=confirm), MetadataReply)
+        reply = await ask_for(self._shell, Metadata(names, confirm=confirm), MetadataReply)
+        routing = self._shell.core.routing
+        routing.level = max(routing.level, reply.level)
+        return reply
 
     async def _administer(self, message: WireMessage, timeout_s: float) -> TopicReply:
         """Send an admin request. Raises _RepeatedError for a rejection that an earlier attempt may have caused."""
@@ -511,6 +514,12 @@ def _offsets_error(answer: WireMessage) -> CorgiError | None:
             if number:
                 return error_from_number(number)
     return None
+
+
+def history_of(topics: Topics) -> tuple[str, int]:
+    """Return the id of the cluster's history, and its feature level as of the last ``describe``. Pass `mq.topics`."""
+    routing = topics._shell.core.routing
+    return routing.history, routing.level
 
 
 def _target(topic: TopicDescription, partition: int) -> FetchTarget:

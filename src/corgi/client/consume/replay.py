@@ -14,6 +14,7 @@ from corgi.base.errors import CorgiError
 from corgi.client.admin.topics import Topics
 from corgi.client.arguments import OFFSET_MAX, between, moment, partition_numbers, topic_name
 from corgi.client.consume.range_reader import cancel_fetch, read_range, start_fetch
+from corgi.client.core.routing import TopicRoute
 from corgi.client.messages import Message
 from corgi.client.transport.fetching import FetchTarget, Piece
 from corgi.client.transport.requests import route_of
@@ -61,6 +62,7 @@ async def replay_pieces(
     """Like ``replay``, but yield lists of messages, each from one partition."""
     name = topic_name(topic)
     route = await route_of(shell, name)
+    history = shell.core.routing.history
     bounds = await asyncio.gather(
         _bound(topics, name, start, "start"), _bound(topics, name, end, "end"), return_exceptions=True
     )
@@ -83,6 +85,7 @@ async def replay_pieces(
             reader = _read(shell, place, fetches.popleft(), position, stop, restart, committed=committed)
             async with aclosing(reader) as pieces:
                 async for found in pieces:
+                    _check_same_topic(shell, route, history)
                     fitting = [
                         message
                         for message in found
@@ -90,9 +93,18 @@ async def replay_pieces(
                     ]
                     if fitting:
                         yield fitting
+            shell.core.routing.check_history(history)
     finally:
         for task in fetches:
             cancel_fetch(task)
+
+
+def _check_same_topic(shell: Shell, route: TopicRoute, history: str) -> None:
+    """Raise CorgiError if the offsets have been reused, while the caller was busy and no request was pending."""
+    routing = shell.core.routing
+    routing.check_history(history)
+    if routing.topics.get(route.name, route).topic != route.topic:
+        raise CorgiError("unknown-topic", f"the topic {route.name!r} was deleted and created again")
 
 
 async def _read(

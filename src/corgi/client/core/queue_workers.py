@@ -133,6 +133,7 @@ class Attachment:
         known_as: The node and number of its latest attachment.
         unnamed: In-flight messages that were deleted, and whose keys the leader has asked for.
         resets: How often the consumer group had been reset when it last attached, or -1 if that is unknown.
+        history: The history of the cluster in which it receives its messages, once it has attached.
         has_started: Messages may have started that the leader has not heard of. Any thread may set this.
         kept: Another thread has taken it over, because the event loop was blocked; see ``QueueWorkers.reclaim``.
         unanswered: Its attach and stop requests without a reply.
@@ -143,9 +144,9 @@ class Attachment:
     """
 
     __slots__ = (
-        "asleep", "backoff", "confirmed_at", "early", "ended", "has_started", "held_s", "kept", "known_as", "listener",
-        "may_sleep", "node", "number", "on_stopped", "resets", "retry_at", "spec", "term", "unanswered", "unnamed",
-        "used", "worker_set",
+        "asleep", "backoff", "confirmed_at", "early", "ended", "has_started", "held_s", "history", "kept", "known_as",
+        "listener", "may_sleep", "node", "number", "on_stopped", "resets", "retry_at", "spec", "term", "unanswered",
+        "unnamed", "used", "worker_set",
     )  # fmt: skip
 
     def __init__(
@@ -164,6 +165,7 @@ class Attachment:
         self.retry_at = now  # time of the next attach attempt
         self.unnamed: tuple[Offset, ...] = ()
         self.resets = -1
+        self.history = ""
         self.has_started = self.kept = self.ended = False
         self.may_sleep = self.used = self.asleep = False
         self.early: list[tuple[Taken, bytes]] = []
@@ -438,7 +440,7 @@ class QueueWorkers:
             work.worker_set.attached += 1
             work.worker_set.awaited |= answer.awaited
             was_reset = answer.resets != work.resets and min(answer.resets, work.resets) >= 0 and message.held
-            work.resets = answer.resets
+            work.resets, work.history = answer.resets, work.history or self._routing.history
             if was_reset:
                 work.listener.lost()
             if was_reset or ask.node not in self._routing.links:

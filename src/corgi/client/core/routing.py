@@ -12,7 +12,7 @@ from zlib import crc32
 
 from corgi.base.errors import UNKNOWN_PARTITION, UNKNOWN_TOPIC, CorgiError
 from corgi.base.ids import NodeId, TopicId
-from corgi.base.incarnation import same_history
+from corgi.base.incarnation import history_id, same_history
 from corgi.base.job_headers import accepts_keyless
 from corgi.base.limits import BATCH_BYTES_DEFAULT
 from corgi.base.murmur2 import KeyedPartitions
@@ -79,6 +79,7 @@ class Routing:
     def __init__(self) -> None:
         self.cluster = ""
         self.incarnation: str | None = None  # None until a node has reported it
+        self.level = 0  # the highest feature level that a node has reported
         self.addresses: dict[NodeId, Address] = {}
         self.leaders: list[NodeId] = []  # per group
         self.homes = 1  # number of leading Paxos groups that store consumer group and transaction records
@@ -97,6 +98,16 @@ class Routing:
             incarnation is not None and self.incarnation is not None and not same_history(incarnation, self.incarnation)
         )
 
+    @property
+    def history(self) -> str:
+        """The history to which offsets, sequences and leases belong, or "" while that is unknown."""
+        return "" if self.incarnation is None else history_id(self.cluster, self.incarnation)
+
+    def check_history(self, history: str) -> None:
+        """Raise "cluster-replaced" if the client has left a ``history`` that it was in before."""
+        if history and history != self.history:
+            raise replaced_error(self.incarnation)
+
     def learn_incarnation(self, incarnation: str | None) -> None:
         """Record an incarnation that is not foreign."""
         if incarnation is not None:
@@ -104,7 +115,7 @@ class Routing:
 
     def forget(self) -> None:
         """Discard everything that was learned from the cluster's history."""
-        self.incarnation, self._version = None, 0
+        self.incarnation, self.level, self._version = None, 0, 0
         self.leaders, self.terms, self.replicas = [], [], []
         self.topics.clear()
 
@@ -112,6 +123,7 @@ class Routing:
         """Apply a metadata response. Return the names of new or changed topics."""
         self.cluster = reply.cluster
         self.learn_incarnation(reply.incarnation)
+        self.level = max(self.level, reply.level)
         if reply.version >= self._version:
             self._version = reply.version
             self.addresses = {node.node: Address(node.host, node.port) for node in reply.nodes}

@@ -91,8 +91,9 @@ class _Item(msgspec.Struct, frozen=True):
 class Atomic:
     """A transaction block. It commits when the block ends without an exception, and then has a `receipt`."""
 
-    def __init__(self, blocks: AtomicBlocks, name: str, timeout_s: float) -> None:
+    def __init__(self, blocks: AtomicBlocks, name: str, timeout_s: float, history: str) -> None:
         self._blocks = blocks
+        self._history = history
         self._name = name
         self._timeout_s = timeout_s
         self._items: list[_Item] = []
@@ -191,7 +192,9 @@ class Atomic:
         """Commit, unless the block raised, in which case nothing has left the client."""
         self._ended = True
         if error is None:
-            self._receipt = await self._blocks.commit(self._name, self._timeout_s, self._items, self._checkpoints)
+            self._receipt = await self._blocks.commit(
+                self._name, self._timeout_s, self._history, self._items, self._checkpoints
+            )
 
     def _check_open(self) -> None:
         if self._ended:
@@ -219,12 +222,17 @@ class AtomicBlocks:
         timeout_s = seconds(timeout, "timeout")
         if timeout_s > LIFE_S_MAX:
             raise CorgiError("invalid-argument", f"timeout must be at most {LIFE_S_MAX:.0f} s, not {timeout!r}")
-        return Atomic(self, name, timeout_s)
+        return Atomic(self, name, timeout_s, self._shell.core.routing.history)
 
     async def commit(
-        self, name: str, timeout_s: float, items: Sequence[_Item], checkpoints: Sequence[tuple[str, t.Checkpoint]]
+        self,
+        name: str,
+        timeout_s: float,
+        history: str,
+        items: Sequence[_Item],
+        checkpoints: Sequence[tuple[str, t.Checkpoint]],
     ) -> AtomicReceipt:
-        """Commit one block. Raises CorgiError; after "outcome-unknown" it may or may not have committed."""
+        """Commit a block that began in ``history``. After the error "outcome-unknown" it may have committed."""
         if not items and not checkpoints:
             return AtomicReceipt(False, ())
         moved, groups = [], set()
@@ -238,6 +246,7 @@ class AtomicBlocks:
         two_phase = len(groups) > 1 or any(one.version < 0 for one in moved)
         identity = self._identity(name, groups, two_phase=two_phase)
         async with identity.lock:
+            self._shell.core.routing.check_history(history)
             try:
                 if two_phase:
                     receipts = await self._in_two_phases(identity, batches, moved, groups, timeout_s, len(items))

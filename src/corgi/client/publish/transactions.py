@@ -59,6 +59,7 @@ class Identity:
         self.coordinator = NO_NODE  # the node that coordinates a pooled producer's transactions
         self.fenced = False  # another client took the name; initialising again would fence that client
         self.maybe_fenced: _TransactionId | None = None  # a refused transaction that may have been fenced
+        self.history = ""  # in which it was initialised; another one may give its id and epoch to someone else
         self.id = -1
         self.epoch = -1
         self.number = 0
@@ -202,6 +203,8 @@ class TwoPhases:
         """
         if identity.fenced:
             raise CorgiError("transaction-fenced")
+        if self._is_outdated(identity):
+            identity.id, identity.maybe_fenced = -1, None
         if identity.id >= 0:
             return
         if identity.maybe_fenced is not None:
@@ -220,6 +223,10 @@ class TwoPhases:
         else:
             given = await ask_for(self._shell, m.InitProducer(self._shell.core.name), m.InitProducerReply)
             identity.begin(given.producer_id, given.producer_epoch)
+        identity.history = self._shell.core.routing.history
+
+    def _is_outdated(self, identity: Identity) -> bool:
+        return identity.history != self._shell.core.routing.history
 
     async def fence(self, identity: Identity) -> None:
         """Start a new epoch. This aborts an open transaction and completes a decided one, so outcomes are final."""
@@ -249,6 +256,8 @@ class TwoPhases:
             await self._request_from_home(identity.name, opening, t.OpenTransactionReply, timeout_s)
             return await self._append(identity, parts, timeout_s)
         except BaseException as error:
+            if self._is_outdated(identity):
+                raise
             refused = await asyncio.shield(self._abort(transaction))
             if isinstance(error, CorgiError) and error.code == "transaction-fenced":
                 raise self._ended(identity, transaction, refused) from None

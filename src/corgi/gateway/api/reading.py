@@ -20,7 +20,6 @@ from corgi.gateway.api.common import (
     seconds_of,
 )
 from corgi.gateway.bodies import GatewayRequest
-from corgi.gateway.cursors import format_cursor
 from corgi.gateway.limits import WAIT_S_MAX
 from corgi.gateway.messages import StoredMessage
 from corgi.gateway.readers import Run, TopicReader
@@ -106,12 +105,12 @@ async def stream_topic(
         runs = await reader.read(EVENTS_AT_ONCE, wait_s)
         if not runs:
             return b"" if reader.offsets == before else b"id: %b\n\n" % reader.cursor.encode()
-        return _events(reader.topic_id, before + [0] * (len(reader.offsets) - len(before)), runs)
+        return _events(reader, before + [0] * (len(reader.offsets) - len(before)), runs)
 
     return EventStream(stream, event(b"{}", reader.cursor.encode(), name=b"ready"), read)
 
 
-def _events(topic_id: int, offsets: list[int], runs: list[Run]) -> bytes:
+def _events(reader: TopicReader, offsets: list[int], runs: list[Run]) -> bytes:
     """Encode messages, each with the cursor that follows it. ``offsets`` is the position before them."""
     each = len(offsets) <= ID_PER_EVENT_PARTITIONS_MAX
     last = runs[-1].entries[-1]
@@ -119,7 +118,7 @@ def _events(topic_id: int, offsets: list[int], runs: list[Run]) -> bytes:
     for partition, entries in runs:
         for entry in entries:
             offsets[partition] = entry.offset + 1
-            cursor = format_cursor(topic_id, offsets).encode() if each or entry is last else b""
+            cursor = reader.cursor_at(offsets).encode() if each or entry is last else b""
             events.append(event(entry.document, cursor))
     return b"".join(events)
 

@@ -368,7 +368,7 @@ class Core:
         self.asked: list[tuple[Work, Any]] = []
         self.link = SimpleNamespace(request=lambda message, _, done: self.beats.append((message, done)))
         self.beats: list[tuple[Any, Any]] = []
-        routing: Any = SimpleNamespace(links={NodeId(1): self.link})
+        routing: Any = SimpleNamespace(history="", links={NodeId(1): self.link})
         requests: Any = SimpleNamespace(ask=lambda message, done, **_: self.asked.append((message, done)))
         clock: Any = SimpleNamespace(now=lambda: self.time)
         self.queue_workers = QueueWorkers(ClientOptions(), routing, clock, lambda: 0.5, requests, lambda: None)

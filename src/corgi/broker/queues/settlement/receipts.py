@@ -4,7 +4,8 @@ A receipt names a delivery: the worker that received the message, and the number
 worker's lease into a timed lease, together with the other started messages of its queue. The lease changes in memory
 when its write is submitted, so requests for one lease take effect in the order of the log.
 
-Invariant: a receipt has no effect on a later delivery that has started.
+Invariants: a receipt has no effect on a later delivery that has started, or in another history of the cluster. One that
+names no history has no effect unless its holder still has the message.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ from msgspec.structs import replace
 from corgi.base import settled_by
 from corgi.base.errors import CHECKPOINT_MOVED, UNSETTLED, CorgiError
 from corgi.base.ids import Offset
+from corgi.base.incarnation import foreign_receipt, history_id
 from corgi.broker.queues.dispatch.queue_state import Queue, Taker
 from corgi.broker.queues.dispatch.timed_leases import TimedLease, holder_number
 from corgi.broker.queues.led_partitions import Answer, LedPartitions
@@ -52,12 +54,18 @@ class Receipts:
 
         Raises CorgiError if the request cannot be decided yet.
         """
+        options = self._host.options
+        if message.history and message.history != history_id(options.cluster.hex(), options.cluster_incarnation or ""):
+            raise foreign_receipt()
         if message.resets not in (-1, work.dispatch.settled.resets):
             raise CorgiError("not-delivered", "the consumer group was reset after the message was delivered")
         if work.dispatch.blocked and work.timed.leases:
             raise CorgiError("unsettled", "the new leader is still restoring the leases")
         receipts = _Receipts(work, message)
-        stale = {offset for offset in (*message.done, *dict(message.dead)) if receipts.is_superseded(offset)}
+        stale: set[Offset] = set()
+        if lacks_history(message):
+            message, stale = _only_held(work, message, receipts)
+        stale.update([offset for offset in (*message.done, *dict(message.dead)) if receipts.is_superseded(offset)])
         stale.update([offset for offset, _ in message.extended if not receipts.is_current(offset)])
         if work.absent and any(offset in stale for offset, _ in message.extended):
             raise CorgiError("unsettled", "the new leader is waiting for the workers to report their messages")
@@ -279,6 +287,33 @@ class Receipts:
         work.dispatch.give_back(work.timed, locked=False)
 
 
+def lacks_history(message: SettleMessages) -> bool:
+    """Return whether a request has receipts of release 0.4.0, which may come from another history."""
+    return bool(message.attempts_max) and not message.history
+
+
+def _only_held(
+    work: GroupConsumers, message: SettleMessages, receipts: _Receipts
+) -> tuple[SettleMessages, set[Offset]]:
+    """Return the request without the settlements of messages that its holder does not have, and the stale offsets.
+
+    A repeated verdict finds its message settled or retried, and is not reported as stale.
+    """
+    final = (*message.done, *dict(message.dead))
+    others = {offset for offset in (*final, *dict(message.again)) if not receipts.is_held(offset)}
+    unsettled = {offset for offset in others if not work.dispatch.settled.has(offset)}
+    if unsettled and work.absent:
+        raise CorgiError("unsettled", "the new leader is waiting for the workers to report their messages")
+    held = replace(
+        message,
+        done=tuple([offset for offset in message.done if offset not in others]),
+        again=tuple([entry for entry in message.again if entry[0] not in others]),
+        reasons=tuple([entry for entry in message.reasons if entry[0] not in others]),
+        dead=tuple([entry for entry in message.dead if entry[0] not in others]),
+    )
+    return held, unsettled.intersection(final)
+
+
 class _Receipts:
     """The deliveries that one request names."""
 
@@ -292,6 +327,13 @@ class _Receipts:
         """Return whether the delivery has a timed lease that has not ended."""
         lease = self._work.timed.leases.get(offset)
         return lease is not None and (lease.holder, lease.attempt) == (self._number, self.attempts.get(offset))
+
+    def is_held(self, offset: Offset) -> bool:
+        """Return whether the holder has a lease of either kind on the message, for any attempt."""
+        if (lease := self._work.timed.leases.get(offset)) is not None:
+            return lease.holder == self._number
+        taker = self._work.dispatch.leases.taker_of(offset)
+        return isinstance(taker, Worker) and taker.name == self._holder
 
     def is_current(self, offset: Offset) -> bool:
         """Return whether the delivery has a lease of either kind."""

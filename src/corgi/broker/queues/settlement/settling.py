@@ -27,7 +27,7 @@ from corgi.base.settled_by import worker_label
 from corgi.broker.queues.led_partitions import LedPartitions
 from corgi.broker.queues.partition import GroupConsumers, Partition
 from corgi.broker.queues.sessions import index_of
-from corgi.broker.queues.settlement.receipts import Receipts
+from corgi.broker.queues.settlement.receipts import Receipts, lacks_history
 from corgi.broker.queues.workers import Worker
 from corgi.broker.service.bounds import timeout_s
 from corgi.broker.service.host import ServiceHost
@@ -127,9 +127,9 @@ class Settling(Service):
             else:
                 self._settle(part, client, message, self._results(part, message, payload), reply)
 
-        def confirmed(outcome: Outcome) -> None:
-            if outcome.error:
-                reply(NOT_LEADER)
+        def confirmed(error: int) -> None:
+            if error:
+                reply(error)
             else:
                 self._led.with_partition(message.topic, message.partition, go, reply)
 
@@ -137,10 +137,16 @@ class Settling(Service):
             if _last_offset(message) < part.log.end or part.index is None:
                 go(part)
             else:  # a deposed leader may not know the message
-                wait_s = timeout_s(message.timeout_ms)
-                self._host.submit(part.group, CommandKind.BARRIER, b"", confirmed, timeout_s=wait_s, fence=part.ballot)
+                self._confirm_leadership(part, message, confirmed)
 
         self._led.with_partition(message.topic, message.partition, go_if_known, reply)
+
+    def _confirm_leadership(self, part: Partition, message: SettleMessages, then: Callable[[int], None]) -> None:
+        def passed(outcome: Outcome) -> None:
+            then(NOT_LEADER if outcome.error else OK)
+
+        wait_s = timeout_s(message.timeout_ms)
+        self._host.submit(part.group, CommandKind.BARRIER, b"", passed, timeout_s=wait_s, fence=part.ballot)
 
     def _settle_receipts(self, part: Partition, client: ClientSession, message: SettleMessages, reply: Reply) -> None:
         """Reply when all writes of the request have ended, with the first error."""
@@ -166,6 +172,8 @@ class Settling(Service):
 
         if ordinary.done or ordinary.again:
             self._settle(part, client, ordinary, [], written)
+        elif lacks_history(message) and not writes:  # a deposed leader may not know the lease
+            self._confirm_leadership(part, message, written)
         else:
             written(OK)
         for write in writes:

@@ -142,6 +142,8 @@ class _Keeper:
         shell = self._sibling()
         workers = self._stand_in = shell.core.queue_workers
         workers.stand_in_for(self._workers)
+        known, routing = self._shell.core.routing, shell.core.routing
+        routing.cluster, routing.incarnation = known.cluster, known.incarnation  # the twins end in another history
         try:
             shell.core.start()
             for twin in twins:

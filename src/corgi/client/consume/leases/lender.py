@@ -350,6 +350,7 @@ class _Partition:
                             attempt,
                             attempts,
                             self.work.resets,
+                            history=self.work.history,
                         )
                     ),
                 )

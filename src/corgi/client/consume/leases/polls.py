@@ -140,6 +140,7 @@ class _Call:
 
     def _messages(self, reply: PollReply, payload: memoryview) -> list[Leased]:
         poll, attempts, at = self._request, dict(reply.leased), 0
+        history = self._shell.core.routing.history
         found: list[Leased] = []
         for length in reply.lengths:
             for record in read_batch(payload[at : at + length], checked=True):
@@ -150,7 +151,7 @@ class _Call:
                     )
                     receipt = Receipt(
                         poll.topic, poll.partition, offset, poll.group, poll.holder, attempt, ATTEMPTS_MAX,
-                        reply.resets, polled=True,
+                        reply.resets, polled=True, history=history,
                     )  # fmt: skip
                     found.append(Leased(message, attempt, str(receipt)))
             at += length

@@ -16,6 +16,7 @@ from msgspec import Meta
 
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset, TopicId
+from corgi.base.incarnation import HISTORY_BYTES, foreign_receipt
 from corgi.client.arguments import NAME_MAX, Duration, seconds
 from corgi.client.consume.delivered import Delivered
 from corgi.client.consume.retry_policy import (
@@ -59,7 +60,8 @@ class Verdict(NamedTuple):
 class Receipt(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """One delivery of a message to the worker named ``holder``. ``resets`` is that of its ``WorkReply``.
 
-    ``polled``: it comes from a ``Poll``, and not from a worker.
+    ``polled``: it comes from a ``Poll``, and not from a worker. ``history`` names the cluster and its incarnation,
+    because another one uses the same topic ids and offsets for other messages. Release 0.4.0 omits it.
     """
 
     topic_id: _Natural
@@ -71,6 +73,7 @@ class Receipt(msgspec.Struct, array_like=True, frozen=True, gc=False):
     attempts: Annotated[int, Meta(ge=1, le=ATTEMPTS_MAX)]
     resets: Annotated[int, Meta(ge=-1, lt=2**31)] = -1
     polled: bool = False
+    history: Annotated[str, Meta(max_length=2 * HISTORY_BYTES)] = ""
 
     def __str__(self) -> str:
         return base64.urlsafe_b64encode(msgspec.msgpack.encode(self)).rstrip(b"=").decode()
@@ -81,10 +84,12 @@ _decode_receipt = msgspec.msgpack.Decoder(Receipt).decode
 
 def receipt_of(message: Delivered[Any], attempts: int, resets: int) -> Receipt:
     """Return the receipt of a message that a worker of this process has received."""
-    spec = message.held.work.spec
+    work = message.held.work
+    spec = work.spec
     return Receipt(
-        spec.topic, spec.partition, message.offset, spec.group, spec.worker, message.attempt, attempts, resets
-    )
+        spec.topic, spec.partition, message.offset, spec.group, spec.worker, message.attempt, attempts, resets,
+        history=work.history,
+    )  # fmt: skip
 
 
 def parse_receipt(text: str) -> Receipt:
@@ -132,7 +137,7 @@ async def settle(
             continue
         one = entry.receipt
         kind = entry.action if entry.action in ("dead", "extend") else ""  # these can fail for reasons of their own
-        request = one.partition, one.group, one.holder, one.attempts, one.resets, one.polled, kind
+        request = one.partition, one.group, one.holder, one.attempts, one.resets, one.polled, one.history, kind
         together.setdefault(request, []).append(entry)
 
     async def record(entries: list[_Entry]) -> None:
@@ -158,6 +163,8 @@ def _entry_of(shell: Shell, route: TopicRoute, position: int, verdict: Any) -> _
     if not isinstance(verdict, Verdict):
         raise CorgiError("invalid-argument", f"a verdict must be a corgi.Verdict, not {type(verdict).__name__}")
     receipt = parse_receipt(verdict.receipt)
+    if receipt.history not in ("", shell.core.routing.history):  # nodes of release 0.4.0 do not check this
+        raise foreign_receipt()
     if receipt.topic_id != route.topic or receipt.partition >= route.partitions:
         raise CorgiError("invalid-argument", f"the receipt does not belong to the topic {route.name!r}")
     action: str = verdict.action
@@ -202,6 +209,7 @@ async def _send(shell: Shell, route: TopicRoute, entries: list[_Entry], *, as_wo
         extended=tuple([(offset, entry.after_ms) for offset, entry in having("extend")]),
         attempts_max=0 if as_worker else first.attempts,
         polled=first.polled,
+        history=first.history,
     )
     try:
         reply = await ask_for(shell, request, SettleMessagesReply, group=route.groups[first.partition])
