@@ -147,9 +147,28 @@ def test_idempotent_producer_survives_a_recreated_topic(cluster: ProcessCluster,
         assert [publish(b"old") for _ in range(3)] == [None] * 3
         mq.topics.delete(topic)
         mq.topics.create(topic, partitions=1)
-        cluster.wait_for_replication()  # for librdkafka, an unknown producer is fatal if the batch was retried
         assert [publish(b"new") for _ in range(3)] == [None] * 3
         assert [message.value for message in mq.replay(topic)] == [b"new"] * 3
+
+
+def test_idempotent_producer_sends_while_its_topic_is_deleted(cluster: ProcessCluster, topic: str) -> None:
+    """For librdkafka, an unknown producer would be fatal, because the batches have been retried."""
+    settings = {"enable.idempotence": True, "allow.auto.create.topics": False, "batch.num.messages": 1}
+    producer = Producer({"bootstrap.servers": cluster.kafka, "topic.metadata.refresh.interval.ms": 100, **settings})
+    errors: list[Any] = []
+    values = [b"%d" % number for number in range(10)]
+    with connect_sync(cluster.native) as mq:
+        mq.topics.create(topic, partitions=1)
+        producer.produce(topic, b"old", partition=0)
+        assert producer.flush(PATIENCE_S) == 0
+        mq.topics.delete(topic)
+        for value in values:
+            producer.produce(topic, value, partition=0, on_delivery=lambda error, _: errors.append(error))
+        producer.poll(0.5)
+        mq.topics.create(topic, partitions=1)
+        assert producer.flush(PATIENCE_S) == 0
+        assert errors == [None] * len(values)
+        assert [message.value for message in mq.replay(topic)] == values
 
 
 @pytest.mark.campaign

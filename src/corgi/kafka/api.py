@@ -20,6 +20,7 @@ from corgi.broker.users.authority import Caller
 from corgi.kafka.acls import REFUSALS
 from corgi.kafka.codec import Body, read_body, write_body
 from corgi.kafka.context import KafkaContext
+from corgi.kafka.continuations import Continuations
 from corgi.kafka.errors import Code
 from corgi.kafka.login import Login
 from corgi.kafka.primitives import Reader
@@ -58,6 +59,7 @@ class Session(ClientSession, Protocol):
     context: KafkaContext
     listener: str
     caller: Caller
+    continuations: Continuations
     login: Login | None
     refusal: CorgiError | None
     leaders_checked_at: float

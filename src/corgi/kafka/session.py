@@ -23,6 +23,7 @@ from corgi.kafka.primitives import Reader
 
 if TYPE_CHECKING:
     from corgi.kafka.context import KafkaContext
+from corgi.kafka.continuations import Continuations
 
 PENDING_REQUESTS_MAX = 256  # clients usually have about five in flight
 PENDING_BYTES_MAX = 64 * 1024 * 1024  # of requests and their possible responses
@@ -77,6 +78,7 @@ class KafkaSession:
         "caller",
         "closed",
         "context",
+        "continuations",
         "leaders_checked_at",
         "listener",
         "login",
@@ -87,6 +89,7 @@ class KafkaSession:
         self.context = context
         self.listener = listener
         self.closed = False
+        self.continuations = Continuations(context.node)
         self.refusal: CorgiError | None = None  # set if the node has no capacity for this client
         self.leaders_checked_at = float("-inf")  # when the leaders were last confirmed alive for this client
         authority = context.authority

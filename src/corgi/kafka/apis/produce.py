@@ -112,6 +112,7 @@ class _Result:
 class _Batch(NamedTuple):
     """A batch that passed the checks, and its result."""
 
+    name: str
     topic: TopicId
     partition: int
     data: memoryview
@@ -149,18 +150,20 @@ class _Pending:
                 batch.result.error = code_of(failure.kind.number if failure else -1)
                 batch.result.message = failure.message if failure else ""
             return
-        context = self._call.context
+        context, continuations = self._call.context, self._call.session.continuations
         for batch, (error, offset, time_ms) in zip(batches, reply.results, strict=True):
-            result = batch.result
+            result, name = batch.result, (batch.name, batch.partition)
             result.error = Code.INVALID_PRODUCER_EPOCH if error == TRANSACTION_FENCED else code_of(error)
-            if error == OUT_OF_ORDER_SEQUENCE and _is_unknown(context, batch):
-                result.error = Code.UNKNOWN_PRODUCER_ID
+            if error == OUT_OF_ORDER_SEQUENCE:
+                continued = continuations.out_of_order(name, batch.topic, result.group, batch.data)
+                result.error = continued or (Code.UNKNOWN_PRODUCER_ID if _is_unknown(context, batch) else result.error)
             if error == INVALID_RECORD:
                 result.error, result.bad = _refused_records(context, batch)
             result.offset = offset
             if error:
                 result.message = reply.message
             else:
+                continuations.stored(name, batch.topic, batch.data)
                 result.time = time_ms if batch.append_time else -1
                 result.start = _start(context, batch.topic, batch.partition)
 
@@ -199,7 +202,7 @@ def handle(call: Call[Request]) -> None:
             result = _Result(partition, group, error)
             results.append(result)
             if not error and topic is not None and batch is not None:
-                batches.append(_Batch(topic.topic, partition, batch, result, uses_append_time(topic.config)))
+                batches.append(_Batch(name, topic.topic, partition, batch, result, uses_append_time(topic.config)))
         topics.append((name, results))
     pending = _Pending(call, topics)
     for at in range(0, len(batches), REQUEST_BATCHES_MAX):
