@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import base64
+import contextlib
 import shutil
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -11,6 +12,7 @@ from typing import Any
 
 import msgspec
 import pytest
+from confluent_kafka import Consumer, KafkaException, TopicPartition
 from founding_support import FixedCommandCluster
 
 import corgi
@@ -100,7 +102,7 @@ class Story:
 
 @pytest.fixture
 async def story(tmp_path: Path) -> AsyncIterator[Story]:
-    async with FixedCommandCluster(tmp_path / "cluster", nodes=1) as cluster:
+    async with FixedCommandCluster(tmp_path / "cluster", nodes=1, kafka_port=0) as cluster:
         story = Story(cluster, tmp_path)
         try:
             await story.begin()
@@ -210,6 +212,45 @@ async def test_group_member_commits_nothing_after_a_recovery(story: Story) -> No
         async for message in subscription:
             if message.value == b"new":
                 break
+
+
+# Kafka consumers
+
+
+@pytest.mark.parametrize("protocol", ["classic", "consumer", None])
+async def test_kafka_consumer_skips_nothing_after_a_recovery(story: Story, protocol: str | None) -> None:
+    """Without a protocol, it assigns the partition itself. Its position is past the end of the recovered partition."""
+    settings = {"group.id": "app", "enable.auto.commit": False, "auto.offset.reset": "earliest"}
+    settings |= {"group.protocol": protocol or "classic", "reconnect.backoff.max.ms": 100, "log_level": 0}
+    consumer = Consumer({"bootstrap.servers": story.cluster.kafka, **settings})
+    partition = [TopicPartition("events", 0)]
+
+    async def read_until(*last: bytes) -> bytes:
+        async with asyncio.timeout(PATIENCE_S):
+            while (message := await asyncio.to_thread(consumer.poll, 0.1)) is None or message.value() not in last:
+                pass
+        return message.value()
+
+    try:
+        consumer.subscribe(["events"]) if protocol else consumer.assign(partition)
+        await story.mq.publish("events", b"kept")
+        await read_until(b"kept")
+        await story.keep_disk()
+        story.cluster.down(1)  # the lost history gets more leader epochs than the recovered one
+        await story.cluster.up(1)
+        await story.mq.publish("events", b"old")
+        await read_until(b"old")
+        consumer.pause(partition)
+        await story.recover()
+        for value in (b"new", b"newer"):
+            await story.mq.publish("events", value)
+        if protocol:
+            with contextlib.suppress(KafkaException):
+                await asyncio.to_thread(consumer.commit, offsets=[TopicPartition("events", 0, 2)], asynchronous=False)
+        consumer.resume(partition)
+        assert await read_until(b"new", b"newer") == b"new"
+    finally:
+        await asyncio.to_thread(consumer.close)
 
 
 # Timers and prepared messages

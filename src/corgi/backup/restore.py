@@ -22,6 +22,7 @@ from pathlib import Path
 
 from corgi.backup.archive import Archive
 from corgi.backup.layout import Manifest, live_slots
+from corgi.backup.old_clients import fence_old_clients
 from corgi.base.command import Buffer
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Ballot, GroupId, NodeId, Slot
@@ -150,11 +151,12 @@ def install(path: Path) -> Path | None:
 
 
 def prepare_state(machine: Machine, founders: Sequence[NodeId], added_replicas: int = 0) -> None:
-    """Remove everything about the old nodes from a group's state, and pause its retention and timers.
+    """Remove the old nodes and clients from a group's state, and pause its retention and timers.
 
     ``added_replicas`` is the replica count of a group that was added for topics with their own count. Like all groups,
     it starts on every founder.
     """
+    fence_old_clients(machine)
     machine.windows = {}
     machine.leader_node = machine.leader_ballot = 0
     on_some = 0 < added_replicas < len(founders)

@@ -17,6 +17,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from corgi.backup.layout import live_slots
+from corgi.backup.old_clients import fence_old_clients
 from corgi.backup.realign import end_orphaned_transactions, skip_lost_metadata
 from corgi.backup.restore import STAGING, install, write_groups
 from corgi.backup.survivor import Survivor
@@ -104,6 +105,7 @@ class Salvage:
         new = Incarnation(os.urandom(16).hex(), (node,), (), old.origin, (*old.replaces, old.id)[-REPLACED_MAX:])
         meta.nodes.commit(self._view(meta.nodes.view, node, members))
         for group in self.groups:
+            fence_old_clients(group.machine)
             _make_sole_replica(group.machine, node, added=group.machine.group >= options.first_groups)
         with Folder.bootstrap(
             staging,

@@ -159,6 +159,16 @@ def test_member_can_reconnect_on_another_connection(inbox: World) -> None:
     assert two.has == {1: 2, 2: 2, 4: 2}
 
 
+def test_acknowledgement_from_another_history_settles_nothing(inbox: World) -> None:
+    """The member has received offset 5 before a recovery, and acknowledges it in its old session and in a new one."""
+    member = Member(inbox, "old")
+    with pytest.raises(CorgiError, match="no share session"):
+        member.ask({5: ACCEPT}, epoch=5)
+    member.ask(epoch=0)
+    assert member.ask({5: ACCEPT}, fetch=False) == "not-delivered"
+    assert inbox.left() == [0, 1, 2, 3, 4, 5]
+
+
 def test_session_epochs_are_checked(inbox: World) -> None:
     one = Member(inbox, "one")
     with pytest.raises(CorgiError, match="no share session"):
