@@ -20,6 +20,7 @@ import crc32c
 import login_target
 
 from corgi.backup import layout
+from corgi.base import levels
 from corgi.base.batch import CRC_FROM, check_batch
 from corgi.base.command import (
     VALUE_HEADER_BYTES,
@@ -306,7 +307,9 @@ def snapshots() -> list[bytes]:
             machine.apply(Slot(1), encode_value(7, commands))
             machine.take_appended()
         sections = [encode_section(kind, chunks) for kind, chunks in Capture(machine).sections()]
-        sections.append(encode_run(Run(Slot(1), array("q", (4096,)), array("I", (300,)))))
+        sections.append(
+            encode_run(Run(Slot(1), array("q", (4096,)), array("I", (300,)), array("I", (7,))), levels.NEWEST)
+        )
         whole = [[encode_header(GroupId(0), machine.applied, Ballot(0))], *sections, encode_end(len(sections))]
         found.append(b"".join(chunk for chunks in whole for chunk in chunks))
     return found

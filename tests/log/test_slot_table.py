@@ -29,7 +29,7 @@ def test_a_slot_costs_sixteen_bytes() -> None:
     table = SlotTable()
     for slot in range(1024, 3000):
         table.put(Slot(slot), Position(slot * 100), 100)
-    assert table.memory_bytes == (3000 - 1024) * 16
+    assert table.memory_bytes == (3000 - 1024) * 20
 
 
 def test_later_position_replaces_a_placeholder() -> None:

@@ -30,6 +30,7 @@ from corgi.base.incarnation import FoundingState, Start
 from corgi.base.limits import FOUNDERS_MAX, SEGMENT_BYTES
 from corgi.base.ports import LogRecord, RecordKind, SnapshotName
 from corgi.base.replica_sets import ReplicaSet
+from corgi.broker.groups.values import checksum_of
 from corgi.log.record import LogIdentity
 from corgi.log.slots import SlotTable
 from corgi.log.snapshot import encode_snapshot, stem
@@ -222,7 +223,9 @@ def _groups_of(archive: Archive, manifest: Manifest, founders: list[NodeId]) -> 
 
 def _write_snapshot(path: Path, machine: Machine, table: SlotTable) -> SnapshotName:
     name, capture = SnapshotName(machine.group, machine.applied, 1), Capture(machine)
-    sections = encode_snapshot(name.group, name.slot, Ballot(0), capture.sections(), table.runs(name.slot))
+    sections = encode_snapshot(
+        name.group, name.slot, Ballot(0), capture.sections(), table.runs(name.slot), machine.level
+    )
     replace_file(_snapshot_path(path, name), b"".join([chunk for chunks in sections for chunk in chunks]))
     capture.end()
     return name
@@ -243,7 +246,7 @@ class _LogWriter:
         self._add_segment()
 
     def store(self, group: GroupId, values: Iterable[tuple[Slot, Buffer]]) -> SlotTable:
-        """Write a group's values, and return their positions."""
+        """Write a group's values, and return their positions and checksums."""
         table = SlotTable()
         for slot, value in values:
             self._journal.append(LogRecord(RecordKind.STORE, group, Ballot(0), slot, Slot(0), value))
@@ -274,6 +277,7 @@ class _LogWriter:
             journal.synced(batch)
             for record in batch.records:
                 table.put(record.slot, record.position, len(record.payload))
+                table.identify(record.slot, checksum_of(record.payload))
 
     def _add_segment(self) -> None:
         number, salt = self._journal.next_segment, int.from_bytes(os.urandom(8), "big")

@@ -80,6 +80,7 @@ class NodeOptions:
     scrub_pause_s: float = SCRUB_PAUSE_S  # between two passes
     accept_lost_votes: bool = False  # the operator lets a single-node cluster continue after losing votes
     accept_lost_memory: bool = False  # the same for memory groups in which a majority has lost votes
+    accept_lost_values: bool = False  # the operator lets a vote replace a lost value that has no checksum
     classic_join_delay_s: float = 0.25  # how long an empty consumer group waits for further members
     founders: tuple[NodeId, ...] = ()  # the original replica set of the Paxos groups; empty means all members
     further_groups: int = 0  # durable groups for user topics, added later and numbered after the memory groups

@@ -31,7 +31,7 @@ def server(
     label: str = "",
     advertise: str = "",
     processes: int | None = None,
-    accept_loss: Literal["votes", "memory"] | None = None,
+    accept_loss: Literal["votes", "memory", "values"] | None = None,
     example_config: Annotated[bool, Parameter(negative=())] = False,
     check_config: Annotated[bool, Parameter(negative=())] = False,
     keys: Annotated[ConfigFlags, Parameter(name="*")] = NO_FLAGS,
@@ -92,6 +92,7 @@ def server(
         votes: let a single-node cluster vote again after its log lost records, giving up their content.
         memory: resume topics with durability memory after a majority lost power, giving up lost messages;
         pass it once to each affected node. votes includes memory.
+        values: replace lost messages that were stored before feature level 5 with unconfirmed copies, which may differ.
     example_config
         Print a commented configuration file and exit.
     check_config

@@ -14,6 +14,7 @@ from collections.abc import Callable, Generator
 import crc32c
 
 from corgi.base.errors import CorgiError
+from corgi.base.ids import Position
 from corgi.base.limits import KIB
 from corgi.base.ports import FaultyRecord, Hole, LogRecord
 from corgi.log.record import (
@@ -39,11 +40,14 @@ _MAGIC = re.compile(re.escape(BATCH_MAGIC))
 
 Wanted = tuple[int, int]  # offset, length
 Found = Callable[[LogRecord | Hole], None]
+Intact = Callable[[RecordHeader, Position, bytes], None]  # a record, its payload's position, and its first bytes
 Scrub = Generator[Wanted, bytes, None]
 
 
-def scrub_segment(number: int, segment_bytes: int, identity: LogIdentity, found: Found) -> Scrub:
-    """Verify a sealed segment, calling ``found`` with each FaultyRecord and Hole.
+def scrub_segment(
+    number: int, segment_bytes: int, identity: LogIdentity, found: Found, intact: Intact = lambda *_: None
+) -> Scrub:
+    """Verify a sealed segment, calling ``found`` with each FaultyRecord and Hole, and ``intact`` with other records.
 
     Raises CorgiError "unsupported-version" or "wrong-cluster" for a file that does not belong to this log.
     """
@@ -53,17 +57,18 @@ def scrub_segment(number: int, segment_bytes: int, identity: LogIdentity, found:
     except Damage as damage:
         found(Hole(number, 0, segment_bytes, str(damage)))
         return
-    yield from _Segment(number, segment_bytes, segment_seed(number, header.salt), found).batches()
+    yield from _Segment(number, segment_bytes, segment_seed(number, header.salt), found, intact).batches()
 
 
 class _Segment:
     """A segment being scrubbed, and the current read window."""
 
-    def __init__(self, number: int, segment_bytes: int, seed: int, found: Found) -> None:
+    def __init__(self, number: int, segment_bytes: int, seed: int, found: Found, intact: Intact) -> None:
         self._number = number
         self._size = segment_bytes
         self._seed = seed
         self._found = found
+        self._intact = intact
         self._window = b""
         self._start = 0  # offset of the window
 
@@ -92,20 +97,28 @@ class _Segment:
         except Damage:
             return (yield from self._resync(place, end))
         at, left, crc = place + RECORD_HEADER_BYTES, header.length, self._seed
+        start = b""
         while left:
             piece = yield from self._bytes(at, min(left, WINDOW_BYTES))
+            start = start or piece
             crc = crc32c.crc32c(piece, crc)
             at += len(piece)
             left -= len(piece)
         if crc != header.crc:
             self._found(self._faulty(place, header))
+        else:
+            self._intact(header, self._position(place), start)
         return place + padded(RECORD_HEADER_BYTES + header.length)
 
     def _faulty(self, place: int, header: RecordHeader) -> FaultyRecord:
         length, _, kind, group, ballot, slot, commit = header
         record = FaultyRecord(kind, group, ballot, slot, commit, length)
-        record.position = type(record.position)(self._number * self._size + place + RECORD_HEADER_BYTES)
+        record.position = self._position(place)
         return record
+
+    def _position(self, place: int) -> Position:
+        """Return the position of the payload of the record at this offset."""
+        return Position(self._number * self._size + place + RECORD_HEADER_BYTES)
 
     def _resync(self, place: int, end: int) -> Generator[Wanted, bytes, int]:
         """Salvage the rest of a batch after a corrupt record header."""

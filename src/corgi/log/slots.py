@@ -1,8 +1,8 @@
-"""The slot table: the log position of each slot of one group, and a reference count of its indexed batches.
+"""The slot table: the log position of each slot of one group, its checksum, and a reference count of its batches.
 
-It uses 16 bytes per slot, in typed arrays of 1,024 slots, and does not interpret values. A slot that is rewritten
-(accepted again in a higher ballot, or moved) takes its latest position. Old blocks with few live slots are shrunk to
-those slots.
+It uses 20 bytes per slot, in typed arrays of 1,024 slots, and does not interpret values. A slot that is rewritten
+(accepted again in a higher ballot, or moved) takes its latest position. The checksum identifies the chosen value,
+wherever it is stored. Old blocks with few live slots are shrunk to those slots.
 
 Invariant: the values reported to ``space`` are exactly those with a positive count and a known position.
 """
@@ -22,12 +22,14 @@ BLOCK_SLOTS = 1 << BLOCK_BITS
 _MASK = BLOCK_SLOTS - 1
 _SPARSE = BLOCK_SLOTS // 16  # a block with at most this many live slots is stored as single slots
 _UNKNOWN = Position(-1)
+NO_CHECKSUM = 0
+SLOT_BYTES = 20
 
 
 class _Block:
     """Up to BLOCK_SLOTS slots from ``first``. ``live`` have a positive count; ``missing`` of those lack a position."""
 
-    __slots__ = ("counts", "first", "lengths", "live", "missing", "positions")
+    __slots__ = ("checksums", "counts", "first", "lengths", "live", "missing", "positions")
 
     def __init__(self, first: int) -> None:
         self.first = first
@@ -36,6 +38,7 @@ class _Block:
         self.positions: array[int] = array("q")
         self.lengths: array[int] = array("I")
         self.counts: array[int] = array("I")
+        self.checksums: array[int] = array("I")
 
     def reach(self, at: int) -> None:
         """Grow the arrays to include index ``at``."""
@@ -44,22 +47,29 @@ class _Block:
             self.positions.append(-1)
             self.lengths.append(0)
             self.counts.append(0)
+            self.checksums.append(NO_CHECKSUM)
         elif missing > 0:
             self.positions.extend(array("q", (-1,)) * missing)
             self.lengths.extend(array("I", (0,)) * missing)
             self.counts.extend(array("I", (0,)) * missing)
+            self.checksums.extend(no_checksums(missing))
 
 
 class Run(NamedTuple):
-    """Positions (-1 if not stored locally) and lengths of consecutive slots from ``first`` on."""
+    """Positions (-1 if not stored locally), lengths and checksums of consecutive slots from ``first`` on."""
 
     first: Slot
     positions: array[int]
     lengths: array[int]
+    checksums: array[int]
+
+
+def no_checksums(count: int) -> array[int]:
+    return array("I", (NO_CHECKSUM,)) * count
 
 
 class SlotTable:
-    """Maps each slot of one group to (position, length, count)."""
+    """Maps each slot of one group to (position, length, count, checksum)."""
 
     __slots__ = ("_blocks", "_singles", "_space", "last", "live_bytes", "live_values", "missing")
 
@@ -89,11 +99,18 @@ class SlotTable:
         block.positions[at] = position
         block.lengths[at] = length
 
-    def hold(self, slot: Slot, count: int) -> None:
-        """Add ``count`` references to the value of ``slot``, one per indexed batch."""
+    def identify(self, slot: Slot, checksum: int) -> None:
+        """Record the checksum of the chosen value of ``slot``."""
+        block, at = self._cell(slot)
+        block.checksums[at] = checksum
+
+    def hold(self, slot: Slot, count: int, checksum: int = NO_CHECKSUM) -> None:
+        """Add ``count`` references to the value of ``slot``, one per indexed batch, and record a given checksum."""
         if count <= 0:
             return
         block, at = self._cell(slot)
+        if checksum:
+            block.checksums[at] = checksum
         if not block.counts[at]:
             block.live += 1
             position = block.positions[at]
@@ -151,10 +168,15 @@ class SlotTable:
         found = self._find(slot)
         return 0 if found is None else found[0].counts[found[1]]
 
+    def checksum(self, slot: Slot) -> int:
+        """Return the checksum of the chosen value, or NO_CHECKSUM."""
+        found = self._find(slot)
+        return NO_CHECKSUM if found is None else found[0].checksums[found[1]]
+
     @property
     def memory_bytes(self) -> int:
         """The memory used by the table, excluding spare array capacity."""
-        return sum(len(block.positions) * 16 for block in self._all_blocks())
+        return sum(len(block.positions) * SLOT_BYTES for block in self._all_blocks())
 
     def forget(self, below: Position, last: Slot) -> None:
         """Drop sparse blocks that end by slot ``last`` and are stored before ``below``, keeping their live slots."""
@@ -171,6 +193,7 @@ class SlotTable:
                     single.positions.append(block.positions[at])
                     single.lengths.append(block.lengths[at])
                     single.counts.append(count)
+                    single.checksums.append(block.checksums[at])
 
     def runs(self, last: Slot) -> Iterator[Run]:
         """Yield the entries up to slot ``last`` as runs. The table may change between runs."""
@@ -179,20 +202,21 @@ class SlotTable:
                 block = blocks.get(number)
                 if block is not None and block.first <= last:
                     size = last - block.first + 1
-                    yield Run(Slot(block.first), block.positions[:size], block.lengths[:size])
+                    yield Run(Slot(block.first), block.positions[:size], block.lengths[:size], block.checksums[:size])
 
     def load(self, run: Run) -> None:
         """Load a run from another table's ``runs``, replacing the entries of its slots."""
         number, at = run.first >> BLOCK_BITS, run.first & _MASK
         if not at and len(run.positions) > 1 and number not in self._blocks and not self._singles:
             block = self._blocks[number] = _Block(run.first)
-            block.positions, block.lengths = run.positions, run.lengths
+            block.positions, block.lengths, block.checksums = run.positions, run.lengths, run.checksums
             block.counts = array("I", (0,)) * len(run.positions)
             self.last = max(self.last, Slot(run.first + len(run.positions) - 1))
             return
         for i, position in enumerate(run.positions):
-            if run.first + i and (position >= 0 or run.lengths[i]):
+            if run.first + i and (position >= 0 or run.lengths[i] or run.checksums[i]):
                 self.put(Slot(run.first + i), Position(position), run.lengths[i])
+                self.identify(Slot(run.first + i), run.checksums[i])
 
     def live_within(self, start: Position, end: Position) -> Iterator[Slot]:
         """Yield the live slots stored in [start, end). Slot 0 is yielded after each block, so the caller can pause."""

@@ -15,23 +15,26 @@ from itertools import chain, starmap
 
 import crc32c
 
+from corgi.base import levels
 from corgi.base.command import Buffer
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Ballot, GroupId, Position, Slot
+from corgi.base.levels import Level
 from corgi.base.limits import MIB
 from corgi.base.ports import SnapshotName
-from corgi.log.slots import Run
+from corgi.log.slots import Run, no_checksums
 
 MAGIC = b"CORGISNP"
 FORMAT_VERSION = 1
-SLOTS = 16  # section kind: slot positions in the writing node's log, as little-endian columns
+SLOTS = 16  # section kind: slot positions in the writing node's log, lengths and checksums, as little-endian columns
 HOLDING = 17  # section kind: whether that node hosts the group, and from which position its records are valid
 END = 0xFFFF  # section kind: the number of sections before it
 
 _HEADER = struct.Struct(">8sHHQQI")
 _SECTION = struct.Struct(">HHQI")  # kind, version, body length, CRC of these fields and the body
 _SECTION_START = struct.Struct(">HHQ")
-_RUN = struct.Struct("<QII")
+_RUN = struct.Struct("<QII")  # first slot, slots, flags
+_WITH_CHECKSUMS = 1  # flag of a run; since levels.VALUE_CHECKSUMS
 _HOLDING = struct.Struct(">?Q")
 _COUNT = struct.Struct(">Q")
 _NAME = re.compile(r"([0-9a-f]{4})-([0-9a-f]{16})-([0-9a-f]{16})")
@@ -81,26 +84,28 @@ def encode_snapshot(
     ballot: Ballot,
     sections: Iterable[tuple[int, Sequence[Buffer]]],
     runs: Iterable[Run] = (),
+    level: Level = levels.FIRST,
 ) -> Iterator[list[Buffer]]:
-    """Yield a whole snapshot, section by section."""
+    """Yield a whole snapshot, section by section. ``level`` is the feature level of its state."""
     yield [encode_header(group, slot, ballot)]
     count = 0
-    for section in chain(starmap(encode_section, sections), map(encode_run, runs)):
+    for section in chain(starmap(encode_section, sections), (encode_run(run, level) for run in runs)):
         yield section
         count += 1
     yield encode_end(count)
 
 
-def encode_run(run: Run) -> list[Buffer]:
-    """Encode a SLOTS section."""
-    columns = [run.positions, run.lengths]
+def encode_run(run: Run, level: Level) -> list[Buffer]:
+    """Encode a SLOTS section for a state at this feature level."""
+    columns, flags = [run.positions, run.lengths], 0
+    if level >= levels.VALUE_CHECKSUMS:
+        columns, flags = [*columns, run.checksums], _WITH_CHECKSUMS
     if sys.byteorder != "little":
         columns = [column[:] for column in columns]
         for column in columns:
             column.byteswap()
-    return encode_section(
-        SLOTS, [_RUN.pack(run.first, len(run.positions), 0), *(memoryview(column).cast("B") for column in columns)]
-    )
+    head = _RUN.pack(run.first, len(run.positions), flags)
+    return encode_section(SLOTS, [head, *(memoryview(column).cast("B") for column in columns)])
 
 
 def encode_holding(void_before: Position, *, absent: bool) -> list[Buffer]:
@@ -120,16 +125,18 @@ def decode_run(body: Buffer) -> Run:
     """Decode a SLOTS section. Raises CorgiError "snapshot-damaged"."""
     if len(body) < _RUN.size:
         raise _damaged("a slot table is too short")
-    first, count, _ = _RUN.unpack_from(body)
-    if len(body) != _RUN.size + count * 12 or first < 0:
+    first, count, flags = _RUN.unpack_from(body)
+    columns = [array(code) for code in ("qII" if flags & _WITH_CHECKSUMS else "qI")]
+    if len(body) != _RUN.size + count * sum(column.itemsize for column in columns):
         raise _damaged("a slot table does not have its declared size")
-    positions, lengths = array("q"), array("I")
-    positions.frombytes(body[_RUN.size : _RUN.size + 8 * count])
-    lengths.frombytes(body[_RUN.size + 8 * count :])
-    if sys.byteorder != "little":
-        positions.byteswap()
-        lengths.byteswap()
-    return Run(Slot(first), positions, lengths)
+    at = _RUN.size
+    for column in columns:
+        column.frombytes(body[at : at + count * column.itemsize])
+        at += count * column.itemsize
+        if sys.byteorder != "little":
+            column.byteswap()
+    checksums = columns[2] if flags & _WITH_CHECKSUMS else no_checksums(count)
+    return Run(Slot(first), columns[0], columns[1], checksums)
 
 
 def decode_header(content: Buffer) -> tuple[GroupId, Slot, Ballot]:

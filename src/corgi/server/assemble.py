@@ -28,7 +28,7 @@ from corgi.tls.verification import check_hosts
 
 # The data loss that an operator accepts so that a node can continue. "votes" covers votes lost to log corruption that
 # no peer can restore, and implies "memory". "memory" covers only the unsynced votes of memory groups.
-Loss = Literal["votes", "memory"]
+Loss = Literal["votes", "memory", "values"]
 
 
 class Mode(Enum):
@@ -143,7 +143,8 @@ def assemble(
         compaction_bytes_min=config.compaction_min_bytes,
         compaction_keys_bytes_max=config.compaction_keys_bytes,
         accept_lost_votes=accept_loss == "votes",
-        accept_lost_memory=accept_loss is not None,
+        accept_lost_memory=accept_loss in ("votes", "memory"),
+        accept_lost_values=accept_loss == "values",
         software=software,
     )
     listen = config.listen_address

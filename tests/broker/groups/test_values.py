@@ -10,7 +10,7 @@ from corgi.base.errors import CorgiError
 from corgi.base.ids import Ballot, GroupId, LeaderEpoch, Position, Slot, TopicId
 from corgi.base.ports import FaultyRecord, LogRecord, RecordKind
 from corgi.broker.groups.values import Faulty, Values
-from corgi.log.slots import Run
+from corgi.log.slots import Run, no_checksums
 from corgi.state.index import Dropped, PartitionLog
 
 G = GroupId(0)
@@ -156,7 +156,7 @@ def test_every_bit_of_a_value_is_checked_when_it_is_read() -> None:
 def test_a_value_on_its_way_to_the_disk_is_not_missing() -> None:
     story = Story()
     story.values.chosen(G, S, CHOSEN)
-    story.values.applied(G, S, 1, [])
+    story.values.applied(G, S, CHOSEN, 1, [])
     assert story.values.tables[G].missing == 1
     assert story.values.is_being_written(G, S)
     assert story.values.missing_count == 0
@@ -220,9 +220,9 @@ def test_nothing_is_freed_before_references_are_counted() -> None:
 def test_damaged_value_is_dropped_with_its_last_batch(covered: Slot) -> None:
     story = damaged_story(covered=covered)
     part = dropped(2)
-    story.values.applied(G, S, 2, [])
+    story.values.applied(G, S, CHOSEN, 2, [])
     story.values.damaged(G, S, Position(200))
-    story.values.applied(G, Slot(2), 0, [part])
+    story.values.applied(G, Slot(2), REJECTED, 0, [part])
     assert S in story.values.faulty[G], "the reference is released in the next iteration"
     story.values.recount(100)
     assert (S in story.values.faulty[G]) == (covered < S)
@@ -260,7 +260,7 @@ def overtaken(vote: bytes) -> Story:
     values = story.values
     position, length = values.tables[G].position(S), len(vote)
     values.covered[G] = S
-    values.tables[G].load(Run(S, array("q", (-1,)), array("I", (len(CHOSEN),))))
+    values.tables[G].load(Run(S, array("q", (-1,)), array("I", (len(CHOSEN),)), no_checksums(1)))
     values.begin_from(G, S, [dropped(1)], {S: Faulty(position, length, Ballot(1), proven=False)})
     values.recount(100)
     return story

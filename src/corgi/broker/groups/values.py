@@ -1,6 +1,7 @@
 """Chosen values by slot, read from the bounded in-memory tail or from the WAL through the slot table.
 
-A value is live while some partition's index refers to a batch in it. References are counted per slot.
+A value is live while some partition's index refers to a batch in it. References are counted per slot. The slot table
+also has the checksum of each live value, which tells it from any other value that was proposed in its slot.
 
 Invariant: a value that fails its checksum is never returned and never forgotten. It stays in ``faulty`` until it has
 been fetched from a peer and is on disk again. So does a value that a snapshot refers to but this node lacks.
@@ -12,17 +13,22 @@ from collections import Counter, deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
-from corgi.base.command import Buffer, check_value, same_bytes
+from corgi.base.command import Buffer, check_value, same_bytes, value_crc
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Ballot, GroupId, Position, Slot
 from corgi.base.ports import FaultyRecord, LogRecord, RecordKind, Wal
-from corgi.log.slots import SlotTable
+from corgi.log.slots import NO_CHECKSUM, SlotTable
 from corgi.log.space import Space
 from corgi.log.tail import TailCache
 from corgi.state.index import Dropped
 
 Done = Callable[[bytes | CorgiError], None]
 NOWHERE = Position(-1)
+
+
+def checksum_of(value: Buffer) -> int:
+    """Return the checksum by which a slot table identifies an intact value. It is never NO_CHECKSUM."""
+    return value_crc(value) or 1
 
 
 class Faulty(NamedTuple):
@@ -157,6 +163,19 @@ class Values:
     def fetched(self, group: GroupId, slot: Slot, value: bytes) -> None:
         """Hold a value fetched from a peer until it is ``restored`` or written as a new record."""
         self._unplaced[group, slot] = value
+        self.identify(group, slot, checksum_of(value))
+
+    def identify(self, group: GroupId, slot: Slot, checksum: int) -> bool:
+        """Record the checksum of a live value, if it came from a snapshot without one. Return whether it was new."""
+        table = self.tables[group]
+        unknown = table.count(slot) > 0 and table.checksum(slot) == NO_CHECKSUM
+        if unknown:
+            table.identify(slot, checksum)
+        return unknown
+
+    def contradicts(self, group: GroupId, slot: Slot, value: Buffer) -> bool:
+        """Return whether the slot's checksum shows that an intact value is not the chosen one."""
+        return self.tables[group].checksum(slot) not in (NO_CHECKSUM, checksum_of(value))
 
     def restored(self, group: GroupId, slot: Slot, position: Position, length: int) -> None:
         """Record that a value is intact again at its old position."""
@@ -181,9 +200,10 @@ class Values:
             self.faulty[group].pop(slot, None)
             table.put(slot, record.position, len(record.payload))
 
-    def applied(self, group: GroupId, slot: Slot, batches: int, dropped: list[Dropped]) -> None:
+    def applied(self, group: GroupId, slot: Slot, value: Buffer, batches: int, dropped: list[Dropped]) -> None:
         """Count references after applying ``slot``: ``batches`` of it entered an index, and ``dropped`` left one."""
-        self.tables[group].hold(slot, batches)
+        if batches:
+            self.tables[group].hold(slot, batches, checksum_of(value))
         if dropped and group in self._pinned:
             self._pinned[group] += dropped
         elif dropped:
@@ -235,6 +255,7 @@ class Values:
             self._unplaced.discard((group, Slot(gone)))
             self.faulty[group].pop(Slot(gone), None)
             self.tables[group].put(Slot(gone), NOWHERE, 0)
+            self.tables[group].identify(Slot(gone), NO_CHECKSUM)
             self.tail.discard(group, Slot(gone))
         for key, placed in list(self._placed.items()):
             if key[0] == group and isinstance(placed, FaultyRecord):

@@ -158,7 +158,7 @@ class Node(NodeContext):
         self.known_sets = KnownSets(self)
         self.catch_up = CatchUp(self.values, self.network, self.options.chunk_bytes)
         self.repairs: Repairs = Repairs(
-            self, self.detector, self.values, self.snapshots, self.known_sets, self.catch_up
+            self, self.detector, self.disk_space, self.values, self.snapshots, self.known_sets, self.catch_up
         )
         self.rewriter = SegmentRewriter(self, self.disk_space, self.values, self.snapshots, self.repairs)
 
@@ -185,7 +185,7 @@ class Node(NodeContext):
         )
         self.witness = Witness(self, self.local_groups, self.identity)
         self.backfill = Backfill(self, self.disk_space, self.values, self.snapshots, self.repairs, self.local_groups)
-        self.scrubber = Scrubber(self, self.repairs, self.identity.reaffirm)
+        self.scrubber = Scrubber(self, self.snapshots, self.repairs, self.identity.reaffirm)
 
     def _build_membership(self, port: Snapshots | None) -> None:
         detector, local_groups, identity = self.detector, self.local_groups, self.identity

@@ -46,7 +46,7 @@ class Applier:
         machine = found.machine
         epoch = machine.epoch
         outcomes = machine.apply(slot, value)
-        self._values.applied(group, slot, machine.stored, machine.take_dropped())
+        self._values.applied(group, slot, value, machine.stored, machine.take_dropped())
         self._work.applied(group, len(outcomes))
         if may_change_set(value):
             found.update_replica_set()

@@ -12,9 +12,14 @@ enough, because its denials are not simultaneous:
 2. It repairs that copy from the second peer's vote, which only it can verify.
 3. The second peer denies the value, because it cannot tell that its vote is the chosen value.
 
-Before that, the highest vote of all members is tried (``storage.last_votes``).
+A peer that does not know the chosen value sends its vote. One lost disk is enough to leave nothing else:
 
-Invariant: a value is written only if it matches its own checksum and, when written in place, the header's checksum.
+1. Nodes 2 and 3 choose a value. Node 2 stops before it has logged that the value was chosen.
+2. Node 1 installs a snapshot from node 3, which loses its disk before node 1 has fetched the value.
+3. The snapshot refers to the value, and only its checksum shows that node 2's vote is that value.
+
+Invariant: a vote is accepted only if it matches the slot's checksum, or the ballot or checksum in the damaged record's
+header. Anything else is a guess (``storage.guesses``), which the operator must allow.
 """
 
 from __future__ import annotations
@@ -35,8 +40,10 @@ from corgi.broker.groups.values import Done, Faulty, Values
 from corgi.broker.peers.failure_detector import FailureDetector
 from corgi.broker.service.peer_handlers import PeerHandlers
 from corgi.broker.storage.catch_up import CatchUp
-from corgi.broker.storage.last_votes import matches_index
+from corgi.broker.storage.disk_space import DiskSpace
+from corgi.broker.storage.guesses import Guess
 from corgi.broker.storage.snapshots import Snapshotter
+from corgi.log.slots import NO_CHECKSUM
 from corgi.paxos.acceptor import Vote
 from corgi.paxos.messages import ReadSlot, ReadSlots, SlotRead, SlotsRead
 
@@ -61,7 +68,7 @@ _Key = tuple[GroupId, Slot]
 class _MissingValue:
     """The repair state of one value."""
 
-    __slots__ = ("asked", "at", "denied", "denied_before", "length", "lost", "own_vote", "since", "vote", "waiters")
+    __slots__ = ("asked", "at", "denied", "denied_before", "guess", "length", "lost", "own_vote", "since", "waiters")
 
     def __init__(self, now: float) -> None:
         self.waiters: list[Done] = []
@@ -72,8 +79,8 @@ class _MissingValue:
         self.denied: set[NodeId] = set()
         self.denied_before = False  # every member denied it in the previous round
         self.lost = False
-        self.vote = (Ballot(0), b"")  # the highest vote reported so far
-        self.own_vote: Faulty | None = None  # this node's vote, once ``vote`` accounts for it
+        self.guess: Guess | None = None  # only if the operator allows guesses
+        self.own_vote: Faulty | None = None  # this node's vote, once it has been read
 
 
 class Repairs:
@@ -83,6 +90,7 @@ class Repairs:
         self,
         ctx: NodeContext,
         detector: FailureDetector,
+        disk_space: DiskSpace,
         values: Values,
         snapshots: Snapshotter,
         known_sets: KnownSets,
@@ -90,6 +98,7 @@ class Repairs:
     ) -> None:
         self._ctx = ctx
         self._detector = detector
+        self._disk_space = disk_space
         self._values = values
         self._snapshots = snapshots
         self._known_sets = known_sets
@@ -321,14 +330,14 @@ class Repairs:
         faulty = self._ctx.groups[message.group].values.faulty[message.group].get(message.slot)
         if faulty is None:
             self._settle(key, want)
-        elif not message.found or not self._sound(payload, faulty):
+        elif not message.found or not self._sound(key, payload, faulty):
             self._deny(key, want, sender)
-        elif message.ballot == CHOSEN or (faulty.proven and message.ballot == faulty.ballot):
+        elif self._has_checksum(key) or message.ballot == CHOSEN or (faulty.proven and message.ballot == faulty.ballot):
             self._restore(key, want, faulty, bytes(payload))
         elif faulty.proven and faulty.position >= 0:
             self._try_in_place(key, want, faulty, bytes(payload), sender)
         else:
-            want.vote = max(want.vote, (message.ballot, bytes(payload)))
+            self._consider(want, message.ballot, bytes(payload))
             self._deny(key, want, sender)
 
     def _reread(self, key: _Key) -> None:
@@ -340,7 +349,7 @@ class Repairs:
 
         def read(found: bytes | CorgiError) -> None:
             want = self._wants.get(key)
-            sound = isinstance(found, bytes) and self._sound(memoryview(found), faulty)
+            sound = isinstance(found, bytes) and self._sound(key, found, faulty)
             if want is not None and sound and group.values.faulty[key[0]].get(slot) == faulty:
                 assert isinstance(found, bytes)
                 group.values.restored(*key, faulty.position, faulty.length)
@@ -416,21 +425,29 @@ class Repairs:
     def _rest(self, key: _Key, want: _MissingValue, now: float) -> None:
         members = self._members(key[0])
         denied = want.denied.issuperset(members)
-        if denied and (self._reads_own_vote(key, want) or (members and not (want.denied_before or want.lost))):
+        reading = self._reads_own_vote(key, want)
+        if key not in self._wants:
+            return  # the vote was in memory, and is the value
+        if denied and (reading or (members and not (want.denied_before or want.lost))):
             want.denied.clear()
-        elif denied and self._restore_from_vote(key, want):
+        elif denied and self._restore_by_guess(key, want):
             return
         elif denied:
-            if not want.lost:
-                want.lost = True
-                self._values.give_up_vote(*key)
-                self._ctx.count("lost_values")
-                self._note("value-lost", key)
-            self._ctx.later(partial(self._fail_waiters, key, want))
+            self._lose(key, want)
         want.denied_before = denied
         want.at = now + (LOST_RETRY_S if want.denied else ASK_RETRY_S)
         self._resting[key] = want
         self._ctx.wake_at(want.at)
+
+    def _lose(self, key: _Key, want: _MissingValue) -> None:
+        """Report a value as lost. A vote that the operator may still accept is kept, until its space is needed."""
+        if self._has_checksum(key) or self._disk_space.full:
+            self._values.give_up_vote(*key)
+        if not want.lost:
+            want.lost = True
+            self._ctx.count("lost_values")
+            self._note("value-lost", key)
+        self._ctx.later(partial(self._fail_waiters, key, want))
 
     def _fail_waiters(self, key: _Key, want: _MissingValue) -> None:
         """Fail the readers that wait for a value."""
@@ -449,12 +466,18 @@ class Repairs:
 
     # -- restoring ------------------------------------------------------------------------------------------------
 
-    def _sound(self, payload: memoryview, faulty: Faulty) -> bool:
+    def _has_checksum(self, key: _Key) -> bool:
+        return self._values.tables[key[0]].checksum(key[1]) != NO_CHECKSUM
+
+    def _sound(self, key: _Key, value: Buffer, faulty: Faulty) -> bool:
+        """Return whether a value is intact, and agrees with the slot's checksum and length as far as they are known."""
         try:
-            check_value(payload)
+            check_value(value)
         except CorgiError:
             return False
-        return faulty.position < 0 or len(payload) == faulty.length
+        if self._values.contradicts(*key, value):
+            return False
+        return faulty.position < 0 or len(value) == faulty.length
 
     def _reads_own_vote(self, key: _Key, want: _MissingValue) -> bool:
         """Start reading this node's vote in the slot. Return False if there is none, or it has been read."""
@@ -464,19 +487,31 @@ class Repairs:
 
         def read(found: bytes | CorgiError) -> None:
             want.own_vote = faulty
-            if isinstance(found, bytes) and self._sound(memoryview(found), faulty):
-                want.vote = max(want.vote, (faulty.ballot, found))
+            current = self._wants.get(key) is want and self._values.faulty[key[0]].get(key[1]) == faulty
+            if not current or isinstance(found, CorgiError) or not self._sound(key, found, faulty):
+                return
+            if self._has_checksum(key):
+                self._restore(key, want, faulty, found)
+            else:
+                self._consider(want, faulty.ballot, found)
 
         self._ctx.wal.read(faulty.position, faulty.length, read)
         return True
 
-    def _restore_from_vote(self, key: _Key, want: _MissingValue) -> bool:
-        """Use the highest vote if it agrees with the index. Every member must have answered."""
-        faulty, value = self._values.faulty[key[0]][key[1]], want.vote[1]
-        logs = self._ctx.groups[key[0]].machine.partitions.values()
-        if not value or len(value) != faulty.length or not matches_index(value, key[1], logs):
+    def _consider(self, want: _MissingValue, ballot: Ballot, value: bytes) -> None:
+        """Remember a vote that nothing confirms, if the operator allows guesses."""
+        if self._ctx.options.accept_lost_values:
+            want.guess = want.guess or Guess()
+            want.guess.offer(ballot, value)
+
+    def _restore_by_guess(self, key: _Key, want: _MissingValue) -> bool:
+        """Use the highest vote, if there is one to guess from. Every member must have answered."""
+        faulty = self._values.faulty[key[0]][key[1]]
+        value = None if want.guess is None else want.guess.value(faulty.length)
+        if value is None:
             return False
-        self._ctx.note("value-repaired", key[0], f"slot {key[1]} survived only as a vote")
+        self._ctx.count("guessed_values")
+        self._ctx.note("loss-accepted", key[0], f"slot {key[1]} was restored from a vote that may not have been chosen")
         self._restore(key, want, faulty, value)
         return True
 

@@ -2,6 +2,7 @@
 
 Cold data decays unnoticed. Without scrubbing, a second copy could be lost before anyone notices that the first is gone.
 One small read is outstanding at a time, outside the event loop, and each is verified in its own iteration.
+A pass also supplies the checksums that snapshots from before feature level 5 lack.
 
 Invariant: the average read rate stays within ``scrub_bytes_s``. Scrubbing pauses while more than REPAIRS_MAX values are
 waiting for peers.
@@ -16,8 +17,10 @@ from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId, Position
 from corgi.base.ports import FaultyRecord, Hole, LogRecord, RecordKind
 from corgi.broker.groups.context import NodeContext
+from corgi.broker.groups.values import checksum_of
 from corgi.broker.storage.repair import Repairs
-from corgi.log.record import LogIdentity
+from corgi.broker.storage.snapshots import Snapshotter
+from corgi.log.record import LogIdentity, RecordHeader
 from corgi.log.scrub import Scrub, Wanted, scrub_segment
 
 REPAIRS_MAX = 64  # scrubbing pauses while more values than this are being fetched
@@ -27,8 +30,11 @@ PAUSE_S = 0.25
 class Scrubber:
     """``segment`` is the one being read, or 0 between passes. ``passed_at`` is when the last pass ended."""
 
-    def __init__(self, ctx: NodeContext, repairs: Repairs, reaffirm_identity: Callable[[], None]) -> None:
+    def __init__(
+        self, ctx: NodeContext, snapshots: Snapshotter, repairs: Repairs, reaffirm_identity: Callable[[], None]
+    ) -> None:
         self._ctx = ctx
+        self._snapshots = snapshots
         self._repairs = repairs
         self._reaffirm_identity = reaffirm_identity
         self._rate = ctx.options.scrub_bytes_s
@@ -66,7 +72,7 @@ class Scrubber:
             return False
         self.segment = ahead[0]
         identity = LogIdentity(self._ctx.options.cluster, self._ctx.options.node)
-        self._scrub = scrub_segment(self.segment, wal.segment_bytes, identity, self._found)
+        self._scrub = scrub_segment(self.segment, wal.segment_bytes, identity, self._found, self._intact)
         return True
 
     def _step(self, data: bytes) -> None:
@@ -104,6 +110,15 @@ class Scrubber:
             self._hole(item)
         elif isinstance(item, FaultyRecord) and item.kind is not RecordKind.NODE:
             self._faulty(item)
+
+    def _intact(self, header: RecordHeader, position: Position, start: bytes) -> None:
+        """Record the checksum of a value that has none, if this record is the copy in use."""
+        if header.group >= len(self._ctx.groups):
+            return  # a NODE record
+        group, slot = self._ctx.groups[header.group], header.slot
+        in_use = group.slots.position(slot) == position and not group.values.is_being_written(group.id, slot)
+        if in_use and group.values.identify(group.id, slot, checksum_of(start)):
+            self._snapshots.moved(group.id)
 
     def _hole(self, hole: Hole) -> None:
         """Handle unreadable records. The running node still knows them but a restart would not, so write them again."""

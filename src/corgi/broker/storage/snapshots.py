@@ -6,7 +6,7 @@ Taking a snapshot:
 2. The state at the applied slot is captured and written piece by piece, across event loop iterations. Every record for
    a later slot is in the current segment or after it, except for open votes, which determine the segment at which a
    scan must start.
-3. Once every value that the state refers to is on disk, the positions of those values are written.
+3. Once every value that the state refers to is on disk, their positions and checksums are written.
 4. The snapshot is made durable, and counts from then on.
 
 If a group has not changed, its snapshot is only renamed to a later first segment. Open votes that would pin old
@@ -24,6 +24,7 @@ from corgi.base import levels
 from corgi.base.command import Buffer
 from corgi.base.errors import CorgiError, check
 from corgi.base.ids import Ballot, GroupId, Position, Slot
+from corgi.base.levels import Level
 from corgi.base.limits import GROUPS_MAX, KIB, MIB
 from corgi.base.ports import LogRecord, RecordKind, SnapshotName, Snapshots
 from corgi.broker.groups.context import NodeContext
@@ -321,7 +322,7 @@ class Snapshotter:
         return max(1, self._values.space.oldest) if name is None else name.first_segment
 
     def moved(self, group: GroupId) -> None:
-        """Record that a value has a new position that no snapshot contains."""
+        """Record that a value has a new position or checksum that no snapshot contains."""
         self._moved[group] = self._moved_now[group] = True
 
     @property
@@ -422,10 +423,13 @@ class Snapshotter:
         name = SnapshotName(group.id, machine.applied, first)
         capture = Capture(machine)
         self._moved_now[group.id] = False
-        self.taking = _SnapshotWrite(name, capture, self._pieces(group, capture, runs), self.work.done(group.id), done)
+        pieces = self._pieces(group, capture, machine.level, runs)
+        self.taking = _SnapshotWrite(name, capture, pieces, self.work.done(group.id), done)
         self._write(self.taking)
 
-    def _pieces(self, group: Group, capture: Capture, runs: Iterator[Run] | None) -> Iterator[list[Buffer] | None]:
+    def _pieces(
+        self, group: Group, capture: Capture, level: Level, runs: Iterator[Run] | None
+    ) -> Iterator[list[Buffer] | None]:
         """Yield the file section by section. None means that something must reach the disk first."""
         yield [encode_header(group.id, capture.slot, capture.ballot)]
         count = 0
@@ -446,7 +450,7 @@ class Snapshotter:
                     run.positions[slot - run.first] = faulty[slot].position
             while max(run.positions) >= self._ctx.wal.synced_position:
                 yield None  # a power loss could leave other bytes at an unsynced position
-            yield encode_run(run)
+            yield encode_run(run, level)
             count += 1
         yield encode_end(count)
 

@@ -112,7 +112,7 @@ def repair_by_any_vote() -> tuple[object, str, Callable[..., Any]]:
 
 
 def repair_by_any_length() -> tuple[object, str, Callable[..., Any]]:
-    def content(self: Repairs, payload: memoryview, faulty: Faulty) -> bool:
+    def content(self: Repairs, key: object, value: Buffer, faulty: Faulty) -> bool:
         return True
 
     return Repairs, "_sound", content
