@@ -488,3 +488,11 @@ def test_message_below_the_log_start_is_excused_and_not_judged() -> None:
     assert check_and_count(history, ["lost-write"]) == []
     assert history.tally.judged == {"lost-write": 1}
     assert history.tally.excused == {"lost-write": {"below the log start": 1}}
+
+
+@pytest.mark.parametrize(("skew_s", "found"), [(0.0, {"early"}), (0.1, {"early"}), (3.0, set())])
+def test_outvoted_clock_excuses_only_its_skew(skew_s: float, found: set[str]) -> None:
+    history = good()
+    see_too_early(history)
+    history.faults.append(Fault("clock-jump", "node 2", 0.6, 0.8, skew_s=skew_s))
+    assert {violation.name for violation in check_history(history)} == found

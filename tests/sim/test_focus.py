@@ -9,8 +9,9 @@ import pytest
 
 from corgi.sim.clients.machines import Machine
 from corgi.sim.clients.transactions import TransactionalClient
+from corgi.sim.faults import KINDS
 from corgi.sim.focus import FOCUSES, Scenario
-from corgi.sim.run import Options, run_seed
+from corgi.sim.run import Options, _focused, run_seed
 from effort import CAMPAIGN
 
 pytestmark = pytest.mark.long
@@ -20,8 +21,24 @@ pytestmark = pytest.mark.long
 @pytest.mark.parametrize("first", range(1, 200, 20) if CAMPAIGN else [1])
 @pytest.mark.parametrize("name", FOCUSES)
 def test_focus_passes(name: str, first: int) -> None:
+    judged: Counter[str] = Counter()
     for seed in range(first, first + (20 if CAMPAIGN else 2)):
-        assert run_seed(seed, Options(focus=name)).violations == [], f"corgi sim --focus {name} --seed {seed}"
+        result = run_seed(seed, Options(focus=name))
+        assert result.violations == [], f"corgi sim --focus {name} --seed {seed}"
+        judged.update(result.tally.judged)
+    idle = [check for check in FOCUSES[name].checks if not judged[check]]
+    assert not idle if CAMPAIGN else len(idle) < len(FOCUSES[name].checks)
+
+
+@pytest.mark.parametrize("name", FOCUSES)
+def test_focus_draws_every_kind_of_fault(name: str) -> None:
+    assert {kind for seed in range(1_000) for kind in _focused(seed, Options(focus=name)).faults or ()} == set(KINDS)
+
+
+def test_focus_all_takes_each_in_turn(monkeypatch: pytest.MonkeyPatch) -> None:
+    for name in FOCUSES:
+        monkeypatch.setitem(FOCUSES, name, Brief)
+    assert [run_seed(seed, Options(focus="all", nodes=1)).options.focus for seed in (0, 1)] == list(FOCUSES)[:2]
 
 
 @pytest.mark.parametrize("name", FOCUSES)

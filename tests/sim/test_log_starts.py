@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import pytest
+from check_support import Scene
 
 from corgi.base.command import CommandKind
 from corgi.base.ids import NodeId, Offset, Slot
+from corgi.base.records import encode_batch
 from corgi.sim.checks.log_starts import LogStarts
+from corgi.sim.world import WALL_AT_ZERO_MS
 from corgi.state.commands import encode_log_start, encode_partition_open
 from corgi.wire.messages import DeleteRecords
 from state.state_values import TOPIC, Driver, batch
@@ -33,7 +36,9 @@ def found() -> list[str]:
 
 @pytest.fixture
 def starts(found: list[str]) -> LogStarts:
-    return LogStarts(lambda name, text: found.append(f"{name}: {text}"))
+    scene = Scene()
+    scene.violate = lambda name, text: found.append(f"{name}: {text}")  # type: ignore[assignment,method-assign,misc]
+    return LogStarts(scene)
 
 
 SIZE = len(batch(2))
@@ -88,3 +93,13 @@ def test_lost_votes_may_change_the_log_start(starts: LogStarts, found: list[str]
     starts.forget(first.machine.group, Slot(first.machine.applied))
     second.begin_at(2)
     assert not found
+
+
+@pytest.mark.parametrize(("stamped_s", "now", "sound"), [(0, 4.9, False), (0, 5, True), (-9, 0, True), (99, 5, True)])
+def test_age_retention_deletes_only_old_messages(stamped_s: int, now: float, *, sound: bool) -> None:
+    scene = Scene()
+    replica = Replica(LogStarts(scene), 1, retention_ms="5000")
+    replica.append(0, encode_batch([(None, b"v", (), WALL_AT_ZERO_MS + 1000 * stamped_s)]))
+    scene.world.now = now
+    replica.begin_at(13)
+    assert scene.names == ([] if sound else ["log-start"])

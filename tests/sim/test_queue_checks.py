@@ -24,6 +24,7 @@ from corgi.sim.checks.queues import (
     HANDLER_ERROR,
     Handled,
     MessageId,
+    Purge,
     QueueHistory,
     Reset,
     Term,
@@ -31,6 +32,7 @@ from corgi.sim.checks.queues import (
     check_queues,
     stored_in,
 )
+from corgi.sim.checks.true_time import Periods, Span
 
 TERM = Term(1, 1)
 
@@ -57,10 +59,6 @@ def good() -> QueueHistory:
 
 def forget_a_message(history: QueueHistory) -> None:
     history.stored, history.traces = {0: [(0, b"a")]}, {}
-
-
-def handle_before_its_time(history: QueueHistory) -> None:
-    history.sends[1].not_before = 9.0
 
 
 def settle_what_nobody_handled(history: QueueHistory) -> None:
@@ -131,9 +129,25 @@ def ignore_a_forward_reset(history: QueueHistory) -> None:
 
 
 def expire_without_the_dead_letter(history: QueueHistory) -> None:
-    history.expires = history.keeps_expired = True
+    history.expired, history.keeps_expired = {MessageId("app", 0, 0)}, True
     history.semantics, history.made = {"app": AT_LEAST_ONCE}, {}
     del history.handled[0]
+
+
+def lose_one_message_while_another_expires(history: QueueHistory) -> None:
+    history.expired = {MessageId("app", 0, 1)}
+    del history.handled[0]
+
+
+def lose_a_message_after_a_purge(history: QueueHistory) -> None:
+    history.keys, history.purges = {b"a": b"anna"}, [Purge("app", b"anna", end=0)]
+    del history.handled[0]
+
+
+def count_no_failure_after_the_table_was_full(history: QueueHistory) -> None:
+    history.full_tables["app", 0] = full = Periods()
+    full.spans.append(Span(0.5, 1.5))
+    count_no_failure(history)
 
 
 def trace_a_failure_of_another_message(history: QueueHistory) -> None:
@@ -145,7 +159,7 @@ def trace_a_dead_letter_that_does_not_exist(history: QueueHistory) -> None:
 
 
 def trace_an_expired_message_as_done(history: QueueHistory) -> None:
-    history.expires = True
+    history.expired = {MessageId("app", 0, 0)}
     del history.handled[0]
     history.traces[0, 0] = [Traced("done", "app")]
 
@@ -156,7 +170,9 @@ def trace_no_outcome(history: QueueHistory) -> None:
 
 BAD: dict[Callable[[QueueHistory], None], str] = {
     forget_a_message: "lost-write",
-    handle_before_its_time: "early",
+    lose_one_message_while_another_expires: "queue-lost",
+    lose_a_message_after_a_purge: "queue-lost",
+    count_no_failure_after_the_table_was_full: "queue-attempts",
     settle_what_nobody_handled: "queue-lost",
     begin_in_the_wrong_order: "key-order",
     handle_again: "queue-again",
@@ -191,6 +207,14 @@ def test_a_reset_allows_redelivery() -> None:
     history.handled += [handled(0, 6.0, taken=6.0), handled(1, 7.0, taken=7.0)]
     history.made["app"].update([b"a", b"b"])
     assert names(history) == set()
+
+
+def test_expired_message_is_excused_and_the_other_judged() -> None:
+    history = good()
+    history.expired = {MessageId("app", 0, 0)}
+    del history.handled[0]
+    assert names(history) == set()
+    assert (history.tally.judged["queue-lost"], history.tally.excused["queue-lost"]) == (1, {"expired": 1})
 
 
 def test_a_good_history_passes() -> None:

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import pytest
+from check_support import Scene
 
 from corgi.base.ids import TopicId
-from corgi.sim.checks.queue_retries import SKEW_MS, Delivery, RetryCheck
-from corgi.sim.world import WALL_AT_ZERO_MS
+from corgi.sim.checks.queue_retries import Delivery, RetryCheck
 from corgi.state.retry_table import NO_RETRIES, Try
 from corgi.state.settled import Settled
 
@@ -15,10 +15,6 @@ MESSAGE = Delivery(TopicId(16), 0, "app", 7)
 
 def with_entry(tried: Try) -> Settled:
     return Settled(tries=NO_RETRIES.updated([(MESSAGE.offset, tried)]))
-
-
-def checking(found: list[str]) -> RetryCheck:
-    return RetryCheck(["app"], lambda name, _: found.append(name), lambda name, _: found.append(name))
 
 
 @pytest.mark.parametrize(
@@ -32,16 +28,19 @@ def checking(found: list[str]) -> RetryCheck:
     ],
 )
 def test_an_entry_changes_only_with_a_new_failure(after: Try, reports: int, expected: list[str]) -> None:
-    found: list[str] = []
-    check = checking(found)
+    scene = Scene()
+    check = RetryCheck(["app"], scene)
     for _ in range(reports):
-        check.reported(MESSAGE)
+        check.reported(MESSAGE, 3, 0.9)
     check.applied(MESSAGE.topic, 0, "app", with_entry(Try(500, 2)), with_entry(after))
-    assert found == expected
+    assert scene.names == expected
 
 
-@pytest.mark.parametrize(("early_ms", "expected"), [(SKEW_MS, []), (SKEW_MS + 1, ["queue-backoff"])])
-def test_a_message_is_not_delivered_during_its_backoff(early_ms: int, expected: list[str]) -> None:
-    found: list[str] = []
-    checking(found).delivered(MESSAGE, 2, with_entry(Try(WALL_AT_ZERO_MS + 5_000 + early_ms, 1)), 5.0)
-    assert found == expected
+@pytest.mark.parametrize(("at", "expected"), [(3.0, []), (2.9, ["queue-backoff"])])
+def test_backoff_is_judged_by_the_request_and_not_by_the_log(at: float, expected: list[str]) -> None:
+    scene = Scene(1.0)
+    check = RetryCheck(["app"], scene)
+    check.reported(MESSAGE, 1, 2.0)
+    scene.world.now = at
+    check.delivered(MESSAGE, 2, with_entry(Try(1, 1)))
+    assert scene.names == expected

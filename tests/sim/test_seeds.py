@@ -9,7 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from corgi.sim.clients.queue_features import JOBS, ONCE, draw_features
+from corgi.sim.checks.catalog import OF_CLIENTS, OF_STEPS
+from corgi.sim.clients.queue_features import JOBS, ONCE, POLLS, TIMERS, draw_features
 from corgi.sim.faults import KINDS
 from corgi.sim.report import explain
 from corgi.sim.run import OPERATIONS_PER_S, Options, run_suite
@@ -38,6 +39,7 @@ def run(first: int, count: int, options: Options | None = None) -> Counter[str]:
         )
         assert result.faults >= 1
         coverage.update(result.coverage)
+        coverage.update({f"judged {name}": cases for name, cases in result.tally.judged.items()})
     return coverage
 
 
@@ -76,6 +78,7 @@ RARE_FAULTS = {"mumble", "clock-jump", "header-flip", "old-disk", "outvote"}
 COVERED_BY_ALL = (
     *COVERED,
     *(f"fault {kind}" for kind in KINDS if kind not in RARE_FAULTS),
+    *(f"judged {name}" for name in (*OF_STEPS, *OF_CLIENTS)),
     "backup_groups_read",
     "conflicts",
     "damaged_records",
@@ -205,7 +208,7 @@ def recorded_options(seed: int, how: str) -> Options:
     options = Options(short=True, sets=how == "sets", operator=False, available=False, queues=how == "queues")
     if how != "drawn":
         options = SPREAD.get(how, replace(options, groups=both, transactions=both, classic=False))
-    features = draw_features(World(seed), options.queue_features) - {JOBS, ONCE}
+    features = draw_features(World(seed), options.queue_features) - {JOBS, ONCE, POLLS, TIMERS}
     return replace(options, backups=False, queue_features=tuple(sorted(features)))
 
 

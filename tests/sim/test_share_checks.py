@@ -2,33 +2,34 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
+from check_support import Scene
 
 from corgi.sim.checks.queue_ledger import PartitionRecord
 from corgi.sim.clients.queue_context import SHARE_GROUP
 from corgi.sim.clients.share_members import CUT_OFF_S, ShareGroup
 from corgi.state.retry_table import NO_RETRIES, Try
-from corgi.state.settled import TRIES_MAX, Settled
+from corgi.state.settled import Settled
 
 
 @pytest.fixture
 def group() -> Any:
     """Return a share group without members. Its ``found`` attribute collects the violations."""
+    scene = Scene(10.0)
+    cluster = SimpleNamespace(count=lambda _: None)
     found: list[str] = []
-    world = SimpleNamespace(now=10.0, stream=lambda _: None)
-    cluster = SimpleNamespace(count=lambda _: None, coverage=Counter())
+    context = SimpleNamespace(connections=SimpleNamespace(cluster=cluster), tally=scene.tally, time=scene.time)
+    context.violate = lambda name, _: found.append(name)
     record = PartitionRecord()
     topic = SimpleNamespace(
         record=lambda _: record,
-        context=SimpleNamespace(connections=SimpleNamespace(cluster=cluster)),
-        world=world,
+        context=context,
+        world=scene.world,
         history=SimpleNamespace(undeclared=set()),
         term=lambda _: SimpleNamespace(ballot=1),
-        unless_clocks_are_wrong=lambda name, _: found.append(name),
     )
     group = ShareGroup(topic, 0)  # type: ignore[arg-type]
     group.found = found  # type: ignore[attr-defined]
@@ -78,7 +79,7 @@ def test_a_locked_message_must_not_be_deleted(group: Any) -> None:
     group.given(member("one"), b"k", 1, 10.0)
     group.check_locks()
     assert not group.found
-    group.topic.record(0).deleted.add(1)
+    group.topic.record(0).deleted[1] = 10.0
     group.check_locks()
     assert group.found == ["share-lock-lost"]
 
@@ -88,8 +89,19 @@ def test_a_new_leader_may_ignore_only_a_lock_that_a_full_table_omitted(
     group: Any, logged: set[int], found: list[str]
 ) -> None:
     record = group.topic.record(0)
-    record.retries_max, record.settled[SHARE_GROUP] = TRIES_MAX, SimpleNamespace(tries=logged)
+    record.full_tables[SHARE_GROUP].note(9.0, holds=True)
+    record.settled[SHARE_GROUP] = SimpleNamespace(tries=logged)
     group.given(member("one"), b"k", 1, 10.0)
     group.topic.term = lambda _: SimpleNamespace(ballot=2)
     group.given(member("two"), b"k", 1, 10.0)
+    assert group.found == found
+
+
+@pytest.mark.parametrize(("full_until", "found"), [(9.5, []), (2.0, ["share-lock-lost"])])
+def test_full_disk_excuses_only_deletions_at_its_time(group: Any, full_until: float, found: list[str]) -> None:
+    group.context.time.full_disks.note(1.0, holds=True)
+    group.context.time.full_disks.note(full_until, holds=False)
+    group.given(member("one"), b"k", 1, 10.0)
+    group.topic.record(0).deleted[1] = 10.0
+    group.check_locks()
     assert group.found == found

@@ -219,11 +219,8 @@ class _Conductor:
             self._unfinished += await self._clients.finish(mq)
             await asyncio.to_thread(self._cluster.return_spools)
             await self._wait_healthy(mq)
-            # a wrong clock makes the times of events unreliable
-            if all("clock" not in fault.kind for fault in self._faults):
-                chance = random.Random(f"traces of {options.seed}")
-                groups = queue_clients.GROUPS
-                self._unfinished += await missing_in_traces(mq, queues, groups, chance, options.patience_s)
+            chance = random.Random(f"traces of {options.seed}")
+            self._unfinished += await missing_in_traces(mq, queues, queue_clients.GROUPS, chance, options.patience_s)
             path = options.folder / HISTORY
             with Recorder(path) as recorder:
                 await self._write_history(mq, recorder)
@@ -276,9 +273,8 @@ class _Conductor:
             detail += f"; together with {', '.join(others)}"
         alone = not others and kind.leaves_majority and self._options.nodes > 2
         target, ended = f"node {victim.node}", time.monotonic()
-        self._faults.append(
-            FaultLine(kind.name, target, began, ended, detail.strip("; "), GAP_MAX_S if alone else None)
-        )
+        limits = (GAP_MAX_S if alone else None, max(victim.skews_s, default=None))
+        self._faults.append(FaultLine(kind.name, target, began, ended, detail.strip("; "), *limits))
 
     async def _heal(self, mq: Corgi) -> None:
         self._report("healing")

@@ -11,11 +11,12 @@ import contextlib
 import random
 import time
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Literal, TypeAlias
 
 from corgi.base.errors import CorgiError
+from corgi.base.limits import CLOCK_SKEW_MS_MAX
 from corgi.chaos import disks
 from corgi.chaos.cluster import ChaosCluster
 from corgi.chaos.logs import has_event
@@ -30,6 +31,8 @@ DRAIN_S = 30.0  # the longest wait for a drain before it is cancelled
 SHARES = (0.0, 0.01, 0.05, 0.2)  # probabilities that a packet is lost, duplicated or reordered
 GAP_MAX_S = 2.0  # for a single fault that leaves a majority: far above a failover, but below the fault's duration
 FULL_S = 20.0  # for a node to fill its remaining segments
+CLOCK_ERRORS_MS = (700, 3_000, 20_000)  # with either sign
+LARGE_CLOCK_ERRORS_MS = (90_000, 3_600_000, 365 * 86_400_000)
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,6 +45,7 @@ class Victim:
     chance: random.Random
     healthy: Callable[[], Awaitable[object]]  # returns when all nodes vote and follow
     kill_worker: Callable[[random.Random], Awaitable[str]]  # kills a group member and starts a replacement
+    skews_s: list[float] = field(default_factory=list)  # how far the fault may move the date, if that is limited
 
     @property
     def others(self) -> list[int]:
@@ -288,12 +292,18 @@ async def kill_worker(victim: Victim) -> str:
 
 
 async def clock_jump(victim: Victim) -> str:
-    """Set the clock within or far beyond the tolerated skew. Setting it back is a second jump."""
-    offset_ms = victim.chance.choice((-20_000, -1_500, 700, 3_000, 60_000))
+    """Set the clock within or far beyond the tolerated skew. Setting it back is a second jump.
+
+    With fewer than three nodes no majority outvotes it, and the cluster would wait minutes to confirm a large jump.
+    """
+    outvoted = len(victim.cluster.nodes) > 2
+    offset_ms = victim.chance.choice(CLOCK_ERRORS_MS + LARGE_CLOCK_ERRORS_MS * outvoted) * victim.chance.choice((-1, 1))
+    if outvoted:
+        victim.skews_s.append(abs(offset_ms) / 1000 if abs(offset_ms) <= CLOCK_SKEW_MS_MAX else 0.0)
     victim.cluster.set_faults(victim.node, clock_ms=offset_ms)
     await victim.wait()
     victim.cluster.set_faults(victim.node)
-    return f"by {offset_ms / 1000:+g} s"
+    return f"by {offset_ms / 1000:+,.1f} s"
 
 
 async def move(victim: Victim) -> str:

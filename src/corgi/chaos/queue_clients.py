@@ -15,6 +15,7 @@ from typing import Any, Literal
 from msgspec import structs
 
 from corgi.base.errors import CorgiError
+from corgi.base.limits import CLOCK_SKEW_MS_MAX
 from corgi.base.murmur2 import partition_of
 from corgi.chaos.recorder import Recorder
 from corgi.chaos.work import REQUEST_TIMEOUT_S, Job
@@ -33,7 +34,7 @@ LATER = 0.2  # share of delayed messages
 LATER_S = 6.0  # the longest delay
 CANCELLED = 0.4  # share of the delayed messages
 CLOSE_S = 0.05  # a cancellation is sent within this time of the due time
-SOON_S = 1.0  # a timer due later than this at the end was set by a wrong clock, and is cancelled
+SOON_S = 1.0  # a timer due later than this at the end is cancelled
 ATTEMPTS = 50  # high enough that no message is dead-lettered
 POLL_S = 0.1
 
@@ -116,8 +117,17 @@ class QueueProducer:
             send = self._timers[timer.id]
             self._timers[timer.id] = structs.replace(send, status=status, ended=time.monotonic())
 
+    def _check_due(self, timer: Timer) -> None:
+        """Report a timer that is due later than the skew of agreeing clocks explains."""
+        send = self._timers.get(timer.id)
+        if send is None or len(self._job.servers.split(",")) < 3:
+            return
+        latest = send.not_before + (send.ended - send.invoked) + CLOCK_SKEW_MS_MAX / 1000
+        if (late_s := timer.due / 1000 - time.time() + time.monotonic() - latest) > 0:
+            self._recorder.write(UnfinishedLine(f"the timer of {send.values[0]} is due {late_s:.0f} s too late"))
+
     async def _wait_for_timers(self, mq: Corgi) -> None:
-        """Wait until all timers have fired. Cancel distant ones, which a clock that was ahead may have set."""
+        """Wait until all timers have fired. Cancel distant ones, and report those that a minority of clocks has set."""
         deadline = time.monotonic() + self._job.patience_s
         problem = "no response"
         while time.monotonic() < deadline:
@@ -131,6 +141,7 @@ class QueueProducer:
                 problem = f"{coming.total} are pending"
                 late = [timer for timer in coming.next if timer.due / 1000 > time.time() + SOON_S]
                 for timer in late:
+                    self._check_due(timer)
                     await self._cancel(timer)
             await asyncio.sleep(POLL_S)
         self._recorder.write(UnfinishedLine(f"{self._job.name} still waits for delayed messages: {problem}"))

@@ -183,8 +183,10 @@ def _unsent(send: Send | None, partition: Partition, offset: int, value: Value, 
 
 
 def early(history: History) -> Iterator[Violation]:
-    """No delayed message is seen before it is due, unless a CLOCK_JUMP fault was active between its publish and
-    then."""
+    """No delayed message is seen before it is due.
+
+    Each CLOCK_JUMP fault between its publish and then allows for its ``skew_s``. One without that excuses the message.
+    """
     later = {value: send for send in history.sends if send.not_before >= 0 for value in send.values}
     if not later:
         return
@@ -193,7 +195,10 @@ def early(history: History) -> Iterator[Violation]:
         send = later.get(value)
         if send is None or time >= send.not_before - history.limits.skew_s:
             continue
-        if not any(f.began <= time and (f.ended < 0 or f.ended + CLOCK_BACK_S >= send.invoked) for f in wrong):
+        active = [f for f in wrong if f.began <= time and (f.ended < 0 or f.ended + CLOCK_BACK_S >= send.invoked)]
+        if any(fault.skew_s is None for fault in active):
+            history.tally.excuse("early", "majority of clocks wrong")
+        elif time < send.not_before - history.limits.skew_s - sum(fault.skew_s or 0.0 for fault in active):
             early_ms = (send.not_before - time) * 1000
             yield Violation("early", f"{who} had {value!r} of {partition}@{offset} {early_ms:.0f} ms too early", time)
 

@@ -134,6 +134,7 @@ class FaultLine(Line, tag="fault", frozen=True, gc=False):
     ended: Time = NEVER
     detail: str = ""
     gap_max_s: Annotated[float, Meta(ge=0)] | None = None
+    skew_s: Annotated[float, Meta(ge=0)] | None = None
 
 
 class LeaderLine(Line, tag="leader", frozen=True, gc=False):

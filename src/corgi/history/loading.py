@@ -150,7 +150,7 @@ class _Loader:
                 partition = self._partition(line.topic, line.partition)
                 history.bounds.append(Bound(self._name(line.process), partition, line.invoked, line.ended, line.end))
             case FaultLine():
-                fault = Fault(line.kind, line.target, line.began, line.ended, line.detail, line.gap_max_s)
+                fault = Fault(line.kind, line.target, line.began, line.ended, line.detail, line.gap_max_s, line.skew_s)
                 history.faults.append(fault)
             case LeaderLine():
                 history.leaderships.append(Leadership(line.group, line.node, line.time))

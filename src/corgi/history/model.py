@@ -195,7 +195,10 @@ class Call(NamedTuple):
 
 
 class Fault(NamedTuple):
-    """A fault injected from ``began`` to ``ended``. ``gap_max_s`` limits how long it may delay a publish."""
+    """A fault injected from ``began`` to ``ended``. ``gap_max_s`` limits how long it may delay a publish.
+
+    ``skew_s`` is how far a wrong clock may move the cluster's date. None means any distance.
+    """
 
     kind: str
     target: str
@@ -203,6 +206,7 @@ class Fault(NamedTuple):
     ended: float
     detail: str = ""
     gap_max_s: float | None = None
+    skew_s: float | None = None
 
 
 class Leadership(NamedTuple):

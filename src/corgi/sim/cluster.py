@@ -125,7 +125,7 @@ class Cluster:
         self.options = options
         self.findings = Findings(world)
         self.ledger = Ledger(self.findings, options.founders or options.nodes, options.groups, options.memory_groups)
-        self.log_starts = LogStarts(self.findings.violate)
+        self.log_starts = LogStarts(self.findings)
         self.network = SimNetwork(world, options.network, self.ledger.messages.sent)
         self.members = tuple(NodeId(number) for number in range(1, options.nodes + 1))
         self.founders = self.members[: options.founders or None]
@@ -352,6 +352,7 @@ class Cluster:
 
     def _end(self, process: Process) -> None:
         process.computer.process = None
+        process.clock.resume()
         for name, number in process.node.counters.items():
             self.coverage[name] += int(number)
         self.count("turns", process.turns)
@@ -374,10 +375,18 @@ class Cluster:
             self.world.note("cluster", f"pause node {node}")
             process.pause()
 
+    def suspend(self, node: NodeId) -> None:
+        """Pause a node and its monotonic clock, as a sleeping laptop or a frozen virtual machine does."""
+        if self.process_of(node) is not None:
+            self.pause(node)
+            self.world.note("cluster", f"stop the monotonic clock of node {node}")
+            self.computers[node].clock.suspend()
+
     def resume(self, node: NodeId) -> None:
         process = self.process_of(node)
         if process is not None and process.paused:
             self.world.note("cluster", f"resume node {node}")
+            process.clock.resume()
             process.resume()
 
     # ---- disks

@@ -13,11 +13,13 @@ from itertools import combinations, permutations
 from corgi.base.command import CommandKind
 from corgi.base.ids import GroupId, NodeId
 from corgi.sim.clients.sessions import Connections
+from corgi.sim.clock_faults import ClockFaults
 from corgi.sim.cluster import Cluster, Image
 from corgi.sim.damage import Damage
 from corgi.sim.deposing import Deposing
 from corgi.sim.empty_starts import EmptyStarts
 from corgi.sim.network import Trouble
+from corgi.sim.observer import Observer
 from corgi.sim.process import Process
 
 KINDS = (
@@ -26,6 +28,7 @@ KINDS = (
     "slow-link", "lossy-link", "doubling-link", "shuffling-link",
     "slow-disk", "stuck-disk", "full-disk", "failed-sync", "clock-jump", "client-cut", "hide",
     "wipe", "bit-flip", "header-flip", "lost-segment", "old-disk", "outvote", "empty-start",
+    "boot-clock", "suspend",
 )  # fmt: skip
 RARE = frozenset(
     {
@@ -42,7 +45,9 @@ RARE = frozenset(
     }
 )
 COMMON_CHANCE, RARE_CHANCE = 0.35, 0.2
-OUTVOTE_CHANCE = 0.1  # drawn from a separate stream
+# Kinds that are enabled by a stream of their own, so that adding one does not change the other faults of a seed.
+SEPARATE_CHANCES = {"outvote": 0.1, "boot-clock": 0.15, "suspend": 0.15}
+CLOCK_KINDS = ("clock-jump", "boot-clock", "suspend")
 LATE_SHARE, LAST_SHARE = 5 / 8, 5 / 6  # of the fault phase; a fault is forced if none has happened by then
 ALONE_S = 2.0  # the longest fault in a single-node cluster
 SETTLE_S = 4.0  # fault-free time for a node to recover from a lost disk
@@ -63,14 +68,16 @@ class Faults:
         enabled = tuple(
             kind
             for kind in KINDS
-            if kind != "outvote" and self.chance.random() < (RARE_CHANCE if kind in RARE else COMMON_CHANCE)
+            if kind not in SEPARATE_CHANCES and self.chance.random() < (RARE_CHANCE if kind in RARE else COMMON_CHANCE)
         )
-        if self.world.stream("outvote").random() < OUTVOTE_CHANCE:
-            enabled += ("outvote",)
+        enabled += tuple(kind for kind, share in SEPARATE_CHANCES.items() if self.world.stream(kind).random() < share)
         self.enabled = only if only is not None else enabled or ("kill",)
         self.pace = self.chance.choice((0.4, 0.8, 1.5, 3.0))  # mean seconds between faults
         self.length = self.chance.choice((0.3, 1.0, 3.0))  # mean duration of a fault (s)
         self.injected = 0
+        self.log: list[tuple[float, str]] = []  # when each fault was injected, and its kind
+        self.observer = Observer(cluster)
+        self.clocks = ClockFaults(cluster, self.observer, self._later)
         self.damage = Damage(cluster, self.chance)
         self._deposing = Deposing(cluster, connections, self.chance, self._later)
         self.healed = False
@@ -83,6 +90,7 @@ class Faults:
 
     def start(self, at: float) -> None:
         self.world.note("faults", f"enabled {' '.join(self.enabled)}")
+        self.observer.start()
         self.world.at(at, self._next)
         self.world.at(self._last_s, self._at_least_one)
 
@@ -96,6 +104,7 @@ class Faults:
         self.healed = True
         self.cluster.on_turn = None
         self.world.note("faults", "heal")
+        self.clocks.heal()
         self.cluster.network.slow.clear()
         self.cluster.network.loss.clear()
         self.cluster.network.trouble.clear()
@@ -130,6 +139,9 @@ class Faults:
         if self._inject[kind]():
             self.injected += 1
             self.cluster.count(f"fault {kind}")
+            self.log.append((self.world.now, kind))
+            if kind != "clock-jump":
+                self.observer.disturbed()
 
     # ---- helpers
 
@@ -383,10 +395,13 @@ class Faults:
         return True
 
     def _clock_jump(self) -> bool:
-        clock = self.cluster.computers[self.chance.choice(self.cluster.members)].clock
-        self.cluster.count("clock_jumps")
-        clock.jump(self.chance.choice((-20_000, -1_500, 700, 3_000, 60_000)))
-        return True
+        return self.clocks.step()
+
+    def _boot_clock(self) -> bool:
+        return self.clocks.boot_wrong()
+
+    def _suspend(self) -> bool:
+        return self.clocks.suspend()
 
     # ---- clients
 

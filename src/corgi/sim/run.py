@@ -12,12 +12,13 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from corgi.base.limits import CLOCK_HOLD_S, PROMISE_CHUNK_BYTES, RESTART_WORK_MAX
+from corgi.base.limits import PROMISE_CHUNK_BYTES, RESTART_WORK_MAX
 from corgi.history.model import History, Violation
 from corgi.history.tally import Tally
 from corgi.history.verdicts import check_and_count
 from corgi.sim import limits
 from corgi.sim.checks.findings import NOWHERE, Focus
+from corgi.sim.checks.true_time import HOLD_S
 from corgi.sim.clients.available_topic import AvailableTopic
 from corgi.sim.clients.available_topic import wanted as available_wanted
 from corgi.sim.clients.backups import BackupClient
@@ -31,7 +32,7 @@ from corgi.sim.clients.readers import Drainer
 from corgi.sim.clients.sessions import Connections
 from corgi.sim.clients.workload import Workload
 from corgi.sim.cluster import Cluster, ClusterOptions
-from corgi.sim.faults import Faults
+from corgi.sim.faults import CLOCK_KINDS, KINDS, Faults
 from corgi.sim.focus import ALL, FOCUSES, Scenario
 from corgi.sim.network import NetworkOptions
 from corgi.sim.replica_sets import SetChanges
@@ -50,8 +51,8 @@ SPREAD_SHARE = 0.6  # of the runs with replica set changes host each Paxos group
 EVENTS_MAX = 5_000_000  # in a run; fifty times the need of a busy one
 RUNAWAY = "runaway"
 WORKLOADS = ("groups", "transactions", "years", "classic", "queues", "sets", "available", "backups")
-FOCUS_PACES_S = (0.3, 0.6)  # mean time between faults in a focused run
-FOCUS_LENGTHS_S = (0.1, 0.4)  # their mean duration
+FOCUS_LENGTHS_S = (0.1, 0.4)  # the mean duration of faults in a focused run
+FOCUS_OTHERS_SHARE = 0.4  # of the focused runs add a fault of any kind, and as many a clock fault
 
 
 @dataclass(frozen=True, slots=True)
@@ -195,6 +196,8 @@ def _focused(seed: int, options: Options) -> Options:
         return options
     scenario, chance = FOCUSES[options.focus], World(seed).stream("focus")
     kinds = chance.sample(scenario.fault_kinds, min(len(scenario.fault_kinds), chance.randint(1, 3)))
+    others = World(seed).stream("focus other faults")
+    kinds += [others.choice(pool) for pool in (KINDS, CLOCK_KINDS) if others.random() < FOCUS_OTHERS_SHARE]
     preset: dict[str, Any] = {**dict.fromkeys(WORKLOADS, False), "faults": tuple(kinds), "rough": False}
     preset |= {"background": False, **scenario.workloads}
     default = Options()
@@ -211,7 +214,7 @@ class _Run:
         scenario = FOCUSES.get(options.focus, Scenario)
         self.phases = options.phases
         self.trace = trace
-        self._waited_s = 0.0  # for log time to be set back
+        self._waited_s = 0.0  # for the nodes to confirm a step of most clocks
         self.world = World(seed, keep_transcript=trace)
         queues = queues_wanted(self.world, options.queues)
         shape = self._shape()
@@ -258,11 +261,11 @@ class _Run:
         )
         ledger = self.cluster.ledger
         self.memory_topic = MemoryTopicWriter(self.context, lambda group: group in ledger.restarted)
-        self.years = Years(self.cluster, self.context, wanted=options.years)
         self.faults = Faults(self.cluster, self.connections, only=options.faults, until=self.phases.heal_at_s)
+        self.years = Years(self.cluster, self.context, self.faults.clocks, wanted=options.years)
         if options.focus:
             chance = self.world.stream("focus faults")
-            self.faults.pace, self.faults.length = chance.choice(FOCUS_PACES_S), chance.choice(FOCUS_LENGTHS_S)
+            self.faults.pace, self.faults.length = chance.choice(scenario.paces_s), chance.choice(FOCUS_LENGTHS_S)
         self.scenario = scenario(self.context, self.faults)
         self.set_changes = SetChanges(self.cluster) if sets and not spread else None
         self.operator = Operator(self.context, self.phases.heal_at_s) if spread else None
@@ -386,9 +389,9 @@ class _Run:
         if self._run_while_draining(limit, finished):
             return True
         unsettled = self.workload.queues is not None and self.workload.queues.unsettled()
-        if unsettled and self.years.log_time_is_ahead():  # locks from that time last until it is set back
-            self._waited_s = CLOCK_HOLD_S
-            if self._run_while_draining(limit + CLOCK_HOLD_S, finished):
+        if unsettled and self.context.time.holds_dates(0.0, self.world.now):
+            self._waited_s = HOLD_S
+            if self._run_while_draining(limit + HOLD_S, finished):
                 return True
         self.history.unfinished.extend([*self.workload.unfinished(), *self.scenario.unfinished()])
         if not self.cluster.replicas_equal():

@@ -93,6 +93,11 @@ class World:
         return whole.hexdigest()
 
 
+def true_s(wall_ms: int) -> float:
+    """Return the world time at which a correct wall clock shows ``wall_ms``."""
+    return (wall_ms - WALL_AT_ZERO_MS) / 1000
+
+
 def line(note: Note) -> str:
     """Format a note of the transcript: time in ms, source, event."""
     time, who, what = note
@@ -102,16 +107,17 @@ def line(note: Note) -> str:
 class SimClock:
     """One machine's clock. It has an arbitrary origin and a slight drift, and its wall time can jump."""
 
-    __slots__ = ("_offset", "_rate", "_wall_offset_ms", "_world")
+    __slots__ = ("_offset", "_rate", "_steady_rate", "_wall_offset_ms", "_world")
 
     def __init__(self, world: World, *, offset: float = 0.0, rate: float = 1.0, wall_offset_ms: int = 0) -> None:
         self._world = world
         self._offset = offset
         self._rate = rate
+        self._steady_rate = rate  # 0 while the machine is suspended
         self._wall_offset_ms = wall_offset_ms
 
     def now(self) -> float:
-        return self._world.now * self._rate + self._offset
+        return self._world.now * self._steady_rate + self._offset
 
     def wall_ms(self) -> int:
         return WALL_AT_ZERO_MS + int(self._world.now * 1000 * self._rate) + self._wall_offset_ms
@@ -119,6 +125,18 @@ class SimClock:
     def jump(self, milliseconds: int) -> None:
         """Move the wall clock, as an administrator or a time service would."""
         self._wall_offset_ms += milliseconds
+
+    def error_s(self) -> float:
+        """Return how far the wall clock is ahead of true time."""
+        return (self.wall_ms() - WALL_AT_ZERO_MS) / 1000 - self._world.now
+
+    def suspend(self) -> None:
+        """Stop the monotonic clock. The wall clock continues."""
+        self._offset, self._steady_rate = self.now(), 0.0
+
+    def resume(self) -> None:
+        if not self._steady_rate:
+            self._offset, self._steady_rate = self._offset - self._world.now * self._rate, self._rate
 
     def true_time(self, reading: float) -> float:
         """Return the world time (s) at which this clock's monotonic reading will be ``reading``."""

@@ -19,11 +19,12 @@ OF_CLIENTS = (
 )  # fmt: skip
 OF_QUEUES = (
     "queue-in-two-hands", "queue-session-lost", "queue-held-too-long", "queue-lost", "queue-again", "queue-attempts",
-    "queue-backoff", "queue-results", "queue-reset", "queue-lookup", "delayed-order", "deleted-unsettled",
+    "late", "queue-backoff", "queue-results", "queue-reset", "queue-lookup", "delayed-order", "deleted-unsettled",
     "retention-unreported", "trace-wrong", "trace-incomplete", "settled-sets-differ",
     "job-lost", "job-expired", "job-purged", "job-paused", "job-counts",
     "job-priority", "job-rate", "job-key-rate", "job-concurrency", "job-key-concurrency",
     "dedup-twice", "schedule-twice", "stale-lookup", "over-prefetch", "redelivered-after-ack",
+    "schedule-missed", "dedup-late", "poll-early", "poll-late", "waits-for-clocks",
     "share-in-two-hands", "share-again", "share-lost", "share-stalled", "share-lock-lost",
 )  # fmt: skip
 GENERAL = (*OF_STEPS, *OF_CLIENTS, *OF_QUEUES)

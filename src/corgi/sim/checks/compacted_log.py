@@ -6,7 +6,7 @@ transaction from the marker's bytes, and shares no logic with compaction.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from dataclasses import dataclass
 from math import inf
 
@@ -14,6 +14,7 @@ from corgi.base.batch import ATTRIBUTE_CONTROL, ATTRIBUTE_TRANSACTIONAL, parse_h
 from corgi.base.command import Buffer
 from corgi.base.ids import FIRST_USER_TOPIC, Offset, Slot
 from corgi.base.records import read_batch
+from corgi.sim.checks.findings import Findings
 from corgi.sim.world import World
 from corgi.state.index import PartitionLog
 from corgi.state.machine import Machine
@@ -46,11 +47,12 @@ def table_of(pairs: Iterable[tuple[bytes | None, bytes | None]]) -> Table:
 class CompactedLog:
     """The model of the only user partition of a run. ``records`` is indexed by offset."""
 
-    def __init__(self, world: World, violate: Callable[[str, str], None]) -> None:
+    def __init__(self, world: World, findings: Findings) -> None:
         self.records: list[Record] = []
         self.start = 0
         self._world = world
-        self._violate = violate
+        self._violate = findings.violate
+        self._tally = findings.tally
         self._applied = Slot(0)
         self._commands = 0
         self._batches: dict[Offset, list[int]] = {}  # the offsets of each batch's records
@@ -112,6 +114,8 @@ class CompactedLog:
             self._violate("lost-key", f"{early[0]} was removed beyond the last stable offset {stable}")
 
     def compare(self, found: Table, expected: Table, where: str) -> None:
+        self._tally.judge("lost-key", len(expected))
+        self._tally.judge("deleted-key-back", len({one.key for one in self.records} - expected.keys()))
         for key in sorted(found.keys() | expected.keys(), key=repr):
             if found.get(key) != expected.get(key):
                 name = "lost-key" if key in expected else "deleted-key-back"
@@ -122,6 +126,7 @@ class CompactedLog:
         """Check that a Kafka client, which needs both an aborted range and its marker, skips the right records."""
         ranges = [] if log.transactions is None else log.transactions.aborted()
         firsts = sorted([(one.first, one.producer_id) for one in ranges], reverse=True)
+        self._tally.judge("aborted-range", len(ranges))
         skipped: set[int] = set()
         for one in self.stored():
             while firsts and firsts[-1][0] <= one.offset:
@@ -151,6 +156,7 @@ class CompactedLog:
         The log changes meanwhile, so the answer must have been stored at some time during the lookup, and no record
         that was stored throughout may be a better one.
         """
+        self._tally.judge("time-lookup")
         throughout = [one for one in self.stored() if one.added_s < asked_s]
         if found_ms >= 0:
             one = self.records[offset] if 0 <= offset < len(self.records) else None

@@ -8,6 +8,7 @@ from corgi.base.ids import Ballot, NodeId, ballot_round
 from corgi.base.ports import LogRecord
 from corgi.history.model import Violation
 from corgi.history.tally import Tally
+from corgi.sim.checks.true_time import TrueTime
 from corgi.sim.world import World
 
 
@@ -37,6 +38,7 @@ class Findings:
         self.violations: list[Violation] = []
         self.focus = NOWHERE
         self.tally = Tally()
+        self.time = TrueTime(world, self.tally)
         self._world = world
 
     def violate(self, name: str, detail: str, focus: Focus | None = None) -> None:

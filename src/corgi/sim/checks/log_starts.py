@@ -2,7 +2,7 @@
 
 The history checks ignore everything below a partition's start, so the start itself must be checked. Only LOG_START and
 TRIM_SETTLED commands move it. Each command is checked on the first replica that applies it. Every other replica,
-restart and snapshot must then have the same start at the same slot. Retention by age is not checked here.
+restart and snapshot must then have the same start at the same slot. Ages are judged by true time.
 """
 
 from __future__ import annotations
@@ -15,11 +15,14 @@ from corgi.base.command import Buffer, CommandKind, iter_commands
 from corgi.base.errors import NOT_LEADER, UNSETTLED
 from corgi.base.ids import FIRST_USER_TOPIC, GroupId, NodeId, Offset, Slot, TopicId
 from corgi.broker.topics.retention import system_bytes
+from corgi.sim.checks.findings import Findings
+from corgi.sim.checks.true_time import Deadline, Kind
+from corgi.sim.world import true_s
 from corgi.state.commands import decode_log_start
-from corgi.state.settings import UNLIMITED, cleanup_groups, compacted, retention
+from corgi.state.settings import UNLIMITED, cleanup_groups, retention
 
 if TYPE_CHECKING:
-    from corgi.state.index import PartitionLog
+    from corgi.state.index import Entry, PartitionLog
     from corgi.state.machine import Machine, Outcome
     from corgi.wire.messages import DeleteRecords
 
@@ -36,7 +39,7 @@ class _Move(NamedTuple):
 
     The actual ``start`` may be higher if compaction left nothing there. ``last_bytes`` is the length of the last whole
     batch that is deleted. ``compactions`` is the partition's count of compaction commands before the value.
-    ``command`` is the position of its command in the value.
+    ``command`` is the position of its command in the value, and ``last`` the batch of the last deleted message.
     """
 
     log: PartitionLog
@@ -45,13 +48,18 @@ class _Move(NamedTuple):
     last_bytes: int
     compactions: int
     command: int
+    kind: int
+    last: Entry
 
 
 class LogStarts:
-    """The log starts of one run. ``violate`` takes the name of a check and a description."""
+    """The log starts of one run."""
 
-    def __init__(self, violate: Callable[[str, str], None]) -> None:
-        self._violate = violate
+    def __init__(self, findings: Findings) -> None:
+        self._violate = findings.violate
+        self._tally = findings.tally
+        self._time = findings.time
+        self._applied_at: dict[tuple[GroupId, Slot], float] = {}  # by the first replica
         self._asked: dict[PartitionKey, int] = {}  # the highest offset that clients asked to delete up to
         self._known: dict[PartitionKey, list[tuple[Slot, Offset]]] = {}  # (first slot, log start) for each move
         self._moving: dict[GroupId, set[Slot]] = {}  # slots with a command that moves a log start
@@ -71,6 +79,7 @@ class LogStarts:
             first = slot > self._seen.get(group, 0)
             if first:
                 self._seen[group] = slot
+                self._applied_at[group, slot] = self._time.now
                 if any(command.kind in (*MOVING, CommandKind.MIRRORED) for command in iter_commands(value)):
                     moving.add(slot)
             if slot not in moving:
@@ -83,7 +92,7 @@ class LogStarts:
                     self._known.setdefault((log.topic, log.partition), []).append((slot, log.start))
                 self._compare(node, slot, log)
             for move in _effective(moves, outcomes) if first else ():
-                self._judge(slot, move)
+                self._judge(group, slot, move)
             for move in moves:
                 self._compare(node, slot, move.log)
             return outcomes
@@ -108,7 +117,7 @@ class LogStarts:
             text = f"node {node}: {_name(log)} begins at {log.start} after slot {applied}, elsewhere at {expected}"
             self._violate(NAME, text)
 
-    def _judge(self, slot: Slot, move: _Move) -> None:
+    def _judge(self, group: GroupId, slot: Slot, move: _Move) -> None:
         """Check a move that the first replica has just applied."""
         log = move.log
         known = self._known.setdefault((log.topic, log.partition), [])
@@ -116,15 +125,37 @@ class LogStarts:
             known.pop()  # the group lost votes and chose other values
         before = known[-1][1] if known else BEGINNING
         known.append((slot, log.start))
-        if cleanup_groups(log.config) and log.start >= before:
-            return  # ``queue_ledger`` checks what these partitions delete
+        if move.kind == CommandKind.TRIM_SETTLED and cleanup_groups(log.config) and log.start >= before:
+            return  # ``queue_ledger`` checks what cleanup deletes
         compacted_too = log.cleaned.commands != move.compactions  # the same value may have made a hole at the start
         if log.start < before or log.start < move.start or (log.start > move.start and not compacted_too):
             text = f"{_name(log)} began at {before}, is to begin at {move.wanted}, and begins at {log.start}"
             self._violate(NAME, text)
-        elif move.wanted > self._asked.get((log.topic, log.partition), 0) and not _over_retention(move):
+        elif self._unjustified(group, move):
             text = f"{_name(log)} began at {before} and begins at {log.start}, which was never requested"
             self._violate(NAME, f"{text}: {log.bytes} bytes are left, {move.last_bytes} went last, {log.config}")
+
+    def _unjustified(self, group: GroupId, move: _Move) -> bool:
+        """Return whether neither a request nor retention justifies the move."""
+        log = move.log
+        age_ms, size = retention(log.config)
+        if log.topic < FIRST_USER_TOPIC:
+            age_ms, size = UNLIMITED, system_bytes(log.topic)
+        asked = move.wanted <= self._asked.get((log.topic, log.partition), 0)
+        if asked or (size != UNLIMITED and log.bytes + move.last_bytes > size):
+            return self._tally.fails(NAME, broken=False)
+        if age_ms != UNLIMITED:
+            stored_at = self._applied_at.get((group, move.last.slot), 0.0)
+            return self._time.too_early(NAME, expiry(move.last.max_timestamp, stored_at, age_ms), self._time.now)
+        shrinks = size != UNLIMITED and log.cleaned.commands  # it may have been larger when the leader checked
+        return self._tally.fails(NAME, broken=True, exemption="partition was rewritten" if shrinks else "")
+
+
+def expiry(timestamp_ms: int, stored_at: float, age_ms: int) -> Deadline:
+    """Return when a message reaches an age. If its timestamp is in the future, it ages from when it was stored."""
+    if true_s(timestamp_ms) <= stored_at:
+        return Deadline(Kind.DATE, stored_at, true_s(timestamp_ms + age_ms))
+    return Deadline(Kind.DELAY, stored_at, stored_at + age_ms / 1000)
 
 
 def _name(log: PartitionLog) -> str:
@@ -143,7 +174,9 @@ def _moves(machine: Machine, value: Buffer) -> list[_Move]:
             i = log.find(Offset(offset))
             start = log.end if i == log.count else max(Offset(offset), log.entry(i).base_offset)
             last_bytes = log.entry(i - 1).length if i else 0
-            found.append(_Move(log, Offset(offset), start, last_bytes, log.cleaned.commands, position))
+            last = log.entry(i if i < log.count and log.entry(i).base_offset < offset else max(i - 1, 0))
+            fields = (last_bytes, log.cleaned.commands, position, command.kind, last)
+            found.append(_Move(log, Offset(offset), start, *fields))
     return found
 
 
@@ -152,15 +185,3 @@ def _effective(moves: list[_Move], outcomes: list[Outcome]) -> list[_Move]:
     valid = [move for move in moves if outcomes[move.command].error not in (NOT_LEADER, UNSETTLED)]
     valid.sort(key=lambda move: move.wanted)
     return list({(move.log.topic, move.log.partition): move for move in valid}.values())
-
-
-def _over_retention(move: _Move) -> bool:
-    """Return whether retention justifies the move: keeping even the last deleted batch would exceed the limit.
-
-    Unless it is compacted, the partition can only have grown since the leader computed the move.
-    """
-    log = move.log
-    if log.topic < FIRST_USER_TOPIC:
-        return log.bytes + move.last_bytes > system_bytes(log.topic)
-    age_ms, size = retention(log.config)
-    return age_ms != UNLIMITED or (size != UNLIMITED and (compacted(log.config) or log.bytes + move.last_bytes > size))

@@ -17,6 +17,7 @@ from corgi.base.ids import Offset
 from corgi.client.consume.leases.queue_partition import QueueMessage, QueuePartition
 from corgi.client.core.queue_workers import Attachment, Listener, WorkerSpec
 from corgi.history.model import NEVER
+from corgi.sim.checks.findings import Findings
 from corgi.sim.checks.queue_retries import Delivery, RetryCheck
 from corgi.sim.clients.machines import Machine
 from corgi.state.settled import Settled
@@ -39,7 +40,7 @@ class Watch:
         retry = self._place.retry
 
         def reported(message: QueueMessage, delay_s: float, reason: str) -> None:
-            leases.retries.reported(self._delivery(message.offset))
+            leases.retries.reported(self._delivery(message.offset), message.attempt, delay_s)
             retry(message, delay_s, reason)
 
         self._place.retry = reported  # type: ignore[method-assign]
@@ -90,7 +91,7 @@ class Watch:
         self.taken_at.update(dict.fromkeys(fresh, self._leases.arrived_at.pop(id(message), NEVER)))
         settled = self._leases.settled(self.spec)
         for offset in sorted(fresh):
-            self._leases.retries.delivered(self._delivery(offset), self._place.open[offset].attempt, settled, now)
+            self._leases.retries.delivered(self._delivery(offset), self._place.open[offset].attempt, settled)
         self._leases.check(now)
 
     def started(self, *, unreported: bool) -> Sequence[Offset]:
@@ -116,14 +117,14 @@ class LeaseCheck:
     """All attachments of a run.
 
     ``attempts`` is the limit before a message is dead-lettered. ``interrupted`` is called with a worker that lost its
-    leases, and ``violate`` with a violation. ``settled`` returns the newest settled set of a worker's consumer group.
+    leases. ``settled`` returns the newest settled set of a worker's consumer group.
     """
 
     def __init__(
         self,
         attempts: int,
         interrupted: Callable[[Machine], None],
-        violate: Callable[[str, str], None],
+        findings: Findings,
         settled: Callable[[WorkerSpec], Settled],
         retries: RetryCheck,
     ) -> None:
@@ -133,7 +134,8 @@ class LeaseCheck:
         self.interrupted = interrupted
         # A reset revokes leases without waiting for their workers, so a stalled worker may overlap with its successor.
         self.was_reset: Callable[[str, float, float], bool] = lambda _group, _first, _last: False
-        self._violate = violate
+        self._violate = findings.violate
+        self._tally = findings.tally
         self._watches: list[Watch] = []
         self.arrived_at: dict[int, float] = {}  # by the id() of a delivery, which a sleeping worker passes on later
 
@@ -175,22 +177,21 @@ class LeaseCheck:
         """Report a queue that two workers hold, or a worker that holds messages after its session."""
         held: dict[tuple[str, int, bytes, int], tuple[Watch, int]] = {}
         for watch in self._watches:
-            if watch.believes(now):
-                if watch.overdue(now) and watch.in_flight():
-                    self._violate(
-                        "queue-held-too-long", f"{watch.machine.name} has {watch.in_flight()} after its session"
-                    )
+            in_flight = watch.in_flight() if watch.believes(now) else {}
+            if not in_flight:
+                continue
+            name, spec = watch.machine.name, watch.spec
+            if self._tally.fails("queue-held-too-long", watch.overdue(now)):
+                self._violate("queue-held-too-long", f"{name} has {in_flight} after its session")
+                return
+            if self._tally.fails("queue-session-lost", watch.session not in self.settled(spec).workers):
+                self._violate("queue-session-lost", f"{name} has {in_flight}, but its session is not in the log")
+                return
+            exemption = "reset" if self.was_reset(spec.group, now - spec.session_ms / 1000, now) else ""
+            for queue, offset in in_flight.items():
+                other, another = held.setdefault((spec.group, spec.partition, queue, spec.topic), (watch, offset))
+                if self._tally.fails("queue-in-two-hands", other.spec.worker != spec.worker, exemption):
+                    where = f"{spec.group} partition {spec.partition} queue {queue.decode()}"
+                    what = f"{name} has {offset} while {other.machine.name} has {another}"
+                    self._violate("queue-in-two-hands", f"{where}: {what}")
                     return
-                if watch.in_flight() and watch.session not in self.settled(watch.spec).workers:
-                    text = f"{watch.machine.name} has {watch.in_flight()}, but its session is not in the log"
-                    self._violate("queue-session-lost", text)
-                    return
-                for queue, offset in watch.in_flight().items():
-                    place = watch.spec.group, watch.spec.partition, queue, watch.spec.topic
-                    other, another = held.setdefault(place, (watch, offset))
-                    fenced = self.was_reset(place[0], now - watch.spec.session_ms / 1000, now)
-                    if other.spec.worker != watch.spec.worker and not fenced:
-                        where = f"{place[0]} partition {place[1]} queue {queue.decode()}"
-                        what = f"{watch.machine.name} has {offset} while {other.machine.name} has {another}"
-                        self._violate("queue-in-two-hands", f"{where}: {what}")
-                        return

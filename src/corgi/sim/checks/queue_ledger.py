@@ -14,7 +14,11 @@ from corgi.base.batch import parse_header
 from corgi.base.command import Buffer, CommandKind, decode_data, iter_commands
 from corgi.base.ids import GroupId, Offset, Slot, TopicId
 from corgi.base.records import read_batch
-from corgi.state.settings import UNLIMITED, cleanup_groups, has_queues, retention
+from corgi.sim.checks.findings import Findings
+from corgi.sim.checks.log_starts import expiry
+from corgi.sim.checks.true_time import Periods, TrueTime
+from corgi.state import settled
+from corgi.state.settings import UNLIMITED, cleanup_groups, has_queues, keeps_expired, queue_limits, retention
 from corgi.state.settled import Settled
 
 if TYPE_CHECKING:
@@ -32,11 +36,15 @@ class PartitionRecord:
 
     def __init__(self) -> None:
         self.messages: dict[int, Stored] = {}  # by offset
-        self.deleted: set[int] = set()
-        self.retries_max = 0  # the most entries that a retry table has had
+        self.timestamps: dict[int, int] = {}
+        self.stored_at: dict[int, float] = {}  # true times, by offset
+        self.deleted: dict[int, float] = {}
+        self.expired: set[tuple[str, int]] = set()  # consumer group and offset, if retention or a limit applied
+        self.full_tables: defaultdict[str, Periods] = defaultdict(Periods)  # when a group's retry table was full
         self.overtakes = 0  # values that moved the log start past an unsettled message
         self.batches: dict[int, list[int]] = {}  # the offsets in the newest copy of each batch, by base offset
         self.start = self.end = Offset(0)
+        self.limits = (UNLIMITED, UNLIMITED)  # of each queue: its length, and the age of its messages (ms)
         self.version = 0  # changes when batches are rewritten
         self.settled: dict[str, Settled] = {}  # by consumer group
         self.joined_at: dict[str, Offset] = {}  # the log start when each consumer group first appeared
@@ -52,6 +60,17 @@ class PartitionRecord:
                 self.joined_at[group] = start
         self.joining -= before.keys()
 
+    def over_limit(self, offset: int, time: TrueTime) -> bool:
+        """Return whether a message is now too old, or has so many successors that its queue may be too long."""
+        length_max, age_ms = self.limits
+        if age_ms != UNLIMITED:
+            deadline = expiry(self.timestamps[offset], self.stored_at[offset], age_ms)
+            if time.now + time.early_by(deadline, time.now)[0] >= deadline.due:
+                return True
+        key = self.messages[offset].key
+        successors = sum(at > offset and other.key == key for at, other in self.messages.items())
+        return length_max != UNLIMITED and successors >= length_max
+
     def is_settled(self, group: str, offset: int) -> bool:
         return group in self.settled and self.settled[group].has(offset)
 
@@ -62,12 +81,14 @@ class QueueLedger:
     It reports ``deleted-unsettled`` when ``cleanup="settled"`` deletes a message that a declared group has not settled.
     """
 
-    def __init__(self, violate: Callable[[str, str], None]) -> None:
+    def __init__(self, findings: Findings) -> None:
         self.partitions: defaultdict[tuple[TopicId, int], PartitionRecord] = defaultdict(PartitionRecord)
         self.closed_with: set[bytes] = set()  # messages in the Paxos value that also deleted their partition
         self.when_settled: list[Callable[[TopicId, int, str, Settled, Settled], None]] = []  # a set before and after
         self._open: dict[GroupId, set[tuple[TopicId, int]]] = {}
-        self._violate = violate
+        self._violate = findings.violate
+        self._tally = findings.tally
+        self._time = findings.time
         self._applied: dict[GroupId, Slot] = {}
 
     def applied(self, machine: Machine, slot: Slot, value: Buffer) -> None:
@@ -86,7 +107,7 @@ class QueueLedger:
             record = self.partitions[key]
             before, record.settled = record.settled, dict(machine.settled.by_partition.get(key, {}))
             for group, one in record.settled.items():
-                record.retries_max = max(record.retries_max, len(one.tries))
+                record.full_tables[group].note(self._time.now, holds=len(one.tries) >= settled.TRIES_MAX)
                 for observer in self.when_settled:
                     observer(*key, group, before.get(group) or Settled(), one)
                 if group not in record.joined_at:
@@ -96,7 +117,8 @@ class QueueLedger:
                 record.trimmed(log.start, before)
             if (record.start, record.end, record.version) != (log.start, log.end, log.cleaned.commands):
                 deleted = self._read(record, log, slot, value)
-                record.deleted |= deleted
+                record.deleted |= dict.fromkeys(deleted, self._time.now)
+                self._note_retention(record, log, deleted, before)
                 record.overtakes += any(
                     offset < log.start and not one.has(offset) and not before.get(group, one).has(offset)
                     for group, one in record.settled.items()
@@ -104,6 +126,25 @@ class QueueLedger:
                     for offset in deleted
                 )
                 self._check_deleted(log, deleted, (before, record.settled))
+            if queue_limits(log.config) != (UNLIMITED, UNLIMITED):
+                self._note_limits(record, log, before)
+
+    def _note_retention(
+        self, record: PartitionRecord, log: PartitionLog, deleted: set[int], before: Mapping[str, Settled]
+    ) -> None:
+        """Record the messages that retention took from each group. ``log_starts`` checks that they were due."""
+        if retention(log.config) != (UNLIMITED, UNLIMITED):
+            for group in record.settled:
+                done = Settled() if keeps_expired(log.config) else before.get(group, Settled())
+                record.expired |= {(group, at) for at in deleted if at < log.start and not done.has(at)}
+
+    def _note_limits(self, record: PartitionRecord, log: PartitionLog, before: Mapping[str, Settled]) -> None:
+        """Record which of the messages that this value settled were beyond a limit of their queue."""
+        record.limits = queue_limits(log.config)
+        for group, one in record.settled.items():
+            if (old := before.get(group, Settled())) is not one:
+                fresh = [at for at in old.open_in(record.start, record.end) if one.has(at) and at in record.messages]
+                record.expired |= {(group, at) for at in fresh if record.over_limit(at, self._time)}
 
     def _read_closing(self, closed: set[tuple[TopicId, int]], value: Buffer) -> None:
         """Record the appends to partitions that no longer exist, so that their index cannot show them."""
@@ -123,19 +164,22 @@ class QueueLedger:
             messages = {one.offset + shift: (one.key or b"", one.value or b"") for one in read_batch(batch)}
             record.batches[entry.base_offset] = list(messages)
             for offset, message in messages.items():
+                record.timestamps.setdefault(offset, entry.max_timestamp)
+                record.stored_at.setdefault(offset, self._time.now)
                 if record.messages.setdefault(offset, Stored(*message)) != message:
                     self._violate("inconsistent-offsets", f"{log} now has {message} at offset {offset}")
         record.start, record.end, record.version = log.start, log.end, log.cleaned.commands
         if only_appended:
             return set()
         present = {offset for entry in entries for offset in record.batches[entry.base_offset] if offset >= log.start}
-        return record.messages.keys() - present - record.deleted
+        return record.messages.keys() - present - record.deleted.keys()
 
     def _check_deleted(self, log: PartitionLog, deleted: set[int], states: Sequence[dict[str, Settled]]) -> None:
         """``states`` are the settled sets before and after the value, which may hold several commands."""
         by_retention = log.start if retention(log.config) != (UNLIMITED, UNLIMITED) else 0
         for group in cleanup_groups(log.config):
             for offset in sorted(deleted):
-                if offset >= by_retention and not any(group in sets and sets[group].has(offset) for sets in states):
+                unsettled = not any(group in sets and sets[group].has(offset) for sets in states)
+                if self._tally.fails("deleted-unsettled", unsettled, "retention" if offset < by_retention else ""):
                     self._violate("deleted-unsettled", f"{log} deleted offset {offset}, which {group} has not settled")
                     return

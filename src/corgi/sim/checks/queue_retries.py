@@ -3,16 +3,13 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Collection
+from collections.abc import Collection
 from typing import NamedTuple
 
 from corgi.base.ids import TopicId
-from corgi.sim.world import WALL_AT_ZERO_MS
+from corgi.sim.checks.findings import Findings
+from corgi.sim.checks.true_time import Deadline, Kind
 from corgi.state.settled import Settled, Try
-
-SKEW_MS = 1_700  # the largest difference between two nodes' clocks
-
-Violate = Callable[[str, str], None]
 
 
 class Delivery(NamedTuple):
@@ -25,20 +22,22 @@ class Delivery(NamedTuple):
 
 
 class RetryCheck:
-    """Compares what workers report with what the log records, for the consumer groups in ``groups``.
+    """Compares what workers report with what the log records, for the consumer groups in ``groups``."""
 
-    ``if_clocks_are_right`` receives the violations that a wrong clock may explain.
-    """
-
-    def __init__(self, groups: Collection[str], violate: Violate, if_clocks_are_right: Violate) -> None:
+    def __init__(self, groups: Collection[str], findings: Findings) -> None:
         self._groups = groups
-        self._violate = violate
-        self._if_clocks_are_right = if_clocks_are_right
+        self._violate = findings.violate
+        self._tally = findings.tally
+        self._time = findings.time
         self._unrecorded: Counter[Delivery] = Counter()
+        self._backoffs: dict[tuple[Delivery, int], Deadline] = {}  # the earliest that was requested, by attempt
 
-    def reported(self, message: Delivery) -> None:
-        """Record that a worker has asked for a retry."""
+    def reported(self, message: Delivery, attempt: int, delay_s: float) -> None:
+        """Record that a worker has asked for a retry after this attempt."""
         self._unrecorded[message] += 1
+        backoff = Deadline(Kind.DURATION, self._time.now, self._time.now + delay_s)
+        known = self._backoffs.get((message, attempt), backoff)
+        self._backoffs[message, attempt] = known._replace(due=min(known.due, backoff.due))
 
     def applied(self, topic: TopicId, partition: int, group: str, before: Settled, after: Settled) -> None:
         """Check what one Paxos value has changed in a retry table."""
@@ -48,20 +47,21 @@ class RetryCheck:
             self._unrecorded[Delivery(topic, partition, group, offset)] += 1  # reset, so a resent retry is new
         for offset, new in after.tries.entries():
             old, message = before.tries.get(offset) or Try(0, 0), Delivery(topic, partition, group, offset)
+            self._tally.judge("queue-attempts", new != old)
             if new.attempts < old.attempts:
                 self._violate("queue-attempts", f"{message}: {old.attempts} attempts have become {new.attempts}")
             elif new.attempts == old.attempts and new.not_before_ms < old.not_before_ms and not new.suspect:
-                self._if_clocks_are_right("queue-backoff", f"{message}: {old} has become {new}")
+                self._violate("queue-backoff", f"{message}: {old} has become {new}")
             elif new.attempts > old.attempts and not new.suspect:
                 self._unrecorded[message] -= 1
                 if self._unrecorded[message] < 0:
                     self._violate("queue-attempts", f"{message}: {new} counts a failure a second time")
 
-    def delivered(self, message: Delivery, attempt: int, settled: Settled, now: float) -> None:
-        """Check that a worker does not receive a message during its backoff. ``now`` is the true time (s)."""
-        tried = settled.tries.get(message.offset)
-        if tried is None or tried.attempts + 1 != attempt:
+    def delivered(self, message: Delivery, attempt: int, settled: Settled) -> None:
+        """Check that a worker does not receive a message during the backoff that was requested for it."""
+        tried, backoff = settled.tries.get(message.offset), self._backoffs.get((message, attempt - 1))
+        if tried is None or tried.suspect or tried.attempts + 1 != attempt or backoff is None:
             return
-        early_ms = tried.not_before_ms - WALL_AT_ZERO_MS - int(now * 1000)
-        if early_ms > SKEW_MS:
-            self._if_clocks_are_right("queue-backoff", f"{message} was delivered {early_ms} ms before its retry")
+        if self._time.too_early("queue-backoff", backoff, self._time.now):
+            early_s = backoff.due - self._time.now
+            self._violate("queue-backoff", f"{message} was delivered {early_s:.3f} s before its retry")

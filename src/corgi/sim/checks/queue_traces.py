@@ -26,11 +26,14 @@ def check_traces(history: QueueHistory) -> Iterator[Violation]:
             place = MessageId(group, partition, offset)
             own = [event for event in events if event.group == group]
             for event in own:
-                if not _happened(history, place, value, outcomes.get(place, set()), event):
+                happened = _happened(history, place, value, outcomes.get(place, set()), event)
+                if history.tally.fails("trace-wrong", not happened):
                     text = f"the trace of {place} claims {event.kind}, which did not happen: {own}"
                     yield Violation("trace-wrong", text, 0.0)
             if any(event.kind == "unknown" and event.group in ("", group) for event in events):
+                history.tally.excuse("trace-incomplete", "history reported as unknown")
                 continue
+            history.tally.judge("trace-incomplete")
             handled = place in history.settled
             if missing := _missing(history, place, value, {event.kind for event in own}, handled=handled):
                 yield Violation("trace-incomplete", f"the trace of {place} lacks {missing}: {events}", 0.0)
@@ -46,9 +49,9 @@ def _happened(history: QueueHistory, place: MessageId, value: bytes, outcomes: s
         case "failed":  # other failures are lost workers, which may not have started the message
             return HANDLING_FAILED in outcomes or HANDLER_ERROR not in event.text
         case "expired":
-            return history.expires or place.group in history.undeclared
+            return place in history.expired or place.group in history.undeclared
         case "purged":
-            return history.was_purged(place.group, value)
+            return history.was_purged(place, value)
         case "skipped":
             return history.skipped(place) or (history.rewound(place) and history.was_deleted(place))
         case "in_flight":  # the run does not wait for a deleted message, whose lease may outlast its worker
@@ -62,7 +65,7 @@ def _missing(history: QueueHistory, place: MessageId, value: bytes, kinds: set[s
     """Name what the trace has to contain and does not, if anything."""
     if history.dead[place.group][value] and "dead" not in kinds and history.colocated:
         return "its dead letter"
-    if "passed" in kinds and history.expires and history.was_deleted(place) and not handled:
+    if "passed" in kinds and place in history.expired and history.was_deleted(place) and not handled:
         return ""  # the leader records what retention deleted afterwards, and may be replaced before that
     if not kinds & FINAL and not (history.skipped(place) and history.was_deleted(place)):
         return "an outcome"

@@ -13,8 +13,6 @@ from itertools import pairwise
 from math import inf
 from typing import NamedTuple
 
-from corgi.base.limits import CLOCK_SKEW_MS_MAX
-from corgi.history.checks import aborted_read, duplicate, early, lost_write
 from corgi.history.consuming import first_in_order
 from corgi.history.model import (
     AT_MOST_ONCE,
@@ -24,15 +22,18 @@ from corgi.history.model import (
     NEVER,
     Handling,
     History,
-    Limits,
     Partition,
     Send,
     Violation,
 )
+from corgi.history.tally import Tally
+from corgi.history.verdicts import check_and_count
+from corgi.sim.checks.true_time import Periods
 
 LEFT = "left"  # the worker returned the message or lost its lease
 DIED = "died"  # the worker died while handling it
 HANDLER_ERROR = "simulated failure"  # the text of the exception that handlers raise
+FULL_TABLE = "full retry table"  # an exemption
 IN_TRANSIT_S = 0.02  # a delivery may arrive this long after the reply that should have ruled it out
 
 
@@ -86,15 +87,25 @@ class Reset:
 
 
 @dataclass(slots=True)
+class Purge:
+    """A purge of one queue. It may have dropped the messages below ``end``."""
+
+    group: str
+    key: bytes
+    end: float = inf  # finite only if the purge cannot take effect any more
+
+
+@dataclass(slots=True)
 class QueueHistory:
     """What the clients of the queue topic did and saw, and what the topic stored."""
 
     attempts: int = 1  # allowed for each message
     semantics: dict[str, str] = field(default_factory=dict)  # by consumer group
-    expires: bool = False  # retention or queue limits may remove unhandled messages
-    keeps_expired: bool = False  # ... and then they go to the dead letters
+    expired: set[MessageId] = field(default_factory=set)  # retention or a queue limit applied when they were settled
+    keeps_expired: bool = False  # such messages go to the dead letters,
+    no_space: set[tuple[int, int]] = field(default_factory=set)  # except these, which were deleted on a full disk
     colocated: bool = True  # the dead letters share the topic's Paxos groups, so they are stored exactly once
-    counts_attempts: bool = True  # false once a retry table was full
+    full_tables: dict[tuple[str, int], Periods] = field(default_factory=dict)  # by consumer group and partition
     undeclared: set[str] = field(default_factory=set)  # consumer groups for which cleanup="settled" does not wait
     sends: list[Send] = field(default_factory=list)
     bursts: list[list[bytes]] = field(default_factory=list)  # delayed messages of one key and due time, in order
@@ -103,17 +114,17 @@ class QueueHistory:
     settled_in: dict[int, dict[MessageId, float]] = field(default_factory=dict)  # the same for each topic id
     interrupted: dict[str, list[float]] = field(default_factory=dict)  # when a worker died, stalled or lost its session
     resets: list[Reset] = field(default_factory=list)
-    purged: set[tuple[str, bytes]] = field(default_factory=set)  # consumer group and key
+    purges: list[Purge] = field(default_factory=list)
     stored: dict[int, Sequence[tuple[int, bytes]]] = field(default_factory=dict)  # (offset, value) ever stored
     keys: dict[bytes, bytes] = field(default_factory=dict)  # by value
     left: dict[int, list[tuple[int, bytes]]] = field(default_factory=dict)  # (offset, value) read back at the end
     deleted: dict[int, set[int]] = field(default_factory=dict)  # offsets that retention or cleanup removed
-    late_from: dict[int, int] = field(default_factory=dict)  # a wrong clock released these after the workers had left
     joined_at: dict[tuple[str, int], int] = field(default_factory=dict)  # the log start when a group first appeared
     dead: dict[str, Counter[bytes]] = field(default_factory=dict)  # dead letters of each group
     made: dict[str, Counter[bytes]] = field(default_factory=dict)  # results of each exactly-once group
     done: dict[tuple[str, int], Mapping[int, object]] = field(default_factory=dict)  # settled sets, by node
     traces: dict[tuple[int, int], list[Traced]] = field(default_factory=dict)  # by partition and offset
+    tally: Tally = field(default_factory=Tally)
 
     def by_message(self) -> Iterator[tuple[MessageId, list[Handled]]]:
         """Yield the attempts of each message, in order."""
@@ -132,8 +143,14 @@ class QueueHistory:
     def was_deleted(self, place: MessageId) -> bool:
         return place.offset in self.deleted.get(place.partition, ())
 
-    def was_purged(self, group: str, value: bytes) -> bool:
-        return (group, self.keys.get(value)) in self.purged
+    def was_purged(self, place: MessageId, value: bytes) -> bool:
+        queue = place.group, self.keys.get(value)
+        return any((one.group, one.key) == queue and place.offset < one.end for one in self.purges)
+
+    def table_was_full(self, before: Handled, after: Handled) -> bool:
+        """Return whether the retry table may have had no room for an attempt between these two."""
+        full = self.full_tables.get(before.place[:2])
+        return full is not None and full.overlaps(before.started, after.started)
 
     def rewound(self, place: MessageId, before: float = inf) -> bool:
         """Return whether a reset that began before this time may have made the message pending again."""
@@ -147,20 +164,22 @@ class QueueHistory:
         targets = [one.targets[place.partition] for one in self.resets if one.group == place.group]
         return place.offset < max([self.joined_at.get(place[:2], 0), *targets])
 
-    def may_be_dropped(self, place: MessageId, value: bytes) -> bool:
-        """Return whether the group may have neither handled the message nor received a dead letter for it."""
-        expired = self.expires and not self.keeps_expired
-        late = place.offset >= self.late_from.get(place.partition, inf)
-        return expired or late or self.skipped(place) or self.was_purged(place.group, value)
+    def why_dropped(self, place: MessageId, value: bytes) -> str:
+        """Return the exemption, if any, by which a group may have neither handled a message nor its dead letter."""
+        if place in self.expired and not self.keeps_expired:
+            return "expired"
+        if place in self.expired and place[1:] in self.no_space:
+            return "full disk"
+        if self.skipped(place):
+            return "skipped"
+        return "purged" if self.was_purged(place, value) else ""
 
 
 def published(history: QueueHistory) -> Iterator[Violation]:
-    """Acknowledged messages are stored once, cancelled ones are not stored, and none is delivered early."""
-    general = History(sends=history.sends, limits=Limits(skew_s=CLOCK_SKEW_MS_MAX / 1000))
+    """Acknowledged messages are stored once, and cancelled ones are not stored."""
+    general = History(sends=history.sends, tally=history.tally)
     general.final = {stored_in(partition): {"": records} for partition, records in history.stored.items()}
-    general.handlings = [_handling(one) for one in history.handled]
-    for check in (lost_write, duplicate, aborted_read, early):
-        yield from check(general)
+    yield from check_and_count(general, ("lost-write", "duplicate", "aborted-read"))
 
 
 def read_back(history: QueueHistory) -> Iterator[Violation]:
@@ -168,7 +187,7 @@ def read_back(history: QueueHistory) -> Iterator[Violation]:
     for partition, left in history.left.items():
         stored = set(history.stored[partition])
         kept = {record for record in stored if record[0] not in history.deleted.get(partition, ())}
-        if missing := sorted(one for one in kept.difference(left) if one[0] < history.late_from.get(partition, inf)):
+        if missing := sorted(kept.difference(left)):
             yield Violation("lost-write", f"partition {partition} no longer has {missing[:5]}", 0.0)
         if strange := sorted(set(left) - stored):
             yield Violation("inconsistent-offsets", f"partition {partition} never stored {strange[:5]}", 0.0)
@@ -187,7 +206,7 @@ def delayed_order(history: QueueHistory) -> Iterator[Violation]:
     offsets = {value: offset for records in history.stored.values() for offset, value in records}
     for burst in history.bursts:
         found = [offsets[value] for value in burst if value in offsets]
-        if found != sorted(found):
+        if len(found) > 1 and history.tally.fails("delayed-order", found != sorted(found)):
             yield Violation("delayed-order", f"the delayed messages {burst} were stored at the offsets {found}", 0.0)
 
 
@@ -200,7 +219,8 @@ def queue_lost(history: QueueHistory) -> Iterator[Violation]:
             continue
         for partition, offset, value in sorted(stored):
             place = MessageId(group, partition, offset)
-            if place not in finished and not history.dead[group][value] and not history.may_be_dropped(place, value):
+            lost = place not in finished and not history.dead[group][value]
+            if history.tally.fails("queue-lost", lost, history.why_dropped(place, value)):
                 text = f"{group} is done with {value!r} at {partition}@{offset}, which no worker handled successfully"
                 yield Violation("queue-lost", text, 0.0)
 
@@ -214,7 +234,10 @@ def queue_order(history: QueueHistory) -> Iterator[Violation]:
     for one in sorted(history.handled, key=lambda one: one.started):
         group = one.place.group
         during_reset = history.was_reset(group, one.taken - IN_TRANSIT_S, one.started)
-        if history.semantics.get(group) != AT_MOST_ONCE and not during_reset:
+        if during_reset:
+            history.tally.excuse("key-order", "reset")
+        elif history.semantics.get(group) != AT_MOST_ONCE:
+            history.tally.judge("key-order")
             after_reset = history.was_reset(group, 0.0, one.started)
             queues.setdefault((group, one.place.partition, one.key, after_reset), []).append(_handling(one))
     for handlings in queues.values():
@@ -230,14 +253,15 @@ def queue_again(history: QueueHistory) -> Iterator[Violation]:
     for place, tries in history.by_message():
         confirmed = history.settled.get(place, inf)
         for one in tries:
-            if one.taken > confirmed + IN_TRANSIT_S and not history.rewound(place, one.taken):
+            exemption = "reset" if history.rewound(place, one.taken) else ""
+            if history.tally.fails("queue-again", one.taken > confirmed + IN_TRANSIT_S, exemption):
                 text = f"{place} was acknowledged at {confirmed:.3f}, and delivered to {one.worker} at {one.taken:.3f}"
                 yield Violation("queue-again", text, one.started)
         for before, after in pairwise(tries):
-            if history.rewound(place, after.started):
-                continue
             never = history.semantics[place.group] == AT_MOST_ONCE
-            if never or (before.outcome == HANDLING_DONE and not _disturbed(history, before, after)):
+            exemption = "" if never else _disturbance(history, before, after)
+            exemption = "reset" if history.rewound(place, after.started) else exemption
+            if history.tally.fails("queue-again", never or before.outcome == HANDLING_DONE, exemption):
                 text = f"{place} was handled by {before.worker} until {before.ended:.3f}, and again by {after.worker}"
                 yield Violation("queue-again", text, after.started)
 
@@ -251,14 +275,15 @@ def queue_attempts(history: QueueHistory) -> Iterator[Violation]:
     """
     for place, tries in history.by_message():
         for before, after in pairwise(tries):
-            reported = before.outcome == HANDLING_FAILED and not _disturbed(history, before, after)
-            if reported and history.counts_attempts and after.attempt <= before.attempt:
+            exemption = _disturbance(history, before, after) or FULL_TABLE * history.table_was_full(before, after)
+            uncounted = before.outcome == HANDLING_FAILED and after.attempt <= before.attempt
+            if history.tally.fails("queue-attempts", uncounted, exemption):
                 text = f"{place}: attempt {before.attempt} failed, and {after.worker} began attempt {after.attempt}"
                 yield Violation("queue-attempts", text, after.started)
         for before, between, after in zip(tries, tries[1:], tries[2:], strict=False):
-            died = before.outcome == between.outcome == DIED and before.term == between.term == after.term
-            counted = history.counts_attempts and not history.was_reset(place.group, 0.0, after.started)
-            if died and counted and before.rebuilds == after.rebuilds and after.attempt <= before.attempt:
+            exemption = _deaths_forgotten(history, before, between, after)
+            uncounted = before.outcome == between.outcome == DIED and after.attempt <= before.attempt
+            if history.tally.fails("queue-attempts", uncounted, exemption):
                 text = (
                     f"{place}: two workers died in attempt {before.attempt}, and {after.worker} began {after.attempt}"
                 )
@@ -274,18 +299,20 @@ def queue_reset(history: QueueHistory) -> Iterator[Violation]:
     for reset in [one for one in history.resets if one.ended < inf]:
         later = [one for one in history.handled if one.place.group == reset.group and one.started >= reset.began]
         for one in later:
-            if one.place.offset < reset.targets[one.place.partition] and one.taken > reset.ended + IN_TRANSIT_S:
+            below = one.place.offset < reset.targets[one.place.partition]
+            if history.tally.fails("queue-reset", below and one.taken > reset.ended + IN_TRANSIT_S):
                 text = f"{one.place} was delivered at {one.taken:.3f}, after {reset}"
                 yield Violation("queue-reset", text, one.started)
-        if history.expires or history.semantics[reset.group] == AT_MOST_ONCE:
+        if history.semantics[reset.group] == AT_MOST_ONCE:
             continue
         again = {one.place for one in later}
         for place, confirmed in history.settled.items():
-            if place.group != reset.group or confirmed >= reset.began or place in again:
+            if place.group != reset.group or confirmed >= reset.began or not history.rewound(place):
                 continue
             value = values[place[1:]]
-            gone = history.was_deleted(place) or history.dead[place.group][value]
-            if history.rewound(place) and not gone and not history.was_purged(place.group, value):
+            gone = history.was_deleted(place) or history.dead[place.group][value] or place in history.expired
+            exemption = "dropped" if gone or history.was_purged(place, value) else ""
+            if history.tally.fails("queue-reset", place not in again, exemption):
                 yield Violation("queue-reset", f"{place} was not delivered again after {reset}", reset.ended)
 
 
@@ -296,9 +323,13 @@ def queue_results(history: QueueHistory) -> Iterator[Violation]:
         for partition, records in history.stored.items():
             for offset, value in records:
                 place = MessageId(group, partition, offset)
-                least = semantics == EXACTLY_ONCE and not history.may_be_dropped(place, value)
-                most = inf if history.rewound(place) or not history.colocated else 1
-                if not least <= made[value] + dead[value] <= most:
+                outcomes = made[value] + dead[value]
+                if outcomes:
+                    exemption = "reset" if history.rewound(place) else "" if history.colocated else "not colocated"
+                else:
+                    exemption = history.why_dropped(place, value)
+                broken = outcomes > 1 or (semantics == EXACTLY_ONCE and not outcomes)
+                if history.tally.fails("queue-results", broken, exemption):
                     text = f"{group} has {made[value]} results and {dead[value]} dead letters"
                     yield Violation("queue-results", f"{text} for {value!r} at {partition}@{offset}", 0.0)
 
@@ -308,7 +339,7 @@ def settled_sets_differ(history: QueueHistory) -> Iterator[Violation]:
     for (group, partition), replicas in history.done.items():
         first = next(iter(replicas.values()), None)
         for node, one in replicas.items():
-            if one != first:
+            if history.tally.fails("settled-sets-differ", one != first):
                 text = f"the settled set of {group} in partition {partition} is {one} on node {node}, elsewhere {first}"
                 yield Violation("settled-sets-differ", text, 0.0)
 
@@ -339,13 +370,24 @@ def stored_in(partition: int) -> Partition:
     return Partition("queues", partition)
 
 
-def _disturbed(history: QueueHistory, before: Handled, after: Handled) -> bool:
-    """Return whether the outcome of the earlier attempt may never have been recorded."""
-    return (
-        before.term != after.term
-        or history.was_interrupted(before.worker, before.started, after.started)
-        or history.was_reset(before.place.group, before.taken, after.started)
-    )
+def _disturbance(history: QueueHistory, before: Handled, after: Handled) -> str:
+    """Return the exemption, if any, by which the outcome of the earlier attempt may never have been recorded."""
+    if before.term != after.term:
+        return "new leader"
+    if history.was_interrupted(before.worker, before.started, after.started):
+        return "worker interrupted"
+    return "reset" if history.was_reset(before.place.group, before.taken, after.started) else ""
+
+
+def _deaths_forgotten(history: QueueHistory, before: Handled, between: Handled, after: Handled) -> str:
+    """Return the exemption, if any, by which two deaths in a row may count as no attempt."""
+    if not before.term == between.term == after.term:
+        return "new leader"
+    if before.rebuilds != after.rebuilds:
+        return "key index rebuilt"
+    if history.was_reset(before.place.group, before.taken, after.started):
+        return "reset"
+    return FULL_TABLE if history.table_was_full(before, after) else ""
 
 
 def _handling(one: Handled) -> Handling:

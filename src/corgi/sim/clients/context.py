@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from corgi.base.ids import NodeId, TopicId
 from corgi.history.model import History, Partition
 from corgi.history.tally import Tally
+from corgi.sim.checks.true_time import TrueTime
 from corgi.sim.clients.sessions import Connections
 from corgi.sim.world import World
 
@@ -65,6 +66,11 @@ class RunContext:
     def tally(self) -> Tally:
         """Where the checks count the cases that they judge and excuse."""
         return self.connections.cluster.findings.tally
+
+    @property
+    def time(self) -> TrueTime:
+        """The judge of earliness and lateness."""
+        return self.connections.cluster.findings.time
 
     def compacted(self, partition: Partition) -> bool:
         return partition in self.history.compacted

@@ -82,6 +82,10 @@ class JobTopic:
                 await _repeat(partial(queues.resume, TOPIC, group=GROUP, key=key))
             await asyncio.sleep(JOB_S / 2)
         worker.ask_to_stop()
+        tally = self._topic.context.tally
+        tally.judge("job-lost", self._published - len(self._forbidden))
+        for check in self._forbidden.values():
+            tally.judge(check)
         if self._waiting:
             self._topic.context.violate("job-lost", f"settled without having run: {sorted(self._waiting)}")
 
@@ -89,6 +93,7 @@ class JobTopic:
         """No worker has started, so every stored job is ready unless it was purged."""
         stats = await _repeat(lambda: queues.stats(TOPIC, group=GROUP))
         at_most = self._published - list(self._forbidden.values()).count("job-purged")
+        self._topic.context.tally.judge("job-counts")
         if not len(self._waiting) <= stats.ready <= at_most or stats.running or stats.retrying:
             self._topic.context.violate("job-counts", f"{len(self._waiting)} to {at_most} jobs wait, but {stats}")
 
@@ -139,16 +144,18 @@ class JobTopic:
 
     def _failed_check(self, message: Any) -> str | None:
         elapsed_s = self._world.now - self._resumed_at.get(None, inf)
-        first = self._attachments == 1
-        failed = {
-            "job-paused": elapsed_s < 0 or (message.key == PAUSED and PAUSED not in self._resumed_at),
-            "job-priority": first and self._starts == 1 and message.priority != 2 and not _scan_may_pause(),
-            "job-rate": first and self._starts > 1.05 * PER_SECOND * elapsed_s + BURST,
-            "job-key-rate": first and self._tenant_starts > 1.05 * elapsed_s / KEY_INTERVAL_S + 1,
-            "job-concurrency": first and len(self._running) > CONCURRENCY,
-            "job-key-concurrency": first and self._running.count(TENANT) > KEY_CONCURRENCY,
+        again = "" if self._attachments == 1 else "worker attached again"
+        cases = {
+            "job-paused": (elapsed_s < 0 or (message.key == PAUSED and PAUSED not in self._resumed_at), ""),
+            "job-rate": (self._starts > 1.05 * PER_SECOND * elapsed_s + BURST, again),
+            "job-key-rate": (self._tenant_starts > 1.05 * elapsed_s / KEY_INTERVAL_S + 1, again),
+            "job-concurrency": (len(self._running) > CONCURRENCY, again),
+            "job-key-concurrency": (self._running.count(TENANT) > KEY_CONCURRENCY, again),
         }
-        return self._forbidden.get(message.value) or next(filter(failed.__getitem__, failed), None)
+        if self._starts == 1:
+            cases["job-priority"] = (message.priority != 2, again or "shrunken scan" * _scan_may_pause())
+        failed = [check for check, case in cases.items() if self._topic.context.tally.fails(check, *case)]
+        return self._forbidden.get(message.value) or next(iter(failed), None)
 
 
 def _scan_may_pause() -> bool:

@@ -14,6 +14,7 @@ from corgi.client.admin.schedules import Schedules
 from corgi.client.consume.api import ConsumerApi
 from corgi.client.consume.received import Received
 from corgi.client.messages import Message, Receipt
+from corgi.sim.checks.true_time import Deadline, Kind
 from corgi.sim.clients.machines import Machine, Program
 from corgi.sim.clients.queue_context import QueueContext
 
@@ -21,6 +22,7 @@ TOPIC = "once"
 PUBLISHERS = 2
 PREFETCH = 3  # the credits of two partitions add up to more
 RETRY_S = 0.2
+WINDOW_S = 30 * 86_400
 T = TypeVar("T")
 
 
@@ -32,6 +34,7 @@ class OnceTopic:
         self._count = context.count
         self._spawn = spawn
         self._receipts: dict[bytes, list[Receipt]] = {}  # by ID
+        self._asked_at: dict[bytes, float] = {}  # when each ID was first sent
         self._acknowledged: set[tuple[int, int]] = set()
 
     async def run(self, machine: Machine) -> None:
@@ -53,12 +56,13 @@ class OnceTopic:
         mq, number = ConsumerApi(machine.shell), 0
         while self._context.producing:
             id_ = f"id{number}"
+            self._asked_at.setdefault(id_.encode(), self._context.world.now)
             with suppress(CorgiError):
-                receipt = await mq.publish(TOPIC, machine.name, key=id_, dedup_id=id_, dedup_for="30d")
+                receipt = await mq.publish(TOPIC, machine.name, key=id_, dedup_id=id_, dedup_for=WINDOW_S)
                 self._receipts.setdefault(id_.encode(), []).append(receipt)
                 number += 1
                 found = await mq.get(TOPIC, id_)
-                if found is None or found.offset < receipt.offset:
+                if self._context.tally.fails("stale-lookup", found is None or found.offset < receipt.offset):
                     self._context.violate("stale-lookup", f"{id_} was acknowledged with {receipt}, but get has {found}")
             await asyncio.sleep(0.3 * machine.chance.random())
 
@@ -73,7 +77,8 @@ class OnceTopic:
                 receiver, held = mq.receiver(TOPIC, group="pullers", prefetch=PREFETCH), []
                 continue
             held += messages
-            if len(held) > PREFETCH:
+            self._context.tally.judge("redelivered-after-ack", len(messages))
+            if self._context.tally.fails("over-prefetch", len(held) > PREFETCH):
                 self._context.violate("over-prefetch", f"a receiver with prefetch {PREFETCH} holds {held}")
             if again := [one for one in messages if (one.partition, one.offset) in self._acknowledged]:
                 self._context.violate("redelivered-after-ack", f"{again} had been acknowledged")
@@ -90,16 +95,18 @@ class OnceTopic:
 
     def _verify(self, messages: list[Message[bytes]]) -> None:
         times = Counter(message.header(SCHEDULED_AT) for message in messages if message.key is None)
-        if twice := [time for time, count in times.items() if count > 1]:
-            self._context.violate("schedule-twice", f"the schedule published these times more than once: {twice}")
+        for time, count in times.items():
+            if self._context.tally.fails("schedule-twice", count > 1):
+                self._context.violate("schedule-twice", f"the schedule published the time {time!r} {count} times")
         self._count("schedules_fired", len(times))
-        coverage = self._context.connections.cluster.coverage
         for id_, receipts in self._receipts.items():
             stored = [message.offset for message in messages if message.key == id_]
             if not {receipt.offset for receipt in receipts} <= set(stored):
                 self._context.violate("lost-write", f"{id_!r} has the receipts {receipts}, but is stored at {stored}")
             firsts = sum(not receipt.duplicate for receipt in receipts)
-            if max(len(stored), firsts) > 1 and not (coverage["clock_jumps"] or coverage["wrong_years"]):
+            window = Deadline(Kind.DURATION, self._asked_at[id_], self._asked_at[id_] + WINDOW_S)
+            again_at = self._context.world.now if max(len(stored), firsts) > 1 else window.due
+            if self._context.time.too_early("dedup-twice", window, again_at):
                 self._context.violate("dedup-twice", f"{id_!r} is stored at {stored}, with the receipts {receipts}")
             self._count("publishes_deduplicated", len(receipts) - firsts)
 

@@ -58,6 +58,7 @@ async def _trace(topic: QueueContext, machine: Machine, positions: Iterator[tupl
             if error.code != "timeout" or not topic.context.connections.cluster.coverage["runs_with_shrunk_limits"]:
                 raise
             topic.count("traces_timed_out")
+            topic.context.tally.excuse("trace-incomplete", "timeout with shrunken limits")
             return
         topic.history.traces[position] = [Traced(event.kind, event.group, event.text) for event in trace.events]
         topic.count("messages_traced")

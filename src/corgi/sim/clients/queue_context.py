@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Collection
+from math import inf
 
 from corgi.base.errors import CorgiError
 from corgi.base.ids import TopicId
@@ -44,25 +45,25 @@ class QueueContext:
         self.topic = TopicId(0)
         self.partitions = partitions
         self.machines: list[Machine] = []
-        retries = RetryCheck(semantics, context.violate, self.unless_clocks_are_wrong)
-        self.leases = LeaseCheck(ATTEMPTS, self.interrupted, context.violate, self._settled_of, retries)
-        self.delayed = DelayedMessages(context.world, TOPIC)
+        findings = context.connections.cluster.findings
+        retries = RetryCheck(semantics, findings)
+        self.leases = LeaseCheck(ATTEMPTS, self.interrupted, findings, self._settled_of, retries)
+        self.delayed = DelayedMessages(context, TOPIC)
         self.groups = list(semantics)
         self.all_groups = self.groups + ([SHARE_GROUP] if queue_features.SHARES in self.features else [])
-        self.history = QueueHistory(ATTEMPTS, semantics)
+        self.history = QueueHistory(ATTEMPTS, semantics, tally=context.tally)
         self._settings = queue_features.draw_settings(
             self.world.stream("queue settings"), self.features, self.all_groups
         )
         self.leases.was_reset = self.history.was_reset
-        self.history.expires = bool(self.features & {queue_features.RETENTION, queue_features.LIMITS})
         self.history.keeps_expired = bool(self._settings.get("queue_dead_letters"))
         declared = self._settings.get("cleanup_groups") or self.all_groups
         self.history.undeclared = {group for group in self.all_groups if group not in declared}
-        self._ledger = QueueLedger(context.violate)
+        self._ledger = QueueLedger(findings)
         self._ledger.when_settled.append(retries.applied)
         context.connections.cluster.on_apply.append(self._ledger.applied)
         self._created_at = 0.0  # when the newest topic of this name was known to exist
-        self._if_clocks_are_right: list[tuple[str, str]] = []
+        self.deleted_at = inf  # when the operator first asked to delete the topic
 
     def interrupted(self, machine: Machine) -> None:
         """Record that other workers may now receive the messages that this one held."""
@@ -70,10 +71,6 @@ class QueueContext:
 
     def count(self, name: str, by: int = 1) -> None:
         self.context.connections.cluster.count(name, by)
-
-    def unless_clocks_are_wrong(self, name: str, text: str) -> None:
-        """Report a violation at the end of the run, unless a clock was set wrong during it."""
-        self._if_clocks_are_right.append((name, text))
 
     # ---- creating topics
 
@@ -83,6 +80,7 @@ class QueueContext:
         topic = await self._create(machine, TOPIC, RESULTS if self.history.colocated else "", self._settings)
         if topic > self.topic:
             self.topic, self._created_at = topic, self.world.now
+            self.delayed.id = topic
 
     async def _create(self, machine: Machine, name: str, beside: str, settings: TopicSettings) -> TopicId:
         topics = Topics(machine.shell)

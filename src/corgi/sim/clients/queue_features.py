@@ -20,6 +20,8 @@ SETTLED = "settled"  # cleanup="settled"
 ONCE = "once"  # a second topic with deduplication, a schedule, reads by key and a receiver
 SHARES = "shares"  # a Kafka share group
 JOBS = "jobs"  # a second topic with priorities, expiry, pauses and limits
+TIMERS = "timers"  # a second topic with delays, a schedule that must fire, and deduplication windows
+POLLS = "polls"  # a second topic that is consumed with the timed leases of SQS
 
 # The share of the seeds with queues that have each feature.
 FEATURES = {
@@ -35,6 +37,8 @@ FEATURES = {
     ONCE: 0.3,
     SHARES: 0.4,
     JOBS: 0.3,
+    TIMERS: 0.25,
+    POLLS: 0.25,
 }
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from functools import partial
 from math import inf
 
 from corgi.base.errors import NOT_LEADER, PARTITION_NOT_OPEN, CorgiError
@@ -12,12 +13,13 @@ from corgi.client.admin.groups import Groups
 from corgi.client.admin.queues import Queues
 from corgi.client.admin.topics import Topics
 from corgi.client.core.links import Answer
-from corgi.sim.checks.queues import Reset
+from corgi.sim.checks.queues import Purge, Reset
 from corgi.sim.clients import queue_features as features
 from corgi.sim.clients.machines import Machine
 from corgi.sim.clients.queue_context import KEYS, TOPIC, QueueContext
 from corgi.wire.group_messages import ResetGroup, ResetGroupReply
 from corgi.wire.messages import WireMessage
+from corgi.wire.queue_messages import PurgeQueues, PurgeQueuesReply
 
 PAUSE_S = 0.4
 PEEKED = 3
@@ -36,6 +38,7 @@ class QueueOperator:
         self._until = until
         self._chance = topic.world.stream("queue operator")
         self._resets_unrefused = 0
+        self._purges_unrefused = 0
         tasks = {
             features.RESETS: self._reset,
             features.PURGES: self._purge,
@@ -50,9 +53,11 @@ class QueueOperator:
 
     def _count_request(self, message: WireMessage) -> None:
         self._resets_unrefused += isinstance(message, ResetGroup)
+        self._purges_unrefused += isinstance(message, PurgeQueues)
 
     def _count_refusal(self, _: WireMessage, answer: Answer) -> None:
         self._resets_unrefused -= isinstance(answer, ResetGroupReply) and answer.error in REFUSED
+        self._purges_unrefused -= isinstance(answer, PurgeQueuesReply) and answer.error in REFUSED
 
     async def _some_time(self) -> None:
         await asyncio.sleep(max(0.0, self._until - self._world.now) * (0.3 + 0.7 * self._chance.random()))
@@ -91,8 +96,12 @@ class QueueOperator:
         for _ in range(3):
             await self._some_time()
             group, key = self._queue()
-            self._topic.history.purged.add((group, key.encode()))
-            await self._attempt("queue_purges", lambda: queues.purge(TOPIC, key, group=group))  # noqa: B023
+            purge, before, topic_id = Purge(group, key.encode()), self._purges_unrefused, self._topic.topic
+            self._topic.history.purges.append(purge)
+            confirmed = await self._attempt("queue_purges", partial(queues.purge, TOPIC, key, group=group))
+            if confirmed and self._purges_unrefused == before + 1 and self._topic.topic == topic_id:
+                ends = self._topic.record(partition_of(key.encode(), self._topic.partitions)).end
+                purge.end = ends if self._topic.deleted_at == inf else inf
 
     async def _look_up(self, machine: Machine) -> None:
         queues = Queues(machine.shell)
@@ -108,25 +117,26 @@ class QueueOperator:
         """Check that a lookup finds the oldest message that was waiting both before and after the call."""
         topic = self._topic
         partition = partition_of(key.encode(), topic.partitions)
-        record, topic_id = topic.record(partition), topic.topic
-        acknowledged = {send.offset for send in topic.history.sends if send.partition.number == partition}
+        record, began, time = topic.record(partition), self._world.now, topic.context.time
+        stored = {offset for offset, message in record.messages.items() if message.key == key.encode()}
+        acknowledged = stored & {send.offset for send in topic.history.sends if send.partition.number == partition}
         found = [message.offset for message in await queues.peek(TOPIC, key, group=group, most=PEEKED)]
-        if topic.features & {features.RECREATE, features.RESETS, features.LIMITS} or topic_id != topic.topic:
-            return
-        waiting = [
-            offset
-            for offset, message in record.messages.items()
-            if message.key == key.encode() and offset in acknowledged
-            if not topic.is_done(group, partition, offset)
-        ]
+        waiting = [offset for offset in sorted(acknowledged) if not topic.is_done(group, partition, offset)]
         missed = [offset for offset in waiting if offset not in found and (not found or offset < found[-1])]
-        if missed:
+        if topic.deleted_at < inf:  # a delayed copy of that request can take effect at any time
+            exemption = "topic deleted"
+        elif topic.history.was_reset(group, began, self._world.now):
+            exemption = "reset"
+        else:
+            exemption = "expired" if all(record.over_limit(offset, time) for offset in missed) else ""
+        if topic.context.tally.fails("queue-lookup", missed, exemption):
             text = f"a lookup of {key} for {group} returned offsets {found}, but {missed} of partition {partition} wait"
             topic.context.violate("queue-lookup", text)
 
     async def _recreate(self, machine: Machine) -> None:
         await self._some_time()
         topics = Topics(machine.shell)
+        self._topic.deleted_at = self._world.now
         await self._attempt("queue_topics_deleted", lambda: topics.delete(TOPIC, timeout=TIMEOUT))
         await asyncio.sleep(self._chance.choice((0.0, 0.5)))
         while True:  # a delayed copy of the request can delete the new topic too

@@ -11,20 +11,21 @@ from functools import partial
 
 from corgi.history.model import OK, UNKNOWN, Violation
 from corgi.sim.checks.queue_traces import check_traces
-from corgi.sim.checks.queues import check_queues
+from corgi.sim.checks.queues import MessageId, check_queues
 from corgi.sim.clients import queue_features
 from corgi.sim.clients.context import RunContext
 from corgi.sim.clients.job_topic import JobTopic
 from corgi.sim.clients.machines import Machine, Program
 from corgi.sim.clients.once_topic import OnceTopic
+from corgi.sim.clients.poll_topic import PollTopic
 from corgi.sim.clients.queue_audit import audit
 from corgi.sim.clients.queue_context import RESULTS, TOPIC, QueueContext
 from corgi.sim.clients.queue_operator import QueueOperator
 from corgi.sim.clients.queue_publisher import QueuePublisher
 from corgi.sim.clients.queue_workers import QueueWorker, draw
 from corgi.sim.clients.share_members import ShareGroup
+from corgi.sim.clients.timed_topic import TimedTopic
 from corgi.sim.world import World
-from corgi.state import settled
 from corgi.state.machine import Machine as StateMachine
 from corgi.state.settled import Settled, SettledKey
 
@@ -59,7 +60,6 @@ class QueueTopic(QueueContext):
         self._quiet = 0  # consecutive polls that found nothing left to do
         self._drivers: list[Machine] = []  # the publisher, the operator and the auditor
         self._canceller: Machine | None = None
-        self._final_ends: dict[int, int] = {}  # when the workers were asked to leave
 
     def start(self, until: float) -> None:
         """Start publishing, and start the workers at random times before ``until`` (s)."""
@@ -87,7 +87,7 @@ class QueueTopic(QueueContext):
             self.world.after(POLL_S, self._poll)
 
     async def _publish(self, until: float, machine: Machine) -> None:
-        self.topic = await self._create(machine, TOPIC, "", self._settings)
+        self.topic = self.delayed.id = await self._create(machine, TOPIC, "", self._settings)
         await self._create(machine, RESULTS, TOPIC, {})
         for worker in self._workers:
             self.world.after(self._chance.random() ** 2 * max(0.0, until - self.world.now), worker.begin)
@@ -97,6 +97,10 @@ class QueueTopic(QueueContext):
             self._drivers.append(self._spawn("job operator", JobTopic(self, self._spawn).run))
         if queue_features.ONCE in self.features:
             self._drivers.append(self._spawn("once receiver", OnceTopic(self, self._spawn).run))
+        if queue_features.TIMERS in self.features:
+            self._drivers.append(self._spawn("timer client", TimedTopic(self.context).run))
+        if queue_features.POLLS in self.features:
+            self._drivers.append(self._spawn("job publisher", PollTopic(self.context, self._spawn).run))
         operator = QueueOperator(self, until)
         if operator.tasks:
             self._drivers.append(self._spawn("queue operator", operator.run))
@@ -130,13 +134,12 @@ class QueueTopic(QueueContext):
         """Advance through the final phases, and return whether they are over. Polled after publishing has stopped."""
         driven = any(machine.alive for machine in self._drivers)
         if self._phase == "working" and not driven and self.topic:
-            if self.delayed.late(self._processes()) and (self._canceller is None or not self._canceller.alive):
+            if self.delayed.held(self._processes()) and (self._canceller is None or not self._canceller.alive):
                 self._canceller = self._spawn("canceller", self.delayed.cancel_all)
             self._quiet = 0 if self.unsettled() else self._quiet + 1
             if self._quiet < QUIET_POLLS:
                 return False
             self._phase = "leaving"
-            self._final_ends = {partition: self.record(partition).end for partition in range(self.partitions)}
             self.open = False
             if self.shares is not None:
                 self.shares.open = False
@@ -159,49 +162,47 @@ class QueueTopic(QueueContext):
 
     def verify(self) -> list[Violation]:
         """Check the history. The nodes must still be running."""
-        history, coverage = self.history, self.context.connections.cluster.coverage
-        clocks_right = not coverage["clock_jumps"] and not coverage["wrong_years"]
-        history.sends += self.delayed.sends(self._processes(), clocks_right=clocks_right)
-        history.bursts = self.delayed.bursts + (self.delayed.header_bursts if clocks_right else [])
-        history.counts_attempts = all(self.record(n).retries_max < settled.TRIES_MAX for n in range(self.partitions))
+        history = self.history
+        history.sends += self.delayed.sends(self._processes())
+        history.bursts = self.delayed.ordered_bursts()
+        for partition in range(self.partitions):
+            history.full_tables |= {(g, partition): full for g, full in self.record(partition).full_tables.items()}
         found = self._drop_deleted_topics()
         if self._phase != "over":
             return found + check_queues(history, over=False)  # the run reports separately that it is stuck
         self._add_final_state()
-        if not clocks_right:
-            history.late_from = self._final_ends
         self.context.history.other_operations += len(history.handled) + len(history.sends)
         self.count("timers_cancelled", len(self.delayed.cancelled))
         self.count("queue_messages_handled", len(history.handled))
         self.count("queue_dead_letters", sum(dead.total() for dead in history.dead.values()))
-        if coverage["disk_full"]:
-            history.keeps_expired = False  # retention must free space before a dead letter can be stored
         found += check_queues(history) + self._check_retention_reports()
         if self.shares is not None:
             found += self.shares.verify(history)
-        if clocks_right:
-            found += check_traces(history)
-            found += [Violation(*one, self.world.now) for one in self._if_clocks_are_right]
-        return found
+        records = self._ledger.partitions.values()
+        stored_at = {one.value: record.stored_at[at] for record in records for at, one in record.messages.items()}
+        return [*found, *check_traces(history), *self.delayed.check_times(stored_at)]
 
     def _check_retention_reports(self) -> list[Violation]:
         """Check that the nodes counted the unhandled messages that retention deleted."""
         overtakes = sum(self.record(partition).overtakes for partition in range(self.partitions))
         counted = self.context.connections.cluster.coverage[RETENTION_LOSSES]
         counted += sum(int(process.node.counters.get(RETENTION_LOSSES, 0)) for process in self._processes())
-        if counted or overtakes < OVERTAKES_MIN:
+        exemption = "leader may have died" if overtakes < OVERTAKES_MIN else ""
+        if not (overtakes and self.context.tally.fails("retention-unreported", not counted, exemption)):
             return []
         text = f"retention deleted unhandled messages {overtakes} times, but {RETENTION_LOSSES} is 0"
         return [Violation("retention-unreported", text, self.world.now)]
 
     def _add_final_state(self) -> None:
-        history = self.history
+        history, was_full = self.history, self.context.time.disk_was_full
         for partition in range(self.partitions):
             record = self.record(partition)
             history.stored[partition] = [(offset, message.value) for offset, message in record.messages.items()]
             history.keys |= {message.value: message.key for message in record.messages.values()}
+            history.expired |= {MessageId(group, partition, offset) for group, offset in record.expired}
+            history.no_space |= {(partition, at) for at, time in record.deleted.items() if was_full(time)}
             if self.features & {queue_features.RETENTION, queue_features.SETTLED}:
-                history.deleted[partition] = record.deleted
+                history.deleted[partition] = set(record.deleted)
                 history.joined_at |= {(g, partition): record.joined_at.get(g, record.start) for g in self.all_groups}
             for group in self.groups:
                 key = SettledKey(group, self.topic, partition)

@@ -25,15 +25,14 @@ from corgi.broker.queues.shares.sessions import (
 )
 from corgi.broker.service.group_settings import ATTEMPTS, LOCK, START
 from corgi.history.model import Violation
-from corgi.sim.checks.queues import MessageId, QueueHistory
+from corgi.sim.checks.queues import FULL_TABLE, MessageId, QueueHistory
+from corgi.sim.checks.true_time import Deadline, Kind
 from corgi.sim.clients.client import Client
 from corgi.sim.clients.queue_context import SHARE_GROUP, QueueContext
-from corgi.state import settled
 from corgi.state.settled import Settled, Try
 
 LOCK_S = 3.0
 TRIES = 4
-SKEW_S = 1.7  # the largest difference between two nodes' clocks, by which a new leader may shorten a lock
 CUT_OFF_S = 2.5  # a member keeps its locks at least this long after its connection breaks
 ANSWER_S = 4.0
 WAIT_S = 0.3
@@ -77,6 +76,7 @@ class ShareGroup:
         self.configured = False
         self.open = True
         self._held: dict[Queue, Held] = {}
+        self._deleted: set[Held] = set()  # locks whose message is gone
         self._granted: dict[str, dict[int, Granted]] = {}  # the latest locks of each member, by offset
         self.answered: set[tuple[int, int]] = set()  # (partition, offset) that a member accepted
         self._done: dict[Queue, int] = {}  # the newest offset whose acceptance was confirmed
@@ -92,26 +92,36 @@ class ShareGroup:
         held = self._held.get(queue)
         where = f"partition {queue[0]} queue {key.decode()}"
         if held is not None and held.member != member.identity:
-            until = held.until if held.ballot == ballot else held.until - SKEW_S
-            forgotten = held.ballot != ballot and held.omitted
-            if now < until and not forgotten:
+            exemption = FULL_TABLE if held.ballot != ballot and held.omitted else ""
+            if self._ends_early("share-in-two-hands", held.until, exemption):
                 text = f"{where}: {member.identity} has {offset} while {held.member} has {held.offset}"
-                self.topic.unless_clocks_are_wrong("share-in-two-hands", text)
-        if offset <= self._done.get(queue, -1):
+                self.context.violate("share-in-two-hands", text)
+        else:
+            self.context.tally.judge("share-in-two-hands")
+        if self.context.tally.fails("share-again", offset <= self._done.get(queue, -1)):
             self.context.violate(
                 "share-again", f"{where}: {offset} was delivered after {self._done[queue]} was accepted"
             )
         record = self.topic.record(member.partition)
         logged = SHARE_GROUP in record.settled and offset in record.settled[SHARE_GROUP].tries
-        omitted = not logged and record.retries_max >= settled.TRIES_MAX
+        omitted = not logged and record.full_tables[SHARE_GROUP].overlaps(asked_at, now)
         self._held[queue] = Held(member.identity, offset, asked_at + LOCK_S, ballot, omitted)
         self.context.connections.cluster.count("share_messages_taken")
 
-    def _deletes_locked(self) -> bool:
-        """Return whether locked messages may be deleted: on a full disk, or by a cleanup that ignores this group."""
-        return (
-            bool(self.context.connections.cluster.coverage["disk_full"]) or SHARE_GROUP in self.topic.history.undeclared
-        )
+    def _ends_early(self, check: str, until: float, exemption: str = "") -> bool:
+        """Return whether it violates the check that a lock, which is valid ``until`` then, has ended now."""
+        if exemption:
+            return self.context.tally.fails(check, self.world.now < until, exemption)
+        return self.context.time.too_early(check, Deadline(Kind.DURATION, until - LOCK_S, until), self.world.now)
+
+    def _why_deleted(self, partition: int, offset: int) -> str:
+        """Return the exemption, if any, by which this message was deleted although it may have been locked."""
+        deleted_at = self.topic.record(partition).deleted.get(offset)
+        if deleted_at is None:
+            return ""
+        if self.context.time.disk_was_full(deleted_at):
+            return "full disk"
+        return "group not declared" if SHARE_GROUP in self.topic.history.undeclared else ""
 
     def fetched(
         self,
@@ -129,11 +139,13 @@ class ShareGroup:
         """
         granted, tries = self._granted.setdefault(member, {}), self._locks(partition)
         earlier = [offset for offset, one in granted.items() if one.ballot < ballot and one.lock == tries.get(offset)]
-        deleted = self.topic.record(partition).deleted if self._deletes_locked() else ()  # cannot be sent again
-        stalled = [at for at in earlier if self.world.now < granted[at].until - SKEW_S and at not in deleted]
-        if stalled and not resent and not any(offset in granted for offset in offsets):
-            text = f"{member} received {sorted(offsets)}, while {stalled} wait for its locks to expire"
-            self.topic.unless_clocks_are_wrong("share-stalled", text)
+        passed_over = not resent and not any(offset in granted for offset in offsets)
+        self.context.tally.judge("share-stalled", 0 if passed_over else len(earlier))
+        for at in earlier if passed_over else ():
+            if self._ends_early("share-stalled", granted[at].until, self._why_deleted(partition, at)):
+                text = f"{member} received {sorted(offsets)}, while {at} waits for its lock to expire"
+                self.context.violate("share-stalled", text)
+                return
         for offset in offsets:
             if (lock := tries.get(offset)) is not None and lock.holder:
                 granted[offset] = Granted(lock, asked_at + LOCK_S, ballot)
@@ -141,10 +153,14 @@ class ShareGroup:
     def check_locks(self) -> None:
         """Check that retention has deleted no message under a valid lock, for which a new leader would stall."""
         for (partition, _), held in self._held.items():
-            valid = self.world.now < held.until - SKEW_S and not (held.omitted or self._deletes_locked())
-            if valid and held.offset in self.topic.record(partition).deleted:
-                text = f"partition {partition}: {held.offset} was deleted while {held.member} held it"
-                self.topic.unless_clocks_are_wrong("share-lock-lost", text)
+            if held.offset not in self.topic.record(partition).deleted:
+                self.context.tally.judge("share-lock-lost")
+            elif held not in self._deleted:
+                self._deleted.add(held)
+                exemption = FULL_TABLE if held.omitted else self._why_deleted(partition, held.offset)
+                if self._ends_early("share-lock-lost", held.until, exemption):
+                    text = f"partition {partition}: {held.offset} was deleted while {held.member} held it"
+                    self.context.violate("share-lock-lost", text)
 
     def _locks(self, partition: int) -> Mapping[int, Try]:
         return (self.topic.record(partition).settled.get(SHARE_GROUP) or Settled()).tries
@@ -153,10 +169,9 @@ class ShareGroup:
         """Check that every message was accepted, dead-lettered or legitimately dropped."""
         for partition, messages in history.stored.items():
             for offset, value in messages:
-                dropped = history.dead[SHARE_GROUP][value] or history.may_be_dropped(
-                    MessageId(SHARE_GROUP, partition, offset), value
-                )
-                if (partition, offset) not in self.answered and not dropped:
+                lost = (partition, offset) not in self.answered and not history.dead[SHARE_GROUP][value]
+                exemption = history.why_dropped(MessageId(SHARE_GROUP, partition, offset), value)
+                if history.tally.fails("share-lost", lost, exemption):
                     text = f"partition {partition}: {offset} was neither accepted nor dead-lettered"
                     return [Violation("share-lost", text, self.world.now)]
         return []

@@ -3,6 +3,7 @@
 To add one, subclass ``Scenario`` in a module of this package and list it here.
 """
 
+from corgi.sim.focus.clocks import Clocks
 from corgi.sim.focus.compaction import Compaction
 from corgi.sim.focus.founding import EmptyDisks
 from corgi.sim.focus.idle import Idle
@@ -30,4 +31,5 @@ FOCUSES: dict[str, type[Scenario]] = {
     "users": Users,
     "starved": Starved,
     "mirror": Mirroring,
+    "clocks": Clocks,
 }

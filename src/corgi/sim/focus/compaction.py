@@ -18,11 +18,13 @@ from corgi.client.consume.replay import replay
 from corgi.client.messages import Message
 from corgi.client.transport.requests import ask_for
 from corgi.sim.checks.compacted_log import COMMITTED, CompactedLog, table_of
+from corgi.sim.checks.true_time import Deadline, Kind
 from corgi.sim.clients.context import RunContext
 from corgi.sim.clients.machines import Machine
+from corgi.sim.clients.retrying import until_done
 from corgi.sim.cluster import ClusterOptions
 from corgi.sim.faults import Faults
-from corgi.sim.focus.scenario import Scenario, until_done
+from corgi.sim.focus.scenario import Scenario
 from corgi.sim.world import WALL_AT_ZERO_MS
 from corgi.wire import transaction_messages as t
 from corgi.wire.messages import Produce, ProduceReply
@@ -42,7 +44,8 @@ class _Reading(NamedTuple):
 
     messages: list[Message[bytes]]
     end: int
-    took_s: float
+    began: float
+    ended: float
 
 
 class Compaction(Scenario):
@@ -51,11 +54,12 @@ class Compaction(Scenario):
     faults_s = 3.5
     settle_s = CLEAN_S
     required: ClassVar[tuple[str, ...]] = ("changelog_records",)
+    checks: ClassVar[tuple[str, ...]] = ("deleted-key-back", "aborted-range", "earliest-refused", "not-compacted")
     trim_share = 0.4  # of the seeds
 
     def __init__(self, context: RunContext, faults: Faults) -> None:
         super().__init__(context, faults)
-        self.model = CompactedLog(self.world, context.violate)
+        self.model = CompactedLog(self.world, self.cluster.findings)
         self.topic = TopicId(0)
         self._retention_ms = self.chance.choice((0, 0, 600))
         self._made = 0
@@ -142,6 +146,7 @@ class Compaction(Scenario):
     async def _read(self, machine: Machine) -> None:
         topics, began, messages = Topics(machine.shell), self.world.now, []
         end = await topics.offsets(TOPIC)
+        self.tally.judge("earliest-refused")
         try:
             async for message in replay(machine.shell, topics, TOPIC, "earliest", end, None, committed=True):
                 messages.append(message)  # noqa: PERF401 - the messages before an error count
@@ -151,7 +156,7 @@ class Compaction(Scenario):
             if not messages:
                 self.context.violate("earliest-refused", f"a replay failed before its first message: {error}")
         else:
-            self._readings.append(_Reading(messages, end[0], self.world.now - began))
+            self._readings.append(_Reading(messages, end[0], began, self.world.now))
         await asyncio.sleep(0.5)
 
     # ---- the end of the run
@@ -181,6 +186,7 @@ class Compaction(Scenario):
         records = self.model.records
         self.cluster.count("changelog_records", len(records))
         self.context.history.other_operations += len(records) + len(self._readings)
+        self.tally.judge("not-compacted", self.cluster.options.rise_after_s < inf)
         if self.world.now >= self._clean_by:
             for text in self._waste():
                 self.context.violate("not-compacted", text)
@@ -194,7 +200,9 @@ class Compaction(Scenario):
             one = records[message.offset]
             if (one.state, one.key, one.value) != (COMMITTED, message.key, message.value):
                 self.context.violate("aborted-read", f"a read-committed reader got {message}, which is {one}")
-        if reading.took_s * 1000 >= self._retention_ms:
+        tombstones = Deadline(Kind.DURATION, reading.began, reading.began + self._retention_ms / 1000)
+        if reading.ended + self.time.early_by(tombstones, reading.ended)[0] >= tombstones.due:
+            self.tally.excuse("deleted-key-back", "reader slower than tombstones")
             return
         newest = {one.key: one for one in records if one.state == COMMITTED}
         final = {key: one for key, one in newest.items() if self.model.start <= one.offset < reading.end}

@@ -17,6 +17,7 @@ class EmptyDisks(Scenario):
     workloads: ClassVar[Mapping[str, object]] = {"transactions": True}
     fault_kinds = ("empty-start",)
     calm_s = 2.5
+    checks = ("founded-twice",)
 
     @classmethod
     def shape(cls, drawn: ClusterOptions, chance: Random) -> ClusterOptions:

@@ -22,13 +22,15 @@ from corgi.client.admin.schedules import Schedules
 from corgi.client.admin.topics import TopicSettings
 from corgi.client.consume.api import ConsumerApi
 from corgi.client.transport.requests import ask_for
+from corgi.sim.checks.true_time import AGREE_S, Deadline, Kind
 from corgi.sim.clients.context import RunContext
 from corgi.sim.clients.machines import Machine
+from corgi.sim.clients.retrying import until_done
+from corgi.sim.clock_faults import YEAR_MS
 from corgi.sim.cluster import ClusterOptions
 from corgi.sim.faults import Faults
-from corgi.sim.focus.scenario import Scenario, until_done
+from corgi.sim.focus.scenario import Scenario
 from corgi.sim.world import WALL_AT_ZERO_MS
-from corgi.sim.years import YEAR_MS
 from corgi.state.index import PartitionLog
 from corgi.wire import transaction_messages as t
 from corgi.wire.messages import Produce, ProduceReply
@@ -52,8 +54,9 @@ class Idle(Scenario):
 
     fault_kinds = ("kill", "power", "power-all", "stop", "pause", "isolate")
     faults_s = 2.0
-    settle_s = max(WAITS_MS) / 1000 + 2 * LATE_S + CLOCK_HOLD_S
+    settle_s = max(WAITS_MS) / 1000 + 2 * (LATE_S + AGREE_S) + CLOCK_HOLD_S
     required = ("idle_timers",)
+    checks = ("idle-timer",)
 
     def __init__(self, context: RunContext, faults: Faults) -> None:
         super().__init__(context, faults)
@@ -77,6 +80,7 @@ class Idle(Scenario):
         self._timers = {name: timers[name] for name in self.chance.sample(sorted(timers), self.chance.choice((1, 2)))}
         self._topics: dict[str, TopicId] = {}
         self._late_at = inf
+        self._deadline = Deadline(Kind.DELAY, 0.0, inf)
         self._extended = False
 
     @classmethod
@@ -96,7 +100,8 @@ class Idle(Scenario):
             self._topics[name] = TopicId(created.id)
             await until_done(partial(timer.begin, machine, name))
             self.cluster.count("idle_timers")
-        self._late_at = max(self.world.now, self.faults_s) + self._wait_ms / 1000 + LATE_S
+        self._deadline = Deadline(Kind.DELAY, 0.0, self.world.now + self._wait_ms / 1000)
+        self._late_at = max(self.world.now, self.faults_s) + self._wait_ms / 1000 + LATE_S + 2 * AGREE_S
 
     # ---- starting the timers
 
@@ -177,8 +182,10 @@ class Idle(Scenario):
         return super().unfinished() or (self._pending() if self.world.now < self._late_at else [])
 
     def verify(self) -> None:
-        if self.world.now >= self._late_at:
-            for text in self._pending():
+        pending, now = self._pending() if self.world.now >= self._late_at else [], self.world.now
+        self.tally.judge("idle-timer", len(self._topics) - len(pending))
+        for text in pending:
+            if self.time.too_late("idle-timer", self._deadline, now):
                 self.context.violate("idle-timer", f"nothing happened in an idle cluster: {text}")
 
 

@@ -21,9 +21,11 @@ from corgi.client.consume.received import Received
 from corgi.client.consume.receiver import Receiver, start_pump
 from corgi.client.consume.timed import Leases
 from corgi.client.publish.publishing import Publisher
+from corgi.sim.checks.true_time import Deadline, Kind
 from corgi.sim.clients.machines import Machine
+from corgi.sim.clients.retrying import until_done
 from corgi.sim.cluster import ClusterOptions
-from corgi.sim.focus.scenario import Scenario, until_done
+from corgi.sim.focus.scenario import Scenario
 from corgi.state.machine import Machine as StateMachine
 
 TOPIC, GROUP = "jobs", "app"
@@ -31,7 +33,7 @@ JOBS, KEYS = 60, 12
 ATTEMPTS = 3
 POISON = b"7"  # kills the framework that starts it
 LIFE_S = 1.5  # of a consumer, on average
-SLACK_S = 0.02  # a lease is measured in whole milliseconds, by clocks that drift
+LEASE_S_MAX = 2.0
 
 
 class LeaseRules(Scenario):
@@ -41,6 +43,7 @@ class LeaseRules(Scenario):
     faults_s = 5.0
     settle_s = 30.0
     required = ("leases_started",)
+    checks = ("lease-broken", "lease-repeated", "lease-charged")
 
     @classmethod
     def shape(cls, drawn: ClusterOptions, chance: Random) -> ClusterOptions:
@@ -137,7 +140,7 @@ class LeaseRules(Scenario):
         leases = Leases(machine.shell)
         machine.asked = self._note_extensions
         while not machine.stop.is_set():
-            asked_at, lease_s = self.world.now, self.chance.choice((0.3, 2.0))
+            asked_at, lease_s = self.world.now, self.chance.choice((0.3, LEASE_S_MAX))
             found = await leases.receive(TOPIC, group=GROUP, limit=3, wait=0.3, lease=lease_s, attempts=ATTEMPTS)
             await asyncio.gather(*[self._hold(machine, leases, one, asked_at + lease_s) for one in found])
 
@@ -148,7 +151,8 @@ class LeaseRules(Scenario):
     async def _hold(self, machine: Machine, leases: Leases, leased: Leased, until: float) -> None:
         offset, key = leased.message.offset, leased.message.key
         queue = offset if key is None else key
-        if self.world.now < until - SLACK_S:
+        lease = Deadline(Kind.DURATION, until - LEASE_S_MAX, until)
+        if self.world.now + self.time.early_by(lease, self.world.now)[0] < until:
             self._started(machine, offset, key)
             self._timed[queue] = leased, until
         await asyncio.sleep(self.chance.choice((0.0, 0.2, 1.0)))
@@ -174,10 +178,11 @@ class LeaseRules(Scenario):
     def _started(self, machine: Machine, offset: int, key: bytes | None) -> None:
         self.cluster.count("leases_started")
         _, until = self._timed.get(offset if key is None else key, (None, 0.0))
-        if self.world.now < until - SLACK_S:
+        lease = Deadline(Kind.DURATION, until - LEASE_S_MAX, until)
+        if until and self.time.too_early("lease-broken", lease, self.world.now):
             text = f"{machine.name} started {offset} of queue {key!r}, which has a timed lease until {until:.3f}"
             self.context.violate("lease-broken", text)
-        if (machine.name, offset) in self._acknowledged:
+        if self.tally.fails("lease-repeated", (machine.name, offset) in self._acknowledged):
             self.context.violate("lease-repeated", f"{machine.name} started {offset} after acknowledging it")
 
     def _applied(self, machine: StateMachine, slot: Slot, _value: Buffer) -> None:
@@ -188,7 +193,7 @@ class LeaseRules(Scenario):
             log = machine.partitions[key.topic, key.partition]
             self._left = settled.count_open(0, max(log.end, JOBS))
             for offset, tried in settled.tries.entries():
-                if tried.attempts > self._starts[offset]:
+                if self.tally.fails("lease-charged", tried.attempts > self._starts[offset]):
                     text = f"message {offset} has used {tried.attempts} attempts in {self._starts[offset]} starts"
                     self.context.violate("lease-charged", text)
 

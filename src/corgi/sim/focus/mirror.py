@@ -18,8 +18,9 @@ from corgi.mirror.target import Target
 from corgi.sim.clients.context import RunContext
 from corgi.sim.clients.machines import Machine
 from corgi.sim.clients.mirror_source import GROUP, TOPIC, ModelSource
+from corgi.sim.clients.retrying import RETRY_S, until_done
 from corgi.sim.faults import Faults
-from corgi.sim.focus.scenario import RETRY_S, Scenario, until_done
+from corgi.sim.focus.scenario import Scenario
 from corgi.wire.group_messages import Cursors, CursorsReply
 from corgi.wire.messages import Produce, ProduceReply
 
@@ -32,6 +33,7 @@ class Mirroring(Scenario):
 
     settle_s = 30.0
     required = ("mirrored_records",)
+    checks = ("mirror-differs",)
 
     def __init__(self, context: RunContext, faults: Faults) -> None:
         super().__init__(context, faults)
@@ -93,7 +95,7 @@ class Mirroring(Scenario):
             records = [(one.offset, one.value) for one in messages if one.partition == p]
             found = (copy.start, copy.end, cursors.get(p), records)
             expected = (log.start, log.end, log.committed, [one for one in log.visible if one[0] >= log.start])
-            if found != expected:
+            if self.tally.fails("mirror-differs", found != expected):
                 self.context.violate("mirror-differs", f"partition {p} has {found}, but its source has {expected}")
         self.cluster.count("mirrored_records", len(messages))
         self.context.history.other_operations += len(messages)

@@ -19,6 +19,7 @@ class Failovers(Scenario):
     workloads: ClassVar[Mapping[str, object]] = {"queues": True}
     fault_kinds = ("depose", "hand-over", "stop", "kill", "power-all")
     faults_s = 7.0
+    checks = ("queue-lost", "queue-again", "queue-attempts")
 
     def start(self) -> None:
         self._applied: dict[GroupId, tuple[Slot, int]] = {}  # the newest slot, and the attempts recorded up to it

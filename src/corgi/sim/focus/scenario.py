@@ -2,19 +2,14 @@
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Mapping
 from random import Random
-from typing import ClassVar, TypeVar
+from typing import ClassVar
 
-from corgi.base.errors import CorgiError
 from corgi.sim.clients.context import RunContext
 from corgi.sim.clients.machines import Machine, Program
 from corgi.sim.cluster import ClusterOptions
 from corgi.sim.faults import Faults
-
-T = TypeVar("T")
-RETRY_S = 0.1
 
 
 class Scenario:
@@ -23,7 +18,8 @@ class Scenario:
     Attributes:
         workloads: Values for fields of ``run.Options``, such as ``{"queues": True}``. The general workloads are
             otherwise off. A flag on the command line takes precedence.
-        fault_kinds: The kinds from which a seed draws one to three.
+        fault_kinds: The kinds from which a seed draws one to three. It may add others, of any kind.
+        paces_s: The mean time between faults is one of these.
         faults_s: The virtual time under faults, including the first second, in which the cluster starts.
         calm_s: How long the clients continue after the faults have healed.
         settle_s: Extra time for ``unfinished`` to become empty.
@@ -33,6 +29,7 @@ class Scenario:
 
     workloads: ClassVar[Mapping[str, object]] = {}
     fault_kinds: ClassVar[tuple[str, ...]] = ("kill", "power", "pause", "isolate", "client-cut")
+    paces_s: ClassVar[tuple[float, ...]] = (0.3, 0.6)
     faults_s: ClassVar[float] = 3.0
     calm_s: ClassVar[float] = 0.5
     settle_s: ClassVar[float] = 0.0
@@ -44,6 +41,7 @@ class Scenario:
         self.faults = faults
         self.world = context.world
         self.tally = context.tally
+        self.time = context.time
         self.cluster = context.connections.cluster
         self.chance = context.world.stream("scenario")
         self.machines: list[Machine] = []
@@ -74,14 +72,3 @@ class Scenario:
     def wind_up(self) -> None:
         for machine in self.machines:
             machine.wind_up()
-
-
-async def until_done(call: Callable[[], Awaitable[T]]) -> T:
-    """Repeat an idempotent call until it succeeds or fails permanently."""
-    while True:
-        try:
-            return await call()
-        except CorgiError as error:
-            if not error.retryable and error.code not in ("outcome-unknown", "unsupported-version"):
-                raise
-            await asyncio.sleep(RETRY_S)

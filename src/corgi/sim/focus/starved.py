@@ -3,23 +3,28 @@
 from __future__ import annotations
 
 import asyncio
-from collections import Counter
 from dataclasses import replace
 from functools import partial
+from math import inf
 from random import Random
 from typing import Any
 
 from corgi.base.ids import NodeId
 from corgi.client.consume.api import ConsumerApi
+from corgi.sim.checks.true_time import AGREE_S
 from corgi.sim.clients.machines import Machine
+from corgi.sim.clients.retrying import until_done
 from corgi.sim.cluster import ClusterOptions
-from corgi.sim.focus.scenario import Scenario, until_done
+from corgi.sim.focus.scenario import Scenario
+from corgi.sim.process import Process
 
 TOPIC, GROUP = "jobs", "app"
 BEGIN_S = 1.5
 ADAPT_S = 4.0  # for the nodes to learn how long stalls last
 TAKEOVERS_MAX = 2  # after that, because a stall may be longer than all earlier ones
 BACKLOG_S = 7.0  # longer than the tolerated difference between clocks
+WATCH_S = 0.1
+AFTERMATH_S = 8.0  # the longest that another fault and the recovery from it take
 
 
 class Starved(Scenario):
@@ -32,6 +37,8 @@ class Starved(Scenario):
     faults_s = 16.0
     settle_s = 30.0
     required = ("starved_jobs",)
+    checks = ("starved-clock", "starved-takeovers", "starved-repeat")
+    paces_s = (3.0, 6.0)
 
     @classmethod
     def shape(cls, drawn: ClusterOptions, chance: Random) -> ClusterOptions:
@@ -42,8 +49,11 @@ class Starved(Scenario):
         self._stall_s = {node: longest_s * self.chance.choice((0.3, 1.0, 1.0)) for node in self.cluster.members}
         self._run_s = self.chance.choice((0.01, 0.5, 1.0))
         self._published: list[bytes] = []
-        self._runs: Counter[tuple[bytes, int]] = Counter()  # by offset too: a publish that timed out is repeated
+        self._runs: dict[tuple[bytes, int], list[float]] = {}  # by offset too: a publish that timed out is repeated
+        self._events: list[tuple[float, NodeId, str, str]] = []  # true time, node, name, detail
+        self._seen: dict[Process, float] = {}
         self._backlog_at = self.faults_s - BACKLOG_S - 1 if self.chance.random() < 0.4 else self.faults_s
+        self._watch()
         self._publisher = self.spawn("publisher", self._publish)
         for node in self.cluster.members:
             self.world.at(BEGIN_S + self.chance.random() * longest_s, self._stall, node)
@@ -75,7 +85,7 @@ class Starved(Scenario):
 
     async def _work(self, machine: Machine) -> None:
         async def handle(message: Any) -> None:
-            self._runs[message.value, message.offset] += 1
+            self._runs.setdefault((message.value, message.offset), []).append(self.world.now)
             self.cluster.count("starved_jobs")
 
         await ConsumerApi(machine.shell).run(handle, TOPIC, group=GROUP, stop=machine.stop)
@@ -87,14 +97,36 @@ class Starved(Scenario):
             machine.ask_to_stop()
         return super().unfinished()
 
+    def _watch(self) -> None:
+        """Collect the nodes' events with their true times. Those of a node's own clock stop while it is suspended."""
+        self.world.after(WATCH_S, self._watch)
+        for process in filter(None, map(self.cluster.process_of, self.cluster.members)):
+            since = self._seen.get(process, -inf)
+            fresh = [event for event in process.node.events if event[0] > since]
+            self._events += [(self.world.now, process.id, name, detail) for _, name, _, detail in fresh]
+            self._seen[process] = max([since, *[event[0] for event in fresh]])
+
+    def _other_fault(self, first: float, last: float) -> str:
+        """Return an exemption if a fault other than starvation may explain what happened between two times."""
+        return "other fault" if any(first - AFTERMATH_S <= at <= last for at, _ in self.faults.log) else ""
+
     def verify(self) -> None:
-        nodes = [process.node for node in self.cluster.members if (process := self.cluster.process_of(node))]
-        events = [event for node in nodes for event in node.events]
-        if blamed := [detail for _, name, _, detail in events if name == "clock-wrong"]:
-            self.context.violate("starved-clock", f"a node blamed its correct clock: {blamed[0]}")
-        lost = [at for at, name, _, _ in events if name == "leader-lost" and BEGIN_S + ADAPT_S < at < self._backlog_at]
-        self.cluster.count("starved_takeovers", len(lost))
-        if len(lost) > TAKEOVERS_MAX:
-            self.context.violate("starved-takeovers", f"leaders were suspected {len(lost)} times")
-        if self._backlog_at == self.faults_s and (twice := [job for job, runs in self._runs.items() if runs > 1]):
-            self.context.violate("starved-repeat", f"jobs ran twice: {twice}")
+        for node in self.cluster.members:
+            blamed = [(at, text) for at, where, name, text in self._events if (where, name) == (node, "clock-wrong")]
+            wrong = blamed and (
+                self.faults.clocks.was_set(node, blamed[0][0]) or max(self.time.error(0.0, blamed[0][0])) > AGREE_S / 2
+            )
+            if self.tally.fails("starved-clock", blamed, "clock fault" if wrong else ""):
+                self.context.violate("starved-clock", f"node {node} blamed its correct clock: {blamed[0]}")
+        lost = [at for at, _, name, _ in self._events if name == "leader-lost"]
+        lost = [at for at in lost if BEGIN_S + ADAPT_S < at < self._backlog_at]
+        unexplained = [at for at in lost if not self._other_fault(at, at)]
+        self.cluster.count("starved_takeovers", len(unexplained))
+        self.tally.excuse("starved-takeovers", "other fault", len(lost) - len(unexplained))
+        if self.tally.fails("starved-takeovers", len(unexplained) > TAKEOVERS_MAX):
+            self.context.violate("starved-takeovers", f"leaders were suspected {len(unexplained)} times")
+        for job, times in self._runs.items():
+            backlog = self._backlog_at < min(self.faults_s, times[-1])
+            exemption = "messages seconds behind" if backlog else self._other_fault(times[0], times[-1])
+            if self.tally.fails("starved-repeat", len(times) > 1, exemption):
+                self.context.violate("starved-repeat", f"{job} ran at {times}")

@@ -11,8 +11,8 @@ from corgi.broker.node.node import Node
 from corgi.broker.topics.time_lookups import NEWEST, Found
 from corgi.sim.clients.client import Client
 from corgi.sim.clients.sessions import SimSession
+from corgi.sim.clock_faults import YEAR_MS
 from corgi.sim.focus.compaction import Compaction
-from corgi.sim.years import YEAR_MS
 from corgi.wire.messages import ListOffsets, ListOffsetsReply, WireMessage
 
 INTERVAL_S = 0.25
@@ -24,6 +24,7 @@ class TimeLookups(Compaction):
     """Compares each answer with a scan of the model."""
 
     required = ("changelog_records", "time_lookups")
+    checks = ("time-lookup",)
     trim_share = 0.6
 
     def start(self) -> None:

@@ -13,3 +13,4 @@ class Transactions(Scenario):
 
     workloads: ClassVar[Mapping[str, object]] = {"transactions": True}
     calm_s = 1.5
+    checks = ("torn-transaction",)

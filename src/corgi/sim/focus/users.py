@@ -25,6 +25,7 @@ from corgi.base.errors import BY_CODE, CorgiError
 from corgi.base.ports import Message
 from corgi.broker.users.changes import SPREAD_S
 from corgi.broker.users.guard import Guard
+from corgi.sim.checks.true_time import Deadline, Kind
 from corgi.sim.clients.client import Client
 from corgi.sim.clients.context import RunContext
 from corgi.sim.cluster import ClusterOptions
@@ -42,6 +43,7 @@ CALM_S = 1.5  # after the last change and the last fault, by when every node has
 TIMEOUT_MS = 1_500
 _GONE = (BY_CODE["unknown-user"].number, BY_CODE["unknown-token"].number)  # an earlier attempt has succeeded
 _NOTHING = memoryview(b"")
+_NEVER = Deadline(Kind.DELAY, 0.0, inf)
 
 
 class _Port:
@@ -52,10 +54,10 @@ class _Port:
     certificate_issued_ms = 0
 
     def __init__(self) -> None:
-        self.closed = False
+        self.closed = self.retryable = False
 
     def fail(self, error: CorgiError) -> None:
-        self.closed = True
+        self.closed, self.retryable = True, error.retryable
 
     protocol_failed = fail
 
@@ -80,8 +82,9 @@ class _Account:
     """A user who may create the topic of its own name.
 
     Attributes:
-        valid_until: The earliest world time at which it may lose that right.
-        ended_at: When it has certainly lost it, on a node that is current.
+        valid_until: The earliest world time at which an administrator may take that right.
+        ended_at: When that has certainly happened, on a node that is current.
+        earliest: The earliest expiry of its token, and ``latest`` the latest.
         connections: Its logins, which must not outlast the right.
     """
 
@@ -90,6 +93,8 @@ class _Account:
     ending: str
     valid_until: float = inf
     ended_at: float = inf
+    earliest: Deadline = _NEVER
+    latest: Deadline = _NEVER
     connections: list[tuple[Process, _Port]] = field(default_factory=list)
 
 
@@ -98,6 +103,7 @@ class Users(Scenario):
 
     fault_kinds = ("kill", "power", "pause", "isolate", "one-way", "slow-link", "slow-disk", "client-cut")
     required = ("access_allowed",)
+    checks = ("access-not-granted", "access-not-revoked")
 
     def __init__(self, context: RunContext, faults: Faults) -> None:
         super().__init__(context, faults)
@@ -137,24 +143,60 @@ class Users(Scenario):
         for process in current:
             process.call(self._probe, account, process, account.ended_at)  # a paused node may not know a later change
 
-    def _probe(self, account: _Account, process: Process, ended_at: float) -> None:
-        users, now, where = process.node.services.users, self.world.now, f"{account.name} at node {process.id}"
+    def probe_expired(self, account: _Account) -> None:
+        """Check that no node accepts an expired token, whether or not it is connected to the others."""
+        for process in self.running():
+            process.call(self._probe_expired, account, process)
+
+    def _probe_expired(self, account: _Account, process: Process) -> None:
+        if self._log_in(account, process)[0]:
+            self._check_expiry(account, self.world.now, f"{account.name} at node {process.id} is allowed")
+        else:
+            self.tally.judge("access-not-revoked")
+
+    def _log_in(self, account: _Account, process: Process) -> tuple[bool, Guard, _Port]:
+        """Return whether the account has its right on this node, and the connection."""
+        users = process.node.services.users
         if users.authority.policy.files is OPEN:
             users.authority.configure(Security(native="required"))
         guard = users.guard(port := _Port())
         guard.authorize(1, Login(TOKEN, account.token), _NOTHING)
-        allowed = _may_create(guard, account.name)
+        return _may_create(guard, account.name), guard, port
+
+    def _check_expiry(self, account: _Account, at: float, text: str) -> None:
+        if self.time.outlives("access-not-revoked", account.latest, at):
+            self.context.violate("access-not-revoked", f"{text} after its token's {account.latest}")
+
+    def _check_denial(self, account: _Account, process: Process, port: _Port) -> None:
+        """Check that the token may have expired, or that the node may have no date to judge it by."""
+        now = self.world.now
+        if port.retryable:
+            has_date = self.time.dated.seconds(process.runs_since, now) > CALM_S
+            denied = self.tally.fails("access-not-granted", broken=True, exemption="" if has_date else "no date")
+        else:
+            denied = self.time.too_early("access-not-granted", account.earliest, now)
+        if denied:
+            self.context.violate("access-not-granted", f"{account.name} at node {process.id} is denied after its setup")
+
+    def _probe(self, account: _Account, process: Process, ended_at: float) -> None:
+        now, where = self.world.now, f"{account.name} at node {process.id}"
+        allowed, guard, port = self._log_in(account, process)
         self.cluster.count("access_allowed" if allowed else "access_denied")
         self.context.history.other_operations += 1
         if _may_create(guard, "foreign"):
             self.context.violate("access-not-revoked", f"{where} may create a topic that was never granted")
         elif now < account.valid_until and not allowed:
-            self.context.violate("access-not-granted", f"{where} is denied after its setup was acknowledged")
-        elif now >= ended_at and allowed:
+            self._check_denial(account, process, port)
+        elif now < account.valid_until:
+            self.tally.judge("access-not-granted")
+            self._check_expiry(account, now, f"{where} is allowed")
+        elif now >= ended_at and self.tally.fails("access-not-revoked", allowed):
             self.context.violate("access-not-revoked", f"{where} is allowed after its {account.ending}")
-        noticed = account.ending != "expiry" or now >= max(ended_at, process.runs_since) + NOTICE_S
-        if now >= ended_at and noticed and any(p is process and not c.closed for p, c in account.connections):
-            self.context.violate("access-not-revoked", f"{where} is still connected after its {account.ending}")
+        if any(other is process and not one.closed for other, one in account.connections):
+            if now >= ended_at:
+                self.context.violate("access-not-revoked", f"{where} is still connected after its {account.ending}")
+            elif now >= process.runs_since + NOTICE_S:
+                self._check_expiry(account, now - NOTICE_S, f"{where} is still connected")
         if allowed:
             account.connections.append((process, port))
 
@@ -197,11 +239,12 @@ class _Administrator(Client):
 
     def _issue(self, account: _Account) -> None:
         life_s = EXPIRY_S if account.ending == "expiry" else DAY_S
-        account.valid_until = self.world.now + life_s - 0.002  # timestamps are rounded to milliseconds
+        account.earliest = Deadline(Kind.DELAY, self.world.now, self.world.now + life_s)
 
         def issued(error: int, current: list[Process]) -> None:
             if not error:
-                account.ended_at = self.world.now + life_s + 0.002
+                account.latest = account.earliest.by(self.world.now)
+                self.world.at(account.latest.due + self.chance.random(), self._scenario.probe_expired, account)
                 self._scenario.accounts.append(account)
                 self._scenario.probe(account, current)
             self._later(self._add if error or account.ending in ("expiry", "never") else partial(self._end, account))
