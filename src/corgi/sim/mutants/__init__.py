@@ -6,6 +6,7 @@ from corgi.sim.mutants.cleanup import CLEANUP_MUTANTS
 from corgi.sim.mutants.clocks import TIME_MUTANTS
 from corgi.sim.mutants.compaction import COMPACTION_MUTANTS
 from corgi.sim.mutants.consensus import CONSENSUS_MUTANTS
+from corgi.sim.mutants.deadlines import DEADLINE_MUTANTS
 from corgi.sim.mutants.delays import DELAY_MUTANTS
 from corgi.sim.mutants.failover import FAILOVER_MUTANTS
 from corgi.sim.mutants.founding import FOUNDING_MUTANTS
@@ -35,6 +36,7 @@ MUTANTS: dict[str, Mutant] = {
     **TIME_MUTANTS,
     **CLASSIC_MUTANTS,
     **DELAY_MUTANTS,
+    **DEADLINE_MUTANTS,
     **QUEUE_MUTANTS,
     **QUEUE_FEATURE_MUTANTS,
     **FAILOVER_MUTANTS,
