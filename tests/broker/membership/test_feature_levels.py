@@ -114,8 +114,9 @@ def test_node_stops_at_an_unknown_level(monkeypatch: pytest.MonkeyPatch) -> None
     cluster = Cluster(nodes=1)
     cluster.run(1.0)
     cluster.nodes[ONE].levels.raise_now(())
+    newest = levels.NEWEST
     monkeypatch.setattr(levels, "NEWEST", levels.FIRST)
-    with pytest.raises(CorgiError, match="is at feature level 4") as stopped:
+    with pytest.raises(CorgiError, match=f"is at feature level {newest}") as stopped:
         cluster.run(3.0)
     assert stopped.value.code == "unsupported-version"
 

@@ -64,8 +64,9 @@ def test_a_node_does_not_wake_up_for_its_scrubber_while_that_waits_for_the_disk(
     )
     options = SimpleNamespace(scrub_bytes_s=2**20, scrub_pause_s=10.0, cluster=b"c" * 16, node=ONE)
     ctx: Any = SimpleNamespace(clock=clock, wal=wal, options=options, count=lambda *_: None, note=lambda *_: None)
+    snapshots: Any = SimpleNamespace()
     repairs: Any = SimpleNamespace(recoverable=0)
-    scrubber = Scrubber(ctx, repairs, lambda: None)
+    scrubber = Scrubber(ctx, snapshots, repairs, lambda: None)
     clock.time = scrubber.next_deadline()
     scrubber.advance(clock.time)
     assert len(reads) == 1

@@ -95,7 +95,7 @@ def test_members_with_lost_disks_continue_with_the_others(lost: int) -> None:
 
 def snapshot_of(made: Cluster, group: Group) -> dict[SnapshotName, bytes]:
     capture = Capture(group.machine)
-    pieces = made.nodes[NodeId(1)].snapshots._pieces(group, capture, None)
+    pieces = made.nodes[NodeId(1)].snapshots._pieces(group, capture, group.machine.level, None)
     content = b"".join(bytes(chunk) for piece in pieces if piece is not None for chunk in piece)
     capture.end()
     return {SnapshotName(group.id, group.machine.applied, 1): content}

@@ -89,7 +89,10 @@ class PaxosGroup(Protocol):
 
 
 class ServiceHost(Protocol):
-    """The node as services use it. ``broker.groups.context``, ``broker.node`` and ``Submitter`` document the members."""
+    """The node as services use it.
+
+    ``broker.groups.context``, ``broker.node`` and ``Submitter`` document the members.
+    """
 
     @property
     def options(self) -> NodeOptions: ...
