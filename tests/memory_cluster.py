@@ -12,7 +12,7 @@ from corgi.base.command import Buffer, CommandKind, encode_data
 from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId, NodeId, Position
 from corgi.base.levels import Level
-from corgi.base.limits import RISE_AFTER_S
+from corgi.base.limits import CLOCK_HOLD_S, RISE_AFTER_S
 from corgi.base.ports import Hole, LogRecord, RecordKind, SnapshotName
 from corgi.broker.node.node import Node
 from corgi.broker.options import NodeOptions
@@ -149,6 +149,7 @@ class Cluster:
     ) -> None:
         """Start the nodes. Messages that tests store in `__events` are kept for at most ``retention_interval_s``."""
         self.clock = TestClock()
+        self.clock_hold_s = CLOCK_HOLD_S
         self.wrong_ms = wrong_ms or {}
         self.versions = dict(versions or {})  # the versions that nodes on an older release present to their peers
         self.levels: dict[NodeId, tuple[Level, frozenset[NodeId]]] = {}  # the feature level in each data folder
@@ -203,6 +204,7 @@ class Cluster:
             level=self.levels.get(member, (levels.FIRST, ()))[0],
             gone=tuple(self.levels.get(member, (levels.FIRST, ()))[1]),
             rise_after_s=self.rise_after_s,
+            clock_hold_s=self.clock_hold_s,
             memory_lost=self.memory_lost.get(member, ""),
             accept_lost_memory=member in self.accepting,
         )

@@ -143,6 +143,30 @@ class HeldGroup(SimpleNamespace):
     epoch = property(lambda self: self.machine.epoch)
 
 
+class RightDates:
+    """The ``Dates`` of a node whose clock everyone agrees with."""
+
+    def __init__(self, node):
+        self._node = node
+
+    def date_ms(self):
+        return self._node.wall_ms()
+
+    confirmed_ms = settled_ms = date_ms
+
+    def bounds_ms(self):
+        return self.date_ms(), self.date_ms()
+
+    def steady_s(self):
+        return self._node.time - START_S
+
+    def unknown_s(self):
+        return 0.0
+
+    def gauges(self):
+        return {}
+
+
 class OneNode:
     """A node that applies submitted commands only when ``turn`` is called."""
 
@@ -163,7 +187,7 @@ class OneNode:
         self.stopping = False
         self.turns_ended = 0
         self.clock = self
-        self.timekeeper = SimpleNamespace(settled_ms=self.wall_ms)
+        self.timekeeper = RightDates(self)
         self.origin = make_origin(self.options.node, 1)
         self.slots: dict[tuple[int, int], bytes] = {}
         self.values = SimpleNamespace(

@@ -90,6 +90,22 @@ groups:
         annotations:
           summary: "The clock differs from that of node {{ $labels.peer }}."
           description: "Synchronize the clocks."
+      - alert: CorgiClockWrong
+        expr: abs(corgi_clock_error_seconds) > 5
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The clock of this node differs from the cluster's date, and is ignored."
+          description: "Correct this node's clock before another node fails."
+      - alert: CorgiDateUnknown
+        expr: corgi_date_unknown_seconds > 60
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: "This node has no date, so delays, schedules and tokens do not work on it."
+          description: "Start the missing nodes, or correct the clocks that corgi status names."
       - alert: CorgiConsumerBehind
         expr: max by (job, group, topic) (corgi_consumer_behind_seconds) > 600
         for: 10m

@@ -307,7 +307,7 @@ async def test_losing_a_right_ends_an_open_subscription(
             await admin.users.revoke("app", consume="news")
         elif how == "expiry":
             await messages.ready()
-            monkeypatch.setattr(broker._driver.node, "wall_ms", lambda: token.expires_ms)
+            monkeypatch.setattr(broker._driver.node.timekeeper, "bounds_ms", lambda: (token.expires_ms,) * 2)
         else:
             await (admin.users.remove("app") if how == "remove" else admin.tokens.revoke(token.id))
         if how != "expiry":

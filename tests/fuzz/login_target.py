@@ -8,6 +8,7 @@ from typing import Any
 from corgi.auth.credentials import SCRAM_SHA_256
 from corgi.auth.scram_client import ScramClient
 from corgi.auth.security import Security
+from corgi.base.certificate_times import CertificateTimes
 from corgi.base.directory import UserRecord
 from corgi.base.errors import CorgiError
 from corgi.base.ids import NodeId
@@ -25,7 +26,7 @@ class Stranger:
     """A connection without credentials. Whatever it sends, it must not be admitted or learn anything."""
 
     remote, certificate, closed = "192.0.2.1:1", "", False
-    certificate_issued_ms = 0
+    certificate_times = CertificateTimes()
 
     def reply(self, _correlation: int, response: Any, _payload: Sequence[Any] = ()) -> None:
         assert isinstance(response, u.LoginReply | m.Pong | m.ErrorReply)

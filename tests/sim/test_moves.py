@@ -14,6 +14,7 @@ from corgi.base import errors
 from corgi.base.command import CommandKind, encode_data
 from corgi.base.errors import CorgiError
 from corgi.base.ids import META, ballot_node
+from corgi.broker.election.leadership import Leadership
 from corgi.broker.membership.moves import ReplicaMover
 from corgi.broker.recovery.identity import Identity
 from corgi.paxos.messages import Refuse
@@ -356,12 +357,16 @@ def test_new_leader_that_dies_is_replaced_at_once() -> None:
     assert scene.node(leader % 3 + 1).groups[BUSY].replica.leading
 
 
+class Barred(Leadership):
+    barred = True
+
+
 def test_removed_leader_hands_over_to_an_eligible_replica() -> None:
     scene = Moves(4)
     scene.move(BUSY, 1, 2, 3, 4)
     leader = scene.node(1).groups[BUSY].replica.leader
     first, *others = [node for node in (1, 2, 3, 4) if node != leader]
-    scene.node(first).detector.clock_trusted = lambda **_: False
+    scene.node(first).leadership.__class__ = Barred
     scene.run(0.1)
     scene.call(leader, partial(scene.node(leader).replica_sets.change, BUSY, (first, *others)))
     scene.run(0.05)
@@ -376,7 +381,6 @@ def test_a_group_elects_a_leader_although_all_of_its_replicas_have_wrong_clocks(
     for node in replicas:
         scene.cluster.computers[node].clock.jump(60_000)
     scene.run(2.0)
-    assert not any(scene.node(node).leadership.fit for node in replicas)
     leader = scene.node(4).groups[BUSY].replica.leader
     scene.call(leader, partial(scene.node(leader).groups[BUSY].replica.proposer.step_down, "a test"))
     assert scene.try_write(1) == errors.OK

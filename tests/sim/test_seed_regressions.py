@@ -194,9 +194,9 @@ class Clock:
         return 1_000_000
 
 
-def told(detector: FailureDetector, peer: NodeId, ballot: Ballot = OLD, skew_ms: int = 0) -> None:
+def told(detector: FailureDetector, peer: NodeId, ballot: Ballot = OLD) -> None:
     detector.connected(peer)
-    detector.on_heartbeat(peer, Heartbeat(1, 0, 1_000_000 + skew_ms, 0, (Lead(G, ballot, Slot(0), 1),)))
+    detector.on_heartbeat(peer, Heartbeat(1, 0, 1_000_000, 0, (Lead(G, ballot, Slot(0), 1),)))
 
 
 def test_heartbeat_with_a_lower_ballot_ends_the_leadership() -> None:
@@ -207,20 +207,6 @@ def test_heartbeat_with_a_lower_ballot_ends_the_leadership() -> None:
     assert detector.leader_age_ms(G, higher, self_leads=False, heard_at=clock.time) >= 0, "it may just have won"
     assert detector.leader_age_ms(G, higher, self_leads=False, heard_at=clock.time - 1.0) == -1
     assert detector.leader_age_ms(G, higher, self_leads=False, heard_at=float("-inf")) == -1
-
-
-@pytest.mark.parametrize("offsets_ms", [(0, 60_000), (0, -40_000, 60_000), (0, 20_000, 40_000, 60_000, 80_000)])
-def test_some_node_may_lead_under_any_clock_skew(offsets_ms: tuple[int, ...]) -> None:
-    trusted = []
-    for mine in offsets_ms:
-        nodes = tuple(NodeId(number) for number in range(1, len(offsets_ms) + 1))
-        detector = FailureDetector(ME, nodes, 0.15, Clock())
-        others = [offset for offset in offsets_ms if offset != mine]
-        for node, offset in zip(nodes[1:], others, strict=True):
-            told(detector, node, skew_ms=offset - mine)
-        if detector.clock_trusted():
-            trusted.append(mine)
-    assert len(trusted) == 1
 
 
 class LoneNode:

@@ -21,7 +21,7 @@ from tls_world import TlsCluster, tls_cluster
 import corgi
 from corgi.gateway.options import GatewayOptions
 from corgi.gateway.serving import serve
-from corgi.runtime.issue_time import issued_ms
+from corgi.runtime.certificate_times import certificate_times
 from corgi.server.cluster_folder import _new_authority
 from corgi.tls import certificates as x
 from waiting import PATIENCE_S, eventually
@@ -103,7 +103,7 @@ def test_the_issue_time_undoes_only_corgis_backdating(tmp_path: Path, own_ca: bo
     (tmp_path / "crt").write_text(x.certificate_text(authority.sign("ann", x.new_key().public_key())))
     decoded = ssl._ssl._test_decode_cert(str(tmp_path / "crt"))
     transport = Mock(get_extra_info=lambda _: Mock(getpeercert=lambda: decoded))
-    issued_s = issued_ms(transport) / 1000 + (0 if own_ca else x.BACKDATE.total_seconds())
+    issued_s = certificate_times(transport).issued_ms / 1000 + (0 if own_ca else x.BACKDATE.total_seconds())
     assert before_s <= issued_s <= time.time()
 
 

@@ -10,6 +10,7 @@ from corgi.base.ids import GroupId, NodeId
 from corgi.base.levels import Level
 from corgi.base.limits import (
     APPLY_PER_TURN,
+    CLOCK_HOLD_S,
     FLIGHT_BYTES_MAX,
     GROUPS_DEFAULT,
     IDLE_AFTER_S,
@@ -71,6 +72,7 @@ class NodeOptions:
     spool_bytes: int = SPOOL_BYTES
     trace_bytes: int = 16 * MIB  # retention of consumer groups' trace records, per Paxos group
     retention_interval_s: float = 1.0  # how often a leader checks retention by age and size
+    clock_hold_s: float = CLOCK_HOLD_S  # how long a forward step of the date must last before it is acted on
     producer_idle_s: float = PRODUCER_IDLE_S
     compaction_interval_s: float = 1.0  # how often a leader checks for partitions to compact
     compaction_bytes_per_s: int = 8 * MIB  # read rate

@@ -103,6 +103,7 @@ def dev(
             kafka_port=kafka_port or 0,
             groups=groups,
             suspicion_ms=suspicion_ms,
+            clock_hold_ms=0,  # a laptop sleeps
             replicas=REPLICAS,
         )
         if output != "json":

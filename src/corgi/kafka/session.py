@@ -13,6 +13,7 @@ from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Protocol, cast
 
 from corgi.auth.sasl import SaslRuntime
+from corgi.base.certificate_times import CertificateTimes
 from corgi.base.command import Buffer
 from corgi.base.errors import CorgiError
 from corgi.base.ports import Message
@@ -142,14 +143,14 @@ class KafkaSession:
         if self.refusal is not None:
             self.fail(self.refusal)
 
-    def identify(self, remote: str, certificate: str, issued_ms: int) -> None:
+    def identify(self, remote: str, certificate: str, times: CertificateTimes) -> None:
         """Complete the caller before the first request. Without SASL, a user's certificate is its login."""
         authority = self.context.authority
         self.caller.address = remote.rpartition(":")[0]
         if self.login is not None:
             return
         try:
-            if (principal := authority.certified(certificate, issued_ms)) is not None:
+            if (principal := authority.certified(certificate, times)) is not None:
                 authority.admit(self.caller, principal)
         except CorgiError as error:
             self.refusal = error

@@ -459,16 +459,18 @@ class Heartbeat(PeerMessage, frozen=True, array_like=True, gc=False):
     wall_ms: int
     disk_age_ms: int
     leads: tuple[Lead, ...]
-    unfit: bool = False  # the sender cannot lead: it is stopping, not voting, out of space or has a bad clock
+    unfit: bool = False  # the sender cannot lead: it is stopping, not voting or out of space
     durable_to: int = 0  # position of its last durable record; 0 while it may not vote
     full: bool = False  # it has no disk space for the next log segment
-    barred: bool = False  # it cannot lead, for a reason other than its clock
+    barred: bool = False  # equals ``unfit``, except that releases up to 0.4.0 set only that for a wrong clock
     asks: bool = False  # requests an immediate echo
     memory_unfit: bool = False  # ``unfit`` for memory groups; also set while they are in doubt
     memory_barred: bool = False  # ``barred`` for memory groups
     lacking: tuple[GroupId, ...] = ()  # groups whose values the sender is still fetching
     idle: bool = False  # the sender has no work, and allows the receiver to pause. Since feature level 3
     pause_ms: int = 0  # the next heartbeat comes this much later than usual
+    date_shift: int | None = None  # the cluster's date minus ``wall_ms``, if known. Older releases ignore both shifts
+    confirmed_shift: int | None = None  # the same for the confirmed date
 
 
 class HeartbeatReply(Heartbeat, frozen=True, array_like=True, gc=False):
@@ -515,6 +517,8 @@ class Gossip(PeerMessage, frozen=True, array_like=True, gc=False):
     wall_ms: int
     durable_to: int
     full: bool
+    date_shift: int | None = None
+    confirmed_shift: int | None = None
 
 
 class PeerHello(PeerMessage, frozen=True, array_like=True, gc=False):

@@ -14,9 +14,10 @@ from enum import IntEnum
 from functools import partial
 from typing import Protocol, cast
 
+from corgi.base.certificate_times import CertificateTimes
 from corgi.base.errors import CorgiError
 from corgi.base.limits import CLIENT_OUTPUT_LOW, MIB
-from corgi.runtime.issue_time import issued_ms
+from corgi.runtime.certificate_times import certificate_times
 from corgi.runtime.turn import Turn
 from corgi.wire.frame import Frame
 from corgi.wire.outbox import Outbox
@@ -132,8 +133,8 @@ class FrameConnection(asyncio.BufferedProtocol):
         self.secure, self.certificate = True, certificate
 
     @property
-    def certificate_issued_ms(self) -> int:
-        return issued_ms(self._transport) if self.certificate else 0
+    def certificate_times(self) -> CertificateTimes:
+        return certificate_times(self._transport if self.certificate else None)
 
     def get_buffer(self, sizehint: int) -> memoryview:
         return self._scratch.view if self._discards() else self.receiver.get_buffer(sizehint)

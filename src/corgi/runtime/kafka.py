@@ -154,7 +154,7 @@ class KafkaPort:
         if self._new:
             self._new = False
             connection = self._connection
-            self.session.identify(connection.remote, connection.certificate, connection.certificate_issued_ms)
+            self.session.identify(connection.remote, connection.certificate, connection.certificate_times)
             try:
                 self._listener.check_encryption(self._connection)
             except CorgiError as error:

@@ -13,6 +13,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Protocol
 
+from corgi.base.certificate_times import CertificateTimes
 from corgi.base.command import Buffer
 from corgi.base.errors import CorgiError
 from corgi.base.ids import NodeId
@@ -118,8 +119,8 @@ class ClientPort:
         return self._connection.certificate
 
     @property
-    def certificate_issued_ms(self) -> int:
-        return self._connection.certificate_issued_ms
+    def certificate_times(self) -> CertificateTimes:
+        return self._connection.certificate_times
 
     def reply(self, correlation: int, response: Message, payload: Sequence[Buffer] = ()) -> None:
         if not correlation:

@@ -136,6 +136,7 @@ def assemble(
         snapshot_segments=config.snapshot_segments,
         rewrite_bytes_per_s=config.rewrite_bytes_per_s,
         move_bytes_per_s=config.move_bytes_per_s,
+        clock_hold_s=config.clock_hold_ms / 1000,
         replace_after_s=config.replace_after_ms / 1000,
         spool_bytes=config.spool_bytes,
         trace_bytes=config.trace_bytes,

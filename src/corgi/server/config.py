@@ -118,6 +118,8 @@ class ServerConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_o
         move_bytes_per_s: The rate limit for replicas that move to this node. Each write counts 8 KiB extra.
         replace_after_ms: How long a node may be unreachable before its replicas are rebuilt on other nodes. Use the
             same value on all nodes.
+        clock_hold_ms: How long a forward step of the cluster's date must last before timers and retention follow it.
+            Use the same value on all nodes.
         spool_bytes: The disk space for messages accepted without a majority. A Paxos group with an empty spool may
             exceed it by one request.
         compaction_bytes_per_s: The read rate of compaction by key.
@@ -174,6 +176,7 @@ class ServerConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_o
     trace_bytes: Annotated[int, Meta(ge=MIB, le=1024 * MIB)] = 16 * MIB
     move_bytes_per_s: Annotated[int, Meta(ge=64 * KIB, le=16384 * MIB)] = 32 * MIB
     replace_after_ms: Annotated[int, Meta(ge=1000, le=30 * 86_400_000)] = 600_000
+    clock_hold_ms: Annotated[int, Meta(ge=0, le=86_400_000)] = 600_000
     spool_bytes: Annotated[int, Meta(ge=MIB, le=64 * 1024 * MIB)] = SPOOL_BYTES
     compaction_bytes_per_s: Annotated[int, Meta(ge=64 * KIB, le=1024 * MIB)] = 8 * MIB
     compaction_min_bytes: Annotated[int, Meta(ge=1, le=1024 * MIB)] = MIB

@@ -63,6 +63,7 @@ class LocalOptions:
     kafka_port: int | None = None  # None: no Kafka listeners
     groups: int = GROUPS_DEFAULT
     suspicion_ms: int = round(SUSPICION_S * 1000)
+    clock_hold_ms: int | None = None  # None: the default of a server
     log_level: str = "info"
     configuration: str = ""  # extra TOML for every node's configuration
     environment: dict[str, str] | None = None  # for the node processes; None inherits ours
@@ -407,6 +408,8 @@ class LocalCluster:
         ]
         if not is_loopback(node.host):
             lines.append(f"listen_without_authentication = {json.dumps(UNSAFE_PHRASE)}")
+        if options.clock_hold_ms is not None:
+            lines.append(f"clock_hold_ms = {options.clock_hold_ms}")
         lines.append(options.configuration)
         for member in self.nodes:
             label = f"host-{member.node}"

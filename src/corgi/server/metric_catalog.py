@@ -32,6 +32,9 @@ SECTIONS: dict[str, dict[str, MetricInfo]] = {
         "peer_connected": MetricInfo("1 if the peer is connected.", _PEER),
         "peer_silent_seconds": MetricInfo("Time since the last message from the peer.", _PEER),
         "peer_clock_offset_seconds": MetricInfo("The offset between the peer's clock and this node's.", _PEER),
+        "clock_error_seconds": MetricInfo("How far this node's clock is ahead of the cluster's date."),
+        "date_unknown_seconds": MetricInfo("For how long this node has had no date, or 0."),
+        "date_unconfirmed_seconds": MetricInfo("The forward step of the date that timers and retention still ignore."),
     },
     "Clients": {
         "client_connections": MetricInfo("Open connections of native clients."),

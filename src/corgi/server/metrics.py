@@ -18,8 +18,9 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metri
 from prometheus_client.exposition import CONTENT_TYPE_LATEST
 from prometheus_client.registry import Collector
 
+from corgi.base.certificate_times import CertificateTimes
 from corgi.base.errors import Code, CorgiError
-from corgi.runtime.issue_time import issued_ms
+from corgi.runtime.certificate_times import certificate_times
 from corgi.runtime.tls import NodeTls
 from corgi.server.address import Address
 from corgi.server.metric_catalog import METRICS
@@ -42,7 +43,7 @@ Probe = Callable[[], list[str]]  # returns the reasons why the check fails
 _BEARER = re.compile(rb"\r\nauthorization:[ \t]*bearer +(\S+)", re.IGNORECASE)
 
 # Takes a token, a certificate's name, an address and the certificate's issue time. None means: authenticate first.
-MayScrape = Callable[[bytes, str, str, int], bool | None]
+MayScrape = Callable[[bytes, str, str, CertificateTimes], bool | None]
 
 
 class Sample(NamedTuple):
@@ -137,7 +138,7 @@ class MetricsServer:
                 return
             request = await asyncio.wait_for(reader.readuntil(b"\r\n\r\n"), REQUEST_S)
             address = (writer.get_extra_info("peername") or "?")[0]
-            writer.write(self.answer(request, stream.certificate, address, issued_ms(writer)))
+            writer.write(self.answer(request, stream.certificate, address, certificate_times(writer)))
             await asyncio.wait_for(writer.drain(), REQUEST_S)
         except (asyncio.IncompleteReadError, asyncio.LimitOverrunError, TimeoutError, OSError):
             pass  # the client does not speak HTTP, or does not read
@@ -145,7 +146,9 @@ class MetricsServer:
             self._open -= 1
             writer.close()
 
-    def answer(self, request: bytes, certificate: str | None = None, address: str = "", issued: int = 0) -> bytes:
+    def answer(
+        self, request: bytes, certificate: str | None = None, address: str = "", times: CertificateTimes | None = None
+    ) -> bytes:
         """Return the complete response for a request head. ``certificate`` is as in ``_Stream``."""
         method, _, rest = request.partition(b"\r\n")[0].partition(b" ")
         path, _, version = rest.partition(b" ")
@@ -163,7 +166,9 @@ class MetricsServer:
         if path != b"/metrics":
             return _response(404, b"there is only " + b", ".join([b"/metrics", *self._probes]) + b"\n")
         bearer = _BEARER.search(request)
-        allowed = self._may_scrape(bearer[1] if bearer else b"", certificate or "", address, issued)
+        allowed = self._may_scrape(
+            bearer[1] if bearer else b"", certificate or "", address, times or CertificateTimes()
+        )
         if allowed is None:
             return _response(401, b"send a token as 'Authorization: Bearer TOKEN', or a client certificate\n")
         if not allowed:

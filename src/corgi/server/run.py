@@ -16,6 +16,7 @@ from collections.abc import AsyncIterator, Callable, Iterator
 from typing import Any, Protocol
 
 from corgi.base import levels
+from corgi.base.certificate_times import CertificateTimes
 from corgi.base.errors import CorgiError
 from corgi.base.incarnation import Incarnation
 from corgi.broker.node.node import Node
@@ -346,8 +347,8 @@ async def _metrics(driver: Driver, config: ServerConfig) -> AsyncIterator[None]:
 
     probes = {"/livez": list, "/readyz": probe(unready_reasons), "/safe-to-stop": probe(stop_reasons)}
 
-    def may_scrape(token: bytes, certificate: str, address: str, issued_ms: int) -> bool | None:
-        return not driver.running or driver.node.services.users.may_scrape(token, certificate, address, issued_ms)
+    def may_scrape(token: bytes, certificate: str, address: str, times: CertificateTimes) -> bool | None:
+        return not driver.running or driver.node.services.users.may_scrape(token, certificate, address, times)
 
     server = MetricsServer(
         lambda: samples(driver) if driver.running else (), probes=probes, tls=driver.tls, may_scrape=may_scrape

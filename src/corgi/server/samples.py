@@ -36,7 +36,8 @@ def samples(driver: Driver) -> Iterator[Sample]:
     ):
         for name, value in service.gauges().items():
             yield Sample(name, value)
-    for name, value in (driver.node.snapshots.gauges() | driver.node.backups.gauges()).items():
+    node = driver.node
+    for name, value in (node.snapshots.gauges() | node.backups.gauges() | node.timekeeper.gauges()).items():
         yield Sample(name.removesuffix("_s") + "_seconds" if name.endswith("_s") else name, value)
     for peer, connected, silent_s, offset_ms in driver.node.peer_status():
         label = (("peer", str(peer)),)

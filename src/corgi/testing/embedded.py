@@ -183,5 +183,6 @@ def _options(folder: Folder) -> NodeOptions:
         gone=folder.gone,
         recovering=folder.recovering,
         memory_lost=folder.memory_lost,
+        clock_hold_s=0.0,  # a laptop sleeps, and tests move the clock on purpose
         software="corgi-embedded",
     )

@@ -32,7 +32,6 @@ def beat(
     *,
     echo: int = 0,
     disk_ms: int = 0,
-    skew_ms: int = 0,
     age: int = 5,
     barred: bool = False,
     memory_barred: bool = False,
@@ -41,7 +40,7 @@ def beat(
     return Heartbeat(
         number,
         echo,
-        clock.wall_ms() + skew_ms,
+        clock.wall_ms(),
         disk_ms,
         (lead,),
         barred=barred,
@@ -200,41 +199,12 @@ def test_only_a_peer_that_hears_the_leader_relays(detector: FailureDetector, clo
     assert not detector.relays(OTHER, GroupId(0), BALLOT)
 
 
-def test_clocks_far_apart_are_not_trusted(detector: FailureDetector, clock: TestClock) -> None:
-    detector.connected(OTHER)
-    detector.on_heartbeat(PEER, beat(clock, 1, skew_ms=60_000))
-    detector.on_heartbeat(OTHER, beat(clock, 1, skew_ms=60_100))
-    assert not detector.clock_trusted()
-    detector.on_heartbeat(OTHER, beat(clock, 2, skew_ms=10))
-    detector.on_heartbeat(PEER, beat(clock, 2, skew_ms=-10))
-    assert detector.clock_trusted()
-
-
-@pytest.mark.parametrize("clocks_ms", [(0, -61_000, -81_000), (0, 7_000, 60_000), (0, 60_000, 60_100)])
-def test_node_nearest_the_median_clock_leads_as_a_fallback(clock: TestClock, clocks_ms: tuple[int, ...]) -> None:
-    """The node with the median clock is recovering, and is itself waiting for a leader."""
-    trusted = []
-    barred = sorted(clocks_ms)[1]
-    for mine in clocks_ms:
-        detector = FailureDetector(ME, (ME, PEER, OTHER), 0.15, clock)
-        for peer, other in zip((PEER, OTHER), [other for other in clocks_ms if other != mine], strict=True):
-            detector.connected(peer)
-            detector.on_heartbeat(peer, beat(clock, 1, skew_ms=other - mine, barred=other == barred))
-        if mine != barred and detector.clock_trusted():
-            trusted.append(mine)
-    assert trusted == [min((other for other in clocks_ms if other != barred), key=lambda other: abs(other - barred))]
-
-
 def test_node_recovering_memory_groups_leads_only_durable_groups(detector: FailureDetector, clock: TestClock) -> None:
     detector.connected(OTHER)
-    detector.on_heartbeat(PEER, beat(clock, 1, skew_ms=17_000, memory_barred=True))
-    detector.on_heartbeat(OTHER, beat(clock, 1, skew_ms=77_000))
-    assert not detector.clock_trusted()
-    assert detector.clock_trusted(memory=True)
+    detector.on_heartbeat(PEER, beat(clock, 1, memory_barred=True))
+    detector.on_heartbeat(OTHER, beat(clock, 1))
     assert detector.successors() == [PEER, OTHER]
     assert detector.successors(memory=True) == [OTHER]
-    detector.on_heartbeat(PEER, beat(clock, 2, skew_ms=17_000))
-    assert not detector.clock_trusted(memory=True)
 
 
 def test_reconnected_peer_needs_a_new_heartbeat(detector: FailureDetector, clock: TestClock) -> None:
@@ -318,21 +288,6 @@ def test_one_long_stall_is_not_a_shortage_of_cpu(detector: FailureDetector, cloc
         detector.loop_lagged(0.09)
         detector.next_heartbeat()
     assert detector.stalls.own_share == pytest.approx(0.9, abs=0.07)
-
-
-def test_a_delayed_heartbeat_does_not_move_a_clock(detector: FailureDetector, clock: TestClock) -> None:
-    exchange(detector, clock, 1.0)
-    delayed = beat(clock, 1_000, echo=detector.heartbeats_sent)
-    clock.time += 9.0
-    detector.on_heartbeat(PEER, delayed)
-    assert abs(detector.status()[0][3]) < 2
-
-
-@pytest.mark.parametrize("skew_ms", [-9_000, 9_000])
-def test_a_timely_heartbeat_moves_a_clock(detector: FailureDetector, clock: TestClock, skew_ms: int) -> None:
-    exchange(detector, clock, 1.0)
-    detector.on_heartbeat(PEER, beat(clock, 1_000, echo=detector.heartbeats_sent, skew_ms=skew_ms))
-    assert detector.status()[0][3] == pytest.approx(skew_ms, abs=2)
 
 
 def test_a_disk_is_not_blamed_after_the_own_one_was_as_slow(detector: FailureDetector, clock: TestClock) -> None:

@@ -1,17 +1,24 @@
-"""Backoffs, leases and locks after the clocks were a year ahead."""
+"""Backoffs, leases and locks after the clocks were a year ahead, at a feature level without elapsed time."""
 
 from __future__ import annotations
+
+from dataclasses import replace
 
 import pytest
 import share_world
 from queue_world import TOPIC, Client, World
 
-from corgi.broker.election import log_time
+from corgi.base import levels
 from corgi.broker.queues.shares.sessions import RENEW
 from corgi.wire.queue_messages import SettleMessages, StopWork, Work
 
 HOUR_MS = 3_600_000
 YEAR_MS = 365 * 24 * HOUR_MS
+
+
+@pytest.fixture(autouse=True)
+def _without_elapsed_time(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(levels, "ELAPSED_TIME", levels.NEWEST + 1)
 
 
 def withhold(world: World, key: bytes, offset: int, ms: int, entry: str) -> None:
@@ -26,8 +33,9 @@ def withhold(world: World, key: bytes, offset: int, ms: int, entry: str) -> None
 @pytest.mark.parametrize("entry", ["again", "extended"])
 @pytest.mark.parametrize("new_leader", [False, True])
 def test_only_deadlines_from_the_wrong_clock_move(entry: str, new_leader: bool, monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(log_time, "CLOCK_HOLD_S", 4.0)
     world = World()
+    for node in world.nodes.values():
+        node.options = replace(node.options, clock_hold_s=4.0)
     world.publish(b"right", b"wrong and long", b"wrong and short", b"in flight")
     with monkeypatch.context() as patch:
         patch.setattr(world.nodes[world.leader()], "wall_ms", lambda: world.clock.wall_ms() + YEAR_MS)

@@ -8,7 +8,7 @@ from corgi.base.ids import GroupId, NodeId, Slot
 from corgi.base.ports import Hole, LogRecord, RecordKind, SnapshotName
 from corgi.base.records import encode_batch
 from corgi.broker.groups.group import Group
-from corgi.paxos.messages import Heartbeat, Rejoined
+from corgi.paxos.messages import Heartbeat
 from corgi.state.snapshot import Capture
 from memory_cluster import Cluster
 
@@ -237,11 +237,11 @@ def last_beat(made: Cluster, node: NodeId) -> Heartbeat:
     )
 
 
-def test_another_node_leads_memory_groups_while_the_trusted_clock_is_in_doubt() -> None:
-    one, two, three = members = [NodeId(number) for number in (1, 2, 3)]
-    made = Cluster(nodes=3, groups=1, memory_groups=1, wrong_ms={one: 60_000, three: -17_000})
+def test_another_node_leads_memory_groups_while_their_leader_is_in_doubt() -> None:
+    _, two, _ = members = [NodeId(number) for number in (1, 2, 3)]
+    made = Cluster(nodes=3, groups=1, memory_groups=1)
     made.run(2.0)
-    assert made.leader(MEMORY) == two, "the other nodes' clocks are wrong"
+    assert made.leader(MEMORY) == two
     assert put(made, two, b"before")
     made.kill(two)
     made.memory_lost[two] = "a loss of power"
@@ -249,19 +249,17 @@ def test_another_node_leads_memory_groups_while_the_trusted_clock_is_in_doubt() 
     made.run(2.0)
     assert put(made, two, b"behind")
     assert [made.nodes[node].identity.unsynced_votes.bars for node in members] == [False] * 3
-    made.run(5.0)
+    made.run(6.0)
     assert made.leader(MEMORY) == two, "it has recovered, and the interim leader has handed over"
 
 
 @pytest.mark.parametrize("lost", [(1, 2, 3), (1, 3)])
-def test_wrong_clock_does_not_lead_after_an_accepted_loss(
+def test_wrong_clock_does_not_move_log_time_after_an_accepted_loss(
     lost: tuple[int, ...],
 ) -> None:
-    """Log time would follow that clock ahead and never go back, and retention would follow log time."""
     one, two, three = (NodeId(number) for number in (1, 2, 3))
     made = Cluster(nodes=3, groups=1, memory_groups=1, wrong_ms={two: 60_000})
     made.run(2.0)
-    assert made.leader(MEMORY) != two
     assert put(made, one, b"before")
     for node in map(NodeId, lost):
         made.kill(node)
@@ -273,25 +271,6 @@ def test_wrong_clock_does_not_lead_after_an_accepted_loss(
     assert put(made, three, b"behind")
     for node in made.nodes.values():
         assert node.groups[MEMORY].machine.log_time_ms <= made.clock.wall_ms()
-
-
-def test_memory_group_goes_to_the_eligible_node_with_the_best_clock() -> None:
-    one, two, three = (NodeId(number) for number in (1, 2, 3))
-    made = Cluster(nodes=3, groups=1, memory_groups=1, wrong_ms={one: -17_000, three: 60_000})
-    made.run(2.0)
-    made.kill(one)
-    made.kill(two)
-    made.start(two)
-    made.run(3.0)
-    assert made.leader(MEMORY) == three, "of two clocks, the one that is ahead is used"
-    made.kill(two)
-    made.memory_lost[two] = "a loss of power"
-    made.filter = lambda _, to, message: not (isinstance(message, Rejoined) and to == two)  # delays its recovery
-    made.start(one)
-    made.start(two)
-    made.run(3.0)
-    assert made.nodes[two].identity.recovers(MEMORY)
-    assert made.leader(MEMORY) == one
 
 
 def test_a_trusted_member_whose_disk_lacks_the_group_takes_part_once_the_loss_is_accepted() -> None:

@@ -1,288 +1,192 @@
-"""The timekeeper: which clocks are trusted, and when, for timestamps and for the age of messages."""
-
-from __future__ import annotations
+"""The cluster's date: who can move it, and what a node without one reports."""
 
 import re
 from pathlib import Path
 
 import pytest
+from clock_world import DAY_MS, HOUR_MS, YEAR_MS, cluster_of, pass_time, put, set_clock
 
 import corgi
-from corgi.base import errors, levels
-from corgi.base.command import CommandKind, encode_append
-from corgi.base.ids import GroupId, NodeId, TopicId
-from corgi.base.limits import CLOCK_HOLD_S, CLOCK_SKEW_MS_MAX, CLOCK_STEP_MS
-from corgi.base.records import encode_batch
-from corgi.broker.node.node import Node
-from corgi.broker.time.timekeeper import SteadyClock
-from corgi.state.commands import encode_feature_level, encode_partition_open
-from corgi.state.outcomes import Outcome
-from corgi.wire.messages import InitProducer
-from fake_connection import Connection
-from memory_cluster import Cluster, WrongClock
+from corgi.base import levels
+from corgi.base.limits import CLOCK_HOLD_S
+from corgi.client.admin.clock_findings import clock_problems, clock_warnings
+from corgi.paxos.messages import Heartbeat
+from memory_cluster import Cluster
 
-GROUP, TOPIC = GroupId(0), TopicId(16)
-HOUR_MS, DAY_MS = 3_600_000, 86_400_000
-WEEK_MS, YEAR_MS = 7 * DAY_MS, 365 * DAY_MS
-HOLD_MS = int(CLOCK_HOLD_S * 1000)
+WRONG_MS = [-YEAR_MS, -DAY_MS, -4_000, -700, 700, 4_000, HOUR_MS, YEAR_MS]
+RIGHT = pytest.approx(0, abs=100)
 
 
-# ---- one clock over time
+def error_ms(cluster, node):
+    date_ms = cluster.nodes[node].timekeeper.date_ms()
+    return None if date_ms is None else date_ms - cluster.clock.wall_ms()
 
 
-def test_forward_clock_step_is_accepted_after_the_hold_time() -> None:
-    clock = SteadyClock()
-    assert clock.judge(1000, 0) == 1000, "the first reading is trusted"
-    assert clock.judge(1000 + CLOCK_STEP_MS, 1) == 1000 + CLOCK_STEP_MS, "a small step is accepted at once"
-    assert clock.judge(YEAR_MS, 2) == 1000 + CLOCK_STEP_MS
-    assert clock.judge(YEAR_MS, 1 + HOLD_MS) == 1000 + CLOCK_STEP_MS
-    assert clock.judge(YEAR_MS, 2 + HOLD_MS) == YEAR_MS
+def errors_ms(cluster):
+    return [error_ms(cluster, node) for node in sorted(cluster.nodes)]
 
 
-def test_reverted_clock_step_has_no_effect() -> None:
-    clock = SteadyClock(0)
-    assert clock.judge(YEAR_MS, 0) == 0
-    assert clock.judge(7, 1) == 7
-    assert clock.judge(YEAR_MS, HOLD_MS) == 7, "the hold period starts again"
-    assert clock.judge(YEAR_MS, 2 * HOLD_MS - 1) == 7
+def restart(cluster, node, wrong_ms):
+    cluster.kill(node)
+    cluster.wrong_ms[node] = wrong_ms
+    cluster.start(node)
 
 
-def test_smallest_of_successive_steps_is_accepted() -> None:
-    clock = SteadyClock(0)
-    clock.judge(YEAR_MS, 0)
-    clock.judge(HOUR_MS, 1)
-    assert clock.judge(YEAR_MS, HOLD_MS) == HOUR_MS
-
-
-def test_backward_step_applies_at_once_and_is_reversible() -> None:
-    clock = SteadyClock(0)
-    clock.judge(0, 0)
-    assert clock.judge(-YEAR_MS, HOLD_MS) == -YEAR_MS
-    assert clock.judge(3, HOLD_MS + 1) == 3
-    clock.judge(-YEAR_MS, HOLD_MS + 2)
-    assert clock.judge(-YEAR_MS, 2 * HOLD_MS + 2) == -YEAR_MS
-    assert clock.judge(0, 2 * HOLD_MS + 3) == -YEAR_MS, "by now, undoing it is a forward step"
-
-
-def test_initial_reading_yields_to_an_earlier_one() -> None:
-    """For example, a machine boots with a wrong clock, and a time service or the other nodes correct it."""
-    clock = SteadyClock()
-    clock.judge(YEAR_MS, 0)
-    clock.judge(0, 1)
-    assert clock.judge(YEAR_MS, 2) == 0
-
-
-# ---- a cluster with wrong clocks
-
-
-def cluster_of(nodes: int) -> Cluster:
-    cluster = Cluster(nodes=nodes, groups=1, wrong_ms={NodeId(n): 0 for n in range(1, nodes + 1)})
-    cluster.run(1.0)
-    body = encode_partition_open(TOPIC, [0], 1, {"retention_ms": str(WEEK_MS)})
-    assert submit(cluster, CommandKind.PARTITION_OPEN, body).error == errors.OK
-    return cluster
-
-
-def submit(cluster: Cluster, kind: CommandKind, body: bytes) -> Outcome:
-    out: list[Outcome] = []
-    cluster.nodes[cluster.leader()].submit(GROUP, kind, body, out.append, timeout_s=5.0)
-    cluster.run(0.05)
-    (outcome,) = out
-    return outcome
-
-
-def put(cluster: Cluster, ahead_ms: int = 0) -> Outcome:
-    """Append a message from a producer whose clock is ``ahead_ms`` ahead."""
-    batch = encode_batch([(None, b"message", (), cluster.clock.wall_ms() + ahead_ms)])
-    outcome = submit(cluster, CommandKind.DATA, encode_append(TOPIC, 0, batch))
-    assert outcome.error == errors.OK
-    return outcome
-
-
-def set_clock(cluster: Cluster, node: NodeId, wrong_ms: int) -> None:
+def suspend(cluster, node, seconds, *, wall_clock_runs):
+    """Let time pass, except for one node's monotonic clock."""
     clock = cluster.nodes[node].clock
-    assert isinstance(clock, WrongClock)
-    clock._wrong_ms = wrong_ms
+    now = clock.now
+    cluster.clock.time += seconds
+    clock.now = lambda: now() - seconds
+    if not wall_clock_runs:
+        set_clock(cluster, node, -seconds * 1000)
 
 
-def pass_time(cluster: Cluster, seconds: float) -> None:
-    """Advance time by a long period, in steps between which every node runs."""
-    for _ in range(10):
-        cluster.clock.time += seconds / 10
-        cluster.run(1.1, step=0.1)
+def replies(cluster):
+    return [node.status() for node in cluster.nodes.values()]
 
 
-def held(cluster: Cluster) -> set[tuple[int, int]]:
-    logs = [node.groups[GROUP].machine.partitions[TOPIC, 0] for node in cluster.nodes.values()]
-    return {(int(log.start), int(log.end)) for log in logs}
+@pytest.mark.parametrize("wrong_ms", WRONG_MS)
+@pytest.mark.parametrize("down", [(), (3,)])
+def test_one_stepped_clock_moves_no_date(wrong_ms, down):
+    cluster = cluster_of(3)
+    for node in down:
+        cluster.kill(node)
+    set_clock(cluster, 1, wrong_ms)
+    for _ in range(50):
+        assert all(error is None or error == RIGHT for error in errors_ms(cluster))
+        cluster.run(0.02, 0.01)
+    assert errors_ms(cluster) == [RIGHT] * len(cluster.nodes)
 
 
-def ahead_ms(cluster: Cluster) -> int:
-    """Return how far log time is ahead of the true time."""
-    return max(node.groups[GROUP].machine.log_time_ms for node in cluster.nodes.values()) - cluster.clock.wall_ms()
+@pytest.mark.parametrize("wrong_ms", WRONG_MS)
+def test_started_node_adopts_the_date_of_its_only_peer(wrong_ms):
+    cluster = cluster_of(3)
+    cluster.kill(3)
+    restart(cluster, 1, wrong_ms)
+    assert error_ms(cluster, 1) is None
+    cluster.run(1.0)
+    assert errors_ms(cluster) == [RIGHT, RIGHT]
+    set_clock(cluster, 1, 0)
+    cluster.run(1.0)
+    assert errors_ms(cluster) == [RIGHT, RIGHT]
+
+
+def test_two_wrong_clocks_of_five_move_no_date_while_two_nodes_are_down():
+    cluster = cluster_of(5)
+    cluster.kill(4)
+    cluster.kill(5)
+    set_clock(cluster, 1, DAY_MS)
+    set_clock(cluster, 2, DAY_MS)
+    cluster.run(2.0)
+    assert errors_ms(cluster) == [RIGHT] * 3
+
+
+def test_clock_of_a_silent_node_stops_counting():
+    """Otherwise two clocks that were wrong one after the other would form a majority."""
+    cluster = cluster_of(3)
+    set_clock(cluster, 2, DAY_MS)
+    cluster.run(1.0)
+    cluster.filter = lambda sender, _to, _message: sender != 2
+    set_clock(cluster, 2, 0)
+    cluster.run(2.0)
+    set_clock(cluster, 3, DAY_MS)
+    cluster.run(1.0)
+    assert errors_ms(cluster) == [RIGHT] * 3
+
+
+def test_delayed_heartbeats_move_no_date():
+    cluster, delayed = cluster_of(3), []
+    cluster.filter = lambda sender, to, message: to != 1 or bool(delayed.append((sender, message)))
+    cluster.run(0.5)
+    cluster.clock.time += 9.0
+    for sender, message in delayed:
+        if isinstance(message, Heartbeat):
+            cluster.nodes[1].heartbeat(sender, message)
+    assert error_ms(cluster, 1) == RIGHT
+    assert [offset_ms for *_, offset_ms in cluster.nodes[1].peer_status()] == [0, 0]
+
+
+@pytest.mark.parametrize("wall_clock_runs", [True, False])
+@pytest.mark.parametrize("down", [(), (3,)])
+def test_resumed_node_adopts_the_date_and_its_confirmation(wall_clock_runs, down):
+    cluster = cluster_of(3)
+    for node in down:
+        cluster.kill(node)
+    suspend(cluster, 1, 3600, wall_clock_runs=wall_clock_runs)
+    if wall_clock_runs:
+        assert error_ms(cluster, 1) is None
+    cluster.run(1.0)
+    assert errors_ms(cluster) == [RIGHT] * len(cluster.nodes)
+    assert cluster.nodes[1].timekeeper.confirmed_ms() - cluster.clock.wall_ms() == RIGHT
 
 
 @pytest.mark.parametrize("nodes", [1, 3])
-@pytest.mark.parametrize("wrong_ms", [YEAR_MS, -YEAR_MS])
-@pytest.mark.parametrize("seconds", [0.01, 2.0])
-def test_brief_leader_clock_jump_moves_no_time_and_deletes_nothing(nodes: int, wrong_ms: int, seconds: float) -> None:
+def test_step_of_a_majority_moves_the_date_at_once_and_is_confirmed_later(nodes):
     cluster = cluster_of(nodes)
-    for _ in range(3):
-        put(cluster)
-    leader = cluster.leader()
-    set_clock(cluster, leader, wrong_ms)
-    assert abs(put(cluster).timestamp_ms - cluster.clock.wall_ms()) <= CLOCK_SKEW_MS_MAX + 100
-    cluster.run(seconds)
-    set_clock(cluster, leader, 0)
-    cluster.run(3.0)
-    put(cluster)
-    cluster.run(3.0)
-    assert held(cluster) == {(0, 5)}
-    assert ahead_ms(cluster) <= CLOCK_SKEW_MS_MAX
+    for node in cluster.members[:2]:
+        set_clock(cluster, node, HOUR_MS)
+    cluster.run(1.0)
+    if nodes == 3:
+        restart(cluster, 3, HOUR_MS)
+        cluster.run(1.0)
+    assert errors_ms(cluster) == [pytest.approx(HOUR_MS, abs=100)] * nodes
+    for node in cluster.nodes.values():
+        assert node.timekeeper.confirmed_ms() - cluster.clock.wall_ms() == RIGHT
+    assert [code for code, _ in clock_warnings(replies(cluster))] == ["date-unconfirmed"]
+    pass_time(cluster, CLOCK_HOLD_S)
+    for node in cluster.nodes.values():
+        assert node.timekeeper.confirmed_ms() == node.timekeeper.date_ms()
+    assert clock_warnings(replies(cluster)) == []
 
 
-def test_cluster_wide_clock_step_is_accepted_after_the_hold_time() -> None:
-    """The clocks of nodes that share a machine jump together."""
-    cluster = cluster_of(3)
-    put(cluster)
+@pytest.mark.parametrize("level", [levels.FIRST, levels.NEWEST])
+def test_nodes_without_a_date_store_messages_and_name_the_clocks(level):
+    cluster = cluster_of(3, level)
     for node in cluster.members:
-        set_clock(cluster, node, YEAR_MS)
-    put(cluster)
-    cluster.run(3.0)
-    assert held(cluster) == {(0, 2)}
-    assert ahead_ms(cluster) <= 0
-    pass_time(cluster, CLOCK_HOLD_S)
-    cluster.run(3.0)
-    assert held(cluster) == {(2, 2)}, "as far as any node knows, a year has passed"
-
-
-@pytest.mark.parametrize("starts", [1, 2])
-def test_wrong_clock_at_single_node_start_deletes_nothing_at_first(starts: int) -> None:
-    cluster = cluster_of(1)
-    put(cluster)
-    (node,) = cluster.members
-    cluster.wrong_ms = {node: YEAR_MS}
-    for _ in range(starts):
         cluster.kill(node)
-        cluster.start(node)
-        cluster.run(3.0)
+    cluster.wrong_ms[2] = -DAY_MS
+    cluster.start(1)
+    cluster.start(2)
+    cluster.run(6.0, 0.02)
     put(cluster)
-    cluster.run(3.0)
-    assert held(cluster) == {(0, 2)}
-    pass_time(cluster, CLOCK_HOLD_S)
-    assert held(cluster) == {(2, 2)}, "as far as any node knows, that much time has passed"
+    assert errors_ms(cluster) == [None, None]
+    assert cluster.nodes[1].timekeeper.confirmed_ms() == cluster.nodes[1].timekeeper.settled_ms() == 0
+    (code, text), _ = clock_problems(replies(cluster))
+    assert code == "date-unknown"
+    assert re.search("node 1 has no date.* the clock of node 2 is .* behind its own", text)
+    cluster.start(3)
+    cluster.run(1.0)
+    assert errors_ms(cluster) == [RIGHT] * 3
+    assert [name for _, name, _, _ in cluster.nodes[1].events if "date" in name] == ["date-unknown", "date-known"]
 
 
-def test_ignored_clock_is_reported() -> None:
+def test_peers_of_an_earlier_release_count_with_their_clocks(monkeypatch):
+    monkeypatch.setattr(
+        "corgi.broker.time.timekeeper.Timekeeper.report", lambda self: (self._ctx.clock.wall_ms(), None, None)
+    )
+    cluster = Cluster(nodes=3, groups=1, wrong_ms={1: -DAY_MS})
+    cluster.run(1.0)
+    assert errors_ms(cluster) == [RIGHT] * 3
+
+
+def test_wrong_clock_is_reported_while_another_node_is_down():
     cluster = cluster_of(3)
-    set_clock(cluster, NodeId(2), HOUR_MS)
+    cluster.kill(3)
+    set_clock(cluster, 2, HOUR_MS)
     cluster.run(1.5)
-    set_clock(cluster, NodeId(2), 0)
+    [(code, text)] = clock_warnings(replies(cluster))
+    assert code == "clock-wrong"
+    assert re.match("the clock of node 2 is .* ahead of the cluster's date", text)
+    set_clock(cluster, 2, 0)
     cluster.run(1.5)
-    told = [(name, detail) for _, name, _, detail in cluster.nodes[NodeId(2)].events if name.startswith("clock")]
-    assert told == [("clock-wrong", "it is 3600 s ahead"), ("clock-right", "")]
-    assert not any(name.startswith("clock") for _, name, _, _ in cluster.nodes[NodeId(1)].events)
+    assert clock_warnings(replies(cluster)) == []
+    logged = [(name, detail) for _, name, _, detail in cluster.nodes[2].events if name.startswith("clock")]
+    assert logged == [("clock-wrong", "it is 3600 s ahead"), ("clock-right", "")]
+    assert not any(name.startswith("clock") for _, name, _, _ in cluster.nodes[1].events)
 
 
-# ---- messages from the future
-
-
-def test_future_timestamp_does_not_extend_retention() -> None:
-    cluster = cluster_of(3)
-    put(cluster, ahead_ms=100 * YEAR_MS)
-    put(cluster)
-    pass_time(cluster, 0.6 * WEEK_MS / 1000)
-    put(cluster)
-    assert held(cluster) == {(0, 3)}
-    pass_time(cluster, 0.6 * WEEK_MS / 1000)
-    assert held(cluster) == {(2, 3)}
-    pass_time(cluster, 0.6 * WEEK_MS / 1000)
-    assert held(cluster) == {(3, 3)}
-
-
-def test_messages_written_during_the_hold_time_do_not_age_by_the_step() -> None:
-    """A laptop wakes up after eight days, and its log contains a message with a future timestamp."""
-    cluster = cluster_of(1)
-    put(cluster, ahead_ms=100 * YEAR_MS)
-    cluster.run(3.0)
-    (node,) = cluster.members
-    set_clock(cluster, node, 8 * DAY_MS)
-    for _ in range(3):
-        cluster.run(3.0)
-        put(cluster, ahead_ms=8 * DAY_MS)
-    pass_time(cluster, 2 * CLOCK_HOLD_S)
-    put(cluster, ahead_ms=8 * DAY_MS)
-    cluster.run(2.0)
-    assert ahead_ms(cluster) > 7 * DAY_MS, "the step is accepted"
-    assert held(cluster) == {(1, 5)}, "only the first message is eight days old"
-
-
-# ---- setting log time back
-
-
-def store_as_the_first_release_did(cluster: Cluster, ahead_ms: int) -> None:
-    """Append a message in a value that is stamped by a clock ``ahead_ms`` ahead."""
-    node = cluster.nodes[cluster.leader()]
-    node.wall_ms = lambda: cluster.clock.wall_ms() + ahead_ms
-    put(cluster)
-    node.wall_ms = node.timekeeper.now_ms
-
-
-def told(cluster: Cluster) -> list[str]:
-    return [name for node in cluster.nodes.values() for _, name, _, _ in node.events if name.startswith("log-time")]
-
-
-def test_log_time_ahead_deletes_nothing_and_is_reset_at_its_level() -> None:
-    cluster = cluster_of(3)
-    store_as_the_first_release_did(cluster, YEAR_MS)
-    put(cluster)
-    pass_time(cluster, 2 * CLOCK_HOLD_S)
-    assert ahead_ms(cluster) > 0.9 * YEAR_MS
-    assert told(cluster) == ["log-time-ahead"]
-    assert submit(cluster, CommandKind.FEATURE_LEVEL, encode_feature_level(levels.NEWEST)).error == errors.OK
-    cluster.run(2.0)
-    assert abs(ahead_ms(cluster)) < 3000
-    assert told(cluster) == ["log-time-ahead", "log-time-set-back"]
-    assert abs(put(cluster).timestamp_ms - cluster.clock.wall_ms()) < 1000
-    assert held(cluster) == {(0, 3)}
-    assert len(cluster.prefixes()) == 1
-
-
-def test_briefly_advanced_log_time_is_not_reset() -> None:
-    """The difference must last for the hold period, because a clock that is briefly behind looks the same."""
-    cluster = cluster_of(1)
-    submit(cluster, CommandKind.FEATURE_LEVEL, encode_feature_level(levels.NEWEST))
-    put(cluster)
-    (node,) = cluster.members
-    set_clock(cluster, node, -YEAR_MS)
-    pass_time(cluster, 0.9 * CLOCK_HOLD_S)
-    set_clock(cluster, node, 0)
-    pass_time(cluster, 0.9 * CLOCK_HOLD_S)
-    put(cluster)
-    assert told(cluster) == ["log-time-ahead"]
-    assert held(cluster) == {(0, 2)}
-
-
-def new_producer_id(node: Node) -> int:
-    client = Connection()
-    node.client_request(client, 1, InitProducer(), memoryview(b""))
-    return int(client.replies[0].producer_id)
-
-
-def test_producer_ids_from_a_wrong_clock_are_not_reused() -> None:
-    cluster = cluster_of(1)
-    submit(cluster, CommandKind.FEATURE_LEVEL, encode_feature_level(levels.NEWEST))
-    store_as_the_first_release_did(cluster, YEAR_MS)
-    (node,) = cluster.members
-    before = new_producer_id(cluster.nodes[node])
-    pass_time(cluster, 2 * CLOCK_HOLD_S)
-    assert ahead_ms(cluster) < 0
-    cluster.kill(node)
-    assert new_producer_id(cluster.start(node)) > before
-
-
-def test_only_clock_checks_read_the_wall_clock() -> None:
-    """All other modules get the time from the node, which compares its clock with those of its peers."""
+def test_only_the_timekeeper_reads_the_wall_clock():
     root = Path(corgi.__file__).parent
     reads = [
         str(path.relative_to(root))
@@ -290,7 +194,4 @@ def test_only_clock_checks_read_the_wall_clock() -> None:
         for path in sorted((root / package).rglob("*.py"))
         if re.search(r"clock\.wall_ms\(\)", path.read_text())
     ]
-    assert reads == [
-        f"broker/{name}.py"
-        for name in ("election/gossip", "election/heartbeats", "peers/failure_detector", "time/timekeeper")
-    ]
+    assert reads == ["broker/time/timekeeper.py"]

@@ -12,6 +12,7 @@ from corgi.auth.policy import record_of
 from corgi.auth.roles import expand
 from corgi.auth.security import Security
 from corgi.base.batch import parse_header
+from corgi.base.certificate_times import CertificateTimes
 from corgi.base.dead_letters import UNVERIFIED, WRAPPED, unwrap
 from corgi.base.directory import Edit
 from corgi.base.ids import AUDIT, NodeId, Offset, TopicId
@@ -223,7 +224,7 @@ def test_a_certificate_must_be_newer_than_the_removal_of_its_name() -> None:
     assert world.admin.node.wall_ms() // 1000 * 1000 >= since  # a certificate that is issued now is accepted
     users = world.admin.node.services.users
     users.authority.configure(Security(metrics="required"))
-    assert [users.may_scrape(b"", "reader", "", at) for at in (since - 1, since)] == [None, True]
+    assert [users.may_scrape(b"", "reader", "", CertificateTimes(at)) for at in (since - 1, since)] == [None, True]
 
 
 def test_a_new_namespace_and_ended_sessions_close_connections_on_every_node() -> None:

@@ -14,6 +14,7 @@ from corgi.auth.policy import Policy, record_of
 from corgi.auth.roles import expand
 from corgi.auth.security import Security, User
 from corgi.base import directory as limits
+from corgi.base.certificate_times import CertificateTimes
 from corgi.base.dead_letters import dead_topic
 from corgi.base.directory import EMPTY, Edit
 from corgi.base.errors import BY_NUMBER, CorgiError
@@ -108,7 +109,12 @@ def test_audit_records_what_it_would_deny_and_metrics_need_describe() -> None:
     assert anonymous.change(Edit("add-user", "app"), Edit("add-user", "other")) == ""
     assert anonymous.change(token(b"one"), token(b"two", "other")) == ""
     assert anonymous.change(Edit("grant", rules=tuple(map(record_of, expand("app", monitor=True))))) == ""
-    assert [users.may_scrape(secret, "", "") for secret in (b"", b"bad", b"two", b"one")] == [None, None, False, True]
+    assert [users.may_scrape(secret, "", "", CertificateTimes()) for secret in (b"", b"bad", b"two", b"one")] == [
+        None,
+        None,
+        False,
+        True,
+    ]
 
 
 def test_a_topic_id_that_the_node_cannot_name_yet_is_retryable() -> None:

@@ -9,6 +9,7 @@ from corgi.auth.roles import expand, own_names
 from corgi.auth.security import Security
 from corgi.auth.tokens import digest_of
 from corgi.base import levels
+from corgi.base.certificate_times import CertificateTimes
 from corgi.base.directory import Directory, Edit, TokenRecord, UserRecord
 from corgi.base.errors import BY_NUMBER, CorgiError
 from corgi.base.ids import NodeId
@@ -25,9 +26,11 @@ class Client:
 
     remote = "192.0.2.1:1"
 
-    def __init__(self, cluster: Cluster, node: int, user: str = "", issued_ms: int = 2**62) -> None:
+    def __init__(
+        self, cluster: Cluster, node: int, user: str = "", issued_ms: int = 2**62, expires_ms: int = 2**62
+    ) -> None:
         self.cluster, self.node, self.certificate = cluster, cluster.nodes[NodeId(node)], user
-        self.certificate_issued_ms = issued_ms
+        self.certificate_times = CertificateTimes(issued_ms, expires_ms)
         self.payload = b""
         self.closed = self.admitted = False
         self.error: CorgiError | None = None

@@ -15,6 +15,7 @@ from corgi.base.ports import ClientSession
 from corgi.broker.delays.requests import TIMER, TimerStatus, check_plain_batch, check_repeatable, meaning, reply
 from corgi.broker.service.answers import QueryKind
 from corgi.broker.service.bounds import timeout_s
+from corgi.broker.service.dates import required
 from corgi.broker.service.fence import Unfenced
 from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.service.queries import Queries
@@ -44,7 +45,9 @@ class Deduplication(Service):
     def publish(self, client: ClientSession, correlation: int, message: PublishOnce, payload: memoryview) -> None:
         route, now_ms = self._router.to_write(message.topic, message.partition), self._host.wall_ms()
         self._host.require_level(self._host.groups[route.group].level, levels.DATA_RECORDS, "deduplication")
-        due_ms = now_ms + message.delay_ms if message.due_ms < 0 <= message.delay_ms else message.due_ms
+        due_ms = message.due_ms
+        if due_ms < 0 <= message.delay_ms:
+            due_ms = required(self._host.timekeeper.date_ms()) + message.delay_ms
         check_plain_batch(payload)
         check_repeatable(self._host, route.group, message.repeat_until_ms)
         check_writable(route.due_at(due_ms), payload, later=due_ms >= 0)

@@ -37,7 +37,7 @@ READ_AHEAD_TIMERS = 64
 SUBMIT_TIMEOUT_S = 5.0
 RETRY_S = 0.25
 TAKEOVER_DELAY_S = 0.05  # a new leader first serves the writes that waited for it
-CLOCK_CHECK_S = 60.0  # the longest sleep, in case the wall clock is stepped forward
+CLOCK_CHECK_S = 60.0  # the longest sleep, in case the date steps forward
 
 
 class _Term:
@@ -115,7 +115,7 @@ class Release(Service):
     def next_deadline(self) -> float | None:
         if not self._terms and not self._scheduler.heap:
             return None
-        now, now_ms = self._host.clock.now(), self._host.wall_ms()
+        now, now_ms = self._host.clock.now(), self._host.timekeeper.confirmed_ms()
         times: list[float] = []
         if (due_ms := self._scheduler.due_ms()) is not None:
             times.append(now + min(max(due_ms - now_ms, 0) / 1000, CLOCK_CHECK_S))
@@ -129,10 +129,10 @@ class Release(Service):
 
     def advance(self, now: float) -> None:
         if self._scheduler.heap:
-            self._scheduler.fire_due(self._host.wall_ms())
+            self._scheduler.fire_due(self._host.timekeeper.confirmed_ms())
         if not self._terms:
             return
-        now_ms = self._host.wall_ms()
+        now_ms = self._host.timekeeper.confirmed_ms()
         for number, term in list(self._terms.items()):
             group = self._host.groups[number]
             if not group.replica.leading:

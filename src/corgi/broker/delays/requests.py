@@ -22,6 +22,7 @@ from corgi.base.origin_headers import is_named, named_timer_id
 from corgi.base.ports import ClientSession, Message
 from corgi.broker.service.answers import QueryKind
 from corgi.broker.service.bounds import GATHERED_BYTES_MAX, timeout_s
+from corgi.broker.service.dates import required
 from corgi.broker.service.fence import Unfenced
 from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.service.permissions import is_restricted
@@ -82,7 +83,7 @@ class DelayRequests(Service):
         place = self._router.to_write(message.topic, message.partition)
         now_ms = self._host.wall_ms()
         check_repeatable(self._host, place.group, message.repeat_until_ms)
-        due_ms = message.due_ms if message.due_ms >= 0 else now_ms + message.delay_ms
+        due_ms = message.due_ms if message.due_ms >= 0 else required(self._host.timekeeper.date_ms()) + message.delay_ms
         check_writable(place.due_at(due_ms), payload, later=True)
         if self._host.groups[place.group].level < levels.DELAYS:
             if self._rising_to() >= levels.DELAYS:

@@ -19,6 +19,7 @@ from corgi.broker.delays.requests import check_plain_batch, meaning, reply
 from corgi.broker.delays.scheduler import Owners, scheduled_batch
 from corgi.broker.service.answers import QueryKind
 from corgi.broker.service.bounds import timeout_s
+from corgi.broker.service.dates import required
 from corgi.broker.service.fence import Unfenced
 from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.service.queries import Queries, QueryResults
@@ -52,7 +53,8 @@ class ScheduleRequests(Service):
             header = check_plain_batch(payload)
             if header.attributes or len(read_batch(payload, checked=True)) != 1:
                 raise CorgiError("invalid-argument", "a schedule needs an uncompressed batch of one message")
-            next_ms, batch = first_time_ms(message.cron, message.zone, self._host.wall_ms()), bytes(payload)
+            date_ms = required(self._host.timekeeper.date_ms())
+            next_ms, batch = first_time_ms(message.cron, message.zone, date_ms), bytes(payload)
             check_writable(route.due_at(next_ms), memoryview(scheduled_batch(message.name, batch, next_ms)))
             missed = cast("Missed", message.missed)
             record = Schedule(

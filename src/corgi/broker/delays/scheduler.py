@@ -70,7 +70,7 @@ class Scheduler(Service):
                 self._plan((group.id, key))
 
     def due_ms(self) -> int | None:
-        """Return the wall clock time at which ``fire_due`` must be called."""
+        """Return the date at which ``fire_due`` must be called."""
         return self.heap[0][0] if self.heap and len(self._in_flight) < IN_FLIGHT_MAX else None
 
     def fire_due(self, now_ms: int) -> None:
@@ -129,7 +129,7 @@ class Scheduler(Service):
             self._in_flight.discard(key)
             if not outcome.error:
                 self._host.count("schedules_fired" if batch else "schedules_skipped")
-            self._plan(key, self._host.wall_ms() + RETRY_MS if outcome.error else 0)
+            self._plan(key, self._host.timekeeper.confirmed_ms() + RETRY_MS if outcome.error else 0)
 
         fired = Fired(schedule.topic, schedule.name, schedule.version, schedule.next_ms, time_ms, next_ms)
         body = encode_data([(schedule.topic, schedule.partition, batch)] if batch else [], records=[data_record(fired)])

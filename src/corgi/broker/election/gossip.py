@@ -1,7 +1,7 @@
 """Gossip with distant nodes, which are those that share no Paxos group with this node.
 
-Packets use the heartbeat connections and the heartbeat timer. Besides rumours, each packet carries its sender's clock
-and disk state.
+Packets use the heartbeat connections and the heartbeat timer. Besides rumours, each packet carries its sender's clock,
+date and disk state.
 
 Invariant: no node is distant until `__meta` records nodes, and a node without distant peers only replies.
 """
@@ -18,8 +18,13 @@ from corgi.broker.recovery.identity import Identity
 from corgi.broker.recovery.peer_disks import PeerDisks
 from corgi.broker.service.peer_handlers import PeerHandlers
 from corgi.broker.storage.disk_space import DiskSpace
+from corgi.broker.time.timekeeper import Timekeeper
 from corgi.gossip.membership import Membership
+from corgi.gossip.probes import PROBE_S
 from corgi.paxos.messages import Gossip
+
+DELAY_S = 1.0  # the assumed limit on the age of a packet, which has no echo
+ROUNDS_VALID = 2  # a clock counts for as long as this many probes of every member take
 
 
 class GossipDriver:
@@ -29,6 +34,7 @@ class GossipDriver:
         self,
         ctx: NodeContext,
         detector: FailureDetector,
+        timekeeper: Timekeeper,
         disk_space: DiskSpace,
         peer_disks: PeerDisks,
         local_groups: LocalGroups,
@@ -37,6 +43,7 @@ class GossipDriver:
     ) -> None:
         self._ctx = ctx
         self._detector = detector
+        self._timekeeper = timekeeper
         self._disk_space = disk_space
         self._peer_disks = peer_disks
         self._local_groups = local_groups
@@ -44,7 +51,7 @@ class GossipDriver:
         self._roster = roster
         self._membership = Membership(ctx.options.node, ctx.random, self._send, self._changed)
         self._seen: tuple[object, object] = (None, None)  # members and neighbours
-        self._reported_full = False
+        self._reported = (False, 0)  # whether the disk is full, and the steps of the clock
 
     def advance(self, now: float) -> None:
         """Run the gossip timers. Called before each heartbeat."""
@@ -55,16 +62,17 @@ class GossipDriver:
         if (members, neighbours) != self._seen:
             self._seen = members, neighbours
             self._divide(frozenset(members) - {ctx.options.node}, neighbours)
-        if self._disk_space.full != self._reported_full:
-            self._reported_full = self._disk_space.full
+        news = self._disk_space.full, self._timekeeper.steps
+        if news != self._reported:
+            self._reported = news
             for peer in self._detector.distant:
-                self._send_disk_state(peer)
+                self._send_news(peer)
         self._membership.advance(now, self._detector.distant)
 
     def peer_connected(self, peer: NodeId) -> None:
         self._membership.reached(peer)
-        if self._reported_full and peer in self._detector.distant:
-            self._send_disk_state(peer)
+        if peer in self._detector.distant:
+            self._send_news(peer)
 
     def peer_handlers(self) -> PeerHandlers:
         return {Gossip: lambda sender, m, _: self.received(sender, m)}
@@ -73,6 +81,8 @@ class GossipDriver:
         ctx = self._ctx
         if sender in self._detector.distant:
             self._detector.on_gossip(sender, message)
+            valid_s = DELAY_S + ROUNDS_VALID * PROBE_S * len(ctx.options.members)
+            self._timekeeper.heard(sender, message, ctx.clock.now() - DELAY_S, valid_s)
             self._peer_disks.on_heartbeat(sender, message.durable_to)
         self._membership.received(sender, message.packet, ctx.clock.now())
 
@@ -88,18 +98,17 @@ class GossipDriver:
                 self._membership.reached(peer)
         detector.set_distant(others - neighbours)
 
-    def _send_disk_state(self, peer: NodeId) -> None:
-        """Report the disk state on the data connection, because the heartbeat connection may not be up yet."""
+    def _send_news(self, peer: NodeId) -> None:
+        """Report the disk state and clock on the data connection, as the heartbeat connection may not be up yet."""
         self._ctx.network.send(peer, self._message(Packet(Kind.NEWS, self._membership.incarnation)))
 
     def _send(self, peer: NodeId, packet: Packet) -> None:
         self._ctx.network.beat(peer, self._message(packet))
 
     def _message(self, packet: Packet) -> Gossip:
-        ctx = self._ctx
-        return Gossip(
-            packet, ctx.clock.wall_ms(), ctx.durable_to if self._identity.voting else 0, self._disk_space.full
-        )
+        wall_ms, date_shift, confirmed_shift = self._timekeeper.report()
+        durable_to = self._ctx.durable_to if self._identity.voting else 0
+        return Gossip(packet, wall_ms, durable_to, self._disk_space.full, date_shift, confirmed_shift)
 
     def _changed(self, peer: NodeId, status: Status) -> None:
         view = self._detector.peers.get(peer)

@@ -1,7 +1,7 @@
 """Sending and receiving heartbeats.
 
-A heartbeat reports everything that a node needs in order to lead: a working disk, free space, a good clock, and the age
-of its last majority.
+A heartbeat reports everything that a node needs in order to lead: a working disk, free space, and the age of its last
+majority. It also carries the node's clock and date.
 
 Invariant: a heartbeat describes the node at the moment it is sent.
 """
@@ -17,12 +17,15 @@ from corgi.broker.election.leadership import Leadership
 from corgi.broker.groups.context import NodeContext
 from corgi.broker.groups.group import Group
 from corgi.broker.groups.local_groups import LocalGroups
-from corgi.broker.peers.failure_detector import FailureDetector
+from corgi.broker.peers.failure_detector import NEVER, FailureDetector
 from corgi.broker.recovery.backfill import Backfill
 from corgi.broker.recovery.identity import Identity
 from corgi.broker.recovery.peer_disks import PeerDisks
 from corgi.broker.storage.disk_space import DiskSpace
+from corgi.broker.time.timekeeper import Timekeeper
 from corgi.paxos.messages import Heartbeat, HeartbeatReply, Lead
+
+CLOCK_VALID_S = 1.0  # for how long the clock in a heartbeat counts
 
 
 class Heartbeats:
@@ -32,6 +35,7 @@ class Heartbeats:
         self,
         ctx: NodeContext,
         detector: FailureDetector,
+        timekeeper: Timekeeper,
         disk_space: DiskSpace,
         peer_disks: PeerDisks,
         local_groups: LocalGroups,
@@ -42,6 +46,7 @@ class Heartbeats:
     ) -> None:
         self._ctx = ctx
         self._detector = detector
+        self._timekeeper = timekeeper
         self._disk_space = disk_space
         self._peer_disks = peer_disks
         self._local_groups = local_groups
@@ -73,11 +78,12 @@ class Heartbeats:
         leads = tuple([self._lead(group, ages_ms) for group in here])
         disk_age_ms = int(detector.own_disk_age_s * 1000)
         leadership = self._leadership
-        unfit, barred = not leadership.fit, leadership.barred
-        wall_ms = ctx.clock.wall_ms()
+        unfit = barred = leadership.barred
+        wall_ms, date_shift, confirmed_shift = self._timekeeper.report()
         durable_to = ctx.durable_to if self._identity.voting else 0
         self._disk_space.refresh()
-        memory = (not leadership.memory_fit, leadership.memory_barred)
+        memory_barred = leadership.memory_barred
+        memory = (memory_barred, memory_barred)
         asks = len(self._liveness) > 0
         lacking = tuple(self._backfill.lacking())
         targets = detector.heartbeat_targets()
@@ -90,7 +96,7 @@ class Heartbeats:
         for peer, view in targets.items():
             if view.connected:
                 kind = Heartbeat if view.watched else HeartbeatReply
-                ctx.network.beat(peer, kind(number, view.number, wall_ms, *facts))
+                ctx.network.beat(peer, kind(number, view.number, wall_ms, *facts, date_shift, confirmed_shift))
 
     def received(self, peer: NodeId, message: Heartbeat) -> bool:
         """Process a heartbeat. Return whether the driver must ``flush`` and read the next deadline; usually not."""
@@ -99,6 +105,9 @@ class Heartbeats:
         news = not self._detector.linked(peer)
         was_full = peer in self._detector.full
         self._detector.on_heartbeat(peer, message)
+        view = self._detector.peers[peer]
+        if message.number == view.number:  # no later heartbeat has overtaken it
+            self._timekeeper.heard(peer, message, view.echo_sent_at if message.echo else NEVER, CLOCK_VALID_S)
         if message.full != was_full:
             self._disk_space.refresh()
             news = True

@@ -21,7 +21,6 @@ from corgi.broker.peers.failure_detector import FailureDetector
 from corgi.broker.recovery.identity import Identity
 from corgi.broker.storage.disk_space import DiskSpace
 
-SKEW_PATIENCE_S = 1.0
 STOP_PATIENCE_S = 3.0  # default time limit of a graceful shutdown; a server passes its stop_timeout_ms
 LACK_PATIENCE_S = 1.0  # how long a node with a full disk may lag in the group that hosts topic metadata
 CATCH_UP_S = 2.0
@@ -50,7 +49,6 @@ class Leadership:
         self._local_groups = local_groups
         self._identity = identity
         self._roster = roster
-        self._skewed_since: float | None = None
         self._lacking_since: float | None = None  # since when it lags in the topic metadata
         self._stop_until = 0.0
         self._return_at = 0.0
@@ -58,7 +56,7 @@ class Leadership:
 
     @property
     def barred(self) -> bool:
-        """Whether something other than its clock prevents this node from leading.
+        """Whether this node may not lead, even the groups for which it has all data.
 
         A node with a full disk leads only if too few others can, and only while it can still store topic changes: a
         leader must know those in order to free space.
@@ -70,33 +68,9 @@ class Leadership:
         return ctx.stopping or not has_space or not self._identity.voting
 
     @property
-    def fit(self) -> bool:
-        """Whether this node may lead the groups for which it has all data."""
-        return not self.barred and self._detector.clock_trusted()
-
-    @property
     def memory_barred(self) -> bool:
         """``barred`` for memory groups, which also holds while they are in doubt."""
         return self.barred or self._identity.unsynced_votes.bars
-
-    @property
-    def memory_fit(self) -> bool:
-        """``fit`` for memory groups. Better clocks count only on nodes that may lead memory groups."""
-        return not self.memory_barred and self._detector.clock_trusted(memory=True)
-
-    def fit_for(self, group: GroupId) -> bool:
-        """Return ``fit`` or ``memory_fit``. Whether this particular group is in doubt is left to its replica.
-
-        A wrong clock does not count if no other replica is fit, because the better clocks may all be on other nodes.
-        """
-        if self.barred:
-            return False
-        trusted = self._detector.clock_trusted(memory=self._is_memory(group))
-        return trusted or not self._has_fit_replica(group)
-
-    def _has_fit_replica(self, group: GroupId) -> bool:
-        fit = self._detector.successors(memory=self._is_memory(group))
-        return any(node in fit for node in self._ctx.groups[group].replica.replicas)
 
     def successors_of(self, group: Group) -> list[NodeId]:
         """Implement ``Host.successors``. A node that has just reconnected comes last, because it must catch up."""
@@ -113,19 +87,14 @@ class Leadership:
         self._stop_until = self._ctx.clock.now() + timeout_s
 
     def check(self, now: float) -> None:
-        """Hand groups over if the node is stopping or has a full disk or a wrong clock; else return them if due."""
+        """Hand groups over if the node is stopping or has a full disk; else return them if due."""
         ctx = self._ctx
-        if self._detector.clock_trusted():
-            self._skewed_since = None
-        elif self._skewed_since is None:
-            self._skewed_since = now
-        skewed = self._skewed_since is not None and now - self._skewed_since > SKEW_PATIENCE_S
         if self._disk_space.full and self._behind():
             self._lacking_since = now if self._lacking_since is None else self._lacking_since
         else:
             self._lacking_since = None
-        if ctx.stopping or self._disk_space.full or skewed:
-            self._give_away(now, to_full=ctx.stopping or skewed or self._lacks(now))
+        if ctx.stopping or self._disk_space.full:
+            self._give_away(now, to_full=ctx.stopping or self._lacks(now))
         elif now >= self._return_at:
             self._return_to_preferred(now)
 
@@ -146,8 +115,6 @@ class Leadership:
         """Hand over the groups led here. With ``to_full``, a successor with a full disk is better than none."""
         ctx = self._ctx
         led = [group for group in ctx.groups if group.replica.proposer.tenure is not None]
-        if not (ctx.stopping or self._disk_space.full):  # only its clock is wrong
-            led = [group for group in led if not self.fit_for(group.id)]
         successors = {memory: self._successors(memory=memory, to_full=to_full) for memory in (False, True)}
         going = False
         for group in led:

@@ -35,6 +35,7 @@ from corgi.broker.membership.node_names import NodeNames
 from corgi.broker.membership.placement import Requirement, place
 from corgi.broker.service.barriers import Barriers
 from corgi.broker.service.bounds import timeout_s
+from corgi.broker.service.dates import required
 from corgi.broker.service.fence import Unfenced
 from corgi.broker.service.host import ServiceHost, replicas_of
 from corgi.broker.service.service import Handler, Service, plain
@@ -163,10 +164,10 @@ class MembershipRequests(Service):
         self._barriers.confirm(client, (META_GROUP,), timeout_s(message.timeout_ms), confirmed)
 
     def _invite(self, client: ClientSession, correlation: int, message: InviteNode) -> None:
-        until_ms = self._host.wall_ms() + message.valid_ms
+        until_ms = self._date_ms() + message.valid_ms
 
         def make(view: View) -> list[Change]:
-            now_ms = self._host.wall_ms()
+            now_ms = self._host.timekeeper.confirmed_ms()
             over = [invite_change(digest, None) for digest, old in view.invites.items() if old.until_ms < now_ms]
             if message.replaces:
                 _known(self._recorded(view), message.replaces)
@@ -199,7 +200,7 @@ class MembershipRequests(Service):
                     raise CorgiError("invalid-argument", f"{what}: corgi node replace {other}")
             node = NodeId(1 + max(view.highest, *known))
             left = replace(invite, count=invite.count - 1) if invite.count > 1 else None
-            repeatable = Invite(self._host.wall_ms() + RECEIPT_MS)
+            repeatable = Invite(self._date_ms() + RECEIPT_MS)
             changes = [invite_change(digest, left), invite_change(receipt, repeatable), *self._founders(view)]
             named = [name_change(node, name)] if name else []
             old = known.get(invite.replaces)
@@ -228,7 +229,10 @@ class MembershipRequests(Service):
 
     def _valid(self, view: View, key: str) -> Invite | None:
         invite = view.invites.get(key)
-        return invite if invite is not None and invite.until_ms >= self._host.wall_ms() else None
+        return invite if invite is not None and invite.until_ms >= self._date_ms() else None
+
+    def _date_ms(self) -> int:
+        return required(self._host.timekeeper.date_ms())
 
     def _drain(self, client: ClientSession, correlation: int, message: DrainNode) -> None:
         def make(view: View) -> list[Change]:

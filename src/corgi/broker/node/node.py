@@ -40,7 +40,6 @@ from corgi.broker.backup.service import Backups
 from corgi.broker.election.gossip import GossipDriver
 from corgi.broker.election.heartbeats import Heartbeats
 from corgi.broker.election.leadership import STOP_PATIENCE_S, Leadership
-from corgi.broker.election.log_time import LogTimeCorrector
 from corgi.broker.groups.context import META_GROUP, NodeContext
 from corgi.broker.groups.group import Group
 from corgi.broker.groups.known_sets import KnownSets
@@ -83,6 +82,7 @@ from corgi.broker.storage.restart_work import RestartWork
 from corgi.broker.storage.scrub import Scrubber
 from corgi.broker.storage.segment_rewriting import SegmentRewriter
 from corgi.broker.storage.snapshots import Snapshotter
+from corgi.broker.time.legacy_log_time import LogTimeCorrector
 from corgi.broker.time.timekeeper import Timekeeper
 from corgi.paxos.messages import PEER_VERSION, Accept, Accepted, Gossip, PeerMessage
 from corgi.paxos.quorum import NOBODY, Members
@@ -128,7 +128,7 @@ class Node(NodeContext):
     def _build_write_path(self) -> None:
         options = self.options
         self.detector = FailureDetector(options.node, options.members, options.suspicion_s, self.clock)
-        self.timekeeper = Timekeeper(self, self.detector)
+        self.timekeeper = Timekeeper(self)
         self.wall_ms = self.timekeeper.now_ms
         self.disk_space = DiskSpace(self, self.detector)
         self.submitter = Submitter(self, self.disk_space)
@@ -204,7 +204,7 @@ class Node(NodeContext):
         self.meta_sync: MetaSync = MetaSync(self, detector, self.applier, self.roster)
         self.levels = FeatureLevels(self, self.submitter, self.roster, self.peer_disks.has_met)
         self.gossip = GossipDriver(
-            self, detector, self.disk_space, self.peer_disks, local_groups, identity, self.roster
+            self, detector, self.timekeeper, self.disk_space, self.peer_disks, local_groups, identity, self.roster
         )
         self.leadership = Leadership(self, detector, self.disk_space, local_groups, identity, self.roster)
         self.migration = Migration(
@@ -262,7 +262,8 @@ class Node(NodeContext):
         services = self.services = Services(self)
         self.requests: Requests = Requests((*services.registered, self.backups), self.meta, self.count, self.counters)
         services.users.dispatch = self.requests.received
-        periodic = (LogTimeCorrector(self, self.timekeeper, self.submitter), services.retention, services.compaction)
+        corrector = LogTimeCorrector(self, self.timekeeper, self.submit)
+        periodic = (self.timekeeper, corrector, services.replanning, services.retention, services.compaction)
         self.maintenance = Maintenance(
             self,
             self.values,
@@ -276,6 +277,7 @@ class Node(NodeContext):
         self._heartbeats = Heartbeats(
             self,
             self.detector,
+            self.timekeeper,
             self.disk_space,
             self.peer_disks,
             self.local_groups,
@@ -414,6 +416,7 @@ class Node(NodeContext):
         self._heartbeats.active()
         self.heartbeat_soon(URGENT_HEARTBEAT_S)
         self.detector.lost(peer)
+        self.timekeeper.forget(peer)
         self._paxos_host.spares.clear()  # their votes are needed now
         self.levels.peer_lost(peer)
         for group in self.groups:
@@ -627,7 +630,7 @@ class Node(NodeContext):
 
     def peer_status(self) -> list[tuple[NodeId, bool, float, float]]:
         """Return (node, connected, seconds of silence, clock offset in ms) for each peer."""
-        return self.detector.status()
+        return [(peer, up, silent_s, self.timekeeper.offset_ms(peer)) for peer, up, silent_s in self.detector.status()]
 
     def stop(self, timeout_s: float = STOP_PATIENCE_S) -> None:
         """Start a graceful shutdown. ``stopped`` becomes True once all groups are handed over, or on timeout."""

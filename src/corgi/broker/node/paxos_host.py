@@ -117,7 +117,7 @@ class PaxosHost:
         return self._detector.has_all_heartbeats()
 
     def may_lead(self, group: GroupId) -> bool:
-        return self._leadership.fit_for(group) and not self._replay.behind(group)
+        return not self._leadership.barred and not self._replay.behind(group)
 
     def successors(self, group: GroupId) -> list[NodeId]:
         return self._leadership.successors_of(self._ctx.groups[group])

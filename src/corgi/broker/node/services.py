@@ -20,6 +20,7 @@ from corgi.broker.consumers.share_offsets import ShareOffsets
 from corgi.broker.consumers.terms import Terms
 from corgi.broker.delays.deduplication import PUBLISHED, Deduplication
 from corgi.broker.delays.release import Release
+from corgi.broker.delays.replanning import Replanning
 from corgi.broker.delays.requests import TIMER, TIMERS, DelayRequests
 from corgi.broker.delays.schedule_requests import SCHEDULES, ScheduleRequests
 from corgi.broker.delays.scheduler import Scheduler
@@ -67,7 +68,6 @@ from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.service import Service
 from corgi.broker.spool.spools import Spools
 from corgi.broker.storage.disk_space import DiskSpace
-from corgi.broker.time.timekeeper import Timekeeper
 from corgi.broker.topics.administration import OPENED, Administration
 from corgi.broker.topics.compaction import Compaction
 from corgi.broker.topics.deletions import Deletions
@@ -106,7 +106,6 @@ class NodeParts(ServiceHost, Protocol):
     """The parts of a node that ``Services`` passes to individual services."""
 
     detector: FailureDetector
-    timekeeper: Timekeeper
     disk_space: DiskSpace
     values: Values
     levels: FeatureLevels
@@ -205,6 +204,7 @@ class Services:
             self.key_indexes.search,
         )  # fmt: skip
         self.scheduler = Scheduler(node, self.users)
+        self.replanning = Replanning(node)
         self.deduplication = Deduplication(node, self.router, self.queries)
         self.key_lookups = KeyLookups(node, self.router, self.key_indexes, self.delivering)
         self.peer_receivers: tuple[PeerReceiver, ...] = (self.answers, self.queries, self.users.copy)

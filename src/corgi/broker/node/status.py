@@ -15,6 +15,7 @@ from corgi.broker.recovery.identity import Identity
 from corgi.broker.storage.disk_space import DiskSpace
 from corgi.broker.storage.repair import Repairs
 from corgi.broker.storage.snapshots import Snapshotter
+from corgi.broker.time.timekeeper import Timekeeper
 from corgi.state.catalog import Catalog
 from corgi.wire.messages import GroupStatus, StatusReply
 
@@ -28,6 +29,7 @@ class StatusSource(Protocol):
     counters: dict[str, float]
     detector: FailureDetector
     disk_space: DiskSpace
+    timekeeper: Timekeeper
     levels: FeatureLevels
     repairs: Repairs
     values: Values
@@ -63,6 +65,7 @@ def status_reply(node: StatusSource, uptime_s: float, counters: dict[str, float]
             **node.counters,
             **counters,
             **node.levels.gauges(),
+            **node.timekeeper.gauges(),
             **node.snapshots.gauges(),
             **damage,
             **memory,

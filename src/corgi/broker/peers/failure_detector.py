@@ -19,7 +19,7 @@ from __future__ import annotations
 from collections import deque
 
 from corgi.base.ids import Ballot, GroupId, NodeId, ballot_node
-from corgi.base.limits import CLOCK_SKEW_MS_MAX, HEARTBEAT_S, IDLE_PAUSE_S
+from corgi.base.limits import HEARTBEAT_S, IDLE_PAUSE_S
 from corgi.base.ports import Clock
 from corgi.broker.peers.stalls import Stalls
 from corgi.paxos.messages import Gossip, Heartbeat, Lead
@@ -33,8 +33,6 @@ GAPS_FORGIVEN = 3.0
 PATIENCE_MAX = 2.5  # in multiples of the suspicion time
 TRIP_LEARNED = 0.02  # how far one heartbeat moves the estimate towards a longer round trip
 WATCH_S = 0.5  # heartbeats go to a distant peer for this long after either side last requested them
-CLOCKS_MIN = 2  # peer clocks needed to outvote the local one
-DISTANT_CLOCKS = 4  # clocks from recent gossip that are used by a node with fewer neighbours than that
 ROUND_MAX_S = 0.5
 DISK_PATIENCE = 8.0  # suspicion times allowed for one write; meanwhile the other replicas choose values
 
@@ -45,7 +43,6 @@ class PeerView:
     __slots__ = (
         "acknowledged_at",
         "barred",
-        "clock_ms",
         "connected",
         "connected_at",
         "dead",
@@ -92,7 +89,6 @@ class PeerView:
         self.idle = False  # it allows this node to pause
         self.pause_s = 0.0  # the pause that it has announced, which ``patience_s`` includes
         self.trip_s = 0.0  # the usual round-trip time of a heartbeat's echo
-        self.clock_ms = 0  # its wall clock at the zero of this node's monotonic clock
         self.disk_age_ms = 0
         self.gap_s = 0.0  # the longest recent pause between its heartbeats, decaying
         self.leads: dict[GroupId, Lead] = {}
@@ -115,7 +111,6 @@ class FailureDetector:
         self.distant: frozenset[NodeId] = frozenset()
         self.full: set[NodeId] = set()  # peers that last reported a full disk
         self._temporary: dict[NodeId, PeerView] = {}  # distant peers that exchange heartbeats for a while
-        self._gossiped: dict[NodeId, PeerView] = {}  # the distant peers that gossiped most recently
         self.own_disk_age_s = 0.0
         self.idle = False  # this node's last heartbeat allowed its peers to pause
         self._own_sync_s = 0.0  # the longest recent local write, decaying
@@ -135,7 +130,7 @@ class FailureDetector:
 
     def forget(self, peer: NodeId) -> None:
         """Drop a node that was removed from the cluster."""
-        for views in (self.peers, self.neighbours, self._temporary, self._gossiped):
+        for views in (self.peers, self.neighbours, self._temporary):
             views.pop(peer, None)
         self.distant -= {peer}
         self.full.discard(peer)
@@ -147,7 +142,6 @@ class FailureDetector:
         self.neighbours = {peer: view for peer, view in self.peers.items() if peer not in distant}
         for peer, view in self.neighbours.items():
             self._temporary.pop(peer, None)
-            self._gossiped.pop(peer, None)
             self._start_watching(view)
 
     def watch(self, peer: NodeId) -> None:
@@ -179,31 +173,25 @@ class FailureDetector:
         return self.neighbours | self._temporary
 
     def on_gossip(self, peer: NodeId, message: Gossip) -> None:
-        """Record the clock and disk state that a distant peer reports."""
-        self._gossiped.pop(peer, None)
-        view = self._gossiped[peer] = self.peers[peer]
-        if len(self._gossiped) > DISTANT_CLOCKS:
-            del self._gossiped[next(iter(self._gossiped))]
-        view.clock_ms = message.wall_ms - int(self.clock.now() * 1000)
+        """Record the disk state that a distant peer reports."""
         self._set_full(peer, full=message.full)
 
     def _set_full(self, peer: NodeId, *, full: bool) -> None:
         self.peers[peer].full = full
         (self.full.add if full else self.full.discard)(peer)
 
-    def status(self) -> list[tuple[NodeId, bool, float, float]]:
-        """Implement ``Node.peer_status``.
+    def status(self) -> list[tuple[NodeId, bool, float]]:
+        """Return (node, connected, seconds of silence) for each peer.
 
         A distant peer shows as connected and not silent exactly while it is alive.
         """
-        now, own_ms = self.clock.now(), self._own_clock_ms()
+        now = self.clock.now()
         found = []
         for peer, view in self.peers.items():
             distant = peer in self.distant
             up = self.linked(peer) if distant else view.connected
             silent_s = 0.0 if distant and up else min(now - view.heard_at, 1e9)
-            has_clock = view.has_heartbeat or (distant and view.clock_ms != 0)
-            found.append((peer, up, silent_s, float(view.clock_ms - own_ms if has_clock else 0)))
+            found.append((peer, up, silent_s))
         return found
 
     def connected(self, peer: NodeId) -> None:
@@ -219,7 +207,6 @@ class FailureDetector:
         view = self.peers[peer]
         view.connected = False
         view.leads = {}
-        self._gossiped.pop(peer, None)
 
     def heard(self, peer: NodeId) -> bool:
         """Record a message from the peer. Return whether it ends a suspicious silence."""
@@ -249,7 +236,6 @@ class FailureDetector:
         view.patience_s = self._patience_s(view.gap_s) + view.pause_s
         self._take_echo(view, message.echo, now)
         view.acknowledged_at = max(view.acknowledged_at, view.echoed_at + view.pause_s)
-        view.clock_ms = _clock_ms(view, message, now)
         view.heartbeat_at = now
         view.has_heartbeat = True
         view.disk_age_ms = message.disk_age_ms
@@ -455,53 +441,3 @@ class FailureDetector:
 
     def has_all_heartbeats(self) -> bool:
         return all(view.has_heartbeat for view in self.neighbours.values() if view.connected)
-
-    def median_clock_ms(self, own_ms: int) -> int:
-        """Return the median of the known wall clocks, each given at the zero of this node's monotonic clock.
-
-        ``own_ms`` is this node's clock. Of two middle values the earlier is used, because being late can be corrected.
-        """
-        clocks = [view.clock_ms for view in self.neighbours.values() if view.connected and view.has_heartbeat]
-        if len(clocks) < CLOCKS_MIN:
-            clocks += [view.clock_ms for view in self._gossiped.values()]
-        clocks = sorted((own_ms, *clocks))
-        return clocks[(len(clocks) - 1) // 2]
-
-    def clock_trusted(self, *, memory: bool = False) -> bool:
-        """Return whether this node's clock is good enough to lead.
-
-        It must be within 5 s of the median of all known clocks, including its own, or at least as close to the median
-        as that of any other node that may lead (memory groups, with ``memory``). So among nodes that see each other,
-        one is always trusted, however far apart their clocks are.
-        """
-        own_ms = self._own_clock_ms()
-        if self._clocks_agree(own_ms):
-            return True
-        seen = [view for view in self.neighbours.values() if view.connected and view.has_heartbeat]
-        clocks = sorted((own_ms, *(view.clock_ms for view in seen)))
-        median = clocks[len(clocks) // 2]
-        others = [abs(view.clock_ms - median) for view in seen if not (view.memory_barred if memory else view.barred)]
-        apart_ms = abs(median - own_ms)
-        return apart_ms <= max(CLOCK_SKEW_MS_MAX, min(others, default=apart_ms))
-
-    def _clocks_agree(self, own_ms: int) -> bool:
-        """Return whether the neighbours' clocks are all close to ``own_ms``. Their median is then close too."""
-        for view in self.neighbours.values():
-            if view.connected and view.has_heartbeat and abs(view.clock_ms - own_ms) > CLOCK_SKEW_MS_MAX:
-                return False
-        return True
-
-    def _own_clock_ms(self) -> int:
-        return self.clock.wall_ms() - int(self.clock.now() * 1000)
-
-
-def _clock_ms(view: PeerView, message: Heartbeat, now: float) -> int:
-    """Estimate a peer's clock from a heartbeat, which may have been delayed for seconds.
-
-    The peer read its clock after this node had sent the heartbeat that it echoes, and before now. The previous estimate
-    changes only as far as it must to fit that interval.
-    """
-    lowest = message.wall_ms - int(now * 1000)
-    if not view.has_heartbeat or not message.echo or view.echo_sent_at == NEVER:
-        return lowest
-    return max(lowest, min(view.clock_ms, message.wall_ms - int(view.echo_sent_at * 1000)))

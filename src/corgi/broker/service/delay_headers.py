@@ -21,6 +21,7 @@ from corgi.base.errors import CorgiError
 from corgi.base.ids import DELAY, GroupId, TopicId
 from corgi.base.limits import BATCH_BYTES_MAX, MIB
 from corgi.base.records import Header, encode_batch, encode_claim, read_batch
+from corgi.broker.service.dates import required
 from corgi.broker.service.expiring_cache import ExpiringCache
 from corgi.state.timers import timer_record
 
@@ -40,8 +41,11 @@ DelayedTimes = ExpiringCache[
 ]  # the due times of the timers that this node made, by partition
 
 
-def due_ms(headers: Iterable[Header], now_ms: int) -> int:
-    """Return when a record is due, in ms since 1970, or 0 without a header. Raises CorgiError "invalid-record"."""
+def due_ms(headers: Iterable[Header], date_ms: int | None) -> int:
+    """Return when a record is due, in ms since 1970, or 0 without a header.
+
+    Raises CorgiError "invalid-record", or "unsettled" for a header while the date is unknown.
+    """
     due = 0
     for name, value in headers:
         if name not in (DELIVER_AT, DELAY_MS):
@@ -52,6 +56,7 @@ def due_ms(headers: Iterable[Header], now_ms: int) -> int:
         if not text.isdigit() or len(text) > _DIGITS_MAX or (name == DELAY_MS and int(text) > _DELAY_MS_MAX):
             what = "milliseconds since 1970" if name == DELIVER_AT else "milliseconds (at most ten years)"
             raise CorgiError("invalid-record", f"the header {name} must be {what} as decimal text, not {text[:40]!r}")
+        now_ms = required(date_ms)
         due = max(1, int(text) if name == DELIVER_AT else now_ms + int(text))
     return due
 
@@ -71,7 +76,7 @@ def may_delay(batch: Buffer, header: BatchHeader) -> bool:
 
 
 def check_undelayed(
-    batch: Buffer, header: BatchHeader, now_ms: int, records: list[DecodedRecord] | None = None
+    batch: Buffer, header: BatchHeader, date_ms: int | None, records: list[DecodedRecord] | None = None
 ) -> None:
     """Raise CorgiError "invalid-record" for a delayed record, since transactions and checkpoints are stored at once.
 
@@ -79,7 +84,8 @@ def check_undelayed(
     """
     if not may_delay(batch, header):
         return
-    if any(due_ms(record.headers, now_ms) > now_ms for record in records or read_batch(batch, checked=True)):
+    now_ms = date_ms or 0
+    if any(due_ms(record.headers, date_ms) > now_ms for record in records or read_batch(batch, checked=True)):
         raise CorgiError(
             "invalid-record",
             f"a message in a transaction cannot be delayed: remove the header {DELIVER_AT} or {DELAY_MS}, or publish"
@@ -91,7 +97,7 @@ def divide(
     batch: Buffer,
     header: BatchHeader,
     place: tuple[GroupId, TopicId, int],
-    now_ms: int,
+    date_ms: int | None,
     new_id: Callable[[], bytes],
     delayed: DelayedTimes,
     records: list[DecodedRecord] | None = None,
@@ -104,12 +110,13 @@ def divide(
     if not may_delay(batch, header):
         return None
     if header.attributes & ATTRIBUTE_TRANSACTIONAL:
-        check_undelayed(batch, header, now_ms, records)
+        check_undelayed(batch, header, date_ms, records)
         return None
     group, topic, partition = place
+    now_ms = date_ms or 0
     by_time: dict[int, list[tuple[bytes | None, bytes | None, Sequence[Header], int]]] = {}
     for record in records or read_batch(batch, checked=True):
-        due, headers = due_ms(record.headers, now_ms), record.headers
+        due, headers = due_ms(record.headers, date_ms), record.headers
         # A record that arrives just after its due time must not overtake earlier ones that wait for the same time.
         if due <= now_ms and (due < now_ms - OVERDUE_MS or not delayed.get((topic, partition, due))):
             due = 0

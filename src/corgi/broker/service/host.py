@@ -88,11 +88,36 @@ class PaxosGroup(Protocol):
     def slots(self) -> Slots: ...
 
 
-class ServiceHost(Protocol):
-    """The node as services use it.
+class Dates(Protocol):
+    """The cluster's date, in ms since 1970. Use it only for what an outage must count towards (ADR 12)."""
 
-    ``broker.groups.context``, ``broker.node`` and ``Submitter`` document the members.
-    """
+    def date_ms(self) -> int | None:
+        """Return the date, or None while this node does not know it."""
+        ...
+
+    def bounds_ms(self) -> tuple[float, float]:
+        """Return the earliest and the latest possible date. They are equal while it is known, and may be infinite."""
+        ...
+
+    def confirmed_ms(self) -> int:
+        """Return the date for timers and expiry: without unconfirmed forward steps, and 0 before the first date."""
+        ...
+
+    def settled_ms(self) -> int:
+        """Return the date for deleting stored messages. The time since the last run counts as a forward step too."""
+        ...
+
+    def steady_s(self) -> float:
+        """Return for how long the date has been known without a step."""
+        ...
+
+    def unknown_s(self) -> float:
+        """Return for how long the date has been unknown."""
+        ...
+
+
+class ServiceHost(Protocol):
+    """The node as services use it. ``NodeContext``, ``Node`` and ``Submitter`` document the members."""
 
     @property
     def options(self) -> NodeOptions: ...
@@ -104,7 +129,12 @@ class ServiceHost(Protocol):
     def random(self) -> Random: ...
 
     @property
-    def wall_ms(self) -> Callable[[], int]: ...
+    def wall_ms(self) -> Callable[[], int]:
+        """The time for stamping records. It is an estimate while the date is unknown, so it must decide nothing."""
+        ...
+
+    @property
+    def timekeeper(self) -> Dates: ...
 
     @property
     def groups(self) -> Sequence[PaxosGroup]: ...

@@ -34,11 +34,11 @@ ROUTES_MAX = 100_000
 
 
 class TimestampBounds(NamedTuple):
-    """How many ms a timestamp may be before and after the time of ``clock``. Either may be UNLIMITED."""
+    """How many ms a timestamp may be before and after the date of ``clock``, if known. Either may be UNLIMITED."""
 
     before_ms: int
     after_ms: int
-    clock: Callable[[], int]
+    clock: Callable[[], int | None]
 
 
 class PartitionRoute(NamedTuple):
@@ -48,7 +48,7 @@ class PartitionRoute(NamedTuple):
         bytes_max: The largest batch that it accepts.
         keyed: Every record needs a key.
         queues: If the topic has queues, maps a key to the partition of its queue.
-        delays: If the topic accepts delay headers, the clock for them (ms since 1970).
+        delays: If the topic accepts delay headers, returns the date for them, if it is known.
         priorities: The number of priorities.
         keyless: If the topic has queues, whether it accepts records without a key.
         timestamps: The bounds on the records' timestamps, if the topic has any.
@@ -60,7 +60,7 @@ class PartitionRoute(NamedTuple):
     keyed: bool
     queues: KeyedPartitions | None = None
     partition: int = 0
-    delays: Callable[[], int] | None = None
+    delays: Callable[[], int | None] | None = None
     priorities: int = 1
     keyless: bool = False
     timestamps: TimestampBounds | None = None
@@ -71,7 +71,8 @@ class PartitionRoute(NamedTuple):
         bounds = self.timestamps
         if bounds is None or bounds.after_ms == UNLIMITED:
             return self
-        return self._replace(timestamps=bounds._replace(after_ms=bounds.after_ms + max(0, due_ms - bounds.clock())))
+        delay_ms = max(0, due_ms - (bounds.clock() or 0))
+        return self._replace(timestamps=bounds._replace(after_ms=bounds.after_ms + delay_ms))
 
 
 class PartitionRouter(Service):
@@ -163,9 +164,10 @@ class PartitionRouter(Service):
     def _route(
         self, group: GroupId, partition: int, config: Mapping[str, str], queues: KeyedPartitions
     ) -> PartitionRoute:
-        delays = self._host.wall_ms if has_delays(config) else None
+        date_ms = self._host.timekeeper.date_ms
+        delays = date_ms if has_delays(config) else None
         bounds = timestamp_bounds(config)
-        timestamps = None if bounds == (UNLIMITED, UNLIMITED) else TimestampBounds(*bounds, self._host.wall_ms)
+        timestamps = None if bounds == (UNLIMITED, UNLIMITED) else TimestampBounds(*bounds, date_ms)
         return PartitionRoute(
             group, batch_bytes_max(config), compacted(config), queues if has_queues(config) else None, partition,
             delays, priorities(config), accepts_keyless(config), timestamps, mirrored=is_following(config),

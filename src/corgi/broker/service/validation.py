@@ -66,6 +66,8 @@ def check_writable(
 def untimely(timestamps: Iterable[int], bounds: TimestampBounds) -> list[int]:
     """Return the indexes of the timestamps that are out of bounds. As in Kafka, a record may have no timestamp."""
     now_ms = bounds.clock()
+    if now_ms is None:  # publishing does not wait for the date
+        return []
     first = -inf if bounds.before_ms == UNLIMITED else now_ms - bounds.before_ms
     last = inf if bounds.after_ms == UNLIMITED else now_ms + bounds.after_ms
     return [i for i, time_ms in enumerate(timestamps) if time_ms != NO_TIMESTAMP and not first <= time_ms <= last]
@@ -74,7 +76,7 @@ def untimely(timestamps: Iterable[int], bounds: TimestampBounds) -> list[int]:
 def _check_timestamps(timestamps: list[int], bounds: TimestampBounds) -> None:
     if bad := untimely(timestamps, bounds):
         time_ms = timestamps[bad[0]]
-        ahead_ms = time_ms - bounds.clock()
+        ahead_ms = time_ms - (bounds.clock() or 0)
         where, limit = "future", f"timestamp_after_max_ms is {bounds.after_ms}"
         if ahead_ms < 0:
             where, limit = "past", f"timestamp_before_max_ms is {bounds.before_ms}"

@@ -1,131 +1,240 @@
-"""The time that a node uses for timestamps and deletions. It never relies on the local clock alone.
+"""The cluster's date on one node. It serves delays, schedules, expiry, retention and credentials (ADR 12).
 
-The danger:
+- A node continues its date on its monotonic clock. Only a majority of the members whose clocks agree can move it.
+- A node that has just started has no date. It takes one from such a majority, or else from a peer that has one.
+- A forward step of the node's own clock may be the end of a suspension, so it loses its date in the same way.
+- Without a majority, the latest date of any peer wins, because a monotonic clock can stand still but cannot run ahead.
 
-1. A leader's clock shows next year for 10 ms.
-2. One value is stamped with it, and log time does not go backwards.
-3. From then on every message, including each new one, is older than its topic's retention.
+Clocks and dates are represented by their origins, as in ``readings``.
 
-The rules:
-
-- The local clock is used only within CLOCK_SKEW_MS_MAX of the median of the known clocks. Otherwise the median is used.
-- A forward step of more than CLOCK_STEP_MS, which all clocks or the only clock may take, counts only after it has
-  lasted for CLOCK_HOLD_S. Until then time advances as before. A backward step counts at once and can be undone at once.
+Invariant: while a majority of the members' clocks is right, the date is either right or unknown.
 """
 
 from __future__ import annotations
 
-from corgi.base.ids import GroupId
-from corgi.base.limits import CLOCK_HOLD_S, CLOCK_SKEW_MS_MAX, CLOCK_STEP_MS
-from corgi.broker.groups.context import NodeContext
-from corgi.broker.peers.failure_detector import FailureDetector
+from math import inf
 
-_HOLD_MS = int(CLOCK_HOLD_S * 1000)
+from corgi.base import levels
+from corgi.base.ids import GroupId, NodeId
+from corgi.base.limits import CLOCK_SKEW_MS_MAX
+from corgi.broker.groups.context import NodeContext
+from corgi.broker.time.readings import Reading, agree, bounds, latest_confirmed, latest_date
+from corgi.broker.time.steady_clock import SteadyClock
+from corgi.paxos.messages import Gossip, Heartbeat
+
+JITTER_MS = 2  # between two readings of the wall clock and the monotonic clock
+MOVED_MS = 250  # a smaller change of an origin is drift or network delay
+CHECK_S = 0.25
+REPORT_AFTER_S = 5.0  # a node that has just started needs a round of heartbeats
 
 
 class Timekeeper:
-    """The time of one node, in milliseconds since 1970.
+    """Implements ``service.host.Dates``. All results are in ms since 1970.
 
-    Wall clocks are represented by their value at the zero of this node's monotonic clock, which never steps.
+    Attributes:
+        steps: How often this node's own clock has stepped.
+        confirmed_from_ms: When the last confirmed forward step was first seen, by the earlier date. The user resets it.
     """
 
-    def __init__(self, ctx: NodeContext, detector: FailureDetector) -> None:
+    def __init__(self, ctx: NodeContext) -> None:
         self._ctx = ctx
-        self._detector = detector
-        self._stamps = SteadyClock()
+        now = ctx.clock.now()
+        self._own = ctx.clock.wall_ms() - int(now * 1000)
+        self._readings: dict[NodeId, Reading] = {}
+        self._known = False
+        self._date: int | None = None  # without ``_known``, the date before the clock stepped
+        self._earliest, self._latest = -inf, inf
+        self._confirmed: int | None = None
+        self._stamp = self._own
+        self._timers: SteadyClock | None = None
         self._deletions: SteadyClock | None = None
-        self._followed = True
+        self._stepped_at = -inf
+        self._changed_at = now  # when the date last stepped, or became known or unknown
+        self._check_at = now
+        self._reported = {"clock": False, "date": False}
+        self.steps = 0
+        self.confirmed_from_ms = 0
+        self._update()
+
+    # -- for services --------------------------------------------------------------------------------------------------
 
     def now_ms(self) -> int:
-        """Return the time for stamping values and records."""
+        """Return the time for stamping values and records. Without a date, it is an estimate."""
+        return self._monotonic_ms() + self._stamp
+
+    def date_ms(self) -> int | None:
         now_ms = self._monotonic_ms()
-        return now_ms + self._stamps.judge(self._bounded(now_ms), now_ms)
+        return now_ms + int(self._earliest) if self._known else None
+
+    def bounds_ms(self) -> tuple[float, float]:
+        now_ms = self._monotonic_ms()
+        return now_ms + self._earliest, now_ms + self._latest
+
+    def confirmed_ms(self) -> int:
+        now_ms = self._monotonic_ms()
+        return 0 if self._confirmed is None else now_ms + self._confirmed
 
     def settled_ms(self) -> int:
-        """Return the time for deciding whether a message is old enough to delete.
-
-        If a single node starts with a wrong clock, only the log can reveal that. The clock is then used at once for new
-        messages, but for deleting stored ones only after it has lasted for CLOCK_HOLD_S.
-        """
         now_ms = self._monotonic_ms()
+        if self._confirmed is None or self._date is None:
+            return 0
         if self._deletions is None:
-            groups = [group.machine for group in self._ctx.groups]
-            if not any(machine.log_time_ms for machine in groups):
-                return self.now_ms()  # nothing is stored yet that could expire
-            self._deletions = SteadyClock(max(machine.timeline.held_ms() for machine in groups) - now_ms)
-        settled_ms = now_ms + self._deletions.judge(self._bounded(now_ms), now_ms)
+            machines = [group.machine for group in self._ctx.groups]
+            if not any(machine.log_time_ms for machine in machines):
+                return now_ms + self._confirmed  # nothing is stored yet that could expire
+            stored_ms = max(machine.timeline.held_ms() for machine in machines)
+            self._deletions = SteadyClock(self._ctx.options.clock_hold_s, stored_ms - now_ms)
+        settled = self._deletions.judge(self._date, now_ms)
         if self._deletions.waited_from_ms:
-            self._catch_up(self._deletions.waited_from_ms, settled_ms)
-            self._deletions.waited_from_ms = 0
-        return settled_ms
+            self.confirmed_from_ms, self._deletions.waited_from_ms = self._deletions.waited_from_ms, 0
+        return now_ms + min(settled, self._confirmed)
 
-    def latest_ms(self) -> int:
-        """Return the latest possible time, assuming that an unconfirmed forward step is correct."""
-        return max(self.now_ms(), self._monotonic_ms() + self._bounded(self._monotonic_ms()))
+    def steady_s(self) -> float:
+        self._monotonic_ms()
+        return self._ctx.clock.now() - self._changed_at if self._known else 0.0
 
-    def check(self) -> None:
-        """Check whether a step has lasted long enough, and log when the local clock starts or stops being used."""
-        ahead_ms = self._ctx.clock.wall_ms() - self.now_ms()
+    def unknown_s(self) -> float:
+        return 0.0 if self._known else self._ctx.clock.now() - self._changed_at
+
+    # -- peers ---------------------------------------------------------------------------------------------------------
+
+    def report(self) -> tuple[int, int | None, int | None]:
+        """Return what peers are sent: the wall clock, and the shifts from it to the date and to the confirmed date."""
+        wall_ms = self._monotonic_ms() + self._own
+        date_shift = int(self._earliest) - self._own if self._known else None
+        confirmed_shift = None if self._confirmed is None else self._confirmed - self._own
+        return wall_ms, date_shift, confirmed_shift
+
+    def heard(self, peer: NodeId, message: Heartbeat | Gossip, read_after: float, valid_s: float) -> None:
+        """Record a peer's clock, which it read after the monotonic time ``read_after``."""
+        now_ms = self._monotonic_ms()
+        earliest = message.wall_ms - now_ms - JITTER_MS
+        latest = message.wall_ms - read_after * 1000 + JITTER_MS if read_after > self._stepped_at else inf
+        before = self._readings.get(peer)
+        expires_at = now_ms / 1000 + valid_s
+        self._readings[peer] = Reading(earliest, latest, expires_at, message.date_shift, message.confirmed_shift)
+        if before is None or not self._known or abs(earliest - before.earliest) > MOVED_MS:
+            self._update()
+
+    def forget(self, peer: NodeId) -> None:
+        self._readings.pop(peer, None)
+
+    def offset_ms(self, peer: NodeId) -> float:
+        """Return how far a peer's clock is at least ahead of this node's, or behind it if negative."""
+        reading = self._readings.get(peer)
+        return 0.0 if reading is None else float(_clamp(self._own, reading.earliest, reading.latest) - self._own)
+
+    # -- the date ------------------------------------------------------------------------------------------------------
+
+    def advance(self, now: float) -> None:
+        """Follow drift, confirm steps that have lasted, and log changes."""
+        if now < self._check_at:
+            return
+        self._check_at = now + CHECK_S
+        self._monotonic_ms()
+        self._update()
         self.settled_ms()
-        followed = abs(ahead_ms) <= CLOCK_SKEW_MS_MAX
-        if followed != self._followed:
-            self._followed = followed
+        self._log("date", self.unknown_s() > REPORT_AFTER_S, "date-unknown", "date-known", "")
+        if self._known:
+            ahead_ms = self._own - self._earliest
             where = f"it is {abs(ahead_ms) / 1000:.0f} s {'ahead' if ahead_ms > 0 else 'behind'}"
-            self._ctx.note("clock-right" if followed else "clock-wrong", GroupId(0), "" if followed else where)
+            self._log("clock", abs(ahead_ms) > CLOCK_SKEW_MS_MAX, "clock-wrong", "clock-right", where)
 
-    def _catch_up(self, from_ms: int, to_ms: int) -> None:
-        """Correct the timelines after a forward step is confirmed.
+    def gauges(self) -> dict[str, float]:
+        unconfirmed_ms = 0 if self._date is None or self._confirmed is None else self._date - self._confirmed
+        return {
+            "clock_error_s": (self._own - self._earliest) / 1000 if self._known else 0.0,
+            "date_unknown_s": self.unknown_s(),
+            "date_unconfirmed_s": unconfirmed_ms / 1000,
+        }
 
-        Values chosen during the waiting period were dated without the step, so they would seem older than they are.
-        This happens ten minutes after a suspended laptop wakes up, for example.
-        """
-        for group in self._ctx.groups:
-            machine = group.machine
-            if machine.log_time_ms >= from_ms:
-                machine.timeline.correct(from_ms, machine.applied, to_ms)
-
-    def _bounded(self, now_ms: int) -> int:
-        own = self._ctx.clock.wall_ms() - now_ms
-        median = self._detector.median_clock_ms(own)
-        return own if abs(own - median) <= CLOCK_SKEW_MS_MAX else median
+    def _log(self, subject: str, is_bad: bool, bad: str, good: str, detail: str) -> None:
+        if is_bad != self._reported[subject]:
+            self._reported[subject] = is_bad
+            self._ctx.note(bad if is_bad else good, GroupId(0), detail if is_bad else "")
 
     def _monotonic_ms(self) -> int:
-        return int(self._ctx.clock.now() * 1000)
+        """Return the monotonic time, after handling a step of this node's wall clock. Read origins only after this."""
+        clock = self._ctx.clock
+        wall_ms = clock.wall_ms()
+        step_ms = wall_ms - int(clock.now() * 1000) - self._own
+        if not -JITTER_MS <= step_ms <= JITTER_MS:
+            self._stepped(step_ms)
+        return wall_ms - self._own
+
+    def _stepped(self, step_ms: int) -> None:
+        self._own += step_ms
+        self.steps += abs(step_ms) > MOVED_MS
+        was_known = self._known
+        if step_ms > MOVED_MS:  # if the node was suspended, every other origin has moved by as much
+            self._stepped_at = self._ctx.clock.now()
+            self._readings = {
+                peer: reading._replace(latest=inf, date_shift=None) for peer, reading in self._readings.items()
+            }
+            self._known = False
+            self._latest += step_ms
+        self._update()
+        if was_known and not self._known:
+            self._changed_at = self._stepped_at
+
+    def _update(self) -> None:
+        ctx, now = self._ctx, self._ctx.clock.now()
+        members = ctx.options.members
+        self._readings = {peer: one for peer, one in self._readings.items() if one.expires_at > now and peer in members}
+        readings = [Reading(self._own, self._own), *self._readings.values()]
+        majority = len(members) // 2 + 1
+        earliest, latest = bounds(readings, majority)
+        agreed = agree(readings, majority)
+        if self._known and agreed:
+            self._set(_move(self._earliest, earliest, latest), readings, now)
+        elif self._known:
+            self._set(max(self._earliest, latest_date(readings)[0]), readings, now)
+        elif (date := self._first_date(readings, (earliest, latest) if agreed else (-inf, inf))) is not None:
+            self._set(date, readings, now)
+        elif earliest > -inf:
+            self._earliest, self._latest = earliest, latest
+        self._stamp = self._stamp_origin()
+
+    def _first_date(self, readings: list[Reading], agreed: tuple[float, float]) -> float | None:
+        """Return the date for a node that has none, if a peer or a majority provides one."""
+        date: float | None = None
+        for earliest, latest in (latest_date(readings), agreed):
+            if latest - earliest <= 2 * CLOCK_SKEW_MS_MAX:
+                preferred = next(one for one in (date, self._date, self._own) if one is not None)
+                date = _move(preferred, earliest, latest)
+        return date
+
+    def _set(self, origin: float, readings: list[Reading], now: float) -> None:
+        date = int(origin)
+        if self._date is None or abs(date - self._date) > CLOCK_SKEW_MS_MAX:
+            self._changed_at = now
+        self._known = True
+        self._date = self._earliest = self._latest = date
+        by_peers = latest_confirmed(readings)
+        if self._timers is None:
+            self._timers = SteadyClock(self._ctx.options.clock_hold_s, by_peers)
+        elif by_peers is not None:
+            self._timers.confirm(min(by_peers, date))
+        self._confirmed = self._timers.judge(date, int(now * 1000))
+
+    def _stamp_origin(self) -> int:
+        """Return the origin of ``now_ms``.
+
+        A stamp that is too late only makes a message seem younger. Below ELAPSED_TIME, it would also end durations.
+        """
+        if self._ctx.recorded_level < levels.ELAPSED_TIME:
+            if self._confirmed is not None:
+                return self._confirmed
+            return int(self._earliest) if self._earliest > -inf else self._own
+        if self._known or self._date is None:
+            return int(self._latest) if self._latest < inf else int(max(self._earliest, self._own))
+        return self._date
 
 
-class SteadyClock:
-    """A clock whose forward steps count only after they have lasted. Clocks are represented as in ``Timekeeper``.
+def _clamp(value: float, lowest: float, highest: float) -> float:
+    return min(max(value, lowest), highest)
 
-    ``waited_from_ms`` is the time at which the last confirmed forward step was first seen. The user resets it.
-    """
 
-    __slots__ = ("_held", "_new_until_ms", "_since_ms", "_step", "waited_from_ms")
-
-    def __init__(self, held: int | None = None) -> None:
-        """``held`` is the clock's previous reading. With None, its first reading is trusted."""
-        self._held = held
-        self._new_until_ms: int | None = None
-        self.waited_from_ms = 0
-        self._step = 0  # the smallest step seen since ``_since_ms``
-        self._since_ms: int | None = None
-
-    def judge(self, clock: int, now_ms: int) -> int:
-        """Return the reading to use, given the clock's current reading."""
-        if self._new_until_ms is None:
-            self._new_until_ms = now_ms + _HOLD_MS
-        held = clock if self._held is None else self._held
-        step = clock - held
-        if abs(step) <= CLOCK_STEP_MS or (step < 0 and now_ms < self._new_until_ms):
-            self._held, self._since_ms = clock, None  # the first reading had not been confirmed either
-            return clock
-        if self._since_ms is None or (step > 0) != (self._step > 0):
-            self._step, self._since_ms = step, now_ms
-        elif abs(step) < abs(self._step):
-            self._step = step
-        if now_ms - self._since_ms >= _HOLD_MS:
-            if self._step > 0:
-                self.waited_from_ms = held + self._since_ms
-            held += self._step
-            self._since_ms = None
-        self._held = held
-        return min(clock, held)
+def _move(origin: float, earliest: float, latest: float) -> float:
+    """Return the origin if it is in the range. After a step, ``earliest`` is the better estimate."""
+    return earliest if origin > latest + MOVED_MS else _clamp(origin, earliest, latest)

@@ -162,7 +162,7 @@ class Compaction:
     def _find_work(self, now: float) -> None:
         """Check some partitions, and start a pass on the first that needs one."""
         allowance = PARTITIONS_PER_LOOK
-        now_ms = self._host.wall_ms()
+        now_ms = self._host.timekeeper.confirmed_ms()
         for group, log in self._round:
             if group.replica.leading:
                 work = due(

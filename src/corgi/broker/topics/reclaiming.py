@@ -150,7 +150,7 @@ class Reclaiming(Service):
         lag_ms = min_compaction_lag_ms(log.config)
         if not lag_ms:
             return log.end
-        now_ms = self._host.wall_ms()
+        now_ms = self._host.timekeeper.confirmed_ms()
         first = log.find_since(now_ms - lag_ms + 1, now_ms, term.group.machine.timeline)
         return log.entry(first).base_offset if first < log.count else log.end
 

@@ -15,8 +15,10 @@ from corgi.auth.access import ANONYMOUS, CLUSTER_NAME, EVERYTHING, Kind, Operati
 from corgi.auth.policy import Policy
 from corgi.auth.security import OPEN, RECOVERY, Mode, Security
 from corgi.auth.tokens import RECOVERY_PREFIX, digest_of
+from corgi.base.certificate_times import CertificateTimes
 from corgi.base.directory import EMPTY, TOKEN_ID_BYTES, Directory, TokenRecord
 from corgi.base.errors import CorgiError
+from corgi.broker.service.dates import date_unknown
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.users.attempts import Attempts
 from corgi.broker.users.denials import LOGIN, Denial, Denials, RateLimitedLog
@@ -29,6 +31,7 @@ QUERIES_PER_S_MIN = 32  # QUERY_BYTES is reduced to allow this many, so that a c
 THROTTLE_STEP_S = 0.5  # how often a throttled client hears from the node
 ATTEMPT_WAIT_S = 3.0  # how long a login step waits for its address's budget; clients give up after 5 s
 _OF_QUEUE_TOKEN = 1 << Operation.READ | 1 << Operation.DESCRIBE
+DATE_PATIENCE_S = 1.0  # a connection outlasts the round of heartbeats that follows a step of the clock
 _NEVER = 2**63
 
 Method = Literal["none", "password", "token", "certificate", "recovery"]
@@ -260,6 +263,8 @@ class Authority:
         ended = self._ended(principal, caller.mode)
         if ended:
             raise CorgiError("authentication-failed", ended)
+        if self.may_have_expired(principal):
+            raise date_unknown()
         if self._superseded(caller, principal.user):
             raise CorgiError("unsettled", f"the sessions of {principal.user!r} were ended; connect again")
         user, connections = self.policy.users.get(principal.user), self._connections.get(principal.user, 0)
@@ -289,13 +294,19 @@ class Authority:
         principal = Principal(record.user, "token", record)
         return None if self._ended(principal, mode) else principal
 
-    def certified(self, certificate: str, issued_ms: int) -> Principal | None:
+    def may_have_expired(self, principal: Principal) -> bool:
+        """Return whether a principal has a token that is not certain to be valid, because the date is unknown."""
+        return principal.token is not None and principal.token.expires_ms <= self._host.timekeeper.bounds_ms()[1]
+
+    def certified(self, certificate: str, times: CertificateTimes) -> Principal | None:
         """Return the principal of a verified certificate, or None if its name is not a user.
 
-        Raises CorgiError "authentication-failed" if it was issued to an earlier user of the same name.
+        Raises CorgiError "authentication-failed" if it has expired, or was issued to an earlier user of the same name.
         """
         user = self.policy.users.get(certificate)
-        if user is not None and issued_ms < user.since:
+        if user is not None and times.expires_ms < self._host.timekeeper.bounds_ms()[0]:
+            raise CorgiError("authentication-failed", f"the certificate of {certificate!r} has expired")
+        if user is not None and times.issued_ms < user.since:
             raise CorgiError(
                 "authentication-failed",
                 f"the certificate was issued before an earlier user named {certificate!r} was removed; issue a new one",
@@ -335,7 +346,7 @@ class Authority:
         """Run the timers that are due, and disconnect the callers whose tokens have expired."""
         while self.timers and self.timers[0][0] <= now:
             heappop(self.timers)[2]()
-        if self.expires_ms != _NEVER and self.expires_ms <= self._host.wall_ms():
+        if self.expires_ms != _NEVER and self.expires_ms <= self._host.timekeeper.bounds_ms()[1]:
             self._review(self.policy)
 
     def charge(self, user: str, seconds: float) -> tuple[float, float]:
@@ -353,6 +364,8 @@ class Authority:
             error = None
             if ended := self._ended(caller.principal, caller.mode):
                 error = CorgiError("authentication-failed", ended)
+            elif self.may_have_expired(caller.principal) and self._host.timekeeper.unknown_s() > DATE_PATIENCE_S:
+                error = date_unknown()
             elif self._superseded(caller, user):
                 error = CorgiError("unsettled", f"the sessions of {user!r} were ended; connect again")
             elif self.policy is not before:
@@ -377,7 +390,7 @@ class Authority:
         """Return why a login is no longer valid, or an empty string."""
         user, method, token = principal
         if token is not None:
-            if token.expires_ms <= self._host.wall_ms():
+            if token.expires_ms <= self._host.timekeeper.bounds_ms()[0]:
                 return "the token has expired"
             if token.id not in self.directory.tokens:
                 return "the token was revoked"

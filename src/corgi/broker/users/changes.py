@@ -23,6 +23,7 @@ from corgi.base.directory import UNCHANGED, Edit, Owner, RuleRecord, TokenRecord
 from corgi.base.errors import BY_NUMBER, OK, CorgiError
 from corgi.base.ids import GroupId
 from corgi.broker.service.bounds import check_range
+from corgi.broker.service.dates import required
 from corgi.broker.service.fence import Unfenced
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.users.audit import Entry, audit_batch, entry_of
@@ -191,7 +192,8 @@ class Changes:
         if token is None or edit.action != "create-token":
             return edit if token is None else replace(edit, token=TokenRecord(token.digest, "", 0))
         check_range("token's lifetime in ms", token.expires_ms, 1, LIFETIME_MS_MAX)
-        expires_ms, parent = self._host.wall_ms() + token.expires_ms, caller.principal.token
+        expires_ms = required(self._host.timekeeper.date_ms()) + token.expires_ms
+        parent = caller.principal.token
         token = replace(token, user=token.user or caller.principal.user, expires_ms=expires_ms, parent=b"")
         if parent is not None and not caller.has(Operation.ALTER, Kind.CLUSTER, CLUSTER_NAME):
             token = replace(token, expires_ms=min(expires_ms, parent.expires_ms), parent=parent.id)

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any, Protocol
 
+from corgi.base.certificate_times import CertificateTimes
 from corgi.base.command import Buffer
 from corgi.base.errors import CorgiError
 from corgi.base.ports import ClientSession, Message
@@ -43,8 +44,8 @@ class Port(ClientSession, Protocol):
         ...
 
     @property
-    def certificate_issued_ms(self) -> int:
-        """When that certificate was issued, in ms since 1970."""
+    def certificate_times(self) -> CertificateTimes:
+        """When that certificate was issued, and when it expires."""
         ...
 
     def protocol_failed(self, error: CorgiError) -> None:
@@ -79,9 +80,7 @@ class Guard:
         self.caller = authority.connect(self, authority.policy.files.native, port.remote)
         self.stranger = self.caller.mode == "required"
         self._check = Check(host, authority, self.caller)
-        self._login: NativeLogin | None = NativeLogin(
-            authority, self.caller, port.certificate, port.certificate_issued_ms
-        )
+        self._login: NativeLogin | None = NativeLogin(authority, self.caller, port.certificate, port.certificate_times)
         self._requests = 0
         self._restore: dict[int, Callable[[Any, Sequence[Buffer]], Filtered]] = {}  # by correlation id
         self._cleared: Message | None = None  # a request that has been checked, and is dispatched again

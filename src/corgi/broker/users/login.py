@@ -9,6 +9,7 @@ from collections.abc import Callable
 
 from corgi.auth.access import ANONYMOUS
 from corgi.auth.sasl import ANY_HASH, Authenticated, Challenge, Outcome, Scram
+from corgi.base.certificate_times import CertificateTimes
 from corgi.base.errors import CorgiError
 from corgi.broker.users.authority import Authority, Caller, Principal
 from corgi.wire.user_messages import CERTIFICATE, SCRAM, TOKEN, Login, LoginReply
@@ -22,11 +23,11 @@ Reply = Callable[[LoginReply], None]
 class NativeLogin:
     """One connection's login. ``busy`` is set while a step is unanswered, and for good after a failure."""
 
-    def __init__(self, authority: Authority, caller: Caller, certificate: str, issued_ms: int) -> None:
+    def __init__(self, authority: Authority, caller: Caller, certificate: str, times: CertificateTimes) -> None:
         self._authority = authority
         self._caller = caller
         self._certificate = certificate
-        self._issued_ms = issued_ms
+        self._times = times
         self._scram: Scram | None = None
         self.busy = False
 
@@ -56,7 +57,7 @@ class NativeLogin:
 
     def _by_certificate(self, reply: Reply) -> None:
         try:
-            principal = self._authority.certified(self._certificate, self._issued_ms)
+            principal = self._authority.certified(self._certificate, self._times)
         except CorgiError as error:
             self._refuse(error.message, self._certificate)
             return

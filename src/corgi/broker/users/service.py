@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from corgi.auth.access import ANYBODY, CLUSTER_NAME, Kind, Operation
 from corgi.auth.policy import record_of
+from corgi.base.certificate_times import CertificateTimes
 from corgi.base.directory import Directory, Owner, TokenRecord
 from corgi.base.errors import CorgiError
 from corgi.base.ids import TopicId
@@ -58,17 +59,19 @@ class Users(Service):
                 "corgi user add NAME --admin",
             )
 
-    def may_scrape(self, token: bytes, certificate: str, remote: str, issued_ms: int = 0) -> bool | None:
+    def may_scrape(self, token: bytes, certificate: str, remote: str, times: CertificateTimes) -> bool | None:
         """Return whether an HTTP client may read the metrics, or None if it must authenticate first."""
         authority, mode = self.authority, self.authority.policy.files.metrics
         if mode == "off":
             return True
         caller = Caller(authority, _Unguarded(), mode, remote)
         if token:
-            caller.principal = authority.principal_of(token, mode) or Principal()
+            principal = authority.principal_of(token, mode)
+            if principal is not None and not authority.may_have_expired(principal):
+                caller.principal = principal
         else:
             with suppress(CorgiError):
-                caller.principal = authority.certified(certificate, issued_ms) or Principal()
+                caller.principal = authority.certified(certificate, times) or Principal()
         if caller.principal.method == "none" and mode == "required":
             authority.login_failed(caller, "/metrics", "", "no valid token or certificate")
             return None
@@ -173,7 +176,7 @@ class Users(Service):
         client.reply(correlation, reply)
 
     def _list_tokens(self, client: ClientSession, correlation: int, message: u.ListTokens) -> None:
-        caller, user, now_ms = self._caller(client), message.user, self._host.wall_ms()
+        caller, user, now_ms = self._caller(client), message.user, self._host.timekeeper.bounds_ms()[0]
         if user not in ("", caller.principal.user):
             self.changes.authorize(caller, "ListTokens")
         elif not caller.may(Operation.ALTER, Kind.CLUSTER, CLUSTER_NAME):

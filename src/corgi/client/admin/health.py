@@ -16,6 +16,7 @@ from corgi.base.errors import CorgiError
 from corgi.base.formatting import format_bytes, format_duration, plural
 from corgi.base.limits import CERTIFICATE_WARNING_S
 from corgi.base.stop_check import LAG_SLOTS_MAX
+from corgi.client.admin.clock_findings import clock_problems, clock_warnings
 
 if TYPE_CHECKING:
     from corgi.base.ids import NodeId
@@ -82,6 +83,8 @@ def survey(
     ]
     warnings = [warning for reply in replies for warning in _queue_warnings(reply) + _tls_warnings(reply)]
     warnings += _restore_warnings(replies) + _cpu_warnings(replies)
+    problems += map(Finding._make, clock_problems(replies))
+    warnings += map(Finding._make, clock_warnings(replies))
     return {
         "cluster": cluster,
         "healthy": not problems,

@@ -19,6 +19,7 @@ from corgi.auth import roles
 from corgi.auth.policy import record_of
 from corgi.auth.security import OPEN, Security
 from corgi.auth.tokens import SECRET_BYTES, digest_of, token_text
+from corgi.base.certificate_times import CertificateTimes
 from corgi.base.command import Buffer
 from corgi.base.directory import Edit, TokenRecord
 from corgi.base.errors import BY_CODE, CorgiError
@@ -51,7 +52,7 @@ class _Port:
 
     remote = "probe:1"
     certificate = ""
-    certificate_issued_ms = 0
+    certificate_times = CertificateTimes()
 
     def __init__(self) -> None:
         self.closed = self.retryable = False

@@ -115,7 +115,7 @@ class _Reader:
 
     def _unexpired(self, batch: StoredBatch, offsets: list[Offset]) -> list[Offset]:
         """Expire the messages whose time has passed, and return those that are still in flight afterwards."""
-        if expired := batch.expired(offsets, self._at.wall_ms()):
+        if expired := batch.expired(offsets, self._part.shared.host.timekeeper.confirmed_ms()):
             self._at.expire(expired)
             self.expired_bytes += batch.size
         return list(filter(self._at.dispatch.leases.taker_of, offsets)) if self.expired_bytes else offsets
