@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from types import SimpleNamespace
 from typing import Any
 
-from corgi.base.command import Buffer, CommandKind, encode_append, encode_command, encode_value
+from corgi.base.command import Buffer, CommandKind, encode_append, encode_command
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Ballot, GroupId, NodeId, Slot, TopicId, make_origin
 from corgi.base.levels import Level, require
@@ -29,6 +29,7 @@ from corgi.state.machine import Machine
 from corgi.state.outcomes import Outcome
 from corgi.wire import messages as m
 from corgi.wire.messages import StatusReply
+from timed_values import value_at
 
 START_MS = 1_700_000_000_000
 ALL = 2**20
@@ -243,6 +244,9 @@ class OneNode:
     def wall_ms(self) -> int:
         return START_MS + int(self.time * 1000)
 
+    def elapsed_ms(self, group: GroupId) -> int:
+        return max(self.wall_ms(), self.groups[group].machine.log_time_ms)
+
     def count(self, name: str, by: int = 1) -> None:
         self.counters[name] = self.counters.get(name, 0) + by
 
@@ -321,7 +325,7 @@ class OneNode:
 
     def apply(self, group: Any, commands: Sequence[bytes]) -> list[Outcome]:
         """Choose and apply one value that contains these commands."""
-        value = encode_value(self.wall_ms(), commands)
+        value = value_at(group.machine, self.wall_ms(), commands)
         slot = Slot(group.machine.applied + 1)
         self.slots[group.id, slot] = value
         group.replica.prefix = slot

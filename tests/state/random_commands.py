@@ -7,7 +7,7 @@ from random import Random
 from state_values import GROUPS, TOPIC, batch, data
 
 from corgi.base import levels
-from corgi.base.command import CommandKind, encode_command, encode_data, encode_value
+from corgi.base.command import ANY_WRITER, CommandKind, encode_command, encode_data, encode_value
 from corgi.base.ids import META, Ballot, NodeId, TopicId, make_origin
 from corgi.state.commands import (
     encode_epoch,
@@ -78,5 +78,5 @@ def random_values(seed: int, count: int = 60) -> list[bytes]:
             kind, body = random_body(random)
             commands.append(encode_command(kind, origin, counter, max(0, counter - random.randrange(30)), body))
             sent.append(commands[-1])
-        values.append(encode_value(random.randrange(1000), commands))
+        values.append(encode_value(random.randrange(1000), commands, random.randrange(1000), ANY_WRITER))
     return values

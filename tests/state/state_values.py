@@ -5,10 +5,11 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from corgi.base.batch import HEADER
-from corgi.base.command import CommandKind, encode_command, encode_data, encode_value
+from corgi.base.command import CommandKind, encode_command, encode_data
 from corgi.base.ids import GroupId, NodeId, Origin, Slot, TopicId, make_origin
 from corgi.state.commands import encode_partition_open
 from corgi.state.machine import Machine, Outcome
+from timed_values import value_at
 
 TOPIC = TopicId(16)
 GROUPS = 8
@@ -52,7 +53,7 @@ class Driver:
         return encode_command(kind, origin or self.origin, counter, min(self.settled, counter), body)
 
     def apply(self, *commands: bytes, timestamp_ms: int = 0) -> list[Outcome]:
-        return self.machine.apply(Slot(self.machine.applied + 1), encode_value(timestamp_ms, commands))
+        return self.machine.apply(Slot(self.machine.applied + 1), value_at(self.machine, timestamp_ms, commands))
 
     def run(self, kind: int, body: bytes) -> Outcome:
         (outcome,) = self.apply(self.command(kind, body))

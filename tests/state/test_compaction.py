@@ -12,7 +12,7 @@ from state_values import GROUPS, TOPIC, Driver
 
 from corgi.base import errors
 from corgi.base.batch import ATTRIBUTE_CONTROL, ATTRIBUTE_TRANSACTIONAL, CRC_FROM, parse_header
-from corgi.base.command import Buffer, CommandKind, encode_value, iter_commands
+from corgi.base.command import Buffer, CommandKind, iter_commands
 from corgi.base.ids import GroupId, Offset, Slot
 from corgi.base.records import OpenBatch, decode_batch, encode_batch
 from corgi.state.commands import encode_log_start, encode_partition_close, encode_partition_open
@@ -27,6 +27,7 @@ from corgi.state.compaction import (
 from corgi.state.fingerprint import fingerprint
 from corgi.state.machine import Machine, Outcome
 from corgi.state.snapshot import Capture, Restorer
+from timed_values import value_at
 
 CONFIG = {"cleanup": "compact", "delete_retention_ms": "1000"}
 Pair = tuple[str | None, str | None]
@@ -52,7 +53,7 @@ class Compacting(Driver):
         self.log = self.machine.partitions[TOPIC, 3]
 
     def apply(self, *commands: bytes, timestamp_ms: int = 0) -> list[Outcome]:
-        value = encode_value(max(timestamp_ms, self.time_ms), commands)
+        value = value_at(self.machine, max(timestamp_ms, self.time_ms), commands)
         slot = Slot(self.machine.applied + 1)
         self.values[slot] = value
         return self.machine.apply(slot, value)

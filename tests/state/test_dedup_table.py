@@ -13,7 +13,7 @@ from corgi.state.dedup import Claim, DedupIds
 def claim(ids: DedupIds, number: int, now_ms: int, window_ms: int = 1_000, level: int = levels.NEWEST) -> None:
     record = Claim(number.to_bytes(16), now_ms.to_bytes(12), window_ms)
     ids.check(record, now_ms, level, now_ms)
-    ids.add(record, number, now_ms)
+    ids.add(record, number, now_ms, now_ms)
 
 
 def test_new_claims_free_expired_ones_in_the_same_way_on_a_restored_copy() -> None:

@@ -7,7 +7,7 @@ import pytest
 
 from corgi.base import levels
 from corgi.base.batch import parse_header
-from corgi.base.command import Buffer, CommandKind, encode_command, encode_data, encode_value
+from corgi.base.command import ANY_WRITER, Buffer, CommandKind, encode_command, encode_data, encode_value
 from corgi.base.errors import BY_NUMBER
 from corgi.base.ids import DELAY, GroupId, Offset, Slot, TopicId, make_origin
 from corgi.base.limits import CLOCK_STEP_MS, LEVEL_3_REMEMBERED_MS, REMEMBERED_MS
@@ -18,6 +18,7 @@ from corgi.state.commands import encode_feature_level, encode_partition_open, gu
 from corgi.state.data_records import data_record
 from corgi.state.dedup import Claim
 from corgi.state.fingerprint import fingerprint
+from corgi.state.legacy_log_time import set_time_back
 from corgi.state.machine import Machine
 from corgi.state.retry_horizon import TICK_MS, TICKS
 from corgi.state.snapshot import Capture, Restorer, SectionKind
@@ -37,7 +38,8 @@ class Group:
     def __init__(self, *, level: int = levels.NEWEST) -> None:
         self.machine = Machine(GroupId(0), 1)
         self.slot = 0
-        self.now_ms = 1_000
+        self.now_ms = self._applied_ms = 1_000
+        self.step_ms = 0  # how far the date has stepped, without time passing
         if level > levels.FIRST:
             self.run(CommandKind.FEATURE_LEVEL, encode_feature_level(levels.Level(level)))
         self.run(CommandKind.PARTITION_OPEN, encode_partition_open(ORDERS, [0], 0, {}))
@@ -46,7 +48,9 @@ class Group:
         """Apply a command. Return its error code, that of its first failed append, or "" on success."""
         self.slot += 1
         command = encode_command(kind, make_origin(1, 1), self.slot, self.slot, body)
-        [outcome] = self.machine.apply(Slot(self.slot), encode_value(self.now_ms, [command]))
+        passed_ms, self._applied_ms = max(self.now_ms - self._applied_ms, 0), self.now_ms
+        value = encode_value(self.now_ms + self.step_ms, [command], passed_ms, ANY_WRITER)
+        [outcome] = self.machine.apply(Slot(self.slot), value)
         error = outcome.error or next((one.error for one in outcome.appends if one.error), 0)
         return BY_NUMBER[error].code if error else ""
 
@@ -131,13 +135,16 @@ def test_a_retry_after_a_clock_step_sets_no_new_timer_from_level_4_on(level: int
 
 @pytest.mark.parametrize("steps_ms", [(CLOCK_STEP_MS, CLOCK_STEP_MS), (DAY_MS,), (DAY_MS, DAY_MS)])
 @pytest.mark.parametrize("busy_ms", [0, 200_000, 210_000, 220_000])
-def test_retries_are_recognised_after_clock_steps_of_any_size(steps_ms: tuple[int, ...], busy_ms: int) -> None:
-    group = Group()
+@pytest.mark.parametrize("level", [levels.LONGER_HISTORY, levels.NEWEST])
+def test_retries_are_recognised_after_clock_steps_of_any_size(
+    level: int, steps_ms: tuple[int, ...], busy_ms: int
+) -> None:
+    group = Group(level=level)
     group.keep_busy(busy_ms)
     assert [group.set(b"one"), group.release(b"one"), group.claim(0)] == [""] * 3
     group.keep_busy(30_000)
     for step_ms in steps_ms:
-        group.now_ms += step_ms
+        group.step_ms += step_ms
         group.keep_busy(10_000)
     group.restore(group.sections())
     assert not any(map(group.claim, range(1, 50)))
@@ -145,11 +152,11 @@ def test_retries_are_recognised_after_clock_steps_of_any_size(steps_ms: tuple[in
 
 
 def test_history_expires_after_log_time_was_set_back() -> None:
-    group = Group()
+    group = Group(level=levels.LONGER_HISTORY)
     group.now_ms = DAY_MS
     assert [group.set(b"one"), group.release(b"one")] == ["", ""]
     group.now_ms = 5_000
-    group.machine.set_time_back(group.now_ms)
+    set_time_back(group.machine, group.now_ms)
     assert group.set(b"one") == "unsettled"
     group.keep_busy(REMEMBERED_MS)
     assert group.set(b"one") == ""
@@ -157,7 +164,7 @@ def test_history_expires_after_log_time_was_set_back() -> None:
 
 def test_full_table_of_claims_is_kept_through_a_clock_step_and_then_expires(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(dedup, "IDS_MAX", 2)
-    group = Group()
+    group = Group(level=levels.LONGER_HISTORY)
     assert [group.claim(number) for number in range(3)] == ["", "", "too-many-dedup-ids"]
     group.now_ms += DAY_MS
     assert [group.claim(2), group.claim(0)] == ["too-many-dedup-ids", "duplicate"]
@@ -167,9 +174,22 @@ def test_full_table_of_claims_is_kept_through_a_clock_step_and_then_expires(monk
     assert result == ""
 
 
+def test_full_tables_are_freed_by_elapsed_time_alone(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(module, "TIMERS_MAX", 1)
+    monkeypatch.setattr(dedup, "IDS_MAX", 1)
+    group = Group()
+    assert [group.set(b"1"), group.release(b"1"), group.claim(1)] == [""] * 3
+    for _ in range(2 * TICKS):
+        group.step_ms += DAY_MS
+        assert [group.set(b"2"), group.claim(2)] == ["overloaded", "too-many-dedup-ids"]
+    group.step_ms = 0
+    group.now_ms += 2 * REMEMBERED_MS
+    assert [group.set(b"2"), group.claim(2)] == ["", ""]
+
+
 def test_timer_count_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "TIMERS_MAX", 3)
-    group = Group()
+    group = Group(level=levels.LONGER_HISTORY)
     assert group.set(b"1", b"2", b"3") == ""
     assert group.set(b"4") == "overloaded"
     assert group.release(b"1") == ""

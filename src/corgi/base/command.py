@@ -3,7 +3,7 @@
 A value is the content of one slot: a list of commands. A command comes from one client request and is the unit of
 atomicity, rejection and deduplication. Format version 1, all integers big-endian (ADR 1):
 
-    value    version u8 | flags u8 | reserved u16 | commands u32 | timestamp_ms i64 | crc32c u32 | reserved u32 |
+    value    version u8 | flags u8 | writer u16 | commands u32 | timestamp_ms i64 | crc32c u32 | passed_ms u32 |
              commands…
     command  version u8 | kind u8 | flags u16 | length u32 | origin u64 | counter u64 | settled u64 | body
     DATA     guards u16 | records u16 | appends u32 | guards… | records… | (topic u32, partition u32, length u32)… |
@@ -13,6 +13,9 @@ atomicity, rejection and deduplication. Format version 1, all integers big-endia
 
 The CRC covers the whole value except the CRC field. It protects the value end to end, from the proposing node to every
 disk and back. A value without commands is a no-op.
+
+``passed_ms`` is the leader's monotonic time since the previous value. It counts only while the ballot that ``writer``
+names still leads. Both are 0 below feature level 5.
 """
 
 from __future__ import annotations
@@ -34,7 +37,10 @@ VALUE_HEADER = struct.Struct(">BBHIqII")
 VALUE_HEADER_BYTES = VALUE_HEADER.size  # 24
 _VALUE_START = struct.Struct(">BBHIq")  # the fields before the CRC
 _VALUE_CRC = struct.Struct(">I")
-_VALUE_RESERVED = bytes(4)
+_VALUE_PASSED = struct.Struct(">I")
+PASSED_MS_MAX = 2**32 - 1
+WRITERS = 65_521  # ``writer`` is the ballot modulo this prime
+ANY_WRITER = 65_535  # the ``writer`` of the value that begins a term
 COMMAND_HEADER = struct.Struct(">BBHIQQQ")
 COMMAND_HEADER_BYTES = COMMAND_HEADER.size  # 32
 DATA_HEADER = struct.Struct(">HHI")
@@ -52,7 +58,7 @@ class CommandKind(IntEnum):
 
     DATA = 1  # guards, records, appends
     EPOCH = 2  # a new leader's first command; increments the group's leader epoch
-    TICK = 3  # advances log time
+    TICK = 3  # records the time
     PARTITION_OPEN = 4
     PARTITION_CLOSE = 5
     OWNER = 6  # sets the owner of a partition in a consumer group
@@ -64,7 +70,7 @@ class CommandKind(IntEnum):
     PRODUCERS_EXPIRED = 12  # producer ids below this one that have no state are expired
     BARRIER = 13  # no effect; orders a linearizable read in the log
     COMPACTED = 14  # replaces batches with their compacted versions
-    LOG_TIME = 15  # resets log time after it ran ahead (feature level 2)
+    LOG_TIME = 15  # resets log time after it ran ahead (feature levels 2 to 4)
     SPOOLED = 16  # batches that a node accepted without a quorum (feature level 2)
     TRIM_SETTLED = 17  # moves log starts over messages that all declared groups have settled (feature level 3)
     RECLAIM = 18  # drops, rewrites or moves batches of a topic with cleanup=settled (feature level 3)
@@ -152,13 +158,14 @@ def encode_append(topic: TopicId, partition: int, batch: Buffer) -> bytes:
     return b"".join((_ONE_APPEND.pack(0, 0, 1, topic, partition, len(batch)), batch))
 
 
-def encode_value(timestamp_ms: int, commands: Sequence[Buffer]) -> bytes:
+def encode_value(timestamp_ms: int, commands: Sequence[Buffer], passed_ms: int = 0, writer: int = 0) -> bytes:
     """Join encoded commands into the value of one slot. This is the only copy on the write path."""
-    start = _VALUE_START.pack(FORMAT_VERSION, 0, 0, len(commands), timestamp_ms)
-    crc = crc32c.crc32c(_VALUE_RESERVED, crc32c.crc32c(start))
+    start = _VALUE_START.pack(FORMAT_VERSION, 0, writer, len(commands), timestamp_ms)
+    passed = _VALUE_PASSED.pack(passed_ms)
+    crc = crc32c.crc32c(passed, crc32c.crc32c(start))
     for command in commands:
         crc = crc32c.crc32c(command, crc)
-    return b"".join((start, _VALUE_CRC.pack(crc), _VALUE_RESERVED, *commands))
+    return b"".join((start, _VALUE_CRC.pack(crc), passed, *commands))
 
 
 def check_value(value: Buffer) -> None:

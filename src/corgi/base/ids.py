@@ -14,6 +14,7 @@ GroupId = NewType("GroupId", int)  # 0..G-1: a Paxos group, which is one replica
 Slot = NewType("Slot", int)  # 1.. within a group; 0 means "none"
 Ballot = NewType("Ballot", int)  # round << 16 | node; 0 means "none"
 TopicId = NewType("TopicId", int)  # never reused; ids below FIRST_USER_TOPIC are system topics
+Elapsed = NewType("Elapsed", int)  # a moment in a Paxos group's elapsed time, in ms; it is not a date
 Offset = NewType("Offset", int)  # 0.. within a partition
 LeaderEpoch = NewType("LeaderEpoch", int)  # 1.. within a group; incremented by each epoch record
 Origin = NewType("Origin", int)  # node << 48 | boot counter: the process that assigned a command's id

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from math import ceil, inf
 
+from corgi.base.levels import ELAPSED_TIME
 from corgi.sim.checks.true_time import Error, Periods, Span, agreed_error
 from corgi.sim.cluster import Cluster
 from corgi.sim.process import Process
@@ -14,7 +15,6 @@ from corgi.sim.process import Process
 SAMPLE_S = 0.1
 SPREAD_S = 1.0  # for connected nodes to hear of each other's clocks
 RESOLUTION_S = 0.02  # of recorded errors, so that drift seldom changes them
-ELAPSED_LEVEL = 99
 
 
 class Observer:
@@ -100,4 +100,4 @@ class Observer:
         for process in self._running:
             for group in process.node.groups:
                 levels[group.id] = max(levels.get(group.id, 0), group.machine.level if group.held else 0)
-        return min(levels.values(), default=0) >= ELAPSED_LEVEL
+        return min(levels.values(), default=0) >= ELAPSED_TIME

@@ -123,7 +123,7 @@ def apply_compacted(state: GroupState, value: Buffer, at: int, end: int) -> Verd
     if changes:
         state.dropped.extend(log.replace(state.applied, changes))
         state.stored += sum(1 for change in changes if change.length)
-    log.cleaned = _after(log.cleaned, state.log_time_ms, Offset(done_to), Offset(horizon), left=bool(flag))
+    log.cleaned = _after(log.cleaned, state.elapsed_ms, Offset(done_to), Offset(horizon), left=bool(flag))
     return _DONE
 
 
@@ -133,7 +133,7 @@ def _check(state: GroupState, log: PartitionLog, done_to: Offset, horizon: Offse
     if done_to and not cleaned.to <= done_to <= log.end:
         return errors.INVALID_ARGUMENT, "the compaction pass ends outside the partition"
     if horizon and (
-        horizon != cleaned.horizon or state.log_time_ms < cleaned.horizon_ms + delete_retention_ms(log.config)
+        horizon != cleaned.horizon or state.elapsed_ms < cleaned.horizon_ms + delete_retention_ms(log.config)
     ):
         return errors.INVALID_ARGUMENT, "tombstones were dropped before they expired"
     return _DONE
@@ -181,7 +181,7 @@ def fits_span(value: Buffer, change: Change, span: int) -> bool:
     )
 
 
-def _after(cleaned: Cleaned, log_time_ms: int, done_to: Offset, horizon: Offset, *, left: bool) -> Cleaned:
+def _after(cleaned: Cleaned, elapsed_ms: int, done_to: Offset, horizon: Offset, *, left: bool) -> Cleaned:
     commands = cleaned.commands + 1
     if not done_to:
         return cleaned._replace(commands=commands)
@@ -189,7 +189,7 @@ def _after(cleaned: Cleaned, log_time_ms: int, done_to: Offset, horizon: Offset,
         return Cleaned(commands, done_to)
     if cleaned.horizon and cleaned.horizon != horizon:
         return cleaned._replace(commands=commands, to=done_to)  # keep the pending horizon; do not postpone it
-    return Cleaned(commands, done_to, done_to, log_time_ms)
+    return Cleaned(commands, done_to, done_to, elapsed_ms)
 
 
 def outcomes(log: PartitionLog, level: Level) -> PartitionTransactions | None:
@@ -217,12 +217,12 @@ def _may_be_incomplete(log: PartitionLog) -> bool:
     return log.transactions is not None or (log.count > 0 and log.entry(0).base_offset < log.start)
 
 
-def horizon_due(log: PartitionLog, log_time_ms: int, level: Level = levels.NEWEST) -> Offset:
+def horizon_due(log: PartitionLog, elapsed_ms: int, level: Level = levels.NEWEST) -> Offset:
     """Return the offset below which tombstones and markers may be dropped at this log time, or 0 if there is none."""
     cleaned = log.cleaned
     if level < levels.COMPACTED_TRANSACTIONS and _may_be_incomplete(log):
         return Offset(0)
-    if cleaned.horizon and log_time_ms >= cleaned.horizon_ms + delete_retention_ms(log.config):
+    if cleaned.horizon and elapsed_ms >= cleaned.horizon_ms + delete_retention_ms(log.config):
         return cleaned.horizon
     return Offset(0)
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from enum import IntEnum
+from functools import partial
 from typing import Any
 
 import msgspec
@@ -55,8 +56,8 @@ def stage_record(state: GroupState, items: Sequence[Item]) -> Commit:
     except (msgspec.DecodeError, ValueError):
         raise CorgiError("invalid-argument", f"a record of kind {item.kind} is malformed") from None
     if isinstance(record, Claim):
-        state.dedup_ids.check(record, state.log_time_ms, state.level, state.advance_retry_horizon())
-        return lambda results: state.dedup_ids.add(record, results[0].base_offset if results else 0, state.log_time_ms)
+        state.dedup_ids.check(record, state.elapsed_ms, state.level, state.advance_retry_horizon())
+        return partial(_add_claim, state, record)
     if isinstance(record, Schedule):
         if (record.topic, record.partition) not in state.partitions:
             raise CorgiError("partition-not-open")
@@ -68,3 +69,9 @@ def stage_record(state: GroupState, items: Sequence[Item]) -> Commit:
     else:
         change = state.schedules.stage_delete(record)
     return lambda _: change()
+
+
+def _add_claim(state: GroupState, claim: Claim, results: Sequence[AppendResult]) -> None:
+    state.dedup_ids.add(claim, results[0].base_offset if results else 0, state.elapsed_ms, state.log_time_ms)
+    if state.level >= levels.ELAPSED_TIME:
+        state.dedup_until_ms = max(state.dedup_until_ms, state.elapsed_ms + claim.window_ms)

@@ -70,7 +70,7 @@ class CapturedIds(NamedTuple):
 
 
 class DedupIds:
-    """The IDs of one Paxos group. Expiry times use log time plus ``_ahead_ms``, a clock that is never set back."""
+    """The IDs of one Paxos group. Expiry times are elapsed time plus ``_ahead_ms``, which LOG_TIME commands add to."""
 
     __slots__ = ("_ahead_ms", "_next_bucket", "_table")
 
@@ -90,9 +90,9 @@ class DedupIds:
         _, stored, result, token = _HEAD.unpack_from(record)
         return Published(token, int.from_bytes(stored, "big"), max(result, -1), max(-result - 1, -1))
 
-    def check(self, claim: Claim, log_time_ms: int, level: Level, horizon_ms: int) -> None:
+    def check(self, claim: Claim, elapsed_ms: int, level: Level, horizon_ms: int) -> None:
         """Raise CorgiError "duplicate" or "too-many-dedup-ids" unless the claim may be added."""
-        now_ms, record = log_time_ms + self._ahead_ms, self._table.get(claim.id)
+        now_ms, record = elapsed_ms + self._ahead_ms, self._table.get(claim.id)
         if record is not None:
             expires, _, _, token = _HEAD.unpack_from(record)
             if token == claim.token or expires > _time(now_ms):
@@ -106,10 +106,10 @@ class DedupIds:
                 return
         raise CorgiError("too-many-dedup-ids", f"a Paxos group remembers at most {IDS_MAX} deduplication IDs")
 
-    def add(self, claim: Claim, offset: int, log_time_ms: int) -> None:
+    def add(self, claim: Claim, offset: int, elapsed_ms: int, log_time_ms: int) -> None:
         """Record a claim that ``check`` has accepted."""
         self._table.pop(claim.id)
-        expires = _time(log_time_ms + self._ahead_ms + claim.window_ms)
+        expires = _time(elapsed_ms + self._ahead_ms + claim.window_ms)
         result = offset if claim.due_ms < 0 else -claim.due_ms - 1
         self._table.add(_HEAD.pack(expires, _time(log_time_ms), result, claim.token), claim.id)
 

@@ -30,13 +30,14 @@ from corgi.base.ids import (
     META,
     SYSTEM_TOPIC_NAMES,
     TRANSACTIONS,
+    Elapsed,
     GroupId,
     LeaderEpoch,
     Offset,
     Slot,
     TopicId,
 )
-from corgi.base.limits import BATCH_BYTES_MAX
+from corgi.base.limits import BATCH_BYTES_MAX, CLOCK_SKEW_MS_MAX
 from corgi.base.replica_sets import ReplicaSet
 from corgi.base.tuples import new
 from corgi.state.backups import NO_BACKUPS
@@ -80,7 +81,10 @@ assert _FIELDS.size == HEADER_BYTES
 
 
 class GroupState:
-    """The replicated state of one group, as of slot ``applied``. Only ``set_time_back`` decreases ``log_time_ms``.
+    """The replicated state of one group, as of slot ``applied``.
+
+    ``log_time_ms`` is the date of the latest value. ``elapsed_ms`` measures durations, and never goes back. Below
+    ``levels.ELAPSED_TIME`` they are equal: the highest date so far, until a LOG_TIME command corrects it.
 
     ``leader_node`` and ``leader_ballot`` come from the last epoch record, and are 0 before the first. While a snapshot
     is being captured, ``before_change`` is called with a partition before its first change in a turn.
@@ -93,6 +97,8 @@ class GroupState:
         self.level = levels.FIRST if group < groups else levels.REPLICA_SETS  # the feature level in force
         self.log_time_ms = 0
         self.log_time_was_ms = 0  # the highest log time before any correction
+        self.elapsed_ms = Elapsed(0)
+        self.dedup_until_ms = 0  # when the last deduplication window ends; kept from levels.ELAPSED_TIME on
         self.timeline = Timeline()
         self.retry_horizon = RetryHorizon()
         self.epoch = LeaderEpoch(0)
@@ -173,7 +179,7 @@ class GroupState:
         base_offset = log.append(self.applied, at, length, count, newest_ms, self.epoch)
         if producer is not None:
             grown = producer if self.before_change is None else producer.copy()  # a snapshot may hold the old one
-            grown.remember(first, delta, base_offset, self.log_time_ms)
+            grown.remember(first, delta, base_offset, self.elapsed_ms)
             log.producers[producer_id] = grown
         self.stored += 1
         return new(AppendResult, (errors.OK, base_offset))
@@ -210,7 +216,7 @@ class GroupState:
         if self._undo is not None:
             self._undo.append(_producer_before(log, producer_id))
         grown = producer if self.before_change is None else producer.copy()
-        grown.remember(first, delta, _NOWHERE, self.log_time_ms)  # its records have no single base offset
+        grown.remember(first, delta, _NOWHERE, self.elapsed_ms)  # its records have no single base offset
         log.producers[producer_id] = grown
         return AppendResult(errors.OK, _NOWHERE), False
 
@@ -282,6 +288,7 @@ class GroupState:
         """
         self.applied, self.log_time_ms, self.epoch = other.applied, other.log_time_ms, other.epoch
         self.level = other.level
+        self.elapsed_ms, self.dedup_until_ms = other.elapsed_ms, other.dedup_until_ms
         self.log_time_was_ms, self.timeline = other.log_time_was_ms, other.timeline
         self.retry_horizon = other.retry_horizon
         self.leader_node, self.leader_ballot = other.leader_node, other.leader_ballot
@@ -336,37 +343,20 @@ class GroupState:
         self.partitions = {}
 
     def advance_retry_horizon(self) -> int:
-        """Return the log time up to which ended timers and claims may be forgotten, once they are old enough."""
-        if self.level < levels.LONGER_HISTORY:
-            return self.log_time_ms
+        """Return the time up to which ended timers and claims may be forgotten, once they are old enough."""
+        if not levels.LONGER_HISTORY <= self.level < levels.ELAPSED_TIME:
+            return self.elapsed_ms
         self.retry_horizon = self.retry_horizon.at(self.log_time_ms)
         return self.retry_horizon.time_ms
 
-    def set_time_back(self, log_time_ms: int) -> None:
-        """Correct a log time that ran ahead: clamp it, and every timestamp derived from it, to ``log_time_ms``."""
-        self.log_time_was_ms = max(self.log_time_was_ms, self.log_time_ms)
-        self.settled.set_time_back(log_time_ms, self.log_time_ms - log_time_ms, self.level)
-        self.dedup_ids.set_time_back(self.log_time_ms - log_time_ms)
-        self.log_time_ms = log_time_ms
-        self.timeline.correct(log_time_ms, self.applied, log_time_ms)
-        for log in self.partitions.values():
-            late = [(one, producer) for one, producer in log.producers.items() if producer.log_time_ms > log_time_ms]
-            if late or log.cleaned.horizon_ms > log_time_ms:
-                self.touch(log)
-                log.cleaned = log.cleaned._replace(horizon_ms=min(log.cleaned.horizon_ms, log_time_ms))
-            for one, producer in late:
-                log.producers[one] = earlier = producer.copy()  # a snapshot may hold the old one
-                earlier.log_time_ms = log_time_ms
-        for key, cursor in list(self.cursors.items()):
-            if cursor.log_time_ms > log_time_ms:
-                self.cursors.put(key, cursor._replace(log_time_ms=log_time_ms))
-        self.timers.set_time_back(log_time_ms)
-        self.retry_horizon = RetryHorizon()
-        for fence in self.transactions.fences.values():
-            fence.log_time_ms = min(fence.log_time_ms, log_time_ms)
-        records = self.transaction_records
-        late_records = [(key, record) for key, record in records.by_key.items() if record.log_time_ms > log_time_ms]
-        records.commit({key: record._replace(log_time_ms=log_time_ms) for key, record in late_records})
+    def log_time_after(self, date_ms: int) -> int:
+        """Return the log time after a value with this date. Dates of different nodes are not exactly equal."""
+        steps_back = self.level >= levels.ELAPSED_TIME and date_ms < self.log_time_ms - CLOCK_SKEW_MS_MAX
+        return date_ms if steps_back else max(date_ms, self.log_time_ms)
+
+    def date_of(self, moment_ms: int) -> int:
+        """Return the date of a moment in elapsed time, for display. It is too late for one before an outage."""
+        return moment_ms - self.elapsed_ms + self.log_time_ms
 
     def opened(self, topic: TopicId) -> None:
         """Record that a topic's partitions were opened, changed or closed."""
@@ -449,14 +439,14 @@ class GroupState:
 
     def _settle(self, key: SettledKey, value: bytes | None) -> Undo:
         settled = self.settled
-        after = settled.stage(key, value, self.partitions.get((key.topic, key.partition)), self.level, self.log_time_ms)
+        after = settled.stage(key, value, self.partitions.get((key.topic, key.partition)), self.level, self.elapsed_ms)
         before = settled.find(key)
         settled.put(key, after)
         return lambda: settled.put(key, before)
 
     def _change_transactions(self, batch: Buffer, base_offset: Offset) -> Undo:
         records = self.transaction_records
-        before = records.commit(records.stage(batch, base_offset, self.log_time_ms))
+        before = records.commit(records.stage(batch, base_offset, self.elapsed_ms))
         return lambda: records.commit(before)
 
     def _change_timers(self, batch: Buffer, base_offset: Offset) -> Undo:
@@ -464,7 +454,7 @@ class GroupState:
         if self.level < levels.DELAYS:
             return lambda: None
         horizon_ms = self.advance_retry_horizon()
-        before = timers.commit(timers.stage(batch, base_offset, self.log_time_ms, self.level, horizon_ms))
+        before = timers.commit(timers.stage(batch, base_offset, self.elapsed_ms, self.level, horizon_ms))
         self.work += len(before) - 1
         return lambda: timers.roll_back(before)
 

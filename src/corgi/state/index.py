@@ -68,7 +68,7 @@ class Cleaned(NamedTuple):
         to: With compaction, only the newest record of each key is left below this offset. With ``cleanup=settled``,
             records below it may have been removed.
         horizon: The tombstones below this offset have no older records of their keys. It is 0 if there are none.
-        horizon_ms: The log time at which that became true. The tombstones may be dropped some time later.
+        horizon_ms: The elapsed time at which that became true. The tombstones may be dropped some time later.
     """
 
     commands: int = 0

@@ -15,6 +15,7 @@ import struct
 
 from corgi.base import errors, levels
 from corgi.base.command import (
+    ANY_WRITER,
     APPEND_ENTRY,
     COMMAND_HEADER,
     COMMAND_HEADER_BYTES,
@@ -24,11 +25,13 @@ from corgi.base.command import (
     FORMAT_VERSION,
     VALUE_HEADER,
     VALUE_HEADER_BYTES,
+    WRITERS,
     Buffer,
     CommandKind,
 )
 from corgi.base.errors import check
-from corgi.base.ids import GroupId, Origin, Slot, TopicId
+from corgi.base.ids import Elapsed, GroupId, Origin, Slot, TopicId
+from corgi.base.limits import CLOCK_SKEW_MS_MAX, CLOCK_STEP_MS
 from corgi.base.replica_sets import changed, may_change_set
 from corgi.base.tuples import new
 from corgi.state import rules
@@ -103,15 +106,13 @@ class Machine(GroupState):
         self.stored = self.work = 0
         outcomes: list[Outcome] = []
         size = len(value)
-        version = count = timestamp_ms = crc = 0
+        version = writer = count = timestamp_ms = crc = passed_ms = 0
         if size >= VALUE_HEADER_BYTES:
-            version, _, _, count, timestamp_ms, crc, _ = VALUE_HEADER.unpack_from(value)
-        if version != FORMAT_VERSION:
+            version, _, writer, count, timestamp_ms, crc, passed_ms = VALUE_HEADER.unpack_from(value)
+        if version == FORMAT_VERSION:
+            self._pass_time(timestamp_ms, passed_ms, writer)
+        else:
             count = 0
-        elif timestamp_ms > self.log_time_ms:
-            self.log_time_ms = timestamp_ms
-            if timestamp_ms >= self.timeline.next_ms:
-                self.timeline.mark(slot, timestamp_ms)
         if may_change_set(value) and self.level >= levels.REPLICA_SETS:
             self.replica_set = changed(self.replica_set, slot, value)
         at = VALUE_HEADER_BYTES
@@ -132,6 +133,22 @@ class Machine(GroupState):
         self.digest = digest
         self.work += len(outcomes) + self.stored
         return outcomes
+
+    def _pass_time(self, date_ms: int, passed_ms: int, writer: int) -> None:
+        """Advance log time and elapsed time to the value being applied."""
+        if date_ms > self.log_time_ms:
+            self.log_time_ms = date_ms
+            if date_ms >= self.timeline.next_ms:
+                self.timeline.mark(self.applied, date_ms)
+        if self.level < levels.ELAPSED_TIME:
+            self.elapsed_ms = Elapsed(self.log_time_ms)
+            return
+        if writer in (self.leader_ballot % WRITERS, ANY_WRITER):
+            self.elapsed_ms = Elapsed(self.elapsed_ms + passed_ms)
+        if 0 < date_ms < self.log_time_ms - CLOCK_SKEW_MS_MAX:
+            self.log_time_was_ms, self.log_time_ms = self.log_time_max_ms, date_ms
+        if 0 < date_ms < self.timeline.next_ms - CLOCK_STEP_MS:
+            self.timeline.behind(self.applied, date_ms, self.elapsed_ms)
 
     def knows(self, origin: Origin, counter: int) -> bool:
         """Return whether the command was applied, or was abandoned by its origin."""

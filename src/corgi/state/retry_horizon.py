@@ -1,5 +1,7 @@
 """The log time up to which no client repeats a request any more, even if the clocks have stepped forward.
 
+Only feature level 4 uses it: elapsed time has no steps.
+
 Age in log time is not enough to forget a request:
 
 1. A timer is stored and published, and the reply to its client is lost.

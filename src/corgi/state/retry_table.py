@@ -19,7 +19,7 @@ _FIELD_MAX = 2**63 - 1
 
 
 class Try(NamedTuple):
-    """A message has failed ``attempts`` times and may be redelivered at ``not_before_ms`` (since 1970).
+    """A message has failed ``attempts`` times and may be redelivered at ``not_before_ms``, in elapsed time.
 
     With a ``holder``, it is locked for that consumer until then, and its attempt has been counted in advance.
     """
@@ -124,6 +124,10 @@ class RetryTable(Mapping[int, Try]):
             for offset in sorted(page.holders):
                 if (lock := page.at(bisect_left(page.offsets, offset))).not_before_ms > now_ms:
                     yield offset, lock
+
+    def waits_after(self, now_ms: int) -> bool:
+        """Return whether any backoff or lock ends after this time."""
+        return any(max(page.times) > now_ms for page in self._pages)
 
     def updated(self, entries: Iterable[tuple[int, Try]]) -> RetryTable:
         """Return a table with these entries added or replaced."""

@@ -40,6 +40,7 @@ from corgi.state.cursors import CursorKey
 from corgi.state.data_records import stage_record
 from corgi.state.group_state import GroupState
 from corgi.state.index import MirrorState, PartitionLog
+from corgi.state.legacy_log_time import set_time_back
 from corgi.state.outcomes import AppendResult
 from corgi.state.reclaim import apply_trim_settled
 from corgi.state.settings import batch_bytes_max
@@ -240,7 +241,7 @@ def _feature_level(state: GroupState, body: Buffer) -> Verdict:
 
 
 def _nothing(_state: GroupState, _body: Buffer) -> Verdict:
-    """Do nothing. TICK advances log time through its enclosing value, and BARRIER exists only to be waited for."""
+    """Do nothing. TICK records the time through its enclosing value, and BARRIER exists only to be waited for."""
     return _DONE
 
 
@@ -357,8 +358,8 @@ def _log_time(state: GroupState, body: Buffer) -> Verdict:
     wanted = decode_log_time(body)
     if wanted is None:
         return MALFORMED, "a log time does not decode"
-    if state.log_time_ms >= wanted.ahead_ms > wanted.back_ms:
-        state.set_time_back(wanted.back_ms)
+    if state.level < levels.ELAPSED_TIME and state.log_time_ms >= wanted.ahead_ms > wanted.back_ms:
+        set_time_back(state, wanted.back_ms)
     return _DONE
 
 

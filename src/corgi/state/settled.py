@@ -48,6 +48,7 @@ WORKERS_MAX = 50_000  # client sessions of one group in one partition
 LEVEL_2_TRIES_MAX = 10_000
 LEVEL_2_WORKERS_MAX = 1_000
 SETS_MAX = 10_000  # consumer groups of one partition
+NO_WAIT = 1  # the deadline of a message that may be delivered at once; 0 marks a suspect
 RANGES_MAX = 10_000  # in one settlement
 NOTHING: Mapping[Any, Any] = MappingProxyType({})
 
@@ -174,6 +175,12 @@ class Settlement(msgspec.Struct, frozen=True, array_like=True, gc=False):
     resets: int = -1
 
 
+class _DatedSettlement(Settlement, frozen=True, array_like=True, gc=False):
+    """A stored settlement whose deadlines are dates, which traces show. Adding ``shift_ms`` gives elapsed time."""
+
+    shift_ms: int = 0  # written only from level 5 on
+
+
 class Overtaken(NamedTuple):
     """The log start moved from ``first`` to ``end``, past messages that were unsettled in ``settled``."""
 
@@ -198,6 +205,7 @@ class Changes:
 
 
 _encode = msgspec.msgpack.Encoder().encode
+_dated_settlement = msgspec.msgpack.Decoder(_DatedSettlement).decode
 _settlement = msgspec.msgpack.Decoder(Settlement).decode
 
 
@@ -216,6 +224,28 @@ def ranges_of(offsets: Iterable[int]) -> tuple[tuple[int, int], ...]:
         else:
             found.append((offset, offset + 1))
     return tuple(found)
+
+
+def with_dates(settlement: Settlement, shift_ms: int) -> Settlement:
+    """Return the stored form of a settlement with deadlines. ``shift_ms`` is the elapsed time minus the date."""
+    dated = _shifted(settlement, -shift_ms)
+    return _DatedSettlement(*msgspec.structs.astuple(dated), shift_ms)  # type: ignore[call-arg]
+
+
+def _in_elapsed_time(value: bytes) -> Settlement | None:
+    try:
+        stored = _dated_settlement(value)
+    except (msgspec.DecodeError, UnicodeDecodeError):
+        return None
+    return _shifted(stored, stored.shift_ms) if stored.shift_ms else stored
+
+
+def _shifted(settlement: Settlement, by_ms: int) -> Settlement:
+    def shifted(entries: tuple[tuple[int, int, int], ...]) -> tuple[tuple[int, int, int], ...]:
+        moved = [(at, when if when <= NO_WAIT else max(when + by_ms, NO_WAIT), count) for at, when, count in entries]
+        return tuple(moved)
+
+    return msgspec.structs.replace(settlement, tries=shifted(settlement.tries), given=shifted(settlement.given))
 
 
 def read_settlement(value: bytes) -> Settlement | None:
@@ -295,7 +325,7 @@ class SettledSets:
         value: bytes | None,
         log: PartitionLog | None,
         level: Level = levels.NEWEST,
-        log_time_ms: int = 0,
+        elapsed_ms: int = 0,
     ) -> Settled | None:
         """Return the set that results from a record. Raises CorgiError, identically on every replica."""
         present = self.find(key)
@@ -305,7 +335,7 @@ class SettledSets:
                 raise CorgiError("group-not-empty", f"consumer group {key.group!r} still has workers")
             self.changed.reset[key] = None
             return None
-        settlement = read_settlement(value)
+        settlement = _in_elapsed_time(value) if level >= levels.ELAPSED_TIME else read_settlement(value)
         if settlement is None:
             raise CorgiError("invalid-argument", "the settlement cannot be decoded")
         if log is None:
@@ -318,7 +348,7 @@ class SettledSets:
                 raise CorgiError("overloaded", f"a partition can have at most {SETS_MAX} consumer groups")
             present = Settled(Offset(log.start if settlement.start < 0 else min(settlement.start, log.end)))
         locks = (
-            _deleted_locks(present.tries, settlement, log.start, log_time_ms) if level >= levels.FENCED_WRITES else []
+            _deleted_locks(present.tries, settlement, log.start, elapsed_ms) if level >= levels.FENCED_WRITES else []
         )
         if level >= levels.LARGE_RETRY_TABLES:
             present = self._prepare(key, present, settlement, log)
@@ -389,7 +419,7 @@ def settle(settled: Settled, settlement: Settlement, end: Offset, level: Level =
     return Settled(floor, pieces, tries, workers, controls, resets)
 
 
-def _deleted_locks(tries: RetryTable, settlement: Settlement, start: Offset, log_time_ms: int) -> list[tuple[int, Try]]:
+def _deleted_locks(tries: RetryTable, settlement: Settlement, start: Offset, elapsed_ms: int) -> list[tuple[int, Try]]:
     """Return the share locks on deleted messages that outlast a settlement. A new leader has to wait for them."""
     if settlement.reset >= 0 or next(iter(tries), start) >= start:
         return []
@@ -397,7 +427,7 @@ def _deleted_locks(tries: RetryTable, settlement: Settlement, start: Offset, log
     released, renewed = {at for at, _, _ in settlement.tries}, {at: until for at, until, _ in settlement.given}
     return [
         (at, lock._replace(not_before_ms=renewed.get(at, lock.not_before_ms)))
-        for at, lock in takewhile(lambda entry: entry[0] < start, tries.locks(log_time_ms))
+        for at, lock in takewhile(lambda entry: entry[0] < start, tries.locks(elapsed_ms))
         if not (is_timed(lock.holder) or at in released or _is_in(done, at))
     ]
 

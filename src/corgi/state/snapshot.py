@@ -23,7 +23,7 @@ from corgi.base import levels
 from corgi.base.command import Buffer
 from corgi.base.directory import Directory
 from corgi.base.errors import CorgiError
-from corgi.base.ids import Ballot, GroupId, LeaderEpoch, Offset, Origin, Slot, TopicId
+from corgi.base.ids import Ballot, Elapsed, GroupId, LeaderEpoch, Offset, Origin, Slot, TopicId
 from corgi.base.levels import Level
 from corgi.base.queue_controls import NO_CONTROLS, Controls
 from corgi.base.replica_sets import ReplicaSet
@@ -78,6 +78,7 @@ class SectionKind(IntEnum):
     LOG_TIME = 11  # msgpack: log time before corrections, and when slots were decided; since levels.LOG_TIME
     DEDUP_IDS = 25  # msgpack: buckets of deduplication IDs; since levels.DATA_RECORDS
     SCHEDULES = 26  # msgpack: recurring schedules; since levels.DATA_RECORDS
+    ELAPSED_TIME = 27  # msgpack: elapsed time, and the end of the last deduplication window; since levels.ELAPSED_TIME
     DIRECTORY = 20  # msgpack: a piece of the user directory; since levels.USERS
     BLOCK = 6  # index columns of the preceding partition, little-endian
 
@@ -175,6 +176,7 @@ class Scalars(NamedTuple):
     state: _State
     level: Level
     log_time: _LogTime
+    elapsed: tuple[int, int]
     replica_set: ReplicaSet
     backups: BackupState
     nodes: View
@@ -216,6 +218,7 @@ class Capture:
             ),
             machine.level,
             _LogTime(machine.log_time_was_ms, machine.timeline.marks(), machine.retry_horizon.ticks),
+            (machine.elapsed_ms, machine.dedup_until_ms),
             machine.replica_set,
             machine.backups,
             machine.nodes.view,
@@ -296,6 +299,8 @@ def _level_sections(scalars: Scalars) -> Iterator[Section]:
     if scalars.level >= levels.LOG_TIME:
         log_time = scalars.log_time
         yield SectionKind.LOG_TIME, [_encode(log_time if log_time.retry_ticks else log_time[:2])]
+    if scalars.level >= levels.ELAPSED_TIME:
+        yield SectionKind.ELAPSED_TIME, [_encode(scalars.elapsed)]
     if scalars.backups != NO_BACKUPS:
         yield SectionKind.BACKUPS, [_encode(scalars.backups)]
     if scalars.replica_set.slot or scalars.nodes != Nodes().view:
@@ -470,6 +475,9 @@ class Restorer:
         self.state.timeline = Timeline(section.marks)
         self.state.retry_horizon = RetryHorizon(section.retry_ticks)
 
+    def _take_elapsed_time(self, section: tuple[Elapsed, int]) -> None:
+        self.state.elapsed_ms, self.state.dedup_until_ms = section
+
     def _take_topics(self, topics: list[Topic]) -> None:
         self._topics.update({topic.name: topic for topic in topics})
 
@@ -509,7 +517,7 @@ class Restorer:
             raise ValueError(f'f"it belongs to group {section.group} of {section.groups}"')
         self._begun = True
         state.applied = Slot(section.applied)
-        state.log_time_ms = section.log_time_ms
+        state.log_time_ms = state.elapsed_ms = Elapsed(section.log_time_ms)
         state.timeline.mark(state.applied, state.log_time_ms)
         state.epoch = LeaderEpoch(section.epoch)
         state.leader_node, state.leader_ballot = section.leader_node, section.leader_ballot
@@ -575,6 +583,7 @@ _TAKERS: dict[SectionKind, tuple[Any, Callable[[Restorer, Any], None]]] = {
     SectionKind.STATE: (_State, Restorer._take_state),
     SectionKind.LEVEL: (int, Restorer._take_level),
     SectionKind.LOG_TIME: (_LogTime, Restorer._take_log_time),
+    SectionKind.ELAPSED_TIME: (tuple[Elapsed, int], Restorer._take_elapsed_time),
     SectionKind.BACKUPS: (BackupState, Restorer._take_backups),
     SectionKind.CLUSTER: (tuple[ReplicaSet, View], Restorer._take_cluster),
     SectionKind.DIRECTORY: (Directory, Restorer._take_directory),

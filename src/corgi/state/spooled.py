@@ -88,7 +88,7 @@ def _store(state: GroupState, value: Buffer, append: Append) -> AppendResult:
         return AppendResult(errors.OK, _NOWHERE if before is None else before)
     state.moved(log)
     offset = log.append(state.applied, append.at, append.length, count, header.max_timestamp, state.epoch)
-    log.producers[header.producer_id] = _grown(known, first, first + count, offset, state.log_time_ms)
+    log.producers[header.producer_id] = _grown(known, first, first + count, offset, state.elapsed_ms)
     state.stored += 1
     return AppendResult(errors.OK, offset)
 

@@ -24,11 +24,12 @@ PART = 32  # the gap between marks is at most their age divided by this; a centu
 class Timeline:
     """The marks of one Paxos group. ``next_ms`` is the earliest log time for the next mark."""
 
-    __slots__ = ("_slots", "_times", "next_ms")
+    __slots__ = ("_behind_since_ms", "_slots", "_times", "next_ms")
 
     def __init__(self, marks: Iterable[tuple[int, int]] = ()) -> None:
         self._slots: list[int] = []
         self._times: list[int] = []
+        self._behind_since_ms: int | None = None
         self.next_ms = 0
         for slot, log_time_ms in marks:
             self.mark(Slot(slot), log_time_ms)
@@ -40,6 +41,7 @@ class Timeline:
         self._slots.append(slot)
         self._times.append(log_time_ms)
         self.next_ms = log_time_ms + MARK_MS
+        self._behind_since_ms = None
 
     def dates(self, slot: Slot) -> bool:
         """Return whether a mark gives this slot a minimum age."""
@@ -55,6 +57,13 @@ class Timeline:
         del self._slots[right:]
         del self._times[right:]
         self.mark(slot, log_time_ms)
+
+    def behind(self, slot: Slot, log_time_ms: int, elapsed_ms: int) -> None:
+        """Record a value from well before the last mark. Once that has lasted, the later marks count as wrong."""
+        if self._behind_since_ms is None:
+            self._behind_since_ms = elapsed_ms
+        elif elapsed_ms - self._behind_since_ms >= _HOLD_MS:
+            self.correct(log_time_ms, slot, log_time_ms)
 
     def since(self, log_time_ms: int) -> Slot:
         """Return the first slot that may have been chosen at or after this log time."""

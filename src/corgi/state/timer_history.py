@@ -21,13 +21,13 @@ _CANCELLED = 0x80  # flag in the length byte that precedes each id in a generati
 
 
 class Ended(NamedTuple):
-    """How a timer ended: at log time ``since_ms``, and cancelled or else published."""
+    """How a timer ended: at elapsed time ``since_ms``, and cancelled or else published."""
 
     since_ms: int
     cancelled: bool
 
 
-# The log time, the number of ids, and the ids. It is a plain tuple because the garbage collector stops tracking those.
+# The time, the number of ids, and the ids. It is a plain tuple because the garbage collector stops tracking those.
 Generation = tuple[int, int, bytes]
 
 
@@ -93,7 +93,7 @@ class TimerHistory:
         self._count -= 1
 
     def expire(self, until_ms: int) -> None:
-        """Forget the ids that ended at or before a log time. There is about one generation per millisecond."""
+        """Forget the ids that ended at or before an elapsed time. There is about one generation per millisecond."""
         live = self._live
         while live and live[0][0] <= until_ms:
             self._count -= live[0][1]

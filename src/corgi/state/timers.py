@@ -100,7 +100,7 @@ class Timers:
         self.added: list[bytes] = []
         self.renewed = False
 
-    def stage(self, batch: Buffer, base_offset: Offset, log_time_ms: int, level: Level, horizon_ms: int) -> Changes:
+    def stage(self, batch: Buffer, base_offset: Offset, elapsed_ms: int, level: Level, horizon_ms: int) -> Changes:
         """Return the changes that a batch would make.
 
         Raises:
@@ -110,7 +110,7 @@ class Timers:
         header = parse_header(batch)
         if header.attributes & ATTRIBUTE_CODEC:
             raise CorgiError("corrupt-batch", "batches of __delay must not be compressed")
-        self.history.expire(min(log_time_ms - levels.remembered_ms(level), horizon_ms))
+        self.history.expire(min(elapsed_ms - levels.remembered_ms(level), horizon_ms))
         changes: Changes = {}
         started = 0
         for offset, record in enumerate(read_batch(batch), base_offset):
@@ -122,7 +122,7 @@ class Timers:
                 raise CorgiError("unsettled", "the timer has ended, or exists already")
             if value is None:
                 reusable = level >= levels.DATA_RECORDS and is_named(id_)
-                changes[id_] = _FORGOTTEN if reusable else Ended(log_time_ms, is_cancellation(record))
+                changes[id_] = _FORGOTTEN if reusable else Ended(elapsed_ms, is_cancellation(record))
                 continue
             due_ms, topic, partition = _HEAD.unpack_from(value)
             if record.headers and level >= levels.ORDERED_TIMERS:

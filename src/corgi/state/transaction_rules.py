@@ -158,7 +158,7 @@ def apply_open(state: GroupState, body: Buffer) -> Verdict:
     except CorgiError as error:
         return error.kind.number, error.message
     state.transactions.open(
-        wanted.producer_id, wanted.epoch, wanted.number, partitions, staged.items(), state.cursors, state.log_time_ms
+        wanted.producer_id, wanted.epoch, wanted.number, partitions, staged.items(), state.cursors, state.elapsed_ms
     )
     return _DONE
 
@@ -231,5 +231,5 @@ def apply_marker(state: GroupState, value: Buffer, at: int, end: int) -> Verdict
             state.cursors.release(cursor_key)
             if wanted.commit and (cursor_key.topic, cursor_key.partition) in state.partitions:
                 state.cursors.put(cursor_key, cursor._replace(log_time_ms=state.log_time_ms))
-    state.transactions.end(wanted.producer_id, wanted.epoch, wanted.number, state.log_time_ms)
+    state.transactions.end(wanted.producer_id, wanted.epoch, wanted.number, state.elapsed_ms)
     return _DONE

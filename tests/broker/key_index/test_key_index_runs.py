@@ -109,7 +109,7 @@ def test_listing_counts_the_unsettled_messages_of_each_key(chance: random.Random
         Settled(start), Settlement(ranges_of(o for o in range(start, end) if chance.random() < share)), end
     )
     counts = Counter(key for offset, key in built.postings.items() if not settled.has(offset))
-    found = run_to_end(listing.Lister(built.index, settled, end, lambda _: "").longest(3, lambda: False))
+    found = run_to_end(listing.Lister(built.index, settled, end, lambda _: "", int).longest(3, lambda: False))
     assert (found.total, found.exact) == (len(counts), True)
     assert [one.count for one in found.found] == [count for _, count in counts.most_common(3)]
     assert all(counts[built.postings[one.first]] == one.count for one in found.found)
@@ -122,7 +122,7 @@ def test_a_listing_that_runs_out_of_time_estimates_the_total_and_finds_the_long_
     monkeypatch.setattr(listing, "EXACT_POSTINGS", 1)
     chance, star = random.Random(1), 2**63 - 5
     built = Built(chance, [chance.randrange(1, 2**63) for _ in range(5_000)] + [star] * 50, size=20_000)
-    lister = listing.Lister(built.index, Settled(built.log.start), built.log.end, lambda _: "")
+    lister = listing.Lister(built.index, Settled(built.log.start), built.log.end, lambda _: "", int)
     found, counts = run_to_end(lister.longest(2, lambda: True)), Counter(built.postings.values())
     assert not found.exact
     assert found.total == pytest.approx(len(counts), rel=0.1)

@@ -81,19 +81,6 @@ def test_expiry_per_command_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     assert max(before - after for before, after in pairwise(counts)) == 10
 
 
-def test_clock_jump_expires_no_producer() -> None:
-    node, topic = a_node()
-    days(node, 0.1)
-    assert send(node, topic, 0) == 0
-    wall_ms = node.wall_ms
-    node.wall_ms = lambda: wall_ms() + 3 * 86_400_000  # type: ignore[method-assign]
-    node.wait(100.0)
-    node.wait(100.0)
-    assert OLD in node.log(topic, 0).producers, "the client may be about to retry its last batch"
-    days(node, 0.05)
-    assert node.log(topic, 0).producers == {}
-
-
 def test_expired_producers_later_batches_wait_for_its_first() -> None:
     """Otherwise, if the first batch were lost, the second would be stored and the first permanently refused."""
     node, topic = a_node()

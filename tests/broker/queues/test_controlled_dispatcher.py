@@ -46,7 +46,7 @@ class Model:
     def steady_ms(self) -> int:
         return self.now_ms
 
-    wall_ms = steady_ms
+    elapsed_ms = steady_ms
 
     def schedule(self) -> None: ...
 

@@ -47,7 +47,7 @@ class Partition:
     def steady_ms(self) -> int:
         return self.now_ms
 
-    def wall_ms(self) -> int:
+    def elapsed_ms(self) -> int:
         return WALL_MS + self.now_ms
 
     def schedule(self) -> None: ...

@@ -36,7 +36,7 @@ def deliveries(seed: int) -> list[list[int]]:
     chance, log, now = random.Random(seed), PartitionLog(TopicId(20), 0), [0]
     index, takers, found = KeyIndex(log, MemoryFiles(lambda _: None), 0), [Taker() for _ in range(3)], []
     host = SimpleNamespace(crowded=False, packing=False, takers=3, schedule=lambda: None, fail=pytest.fail)
-    host.steady_ms = host.wall_ms = lambda: now[0]
+    host.steady_ms = host.elapsed_ms = lambda: now[0]
     dispatch, names = Dispatcher(index, Settled(), host), [KEYLESS] * chance.choice((0, 20)) + list(range(1, 40))
     for now[0] in range(1, 150):
         act, taker = chance.random(), chance.choice(takers)

@@ -213,7 +213,8 @@ def test_purges_and_limits_spare_the_locks_of_an_earlier_leader(how: str) -> Non
     assert world.left() == [0, 2]
 
 
-def test_a_lock_that_outlasts_a_clock_step_does_not_stall_retention_and_delivery() -> None:
+def test_a_lock_that_outlasts_a_clock_step_does_not_stall_retention_and_delivery(monkeypatch) -> None:
+    monkeypatch.setattr(levels, "ELAPSED_TIME", levels.NEWEST + 1)
     world = World(queues="true", retention_bytes="1")
     assert world.configure({"share.record.lock.duration.ms": "3000"}) == ""
     one, two = Member(world, "one"), Member(world, "two")
@@ -284,3 +285,15 @@ def test_a_shrinking_index_spares_the_lock_of_an_earlier_leader(monkeypatch: pyt
     for _ in range(30):
         two.ask()
     assert (two.has, world.left()[:2]) == ({0: 2, 184: 1}, [0, 184])  # the last batch is kept
+
+
+def test_inherited_lock_on_a_deleted_message_ends_on_time_after_a_step_back() -> None:
+    world, _, other = holding()
+    world.clock.offset_ms -= 3_600_000
+    world.ask(DeleteRecords(((TOPIC, 0, 1),)))
+    world.kill(world.leader())
+    world.run(2.0, 0.02)
+    assert (other.ask(), other.has) == ("", {})
+    world.run(29.0, 0.05)
+    other.ask()
+    assert (other.ask(), bool(other.has)) == ("", True)

@@ -50,7 +50,7 @@ class Host:
         self.stopping = False
         self.machine = Machine(GROUP, 1)
         replica = SimpleNamespace(leading=True, ballot=Ballot(1), route=lambda: 0)
-        self.groups = [SimpleNamespace(id=GROUP, held=True, machine=self.machine, replica=replica)]
+        self.groups = [SimpleNamespace(id=GROUP, held=True, level=levels.NEWEST, machine=self.machine, replica=replica)]
         self.values: dict[Slot, bytes] = {}
         self.awake: dict[Any, None] = {}
         self.counter = 0
@@ -75,6 +75,9 @@ class Host:
 
     def wall_ms(self) -> int:
         return int(self.now * 1000)
+
+    def elapsed_ms(self, _group: int) -> int:
+        return self.wall_ms()
 
     def count(self, _name: str, _by: int = 1) -> None: ...
 

@@ -206,17 +206,17 @@ def log_of(config: dict[str, str], cleaned: Cleaned = Cleaned(), topic: int = 16
     ],
 )
 def test_pass_covers_the_expected_range(config: dict[str, str], cleaned: Cleaned, to: int | None) -> None:
-    work = due(log_of(config, cleaned), 10_000, 400)
+    work = due(log_of(config, cleaned), 10_000, 10_000, 400)
     assert (None if work is None else work.to) == to
 
 
 def test_small_dirty_ratio_starts_no_pass() -> None:
-    assert due(log_of({"cleanup": "compact"}), 10_000, 901) is None
-    assert due(log_of({"cleanup": "compact"}), 10_000, 900) == (27, 0, 900)
-    assert due(log_of({"cleanup": "compact"}, topic=2), 10_000, 1) is None
+    assert due(log_of({"cleanup": "compact"}), 10_000, 10_000, 901) is None
+    assert due(log_of({"cleanup": "compact"}), 10_000, 10_000, 900) == (27, 0, 900)
+    assert due(log_of({"cleanup": "compact"}, topic=2), 10_000, 10_000, 1) is None
     closed = log_of({"cleanup": "compact"})
     closed.close()
-    assert due(closed, 10_000, 1) is None
+    assert due(closed, 10_000, 10_000, 1) is None
 
 
 @pytest.mark.parametrize(
@@ -226,7 +226,7 @@ def test_small_dirty_ratio_starts_no_pass() -> None:
 )  # fmt: skip
 def test_max_lag_starts_a_pass_whatever_the_size(lag_ms: int, cleaned: Cleaned, to: int | None) -> None:
     config = {"cleanup": "compact", "max_compaction_lag_ms": str(lag_ms), "min_cleanable_dirty_ratio": "1"}
-    work = due(log_of(config, cleaned), 10_000, 1_000_000)
+    work = due(log_of(config, cleaned), 10_000, 10_000, 1_000_000)
     assert (None if work is None else work.to) == to
 
 

@@ -9,6 +9,7 @@ from corgi.base.replica_sets import ReplicaSet
 from corgi.broker.groups.forwarded import ForwardedCommands
 from corgi.broker.groups.proposals import Proposals
 from corgi.broker.groups.remote_outcomes import RemoteOutcomes
+from corgi.broker.groups.stopwatch import Stopwatch
 from corgi.broker.groups.values import Values
 from corgi.log.slots import SlotTable
 from corgi.paxos.messages import Announcement
@@ -41,6 +42,7 @@ class Group:
         "remote",
         "replica",
         "slots",
+        "stopwatch",
         "values",
     )  # fmt: skip
 
@@ -54,6 +56,7 @@ class Group:
         self.announced: Announcement | None = None
         self.replica = replica
         self.machine = machine
+        self.stopwatch = Stopwatch()
         self.proposals = proposals
         self.values = values
         self.slots: SlotTable = values.tables[group]

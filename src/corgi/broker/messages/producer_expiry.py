@@ -5,7 +5,7 @@ mark that allows this is an upper bound on ids, and ids grow with time, so it al
 a partition. For those, the node that accepts the batches keeps them in order (``gaps``). Release 0.1.0 does not, so
 nothing is proposed below feature level 2.
 
-How a retry could be stored twice:
+Idleness is measured in elapsed time. Below that feature level, a retry could be stored twice:
 
 1. All of a cluster's clocks are a day behind.
 2. A batch is stored, and the reply is lost.
@@ -13,7 +13,7 @@ How a retry could be stored twice:
 4. The producer seems to have been idle for a day, and expires.
 5. It sends the batch again.
 
-So nothing is proposed until the clock has run steadily for longer than any retry lasts.
+So nothing is proposed there until the date has run steadily for longer than any retry lasts.
 
 Invariant: this node has at most one such command per group in flight, and it expires a bounded number of producers.
 """
@@ -22,10 +22,11 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from corgi.base import levels
 from corgi.base.command import CommandKind
 from corgi.base.ids import GroupId
 from corgi.base.levels import Level
-from corgi.base.limits import CLOCK_SKEW_MS_MAX, PRODUCER_IDLE_S, TRANSACTION_IDLE_S
+from corgi.base.limits import PRODUCER_IDLE_S, TRANSACTION_IDLE_S
 from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.service.service import Service
 from corgi.broker.service.steps import in_steps
@@ -35,7 +36,7 @@ from corgi.state.outcomes import Outcome
 
 LEVEL = Level(2)
 SCANS_PER_IDLE = 1_000  # scans per idle period: one every 86 seconds by default
-EVEN_PART = 0.01  # the fraction of the idle period for which the clock must run steadily: about 15 minutes
+EVEN_PART = 0.01  # the fraction of the idle period for which the date must run steadily: about 15 minutes
 FORGOTTEN_MAX = 1_000  # per command
 MORE_S = 1.0  # delay before the next command if more are left
 SUBMIT_TIMEOUT_S = 5.0
@@ -51,8 +52,6 @@ class ProducerExpiry(Service):
         self._host = host
         self._busy: set[GroupId] = set()
         self._check_at = 0.0
-        self._even_since = host.clock.now()
-        self._ahead_ms = self._ahead()
 
     def advance(self, now: float) -> None:
         """Start a stepwise scan for idle producers."""
@@ -60,25 +59,17 @@ class ProducerExpiry(Service):
             return
         idle_s = self._host.options.producer_idle_s
         self._check_at = now + idle_s / SCANS_PER_IDLE
-        ahead_ms = self._ahead()
-        if abs(ahead_ms - self._ahead_ms) > CLOCK_SKEW_MS_MAX:
-            self._even_since = now
-        self._ahead_ms = ahead_ms
-        if now - self._even_since < idle_s * EVEN_PART:
-            return
+        steady = self._host.timekeeper.steady_s() >= idle_s * EVEN_PART
         for group in self._host.groups:
-            expires = group.machine.level >= LEVEL and not group.machine.backups.paused
+            level = LEVEL if steady else levels.ELAPSED_TIME
+            expires = group.machine.level >= level and not group.machine.backups.paused
             if group.id not in self._busy and group.replica.leading and expires:
                 self._busy.add(group.id)
                 self._host.steps.run(self._scan(group))
 
-    def _ahead(self) -> float:
-        """Return the wall clock's offset from the monotonic clock, which is constant while it runs steadily."""
-        return self._host.wall_ms() - self._host.clock.now() * 1000
-
     def _scan(self, group: PaxosGroup) -> Iterator[None]:
         """Propose to expire the idle producers with the lowest ids: at most FORGOTTEN_MAX, counted per partition."""
-        now_ms, machine = self._host.wall_ms(), group.machine
+        now_ms, machine = self._host.elapsed_ms(group.id), group.machine
         idle_since_ms = now_ms - int(self._host.options.producer_idle_s * 1000)
         silent: list[int] = []
 

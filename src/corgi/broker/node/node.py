@@ -45,6 +45,7 @@ from corgi.broker.groups.group import Group
 from corgi.broker.groups.known_sets import KnownSets
 from corgi.broker.groups.local_groups import LocalGroups
 from corgi.broker.groups.proposals import Proposals
+from corgi.broker.groups.stopwatch import Stopwatch
 from corgi.broker.groups.values import Values
 from corgi.broker.membership.announcements import Announcements
 from corgi.broker.membership.feature_levels import FeatureLevels
@@ -82,7 +83,9 @@ from corgi.broker.storage.restart_work import RestartWork
 from corgi.broker.storage.scrub import Scrubber
 from corgi.broker.storage.segment_rewriting import SegmentRewriter
 from corgi.broker.storage.snapshots import Snapshotter
+from corgi.broker.time.elapsed import ElapsedTime
 from corgi.broker.time.legacy_log_time import LogTimeCorrector
+from corgi.broker.time.ticks import Ticks
 from corgi.broker.time.timekeeper import Timekeeper
 from corgi.paxos.messages import PEER_VERSION, Accept, Accepted, Gossip, PeerMessage
 from corgi.paxos.quorum import NOBODY, Members
@@ -130,6 +133,8 @@ class Node(NodeContext):
         self.detector = FailureDetector(options.node, options.members, options.suspicion_s, self.clock)
         self.timekeeper = Timekeeper(self)
         self.wall_ms = self.timekeeper.now_ms
+        self._elapsed = ElapsedTime(self)
+        self.elapsed_ms = self._elapsed.now_ms
         self.disk_space = DiskSpace(self, self.detector)
         self.submitter = Submitter(self, self.disk_space)
         self.submit, self.append = self.submitter.submit, self.submitter.append
@@ -149,7 +154,7 @@ class Node(NodeContext):
             lambda: self.meta_sync.applied(),
         )
         self.apply_queue = ApplyQueue(self, self.applier)
-        self.outgoing = Outgoing(self, self.detector, self.disk_space, self.apply_queue)
+        self.outgoing = Outgoing(self, self.detector, self.disk_space, self.apply_queue, self._elapsed)
 
     def _build_storage(self, port: Snapshots | None) -> None:
         self.snapshots = Snapshotter(
@@ -247,6 +252,7 @@ class Node(NodeContext):
             self.replay,
             self.identity,
             self.leadership,
+            self._elapsed,
         )
         for number in map(GroupId, range(options.all_groups)):
             machine = meta_state if number == META_GROUP else Machine(number, options.first_groups)
@@ -263,7 +269,8 @@ class Node(NodeContext):
         self.requests: Requests = Requests((*services.registered, self.backups), self.meta, self.count, self.counters)
         services.users.dispatch = self.requests.received
         corrector = LogTimeCorrector(self, self.timekeeper, self.submit)
-        periodic = (self.timekeeper, corrector, services.replanning, services.retention, services.compaction)
+        ticks = Ticks(self, self.submit, services.transactions.has_pending)
+        periodic = (self.timekeeper, corrector, ticks, services.replanning, services.retention, services.compaction)
         self.maintenance = Maintenance(
             self,
             self.values,
@@ -317,6 +324,7 @@ class Node(NodeContext):
         proposals = Proposals(number, self.origin, self.count, options.value_bytes_max)
         group = Group(number, replica, machine, proposals, self.values)
         group.founders = founders
+        group.stopwatch = Stopwatch(int(self.clock.now() * 1000))
         return group
 
     def add_groups(self, count: int) -> None:

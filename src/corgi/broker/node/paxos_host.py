@@ -20,6 +20,7 @@ from corgi.broker.recovery.identity import Identity
 from corgi.broker.recovery.replay import Replay
 from corgi.broker.replication.apply_queue import ApplyQueue
 from corgi.broker.storage.disk_space import DiskSpace
+from corgi.broker.time.elapsed import ElapsedTime
 from corgi.paxos.messages import PeerMessage
 
 
@@ -36,6 +37,7 @@ class PaxosHost:
         replay: Replay,
         identity: Identity,
         leadership: Leadership,
+        elapsed: ElapsedTime,
     ) -> None:
         self._ctx = ctx
         self._detector = detector
@@ -45,6 +47,7 @@ class PaxosHost:
         self._replay = replay
         self._identity = identity
         self._leadership = leadership
+        self._elapsed = elapsed
         self.count = ctx.count
         self.note = ctx.note
         self.wake_at = ctx.wake_at
@@ -84,12 +87,15 @@ class PaxosHost:
         return self._values.readable(group)
 
     def epoch_value(self, group: GroupId, ballot: Ballot) -> bytes:
-        proposals = self._ctx.groups[group].proposals
+        found = self._ctx.groups[group]
+        proposals = found.proposals
         body = msgspec.msgpack.encode((self._ctx.options.node, ballot))
         command = encode_command(
             CommandKind.EPOCH, self._ctx.origin, proposals.internal_id(), proposals.settled_mark(), body
         )
-        return encode_value(self._ctx.wall_ms(), [command])
+        tenure = found.replica.proposer.tenure
+        follows_applied = tenure is not None and tenure.next_slot == found.machine.applied + 1
+        return self._elapsed.first_value(found, command, follows_applied=follows_applied)
 
     def noop_value(self) -> bytes:
         return encode_value(self._ctx.wall_ms(), [])

@@ -72,7 +72,7 @@ class Inspection(Service):
         def out_of_time() -> bool:
             return message.budget_ms > 0 and (clock.now() - began) * 1000 >= message.budget_ms
 
-        lister = Lister(index, settled, end, worker_of)
+        lister = Lister(index, settled, end, worker_of, self._host.groups[part.group].machine.date_of)
         if message.queue is not None:
             steps = lister.one(message.queue, message.most)
         elif message.after is not None:

@@ -10,7 +10,7 @@ from corgi.base.ids import Offset
 from corgi.broker.key_index.census import STEP_POSTINGS, open_counts, open_offsets
 from corgi.broker.key_index.index import UNREADABLE, KeyIndex
 from corgi.broker.key_index.runs import KeyCounter
-from corgi.state.settled import Settled, Try
+from corgi.state.settled import NO_WAIT, Settled, Try
 from corgi.wire.queue_messages import QueueInfo
 
 EXACT_POSTINGS = 262_144  # this many messages are always counted, however long it takes
@@ -30,7 +30,15 @@ class Listing(NamedTuple):
 class Lister:
     """Lists queues as of one settled set, for the messages before ``end``. Its methods yield between steps."""
 
-    def __init__(self, index: KeyIndex, settled: Settled, end: Offset, worker_of: Callable[[int], str]) -> None:
+    def __init__(
+        self,
+        index: KeyIndex,
+        settled: Settled,
+        end: Offset,
+        worker_of: Callable[[int], str],
+        date_of: Callable[[int], int],
+    ) -> None:
+        self._date_of = date_of
         self._index = index
         self._settled = settled
         self._first = Offset(max(settled.floor, index.log.start))
@@ -119,6 +127,8 @@ class Lister:
 
     def _info(self, name: int, length: int, offsets: list[int]) -> QueueInfo:
         not_before_ms, attempts, _ = self._settled.tries.get(offsets[0]) or Try(0, 0)
+        if not_before_ms > NO_WAIT:
+            not_before_ms = self._date_of(not_before_ms)
         worker = self._worker_of(name)
         return QueueInfo(length, Offset(offsets[0]), attempts, not_before_ms, worker, tuple(map(Offset, offsets)))
 

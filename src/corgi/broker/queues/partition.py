@@ -94,8 +94,8 @@ class GroupConsumers:
         self.pooled = 0
         self.shares: dict[str, Any] = {}
         self.idle: OrderedDict[Consumer, None] = OrderedDict()  # a plain dict is slow to pop from the front
-        self.inherited = deque([one for one in settled.tries.locks(self.wall_ms()) if not is_timed(one[1].holder)])
-        self.timed = TimedLeases(settled.tries, self.wall_ms(), self.steady_ms())
+        self.inherited = deque([one for one in settled.tries.locks(self.elapsed_ms()) if not is_timed(one[1].holder)])
+        self.timed = TimedLeases(settled.tries, self.elapsed_ms(), self.steady_ms())
         if self.timed.leases:
             self.dispatch.keep(self.timed, sorted(self.timed.leases))
             part.leasing[self] = None
@@ -137,7 +137,7 @@ class GroupConsumers:
         sets = part.shared.host.groups[part.group].machine.settled
         settled = sets.find(SettledKey(self.name, part.log.topic, part.log.partition))
         current = None if settled is None else settled.tries.get(offset)
-        valid = current is not None and current.holder == lock.holder and current.not_before_ms > self.wall_ms()
+        valid = current is not None and current.holder == lock.holder and current.not_before_ms > self.elapsed_ms()
         return valid and not self.dispatch.leases.taker_of(Offset(offset))
 
     def wake_consumers(self) -> None:
@@ -195,10 +195,8 @@ class GroupConsumers:
     def steady_ms(self) -> int:
         return int(self.part.shared.host.clock.now() * 1000)
 
-    def wall_ms(self) -> int:
-        """Return the time in which stored deadlines are written and read. It stands still while log time is ahead."""
-        part, host = self.part, self.part.shared.host
-        return max(host.wall_ms(), host.groups[part.group].machine.log_time_ms)
+    def elapsed_ms(self) -> int:
+        return self.part.shared.host.elapsed_ms(self.part.group)
 
     def schedule(self) -> None:
         self.part.due[self] = None

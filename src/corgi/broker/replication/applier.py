@@ -13,6 +13,7 @@ from corgi.base.ids import Ballot, GroupId, Slot
 from corgi.base.replica_sets import may_change_set
 from corgi.broker.groups.context import META_GROUP, NodeContext
 from corgi.broker.groups.group import Group
+from corgi.broker.groups.stopwatch import Stopwatch
 from corgi.broker.groups.values import Values
 from corgi.broker.replication.submitter import Submitter
 from corgi.broker.storage.restart_work import RestartWork
@@ -46,6 +47,7 @@ class Applier:
         machine = found.machine
         epoch = machine.epoch
         outcomes = machine.apply(slot, value)
+        found.stopwatch.applied(value, int(self._ctx.clock.now() * 1000), leading=found.replica.leading)
         self._values.applied(group, slot, value, machine.stored, machine.take_dropped())
         self._work.applied(group, len(outcomes))
         if may_change_set(value):
@@ -80,6 +82,7 @@ class Applier:
 
     def state_replaced(self, group: Group) -> None:
         """Record that the group's state was replaced, by a peer's snapshot or by an empty state."""
+        group.stopwatch = Stopwatch(int(self._ctx.clock.now() * 1000))
         self.on_replaced(group.id)
         self.changed.add(group.id)
         self._ctx.flush_again = True

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from functools import partial
 
-from corgi.base.command import Buffer, encode_value
+from corgi.base.command import Buffer
 from corgi.base.errors import DISK_FULL
 from corgi.base.ids import Slot
 from corgi.base.limits import SLOT_APART_S, SLOTS_MAX, VALUE_COMMANDS_MAX
@@ -20,6 +20,7 @@ from corgi.broker.peers.failure_detector import FailureDetector
 from corgi.broker.replication.append_time import with_append_time
 from corgi.broker.replication.apply_queue import ApplyQueue
 from corgi.broker.storage.disk_space import DiskSpace, is_message
+from corgi.broker.time.elapsed import ElapsedTime
 from corgi.paxos.leader import Tenure
 from corgi.paxos.messages import Forward, WantLeader
 
@@ -28,12 +29,18 @@ class Outgoing:
     """Proposes or forwards the commands of all groups, or requests a leader for them."""
 
     def __init__(
-        self, ctx: NodeContext, detector: FailureDetector, disk_space: DiskSpace, apply_queue: ApplyQueue
+        self,
+        ctx: NodeContext,
+        detector: FailureDetector,
+        disk_space: DiskSpace,
+        apply_queue: ApplyQueue,
+        elapsed: ElapsedTime,
     ) -> None:
         self._ctx = ctx
         self._detector = detector
         self._disk_space = disk_space
         self._apply_queue = apply_queue
+        self._elapsed = elapsed
         self.due = float("inf")  # when a slot that was refused in this iteration may be opened
         self._first = -1  # the first group that hit the in-flight limit, if any
 
@@ -123,10 +130,10 @@ class Outgoing:
                 return
             acks = [pending.leader_ack for pending in own if pending.leader_ack is not None]
             now_ms = ctx.wall_ms()
-            if group.machine.append_time_topics:  # log time does not go back if this clock is behind the last leader's
-                log_time_ms = max(now_ms, group.machine.log_time_ms)
+            if group.machine.append_time_topics:
+                log_time_ms = group.machine.log_time_after(now_ms)
                 commands = [with_append_time(group.machine, command, log_time_ms) for command in commands]
-            value = encode_value(now_ms, commands)
+            value = self._elapsed.value(group, now_ms, commands, tenure.ballot)
             slot = group.replica.proposer.propose(value, _all(acks) if acks else None)
             if len(commands) > len(own):
                 group.awaited_to = slot  # other nodes wait for its outcome

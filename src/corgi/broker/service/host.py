@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from typing import Protocol
 
 from corgi.base.command import Buffer, CommandKind
-from corgi.base.ids import Ballot, GroupId, LeaderEpoch, NodeId, Slot, TopicId
+from corgi.base.ids import Ballot, Elapsed, GroupId, LeaderEpoch, NodeId, Slot, TopicId
 from corgi.base.levels import Level
 from corgi.base.ports import Clock, Random
 from corgi.base.replica_sets import ReplicaSet
@@ -135,6 +135,11 @@ class ServiceHost(Protocol):
 
     @property
     def timekeeper(self) -> Dates: ...
+
+    @property
+    def elapsed_ms(self) -> Callable[[GroupId], Elapsed]:
+        """The present in a hosted Paxos group's elapsed time, which measures durations."""
+        ...
 
     @property
     def groups(self) -> Sequence[PaxosGroup]: ...

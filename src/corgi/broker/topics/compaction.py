@@ -166,7 +166,12 @@ class Compaction:
         for group, log in self._round:
             if group.replica.leading:
                 work = due(
-                    log, now_ms, self._host.options.compaction_bytes_min, group.machine.timeline, group.machine.level
+                    log,
+                    now_ms,
+                    self._host.elapsed_ms(group.id),
+                    self._host.options.compaction_bytes_min,
+                    group.machine.timeline,
+                    group.machine.level,
                 )
                 if work is not None:
                     self._pass = _Pass(group, log, work, self._host.options.compaction_keys_bytes_max)
@@ -308,9 +313,14 @@ class Compaction:
 
 
 def due(
-    log: PartitionLog, now_ms: int, bytes_min: int, timeline: Timeline = UNKNOWN, level: Level = levels.NEWEST
+    log: PartitionLog,
+    now_ms: int,
+    elapsed_ms: int,
+    bytes_min: int,
+    timeline: Timeline = UNKNOWN,
+    level: Level = levels.NEWEST,
 ) -> Work | None:
-    """Return the pass that a partition needs at ``now_ms``, or None."""
+    """Return the pass that a partition needs, or None. Lags count by the date, and tombstones by elapsed time."""
     if not log.open or log.count < 2 or not compacted(log.config):
         return None
     if log.topic < FIRST_USER_TOPIC:
@@ -324,7 +334,7 @@ def due(
     if lag_ms:
         until = min(until, log.find_since(now_ms - lag_ms + 1, now_ms, timeline))
     first = log.find(cleaned.to)
-    horizon = horizon_due(log, now_ms, level)
+    horizon = horizon_due(log, elapsed_ms, level)
     if until < first or (until == first and not horizon):
         return None
     to = max(cleaned.to, log.entry(until).base_offset)

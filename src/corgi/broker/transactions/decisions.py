@@ -59,6 +59,7 @@ class Decisions:
         self._marked: dict[bytes, tuple[TransactionState, float]] = {}  # markers that this node applied, and when
         self._finishing: dict[bytes, list[Then]] = {}
         self._aborting: set[bytes] = set()
+        self._began: dict[bytes, tuple[tuple[int, int], int]] = {}  # the last transaction seen, and its elapsed time
         self._phase_since: dict[bytes, tuple[tuple[int, int, int], float]] = {}  # the last phase seen, and since when
         self._scan_at = host.clock.now()
         self._idle: dict[GroupId, Iterator[tuple[bytes, StoredRecord]]] = {}
@@ -202,11 +203,20 @@ class Decisions:
                     del self._marked[key]
                 if decided is not None and decided.state != Phase.STAGED:
                     self._in_doubt.forget(decided.producer_id)
-                if decided is None or decided.state == Phase.DONE:
+                if found is None or decided is None or decided.state == Phase.DONE:
                     live.pop(key, None)
+                    self._began.pop(key, None)
                     self._phase_since.pop(key, None)
                 else:
                     live[key] = decided
+                    self._note_start(key, decided, found.log_time_ms)
+
+    def _note_start(self, key: bytes, decided: TransactionState, written_ms: int) -> None:
+        """Keep the time of a transaction's first record. After a restart, only that of its last record is known."""
+        transaction = decided.epoch, decided.number
+        seen, began_ms = self._began.get(key, (None, 0))
+        if seen != transaction or written_ms < began_ms:
+            self._began[key] = transaction, written_ms
 
     def opened(self, group: GroupId) -> None:
         """Note that ``group`` has open transactions."""
@@ -226,7 +236,7 @@ class Decisions:
         self._scan_at = now + SCAN_S
         for group in self._host.groups:
             if group.replica.leading:
-                now_ms = max(group.machine.log_time_ms, self._host.wall_ms())
+                now_ms = self._host.elapsed_ms(group.id)
                 for key, decided in list(self.live[group.id].items()):
                     self._check_overdue(group, key, decided, now_ms, self._waited_ms(key, decided, now))
                 self._expire(group, now_ms)
@@ -277,7 +287,7 @@ class Decisions:
             if late and key not in self._finishing:
                 self._host.count("transactions_left_behind")
                 self.finish(name, SUBMIT_TIMEOUT_S, lambda error, text: None)
-        elif key not in self._aborting and max(now_ms - decided.started_ms, waited_ms) >= decided.life_ms:
+        elif key not in self._aborting and max(now_ms - self._began[key][1], waited_ms) >= decided.life_ms:
             self._host.count("transactions_timed_out")
             self._aborting.add(key)
 

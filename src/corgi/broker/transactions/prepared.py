@@ -187,9 +187,12 @@ class Prepared:
         for one in unfinished:
             found = one.prepared
             if found is not None:
-                age_ms = self._age_ms(PREPARED + found.id.encode(), found.since_ms, now_ms)
+                age_ms = max(now_ms - found.since_ms, self._age_ms(PREPARED + found.id.encode(), found.age_ms))
                 where = ((found.topic, found.partition),)
                 yield t.TransactionInfo(found.producer, "prepared", age_ms, 0, where, id=found.id)
+
+    def has_waiting(self, group: GroupId) -> bool:
+        return bool(self._waiting[group])
 
     # -- events and time ----------------------------------------------------------------------------------------------
 
@@ -231,19 +234,19 @@ class Prepared:
         for group in self._host.groups:
             if not (self._watchers or self._settled[group.id] or group.id in self._remote):
                 continue
-            now_ms = self._now_ms(group)
             if self._watchers and not group.held:
                 self._learn(group.id, now)
             elif group.id in self._remote:
-                self._set_remote(group.id, {})
+                self._set_remote(group.id, [])
             if self._watchers:
-                for key, kept, age_ms in self._due(group.id, now_ms):
+                for key, kept, age_ms in self._due(group):
                     self._ask(key, kept, age_ms)
             if group.replica.leading:
-                self._forget(group, now, now_ms)
+                self._forget(group, now, self._host.wall_ms())
 
     def _now_ms(self, group: PaxosGroup) -> int:
-        return max(group.machine.log_time_ms if group.held else 0, self._host.wall_ms())
+        now_ms = self._host.wall_ms()
+        return group.machine.log_time_after(now_ms) if group.held else now_ms
 
     def _learn(self, group: GroupId, now: float) -> None:
         """Query a Paxos group on other nodes for its pending messages, at most once per ``QUERY_S``."""
@@ -253,30 +256,33 @@ class Prepared:
         def on_reply(found: QueryResults[PreparedMessage]) -> None:
             self._query_at[group] = self._host.clock.now() + QUERY_S
             if not found.errors:
-                self._set_remote(group, {PREPARED + one.id.encode(): _as_record(one) for one in found.all()})
+                self._set_remote(group, list(found.all()))
 
         self._query_at[group] = now + SUBMIT_TIMEOUT_S
         self._queries.ask(None, WAITING, {group: list(self._watchers)}, SUBMIT_TIMEOUT_S, on_reply, current=False)
 
-    def _set_remote(self, group: GroupId, waiting: dict[bytes, PreparedRecord]) -> None:
+    def _set_remote(self, group: GroupId, messages: list[PreparedMessage]) -> None:
+        waiting = {PREPARED + one.id.encode(): _as_record(one) for one in messages}
         for key in self._remote.pop(group, ()):
             if key not in waiting and key not in self._waiting[group]:
                 self._asked.pop(key, None)
                 self._seen_at.pop(key, None)
         now = self._host.clock.now()
-        for key in waiting:
-            self._seen_at.setdefault(key, now)
+        for key, message in zip(waiting, messages, strict=True):
+            self._seen_at.setdefault(key, now - message.age_ms / 1000)
         if waiting:
             self._remote[group] = waiting
 
-    def _age_ms(self, key: bytes, since_ms: int, now_ms: int) -> int:
-        """Return the age by log time or by this node's clock, as log time stalls after a fast clock was set back."""
+    def _age_ms(self, key: bytes, logged_ms: int) -> int:
+        """Return the age in the log, or for how long this node has known the message if that is longer."""
         now = self._host.clock.now()
-        return max(now_ms - since_ms, int((now - self._seen_at.get(key, now)) * 1000))
+        return max(logged_ms, int((now - self._seen_at.get(key, now)) * 1000))
 
-    def _due(self, group: GroupId, now_ms: int) -> Iterator[tuple[bytes, PreparedRecord, int]]:
+    def _due(self, found: PaxosGroup) -> Iterator[tuple[bytes, PreparedRecord, int]]:
         """Yield the messages that are due for a check, with their ages, out of the next ``CHECKED_PER_SCAN``."""
-        waiting = self._waiting[group] if self._host.groups[group].held else self._remote.get(group, {})
+        group = found.id
+        waiting = self._waiting[group] if found.held else self._remote.get(group, {})
+        records = found.machine.transaction_records.by_key if found.held else {}
         keys = self._rounds.get(group)
         if keys is None:
             keys = self._rounds[group] = iter(list(waiting))
@@ -286,7 +292,9 @@ class Prepared:
             kept = waiting.get(key)
             if kept is None or kept.producer not in self._watchers:
                 continue
-            age_ms = self._age_ms(key, kept.since_ms, now_ms)
+            stored = records.get(key)
+            logged_ms = 0 if stored is None else self._host.elapsed_ms(group) - stored.log_time_ms
+            age_ms = self._age_ms(key, logged_ms)
             if _round(kept, age_ms) > self._asked.get(key, 0):
                 yield key, kept, age_ms
         if scanned < CHECKED_PER_SCAN:

@@ -24,6 +24,7 @@ class PreparedMessage(msgspec.Struct, frozen=True, array_like=True, gc=False):
     since_ms: int
     check_ms: int
     check_limit: int
+    age_ms: int = 0  # in elapsed time; older releases ignore it
 
 
 class Names(NamedTuple):
@@ -88,22 +89,22 @@ def _unfinished(group: PaxosGroup, _: None) -> Iterator[Unfinished | None]:
             decided = decode(stored.body)
             yield None if decided.state == Phase.DONE else Unfinished(name, decided)
         else:
-            message = _unsettled(key, stored)
+            message = _unsettled(group, key, stored)
             yield None if message is None else Unfinished(prepared=message)
 
 
-def _unsettled(key: bytes, stored: StoredRecord) -> PreparedMessage | None:
+def _unsettled(group: PaxosGroup, key: bytes, stored: StoredRecord) -> PreparedMessage | None:
     kept = _kept(stored.body)
     if kept.settled:
         return None
-    times = kept.since_ms, kept.check_ms, kept.check_limit
+    times = kept.since_ms, kept.check_ms, kept.check_limit, group.machine.elapsed_ms - stored.log_time_ms
     return PreparedMessage(key[1:].decode(), kept.producer, kept.topic, kept.partition, *times)
 
 
 def _waiting(group: PaxosGroup, producers: list[str]) -> Iterator[PreparedMessage | None]:
     wanted = frozenset(producers)
     for key, stored in group.machine.transaction_records.by_key.copy().items():
-        message = _unsettled(key, stored) if key[:1] == PREPARED else None
+        message = _unsettled(group, key, stored) if key[:1] == PREPARED else None
         yield message if message is not None and message.producer in wanted else None
 
 

@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from zlib import crc32
 
+from corgi.base import levels
 from corgi.base.command import CommandKind, encode_data
 from corgi.base.errors import UNSETTLED
 from corgi.base.ids import TRANSACTIONS, GroupId, Offset
@@ -56,8 +57,13 @@ class Records:
         return max(applied or NO_RECORD, self._reported.get(name) or NO_RECORD)
 
     def now_ms(self, name: str) -> int:
-        """Return the start time for a transaction of ``name``, which is not before the known log time of its group."""
+        """Return the start time for a transaction of ``name``, as a date.
+
+        A leader of release 0.4.0 measures the timeout from it, so there it is not before the known log time.
+        """
         home = self._host.groups[self.home(name)]
+        if home.level >= levels.ELAPSED_TIME:
+            return self._host.wall_ms()
         return max(home.machine.log_time_ms if home.held else self.get(name).log_time_ms, self._host.wall_ms())
 
     def confirm(self, name: str, remaining_s: float, then: Then) -> None:

@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from typing import cast
 
 from corgi.base.errors import BY_NUMBER, OK
+from corgi.base.ids import GroupId
 from corgi.base.ports import ClientSession
 from corgi.broker.service.bounds import timeout_s
 from corgi.broker.service.host import PaxosGroup, ServiceHost
@@ -43,6 +44,10 @@ class TransactionRequests(Service):
         self.transactions = Transactions(host, router, self.decisions, fencing, producers, names)
         self.staged = StagedTransactions(host, router, queries, self.decisions, self.transactions)
         self.prepared = Prepared(host, router, queries)
+
+    def has_pending(self, group: GroupId) -> bool:
+        """Return whether a Paxos group stores an unfinished transaction or a prepared message."""
+        return bool(self.decisions.live[group]) or self.prepared.has_waiting(group)
 
     def handlers(self) -> Mapping[type, Handler]:
         return {

@@ -6,6 +6,7 @@ of its last batch.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from itertools import islice
 
 from corgi.auth.access import Kind, Operation
@@ -92,19 +93,20 @@ def _describe(
         return Answer(partition, reading_code_of(error.kind.number), error.message)
     if group in errors:
         return Answer(partition, reading_code_of(errors[group]))
-    producers = tuple(islice(_producers(log), left[0]))
+    found = call.context.node.groups[group]
+    producers = tuple(islice(_producers(log, found.machine.date_of), left[0])) if found.held else ()
     left[0] -= len(producers)
     return Answer(partition, Code.NONE, None, producers)
 
 
-def _producers(log: PartitionLog) -> list[Producer]:
+def _producers(log: PartitionLog, date_of: Callable[[int], int]) -> list[Producer]:
     begun = log.transactions.open if log.transactions is not None else {}
     return [
         Producer(
             producer_id,
             one.epoch,
             (one.next_sequence - 1) & SEQUENCE_MASK if len(one.window) else -1,
-            one.log_time_ms,
+            date_of(one.log_time_ms),
             -1,
             begun.get(producer_id, -1),
         )

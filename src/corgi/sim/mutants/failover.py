@@ -30,8 +30,8 @@ def count_every_retry() -> Patch:
 
 
 def treat_retries_as_due() -> Patch:
-    wall_ms = GroupConsumers.wall_ms
-    return GroupConsumers, "wall_ms", lambda work: wall_ms(work) + HOUR_MS
+    elapsed_ms = GroupConsumers.elapsed_ms
+    return GroupConsumers, "elapsed_ms", lambda work: elapsed_ms(work) + HOUR_MS
 
 
 def drop_claims_of_deleted_messages() -> Patch:

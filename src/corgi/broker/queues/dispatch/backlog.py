@@ -33,8 +33,8 @@ class DispatcherHost(Protocol):
         """Return the time of a clock that never steps. All times in a dispatcher are of this clock."""
         ...
 
-    def wall_ms(self) -> int:
-        """Return the time to compare with the retry table."""
+    def elapsed_ms(self) -> int:
+        """Return the Paxos group's elapsed time, in which the retry table has its deadlines."""
         ...
 
     def schedule(self) -> None:

@@ -94,7 +94,7 @@ class Dispatcher:
 
     def _held_elsewhere(self) -> set[Offset]:
         """Return the messages that workers have claimed, or that the log shows as locked."""
-        locks = self.settled.tries.locks(self._host.wall_ms())
+        locks = self.settled.tries.locks(self._host.elapsed_ms())
         return {*[offset for _, offset in self.handover.claims], *[Offset(offset) for offset, _ in locks]}
 
     def nothing_waits_for(self, taker: Taker, offsets: Collection[Offset]) -> bool:

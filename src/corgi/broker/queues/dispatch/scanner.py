@@ -104,7 +104,7 @@ class Scanner:
             firsts = dict(zip(reversed(names), reversed(offsets), strict=True))
             spans = zip(lasts, map(firsts.__getitem__, lasts), lasts.values(), strict=True)
         tries = backlog.settled.tries
-        wall_ms, steady_ms = (self._host.wall_ms(), self._host.steady_ms()) if tries else (0, 0)
+        elapsed_ms, steady_ms = (self._host.elapsed_ms(), self._host.steady_ms()) if tries else (0, 0)
         for name, first, last in cast("Iterable[tuple[int, Offset, Offset]]", spans):
             queue = queues.unpacked.get(name)
             if queue is None:
@@ -119,10 +119,16 @@ class Scanner:
             queue.more |= last >= queue.next
             if queue.ready:
                 continue
-            tried = tries.get(first) if wall_ms and queue.known == [first] and not backlog.is_unordered(name) else None
-            if tried and tried.not_before_ms > wall_ms and not (queue.out or queue.until_ms or queue.cleared == first):
+            tried = (
+                tries.get(first) if elapsed_ms and queue.known == [first] and not backlog.is_unordered(name) else None
+            )
+            if (
+                tried
+                and tried.not_before_ms > elapsed_ms
+                and not (queue.out or queue.until_ms or queue.cleared == first)
+            ):
                 queue.cleared = first  # it is waiting for a retry, so it does not take a turn from another queue
-                queues.wait(queue, steady_ms + tried.not_before_ms - wall_ms)
+                queues.wait(queue, steady_ms + tried.not_before_ms - elapsed_ms)
                 queues.pack(queue)
             else:
                 queues.make_ready(queue, new=True)

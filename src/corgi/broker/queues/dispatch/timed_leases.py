@@ -53,7 +53,7 @@ class TimedLeases:
     queue: int | None = None
     run_max = 0
 
-    def __init__(self, tries: RetryTable, wall_ms: int, steady_ms: int) -> None:
+    def __init__(self, tries: RetryTable, elapsed_ms: int, steady_ms: int) -> None:
         self.client: ClientSession = NoClient()
         self.out: dict[Offset, Queue] = {}
         self.leases: dict[Offset, TimedLease] = {}
@@ -62,11 +62,11 @@ class TimedLeases:
         self._indexed = 0  # an upper bound on their number
         # A holder's expired leases are restored with its others. They may precede those in a queue, and a repeated
         # poll must not return the later messages without them.
-        holders = {lock.holder for _, lock in tries.locks(wall_ms) if is_timed(lock.holder)}
+        holders = {lock.holder for _, lock in tries.locks(elapsed_ms) if is_timed(lock.holder)}
         for offset, lock in tries.locks(0) if holders else ():
             if lock.holder in holders:
                 self.put(
-                    Offset(offset), TimedLease(lock.holder, lock.attempts, lock.not_before_ms - wall_ms + steady_ms)
+                    Offset(offset), TimedLease(lock.holder, lock.attempts, lock.not_before_ms - elapsed_ms + steady_ms)
                 )
 
     def put(self, offset: Offset, lease: TimedLease) -> None:

@@ -42,7 +42,7 @@ class Withheld:
         tried = self._backlog.settled.tries.get(offset)
         if tried is None or offset == queue.cleared:
             return 0
-        left_ms = tried.not_before_ms - self._host.wall_ms()
+        left_ms = tried.not_before_ms - self._host.elapsed_ms()
         return now_ms + left_ms if left_ms > 0 else 0
 
     def forget_gone(self) -> None:

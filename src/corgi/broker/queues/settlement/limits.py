@@ -103,16 +103,16 @@ class Limits(Service):
             first = min([one.next_open(log.start) for name, one in sets.items() if _is_owed(log, name)], default=start)
             if first < start:
                 self._overdue[log], start = start, first
-        return self._before_locks(log, part, sets.values(), start)
+        return self._before_locks(group, log, part, sets.values(), start)
 
     def _before_locks(
-        self, log: PartitionLog, part: Partition | None, sets: Iterable[Settled], start: Offset
+        self, group: PaxosGroup, log: PartitionLog, part: Partition | None, sets: Iterable[Settled], start: Offset
     ) -> Offset:
         """Keep the messages that members of share groups hold, and stop delivering the others before ``start``.
 
         A new leader needs a locked message to know which queue must wait, because a Kafka client cannot report that.
         """
-        now_ms = self._host.wall_ms()
+        now_ms = self._host.elapsed_ms(group.id)
         locked = [Offset(offset) for settled in sets for offset, _ in settled.tries.locks(now_ms)]
         if part is not None:
             part.deleting_to = start

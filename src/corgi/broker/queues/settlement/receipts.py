@@ -26,7 +26,7 @@ from corgi.broker.queues.partition import GroupConsumers, Partition
 from corgi.broker.queues.settlement.dead_letters import DeadLetters
 from corgi.broker.queues.workers import Worker
 from corgi.broker.service.host import ServiceHost
-from corgi.state.settled import RANGES_MAX, Settlement, Try
+from corgi.state.settled import NO_WAIT, RANGES_MAX, Settlement, Try
 from corgi.wire.queue_bounds import DELAY_MS_MAX, LEASE_MS_MAX, REASON_MAX
 from corgi.wire.queue_messages import SettleMessages
 
@@ -107,7 +107,7 @@ class Receipts:
     ) -> None:
         """Give timed leases to all messages of a poll, or renew those that its holder has."""
         timed, tries = work.timed, work.dispatch.settled.tries
-        until_ms, wall_ms = work.steady_ms() + ms, work.wall_ms() + ms
+        until_ms, elapsed_ms = work.steady_ms() + ms, work.elapsed_ms() + ms
         new: dict[Offset, TimedLease] = {}
         for offset in offsets:
             if offset in poll.out:
@@ -128,7 +128,7 @@ class Receipts:
                 work.wake_consumers()
             then(error, text, leased)
 
-        locks = tuple([(offset, wall_ms, attempt) for offset, attempt in leased])
+        locks = tuple([(offset, elapsed_ms, attempt) for offset, attempt in leased])
         settlement = Settlement(given=locks, by=settled_by.TIMED_LEASE, holder=holder)
         self._led.write_settlement(work.part, work.name, settlement, written)
 
@@ -154,7 +154,7 @@ class Receipts:
 
     def _extend(self, work: GroupConsumers, times: Mapping[Offset, int], message: SettleMessages, then: Answer) -> None:
         timed, holder = work.timed, holder_number(message.holder)
-        steady_ms, wall_ms = work.steady_ms(), work.wall_ms()
+        steady_ms, elapsed_ms = work.steady_ms(), work.elapsed_ms()
         new = _take_from_worker(work, times, holder)
         given: dict[Offset, tuple[int, int, int]] = {}
         for offset, ms in times.items():
@@ -162,7 +162,7 @@ class Receipts:
                 lease = timed.leases[at]
                 last = lease.attempt >= message.attempts_max > 0 and not message.polled
                 timed.put(at, lease._replace(until_ms=steady_ms + ms, last=last))
-                given[at] = at, wall_ms + ms, lease.attempt
+                given[at] = at, elapsed_ms + ms, lease.attempt
         work.part.leasing[work] = None
         work.wake_consumers()
 
@@ -182,7 +182,7 @@ class Receipts:
         self, work: GroupConsumers, delays: Mapping[Offset, int], reasons: Mapping[Offset, str], by: str, then: Answer
     ) -> None:
         """End timed leases as failed attempts. The later messages of their queues get their attempts back."""
-        timed, now_ms = work.timed, work.wall_ms()
+        timed, now_ms = work.timed, work.elapsed_ms()
         ended: dict[Offset, TimedLease] = {}
         failed, tries, why = [], [], []
         for offset in sorted(delays):
@@ -192,7 +192,9 @@ class Receipts:
                     lease = ended[at] = timed.leases.pop(at)
                     reason = reasons.get(at, "") if at == offset else settled_by.NO_ATTEMPT
                     refunded = reason is settled_by.NO_ATTEMPT
-                    tries.append((at, 1, lease.attempt - 1) if refunded else (at, now_ms + delays[at], lease.attempt))
+                    tries.append(
+                        (at, NO_WAIT, lease.attempt - 1) if refunded else (at, now_ms + delays[at], lease.attempt)
+                    )
                     why.append((at, reason[:REASON_MAX]))
                 timed.released(offset)
 

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from corgi.base import levels
 from corgi.base.command import CommandKind, encode_data
 from corgi.base.ids import CHECKPOINTS, GroupId
 from corgi.broker.service.fence import Fence
 from corgi.broker.service.host import ServiceHost
 from corgi.state.outcomes import Outcome
-from corgi.state.settled import SettledKey, Settlement, encode_settlement
+from corgi.state.settled import SettledKey, Settlement, encode_settlement, with_dates
 
 SUBMIT_S = 5.0
 
@@ -22,5 +23,13 @@ def submit_settlement(
     done: Callable[[Outcome], None],
     fence: Fence = None,
 ) -> None:
-    body = encode_data([(CHECKPOINTS, int(group), encode_settlement(key, settlement, host.wall_ms()))])
+    body = encode_data([(CHECKPOINTS, int(group), settlement_batch(host, group, key, settlement))])
     host.submit(group, CommandKind.DATA, body, done, timeout_s=SUBMIT_S, fence=fence)
+
+
+def settlement_batch(host: ServiceHost, group: GroupId, key: SettledKey, settlement: Settlement) -> bytes:
+    """Return the batch for `__checkpoints`. The deadlines of ``settlement`` are in the group's elapsed time."""
+    date_ms = host.wall_ms()
+    if (settlement.tries or settlement.given) and host.groups[group].level >= levels.ELAPSED_TIME:
+        settlement = with_dates(settlement, host.elapsed_ms(group) - date_ms)
+    return encode_settlement(key, settlement, date_ms)

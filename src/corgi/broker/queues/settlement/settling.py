@@ -28,6 +28,7 @@ from corgi.broker.queues.led_partitions import LedPartitions
 from corgi.broker.queues.partition import GroupConsumers, Partition
 from corgi.broker.queues.sessions import index_of
 from corgi.broker.queues.settlement.receipts import Receipts, lacks_history
+from corgi.broker.queues.settlement.settlements import settlement_batch
 from corgi.broker.queues.workers import Worker
 from corgi.broker.service.bounds import timeout_s
 from corgi.broker.service.host import ServiceHost
@@ -46,7 +47,6 @@ from corgi.state.settled import (
     Settlement,
     Try,
     can_reopen,
-    encode_settlement,
     ranges_of,
     tries_max,
 )
@@ -202,7 +202,7 @@ class Settling(Service):
     def _settle(
         self, part: Partition, client: ClientSession, message: SettleMessages, appends: Appends, reply: Reply
     ) -> None:
-        settled, now_ms = self._led.settled(part, message.group), self._host.wall_ms()
+        settled = self._led.settled(part, message.group)
         machine, claim = self._host.groups[part.group].machine, _claim_of(message)
         if claim is not None and machine.dedup_ids.find(claim.id) is not None:
             reply(OK)
@@ -215,13 +215,12 @@ class Settling(Service):
         retrying = [(message.group, offset) for offset, _ in message.again]
         if not part.retrying.isdisjoint(retrying):
             raise CorgiError("unsettled", "another retry of the same message is being written")
-        log_ms = max(now_ms, machine.log_time_ms)
-        failed_ms = log_ms if message.attempts else now_ms  # log time can stand still: all retries would look repeated
-        message, repeated = _new_attempts(message, settled, log_ms)
+        now_ms = self._host.elapsed_ms(part.group)
+        message, repeated = _new_attempts(message, settled, now_ms)
         message = _without_extended(_without_locked(message, settled, now_ms), part.works.get(message.group))
         settlement = Settlement(
             ranges_of(message.done),
-            self._retries(part, message, settled, failed_ms),
+            self._retries(part, message, settled, now_ms),
             message.reopened,
             once=bool(appends),
             by=worker_label(message.worker),
@@ -249,7 +248,8 @@ class Settling(Service):
                 if repeated and work is not None and not part.ended:
                     self._reconcile(work, client, message.holder, repeated)
 
-        batch = encode_settlement(SettledKey(message.group, message.topic, message.partition), settlement, now_ms)
+        key = SettledKey(message.group, message.topic, message.partition)
+        batch = settlement_batch(self._host, part.group, key, settlement)
         records = [data_record(claim)] if claim is not None and _accepts_claims(machine) else []
         body = encode_data(
             [*appends, (CHECKPOINTS, int(part.group), batch)], [guard_producer_at(0, 0)] if appends else (), records
@@ -278,7 +278,10 @@ class Settling(Service):
         self, part: Partition, message: SettleMessages, settled: Settled, now_ms: int
     ) -> tuple[tuple[int, int, int], ...]:
         """Return the entries for the retry table. Those that do not fit wait in this leader's memory only."""
-        capacity = tries_max(self._host.groups[part.group].machine.level)
+        level = self._host.groups[part.group].machine.level
+        if level < levels.ELAPSED_TIME and not message.attempts:
+            now_ms = self._host.wall_ms()  # log time can stand still: all retries would look repeated
+        capacity = tries_max(level)
         free, entries = capacity - len(settled.tries), []
         for offset, delay_ms in message.again:
             tried = settled.tries.get(offset)

@@ -111,8 +111,8 @@ class Acquisition:
         if offered and work.dispatch.turns.spare:
             work.wake_consumers()
         if offered and offered[0] < work.part.deleting_to:
-            # Retention waits for a lock that has not expired by the wall clock, which may have been set back.
-            locked = dict(work.dispatch.settled.tries.locks(self._host.wall_ms()))
+            # Retention waits for a lock that has not expired in elapsed time, which may lag.
+            locked = dict(work.dispatch.settled.tries.locks(work.elapsed_ms()))
             for offset in [offset for offset in offered if offset < work.part.deleting_to and offset not in locked]:
                 work.dispatch.failed(offset, work.steady_ms() + DELETION_WAIT_MS)
             offered = [offset for offset in offered if offset in share.out]
@@ -125,7 +125,7 @@ class Acquisition:
     def _read_partition(self, exchange: Exchange, part: SharePart, share: Share, settings: ShareSettings) -> bool:
         """Move batches from ``part.taken`` into the response. Only its first batch may exceed the byte limit."""
         expires_at = self._host.clock.now() + settings.lock_s
-        expires_ms = share.at.wall_ms() + int(settings.lock_s * 1000)
+        expires_ms = share.at.elapsed_ms() + int(settings.lock_s * 1000)
         while part.taken and exchange.size < exchange.request.bytes_max:
             picked = pick(share.at, part.taken, share, 1, held=share.unsent)  # exactly one batch
             share.unsent.difference_update(picked.gone)  # the member may be handling them, so their locks remain

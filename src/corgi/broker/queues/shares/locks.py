@@ -41,7 +41,7 @@ def _member_number(session: ShareSession) -> int:
 def take_over_locks(host: ServiceHost, share: Share) -> None:
     """Give a member that has just attached the locks that an earlier leader granted to it."""
     work, member = share.at, _member_number(share.session)
-    now, now_ms = host.clock.now(), work.wall_ms()
+    now, now_ms = host.clock.now(), work.elapsed_ms()
     own = sorted(
         (lock.not_before_ms, Offset(offset))
         for offset, lock in work.dispatch.settled.tries.locks(now_ms)

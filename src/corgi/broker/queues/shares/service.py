@@ -295,7 +295,7 @@ class Shares(Service):
         ):
             part.ack_error = _NOT_DELIVERED
             return
-        now_ms, steady_ms = share.at.wall_ms(), self._led.steady_ms()
+        now_ms, steady_ms = share.at.elapsed_ms(), self._led.steady_ms()
         dispatch = share.at.dispatch
         for offset, kind in sorted(kinds.items()):
             deliveries = share.deliveries(offset) or 1
