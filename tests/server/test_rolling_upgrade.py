@@ -8,6 +8,7 @@ import os
 import shutil
 import signal
 import subprocess
+import time
 from collections import defaultdict
 from collections.abc import Callable, Sequence
 from pathlib import Path
@@ -142,5 +143,55 @@ async def test_rolling_upgrade_loses_and_duplicates_nothing(tmp_path: Path, rele
         cluster.ended()
         cluster.old.clear()
         await asyncio.to_thread(cluster.start_nodes, [cluster.node(3)])
+    finally:
+        await asyncio.to_thread(cluster.stop)
+
+
+async def test_rolling_upgrade_keeps_delays_leases_and_backoffs(tmp_path: Path) -> None:
+    """The deadlines of the topic "soon" pass during or after the upgrade, and those of "later" are an hour away."""
+    cluster = MixedCluster(tmp_path / "cluster", source_of(RELEASES["0.4.0"][0], tmp_path))
+    waits_s = {"soon": 15, "later": 3600}
+
+    async def withhold(mq: Corgi, topic: str) -> None:
+        await mq.topics.create(topic, queues=True, delays=True)
+        await mq.publish(topic, b"job", key="delayed", delay=waits_s[topic])
+        for key in ("retried", "leased"):
+            await mq.publish(topic, b"job", key=key)
+            [job] = await mq.leases.receive(topic, group="g", lease=waits_s[topic], wait="20s")
+            if key == "retried":
+                await mq.leases.settle(topic, [corgi.Verdict(job.receipt, "retry", waits_s[topic])])
+
+    async def deadlines_ms(mq: Corgi) -> list[float]:
+        [timer] = (await mq.timers.list("later")).next
+        queues = [await mq.queues.describe("later", key, group="g") for key in ("retried", "leased")]
+        return [timer.time.timestamp() * 1000, *[queue.not_before_ms for queue in queues]]
+
+    async def arrival_times(mq: Corgi) -> dict[bytes | None, float]:
+        arrived: dict[bytes | None, float] = {}
+        while len(arrived) < 3:
+            for job in await mq.leases.receive("soon", group="g", lease="1h", wait="1s"):
+                arrived[job.message.key] = time.monotonic()
+        return arrived
+
+    await asyncio.to_thread(cluster.start)
+    try:
+        async with corgi.connect(cluster.native) as mq:
+            await status_when(mq, lambda told: told["feature_level"]["level"] == RELEASES["0.4.0"][1])
+            began = time.monotonic()
+            for topic in waits_s:
+                await withhold(mq, topic)
+            before = await deadlines_ms(mq)
+            for number in (1, 2, 3):
+                await asyncio.to_thread(cluster.change, number, old=False)
+                await status_when(mq, lambda told: bool(told["healthy"]))
+            assert await mq.raise_level() == levels.NEWEST
+            await status_when(mq, lambda told: told["feature_level"]["level"] == levels.NEWEST)
+            await asyncio.to_thread(cluster.change, 1, old=False)
+            arrived = await asyncio.wait_for(arrival_times(mq), PATIENCE_S)
+            assert set(arrived) == {b"delayed", b"retried", b"leased"}
+            assert min(arrived.values()) >= began + waits_s["soon"]
+            for old_ms, new_ms in zip(before, await deadlines_ms(mq), strict=True):
+                assert old_ms - 100 <= new_ms <= old_ms + PATIENCE_S * 1000
+            assert await mq.leases.receive("later", group="g", lease="1h") == []
     finally:
         await asyncio.to_thread(cluster.stop)

@@ -6,6 +6,7 @@ the log. The checks run shortly after the recording, by the node's clock.
 """
 
 import asyncio
+import time
 from collections import defaultdict
 from datetime import UTC, datetime
 
@@ -208,5 +209,26 @@ async def check_level_4(mq, prefix):
     assert await values_by_key(mq, f"{prefix}-changes") == {"key": [b"new"]}
 
 
-WRITERS = {2: write_level_2, 3: write_level_3, 4: write_level_4}
-CHECKS = {2: check_level_2, 3: check_level_3, 4: check_level_4}
+# Level 5: a backoff, a lease and a deduplication ID in elapsed time
+
+
+async def write_level_5(mq, prefix):
+    timed = f"{prefix}-timed"
+    await mq.topics.create(timed, queues=True)
+    for key in ("retried", "leased"):
+        await mq.publish(timed, b"job", key=key, dedup_id=key, dedup_for="1h")
+        [job] = await mq.leases.receive(timed, group=GROUP, lease="1h", wait="20s")
+        if key == "retried":
+            assert await mq.leases.settle(timed, [corgi.Verdict(job.receipt, "retry", "1h")]) == [None]
+
+
+async def check_level_5(mq, prefix):
+    timed = f"{prefix}-timed"
+    assert (await mq.publish(timed, b"job", key="leased", dedup_id="leased")).duplicate
+    assert await mq.leases.receive(timed, group=GROUP, lease="1h") == []
+    waiting = await mq.queues.describe(timed, "retried", group=GROUP)
+    assert waiting.not_before_ms - time.time() * 1000 == pytest.approx(3_600_000, abs=600_000)
+
+
+WRITERS = {2: write_level_2, 3: write_level_3, 4: write_level_4, 5: write_level_5}
+CHECKS = {2: check_level_2, 3: check_level_3, 4: check_level_4, 5: check_level_5}
