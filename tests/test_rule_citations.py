@@ -39,3 +39,15 @@ def test_adr_has_the_transaction_table() -> None:
     page = (ROOT / "docs" / "adr" / "0009-transactions.md").read_text(encoding="utf-8")
     rows = [(stood.name.lower(), after.name.lower(), when) for (stood, after), when in NEXT_PHASE.items()]
     assert re.findall(r"^\| (done|open|commit|abort|staged) \| (\w+) \| (.+) \|$", page, re.MULTILINE) == rows
+
+
+def test_adr_names_existing_tests_for_each_handle() -> None:
+    page = (ROOT / "docs/adr/0032-incarnations.md").read_text(encoding="utf-8")
+    sources = "".join([path.read_text(encoding="utf-8") for path in (ROOT / "tests").rglob("test_*.py")])
+    defined = set(re.findall(r"def (test_\w+)", sources))
+    _heading, *rows = re.findall(r"^\| .+", page, re.MULTILINE)
+    assert rows
+    for row in rows:
+        named = set(re.findall(r"`(test_\w+)`", row))
+        assert named, row
+        assert named <= defined, row

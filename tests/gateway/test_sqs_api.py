@@ -559,6 +559,19 @@ def test_a_task_is_cancelled_through_another_gateway(site: Site, other: Any) -> 
     assert code_of(other.cancel_message_move_task, TaskHandle=handle) == "ResourceNotFoundException"
 
 
+def test_old_task_handle_cancels_no_other_task(site: Site) -> None:
+    """The first tasks of two queues have the same number, like those of a queue and its replacement."""
+    _, old, _ = dead_lettered(site, 0)
+    _, new, _ = dead_lettered(site, 0)
+    site.run(site.mq.publish_many(new.name, [b"x"] * 500))
+    members = {"DestinationArn": site.queue().arn, "MaxNumberOfMessagesPerSecond": 1}
+    stale = site.sqs.start_message_move_task(SourceArn=old.arn, **members)["TaskHandle"].replace(old.name, new.name)
+    current = site.sqs.start_message_move_task(SourceArn=new.arn, **members)["TaskHandle"]
+    assert code_of(site.sqs.cancel_message_move_task, TaskHandle=stale) == "ResourceNotFoundException"
+    site.sqs.cancel_message_move_task(TaskHandle=current)
+    task_of(site, new, "CANCELLED")
+
+
 def test_a_task_fails_without_a_destination(site: Site) -> None:
     queue, dead, _ = dead_lettered(site, 0)
     dead.send("sent directly")

@@ -287,7 +287,8 @@ def test_leader_epochs_are_checked(world: KafkaNode, client: KafkaClient, more: 
 @pytest.mark.parametrize("version", [13, 16])
 def test_unknown_topic_id_is_reported(world: KafkaNode, client: KafkaClient, version: int) -> None:
     topic = world.node.create("a")
-    for unknown in (uuid.UUID(int=7), uuid.UUID(bytes=world.context.uuid_of(TopicId(topic + 1)))):
+    of_another_cluster = uuid.UUID(int=id_of(world, topic).int ^ 1 << 127)
+    for unknown in (uuid.UUID(int=7), id_of(world, TopicId(topic + 1)), of_another_cluster):
         answer = client.call(fetch(version, "", {0: 0}, topic_id=unknown, wait_ms=500))
         assert answer.responses[0].topic_id == unknown
         assert answer.responses[0].partitions[0].error_code == 100

@@ -12,7 +12,7 @@ from typing import Any
 
 import msgspec
 import pytest
-from confluent_kafka import Consumer, KafkaException, TopicPartition
+from confluent_kafka import Consumer, KafkaException, Producer, TopicPartition
 from founding_support import FixedCommandCluster
 
 import corgi
@@ -310,6 +310,25 @@ async def test_named_producer_does_not_share_its_epoch_with_a_successor(story: S
     assert await story.events() == [b"a", b"b"]
 
 
+async def test_fenced_kafka_producer_stays_fenced_after_a_recovery(story: Story) -> None:
+    def commit(producer: Producer, value: bytes) -> None:
+        producer.begin_transaction()
+        producer.produce("events", value)
+        producer.commit_transaction(PATIENCE_S)
+
+    settings = {"transactional.id": "shop", "reconnect.backoff.max.ms": 100, "log_level": 0}
+    settings |= {"bootstrap.servers": story.cluster.kafka}
+    fenced, successor = Producer(settings), Producer(settings)
+    for producer in (fenced, successor):
+        await asyncio.to_thread(producer.init_transactions, PATIENCE_S)
+    await story.keep_disk()
+    await story.recover()
+    await asyncio.to_thread(commit, successor, b"new")
+    with pytest.raises(KafkaException, match="fenced"):
+        await asyncio.to_thread(commit, fenced, b"old")
+    assert await story.events() == [b"new"]
+
+
 async def test_open_transaction_does_not_commit_its_old_offset(story: Story) -> None:
     async def process() -> None:
         async with story.mq.atomic() as tx:
@@ -352,7 +371,27 @@ async def test_old_http_cursor_skips_nothing(story: Story, change: str) -> None:
     await story.mq.publish("events", b"new")
     async with gateway_for(story.servers) as (_, http):
         refused = await http.get("/v1/topics/events/messages", params={"start": cursor})
-    assert problem(refused)[1] == "offset-out-of-range"
+        assert problem(refused)[1] == "offset-out-of-range"
+        async with http.stream("GET", "/v1/topics/events/stream", headers={"last-event-id": cursor}) as stream:
+            assert stream.is_error
+            await stream.aread()
+        assert problem(stream)[1] == "offset-out-of-range"
+
+
+async def test_old_page_token_only_continues_the_list(story: Story) -> None:
+    async with gateway_for(story.servers) as (_, http):
+        first = (await http.get("/v1/topics", params={"limit": 1})).json()
+        await story.recreate()
+        rest = (await http.get("/v1/topics", params={"after": first["next"]})).json()
+    assert [topic["name"] for topic in first["items"] + rest["items"]] == ["events", "jobs"]
+
+
+async def test_plain_offset_names_another_message_after_a_recovery(story: Story) -> None:
+    """The recovery guide documents this limit."""
+    old = await story.mq.publish("events", b"old")
+    await story.recover()
+    await story.mq.publish("events", b"new")
+    assert [message.value async for message in story.mq.replay("events", start=old.offset)] == [b"new"]
 
 
 async def test_http_cursors_stay_readable_for_0_4_until_level_5(story: Story, monkeypatch: pytest.MonkeyPatch) -> None:
