@@ -11,12 +11,13 @@ from kafka_world import KafkaClient, KafkaNode
 from corgi.auth.access import Kind, Operation, Rule
 from corgi.base.levels import Level
 from corgi.broker.consumers import coordinator, topic_patterns
-from corgi.broker.consumers.records import encode_record, kept_in, settings_key
+from corgi.broker.consumers.records import encode_record, settings_key
 from corgi.broker.service.group_settings import SETTINGS
 from corgi.kafka.apis import consumer_group_describe, describe_configs, list_groups, share_group_heartbeat
 from corgi.kafka.apis import consumer_group_heartbeat as heartbeat
 from corgi.kafka.apis import incremental_alter_configs as alter
 from corgi.kafka.errors import Code
+from corgi.state.coordinators import kept_in
 from corgi.wire.messages import DeleteTopic
 
 GROUP = 32

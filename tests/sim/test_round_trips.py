@@ -9,7 +9,6 @@ import pytest
 
 from corgi.base.ids import NodeId
 from corgi.base.limits import FLIGHT_BYTES_MAX, MIB, SEGMENT_BYTES, TAIL_BYTES_MAX, VALUE_BYTES_MAX
-from corgi.broker.consumers.terms import kept_in
 from corgi.client.admin.topics import Topics
 from corgi.client.consume.group_subscription import group_subscription
 from corgi.client.consume.replay import replay_pieces
@@ -24,6 +23,7 @@ from corgi.sim.clients.sessions import Connections, SimSession
 from corgi.sim.cluster import Cluster, ClusterOptions
 from corgi.sim.network import NetworkOptions
 from corgi.sim.world import World
+from corgi.state.coordinators import kept_in
 
 pytestmark = pytest.mark.long
 
@@ -233,7 +233,7 @@ def test_joining_a_group_takes_few_round_trips(monkeypatch: pytest.MonkeyPatch) 
                     trips[f"{what}, {place}"] = (machine.world.now - began) / TRIP_S
 
     run(monkeypatch, program)
-    assert trips["first, near"] < 3.5  # includes 2 for the coordinator to load the existing state
+    assert trips["first, near"] < 5.5  # includes 2 for the coordinator to record its term, and 2 to load the owners
     assert trips["another, near"] < 1.5  # writes the group record and acquires the locally led partitions
-    assert trips["first, far"] < 5.5
+    assert trips["first, far"] < 7.5
     assert trips["another, far"] < 3.5  # plus 1 to the coordinator and 1 to the partition leaders

@@ -159,6 +159,7 @@ def prepare_state(machine: Machine, founders: Sequence[NodeId], added_replicas: 
     """
     fence_old_clients(machine)
     machine.windows = {}
+    machine.cursors.coordinators.clear()
     machine.leader_node = machine.leader_ballot = 0
     on_some = 0 < added_replicas < len(founders)
     machine.replica_set = ReplicaSet(machine.applied, tuple(founders)) if on_some else ReplicaSet()

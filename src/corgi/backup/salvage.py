@@ -171,6 +171,7 @@ def _make_sole_replica(machine: Machine, node: NodeId, *, added: bool) -> None:
     if added and not machine.applied:
         machine.apply(Slot(1), encode_value(0, []))
     machine.windows = {}
+    machine.cursors.coordinators.clear()
     machine.leader_node, machine.leader_ballot = 0, Ballot(0)
     machine.replica_set = ReplicaSet(machine.applied, (node,)) if added else ReplicaSet()
 

@@ -78,6 +78,7 @@ class CommandKind(IntEnum):
     CUT = 21  # one of the two barriers of a backup's cut (feature level 3)
     RESUME = 22  # resumes retention and timers after a restore (feature level 3)
     MIRRORED = 25  # batches at given offsets and copied cursors, for mirrored topics (feature level 4)
+    COORDINATOR = 26  # records a coordinator's term, which fences the claims of earlier ones (feature level 5)
 
 
 class Command(NamedTuple):

@@ -129,6 +129,18 @@ class CursorGuard(msgspec.Struct, frozen=True, array_like=True, gc=False):
     ranges: tuple[tuple[Natural, Natural], ...] = ()
 
 
+class CoordinatorTerm(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """COORDINATOR: a term of the leader of ``home``, one of the ``homes`` Paxos groups that store consumer groups.
+
+    ``number`` orders the terms within one ballot.
+    """
+
+    homes: Annotated[int, Meta(ge=1, le=2**16)]
+    home: Annotated[int, Meta(ge=0, lt=2**16)]
+    ballot: Natural
+    number: Natural
+
+
 class Owner(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """OWNER: assigns a consumer group's cursor in this partition to ``member``, or to no one if that is empty."""
 
@@ -138,6 +150,7 @@ class Owner(msgspec.Struct, frozen=True, array_like=True, gc=False):
     slice: Unsigned32
     owner_epoch: Annotated[int, Meta(ge=1, le=2**63 - 1)]
     member: Annotated[str, Meta(max_length=249)]
+    term: CoordinatorTerm | None = None  # since levels.FENCED_CLAIMS
 
 
 class RecordGuard(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -160,6 +173,7 @@ _open = msgspec.msgpack.Decoder(PartitionOpen).decode
 _close = msgspec.msgpack.Decoder(PartitionClose).decode
 _expired = msgspec.msgpack.Decoder(ProducersExpired).decode
 _log_start = msgspec.msgpack.Decoder(LogStart).decode
+_coordinator_term = msgspec.msgpack.Decoder(CoordinatorTerm).decode
 _owner = msgspec.msgpack.Decoder(Owner).decode
 _log_time = msgspec.msgpack.Decoder(LogTime).decode
 _feature_level = msgspec.msgpack.Decoder(FeatureLevel).decode
@@ -254,8 +268,13 @@ def encode_feature_level(level: Level) -> bytes:
     return _encode(FeatureLevel(level))
 
 
+def encode_coordinator_term(term: CoordinatorTerm) -> bytes:
+    return _encode(term)
+
+
 def encode_owner(owner: Owner) -> bytes:
-    return _encode(owner)
+    """Encode a claim. One without a term has the format of the older feature levels."""
+    return _encode(owner if owner.term is not None else msgspec.structs.astuple(owner)[:-1])
 
 
 def decode_epoch(body: Buffer) -> Epoch | None:
@@ -312,6 +331,13 @@ def decode_topic_guard(body: Buffer) -> TopicGuard | None:
     try:
         return _topic_guard(body)
     except (msgspec.DecodeError, UnicodeDecodeError):
+        return None
+
+
+def decode_coordinator_term(body: Buffer) -> CoordinatorTerm | None:
+    try:
+        return _coordinator_term(body)
+    except msgspec.DecodeError:
         return None
 
 

@@ -25,6 +25,7 @@ from corgi.base.levels import Level
 from corgi.base.records import encode_batch, read_batch
 from corgi.base.tuples import new
 from corgi.state.commands import CursorGuard, Natural, Unsigned32
+from corgi.state.coordinators import Coordinators
 from corgi.state.index import PartitionLog
 
 NAME_MAX = 249  # characters in the name of a consumer group or member
@@ -117,14 +118,15 @@ def encode_checkpoint(key: CursorKey, record: CheckpointRecord | None, timestamp
 
 
 class Cursors:
-    """All cursors of one Paxos group, by partition."""
+    """All cursors of one Paxos group, by partition, and the ``coordinators`` that may assign them."""
 
-    __slots__ = ("_by_group", "_held", "by_partition")
+    __slots__ = ("_by_group", "_held", "by_partition", "coordinators")
 
     def __init__(self) -> None:
         self._by_group: dict[str, dict[tuple[TopicId, int, int], None]] = {}  # each consumer group's cursors
         self._held: dict[CursorKey, int] = {}  # the producer whose open transaction has locked each cursor
         self.by_partition: dict[tuple[TopicId, int], dict[tuple[str, int], Cursor]] = {}
+        self.coordinators = Coordinators()
 
     def find(self, key: CursorKey) -> Cursor | None:
         """Return the cursor, or None."""

@@ -19,6 +19,7 @@ from corgi.base.mirrors import is_following
 from corgi.state.backups import decode_barrier
 from corgi.state.commands import (
     GuardKind,
+    decode_coordinator_term,
     decode_cursor_guard,
     decode_epoch,
     decode_feature_level,
@@ -50,6 +51,7 @@ UNSUPPORTED = errors.BY_CODE["unsupported-version"].number
 MALFORMED = errors.INVALID_ARGUMENT
 
 Verdict = tuple[int, str]
+_DEPOSED_COORDINATOR = (errors.NOT_LEADER, "another coordinator has taken over")
 _DONE: Verdict = (errors.OK, "")
 _ITEM_VERSION = 1
 VISITS_PER_WORK = 16  # scanning this many partitions costs as much as changing one
@@ -370,10 +372,27 @@ def _owner(state: GroupState, body: Buffer) -> Verdict:
     key = CursorKey(wanted.group, TopicId(wanted.topic), wanted.partition, wanted.slice)
     if (key.topic, key.partition) not in state.partitions:
         return errors.PARTITION_NOT_OPEN, ""
+    coordinators = state.cursors.coordinators
+    if coordinators.refuses(wanted.group, wanted.term):
+        return _DEPOSED_COORDINATOR
     try:
         state.cursors.own(key, wanted.owner_epoch, wanted.member)
     except CorgiError as error:
         return error.kind.number, error.message
+    if wanted.term is not None and state.level >= levels.FENCED_CLAIMS:
+        coordinators.record([wanted.term])
+    return _DONE
+
+
+def _coordinator(state: GroupState, body: Buffer) -> Verdict:
+    if state.level < levels.FENCED_CLAIMS:
+        return _unsupported(CommandKind.COORDINATOR)
+    term = decode_coordinator_term(body)
+    if term is None:
+        return MALFORMED, "a coordinator's term does not decode"
+    if state.cursors.coordinators.is_deposed(term):
+        return _DEPOSED_COORDINATOR
+    state.cursors.coordinators.record([term])
     return _DONE
 
 
@@ -410,6 +429,7 @@ _RULES: dict[int, Callable[[GroupState, Buffer], Verdict]] = {
     CommandKind.PARTITION_CLOSE: _close,
     CommandKind.PRODUCERS_EXPIRED: _producers_expired,
     CommandKind.OWNER: _owner,
+    CommandKind.COORDINATOR: _coordinator,
     CommandKind.FEATURE_LEVEL: _feature_level,
     CommandKind.TRANSACTION_OPEN: apply_open,
     CommandKind.LOG_START: _log_start,

@@ -30,6 +30,7 @@ from corgi.base.replica_sets import ReplicaSet
 from corgi.state import directory
 from corgi.state.backups import NO_BACKUPS, BackupState
 from corgi.state.blocks import BLOCK_BATCHES, Block
+from corgi.state.commands import CoordinatorTerm
 from corgi.state.consumer_groups import StoredGroup
 from corgi.state.cursors import Cursor, CursorKey
 from corgi.state.dedup import CapturedIds, DedupSection
@@ -79,6 +80,7 @@ class SectionKind(IntEnum):
     DEDUP_IDS = 25  # msgpack: buckets of deduplication IDs; since levels.DATA_RECORDS
     SCHEDULES = 26  # msgpack: recurring schedules; since levels.DATA_RECORDS
     ELAPSED_TIME = 27  # msgpack: elapsed time, and the end of the last deduplication window; since levels.ELAPSED_TIME
+    COORDINATORS = 28  # msgpack: the latest coordinator terms; since levels.FENCED_CLAIMS, omitted if empty
     DIRECTORY = 20  # msgpack: a piece of the user directory; since levels.USERS
     BLOCK = 6  # index columns of the preceding partition, little-endian
 
@@ -183,6 +185,7 @@ class Scalars(NamedTuple):
     windows: list[tuple[int, int, list[Outcome]]]
     topics: list[Topic]
     cursors: list[tuple[CursorKey, Cursor]]
+    coordinators: list[CoordinatorTerm]
     settled: list[tuple[SettledKey, Settled]]
     timers: CapturedTimers
     dedup_ids: CapturedIds
@@ -225,6 +228,7 @@ class Capture:
             [(window.origin, window.settled, list(window.outcomes.values())) for window in machine.windows.values()],
             list(topics.by_name.values()) if topics else [],
             list(machine.cursors.items()),
+            list(machine.cursors.coordinators.by_home.values()),
             list(machine.settled.items()),
             CapturedTimers(machine.timers.by_id.freeze(), machine.timers.history.freeze()),
             machine.dedup_ids.freeze(),
@@ -301,6 +305,8 @@ def _level_sections(scalars: Scalars) -> Iterator[Section]:
         yield SectionKind.LOG_TIME, [_encode(log_time if log_time.retry_ticks else log_time[:2])]
     if scalars.level >= levels.ELAPSED_TIME:
         yield SectionKind.ELAPSED_TIME, [_encode(scalars.elapsed)]
+    if scalars.coordinators:
+        yield SectionKind.COORDINATORS, [_encode(scalars.coordinators)]
     if scalars.backups != NO_BACKUPS:
         yield SectionKind.BACKUPS, [_encode(scalars.backups)]
     if scalars.replica_set.slot or scalars.nodes != Nodes().view:
@@ -485,6 +491,9 @@ class Restorer:
         for key, cursor in cursors:
             self.state.cursors.put(key, cursor)
 
+    def _take_coordinators(self, terms: list[CoordinatorTerm]) -> None:
+        self.state.cursors.coordinators.record(terms)
+
     def _take_settled(self, section: _Settled) -> None:
         present = self.state.settled.find(section.key) or Settled(Offset(section.floor), resets=section.resets)
         pieces, tries, workers = dict(present.pieces), present.tries.updated(section.tries), dict(present.workers)
@@ -590,6 +599,7 @@ _TAKERS: dict[SectionKind, tuple[Any, Callable[[Restorer, Any], None]]] = {
     SectionKind.WINDOW: (_Window, Restorer._take_window),
     SectionKind.TOPICS: (list[Topic], Restorer._take_topics),
     SectionKind.CURSORS: (list[tuple[CursorKey, Cursor]], Restorer._take_cursors),
+    SectionKind.COORDINATORS: (list[CoordinatorTerm], Restorer._take_coordinators),
     SectionKind.TIMERS: (TimerSection, Restorer._take_timers),
     SectionKind.DEDUP_IDS: (DedupSection, Restorer._take_dedup_ids),
     SectionKind.SCHEDULES: (list[Schedule], Restorer._take_schedules),

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from typing import Any
 
+from corgi.base import levels
 from corgi.base.command import CommandKind
 from corgi.base.errors import BY_NUMBER
 from corgi.base.ids import GroupId, NodeId, TopicId
-from corgi.broker.consumers.terms import kept_in
+from corgi.state.coordinators import kept_in
 from corgi.wire import group_messages as g
 from corgi.wire import messages as m
 from fake_connection import Connection
@@ -19,9 +20,11 @@ SESSION_MS = 2_000
 
 
 class World:
-    def __init__(self) -> None:
+    def __init__(self, *, newest_level: bool = False) -> None:
         self.cluster = Cluster(groups=4)
         self.cluster.run(0.5)
+        if newest_level:
+            self.raise_level()
         self.home = kept_in(GROUP, 4)
         reply = self.call(self.any(), m.CreateTopic("t", PARTITIONS))
         assert reply.error == 0
@@ -30,6 +33,11 @@ class World:
 
     def any(self) -> NodeId:
         return min(self.cluster.nodes)
+
+    def raise_level(self) -> None:
+        self.cluster.nodes[self.any()].levels.raise_now(())
+        self.cluster.run(3.0)
+        assert all(group.level == levels.NEWEST for node in self.cluster.nodes.values() for group in node.groups)
 
     def take_turns(self) -> None:
         """Submit a barrier to every Paxos group, so that each has a leader."""

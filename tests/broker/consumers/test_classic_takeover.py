@@ -15,7 +15,7 @@ from corgi.broker.consumers.classic.claims import GENERATION_BITS
 from corgi.broker.consumers.classic.commits import Committer, Entry, Found
 from corgi.broker.consumers.classic.member import Join, Joined, Sync, Synced
 from corgi.broker.consumers.protocol import encode_assignment, encode_subscription
-from corgi.broker.consumers.terms import kept_in
+from corgi.state.coordinators import kept_in
 from corgi.wire import group_messages as g
 from corgi.wire import messages as m
 from fake_connection import Connection

@@ -3,7 +3,7 @@
 When a term begins, every member's session timeout restarts. The coordinator then drives each group in three steps: save
 the members, claim units for their target members (an OWNER command with the next owner epoch, in the unit's own Paxos
 group), and show each member the units that the cursors say it owns. A deposed coordinator is harmless, because its
-writes name stale versions and owner epochs.
+record writes name its ballot, and its claims its term.
 """
 
 from __future__ import annotations
@@ -175,8 +175,8 @@ class Coordinator(Service):
         self._check_at = now + CHECK_S
         for term in self._terms.all():
             term.dirty.update(dict.fromkeys(term.asking))
-            if term.begun and term.groups and self._clients:
-                term.owners.poll_leaders(now)
+            if term.begun and term.groups and self._clients and not term.fence.complete:
+                term.late_claims.poll(now)
         if not self._unchecked:
             self._unchecked = [(term, group) for term in self._terms.all() for group in term.groups.values()]
         patrol_s = PATROL_S * (1 + len(self._unchecked) // GROUPS_PER_CHECK)

@@ -426,7 +426,7 @@ class ConsumerGroup:
     def expire(self, now: float, patrol_s: float = PATROL_S) -> None:
         """Queue overdue revocations and failed claims for a check.
 
-        Every ``patrol_s``, also verify some owners, because a delayed claim of an earlier coordinator may still arrive.
+        Every ``patrol_s``, also verify some owners, because ``late_claims`` may have found others.
         """
         self._to_check.update(self._failed)
         self._failed.clear()
@@ -489,6 +489,9 @@ class ConsumerGroup:
             self._hide(unit)
             self._settled(unit)
             return None
+        user = self._due_to.get(unit) or self._leaves.get(unit)  # not the owner after a late claim (``late_claims``)
+        if user is not None and user not in (owner, wanted) and not self._revoke(unit, user, now):
+            return None
         holder = self.members.get(owner)
         if holder is not None and wanted == owner and not barred:
             if holder.due.get(unit) != cursor.owner_epoch:
@@ -502,17 +505,22 @@ class ConsumerGroup:
         if wanted is None or barred:
             self._settled(unit)
             return None
-        if holder is not None:
-            if self._leaves.get(unit) != owner:
-                self._settled(unit)
-                self._leaves[unit] = owner
-                # A member that never even sees the revocation gets its session timeout plus its rebalance timeout.
-                patience_ms = holder.stored.session_ms + holder.stored.rebalance_ms
-                self._leaving.setdefault(owner, {})[unit] = now + patience_ms / 1000
-            if now < self._leaving[owner][unit] and not self._has_released(holder, unit):
-                return None
+        if holder is not None and not self._revoke(unit, owner, now):
+            return None
         self._settled(unit)
         return Claim(unit, cursor.owner_epoch + 1, wanted)
+
+    def _revoke(self, unit: Unit, name: str, now: float) -> bool:
+        """Take the unit from a member. Return whether it has released the unit, or has run out of time."""
+        holder = self.members[name]
+        self._hide(unit)
+        if self._leaves.get(unit) != name:
+            self._settled(unit)
+            self._leaves[unit] = name
+            # A member that never even sees the revocation gets its session timeout plus its rebalance timeout.
+            patience_ms = holder.stored.session_ms + holder.stored.rebalance_ms
+            self._leaving.setdefault(name, {})[unit] = now + patience_ms / 1000
+        return now >= self._leaving[name][unit] or self._has_released(holder, unit)
 
     def _has_released(self, holder: Member, unit: Unit) -> bool:
         """Return whether the holder has seen the revocation and reported that it released the unit."""

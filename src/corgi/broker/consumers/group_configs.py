@@ -19,7 +19,7 @@ from corgi.base.levels import Level
 from corgi.base.ports import ClientSession
 from corgi.broker.consumers.owners import SUBMIT_TIMEOUT_S
 from corgi.broker.consumers.queries import SHARES, ShareRecord
-from corgi.broker.consumers.records import StoredShare, check_group_name, encode_record, kept_in, settings_key
+from corgi.broker.consumers.records import StoredShare, check_group_name, encode_record, settings_key
 from corgi.broker.service.expiring_cache import ExpiringCache
 from corgi.broker.service.fence import Unfenced
 from corgi.broker.service.group_settings import (
@@ -37,6 +37,7 @@ from corgi.broker.service.queries import Queries, QueryResults
 from corgi.broker.service.service import Service
 from corgi.state.commands import guard_group_at
 from corgi.state.consumer_groups import ABSENT, encode_group
+from corgi.state.coordinators import kept_in
 
 REFRESH_S = 1.0  # how long settings are cached when another node hosts their Paxos group
 RETRY_S = 0.05

@@ -1,8 +1,8 @@
 """A coordinator's view of which member owns each unit, during one term.
 
 It is loaded from the leaders of all Paxos groups when the term begins. It is then updated from the outcomes of the
-coordinator's own claims, and from the leader whenever a claim is refused. A delayed claim of an earlier coordinator may
-still be applied, so the leaders are also polled in rotation.
+coordinator's own claims, and from the leader whenever a claim is refused. Nothing else changes an owner, because the
+term is recorded in each Paxos group before it is read (``term_fence``).
 
 Invariant: an answer never overwrites anything learned after its query was sent.
 """
@@ -11,14 +11,17 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator
 
+from msgspec.structs import replace
+
 from corgi.base.command import CommandKind
 from corgi.base.errors import CONSUMER_FENCED, TIMEOUT
 from corgi.base.ids import GroupId, TopicId
 from corgi.broker.consumers.assignment import Unit
-from corgi.broker.consumers.queries import CURSORS, HELD, CursorsOf, Held, NamesOf, Partition, PartitionCursors
+from corgi.broker.consumers.queries import CURSORS, CursorsOf, Held, Partition, PartitionCursors
+from corgi.broker.consumers.term_fence import TermFence
 from corgi.broker.service.fence import Unfenced
 from corgi.broker.service.host import ServiceHost
-from corgi.broker.service.queries import Queries, QueryResults
+from corgi.broker.service.queries import QueryResults
 from corgi.broker.service.steps import in_steps
 from corgi.state.commands import Owner, encode_owner
 from corgi.state.cursors import NEW, Cursor
@@ -27,26 +30,20 @@ from corgi.state.topics import Topics
 
 SUBMIT_TIMEOUT_S = 5.0
 QUERY_S = 5.0  # timeout for a leader's answer
-ROUND_S = 1.0  # time to poll every leader once ...
-CURSOR_S = 0.000_2  # ... plus this much per cursor reported, which keeps polling to 2 % of a core
 
 
 class Owners:
     """The owner epoch and owner of each unit: cursors without their checkpoints."""
 
-    __slots__ = ("_by_group", "_changed", "_changes", "_host", "_next", "_next_at", "_pruned", "_queries", "_question")
+    __slots__ = ("_by_group", "_changed", "_changes", "_fence", "_host", "_pruned")
 
-    def __init__(self, host: ServiceHost, queries: Queries, home: GroupId) -> None:
-        """Track the consumer groups that are stored in ``home``."""
+    def __init__(self, host: ServiceHost, fence: TermFence) -> None:
         self._host = host
-        self._queries = queries
-        self._question = NamesOf(host.options.groups, (home,))
+        self._fence = fence
         self._by_group: dict[str, dict[Unit, Cursor]] = {}
         self._changes = 0  # counts this coordinator's own updates
         self._changed: dict[tuple[str, Unit], int] = {}  # the value of that counter at each unit's last update
         self._pruned = 0  # its value when those were last forgotten
-        self._next = 0  # the Paxos group to poll next
-        self._next_at = 0.0
 
     # -- reading -------------------------------------------------------------------------------------------------------
 
@@ -112,7 +109,7 @@ class Owners:
     def claim(self, number: GroupId, wanted: Owner, timeout_s: float, then: Callable[[int], None]) -> None:
         """Claim a unit for a member, and pass ``then`` an error number or 0.
 
-        After "consumer-fenced", the winner is known here.
+        After "consumer-fenced", the winner is known here. After "not-leader", a later term has begun.
         """
         name, unit = wanted.group, (TopicId(wanted.topic), wanted.partition, wanted.slice)
 
@@ -124,9 +121,8 @@ class Owners:
                 self._learn(name, unit, Cursor(wanted.owner_epoch, wanted.member))
             then(outcome.error)
 
-        self._host.submit(
-            number, CommandKind.OWNER, encode_owner(wanted), decided, timeout_s=timeout_s, fence=Unfenced.GUARDED
-        )
+        body = encode_owner(replace(wanted, term=self._fence.term))
+        self._host.submit(number, CommandKind.OWNER, body, decided, timeout_s=timeout_s, fence=Unfenced.GUARDED)
 
     def refresh(self, name: str, units: Collection[Unit], then: Callable[[bool], None]) -> None:
         """Query the owners of these units, and pass ``then`` whether all are now known."""
@@ -146,29 +142,13 @@ class Owners:
             then(not found.errors)
 
         queries = {number: CursorsOf(name, tuple(some)) for number, some in asked.items()}
-        self._queries.ask(None, CURSORS, queries, QUERY_S, on_result)
+        self._fence.ask(CURSORS, queries, QUERY_S, on_result)
 
-    def poll_leaders(self, now: float) -> None:
-        """Poll the leaders that are due, to compare their owners with this view."""
-        if now < self._next_at:
-            return
-        everywhere = self._queries.everywhere()
-        apart_s = ROUND_S / len(everywhere)
-        late = min(int((now - self._next_at) / apart_s), len(everywhere) - 1)
-        self._next_at = now + apart_s
-        for _ in range(1 + late):
-            self._next = (self._next + 1) % len(everywhere)
-            self._compare(everywhere[self._next])
-
-    def _compare(self, number: GroupId) -> None:
+    def adopter(self) -> Callable[[Held], int]:
+        """Return a function that adopts the later owners in the answer to a query sent now, and returns its cost."""
         begun = self._changes
 
-        def on_result(found: QueryResults[Held]) -> None:
-            rows = list(found.all())
-            self._next_at += sum(len(held.units) for held in rows) * CURSOR_S
-            self._host.steps.run(in_steps(rows, compare))
-
-        def compare(held: Held) -> int:
+        def adopt(held: Held) -> int:
             for topic, partition, slice_, epoch, member in held.units:
                 unit = topic, partition, slice_
                 later = epoch > self.get(held.group, unit).owner_epoch
@@ -176,7 +156,7 @@ class Owners:
                     self._put(held.group, unit, Cursor(epoch, member))
             return len(held.units)
 
-        self._queries.ask(None, HELD, {number: self._question}, QUERY_S, on_result, current=False)
+        return adopt
 
     @property
     def _topics(self) -> Topics:

@@ -17,11 +17,11 @@ from corgi.broker.consumers.records import (
     StoredGroup,
     StoredShare,
     decode_record,
-    kept_in,
 )
 from corgi.broker.service.answers import QueryKind
 from corgi.broker.service.host import PaxosGroup
 from corgi.broker.service.queries import QueryResults
+from corgi.state.coordinators import kept_in
 from corgi.state.cursors import Cursor, CursorKey
 from corgi.state.settled import SettledKey
 

@@ -6,23 +6,16 @@ as None, and the group's members rejoin.
 
 from __future__ import annotations
 
-import zlib
 from hashlib import sha256
 
 import msgspec
 from msgspec.structs import astuple, replace
 
 from corgi.base.errors import CorgiError
-from corgi.base.ids import GroupId
 from corgi.state.consumer_groups import GROUP_NAME_MAX
 
 SETTINGS_PREFIX = "\0settings/"
 _LEVEL_2_MEMBER_FIELDS = 6
-
-
-def kept_in(group: str, groups: int) -> GroupId:
-    """Return the Paxos group that stores a consumer group's record."""
-    return GroupId(zlib.crc32(group.encode()) % groups)
 
 
 def settings_key(group: str) -> str:

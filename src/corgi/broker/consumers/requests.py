@@ -31,7 +31,6 @@ from corgi.broker.consumers.queries import (
     PartitionCursors,
     SettledIn,
 )
-from corgi.broker.consumers.records import kept_in
 from corgi.broker.consumers.share_groups import ShareGroup, ShareGroups
 from corgi.broker.consumers.terms import CoordinatedGroup, Terms
 from corgi.broker.service.bounds import timeout_s
@@ -42,6 +41,7 @@ from corgi.broker.service.service import Handler, Service, plain
 from corgi.broker.service.steps import for_client
 from corgi.delivery.pushes import Pushes
 from corgi.delivery.session import DeliverySession
+from corgi.state.coordinators import kept_in
 from corgi.state.cursors import NEW
 from corgi.wire import group_messages as g
 

@@ -1,9 +1,10 @@
 """Coordinator terms: the periods in which this node coordinates the consumer groups stored in one Paxos group.
 
-The leader of a Paxos group coordinates the consumer groups in its `__groups` partition. A new coordinator first asks
-the leader of every Paxos group for the owners of its units, so that it knows all cursors as of its election. Requests
-wait until then. A stalled Paxos group is skipped, and its partitions are not assigned. A term ends, with all its
-operations, when the ballot changes, when a skipped Paxos group recovers, or when another one stalls.
+The leader of a Paxos group coordinates the consumer groups in its `__groups` partition. A new coordinator first records
+its term in every Paxos group, and then asks that group's leader for the owners of its units, so that it knows all
+cursors. Requests wait until then. A stalled Paxos group is skipped, and its partitions are not assigned. A term ends,
+with all its operations, when the ballot changes, when a skipped Paxos group recovers, when another one stalls, or when
+a new feature level allows a term to be recorded.
 
 Invariant: nothing is coordinated in a term before it has begun or after it has ended.
 """
@@ -15,6 +16,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping
 from functools import partial
 from typing import NamedTuple
 
+from corgi.base import levels
 from corgi.base.command import CommandKind, encode_data
 from corgi.base.errors import CorgiError
 from corgi.base.ids import GROUPS, Ballot, GroupId
@@ -23,16 +25,19 @@ from corgi.broker.consumers.classic.claims import Claims
 from corgi.broker.consumers.classic.group import ClassicGroup
 from corgi.broker.consumers.classic.member import NEVER
 from corgi.broker.consumers.group import ConsumerGroup
+from corgi.broker.consumers.late_claims import LateClaims
 from corgi.broker.consumers.owners import SUBMIT_TIMEOUT_S, Owners
 from corgi.broker.consumers.queries import HELD, Held, NamesOf
-from corgi.broker.consumers.records import Stored, check_group_name, decode_record, kept_in
+from corgi.broker.consumers.records import Stored, check_group_name, decode_record
+from corgi.broker.consumers.term_fence import TermFence
 from corgi.broker.service.barriers import memory_in_use
 from corgi.broker.service.host import PaxosGroup, ServiceHost, awaits_topics
 from corgi.broker.service.queries import Queries, QueryResults
 from corgi.broker.service.service import Service
 from corgi.broker.service.steps import STEP
-from corgi.state.commands import guard_group_at
+from corgi.state.commands import CoordinatorTerm, guard_group_at
 from corgi.state.consumer_groups import encode_group
+from corgi.state.coordinators import kept_in
 from corgi.state.outcomes import Outcome
 
 MEMORY_PATIENCE_S = 1.0  # timeout for memory groups, where a majority may have lost its votes
@@ -64,11 +69,15 @@ class Waiting(NamedTuple):
 class Term:
     """The state that this node coordinates as the leader of one Paxos group, in one ballot."""
 
-    def __init__(self, group: GroupId, ballot: int, owners: Owners, last_serial: int = 0) -> None:
+    def __init__(
+        self, group: GroupId, ballot: int, fence: TermFence, owners: Owners, late_claims: LateClaims, last_serial: int
+    ) -> None:
         """``last_serial`` is the last serial used by an earlier term in the same ballot."""
         self.group = group
         self.ballot = ballot
+        self.fence = fence
         self.owners = owners
+        self.late_claims = late_claims
         self.begun = False  # true once every leader has been queried
         self.ended = False
         self.unseen: set[GroupId] = set()  # Paxos groups that were stalled when the term began
@@ -136,6 +145,7 @@ class Terms(Service):
         self._queries = queries
         self.current: dict[GroupId, Term] = {}
         self._last_serials: dict[GroupId, int] = {}  # the last serials of ended terms
+        self._started = 0  # the number of terms so far
         self.when_begun: list[Callable[[Term, Records], None]] = []
         self.when_ended: list[Callable[[Term], None]] = []
 
@@ -161,8 +171,7 @@ class Terms(Service):
             if not group.replica.route():
                 self._host.submit(number, CommandKind.BARRIER, b"", lambda _: None, timeout_s=1.0)
             raise CorgiError("not-leader", f"consumer group {name!r} is coordinated by node {group.replica.route()}")
-        owners = Owners(self._host, self._queries, number)
-        term = self.current[number] = Term(number, int(group.replica.ballot), owners, self._last_serials.get(number, 0))
+        term = self.current[number] = self._new(group)
         self._begin(term)
         return term
 
@@ -242,7 +251,7 @@ class Terms(Service):
     def advance(self, now: float) -> None:
         """End terms whose ballot is over, and terms whose skipped Paxos groups have recovered."""
         for term in self.all():
-            if not self._is_current(term):
+            if not self._is_current(term) or (term.begun and self._could_be_fenced(term)):
                 self._end(term)
             elif term.unseen and self._host.clock.now() >= term.recheck_at:
                 term.recheck_at = self._host.clock.now() + UNSEEN_RETRY_S
@@ -256,9 +265,23 @@ class Terms(Service):
 
     # -- life cycle ----------------------------------------------------------------------------------------------------
 
+    def _new(self, group: PaxosGroup) -> Term:
+        host, ballot = self._host, int(group.replica.ballot)
+        self._started += 1
+        named = CoordinatorTerm(host.options.groups, group.id, ballot, self._started)
+        fence = TermFence(host, self._queries, named if group.level >= levels.FENCED_CLAIMS else None)
+        owners = Owners(host, fence)
+        late_claims = LateClaims(host, self._queries, group.id, owners)
+        return Term(group.id, ballot, fence, owners, late_claims, self._last_serials.get(group.id, 0))
+
     def _is_current(self, term: Term) -> bool:
         replica = self._host.groups[term.group].replica
-        return replica.leading and int(replica.ballot) == term.ballot
+        return replica.leading and int(replica.ballot) == term.ballot and not term.fence.deposed
+
+    def _could_be_fenced(self, term: Term) -> bool:
+        """Return whether a Paxos group has reached the feature level that it lacked to record the term."""
+        too_old = (term.group,) if term.fence.term is None else term.fence.too_old
+        return any(self._host.groups[number].level >= levels.FENCED_CLAIMS for number in too_old)
 
     def _begin(self, term: Term) -> None:
         def on_result(found: QueryResults[Held]) -> None:
@@ -319,11 +342,13 @@ class Terms(Service):
         """Query the owners in these Paxos groups, and call ``then`` unless the term has ended."""
 
         def on_result(found: QueryResults[Held]) -> None:
+            if term.fence.deposed and not term.ended:
+                self._end(term)
             if not term.ended:
                 then(found)
 
         query = NamesOf(self._host.options.groups, (term.group,))
-        self._queries.ask(None, HELD, dict.fromkeys(groups, query), patience_s, on_result, topics=topics)
+        term.fence.ask(HELD, dict.fromkeys(groups, query), patience_s, on_result, topics=topics)
 
     def _end(self, term: Term) -> None:
         del self.current[term.group]

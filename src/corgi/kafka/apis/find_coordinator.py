@@ -11,11 +11,11 @@ from typing import Annotated
 
 from corgi.auth.access import Kind, Operation
 from corgi.base.ids import NodeId
-from corgi.broker.consumers.records import kept_in
 from corgi.kafka.api import Api, Call, bodies
 from corgi.kafka.codec import Body, Int8, Int16, Int32, Since, Until
 from corgi.kafka.context import Address
 from corgi.kafka.errors import Code
+from corgi.state.coordinators import kept_in
 
 GROUP, TRANSACTION = 0, 1
 _RESOURCES = {GROUP: Kind.GROUP, TRANSACTION: Kind.TRANSACTIONAL_ID}

@@ -1,6 +1,7 @@
 """Mutants: deliberate bugs, each against one rule, that the simulator must detect within a given number of seeds."""
 
 from corgi.sim.mutants.backups import BACKUP_MUTANTS
+from corgi.sim.mutants.claims import CLAIM_MUTANTS
 from corgi.sim.mutants.classic import CLASSIC_MUTANTS
 from corgi.sim.mutants.cleanup import CLEANUP_MUTANTS
 from corgi.sim.mutants.clocks import TIME_MUTANTS
@@ -33,6 +34,7 @@ MUTANTS: dict[str, Mutant] = {
     **STORAGE_MUTANTS,
     **REQUEST_MUTANTS,
     **GROUP_MUTANTS,
+    **CLAIM_MUTANTS,
     **TIME_MUTANTS,
     **CLASSIC_MUTANTS,
     **DELAY_MUTANTS,

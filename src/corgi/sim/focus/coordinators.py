@@ -1,0 +1,96 @@
+"""The focus on coordinators: many consumer groups get their first member while their coordinators are deposed."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+from contextlib import suppress
+from functools import partial
+from itertools import count
+
+from corgi.base.command import Buffer, CommandKind, iter_commands
+from corgi.base.errors import CorgiError
+from corgi.base.ids import GroupId, Slot, TopicId
+from corgi.broker.consumers.terms import Term
+from corgi.client.admin.topics import Topics
+from corgi.client.transport.requests import ask_for
+from corgi.sim.clients.context import RunContext
+from corgi.sim.clients.machines import Machine
+from corgi.sim.clients.retrying import until_done
+from corgi.sim.faults import Faults
+from corgi.sim.focus.scenario import Scenario
+from corgi.state.commands import Owner, decode_owner
+from corgi.state.coordinators import kept_in
+from corgi.state.cursors import CursorKey
+from corgi.state.machine import Machine as State
+from corgi.wire.group_messages import GroupHeartbeat, GroupHeartbeatReply
+
+TOPIC = "claimed"
+PARTITIONS = 2
+CLIENTS = 3
+PATIENCE_S = 0.05  # after which a member gives up, so that the next coordinator does not repeat its claims
+PAUSE_S = 0.1
+
+
+class Coordinators(Scenario):
+    """Checks that no claim takes effect after a later coordinator has read the owners."""
+
+    fault_kinds = ("depose", "depose", "isolate", "hand-over", "kill")
+    faults_s = 5.0
+    calm_s = 2.0
+    required = ("claims_applied",)
+    checks = ("late-claim",)
+
+    def __init__(self, context: RunContext, faults: Faults) -> None:
+        super().__init__(context, faults)
+        self._names = (f"group-{number}" for number in count())
+        self._seen: set[tuple[CursorKey, int]] = set()  # the owner epochs that any replica has applied
+
+    def start(self) -> None:
+        self.cluster.on_apply.append(self._applied)
+        for number in range(CLIENTS):
+            self.spawn(f"member {number}", self._join)
+
+    async def _join(self, machine: Machine) -> None:
+        await until_done(partial(Topics(machine.shell).create, TOPIC, partitions=PARTITIONS, exist_ok=True))
+        while self.context.producing or not self._seen:
+            name = next(self._names)
+            join = GroupHeartbeat(name, machine.name, 0, (TOPIC,), session_ms=1_000)
+            home = kept_in(name, self.cluster.options.groups)
+            with suppress(CorgiError, TimeoutError):
+                async with asyncio.timeout(PATIENCE_S):
+                    await ask_for(machine.shell, join, GroupHeartbeatReply, group=home, timeout_s=PATIENCE_S)
+            self.context.history.other_operations += 1
+            await asyncio.sleep(PAUSE_S * self.chance.random())
+
+    def _applied(self, state: State, _slot: Slot, value: Buffer) -> None:
+        for command in iter_commands(value):
+            claim = decode_owner(command.body) if command.kind == CommandKind.OWNER else None
+            if claim is not None and self._takes_effect(state, claim):
+                self.cluster.count("claims_applied")
+                self._judge(state.group, claim)
+
+    def _takes_effect(self, state: State, claim: Owner) -> bool:
+        """Return whether the claim has changed its cursor, and this is the first replica to apply it."""
+        key = CursorKey(claim.group, TopicId(claim.topic), claim.partition, claim.slice)
+        cursor = state.cursors.get(key)
+        if (cursor.owner_epoch, cursor.member) != (claim.owner_epoch, claim.member):
+            return False
+        first = (key, claim.owner_epoch) not in self._seen
+        self._seen.add((key, claim.owner_epoch))
+        return first
+
+    def _judge(self, group: GroupId, claim: Owner) -> None:
+        made_in = (0, 0) if claim.term is None else (claim.term.ballot, claim.term.number)
+        readers = [term.fence.term for term in self._terms_of(claim.group) if group not in term.unseen]
+        later = [term for term in readers if term is not None and (term.ballot, term.number) > made_in]
+        if self.tally.fails("late-claim", later):
+            self.context.violate("late-claim", f"{claim} took effect after {later[0]} had read the owners")
+
+    def _terms_of(self, name: str) -> Iterator[Term]:
+        """Yield the terms that have read the consumer group's owners, and no longer poll for changes."""
+        home = kept_in(name, self.cluster.options.groups)
+        for process in filter(None, map(self.cluster.process_of, self.cluster.members)):
+            term = process.node.services.terms.current.get(home)
+            if term is not None and term.begun and term.fence.complete:
+                yield term

@@ -1,0 +1,96 @@
+"""Claims that reach a Paxos group after their coordinator was deposed."""
+
+from __future__ import annotations
+
+import pytest
+from consumer_world import GROUP, PARTITIONS, SESSION_MS, Member, World, even, rounds
+
+from corgi.base import levels
+from corgi.base.ids import NodeId
+from corgi.broker.consumers.terms import Term
+from corgi.wire import group_messages as g
+from fake_connection import Connection
+
+
+def late_claims(world: World, one: Member) -> None:
+    """Deliver claims for a member that has left, after the next coordinator has returned their units to ``one``."""
+    cluster, two = world.cluster, Member(world, "two")
+    rounds(2, one)
+    rounds(2, two)
+    one.beat()  # releases half of its units
+    old = cluster.leader(world.home)
+    others = [node for node in cluster.nodes if node != old]
+    for node in others:
+        cluster.partition(old, node)
+    owned = tuple((world.topic, partition, 0, unit.owner_epoch) for partition, unit in one.held.items())
+    release = g.GroupHeartbeat(GROUP, "one", one.epoch, ("t",), session_ms=SESSION_MS, rebalance_ms=60_000, owned=owned)
+    world.call(old, release, one.connections[old])
+    assert term_of(world, old).groups[GROUP].claiming
+    cluster.run(0.7)
+    world.call(cluster.leader(world.home), g.GroupHeartbeat(GROUP, "two", two.epoch, ("t",), leave=True), Connection())
+    rounds(3, one)
+    assert len(one.held) == PARTITIONS
+    for node in others:
+        cluster.heal(old, node)
+    cluster.run(0.3)
+
+
+def term_of(world: World, node: NodeId | None = None) -> Term:
+    return world.cluster.nodes[node or world.cluster.leader(world.home)].services.terms.current[world.home]
+
+
+def test_claims_of_a_deposed_coordinator_are_refused() -> None:
+    world = World(newest_level=True)
+    one = Member(world, "one")
+    late_claims(world, one)
+    assert set(world.owners().values()) == {("one", 1)}
+    assert not any(one.commit(partition) for partition in one.held)
+
+
+@pytest.mark.parametrize("newest_level", [False, True])
+def test_late_claim_never_gives_a_unit_to_two_members(newest_level: bool) -> None:
+    world = World(newest_level=newest_level)
+    one, three = Member(world, "one"), Member(world, "three")
+    late_claims(world, one)
+    one.busy = True
+    for _ in range(12):
+        rounds(1, three, one)
+        world.cluster.run(0.2)
+        assert not one.held.keys() & three.held.keys()
+    one.busy, one.epoch = False, 0
+    rounds(6, one, three)
+    assert even(one, three)
+
+
+def test_term_is_recorded_once_the_level_allows_it() -> None:
+    world = World()
+    one = Member(world, "one")
+    rounds(2, one)
+    groups = world.cluster.nodes[world.any()].groups
+    assert not any(group.machine.cursors.coordinators.by_home for group in groups)
+    world.cluster.nodes[world.any()].levels.raise_now(())
+    for _ in range(20):
+        rounds(1, one)
+        world.cluster.run(0.2)
+    assert term_of(world).fence.complete
+    assert all(world.home in group.machine.cursors.coordinators.by_home for group in groups)
+    assert len(one.taken) == PARTITIONS, "the member kept its units"
+
+
+def test_paxos_group_below_the_level_is_fenced_later() -> None:
+    world = World(newest_level=True)
+    behind = [node.groups[(world.home + 1) % 4].machine for node in world.cluster.nodes.values()]
+    for machine in behind:
+        machine.level = levels.Level(levels.FENCED_CLAIMS - 1)
+    for node in world.cluster.nodes.values():
+        node.levels._check_at = float("inf")
+    one = Member(world, "one")
+    rounds(2, one)
+    assert len(one.held) == PARTITIONS
+    assert term_of(world).fence.too_old == {behind[0].group}
+    assert not behind[0].cursors.coordinators.by_home
+    for machine in behind:
+        machine.level = levels.FENCED_CLAIMS
+    world.cluster.run(0.3)
+    rounds(2, one)
+    assert term_of(world).fence.complete
