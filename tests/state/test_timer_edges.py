@@ -8,8 +8,10 @@ from state_values import TOPIC
 from corgi.base import levels
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset
+from corgi.base.origin_headers import named_timer_id
 from corgi.base.records import encode_batch
 from corgi.state import timers as module
+from corgi.state.timer_history import Ended
 from corgi.state.timer_table import Timer
 from corgi.state.timers import ID_BYTES_MAX, Timers, encode_ended, encode_timer, timer_record
 
@@ -64,3 +66,38 @@ def test_overflow_of_added_timers_is_reported(monkeypatch: pytest.MonkeyPatch) -
 
 def test_only_a_named_predecessor_is_checked() -> None:
     assert store(Timers(), encode_batch([(b"a", VALUE, (("other", b"x"), ("after", b"")), 0)]))
+
+
+def test_batch_cannot_start_a_timer_twice() -> None:
+    with pytest.raises(CorgiError, match="exists already"):
+        store(Timers(), encode_batch([(b"a", VALUE, (), 0)] * 2))
+
+
+def test_predecessor_is_checked_from_level_3_on() -> None:
+    assert store(Timers(), start(b"b", after=b"a"), levels.Level(levels.ORDERED_TIMERS - 1))
+    with pytest.raises(CorgiError, match="predecessor"):
+        store(Timers(), start(b"b", after=b"a"), levels.ORDERED_TIMERS)
+
+
+@pytest.mark.parametrize(("level", "remembered"), [(levels.DATA_RECORDS - 1, True), (levels.DATA_RECORDS, False)])
+def test_timer_name_is_reusable_from_level_3_on(level: levels.Level, remembered: bool) -> None:
+    timers, id_ = Timers(), named_timer_id(TOPIC, b"a")
+    for batch in (start(id_), encode_ended([id_], 0, cancelled=True)):
+        store(timers, batch, level)
+    assert (id_ in timers.history) == remembered
+
+
+def test_timer_can_end_above_the_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+    timers = Timers()
+    store(timers, start(b"a"))
+    monkeypatch.setattr(module, "TIMERS_MAX", 0)
+    assert store(timers, encode_ended([b"a"], 0, cancelled=True))
+
+
+def test_new_timer_frees_expired_ids() -> None:
+    timers = Timers()
+    timers.history.add(b"expired", Ended(0, cancelled=False))
+    timers.history.add(b"live", Ended(NOW_MS, cancelled=False))
+    timers.history.expire(0)
+    store(timers, start(b"a"))
+    assert not timers.history.freeze().expired

@@ -10,6 +10,7 @@ from transaction_commands import code
 from corgi.base import levels
 from corgi.base.command import FENCE, FLAG_FENCED, CommandKind, encode_command
 from corgi.base.ids import make_ballot
+from corgi.base.replica_sets import ReplicaSet, encode_change
 from corgi.state.commands import FLAG_ATOMIC, encode_epoch, encode_log_start
 
 BALLOT = make_ballot(2, 1)
@@ -54,3 +55,10 @@ def test_dropped_batches_are_reported_once() -> None:
     driver.run(CommandKind.LOG_START, encode_log_start([(TOPIC, 0, 1)]))
     assert driver.machine.take_dropped()
     assert not driver.machine.take_dropped()
+
+
+@pytest.mark.parametrize(("level", "nodes"), [(levels.REPLICA_SETS - 1, ()), (levels.REPLICA_SETS, (1, 2))])
+def test_replica_set_changes_from_level_2_on(level: int, nodes: tuple[int, ...]) -> None:
+    driver = RestartingDriver(level)
+    driver.run(CommandKind.RECONFIGURE, encode_change(ReplicaSet(), [1], [1, 2]))
+    assert driver.machine.replica_set.nodes == nodes
