@@ -265,6 +265,7 @@ def test_one_change_at_a_time() -> None:
     leader = cluster.leader()
     cluster.filter = lambda sender, to, message: not isinstance(message, Accepted)
     change(cluster, 1, 2, 3, 4)
+    cluster.settle()  # node 4 promises to keep its copy
     with pytest.raises(CorgiError) as caught:
         change(cluster, 1, 2, 3, 5, leader=leader)
     assert caught.value.retryable

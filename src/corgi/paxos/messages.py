@@ -509,6 +509,22 @@ class CutReply(PeerMessage, frozen=True, array_like=True, gc=False):
     added_groups: int = 0  # in group 0: the number of Paxos groups created after the bootstrap
 
 
+class KeepCopy(PeerMessage, frozen=True, array_like=True, gc=False):
+    """Asks a learner to keep its copy until the replica set change of ``ballot`` is decided. Since feature level 5."""
+
+    TYPE: ClassVar[int] = 116
+    group: GroupId
+    ballot: Ballot
+
+
+class CopyKept(PeerMessage, frozen=True, array_like=True, gc=False):
+    """The response to ``KeepCopy``: the promise is durable."""
+
+    TYPE: ClassVar[int] = 117
+    group: GroupId
+    ballot: Ballot
+
+
 class Gossip(PeerMessage, frozen=True, array_like=True, gc=False):
     """A gossip packet, plus the clock and disk fields of a heartbeat."""
 
@@ -559,7 +575,7 @@ PEER_TYPES: dict[int, type[PeerMessage]] = {
         Prepare, Promise, Refuse, LeaderLives, Accept, Accepted, Commit, Forward, ForwardRefused, Learn, Learned,
         Handover, Recall, Remembered, Rejoin, Rejoined, ReadSlot, SlotRead, SnapshotOffer, AskSnapshot, SnapshotPart,
         ReadSlots, SlotsRead, FeatureLevel, Question, Answer, Outcomes, Announce, AskMeta, MetaUpdate, WantLeader,
-        CutRequest, CutReply,
+        CutRequest, CutReply, KeepCopy, CopyKept,
         Heartbeat, PeerHello,
         DirectorySync,
     )

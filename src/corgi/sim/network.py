@@ -202,6 +202,13 @@ class SimNetwork:
         for source, target in sorted(self.blocked):
             self.unblock(source, target)
 
+    def lag(self, source: NodeId, target: NodeId, seconds: float) -> None:
+        """Hold back the data messages of one direction, in order, for this long. Heartbeats overtake them."""
+        connection = self._connections.get(_pair(source, target))
+        if connection is not None:
+            end = connection.ends[target]
+            end.arrival = max(end.arrival, self.world.now + seconds)
+
     def cut(self, one: NodeId, other: NodeId) -> None:
         """Break the connection between two nodes. They reconnect."""
         pair = _pair(one, other)

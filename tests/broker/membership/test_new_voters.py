@@ -13,7 +13,8 @@ from corgi.broker.membership.replica_sets import LAG_SLOTS, ReplicaSets
 def check(learner_prefix: int, leader_prefix: int) -> None:
     view = Fake(leads={0: Fake(learner=True, prefix=learner_prefix)}, barred=False, lacking=())
     sets = ReplicaSets(Fake(options=Fake(node=1)), Fake(peers={2: view}, linked=lambda _: True), None)
-    sets._check_newcomer(Fake(id=0, announced=None, replica=Fake(prefix=leader_prefix, acceptor=Fake(lazy=False))), 2)
+    replica = Fake(prefix=leader_prefix, tenure=None, acceptor=Fake(lazy=False))
+    sets._check_newcomer(Fake(id=0, announced=None, replica=replica), 2)
 
 
 @pytest.mark.parametrize(("learner", "leader"), [(0, 9), (1, LAG_SLOTS + 2)])

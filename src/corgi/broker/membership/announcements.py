@@ -48,6 +48,7 @@ class Announcements:
     def advance(self, now: float) -> None:
         if now >= self._check_at:
             self.refresh()
+            self._replica_sets.release_promises()
 
     def refresh(self) -> None:
         """Send the announcements if they have changed or are due to be repeated."""
@@ -81,10 +82,9 @@ class Announcements:
 
     def _lead(self, group: Group) -> Announcement:
         """Build a group's announcement, and start sending proposals to the learners that have its state."""
-        replica, learners = group.replica, self._learners(group)
-        if group.announced is None or group.announced.learners != learners:
-            self._replica_sets.learners_since[group.id] = self._ctx.clock.now()
-        following = [peer for peer in learners if group.id in self._detector.peers[peer].leads]
+        replica, peers = group.replica, self._detector.peers
+        learners = self._replica_sets.unpromised.to_announce(group, self._learners(group))
+        following = [peer for peer in learners if peer in peers and group.id in peers[peer].leads]
         replica.proposer.followers.hold((*replica.members.nodes, *following))
         group.announced = Announcement(
             group.id,

@@ -2,7 +2,8 @@
 
 Dropping a group (rule 29, a group that was given up comes back like a lost disk):
 
-1. Its leader names this node as neither member nor learner, and the members have all its data.
+1. Its leader names this node as neither member nor learner, and the members have all its data. No promise to keep
+   the copy is in force (``promised_copies``).
 2. The state is discarded. From here on the node does not vote, learn or answer for the group.
 3. A record after everything that the group has written becomes durable.
 4. An empty snapshot marks the log before that record as void. After a crash before this step, the group is found as it
@@ -31,6 +32,7 @@ from corgi.broker.groups.group import Group
 from corgi.broker.groups.local_groups import LocalGroups
 from corgi.broker.groups.values import Values
 from corgi.broker.membership.meta_sync import MetaSync
+from corgi.broker.membership.promised_copies import PromisedCopies
 from corgi.broker.recovery.identity import Identity
 from corgi.broker.recovery.replay import Replay
 from corgi.broker.replication.applier import Applier
@@ -56,6 +58,7 @@ class Migration:
         replay: Replay,
         identity: Identity,
         meta_sync: MetaSync,
+        promises: PromisedCopies,
         leader_changed: Callable[[Group], None],
     ) -> None:
         self._ctx = ctx
@@ -67,6 +70,7 @@ class Migration:
         self._replay = replay
         self._identity = identity
         self._meta_sync = meta_sync
+        self._promises = promises
         self._leader_changed = leader_changed
         self._check_at = 0.0
 
@@ -142,6 +146,8 @@ class Migration:
         announcement, snapshots = group.announced, self._snapshots
         if announcement is None or not group.left_out or not snapshots.possible or snapshots.busy:
             return False
+        if self._promises.must_keep(group.id, announcement.ballot):
+            return False
         if not group.wanted:
             return announcement.whole or not group.replica.prefix
         return not group.replica.prefix or self._local_groups.may_differ(group, announcement.ballot)
@@ -159,6 +165,7 @@ class Migration:
         self._repairs.drop(group.id)
         self._replay.overtaken(group)
         self._identity.left(group.id)
+        self._promises.dropped(group.id)
         self._applier.state_replaced(group)
         self.follow(group)
         self._meta_sync.persist_nodes(partial(self._marked, group.id))

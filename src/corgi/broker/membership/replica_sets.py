@@ -1,9 +1,10 @@
 """Changes to a Paxos group's replica set, one node at a time, proposed by the group's leader.
 
 A node is added only when it has nearly caught up, since the group would otherwise wait for it, and when it has all
-values, which a node that started from a snapshot fetches afterwards. A node is removed only if a majority of the
-remaining nodes is reachable. If the node itself is reachable, that majority must also have all values, and none of the
-remaining nodes may be recovering. ``moves`` decides which change to make.
+values, which a node that started from a snapshot fetches afterwards. It must also have promised to keep its copy
+(``promised_copies``). A node is removed only if a majority of the remaining nodes is reachable. If the node itself is
+reachable, that majority must also have all values, and none of the remaining nodes may be recovering. ``moves`` decides
+which change to make.
 
 Invariant: a set is replaced only by a node that knows it to be the group's latest (``base.replica_sets``).
 """
@@ -11,19 +12,34 @@ Invariant: a set is replaced only by a node that knows it to be the group's late
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass
 
 from corgi.base import levels
 from corgi.base.command import CommandKind, encode_command, encode_value
 from corgi.base.errors import CorgiError
-from corgi.base.ids import GroupId, NodeId
+from corgi.base.ids import Ballot, GroupId, NodeId
 from corgi.base.replica_sets import REPLICAS_MAX, encode_change
 from corgi.broker.groups.context import NodeContext
 from corgi.broker.groups.group import Group
+from corgi.broker.membership.unpromised_copies import UnpromisedCopies
 from corgi.broker.peers.failure_detector import FailureDetector
 from corgi.broker.recovery.backfill import Backfill
+from corgi.broker.service.peer_handlers import PeerHandlers
+from corgi.paxos.messages import CopyKept, KeepCopy
 
 LAG_SLOTS = 256  # allowed lag of a new member; heartbeats are a few milliseconds old
-ANNOUNCED_S = 0.1  # a margin, in case a heartbeat overtakes an announcement
+REPEAT_S = 0.25  # between requests for a promise
+
+
+@dataclass(slots=True)
+class _PromiseRequest:
+    """A request to a newcomer in one ballot, and the replica set that waits for its promise."""
+
+    ballot: Ballot
+    nodes: Sequence[NodeId]
+    repeat_at: float = float("-inf")
+    promised: bool = False
 
 
 class ReplicaSets:
@@ -33,11 +49,15 @@ class ReplicaSets:
         self._ctx = ctx
         self._detector = detector
         self._backfill = backfill
-        self.learners_since: dict[GroupId, float] = {}  # when the announced learners last changed
+        self._requests: dict[tuple[GroupId, NodeId], _PromiseRequest] = {}
+        self.unpromised = UnpromisedCopies()
+
+    def peer_handlers(self) -> PeerHandlers:
+        return {CopyKept: lambda sender, m, _: self.on_copy_kept(sender, m)}
 
     def change(self, number: GroupId, nodes: Sequence[NodeId]) -> None:
         """Propose ``nodes`` as the group's voters, with the preferred leader first. The result shows in the group's
-        state.
+        state. A change that adds a node is proposed when that node's promise arrives.
 
         Raises CorgiError "invalid-argument" or "unsupported-version", or "not-leader", "no-quorum" or "overloaded" if
         the change is not possible now.
@@ -49,12 +69,15 @@ class ReplicaSets:
         if state.level < levels.REPLICA_SETS:
             raise levels.not_active("changing replica sets", levels.REPLICA_SETS)
         self._check(group, nodes)
+        for node in set(nodes).difference(replica.members.nodes):
+            if state.level >= levels.PROMISED_COPIES and not self._request_promise(group, node, nodes):
+                return
         body = encode_change(state.replica_set, replica.members.nodes, nodes)
         proposals = group.proposals
         counter, settled = proposals.internal_id(), proposals.settled_mark()
         command = encode_command(CommandKind.RECONFIGURE, ctx.origin, counter, settled, body)
         if not replica.change_set(encode_value(ctx.wall_ms(), [command])):
-            raise CorgiError("overloaded", f"the leader or replica set of group {number} is about to change")
+            raise _busy(number)
         ctx.count("set_changes")
 
     def _check(self, group: Group, nodes: Sequence[NodeId]) -> None:
@@ -112,16 +135,49 @@ class ReplicaSets:
             lead = None  # it may have to start again
         # A learner without any slot drops its copy for a snapshot. If it votes, no leader may be left to send one.
         behind = lead is None or not lead.learner or lead.prefix < max(group.replica.prefix - LAG_SLOTS, 1)
-        behind = behind or self._may_drop(group, node)
         if behind or view.barred or self._lacks(group, node) or not self._detector.linked(node):
             raise CorgiError("overloaded", f"node {node} has not caught up with group {group.id} yet")
+        if not self.unpromised.confirm(group, node, view.leads[group.id].prefix):
+            raise CorgiError("overloaded", f"node {node} has not caught up with the plan for group {group.id} yet")
 
-    def _may_drop(self, group: Group, node: NodeId) -> bool:
-        """Return whether a second voter may have sent its last heartbeat before it knew that its copy is wanted.
+    # -- promises ------------------------------------------------------------------------------------------------------
 
-        If it has dropped the copy since, the group would never have a majority again.
-        """
-        if group.announced is None or len(group.replica.members.nodes) > 1:
-            return False
-        informed = self._detector.peers[node].echo_sent_at > self.learners_since.get(group.id, 0.0) + ANNOUNCED_S
-        return node not in group.announced.learners or not informed
+    def _request_promise(self, group: Group, node: NodeId, nodes: Sequence[NodeId]) -> bool:
+        """Return whether the newcomer has promised in this ballot to keep its copy. If not, ask it."""
+        if not group.replica.proposing:
+            raise _busy(group.id)
+        now, ballot = self._ctx.clock.now(), group.replica.ballot
+        request = self._requests.get((group.id, node))
+        if request is None or request.ballot != ballot:
+            request = self._requests[group.id, node] = _PromiseRequest(ballot, nodes)
+        request.nodes = nodes
+        if not request.promised and now >= request.repeat_at:
+            request.repeat_at = now + REPEAT_S
+            self._ctx.network.send(node, KeepCopy(group.id, ballot))
+        return request.promised
+
+    def on_copy_kept(self, sender: NodeId, message: CopyKept) -> None:
+        """Propose the change that waited for this promise, if it is still possible."""
+        request, replica = self._requests.get((message.group, sender)), self._ctx.groups[message.group].replica
+        if request is not None and request.ballot == message.ballot == replica.ballot:
+            request.promised = True
+            with suppress(CorgiError):  # ``moves`` tries again
+                self.change(message.group, request.nodes)
+
+    def release_promises(self) -> None:
+        """End each ballot in which a node was asked for a promise, but should now drop its copy or start over."""
+        for (number, node), request in list(self._requests.items()):
+            group = self._ctx.groups[number]
+            if not group.replica.leading or group.replica.ballot != request.ballot:
+                del self._requests[number, node]
+            elif group.replica.proposing and not self._is_candidate(group, node):
+                self._ctx.count("copies_released")
+                group.replica.prepare_fresh_ballot()
+
+    def _is_candidate(self, group: Group, node: NodeId) -> bool:
+        named = group.announced is None or node in group.announced.learners
+        return named and node in self._detector.peers and not self._lacks(group, node)
+
+
+def _busy(group: GroupId) -> CorgiError:
+    return CorgiError("overloaded", f"the leader or replica set of group {group} is about to change")

@@ -51,6 +51,7 @@ from corgi.broker.membership.announcements import Announcements
 from corgi.broker.membership.feature_levels import FeatureLevels
 from corgi.broker.membership.meta_sync import OF_NODES, MetaSync
 from corgi.broker.membership.migration import Migration
+from corgi.broker.membership.promised_copies import OF_COPIES, PromisedCopies
 from corgi.broker.membership.replica_sets import ReplicaSets
 from corgi.broker.membership.roster import Roster
 from corgi.broker.node.forwarding import Forwarding
@@ -212,6 +213,7 @@ class Node(NodeContext):
             self, detector, self.timekeeper, self.disk_space, self.peer_disks, local_groups, identity, self.roster
         )
         self.leadership = Leadership(self, detector, self.disk_space, local_groups, identity, self.roster)
+        self.promised_copies = PromisedCopies(self, local_groups, self.backfill)
         self.migration = Migration(
             self,
             self.values,
@@ -222,6 +224,7 @@ class Node(NodeContext):
             self.replay,
             identity,
             self.meta_sync,
+            self.promised_copies,
             lambda group: self.requests.leader_changed(group),
         )
         self.installs = SnapshotInstaller(
@@ -306,6 +309,8 @@ class Node(NodeContext):
             self.installs,
             self.meta_sync,
             self.migration,
+            self.replica_sets,
+            self.promised_copies,
             self.levels,
             self.gossip,
             self.backups,
@@ -350,7 +355,7 @@ class Node(NodeContext):
         if isinstance(record, FaultyRecord):
             self.count("damaged_records")
         if record.kind is RecordKind.NODE:
-            (self.meta_sync if record.group == OF_NODES else self.identity).recover(record)
+            self._writer_of(record).recover(record)
         elif record.kind is not RecordKind.CLOSE:
             self.durable_to = max(self.durable_to, record.position)
             if len(self.groups) <= record.group < GROUPS_MAX and self.options.level >= levels.REPLICA_SETS:
@@ -393,7 +398,13 @@ class Node(NodeContext):
     def group_states(self) -> list[LogRecord]:
         """Return the records that a new WAL segment starts with: each group's state, and what is known about disks."""
         states = [group.replica.state_record() for group in self.groups]
-        return [*states, *self.identity.records(), *self.meta_sync.records()]
+        return [*states, *self.identity.records(), *self.meta_sync.records(), *self.promised_copies.records()]
+
+    def _writer_of(self, record: LogRecord) -> Identity | MetaSync | PromisedCopies:
+        """Return the part that a NODE record belongs to."""
+        if record.group == OF_NODES:
+            return self.meta_sync
+        return self.promised_copies if record.group == OF_COPIES else self.identity
 
     # -- events --------------------------------------------------------------------------------------------------------
 
@@ -467,7 +478,7 @@ class Node(NodeContext):
         for record in records:
             news = news or record.kind is not RecordKind.ACCEPT
             if record.kind is RecordKind.NODE:
-                (self.meta_sync if record.group == OF_NODES else self.identity).durable(record)
+                self._writer_of(record).durable(record)
                 continue
             self.durable_to = max(self.durable_to, record.position)
             if record.kind is RecordKind.STORE:

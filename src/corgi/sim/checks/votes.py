@@ -63,6 +63,10 @@ class Votes:
         if self._has_majority(key, voters):
             self._choose(key, ballots, record.ballot, value)
 
+    def latest_set(self, group: GroupId) -> ReplicaSet:
+        """Return the replica set after all changes chosen so far."""
+        return self._set_at(group, Slot(2**62))
+
     def _set_at(self, group: GroupId, slot: Slot) -> ReplicaSet:
         """Return the replica set that decides the slot, according to the changes chosen so far."""
         for one in reversed(self._sets.get(group, ())):

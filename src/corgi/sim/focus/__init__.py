@@ -16,6 +16,7 @@ from corgi.sim.focus.starved import Starved
 from corgi.sim.focus.time_lookups import TimeLookups
 from corgi.sim.focus.transactions import Transactions
 from corgi.sim.focus.users import Users
+from corgi.sim.focus.voters import Voters
 
 __all__ = ["ALL", "FOCUSES", "Scenario"]
 
@@ -33,5 +34,6 @@ FOCUSES: dict[str, type[Scenario]] = {
     "starved": Starved,
     "mirror": Mirroring,
     "coordinators": Coordinators,
+    "voters": Voters,
     "clocks": Clocks,
 }

@@ -8,10 +8,12 @@ from typing import Any
 
 from corgi.base.command import Buffer
 from corgi.base.ids import NodeId, Slot
+from corgi.broker.membership.replica_sets import ReplicaSets
 from corgi.paxos.leader import Tenure
 from corgi.paxos.proposer import Proposer
 from corgi.paxos.replica import Replica
 from corgi.sim.mutants.mutant import PLAIN, SAFETY, Mutant
+from corgi.sim.run import Options
 
 
 def count_observers() -> tuple[object, str, Callable[..., Any]]:
@@ -69,10 +71,15 @@ def change_twice() -> tuple[object, str, Callable[..., Any]]:
     return _change_at_once(lambda tenure: tenure.changing)
 
 
+def add_without_a_promise() -> tuple[object, str, Callable[..., Any]]:
+    return ReplicaSets, "_request_promise", lambda *_: True
+
+
 OUT_OF_TURN = ("change-out-of-turn", *SAFETY)
 SETS = replace(
     PLAIN, sets=True, operator=False, rough=True, faults=("kill", "kill-in-flight", "isolate", "split", "mumble")
 )
+VOTERS = Options(focus="voters", faults=("cut",))
 
 REPLICA_SET_MUTANTS: dict[str, Mutant] = {
     "change-before-epoch": Mutant(
@@ -87,5 +94,8 @@ REPLICA_SET_MUTANTS: dict[str, Mutant] = {
     "old-set-leads-on": Mutant("a ballot has one replica set", (lead_on_with_the_old_set,), OUT_OF_TURN, options=SETS),
     "old-set-prepares": Mutant(
         "a ballot is prepared by the last set", (forget_who_votes,), ("node-failed", *SAFETY), options=SETS
+    ),
+    "voter-without-promise": Mutant(
+        "a learner is added only after its promise", (add_without_a_promise,), ("voter-without-copy",), 0.4, VOTERS
     ),
 }
