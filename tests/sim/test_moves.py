@@ -312,6 +312,7 @@ def test_removed_leader_hands_over_to_an_eligible_replica() -> None:
     leader = scene.node(1).groups[BUSY].replica.leader
     first, *others = [node for node in (1, 2, 3, 4) if node != leader]
     scene.node(first).leadership.__class__ = Barred
+    scene.node(leader).replica_sets._abstains = lambda _: False  # as if it were barred after the change was admitted
     scene.run(0.1)
     scene.call(leader, partial(scene.node(leader).replica_sets.change, BUSY, (first, *others)))
     scene.run(0.05)
