@@ -18,6 +18,7 @@ from corgi.broker.options import NodeOptions
 from corgi.log.record import LogIdentity
 from corgi.paxos.learner import FAR_SLOTS
 from corgi.sim.checks.disk_memory import DiskMemory
+from corgi.sim.checks.elapsed_time import ElapsedTimeCheck
 from corgi.sim.checks.findings import Findings, Focus
 from corgi.sim.checks.ledger import Ledger
 from corgi.sim.checks.log_starts import LogStarts
@@ -126,6 +127,7 @@ class Cluster:
         self.findings = Findings(world)
         self.ledger = Ledger(self.findings, options.founders or options.nodes, options.groups, options.memory_groups)
         self.log_starts = LogStarts(self.findings)
+        self.elapsed_time = ElapsedTimeCheck(self.findings)
         self.network = SimNetwork(world, options.network, self.ledger.messages.sent)
         self.members = tuple(NodeId(number) for number in range(1, options.nodes + 1))
         self.founders = self.members[: options.founders or None]

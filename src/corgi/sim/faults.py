@@ -97,7 +97,7 @@ class Faults:
     def _at_least_one(self) -> None:
         """Force a fault if there has been none, because such a run proves nothing."""
         if not self.injected:
-            self._try("kill")
+            self.inject("kill")
 
     def heal(self) -> None:
         """End every fault and start every node."""
@@ -133,9 +133,10 @@ class Faults:
         kind = self.chance.choice(self.enabled)
         if not self.injected and self.world.now > self._late_s:
             kind = "kill"  # the enabled faults do not apply to this cluster
-        self._try(kind)
+        self.inject(kind)
 
-    def _try(self, kind: str) -> None:
+    def inject(self, kind: str) -> None:
+        """Inject a fault of this kind now, if it applies to the cluster."""
         if self._inject[kind]():
             self.injected += 1
             self.cluster.count(f"fault {kind}")

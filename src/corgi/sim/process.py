@@ -28,6 +28,7 @@ from corgi.broker.options import NodeOptions
 from corgi.paxos.messages import Accepted, Gossip, Heartbeat, PeerMessage, Rejoined
 from corgi.runtime.node_timer import LATE_S
 from corgi.sim.checks.disk_memory import DiskMemory
+from corgi.sim.checks.elapsed_time import ElapsedTimeCheck
 from corgi.sim.checks.findings import Findings, Focus
 from corgi.sim.checks.ledger import Ledger
 from corgi.sim.checks.log_starts import Apply
@@ -105,6 +106,7 @@ class Surroundings(ObservedCluster, Protocol):
     world: World
     findings: Findings
     ledger: Ledger
+    elapsed_time: ElapsedTimeCheck
     computers: dict[NodeId, Computer]
     on_apply: list[Callable[[Machine, Slot, Buffer], None]]
     on_batches: Callable[[NodeId, Produce | Spool, memoryview], None]
@@ -166,9 +168,12 @@ class Process:
         self.node.identity.recovered = self._recovered
         self.node.identity.unsynced_votes.recovered = self._memory_recovered
         self.node.levels.note = self._level_noted
+        elapsed = self.node._elapsed
+        setattr(elapsed, "value", cluster.elapsed_time.creating(elapsed.value))  # noqa: B010 - it changes nothing
 
     def _watch(self, group: Group) -> None:
         apply = self.cluster.log_starts.watched(self.id, group.machine)
+        apply = self.cluster.elapsed_time.watched(group.machine, apply)
         setattr(group.machine, "apply", self._counted(group.machine, apply))  # noqa: B010 - it looks, and changes nothing
         self.seen.append(0)
         self.remote_until.append(self.turns + 1)

@@ -6,6 +6,7 @@ To add one, subclass ``Scenario`` in a module of this package and list it here.
 from corgi.sim.focus.clocks import Clocks
 from corgi.sim.focus.compaction import Compaction
 from corgi.sim.focus.coordinators import Coordinators
+from corgi.sim.focus.durations import Durations
 from corgi.sim.focus.founding import EmptyDisks
 from corgi.sim.focus.idle import Idle
 from corgi.sim.focus.leases import LeaseRules
@@ -36,4 +37,5 @@ FOCUSES: dict[str, type[Scenario]] = {
     "coordinators": Coordinators,
     "voters": Voters,
     "clocks": Clocks,
+    "durations": Durations,
 }

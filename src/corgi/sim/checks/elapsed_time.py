@@ -1,0 +1,65 @@
+"""The check that a Paxos group's elapsed time never advances more than true time does.
+
+A lease that ends a few milliseconds early is hard to observe as a client. This check compares the values themselves,
+by the true time at which each was created.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from math import inf
+from typing import TYPE_CHECKING
+
+from corgi.base.command import VALUE_HEADER_BYTES, Buffer
+from corgi.base.ids import GroupId, Slot
+from corgi.base.levels import ELAPSED_TIME
+from corgi.sim.checks.findings import Findings, Focus
+from corgi.sim.checks.true_time import DRIFT
+
+if TYPE_CHECKING:
+    from corgi.broker.groups.group import Group
+    from corgi.sim.checks.log_starts import Apply
+    from corgi.state.machine import Machine, Outcome
+
+NAME = "elapsed-ahead"
+ROUNDING_S = 0.005  # leaders count whole milliseconds
+
+
+class ElapsedTimeCheck:
+    """Knows when each value was created, and follows every replica that applies it."""
+
+    def __init__(self, findings: Findings) -> None:
+        self._findings = findings
+        self._created_at: dict[tuple[GroupId, bytes], float] = {}  # by the value's header
+
+    def creating(self, create: Callable[..., bytes]) -> Callable[..., bytes]:
+        """Return a wrapper of ``ElapsedTime.value`` that records the true time of each call."""
+
+        def recording(group: Group, *arguments: object) -> bytes:
+            value = create(group, *arguments)
+            self._created_at.setdefault((group.id, value[:VALUE_HEADER_BYTES]), self._findings.time.now)
+            return value
+
+        return recording
+
+    def watched(self, machine: Machine, apply: Apply) -> Apply:
+        """Return a wrapper of ``apply`` that compares each value with all earlier ones that this replica applied."""
+        findings = self._findings
+        latest_at = -inf  # a value of an earlier ballot may be older than its predecessor
+        least_lead_s = inf  # of elapsed time over true time
+
+        def watching(slot: Slot, value: Buffer) -> list[Outcome]:
+            nonlocal latest_at, least_lead_s
+            outcomes = apply(slot, value)
+            created_at = self._created_at.get((machine.group, bytes(value[:VALUE_HEADER_BYTES])))
+            if created_at is None or machine.level < ELAPSED_TIME:
+                return outcomes
+            latest_at = max(latest_at, created_at)
+            lead_s = machine.elapsed_ms / 1000 - latest_at * (1 + DRIFT)
+            least_lead_s = min(least_lead_s, lead_s)
+            if findings.tally.fails(NAME, lead_s > least_lead_s + ROUNDING_S):
+                text = f"elapsed time of group {machine.group} has gained {lead_s - least_lead_s:.3f} s in slot {slot}"
+                findings.violate(NAME, text, Focus(group=machine.group, slot=slot))
+            return outcomes
+
+        return watching
