@@ -84,6 +84,11 @@ def test_jobs_pass_their_checks_without_a_mutant(seed: int) -> None:
     assert run_seed(seed, JOB_MUTANTS["job-rate-ignored"].options).violations == []
 
 
+def test_every_mutant_patches_something_that_exists() -> None:
+    patches = [(name, change()) for name, mutant in MUTANTS.items() for change in mutant.changes]
+    assert [name for name, (owner, attribute, _) in patches if not hasattr(owner, attribute)] == []
+
+
 def test_mutant_is_undone_afterwards() -> None:
     mutant = MUTANTS["quorum-minus-one"]
     owners = [(owner, name, getattr(owner, name)) for owner, name, _ in (change() for change in mutant.changes)]

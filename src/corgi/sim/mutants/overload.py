@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from corgi.broker.peers import failure_detector, stalls
+from corgi.broker.peers import stalls
+from corgi.broker.time.timekeeper import Timekeeper
 from corgi.sim.mutants.mutant import Mutant
 from corgi.sim.run import Options
 
@@ -14,7 +15,12 @@ def ignore_stalls() -> tuple[object, str, Any]:
 
 
 def ignore_delays() -> tuple[object, str, Any]:
-    return failure_detector, "_clock_ms", lambda _view, message, now: message.wall_ms - int(now * 1000)
+    heard = Timekeeper.heard
+
+    def just_read(self: Timekeeper, peer: Any, message: Any, _read_after: float, valid_s: float) -> None:
+        heard(self, peer, message, self._ctx.clock.now(), valid_s)
+
+    return Timekeeper, "heard", just_read
 
 
 STARVED = Options(focus="starved")
