@@ -64,6 +64,18 @@ def test_size_retention_deletes_only_the_excess(
     assert bool(found) is not sound
 
 
+@pytest.mark.parametrize(("after_s", "expected"), [(1.0, []), (4.0, ["log-start"])])
+def test_rewrite_excuses_size_retention_only_briefly(after_s: float, expected: list[str]) -> None:
+    scene = Scene(now=10.0)
+    replica = Replica(LogStarts(scene), 1, retention_bytes=str(3 * SIZE))
+    log = replica.machine.partitions[TOPIC, 0]
+    log.cleaned = log.cleaned._replace(commands=1)
+    replica.begin_at(2)  # the check notices the rewrite
+    scene.world.now += after_s
+    replica.begin_at(8)
+    assert scene.names == expected
+
+
 def test_replicas_agree_on_the_log_start(starts: LogStarts, found: list[str]) -> None:
     starts.asked(DeleteRecords(((TOPIC, 0, 4),)))
     first, second = Replica(starts, 1), Replica(starts, 2)

@@ -28,6 +28,7 @@ if TYPE_CHECKING:
 
 NAME = "log-start"
 MOVING = (CommandKind.LOG_START, CommandKind.TRIM_SETTLED)
+REWRITING = (CommandKind.COMPACTED, CommandKind.RECLAIM)
 BEGINNING = Offset(0)
 
 PartitionKey: TypeAlias = tuple[TopicId, int]
@@ -63,6 +64,7 @@ class LogStarts:
         self._asked: dict[PartitionKey, int] = {}  # the highest offset that clients asked to delete up to
         self._known: dict[PartitionKey, list[tuple[Slot, Offset]]] = {}  # (first slot, log start) for each move
         self._moving: dict[GroupId, set[Slot]] = {}  # slots with a command that moves a log start
+        self._rewritten: dict[PartitionKey, tuple[int, float]] = {}  # the count of rewrites, and when it last changed
         self._seen: dict[GroupId, Slot] = {}  # the last slot that any replica has applied
 
     def asked(self, message: DeleteRecords) -> None:
@@ -80,7 +82,7 @@ class LogStarts:
             if first:
                 self._seen[group] = slot
                 self._applied_at[group, slot] = self._time.now
-                if any(command.kind in (*MOVING, CommandKind.MIRRORED) for command in iter_commands(value)):
+                if any(command.kind in (*MOVING, *REWRITING, CommandKind.MIRRORED) for command in iter_commands(value)):
                     moving.add(slot)
             if slot not in moving:
                 return apply(slot, value)
@@ -91,6 +93,8 @@ class LogStarts:
                 if first and log.start != before:
                     self._known.setdefault((log.topic, log.partition), []).append((slot, log.start))
                 self._compare(node, slot, log)
+            if first:
+                self._note_rewrites(machine)
             for move in _effective(moves, outcomes) if first else ():
                 self._judge(group, slot, move)
             for move in moves:
@@ -108,6 +112,12 @@ class LogStarts:
         """Forget the slots from ``first`` on, because the group lost its votes and continues with other values."""
         self._seen[group] = min(self._seen.get(group, Slot(0)), Slot(first - 1))
         self._moving[group] -= {slot for slot in self._moving[group] if slot >= first}
+
+    def _note_rewrites(self, machine: Machine) -> None:
+        for log in machine.partitions.values():
+            key = (log.topic, log.partition)
+            if log.cleaned.commands != self._rewritten.get(key, (0,))[0]:
+                self._rewritten[key] = (log.cleaned.commands, self._time.now)
 
     def _compare(self, node: NodeId, applied: Slot, log: PartitionLog) -> None:
         known = self._known.get((log.topic, log.partition), [])
@@ -147,7 +157,8 @@ class LogStarts:
         if age_ms != UNLIMITED:
             stored_at = self._applied_at.get((group, move.last.slot), 0.0)
             return self._time.too_early(NAME, expiry(move.last.max_timestamp, stored_at, age_ms), self._time.now)
-        shrinks = size != UNLIMITED and log.cleaned.commands  # it may have been larger when the leader checked
+        rewrites, at = self._rewritten.get((log.topic, log.partition), (0, 0.0))
+        shrinks = size != UNLIMITED and rewrites and not self._time.waited(at, self._time.now)  # since it was measured
         return self._tally.fails(NAME, broken=True, exemption="partition was rewritten" if shrinks else "")
 
 
