@@ -44,6 +44,7 @@ _IN_PIECE = PIECE - 1
 SHORT = 64  # ranges up to this length are added bit by bit,
 FEW_RANGES = 4  # unless a settlement has at most this many
 TRIES_MAX = 2_000_000  # entries in the retry table of one group in one partition
+LOCKS_FACTOR = 2  # locks may fill it to this multiple of its capacity
 WORKERS_MAX = 50_000  # client sessions of one group in one partition
 LEVEL_2_TRIES_MAX = 10_000
 LEVEL_2_WORKERS_MAX = 1_000
@@ -501,7 +502,7 @@ def _retries_after(settled: Settled, settlement: Settlement, end: Offset, level:
         table, entries = table.without(ranges_of(unused)), [entry for entry in entries if entry[0] not in unused]
     limit = tries_max(level)
     if given_to:  # locks have room of their own, so that failing messages do not prevent deliveries
-        limit *= 2
+        limit *= LOCKS_FACTOR
     if len(table) + len(entries) > limit:
         new = list(dict.fromkeys([offset for offset, _ in entries if offset not in table]))
         omitted = set(new[max(limit - len(table), 0) :])

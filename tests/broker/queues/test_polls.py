@@ -337,6 +337,20 @@ def test_a_full_retry_table_refuses_polls_and_loses_nothing(monkeypatch: pytest.
     assert poll(world, "second") == [(2, 1)]
 
 
+def test_poll_shrinks_to_the_room_in_the_retry_table(monkeypatch: pytest.MonkeyPatch, maybe_fail_over) -> None:
+    """A poll that is refused as a whole never redelivers the messages that would free the table."""
+    monkeypatch.setattr(settled, "TRIES_MAX", 1)
+    world = World()
+    world.publish(b"a", b"b", b"c", b"d")
+    assert poll(world, "first", ms=100) == [(0, 1), (1, 1)]
+    maybe_fail_over(world)
+    world.run(1.0)
+    [(offset, attempt)] = poll(world, "second")
+    assert attempt == 2
+    settle(world, "second", attempt=2, done=(offset,))
+    assert poll(world, "third") == [(1 - offset, 2)]
+
+
 def test_a_connection_has_a_limit_of_polls(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(polls, "WORKERS_MAX", 1)
     world = World()

@@ -38,7 +38,7 @@ from corgi.delivery.limits import FRAME_BATCHES
 from corgi.delivery.turns import Turn
 from corgi.state.outcomes import Outcome
 from corgi.state.settings import redrive_of
-from corgi.state.settled import Settlement
+from corgi.state.settled import LOCKS_FACTOR, Settlement
 from corgi.wire.poll_messages import EndPoll, EndPollReply, Poll, PollReply
 
 REPLY_BYTES = 4 * MIB  # a reply ends with the batch that exceeds this
@@ -136,6 +136,14 @@ class Polls(Service):
             if not poll.reading:  # a new leader that is restoring the leases cannot say that the holder has none
                 poll.end(UNSETTLED if poll.at.dispatch.blocked else OK)
 
+    def lease_limit(self, work: GroupConsumers) -> int:
+        """Return how many messages a poll may take, since a write that overfills the retry table is refused whole.
+
+        With a full table it may still take one, because a redelivery needs no new entry.
+        """
+        capacity = LOCKS_FACTOR * self._led.retry_capacity(work.part)
+        return max(capacity - len(work.dispatch.settled.tries), 1)
+
     def gauges(self) -> dict[str, float]:
         return {"queue_polls": float(sum(map(len, self._by_work.values())))}
 
@@ -215,7 +223,7 @@ class _Poll:
         return False
 
     def _take(self) -> list[Offset]:
-        work, limit = self.at, self.request.limit
+        work, limit = self.at, min(self.request.limit, self._polls.lease_limit(self.at))
         dispatch = work.dispatch
         if not dispatch.blocked and (held := self._held()):
             return held
