@@ -67,6 +67,7 @@ SLOW = {
     "stale-end",
     "timer-over",
     "timers-unordered",
+    "recovery-hides-loss",
 }
 
 

@@ -77,8 +77,8 @@ class SimLink:
 
     def report_dialed(self, address: Address) -> None:
         """Report the result of dialling to the client."""
-        if self.up:
-            hello = HelloReply(1, CLUSTER.hex(), node_at(address.port), FRAME_BYTES_MAX)
+        if self._session is not None:
+            hello = HelloReply(1, CLUSTER.hex(), node_at(address.port), FRAME_BYTES_MAX, "", self._session.incarnation)
             self._shell.client.link_up(self, hello, address)
         else:
             self._shell.client.dial_failed(address, CorgiError("unreachable", f"connection to {address} refused"))

@@ -68,6 +68,11 @@ class SimSession:
         """Whether the client considers itself connected."""
         return self._open
 
+    @property
+    def incarnation(self) -> str | None:
+        """The cluster's incarnation, as the node reports it in a handshake."""
+        return self._process.node.options.cluster_incarnation
+
     def request(self, message: WireMessage, payload: Buffer = b"") -> int:
         """Send a request and return its correlation number."""
         self._correlation += 1

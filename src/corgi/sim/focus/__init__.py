@@ -10,8 +10,10 @@ from corgi.sim.focus.durations import Durations
 from corgi.sim.focus.founding import EmptyDisks
 from corgi.sim.focus.idle import Idle
 from corgi.sim.focus.leases import LeaseRules
+from corgi.sim.focus.majority_damage import MajorityDamage
 from corgi.sim.focus.mirror import Mirroring
 from corgi.sim.focus.queues import Failovers
+from corgi.sim.focus.recovery import Recovery
 from corgi.sim.focus.scenario import Scenario
 from corgi.sim.focus.starved import Starved
 from corgi.sim.focus.time_lookups import TimeLookups
@@ -36,6 +38,8 @@ FOCUSES: dict[str, type[Scenario]] = {
     "mirror": Mirroring,
     "coordinators": Coordinators,
     "voters": Voters,
+    "majority-damage": MajorityDamage,
+    "recovery": Recovery,
     "clocks": Clocks,
     "durations": Durations,
 }

@@ -9,6 +9,7 @@ from corgi.sim.mutants.compaction import COMPACTION_MUTANTS
 from corgi.sim.mutants.consensus import CONSENSUS_MUTANTS
 from corgi.sim.mutants.deadlines import DEADLINE_MUTANTS
 from corgi.sim.mutants.delays import DELAY_MUTANTS
+from corgi.sim.mutants.disasters import DISASTER_MUTANTS
 from corgi.sim.mutants.failover import FAILOVER_MUTANTS
 from corgi.sim.mutants.founding import FOUNDING_MUTANTS
 from corgi.sim.mutants.groups import GROUP_MUTANTS
@@ -32,6 +33,7 @@ MUTANTS: dict[str, Mutant] = {
     **CONSENSUS_MUTANTS,
     **REPLICA_SET_MUTANTS,
     **STORAGE_MUTANTS,
+    **DISASTER_MUTANTS,
     **REQUEST_MUTANTS,
     **GROUP_MUTANTS,
     **CLAIM_MUTANTS,
