@@ -4,7 +4,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from corgi.base import levels
-from corgi.base.command import ANY_WRITER, WRITERS, CommandKind, check_value, encode_command, encode_value
+from corgi.base.command import ANY_WRITER, NO_WRITER, CommandKind, check_value, encode_command, encode_value, writer_of
 from corgi.base.ids import make_ballot, make_origin
 from corgi.base.limits import CLOCK_HOLD_S
 from corgi.state.commands import encode_epoch, encode_feature_level, encode_log_time
@@ -52,9 +52,22 @@ def test_time_in_a_value_of_a_replaced_leader_is_ignored():
     machine = at_level(levels.ELAPSED_TIME)
     old, new = make_ballot(1, 1), make_ballot(2, 2)
     apply(machine, passed_ms=100, kind=CommandKind.EPOCH, body=encode_epoch(2, new))
-    apply(machine, passed_ms=20, writer=old % WRITERS)
-    apply(machine, passed_ms=3, writer=new % WRITERS)
+    apply(machine, passed_ms=0, writer=NO_WRITER)
+    apply(machine, passed_ms=3, writer=writer_of(new))
+    apply(machine, passed_ms=20, writer=writer_of(old))
     assert machine.elapsed_ms == START_MS + 103
+
+
+def test_value_of_another_ballot_stops_the_time_until_the_next_term():
+    machine = at_level(levels.ELAPSED_TIME)
+    old, new, next_one = make_ballot(1, 1), make_ballot(2, 2), make_ballot(3, 2)
+    apply(machine, kind=CommandKind.EPOCH, body=encode_epoch(2, new))
+    apply(machine, passed_ms=9, writer=writer_of(old))
+    apply(machine, passed_ms=249, writer=writer_of(new))
+    assert machine.elapsed_ms == START_MS
+    apply(machine, kind=CommandKind.EPOCH, body=encode_epoch(2, next_one))
+    apply(machine, passed_ms=5, writer=writer_of(next_one))
+    assert machine.elapsed_ms == START_MS + 5
 
 
 def test_log_time_ignores_the_skew_between_leaders_but_follows_a_step_back():

@@ -14,8 +14,8 @@ atomicity, rejection and deduplication. Format version 1, all integers big-endia
 The CRC covers the whole value except the CRC field. It protects the value end to end, from the proposing node to every
 disk and back. A value without commands is a no-op.
 
-``passed_ms`` is the leader's monotonic time since the previous value. It counts only while the ballot that ``writer``
-names still leads. Both are 0 below feature level 5.
+``passed_ms`` is the leader's monotonic time since the previous value. It counts only while the values of the ballot
+that ``writer`` names follow each other. Both are 0 below feature level 5.
 """
 
 from __future__ import annotations
@@ -39,7 +39,8 @@ _VALUE_START = struct.Struct(">BBHIq")  # the fields before the CRC
 _VALUE_CRC = struct.Struct(">I")
 _VALUE_PASSED = struct.Struct(">I")
 PASSED_MS_MAX = 2**32 - 1
-WRITERS = 65_521  # ``writer`` is the ballot modulo this prime
+_WRITERS = 65_521  # a prime
+NO_WRITER = 0  # the ``writer`` of a value that carries no time
 ANY_WRITER = 65_535  # the ``writer`` of the value that begins a term
 COMMAND_HEADER = struct.Struct(">BBHIQQQ")
 COMMAND_HEADER_BYTES = COMMAND_HEADER.size  # 32
@@ -157,6 +158,11 @@ def with_guard(body: Buffer, guard: tuple[int, bytes]) -> bytes:
 def encode_append(topic: TopicId, partition: int, batch: Buffer) -> bytes:
     """Encode the body of a DATA command that holds a single batch, the common case."""
     return b"".join((_ONE_APPEND.pack(0, 0, 1, topic, partition, len(batch)), batch))
+
+
+def writer_of(ballot: int) -> int:
+    """Return the ``writer`` of the values that a ballot's leader creates after its first."""
+    return ballot % _WRITERS + 1
 
 
 def encode_value(timestamp_ms: int, commands: Sequence[Buffer], passed_ms: int = 0, writer: int = 0) -> bytes:

@@ -17,7 +17,7 @@ from corgi.base.batch import (
     MAGIC,
     parse_header,
 )
-from corgi.base.command import Buffer
+from corgi.base.command import NO_WRITER, Buffer
 from corgi.base.dead_letters import LARGE_LETTER_BYTES_MAX
 from corgi.base.directory import EMPTY
 from corgi.base.errors import CorgiError
@@ -98,6 +98,7 @@ class GroupState:
         self.log_time_ms = 0
         self.log_time_was_ms = 0  # the highest log time before any correction
         self.elapsed_ms = Elapsed(0)
+        self.timed_writer = NO_WRITER  # whose values advance it: the leader's, until another ballot's value is chosen
         self.dedup_until_ms = 0  # when the last deduplication window ends; kept from levels.ELAPSED_TIME on
         self.timeline = Timeline()
         self.retry_horizon = RetryHorizon()
@@ -292,6 +293,7 @@ class GroupState:
         self.log_time_was_ms, self.timeline = other.log_time_was_ms, other.timeline
         self.retry_horizon = other.retry_horizon
         self.leader_node, self.leader_ballot = other.leader_node, other.leader_ballot
+        self.timed_writer = other.timed_writer
         self.replica_set = other.replica_set
         self.backups = other.backups
         self.closed_version = other.closed_version

@@ -23,9 +23,9 @@ from corgi.base.command import (
     FENCE,
     FLAG_FENCED,
     FORMAT_VERSION,
+    NO_WRITER,
     VALUE_HEADER,
     VALUE_HEADER_BYTES,
-    WRITERS,
     Buffer,
     CommandKind,
 )
@@ -143,8 +143,10 @@ class Machine(GroupState):
         if self.level < levels.ELAPSED_TIME:
             self.elapsed_ms = Elapsed(self.log_time_ms)
             return
-        if writer in (self.leader_ballot % WRITERS, ANY_WRITER):
+        if writer in (self.timed_writer, ANY_WRITER):
             self.elapsed_ms = Elapsed(self.elapsed_ms + passed_ms)
+        elif writer != NO_WRITER:  # it may be newer than the leader's next values, whose time would cut its deadlines
+            self.timed_writer = NO_WRITER
         if 0 < date_ms < self.log_time_ms - CLOCK_SKEW_MS_MAX:
             self.log_time_was_ms, self.log_time_ms = self.log_time_max_ms, date_ms
         if 0 < date_ms < self.timeline.next_ms - CLOCK_STEP_MS:

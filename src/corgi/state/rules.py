@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from corgi.base import errors, levels
-from corgi.base.command import Buffer, CommandKind, Data, Item, decode_data
+from corgi.base.command import Buffer, CommandKind, Data, Item, decode_data, writer_of
 from corgi.base.errors import CorgiError
 from corgi.base.ids import FIRST_USER_TOPIC, LeaderEpoch, Offset, TopicId
 from corgi.base.levels import Level
@@ -228,6 +228,7 @@ def _epoch(state: GroupState, body: Buffer) -> Verdict:
     state.epoch = LeaderEpoch(state.epoch + 1)
     state.leader_node = epoch.node
     state.leader_ballot = epoch.ballot
+    state.timed_writer = writer_of(epoch.ballot)
     return _DONE
 
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from corgi.base import levels
-from corgi.base.command import ANY_WRITER, PASSED_MS_MAX, WRITERS, Buffer, encode_value
+from corgi.base.command import ANY_WRITER, PASSED_MS_MAX, Buffer, encode_value, writer_of
 from corgi.base.ids import Elapsed, GroupId
 from corgi.broker.groups.context import NodeContext
 from corgi.broker.groups.group import Group
@@ -30,9 +30,7 @@ class ElapsedTime:
 
     def first_value(self, group: Group, command: Buffer, *, follows_applied: bool) -> bytes:
         """Encode the value that begins a term. It carries time only if this node has applied its predecessor."""
-        stopwatch, now_ms = group.stopwatch, int(self._ctx.clock.now() * 1000)
-        stopwatch.begin_term()
-        stopwatch.proposed_at = stopwatch.applied_at if follows_applied else now_ms
+        group.stopwatch.begin_term(follows_applied=follows_applied)
         return self.value(group, self._ctx.wall_ms(), [command], None)
 
     def value(self, group: Group, date_ms: int, commands: Sequence[Buffer], ballot: int | None) -> bytes:
@@ -44,8 +42,8 @@ class ElapsedTime:
         if group.machine.level < levels.ELAPSED_TIME:
             value = encode_value(date_ms, commands)
         else:
-            passed_ms = min(now_ms - stopwatch.proposed_at, PASSED_MS_MAX)
-            writer = ANY_WRITER if ballot is None else ballot % WRITERS
+            passed_ms = min(now_ms - stopwatch.proposed_at, PASSED_MS_MAX) if stopwatch.running else 0
+            writer = ANY_WRITER if ballot is None else writer_of(ballot)
             value = encode_value(date_ms, commands, passed_ms, writer)
         stopwatch.proposed(value, now_ms)
         return value

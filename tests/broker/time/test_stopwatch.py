@@ -1,0 +1,28 @@
+"""When a leader's stopwatch starts."""
+
+from corgi.base.command import encode_value
+from corgi.broker.groups.stopwatch import Stopwatch
+
+FIRST, SECOND, RECOVERED = (encode_value(number, []) for number in range(3))
+
+
+def test_leader_that_has_applied_all_slots_continues_from_the_last_one():
+    stopwatch = Stopwatch()
+    stopwatch.applied(RECOVERED, 100, leading=False)
+    stopwatch.begin_term(follows_applied=True)
+    assert (stopwatch.running, stopwatch.proposed_at) == (True, 100)
+    stopwatch.proposed(FIRST, 300)
+    stopwatch.applied(FIRST, 310, leading=True)
+    assert stopwatch.applied_at == 300
+
+
+def test_leader_with_open_slots_starts_when_its_first_value_is_applied():
+    stopwatch = Stopwatch()
+    stopwatch.begin_term(follows_applied=False)
+    stopwatch.proposed(FIRST, 300)
+    stopwatch.proposed(SECOND, 5_000)
+    stopwatch.applied(RECOVERED, 5_100, leading=True)
+    assert (stopwatch.running, stopwatch.applied_at) == (False, 5_100)
+    stopwatch.applied(FIRST, 5_200, leading=True)
+    stopwatch.applied(SECOND, 5_210, leading=True)
+    assert (stopwatch.running, stopwatch.applied_at, stopwatch.proposed_at) == (True, 5_200, 5_200)
