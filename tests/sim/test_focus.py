@@ -47,6 +47,15 @@ def test_focus_is_deterministic(name: str) -> None:
     assert len({run_seed(3, Options(focus=name)).trace_hash for _ in range(2)}) == 1
 
 
+def test_node_may_refuse_tokens_just_after_its_clock_steps_forward() -> None:
+    for seed in range(53000114, 53000214):
+        result = run_seed(seed, Options(focus="users", faults=("clock-jump",)))
+        assert result.violations == []
+        if result.tally.excused_cases("access-not-granted") and "fault kill" not in result.coverage:
+            return
+    pytest.fail("no probe has met a node without a date")
+
+
 def test_flags_override_a_focus() -> None:
     result = run_seed(1, Options(focus="users", faults=("stall",)))
     assert [name for name in result.coverage if name.startswith("fault ")] == ["fault stall"]

@@ -27,7 +27,10 @@ Later = Callable[..., None]  # calls back with arguments after a delay, unless t
 
 
 class ClockFaults:
-    """Each fault returns whether it was injected. ``unreliable`` is the minority."""
+    """Each fault returns whether it was injected. ``unreliable`` is the minority.
+
+    ``advanced_at`` is when each node's clock last stepped forward.
+    """
 
     def __init__(self, cluster: Cluster, observer: Observer, later: Later) -> None:
         self._cluster = cluster
@@ -39,12 +42,15 @@ class ClockFaults:
         self._majorities = chance.random() < MAJORITY_RUNS_SHARE or not self.unreliable
         self._errors_ms: dict[NodeId, int] = {}
         self._first_set_at: dict[NodeId, float] = {}
+        self.advanced_at: dict[NodeId, float] = {}
 
     def set(self, nodes: Sequence[NodeId], error_ms: int) -> None:
         """Make these clocks wrong by ``error_ms``, in addition to their usual skew."""
         self._cluster.world.note("faults", f"clocks of {tuple(nodes)} are {error_ms / 1000:+.1f} s wrong")
         for node in nodes:
             self._cluster.computers[node].clock.jump(error_ms - self._errors_ms.get(node, 0))
+            if error_ms > self._errors_ms.get(node, 0):
+                self.advanced_at[node] = self._cluster.world.now
             self._errors_ms[node] = error_ms
             self._first_set_at.setdefault(node, self._cluster.world.now)
         self._observer.sample()

@@ -169,10 +169,14 @@ class Users(Scenario):
             self.context.violate("access-not-revoked", f"{text} after its token's {account.latest}")
 
     def _check_denial(self, account: _Account, process: Process, port: _Port) -> None:
-        """Check that the token may have expired, or that the node may have no date to judge it by."""
+        """Check that the token may have expired, or that the node may have no date to judge it by.
+
+        A node cannot tell a forward step of its clock from a suspension, so it asks its peers for the date after both.
+        """
         now = self.world.now
         if port.retryable:
-            has_date = self.time.dated.seconds(process.runs_since, now) > CALM_S
+            lost_at = max(process.runs_since, self.faults.clocks.advanced_at.get(process.id, 0.0))
+            has_date = self.time.dated.seconds(lost_at, now) > CALM_S
             denied = self.tally.fails("access-not-granted", broken=True, exemption="" if has_date else "no date")
         else:
             denied = self.time.too_early("access-not-granted", account.earliest, now)
