@@ -429,7 +429,7 @@ class Replica:
             self.proposer.prepare(forced=True)
 
     def prepare_fresh_ballot(self) -> None:
-        """Prepare a fresh ballot as the leader, for a recovering acceptor that must not take part in it."""
+        """Prepare a fresh ballot as the leader, such as for a recovering acceptor that must not take part in it."""
         if self.proposer.tenure is not None:
             self.proposer.prepare(forced=True, renews=True)
 

@@ -20,8 +20,8 @@ SESSION_MS = 2_000
 
 
 class World:
-    def __init__(self, *, newest_level: bool = False) -> None:
-        self.cluster = Cluster(groups=4)
+    def __init__(self, *, newest_level: bool = False, nodes: int = 3) -> None:
+        self.cluster = Cluster(nodes, groups=4)
         self.cluster.run(0.5)
         if newest_level:
             self.raise_level()

@@ -7,6 +7,7 @@ from consumer_world import GROUP, PARTITIONS, SESSION_MS, Member, World, even, r
 
 from corgi.base import levels
 from corgi.base.ids import NodeId
+from corgi.base.ports import Hole
 from corgi.broker.consumers.terms import Term
 from corgi.wire import group_messages as g
 from fake_connection import Connection
@@ -94,3 +95,39 @@ def test_paxos_group_below_the_level_is_fenced_later() -> None:
     world.cluster.run(0.3)
     rounds(2, one)
     assert term_of(world).fence.complete
+
+
+def test_refused_coordinator_does_not_disturb_its_successor() -> None:
+    world = World(newest_level=True)
+    one = Member(world, "one")
+    late_claims(world, one)
+    successor = term_of(world)
+    world.cluster.run(1.0)
+    rounds(2, one)
+    assert term_of(world) is successor
+
+
+@pytest.mark.parametrize("lost_ballots", [1, 4])
+def test_coordinator_overtakes_the_terms_of_lost_ballots(lost_ballots: int) -> None:
+    """The only node loses the end of the coordinating Paxos group's log, but the other groups keep its terms."""
+    world = World(newest_level=True, nodes=1)
+    cluster, node = world.cluster, world.any()
+    kept = len(cluster.wals[node].durable)
+
+    def restart() -> None:
+        cluster.kill(node)
+        cluster.start(node)
+        cluster.run(1.0, 0.02)
+
+    for _ in range(lost_ballots):
+        restart()
+        rounds(2, Member(world, "one"))
+    log = cluster.wals[node].durable
+    log[kept:] = [Hole(0, 0, 0, "damaged"), *(record for record in log[kept:] if record.group != world.home)]
+    cluster.accept_lost_votes = True
+    restart()
+    assert cluster.nodes[node].identity.given_up
+    two = Member(world, "two")
+    rounds(2 + lost_ballots, two)
+    assert len(two.held) == PARTITIONS
+    assert not any(two.commit(partition) for partition in two.held)

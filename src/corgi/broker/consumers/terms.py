@@ -359,3 +359,20 @@ class Terms(Service):
             waiting.refuse(error)
         for callback in self.when_ended:
             callback(term)
+        if term.fence.deposed:
+            self._overtake_lost_term(term)
+
+    def _overtake_lost_term(self, term: Term) -> None:
+        """Move to the next ballot if a refused term's ballot still leads.
+
+        The later term then has no coordinator: its ballot was forgotten in an accepted loss of votes.
+        """
+        replica, ballot = self._host.groups[term.group].replica, Ballot(term.ballot)
+
+        def confirmed(outcome: Outcome) -> None:
+            if not outcome.error and replica.ballot == ballot:
+                replica.prepare_fresh_ballot()
+
+        self._host.submit(
+            term.group, CommandKind.BARRIER, b"", confirmed, timeout_s=SUBMIT_TIMEOUT_S, frees_space=True, fence=ballot
+        )

@@ -47,6 +47,8 @@ class Leadership(Protocol):
 
     def route(self) -> NodeId: ...
 
+    def prepare_fresh_ballot(self) -> None: ...
+
 
 class Slots(Protocol):
     """This node's information about the values of a Paxos group."""
