@@ -1,9 +1,11 @@
 """The SQS API against one node, with the AWS SDK for Python."""
 
+import asyncio
 import base64
 import hashlib
 import json
 import socket
+import threading
 import time
 import uuid
 from collections.abc import Iterator
@@ -572,6 +574,58 @@ def test_old_task_handle_cancels_no_other_task(site: Site) -> None:
     task_of(site, new, "CANCELLED")
 
 
+def replace_during_task(
+    site: Site, monkeypatch: pytest.MonkeyPatch, dead: Queue, target: Queue, replaced: Queue, when: str
+) -> None:
+    """Run a task for two messages. Just "before" or "after" its first poll, replace a queue by one with two others."""
+    ended = threading.Event()
+    poll_leases, run = moves.poll_leases, moves._run
+
+    def replace() -> None:
+        replaced.delete_queue()
+        site.sqs.create_queue(QueueName=replaced.name)
+        for _ in range(2):
+            replaced.send("new")
+
+    async def poll_once(*arguments: Any) -> Any:
+        monkeypatch.setattr(moves, "poll_leases", poll_leases)
+        if when == "before":
+            await asyncio.to_thread(replace)
+        found = await poll_leases(*arguments)
+        if when == "after":
+            await asyncio.to_thread(replace)
+        return found
+
+    async def run_to_end(*arguments: Any) -> None:
+        await run(*arguments)
+        ended.set()
+
+    monkeypatch.setattr(moves, "STEP_MESSAGES", 1)
+    monkeypatch.setattr(moves, "poll_leases", poll_once)
+    monkeypatch.setattr(moves, "_run", run_to_end)
+    for _ in range(2):
+        dead.send("old")
+    site.sqs.start_message_move_task(SourceArn=dead.arn, DestinationArn=target.arn)
+    assert ended.wait(PATIENCE_S)
+
+
+@pytest.mark.parametrize("when", ["before", "after"])
+def test_a_task_leaves_a_recreated_source_alone(site: Site, monkeypatch: pytest.MonkeyPatch, when: str) -> None:
+    _, dead, _ = dead_lettered(site, 0)
+    target = site.queue()
+    replace_during_task(site, monkeypatch, dead, target, dead, when)
+    eventually_sync(lambda: (dead.counts(), target.counts()) == ((2, 0, 0), (0, 0, 0)))
+    assert not site.sqs.list_message_move_tasks(SourceArn=dead.arn).get("Results")
+
+
+def test_a_task_fails_if_its_destination_is_recreated(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    _, dead, _ = dead_lettered(site, 0)
+    target = site.queue()
+    replace_during_task(site, monkeypatch, dead, target, target, "after")
+    eventually_sync(lambda: (dead.counts(), target.counts()) == ((2, 0, 0), (2, 0, 0)))
+    assert "was deleted" in task_of(site, dead, "FAILED")["FailureReason"]
+
+
 def test_a_task_fails_without_a_destination(site: Site) -> None:
     queue, dead, _ = dead_lettered(site, 0)
     dead.send("sent directly")
@@ -585,7 +639,7 @@ def test_a_task_fails_without_a_destination(site: Site) -> None:
 def test_a_task_that_dies_after_copying_repeats_nothing(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     queue, dead, _ = dead_lettered(site, 2)
 
-    async def copy_and_die(call: Any, source: Any, _task: Any) -> None:
+    async def copy_and_die(call: Any, source: Any, *_: Any) -> None:
         found = await moves.poll_leases(call.mq.leases, source.name, moves.PollTerms("sqs", 10, 0, 20))
         await moves.publish_in_order(call.mq, [moves._copy(leased, "") for leased in found], int(time.time() * 1000))
 

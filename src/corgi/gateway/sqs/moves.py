@@ -2,6 +2,7 @@
 
 A task runs in the gateway that started it, with its caller's rights. Its state is a label of the dead-letter queue, so
 any gateway can list or cancel it. A task whose state is no longer updated has lost its gateway, and counts as failed.
+A task ends when its source or its destination is deleted, even if another queue has taken the name.
 
 Invariant: a message is deleted only after its copy is stored, and a repeated copy has the same deduplication ID.
 """
@@ -73,7 +74,7 @@ async def start_message_move_task(call: Call, request: StartMove) -> Result:
     number, total = earlier[0].number + 1 if earlier else 0, stats.ready + stats.retrying
     task = Task(token_hex(16), number, destination.name if destination else "", rate, total, now_ms, now_ms)
     await _store(call.mq, source, task)
-    call.gateway.run_in_background(_run(call, source, task))
+    call.gateway.run_in_background(_run(call, source, destination, task))
     return {"TaskHandle": f"{task.id}:{source.name}"}
 
 
@@ -141,24 +142,25 @@ async def _store(mq: Corgi, source: Queue, task: Task) -> None:
 # -- running a task ---------------------------------------------------------------------------------------------------
 
 
-async def _run(call: Call, source: Queue, task: Task) -> None:
+async def _run(call: Call, source: Queue, destination: Queue | None, task: Task) -> None:
     try:
         async with call.gateway.pool.lease(call.credentials) as mq:
             try:
-                task.status = await _move_all(mq, source, task, call.gateway.stopping)
+                task.status = await _move_all(mq, source, destination, task, call.gateway.stopping)
             except (CorgiError, SqsError) as error:
                 task.status, task.reason = "FAILED", error.message[:300]
-            await _store(mq, source, task)
+            if await _refreshed(mq, source) is not None:
+                await _store(mq, source, task)
     except CorgiError as error:
         logger.warning("the end of the task that moved the messages of %s was not recorded: %s", source.name, error)
 
 
-async def _move_all(mq: Corgi, source: Queue, task: Task, stopping: asyncio.Event) -> str:
+async def _move_all(mq: Corgi, source: Queue, destination: Queue | None, task: Task, stopping: asyncio.Event) -> str:
     """Move as many messages as were visible at the start, and return the final status."""
     now = asyncio.get_running_loop().time
     reported_at = now()
     while task.moved < task.total:
-        current, began = await find_queue(mq, source.name), now()
+        current, began = await _refreshed(mq, source), now()
         if current is None or current.config.get(CANCELLED) == task.id:
             return "CANCELLED"
         if stopping.is_set():
@@ -170,16 +172,19 @@ async def _move_all(mq: Corgi, source: Queue, task: Task, stopping: asyncio.Even
         found = await poll_leases(mq.leases, source.name, PollTerms(GROUP, limit, LEASE_S, 1.0, not source.fifo))
         if not found:
             break
-        await _move(mq, source, task, found)
+        await _move(mq, source, destination, task, found)
         if task.rate and task.moved < task.total:
             await asyncio.sleep(began + len(found) / task.rate - now())
     return "COMPLETED"
 
 
-async def _move(mq: Corgi, source: Queue, task: Task, found: list[Leased]) -> None:
+async def _move(mq: Corgi, source: Queue, destination: Queue | None, task: Task, found: list[Leased]) -> None:
     """Copy messages and delete them. Those that could not be copied become visible again."""
     stored = [False] * len(found)
     try:
+        for queue in (source, destination):  # after the poll, which finds the source by its name
+            if queue is not None and await _refreshed(mq, queue) is None:
+                raise invalid(f"The queue {queue.name!r} was deleted while the task was running.")
         copies = [_copy(leased, task.destination) for leased in found]
         for name in {copy.topic for copy in copies}:
             if await find_queue(mq, name, current=False) is None:
@@ -193,6 +198,12 @@ async def _move(mq: Corgi, source: Queue, task: Task, found: list[Leased]) -> No
     for error in (*published, *settled):
         if isinstance(error, CorgiError):
             raise error
+
+
+async def _refreshed(mq: Corgi, queue: Queue) -> Queue | None:
+    """Return a queue's current settings, or None if it was deleted. A new queue of the same name has another ID."""
+    current = await find_queue(mq, queue.name)
+    return current if current is not None and current.id == queue.id else None
 
 
 def _copy(leased: Leased, destination: str) -> Outgoing:

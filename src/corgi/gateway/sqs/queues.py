@@ -37,10 +37,11 @@ _REGION = re.compile(rb"Credential=[^/]*/\d+/([\w-]{1,40})/")
 
 
 class Queue(NamedTuple):
-    """A queue, and the settings of its topic."""
+    """A queue, and the settings of its topic. ``id`` is the topic's, if ``find_queue`` has asked the cluster."""
 
     name: str
     config: Mapping[str, str]
+    id: int = 0
 
     @property
     def fifo(self) -> bool:
@@ -107,12 +108,15 @@ async def find_queue(mq: Corgi, name: str, *, current: bool = True) -> Queue | N
     if not NAME.fullmatch(name):
         return None
     try:
-        config = (await mq.topics.describe(name)).config if current else await cached_settings(mq.leases, name)
+        if current:
+            topic = await mq.topics.describe(name)
+            queue = Queue(name, topic.config, topic.id)
+        else:
+            queue = Queue(name, await cached_settings(mq.leases, name))
     except CorgiError as error:
         if error.code != "unknown-topic":
             raise
         return None
-    queue = Queue(name, config)
     return queue if queue.exists else None
 
 
