@@ -246,3 +246,15 @@ def test_arbitrary_bytes_never_authenticate_or_crash(
             client.later.pop()[1]()
     assert not client.admitted
     assert client.session.user == "ANONYMOUS"
+
+
+def test_login_that_may_be_repeated_is_not_reported_as_failed(
+    client: KafkaClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Java clients never retry after SASL_AUTHENTICATION_FAILED, but they reconnect after a disconnection."""
+    monkeypatch.setattr(client.world.context.authority, "_superseded", lambda *_: True)
+    handshake(client, PLAIN)
+    client.send(AUTHENTICATE, 1, struct.pack(">i", len(TOKEN)) + TOKEN)
+    assert not client.answers()
+    assert not client.admitted
+    assert client.failure.code == "unsettled"

@@ -112,7 +112,10 @@ class Login:
                 try:
                     session.admit(outcome.user)
                 except CorgiError as error:
-                    self._refuse(error.message, refused)
+                    if error.code == "unsettled":  # clients retry after a disconnection, but not after a refusal
+                        session.fail(error)
+                    else:
+                        self._refuse(error.message, refused)
                     return
             self._waiting = False
             then(outcome)
