@@ -201,15 +201,23 @@ async def check_level_4(mq, prefix):
     [receipt] = [message async for message in mq.replay(f"{prefix}-receipts")]
     assert receipt.timestamp > 1000
     assert (await mq.topics.describe(leased)).config["redrive_topic"] == f"{prefix}-redriven"
-    assert await mq.leases.settle(leased, [corgi.Verdict(receipt.value.decode(), "retry", "1ms")]) == [None]
-    [job] = await eventually(lambda: mq.leases.receive(leased, group=GROUP, lease="1h"))
-    assert (job.message.value, job.attempt) == (b"job", 2)
     assert int((await mq.nodes.settings())["transaction_timeout_max_ms"]) == 3_600_000
     assert [one.owner for one in await mq.schedules.list(f"{prefix}-jobs")] == ["admin"]
     assert await values_by_key(mq, f"{prefix}-changes") == {"key": [b"new"]}
 
 
-# Level 5: a backoff, a lease and a deduplication ID in elapsed time
+async def check_receipt(mq, prefix, *, valid):
+    """Use the stored receipt of level 4. From release 0.5.0 on, it is not valid in a restored cluster."""
+    leased = f"{prefix}-leased"
+    [receipt] = [message async for message in mq.replay(f"{prefix}-receipts")]
+    [error] = await mq.leases.settle(leased, [corgi.Verdict(receipt.value.decode(), "retry", "1ms")])
+    assert (error and error.code) == (None if valid else "not-delivered")
+    if valid:
+        [job] = await eventually(lambda: mq.leases.receive(leased, group=GROUP, lease="1h"))
+        assert (job.message.value, job.attempt) == (b"job", 2)
+
+
+# Level 5: a backoff, a lease and a deduplication ID in elapsed time, and the term of a coordinator
 
 
 async def write_level_5(mq, prefix):
@@ -220,14 +228,30 @@ async def write_level_5(mq, prefix):
         [job] = await mq.leases.receive(timed, group=GROUP, lease="1h", wait="20s")
         if key == "retried":
             assert await mq.leases.settle(timed, [corgi.Verdict(job.receipt, "retry", "1h")]) == [None]
+    claimed = f"{prefix}-claimed"
+    await mq.topics.create(claimed, partitions=1)
+    (await mq.publish_many(claimed, [b"first", b"second"])).raise_first()
+    assert await _consume_one(mq, claimed) == b"first"
 
 
 async def check_level_5(mq, prefix):
     timed = f"{prefix}-timed"
     assert (await mq.publish(timed, b"job", key="leased", dedup_id="leased")).duplicate
-    assert await mq.leases.receive(timed, group=GROUP, lease="1h") == []
+    assert await mq.leases.receive(timed, group=GROUP, lease="1h", wait="1s") == []
     waiting = await mq.queues.describe(timed, "retried", group=GROUP)
     assert waiting.not_before_ms - time.time() * 1000 == pytest.approx(3_600_000, abs=600_000)
+    claimed = f"{prefix}-claimed"
+    assert (await mq.groups.describe(claimed)).lag == 1
+    assert await _consume_one(mq, claimed) == b"second"
+    assert (await mq.groups.describe(claimed)).lag == 0
+
+
+async def _consume_one(mq, topic):
+    """Acknowledge one message as a new member of the consumer group that has the topic's name."""
+    async with asyncio.timeout(PATIENCE_S), mq.subscribe(topic, group=topic, start="earliest") as messages:
+        message = await anext(messages)
+        async with message:
+            return message.value
 
 
 WRITERS = {2: write_level_2, 3: write_level_3, 4: write_level_4, 5: write_level_5}

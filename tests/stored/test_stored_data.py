@@ -72,11 +72,13 @@ async def running(settings):
             await driver.stop()
 
 
-async def check_contents(mq, level):
+async def check_contents(mq, level, *, restored=False):
     await contents.check_level_1(mq)
     for each_level in range(2, level + 1):
         for prefix in contents.PREFIXES:
             await contents.CHECKS[each_level](mq, prefix)
+    for prefix in contents.PREFIXES if level >= 4 else ():
+        await contents.check_receipt(mq, prefix, valid=not restored or level == 4)
 
 
 async def all_messages(mq):
@@ -111,7 +113,7 @@ async def test_released_backup_is_restored(release, folder):
     assert main(["backup", "restore", str(folder.with_name("backup")), "--config", str(settings)]) == 0
     async with opened(restored, level) as mq:
         await resume_restored(mq._shell)
-        await check_contents(mq, level)
+        await check_contents(mq, level, restored=True)
 
 
 @pytest.mark.parametrize("release", RELEASES[:1])
