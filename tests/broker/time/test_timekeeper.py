@@ -4,10 +4,11 @@ import re
 from pathlib import Path
 
 import pytest
-from clock_world import DAY_MS, HOUR_MS, YEAR_MS, cluster_of, pass_time, put, set_clock
+from clock_world import DAY_MS, HOUR_MS, YEAR_MS, ahead_ms, cluster_of, pass_time, put, set_clock
 
 import corgi
 from corgi.base import levels
+from corgi.base.ids import NodeId
 from corgi.base.limits import CLOCK_HOLD_S
 from corgi.client.admin.clock_findings import clock_problems, clock_warnings
 from corgi.paxos.messages import Heartbeat
@@ -195,3 +196,19 @@ def test_only_the_timekeeper_reads_the_wall_clock():
         if re.search(r"clock\.wall_ms\(\)", path.read_text())
     ]
     assert reads == ["broker/time/timekeeper.py"]
+
+
+def test_leader_without_a_date_does_not_move_log_time() -> None:
+    cluster = cluster_of(3, levels.NEWEST)
+    for node in cluster.members:
+        cluster.kill(node)
+    cluster.wrong_ms[NodeId(1)] = YEAR_MS
+    for node in cluster.members[:2]:
+        cluster.start(node)
+    cluster.run(2.0, 0.02)
+    assert {node.timekeeper.date_ms() for node in cluster.nodes.values()} == {None}
+    put(cluster)
+    assert ahead_ms(cluster) < 0
+    cluster.start(NodeId(3))
+    cluster.run(2.0, 0.02)
+    assert put(cluster).timestamp_ms == pytest.approx(cluster.clock.wall_ms(), abs=200)

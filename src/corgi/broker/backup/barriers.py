@@ -112,7 +112,7 @@ class CutBarriers:
         command = encode_command(
             CommandKind.CUT, self._ctx.origin, counter, settled, encode_barrier(cut, second=second)
         )
-        return group.replica.proposer.propose(encode_value(self._ctx.wall_ms(), [command]))
+        return group.replica.proposer.propose(encode_value(self._ctx.log_ms(), [command]))
 
     def report(self) -> None:
         """Report the barriers that were applied or lost."""

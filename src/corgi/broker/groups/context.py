@@ -34,6 +34,7 @@ class NodeContext:
         self.options = options  # replaced when nodes or groups are added, so do not keep a reference
         self.clock = clock
         self.wall_ms: Callable[[], int] = clock.wall_ms  # the node substitutes the time agreed with its peers
+        self.dates_values = True  # false before the node's first date, so that no estimate moves log time
         self.random = random
         self.wal = wal
         self.network = network
@@ -52,6 +53,10 @@ class NodeContext:
         self.events: deque[tuple[float, str, int, str]] = deque(maxlen=EVENTS_MAX)
         self._later: list[Callable[[], None]] = []
         self._wake = clock.now()
+
+    def log_ms(self) -> int:
+        """Return the time for the header of a value, or 0 for none."""
+        return self.wall_ms() if self.dates_values else 0
 
     def later(self, call: Callable[[], None]) -> None:
         """Run ``call`` at the end of this event loop iteration."""

@@ -1,4 +1,6 @@
-"""A learner's promise to keep its copy of a Paxos group until the change that adds it is decided (rule 31).
+"""A learner's promise to keep its copy of a Paxos group until the change that adds it is decided.
+
+It implements rule 31 (a learner promises to keep its copy).
 
 A voter without a copy can recover only with a majority of the others. Without the promise:
 

@@ -76,7 +76,7 @@ class ReplicaSets:
         proposals = group.proposals
         counter, settled = proposals.internal_id(), proposals.settled_mark()
         command = encode_command(CommandKind.RECONFIGURE, ctx.origin, counter, settled, body)
-        if not replica.change_set(encode_value(ctx.wall_ms(), [command])):
+        if not replica.change_set(encode_value(ctx.log_ms(), [command])):
             raise _busy(number)
         ctx.count("set_changes")
 

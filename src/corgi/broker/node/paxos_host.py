@@ -98,7 +98,7 @@ class PaxosHost:
         return self._elapsed.first_value(found, command, follows_applied=follows_applied)
 
     def noop_value(self) -> bytes:
-        return encode_value(self._ctx.wall_ms(), [])
+        return encode_value(self._ctx.log_ms(), [])
 
     def in_memory(self, group: GroupId, slot: Slot) -> Buffer | None:
         return self._values.in_memory(group, slot)

@@ -129,9 +129,9 @@ class Outgoing:
             if not commands:
                 return
             acks = [pending.leader_ack for pending in own if pending.leader_ack is not None]
-            now_ms = ctx.wall_ms()
+            now_ms = ctx.log_ms()
             if group.machine.append_time_topics:
-                log_time_ms = group.machine.log_time_after(now_ms)
+                log_time_ms = group.machine.log_time_after(now_ms or ctx.wall_ms())
                 commands = [with_append_time(group.machine, command, log_time_ms) for command in commands]
             value = self._elapsed.value(group, now_ms, commands, tenure.ballot)
             slot = group.replica.proposer.propose(value, _all(acks) if acks else None)

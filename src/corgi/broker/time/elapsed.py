@@ -31,7 +31,7 @@ class ElapsedTime:
     def first_value(self, group: Group, command: Buffer, *, follows_applied: bool) -> bytes:
         """Encode the value that begins a term. It carries time only if this node has applied its predecessor."""
         group.stopwatch.begin_term(follows_applied=follows_applied)
-        return self.value(group, self._ctx.wall_ms(), [command], None)
+        return self.value(group, self._ctx.log_ms(), [command], None)
 
     def value(self, group: Group, date_ms: int, commands: Sequence[Buffer], ballot: int | None) -> bytes:
         """Encode the next value of this term.

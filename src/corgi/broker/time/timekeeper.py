@@ -194,6 +194,7 @@ class Timekeeper:
         elif earliest > -inf:
             self._earliest, self._latest = earliest, latest
         self._stamp = self._stamp_origin()
+        ctx.dates_values = self._date is not None or ctx.recorded_level < levels.ELAPSED_TIME
 
     def _first_date(self, readings: list[Reading], agreed: tuple[float, float]) -> float | None:
         """Return the date for a node that has none, if a peer or a majority provides one."""

@@ -73,7 +73,9 @@ class Retention:
         """Propose the log starts that are due among the next ``allowance`` partitions. Return the unused budget."""
         starts: list[tuple[TopicId, int, Offset]] = []
         now_ms, timeline = self._settled_ms(), group.machine.timeline
-        undated = not timeline.dates(group.machine.applied) and self._host.wall_ms() >= timeline.next_ms
+        undated = (
+            not timeline.dates(group.machine.applied) and (self._host.timekeeper.date_ms() or 0) >= timeline.next_ms
+        )
         tick = False
         for log in logs:
             allowance -= 1
