@@ -9,7 +9,7 @@ from corgi.base.errors import CorgiError
 from corgi.base.ids import Position, Slot
 from corgi.base.levels import Level
 from corgi.log.slots import BLOCK_SLOTS, NO_CHECKSUM, SlotTable
-from corgi.log.snapshot import decode_run, encode_run
+from corgi.log.snapshot import decode_run, encode_run, storable
 
 SLOTS = [Slot(slot) for slot in (1, 7, BLOCK_SLOTS, 3 * BLOCK_SLOTS + 1)]
 
@@ -52,3 +52,23 @@ def test_older_levels_write_no_checksums() -> None:
 def test_truncated_checksum_column_is_damage() -> None:
     with pytest.raises(CorgiError, match="declared size"):
         decode_run(bodies(filled(), levels.VALUE_CHECKSUMS)[0][: 16 + 8 * 12])
+
+
+@pytest.mark.parametrize("level", [levels.VALUE_CHECKSUMS - 1, levels.CHUNKS])
+def test_scattered_slots_stay_compact_through_a_snapshot(level):
+    table, live = SlotTable(), range(1000, 400_000, 1000)
+    for slot in live:
+        table.put(slot, slot * 10, 7)
+        table.hold(slot, 1, checksum=slot)
+    table.forget(10**9, 10**6)
+    twin = SlotTable()
+    sections = [b"".join(encode_run(run, level)[1:]) for run in storable(table.runs(10**6), level)]
+    for section in sections:
+        twin.load(decode_run(section))
+    assert len(sections) == (4 if level == levels.CHUNKS else len(live))
+    assert [twin.position(slot) for slot in (999, 1000, 399_000)] == [-1, 10_000, 3_990_000]
+    assert twin.checksum(5000) == (5000 if level == levels.CHUNKS else 0)
+    assert twin.memory_bytes == table.memory_bytes == 28 * len(live)
+    twin.hold(5000, 1)
+    twin.forget(10**9, 10**6)
+    assert twin.memory_bytes == 28, "slots that no index refers to are dropped"

@@ -35,6 +35,7 @@ _SECTION = struct.Struct(">HHQI")  # kind, version, body length, CRC of these fi
 _SECTION_START = struct.Struct(">HHQ")
 _RUN = struct.Struct("<QII")  # first slot, slots, flags
 _WITH_CHECKSUMS = 1  # flag of a run; since levels.VALUE_CHECKSUMS
+_WITH_NUMBERS = 2  # flag of a run; since levels.CHUNKS
 _HOLDING = struct.Struct(">?Q")
 _COUNT = struct.Struct(">Q")
 _NAME = re.compile(r"([0-9a-f]{4})-([0-9a-f]{16})-([0-9a-f]{16})")
@@ -89,10 +90,16 @@ def encode_snapshot(
     """Yield a whole snapshot, section by section. ``level`` is the feature level of its state."""
     yield [encode_header(group, slot, ballot)]
     count = 0
-    for section in chain(starmap(encode_section, sections), (encode_run(run, level) for run in runs)):
+    for section in chain(starmap(encode_section, sections), (encode_run(run, level) for run in storable(runs, level))):
         yield section
         count += 1
     yield encode_end(count)
+
+
+def storable(runs: Iterable[Run], level: Level) -> Iterator[Run]:
+    """Yield the runs in a form that the snapshots of this feature level have."""
+    for run in runs:
+        yield from (run,) if run.numbers is None or level >= levels.CHUNKS else run.singles()
 
 
 def encode_run(run: Run, level: Level) -> list[Buffer]:
@@ -100,6 +107,8 @@ def encode_run(run: Run, level: Level) -> list[Buffer]:
     columns, flags = [run.positions, run.lengths], 0
     if level >= levels.VALUE_CHECKSUMS:
         columns, flags = [*columns, run.checksums], _WITH_CHECKSUMS
+    if run.numbers is not None:
+        columns, flags = [*columns, run.numbers], flags | _WITH_NUMBERS
     if sys.byteorder != "little":
         columns = [column[:] for column in columns]
         for column in columns:
@@ -126,7 +135,8 @@ def decode_run(body: Buffer) -> Run:
     if len(body) < _RUN.size:
         raise _damaged("a slot table is too short")
     first, count, flags = _RUN.unpack_from(body)
-    columns = [array(code) for code in ("qII" if flags & _WITH_CHECKSUMS else "qI")]
+    codes = "qI" + "I" * bool(flags & _WITH_CHECKSUMS) + "q" * bool(flags & _WITH_NUMBERS)
+    columns = [array(code) for code in codes]
     if len(body) != _RUN.size + count * sum(column.itemsize for column in columns):
         raise _damaged("a slot table does not have its declared size")
     at = _RUN.size
@@ -136,7 +146,7 @@ def decode_run(body: Buffer) -> Run:
         if sys.byteorder != "little":
             column.byteswap()
     checksums = columns[2] if flags & _WITH_CHECKSUMS else no_checksums(count)
-    return Run(Slot(first), columns[0], columns[1], checksums)
+    return Run(Slot(first), columns[0], columns[1], checksums, columns[-1] if flags & _WITH_NUMBERS else None)
 
 
 def decode_header(content: Buffer) -> tuple[GroupId, Slot, Ballot]:

@@ -384,9 +384,11 @@ class SnapshotInstaller:
         """
         group, table, values = fetch.group, fetch.group.slots, self._values
         for run in fetch.runs:
-            mine = Run(run.first, array("q", (-1,)) * len(run.positions), run.lengths[:], run.checksums[:])
-            for i in range(min(len(mine.positions), group.machine.applied + 1 - run.first)):
-                slot = Slot(run.first + i)
+            nowhere = array("q", (-1,)) * len(run.positions)
+            mine = run._replace(positions=nowhere, lengths=run.lengths[:], checksums=run.checksums[:])
+            for i, slot in enumerate(map(Slot, run.slots)):
+                if slot > group.machine.applied:
+                    break
                 mine.checksums[i] = run.checksums[i] or table.checksum(slot)
                 position = table.position(slot)
                 if values.space.holds(position) and not values.is_being_written(group.id, slot):

@@ -45,6 +45,7 @@ from corgi.log.snapshot import (
     encode_run,
     encode_section,
     read_sections,
+    storable,
 )  # fmt: skip
 from corgi.state.machine import Machine
 from corgi.state.snapshot import Capture, Restorer
@@ -443,11 +444,10 @@ class Snapshotter:
         while runs is None and self._values.unplaced(group.id, capture.slot):
             yield None
         faulty = self._values.faulty[group.id]
-        for run in runs or group.slots.runs(capture.slot):
-            for slot in [slot for slot in faulty if 0 <= slot - run.first < len(run.positions)]:
-                if faulty[slot].proven:
-                    # it will be repaired there, or found damaged
-                    run.positions[slot - run.first] = faulty[slot].position
+        for run in storable(runs or group.slots.runs(capture.slot), level):
+            for slot, fault in faulty.items():
+                if fault.proven and (at := run.index_of(slot)) is not None:
+                    run.positions[at] = fault.position  # it will be repaired there, or found damaged
             while max(run.positions) >= self._ctx.wal.synced_position:
                 yield None  # a power loss could leave other bytes at an unsynced position
             yield encode_run(run, level)
