@@ -182,6 +182,7 @@ class OneNode:
             addresses={NodeId(member): ("127.0.0.1", 9000 + member) for member in members},
             labels={NodeId(member): f"host-{member}" for member in members},
             software="corgi test",
+            chunking_bytes=0,
         )
         self.time = START_S
         self.counters: dict[str, float] = {}
@@ -192,7 +193,11 @@ class OneNode:
         self.origin = make_origin(self.options.node, 1)
         self.slots: dict[tuple[int, int], bytes] = {}
         self.values = SimpleNamespace(
-            counting=False, read=self.read_value, read_cached=lambda _group, _slot: None, in_memory=self.value_in_memory
+            counting=False,
+            read=self.read_value,
+            read_many=None,
+            read_cached=lambda _group, _slot: None,
+            in_memory=self.value_in_memory,
         )
         self.snapshots = SimpleNamespace(gauges=dict)
         self.cold: set[tuple[int, int]] = set()

@@ -6,12 +6,14 @@ from dataclasses import replace
 from random import Random
 from typing import NamedTuple
 
+from chunk_commands import chunk_command
 from corgi.base import levels
 from corgi.base.batch import ATTRIBUTE_CONTROL, parse_header
 from corgi.base.command import CommandKind, encode_append
 from corgi.base.ids import Offset
 from corgi.base.records import decode_batch, encode_batch, restamped
 from corgi.broker.topics.compaction import Compaction
+from corgi.state.chunking import chunkable_count
 from corgi.state.commands import encode_feature_level, encode_log_start
 from corgi.state.transaction_rules import encode_marker, encode_transaction_open
 from one_node import OneNode
@@ -99,15 +101,26 @@ class Partition:
                 driver.step()
                 self.node.turn()
 
+    def merge(self, random: Random) -> None:
+        """Merge some entries into a chunk, if any may be."""
+        if count := chunkable_count(self.log):
+            i = random.randrange(count)
+            body = chunk_command(
+                self.log, i, random.randint(i + 1, count), lambda slot: self.node.slots[self.group.id, slot]
+            )
+            assert not self.run(CommandKind.CHUNKED, body)
+
     def stored(self) -> list[Stored]:
         """Return all records from the log start on, including aborted ones and markers."""
         found = []
-        for entry in map(self.log.entry, range(self.log.count)):
-            batch = self.node.slots[self.group.id, entry.slot][entry.at : entry.at + entry.length]
-            control = parse_header(batch).attributes & ATTRIBUTE_CONTROL
-            for one in decode_batch(batch):
-                key, value = (None, None) if control else (one.key, one.value)
-                found.append(Stored(entry.base_offset + one.offset, key, value, one.timestamp))
+        for indexed in map(self.log.entry, range(self.log.count)):
+            stored = self.node.slots[self.group.id, indexed.slot]
+            for entry in indexed.batches(stored):
+                batch = bytes(entry.data(stored))
+                header = parse_header(batch)
+                for one in decode_batch(batch):
+                    key, value = (None, None) if header.attributes & ATTRIBUTE_CONTROL else (one.key, one.value)
+                    found.append(Stored(entry.base_offset + one.offset - header.base_offset, key, value, one.timestamp))
         return [one for one in found if one.offset >= self.log.start]
 
     def offsets(self) -> list[int]:

@@ -17,6 +17,7 @@ class Entry(NamedTuple):
     length: int
     epoch: LeaderEpoch
     records: int
+    chunk: bool = False
 
 
 class FakeLog:

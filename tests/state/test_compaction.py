@@ -118,8 +118,8 @@ def test_newest_record_of_each_key_keeps_its_offset() -> None:
     assert [world.log.entry(i) for i in (1, 2)] == before[2:], "an unchanged batch is not copied"
     assert world.log.entry(0).slot == world.machine.applied
     assert world.machine.stored == 1
-    (dropped,) = world.machine.take_dropped()
-    assert [dropped.block.slot + at for at in dropped.block.slots] == slots[:2]
+    dropped = world.machine.take_dropped()
+    assert [block.slot + at for block, start, stop in dropped for at in block.slots[start:stop]] == slots[:2]
     assert world.log.cleaned[:2] == (1, 6)
     assert [world.log.find(Offset(offset)) for offset in range(8)] == [0, 0, 0, 1, 1, 1, 2, 3]
 

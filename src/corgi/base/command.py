@@ -80,6 +80,7 @@ class CommandKind(IntEnum):
     RESUME = 22  # resumes retention and timers after a restore (feature level 3)
     MIRRORED = 25  # batches at given offsets and copied cursors, for mirrored topics (feature level 4)
     COORDINATOR = 26  # records a coordinator's term, which fences the claims of earlier ones (feature level 5)
+    CHUNKED = 30  # replaces consecutive batches of a partition with one chunk (feature level 5)
 
 
 class Command(NamedTuple):

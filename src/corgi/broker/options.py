@@ -67,7 +67,7 @@ class NodeOptions:
     restart_work_max: int = RESTART_WORK_MAX  # snapshots are taken earlier if a restart would have more work than this
     chunk_bytes: int = PROMISE_CHUNK_BYTES  # per message with the values of several slots, unless one is larger
     far_slots: int = FAR_SLOTS  # a node that lags further prefers a snapshot, if that is smaller
-    rewrite_below: float = 0.25  # a segment with a smaller live fraction is rewritten
+    rewrite_below: float = 0.6  # a segment with a smaller live fraction is rewritten
     rewrite_bytes_per_s: int = 8 * MIB
     spool_bytes: int = SPOOL_BYTES
     trace_bytes: int = 16 * MIB  # retention of consumer groups' trace records, per Paxos group
@@ -78,6 +78,10 @@ class NodeOptions:
     compaction_bytes_per_s: int = 8 * MIB  # read rate
     compaction_bytes_min: int = 1 * MIB  # uncompacted bytes in a partition before compaction starts
     compaction_keys_bytes_max: int = KEYS_BYTES_MAX
+    chunking_bytes: int = 1 * MIB  # the batches of one chunk; 0 makes no chunks
+    chunking_batches_min: int = 64  # of a chunk that is not full
+    chunking_after_s: float = 30.0  # how long batches wait that are not tiny, or that may be deleted soon
+    chunking_bytes_per_s: int = 8 * MIB  # unless the backlog grows
     scrub_bytes_s: int = SCRUB_BYTES_S  # read rate for verifying sealed segments; 0 disables scrubbing
     scrub_pause_s: float = SCRUB_PAUSE_S  # between two passes
     accept_lost_votes: bool = False  # the operator lets a single-node cluster continue after losing votes

@@ -46,6 +46,7 @@ def sim(
     shrink: bool | None = None,
     background: bool | None = None,
     backups: bool | None = None,
+    chunks: bool | None = None,
     short: Annotated[bool, Parameter(negative=())] = False,
     mutant: str = "",
     trace: Annotated[bool, Parameter(negative=())] = False,
@@ -123,6 +124,8 @@ def sim(
         --no-background omits the clients of plain topics, which makes runs of one workload faster.
     backups
         Include or exclude cuts for backups, which are taken throughout the run and checked.
+    chunks
+        Include or exclude the merging of batches into tiny chunks.
     short
         Inject faults for 8 virtual seconds instead of 24.
     mutant
@@ -139,7 +142,7 @@ def sim(
     population = {"groups": groups, "transactions": transactions, "years": years, "classic": classic, "queues": queues}
     population |= {"sets": sets, "available": available, "shrink": shrink, "background": background}
     asked: dict[str, Any] = {"nodes": nodes, "rough": rough, **population, "short": short or None}
-    asked |= {"backups": backups, "focus": focus or None}
+    asked |= {"backups": backups, "chunks": chunks, "focus": focus or None}
     asked["queue_features"] = _queue_features(queue_features)
     task = _task(faults, asked, mutant, trace=trace)
     _check(count, first, jobs)

@@ -15,12 +15,15 @@ from corgi.base.batch import ATTRIBUTE_CONTROL, ATTRIBUTE_TRANSACTIONAL, HEADER_
 from corgi.base.command import Buffer
 from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId, Offset
+from corgi.delivery.chunk_slices import slice_of
 from corgi.delivery.limits import JOIN_BATCH_BYTES, JOIN_PINNED_RATIO
-from corgi.delivery.ports import AppliedLog
+from corgi.delivery.ports import AppliedLog, BatchEntry, TransactionsView
 from corgi.delivery.reads import Gathered, gather, slots_after, with_lost_range
 from corgi.delivery.values import Values, Waiter
 
-_WHO = struct.Struct(">21xh20xq10x")  # attributes, producer id
+_FILTER_COST = 8  # how much more a batch of a chunk costs if its header is examined
+_LAST_DELTA = struct.Struct(">23xi")
+_WHO = struct.Struct(">q13xh20xq10x")  # base offset, attributes, producer id
 assert _WHO.size == HEADER_BYTES
 
 
@@ -55,59 +58,98 @@ def gather_for_reader(
             log, group, offset, bytes_max=bytes_max, batches_max=batches_max, values=values, waiter=waiter,
             urgent=urgent, hint=hint,
         )  # fmt: skip
+    read = _FilteredRead(offset, None if raw else transactions, committed=committed)
     end = transactions.stable_end(log.end) if committed else log.end
-    lengths: list[int] = []
-    buffers: list[Buffer] = []
-    size = 0
     i = log.find(offset)
-    last = min(i + batches_max, log.count)
-    run: list[Buffer] = []  # buffers from the current value
-    value: Buffer | None = None
+    value: Buffer = b""
     slot = -1
-    reached = Offset(-1)
-
-    def joined() -> None:
-        if run:
-            run_bytes = sum(map(len, run))
-            held = 0 if value is None else len(value)
-            small = run_bytes < len(run) // 2 * JOIN_BATCH_BYTES or run_bytes * JOIN_PINNED_RATIO < held
-            buffers.extend([b"".join(run)] if small else run)
-            run.clear()
-
-    while i < last:
+    while i < log.count and read.cost < batches_max:
         entry = log.entry(i)
-        if entry.base_offset >= end or (lengths and size + entry.length > bytes_max):
+        if entry.base_offset >= end or (read.lengths and read.size + entry.length > bytes_max):
             break
         if entry.slot != slot:
-            joined()
+            read.finish_value(value)
             found = values.get(group, entry.slot, waiter, urgent=urgent)
             if found is None:
                 if not urgent:
                     values.ahead(group, slots_after(log, i, entry.slot))
-                return Gathered(lengths, buffers, size, offset, i, pending=True, reached=reached)
+                return read.result(i)._replace(pending=True)
             if isinstance(found, CorgiError):
-                return Gathered(
-                    lengths, buffers, size, offset, i, error=with_lost_range(found, log, i, entry.slot), reached=reached
-                )
+                return read.result(i)._replace(error=with_lost_range(found, log, i, entry.slot))
             value, slot = found, entry.slot
-        assert value is not None
-        view = memoryview(value)[entry.at : entry.at + entry.length]
-        attributes, producer_id = _WHO.unpack_from(view)
-        offset = Offset(max(offset, entry.base_offset + entry.records))
+        if not entry.chunk:
+            read.add_batch(entry, value)
+        elif not read.add_chunk(entry, value, bytes_max - read.size, batches_max - read.cost):
+            break
         i += 1
-        if not raw and (
-            attributes & ATTRIBUTE_CONTROL
-            or (
-                committed
-                and attributes & ATTRIBUTE_TRANSACTIONAL
-                and transactions.hides(producer_id, entry.base_offset)
-            )
-        ):
-            continue
-        run.append(patched_prefix(entry.base_offset, entry.length, entry.epoch))
-        run.append(view[PREFIX_BYTES:])
-        lengths.append(entry.length)
-        size += entry.length
-        reached = offset
-    joined()
-    return Gathered(lengths, buffers, size, offset, i, reached=reached)
+    read.finish_value(value)
+    return read.result(i)
+
+
+class _FilteredRead:
+    """The batches that one read has collected. Without ``transactions``, none is filtered out."""
+
+    def __init__(self, offset: Offset, transactions: TransactionsView | None, *, committed: bool) -> None:
+        self._transactions = transactions
+        self._committed = committed
+        self._offset = offset
+        self._reached = Offset(-1)
+        self._buffers: list[Buffer] = []
+        self._run: list[Buffer] = []  # buffers from the current value
+        self.lengths: list[int] = []
+        self.size = 0
+        self.cost = 0
+
+    def add_batch(self, entry: BatchEntry, value: Buffer) -> None:
+        view = memoryview(value)[entry.at : entry.at + entry.length]
+        self._offset = Offset(max(self._offset, entry.base_offset + entry.records))
+        self.cost += 1
+        if not self._is_hidden(entry.base_offset, *_WHO.unpack_from(view)[1:]):
+            self._run += patched_prefix(entry.base_offset, entry.length, entry.epoch), view[PREFIX_BYTES:]
+            self.lengths.append(entry.length)
+            self.size += entry.length
+            self._reached = self._offset
+
+    def add_chunk(self, entry: BatchEntry, value: Buffer, bytes_max: int, cost_max: int) -> bool:
+        """Add batches of a chunk, and return whether it has ended."""
+        factor = 1 if self._transactions is None else _FILTER_COST
+        part = slice_of(entry, value, self._offset, bytes_max, max(1, cost_max // factor))
+        self._offset = part.next_offset
+        self.cost += part.cost * factor
+        if self._transactions is None:
+            self._run.append(part.data)
+            self.lengths += part.lengths
+            self.size += len(part.data)
+            self._reached = part.next_offset
+            return part.last
+        view, at = memoryview(part.data), 0
+        for length in part.lengths:
+            base_offset, attributes, producer_id = _WHO.unpack_from(view, at)
+            if not self._is_hidden(base_offset, attributes, producer_id):
+                self._run.append(view[at : at + length])
+                self.lengths.append(length)
+                self.size += length
+                self._reached = Offset(base_offset + _LAST_DELTA.unpack_from(view, at)[0] + 1)
+            at += length
+        return part.last
+
+    def finish_value(self, value: Buffer) -> None:
+        """End the buffers of one value. They are copied if they are small, or would keep a far larger value."""
+        run, self._run = self._run, []
+        if run:
+            run_bytes = sum(map(len, run))
+            small = run_bytes < len(run) // 2 * JOIN_BATCH_BYTES or run_bytes * JOIN_PINNED_RATIO < len(value)
+            self._buffers += [b"".join(run)] if small else run
+
+    def result(self, next_index: int) -> Gathered:
+        return Gathered(
+            self.lengths, self._buffers, self.size, self._offset, next_index, reached=self._reached, cost=self.cost
+        )
+
+    def _is_hidden(self, base_offset: Offset, attributes: int, producer_id: int) -> bool:
+        if self._transactions is None:
+            return False
+        if attributes & ATTRIBUTE_CONTROL:
+            return True
+        checked = self._committed and bool(attributes & ATTRIBUTE_TRANSACTIONAL)
+        return checked and self._transactions.hides(producer_id, base_offset)

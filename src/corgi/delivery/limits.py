@@ -18,6 +18,7 @@ TAIL_TURN_BYTES = 4 * MIB  # pushed to all tail readers per loop iteration; with
 TAIL_TURN_BATCHES = 512
 BACKLOG_TURN_BYTES = 2 * MIB  # served to lagging readers per loop iteration
 BACKLOG_TURN_BATCHES = 320
+CHUNKED_PER_BATCH = 32  # this many batches of a chunk cost as much as one other batch
 FRAME_BATCHES = 4  # the cost of one pushed frame, measured in batches
 CLIENT_BUFFER_HIGH = 512 * KIB  # unsent output at which reads for a client pause until it drains
 PARKED_CHECK_S = 0.050  # interval for rechecking a blocked client, in case no drain event arrives

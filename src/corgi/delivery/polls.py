@@ -197,7 +197,7 @@ class Poll:
                 part.onward = got.next_offset
                 buffers += got.buffers
                 bytes_left -= got.size
-                batches_left -= len(lengths)
+                batches_left -= got.cost if lengths else 0
                 pending = got.pending
                 if got.error is not None and not lengths:
                     part.error = got.error.kind.number

@@ -14,7 +14,7 @@ from corgi.base.ids import GroupId, LeaderEpoch, Offset, Slot, TopicId
 
 
 class BatchEntry(Protocol):
-    """The location of an applied batch: ``length`` bytes at offset ``at`` in the value of ``slot``."""
+    """The location of an applied batch or chunk: ``length`` bytes at offset ``at`` in the value of ``slot``."""
 
     @property
     def base_offset(self) -> Offset: ...
@@ -28,6 +28,8 @@ class BatchEntry(Protocol):
     def epoch(self) -> LeaderEpoch: ...
     @property
     def records(self) -> int: ...
+    @property
+    def chunk(self) -> bool: ...
 
 
 class TransactionsView(Protocol):

@@ -2,7 +2,7 @@
 
 Only whole batches are returned. The batch that contains the requested offset is returned even if it exceeds the size
 limit, so a reader always makes progress. The first 16 bytes of each batch are rewritten, because its offset and leader
-epoch are assigned only at apply.
+epoch are assigned only at apply. Those in a chunk already have both.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from corgi.base.batch import PREFIX_BYTES, patched_prefix
 from corgi.base.command import Buffer
 from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId, Offset, Slot
+from corgi.delivery.chunk_slices import slice_of
 from corgi.delivery.limits import AHEAD_VALUES, JOIN_BATCH_BYTES, JOIN_PINNED_RATIO
 from corgi.delivery.ports import AppliedLog
 from corgi.delivery.values import Values, Waiter
@@ -30,6 +31,7 @@ class Gathered(NamedTuple):
         pending: More data exists and is being read from disk.
         error: Why the batch at ``next_offset`` cannot be read.
         reached: The end offset of the last returned batch if later ones may have been filtered out, else -1.
+        cost: The work of the read, counted in batches.
     """
 
     lengths: list[int]
@@ -40,6 +42,7 @@ class Gathered(NamedTuple):
     pending: bool = False
     error: CorgiError | None = None
     reached: Offset = Offset(-1)
+    cost: int = 0
 
 
 def gather(
@@ -65,18 +68,25 @@ def gather(
         entry = log.entry(i)
     else:
         return Gathered(lengths, buffers, size, offset, i)
-    last = i + batches_max if i + batches_max < count else count
-    while i < last:
-        if lengths and size + entry.length > bytes_max:
-            break
+    cost = 0
+    while i < count and cost < batches_max and not (lengths and size + entry.length > bytes_max):
         slot = entry.slot
         value = values.get(group, slot, waiter, urgent=urgent)
         if value is None:
             if not urgent:
                 values.ahead(group, slots_after(log, i, slot))
-            return Gathered(lengths, buffers, size, offset, i, pending=True)
+            return Gathered(lengths, buffers, size, offset, i, pending=True, cost=cost)
         if isinstance(value, CorgiError):
-            return Gathered(lengths, buffers, size, offset, i, error=with_lost_range(value, log, i, slot))
+            return Gathered(lengths, buffers, size, offset, i, error=with_lost_range(value, log, i, slot), cost=cost)
+        if entry.chunk:
+            part = slice_of(entry, value, offset, bytes_max - size, batches_max - cost)
+            buffers.append(part.data)
+            lengths += part.lengths
+            size, offset, cost = size + len(part.data), part.next_offset, cost + part.cost
+            i += part.last
+            count = count if part.last else i  # otherwise the limits were reached
+            entry = log.entry(i)  # a chunk is never the newest entry
+            continue
         view = memoryview(value)
         run_buffers, run_batches, run_bytes = len(buffers), len(lengths), size
         while True:
@@ -87,15 +97,16 @@ def gather(
             size += length
             offset = Offset(entry.base_offset + entry.records)
             i += 1
-            if i >= last:
+            cost += 1
+            if i == count or cost == batches_max:
                 break
             entry = log.entry(i)
-            if entry.slot != slot or size + entry.length > bytes_max:
+            if entry.slot != slot or entry.chunk or size + entry.length > bytes_max:
                 break
         run_batches, run_bytes = len(lengths) - run_batches, size - run_bytes
         if run_bytes < run_batches * JOIN_BATCH_BYTES or run_bytes * JOIN_PINNED_RATIO < len(value):
             buffers[run_buffers:] = [b"".join(buffers[run_buffers:])]
-    return Gathered(lengths, buffers, size, offset, i)
+    return Gathered(lengths, buffers, size, offset, i, cost=cost)
 
 
 def with_lost_range(error: CorgiError, log: AppliedLog, i: int, slot: Slot) -> CorgiError:

@@ -28,6 +28,7 @@ from corgi.base.ports import ClientSession, Message
 from corgi.delivery.committed import gather_for_reader, readable_end
 from corgi.delivery.limits import CREDIT_MAX, FRAME_BATCHES, QUANTUM_BATCHES, QUANTUM_BYTES
 from corgi.delivery.ports import AppliedLog
+from corgi.delivery.reads import Gathered
 from corgi.delivery.turns import Turn
 from corgi.delivery.values import Values
 
@@ -201,7 +202,7 @@ class DeliverySession:
                 self.reported_offset,
                 max(got.reached, self.reported_offset) if got.reached >= 0 else got.next_offset,
             )
-            self._push(got.lengths, got.size, got.next_offset, turn)
+            self._push(got, turn)
             message = self._context.make_deliver(self.subscription, log.end, tuple(got.lengths), start)
             self.client.push(message, got.buffers)
         elif got.next_offset > self.offset:
@@ -217,9 +218,9 @@ class DeliverySession:
         self._note_position(held_up)
         return not held_up and self.offset < readable_end(log, committed=self.committed)
 
-    def _push(self, lengths: list[int], size: int, next_offset: Offset, turn: Turn) -> None:
-        batches = len(lengths)
-        self.offset = next_offset
+    def _push(self, got: Gathered, turn: Turn) -> None:
+        batches, size = len(got.lengths), got.size
+        self.offset = got.next_offset
         self.credit -= size
         self.batches += batches
         self.bytes += size
@@ -229,7 +230,7 @@ class DeliverySession:
         counters.bytes += size
         if self.credit <= 0:
             counters.out_of_credit += 1
-        turn.spend(batches + FRAME_BATCHES, size)
+        turn.spend(got.cost + FRAME_BATCHES, size)
 
     def _note_position(self, held_up: bool) -> None:
         """Update the mode: tail at the end of the log, catching up if blocked (credit, slow client, disk) before it."""

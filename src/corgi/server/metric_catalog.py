@@ -92,6 +92,7 @@ SECTIONS: dict[str, dict[str, MetricInfo]] = {
         "log_segments": MetricInfo("Log segments on disk."),
         "log_bytes_held": MetricInfo("Disk space used by the log."),
         "log_live_bytes": MetricInfo("The part of the log that is still needed."),
+        "chunk_backlog": MetricInfo("Batches in the Paxos groups led here that may still be merged into chunks."),
         "snapshot_bytes_held": MetricInfo("The size of the latest snapshots of all Paxos groups."),
         "snapshot_age_max_seconds": MetricInfo("The age of the oldest of those snapshots."),
         "values_to_come": MetricInfo("Values still to be fetched after installing a peer's snapshot."),

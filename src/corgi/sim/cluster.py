@@ -17,6 +17,7 @@ from corgi.broker.groups.group import Group
 from corgi.broker.options import NodeOptions
 from corgi.log.record import LogIdentity
 from corgi.paxos.learner import FAR_SLOTS
+from corgi.sim.checks.chunks import Chunks
 from corgi.sim.checks.disk_memory import DiskMemory
 from corgi.sim.checks.elapsed_time import ElapsedTimeCheck
 from corgi.sim.checks.findings import Findings, Focus
@@ -78,6 +79,9 @@ class ClusterOptions:
     compaction_bytes_min: int = 1
     compaction_bytes_per_s: int = 1024 * 1024
     compaction_keys_bytes_max: int = 1024 * 1024
+    chunking_bytes: int = 0  # no chunks
+    chunking_batches_min: int = 64
+    chunking_after_s: float = 0.5
     network: NetworkOptions = field(default_factory=NetworkOptions)
     clock_skew: bool = True
 
@@ -126,7 +130,8 @@ class Cluster:
         self.options = options
         self.findings = Findings(world)
         self.ledger = Ledger(self.findings, options.founders or options.nodes, options.groups, options.memory_groups)
-        self.log_starts = LogStarts(self.findings)
+        self.chunks = Chunks(self.findings)
+        self.log_starts = LogStarts(self.findings, self.chunks)
         self.elapsed_time = ElapsedTimeCheck(self.findings)
         self.network = SimNetwork(world, options.network, self.ledger.messages.sent)
         self.members = tuple(NodeId(number) for number in range(1, options.nodes + 1))
@@ -260,6 +265,9 @@ class Cluster:
             compaction_bytes_min=self.options.compaction_bytes_min,
             compaction_bytes_per_s=self.options.compaction_bytes_per_s,
             compaction_keys_bytes_max=self.options.compaction_keys_bytes_max,
+            chunking_bytes=self.options.chunking_bytes,
+            chunking_batches_min=self.options.chunking_batches_min,
+            chunking_after_s=self.options.chunking_after_s,
             scrub_bytes_s=self.options.scrub_bytes_s,
             scrub_pause_s=SCRUB_PAUSE_S,
             tail_bytes_max=self.options.tail_bytes_max,

@@ -70,7 +70,7 @@ LIMITS: dict[str, dict[str, tuple[int, ...]]] = {
         "TIMERS_BYTES_MIN": (200, 2_000),
         "TIMERS_CHANGED_MAX": (2, 8),
     },
-    "broker.topics.reclaim_pass": {"WASTE_BYTES_MIN": (1, 200), "CHANGES_MAX": (1, 3), "CHUNK_BYTES": (100, 1_000)},
+    "broker.topics.reclaim_pass": {"WASTE_BYTES_MIN": (1, 200), "CHANGES_MAX": (1, 3), "COMMAND_BYTES": (100, 1_000)},
     "broker.queues.shares.acquisition": {"MEMBER_LOCKS_DEFAULT": (1, 3)},
     "broker.trace.index": {
         "SEGMENT_POSTINGS": (4, 32),

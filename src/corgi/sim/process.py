@@ -174,6 +174,7 @@ class Process:
     def _watch(self, group: Group) -> None:
         apply = self.cluster.log_starts.watched(self.id, group.machine)
         apply = self.cluster.elapsed_time.watched(group.machine, apply)
+        apply = self.cluster.chunks.watched(group.machine, apply)
         setattr(group.machine, "apply", self._counted(group.machine, apply))  # noqa: B010 - it looks, and changes nothing
         self.seen.append(0)
         self.remote_until.append(self.turns + 1)

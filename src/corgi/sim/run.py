@@ -47,6 +47,7 @@ PROGRESS_S = 10.0  # the time is extended by this much while the backlog of cons
 MOVES_SETTLE_S = 30.0  # extra time for Paxos groups to move, one after the other
 DRAIN_S = 10.0
 OPERATIONS_PER_S = 20
+CHUNKS_SHARE = 0.75
 SPREAD_SHARE = 0.6  # of the runs with replica set changes host each Paxos group on only some nodes
 EVENTS_MAX = 5_000_000  # in a run; fifty times the need of a busy one
 RUNAWAY = "runaway"
@@ -90,6 +91,7 @@ class Options:
     queue_features: tuple[str, ...] | None = None  # the features that the queue topic is combined with
     shrink: bool | None = None  # shrunken capacity limits
     backups: bool | None = None  # cuts for backups
+    chunks: bool | None = None  # tiny chunks
     background: bool = True  # producers and readers of plain topics
     short: bool = False  # a third of the time under faults
     minimum: bool = True  # fail a run that has too few operations to prove anything
@@ -111,7 +113,8 @@ class Options:
             flags.append(f"--nodes {self.nodes}")
         if self.rough is not None:
             flags.append("--rough" if self.rough else "--smooth")
-        for name in ("groups", "transactions", "years", "classic", "queues", "sets", "available", "shrink", "backups"):
+        switches = ("groups", "transactions", "years", "classic", "queues", "sets", "available", "shrink", "backups")
+        for name in (*switches, "chunks"):
             wanted = getattr(self, name)
             if wanted is not None:
                 flags.append(f"--{name}" if wanted else f"--no-{name}")
@@ -241,7 +244,7 @@ class _Run:
                 shape, nodes=options.nodes or 3, groups=2, memory_groups=0, rise_after_s=0.0, scrub_bytes_s=0
             )
             shape = scenario.shape(small, self.world.stream("focus shape"))
-        self.cluster = Cluster(self.world, shape)
+        self.cluster = Cluster(self.world, self._with_chunks(shape))
         self.cluster.sets_change = sets
         self.connections = Connections(self.cluster)
         self.history = History(tally=self.cluster.findings.tally)
@@ -271,6 +274,19 @@ class _Run:
         self.operator = Operator(self.context, self.phases.heal_at_s) if spread else None
         self.violations = self.cluster.findings.violations
         self.replicas: list[str] = []
+
+    def _with_chunks(self, shape: ClusterOptions) -> ClusterOptions:
+        chance = self.world.stream("tiny chunks")
+        wanted = chance.random() < CHUNKS_SHARE
+        if not (wanted if self.options.chunks is None else self.options.chunks):
+            return shape
+        return replace(
+            shape,
+            chunking_bytes=chance.choice((600, 2_000, 4_000)),
+            chunking_batches_min=chance.choice((2, 4, 24)),
+            chunking_after_s=chance.choice((0.0, 0.5, 3.0)),
+            rise_after_s=0.0 if self.options.chunks else shape.rise_after_s,
+        )
 
     def _shape(self) -> ClusterOptions:
         """Draw the cluster's options from the seed."""

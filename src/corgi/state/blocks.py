@@ -3,7 +3,8 @@
 A block holds up to BLOCK_BATCHES batches. Only a partition's last block grows. A full block never changes, so a
 snapshot can read it without copying it; compaction assembles new blocks instead.
 
-Invariant: in a block without a ``spans`` column, each batch extends to the next one. With it, there may be holes.
+Invariants: in a block without a ``spans`` column, each batch extends to the next one. With it, there may be holes.
+Only a block with that column can have ``chunks``.
 """
 
 from __future__ import annotations
@@ -15,13 +16,34 @@ from typing import NamedTuple
 from corgi.base.ids import Offset, Slot
 
 BLOCK_BATCHES = 1 << 11
-ENTRY_BYTES = 24  # offset 4, slot 4, position 4, length 4, time 8; plus 4 for the span if there are holes
+ENTRY_BYTES = 24  # offset 4, slot 4, position 4, length 4, time 8; plus 4 with holes, and 16 more with chunks
+
+
+class ChunkFacts(NamedTuple):
+    """What the index knows about the batches of a chunk: their highest original slot, and the first one's time."""
+
+    origin: Slot
+    first_time: int
+
+
+class ChunkColumns(NamedTuple):
+    """The ``ChunkFacts`` of a block's entries. For a single batch, both numbers are 0."""
+
+    origins: array[int]
+    first_times: array[int]
+
+    @classmethod
+    def empty(cls, count: int) -> ChunkColumns:
+        return cls(array("q", (0,)) * count, array("q", (0,)) * count)
+
+    def part(self, start: int, stop: int) -> ChunkColumns:
+        return ChunkColumns(self.origins[start:stop], self.first_times[start:stop])
 
 
 class Block:
-    """Index entries. Offsets and slots are relative to the first entry; ``spans`` counts each batch's offsets."""
+    """Index entries. Offsets and slots are relative to the first entry; ``spans`` counts each entry's offsets."""
 
-    __slots__ = ("lengths", "offset", "offsets", "places", "slot", "slots", "spans", "times")
+    __slots__ = ("chunks", "lengths", "offset", "offsets", "places", "slot", "slots", "spans", "times")
 
     def __init__(self, offset: Offset, slot: Slot) -> None:
         self.offset = offset
@@ -32,6 +54,7 @@ class Block:
         self.lengths: array[int] = array("I")
         self.times: array[int] = array("q")
         self.spans: array[int] | None = None
+        self.chunks: ChunkColumns | None = None
 
     def append(self, offset: Offset, slot: Slot, at: int, length: int, time: int, span: int) -> None:
         """Add a batch.
@@ -54,9 +77,31 @@ class Block:
         self.times.append(time)
         if self.spans is not None:
             self.spans.append(span)
+            if self.chunks is not None:
+                self.chunks.origins.append(0)
+                self.chunks.first_times.append(0)
+
+    def mark_chunk(self, facts: ChunkFacts) -> None:
+        """Record that the last entry is a chunk."""
+        if self.chunks is None:
+            self.chunks = ChunkColumns.empty(len(self.times))
+        self.chunks.origins[-1], self.chunks.first_times[-1] = facts
+
+    def original_slots(self) -> list[int]:
+        """Return each entry's slot, or for a chunk the highest slot that its batches came from."""
+        slots = [self.slot + slot for slot in self.slots]
+        if self.chunks is None:
+            return slots
+        return [origin or slot for origin, slot in zip(self.chunks.origins, slots, strict=True)]
 
     def extend(self, other: Block, start: int, stop: int, spans: array[int]) -> None:
         """Add the entries ``start:stop`` of another block, which has the given spans."""
+        chunks = None if other.chunks is None else other.chunks.part(start, stop)
+        if self.chunks is None and chunks is not None and any(chunks.origins):
+            self.chunks = ChunkColumns.empty(len(self.times))
+        if self.chunks is not None:
+            for column, more in zip(self.chunks, chunks or ChunkColumns.empty(stop - start), strict=True):
+                column.extend(more)
         self.offsets = _joined(self.offsets, other.offsets[start:stop], other.offset - self.offset)
         self.slots = _joined(self.slots, other.slots[start:stop], other.slot - self.slot)
         self.places += other.places[start:stop]
@@ -68,7 +113,7 @@ class Block:
     def cut(self, count: int) -> None:
         if count == len(self.times):
             return  # also, a column cannot be resized while a snapshot has a view of it
-        for column in (self.offsets, self.slots, self.places, self.lengths, self.times):
+        for column in (self.offsets, self.slots, self.places, self.lengths, self.times, *(self.chunks or ())):
             del column[count:]
         if self.spans is not None:
             del self.spans[count:]
@@ -81,6 +126,7 @@ class Block:
         twin.lengths = self.lengths[:]
         twin.times = self.times[:]
         twin.spans = None if self.spans is None else self.spans[:]
+        twin.chunks = None if self.chunks is None else self.chunks.part(0, len(self.times))
         return twin
 
     def spans_until(self, end: int) -> array[int]:
@@ -99,6 +145,12 @@ class Dropped(NamedTuple):
     stop: int
 
 
+class Replaced(Dropped):
+    """Dropped batches that have a new copy."""
+
+    __slots__ = ()
+
+
 class Assembly:
     """Builds new blocks, in offset order, from parts of old ones and single batches. All but the last are full."""
 
@@ -114,9 +166,14 @@ class Assembly:
             into.extend(block, start, until, spans)
             start = until
 
-    def put(self, offset: Offset, slot: Slot, at: int, length: int, time: int, span: int) -> None:
-        """Add one batch."""
-        self._open(offset, slot).append(offset, slot, at, length, time, span)
+    def put(
+        self, offset: Offset, slot: Slot, at: int, length: int, time: int, span: int, chunk: ChunkFacts | None = None
+    ) -> None:
+        """Add one batch or chunk."""
+        block = self._open(offset, slot)
+        block.append(offset, slot, at, length, time, span)
+        if chunk is not None:
+            block.mark_chunk(chunk)
 
     def _open(self, offset: Offset, slot: Slot) -> Block:
         if not self.blocks or len(self.blocks[-1].times) == BLOCK_BATCHES:

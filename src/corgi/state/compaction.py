@@ -8,9 +8,9 @@ Compaction stays below the last stable offset, where every transaction has ended
 committed records count like any others, aborted batches are dropped, and markers expire like tombstones. Below that
 level transactional batches are left alone, and so a partition that has had transactions keeps all its tombstones.
 
-A COMPACTED command names batches by base offset, each with its replacement. It also says how many such commands the
-partition had applied when the batches were read. Apart from these commands, the index changes only at its two ends. So
-if that count still holds and the batches still exist, they are the ones that the sender read.
+A COMPACTED command names entries by base offset, each with its replacement. That of a chunk is a chunk. It also says
+how many commands had replaced entries of the partition when they were read. Apart from those, the index changes only at
+its two ends. So if that count still holds and the entries still exist, they are the ones that the sender read.
 
 Invariants: a committed record is dropped only if a newer one with its key is stored, or it is an expired tombstone
 without an older record of its key. An aborted range is known for exactly as long as its marker is stored.
@@ -32,6 +32,7 @@ from corgi.base.batch import (
     MAGIC,
     parse_header,
 )
+from corgi.base.chunks import directory_of
 from corgi.base.command import Buffer
 from corgi.base.compiled_codec import DecodedRecord
 from corgi.base.errors import CorgiError
@@ -40,14 +41,14 @@ from corgi.base.levels import Level
 from corgi.base.limits import KEYS_BYTES_MAX, KIB
 from corgi.base.records import OpenBatch
 from corgi.state.group_state import GroupState
-from corgi.state.index import Change, Cleaned, PartitionLog
+from corgi.state.index import Change, Cleaned, Entry, PartitionLog, chunk_change
 from corgi.state.partition_transactions import PartitionTransactions
 from corgi.state.settings import compacted, delete_retention_ms, has_queues
 
 KEY_OVERHEAD_BYTES = 180  # per key in a dictionary: the bytes object, the offset, and the table entry
 SHARDS = 128  # dictionaries, so that resizing or freeing one takes under a millisecond
 CHANGES_MAX = 512  # per command
-CHUNK_BYTES = 256 * KIB  # per command, unless a single batch is larger
+COMMAND_BYTES = 256 * KIB  # per command, unless a single batch is larger
 ENTRIES_MAX = 2048  # index entries that one command may span; limits the time to apply it
 
 _HEAD = struct.Struct(">IIQQQBxxxI")  # topic, partition, before, done_to, horizon, flags, number of changes
@@ -112,13 +113,15 @@ def apply_compacted(state: GroupState, value: Buffer, at: int, end: int) -> Verd
     verdict = _check_changes(log, value, changes)
     if verdict[0]:
         return verdict
+    changes = [replacement(log.entry(log.find(change.base_offset)), value, change) or change for change in changes]
     transactions = outcomes(log, state.level)
     if transactions is not None:
-        verdict = _check_transactions(log, transactions, changes, Offset(done_to), Offset(horizon))
+        markers = [marker for change in changes for marker in changed_abort_markers(log, change)]
+        verdict = _check_transactions(log, transactions, changes, markers, Offset(done_to), Offset(horizon))
         if verdict[0]:
             return verdict
-        for change in changes:
-            transactions.forget(change.base_offset)
+        for marker in markers:
+            transactions.forget(marker)
     state.touch(log)
     if changes:
         state.dropped.extend(log.replace(state.applied, changes))
@@ -150,25 +153,57 @@ def _check_changes(log: PartitionLog, value: Buffer, changes: list[Change]) -> V
         entry = log.entry(i)
         if entry.base_offset != change.base_offset:
             return errors.UNSETTLED, "a batch is no longer stored"
-        if change.length and not fits_span(value, change, entry.records):
+        if replacement(entry, value, change) is None:
             return errors.CORRUPT_BATCH, "a replacement does not cover the offsets of its batch"
     return _DONE
 
 
 def _check_transactions(
-    log: PartitionLog, transactions: PartitionTransactions, changes: list[Change], done_to: Offset, horizon: Offset
+    log: PartitionLog,
+    transactions: PartitionTransactions,
+    changes: list[Change],
+    markers: list[Offset],
+    done_to: Offset,
+    horizon: Offset,
 ) -> Verdict:
     """Check that the command stays below the open transactions, and only drops abort markers that have expired."""
     stable = transactions.stable_end(log.end)
     if done_to > stable or (changes and changes[-1].base_offset >= stable):
         return errors.INVALID_ARGUMENT, "the command reaches into an open transaction"
-    for change in changes:
-        if transactions.is_abort_marker(change.base_offset) and (change.length or change.base_offset >= horizon):
-            return errors.INVALID_ARGUMENT, "an abort marker was changed before it expired"
+    rewritten = {change.base_offset for change in changes if change.length and change.directory is None}
+    if any(marker >= horizon or marker in rewritten for marker in markers):
+        return errors.INVALID_ARGUMENT, "an abort marker was changed before it expired"
     return _DONE
 
 
-def fits_span(value: Buffer, change: Change, span: int) -> bool:
+def changed_abort_markers(log: PartitionLog, change: Change) -> list[Offset]:
+    """Return the offsets of the abort markers that a change of one entry does not keep."""
+    transactions = log.transactions
+    if transactions is None:
+        return []
+    entry, directory = log.entry(log.find(change.base_offset)), change.directory
+    if not entry.chunk:
+        return [entry.base_offset] if transactions.is_abort_marker(entry.base_offset) else []
+    markers = transactions.abort_markers(entry.base_offset, entry.end_offset)
+    if directory is None:
+        return markers
+    return [marker for marker in markers if not directory.has_batch_ending_at(marker + 1)]
+
+
+def replacement(entry: Entry, value: Buffer, change: Change) -> Change | None:
+    """Return the change as the index takes it, or None if its bytes in ``value`` cannot replace ``entry``."""
+    if not change.length:
+        return change
+    if not entry.chunk:
+        return change if _fits_span(value, change, entry.records) else None
+    directory = directory_of(memoryview(value)[change.at : change.at + change.length])
+    if directory is None or directory.first < entry.base_offset:
+        return None
+    fits = directory.offset_before(directory.count) <= entry.end_offset
+    return chunk_change(change.base_offset, change.at, directory) if fits else None
+
+
+def _fits_span(value: Buffer, change: Change, span: int) -> bool:
     """Return whether a replacement is a batch that covers ``span`` offsets."""
     if change.length < HEADER_BYTES:
         return False

@@ -14,6 +14,7 @@ from hashlib import blake2b
 import msgspec
 
 from corgi.base.directory import Directory
+from corgi.state.blocks import ChunkColumns
 from corgi.state.dedup import DedupIds
 from corgi.state.group_state import GroupState
 from corgi.state.nodes import View
@@ -54,6 +55,8 @@ def _plain(thing: object) -> object:
             return sorted(thing.items()), sorted(thing.counts.items())
         case TimerHistory():
             return len(thing), list(thing.items())
+        case ChunkColumns():
+            return [_plain(column) for column in thing]
         case None | int() | str() | bytes() | memoryview() | tuple() | msgspec.Struct():
             return thing
         case array():

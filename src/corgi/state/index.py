@@ -4,31 +4,38 @@ A batch is identified by a slot and a position in that slot's value. The write-a
 index takes 24 bytes per batch, in columns that are divided into blocks (``state.blocks``). Growing therefore never
 copies much, and old blocks can be dropped.
 
+An entry is one batch, or a chunk of several (``base.chunks``). A reader finds the entry, reads its value, and then asks
+the entry for the batch that it needs.
+
 Invariant: batches are in offset order, from the one that contains ``start`` to the newest, which ends at ``end``. The
 only gaps are those left by compaction and by ``cleanup=settled``, and those that a mirror has copied.
 """
 
 from __future__ import annotations
 
+from array import array
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
+from corgi.base.batch import PREFIX
+from corgi.base.chunks import Directory
+from corgi.base.command import Buffer
 from corgi.base.errors import NOT_LEADER, UNKNOWN_TOPIC
 from corgi.base.ids import LeaderEpoch, Offset, Slot, TopicId
 from corgi.base.limits import BATCH_BYTES_DEFAULT
 from corgi.base.tuples import new
-from corgi.state.blocks import BLOCK_BATCHES, Assembly, Block, Dropped
+from corgi.state.blocks import BLOCK_BATCHES, Assembly, Block, ChunkFacts, Dropped, Replaced
 from corgi.state.partition_transactions import PartitionTransactions
 from corgi.state.producers import Producer
 from corgi.state.time_bounds import TimeBounds
 from corgi.state.timeline import Timeline
 
-__all__ = ["Block", "Change", "Dropped", "Entry", "FrozenLog", "Mark", "MirrorState", "PartitionLog"]
+__all__ = ["Block", "Change", "Dropped", "Entry", "FrozenLog", "Mark", "MirrorState", "PartitionLog", "chunk_change"]
 
 
 class Entry(NamedTuple):
-    """One stored batch. ``at`` is its position in the slot's value, and ``length`` its size in bytes.
+    """One stored batch, or with ``chunk`` several. ``at`` is its position in the slot's value, and ``length`` its size.
 
     ``max_timestamp`` is the highest of this and all earlier batches, in ms. ``records`` is the number of offsets that
     the batch covers, including those whose records were removed.
@@ -41,6 +48,43 @@ class Entry(NamedTuple):
     epoch: LeaderEpoch
     max_timestamp: int
     records: int
+    chunk: bool = False
+
+    @property
+    def end_offset(self) -> Offset:
+        return Offset(self.base_offset + self.records)
+
+    def data(self, value: Buffer) -> memoryview:
+        """Return the stored bytes, given the value of ``slot``."""
+        return memoryview(value)[self.at : self.at + self.length]
+
+    def directory(self, value: Buffer) -> Directory:
+        """Return the directory of a chunk."""
+        return Directory(value, self.at + self.length)
+
+    def batch(self, value: Buffer, offset: int) -> Entry:
+        """Return the batch that contains ``offset``, or else the next one. The offset must be below ``end_offset``."""
+        if not self.chunk:
+            return self
+        directory = self.directory(value)
+        return self.numbered(value, directory, directory.find(offset))
+
+    def batches(self, value: Buffer, offset: int = 0) -> Iterator[Entry]:
+        """Yield the batches from the one that ``batch`` returns."""
+        if not self.chunk:
+            yield self
+            return
+        directory = self.directory(value)
+        for number in range(directory.find(offset), directory.count):
+            yield self.numbered(value, directory, number)
+
+    def numbered(self, value: Buffer, directory: Directory, number: int) -> Entry:
+        """Return a batch of a chunk by its number in the directory."""
+        position = directory.position(number)
+        at, length = self.at + position, directory.ends[number] - position
+        base, _, epoch = PREFIX.unpack_from(value, at)
+        records = directory.first + directory.offset_ends[number] - base
+        return new(Entry, (base, self.slot, at, length, epoch, directory.times[number], records, False))
 
 
 class Mark(NamedTuple):
@@ -53,18 +97,28 @@ class Mark(NamedTuple):
 
 
 class Change(NamedTuple):
-    """The new position of the batch at ``base_offset``. A length of 0 deletes the batch."""
+    """The replacement for ``entries`` entries from ``base_offset`` on. A length of 0 deletes them.
+
+    It is the chunk with this ``directory``, or else one batch with the offsets of the old one.
+    """
 
     base_offset: Offset
     at: int
     length: int
+    directory: Directory | None = None
+    entries: int = 1
+
+
+def chunk_change(base_offset: Offset, at: int, directory: Directory) -> Change:
+    """Return the change that replaces the entry at ``base_offset`` with the chunk that begins at ``at``."""
+    return Change(base_offset, at, directory.ends[-1], directory)
 
 
 class Cleaned(NamedTuple):
     """The progress of compaction or of ``cleanup=settled`` in a partition.
 
     Attributes:
-        commands: The number of commands that have replaced batches. It lets a command detect an outdated plan.
+        commands: The number of commands that have replaced entries. It lets a command detect an outdated plan.
         to: With compaction, only the newest record of each key is left below this offset. With ``cleanup=settled``,
             records below it may have been removed.
         horizon: The tombstones below this offset have no older records of their keys. It is 0 if there are none.
@@ -256,14 +310,16 @@ class PartitionLog:
         return max(0, self._starts[number] + bisect_left(self._blocks[number].times, timestamp_ms))
 
     def find_slot(self, slot: Slot) -> int:
-        """Return the index of the first batch that is stored in this slot or a later one, or ``count``."""
+        """Return the index of the first entry with a batch from this slot or a later one, or ``count``."""
         for block, start in zip(self._blocks, self._starts, strict=True):
             first = max(0, -start)
             if block.spans is None:  # no batch was replaced here, so the slots are in order
                 j = max(first, bisect_left(block.slots, slot - block.slot))
+            elif block.chunks is not None and 0 < min(block.chunks.origins) <= max(block.chunks.origins) < slot:
+                continue
             else:
-                slots = block.slots
-                j = next((j for j in range(first, len(slots)) if block.slot + slots[j] >= slot), len(slots))
+                slots = block.original_slots()
+                j = next((j for j in range(first, len(slots)) if slots[j] >= slot), len(slots))
             if j < len(block.slots):
                 return start + j
         return self.count
@@ -272,15 +328,28 @@ class PartitionLog:
         """Return the index of the first batch that is not older than the past time ``since_ms``, or ``count``.
 
         A batch's age is that of its ``max_timestamp``. If that is later than ``now_ms`` it is not trusted, and the age
-        of the batch and its successors comes from the log time of their slots.
+        of the batch and its successors comes from the log time of their slots. A chunk may begin with older batches.
         """
         i = self.find_time(since_ms)
-        if i < self.count and self.entry(i).max_timestamp > now_ms:
+        if i < self.count and self.first_timestamp(i) > now_ms:
             return max(i, self.find_slot(timeline.since(since_ms)))
         return i
 
+    def first_timestamp(self, i: int) -> int:
+        """Return the ``max_timestamp`` of the first batch of entry ``i``."""
+        block, j = self._locate(i)
+        if block.chunks is not None and block.chunks.origins[j]:
+            return block.chunks.first_times[j]
+        return block.times[j]
+
+    def timestamp_near(self, offset: Offset) -> int:
+        """Return the ``max_timestamp`` of the batch at an offset below ``end``. Inside a chunk it is interpolated."""
+        i = self.find(offset)
+        entry, first_ms = self.entry(i), self.first_timestamp(i)
+        return first_ms + (entry.max_timestamp - first_ms) * max(0, offset - entry.base_offset) // entry.records
+
     def entry(self, i: int) -> Entry:
-        """Return the batch with index ``i``, from 0 to ``count`` - 1."""
+        """Return the entry with index ``i``, from 0 to ``count`` - 1."""
         if not 0 <= i < self.count:
             raise IndexError(i)
         block, j = self._locate(i)
@@ -291,15 +360,9 @@ class PartitionLog:
             records = self.end - base
         else:
             records = self._base(i + 1) - base
-        return Entry(
-            Offset(base),
-            Slot(block.slot + block.slots[j]),
-            block.places[j],
-            block.lengths[j],
-            self.epoch_at(Offset(base)),
-            block.times[j],
-            records,
-        )
+        slot, epoch = block.slot + block.slots[j], self.epoch_at(Offset(base))
+        chunk = block.chunks is not None and block.chunks.origins[j] > 0
+        return new(Entry, (base, slot, block.places[j], block.lengths[j], epoch, block.times[j], records, chunk))
 
     def epoch_at(self, offset: Offset) -> LeaderEpoch:
         """Return the leader epoch of the batch that contains ``offset``, or 0 before the first batch."""
@@ -342,16 +405,31 @@ class PartitionLog:
         return self._sealed_bytes + (sum(self._tail.lengths) if self._tail is not None else 0)
 
     def bytes_from(self, i: int, stop: int) -> int:
-        """Return the total size of the batches with the indexes ``i:stop``."""
-        size = 0
-        for block, start in zip(self._blocks, self._starts, strict=True):
-            first, last = max(0, i - start), min(stop - start, len(block.times))
-            if first < last:
-                size += sum(block.lengths[first:last])
-        return size
+        """Return the total size of the entries with the indexes ``i:stop``."""
+        return sum([sum(block.lengths[first:last]) for block, first, last in self._parts(i, stop)])
+
+    def lengths(self, i: int, stop: int) -> array[int]:
+        """Return the sizes of the entries with the indexes ``i:stop``."""
+        lengths = array("I")
+        for block, first, last in self._parts(i, stop):
+            lengths += block.lengths[first:last]
+        return lengths
+
+    def after_chunks(self, i: int, stop: int) -> int:
+        """Return the index after the last chunk among the entries ``i:stop``, or ``i`` if there is none."""
+        found = index = i
+        for block, first, last in self._parts(i, stop):
+            if block.chunks is not None:
+                chunks = [j for j in range(first, last) if block.chunks.origins[j]]
+                found = index + chunks[-1] - first + 1 if chunks else found
+            index += last - first
+        return found
 
     def excess(self, bytes_max: int) -> Offset:
-        """Return the lowest log start that leaves at most ``bytes_max`` bytes. The newest batch always stays."""
+        """Return the lowest log start that leaves at most ``bytes_max`` bytes. The newest batch always stays.
+
+        If that start is inside a chunk, the result is the chunk's first offset.
+        """
         surplus = self.bytes - bytes_max
         i = 0
         for block, start in zip(self._blocks, self._starts, strict=True):
@@ -364,7 +442,8 @@ class PartitionLog:
                 continue
             while surplus > 0 and i < self.count - 1:
                 surplus -= block.lengths[i - start]
-                i += 1
+                if surplus >= 0 or not self.entry(i).chunk:
+                    i += 1
             break
         return self.start if i == 0 else Offset(self._base(i))
 
@@ -377,6 +456,8 @@ class PartitionLog:
             return []
         i = self.find(offset)
         self.start = self.end if i == self.count else Offset(max(offset, self._base(i)))
+        if self.transactions is not None:
+            self.transactions.trim(self.start)
         if i == 0:
             return []
         dropped: list[Dropped] = []
@@ -390,8 +471,6 @@ class PartitionLog:
                 self._sealed_bytes -= sum(block.lengths[first:last])
             if i - start >= len(block.times) and block is not self._tail:
                 gone += 1
-        if self.transactions is not None:
-            self.transactions.trim(self.start)
         del self._blocks[:gone]
         self._starts = [start - i for start in self._starts[gone:]]
         self._find_tail()
@@ -403,34 +482,34 @@ class PartitionLog:
         return dropped
 
     def replace(self, slot: Slot, changes: Sequence[Change]) -> list[Dropped]:
-        """Move batches into the value of ``slot`` or delete them, and return their old entries.
+        """Replace entries with ones in the value of ``slot`` or delete them, and return the old entries.
 
-        The changes must be in offset order and name indexed batches other than the newest. The affected blocks and the
+        The changes must be in offset order and name indexed entries other than the newest. The affected blocks and the
         one before them are rebuilt, so blocks that a snapshot is reading do not change.
         """
         numbers = [self.find(change.base_offset) for change in changes]
         first = max(0, bisect_right(self._starts, numbers[0]) - 2)
-        last = bisect_right(self._starts, numbers[-1]) - 1
+        last = bisect_right(self._starts, numbers[-1] + changes[-1].entries - 1) - 1
         old = self._blocks[first : last + 1]
         assembly = Assembly()
-        gone = Block(Offset(0), slot)
-        k = 0
-        for number, block in enumerate(old, first):
-            start = self._starts[number]
-            spans = block.spans_until(self._blocks[number + 1].offset if block is not self._tail else self.end)
-            j = max(0, -start)
-            while k < len(changes) and numbers[k] < start + len(block.times):
-                at = numbers[k] - start
-                assembly.take(block, j, at, spans)
-                base, change = Offset(block.offset + block.offsets[at]), changes[k]
-                gone.append(base, Slot(block.slot + block.slots[at]), 0, 0, 0, 0)
-                if change.length:
-                    assembly.put(base, slot, change.at, change.length, block.times[at], spans[at])
-                else:
-                    self.count -= 1
-                j = at + 1
-                k += 1
-            assembly.take(block, j, len(block.times), spans)
+        dropped: list[Dropped] = []
+        spans: dict[Block, array[int]] = {}
+
+        def keep(i: int, stop: int) -> None:
+            for block, start, until in self._parts(i, stop):
+                if block not in spans:
+                    spans[block] = block.spans_until(self._end_of(block))
+                assembly.take(block, start, until, spans[block])
+
+        kept_from = max(0, self._starts[first])
+        for i, change in zip(numbers, changes, strict=True):
+            keep(kept_from, i)
+            kept_from = i + change.entries
+            dropped += [Replaced(*part) if change.length else part for part in self._parts(i, kept_from)]
+            if change.length:
+                self._put(assembly, slot, i, change)
+        keep(kept_from, self._starts[last] + len(old[-1].times))
+        self.count -= sum([change.entries - bool(change.length) for change in changes])
         self._sealed_bytes -= sum(sum(block.lengths) for block in old if block is not self._tail)
         if first == 0:
             self._sealed_bytes += sum(old[0].lengths[: max(0, -self._starts[0])])
@@ -439,7 +518,18 @@ class PartitionLog:
         self._sealed_bytes += sum(sum(block.lengths) for block in (new[:-1] if reaches_tail else new))
         self._blocks[first : last + 1] = new
         self._number(0 if first == 0 else self._starts[0])
-        return [Dropped(gone, 0, len(changes))]
+        return dropped
+
+    def _put(self, assembly: Assembly, slot: Slot, i: int, change: Change) -> None:
+        """Add the replacement for entry ``i``."""
+        directory = change.directory
+        if directory is None:
+            old = self.entry(i)
+            assembly.put(old.base_offset, slot, change.at, change.length, old.max_timestamp, old.records)
+            return
+        facts = ChunkFacts(Slot(max(1, *directory.slots)), directory.times[0])
+        span = directory.offset_ends[-1]
+        assembly.put(directory.first, slot, change.at, change.length, directory.times[-1], span, facts)
 
     def close(self) -> list[Dropped]:
         """Close the partition for appends and reads, and return all its batches."""
@@ -514,6 +604,21 @@ class PartitionLog:
             return self._tail, i - self._tail_start
         number = bisect_right(self._starts, i) - 1
         return self._blocks[number], i - self._starts[number]
+
+    def _parts(self, i: int, stop: int) -> Iterator[Dropped]:
+        """Yield the entries ``i:stop``, by block."""
+        for number in range(max(0, bisect_right(self._starts, i) - 1), len(self._blocks)):
+            block, start = self._blocks[number], self._starts[number]
+            if start >= stop:
+                return
+            first, last = max(0, i - start), min(stop - start, len(block.times))
+            if first < last:
+                yield Dropped(block, first, last)
+
+    def _end_of(self, block: Block) -> Offset:
+        """Return the offset at which the next block begins, or the end of the partition."""
+        number = bisect_right(self._blocks, block.offset, key=_block_offset)
+        return self._blocks[number].offset if number < len(self._blocks) else self.end
 
     def _base(self, i: int) -> int:
         block, j = self._locate(i)

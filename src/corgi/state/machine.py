@@ -35,6 +35,7 @@ from corgi.base.limits import CLOCK_SKEW_MS_MAX, CLOCK_STEP_MS
 from corgi.base.replica_sets import changed, may_change_set
 from corgi.base.tuples import new
 from corgi.state import rules
+from corgi.state.chunking import apply_chunked
 from corgi.state.commands import FLAG_ATOMIC
 from corgi.state.compaction import apply_compacted
 from corgi.state.directory import apply_users
@@ -203,6 +204,8 @@ class Machine(GroupState):
             return apply_compacted(self, value, at, end)
         if kind == CommandKind.RECLAIM:
             return apply_reclaim(self, value, at, end)
+        if kind == CommandKind.CHUNKED:
+            return apply_chunked(self, value, at, end)
         if kind == CommandKind.MARKER:
             return apply_marker(self, value, at, end)
         if kind == CommandKind.USERS:

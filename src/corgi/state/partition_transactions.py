@@ -50,6 +50,14 @@ class PartitionTransactions:
         """Return whether the control batch that ends an aborted transaction is at ``offset``."""
         return offset in self._markers
 
+    def abort_markers(self, start: Offset, end: Offset) -> list[Offset]:
+        """Return the offsets of the abort markers from ``start`` to before ``end``, in no order."""
+        return [
+            last
+            for ranges in self._aborted.values()
+            for _, last in ranges[bisect_left(ranges, start, key=_last) : bisect_left(ranges, end, key=_last)]
+        ]
+
     def aborted(self, start: Offset = Offset(0), end: Offset | None = None) -> list[Aborted]:  # noqa: B008 (a number)
         """Return the aborted transactions that overlap ``start:end``, ordered by first offset."""
         found = [

@@ -24,7 +24,7 @@ from corgi.base import errors, levels
 from corgi.base.command import Buffer
 from corgi.base.ids import CHECKPOINTS, Offset, TopicId
 from corgi.state.commands import decode_log_start
-from corgi.state.compaction import CHANGES_MAX, fits_span
+from corgi.state.compaction import CHANGES_MAX, replacement
 from corgi.state.group_state import GroupState
 from corgi.state.index import Change, PartitionLog
 from corgi.state.settings import cleanup_groups
@@ -40,7 +40,7 @@ _UNSUPPORTED: Verdict = (errors.BY_CODE["unsupported-version"].number, "cleanup=
 
 
 class Rewrite(NamedTuple):
-    """The replacement for the batch at ``base_offset``. ``batch`` is empty if nothing is left of it.
+    """The replacement for the batch or chunk at ``base_offset``. ``batch`` is empty if nothing is left of it.
 
     ``removed`` has bit i set if the replacement lacks offset ``base_offset + i``. It is 0 for a batch that only moves.
     """
@@ -175,7 +175,8 @@ def apply_reclaim(state: GroupState, value: Buffer, at: int, end: int) -> Verdic
     state.touch(log)
     removed_to = max([change.base_offset + removed.bit_length() for change, removed in changes if removed], default=0)
     if changes:
-        state.dropped.extend(log.replace(state.applied, [change for change, _ in changes]))
+        checked = [replacement(log.entry(log.find(one.base_offset)), value, one) or one for one, _ in changes]
+        state.dropped.extend(log.replace(state.applied, checked))
         state.stored += sum(1 for change, _ in changes if change.length)
         state.work += len(changes)
     log.cleaned = log.cleaned._replace(commands=version + 1, to=max(log.cleaned.to, Offset(removed_to)))
@@ -212,7 +213,7 @@ def _check(state: GroupState, log: PartitionLog, value: Buffer, changes: list[tu
         entry = log.entry(i)
         if entry.base_offset != change.base_offset:
             return errors.UNSETTLED, "a batch is no longer stored"
-        if not (fits_span(value, change, entry.records) if change.length else removed == (1 << entry.records) - 1):
+        if replacement(entry, value, change) is None or not (change.length or removed == (1 << entry.records) - 1):
             return errors.CORRUPT_BATCH, "a replacement does not cover the offsets of its batch"
         if removed and (settled is None or removed & ~settled.bits(entry.base_offset, entry.records)):
             return errors.UNSETTLED, "a message is no longer settled by every declared consumer group"

@@ -29,7 +29,7 @@ from corgi.base.queue_controls import NO_CONTROLS, Controls
 from corgi.base.replica_sets import ReplicaSet
 from corgi.state import directory
 from corgi.state.backups import NO_BACKUPS, BackupState
-from corgi.state.blocks import BLOCK_BATCHES, Block
+from corgi.state.blocks import BLOCK_BATCHES, Block, ChunkColumns
 from corgi.state.commands import CoordinatorTerm
 from corgi.state.consumer_groups import StoredGroup
 from corgi.state.cursors import Cursor, CursorKey
@@ -55,7 +55,7 @@ SETTLED_PIECES = 32  # bitmap pieces of a settled set per section: 256 KiB
 SCHEDULES_PER_SECTION = 16  # at most 1 MiB
 PIECE = 512  # topics, outcomes or producers per section; bounds how long encoding blocks the event loop
 
-_BLOCK = struct.Struct("<QQIccH")  # offset, slot, batches, type codes of offsets and slots, 1: spans follow
+_BLOCK = struct.Struct("<QQIccH")  # offset, slot, batches, type codes of offsets and slots, further columns
 _encode = msgspec.msgpack.Encoder().encode
 
 
@@ -385,10 +385,9 @@ def _partition_sections(log: FrozenLog) -> Iterator[Section]:
         yield SectionKind.PRODUCERS, [_encode(some)]
     for block in log.blocks:
         codes = block.offsets.typecode.encode(), block.slots.typecode.encode()
-        head = _BLOCK.pack(block.offset, block.slot, len(block.times), *codes, block.spans is not None)
-        columns = [block.offsets, block.slots, block.places, block.lengths, block.times]
-        if block.spans is not None:
-            columns.append(block.spans)
+        further = [] if block.spans is None else [block.spans, *(block.chunks or ())]
+        head = _BLOCK.pack(block.offset, block.slot, len(block.times), *codes, len(further))
+        columns = [block.offsets, block.slots, block.places, block.lengths, block.times, *further]
         yield SectionKind.BLOCK, [head, *map(little_endian, columns)]
 
 
@@ -615,19 +614,21 @@ _DECODERS = {kind: msgspec.msgpack.Decoder(form) for kind, (form, _) in _TAKERS.
 
 
 def _block(body: memoryview) -> Block:
-    offset, slot, count, offsets_code, slots_code, with_spans = _BLOCK.unpack_from(body)
-    if count > BLOCK_BATCHES or offsets_code not in b"Iq" or slots_code not in b"Iq":
+    offset, slot, count, offsets_code, slots_code, further = _BLOCK.unpack_from(body)
+    if count > BLOCK_BATCHES or offsets_code not in b"Iq" or slots_code not in b"Iq" or further not in (0, 1, 3):
         raise ValueError('"an index block has an invalid header"')
     block = Block(Offset(offset), Slot(slot))
     at = _BLOCK.size
     columns: list[array[int]] = []
-    for code in (offsets_code.decode(), slots_code.decode(), "I", "I", "q", *(("I",) if with_spans else ())):
+    for code in (offsets_code.decode(), slots_code.decode(), "I", "I", "q", *"Iqq"[:further]):
         size = count * array(code).itemsize
         if at + size > len(body):
             raise ValueError('"an index block is truncated"')
         columns.append(from_little_endian(code, body[at : at + size]))
         at += size
     block.offsets, block.slots, block.places, block.lengths, block.times = columns[:5]
-    if with_spans:
+    if further:
         block.spans = columns[5]
+    if further > 1:
+        block.chunks = ChunkColumns(*columns[6:])
     return block

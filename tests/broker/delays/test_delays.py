@@ -57,7 +57,7 @@ class World(Cluster):
         for entry in map(log.entry, range(log.count)):
             value = node.values.in_memory(GROUP, entry.slot)
             assert value is not None
-            values += [record.value for record in read_batch(memoryview(value)[entry.at : entry.at + entry.length])]
+            values += [record.value for batch in entry.batches(value) for record in read_batch(batch.data(value))]
         return values
 
     def run_to(self, wall_ms: int) -> None:

@@ -11,7 +11,7 @@ from corgi.base.ids import Ballot, GroupId, LeaderEpoch, Position, Slot, TopicId
 from corgi.base.ports import FaultyRecord, LogRecord, RecordKind
 from corgi.broker.groups.values import Faulty, Values
 from corgi.log.slots import Run, no_checksums
-from corgi.state.index import Dropped, PartitionLog
+from corgi.state.index import Change, Dropped, PartitionLog
 
 G = GroupId(0)
 S = Slot(1)
@@ -325,3 +325,17 @@ def test_a_damaged_value_in_the_page_cache_is_left_to_the_read_that_repairs_it()
     assert story.values.read_cached(G, S) is None
     assert story.values.read(G, S, lambda _: pytest.fail("a damaged value was returned")) is None
     assert story.wanted
+
+
+def test_replaced_batches_stay_live_until_their_copy_is_synced() -> None:
+    """A memory group applies a value before it is synced. After a power loss, the old values are needed again."""
+    story, log = Story(), PartitionLog(TopicId(16), 0)
+    for slot in (1, 2):
+        log.append(Slot(slot), 0, 70, 1, 0, LeaderEpoch(1))
+        story.values.applied(G, Slot(slot), CHOSEN, 1, [])
+    table = story.values.tables[G]
+    table.put(Slot(3), Position(500), 100)
+    story.values.applied(G, Slot(3), CHOSEN, 1, log.replace(Slot(3), [Change(0, 0, 70)]))
+    for story.disk.synced_position, count in ((500, 1), (600, 0)):
+        story.values.recount(100)
+        assert table.count(S) == count

@@ -145,6 +145,7 @@ def test_limits_survive_a_snapshot() -> None:
         node.services.led_partitions,
         None,
         node.wall_ms,
+        None,
         set,
     )
     assert fresh.next_deadline() is None

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from random import Random
+
 import pytest
 
 from corgi.base import errors
@@ -9,11 +11,14 @@ from corgi.base.command import CommandKind
 from corgi.base.ids import Offset
 from corgi.base.records import encode_batch, sign
 from corgi.broker.topics import compaction
+from corgi.delivery.committed import gather_for_reader, readable_end
+from corgi.delivery.values import Values
 from corgi.state.compaction import Compacted, encode_compacted
 from corgi.state.fingerprint import fingerprint
 from corgi.state.index import Cleaned
 from corgi.state.machine import Machine
 from corgi.state.snapshot import Capture, Restorer
+from effort import cases
 from transacted_partition import RETENTION_S, Partition
 
 
@@ -222,3 +227,42 @@ def test_aborted_batch_that_contains_the_log_start_is_removed() -> None:
     for _ in range(2):
         part.compact(RETENTION_S)
     assert part.offsets() == [3]
+
+
+@pytest.mark.parametrize("seed", range(cases(15)))
+def test_chunks_are_compacted_like_single_batches(seed: int) -> None:
+    single, chunked, merges = Partition(), Partition(), Random(-seed)
+    for step in range(80):
+        for part in (single, chunked):
+            part.act(Random(f"{seed}/{step}"))
+            if step % 25 == 24:
+                part.trim(min(part.log.start + 3, part.stable))
+        if merges.random() < 0.4:
+            chunked.merge(merges)
+        assert chunked.stored() == single.stored()
+        if single.log.transactions is not None:
+            assert chunked.log.transactions.aborted() == single.log.transactions.aborted()
+    assert any(entry.chunk for entry in map(chunked.log.entry, range(chunked.log.count)))
+
+
+@pytest.mark.parametrize(("committed", "raw"), [(True, False), (False, False), (True, True)])
+@pytest.mark.parametrize("seed", range(cases(5)))
+def test_chunks_hide_the_same_batches_as_single_ones(seed: int, committed: bool, raw: bool) -> None:
+    part, random = Partition(), Random(seed)
+    values = Values(lambda group, slot, _done: part.node.slots[group, slot], lambda _group, _slot: 0)
+    options = {"values": values, "waiter": None, "urgent": True, "committed": committed, "raw": raw}
+
+    def read(offset, bytes_max):
+        data, reached = b"", -1
+        while offset < readable_end(part.log, committed=committed):
+            got = gather_for_reader(part.log, part.group.id, offset, bytes_max=bytes_max, batches_max=5, **options)
+            data, offset, reached = data + b"".join(got.buffers), got.next_offset, max(reached, got.reached)
+        return data, reached
+
+    for _ in range(60):
+        part.act(random)
+    before = [read(offset, 10**6) for offset in range(0, part.log.end, 5)]
+    for _ in range(5):
+        part.merge(random)
+    for bytes_max in (1, 400, 10**6):
+        assert [read(offset, bytes_max) for offset in range(0, part.log.end, 5)] == before

@@ -34,7 +34,7 @@ def lags(groups: Iterable[PaxosGroup], names: dict[TopicId, str], now_ms: int) -
         key = group, log.topic, log.partition
         since = now_ms
         if left > 0:
-            since = log.entry(log.find(offset)).max_timestamp
+            since = log.timestamp_near(offset)
         before = worst.get(key, (0, now_ms))
         worst[key] = max(before[0], left), min(before[1], since)
     sums: dict[tuple[str, str], Lag] = {}
@@ -71,7 +71,7 @@ def _end(log: PartitionLog) -> Offset:
     if log.transactions is not None:
         for i in range(log.count - 1, max(log.count - 1 - MARKERS_MAX, -1), -1):
             entry = log.entry(i)
-            if entry.records != 1 or entry.length != _MARKER_BYTES:
+            if entry.chunk or entry.records != 1 or entry.length != _MARKER_BYTES:
                 break
             end = entry.base_offset
     return end

@@ -20,7 +20,7 @@ from corgi.base.ports import FaultyRecord, LogRecord, RecordKind, Wal
 from corgi.log.slots import NO_CHECKSUM, SlotTable
 from corgi.log.space import Space
 from corgi.log.tail import TailCache
-from corgi.state.index import Dropped
+from corgi.state.blocks import Dropped, Replaced
 
 Done = Callable[[bytes | CorgiError], None]
 NOWHERE = Position(-1)
@@ -87,6 +87,9 @@ class Values:
         self._placed: dict[tuple[GroupId, Slot], LogRecord] = {}  # on disk but not yet chosen; the latest write
         self._unplaced = _Unplaced()  # chosen, not yet on disk
         self._uncounted: deque[tuple[GroupId, Dropped, int]] = deque()  # index references to add (+1) or drop (-1)
+        self._replaced: list[
+            tuple[GroupId, Slot, Sequence[Dropped]]
+        ] = []  # kept until the value of that slot is synced
         self._pinned: dict[GroupId, list[Dropped]] = {}  # references that are kept for a backup
         self._unheld = 0  # the number of +1 entries in _uncounted
 
@@ -204,10 +207,25 @@ class Values:
         """Count references after applying ``slot``: ``batches`` of it entered an index, and ``dropped`` left one."""
         if batches:
             self.tables[group].hold(slot, batches, checksum_of(value))
-        if dropped and group in self._pinned:
+        if dropped:
+            self._release(group, [part for part in dropped if not isinstance(part, Replaced)])
+            if replaced := [part for part in dropped if isinstance(part, Replaced)]:
+                self._replaced.append((group, slot, replaced))
+
+    def _release(self, group: GroupId, dropped: Sequence[Dropped]) -> None:
+        if group in self._pinned:
             self._pinned[group] += dropped
-        elif dropped:
+        else:
             self._uncounted.extend((group, part, -1) for part in dropped)
+
+    def _release_replaced(self) -> None:
+        """Release the batches whose new copies are durable here. Until then, a power loss may undo the replacement."""
+        replaced, self._replaced = self._replaced, []
+        for group, slot, dropped in replaced:
+            if (group, slot) in self._unplaced or self.tables[group].position(slot) >= self._wal.synced_position:
+                self._replaced.append((group, slot, dropped))
+            else:
+                self._release(group, dropped)
 
     def pin(self, group: GroupId) -> None:
         """Keep the group's values live until ``unpin``, even if they leave its index."""
@@ -242,6 +260,7 @@ class Values:
         for gone in [gone for gone in self.faulty[group] if gone <= slot]:
             del self.faulty[group][gone]
         self._pinned.pop(group, None)
+        self._replaced = [one for one in self._replaced if one[0] != group]
         self._uncounted = deque(part for part in self._uncounted if part[0] != group)
         self._uncounted.extend((group, part, 1) for part in index)
         self._unheld = sum(1 for _, _, sign in self._uncounted if sign > 0)
@@ -272,6 +291,8 @@ class Values:
 
         Return whether more remain.
         """
+        if self._replaced:
+            self._release_replaced()
         while self._uncounted and batches_max > 0:
             group, (block, start, stop), sign = self._uncounted.popleft()
             until = min(stop, start + batches_max)

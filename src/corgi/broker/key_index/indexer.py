@@ -117,13 +117,15 @@ class Indexer:
             if entry is None or entry.base_offset >= end:
                 table.end, table.epoch = end, log.epoch_at(Offset(end - 1))
                 return cost + RECORD_COST, table.full
-            stop = Offset(min(entry.base_offset + entry.records, end))
-            if not table.reaches(stop):
-                return cost, True
             value = self._environment.values.get(self.group, entry.slot, task, urgent=task.urgent, held=False)
             if value is None or (isinstance(value, CorgiError) and value.code != "record-lost"):
                 break  # the value arrives, or the next ``retry`` asks again
-            batch = None if isinstance(value, CorgiError) else memoryview(value)[entry.at : entry.at + entry.length]
+            if not isinstance(value, CorgiError):
+                entry = entry.batch(value, table.end)
+            stop = Offset(min(entry.end_offset, end))
+            if not table.reaches(stop):
+                return cost, True
+            batch = None if isinstance(value, CorgiError) else entry.data(value)
             if batch is None:
                 self._lost.append(entry.base_offset)
             self._add(table, entry, batch, stop)

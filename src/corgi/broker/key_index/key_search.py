@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from bisect import bisect_left
 
 from corgi.base.batch import ATTRIBUTE_TRANSACTIONAL, parse_header
 from corgi.base.compiled_codec import DecodedRecord
@@ -73,15 +73,12 @@ class KeySearch:
             offsets, first = self._find(first, end, min(limit - len(records), POSTINGS_STEP))
             yield LOOKUP_COST + len(offsets) * RECORD_COST
             while offsets:
-                entry = self._entry_of(offsets[0])
-                count = 1 if entry is None else sum([one < entry.base_offset + entry.records for one in offsets])
-                for record in (yield from self._read(offsets[:count])):
+                for record in (yield from self._read(offsets)):
                     if size >= REPLY_BYTES_MAX:
                         self.more = True
                         return records
                     size += len(record.value or b"") + sum([len(a) + len(b or b"") + 8 for a, b in record.headers])
                     records.append(record)
-                del offsets[:count]
         return records
 
     def _find(self, first: int, end: int, limit: int) -> tuple[list[int], int]:
@@ -103,11 +100,12 @@ class KeySearch:
         stored = log.open and offset >= log.start and i < log.count and log.entry(i).base_offset <= offset
         return log.entry(i) if stored else None
 
-    def _read(self, offsets: Sequence[int]) -> Steps[list[KeyRecord]]:
-        """Return the visible messages of the key among these offsets, which belong to one batch."""
+    def _read(self, offsets: list[int]) -> Steps[list[KeyRecord]]:
+        """Return the visible messages of the key in the batch of the first offset, and remove its offsets."""
         while True:
-            entry = self._entry_of(offsets[-1])  # compaction may move the batch during a read
+            entry = self._entry_of(offsets[0])  # the batch may move during a read
             if entry is None:
+                del offsets[0]
                 return []
             value = self._values.get(self._group, entry.slot, self._task, urgent=False, held=False)
             if value is not None:
@@ -115,7 +113,10 @@ class KeySearch:
             yield WAIT
         if isinstance(value, CorgiError):
             raise value
-        batch = memoryview(value)[entry.at : entry.at + entry.length]
+        entry = entry.batch(value, offsets[0])
+        count = bisect_left(offsets, entry.end_offset)
+        inside, offsets[:count] = offsets[:count], []
+        batch = entry.data(value)
         header, transactions = parse_header(batch), self._log.transactions
         if (
             header.attributes & ATTRIBUTE_TRANSACTIONAL
@@ -134,6 +135,6 @@ class KeySearch:
         yield cost
         return [
             KeyRecord(offset, record.timestamp, record.value, tuple(record.headers))
-            for offset in offsets
+            for offset in inside
             if (record := records.get(offset)) is not None and record.key == self._key and offset >= self._log.start
         ]

@@ -58,6 +58,7 @@ from corgi.broker.queues.storage.queue_files import QueueFiles
 from corgi.broker.queues.top import HotQueues
 from corgi.broker.service.answers import Answers, QueryKind
 from corgi.broker.service.barriers import Barriers
+from corgi.broker.service.boundaries import Boundaries
 from corgi.broker.service.delivering import DeliveryService
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.new_producers import LOG_TIME, NewProducers
@@ -69,6 +70,7 @@ from corgi.broker.service.service import Service
 from corgi.broker.spool.spools import Spools
 from corgi.broker.storage.disk_space import DiskSpace
 from corgi.broker.topics.administration import OPENED, Administration
+from corgi.broker.topics.chunking import Chunking
 from corgi.broker.topics.compaction import Compaction
 from corgi.broker.topics.deletions import Deletions
 from corgi.broker.topics.metadata import MetadataQueries
@@ -78,6 +80,7 @@ from corgi.broker.topics.requests import TopicRequests
 from corgi.broker.topics.retention import Retention
 from corgi.broker.topics.time_lookups import TimeLookups
 from corgi.broker.trace.find_together import FindTogetherService
+from corgi.broker.trace.provenance import provenances
 from corgi.broker.trace.service import Traces
 from corgi.broker.transactions import queries as transactions
 from corgi.broker.transactions.requests import TransactionRequests
@@ -135,6 +138,14 @@ class Services:
         self.administration = Administration(node, self.queries, node.options.memory_groups, lambda: node.levels.noted)
         self.compaction = Compaction(node, node.values.read)
         self.reclaiming = Reclaiming(node, node.values.read)
+        self.chunking = Chunking(
+            node,
+            node.values.read_many,
+            provenances,
+            lambda log: self.compaction.is_at_work(log) or self.reclaiming.is_at_work(log),
+            lambda group: not any(map(node.disk_space.is_full, group.replica.replicas)),
+        )
+        self.compaction.is_chunked = self.chunking.is_copying
         self.liveness = LivenessChecks(node, node.detector, node.heartbeat_soon)
         self.delivering = DeliveryService(node, node.values.read, node.values.read_cached)
         self.produces = Produces(node, self.router)
@@ -167,15 +178,17 @@ class Services:
         self.led_partitions = LedPartitions(node, self.router, self.delivering, self.key_indexes, self.queue_files)
         lookup = Lookup(node.steps, node.values.read)
         letters = DeadLetters(node, node.values.read, self.administration)
+        boundaries = Boundaries(node, node.values.read)
         self.limits = Limits(
             node,
             self.router,
             self.led_partitions,
             letters,
             node.timekeeper.settled_ms,
+            boundaries,
             lambda: node.disk_space.restricted,
         )
-        self.retention = Retention(node, node.timekeeper.settled_ms, self.limits.hold)
+        self.retention = Retention(node, node.timekeeper.settled_ms, boundaries, self.limits.hold)
         self.expiry = Expiry(node, self.led_partitions, letters)
         self.rate_shares = RateShares(node, self.led_partitions, self.queries)
         self.hot_queues = HotQueues(node, self.led_partitions, lookup)
@@ -226,6 +239,7 @@ class Services:
             self.administration,
             TopicRequests(self.administration),
             self.reclaiming,
+            self.chunking,
             ProducerExpiry(node),
             self.transactions,
             self.terms,

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Iterable, Iterator
-from typing import NamedTuple
+from itertools import chain
 
 from corgi.base.batch import parse_header
 from corgi.base.command import Buffer
@@ -18,13 +19,6 @@ from corgi.state.index import Entry, PartitionLog
 Found = dict[Offset, DecodedRecord]
 
 
-class _Wanted(NamedTuple):
-    """The offsets to read from one batch."""
-
-    entry: Entry
-    offsets: set[Offset]
-
-
 class Lookup:
     """See the module."""
 
@@ -34,35 +28,38 @@ class Lookup:
 
     def find(self, group: GroupId, log: PartitionLog, offsets: Iterable[Offset], then: Callable[[Found], None]) -> None:
         """Call ``then`` with the records that are stored and readable."""
-        batches: dict[Offset, _Wanted] = {}
-        for offset in offsets:
-            i = log.find(offset)
-            if i < log.count and offset >= log.start:
-                entry = log.entry(i)
-                batches.setdefault(entry.base_offset, _Wanted(entry, set())).offsets.add(offset)
-        self._steps.run(self._go(group, list(batches.values()), {}, then))
+        self._steps.run(self._go(group, log, deque(sorted(offsets)), {}, then))
 
-    def _go(self, group: GroupId, left: list[_Wanted], found: Found, then: Callable[[Found], None]) -> Iterator[None]:
-        while left:
-            wanted = left.pop()
+    def _go(
+        self, group: GroupId, log: PartitionLog, left: deque[Offset], found: Found, then: Callable[[Found], None]
+    ) -> Iterator[None]:
+        while left and (i := log.find(left[0])) < log.count:  # batches may move between two steps
+            if left[0] < log.start:
+                left.popleft()
+                continue
+            entry = log.entry(i)
 
-            def arrived(value: Buffer | CorgiError, wanted: _Wanted = wanted) -> None:
-                found.update(_records(wanted, value))
-                self._steps.run(self._go(group, left, found, then))
+            def arrived(value: Buffer | CorgiError, entry: Entry = entry) -> None:
+                self._steps.run(chain(_take(entry, value, left, found), self._go(group, log, left, found, then)))
 
-            value = self._read(group, wanted.entry.slot, arrived)
+            value = self._read(group, entry.slot, arrived)
             if value is None:
                 return
-            found.update(_records(wanted, value))
-            yield
+            yield from _take(entry, value, left, found)
         then(found)
 
 
-def _records(wanted: _Wanted, value: Buffer | CorgiError) -> Found:
-    if isinstance(value, CorgiError):
-        return {}
-    entry = wanted.entry
-    batch = memoryview(value)[entry.at : entry.at + entry.length]
-    shift = entry.base_offset - parse_header(batch).base_offset
-    records = ((Offset(record.offset + shift), record) for record in iter_batch(batch, checked=True))
-    return {offset: record for offset, record in records if offset in wanted.offsets}
+def _take(entry: Entry, value: Buffer | CorgiError, left: deque[Offset], found: Found) -> Iterator[None]:
+    """Move the leading offsets that ``entry`` covers from ``left`` to ``found``, one batch per step."""
+    while left and left[0] < entry.end_offset:
+        if isinstance(value, CorgiError):
+            left.popleft()
+            continue
+        batch, wanted = entry.batch(value, left[0]), set()
+        while left and left[0] < batch.end_offset:
+            wanted.add(left.popleft())
+        data = batch.data(value)
+        shift = batch.base_offset - parse_header(data).base_offset
+        records = ((Offset(record.offset + shift), record) for record in iter_batch(data, checked=True))
+        found.update({offset: record for offset, record in records if offset in wanted})
+        yield

@@ -55,6 +55,8 @@ class Slots(Protocol):
 
     def length(self, slot: Slot) -> int: ...
 
+    def position(self, slot: Slot) -> int: ...
+
 
 class PaxosGroup(Protocol):
     """A Paxos group as services see it: its state and its leader."""

@@ -35,7 +35,7 @@ from corgi.state.mirrored import holds_batches
 MESSAGES_SHARE = 1 / 2  # this part of the last segment is closed to new messages
 FLIGHT_SHARE = 1 / 4  # closed even to in-flight messages of a restricted group, and to moved or learned values
 FLOOR_SHARE = 1 / 16  # closed to everything except a candidate's promises and the state records of a restart
-_WITH_MESSAGES = (CommandKind.COMPACTED, CommandKind.SPOOLED)
+_WITH_MESSAGES = (CommandKind.CHUNKED, CommandKind.COMPACTED, CommandKind.SPOOLED)
 
 
 class DiskSpace:

@@ -20,7 +20,7 @@ processes at most STEP_BYTES per event loop iteration.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
 from corgi.base import errors, levels
@@ -32,9 +32,10 @@ from corgi.base.limits import KIB
 from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.delivery.committed import readable_end
 from corgi.delivery.ports import ReadValue
+from corgi.state.chunk_rewrites import ChunkRewrite
 from corgi.state.compaction import (
     CHANGES_MAX,
-    CHUNK_BYTES,
+    COMMAND_BYTES,
     ENTRIES_MAX,
     Compacted,
     NewestOffsets,
@@ -44,7 +45,7 @@ from corgi.state.compaction import (
     outcomes,
     survivors,
 )
-from corgi.state.index import PartitionLog
+from corgi.state.index import Entry, PartitionLog
 from corgi.state.outcomes import Outcome
 from corgi.state.settings import compacted, max_compaction_lag_ms, min_cleanable_dirty_ratio, min_compaction_lag_ms
 from corgi.state.timeline import UNKNOWN, Timeline
@@ -83,6 +84,7 @@ class _Pass:
         "noting",
         "opaque",
         "position",
+        "rewrite",
         "size",
         "slot",
         "submitted",
@@ -110,16 +112,18 @@ class _Pass:
         self.waiting = False  # for a value
         self.waiting_until = 0.0
         self.submitted = False
+        self.rewrite: ChunkRewrite | None = None  # of the chunk at ``position``, in step 3
         self.slot = Slot(0)
         self.value: Buffer = b""
 
 
 class Compaction:
-    """Runs compaction passes."""
+    """Runs compaction passes. ``is_chunked`` returns whether a partition's batches are being copied into a chunk."""
 
     def __init__(self, host: ServiceHost, read: ReadValue) -> None:
         self._host = host
         self._read = read
+        self.is_chunked: Callable[[PartitionLog], bool] = lambda _log: False
         self._pass: _Pass | None = None
         self._round: Iterator[tuple[PaxosGroup, PartitionLog]] = iter(())  # partitions still to be checked
         self._retired: NewestOffsets | None = None
@@ -130,6 +134,9 @@ class Compaction:
     @property
     def busy(self) -> bool:
         return self._pass is not None
+
+    def is_at_work(self, log: PartitionLog) -> bool:
+        return self._pass is not None and self._pass.log is log
 
     def advance(self, now: float) -> None:
         """Add to the read budget, enforce timeouts, and start a pass if one is due."""
@@ -164,7 +171,7 @@ class Compaction:
         allowance = PARTITIONS_PER_LOOK
         now_ms = self._host.timekeeper.confirmed_ms()
         for group, log in self._round:
-            if group.replica.leading:
+            if group.replica.leading and not self.is_chunked(log):
                 work = due(
                     log,
                     now_ms,
@@ -195,12 +202,14 @@ class Compaction:
         if not log.open or log.cleaned.commands != found.before:
             self._abandon()
             return 0
+        if found.rewrite is not None:
+            return self._in_chunk(found, found.rewrite)
         i = log.find(found.position)
         entry = log.entry(i) if i < log.count else None
-        if entry is None or entry.base_offset >= to or (found.noting and found.newest.full):
+        reached = to if entry is None else min(to, max(entry.base_offset, found.position if entry.chunk else 0))
+        if entry is None or reached == to or (found.noting and found.newest.full):
             if found.noting:
-                if entry is not None and entry.base_offset < to:
-                    found.work = found.work._replace(to=entry.base_offset)
+                found.work = found.work._replace(to=Offset(reached))
                 found.noting = False
                 found.position = log.start
             else:
@@ -209,34 +218,61 @@ class Compaction:
         value = self._value(found, entry.slot)
         if value is None:
             return 0
-        batch = memoryview(value)[entry.at : entry.at + entry.length]
-        found.position = Offset(entry.base_offset + entry.records)
-        timers = log.topic == DELAY
-        if timers:
+        if entry.chunk and not found.noting:
+            found.rewrite = ChunkRewrite(entry, value)
+            return 0
+        entry = entry.batch(value, found.position)
+        batch = entry.data(value)
+        found.position = entry.end_offset
+        if log.topic == DELAY:
             self._budget -= TIMER_BYTES
-        transactions = outcomes(log, found.group.machine.level)
         if found.noting:
-            found.newest.add(batch, entry.base_offset, transactions)
-            return entry.length
-        found.entries += 1
+            found.newest.add(batch, entry.base_offset, outcomes(log, found.group.machine.level))
+        else:
+            rest = self._survivors(found, entry, batch)
+            self._visited(found, entry, rest, changed=rest is not batch or entry.base_offset >= found.moved_from)
+        return entry.length
+
+    def _in_chunk(self, found: _Pass, rewrite: ChunkRewrite) -> int:
+        """Compact the next batch of a chunk, and return its size."""
+        entry, batch = rewrite.batch, rewrite.data
+        assert entry is not None
+        if entry.end_offset <= found.log.start:  # the outcome of its transaction may be forgotten
+            rewrite.keep(None, changed=False)
+        else:
+            rest = batch if entry.base_offset >= found.work.to else self._survivors(found, entry, batch)
+            rewrite.keep(rest, changed=rest is not batch)
+        if rewrite.batch is None:
+            found.rewrite, found.position = None, rewrite.chunk.end_offset
+            chunk = rewrite.result() if rewrite.changed else None
+            self._visited(found, rewrite.chunk, chunk or None, changed=rewrite.changed)
+        return entry.length
+
+    def _survivors(self, found: _Pass, entry: Entry, batch: Buffer) -> Buffer | None:
+        """Return the batch itself, a smaller one, or None."""
+        transactions = outcomes(found.log, found.group.machine.level)
         rest = survivors(
             batch, entry.base_offset, found.newest, found.work.horizon, transactions, after_opaque=found.opaque
         )
         found.left |= rest.tombstones
         found.opaque |= rest.opaque
-        if rest.batch is not batch or entry.base_offset >= found.moved_from:
-            found.changes.append((entry.base_offset, rest.batch))
-            found.size += 0 if rest.batch is None else len(rest.batch)
-            self._host.count("compacted_records", rest.records)
-        if found.changes and (
-            found.size >= CHUNK_BYTES
-            or len(found.changes) >= (TIMERS_CHANGED_MAX if timers else CHANGES_MAX)
+        self._host.count("compacted_records", rest.records)
+        return rest.batch
+
+    def _visited(self, found: _Pass, entry: Entry, rest: Buffer | None, *, changed: bool) -> None:
+        """Record what is left of an entry, and propose the changes so far if they fill a command."""
+        found.entries += 1
+        if changed:
+            found.changes.append((entry.base_offset, rest))
+            found.size += 0 if rest is None else len(rest)
+        if not found.changes:
+            found.entries = 0
+        elif (
+            found.size >= COMMAND_BYTES
+            or len(found.changes) >= (TIMERS_CHANGED_MAX if found.log.topic == DELAY else CHANGES_MAX)
             or found.entries >= ENTRIES_MAX
         ):
             self._submit(found, done_to=Offset(0))
-        elif not found.changes:
-            found.entries = 0
-        return entry.length
 
     def _value(self, found: _Pass, slot: Slot) -> Buffer | None:
         """Return a slot's value, or None if it is being read or the pass was abandoned."""
@@ -342,7 +378,10 @@ def due(
     ratio = min_cleanable_dirty_ratio(log.config)
     worthwhile = dirty_bytes >= max(bytes_min, ratio * (dirty_bytes + log.bytes_from(0, first)))
     overdue_ms = now_ms - max_compaction_lag_ms(log.config)
-    if not (horizon or worthwhile or (overdue_ms >= 0 and log.find_since(overdue_ms + 1, now_ms, timeline) > first)):
+    overdue = overdue_ms >= 0 and (
+        log.find_since(overdue_ms + 1, now_ms, timeline) > first or log.first_timestamp(first) <= overdue_ms
+    )
+    if not (horizon or worthwhile or overdue):
         return None
     return Work(Offset(to), horizon, dirty_bytes)
 

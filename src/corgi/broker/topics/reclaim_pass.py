@@ -20,14 +20,17 @@ from collections.abc import Generator, Iterator
 from itertools import pairwise
 from typing import NamedTuple, TypeAlias
 
+from corgi.base.chunks import chunk_at
 from corgi.base.command import DATA_HEADER, Buffer, CommandKind, iter_commands
 from corgi.base.errors import CorgiError
 from corgi.base.ids import CHECKPOINTS, Offset, Slot
 from corgi.base.limits import KIB
 from corgi.base.records import OpenBatch
 from corgi.broker.service.host import PaxosGroup
-from corgi.state.compaction import CHANGES_MAX, CHUNK_BYTES, ENTRIES_MAX
+from corgi.state.chunk_rewrites import ChunkRewrite
+from corgi.state.compaction import CHANGES_MAX, COMMAND_BYTES, ENTRIES_MAX
 from corgi.state.index import Entry, PartitionLog
+from corgi.state.partition_transactions import PartitionTransactions
 from corgi.state.reclaim import Rewrite, SettledByAll, decided_end, declared_sets, encode_reclaim
 from corgi.state.settings import min_cleanable_dirty_ratio
 from corgi.state.settled import FULL, PIECE, PIECE_BITS
@@ -83,6 +86,8 @@ class ReclaimPass:
         self._drop_only = drop_only
         self._version = log.cleaned.commands
         self._end = min(young, decided_end(log), log.entry(log.count - 1).base_offset) if log.count else log.start
+        if self._end < log.end:  # a chunk is handled as a whole
+            self._end = min(self._end, log.entry(log.find(self._end)).base_offset)
         self._rewrites: list[Rewrite] = []
         self._size = 0
         self._value: tuple[Slot, Buffer | None] = (Slot(0), None)
@@ -138,23 +143,47 @@ class ReclaimPass:
 
     def _reclaim_batch(self, entry: Entry, settled_bits: int) -> Requests:
         transactions = self._log.transactions
-        if transactions is not None and entry.records == 1 and transactions.is_abort_marker(entry.base_offset):
+        markers = [] if transactions is None else _abort_markers(transactions, entry)
+        if markers and not entry.chunk:
             return
         unsettled = entry.records - settled_bits.bit_count()
-        if not unsettled:
+        if not unsettled and not markers:
             yield from self._add(Rewrite(entry.base_offset, settled_bits, b""))
             return
         kept_share = 1 - min_cleanable_dirty_ratio(self._log.config)
         if self._drop_only or unsettled > kept_share * entry.records:
             return
         batch = yield from self._read(entry)
-        if batch is not None:
+        if batch is not None and entry.chunk:
+            yield from self._reclaim_chunk(
+                entry, settled_bits & ~sum([1 << one - entry.base_offset for one in markers])
+            )
+        elif batch is not None:
             rest = without_settled(batch, settled_bits, kept_share)
             yield len(batch) // _BYTES_PER_WORK
             if rest is None:
                 return  # dropped when its holes are settled too
             if rest is not batch:
                 yield from self._add(Rewrite(entry.base_offset, settled_bits, rest))
+
+    def _reclaim_chunk(self, entry: Entry, settled_bits: int) -> Requests:
+        """Rewrite the chunk that was just read, if enough of it is settled."""
+        assert self._value[1] is not None
+        rewrite = ChunkRewrite(entry, self._value[1])
+        bitmap = settled_bits.to_bytes((entry.records + 7) // 8, "little")
+        kept_share, kept_bytes = 1 - min_cleanable_dirty_ratio(self._log.config), 0
+        while (batch := rewrite.batch) is not None:
+            data, bits = rewrite.data, _bits_at(bitmap, batch.base_offset - entry.base_offset, batch.records)
+            rest: Buffer | None = None
+            if bits.bit_count() < batch.records:
+                rest = without_settled(data, bits, 1.0) if bits else data
+            rewrite.keep(rest, changed=rest is not data)
+            kept_bytes += 0 if rest is None else len(rest)
+            yield 1 + len(data) // _BYTES_PER_WORK
+        if rewrite.changed and kept_bytes <= kept_share * entry.length:
+            removed = settled_bits if kept_bytes else (1 << entry.records) - 1
+            if removed == settled_bits:  # otherwise it is dropped when its holes are settled too
+                yield from self._add(Rewrite(entry.base_offset, removed, rewrite.result()))
 
     def _pack(self, settled: SettledByAll, numbers: list[int]) -> Requests:
         """Move the batches of sparse pieces out of sparse values."""
@@ -192,10 +221,16 @@ class ReclaimPass:
             if self._group.slots.length(entry.slot) >= SPARSE * live_bytes.get(entry.slot, 0) + WASTE_BYTES_MIN:
                 batch = yield from self._read(entry)
                 if batch is not None and not self._links_results(entry):
-                    yield from self._add(Rewrite(entry.base_offset, 0, bytes(batch)))
+                    yield from self._add(Rewrite(entry.base_offset, 0, self._whole(entry)))
                 yield 1 + entry.length // _BYTES_PER_WORK
             yield 1
         return first
+
+    def _whole(self, entry: Entry) -> bytes:
+        """Return the batch or the chunk that was just read."""
+        value = self._value[1]
+        assert value is not None
+        return chunk_at(value, entry.at, entry.length) if entry.chunk else bytes(entry.data(value))
 
     def _links_results(self, entry: Entry) -> bool:
         """Return whether this is a settlement stored atomically with results. Traces find those by their command."""
@@ -232,7 +267,7 @@ class ReclaimPass:
         log, rewrites = self._log, self._rewrites
         if rewrites and (
             len(rewrites) >= CHANGES_MAX
-            or self._size >= CHUNK_BYTES
+            or self._size >= COMMAND_BYTES
             or log.find(rewrite.base_offset) - log.find(rewrites[0].base_offset) >= ENTRIES_MAX
         ):
             yield from self._propose()
@@ -266,6 +301,17 @@ def without_settled(batch: Buffer, settled_bits: int, kept_share: float) -> Buff
     if len(kept) == len(deltas) or len(kept) > kept_share * len(deltas):
         return batch
     return opened.pick(kept) if kept else None
+
+
+def _abort_markers(transactions: PartitionTransactions, entry: Entry) -> list[Offset]:
+    if entry.chunk:
+        return transactions.abort_markers(entry.base_offset, entry.end_offset)
+    return [entry.base_offset] if entry.records == 1 and transactions.is_abort_marker(entry.base_offset) else []
+
+
+def _bits_at(bitmap: bytes, first: int, count: int) -> int:
+    some = int.from_bytes(bitmap[first >> 3 : (first + count + 7 >> 3) + 1], "little")
+    return some >> (first & 7) & (1 << count) - 1
 
 
 def _has_guarded_results(body: Buffer) -> bool:

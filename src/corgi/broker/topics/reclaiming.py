@@ -81,6 +81,9 @@ class Reclaiming(Service):
         """Whether a command of this service may be in flight or about to be proposed."""
         return any(term.queued or term.trimming for term in self._terms.values())
 
+    def is_at_work(self, log: PartitionLog) -> bool:
+        return self._running is not None and self._running.log is log
+
     def applied(self, group: PaxosGroup) -> None:
         if not group.machine.settled.by_partition or not group.replica.leading:
             return

@@ -20,6 +20,7 @@ from corgi.base import levels
 from corgi.base.command import CommandKind
 from corgi.base.ids import CHECKPOINTS, DELAY, EVENTS, FIRST_USER_TOPIC, META, GroupId, Offset, TopicId
 from corgi.base.limits import MIB
+from corgi.broker.service.boundaries import Boundaries
 from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.state.commands import PARTITIONS_PER_COMMAND, encode_log_start
 from corgi.state.index import PartitionLog
@@ -39,11 +40,13 @@ class Retention:
         self,
         host: ServiceHost,
         settled_ms: Callable[[], int],
+        boundaries: Boundaries,
         hold: Callable[[PaxosGroup, PartitionLog, Offset], Offset] = lambda _group, _log, start: start,
     ) -> None:
         """``settled_ms`` returns the agreed time against which message age is measured."""
         self._host = host
         self._settled_ms = settled_ms
+        self._boundaries = boundaries
         self._hold = hold  # may lower a new log start, until dead letters of the messages before it are stored
         self._rounds: dict[GroupId, Iterator[PartitionLog]] = {}  # partitions not yet checked in this round
         self._busy: set[GroupId] = set()
@@ -51,6 +54,7 @@ class Retention:
 
     def advance(self, now: float) -> None:
         """Check the next partitions, and start a new round when one is due."""
+        self._boundaries.advance(now)
         if now >= self._next_at:
             self._next_at = now + self._host.options.retention_interval_s
             for group in self._host.groups:
@@ -82,7 +86,7 @@ class Retention:
             if log.topic == META and group.machine.level < levels.TRIMMED_META:
                 continue
             tick = tick or (undated and aged_by_slot(log, now_ms))
-            start = self._hold(group, log, due(log, now_ms, timeline, self._host.options.trace_bytes))
+            start = self._hold(group, log, self._due(group, log, now_ms))
             if start > log.start:
                 starts.append((log.topic, log.partition, start))
             if allowance <= 0 or len(starts) == PARTITIONS_PER_COMMAND:
@@ -94,6 +98,19 @@ class Retention:
         elif tick:
             self._submit(group.id, CommandKind.TICK, b"")
         return allowance
+
+    def _due(self, group: PaxosGroup, log: PartitionLog, now_ms: int) -> Offset:
+        """Return the log start that the partition's settings require. It may be inside a chunk."""
+        start = due(log, now_ms, group.machine.timeline, self._host.options.trace_bytes)
+        i = log.find(start)
+        if i == log.count or not log.entry(i).chunk or log.mirror is not None:
+            return start
+        retention_ms, retention_bytes = retention(log.config)
+        if retention_ms != UNLIMITED:
+            start = max(start, self._boundaries.since(group, log, now_ms - retention_ms, now_ms))
+        if retention_bytes != UNLIMITED and log.bytes > retention_bytes:
+            start = max(start, self._boundaries.within(group, log, retention_bytes))
+        return start
 
     def _submit(self, group: GroupId, kind: CommandKind, body: bytes) -> None:
         self._busy.add(group)
@@ -120,7 +137,7 @@ def system_bytes(topic: TopicId, trace_bytes: int = SYSTEM_BYTES) -> int:
 def due(log: PartitionLog, now_ms: int, timeline: Timeline = UNKNOWN, trace_bytes: int = SYSTEM_BYTES) -> Offset:
     """Return the log start offset that the partition's settings require at ``now_ms``, or the current one.
 
-    ``trace_bytes`` is the retention size of the checkpoints topic.
+    In a chunk, it is the chunk's first offset. ``trace_bytes`` is the retention size of the checkpoints topic.
     """
     if not log.open or not log.count or log.topic == DELAY:
         return log.start

@@ -16,6 +16,7 @@ from collections.abc import Callable, Generator, Iterator
 from typing import NamedTuple
 
 from corgi.base.batch import parse_header
+from corgi.base.command import Buffer
 from corgi.base.errors import OK, OVERLOADED, TIMEOUT, CorgiError
 from corgi.base.ids import GroupId, Offset
 from corgi.base.limits import KIB
@@ -173,10 +174,12 @@ class _Search:
         """
         best, batches, work = Found(OK, self._end), 0, 0
         while True:
-            read = yield from self._batch_at(position)
+            read = yield from self._batch_at(position, from_ms)
             if read is None or isinstance(read, Found):
                 return read or best
             entry, batch = read
+            if bound_ms is not None and entry.base_offset > position:
+                bound_ms = max(bound_ms, min(from_ms - 1, entry.max_timestamp))  # for the batches skipped in a chunk
             newest_ms = parse_header(batch).max_timestamp
             if newest_ms >= from_ms:
                 work += entry.length
@@ -198,8 +201,13 @@ class _Search:
                 work = 0
                 yield False
 
-    def _batch_at(self, position: Offset) -> Generator[bool, None, tuple[Entry, memoryview] | Found | None]:
-        """Return the next batch, None at the end, or the result of the search if the batch cannot be read."""
+    def _batch_at(
+        self, position: Offset, from_ms: int
+    ) -> Generator[bool, None, tuple[Entry, memoryview] | Found | None]:
+        """Return the next batch, None at the end, or the result of the search if the batch cannot be read.
+
+        In a chunk, batches that are known to be older than ``from_ms`` are skipped.
+        """
         log, waited = self._log, False
         while log.open:
             i = log.find(position)  # the index may have changed during a wait
@@ -214,7 +222,8 @@ class _Search:
             if waited:
                 self._values.forget(self)  # compaction may have moved the batch out of the awaited value
             if not isinstance(value, CorgiError):
-                return entry, memoryview(value)[entry.at : entry.at + entry.length]
+                entry = _batch_from(entry, value, position, from_ms)
+                return (entry, entry.data(value)) if entry.base_offset < self._end else None
             if value.code != "record-lost":
                 return Found(value.kind.number)
             return Found(OK, Offset(max(entry.base_offset, log.start)), entry.max_timestamp)
@@ -235,3 +244,12 @@ class _Search:
         if log.time_bounds is None:
             log.time_bounds = TimeBounds()
         log.time_bounds.add(position, bound_ms, log.start)
+
+
+def _batch_from(entry: Entry, value: Buffer, position: Offset, from_ms: int) -> Entry:
+    """Return the entry's first batch from ``position`` on that may reach ``from_ms``, or else its last one."""
+    if not entry.chunk:
+        return entry
+    directory = entry.directory(value)
+    number = max(directory.find(position), directory.find_time(from_ms))
+    return entry.numbered(value, directory, min(number, directory.count - 1))

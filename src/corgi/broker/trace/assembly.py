@@ -6,6 +6,7 @@ from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 from corgi.base.batch import ATTRIBUTE_CONTROL, ATTRIBUTE_TRANSACTIONAL, BatchHeader, parse_header
+from corgi.base.chunks import Provenance
 from corgi.base.compiled_codec import DecodedRecord
 from corgi.base.errors import CorgiError
 from corgi.base.ids import CHECKPOINTS, Offset, TopicId
@@ -16,8 +17,8 @@ from corgi.base.origin_headers import describe_origin
 from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.trace.index import Builder, HistoryIndexes, Segment
 from corgi.broker.trace.jobs import READ_BATCHES_MAX, Job, StoredBatch, entry_of, pick, read_one, read_some
-from corgi.broker.trace.links import Command, command_of, sources_of
 from corgi.broker.trace.outcomes import Outcome, outcomes_of
+from corgi.broker.trace.provenance import Source, provenance_of, source_of
 from corgi.broker.trace.timeline import Timeline
 from corgi.state.index import PartitionLog
 from corgi.state.settings import priorities
@@ -140,22 +141,23 @@ class Assembly:
                 self._messages[first] = _Message(undeliverable=batch is not None)
                 continue
             inside = [offset for offset in offsets if first <= offset < batch.entry.base_offset + batch.entry.records]
-            records, command = (yield from pick(batch, inside)), command_of(batch)
+            records, origin = (yield from pick(batch, inside)), provenance_of(batch)
             for offset in inside:
                 record = records.get(offset)
                 size += 0 if record is None else _size(record)
                 if self._messages and size > REPLY_BYTES_MAX:
                     return
-                self._messages[offset] = _Message() if record is None else self._message(batch, command, offset, record)
+                self._messages[offset] = _Message() if record is None else self._message(batch, origin, offset, record)
 
-    def _message(self, batch: StoredBatch, command: Command, offset: int, record: DecodedRecord) -> _Message:
-        slot, header = batch.entry.slot if command.node else 0, parse_header(batch.data)
-        if command.history:
-            return _Message(record, (self._made(batch, command, offset, record.timestamp),), None, slot)
+    def _message(self, batch: StoredBatch, origin: Provenance, offset: int, record: DecodedRecord) -> _Message:
+        slot, header = origin.slot if origin.node else 0, parse_header(batch.data)
+        if (source := source_of(origin)) is not None:
+            made = self._made(source, offset - batch.entry.base_offset, record.timestamp, origin.node)
+            return _Message(record, (made,), None, slot)
         priority = priority_of(record.headers) if priorities(self._log.config) > 1 else None
         details = (describe_origin(record.headers), "" if priority is None else f"priority {priority}")
         text = ", ".join(filter(None, details))
-        events = [EventInfo(record.timestamp, "published", text=text, node=command.node)]
+        events = [EventInfo(record.timestamp, "published", text=text, node=origin.node)]
         transactions = self._log.transactions
         if transactions is not None and header.attributes & ATTRIBUTE_TRANSACTIONAL:
             if transactions.hides(header.producer_id, Offset(offset)):
@@ -164,23 +166,17 @@ class Assembly:
                 events.append(EventInfo(self._host.wall_ms(), "uncommitted", text="its transaction is still open"))
         return _Message(record, tuple(events), producer_of(header) if header.producer_id >= 0 else None, slot)
 
-    def _made(self, batch: StoredBatch, command: Command, offset: int, timestamp: int) -> EventInfo:
+    def _made(self, source: Source, position: int, timestamp: int, node: int) -> EventInfo:
         """Return the first event of a result. It names the source message only if that is recorded."""
-        result = next(result for result in command.results if result.at == batch.entry.at)
-        record = command.history[0]
-        key, body = record.key, record.body
-        by = body.by if isinstance(body, Settlement) else body.member if isinstance(body, DetailedCheckpoint) else ""
-        if len(command.history) > 1:
-            group = key.group if all(other.key.group == key.group for other in command.history) else ""
-            return EventInfo(timestamp, "made", group, text="from several partitions", node=command.node)
-        source = self._host.meta.topics.by_id.get(TopicId(key.topic))
-        name = "?" if source is None else source.name
-        sources = sources_of(record, result)
-        if sources is None:
-            text = f"from {name}, partition {key.partition}"
-            return EventInfo(timestamp, "made", key.group, by, text=text, node=command.node)
-        places = ((name, key.partition, sources[offset - batch.entry.base_offset]),)
-        return EventInfo(timestamp, "made", key.group, by, places=places, node=command.node)
+        if source.topic is None:
+            return EventInfo(timestamp, "made", source.group, text="from several partitions", node=node)
+        topic = self._host.meta.topics.by_id.get(TopicId(source.topic))
+        name = "?" if topic is None else topic.name
+        if source.offsets is None:
+            text = f"from {name}, partition {source.partition}"
+            return EventInfo(timestamp, "made", source.group, source.by, text=text, node=node)
+        places = ((name, source.partition, source.offsets[position]),)
+        return EventInfo(timestamp, "made", source.group, source.by, places=places, node=node)
 
     # -- the history --------------------------------------------------------------------------------------------------
 

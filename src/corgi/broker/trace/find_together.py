@@ -5,19 +5,19 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from corgi.base.batch import parse_header
-from corgi.base.command import Buffer
-from corgi.base.errors import OK, CorgiError
-from corgi.base.ids import GroupId, Offset, TopicId
+from corgi.base.errors import BY_NUMBER, OK, CorgiError
+from corgi.base.ids import CHECKPOINTS, Offset, Slot, TopicId
 from corgi.base.ports import ClientSession
-from corgi.broker.service.host import ServiceHost
+from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.service.producer_names import ProducerNameLog
 from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.service import Handler, Service, plain
-from corgi.broker.trace.assembly import producer_of
-from corgi.broker.trace.jobs import StoredBatch
-from corgi.broker.trace.links import appends_with, entries_in_slot
+from corgi.broker.trace.assembly import Producer, producer_of
+from corgi.broker.trace.jobs import Job, Runner, StoredBatch, read_one
+from corgi.broker.trace.links import appends_with
+from corgi.broker.trace.provenance import find_result, provenance_of, source_of
 from corgi.delivery.ports import ReadValue
-from corgi.state.index import Entry
+from corgi.state.index import PartitionLog
 from corgi.wire.trace_messages import FindTogether, FindTogetherReply
 
 Found = tuple[tuple[TopicId, int, Offset, int], ...]
@@ -39,41 +39,52 @@ class FindTogetherService(Service):
 
     def find(self, client: ClientSession, correlation: int, message: FindTogether) -> None:
         """Raises CorgiError "unknown-topic", "unknown-partition", "offset-out-of-range"."""
-        group, log = self._router.to_read(message.topic, message.partition)
-        i = log.find(message.offset)
-        if not log.start <= message.offset < log.end or i >= log.count:
+        number, log = self._router.to_read(message.topic, message.partition)
+        if not log.start <= message.offset < log.end or log.find(message.offset) >= log.count:
             raise CorgiError("offset-out-of-range", f"the partition has messages {log.start} to {log.end}")
-        entry = log.entry(i)
 
-        def arrived(value: Buffer | CorgiError) -> None:
-            if client.closed:
-                return
-            if isinstance(value, CorgiError):
-                client.reply(correlation, FindTogetherReply(value.kind.number, value.message))
-                return
+        def check() -> None:
             if not log.open:
-                client.reply(correlation, FindTogetherReply(*log.why_ended))
-                return
-            places, node = self._found(group, entry, value)
+                raise CorgiError(BY_NUMBER[log.why_ended[0]].code, log.why_ended[1])
 
-            def named(by: str) -> None:
-                if not client.closed:
-                    client.reply(correlation, FindTogetherReply(OK, "", places, node, by))
+        def reply(answer: FindTogetherReply) -> None:
+            if not client.closed:
+                client.reply(correlation, answer)
 
-            self._names.find(*producer_of(parse_header(value, entry.at)), named)
+        def done(result: tuple[Found, int, Producer] | CorgiError) -> None:
+            if isinstance(result, CorgiError):
+                reply(FindTogetherReply(result.kind.number, result.message))
+            else:
+                places, node, producer = result
+                self._names.find(*producer, lambda by: reply(FindTogetherReply(OK, "", places, node, by)))
 
-        value = self._read(group, entry.slot, arrived)
-        if value is not None:
-            arrived(value)
+        group = self._host.groups[number]
+        Runner(self._host.steps, self._read, group, _together(group, log, message.offset), check, done).start()
 
-    def _found(self, group: GroupId, entry: Entry, value: Buffer) -> tuple[Found, int]:
-        """Return the other batches of the command that stored ``entry``, and the node that received the command."""
-        node, appends = appends_with(StoredBatch(entry, value))
-        found = [
-            (append.topic, append.partition, other.base_offset, other.records)
-            for append in appends
-            if append.at != entry.at
-            for other in entries_in_slot(self._host.groups[group], append.topic, append.partition, entry.slot)
-            if other.at == append.at
-        ]
-        return tuple(found), node
+
+def _together(group: PaxosGroup, log: PartitionLog, offset: Offset) -> Job[tuple[Found, int, Producer]]:
+    """Return the other batches of the command that stored a batch, the node that received it, and its producer."""
+    batch = yield from read_one(group, log, max(offset, log.entry(log.find(offset)).base_offset))
+    if batch is None:
+        return (), 0, (-1, 0)
+    origin, producer = provenance_of(batch), producer_of(parse_header(batch.data))
+    source = source_of(origin)
+    at = batch.entry.at if source is None else source.at
+    if batch.provenance is not None:  # its command is left only in the value of its checkpoint
+        batch = None if source is None else (yield from _checkpoint_in(group, origin.slot))
+    found = []
+    for append in () if batch is None else appends_with(batch._replace(entry=batch.entry._replace(at=at)))[1]:
+        if append.at != at:
+            other = yield from find_result(group, append.topic, append.partition, origin.slot, append.at)
+            found += [] if other is None else [(append.topic, append.partition, other.base_offset, other.records)]
+    return tuple(found), origin.node, producer
+
+
+def _checkpoint_in(group: PaxosGroup, slot: Slot) -> Job[StoredBatch | None]:
+    """Read a history record that is still stored in the value of ``slot``."""
+    history = group.machine.partitions[CHECKPOINTS, int(group.id)]
+    i = next(history.stored_in({slot}), None)
+    if i is None:
+        return None
+    batch = yield from read_one(group, history, history.entry(i).base_offset)
+    return batch if batch is not None and batch.entry.slot == slot else None

@@ -10,6 +10,7 @@ from collections.abc import Callable, Generator, Iterator, Sequence
 from functools import partial
 from typing import Generic, NamedTuple, TypeVar
 
+from corgi.base.chunks import Provenance
 from corgi.base.command import Buffer
 from corgi.base.compiled_codec import DecodedRecord
 from corgi.base.errors import CorgiError, InvariantError
@@ -31,18 +32,38 @@ Job = Generator[list[Slot] | None, Values, T]
 
 
 class StoredBatch(NamedTuple):
-    """A batch and the Paxos value that holds it. ``value`` is None if every replica has lost it."""
+    """A batch or a chunk, and the Paxos value that holds it. ``value`` is None if every replica has lost it.
+
+    ``provenance`` is set for a batch from a chunk.
+    """
 
     entry: Entry
     value: Buffer | None
+    provenance: Provenance | None = None
 
     @property
     def data(self) -> memoryview:
         assert self.value is not None
-        return memoryview(self.value)[self.entry.at : self.entry.at + self.entry.length]
+        return self.entry.data(self.value)
+
+    def at(self, offset: int) -> StoredBatch:
+        """Return the batch that contains ``offset``, or else the next one."""
+        return next(self.backwards(offset, offset + 1)) if self.entry.chunk and self.value is not None else self
+
+    def backwards(self, first: int, end: int) -> Iterator[StoredBatch]:
+        """Yield the batches with the offsets from ``first`` to before ``end``, last first, and at least one."""
+        if not self.entry.chunk or self.value is None:
+            yield self
+            return
+        directory = self.entry.directory(self.value)
+        last = min(directory.find(end - 1), directory.count - 1)
+        for number in range(last, min(directory.find(first), last) - 1, -1):
+            yield StoredBatch(
+                self.entry.numbered(self.value, directory, number), self.value, directory.provenance(number)
+            )
 
     def records(self) -> Iterator[tuple[int, DecodedRecord]]:
-        """Yield the offset and content of each record. Compaction may have left gaps between the offsets."""
+        """Yield the offset and content of each record of a batch. Compaction may have left gaps between the offsets."""
         data = self.data
         shift = self.entry.base_offset - int.from_bytes(data[:8], "big", signed=True)
         for record in iter_batch(data, checked=True):
@@ -120,7 +141,7 @@ def entry_of(log: PartitionLog, offset: int) -> Entry | None:
 
 
 def read_some(group: PaxosGroup, log: PartitionLog, entries: Sequence[Entry]) -> Job[list[StoredBatch | None]]:
-    """Read the first batches of ``entries``: at least one, and as many as the read limits allow.
+    """Read the first of ``entries``: at least one, and as many as the read limits allow.
 
     The result has None for a batch that was deleted during the read.
 
@@ -146,7 +167,7 @@ def read_some(group: PaxosGroup, log: PartitionLog, entries: Sequence[Entry]) ->
         current = entry_of(log, max(entry.base_offset, min(log.start, entry.base_offset + entry.records - 1)))
         if current is None:
             batches.append(None)
-        elif current.slot != entry.slot:  # compaction has rewritten it
+        elif current.slot != entry.slot:  # it has been rewritten or moved into a chunk
             batches += yield from read_some(group, log, [current])
         elif value.code == "record-lost":
             batches.append(StoredBatch(entry, None))
@@ -167,18 +188,20 @@ def read_one(group: PaxosGroup, log: PartitionLog, offset: int) -> Job[StoredBat
     [batch] = yield from read_some(group, log, [entry])
     if batch is not None and batch.value is None:
         raise CorgiError("record-lost", f"every replica has lost offset {offset} of partition {log.partition}")
-    return batch
+    batch = None if batch is None else batch.at(offset)
+    return batch if batch is not None and batch.entry.base_offset <= offset < batch.entry.end_offset else None
 
 
 def pick(batch: StoredBatch, offsets: Sequence[int]) -> Job[dict[int, DecodedRecord]]:
-    """Decode the records of ``batch`` that have these ascending offsets."""
+    """Decode the records of a batch or a chunk that have these ascending offsets."""
     wanted = frozenset(offsets)
     found = {}
-    for count, (offset, record) in enumerate(batch.records(), 1):
-        if offset in wanted:
-            found[offset] = record
-        if offset >= offsets[-1]:
-            break
-        if not count % RECORDS_PER_STEP:
-            yield None
+    for part in {part.entry: part for part in map(batch.at, offsets)}.values():
+        for count, (offset, record) in enumerate(part.records(), 1):
+            if offset in wanted:
+                found[offset] = record
+            if offset >= offsets[-1]:
+                break
+            if not count % RECORDS_PER_STEP:
+                yield None
     return found

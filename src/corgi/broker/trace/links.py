@@ -2,16 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from typing import NamedTuple
 
 from corgi.base.batch import parse_header
-from corgi.base.command import Append, CommandKind, decode_data, iter_commands
-from corgi.base.ids import CHECKPOINTS, Slot, TopicId, origin_node
+from corgi.base.command import DATA_HEADER, Append, Buffer, CommandKind, decode_data, iter_commands
+from corgi.base.command import Command as StoredCommand
+from corgi.base.ids import CHECKPOINTS, TopicId, origin_node
 from corgi.base.trace_records import CommitDetail
-from corgi.broker.service.host import PaxosGroup, log_in
 from corgi.broker.trace.jobs import StoredBatch
-from corgi.state.index import Entry
 from corgi.state.settled import Settlement
 from corgi.state.trace_notes import DetailedCheckpoint, HistoryRecord, read_history_batch
 
@@ -36,31 +35,28 @@ class Command(NamedTuple):
 
 
 def appends_with(batch: StoredBatch) -> tuple[int, Sequence[Append]]:
-    """Return the node that received ``batch``, and the batches of its command if that stored a checkpoint with results.
-
-    Only an atomic command links its batches, because independent requests also share commands.
-    """
-    assert batch.value is not None
-    for command in iter_commands(batch.value):
-        here = command.body_at <= batch.entry.at < command.body_at + len(command.body)
-        if here and command.kind in (CommandKind.DATA, CommandKind.SPOOLED):
-            data = decode_data(command.body, command.body_at)
-            linked = data.guards and any(append.topic == CHECKPOINTS for append in data.appends)
-            return origin_node(command.origin), data.appends if linked else ()
-    return 0, ()
+    """Return the node that received ``batch``, and the batches of its command if that has a checkpoint."""
+    return _appends_of(_stored_by(batch))
 
 
 def command_of(batch: StoredBatch) -> Command:
-    """Return the command that stored ``batch``."""
+    """Return the command that stored ``batch``, which is not from a chunk."""
     assert batch.value is not None
-    node, appends = appends_with(batch)
+    return command_in(batch.value, _stored_by(batch))
+
+
+def command_in(value: Buffer, stored: StoredCommand) -> Command:
+    """Decode one command of a value."""
+    node, appends = _appends_of(stored)
+    if not appends:
+        return Command(node)
     history, results = [], []
     positions: dict[tuple[TopicId, int], int] = {}
     for topic, partition, at, length in appends:
         if topic == CHECKPOINTS:
-            history.append(read_history_batch(batch.value[at : at + length]))
+            history.append(read_history_batch(value[at : at + length]))
         else:
-            position, count = positions.get((topic, partition), 0), parse_header(batch.value, at).record_count
+            position, count = positions.get((topic, partition), 0), parse_header(value, at).record_count
             results.append(Result(topic, partition, position, at, length, count))
             positions[topic, partition] = position + count
     return Command(node, tuple(filter(None, history)), tuple(results))
@@ -78,12 +74,15 @@ def sources_of(record: HistoryRecord, result: Result) -> tuple[int, ...] | None:
     return None
 
 
-def entries_in_slot(group: PaxosGroup, topic: TopicId, partition: int, slot: Slot) -> Iterator[Entry]:
-    """Yield the batches of a partition that are still stored in the value of ``slot``."""
-    log = log_in(group, topic, partition)
-    if log is not None:
-        for i in range(log.find_slot(slot), log.count):
-            entry = log.entry(i)
-            if entry.slot != slot:
-                return
-            yield entry
+def _stored_by(batch: StoredBatch) -> StoredCommand:
+    assert batch.value is not None
+    return next(one for one in iter_commands(batch.value) if batch.entry.at < one.body_at + len(one.body))
+
+
+def _appends_of(command: StoredCommand) -> tuple[int, Sequence[Append]]:
+    """Only an atomic command links its batches, because independent requests also share commands."""
+    if command.kind not in (CommandKind.DATA, CommandKind.SPOOLED):
+        return 0, ()
+    guards = DATA_HEADER.unpack_from(command.body)[0]
+    appends = decode_data(command.body, command.body_at).appends if guards else ()
+    return origin_node(command.origin), appends if any(append.topic == CHECKPOINTS for append in appends) else ()

@@ -10,7 +10,8 @@ from corgi.base.ids import TopicId
 from corgi.base.records import iter_batch
 from corgi.broker.service.host import PaxosGroup
 from corgi.broker.trace.jobs import RECORDS_PER_STEP, Job, StoredBatch
-from corgi.broker.trace.links import Result, command_of, entries_in_slot, sources_of
+from corgi.broker.trace.links import Result, command_of, sources_of
+from corgi.broker.trace.provenance import find_result
 from corgi.state.topics import Topics
 from corgi.state.trace_notes import HistoryRecord
 
@@ -61,8 +62,9 @@ def outcomes_of(
             for position, (offset, letter) in letters.items():
                 owners[position] = offset
                 outcomes.setdefault(offset, Outcome()).letter = letter
-        entries = entries_in_slot(group, result.topic, result.partition, batch.entry.slot)
-        entry = next((entry for entry in entries if entry.at == result.at), None)
+        entry = None
+        if target is not None and not messages.keys().isdisjoint(owners.values()):
+            entry = yield from find_result(group, result.topic, result.partition, batch.entry.slot, result.at)
         if target is not None and entry is not None:
             for position, offset in owners.items():
                 if offset in messages:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 
 from corgi.base.batch import ATTRIBUTE_CONTROL, ATTRIBUTES_AT
 from corgi.base.compiled_codec import DecodedRecord
@@ -51,15 +51,24 @@ class Scan:
         first = max(log.find(Offset(self.start)), last + 1 - READ_BATCHES_MAX)
         return [log.entry(i) for i in range(last, first - 1, -1)]
 
-    def read(self, entries: list[Entry]) -> Job[list[StoredBatch]]:
+    def read(self, entries: list[Entry]) -> Job[Iterable[StoredBatch]]:
         """Read the first of ``entries``, and move past them. Batches that are lost or deleted are left out."""
         if not entries:
             self.before = self.start
             return []
         batches = yield from read_some(self._group, self._log, entries)
-        self.before = entries[len(batches) - 1].base_offset
+        end, self.before = self.before, entries[len(batches) - 1].base_offset
         self.cost += sum(max(entry.length, BATCH_COST) for entry in entries[: len(batches)])
-        return [batch for batch in batches if batch is not None and batch.value is not None]
+        return self._single_batches(zip(entries, batches, strict=False), end)
+
+    def _single_batches(self, read: Iterable[tuple[Entry, StoredBatch | None]], end: int) -> Iterator[StoredBatch]:
+        for entry, stored in read:
+            if stored is not None and stored.value is not None:
+                stop = min(end, entry.end_offset)
+                for batch in stored.backwards(max(entry.base_offset, self._log.start), stop):
+                    self.cost += RECORD_COST * (batch is not stored)
+                    if batch.entry.base_offset < stop:
+                        yield batch
 
     def select(self, batch: StoredBatch, wanted: Callable[[DecodedRecord], bool], limit: int) -> Job[list[Found]]:
         """Return the last ``limit`` records of ``batch`` that are wanted, last first."""
@@ -92,7 +101,9 @@ def find_messages(group: PaxosGroup, log: PartitionLog, request: FindMessages) -
         return matches(request, record) and in_time(request, record.timestamp)
 
     while not scan.exhausted:
-        for batch in (yield from scan.read(scan.earlier())):
+        for count, batch in enumerate((yield from scan.read(scan.earlier())), 1):
+            if not count % (2 * READ_BATCHES_MAX):
+                yield None
             if batch.data[ATTRIBUTES_AT] & ATTRIBUTE_CONTROL or not may_match(request, batch.data):
                 continue
             records = yield from scan.select(batch, wanted, request.limit - len(found))

@@ -169,7 +169,9 @@ class _Query:
 
 def _epoch(log: PartitionLog, offset: int) -> int:
     """Return the leader epoch of the batch at ``offset``, or at the end that of the last batch; -1 if there is none."""
-    return log.epoch or -1 if offset >= log.end else log.entry(log.find(Offset(offset))).epoch
+    if offset >= log.end:
+        return log.epoch or -1
+    return log.epoch_at(Offset(max(offset, log.entry(log.find(Offset(offset))).base_offset)))
 
 
 API = Api(2, "ListOffsets", (1, 10), _FLEXIBLE, bodies(Request, _FLEXIBLE), handle)

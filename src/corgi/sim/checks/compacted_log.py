@@ -75,7 +75,10 @@ class CompactedLog:
         entries = [log.entry(i) for i in range(0 if shrunk else log.find(Offset(len(self.records))), log.count)]
         for entry in entries:
             if entry.slot == slot:
-                self._read(entry.base_offset, bytes(value[entry.at : entry.at + entry.length]))
+                batches = list(entry.batches(value))
+                for batch in batches:
+                    self._read(batch.base_offset, bytes(batch.data(value)))
+                self._batches[entry.base_offset] = [at for batch in batches for at in self._batches[batch.base_offset]]
         if shrunk:
             present = {at for entry in entries for at in self._batches[entry.base_offset] if at >= log.start}
             for one in self.stored():

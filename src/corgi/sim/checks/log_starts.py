@@ -15,6 +15,7 @@ from corgi.base.command import Buffer, CommandKind, iter_commands
 from corgi.base.errors import NOT_LEADER, UNSETTLED
 from corgi.base.ids import FIRST_USER_TOPIC, GroupId, NodeId, Offset, Slot, TopicId
 from corgi.broker.topics.retention import system_bytes
+from corgi.sim.checks.chunks import Chunks
 from corgi.sim.checks.findings import Findings
 from corgi.sim.checks.true_time import Deadline, Kind
 from corgi.sim.world import true_s
@@ -56,7 +57,8 @@ class _Move(NamedTuple):
 class LogStarts:
     """The log starts of one run."""
 
-    def __init__(self, findings: Findings) -> None:
+    def __init__(self, findings: Findings, chunks: Chunks | None = None) -> None:
+        self._chunks = chunks or Chunks(findings)
         self._violate = findings.violate
         self._tally = findings.tally
         self._time = findings.time
@@ -86,7 +88,7 @@ class LogStarts:
                     moving.add(slot)
             if slot not in moving:
                 return apply(slot, value)
-            moves = _moves(machine, value)
+            moves = _moves(machine, value, self._chunks)
             mirrored = [(log, log.start) for log in machine.partitions.values() if log.mirror is not None]
             outcomes = apply(slot, value)
             for log, before in mirrored:  # the focus on mirroring compares these with their source
@@ -152,7 +154,7 @@ class LogStarts:
         if log.topic < FIRST_USER_TOPIC:
             age_ms, size = UNLIMITED, system_bytes(log.topic)
         asked = move.wanted <= self._asked.get((log.topic, log.partition), 0)
-        if asked or (size != UNLIMITED and log.bytes + move.last_bytes > size):
+        if asked or (size != UNLIMITED and self._live_bytes(group, log) + move.last_bytes > size):
             return self._tally.fails(NAME, broken=False)
         if age_ms != UNLIMITED:
             stored_at = self._applied_at.get((group, move.last.slot), 0.0)
@@ -160,6 +162,11 @@ class LogStarts:
         rewrites, at = self._rewritten.get((log.topic, log.partition), (0, 0.0))
         shrinks = size != UNLIMITED and rewrites and not self._time.waited(at, self._time.now)  # since it was measured
         return self._tally.fails(NAME, broken=True, exemption="partition was rewritten" if shrinks else "")
+
+    def _live_bytes(self, group: GroupId, log: PartitionLog) -> int:
+        """Return the size of the batches from the log start on. The first chunk may have earlier ones."""
+        first = self._chunks.batches(group, log.entry(0)) if log.count else ()
+        return log.bytes - sum([batch.length for batch in first if batch.end_offset <= log.start])
 
 
 def expiry(timestamp_ms: int, stored_at: float, age_ms: int) -> Deadline:
@@ -173,7 +180,7 @@ def _name(log: PartitionLog) -> str:
     return f"partition {log.topic}/{log.partition}"
 
 
-def _moves(machine: Machine, value: Buffer) -> list[_Move]:
+def _moves(machine: Machine, value: Buffer, chunks: Chunks) -> list[_Move]:
     """Return the log start moves that this value asks for."""
     found: list[_Move] = []
     for position, command in enumerate(iter_commands(value)):
@@ -184,8 +191,10 @@ def _moves(machine: Machine, value: Buffer) -> list[_Move]:
                 continue
             i = log.find(Offset(offset))
             start = log.end if i == log.count else max(Offset(offset), log.entry(i).base_offset)
-            last_bytes = log.entry(i - 1).length if i else 0
-            last = log.entry(i if i < log.count and log.entry(i).base_offset < offset else max(i - 1, 0))
+            near = map(log.entry, range(max(i - 1, 0), min(i + 1, log.count)))
+            batches = [batch for entry in near for batch in chunks.batches(machine.group, entry)]
+            last_bytes = next((batch.length for batch in reversed(batches) if batch.end_offset <= offset), 0)
+            last = next((batch for batch in reversed(batches) if batch.base_offset < offset), batches[0])
             fields = (last_bytes, log.cleaned.commands, position, command.kind, last)
             found.append(_Move(log, Offset(offset), start, *fields))
     return found

@@ -6,6 +6,7 @@ from typing import Protocol
 
 from corgi.base.ids import GroupId, NodeId
 from corgi.broker.node.node import Node
+from corgi.sim.checks.chunks import Chunks
 from corgi.sim.checks.disk_memory import DiskMemory
 from corgi.sim.checks.log_starts import LogStarts
 
@@ -33,6 +34,7 @@ class ObservedCluster(Protocol):
 
     members: tuple[NodeId, ...]
     log_starts: LogStarts
+    chunks: Chunks
 
     def process_of(self, node: NodeId) -> ObservedProcess | None: ...
 

@@ -22,7 +22,7 @@ from corgi.state.settings import UNLIMITED, cleanup_groups, has_queues, keeps_ex
 from corgi.state.settled import Settled
 
 if TYPE_CHECKING:
-    from corgi.state.index import PartitionLog
+    from corgi.state.index import Entry, PartitionLog
     from corgi.state.machine import Machine
 
 
@@ -159,20 +159,25 @@ class QueueLedger:
         only_appended = (record.start, record.version) == (log.start, log.cleaned.commands)
         entries = [log.entry(i) for i in range(log.find(record.end) if only_appended else 0, log.count)]
         for entry in [entry for entry in entries if entry.slot == slot]:
-            batch = bytes(memoryview(value)[entry.at : entry.at + entry.length])
-            shift = entry.base_offset - parse_header(batch).base_offset
-            messages = {one.offset + shift: (one.key or b"", one.value or b"") for one in read_batch(batch)}
-            record.batches[entry.base_offset] = list(messages)
-            for offset, message in messages.items():
-                record.timestamps.setdefault(offset, entry.max_timestamp)
-                record.stored_at.setdefault(offset, self._time.now)
-                if record.messages.setdefault(offset, Stored(*message)) != message:
-                    self._violate("inconsistent-offsets", f"{log} now has {message} at offset {offset}")
+            offsets = [at for batch in entry.batches(value) for at in self._read_batch(record, log, batch, value)]
+            record.batches[entry.base_offset] = offsets
         record.start, record.end, record.version = log.start, log.end, log.cleaned.commands
         if only_appended:
             return set()
         present = {offset for entry in entries for offset in record.batches[entry.base_offset] if offset >= log.start}
         return record.messages.keys() - present - record.deleted.keys()
+
+    def _read_batch(self, record: PartitionRecord, log: PartitionLog, entry: Entry, value: Buffer) -> list[int]:
+        """Record the messages of one batch, and return their offsets."""
+        batch = bytes(entry.data(value))
+        shift = entry.base_offset - parse_header(batch).base_offset
+        messages = {one.offset + shift: (one.key or b"", one.value or b"") for one in read_batch(batch)}
+        for offset, message in messages.items():
+            record.timestamps.setdefault(offset, entry.max_timestamp)
+            record.stored_at.setdefault(offset, self._time.now)
+            if record.messages.setdefault(offset, Stored(*message)) != message:
+                self._violate("inconsistent-offsets", f"{log} now has {message} at offset {offset}")
+        return list(messages)
 
     def _check_deleted(self, log: PartitionLog, deleted: set[int], states: Sequence[dict[str, Settled]]) -> None:
         """``states`` are the settled sets before and after the value, which may hold several commands."""

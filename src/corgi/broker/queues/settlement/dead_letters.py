@@ -340,9 +340,10 @@ def _add_letters(job: _Job, source: Topic, entry: Entry, value: Buffer | CorgiEr
         job.done(UNSETTLED)
         return False
     wanted: list[Offset] = []
-    while job.unread and job.unread[0] < entry.base_offset + entry.records:
+    entry = entry.batch(value, job.unread[0])
+    while job.unread and job.unread[0] < entry.end_offset:
         wanted.append(job.unread.popleft())
-    batch = memoryview(value)[entry.at : entry.at + entry.length]
+    batch = entry.data(value)
     found = _decode(batch, entry.base_offset, wanted)
     for offset in wanted:
         if offset not in found:  # compaction has removed it from the batch

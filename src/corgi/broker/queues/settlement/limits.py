@@ -25,6 +25,7 @@ from corgi.broker.queues.partition import GroupConsumers, Partition
 from corgi.broker.queues.sessions import index_of
 from corgi.broker.queues.settlement.dead_letters import EXPIRED, DeadLetters, portion
 from corgi.broker.queues.settlement.settlements import SUBMIT_S
+from corgi.broker.service.boundaries import Boundaries
 from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.service import Service
@@ -71,6 +72,7 @@ class Limits(Service):
         led: LedPartitions,
         letters: DeadLetters,
         settled_ms: Callable[[], int],
+        boundaries: Boundaries,
         disk_full: Callable[[], Container[GroupId]],
     ) -> None:
         self._host = host
@@ -78,6 +80,7 @@ class Limits(Service):
         self._led = led
         self._letters = letters
         self._settled_ms = settled_ms
+        self._boundaries = boundaries
         self._disk_full = disk_full
         self._limited: dict[str, TopicId] = {}
         self._begun = False
@@ -165,8 +168,7 @@ class Limits(Service):
         young = Offset(0)
         if age_ms != UNLIMITED:
             now_ms = self._settled_ms()
-            i = log.find_since(now_ms - age_ms, now_ms, machine.timeline)
-            young = log.end if i == log.count else log.entry(i).base_offset
+            young = self._boundaries.since(self._host.groups[part.group], log, now_ms - age_ms, now_ms)
         for name in list(machine.settled.by_partition.get((log.topic, log.partition), ())):
             work = self._led.consumers_of(part, name)
             checks = self._checks.setdefault(work, _Checks())

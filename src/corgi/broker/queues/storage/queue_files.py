@@ -165,9 +165,11 @@ class QueueFile:
                 if value is None:
                     yield WAIT
                     continue
-                count = bisect_left(offsets, entry.base_offset + entry.records)
                 if not isinstance(value, CorgiError):
-                    self._add(entry, memoryview(value)[entry.at : entry.at + entry.length], offsets[:count])
+                    entry = entry.batch(value, offsets[0])
+                count = bisect_left(offsets, entry.end_offset)
+                if not isinstance(value, CorgiError):
+                    self._add(entry, entry.data(value), offsets[:count])
                 del offsets[:count]
                 owner.allowance -= entry.length
                 yield entry.length + entry.records * RECORD_COST

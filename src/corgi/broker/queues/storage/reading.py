@@ -9,6 +9,7 @@ from bisect import bisect_left
 from collections.abc import Container, Iterator, Sequence
 
 from corgi.base.batch import ATTRIBUTE_CONTROL, ATTRIBUTE_TRANSACTIONAL, parse_header
+from corgi.base.chunks import Directory
 from corgi.base.command import Buffer
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset, Slot
@@ -79,6 +80,7 @@ class _Reader:
         self._waiter = waiter
         self._held = held
         self._expiring = bool(taken) and at.part.index is not None and at.part.index.may_expire(taken[0], taken[-1] + 1)
+        self._chunk: tuple[Entry, Buffer, Directory] | None = None  # the last one that was read
         self.expired_bytes = 0
 
     def next_batch(self, queue: int | None) -> None:
@@ -87,7 +89,11 @@ class _Reader:
         entry = log.entry(i) if i < log.count else None
         if entry is None or offset < max(entry.base_offset, log.start):  # retention or cleanup has deleted it
             self._discard(len(self._taken) if entry is None else self._before(max(entry.base_offset, log.start)))
-        elif queue is None or not (self._from_memory(queue, entry) or self._from_file(queue)):
+        elif queue is not None and (self._from_memory(queue, entry) or self._from_file(queue)):
+            return
+        elif entry.chunk:
+            self._from_chunk(queue, entry, i)
+        else:
             self._from_log(queue, entry, i)
 
     def _before(self, end: int) -> int:
@@ -137,18 +143,38 @@ class _Reader:
         self.picked.waiting = batch is None
         return batch is None or self._send(batch)
 
-    def _from_log(self, queue: int | None, entry: Entry, i: int) -> None:
+    def _value(self, entry: Entry, i: int) -> Buffer | None:
+        """Return the value of an entry, or None if it is being read."""
+        part = self._part
+        value = part.shared.values.get(part.group, entry.slot, self._waiter, urgent=False, held=False)
+        if isinstance(value, CorgiError):
+            raise value
+        if value is None:
+            self.picked.waiting = True
+            part.shared.values.ahead(part.group, _slots_after(part.log, self._taken, i, entry.slot))
+        return value
+
+    def _from_chunk(self, queue: int | None, chunk: Entry, i: int) -> None:
+        """Send the batch of a chunk that holds the first offset."""
+        if self._chunk is None or self._chunk[0] != chunk:
+            value = self._value(chunk, i)
+            if value is None:
+                return
+            self._chunk = chunk, value, chunk.directory(value)
+        _, value, directory = self._chunk
+        entry = chunk.numbered(value, directory, directory.find(self._taken[0]))
+        if self._taken[0] < entry.base_offset:
+            self._discard(self._before(entry.base_offset))
+        elif queue is None or not self._from_memory(queue, entry):
+            self._from_log(queue, entry, i, value)
+
+    def _from_log(self, queue: int | None, entry: Entry, i: int, value: Buffer | None = None) -> None:
         part, shared = self._part, self._part.shared
         key = part.group, entry.slot, entry.at
         count = self._before(entry.base_offset + entry.records)
         batch = shared.opened.get(key) if part.log.transactions is None else None
         if batch is None:
-            value = shared.values.get(part.group, entry.slot, self._waiter, urgent=False, held=False)
-            if isinstance(value, CorgiError):
-                raise value
-            if value is None:
-                self.picked.waiting = True
-                shared.values.ahead(part.group, _slots_after(part.log, self._taken, i, entry.slot))
+            if value is None and (value := self._value(entry, i)) is None:
                 return
             data = memoryview(value)[entry.at : entry.at + entry.length]
             if part.log.transactions is not None and self._is_hidden(data, entry):

@@ -1,0 +1,245 @@
+"""The service that merges small batches into chunks, in the Paxos groups that this node leads (ADR 44).
+
+Once per ``compaction_interval_s`` it checks the groups that have changed. It then copies the due runs, oldest first, so
+that old segments become free one after the other. A run that fails is planned again at the next check.
+
+It copies at ``chunking_bytes_per_s``, and faster while the number of waiting batches grows. So a backlog from an
+earlier release is converted gently, but no sustained load outruns it.
+
+Invariant: one pass runs at a time, with one read or command outstanding, and with at most PASS_CHUNKS chunks in memory.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
+from typing import NamedTuple, TypeAlias
+
+from corgi.base import levels
+from corgi.base.command import Buffer, CommandKind
+from corgi.base.errors import CorgiError
+from corgi.base.ids import FIRST_USER_TOPIC, Ballot, GroupId, Slot
+from corgi.broker.service.host import PaxosGroup, ServiceHost
+from corgi.broker.service.service import Service
+from corgi.broker.service.steps import STEP
+from corgi.broker.topics.chunk_pass import Copy, Provenances, Steps, copy_runs
+from corgi.broker.topics.chunk_plan import Progress, Run, next_run
+from corgi.state.chunking import encode_chunked
+from corgi.state.index import PartitionLog
+from corgi.state.outcomes import Outcome
+
+PASS_CHUNKS = 8  # the runs of one pass are as large as this many chunks
+PASS_ENTRIES = 16_384
+GROWTH_ENTRIES = 50_000  # each time that the backlog has grown by this much, it adds the basic rate
+SUBMIT_TIMEOUT_S = 10.0
+BURST_S = 0.25  # how much unused byte budget is saved up
+
+Values: TypeAlias = "list[Buffer | CorgiError]"
+ReadMany: TypeAlias = "Callable[[GroupId, Sequence[Slot], Callable[[Values], None]], None]"
+
+
+class _Term:
+    """This node's state for one Paxos group while it leads that group with one ballot.
+
+    Attributes:
+        slot: The last applied slot at the last check.
+        stale: A run may become due without a further command.
+        backlog: The entries that may still become part of a chunk.
+        allowed: The lowest backlog so far.
+    """
+
+    __slots__ = ("allowed", "backlog", "ballot", "group", "progress", "slot", "stale")
+
+    def __init__(self, group: PaxosGroup) -> None:
+        self.group = group
+        self.ballot: Ballot = group.replica.ballot
+        self.progress: dict[PartitionLog, Progress] = {}
+        self.slot = Slot(0)
+        self.stale = True
+        self.backlog = 0
+        self.allowed: int | None = None
+
+    @property
+    def current(self) -> bool:
+        return self.group.replica.leading and self.group.replica.ballot == self.ballot
+
+
+class _Due(NamedTuple):
+    """``position`` is where the run begins in this node's log."""
+
+    position: int
+    term: _Term
+    log: PartitionLog
+    run: Run
+
+
+class Chunking(Service):
+    """``is_rewritten`` returns whether compaction is at work on a partition, and ``has_space`` whether copies fit."""
+
+    def __init__(
+        self,
+        host: ServiceHost,
+        read_many: ReadMany,
+        provenances: Provenances,
+        is_rewritten: Callable[[PartitionLog], bool],
+        has_space: Callable[[PaxosGroup], bool],
+    ) -> None:
+        self._host = host
+        self._read_many = read_many
+        self._provenances = provenances
+        self._is_rewritten = is_rewritten
+        self._has_space = has_space
+        self._terms: dict[GroupId, _Term] = {}
+        self._due: dict[PartitionLog, _Due] = {}
+        self._copies: list[Copy] = []  # of the running pass
+        self._checking = False
+        self._check_at = 0.0
+        self._budget_from = 0.0  # when the bytes copied so far are paid for
+
+    @property
+    def busy(self) -> bool:
+        """Whether a command of this service may be in flight or about to be proposed."""
+        return bool(self._copies or self._due or self._checking)
+
+    def is_copying(self, log: PartitionLog) -> bool:
+        return any(copy.log is log for copy in self._copies)
+
+    def next_deadline(self) -> float | None:
+        return max(self._budget_from, self._host.clock.now()) if self._due and not self._copies else None
+
+    def advance(self, now: float) -> None:
+        if now >= self._check_at and not self._checking:
+            self._check_at = now + self._host.options.compaction_interval_s
+            self._terms = {group.id: self._term_of(group) for group in self._host.groups if self._is_active(group)}
+            stale = [term for term in self._terms.values() if term.stale or term.slot != term.group.machine.applied]
+            if stale:
+                self._checking = True
+                self._host.steps.run(self._check(stale, now))
+        if self._due and not self._copies and now >= self._budget_from:
+            self._start_pass()
+
+    def gauges(self) -> dict[str, float]:
+        return {"chunk_backlog": sum([term.backlog for term in self._terms.values()])}
+
+    # -- planning -----------------------------------------------------------------------------------------------------
+
+    def _is_active(self, group: PaxosGroup) -> bool:
+        return group.replica.leading and group.level >= levels.CHUNKS and self._host.options.chunking_bytes > 0
+
+    def _term_of(self, group: PaxosGroup) -> _Term:
+        term = self._terms.get(group.id)
+        return term if term is not None and term.group is group and term.current else _Term(group)
+
+    def _check(self, terms: list[_Term], now: float) -> Iterator[None]:
+        for term in terms:
+            term.stale, term.slot = False, term.group.machine.applied
+            logs = [log for log in term.group.machine.partitions.values() if log.topic >= FIRST_USER_TOPIC]
+            known, term.progress, backlog = term.progress, dict(term.progress), 0
+            for count, log in enumerate(logs, 1):
+                progress = term.progress.get(log)
+                if progress is None:
+                    progress = term.progress[log] = Progress(log, now)
+                else:
+                    progress.check(log, now, self._host.options.chunking_after_s)
+                while self._plan(term, log):
+                    yield
+                backlog += progress.pending(log)
+                term.stale |= log in self._due or not progress.is_final(log, self._host.options)
+                if not count % (STEP // 4):
+                    yield
+            for log in known.keys() - logs:
+                del term.progress[log]
+            term.backlog = backlog
+            term.allowed = backlog if term.allowed is None else min(term.allowed, backlog)
+        self._checking = False
+
+    def _plan(self, term: _Term, log: PartitionLog) -> bool:
+        """Note the partition's next due run. Return whether the search for one is unfinished."""
+        progress = term.progress.get(log)
+        if progress is None or self.is_copying(log) or not term.current:
+            return False
+        self._due.pop(log, None)
+        run = next_run(log, progress, self._host.options)
+        if isinstance(run, Run):
+            position = term.group.slots.position(log.entry(log.find(run.first)).slot)
+            self._due[log] = _Due(position, term, log, run)
+        return run is True
+
+    # -- passes -------------------------------------------------------------------------------------------------------
+
+    def _start_pass(self) -> None:
+        """Copy the oldest due run, and with it the next ones of its Paxos group."""
+        waiting = sorted(self._due.values(), key=lambda due: due.position)
+        term = waiting[0].term
+        may_write = term.current and self._has_space(term.group) and not term.group.machine.backups.paused
+        size = entries = 0
+        for _, _, log, _ in [due for due in waiting if due.term is term]:
+            if size >= PASS_CHUNKS * self._host.options.chunking_bytes or entries >= PASS_ENTRIES:
+                break
+            del self._due[log]
+            term.stale = True
+            progress = term.progress.get(log) if may_write and not self._is_rewritten(log) else None
+            run = False if progress is None else next_run(log, progress, self._host.options)
+            if isinstance(run, Run):  # planned again, because the index may have changed
+                self._copies.append(Copy(log, run))
+                size, entries = size + run.size, entries + run.entries
+        if self._copies:
+            steps = copy_runs(term.group, self._copies, self._provenances)
+            self._host.steps.run(self._drive(term, steps, None))
+
+    def _drive(self, term: _Term, steps: Steps, values: Values | None) -> Iterator[None]:
+        """Run the pass until it has to wait for a read. ``values`` answer the previous one."""
+        while term.current:
+            try:
+                slots = next(steps) if values is None else steps.send(values)
+            except StopIteration:
+                break
+            values = None
+            if slots is not None:
+                self._read_many(term.group.id, slots, partial(self._resume, term, steps))
+                return
+            yield
+        self._propose(term)
+
+    def _resume(self, term: _Term, steps: Steps, values: Values) -> None:
+        self._host.later(lambda: self._host.steps.run(self._drive(term, steps, values)))
+
+    def _propose(self, term: _Term) -> None:
+        """Propose the next chunk of the pass."""
+        while self._copies and not (self._copies[0].chunk and term.current):
+            self._give_up(term, self._copies.pop(0))
+        if self._copies:
+            copy = self._copies[0]
+            body = encode_chunked(copy.log.topic, copy.log.partition, copy.version, copy.chunk)
+            self._spend(len(body))
+            done = partial(self._proposed, term)
+            self._host.submit(
+                term.group.id, CommandKind.CHUNKED, body, done, timeout_s=SUBMIT_TIMEOUT_S, fence=term.ballot
+            )
+
+    def _proposed(self, term: _Term, outcome: Outcome) -> None:
+        copy = self._copies.pop(0)
+        progress = term.progress.get(copy.log)
+        if outcome.error or progress is None:
+            self._give_up(term, copy)
+        else:
+            self._host.count("chunks_written")
+            self._host.count("chunk_bytes", len(copy.chunk))
+            if copy.run.closed:
+                progress.position = copy.run.end
+            if progress.version == copy.version:
+                progress.version += 1
+            self._plan(term, copy.log)
+        self._propose(term)
+
+    def _give_up(self, term: _Term, copy: Copy) -> None:
+        """Count a run that failed. Unreadable batches are passed over, until the partition is checked again."""
+        self._host.count("chunks_given_up")
+        progress = term.progress.get(copy.log)
+        if progress is not None and copy.unreadable_end is not None:
+            progress.position, progress.version = copy.unreadable_end, -1
+
+    def _spend(self, size: int) -> None:
+        growth = sum([term.backlog - (term.allowed or 0) for term in self._terms.values()])
+        bytes_per_s = self._host.options.chunking_bytes_per_s * (1 + growth / GROWTH_ENTRIES)
+        self._budget_from = max(self._budget_from, self._host.clock.now() - BURST_S) + size / bytes_per_s
