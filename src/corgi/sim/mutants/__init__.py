@@ -1,6 +1,7 @@
 """Mutants: deliberate bugs, each against one rule, that the simulator must detect within a given number of seeds."""
 
 from corgi.sim.mutants.backups import BACKUP_MUTANTS
+from corgi.sim.mutants.chunks import CHUNK_MUTANTS
 from corgi.sim.mutants.claims import CLAIM_MUTANTS
 from corgi.sim.mutants.classic import CLASSIC_MUTANTS
 from corgi.sim.mutants.cleanup import CLEANUP_MUTANTS
@@ -52,6 +53,7 @@ MUTANTS: dict[str, Mutant] = {
     **BACKUP_MUTANTS,
     **FOUNDING_MUTANTS,
     **COMPACTION_MUTANTS,
+    **CHUNK_MUTANTS,
     **USER_MUTANTS,
     **OVERLOAD_MUTANTS,
     **MIRROR_MUTANTS,

@@ -24,6 +24,7 @@ PLAIN = Options(
     available=False,
     shrink=False,
     backups=False,
+    chunks=False,
     queue_features=(),
 )
 # checks that any consensus mutant may trigger
