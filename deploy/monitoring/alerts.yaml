@@ -26,6 +26,14 @@ groups:
         annotations:
           summary: "The node has no disk space for its log."
           description: "Shorten retention, delete topics, or add disk space."
+      - alert: CorgiMemoryFull
+        expr: corgi_memory_full == 1
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: "New data is refused, because the node is out of memory."
+          description: "Delete data, shorten retention, add nodes, or raise the limit; see corgi status."
       - alert: CorgiDataLost
         expr: corgi_values_lost > 0
         for: 0m
@@ -74,6 +82,14 @@ groups:
         annotations:
           summary: "Paxos group {{ $labels.group }} keeps changing its leader."
           description: "Check CPU and disk latency, or raise suspicion_ms."
+      - alert: CorgiMemoryLow
+        expr: corgi_memory_low == 1
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The node is near its memory limit."
+          description: "corgi status shows what its memory is used for."
       - alert: CorgiSlowDisk
         expr: corgi_log_sync_seconds{quantile="0.99"} > 0.1
         for: 10m

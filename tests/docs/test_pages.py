@@ -75,7 +75,8 @@ def test_metrics_in_the_manual_exist() -> None:
 
 def test_troubleshooting_names_existing_errors_and_findings() -> None:
     named = set(re.findall(r"`([a-z]+(?:-[a-z]+)+)`", read("guides/operations/troubleshooting.md")))
-    health = (ROOT / "src/corgi/client/admin/health.py").read_text(encoding="utf-8")
+    admin = ROOT / "src/corgi/client/admin"
+    health = "".join(path.read_text(encoding="utf-8") for path in (admin / "health.py", *admin.glob("*_findings.py")))
     findings = re.findall(r'"([a-z-]+)"', health)
     assert {"no-quorum", "short-of-cpu"} <= named
     assert not named - {*BY_CODE, *findings, "corgi-client"}

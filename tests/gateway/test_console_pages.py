@@ -11,7 +11,12 @@ from console_support import HOSTILE, consume, hidden_fields, link, page_with, su
 from gateway_support import Site, embedded_site, gateway_for
 
 import corgi
+from corgi.base.ids import NodeId
+from corgi.base.limits import MIB
+from corgi.base.memory import MemoryReading
 from corgi.base.mirrors import MirrorEntry
+from corgi.broker.peers.failure_detector import FailureDetector
+from corgi.broker.peers.memory_limit import MemoryLimit
 from corgi.client.trace import search
 from corgi.gateway.console.formats import url
 from corgi.mirror.target import Target, Write
@@ -41,6 +46,16 @@ async def test_each_empty_page_says_what_to_do_next(site: Site) -> None:
     for address, hint in hints.items():
         await page_with(site.http, address, hint)
     assert "default-src 'none'" in (await site.http.get("/")).headers["content-security-policy"]
+
+
+async def test_node_page_shows_memory_by_use(monkeypatch: pytest.MonkeyPatch) -> None:
+    memory = MemoryLimit(FailureDetector(NodeId(1), (), 1.0, None), lambda *_: None)  # type: ignore[arg-type]
+    memory.update(MemoryReading(70 * MIB, 90 * MIB, 512 * MIB), {"dedup_ids": 30 * MIB})
+    counters = memory.counters()
+    monkeypatch.setattr(MemoryLimit, "counters", lambda _: counters)  # an embedded node reads no memory
+    async with embedded_site() as site:
+        for text in ("512 MiB, of which 90 MiB", 'deduplication IDs</td><td class="num">30 MiB', "40 MiB"):
+            await page_with(site.http, "/node?id=1", text)
 
 
 async def test_a_form_needs_its_csrf_token_and_a_deletion_the_typed_name(site: Site) -> None:

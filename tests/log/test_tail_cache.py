@@ -59,3 +59,20 @@ def test_the_count_of_bytes_is_true_and_bounded(acts: list[tuple[bool, int, int]
         held = {number: len(value) for number in range(1, 13) if (value := cache.get(GROUP, Slot(number))) is not None}
         assert held == model
         assert cache.bytes_held == sum(model.values()) + len(model) * ENTRY_BYTES <= 2500
+
+
+def test_shrunk_cache_stays_small_until_restored() -> None:
+    cache, value = TailCache(24 * 2**20), bytes(2**20 - 300)
+
+    def fill(first: int) -> int:
+        for slot in range(first, first + 30):
+            cache.put(GroupId(0), Slot(slot), value)
+        return len(cache)
+
+    assert fill(1) == 24
+    for left in (16, 8, 2, 2):
+        cache.shrink()
+        assert (len(cache), cache.get(GroupId(0), Slot(30))) == (left, value)
+    assert fill(31) == 2
+    cache.restore()
+    assert fill(61) == 24

@@ -4,12 +4,16 @@ from __future__ import annotations
 
 from typing import Any
 
+from corgi.base.limits import MIB
+from corgi.base.memory import USES
 from corgi.cli.connection import ClusterOption, connected, run
 from corgi.cli.exit_codes import Exit
 from corgi.cli.feature_level import describe_level
 from corgi.cli.output import OutputOption, print_json, print_table
 from corgi.cli.terminal import format_bytes, format_duration, plural, printable, say
 from corgi.client.admin.health import check_health
+
+SHOWN_BYTES_MIN = MIB  # smaller uses of memory appear only in the JSON output
 
 
 def status(*, cluster: ClusterOption = None, output: OutputOption = "table") -> int:
@@ -23,6 +27,8 @@ def status(*, cluster: ClusterOption = None, output: OutputOption = "table") -> 
     JSON: {"cluster", "healthy", "problems": [text], "warnings": [text],
     "nodes": [{"node", "address", "label", "reachable", "voting", "software", "uptime_s", "pid",
     "holds", "leads", "lag", "disk_bytes", "live_bytes", "disk_full",
+    "memory": null or {"resident_bytes", "used_bytes", "limit_bytes", "low",
+    "full", "uses": {use: bytes}},
     "values_to_come", "groups_recovering", "memory_groups_in_doubt",
     "memory_log_bytes_held", "peers": [{"node", "connected", "silent_s",
     "clock_offset_ms"}], "spool": {"messages", "bytes", "full",
@@ -60,6 +66,7 @@ def _show(document: dict[str, Any]) -> None:
     columns = (">node", "address", "label", "release", "state", ">uptime", "leads groups", ">lag", ">log", ">live")
     print_table(columns, rows)
     print()
+    _show_memory([node for node in document["nodes"] if node["memory"]])
     groups = [
         (
             *(g["group"], g["leader"] or "?", g["chosen"], g["open_slots"], g["pending"], g["leadership_changes"]),
@@ -90,6 +97,21 @@ def _show(document: dict[str, Any]) -> None:
         say(f"problem: {printable(problem)}")
     if document["healthy"]:
         say(f"cluster {document['cluster']} is healthy")
+
+
+def _show_memory(nodes: list[dict[str, Any]]) -> None:
+    """Print one row for each node, with its largest uses of memory."""
+    rows = []
+    for node in nodes:
+        memory = node["memory"]
+        uses = sorted(memory["uses"].items(), key=lambda use: -use[1])
+        largest = [f"{USES.get(use, use)} {format_bytes(size)}" for use, size in uses if size >= SHOWN_BYTES_MIN]
+        free_bytes = max(memory["limit_bytes"] - memory["used_bytes"], 0)
+        sizes = map(format_bytes, (memory["resident_bytes"], memory["limit_bytes"], free_bytes))
+        rows.append((node["node"], *sizes, ", ".join(largest)))
+    if rows:
+        print_table((">node", ">memory", ">limit", ">free", "used for"), rows)
+        print()
 
 
 def _format_replicas(group: dict[str, Any], moves: list[dict[str, Any]]) -> str:

@@ -9,20 +9,22 @@ from collections import OrderedDict
 
 from corgi.base.command import Buffer
 from corgi.base.ids import GroupId, Slot
-from corgi.base.limits import TAIL_BYTES_MAX
+from corgi.base.limits import MIB, TAIL_BYTES_MAX
 
 ENTRY_BYTES = 300  # overhead per entry: the key, the table slot and the object
+SHRINK_BYTES = 8 * MIB  # evicted at once
+SHRUNK_BYTES_MIN = 2 * MIB
 
 
 class TailCache:
     """A FIFO cache from (group, slot) to value."""
 
-    __slots__ = ("_bytes", "_bytes_max", "_values")
+    __slots__ = ("_bytes", "_bytes_max", "_configured_bytes", "_values")
 
     def __init__(self, bytes_max: int = TAIL_BYTES_MAX) -> None:
         self._values: OrderedDict[tuple[GroupId, Slot], Buffer] = OrderedDict()
         self._bytes = 0
-        self._bytes_max = bytes_max
+        self._bytes_max = self._configured_bytes = bytes_max
 
     def put(self, group: GroupId, slot: Slot, value: Buffer) -> None:
         """Insert ``value`` as the newest entry, replacing any for that slot. Oversized values are not cached."""
@@ -35,6 +37,16 @@ class TailCache:
         while self._bytes > self._bytes_max:
             _, oldest = self._values.popitem(last=False)
             self._bytes -= len(oldest) + ENTRY_BYTES
+
+    def shrink(self) -> None:
+        """Evict some of the oldest values, and keep the smaller capacity until ``restore``."""
+        self._bytes_max = min(self._bytes_max, max(self._bytes - SHRINK_BYTES, SHRUNK_BYTES_MIN))
+        while self._bytes > self._bytes_max:
+            self.discard(*next(iter(self._values)))
+
+    def restore(self) -> None:
+        """Return to the configured capacity."""
+        self._bytes_max = self._configured_bytes
 
     def get(self, group: GroupId, slot: Slot) -> Buffer | None:
         return self._values.get((group, slot))

@@ -471,6 +471,7 @@ class Heartbeat(PeerMessage, frozen=True, array_like=True, gc=False):
     pause_ms: int = 0  # the next heartbeat comes this much later than usual
     date_shift: int | None = None  # the cluster's date minus ``wall_ms``, if known. Older releases ignore both shifts
     confirmed_shift: int | None = None  # the same for the confirmed date
+    memory_full: bool = False  # it is near its memory limit. Older releases ignore this
 
 
 class HeartbeatReply(Heartbeat, frozen=True, array_like=True, gc=False):
@@ -526,7 +527,7 @@ class CopyKept(PeerMessage, frozen=True, array_like=True, gc=False):
 
 
 class Gossip(PeerMessage, frozen=True, array_like=True, gc=False):
-    """A gossip packet, plus the clock and disk fields of a heartbeat."""
+    """A gossip packet, plus the clock, disk and memory fields of a heartbeat."""
 
     TYPE: ClassVar[int] = 97
     packet: Packet
@@ -535,6 +536,7 @@ class Gossip(PeerMessage, frozen=True, array_like=True, gc=False):
     full: bool
     date_shift: int | None = None
     confirmed_shift: int | None = None
+    memory_full: bool = False
 
 
 class PeerHello(PeerMessage, frozen=True, array_like=True, gc=False):

@@ -108,6 +108,8 @@ class ServerConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_o
         suspicion_ms: How long another node may be silent before it is suspected to have failed. A killed process is
             detected immediately. Idle nodes wait up to 150 ms longer.
         stop_timeout_ms: How long a stopping node waits to hand over leadership and finish pending writes.
+        memory_limit_bytes: The memory that this node's process may use. Near it, new data is refused. With 0, the
+            limit is that of the container, or else the machine's memory.
         tail_bytes: The size of the cache of recent messages, which serves consumers that keep up.
         scrub_bytes_per_s: The read rate of the scrubber, which checks the log for corruption; 0 disables it. It
             pauses for ten minutes between passes.
@@ -169,6 +171,7 @@ class ServerConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_o
     memory_groups: Annotated[int, Meta(ge=0, le=MEMORY_GROUPS_MAX)] | None = None
     suspicion_ms: Annotated[int, Meta(ge=20, le=600_000)] = round(SUSPICION_S * 1000)
     stop_timeout_ms: Annotated[int, Meta(ge=0, le=600_000)] = 5_000
+    memory_limit_bytes: Annotated[int, Meta(ge=0, le=2**50)] = 0
     tail_bytes: Annotated[int, Meta(ge=MIB, le=1024 * MIB)] = TAIL_BYTES_MAX
     scrub_bytes_per_s: Annotated[int, Meta(ge=0, le=1024 * MIB)] = SCRUB_BYTES_S
     snapshot_segments: Annotated[int, Meta(ge=1, le=1024)] = 2

@@ -36,6 +36,14 @@ SECTIONS: dict[str, dict[str, MetricInfo]] = {
         "date_unknown_seconds": MetricInfo("For how long this node has had no date, or 0."),
         "date_unconfirmed_seconds": MetricInfo("The forward step of the date that timers and retention still ignore."),
     },
+    "Memory": {
+        "memory_resident_bytes": MetricInfo("The resident memory of the node's process, without mapped files."),
+        "memory_use_bytes": MetricInfo("An estimate of the resident memory by use.", ("use",)),
+        "memory_limit_bytes": MetricInfo("The memory limit: the setting, a cgroup's limit or the machine's memory."),
+        "memory_used_bytes": MetricInfo("The memory of all processes that share that limit, without the page cache."),
+        "memory_low": MetricInfo("1 if the node is near its memory limit."),
+        "memory_full": MetricInfo("1 if new data is refused because of this node's memory."),
+    },
     "Clients": {
         "client_connections": MetricInfo("Open connections of native clients."),
         "clients_max": MetricInfo("The connection limit for native and Kafka clients together."),

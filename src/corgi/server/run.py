@@ -26,11 +26,13 @@ from corgi.runtime.collector import Collector
 from corgi.runtime.disk import DiskOptions
 from corgi.runtime.drive import Driver
 from corgi.runtime.folder import Folder, joined
+from corgi.runtime.memory import MemoryFiles
 from corgi.server import logs
 from corgi.server.address import Address
 from corgi.server.assemble import Loss, Mode, assemble, open_folder, peer_addresses
 from corgi.server.config import ServerConfig
 from corgi.server.kafka_listeners import parse_listeners
+from corgi.server.memory_watch import watching_memory
 from corgi.server.notify import Notifier
 from corgi.server.reachability import alone, majority_listens, was_removed
 
@@ -40,6 +42,8 @@ WARNING_EVENTS = frozenset(
         "retry-table-full",
         "queue-state-rebuilt",
         "key-index-damaged",
+        "memory-low",
+        "memory-full",
         "denied",
         "would-be-denied",
         "login-failed",
@@ -199,6 +203,7 @@ class _NodeProcess:
             self._started = True
             stack.enter_context(_event_log(driver))
             stack.enter_context(Collector(lambda: driver.client_limit.taken).in_force())
+            await stack.enter_async_context(watching_memory(driver.node, MemoryFiles(config.memory_limit_bytes)))
             took_s = time.monotonic() - began
             logs.info("listening", node=config.node, address=config.listen, recovery_s=round(took_s, 4))
             self._warn_of_listeners()

@@ -17,6 +17,7 @@ def samples(driver: Driver) -> Iterator[Sample]:
     yield from _groups(driver)
     yield from _damage(driver)
     yield from _disk(driver)
+    yield from _memory(driver)
     yield from _consumers(driver)
     yield from _tls(driver)
     for name, value in (memory_gauges(driver.node) | placement_gauges(driver.node)).items():
@@ -91,6 +92,14 @@ def _damage(driver: Driver) -> Iterator[Sample]:
     yield Sample("scrub_segment", node.scrubber.segment)
     passed_at = node.scrubber.passed_at
     yield Sample("scrub_pass_age_seconds", -1.0 if passed_at is None else node.clock.now() - passed_at)
+
+
+def _memory(driver: Driver) -> Iterator[Sample]:
+    memory = driver.node.services.memory
+    for name, value in memory.gauges().items():
+        yield Sample(name, value)
+    for use, size in memory.uses().items():
+        yield Sample("memory_use_bytes", size, (("use", use),))
 
 
 def _consumers(driver: Driver) -> Iterator[Sample]:

@@ -32,6 +32,10 @@ class PartitionTransactions:
         for one in aborted:
             self.abort(*one)
 
+    @property
+    def aborted_count(self) -> int:
+        return len(self._markers)
+
     def stable_end(self, end: Offset) -> Offset:
         """Return the last stable offset of a partition that ends at ``end``. All transactions below it have ended."""
         for first in self.open.values():

@@ -43,7 +43,7 @@ class Deduplication(Service):
         return {PublishOnce: cast("Handler", self.publish)}
 
     def publish(self, client: ClientSession, correlation: int, message: PublishOnce, payload: memoryview) -> None:
-        route, now_ms = self._router.to_write(message.topic, message.partition), self._host.wall_ms()
+        route, now_ms = self._router.to_publish(message.topic, message.partition), self._host.wall_ms()
         self._host.require_level(self._host.groups[route.group].level, levels.DATA_RECORDS, "deduplication")
         due_ms = message.due_ms
         if due_ms < 0 <= message.delay_ms:

@@ -80,7 +80,7 @@ class DelayRequests(Service):
         check_plain_batch(payload)
         if is_named(message.id):
             raise CorgiError("invalid-argument", "this timer id is reserved for named timers")
-        place = self._router.to_write(message.topic, message.partition)
+        place = self._router.to_publish(message.topic, message.partition)
         now_ms = self._host.wall_ms()
         check_repeatable(self._host, place.group, message.repeat_until_ms)
         due_ms = message.due_ms if message.due_ms >= 0 else required(self._host.timekeeper.date_ms()) + message.delay_ms

@@ -45,7 +45,8 @@ class ScheduleRequests(Service):
         return {s.ChangeSchedule: cast("Handler", self.change), s.ListSchedules: plain(self.list_schedules)}
 
     def change(self, client: ClientSession, correlation: int, message: s.ChangeSchedule, payload: memoryview) -> None:
-        route = self._router.to_write(message.topic, message.partition)
+        find_route = self._router.to_publish if payload else self._router.to_write
+        route = find_route(message.topic, message.partition)
         level = self._host.groups[route.group].level
         self._host.require_level(level, levels.DATA_RECORDS, "schedules")
         record: Schedule | Deleted = Deleted(message.topic, message.name)

@@ -51,7 +51,7 @@ class GossipDriver:
         self._roster = roster
         self._membership = Membership(ctx.options.node, ctx.random, self._send, self._changed)
         self._seen: tuple[object, object] = (None, None)  # members and neighbours
-        self._reported = (False, 0)  # whether the disk is full, and the steps of the clock
+        self._reported = (False, False, 0)  # whether the disk and the memory are full, and the steps of the clock
 
     def advance(self, now: float) -> None:
         """Run the gossip timers. Called before each heartbeat."""
@@ -62,7 +62,7 @@ class GossipDriver:
         if (members, neighbours) != self._seen:
             self._seen = members, neighbours
             self._divide(frozenset(members) - {ctx.options.node}, neighbours)
-        news = self._disk_space.full, self._timekeeper.steps
+        news = self._disk_space.full, self._memory_full, self._timekeeper.steps
         if news != self._reported:
             self._reported = news
             for peer in self._detector.distant:
@@ -108,7 +108,13 @@ class GossipDriver:
     def _message(self, packet: Packet) -> Gossip:
         wall_ms, date_shift, confirmed_shift = self._timekeeper.report()
         durable_to = self._ctx.durable_to if self._identity.voting else 0
-        return Gossip(packet, wall_ms, durable_to, self._disk_space.full, date_shift, confirmed_shift)
+        return Gossip(
+            packet, wall_ms, durable_to, self._disk_space.full, date_shift, confirmed_shift, self._memory_full
+        )
+
+    @property
+    def _memory_full(self) -> bool:
+        return self._detector.me in self._detector.memory_full
 
     def _changed(self, peer: NodeId, status: Status) -> None:
         view = self._detector.peers.get(peer)

@@ -93,10 +93,11 @@ class Heartbeats:
         number = detector.next_heartbeat(self._pace.pause_s)
         pace = (detector.idle, round(self._pace.pause_s * 1000))
         facts = (disk_age_ms, leads, unfit, durable_to, self._disk_space.full, barred, asks, *memory, lacking, *pace)
+        optional = (date_shift, confirmed_shift, detector.me in detector.memory_full)
         for peer, view in targets.items():
             if view.connected:
                 kind = Heartbeat if view.watched else HeartbeatReply
-                ctx.network.beat(peer, kind(number, view.number, wall_ms, *facts, date_shift, confirmed_shift))
+                ctx.network.beat(peer, kind(number, view.number, wall_ms, *facts, *optional))
 
     def received(self, peer: NodeId, message: Heartbeat) -> bool:
         """Process a heartbeat. Return whether the driver must ``flush`` and read the next deadline; usually not."""

@@ -51,7 +51,7 @@ class ReplicaMover(Service):
     """Plans and carries out replica moves.
 
     ``change_set`` is ``ReplicaSets.change``. ``linked`` and ``full`` return whether a node is reachable, and whether
-    its disk is full. ``spooling`` returns whether this node's spool holds messages.
+    its disk or memory is full. ``spooling`` returns whether this node's spool holds messages.
     """
 
     def __init__(

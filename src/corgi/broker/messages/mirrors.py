@@ -52,6 +52,8 @@ class Mirrors(Service):
         group = self._group_of((TopicId(entry.topic), entry.partition) for entry in message.entries)
         self._host.require_level(self._host.groups[group].level, levels.MIRRORS, "mirrored topics")
         _check_batches(message, payload)
+        if payload:
+            self._router.to_publish(TopicId(message.entries[0].topic), message.entries[0].partition)
 
         def applied(outcome: Outcome) -> None:
             if not client.closed:

@@ -344,7 +344,8 @@ class Produces(Service):
         """Return the group for a valid batch. For an invalid one, record the error and return None."""
         try:
             header = request.headers[i] = check_batch(batch)
-            route = self._router.to_write(topic, partition)
+            router = self._router  # the condition below only saves a call per batch
+            route = (router.to_publish if router.memory.full_nodes else router.to_write)(topic, partition)
             records = check_writable(route, batch, placed=request.message.placed, later=True)
             group = self._host.groups[route.group]
             if route.delays is not None:

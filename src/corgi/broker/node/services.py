@@ -40,6 +40,7 @@ from corgi.broker.messages.producer_requests import ProducerRequests
 from corgi.broker.messages.subscriptions import Subscriptions
 from corgi.broker.node_requests import NodeRequests
 from corgi.broker.peers.failure_detector import FailureDetector
+from corgi.broker.peers.memory_limit import MemoryLimit
 from corgi.broker.queues.inspection import Inspection
 from corgi.broker.queues.led_partitions import LedPartitions
 from corgi.broker.queues.lookup import Lookup
@@ -128,7 +129,8 @@ class Services:
     """The services by name, for each other and for the protocols. ``registered`` lists all of them in call order."""
 
     def __init__(self, node: NodeParts) -> None:
-        self.router = PartitionRouter(node)
+        self.memory = MemoryLimit(node.detector, node.note)
+        self.router = PartitionRouter(node, self.memory)
         self.barriers = Barriers(node)
         self.users = Users(node, node.send)
         self.answers = Answers(node, node.send, KINDS)
@@ -205,11 +207,12 @@ class Services:
             node,
             node.replica_sets.change,
             node.linked,
-            node.disk_space.is_full,
+            lambda peer: node.disk_space.is_full(peer) or peer in self.memory.full_nodes,
             lambda: self.spools.gauges()["spool_bytes"] > 0,
         )
         self.node_requests = NodeRequests(node.status, node.levels.raise_now)
         membership = MembershipRequests(node, self.barriers, self.movers, node.incarnations, lambda: node.levels.noted)
+        self.administration.check_memory = self.memory.check
         self.administration.groups_for = membership.groups_for
         self.traces = Traces(
             node, self.router, self.barriers, self.producer_names, node.values.read, node.values.in_memory,

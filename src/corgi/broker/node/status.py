@@ -69,6 +69,7 @@ def status_reply(node: StatusSource, uptime_s: float, counters: dict[str, float]
             **node.snapshots.gauges(),
             **damage,
             **memory,
+            **node.services.memory.counters(),
             **placement_gauges(node),
             **disk,
             **process,

@@ -110,6 +110,7 @@ class FailureDetector:
         self.neighbours = dict(self.peers)
         self.distant: frozenset[NodeId] = frozenset()
         self.full: set[NodeId] = set()  # peers that last reported a full disk
+        self.memory_full: set[NodeId] = set()  # the same for memory; ``MemoryLimit`` adds this node
         self._temporary: dict[NodeId, PeerView] = {}  # distant peers that exchange heartbeats for a while
         self.own_disk_age_s = 0.0
         self.idle = False  # this node's last heartbeat allowed its peers to pause
@@ -134,6 +135,7 @@ class FailureDetector:
             views.pop(peer, None)
         self.distant -= {peer}
         self.full.discard(peer)
+        self.memory_full.discard(peer)
 
     def set_distant(self, distant: frozenset[NodeId]) -> None:
         """Set the peers that share no group with this node. All others are neighbours."""
@@ -173,8 +175,9 @@ class FailureDetector:
         return self.neighbours | self._temporary
 
     def on_gossip(self, peer: NodeId, message: Gossip) -> None:
-        """Record the disk state that a distant peer reports."""
+        """Record the disk and memory state that a distant peer reports."""
         self._set_full(peer, full=message.full)
+        (self.memory_full.add if message.memory_full else self.memory_full.discard)(peer)
 
     def _set_full(self, peer: NodeId, *, full: bool) -> None:
         self.peers[peer].full = full
@@ -202,6 +205,7 @@ class FailureDetector:
         view.heard_at = view.connected_at = self.clock.now()
         if peer in self.distant:
             self._set_full(peer, full=False)  # if it is still full, it reports that immediately
+            self.memory_full.discard(peer)
 
     def lost(self, peer: NodeId) -> None:
         view = self.peers[peer]
@@ -242,6 +246,10 @@ class FailureDetector:
         view.unfit = message.unfit
         if view.full != message.full:
             self._set_full(peer, full=message.full)
+        if message.memory_full:
+            self.memory_full.add(peer)
+        elif self.memory_full:
+            self.memory_full.discard(peer)
         view.barred = message.barred
         view.memory_unfit = message.memory_unfit
         view.memory_barred = message.barred or message.memory_barred

@@ -349,6 +349,11 @@ class LedPartitions(Service):
         """Without timers, the check runs with the heartbeats, so that it does not wake an idle node."""
         return self._check_at if self._punctual and self.partitions else None
 
+    @property
+    def cached_bytes(self) -> int:
+        """The size of the batches and messages that are cached for delivery."""
+        return self._shared.opened.bytes + self._shared.memory.bytes
+
     def gauges(self) -> dict[str, float]:
         parts = self.partitions.values()
         return {

@@ -7,15 +7,16 @@ clients retry. "unknown-topic" is only for ids that were deleted or can never ha
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping
-from typing import NamedTuple
+from collections.abc import Callable, Collection, Iterable, Mapping
+from typing import NamedTuple, Protocol
 
+from corgi.base.dead_letters import source_of
 from corgi.base.errors import CorgiError
-from corgi.base.ids import FIRST_USER_TOPIC, GroupId, TopicId
+from corgi.base.ids import FIRST_USER_TOPIC, GroupId, NodeId, TopicId
 from corgi.base.job_headers import accepts_keyless
 from corgi.base.mirrors import is_following
 from corgi.base.murmur2 import KeyedPartitions
-from corgi.broker.service.host import ServiceHost, log_in
+from corgi.broker.service.host import ServiceHost, log_in, replicas_of
 from corgi.broker.service.service import Service
 from corgi.state.index import PartitionLog
 from corgi.state.settings import (
@@ -75,13 +76,22 @@ class PartitionRoute(NamedTuple):
         return self._replace(timestamps=bounds._replace(after_ms=bounds.after_ms + delay_ms))
 
 
+class Memory(Protocol):
+    """The memory state of the nodes (``broker.peers.memory_limit``)."""
+
+    full_nodes: set[NodeId]
+
+    def check(self, replicas: Iterable[NodeId]) -> None: ...
+
+
 class PartitionRouter(Service):
     """Looks up partitions, and caches the routes until a topic changes."""
 
-    __slots__ = ("_host", "_queues", "_routes")
+    __slots__ = ("_host", "_queues", "_routes", "memory")
 
-    def __init__(self, host: ServiceHost) -> None:
+    def __init__(self, host: ServiceHost, memory: Memory) -> None:
         self._host = host
+        self.memory = memory
         self._routes: dict[tuple[TopicId, int], PartitionRoute] = {}
         self._queues: dict[TopicId, KeyedPartitions] = {}
 
@@ -100,6 +110,16 @@ class PartitionRouter(Service):
         """
         route = self._routes.get((topic, partition))
         return route if route is not None else self._find(topic, partition)
+
+    def to_publish(self, topic: TopicId, partition: int) -> PartitionRoute:
+        """Like ``to_write``, for new data. Also raises "overloaded" if a replica is near its memory limit.
+
+        Dead-letter and retry topics are exempt, because a consumer cannot pass a failed message without them.
+        """
+        route = self.to_write(topic, partition)
+        if self.memory.full_nodes and route.group < len(self._host.groups) and not self._holds_letters(topic):
+            self.memory.check(replicas_of(self._host.groups[route.group]))
+        return route
 
     def group_to_read(self, topic: TopicId, partition: int) -> GroupId:
         """Return the group of a partition of any topic, including system topics. Raises like ``to_write``."""
@@ -123,6 +143,10 @@ class PartitionRouter(Service):
     def exists(self, topic: TopicId) -> bool:
         """Return False once the topic is known to be deleted."""
         return not self.topics.deleted(topic)
+
+    def _holds_letters(self, topic: TopicId) -> bool:
+        found = self.topics.by_id.get(topic)
+        return found is not None and bool(source_of(found.name, self.topics.by_name))
 
     def _find(self, topic: TopicId, partition: int) -> PartitionRoute:
         if topic < FIRST_USER_TOPIC:

@@ -120,7 +120,7 @@ class Spools(Service):
         if not may_be_spooled(check_batch(batch)):
             text = "only non-transactional batches of idempotent producers can be spooled"
             raise CorgiError("invalid-argument", text)
-        route = self._router.to_write(topic, partition)
+        route = self._router.to_publish(topic, partition)
         found = self._router.topics.by_id.get(topic)
         if found is None or not is_available(found.config) or route.group >= len(self._host.groups):
             raise CorgiError("unsettled", f"topic {topic} is not known to have availability=available on this node")

@@ -148,6 +148,7 @@ class Administration(Service):
         self._groups, self._memory_groups = len(host.groups) - memory_groups, memory_groups  # as bootstrapped
         self.when_opened: Callable[[Collection[str]], None] = _nothing  # called when these topics' partitions change
         self.groups_for: Callable[[int], tuple[int, bytes]] = lambda _: (0, b"")  # see ``Membership.groups_for``
+        self.check_memory: Callable[[], None] = lambda: None  # raises CorgiError if no partitions may be added
         self._reconciler = PartitionReconciler(host)
         self._changed = self._topics.watch()
         self._waiting: dict[TopicId, list[_Waiting]] = {}
@@ -172,6 +173,8 @@ class Administration(Service):
             check_compatible(message.config)
             check_letter_limit(message.name, message.config)
             self._check_level(message.config)
+            if self._topics.get(message.name) is None and not source_of(message.name, self._topics.by_name):
+                self.check_memory()  # dead-letter and retry topics are exempt, because settling needs them
             if not -1 <= message.anchor <= ANCHOR_MAX:
                 raise CorgiError(
                     "invalid-argument", f"anchor must be -1 (automatic) or 0 to {ANCHOR_MAX}, not {message.anchor}"
@@ -406,6 +409,8 @@ class Administration(Service):
                     "invalid-argument",
                     f"{topic.name!r} has {topic.partitions} partitions, and that number cannot be reduced",
                 )
+            if partitions > topic.partitions:
+                self.check_memory()
         except CorgiError as error:
             request.done(error.kind.number, error.message, None)
             return

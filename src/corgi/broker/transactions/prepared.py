@@ -90,7 +90,7 @@ class Prepared:
             raise CorgiError("invalid-argument", "a prepared batch must not be transactional")
         if check_batch(payload).producer_id >= 0:
             raise CorgiError("invalid-argument", "a prepared batch must not have a producer ID")
-        place = self._router.to_write(message.topic, message.partition)
+        place = self._router.to_publish(message.topic, message.partition)
         check_writable(place, payload)
         if len(payload) > BODY_BYTES_MAX - NAME_BYTES:
             raise CorgiError("record-too-large", f"a prepared batch has at most {BODY_BYTES_MAX - NAME_BYTES} bytes")

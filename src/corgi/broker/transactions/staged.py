@@ -84,7 +84,7 @@ class StagedTransactions:
                 message.producer_epoch,
             ):
                 raise CorgiError("invalid-argument", "a batch must be transactional and have the producer's ID")
-            place = self._router.to_write(topic, partition)
+            place = self._router.to_publish(topic, partition)
             check_writable(place, batch)
             batches.append(_Batch(place.group, topic, partition, bytes(batch)))
         checkpoints: dict[GroupId, list[StagedCheckpoint]] = {}

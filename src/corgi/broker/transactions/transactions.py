@@ -437,7 +437,7 @@ class Transactions:
             at += length
             if check_batch(batch).attributes & ~7:
                 raise CorgiError("invalid-argument", "an atomic batch must not be transactional")
-            place = self._router.to_write(topic, partition)
+            place = self._router.to_publish(topic, partition)
             check_writable(place, batch)
             groups[place.group] = None
             appends.append((topic, partition, batch))

@@ -17,6 +17,7 @@ from corgi.base.formatting import format_bytes, format_duration, plural
 from corgi.base.limits import CERTIFICATE_WARNING_S
 from corgi.base.stop_check import LAG_SLOTS_MAX
 from corgi.client.admin.clock_findings import clock_problems, clock_warnings
+from corgi.client.admin.memory_findings import memory_problems, memory_report, memory_warnings
 
 if TYPE_CHECKING:
     from corgi.base.ids import NodeId
@@ -83,8 +84,8 @@ def survey(
     ]
     warnings = [warning for reply in replies for warning in _queue_warnings(reply) + _tls_warnings(reply)]
     warnings += _restore_warnings(replies) + _cpu_warnings(replies)
-    problems += map(Finding._make, clock_problems(replies))
-    warnings += map(Finding._make, clock_warnings(replies))
+    problems += map(Finding._make, clock_problems(replies) + memory_problems(reports))
+    warnings += map(Finding._make, clock_warnings(replies) + memory_warnings(reports))
     return {
         "cluster": cluster,
         "healthy": not problems,
@@ -210,6 +211,7 @@ def _node(node: NodeDescription, reply: StatusReply | None, groups: list[dict[st
         "disk_bytes": round(reply.counters.get("log_bytes_held", 0)) if reply else None,
         "live_bytes": round(reply.counters.get("log_live_bytes", 0)) if reply else None,
         "disk_full": bool(reply and reply.counters.get("disk_full")),
+        "memory": memory_report(reply.counters) if reply else None,
         "values_to_come": _count_without_moves(reply.counters, "values_to_come") if reply else 0,
         "peers": [
             {"node": peer, "connected": up, "silent_s": round(silent_s, 3), "clock_offset_ms": round(offset_ms, 1)}

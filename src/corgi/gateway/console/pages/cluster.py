@@ -7,6 +7,7 @@ from typing import Any
 
 from corgi import StopCheck
 from corgi.base.errors import CorgiError
+from corgi.base.memory import USES
 from corgi.gateway.console import findings
 from corgi.gateway.console.feed import Feed
 from corgi.gateway.console.visit import Result, View, Visit, page
@@ -44,7 +45,7 @@ async def node(visit: Visit) -> Result:
     if found is None:
         raise CorgiError("not-found", f"there is no node {number}", hint="the Cluster page lists the nodes")
     stop, rates = (stops.value or {}).get(number), visit.monitor.node_rates.get(number)
-    return page("node", node=found, report=report, stop=stop, rates=rates)
+    return page("node", node=found, report=report, stop=stop, rates=rates, memory_uses=USES)
 
 
 async def _report(visit: Visit) -> dict[str, Any] | None:

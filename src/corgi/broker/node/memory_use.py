@@ -1,0 +1,84 @@
+"""An estimate of a node's memory by use, from the sizes of its tables. It visits no message or table entry.
+
+The constants are approximations for 64-bit CPython. ``benchmarks/growth.py`` measures the real costs.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator
+from functools import partial
+
+from corgi.base.memory import OTHER, USES
+from corgi.broker.key_index.index import KeyIndex
+from corgi.broker.node.node import Node
+from corgi.broker.service.steps import in_steps
+from corgi.state.blocks import BLOCK_BATCHES, ENTRY_BYTES
+from corgi.state.index import PartitionLog
+from corgi.state.settled import FULL, PIECE, Settled
+
+PARTITION_BYTES = 700
+BLOCK_BYTES = 700  # of an index, without its entries
+PRODUCER_BYTES = 400  # in one partition
+ABORTED_BYTES = 230
+TIMER_BYTES = 30
+ENDED_TIMER_BYTES = 35
+DEDUP_ID_BYTES = 49
+SETTLED_SET_BYTES = 300
+PIECE_BYTES = PIECE * 4 // 30  # an int stores 30 bits in four bytes
+FULL_PIECE_BYTES = 70
+RETRY_BYTES = 25
+RUN_BYTES = 1_200
+RUN_BLOCK_BYTES = 32
+TOP_KEY_BYTES = 100
+MEMTABLE_POSTING_BYTES = 16
+TRACE_POSTING_BYTES = 8
+
+Sizes = dict[str, int]
+
+
+def no_sizes() -> Sizes:
+    """Return zero bytes for each use that ``estimate`` counts."""
+    return {use: 0 for use in USES if use != OTHER}
+
+
+def estimate(node: Node, sizes: Sizes) -> Iterator[None]:
+    """Add the bytes of each use to ``sizes``, in short steps. The node may run between them."""
+    services = node.services
+    sizes["value_caches"] += node.values.tail.bytes_held
+    sizes["value_caches"] += services.delivering.values.bytes_held + services.led_partitions.cached_bytes
+    postings = sum(index.postings + len(index.live.segment.postings) for index in services.traces.indexes)
+    sizes["trace_indexes"] += postings * TRACE_POSTING_BYTES
+    for group in list(node.groups):
+        machine = group.machine
+        sizes["slot_tables"] += group.slots.memory_bytes
+        sizes["timers"] += len(machine.timers.by_id) * TIMER_BYTES + len(machine.timers.history) * ENDED_TIMER_BYTES
+        sizes["dedup_ids"] += len(machine.dedup_ids) * DEDUP_ID_BYTES
+        yield from in_steps(list(machine.partitions.values()), partial(_add_partition, sizes))
+        sets = (one for by_group in list(machine.settled.by_partition.values()) for one in list(by_group.values()))
+        yield from in_steps(sets, partial(_add_settled, sizes))
+        yield
+    indexes = (indexer.index for indexer in list(services.key_indexes.indexers.values()))
+    yield from in_steps(indexes, partial(_add_key_index, sizes))
+
+
+def _add_partition(sizes: Sizes, log: PartitionLog) -> None:
+    blocks = math.ceil(log.count / BLOCK_BATCHES)
+    sizes["partition_indexes"] += PARTITION_BYTES + blocks * BLOCK_BYTES + log.count * ENTRY_BYTES
+    sizes["producers"] += len(log.producers) * PRODUCER_BYTES
+    if log.transactions is not None:
+        sizes["aborted_transactions"] += log.transactions.aborted_count * ABORTED_BYTES
+
+
+def _add_settled(sizes: Sizes, settled: Settled) -> int:
+    pieces = sum([FULL_PIECE_BYTES if bits is FULL else PIECE_BYTES for bits in settled.pieces.values()])
+    sizes["settlements"] += SETTLED_SET_BYTES + pieces + len(settled.tries) * RETRY_BYTES
+    return 1 + len(settled.pieces) // 100
+
+
+def _add_key_index(sizes: Sizes, index: KeyIndex) -> int:
+    sizes["key_indexes"] += len(index.tail.hashes) * MEMTABLE_POSTING_BYTES
+    for run in index.runs:
+        footer = RUN_BYTES + len(run.footer.top) * TOP_KEY_BYTES
+        sizes["key_indexes"] += footer + run.blocks * RUN_BLOCK_BYTES + len(run.unsaved or b"")
+    return 1 + len(index.runs) // 10
