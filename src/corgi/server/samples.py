@@ -34,6 +34,7 @@ def samples(driver: Driver) -> Iterator[Sample]:
         services.key_lookups,
         services.deduplication,
         services.scheduler,
+        services.chunking,
     ):
         for name, value in service.gauges().items():
             yield Sample(name, value)
