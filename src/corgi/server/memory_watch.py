@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 from collections.abc import AsyncIterator
 
+from corgi.base.limits import MIB
 from corgi.broker.node.memory_use import Sizes, estimate, no_sizes
 from corgi.broker.node.node import Node
 from corgi.runtime.memory import MemoryFiles, release_free_memory
@@ -13,6 +15,7 @@ from corgi.server import logs
 
 READING_S = 0.5
 READINGS_PER_ESTIMATE = 10  # while memory is not full
+GROWTH_BYTES = 4 * MIB  # of resident memory, which renews the estimate early
 
 
 @contextlib.asynccontextmanager
@@ -35,20 +38,22 @@ async def watching_memory(node: Node, files: MemoryFiles) -> AsyncIterator[None]
 
 async def _watch(node: Node, files: MemoryFiles, sizes: Sizes) -> None:
     memory = node.services.memory
-    readings = 0
-    while True:
+    resident_bytes = 0  # at the last estimate
+    for number in itertools.count(1):
         await asyncio.sleep(READING_S)
-        readings += 1
+        due = memory.full or number % READINGS_PER_ESTIMATE == 0
         if memory.full:
             node.values.tail.shrink()  # nothing else empties it while publishing is refused
         elif not memory.low:
             node.values.tail.restore()
-        if memory.full or readings % READINGS_PER_ESTIMATE == 0:
-            sizes = await _estimate(node)
-            if memory.low:
-                await asyncio.to_thread(release_free_memory)
-        if (reading := files.read()) is not None:
-            memory.update(reading, sizes)
+        if due and memory.low:
+            await asyncio.to_thread(release_free_memory)
+        reading = files.read()
+        if reading is None:
+            continue
+        if due or reading.resident_bytes > resident_bytes + GROWTH_BYTES:
+            sizes, resident_bytes = await _estimate(node), reading.resident_bytes
+        memory.update(reading, sizes)
 
 
 async def _estimate(node: Node) -> Sizes:
