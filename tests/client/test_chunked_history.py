@@ -7,6 +7,8 @@ from datetime import UTC, datetime
 import pytest
 
 import corgi
+from corgi.broker.storage.disk_space import DiskSpace
+from corgi.broker.topics import chunk_pass, chunking
 from corgi.client.transport.requests import ask
 from corgi.wire.trace_messages import FindTogether
 from waiting import eventually
@@ -241,3 +243,46 @@ async def test_old_values_are_freed_and_a_wiped_node_copies_only_chunks(mq, virt
     virtual_cluster.nodes.kill(1)
     assert nodes(virtual_cluster)[-1].values.missing_count == 0
     assert await stored(mq, "plain") == messages
+
+
+@pytest.mark.virtual_cluster(nodes=3, tail_bytes_max=0)
+async def test_damaged_chunk_is_fetched_from_a_peer(mq, virtual_cluster):
+    await mq.topics.create("plain", partitions=1)
+    await publish_singly(mq, "plain")
+    messages = await stored(mq, "plain")
+    await merged(virtual_cluster, "plain")
+    entry = logs(virtual_cluster, "plain")[0].entry(1)
+    number = nodes(virtual_cluster)[0].meta.topics.group_of(logs(virtual_cluster, "plain")[0].topic, 0)
+    [leader] = [node for node in nodes(virtual_cluster) if node.groups[number].replica.leading]
+    disk = virtual_cluster.nodes.computers[leader.options.node].disk
+    segment, at = divmod(leader.groups[number].slots.position(entry.slot) + entry.at + 100, disk.segment_bytes)
+    disk.segments[segment][at] ^= 1
+    disk.damaged = True
+    assert await stored(mq, "plain") == messages
+    await eventually(lambda: leader.counters.get("repaired_values"))
+
+
+@pytest.mark.virtual_cluster(nodes=3)
+async def test_nothing_is_merged_while_a_disk_is_full(mq, virtual_cluster, monkeypatch):
+    await mq.topics.create("plain", partitions=1)
+    await publish_singly(mq, "plain")
+    with monkeypatch.context() as patch:
+        patch.setattr(DiskSpace, "is_full", lambda _self, node: node == 2)
+        allow_chunks(virtual_cluster)
+        await asyncio.sleep(5)
+        assert [log.count for log in logs(virtual_cluster, "plain")] == [MESSAGES] * 3
+    await merged(virtual_cluster, "plain")
+
+
+async def test_batches_that_cannot_be_copied_stay_and_stop_nothing(mq, virtual_cluster, monkeypatch):
+    await mq.topics.create("plain", partitions=1)
+    await publish_singly(mq, "plain")
+    messages = await stored(mq, "plain")
+    [node] = nodes(virtual_cluster)
+    with monkeypatch.context() as patch:
+        patch.setattr(chunk_pass, "_piece", None)
+        patch.setattr(chunking, "report_rebuild", lambda *_: None)  # the simulator fails a run that reports a bug
+        allow_chunks(virtual_cluster)
+        await eventually(lambda: node.counters.get("chunks_given_up", 0) > 3)
+        assert await stored(mq, "plain") == messages
+    await merged(virtual_cluster, "plain")

@@ -15,7 +15,7 @@ from keyed_records import COUNT, by_key, keys_of, read_by_confluent
 from corgi.client.blocking.corgi import connect as connect_sync
 from corgi.client.corgi import connect
 from process_cluster import ProcessCluster
-from waiting import PATIENCE_S
+from waiting import PATIENCE_S, eventually_sync
 
 pytestmark = pytest.mark.long
 
@@ -283,3 +283,23 @@ def test_only_a_record_with_a_key_must_be_in_the_partition_of_its_queue(
         )
     assert producer.flush(PATIENCE_S) == 0
     assert [error.name() for error in told if error] == ["INVALID_RECORD"] * (3 if key is None else 2)
+
+
+def test_librdkafka_reads_committed_messages_from_chunks(cluster: ProcessCluster, topic: str) -> None:
+    with connect_sync(cluster.native) as mq:
+        mq.topics.create(topic, partitions=1)
+
+        def chunks_written() -> float:
+            return sum(status.counters.get("chunks_written", 0) for status in mq.status())
+
+        before = chunks_written()
+        producer = Producer({"bootstrap.servers": cluster.kafka, "transactional.id": topic, "batch.num.messages": 1})
+        producer.init_transactions(PATIENCE_S)
+        for number in range(5):
+            producer.begin_transaction()
+            for _ in range(20):
+                producer.produce(topic, key=b"key", value=b"%d" % number)
+            producer.flush(PATIENCE_S)
+            (producer.abort_transaction if number % 2 else producer.commit_transaction)(PATIENCE_S)
+        eventually_sync(lambda: chunks_written() > before)
+    assert by_key(read_by_confluent(cluster.kafka, topic, 1, 60)) == {b"key": [b"0"] * 20 + [b"2"] * 20 + [b"4"] * 20}

@@ -217,7 +217,7 @@ async def check_receipt(mq, prefix, *, valid):
         assert (job.message.value, job.attempt) == (b"job", 2)
 
 
-# Level 5: a backoff, a lease and a deduplication ID in elapsed time, and the term of a coordinator
+# Level 5: a backoff, a lease and a deduplication ID in elapsed time, the term of a coordinator, and a chunk
 
 
 async def write_level_5(mq, prefix):
@@ -233,6 +233,18 @@ async def write_level_5(mq, prefix):
     (await mq.publish_many(claimed, [b"first", b"second"])).raise_first()
     assert await _consume_one(mq, claimed) == b"first"
 
+    async def chunks_written():
+        return (await mq.status())[0].counters.get("chunks_written", 0)
+
+    async def is_merged():
+        return await chunks_written() > before
+
+    before = await chunks_written()
+    await mq.topics.create(f"{prefix}-chunked", partitions=1)
+    for number in range(70):
+        await mq.publish(f"{prefix}-chunked", b"%d" % number)
+    await eventually(is_merged)
+
 
 async def check_level_5(mq, prefix):
     timed = f"{prefix}-timed"
@@ -244,6 +256,7 @@ async def check_level_5(mq, prefix):
     assert (await mq.groups.describe(claimed)).lag == 1
     assert await _consume_one(mq, claimed) == b"second"
     assert (await mq.groups.describe(claimed)).lag == 0
+    assert await values_by_key(mq, f"{prefix}-chunked") == {"": [b"%d" % number for number in range(70)]}
 
 
 async def _consume_one(mq, topic):

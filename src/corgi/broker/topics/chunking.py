@@ -19,6 +19,7 @@ from corgi.base import levels
 from corgi.base.command import Buffer, CommandKind
 from corgi.base.errors import CorgiError
 from corgi.base.ids import FIRST_USER_TOPIC, Ballot, GroupId, Slot
+from corgi.broker.service.faults import report_rebuild
 from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.service.service import Service
 from corgi.broker.service.steps import STEP
@@ -193,6 +194,11 @@ class Chunking(Service):
             try:
                 slots = next(steps) if values is None else steps.send(values)
             except StopIteration:
+                break
+            except Exception as error:  # noqa: BLE001 - the next leader would copy the same batches, and stop too
+                report_rebuild(self._host, term.group.id, self._copies[0].log, "chunk", error)
+                for copy in self._copies:
+                    copy.unreadable_end = copy.run.end
                 break
             values = None
             if slots is not None:
