@@ -89,8 +89,8 @@ def test_lookups_find_exactly_the_postings_before_and_after_a_merge(chance: rand
     [merged] = built.index.runs
     counts = Counter(key for offset, key in built.postings.items() if offset < merged.end)
     assert (merged.footer.count, merged.footer.keys) == (counts.total(), len(counts))
-    assert [count for _, count in merged.footer.top] == [count for _, count in counts.most_common(3)]
-    assert all(counts[key] == count for key, count in merged.footer.top)
+    assert list(merged.top.values()) == [count for _, count in counts.most_common(3)]
+    assert all(counts[key] == count for key, count in merged.top.items())
 
 
 def run_to_end(steps):

@@ -195,11 +195,13 @@ def _block_type(postings: int) -> np.dtype[np.void]:
 class Run:
     """Reads a run. Every method that reads postings may raise ``DamagedRun``.
 
-    ``unsaved`` holds the whole file while it is not on disk; ``read`` is used otherwise.
+    ``unsaved`` holds the whole file while it is not on disk; ``read`` is used otherwise. The footer's most
+    frequent keys are only in ``top``, because as tuples they would take most of the run's memory.
     """
 
     __slots__ = (
-        "_checksums", "_deltas", "_hashes", "blocks", "end", "first", "footer", "name", "read", "size", "unsaved"
+        "_checksums", "_deltas", "_hashes", "_top", "blocks", "end", "first", "footer", "name", "read", "size",
+        "unsaved",
     )  # fmt: skip
 
     def __init__(self, name: str, size: int, read: Read, footer: Footer, directory: bytes) -> None:
@@ -207,13 +209,19 @@ class Run:
         self.size = size
         self.read = read
         self.unsaved: bytes | None = None
-        self.footer = footer
+        self.footer = msgspec.structs.replace(footer, top=())
+        self._top = array("q", [number for pair in footer.top for number in pair])
         self.first, self.end = footer.first, footer.end
         self.blocks = len(directory) // 32  # in each order
         view, entries = memoryview(directory), 2 * self.blocks
         self._hashes = view[: 8 * entries].cast("q")
         self._deltas = view[8 * entries : 12 * entries].cast("I")
         self._checksums = view[12 * entries :].cast("I")
+
+    @property
+    def top(self) -> dict[int, int]:
+        """The number of postings of the most frequent keys, by hash, largest first."""
+        return dict(zip(self._top[::2], self._top[1::2], strict=True))
 
     @classmethod
     def open(cls, name: str, size: int, read: Read) -> Run | None:

@@ -20,7 +20,8 @@ from corgi.state.settled import FULL, PIECE, Settled
 PARTITION_BYTES = 700
 BLOCK_BYTES = 700  # of an index, without its entries
 PRODUCER_BYTES = 400  # in one partition
-ABORTED_BYTES = 230
+ABORTED_BYTES = 33
+ABORTING_PRODUCER_BYTES = 190
 TIMER_BYTES = 30
 ENDED_TIMER_BYTES = 35
 DEDUP_ID_BYTES = 49
@@ -28,9 +29,8 @@ SETTLED_SET_BYTES = 300
 PIECE_BYTES = PIECE * 4 // 30  # an int stores 30 bits in four bytes
 FULL_PIECE_BYTES = 70
 RETRY_BYTES = 25
-RUN_BYTES = 1_200
+RUN_BYTES = 2_400
 RUN_BLOCK_BYTES = 32
-TOP_KEY_BYTES = 100
 MEMTABLE_POSTING_BYTES = 16
 TRACE_POSTING_BYTES = 8
 
@@ -68,6 +68,7 @@ def _add_partition(sizes: Sizes, log: PartitionLog) -> None:
     sizes["producers"] += len(log.producers) * PRODUCER_BYTES
     if log.transactions is not None:
         sizes["aborted_transactions"] += log.transactions.aborted_count * ABORTED_BYTES
+        sizes["aborted_transactions"] += log.transactions.aborting_producers * ABORTING_PRODUCER_BYTES
 
 
 def _add_settled(sizes: Sizes, settled: Settled) -> int:
@@ -79,6 +80,5 @@ def _add_settled(sizes: Sizes, settled: Settled) -> int:
 def _add_key_index(sizes: Sizes, index: KeyIndex) -> int:
     sizes["key_indexes"] += len(index.tail.hashes) * MEMTABLE_POSTING_BYTES
     for run in index.runs:
-        footer = RUN_BYTES + len(run.footer.top) * TOP_KEY_BYTES
-        sizes["key_indexes"] += footer + run.blocks * RUN_BLOCK_BYTES + len(run.unsaved or b"")
+        sizes["key_indexes"] += RUN_BYTES + run.blocks * RUN_BLOCK_BYTES + len(run.unsaved or b"")
     return 1 + len(index.runs) // 10

@@ -98,7 +98,7 @@ class Lister:
         counts: Counter[int] = Counter()
         for run in self._index.runs:
             if self._settled.count_open(max(run.first, self._first), run.end):
-                counts.update({name: count for name, count in run.footer.top if name >= from_hash})
+                counts.update({name: count for name, count in run.top.items() if name >= from_hash})
         del counts[UNREADABLE]
         return [name for name, _ in counts.most_common(limit)]
 
@@ -106,7 +106,7 @@ class Lister:
         """Count a queue's unsettled messages, using the stored count of each run in which nothing is settled."""
         length, first = 0, self._first
         for run in self._index.runs:
-            listed = dict(run.footer.top).get(name)
+            listed = run.top.get(name)
             unsettled = self._settled.count_open(max(run.first, first), min(run.end, self._end))
             if listed and unsettled == run.end - run.first:
                 length += listed + (yield from _counted(self._offsets(name, first, run.first)))

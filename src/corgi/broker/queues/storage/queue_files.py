@@ -285,8 +285,9 @@ class QueueFiles(Service):
             return
         log, floor = indexer.index.log, self.slowest(indexer)[0].floor
         counts: Counter[int] = Counter()
-        for footer in [run.footer for run in indexer.index.runs if run.end > floor]:
-            for queue, count in footer.top:
+        for run in [run for run in indexer.index.runs if run.end > floor]:
+            footer = run.footer
+            for queue, count in run.top.items():
                 if count * THIN_RATIO <= footer.count and count * footer.keys >= OUTLIER_RATIO * footer.count:
                     counts[queue] += count
         for queue, count in counts.most_common(FILES_MAX):
