@@ -9,7 +9,7 @@ from corgi.base.memory import MemoryReading
 from corgi.runtime.memory import MemoryFiles, release_free_memory
 
 RESIDENT = 60 * MIB
-MACHINE = MemoryReading(RESIDENT, 2048 * MIB, 8192 * MIB)
+MACHINE = MemoryReading(RESIDENT, RESIDENT, 8192 * MIB)
 V1_UNLIMITED = 2**63 - 4096
 
 
@@ -92,7 +92,13 @@ def test_nested_cgroup_with_least_free_memory_wins(system: System, version: int)
     system.cgroup(version, "pods", 1024, 900)
     assert system.read() == reading(900, 1024)
     system.set_available(50)
-    assert system.read() == reading(8142, 8192)
+    (system.proc / "self/status").write_text("VmRSS:\t  614400 kB\n")
+    assert system.read() == MemoryReading(600 * MIB, 8142 * MIB, 8192 * MIB)
+
+
+def test_small_node_ignores_other_programs_on_its_machine(system: System) -> None:
+    system.set_available(50)
+    assert system.read() == MACHINE
 
 
 def test_throttling_limit_counts(system: System) -> None:

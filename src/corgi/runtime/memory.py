@@ -18,6 +18,9 @@ from corgi.base.limits import KIB
 from corgi.base.memory import MemoryReading
 from corgi.runtime.platform import PROC
 
+# A smaller node ignores what other programs use. It could free little, and its refusals would stop the whole cluster.
+MACHINE_SHARE_MIN = 1 / 16
+
 
 class _Version(NamedTuple):
     """The files that hold a cgroup's limits, and the fields of memory.stat that the kernel cannot reclaim."""
@@ -49,16 +52,17 @@ class MemoryFiles:
         resident = (status["VmRSS"] - status.get("RssFile", 0)) * KIB
         if self._limit_bytes:
             return MemoryReading(resident, resident, self._limit_bytes)
-        readings = [MemoryReading(resident, used, limit) for used, limit in self._limits()]
+        readings = [MemoryReading(resident, used, limit) for used, limit in self._limits(resident)]
         return min(readings, key=lambda reading: reading.free_bytes, default=None)
 
-    def _limits(self) -> Iterator[tuple[int, int]]:
+    def _limits(self, resident: int) -> Iterator[tuple[int, int]]:
         """Yield the used bytes and the limit of the machine and of each cgroup. Limits may change at any time."""
         machine = _numbers(self._proc / "meminfo")
         if "MemAvailable" not in machine:
             return
         total = machine["MemTotal"] * KIB
-        yield total - machine["MemAvailable"] * KIB, total
+        matters = resident >= MACHINE_SHARE_MIN * total
+        yield total - machine["MemAvailable"] * KIB if matters else resident, total
         for folder, version in self._cgroups:
             texts = [_text(folder / name).strip() for name in version.limits]
             limit = min([int(text) for text in texts if text.isdigit()], default=total)
