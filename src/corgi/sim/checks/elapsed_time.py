@@ -31,6 +31,7 @@ class ElapsedTimeCheck:
     def __init__(self, findings: Findings) -> None:
         self._findings = findings
         self._created_at: dict[tuple[GroupId, bytes], float] = {}  # by the value's header
+        self._latest_at: dict[tuple[GroupId, Slot], float] = {}  # a value of an earlier ballot may be older than others
 
     def creating(self, create: Callable[..., bytes]) -> Callable[..., bytes]:
         """Return a wrapper of ``ElapsedTime.value`` that records the true time of each call."""
@@ -45,16 +46,16 @@ class ElapsedTimeCheck:
     def watched(self, machine: Machine, apply: Apply) -> Apply:
         """Return a wrapper of ``apply`` that compares each value with all earlier ones that this replica applied."""
         findings = self._findings
-        latest_at = -inf  # a value of an earlier ballot may be older than its predecessor
         least_lead_s = inf  # of elapsed time over true time
 
         def watching(slot: Slot, value: Buffer) -> list[Outcome]:
-            nonlocal latest_at, least_lead_s
+            nonlocal least_lead_s
             outcomes = apply(slot, value)
             created_at = self._created_at.get((machine.group, bytes(value[:VALUE_HEADER_BYTES])))
+            before = self._latest_at.get((machine.group, Slot(slot - 1)), -inf)
+            latest_at = self._latest_at[machine.group, slot] = before if created_at is None else max(before, created_at)
             if created_at is None or machine.level < ELAPSED_TIME:
                 return outcomes
-            latest_at = max(latest_at, created_at)
             lead_s = machine.elapsed_ms / 1000 - latest_at * (1 + DRIFT)
             least_lead_s = min(least_lead_s, lead_s)
             if findings.tally.fails(NAME, lead_s > least_lead_s + ROUNDING_S):
