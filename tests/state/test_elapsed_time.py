@@ -104,3 +104,13 @@ def test_snapshot_keeps_both_times():
     restorer.adopt_into(copy)
     assert copy.elapsed_ms == START_MS + 9
     assert fingerprint(copy) == fingerprint(machine)
+
+
+def test_reported_date_of_a_deadline_ignores_rounding_but_follows_an_outage():
+    machine = at_level(levels.ELAPSED_TIME)
+    deadline = machine.elapsed_ms + 60_000
+    apply(machine, START_MS + 5_001, passed_ms=5_000)
+    apply(machine, 0, passed_ms=2_000)
+    assert machine.date_of(deadline) == START_MS + 60_000
+    apply(machine, START_MS + 37_000)
+    assert machine.date_of(deadline) == START_MS + 90_000

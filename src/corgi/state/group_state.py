@@ -99,6 +99,7 @@ class GroupState:
         self.log_time_was_ms = 0  # the highest log time before any correction
         self.elapsed_ms = Elapsed(0)
         self.timed_writer = NO_WRITER  # whose values advance it: the leader's, until another ballot's value is chosen
+        self.date_shift_ms = 0  # about the date minus the elapsed time; small differences do not change it
         self.dedup_until_ms = 0  # when the last deduplication window ends; kept from levels.ELAPSED_TIME on
         self.timeline = Timeline()
         self.retry_horizon = RetryHorizon()
@@ -293,7 +294,7 @@ class GroupState:
         self.log_time_was_ms, self.timeline = other.log_time_was_ms, other.timeline
         self.retry_horizon = other.retry_horizon
         self.leader_node, self.leader_ballot = other.leader_node, other.leader_ballot
-        self.timed_writer = other.timed_writer
+        self.timed_writer, self.date_shift_ms = other.timed_writer, other.date_shift_ms
         self.replica_set = other.replica_set
         self.backups = other.backups
         self.closed_version = other.closed_version
@@ -358,7 +359,7 @@ class GroupState:
 
     def date_of(self, moment_ms: int) -> int:
         """Return the date of a moment in elapsed time, for display. It is too late for one before an outage."""
-        return moment_ms - self.elapsed_ms + self.log_time_ms
+        return moment_ms + self.date_shift_ms
 
     def opened(self, topic: TopicId) -> None:
         """Record that a topic's partitions were opened, changed or closed."""

@@ -52,6 +52,7 @@ __all__ = ["AppendResult", "Machine", "Outcome"]
 _SINGLE = struct.Struct(">HHIIII")  # the header and table of a DATA body with one batch
 _SINGLE_BYTES = _SINGLE.size
 _DATA = int(CommandKind.DATA)
+_DATE_SLACK_MS = 1_000  # the date that is reported for a deadline changes only by more than this
 _DIGEST_START = 0xCBF2_9CE4_8422_2325  # 64-bit FNV-1a, over numbers instead of bytes
 _DIGEST_FACTOR = 0x0000_0100_0000_01B3
 _DIGEST_MASK = 0xFFFF_FFFF_FFFF_FFFF
@@ -148,6 +149,8 @@ class Machine(GroupState):
             self.elapsed_ms = Elapsed(self.elapsed_ms + passed_ms)
         elif writer != NO_WRITER:  # it may be newer than the leader's next values, whose time would cut its deadlines
             self.timed_writer = NO_WRITER
+        if date_ms > 0 and abs(date_ms - self.date_of(self.elapsed_ms)) > _DATE_SLACK_MS:
+            self.date_shift_ms = date_ms - self.elapsed_ms
         if 0 < date_ms < self.log_time_ms - CLOCK_SKEW_MS_MAX:
             self.log_time_was_ms, self.log_time_ms = self.log_time_max_ms, date_ms
         if 0 < date_ms < self.timeline.next_ms - CLOCK_STEP_MS:

@@ -79,7 +79,7 @@ class SectionKind(IntEnum):
     LOG_TIME = 11  # msgpack: log time before corrections, and when slots were decided; since levels.LOG_TIME
     DEDUP_IDS = 25  # msgpack: buckets of deduplication IDs; since levels.DATA_RECORDS
     SCHEDULES = 26  # msgpack: recurring schedules; since levels.DATA_RECORDS
-    ELAPSED_TIME = 27  # msgpack: elapsed time, the last deduplication deadline, the timed writer; since level 5
+    ELAPSED_TIME = 27  # msgpack: elapsed time and its companions (ADR 12); since levels.ELAPSED_TIME
     COORDINATORS = 28  # msgpack: the latest coordinator terms; since levels.FENCED_CLAIMS, omitted if empty
     DIRECTORY = 20  # msgpack: a piece of the user directory; since levels.USERS
     BLOCK = 6  # index columns of the preceding partition, little-endian
@@ -178,7 +178,7 @@ class Scalars(NamedTuple):
     state: _State
     level: Level
     log_time: _LogTime
-    elapsed: tuple[int, int, int]
+    elapsed: tuple[int, int, int, int]
     replica_set: ReplicaSet
     backups: BackupState
     nodes: View
@@ -221,7 +221,7 @@ class Capture:
             ),
             machine.level,
             _LogTime(machine.log_time_was_ms, machine.timeline.marks(), machine.retry_horizon.ticks),
-            (machine.elapsed_ms, machine.dedup_until_ms, machine.timed_writer),
+            (machine.elapsed_ms, machine.dedup_until_ms, machine.timed_writer, machine.date_shift_ms),
             machine.replica_set,
             machine.backups,
             machine.nodes.view,
@@ -480,8 +480,9 @@ class Restorer:
         self.state.timeline = Timeline(section.marks)
         self.state.retry_horizon = RetryHorizon(section.retry_ticks)
 
-    def _take_elapsed_time(self, section: tuple[Elapsed, int, int]) -> None:
-        self.state.elapsed_ms, self.state.dedup_until_ms, self.state.timed_writer = section
+    def _take_elapsed_time(self, section: tuple[Elapsed, int, int, int]) -> None:
+        state = self.state
+        state.elapsed_ms, state.dedup_until_ms, state.timed_writer, state.date_shift_ms = section
 
     def _take_topics(self, topics: list[Topic]) -> None:
         self._topics.update({topic.name: topic for topic in topics})
@@ -592,7 +593,7 @@ _TAKERS: dict[SectionKind, tuple[Any, Callable[[Restorer, Any], None]]] = {
     SectionKind.STATE: (_State, Restorer._take_state),
     SectionKind.LEVEL: (int, Restorer._take_level),
     SectionKind.LOG_TIME: (_LogTime, Restorer._take_log_time),
-    SectionKind.ELAPSED_TIME: (tuple[Elapsed, int, int], Restorer._take_elapsed_time),
+    SectionKind.ELAPSED_TIME: (tuple[Elapsed, int, int, int], Restorer._take_elapsed_time),
     SectionKind.BACKUPS: (BackupState, Restorer._take_backups),
     SectionKind.CLUSTER: (tuple[ReplicaSet, View], Restorer._take_cluster),
     SectionKind.DIRECTORY: (Directory, Restorer._take_directory),
