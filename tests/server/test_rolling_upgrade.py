@@ -77,11 +77,13 @@ class MixedCluster(ProcessCluster):
 async def status_when(mq: Corgi, good: Callable[[dict[str, Any]], bool]) -> dict[str, Any]:
     """Poll the `corgi status` report until it satisfies ``good``, and return it."""
 
-    async def good_report() -> dict[str, Any] | None:
-        report = survey(mq.cluster, await mq.topics.nodes(), await mq.status())
-        return report if good(report) else None
+    last: dict[str, Any] = {}
 
-    return await eventually(good_report)
+    async def good_report() -> dict[str, Any] | None:
+        last.update(survey(mq.cluster, await mq.topics.nodes(), await mq.status()))
+        return dict(last) if good(last) else None
+
+    return await eventually(good_report, lambda: last.get("problems"))
 
 
 @pytest.mark.parametrize("release", RELEASES)

@@ -65,6 +65,8 @@ def check_hello(
     "invalid-configuration" if the peer is not a member, is not the expected node, is this node, or has a different
     number of groups.
     """
+    if hello.purpose == FOUND:  # an empty disk is at the newest level, but may belong to a cluster at an earlier one
+        level = min(level, levels.CLUSTER_INCARNATIONS)
     version = common_version((levels.PEER_VERSIONS[level], PEER_VERSION), (hello.version_min, hello.version_max))
     if hello.cluster != options.cluster:
         raise CorgiError(

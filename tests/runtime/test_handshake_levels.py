@@ -1,0 +1,27 @@
+"""Which releases a node at the newest feature level talks to."""
+
+from dataclasses import replace
+
+import msgspec
+import pytest
+
+from corgi.base import levels
+from corgi.base.errors import CorgiError
+from corgi.broker.options import NodeOptions
+from corgi.runtime.handshake import DATA, FOUND, check_hello, make_hello
+
+ONE = NodeOptions(1, bytes(16), bytes(16), 1, (1, 2))
+VERSION = levels.PEER_VERSIONS[levels.CLUSTER_INCARNATIONS]
+
+
+def hello_of_level_4(purpose):
+    return msgspec.structs.replace(make_hello(replace(ONE, node=2), purpose), version_max=VERSION)
+
+
+def test_empty_disk_learns_of_a_cluster_at_an_earlier_level():
+    assert check_hello(ONE, hello_of_level_4(FOUND), level=levels.NEWEST) == VERSION
+
+
+def test_node_at_the_newest_level_has_no_link_to_an_earlier_release():
+    with pytest.raises(CorgiError, match="unsupported-version"):
+        check_hello(ONE, hello_of_level_4(DATA), level=levels.NEWEST)
