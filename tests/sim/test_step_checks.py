@@ -31,7 +31,7 @@ def test_checkers_do_not_change_a_run(monkeypatch: pytest.MonkeyPatch) -> None:
     for owner, names in WATCHING:
         for name in names:
             monkeypatch.setattr(owner, name, lambda *_: None)
-    monkeypatch.setattr("corgi.sim.run.check_history", lambda _: [])
+    monkeypatch.setattr("corgi.sim.run.check_and_count", lambda _: [])
     unwatched = run_seed(7, OPTIONS)
     assert watched.ok
     assert unwatched.trace_hash == watched.trace_hash
