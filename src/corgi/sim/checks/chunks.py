@@ -51,6 +51,10 @@ class Chunks:
 
         return watching
 
+    def inherit(self, old: Chunks) -> None:
+        """Know the values of the cluster that this one was recovered from."""
+        self._values.update(old._values)
+
     def batches(self, group: GroupId, entry: Entry) -> Iterator[Entry]:
         """Yield the batches of an entry, each with the slot that first stored it."""
         if not entry.chunk:

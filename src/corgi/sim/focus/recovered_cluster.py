@@ -43,6 +43,7 @@ class RecoveredCluster(Cluster):
         super().__init__(old.world, replace(old.options, founders=1))
         self.findings.violations = old.findings.violations
         self.coverage = old.coverage
+        self.chunks.inherit(old.chunks)
         self.sets_change = True
         with TemporaryDirectory(prefix="corgi-sim-") as name:
             self.salvage = self._recover(old, survivors, Path(name))
