@@ -51,8 +51,11 @@ class Chunks:
 
         return watching
 
+    def remember(self, group: GroupId, slot: Slot, value: Buffer) -> None:
+        """Record a value that was applied before this cluster was recovered."""
+        self._values[group, slot] = bytes(value)
+
     def inherit(self, old: Chunks) -> None:
-        """Know the values of the cluster that this one was recovered from."""
         self._values.update(old._values)
 
     def batches(self, group: GroupId, entry: Entry) -> Iterator[Entry]:

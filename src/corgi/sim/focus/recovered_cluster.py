@@ -49,6 +49,8 @@ class RecoveredCluster(Cluster):
             self.salvage = self._recover(old, survivors, Path(name))
         for group in self.salvage.groups:
             _inherit(self.ledger.votes, old.ledger.votes, group)
+            for slot, value in group.tail.items():
+                self.chunks.remember(group.machine.group, slot, value)
         self.computers[FIRST].level = levels.NEWEST
         for node in self.members:
             self._acquired[node] = NEW
