@@ -135,6 +135,8 @@ class QueueOperator:
 
     async def _recreate(self, machine: Machine) -> None:
         await self._some_time()
+        if not self._topic.context.producing:  # the new topic would stay empty
+            return
         topics = Topics(machine.shell)
         self._topic.deleted_at = self._world.now
         await self._attempt("queue_topics_deleted", lambda: topics.delete(TOPIC, timeout=TIMEOUT))
