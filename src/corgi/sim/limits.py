@@ -61,9 +61,8 @@ LIMITS: dict[str, dict[str, tuple[int, ...]]] = {
         "LETTERS_MAX": (2, 5),
     },
     "broker.queues.settlement.dead_letters": {"COMMAND_LETTERS_MAX": (1, 3), "COMMAND_BYTES": (100, 500)},
-    # With one timer per command, a busy Paxos group publishes fewer timers than the workload stores.
-    "broker.delays.release": {"TIMERS_PER_COMMAND": (3, 4), "READ_AHEAD_TIMERS": (1, 2), "VISITS_PER_TURN": (3, 5)},
-    "broker.delays.schedule": {"WINDOW_TIMERS": (3, 4)},
+    "broker.delays.release": {"TIMERS_PER_COMMAND": (1, 3), "READ_AHEAD_TIMERS": (1, 2), "VISITS_PER_TURN": (1, 5)},
+    "broker.delays.schedule": {"WINDOW_TIMERS": (1, 3)},
     "broker.delays.batches": {"TOGETHER_BYTES_MAX": (100, 300)},
     "broker.service.steps": {"STEPS_PER_TURN": (1, 2)},
     "broker.topics.compaction": {

@@ -135,7 +135,7 @@ class QueueOperator:
 
     async def _recreate(self, machine: Machine) -> None:
         await self._some_time()
-        if not self._topic.context.producing:  # the new topic would stay empty
+        if self._topic.healed:  # the publisher stops soon, so the new topic might stay empty
             return
         topics = Topics(machine.shell)
         self._topic.deleted_at = self._world.now

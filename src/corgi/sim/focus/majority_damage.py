@@ -95,10 +95,16 @@ class MajorityDamage(Scenario):
         for process in filter(None, map(self.cluster.process_of, others)):
             process.call(process.node.snapshots.demand, self._group)
         await asyncio.sleep(PROBE_S)
-        for slot in range(first, first + LOOKALIKES):
+        for slot in (*range(first, first + LOOKALIKES), *self._last_chunk(others[0])):
             self._damage(Slot(slot), others)
         for way in ways:
             self.cluster.network.unblock(*way)
+
+    def _last_chunk(self, node: NodeId) -> list[Slot]:
+        """Return the slot of the topic's newest chunk, if it has one. The lookalikes' rivals may be in it by now."""
+        process = self.cluster.process_of(node)
+        log = None if process is None else process.node.groups[self._group].machine.partitions.get((self._topic, 0))
+        return [] if log is None else [entry.slot for entry in map(log.entry, range(log.count)) if entry.chunk][-1:]
 
     def _write(self, node: NodeId) -> None:
         """Submit one message as a value of its own. All such values have the same length."""
