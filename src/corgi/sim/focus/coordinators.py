@@ -8,9 +8,9 @@ from contextlib import suppress
 from functools import partial
 from itertools import count
 
-from corgi.base.command import Buffer, CommandKind, iter_commands
+from corgi.base.command import Buffer, Command, CommandKind, iter_commands
 from corgi.base.errors import CorgiError
-from corgi.base.ids import GroupId, Slot, TopicId
+from corgi.base.ids import GroupId, Slot, TopicId, origin_node
 from corgi.broker.consumers.terms import Term
 from corgi.client.admin.topics import Topics
 from corgi.client.transport.requests import ask_for
@@ -66,7 +66,7 @@ class Coordinators(Scenario):
     def _applied(self, state: State, _slot: Slot, value: Buffer) -> None:
         for command in iter_commands(value):
             claim = decode_owner(command.body) if command.kind == CommandKind.OWNER else None
-            if claim is not None and self._takes_effect(state, claim):
+            if claim is not None and not _was_refused(state, command) and self._takes_effect(state, claim):
                 self.cluster.count("claims_applied")
                 self._judge(state.group, claim)
 
@@ -94,3 +94,10 @@ class Coordinators(Scenario):
             term = process.node.services.terms.current.get(home)
             if term is not None and term.begun and term.fence.complete:
                 yield term
+
+
+def _was_refused(state: State, command: Command) -> bool:
+    """A refused claim may share its value with an equal one from the next coordinator."""
+    window = state.windows.get(origin_node(command.origin))
+    outcome = None if window is None else window.outcomes.get(command.counter)
+    return outcome is not None and outcome.error != 0
