@@ -1,7 +1,9 @@
 """The cluster's date: who can move it, and what a node without one reports."""
 
 import re
+from math import inf
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from clock_world import DAY_MS, HOUR_MS, YEAR_MS, ahead_ms, cluster_of, pass_time, put, set_clock
@@ -212,3 +214,15 @@ def test_leader_without_a_date_does_not_move_log_time() -> None:
     cluster.start(NodeId(3))
     cluster.run(2.0, 0.02)
     assert put(cluster).timestamp_ms == pytest.approx(cluster.clock.wall_ms(), abs=200)
+
+
+def test_started_node_ignores_its_own_clock_while_a_reading_has_no_upper_bound() -> None:
+    cluster = cluster_of(3, levels.NEWEST)
+    for node in cluster.members:
+        cluster.kill(node)
+    cluster.wrong_ms[NodeId(3)] = 7_000
+    node = cluster.start(NodeId(3))
+    heartbeat = SimpleNamespace(wall_ms=cluster.clock.wall_ms(), date_shift=None, confirmed_shift=None)
+    node.timekeeper.heard(NodeId(1), heartbeat, cluster.clock.now(), 10.0)
+    node.timekeeper.heard(NodeId(2), heartbeat, -inf, 10.0)
+    assert node.timekeeper.date_ms() - cluster.clock.wall_ms() == RIGHT

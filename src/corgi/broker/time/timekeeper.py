@@ -202,7 +202,8 @@ class Timekeeper:
         for earliest, latest in (latest_date(readings), agreed):
             if latest - earliest <= 2 * CLOCK_SKEW_MS_MAX:
                 preferred = next(one for one in (date, self._date, self._own) if one is not None)
-                date = _move(preferred, earliest, latest)
+                agrees_to = min(latest, earliest + CLOCK_SKEW_MS_MAX)  # ``latest`` may come from a wrong clock
+                date = _move(preferred, earliest, agrees_to)
         return date
 
     def _set(self, origin: float, readings: list[Reading], now: float) -> None:
