@@ -54,6 +54,10 @@ class RetryPolicy:
         backoff_max_s = max(backoff_s, seconds(backoff_max, "backoff_max"))
         return cls(between(attempts, "attempts", 1, ATTEMPTS_MAX), backoff_s, backoff_max_s, chance)
 
+    def allows(self, attempt: int) -> bool:
+        """Return whether a message may have this attempt, counted from 1. Nothing else in the client decides that."""
+        return attempt <= self.attempts
+
     def delay_s(self, attempt: int) -> float:
         """Return the backoff that follows the given failed attempt, counted from 1."""
         backoff = Backoff(self.backoff_s, self.backoff_max_s, self.chance)
@@ -62,7 +66,7 @@ class RetryPolicy:
 
     def decide(self, attempt: int, error: BaseException) -> float | None:
         """Return the delay before the next attempt, or None if the message must be dead-lettered."""
-        if isinstance(error, Rejected) or attempt >= self.attempts:
+        if isinstance(error, Rejected) or not self.allows(attempt + 1):
             return None
         if isinstance(error, RetryRequested) and error.after_s is not None:
             return error.after_s

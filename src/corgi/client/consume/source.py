@@ -6,12 +6,13 @@ the cluster. Everything that concerns a single attempt belongs to the runner and
 
 from __future__ import annotations
 
-from collections.abc import Container, Sequence
+from collections.abc import Container, Hashable, Sequence
 from typing import Any, NamedTuple, Protocol
 
 from corgi.base.errors import CorgiError
 from corgi.base.trace_records import FailedAttempt
 from corgi.client.consume.delivered import Delivered, Result
+from corgi.client.consume.retry_policy import RetryPolicy
 
 
 class SourceStatistics(NamedTuple):
@@ -91,6 +92,33 @@ class Source(Leases, Protocol):
     async def close(self) -> None:
         """Flush the acknowledgements and return all other messages to the consumer group."""
         ...
+
+
+class BatchSource(Source, Protocol):
+    """A source that can start several messages of a lane at once. A lane is what keeps its order, usually a key."""
+
+    def ready_count(self, limit: int) -> int:
+        """Return about how many messages could start now. Counting may stop at ``limit``."""
+        ...
+
+    def take_batch(self, limit: int) -> list[Delivered[Any]]:
+        """Like ``take``, for up to ``limit`` messages. Those of a lane are in order. See also ``runs_alone``."""
+        ...
+
+    def lane_of(self, message: Delivered[Any]) -> Hashable: ...
+
+    def ack_batch(self, messages: Sequence[Delivered[Any]]) -> None:
+        """Like ``ack``, for messages in the order in which they were taken."""
+        ...
+
+    def put_back(self, message: Delivered[Any]) -> None:
+        """Undo a start, without counting an attempt. Call this before the earlier messages of the lane are settled."""
+        ...
+
+
+def runs_alone(message: Delivered[Any], policy: RetryPolicy) -> bool:
+    """Return whether a message needs a batch of its own. Its last retry must not fail because of another message."""
+    return message.attempt > 1 and not policy.allows(message.attempt + 1)
 
 
 class SourceListener(Protocol):

@@ -14,7 +14,8 @@ from typing import cast
 
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset
-from corgi.client.consume.leases.queue_partition import QueueMessage, QueuePartition
+from corgi.client.consume.leases.held_messages import QueueMessage
+from corgi.client.consume.leases.queue_partition import QueuePartition
 from corgi.client.core.queue_workers import Attachment, Listener, WorkerSpec
 from corgi.history.model import NEVER
 from corgi.sim.checks.findings import Findings

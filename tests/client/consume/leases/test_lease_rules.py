@@ -240,7 +240,7 @@ async def test_a_crash_makes_suspects_of_the_messages_behind_the_first(mq, name)
     await mq.publish_many(name, [("k", b"0"), ("k", b"1")])
     dying = await corgi.connect(mq.servers)
     [first] = await dying.receiver(name, group="g", prefetch=10, reserve=True).receive()
-    assert len(first._lease.message.followers) == 1
+    assert len(first._lease.message.line) == 2
     await crash(dying)
     async with mq.receiver(name, group="g") as receiver:
         for value in (b"0", b"1"):

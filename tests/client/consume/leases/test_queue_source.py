@@ -13,6 +13,7 @@ from corgi.base.errors import NOT_LEADER, CorgiError
 from corgi.base.ids import NodeId, Offset, TopicId
 from corgi.base.records import encode_batch
 from corgi.client.consume.leases.queue_source import QueueSource
+from corgi.client.consume.retry_policy import RetryPolicy
 from corgi.client.core.isolation import Isolation
 from corgi.client.core.options import ClientOptions
 from corgi.client.core.queue_workers import QueueWorkers, WorkerSpec
@@ -78,7 +79,7 @@ def taken(first: int, *keys: bytes) -> tuple[Taken, memoryview]:
 def begin(shell: Any, **options: Any) -> QueueSource:
     route: Any = SimpleNamespace(name="inbox", topic=INBOX, partitions=1, groups=(0,))
     runner: Any = SimpleNamespace(notify=lambda _=1: None, revoked=lambda *_: None, idle=False)
-    failures: Any = SimpleNamespace(policy=SimpleNamespace(attempts=5))
+    failures: Any = SimpleNamespace(policy=RetryPolicy.from_arguments(5))
     return QueueSource(shell, [route], "app", 1000, failures, runner, prefetch_bytes=1 << 20, **options)
 
 

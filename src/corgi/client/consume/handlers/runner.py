@@ -358,7 +358,7 @@ class HandlerRunner:
             return False
         if lost.succeeded and not self._exactly_once:
             self._source.ack(message)
-        elif lost.attempt >= self._failures.policy.attempts:
+        elif not self._failures.policy.allows(lost.attempt + 1):
             message.attempt = lost.attempt
             self._fail(message, Rejected("the handler blocked the event loop until the consumer's session expired"))
         else:

@@ -28,6 +28,7 @@ WAIT_CHECKS = 3
 BACKLOG_CHECKS = 2  # consecutive checks at its credit after which a partition has a backlog
 PREFETCH_PER_HANDLER = 4
 PREFETCH_MIN = 16
+BATCHES_PER_HANDLER = 3  # one that waits, one that runs, and one whose acknowledgement is being stored
 FAST_PREFETCH_MAX = 4_000
 FAST_PER_HANDLER = 250  # after a crash, each of them waits for a round before it starts (``suspects``)
 RATE_WEIGHT = 0.3  # of the latest interval in the average rate
@@ -65,9 +66,10 @@ class _Usage:
         self.started_at = -1
 
 
-def prefetch_limit(concurrency: int) -> int:
+def prefetch_limit(concurrency: int, batch: int = 1) -> int:
     """Return how many messages a worker with slow handlers may hold, including those that are running."""
-    return concurrency + max(PREFETCH_MIN, PREFETCH_PER_HANDLER * concurrency)
+    waiting = max(PREFETCH_MIN, PREFETCH_PER_HANDLER * concurrency)
+    return max(concurrency + waiting, BATCHES_PER_HANDLER * batch * concurrency)
 
 
 def even_credit(budget: int, partitions: int) -> int:
@@ -79,15 +81,16 @@ class Prefetch:
     """The credits of one worker. ``checks`` counts the calls of ``check``."""
 
     def __init__(
-        self, partitions: Sequence[CreditedPartition], concurrency: int, bytes_max: int, limit: int = 0
+        self, partitions: Sequence[CreditedPartition], concurrency: int, bytes_max: int, limit: int = 0, batch: int = 1
     ) -> None:
         """``limit`` is the largest budget. By default it leaves several messages waiting for each handler."""
         self.checks = 0
         self._usage = {partition: _Usage() for partition in partitions}
         self._concurrency = concurrency
+        self._slots = concurrency * batch  # messages that can run at once
         self._bytes_max = bytes_max
-        self._budget = self._limit = limit or prefetch_limit(concurrency)
-        self._fast_limit = limit or min(FAST_PREFETCH_MAX, FAST_PER_HANDLER * concurrency)
+        self._budget = self._limit = limit or prefetch_limit(concurrency, batch)
+        self._fast_limit = limit or min(FAST_PREFETCH_MAX, FAST_PER_HANDLER * self._slots)
         self._share = even_credit(self._budget, len(partitions))
         self._paused: deque[CreditedPartition] = deque()
         self._started = 0  # since the last check
@@ -109,10 +112,10 @@ class Prefetch:
         if count:
             self._message_bytes = (self._message_bytes + size / count) / 2
 
-    def started(self, partition: CreditedPartition) -> None:
-        self._started += 1
-        if (usage := self._usage.get(partition)) is not None:
-            usage.started_at = self.checks
+    def started(self, partition: CreditedPartition, count: int = 1) -> None:
+        self._started += count
+        if partition in self._usage:
+            self._usage[partition].started_at = self.checks
 
     def starved(self) -> None:
         """Record that a free handler found no message."""
@@ -121,7 +124,7 @@ class Prefetch:
             self._resume(1)
 
     def check(self, *, idle: bool) -> None:
-        """Apply the rules. ``idle`` says whether a handler is free right now."""
+        """Apply the rules. ``idle`` says whether a handler is free, or waits for its batch to fill."""
         self.checks += 1
         started, starved = self._started, self._starved or idle
         self._started, self._starved = 0, False
@@ -129,10 +132,10 @@ class Prefetch:
         for partition, usage in self._usage.items():
             usage.full_checks = usage.full_checks + 1 if usage.peak >= partition.credit else 0
         waits = [since for partition in self._usage if (since := partition.ready_since) is not None]
-        overloaded = bool(waits) and self.checks - min(waits) > WAIT_CHECKS
+        overloaded = bool(waits) and self.checks - min(waits) > WAIT_CHECKS and not idle
         if overloaded and self._budget > self._limit:  # the handlers are no longer fast
             self._rate = min(self._rate, started)
-        sustainable = self._concurrency + int(self._rate)
+        sustainable = self._slots + int(self._rate)
         budget = sustainable if overloaded else max(self._budget, sustainable)
         by_size = max(self._concurrency, int(self._bytes_max / self._message_bytes))
         self._budget = min(budget, max(self._limit, min(sustainable, self._fast_limit)), by_size)
@@ -164,7 +167,7 @@ class Prefetch:
             return
         share = self._share = even_credit(self._budget, backlogged)
         smallest = even_credit(self._budget, 2 * len(self._usage))
-        underused = sum([usage.peak for usage in self._usage.values()]) < self._concurrency
+        underused = sum([usage.peak for usage in self._usage.values()]) < self._slots
         for partition, usage in self._usage.items():
             credit = partition.credit
             if not credit:
@@ -178,6 +181,10 @@ class Prefetch:
                 or (starved and underused and share > credit)
             ):
                 partition.set_credit(share)
-            elif starved and self.checks - usage.started_at > WAIT_CHECKS and partition.has_unstarted:
+            elif starved and self.checks - usage.started_at > WAIT_CHECKS and _only_followers_wait(partition):
                 # Messages that are queued behind slow ones of their keys use up the credit that other keys need.
                 partition.set_credit(credit, return_unstarted=True)
+
+
+def _only_followers_wait(partition: CreditedPartition) -> bool:
+    return partition.ready_since is None and partition.has_unstarted

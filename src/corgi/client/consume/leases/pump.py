@@ -23,8 +23,8 @@ from corgi.client.arguments import between
 from corgi.client.consume.delivered import Delivered, not_delivered
 from corgi.client.consume.failures import FailureHandler
 from corgi.client.consume.handlers.runner import Decode, decoded_value
+from corgi.client.consume.leases.held_messages import REPORTED, QueueMessage
 from corgi.client.consume.leases.inbox import Inbox
-from corgi.client.consume.leases.queue_partition import REPORTED, QueueMessage
 from corgi.client.consume.leases.queue_source import QueueSource
 from corgi.client.consume.leases.receipts import Verdict, receipt_of, settle
 from corgi.client.consume.options import check_queues
@@ -333,7 +333,7 @@ class Pump:
             admitted.append(
                 Received(
                     message.topic, message.partition, message.offset, message.timestamp, message.key, value,
-                    message.headers, message.attempt, message.attempt > self._failures.policy.attempts,
+                    message.headers, message.attempt, not self._failures.policy.allows(message.attempt),
                     message._suspect, Lease(self, cast("QueueMessage", message)),
                 )
             )  # fmt: skip

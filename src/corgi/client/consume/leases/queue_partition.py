@@ -1,27 +1,23 @@
 """The messages that a consumer has leased from one partition of a topic with queues, and their settlement.
 
-The leader can deliver several messages of a queue at once. Each of them waits here until its predecessor is settled.
 A failed message goes back to the leader together with the rest of its queue, and is redelivered after its backoff.
 
 When the lease lapses, the messages that have not started are dropped. Settlements are kept until a leader stores them,
 and so may be started messages: they are claimed again, so that a task which outlasts an outage is not repeated.
-
-Invariant: each queue has at most one message that is ready or started.
 """
 
 from __future__ import annotations
 
 import logging
 import threading
-from collections import deque
 from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Any, NamedTuple, Protocol, cast
 
 from corgi.base.errors import CorgiError, error_from_number
 from corgi.base.ids import Offset, TopicId
-from corgi.base.job_headers import priority_of
-from corgi.base.records import encode_batch, read_batch
+from corgi.base.records import encode_batch
 from corgi.client.consume.delivered import Delivered, Result, Settler
+from corgi.client.consume.leases.held_messages import RESERVED, STARTED, HeldMessages, Lane, QueueMessage
 from corgi.client.core.links import Answer
 from corgi.client.core.queue_workers import WorkerSpec
 from corgi.client.core.requests import PendingRequest
@@ -38,21 +34,7 @@ ENTRIES_MAX = 5_000  # acknowledgements, and as many retries, in one request
 SETTLE_TIMEOUT_S = 30.0
 REFUSED_DELAY_S = 1.0  # before a message whose settlement was refused is given back for redelivery
 
-RESERVED, STARTED, REPORTED = range(3)  # the states of a message; the leader has heard of a reported start
-
 Watcher = Callable[[CorgiError | None], None]
-
-
-class QueueMessage(Delivered[Any], gc=True):
-    """A message of a queue. The garbage collector tracks it, since it and its partition refer to each other."""
-
-    followers: Any = None  # the list of messages that wait behind it in its queue
-    lane: bytes | int = b""  # what names its queue: its key, or its offset if it is leased alone
-    ready_since: int = 0
-    state: int = RESERVED
-    handed_over: bool = False  # it was settled or extended with its receipt
-    rejected: bool = False  # the leader was asked to dead-letter it
-    lapsed: bool = False  # it has started, and may since have been delivered to another consumer
 
 
 class _Retry(NamedTuple):
@@ -66,8 +48,8 @@ class _Retry(NamedTuple):
 class PartitionEvents(Protocol):
     """The consumer, as its partitions see it."""
 
-    def reached_head(self, message: QueueMessage) -> None:
-        """The message is now the first unsettled one of its queue."""
+    def reached_head(self, partition: QueuePartition, messages: list[QueueMessage]) -> None:
+        """Each of these messages is now the first unsettled one of its queue."""
         ...
 
     def delivered(self, partition: QueuePartition, count: int, size: int) -> None: ...
@@ -89,12 +71,10 @@ class PartitionEvents(Protocol):
     def fail(self, error: CorgiError) -> None: ...
 
 
-class QueuePartition:
-    """The ``Listener`` of one attachment, and the ``held`` of its messages.
+class QueuePartition(HeldMessages):
+    """The messages of a consumer that settles them itself.
 
     Attributes:
-        open: The leased and unsettled messages, by offset.
-        ready: Messages that may start, in order.
         watchers: Callbacks for the outcome of the next settlement of an offset.
     """
 
@@ -102,22 +82,18 @@ class QueuePartition:
         self, shell: Shell, topic: str, spec: WorkerSpec, events: PartitionEvents, settler: Settler | None
     ) -> None:
         self.keeper = settler
-        self.topic = topic
         self.credit = spec.room
         self.commits = 0
         self.attached_once = False
-        self.open: dict[int, QueueMessage] = {}
-        self.ready: deque[QueueMessage] = deque()
         self.watchers: dict[int, Watcher] = {}
         self._release_watchers: list[Watcher] = []
         self._starting = threading.Lock()  # orders a start in another thread and the withdrawal of its message
         self._revocations = 0
         self._shell = shell
         self._events = events
-        self._followers: dict[bytes | int, list[QueueMessage]] = {}  # by lane, for each queue that has a head here
         self._acks: dict[int, None] = {}
         self._retries: dict[int, _Retry] = {}
-        self._failed_queues: dict[bytes | int, int] = {}  # the offset of a failure that the leader has not confirmed
+        self._failed_queues: dict[Lane, int] = {}  # the offset of a failure that the leader has not confirmed
         self._inherited: frozenset[int] = frozenset()  # from an earlier leader, which may have queued them differently
         self._term: int | None = None
         self._in_flight: frozenset[int] = frozenset()
@@ -127,11 +103,7 @@ class QueuePartition:
         self._reattaching = False  # for a change of credit
         self._renew_when_attached = False
         self._settled_in_term: int | None = None  # the oldest term of acknowledgements confirmed while detached
-        self.work = shell.core.queue_workers.begin(spec, self)
-
-    def has(self, message: Delivered[Any]) -> bool:
-        """Return whether this very object is leased. After a lost lease, a new object can have the same offset."""
-        return self.open.get(message.offset) is message
+        super().__init__(shell.core.queue_workers, topic, spec)
 
     def is_leased(self, message: QueueMessage) -> bool:
         """Return whether no other consumer can have this message. Any thread may call this."""
@@ -146,6 +118,35 @@ class QueuePartition:
                 return True
             message.state = before
             return False
+
+    def start_batch(self, limit: int) -> list[QueueMessage]:
+        """Start ready messages with their followers, up to the first that has failed before or is a suspect."""
+        batch: list[QueueMessage] = []
+        ready, space = self.ready, limit
+        while space and ready and ready[0].attempt == 1 and not ready[0]._suspect:
+            head = ready.popleft()
+            for message in head.line or (head,):
+                if not space or message.attempt > 1 or message._suspect:
+                    break
+                message.state = STARTED
+                batch.append(message)
+                space -= 1
+        self.work.has_started = True
+        if self.work.kept:  # see ``keeper``
+            for message in batch:
+                message.state = RESERVED
+            return []
+        return batch
+
+    def put_back(self, message: QueueMessage) -> None:
+        """Undo the start of a message. It runs again without using an attempt."""
+        if message.is_head or message.lapsed:
+            self.release(message, lambda _: None)
+        else:
+            message.state = RESERVED
+
+    def reached_head(self, messages: list[QueueMessage]) -> None:
+        self._events.reached_head(self, messages)
 
     @property
     def flushed(self) -> bool:
@@ -163,35 +164,19 @@ class QueuePartition:
     def _unconfirmed(self) -> tuple[int, ...]:
         return *self._acks, *self._retries, *self._in_flight, *self._refused
 
-    def started(self, *, unreported: bool) -> Sequence[Offset]:
-        messages = [one for one in list(self.open.values()) if one.state == STARTED or (one.state and not unreported)]
-        for message in messages if unreported else ():
-            message.state = REPORTED
-        return [Offset(message.offset) for message in messages]
-
-    def queue_of(self, offset: Offset) -> tuple[bytes | None, int]:
-        message = self.open.get(offset)
-        if message is None or isinstance(message.lane, int):
-            return None, 0
-        return message.lane, priority_of(message.headers)
-
     def taken(self, message: Taken, payload: memoryview) -> None:
         if message.settled:
             self._handed_over(message.settled)
-        before, at, records = len(self.open), 0, []
-        for length in message.lengths:
-            records += read_batch(payload[at : at + length], checked=True)
-            at += length
-        self._admit(records, message)
-        self._events.delivered(self, len(self.open) - before, at)
+        before = len(self.open)
+        # What the leader sent before it learned of a failure in the same queue will be redelivered in order.
+        self.admit(message, payload, skipped=self._failed_queues)
+        self._events.delivered(self, len(self.open) - before, sum(message.lengths))
 
     def attached(self) -> None:
         self.attached_once = True
         if self._term != self.work.term:
             self._term, self._inherited = self.work.term, frozenset(self.held())
-        for message in self.open.values():
-            if message.state == REPORTED:
-                message.state = STARTED
+        super().attached()
         term, self._settled_in_term = self._settled_in_term, None
         if self._renew_when_attached or term not in (None, self.work.term):
             self._renew_when_attached = False
@@ -215,8 +200,8 @@ class QueuePartition:
 
     def lost(self) -> None:
         count, self._revocations = len(self.open), self._revocations + 1
-        for state in (self.open, self.ready, self._followers, self._failed_queues):
-            state.clear()
+        self.forget_all()
+        self._failed_queues.clear()
         for unsent in (self._acks, self._retries, self._refused):
             unsent.clear()
         if self.watchers:
@@ -242,13 +227,12 @@ class QueuePartition:
 
     @property
     def has_unstarted(self) -> bool:
-        return bool(self.ready) or any(self._followers.values())
+        return bool(self.ready or self.waiting_followers())
 
     def set_credit(self, credit: int, *, return_unstarted: bool = False) -> None:
         """Reattach with a new credit. The leader takes back what the request does not list, without an attempt."""
         if return_unstarted:
-            waiting = [*self.ready, *[message for followers in self._followers.values() for message in followers]]
-            self._drop(waiting)
+            self._drop([*self.ready, *self.waiting_followers()])
         self.credit = credit
         self.work.spec = self.work.spec._replace(room=credit)
         self._reattaching = not self.work.ended
@@ -259,51 +243,9 @@ class QueuePartition:
 
     # Queues
 
-    def make_ready(self, message: QueueMessage, checks: int) -> None:
-        """Let the head of a queue start. ``checks`` is the prefetch policy's clock."""
-        message.ready_since = checks
-        self.ready.append(message)
-
-    def advance_queue(self, message: Any) -> None:
-        """Release the successor of a settled message."""
-        followers = message.followers
-        if self._followers.get(message.lane) is not followers:
-            return  # the lease was lost
-        if followers:
-            self._events.reached_head(followers.pop(0))
-        else:
-            del self._followers[message.lane]
-
-    def _admit(self, records: Iterable[Any], delivery: Taken) -> None:
-        tries, unordered, suspects = dict(delivery.tries), frozenset(delivery.unordered), frozenset(delivery.orphans)
-        topic, partition, reached_head = self.topic, self.work.spec.partition, self._events.reached_head
-        leased, lanes, failed = self.open, self._followers, self._failed_queues
-        for record in records:
-            offset, key, value = record.offset, record.key, record.value
-            lane = offset if key is None or offset in unordered else key
-            if offset in leased or lane in failed:
-                continue  # sent before the leader learned of a failure in this queue; it will be redelivered in order
-            followers = lanes.get(lane)
-            message = leased[offset] = QueueMessage(
-                topic, partition, offset, record.timestamp, key, value, tuple(record.headers),
-                1 + tries.get(offset, 0), self, None, value, offset in suspects, followers, lane,
-            )  # fmt: skip
-            if followers is None:
-                message.followers = lanes[lane] = []
-                reached_head(message)
-            else:
-                followers.append(message)
-
     def _drop(self, messages: list[QueueMessage]) -> int:
-        """Forget these messages, which include all that are ready or wait behind another. Return their number."""
-        behind = {message.offset for followers in self._followers.values() for message in followers}
-        for followers in self._followers.values():
-            followers.clear()
-        self.ready.clear()
-        for message in messages:
-            del self.open[message.offset]
-            if message.offset not in behind:
-                del self._followers[message.lane]
+        """Forget these messages, and return their number."""
+        self.forget(messages)
         dropped = {message.offset for message in messages}
         self._report(dropped, CorgiError("not-delivered", f"the lease on the messages of {self.topic!r} has ended"))
         self._events.left(self, dropped)
@@ -313,35 +255,45 @@ class QueuePartition:
         """Forget messages that were settled or extended with their receipts, and the rest of their queues."""
         ready = set(map(id, self.ready))
         for message in filter(None, map(self.open.get, sorted(offsets))):
-            if not (message.rejected or id(message) in ready or any(one is message for one in message.followers)):
+            if not (message.rejected or id(message) in ready) and message.is_head:
                 message.handed_over = True
                 self.release(message, lambda _: None)
         self._events.lost(self, 0)
 
     # Settlement
 
-    def ack(self, message: Delivered[Any]) -> None:
-        """Acknowledge a leased message with the next request."""
+    def ack(self, message: Any) -> None:
+        """Acknowledge a leased head with the next request, and let its successor start."""
         self._acks[message.offset] = None  # first, so that ``busy`` never misses it
         del self.open[message.offset]
+        if message.line:
+            self.advance((message,))
         if not self._flush_due:
             self._flush_soon()
+
+    def ack_batch(self, messages: Iterable[Any]) -> None:
+        """Like ``ack``, for messages in the order of their lines. Those that are no longer leased are ignored."""
+        leased = self.open
+        held = {one.offset: one for one in messages if one.offset in leased and leased[one.offset] is one}
+        self._acks.update(dict.fromkeys(held))
+        for offset in held:
+            del leased[offset]
+        self.advance(held.values())
+        self._flush_soon()
 
     def retry(self, message: Any, delay_s: float, reason: str) -> None:
         """Return a leased message, and the rest of its queue, with the next request."""
         self._retries[message.offset] = _Retry(message.attempt, int(delay_s * 1000), reason[:REASON_MAX])
-        for returned in (message, *self._followers.pop(message.lane, ())):
-            del self.open[returned.offset]
+        self.forget(message.with_followers())
         self._failed_queues[message.lane] = message.offset
         self._flush_soon()
 
     def release(self, message: Any, then: Watcher) -> None:
         """Return a leased message, and the rest of its queue, without counting an attempt."""
-        returned = {one.offset for one in (message, *self._followers.pop(message.lane, ()))}
-        for offset in returned:
-            del self.open[offset]
+        returned = message.with_followers()
+        self.forget(returned)
         self._release_watchers.append(then)
-        self._events.left(self, returned)
+        self._events.left(self, {one.offset for one in returned})
         self.set_credit(self.credit)
 
     def abandon(self, error: CorgiError) -> None:

@@ -9,8 +9,10 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import deque
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Hashable, Mapping, Sequence
 from functools import partial
+from itertools import groupby
+from operator import attrgetter
 from typing import Any, Literal
 
 from corgi.base.errors import CorgiError
@@ -18,20 +20,14 @@ from corgi.base.ids import Offset
 from corgi.base.trace_records import FailedAttempt
 from corgi.client.consume.delivered import Delivered, Result, Settler
 from corgi.client.consume.failures import FailureHandler
+from corgi.client.consume.leases.held_messages import REPORTED, RESERVED, STARTED, QueueMessage
 from corgi.client.consume.leases.keeper import keep_leases
 from corgi.client.consume.leases.prefetch import CHECK_INTERVAL_S, Prefetch, even_credit, prefetch_limit
-from corgi.client.consume.leases.queue_partition import (
-    REPORTED,
-    RESERVED,
-    STARTED,
-    QueueMessage,
-    QueuePartition,
-    is_passing,
-)
+from corgi.client.consume.leases.queue_partition import QueuePartition, is_passing
 from corgi.client.consume.leases.rejections import Rejections
 from corgi.client.consume.leases.suspects import Suspects
 from corgi.client.consume.retry_policy import Rejected
-from corgi.client.consume.source import SourceListener, SourceStatistics
+from corgi.client.consume.source import SourceListener, SourceStatistics, runs_alone
 from corgi.client.core.queue_workers import WorkerSpec
 from corgi.client.core.routing import TopicRoute
 from corgi.client.transport.shell import Shell
@@ -65,6 +61,7 @@ class QueueSource:
         queue: bytes | None = None,
         settler: Settler | None = None,
         concurrency: int = 1,
+        batch: int = 1,
         prefetch_bytes: int = 0,
         starts: Mapping[tuple[str, int], int] | None = None,
         exact: bool = False,
@@ -83,7 +80,7 @@ class QueueSource:
         self._group = group
         self._failures = failures
         self._listener = listener
-        self._suspects = Suspects(shell.core.queue_workers, failures.policy.attempts, self._offer_suspect)
+        self._suspects = Suspects(shell.core.queue_workers, failures.policy, self._offer_suspect)
         self._rejections = Rejections(shell, failures.policy.attempts)
         failures.reject_at_leader = self._reject
         self._survivors = survivors
@@ -103,12 +100,12 @@ class QueueSource:
             for route in routes
             for number in (range(route.partitions) if queue is None else [route.keyed[queue]])
         ]
-        credit = even_credit(prefetch_limit(concurrency), len(wanted)) if queue is None else READER_CREDIT
+        credit = even_credit(prefetch_limit(concurrency, batch), len(wanted)) if queue is None else READER_CREDIT
         self.partitions: list[QueuePartition] = []
         for route, number in wanted:
             self._attach(route, number, credit, queue, (starts or {}).get((route.name, number), -1))
         pooled = queue is None and not exact
-        self._prefetch = Prefetch(self.partitions, concurrency, prefetch_bytes) if pooled else None
+        self._prefetch = Prefetch(self.partitions, concurrency, prefetch_bytes, batch=batch) if pooled else None
         shell.on_close[self.close] = None
         keep_leases(shell, session_ms / 1000)
 
@@ -163,6 +160,46 @@ class QueueSource:
             self._prefetch.starved()
         return None
 
+    def ready_count(self, limit: int) -> int:
+        count = sum([len(partition.ready) for partition in self._rotation])
+        if count >= limit:
+            return count
+        if self._prefetch is not None and not self._closing:
+            self._prefetch.starved()
+        followers = [len(head.line) - 1 for partition in self._rotation for head in partition.ready if head.line]
+        return count + sum(followers)
+
+    def take_batch(self, limit: int) -> list[Delivered[Any]]:
+        batch: list[Delivered[Any]] = []
+        rotation = self._rotation
+        while rotation and len(batch) < limit and not (self._closing or self._draining):
+            partition = rotation[0]
+            if not (partition.ready and self._shell.core.queue_workers.holds(partition.work)):
+                self._in_rotation.remove(rotation.popleft())
+                continue
+            alone = runs_alone(partition.ready[0], self._failures.policy)
+            if alone and batch:
+                break
+            rotation.rotate(-1)
+            started = self._start_next(partition, even_credit(limit - len(batch), len(rotation)))
+            if self._prefetch is not None:
+                self._prefetch.started(partition, len(started))
+            batch += started
+            if alone and batch:
+                break
+        return batch
+
+    def lane_of(self, message: Any) -> Hashable:
+        return message.held, message.lane
+
+    def ack_batch(self, messages: Sequence[Delivered[Any]]) -> None:
+        for partition, run in groupby(messages, attrgetter("held")):
+            partition.ack_batch(run)
+
+    def put_back(self, message: Delivered[Any]) -> None:
+        if message.held.has(message):
+            message.held.put_back(message)
+
     def start_suspect(self, message: Any, then: Callable[[bool], None]) -> None:
         """Start a suspect that was taken. ``then`` receives whether it may run. If not, it has been returned."""
 
@@ -202,13 +239,11 @@ class QueueSource:
 
     def ack(self, message: Delivered[Any]) -> None:
         partition: QueuePartition = message.held
-        if partition.has(message):
+        if partition.open.get(message.offset) is message:
             partition.ack(message)
         elif id(message) in self._acked_first:
             self._acked_first.remove(id(message))
-        else:
-            return
-        partition.advance_queue(message)
+            partition.advance((message,))
 
     def requeue(self, message: Delivered[Any], delay_s: float, reason: str) -> None:
         message.held.retry(message, delay_s, reason)
@@ -217,7 +252,7 @@ class QueueSource:
         self, message: Delivered[Any], results: Sequence[Result], failure: FailedAttempt | None = None
     ) -> None:
         if await self._commit(message, results, None if failure is None else failure.error):
-            message.held.advance_queue(message)
+            message.held.advance((message,))
             self._listener.notify()
 
     def statistics(self) -> SourceStatistics:
@@ -246,15 +281,20 @@ class QueueSource:
 
     # PartitionEvents
 
-    def reached_head(self, message: QueueMessage) -> None:
-        if message.attempt <= self._failures.policy.attempts:
-            self._make_ready(message)
-        elif self._deliver_exhausted:
-            message._suspect = False  # it will not run
-            self._make_ready(message)
-        else:
-            message.state = REPORTED  # it stays here until its dead letter is stored
-            self._failures.fail(self, message, Rejected(NO_ATTEMPTS_LEFT))
+    def reached_head(self, partition: QueuePartition, messages: list[QueueMessage]) -> None:
+        checks = 0 if self._prefetch is None else self._prefetch.checks
+        for message in messages:
+            if message.attempt > 1 and not self._failures.policy.allows(message.attempt):
+                if not self._deliver_exhausted:
+                    message.state = REPORTED  # it stays here until its dead letter is stored
+                    self._failures.fail(self, message, Rejected(NO_ATTEMPTS_LEFT))
+                    continue
+                message._suspect = False  # it will not run
+            message.ready_since = checks
+            partition.ready.append(message)
+        if partition not in self._in_rotation:
+            self._in_rotation.add(partition)
+            self._rotation.append(partition)
 
     def delivered(self, partition: QueuePartition, count: int, size: int) -> None:
         if self._prefetch is not None:
@@ -298,15 +338,21 @@ class QueueSource:
         self.partitions.append(QueuePartition(self._shell, route.name, spec, self, self._settler))
         return self.partitions[-1]
 
-    def _make_ready(self, message: QueueMessage) -> None:
-        partition: QueuePartition = message.held
-        partition.make_ready(message, 0 if self._prefetch is None else self._prefetch.checks)
-        if partition not in self._in_rotation:
-            self._in_rotation.add(partition)
-            self._rotation.append(partition)
+    def _start_next(self, partition: QueuePartition, limit: int) -> list[QueueMessage]:
+        """Take messages for a batch. One that has failed before, or is a suspect, comes without its followers."""
+        head = partition.ready[0]
+        if head.attempt == 1 and not head._suspect:
+            return partition.start_batch(limit)
+        partition.ready.popleft()
+        if head._suspect:
+            return [head] if self._suspects.admit(head) else []
+        if partition.start(head):
+            return [head]
+        partition.put_back(head)
+        return []
 
     def _offer_suspect(self, message: QueueMessage) -> None:
-        self._make_ready(message)
+        self.reached_head(message.held, [message])
         self._listener.notify()
 
     def _check_soon(self) -> None:

@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 
 from corgi.base.errors import CorgiError
-from corgi.client.consume.leases.queue_partition import QueueMessage, QueuePartition, is_passing
+from corgi.client.consume.leases.held_messages import QueueMessage
+from corgi.client.consume.leases.queue_partition import QueuePartition, is_passing
 from corgi.client.consume.leases.receipts import Verdict, receipt_of, settle
 from corgi.client.transport.shell import Shell
 
@@ -39,7 +40,7 @@ class Rejections:
         message.rejected = True
         if (error := await outcome) is None:
             if partition.committed(message, number, term):
-                partition.advance_queue(message)
+                partition.advance((message,))
         elif is_passing(error) or error.code == "closed":
             raise error.copy()
         return error is None

@@ -13,7 +13,9 @@ from functools import partial
 from typing import cast
 
 from corgi.base.ids import Offset
-from corgi.client.consume.leases.queue_partition import QueueMessage, QueuePartition
+from corgi.client.consume.leases.held_messages import QueueMessage
+from corgi.client.consume.leases.queue_partition import QueuePartition
+from corgi.client.consume.retry_policy import RetryPolicy
 from corgi.client.core.queue_workers import QueueWorkers
 
 ALONE_FROM_ATTEMPT = 3
@@ -24,16 +26,16 @@ Confirmed = Callable[[bool], None]
 class Suspects:
     """The suspects of one consumer. ``offer`` is called with one that had to wait, when it may be taken again."""
 
-    def __init__(self, workers: QueueWorkers, attempts: int, offer: Callable[[QueueMessage], None]) -> None:
+    def __init__(self, workers: QueueWorkers, policy: RetryPolicy, offer: Callable[[QueueMessage], None]) -> None:
         self._workers = workers
-        self._alone_from = min(attempts, ALONE_FROM_ATTEMPT)
+        self._policy = policy
         self._offer = offer
         self._admitted: dict[int, QueueMessage] = {}  # by id()
         self._unconfirmed: dict[int, Confirmed] = {}
 
     def admit(self, message: QueueMessage) -> bool:
         """Return whether a suspect may be taken now."""
-        alone = message.attempt >= self._alone_from
+        alone = message.attempt >= ALONE_FROM_ATTEMPT or not self._policy.allows(message.attempt + 1)
         if not self._workers.isolation.enter(id(message), partial(self._retry, message), alone=alone):
             return False
         self._admitted[id(message)] = message

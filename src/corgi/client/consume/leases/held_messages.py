@@ -1,0 +1,179 @@
+"""The messages that one attachment holds, and their order. The SDK's workers and the gateway's streams share this.
+
+The leader can deliver several messages of a key at once. They form a *line*, whose first message is its *head*. A
+message without a key, or of a key with a concurrency above one, has no line and counts as a head.
+
+Invariants: only a head can be ready. The started messages of a line precede its other messages.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections import deque
+from collections.abc import Container, Iterable, Sequence
+from itertools import dropwhile
+from typing import Any
+
+from corgi.base.errors import CorgiError
+from corgi.base.ids import Offset
+from corgi.base.job_headers import priority_of
+from corgi.base.records import read_batch
+from corgi.client.consume.delivered import Delivered
+from corgi.client.core.queue_workers import QueueWorkers, WorkerSpec
+from corgi.wire.queue_messages import Taken
+
+RESERVED, STARTED, REPORTED = range(3)  # the states of a message; the leader has heard of a reported start
+
+Lane = bytes | int  # names a message's queue: its key, or its offset if it has no line
+
+
+class QueueMessage(Delivered[Any], gc=True):
+    """A message of a queue. The garbage collector tracks it, since it and its partition refer to each other."""
+
+    lane: Lane = b""
+    line: Any = None  # the list of its queue's messages that are held here
+    ready_since: int = 0
+    state: int = RESERVED
+    handed_over: bool = False  # it was settled or extended with its receipt
+    rejected: bool = False  # the leader was asked to dead-letter it
+    lapsed: bool = False  # it has started, and may since have been delivered to another consumer
+
+    @property
+    def is_head(self) -> bool:
+        return not self.line or self.line[0] is self
+
+    def with_followers(self) -> list[QueueMessage]:
+        """Return this message and those behind it in its line."""
+        return list(dropwhile(lambda other: other is not self, self.line)) if self.line else [self]
+
+
+class HeldMessages(ABC):
+    """The ``Listener`` of one attachment, and the ``held`` of its messages.
+
+    Attributes:
+        open: The leased and unsettled messages, by offset.
+        ready: The heads that may start, in order.
+    """
+
+    def __init__(self, workers: QueueWorkers, topic: str, spec: WorkerSpec) -> None:
+        self.topic = topic
+        self.open: dict[int, QueueMessage] = {}
+        self.ready: deque[QueueMessage] = deque()
+        self._lines: dict[Lane, list[QueueMessage]] = {}
+        self.work = workers.begin(spec, self)
+
+    def has(self, message: Delivered[Any]) -> bool:
+        """Return whether this very object is leased. After a lost lease, a new object can have the same offset."""
+        return self.open.get(message.offset) is message
+
+    def waiting_followers(self) -> list[QueueMessage]:
+        """Return the messages that wait behind a head."""
+        return [message for line in self._lines.values() for message in line[1:] if message.state == RESERVED]
+
+    def admit(self, delivery: Taken, payload: memoryview, skipped: Container[Lane] = ()) -> None:
+        """Add the messages of a delivery, except those of the ``skipped`` queues."""
+        records: list[Any] = []
+        at = 0
+        for length in delivery.lengths:
+            records += read_batch(payload[at : at + length], checked=True)
+            at += length
+        tries, unordered, suspects = dict(delivery.tries), frozenset(delivery.unordered), frozenset(delivery.orphans)
+        topic, partition, leased, lines = self.topic, self.work.spec.partition, self.open, self._lines
+        heads = []
+        for record in records:
+            offset, key, value = record.offset, record.key, record.value
+            lane = offset if key is None or offset in unordered else key
+            if offset in leased or lane in skipped:
+                continue
+            attempt = 1 + tries[offset] if offset in tries else 1
+            message = leased[offset] = QueueMessage(
+                topic, partition, offset, record.timestamp, key, value, tuple(record.headers), attempt, self, None,
+                value, offset in suspects, lane,
+            )  # fmt: skip
+            if lane in lines:
+                message.line = lines[lane]
+                message.line.append(message)
+                continue
+            if lane is key:
+                message.line = lines[lane] = [message]
+            heads.append(message)
+        self.reached_head(heads)
+
+    def advance(self, settled: Iterable[Any]) -> None:
+        """Remove settled heads from their lines, so that their successors may start."""
+        heads = []
+        for message in settled:
+            line = message.line
+            if line and line[0] is message:  # otherwise its lease was lost
+                del line[0]
+                if not line:
+                    del self._lines[message.lane]
+                elif line[0].state == RESERVED:
+                    heads.append(line[0])
+        if heads:
+            self.reached_head(heads)
+
+    def forget(self, messages: Sequence[QueueMessage]) -> None:
+        """Remove held messages in any state and position. Those that remain move up in their lines."""
+        gone = set(map(id, messages))
+        for message in messages:
+            del self.open[message.offset]
+        if any(message.state == RESERVED and message.is_head for message in messages):
+            self.ready = deque([message for message in self.ready if id(message) not in gone])
+        heads = []
+        for lane, line in {message.lane: message.line for message in messages if message.line}.items():
+            head = line[0]
+            line[:] = [message for message in line if id(message) not in gone]
+            if not line:
+                del self._lines[lane]
+            elif line[0] is not head and line[0].state == RESERVED:
+                heads.append(line[0])
+        if heads:
+            self.reached_head(heads)
+
+    def forget_all(self) -> None:
+        for line in self._lines.values():
+            line.clear()
+        self.open.clear()
+        self.ready.clear()
+        self._lines.clear()
+
+    @abstractmethod
+    def reached_head(self, messages: list[QueueMessage]) -> None:
+        """Decide what becomes of new heads. Most are added to ``ready``."""
+
+    # Listener
+
+    def started(self, *, unreported: bool) -> Sequence[Offset]:
+        states = (STARTED,) if unreported else (STARTED, REPORTED)
+        messages = [message for message in list(self.open.values()) if message.state in states]
+        if unreported:
+            for message in messages:
+                message.state = REPORTED
+        return [Offset(message.offset) for message in messages]
+
+    def queue_of(self, offset: Offset) -> tuple[bytes | None, int]:
+        message = self.open.get(offset)
+        if message is None or isinstance(message.lane, int):
+            return None, 0
+        return message.lane, priority_of(message.headers)
+
+    def attached(self) -> None:
+        for message in self.open.values():
+            if message.state == REPORTED:
+                message.state = STARTED
+
+    @abstractmethod
+    def held(self) -> Sequence[Offset]: ...
+
+    @abstractmethod
+    def taken(self, message: Taken, payload: memoryview) -> None: ...
+
+    @abstractmethod
+    def lapsed(self) -> None: ...
+
+    @abstractmethod
+    def lost(self) -> None: ...
+
+    @abstractmethod
+    def failed(self, error: CorgiError) -> None: ...
