@@ -12,8 +12,8 @@ import corgi
 
 CORGI_DEV = "127.0.0.1:7450,127.0.0.1:7451,127.0.0.1:7452"  # any one node may be down
 COUNT = 100
-# hide the warning for each dead letter; they are printed below
-logging.getLogger("corgi.client").setLevel(logging.ERROR)
+# hide the log entries of the deliberate failures; the dead letters are printed below
+logging.getLogger("corgi.client").setLevel(logging.CRITICAL)
 
 
 async def main(servers: str) -> None:

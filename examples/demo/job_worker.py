@@ -6,6 +6,7 @@ Usage: python job_worker.py SERVERS LOG_FILE. It exits on SIGTERM, or when its s
 from __future__ import annotations
 
 import asyncio
+import logging
 import signal
 import sys
 import time
@@ -75,5 +76,6 @@ async def work(servers: str, log: BinaryIO) -> None:
 
 
 if __name__ == "__main__":
+    logging.getLogger("corgi.client").addFilter(lambda record: not record.exc_info)  # the failures are deliberate
     with Path(sys.argv[2]).open("ab", buffering=0) as file:  # unbuffered, so that kill -9 loses no line
         asyncio.run(work(sys.argv[1], file))

@@ -45,6 +45,7 @@ _NAMES = {
     "corgi.client.consume.queue_reader": ("QueueReader",),
     "corgi.client.consume.received": ("Received", "Settlement"),
     "corgi.client.consume.receiver": ("Receiver",),
+    "corgi.client.consume.retry_policy": ("RETRY_FOR_A_DAY",),
     "corgi.client.consume.subscription": ("Subscription",),
     "corgi.client.corgi": ("Corgi", "connect"),
     "corgi.client.messages": ("Message", "NodeDescription", "PartitionDescription", "Receipt", "TopicDescription"),

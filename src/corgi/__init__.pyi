@@ -32,6 +32,7 @@ from corgi.client.consume.options import ReceiverOptions
 from corgi.client.consume.queue_reader import QueueReader
 from corgi.client.consume.received import Received, Settlement
 from corgi.client.consume.receiver import Receiver
+from corgi.client.consume.retry_policy import RETRY_FOR_A_DAY
 from corgi.client.consume.subscription import Subscription
 from corgi.client.corgi import Corgi, connect
 from corgi.client.messages import Message, NodeDescription, PartitionDescription, Receipt, TopicDescription
@@ -47,6 +48,7 @@ from corgi.testing.embedded import embedded
 
 __version__: str
 __all__ = [
+    "RETRY_FOR_A_DAY",
     "TLS",
     "Atomic",
     "AtomicReceipt",

@@ -11,6 +11,7 @@ from corgi.client.consume.leases.lender import LeaseTerms, Lender
 from corgi.client.consume.leases.queue_client import QueueClients
 from corgi.client.consume.options import session_milliseconds
 from corgi.client.consume.timed import cached_settings, open_lender, settler_of
+from corgi.client.consume.tracebacks import Reason
 from corgi.client.decoding import DECODER_LOCK
 from corgi.wire.queue_bounds import HOT_MAX
 
@@ -20,6 +21,7 @@ __all__ = [
     "LeaseTerms",
     "Lender",
     "QueueClients",
+    "Reason",
     "as_datetime",
     "between",
     "cached_settings",

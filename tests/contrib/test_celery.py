@@ -89,6 +89,7 @@ def test_a_failure_is_traced_and_dead_lettered(app: Celery, servers: str, task: 
     with corgi.connect_sync(servers) as mq:
         letters = [one for one in mq.replay("shared.celery.dead.workers") if one.header("id") == result.id.encode()]
     assert [letter.header("corgi-error") for letter in letters] == [text.encode()]
+    assert (f"in {task}\n" in corgi.DeadLetter.of(letters[0]).traceback) == (task != "unknown")
 
 
 def test_a_task_that_kills_its_pool_process_is_given_up(app: Celery, servers: str) -> None:

@@ -98,7 +98,7 @@ async def run_file(path: Path, *arguments: str) -> str:
             process.kill()
             await process.wait()
     assert process.returncode == 0, errors.decode()
-    assert b"Traceback" not in errors, errors.decode()
+    assert errors.count(b"Traceback") == errors.count(b"raised an exception in attempt"), errors.decode()
     return output.decode()
 
 
@@ -122,7 +122,9 @@ async def test_the_code_of_a_guide_runs(page, broker, tmp_path, monkeypatch, cap
     else:  # the first run has shown that it works in a new interpreter
         await asyncio.to_thread(runpy.run_path, str(program), run_name="__main__")
         gc.collect()  # a leak must fail this test, not a later one
-        assert not [record for record in caplog.records if record.exc_info]
+        assert not [
+            record for record in caplog.records if record.exc_info and not record.msg.startswith("the handler of")
+        ]
     async with corgi.connect() as mq:
         scope: dict[str, Any] = {"__name__": "guide", "asyncio": asyncio, "corgi": corgi, "mq": mq}
         for block in others:

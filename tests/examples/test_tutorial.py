@@ -67,7 +67,7 @@ def test_every_block_does_what_the_tutorial_says(cluster: ProcessCluster, tmp_pa
             words, cwd=tmp_path, env=environment, capture_output=True, text=True, timeout=PATIENCE_S, check=False
         )
         assert done.returncode == 0, f"{words}\n{done.stdout}\n{done.stderr}"
-        assert "Traceback" not in done.stderr
+        assert done.stderr.count("Traceback") == done.stderr.count("raised an exception in attempt")
         output += done.stdout + done.stderr
     assert [node.node for node in cluster.nodes if not node.pid], "nothing was killed"
     for expected in (

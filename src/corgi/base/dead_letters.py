@@ -28,7 +28,8 @@ TOPIC = "corgi-topic"
 PARTITION = "corgi-partition"
 OFFSET = "corgi-offset"
 NOT_BEFORE = "corgi-not-before"
-OWN = frozenset((ATTEMPT, ERROR, TOPIC, PARTITION, OFFSET, NOT_BEFORE))  # replaced each time a message fails
+TRACEBACK = "corgi-traceback"
+OWN = frozenset((ATTEMPT, ERROR, TRACEBACK, TOPIC, PARTITION, OFFSET, NOT_BEFORE))  # replaced at each failure
 
 # These two describe the value, so they are kept if a dead letter fails in turn.
 WRAPPED = "corgi-wrapped"  # the value is the producer's compressed batch; the header is the record's index in it
@@ -40,8 +41,11 @@ UNVERIFIED = "corgi-unverified"
 LETTER_BYTES_MAX = BATCH_BYTES_MAX + 64 * KIB  # the largest batch, plus space for the headers and a copy of the key
 LARGE_LETTER_BYTES_MAX = LARGE_BATCH_BYTES_MAX + 64 * KIB  # the same for a topic that accepts larger batches
 ERROR_CHARACTERS_MAX = 1_000
+TRACEBACK_BYTES_MAX = 8 * KIB
 COPY_WINDOW_MS = 86_400_000  # for which the deduplication ID of a copy into or out of a redrive topic is remembered
 
+_BEFORE_TRACEBACK = "\0traceback\0"
+_GAP = "\n  […]\n".encode()
 _KEY_COPY_BYTES_MAX = 32 * KIB  # the longest key that a wrapped or omitted letter repeats
 _HEADER_OVERHEAD_MAX = 10  # two varint lengths
 _TOPIC_PREFIX_CHARACTERS = 160
@@ -55,7 +59,9 @@ _HASHED = re.compile(rf"(.+)\.(dead|retry)-([^.]*)-[0-9a-f]{{{_DIGEST_CHARACTERS
 _ANY_INFIX = re.compile(r"\.(dead|retry)[.-]")
 
 assert _TOPIC_PREFIX_CHARACTERS + len(".retry--") + _GROUP_SLUG_CHARACTERS + _DIGEST_CHARACTERS <= TOPIC_NAME_MAX
-assert _KEY_COPY_BYTES_MAX + 4 * ERROR_CHARACTERS_MAX + 4 * KIB < LETTER_BYTES_MAX - BATCH_BYTES_MAX
+assert (
+    _KEY_COPY_BYTES_MAX + 4 * ERROR_CHARACTERS_MAX + TRACEBACK_BYTES_MAX + 4 * KIB < LETTER_BYTES_MAX - BATCH_BYTES_MAX
+)
 
 
 class Origin(NamedTuple):
@@ -181,8 +187,11 @@ def _derived_name(topic: str, kind: str, group: str) -> str:
 def letter(
     fields: RecordFields, origin: Origin, attempt: int, error: str, extra: Sequence[Header] = ()
 ) -> RecordFields:
-    """Return the dead letter of a message. ``error`` is cut to ``ERROR_CHARACTERS_MAX`` characters."""
+    """Return the dead letter of a message. ``error`` may come from ``with_traceback``, and both parts are bounded."""
     key, value, headers, timestamp = fields
+    error, traceback = split_traceback(error)
+    if traceback:
+        extra = [*extra, (TRACEBACK, bounded_traceback(traceback).encode())]
     kept = [header for header in headers if header[0] not in OWN]
     added: list[Header] = [
         (TOPIC, origin.topic.encode()),
@@ -193,6 +202,31 @@ def letter(
         (ERROR, error[:ERROR_CHARACTERS_MAX].encode(errors="replace")),
     ]
     return key, value, kept + added, timestamp
+
+
+def with_traceback(error: str, traceback: str) -> str:
+    """Return the reason for a dead letter as ``letter`` and ``SettleMessages.dead`` take it."""
+    error = error[:ERROR_CHARACTERS_MAX].replace(_BEFORE_TRACEBACK, " ")
+    return f"{error}{_BEFORE_TRACEBACK}{traceback}" if traceback else error
+
+
+def split_traceback(reason: str) -> tuple[str, str]:
+    """Return the error and the traceback, which may be empty, of a result of ``with_traceback``."""
+    error, _, traceback = reason.partition(_BEFORE_TRACEBACK)
+    return error, traceback
+
+
+def bounded_traceback(text: str) -> str:
+    """Cut the middle out of a traceback that exceeds ``TRACEBACK_BYTES_MAX`` in UTF-8.
+
+    The start names the first cause, and the end names the innermost frames and the exception.
+    """
+    data = text.encode(errors="backslashreplace")
+    if len(data) > TRACEBACK_BYTES_MAX:
+        head = TRACEBACK_BYTES_MAX // 4
+        tail = TRACEBACK_BYTES_MAX - head - len(_GAP)
+        data = data[:head] + _GAP + data[-tail:]
+    return data.decode(errors="ignore")
 
 
 def copy_id(topic: str, partition: int, offset: int, timestamp: int) -> str:

@@ -7,6 +7,7 @@ and the effect of always-failing queues and of one very long queue on the others
 from __future__ import annotations
 
 import asyncio
+import logging
 import random
 import sys
 import time
@@ -152,6 +153,7 @@ async def _handle(mq: Corgi, options: QueuesOptions, failing: int) -> float:
     items += [(_key(number % 10_000), b"x" * options.size) for number in range(options.handled)]
     (await mq.publish_many(topic, items)).raise_first()
     left, stop = options.handled, asyncio.Event()
+    logging.getLogger("corgi.client").addFilter(lambda record: not record.exc_info)  # the failures are deliberate
 
     async def handle(message: Delivered[bytes]) -> None:
         nonlocal left

@@ -12,6 +12,7 @@ from __future__ import annotations
 import asyncio
 import gc
 import json
+import logging
 import os
 import sys
 from pathlib import Path
@@ -44,6 +45,7 @@ async def work(part: Path, roles: list[tuple[str, Job]]) -> None:
 
 def main(arguments: list[str]) -> None:
     part, namespace, *rest = arguments
+    logging.getLogger("corgi.client").addFilter(lambda record: not record.exc_info)  # handlers fail deliberately
     if namespace:
         enter(namespace)
     roles = [(role, Job(**json.loads(job))) for role, job in zip(rest[::2], rest[1::2], strict=True)]

@@ -85,7 +85,8 @@ class SettleMessages(WireMessage, frozen=True, array_like=True, gc=False):
         attempts: (offset, number of the attempt that failed) of messages in ``again``. An attempt counts only once.
         token: Random bytes that identify a call with ``reopened``, so that a repeated request reopens nothing.
         resets: ``WorkReply.resets`` of the deliveries. The request is refused if the group has been reset since.
-        dead: (offset, reason) of messages that the leader shall move to the dead-letter topic.
+        dead: (offset, reason) of messages that the leader shall move to the dead-letter topic. From release 0.5.0,
+            a reason may continue with NUL, "traceback", NUL and a traceback.
         extended: (offset, ms) of messages whose lease shall end after that time, whatever becomes of their worker.
         attempts_max: If not 0, the request is made with receipts, and this is their limit of attempts. It then names
             the ``holder``, and ``attempts`` has an entry for each message.

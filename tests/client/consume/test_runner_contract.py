@@ -183,6 +183,7 @@ async def test_a_failing_message_is_retried_in_order_and_then_dead_lettered(cons
         "corgi-offset": b"0",
         "corgi-attempt": b"3",
         "corgi-error": b"ValueError: no stamp",
+        "corgi-traceback": corgi.DeadLetter.of(letter).traceback.encode(),
     }
 
 
@@ -615,8 +616,9 @@ async def test_a_failure_to_dead_letter_blocks_only_that_key_until_it_is_resolve
 
 
 @variants(["partitions-async", "queues-async"])
-async def test_the_locals_of_a_handler_whose_message_block_failed_are_freed(consumer: Consumer) -> None:
+async def test_the_locals_of_a_handler_whose_message_block_failed_are_freed(consumer: Consumer, caplog) -> None:
     """The garbage collector does not traverse messages, so it cannot free a cycle through the message's exception."""
+    caplog.set_level("CRITICAL", "corgi.client")  # pytest would keep the logged exception
     await consumer.publish(b"x")
     handler_locals: weakref.WeakSet[asyncio.Event] = weakref.WeakSet()
 
@@ -631,3 +633,15 @@ async def test_the_locals_of_a_handler_whose_message_block_failed_are_freed(cons
     await consumer.start(handler)
     gc.collect()
     assert not handler_locals
+
+
+@everywhere
+async def test_a_dead_letter_has_the_handlers_traceback(consumer: Consumer, caplog: pytest.LogCaptureFixture) -> None:
+    async def look_up_customer(_: Any) -> None:
+        raise KeyError("id")
+
+    await consumer.publish(b"order")
+    consumer.start(look_up_customer, attempts=1)
+    [letter] = await consumer.dead_letters(1)
+    assert "in look_up_customer" in corgi.DeadLetter.of(letter).traceback
+    assert "in look_up_customer" in caplog.text

@@ -27,7 +27,7 @@ from corgi.base.job_headers import EXPIRES_AT
 from corgi.base.limits import TOPIC_NAME_MAX
 from corgi.base.offset_ranges import committed, difference
 from corgi.base.records import RecordFields, encode_batch
-from corgi.client.admin.error_patterns import error_pattern
+from corgi.client.admin.error_patterns import error_kind, error_pattern
 from corgi.client.admin.groups import Groups
 from corgi.client.admin.queues import Queues
 from corgi.client.admin.redriven_letters import RedrivenLetters, redrive_route
@@ -82,6 +82,16 @@ class DeadLetter(Message[bytes], gc=False):
     def error_pattern(self) -> str:
         """The first line of `error`, with "…" in place of ids, amounts and addresses. It groups similar letters."""
         return error_pattern(self.error)
+
+    @property
+    def error_kind(self) -> str:
+        """A short ID of `error_pattern`, as `corgi dlq errors` shows it."""
+        return error_kind(self.error_pattern)
+
+    @property
+    def traceback(self) -> str:
+        """The traceback of the last attempt, without local variables, or "" if no exception was raised."""
+        return (self.header(letters.TRACEBACK) or b"").decode(errors="replace")
 
     @property
     def attempts(self) -> int:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from functools import lru_cache
+from hashlib import blake2b
 
 PLACEHOLDER = "…"
 PATTERN_CHARACTERS_MAX = 200
@@ -23,6 +24,11 @@ def error_pattern(error: str) -> str:
     """
     lines = error.strip().splitlines() or [""]
     return _pattern(lines[-1 if lines[0].startswith("Traceback") else 0][:PATTERN_CHARACTERS_MAX])
+
+
+def error_kind(pattern: str) -> str:
+    """Return the ID by which commands and links select the letters with this pattern."""
+    return blake2b(pattern.encode(), digest_size=6).hexdigest()
 
 
 @lru_cache(maxsize=1_024)

@@ -335,6 +335,7 @@ class ConsumerApi(Publisher):
         commit_interval: Duration = "100ms",
         prefetch_bytes: int = 0,
         read: Read = "committed",
+        wait_for_topic: bool = False,
         stop: asyncio.Event | None = None,
         decode: Callable[[Message[bytes]], Message[Any]] | None = None,
     ) -> RunStatistics:
@@ -374,6 +375,8 @@ class ConsumerApi(Publisher):
             commit_interval: The longest time between an acknowledgement and its commit.
             prefetch_bytes: How much to receive ahead of the handlers. 0 uses the client's setting.
             read: `"uncommitted"` also delivers messages of open and aborted transactions, on plain topics.
+            wait_for_topic: Wait until the topics exist, instead of raising `unknown-topic`. A new consumer group then
+                starts at the oldest message by default, so that it misses none.
             stop: An event that starts a graceful shutdown.
             decode: A function that turns a stored message into the one that the handler receives.
 
@@ -408,6 +411,7 @@ class ConsumerApi(Publisher):
             commit_interval=commit_interval,
             prefetch_bytes=prefetch_bytes,
             read=read,
+            wait_for_topic=wait_for_topic,
             stop=stop,
             decode=decode,
         )

@@ -19,6 +19,7 @@ from corgi.base.limits import BATCH_BYTES_MAX
 from corgi.base.records import RecordFields, iter_batch
 from corgi.client.admin.topics import Topics
 from corgi.client.consume.delivered import Delivered, Result, result_in, stored_value
+from corgi.client.consume.tracebacks import traceback_in
 from corgi.client.core.links import Answer
 from corgi.client.core.options import ACKS
 from corgi.client.core.requests import PendingRequest
@@ -43,6 +44,7 @@ class DeadLetterWriter:
     def dead_letter(self, message: Delivered[Any], reason: str) -> tuple[str, RecordFields]:
         """Return the dead-letter topic and the record for it."""
         origin = self._origin(message)
+        reason = letters.with_traceback(reason, traceback_in(reason))
         fields = letters.letter(_stored_fields(message), origin, message.attempt, reason)
         return letters.dead_topic(origin.topic, self._group), fields
 

@@ -22,6 +22,7 @@ from corgi.client.consume.dead_letters import DeadLetterWriter
 from corgi.client.consume.delivered import Delivered, Result, location
 from corgi.client.consume.retry_policy import RetryPolicy, error_text
 from corgi.client.consume.source import Leases
+from corgi.client.consume.tracebacks import Reason, traceback_in, traceback_of
 from corgi.client.core.backoff import Backoff
 from corgi.client.trace.attempts import FailureReporter, final_failure
 from corgi.client.transport.shell import Shell
@@ -63,7 +64,10 @@ class FailureHandler:
         """Retry or dead-letter a message after a failed attempt. ``reason`` replaces the text of ``error``."""
         delay_s = self.policy.decide(message.attempt, error)
         reason = reason or error_text(error)
+        if error.__traceback__ is not None:
+            self._log_exception(message, error, last=delay_s is None)
         if delay_s is None:
+            reason = Reason.of(reason, traceback_in(reason) or traceback_of(error))
             self._start_move(leases, message, *self._writer.dead_letter(message, reason), reason, None)
             return
         if self._retry_topic:
@@ -86,7 +90,11 @@ class FailureHandler:
     def discard(self, message: Delivered[Any], error: BaseException) -> None:
         """Record the failure of a message that is delivered at most once."""
         reason = error_text(error)
-        logger.warning("%s failed and will not be redelivered (at_most_once): %s", location(message), reason)
+        text = "%s failed and will not be redelivered (at_most_once): %s"
+        if error.__traceback__ is None:
+            logger.warning(text, location(message), reason)
+        else:
+            logger.error(text, location(message), reason, exc_info=error)
         if not self._queues:
             self._reporter.failed(message, message.attempt, reason, None)
 
@@ -133,6 +141,12 @@ class FailureHandler:
             for task in self._moves:
                 task.cancel()
         await self._reporter.close()
+
+    def _log_exception(self, message: Delivered[Any], error: BaseException, *, last: bool) -> None:
+        """Log a traceback. The first and last attempts use the level at which error trackers report it."""
+        level = logging.ERROR if last or message.attempt == 1 else logging.INFO
+        text = "the handler of %s raised an exception in attempt %d of %d"
+        logger.log(level, text, location(message), message.attempt, self.policy.attempts, exc_info=error)
 
     def _start_move(
         self,

@@ -84,6 +84,7 @@ class HandlerOptions(GroupOptions, total=False):
     order: Order
     retry: Retry | None
     handler_timeout: Duration | None
+    wait_for_topic: bool
 
 
 @dataclass(frozen=True, slots=True)

@@ -4,13 +4,31 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
+from types import MappingProxyType
+from typing import Final, TypedDict, cast
 
 from corgi.base.errors import CorgiError
 from corgi.client.arguments import Duration, between, seconds
+from corgi.client.consume.tracebacks import Reason, traceback_of
 from corgi.client.core.backoff import Backoff
 
 ATTEMPTS_MAX = 1_000_000
 ATTEMPTS, BACKOFF, BACKOFF_MAX = 5, "100ms", "30s"  # the defaults of every consumer
+
+
+class RetryOptions(TypedDict):
+    """The keyword arguments with which a consumer selects its retry policy."""
+
+    attempts: int
+    backoff: Duration
+    backoff_max: Duration
+
+
+RETRY_FOR_A_DAY: Final = cast("RetryOptions", MappingProxyType({"attempts": 36, "backoff": "1s", "backoff_max": "1h"}))
+"""A retry policy that outlasts an outage of about 24 hours: `mq.run(handler, ..., **corgi.RETRY_FOR_A_DAY)`.
+
+It also works with `subscribe`, `queue`, `receiver` and `run_in`. Later messages of the same key wait for the retries.
+"""
 
 
 class Rejected(Exception):
@@ -95,7 +113,9 @@ def error_text(error: BaseException) -> str:
 
 
 def reason_text(reason: str | BaseException) -> str:
-    """Return the application's reason for a failure as text that can be encoded as UTF-8."""
+    """Return the application's reason for a failure as text that can be encoded as UTF-8, with its traceback."""
     if isinstance(reason, BaseException):
-        return error_text(reason)
+        return Reason.of(error_text(reason), traceback_of(reason))
+    if isinstance(reason, Reason):
+        return reason
     return str(reason).encode(errors="backslashreplace").decode()

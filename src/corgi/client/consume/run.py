@@ -27,6 +27,7 @@ from corgi.client.consume.partitions.partition_source import PartitionSource
 from corgi.client.consume.retry_policy import RetryPolicy
 from corgi.client.consume.source import Source
 from corgi.client.consume.store import LocalStatistics, Store
+from corgi.client.consume.topic_wait import topics_exist
 from corgi.client.core.routing import TopicRoute
 from corgi.client.core.subscriber import Start
 from corgi.client.transport.requests import route_of
@@ -54,6 +55,7 @@ async def run_handler(
     retry: Retry | None,
     handler_timeout: Duration | None,
     stop: asyncio.Event | None,
+    wait_for_topic: bool = False,
     **member_options: Any,
 ) -> RunStatistics:
     """Implement ``Corgi.run``. ``member_options`` are further arguments of ``consume_options``."""
@@ -62,12 +64,16 @@ async def run_handler(
     retry_mode = _retry_mode(retry, order, semantics)
     if order == "partition" and member_options.get("sharing") == "key":
         raise CorgiError("invalid-argument", 'order="partition" cannot be combined with sharing="key"')
+    if wait_for_topic and start is DEFAULT_START:
+        start = "earliest"
     options = consume_options(
         shell, topics, group, start=start, semantics=semantics, retry=retry_mode, **member_options
     )
     concurrency = between(concurrency, "concurrency", 1, CONCURRENCY_MAX)
     run_options = _run_options(options, concurrency, handler_timeout, threads=threads)
     policy = RetryPolicy.from_arguments(attempts, backoff, backoff_max, shell.chance)
+    if wait_for_topic and not await topics_exist(shell, options, stop):
+        return RunStatistics._make([0] * len(RunStatistics._fields))
     routes = await _routes(shell, options)
     queues = any(route.queues for route in routes)
     group = options.member.group

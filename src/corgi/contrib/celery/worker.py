@@ -26,6 +26,7 @@ from celery.worker.control import Panel
 from kombu.exceptions import KombuError
 
 from corgi import Corgi
+from corgi._internal import Reason
 from corgi.contrib.celery import prefetched, records
 from corgi.contrib.celery.channel import Message
 from corgi.contrib.celery.records import Envelope
@@ -110,7 +111,7 @@ def _methods(base: Any) -> dict[str, Callable[..., Any]]:
     def on_failure(request: Any, info: Any, *arguments: Any, **options: Any) -> Any:
         error = info.exception
         error = error.exc if type(error).__name__ == "ExceptionWithTraceback" else error
-        return _report(request, error, lambda: base.on_failure(request, info, *arguments, **options))
+        return _report(request, error, lambda: base.on_failure(request, info, *arguments, **options), info.traceback)
 
     def on_timeout(request: Any, soft: bool, timeout: float) -> Any:
         handle = partial(base.on_timeout, request, soft, timeout)
@@ -121,7 +122,7 @@ def _methods(base: Any) -> dict[str, Callable[..., Any]]:
     return {method.__name__: method for method in methods if hasattr(base, method.__name__)}
 
 
-def _report(request: Any, error: BaseException, handle: Callable[[], Any]) -> Any:
+def _report(request: Any, error: BaseException, handle: Callable[[], Any], traceback: str = "") -> Any:
     """Let Celery handle a failure and store the result. Then settle the message as it decided, with the error."""
     harmless = isinstance(error, Ignore | Terminated) or (isinstance(error, Reject) and error.requeue)
     if harmless or getattr(request, "corgi_reported", False):
@@ -135,15 +136,15 @@ def _report(request: Any, error: BaseException, handle: Callable[[], Any]) -> An
         private.set_callbacks(request, *callbacks)
         if request.acknowledged:
             request.corgi_reported = True
-            _settle(request, error, held=not acknowledged_early, requeue=any(requeued))
+            _settle(request, error, traceback, held=not acknowledged_early, requeue=any(requeued))
 
 
-def _settle(request: Any, error: BaseException, *, held: bool, requeue: bool) -> None:
+def _settle(request: Any, error: BaseException, traceback: str, *, held: bool, requeue: bool) -> None:
     message = request.message
     channel, lease = message.channel, message.arrival.lease
     options = channel.options
     retried = isinstance(error, Retry) or getattr(request, "corgi_retried", False)
-    reason = _text(error)
+    reason = Reason.of(_text(error), traceback or "")
     if held:
         channel.forget(message)
     if getattr(request, "corgi_succeeded", False):

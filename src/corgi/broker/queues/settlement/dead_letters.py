@@ -243,7 +243,7 @@ class DeadLetters:
         if letters[0].fields is None:  # without a reason, so that their traces claim no dead letter
             settlement = Settlement(ranges_of(offsets), once=True, by=settled_by.RETENTION)
         else:
-            why = tuple([(offset, job.reasons[offset][:REASON_MAX]) for offset in offsets])
+            why = tuple([(offset, d.split_traceback(job.reasons[offset])[0][:REASON_MAX]) for offset in offsets])
             settlement = Settlement(ranges_of(offsets), once=True, by=job.by, why=why)
         home = job.part.group
         record = (CHECKPOINTS, int(home), encode_settlement(job.key, settlement, self._host.wall_ms()))

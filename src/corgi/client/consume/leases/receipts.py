@@ -14,9 +14,11 @@ from typing import Annotated, Any, Literal, NamedTuple
 import msgspec
 from msgspec import Meta
 
+from corgi.base.dead_letters import ERROR_CHARACTERS_MAX, TRACEBACK_BYTES_MAX, with_traceback
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset, TopicId
 from corgi.base.incarnation import HISTORY_BYTES, foreign_receipt
+from corgi.base.limits import HEADER_BYTES_MAX
 from corgi.client.arguments import NAME_MAX, Duration, seconds
 from corgi.client.consume.delivered import Delivered
 from corgi.client.consume.retry_policy import (
@@ -27,6 +29,7 @@ from corgi.client.consume.retry_policy import (
     reason_text,
     retry_request,
 )
+from corgi.client.consume.tracebacks import traceback_in
 from corgi.client.core.routing import TopicRoute
 from corgi.client.transport.requests import ask_for, route_of
 from corgi.client.transport.shell import Shell
@@ -34,7 +37,9 @@ from corgi.wire.queue_bounds import DELAY_MS_MAX, LEASE_MS_MAX, REASON_MAX
 from corgi.wire.queue_messages import SettleMessages, SettleMessagesReply
 
 REQUEST_VERDICTS_MAX = 1_000
-DEAD_REASON_MAX = 1_000  # characters
+REQUEST_LETTERS_MAX = 80
+
+assert REQUEST_LETTERS_MAX * (4 * ERROR_CHARACTERS_MAX + TRACEBACK_BYTES_MAX + 500) < HEADER_BYTES_MAX
 
 _Natural = Annotated[int, Meta(ge=0, lt=2**31)]
 _Name = Annotated[str, Meta(min_length=1, max_length=NAME_MAX)]
@@ -152,11 +157,13 @@ async def settle(
         for entry, outcome in zip(entries, outcomes, strict=False):
             errors[entry.position] = outcome
 
-    step = REQUEST_VERDICTS_MAX
-    await asyncio.gather(
-        *[record(some[at : at + step]) for some in together.values() for at in range(0, len(some), step)]
-    )
+    await asyncio.gather(*[record(part) for some in together.values() for part in _requests(some)])
     return errors
+
+
+def _requests(entries: list[_Entry]) -> list[list[_Entry]]:
+    step = REQUEST_LETTERS_MAX if entries[0].action == "dead" else REQUEST_VERDICTS_MAX
+    return [entries[at : at + step] for at in range(0, len(entries), step)]
 
 
 def _entry_of(shell: Shell, route: TopicRoute, position: int, verdict: Any) -> _Entry:
@@ -191,9 +198,6 @@ async def _send(shell: Shell, route: TopicRoute, entries: list[_Entry], *, as_wo
     def having(action: str) -> list[tuple[Offset, _Entry]]:
         return [(offset, entry) for offset, entry in latest.items() if entry.action == action]
 
-    def reason(entry: _Entry, limit: int) -> str:
-        return reason_text(entry.verdict.reason)[:limit]
-
     request = SettleMessages(
         TopicId(first.topic_id),
         first.partition,
@@ -201,11 +205,11 @@ async def _send(shell: Shell, route: TopicRoute, entries: list[_Entry], *, as_wo
         done=tuple([offset for offset, _ in having("ack")]),
         again=tuple([(offset, entry.after_ms) for offset, entry in having("retry")]),
         worker=shell.process_name[:NAME_MAX],
-        reasons=tuple([(offset, reason(entry, REASON_MAX)) for offset, entry in having("retry")]),
+        reasons=tuple([(offset, reason_text(entry.verdict.reason)[:REASON_MAX]) for offset, entry in having("retry")]),
         holder=first.holder,
         attempts=tuple([(offset, entry.receipt.attempt) for offset, entry in latest.items()]),
         resets=first.resets,
-        dead=tuple([(offset, reason(entry, DEAD_REASON_MAX) or "rejected") for offset, entry in having("dead")]),
+        dead=tuple([(offset, _dead_reason(entry)) for offset, entry in having("dead")]),
         extended=tuple([(offset, entry.after_ms) for offset, entry in having("extend")]),
         attempts_max=0 if as_worker else first.attempts,
         polled=first.polled,
@@ -218,6 +222,12 @@ async def _send(shell: Shell, route: TopicRoute, entries: list[_Entry], *, as_wo
             raise outdated_node() from None
         raise
     return [_outcome(reply, entry.receipt.offset) for entry in entries]
+
+
+def _dead_reason(entry: _Entry) -> str:
+    """A node of release 0.4.0, whose receipts name no history, would store a traceback as part of the error."""
+    reason = reason_text(entry.verdict.reason)
+    return with_traceback(reason or "rejected", traceback_in(reason) if entry.receipt.history else "")
 
 
 def outdated_node() -> CorgiError:
