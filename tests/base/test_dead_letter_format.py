@@ -61,8 +61,24 @@ def test_a_letter_replaces_the_headers_of_an_earlier_failure() -> None:
     first = d.letter((b"k", b"v", [("mine", None)], 5), d.Origin("a", 1, 2), 1, "first")
     _, _, headers, _ = d.letter(first, d.Origin("b", 3, 4), 2, "bad \udc80")
     assert list(headers) == [
-        ("mine", None), (d.TOPIC, b"b"), (d.PARTITION, b"3"), (d.OFFSET, b"4"), (d.ATTEMPT, b"2"), (d.ERROR, b"bad ?"),
+        ("mine", None), (d.FIRST_ORIGIN, b"a/1/2"),
+        (d.TOPIC, b"b"), (d.PARTITION, b"3"), (d.OFFSET, b"4"), (d.ATTEMPT, b"2"), (d.ERROR, b"bad ?"),
     ]  # fmt: skip
+
+
+def test_only_a_letter_of_a_letter_names_its_first_origin() -> None:
+    def first_origins(headers: list[tuple[str, bytes | None]], *topics: str) -> list[bytes | None]:
+        fields: RecordFields = (b"k", b"v", headers, 5)
+        for topic in topics:
+            fields = d.letter(fields, d.Origin(topic, 1, 2), 1, "error")
+        return [value for name, value in fields[2] if name == d.FIRST_ORIGIN]
+
+    assert first_origins([], "a", "b", "c") == [b"a/1/2"]
+    assert first_origins([], "a", "a") == []  # a retry
+    assert first_origins([(d.FIRST_ORIGIN, b"old/0/0")], "a") == []  # release 0.4.0 has replayed it
+    [cut] = first_origins([(d.TOPIC, b"x" * MIB)], "a")
+    assert cut is not None
+    assert len(cut) < 300
 
 
 def test_the_largest_message_fits_unchanged_and_becomes_a_reference_below_level_3() -> None:

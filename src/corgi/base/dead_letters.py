@@ -29,7 +29,9 @@ PARTITION = "corgi-partition"
 OFFSET = "corgi-offset"
 NOT_BEFORE = "corgi-not-before"
 TRACEBACK = "corgi-traceback"
-OWN = frozenset((ATTEMPT, ERROR, TRACEBACK, TOPIC, PARTITION, OFFSET, NOT_BEFORE))  # replaced at each failure
+FIRST_ORIGIN = "corgi-first-origin"  # TOPIC/PARTITION/OFFSET of the original, if a dead letter has failed in turn
+# These are replaced at each failure.
+OWN = frozenset((ATTEMPT, ERROR, TRACEBACK, TOPIC, PARTITION, OFFSET, NOT_BEFORE, FIRST_ORIGIN))
 
 # These two describe the value, so they are kept if a dead letter fails in turn.
 WRAPPED = "corgi-wrapped"  # the value is the producer's compressed batch; the header is the record's index in it
@@ -48,6 +50,7 @@ _BEFORE_TRACEBACK = "\0traceback\0"
 _GAP = "\n  […]\n".encode()
 _KEY_COPY_BYTES_MAX = 32 * KIB  # the longest key that a wrapped or omitted letter repeats
 _HEADER_OVERHEAD_MAX = 10  # two varint lengths
+_ORIGIN_BYTES_MAX = TOPIC_NAME_MAX + 42  # with two numbers and their separators
 _TOPIC_PREFIX_CHARACTERS = 160
 _GROUP_SLUG_CHARACTERS = 48
 _DIGEST_CHARACTERS = 32
@@ -201,6 +204,9 @@ def letter(
         *extra,
         (ERROR, error[:ERROR_CHARACTERS_MAX].encode(errors="replace")),
     ]
+    first = first_origin(dict(headers))
+    if first and first != "/".join(map(str, origin)).encode():
+        kept.append((FIRST_ORIGIN, first))
     return key, value, kept + added, timestamp
 
 
@@ -227,6 +233,14 @@ def bounded_traceback(text: str) -> str:
         tail = TRACEBACK_BYTES_MAX - head - len(_GAP)
         data = data[:head] + _GAP + data[-tail:]
     return data.decode(errors="ignore")
+
+
+def first_origin(headers: Mapping[str, bytes | None]) -> bytes:
+    """Return TOPIC/PARTITION/OFFSET of the message with which a chain of letters began, or b"" if this is no letter."""
+    if TOPIC not in headers:
+        return b""
+    parts = [headers.get(name) or b"" for name in (TOPIC, PARTITION, OFFSET)]
+    return (headers.get(FIRST_ORIGIN) or b"/".join(parts))[:_ORIGIN_BYTES_MAX]
 
 
 def copy_id(topic: str, partition: int, offset: int, timestamp: int) -> str:
