@@ -28,6 +28,7 @@ from waiting import PATIENCE_S, eventually_sync
 pytestmark = pytest.mark.long
 
 MARKUP = "a\r\n\t<b>&amp;]]></Body><!--\"' é\U0001f415 "
+TRACE = "Root=1-00000001-000000000000000000000002;Sampled=1"
 TYPED = {
     "text": {"DataType": "String", "StringValue": MARKUP},
     "trace.id": {"DataType": "Number.int", "StringValue": "-12.5e3"},
@@ -172,6 +173,19 @@ def test_invalid_queues_are_not_created(site: Site, name: str, attributes: dict[
     assert code_of(site.sqs.get_queue_url, QueueName=name) == "NonExistentQueue"
 
 
+def test_managed_encryption_needs_declared_disks(site: Site) -> None:
+    name = "SqsManagedSseEnabled"
+    declared = site.client(site.gateway(encrypted_disks=True).url)
+    queue = Queue.create(declared, SqsManagedSseEnabled="true")
+    assert code_of(declared.create_queue, QueueName=queue.name, Attributes={name: "true"}) == ""
+    assert queue.attributes(name) == Queue.create(declared).attributes(name) == {name: "true"}
+    assert Queue(site.sqs, queue.url).attributes(name) == {name: "false"}
+    queue.set_queue_attributes(Attributes={name: "false"})
+    assert queue.attributes(name) == {name: "false"}
+    assert code_of(queue.set_queue_attributes, Attributes={name: "yes"}) == "InvalidAttributeValue"
+    assert code_of(queue.set_queue_attributes, Attributes={"KmsMasterKeyId": "alias/a"}) == "UnsupportedOperation"
+
+
 def test_permissions_are_refused(refusing: dict[bool, Queue]) -> None:
     queue = refusing[False]
     assert code_of(queue.add_permission, Label="a", AWSAccountIds=["1"], Actions=["*"]) == "UnsupportedOperation"
@@ -237,7 +251,10 @@ def test_only_requested_attributes_are_returned(site: Site) -> None:
         ([], []),
         (["text", "x"], ["text"]),
         (["trace.*"], ["trace.id", "trace.raw"]),
+        (["te.*", "readable.*"], ["text", "readable"]),
+        (["te"], []),
         ([".*"], TYPED),
+        (["*"], TYPED),
     ]:
         members = {"MessageAttributeNames": names, "MessageSystemAttributeNames": [], "VisibilityTimeout": 0}
         [got] = queue.expect(1, AttributeNames=["SentTimestamp"], **members)
@@ -258,7 +275,7 @@ def attribute(name: str, kind: str = "String", **value: Any) -> dict[str, Any]:
     return {"MessageAttributes": {name: {"DataType": kind, **(value or {"StringValue": "x"})}}}
 
 
-@pytest.mark.parametrize(
+INVALID_MESSAGES = pytest.mark.parametrize(
     ("members", "code"),
     [
         ({"MessageBody": ""}, "MissingParameter"),
@@ -266,7 +283,7 @@ def attribute(name: str, kind: str = "String", **value: Any) -> dict[str, Any]:
         ({"MessageBody": "\uffff"}, "InvalidMessageContents"),
         ({"MessageBody": "x" * 2045, **attribute("a")}, "InvalidParameterValue"),
         ({"DelaySeconds": 901}, "InvalidParameterValue"),
-        ({"MessageDeduplicationId": "a"}, "InvalidParameterValue"),
+        ({"MessageDeduplicationId": "a b"}, "InvalidParameterValue"),
         ({"MessageGroupId": "a b"}, "InvalidParameterValue"),
         *[(attribute(name), "InvalidParameterValue") for name in ("", ".a", "a..b", "AWS.a", "corgi-expires-at", "é")],
         (attribute("a", "Text"), "InvalidParameterValue"),
@@ -280,9 +297,79 @@ def attribute(name: str, kind: str = "String", **value: Any) -> dict[str, Any]:
     ],
     ids=lambda value: ascii(value)[:60],
 )
+
+
+@INVALID_MESSAGES
 def test_invalid_messages_are_not_stored(refusing: dict[bool, Queue], members: dict[str, Any], code: str) -> None:
     assert code_of(refusing[False].send_message, **{"MessageBody": "x", **members}) == code
     assert refusing[False].counts() == (0, 0, 0)
+
+
+@INVALID_MESSAGES
+def test_an_invalid_entry_fails_alone_in_a_standard_queue(site: Site, members: dict[str, Any], code: str) -> None:
+    queue, batch = site.queue(MaximumMessageSize=2048), entries("MessageBody", ["a", "b", "c"])
+    batch[1] |= members
+    [(id_, found)] = failures(queue.send_message_batch(Entries=batch)).items()
+    assert (id_, found.removeprefix("AWS.SimpleQueueService."), queue.counts()) == ("1", code, (2, 0, 0))
+
+
+@INVALID_MESSAGES
+def test_an_invalid_entry_fails_a_fifo_batch(refusing: dict[bool, Queue], members: dict[str, Any], code: str) -> None:
+    batch = [one | {"MessageDeduplicationId": one["Id"]} for one in entries("MessageBody", ["a", "b", "c"])]
+    batch = [one | {"MessageGroupId": "g"} for one in batch]
+    batch[1] |= members
+    assert code_of(refusing[True].send_message_batch, Entries=batch) == code
+    assert refusing[True].counts() == (0, 0, 0)
+
+
+@pytest.mark.parametrize(
+    ("absent", "code"), [("MessageGroupId", "MissingParameter"), ("MessageDeduplicationId", "InvalidParameterValue")]
+)
+def test_a_fifo_batch_needs_the_ids_of_every_entry(refusing: dict[bool, Queue], absent: str, code: str) -> None:
+    batch = entries("MessageDeduplicationId", ["a", "b"], MessageBody="x", MessageGroupId="g")
+    del batch[1][absent]
+    assert code_of(refusing[True].send_message_batch, Entries=batch) == code
+    assert refusing[True].counts() == (0, 0, 0)
+
+
+def test_a_standard_queue_refuses_a_deduplication_id(refusing: dict[bool, Queue]) -> None:
+    assert code_of(refusing[False].send_message, MessageBody="x", MessageDeduplicationId="a") == "InvalidParameterValue"
+
+
+@pytest.mark.parametrize("action", ["delete_message", "change_message_visibility"])
+def test_an_entry_without_a_receipt_handle_fails_alone(site: Site, action: str) -> None:
+    queue = site.queue()
+    queue.send("x")
+    members = {} if action == "delete_message" else {"VisibilityTimeout": 0}
+    batch = entries("ReceiptHandle", [None, queue.expect(1)[0]["ReceiptHandle"], ""], **members)
+    answer = getattr(queue, f"{action}_batch")(Entries=batch)
+    assert failures(answer) == {"0": "MissingParameter", "2": "ReceiptHandleIsInvalid"}
+    assert bodies(queue.receive(WaitTimeSeconds=20 if members else 0)) == (["x"] if members else [])
+    assert code_of(getattr(queue, action), **members) == "MissingParameter"
+
+
+@pytest.mark.parametrize(
+    ("header", "expected"), [(TRACE, TRACE), ("", None), ("x" * 2_000, None), ("Root=\xff", None)], ids=range(4)
+)
+def test_the_trace_header_covers_entries_without_their_own(
+    site: Site, http: httpx.Client, header: str, expected: str | None
+) -> None:
+    queue, batch = site.queue(), entries("MessageBody", ["plain", "own"])
+    batch[1]["MessageSystemAttributes"] = {"AWSTraceHeader": {"DataType": "String", "StringValue": "Root=own"}}
+    headers = {"x-amz-target": "AmazonSQS.SendMessageBatch", "x-amzn-trace-id": header.encode("latin-1")}
+    sent = http.post("/", json={"QueueUrl": queue.url, "Entries": batch}, headers=headers).json()
+    assert ["MD5OfMessageSystemAttributes" in one for one in sent["Successful"]] == [False, True]
+    traces = {one["Body"]: one["Attributes"].get("AWSTraceHeader") for one in queue.expect(2)}
+    assert traces == {"plain": expected, "own": "Root=own"}
+
+
+def test_the_trace_header_survives_a_dead_letter_queue_and_a_move(site: Site, http: httpx.Client) -> None:
+    queue, dead, _ = dead_lettered(site, 0)
+    http.post(queue.url, data={"Action": "SendMessage", "MessageBody": "x"}, headers={"x-amzn-trace-id": TRACE})
+    exhaust(queue, dead, 1)
+    site.sqs.start_message_move_task(SourceArn=dead.arn)
+    [got] = queue.expect(1)
+    assert (got["Attributes"]["AWSTraceHeader"], "MessageAttributes" in got) == (TRACE, False)
 
 
 @pytest.mark.parametrize(
@@ -300,6 +387,9 @@ def test_invalid_batches(refusing: dict[bool, Queue], action: str) -> None:
     assert code_of(call, Entries=entries(member, ["x"] * 11)) == "TooManyEntriesInBatchRequest"
     assert code_of(call, Entries=entries(member, ["x"] * 2, Id="same")) == "BatchEntryIdsNotDistinct"
     assert code_of(call, Entries=entries(member, ["x"], Id="a.b")) == "InvalidBatchEntryId"
+    assert code_of(call, Entries=entries(member, ["x"], Id="")) == "InvalidBatchEntryId"
+    assert code_of(call, Entries=[{member: "x"}]) == "MissingParameter"
+    assert code_of(call, Entries=entries(member, ["x"]), QueueUrl="absent") == "NonExistentQueue"
 
 
 def test_batches_fail_partially(site: Site) -> None:
@@ -492,8 +582,13 @@ def dead_lettered(site: Site, count: int, *, fifo: bool = False) -> tuple[Queue,
     dead = site.queue(fifo=fifo)
     queue = site.queue(fifo=fifo, RedrivePolicy=redrive_to(dead))
     sent = [queue.send(str(number), "g" if fifo else None, MessageAttributes=TYPED) for number in range(count)]
-    eventually_sync(lambda: not queue.receive(VisibilityTimeout=0) and dead.counts()[0] == count)
+    exhaust(queue, dead, count)
     return queue, dead, sent
+
+
+def exhaust(queue: Queue, dead: Queue, count: int) -> None:
+    """Receive from a queue until its dead-letter queue has this many messages."""
+    eventually_sync(lambda: not queue.receive(VisibilityTimeout=0) and dead.counts()[0] == count)
 
 
 def task_of(site: Site, dead: Queue, status: str) -> dict[str, Any]:
@@ -516,6 +611,40 @@ def test_dead_letters_keep_their_identity(site: Site, fifo: bool) -> None:
     assert json.loads(queue.attributes()["RedrivePolicy"]) == json.loads(redrive_to(dead))
     queue.set_queue_attributes(Attributes={"RedrivePolicy": ""})
     assert dead.list_dead_letter_source_queues()["queueUrls"] == []
+
+
+@pytest.mark.parametrize("fifo", [False, True])
+def test_a_message_keeps_its_id_through_a_chain_of_dead_letter_queues(site: Site, fifo: bool) -> None:
+    _, dead, sent = dead_lettered(site, 2, fifo=fifo)
+    sent.append(dead.send("sent directly", "h"))
+    for _ in range(2):
+        source, dead = dead, site.queue(fifo=fifo)
+        source.set_queue_attributes(Attributes={"RedrivePolicy": redrive_to(dead)})
+        exhaust(source, dead, 3)
+    letters = dead.expect(3)
+    assert {one["MessageId"] for one in letters} == {one["MessageId"] for one in sent}
+    assert {one["Attributes"]["DeadLetterQueueSourceArn"] for one in letters} == {source.arn}
+    assert {name for one in letters for name in one.get("MessageAttributes", ())} == TYPED.keys()
+
+
+def test_a_moved_message_has_a_new_id_that_it_keeps(site: Site) -> None:
+    _, first, [sent] = dead_lettered(site, 1)
+    second = site.queue()
+    first.set_queue_attributes(Attributes={"RedrivePolicy": redrive_to(second)})
+    exhaust(first, second, 1)
+    site.sqs.start_message_move_task(SourceArn=second.arn)
+    task_of(site, second, "COMPLETED")
+    [moved] = first.expect(1, VisibilityTimeout=0)
+    exhaust(first, second, 1)
+    assert second.expect(1)[0]["MessageId"] == moved["MessageId"] != sent["MessageId"]
+
+
+@pytest.mark.parametrize("permission", ["allowAll", "denyAll"])
+def test_source_arns_may_be_null(site: Site, permission: str) -> None:
+    queue = site.queue(RedriveAllowPolicy=json.dumps({"redrivePermission": permission, "sourceQueueArns": None}))
+    assert json.loads(queue.attributes()["RedriveAllowPolicy"]) == {"redrivePermission": permission}
+    policy = json.dumps({"redrivePermission": "byQueue", "sourceQueueArns": None})
+    assert code_of(queue.set_queue_attributes, Attributes={"RedriveAllowPolicy": policy}) == "InvalidParameterValue"
 
 
 @pytest.mark.parametrize("fifo", [False, True])
@@ -653,6 +782,55 @@ def test_a_task_fails_without_a_destination(site: Site) -> None:
     assert bodies(dead.expect(1)) == ["sent directly"]
     assert code_of(site.sqs.start_message_move_task, SourceArn=queue.arn) == "InvalidParameterValue"
     assert code_of(site.sqs.list_message_move_tasks, SourceArn=queue.arn + "x") == "ResourceNotFoundException"
+
+
+@pytest.mark.parametrize("step", [1, 100])
+@pytest.mark.parametrize("fifo", [False, True])
+def test_a_task_skips_messages_without_a_source(
+    site: Site, monkeypatch: pytest.MonkeyPatch, fifo: bool, step: int
+) -> None:
+    monkeypatch.setattr(moves, "STEP_MESSAGES", step)
+    deleted, dead, _ = dead_lettered(site, 1, fifo=fifo)
+    deleted.delete_queue()
+    direct = dead.send("sent directly", "direct")
+    queue = site.queue(fifo=fifo, RedrivePolicy=redrive_to(dead))
+    for _ in range(2):  # the next task gets past them too
+        for body in "abc":
+            queue.send(body, "letters")
+        exhaust(queue, dead, 5)
+        site.sqs.start_message_move_task(SourceArn=dead.arn)
+        task = task_of(site, dead, "COMPLETED")
+        assert (task["ApproximateNumberOfMessagesMoved"], task["ApproximateNumberOfMessagesToMove"]) == (3, 5)
+        assert task["FailureReason"].startswith("CouldNotDetermineMessageSource: 2 ")
+        moved = queue.expect(3)
+        assert (bodies(moved) if fifo else sorted(bodies(moved))) == list("abc")
+        queue.delete(*moved)
+    left = {one["Body"]: one["MessageId"] for one in dead.expect(2, VisibilityTimeout=600)}
+    assert (sorted(left), left["sent directly"]) == (["0", "sent directly"], direct["MessageId"])
+
+
+def test_a_task_holds_a_limited_number_of_skipped_messages(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(moves, "STEP_MESSAGES", 1)
+    monkeypatch.setattr(moves, "SKIPPED_MAX", 2)
+    _, dead, _ = dead_lettered(site, 0)
+    dead.send_message_batch(Entries=entries("MessageBody", list("abc")))
+    site.sqs.start_message_move_task(SourceArn=dead.arn)
+    assert task_of(site, dead, "FAILED")["FailureReason"].startswith("CouldNotDetermineMessageSource: 2 ")
+    assert sorted(bodies(dead.expect(3))) == list("abc")
+
+
+def test_a_cancelled_task_releases_skipped_messages(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(moves, "LEASE_S", 3_600)
+    queue, dead, _ = dead_lettered(site, 0)
+    dead.send("sent directly")
+    for _ in range(6):
+        queue.send_message_batch(Entries=entries("MessageBody", ["x"] * 10))
+    exhaust(queue, dead, 61)
+    started = site.sqs.start_message_move_task(SourceArn=dead.arn, MaxNumberOfMessagesPerSecond=1)
+    eventually_sync(lambda: queue.counts()[0] and dead.counts()[1])
+    site.sqs.cancel_message_move_task(TaskHandle=started["TaskHandle"])
+    task_of(site, dead, "CANCELLED")
+    eventually_sync(lambda: dead.counts()[1] == 0)
 
 
 def test_a_task_that_dies_after_copying_repeats_nothing(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -98,6 +98,8 @@ def calls(chance: random.Random, prefix: str) -> Iterator[tuple[str, str, dict[s
         fifo = name.endswith(".fifo")
         size = chance.choice([0, 1, 3, 10, 11])
         batch = [{"Id": str(at), **message(chance, fifo, f"{step}-{at}", repeated)} for at in range(size)]
+        if fifo:  # AWS refuses a FIFO batch with an invalid entry, and ElasticMQ only the entry
+            batch = [entry for entry in batch if "\x00" not in entry["MessageBody"]]
         receive = {"MaxNumberOfMessages": chance.choice([1, 10, 10, 11]), "VisibilityTimeout": 600}
         receive |= {"MessageAttributeNames": ["All"], "AttributeNames": SYSTEM if fifo else ["ApproximateReceiveCount"]}
         options = [

@@ -34,6 +34,7 @@ def gateway(
     max_callers: int = 1_000,
     max_streams: int = 20_000,
     schema_registry: RegistryOption = None,
+    encrypted_disks: Switch = False,
     log_format: Literal["text", "json"] = "text",
 ) -> None:
     """Serve the HTTP API, the SQS API and the web console, and print their URL.
@@ -66,6 +67,8 @@ def gateway(
         The maximum number of users and tokens that are active at once.
     max_streams
         The maximum number of event streams, WebSockets and long polls.
+    encrypted_disks
+        Declare that the disks of all nodes are encrypted. SQS queues then accept SqsManagedSseEnabled.
     log_format
         The format of the log on stderr.
     """
@@ -90,6 +93,7 @@ def gateway(
         callers_max=max_callers,
         streams_max=max_streams,
         schema_registry=schema_registry,
+        encrypted_disks=encrypted_disks,
     )
     logs.configure("warning", log_format)
     _raise_file_limit()

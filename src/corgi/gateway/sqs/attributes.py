@@ -23,16 +23,16 @@ _OF_FIFO = {  # with their values, of which the first is the default
     "DeduplicationScope": ("queue", "messageGroup"),
     "FifoThroughputLimit": ("perQueue", "perMessageGroupId"),
 }
-_ENCRYPTION = "Corgi does not encrypt stored messages; use an encrypted disk"
+_MANAGED_ENCRYPTION = "SqsManagedSseEnabled"
+_ENCRYPTION = "Corgi does not encrypt stored messages; use encrypted disks"
 _UNSUPPORTED = {  # with the values that ask for nothing, and the alternative
     "Policy": (("",), "Corgi has no IAM policies; grant access with `corgi user`"),
     "KmsMasterKeyId": (("",), _ENCRYPTION),
     "KmsDataKeyReusePeriodSeconds": (("",), _ENCRYPTION),
-    "SqsManagedSseEnabled": (("", "false"), _ENCRYPTION),
 }
 NAMES = frozenset({
     "All", *COUNTS, *NUMBERS, *_OF_FIFO, *_UNSUPPORTED, "CreatedTimestamp", "LastModifiedTimestamp", "QueueArn",
-    "FifoQueue", "RedrivePolicy", "RedriveAllowPolicy",
+    "FifoQueue", "RedrivePolicy", "RedriveAllowPolicy", _MANAGED_ENCRYPTION,
 })  # fmt: skip
 
 
@@ -44,7 +44,8 @@ def attributes_of(call: Call, queue: Queue) -> dict[str, str]:
         retention_ms // 1000 if retention_ms > 0 else NUMBERS["MessageRetentionPeriod"][1]
     )
     found |= {name: queue.attribute(name, "0") for name in ("CreatedTimestamp", "LastModifiedTimestamp")}
-    found |= {"QueueArn": call.arn_of(queue.name), "SqsManagedSseEnabled": "false"}
+    encrypted = call.gateway.options.encrypted_disks and queue.attribute(_MANAGED_ENCRYPTION) != "false"
+    found |= {"QueueArn": call.arn_of(queue.name), _MANAGED_ENCRYPTION: str(encrypted).lower()}
     if queue.fifo:
         found |= {"FifoQueue": "true"} | {name: queue.attribute(name, words[0]) for name, words in _OF_FIFO.items()}
     if target := queue.config.get("redrive_topic"):
@@ -71,6 +72,8 @@ async def settings_for(call: Call, queue: Queue, attributes: Mapping[str, str]) 
             settings |= await _redrive(call, queue, value)
         elif name == "RedriveAllowPolicy":
             settings[ATTRIBUTE + name] = _allowed_sources(value) if value else None
+        elif name == _MANAGED_ENCRYPTION:
+            settings[ATTRIBUTE + name] = _managed_encryption(call, value) if value else None
         elif name == "FifoQueue":
             if (_word(name, value, ("false", "true")) == "true") != queue.fifo:
                 raise SqsError("InvalidAttributeValue", "The type of a queue cannot be changed.")
@@ -79,16 +82,19 @@ async def settings_for(call: Call, queue: Queue, attributes: Mapping[str, str]) 
             raise SqsError("InvalidAttributeName", f"{name[:100]!r} is not an attribute that {kind} can be given.")
         elif value.lower() not in _UNSUPPORTED[name][0]:
             raise SqsError("UnsupportedOperation", f"{name} is not supported: {_UNSUPPORTED[name][1]}.")
-    after = changed(queue, settings)
-    per_group = after.attribute("FifoThroughputLimit") == "perMessageGroupId"
-    if per_group and after.attribute("DeduplicationScope") != "messageGroup":
-        raise SqsError("InvalidAttributeValue", "FifoThroughputLimit perMessageGroupId needs the scope messageGroup.")
+    _check_throughput_limit(changed(queue, settings))
     return settings
 
 
 def changed(queue: Queue, settings: Settings) -> Queue:
     merged = {**queue.config, **settings}
     return Queue(queue.name, {key: value for key, value in merged.items() if value is not None})
+
+
+def _check_throughput_limit(queue: Queue) -> None:
+    per_group = queue.attribute("FifoThroughputLimit") == "perMessageGroupId"
+    if per_group and queue.attribute("DeduplicationScope") != "messageGroup":
+        raise SqsError("InvalidAttributeValue", "FifoThroughputLimit perMessageGroupId needs the scope messageGroup.")
 
 
 def _number(name: str, text: str) -> int:
@@ -103,6 +109,15 @@ def _word(name: str, text: str, words: tuple[str, ...]) -> str:
         if word.lower() == text.lower():
             return word
     raise SqsError("InvalidAttributeValue", f"{name} must be {' or '.join(words)}, not {text[:40]!r}.")
+
+
+def _managed_encryption(call: Call, text: str) -> str:
+    """Encryption at rest is promised only on the operator's word."""
+    word = _word(_MANAGED_ENCRYPTION, text, ("false", "true"))
+    if word == "true" and not call.gateway.options.encrypted_disks:
+        remedy = "and start the gateway with --encrypted-disks"
+        raise SqsError("UnsupportedOperation", f"{_MANAGED_ENCRYPTION} is not supported: {_ENCRYPTION}, {remedy}.")
+    return word
 
 
 async def _redrive(call: Call, queue: Queue, text: str) -> Settings:
@@ -126,7 +141,9 @@ async def _redrive(call: Call, queue: Queue, text: str) -> Settings:
 def _allowed_sources(text: str) -> str:
     """Return the permission and the names of the sources, separated by spaces. ARNs would not fit into a label."""
     policy = _policy("RedriveAllowPolicy", text, "redrivePermission", "sourceQueueArns")
-    permission, arns = policy.get("redrivePermission"), policy.get("sourceQueueArns", [])
+    permission, arns = policy.get("redrivePermission"), policy.get("sourceQueueArns")
+    if arns is None:
+        arns = []
     if permission not in ("allowAll", "denyAll", "byQueue"):
         raise invalid("The redrivePermission of a RedriveAllowPolicy must be allowAll, denyAll or byQueue.")
     names = list(map(name_in_arn, arns)) if isinstance(arns, list) and len(arns) <= SOURCES_MAX else [""]

@@ -6,7 +6,7 @@ import re
 from collections.abc import Sequence
 from typing import Any
 
-from corgi.gateway.sqs.errors import SqsError
+from corgi.gateway.sqs.errors import SqsError, missing
 from corgi.gateway.sqs.shapes import Result, Send, Settle
 
 ENTRIES_MAX = 10
@@ -21,12 +21,14 @@ def check_entries(entries: Sequence[Send | Settle]) -> None:
         raise SqsError("EmptyBatchRequest", "A batch must have at least one entry.")
     if len(entries) > ENTRIES_MAX:
         raise SqsError("TooManyEntriesInBatchRequest", f"A batch can have {ENTRIES_MAX} entries, not {len(entries)}.")
-    ids = {entry.id for entry in entries}
+    ids = [entry.id for entry in entries if entry.id is not None]
+    if len(ids) < len(entries):
+        raise missing("Id")
     if not all(map(_ID.fullmatch, ids)):
         raise SqsError(
             "InvalidBatchEntryId", "An entry's Id must have 1 to 80 letters, digits, hyphens or underscores."
         )
-    if len(ids) < len(entries):
+    if len(set(ids)) < len(entries):
         raise SqsError("BatchEntryIdsNotDistinct", "Two entries of the batch have the same Id.")
 
 

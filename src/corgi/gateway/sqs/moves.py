@@ -4,6 +4,8 @@ A task runs in the gateway that started it, with its caller's rights. Its state 
 any gateway can list or cancel it. A task whose state is no longer updated has lost its gateway, and counts as failed.
 A task ends when its source or its destination is deleted, even if another queue has taken the name.
 
+A message that has no source queue is skipped. It stays leased until the task ends, so that polls reach the others.
+
 Invariant: a message is deleted only after its copy is stored, and a repeated copy has the same deduplication ID.
 """
 
@@ -35,6 +37,7 @@ TASK, CANCELLED = ATTRIBUTE + "move.", ATTRIBUTE + "cancelled"
 TASKS_MAX = 10  # that a queue remembers
 RATE_MAX = 500  # messages per second
 STEP_MESSAGES = 100
+SKIPPED_MAX = 1_000  # messages without a source, after which a task fails
 LEASE_S = 120
 REPORT_S = 1.0
 LOST_MS = 60_000  # without a report
@@ -56,6 +59,7 @@ class Task(msgspec.Struct):
     reason: str = ""
 
 
+Skipped = dict[tuple[int, int], str]  # the latest receipt, by partition and offset
 _decode_task = msgspec.json.Decoder(Task).decode
 
 
@@ -145,21 +149,28 @@ async def _store(mq: Corgi, source: Queue, task: Task) -> None:
 async def _run(call: Call, source: Queue, destination: Queue | None, task: Task) -> None:
     try:
         async with call.gateway.pool.lease(call.credentials) as mq:
+            skipped: Skipped = {}
             try:
-                task.status = await _move_all(mq, source, destination, task, call.gateway.stopping)
+                task.status = await _move_all(mq, source, destination, task, skipped, call.gateway.stopping)
             except (CorgiError, SqsError) as error:
                 task.status, task.reason = "FAILED", error.message[:300]
             if await _refreshed(mq, source) is not None:
+                with contextlib.suppress(CorgiError):  # their leases end anyway
+                    await mq.leases.settle(source.name, [Verdict(one, "extend", 0) for one in skipped.values()])
                 await _store(mq, source, task)
     except CorgiError as error:
         logger.warning("the end of the task that moved the messages of %s was not recorded: %s", source.name, error)
 
 
-async def _move_all(mq: Corgi, source: Queue, destination: Queue | None, task: Task, stopping: asyncio.Event) -> str:
+async def _move_all(
+    mq: Corgi, source: Queue, destination: Queue | None, task: Task, skipped: Skipped, stopping: asyncio.Event
+) -> str:
     """Move as many messages as were visible at the start, and return the final status."""
     now = asyncio.get_running_loop().time
     reported_at = now()
-    while task.moved < task.total:
+    while (remaining := task.total - task.moved - len(skipped)) > 0:
+        if len(skipped) >= SKIPPED_MAX:
+            return "FAILED"
         current, began = await _refreshed(mq, source), now()
         if current is None or current.config.get(CANCELLED) == task.id:
             return "CANCELLED"
@@ -168,27 +179,42 @@ async def _move_all(mq: Corgi, source: Queue, destination: Queue | None, task: T
         if began - reported_at >= REPORT_S:
             await _store(mq, source, task)
             reported_at = began
-        limit = min(task.rate or STEP_MESSAGES, STEP_MESSAGES, task.total - task.moved)
+        limit = min(task.rate or STEP_MESSAGES, STEP_MESSAGES, remaining)
         found = await poll_leases(mq.leases, source.name, PollTerms(GROUP, limit, LEASE_S, 1.0, not source.fifo))
         if not found:
             break
-        await _move(mq, source, destination, task, found)
-        if task.rate and task.moved < task.total:
-            await asyncio.sleep(began + len(found) / task.rate - now())
-    return "COMPLETED"
+        moved_before = task.moved
+        await _move(mq, source, destination, task, found, skipped)
+        if skipped:
+            task.reason = _why_skipped(source, len(skipped))
+        if task.rate and len(found) < remaining:
+            await asyncio.sleep(began + (task.moved - moved_before) / task.rate - now())
+    return "FAILED" if skipped and not task.moved else "COMPLETED"
 
 
-async def _move(mq: Corgi, source: Queue, destination: Queue | None, task: Task, found: list[Leased]) -> None:
-    """Copy messages and delete them. Those that could not be copied become visible again."""
+def _why_skipped(source: Queue, count: int) -> str:
+    reason = f"CouldNotDetermineMessageSource: {count} of the messages had no source queue, and stayed."
+    blocked = " They can block the later messages of their groups." if source.fifo else ""
+    return f"{reason}{blocked} Give a DestinationArn to move them."
+
+
+async def _move(
+    mq: Corgi, source: Queue, destination: Queue | None, task: Task, found: list[Leased], skipped: Skipped
+) -> None:
+    """Copy messages and delete them, or add them to ``skipped``. Those whose copy failed become visible again."""
     stored = [False] * len(found)
     try:
         for queue in (source, destination):  # after the poll, which finds the source by its name
             if queue is not None and await _refreshed(mq, queue) is None:
                 raise invalid(f"The queue {queue.name!r} was deleted while the task was running.")
         copies = [_copy(leased, task.destination) for leased in found]
-        for name in {copy.topic for copy in copies}:
-            if await find_queue(mq, name, current=False) is None:
-                raise invalid(f"CouldNotDetermineMessageSource: {name[:100]!r} is not a queue. Give a DestinationArn.")
+        queues = {name for name in {copy.topic for copy in copies} if await find_queue(mq, name)}
+        for leased, copy in zip(found, copies, strict=True):
+            if copy.topic not in queues:
+                skipped[leased.message.partition, leased.message.offset] = leased.receipt
+        found = [leased for leased, copy in zip(found, copies, strict=True) if copy.topic in queues]
+        copies = [copy for copy in copies if copy.topic in queues]
+        stored = [False] * len(found)
         published = await publish_in_order(mq, copies, int(time() * 1000))
         stored = [not isinstance(one, CorgiError) for one in published]
     finally:

@@ -91,16 +91,16 @@ class Call:
 
     def url_of(self, name: str) -> str:
         """Return a queue's URL at the address that the caller used."""
-        options, host = self.gateway.options, self._headers.get(b"host", b"")
+        options, host = self.gateway.options, self.headers.get(b"host", b"")
         return f"http{'s' * options.secure}://{host.decode('latin-1')}{options.root_path}/{ACCOUNT}/{name}"
 
     def arn_of(self, name: str) -> str:
         """Return a queue's ARN in the region for which the request was signed."""
-        found = _REGION.search(self._headers.get(b"authorization", b"")[:400])
+        found = _REGION.search(self.headers.get(b"authorization", b"")[:400])
         return f"arn:aws:sqs:{found[1].decode() if found else 'us-east-1'}:{ACCOUNT}:{name}"
 
     @cached_property
-    def _headers(self) -> dict[bytes, bytes]:
+    def headers(self) -> dict[bytes, bytes]:
         return dict(self.scope["headers"])
 
 

@@ -62,8 +62,14 @@ async def change_message_visibility_batch(call: Call, request: Batch[Settle]) ->
 
 async def _delete(call: Call, queue: Queue, entries: Sequence[Settle]) -> list[Outcome]:
     """As in SQS, an outdated handle succeeds, and deletes nothing if the message has been received again."""
-    errors = await call.mq.leases.settle(queue.name, [Verdict(entry.receipt_handle, "ack") for entry in entries])
-    return [{} if error is None or error.code == "not-delivered" else _failure(error) for error in errors]
+    outcomes: list[Outcome] = [missing("ReceiptHandle") if one.receipt_handle is None else {} for one in entries]
+    verdicts = {
+        at: Verdict(one.receipt_handle, "ack") for at, one in enumerate(entries) if one.receipt_handle is not None
+    }
+    for at, failed in zip(verdicts, await call.mq.leases.settle(queue.name, list(verdicts.values())), strict=True):
+        if failed is not None and failed.code != "not-delivered":
+            outcomes[at] = _failure(failed)
+    return outcomes
 
 
 async def _change(call: Call, queue: Queue, entries: Sequence[Settle]) -> list[Outcome]:
@@ -71,6 +77,8 @@ async def _change(call: Call, queue: Queue, entries: Sequence[Settle]) -> list[O
     verdicts: dict[int, Verdict] = {}
     for at, entry in enumerate(entries):
         try:
+            if entry.receipt_handle is None:
+                raise missing("ReceiptHandle")
             if entry.visibility_timeout is None:
                 raise missing("VisibilityTimeout")
             seconds = within("VisibilityTimeout", entry.visibility_timeout, *NUMBERS["VisibilityTimeout"][:2])

@@ -31,6 +31,8 @@ ATTRIBUTES_MAX = 10
 _NAME = re.compile(r"(?!aws\.|amazon\.|corgi-)(?=.{1,256}\Z)[\w-]+(\.[\w-]+)*", re.ASCII | re.IGNORECASE)
 _TYPE = re.compile(r"(String|Number|Binary)(\.[^\x00-\x1f\ufffe\uffff]{1,249})?")
 _NUMBER = re.compile(r"[+-]?(\d{1,200}(\.\d{0,200})?|\.\d{1,200})([eE][+-]?\d{1,3})?", re.ASCII)
+_ORIGIN = re.compile(rb"(.*)/(\d{1,19})/(\d{1,19})")
+_TRACE_HEADER = re.compile(rb"[ -~]{1,1024}")
 _PLAIN = bytes([9, 10, 13, *range(32, 128)])
 
 Attributes = dict[str, tuple[str, bytes]]  # the type and the value, by name
@@ -100,6 +102,11 @@ def checked_system_attributes(given: Mapping[str, AttributeValue]) -> Attributes
     return checked_attributes(given)
 
 
+def trace_headers(http_header: bytes) -> list[Header]:
+    """Return the headers that store an ``X-Amzn-Trace-Id``. A malformed one is ignored, since proxies set it too."""
+    return [(TRACE, http_header)] if _TRACE_HEADER.fullmatch(http_header) else []
+
+
 def _checked_value(name: str, value: AttributeValue) -> bytes:
     kind, text, data = value.data_type, value.string_value, value.binary_value
     if not _TYPE.fullmatch(kind):
@@ -132,7 +139,7 @@ class Reader:
         self._fifo = queue.fifo
         self._system = frozenset(system)
         self._names = frozenset(names)
-        self._prefixes = tuple(["" if name == "All" else name[:-1].lstrip(".") for name in names if _is_pattern(name)])
+        self._prefixes = tuple(["" if name == "All" else name[:-2] for name in names if _is_pattern(name)])
         self._now_ms = now_ms
 
     def message(self, leased: Leased) -> dict[str, Any]:
@@ -188,10 +195,8 @@ def message_id(message: Message[bytes], headers: Mapping[str, bytes | None]) -> 
     if MESSAGE_ID in headers:
         return _lenient(headers[MESSAGE_ID])
     mark = headers.get(DEDUP_ID) or message.timestamp
-    if dead_letters.TOPIC in headers:
-        origin = [_lenient(headers.get(name)) for name in (dead_letters.PARTITION, dead_letters.OFFSET)]
-        if all(number.isdecimal() and len(number) < 20 for number in origin):
-            return stored_id(_lenient(headers[dead_letters.TOPIC]), int(origin[0]), int(origin[1]), mark)
+    if dead_letters.TOPIC in headers and (origin := _ORIGIN.fullmatch(dead_letters.first_origin(headers))):
+        return stored_id(_lenient(origin[1]), int(origin[2]), int(origin[3]), mark)
     return stored_id(message.topic, message.partition, message.offset, mark)
 
 

@@ -53,13 +53,17 @@ async def send_message_batch(call: Call, request: Batch[Send]) -> Result:
 
 
 async def _send(call: Call, queue: Queue, entries: Sequence[Send]) -> list[Outcome]:
+    """As in SQS, an invalid entry fails the whole batch of a FIFO queue, so that no later entry overtakes it."""
+    trace = records.trace_headers(call.headers.get(b"x-amzn-trace-id", b""))
     outcomes: list[Outcome] = []
     valid: list[tuple[int, Outgoing, dict[str, Any]]] = []
     size_max, delay_s, now_ms = queue.number("MaximumMessageSize"), queue.number("DelaySeconds"), int(time() * 1000)
     for entry in entries:
         try:
-            message, result = _checked(queue, entry, size_max, delay_s)
+            message, result = _checked(queue, entry, size_max, delay_s, trace)
         except SqsError as error:
+            if queue.fifo:
+                raise
             outcomes.append(error)
         else:
             valid.append((len(outcomes), message, result))
@@ -87,8 +91,13 @@ def _size(entry: Send) -> int:
     return size
 
 
-def _checked(queue: Queue, entry: Send, size_max: int, delay_s: int) -> tuple[Outgoing, dict[str, Any]]:
-    """Return the message to publish, and the part of its result that is known already. Raises SqsError."""
+def _checked(
+    queue: Queue, entry: Send, size_max: int, delay_s: int, trace: Sequence[Header] = ()
+) -> tuple[Outgoing, dict[str, Any]]:
+    """Return the message to publish, and the part of its result that is known already. Raises SqsError.
+
+    ``trace`` is the request's trace header, which the entry's own overrides.
+    """
     value, group = entry.message_body.encode(), entry.message_group_id
     if not value:
         raise missing("MessageBody")
@@ -105,7 +114,8 @@ def _checked(queue: Queue, entry: Send, size_max: int, delay_s: int) -> tuple[Ou
     if entry.message_system_attributes:
         system = records.checked_system_attributes(entry.message_system_attributes)
         result["MD5OfMessageSystemAttributes"] = records.digest_of_attributes(system)
-        headers += [(records.TRACE, text) for _, text in system.values()]
+        trace = [(records.TRACE, text) for _, text in system.values()]
+    headers += trace
     key = None if group is None else checked_token("MessageGroupId", group).encode()
     dedup_id = None
     if queue.fifo:

@@ -61,7 +61,7 @@ class AttributeValue(Shape):
 class Send(OfQueue):
     """A SendMessage request, or an entry of a batch."""
 
-    id: str = ""
+    id: str | None = None
     message_body: str = ""
     delay_seconds: int | None = None
     message_attributes: dict[str, AttributeValue] | None = None
@@ -73,8 +73,8 @@ class Send(OfQueue):
 class Settle(OfQueue, kw_only=True):
     """A DeleteMessage or ChangeMessageVisibility request, or an entry of a batch."""
 
-    id: str = ""
-    receipt_handle: str
+    id: str | None = None
+    receipt_handle: str | None = None
     visibility_timeout: int | None = None
 
 
