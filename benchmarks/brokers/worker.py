@@ -102,16 +102,20 @@ async def backlog(client: Client, topic: str, count: int, task: Task) -> Figures
 
 
 async def jobs(client: Client, task: Task) -> Figures:
-    """Measure jobs without keys and with keys. Only Corgi orders jobs by key, so for the others that is one run."""
-    plain = await job_run(client, task, keyed=False)
-    keyed = await job_run(client, task, keyed=True) if task.client == "corgi_sdk" else plain
-    return dict(zip(("jobs", "job_cpu", "keyed_jobs", "keyed_job_cpu"), (*plain, *keyed), strict=True))
+    """Measure jobs without keys, with keys, and with a batch handler. For other brokers than Corgi, that is one run."""
+    plain = keyed = batched = await job_run(client, task, keyed=False)
+    if task.client == "corgi_sdk":
+        keyed = await job_run(client, task, keyed=True)
+        batched = await job_run(client, task, keyed=False, work="work_in_batches")
+    names = "jobs", "job_cpu", "keyed_jobs", "keyed_job_cpu", "batch_jobs", "batch_job_cpu"
+    return dict(zip(names, (*plain, *keyed, *batched), strict=True))
 
 
-async def job_run(client: Client, task: Task, *, keyed: bool) -> tuple[float, float]:
+async def job_run(client: Client, task: Task, *, keyed: bool, work: str = "work") -> tuple[float, float]:
     """Publish jobs, then drain them. Return the jobs per second and the brokers' µs per job, over both phases.
 
-    The drain is timed from the first job, because joining a group takes some brokers seconds.
+    The drain is timed from the first job, because joining a group takes some brokers seconds. ``work`` names the
+    method of the client that a worker runs.
     """
     topic = await created(client, partial(client.create_queue, keyed=keyed))
     nodes, values = task.nodes.values(), make_values(VALUES, task.size)
@@ -129,7 +133,7 @@ async def job_run(client: Client, task: Task, *, keyed: bool) -> tuple[float, fl
             finished.set()
 
     clients = [await connected(task) for _ in range(WORKERS)]
-    workers = [asyncio.create_task(one.work(topic, handled)) for one in clients]
+    workers = [asyncio.create_task(getattr(one, work)(topic, handled)) for one in clients]
     waiting = asyncio.create_task(finished.wait())
     ended, _ = await asyncio.wait([waiting, *workers], timeout=PATIENCE_S, return_when=asyncio.FIRST_COMPLETED)
     took_s, used_s, rest = time.monotonic() - began, processor_s(nodes) - before, done - first

@@ -61,6 +61,20 @@ async def test_handlers_have_spans_in_the_trace_of_their_messages(
     assert burnt.status.status_code is trace.StatusCode.ERROR
 
 
+@pytest.mark.parametrize(("second_topic", "name"), [("orders", "process orders"), ("meals", "process")])
+def test_a_batch_has_one_span_with_a_link_to_each_message(
+    spans: InMemorySpanExporter, second_topic: str, name: str
+) -> None:
+    messages = [corgi.Message("orders")]
+    for topic in ("orders", second_topic):
+        with otel.sending(topic):
+            messages.append(corgi.Message(topic, headers=tuple(trace_headers().items())))
+    assert traced(len)(messages) == 3
+    *sent, batch = spans.get_finished_spans()
+    assert (batch.name, batch.parent, batch.attributes["messaging.batch.message_count"]) == (name, None, 3)
+    assert [link.context.span_id for link in batch.links] == [span.context.span_id for span in sent]
+
+
 def test_without_a_span_there_is_no_header() -> None:
     assert trace_headers() == {}
     assert trace_headers({"a": b"b"}) == {"a": b"b"}

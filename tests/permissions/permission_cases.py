@@ -404,6 +404,8 @@ cases(
     {
         "subscribe": lambda mq, _: acknowledge(mq.subscribe("log", group="c")),
         "run": lambda mq, _: run(mq.run, "log", group="c"),
+        "run_batches": lambda mq, _: run(mq.run_batches, "log", group="c"),
+        "topic.run_batches": lambda mq, _: run(mq.topic("log").run_batches, group="c"),
         "run_in": run_in,
         "topic.run": lambda mq, _: run(mq.topic("log").run, group="c"),
     },

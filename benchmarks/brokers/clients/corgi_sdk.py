@@ -83,6 +83,13 @@ class Client:
 
         await self._mq.run(handle, topic, group=topic, concurrency=CONCURRENCY)
 
+    async def work_in_batches(self, topic: str, handled: Callable[[int], None]) -> None:
+        async def handle(jobs: list[corgi.Delivered[bytes]]) -> None:
+            for _ in jobs:
+                handled(1)
+
+        await self._mq.run_batches(handle, topic, group=topic)
+
     async def close(self) -> None:
         await self._mq.close()
 

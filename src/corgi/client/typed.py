@@ -12,8 +12,9 @@ from corgi.client.codecs import Codec
 from corgi.client.consume.api import ConsumerApi
 from corgi.client.consume.delivered import location
 from corgi.client.consume.group_subscription import GroupSubscription
+from corgi.client.consume.handlers.batches import BatchHandler, BlockingBatchHandler
 from corgi.client.consume.handlers.runner import BlockingHandler, Handler, RunStatistics
-from corgi.client.consume.options import GroupOptions, HandlerOptions, QueueOptions, ReceiverOptions
+from corgi.client.consume.options import BatchOptions, GroupOptions, HandlerOptions, QueueOptions, ReceiverOptions
 from corgi.client.consume.queue_reader import QueueReader
 from corgi.client.consume.receiver import Receiver
 from corgi.client.consume.replay import ReplayFrom, ReplayTo
@@ -180,6 +181,24 @@ class Topic(Generic[V]):
             decode=self.decoded,
             **options,
         )
+
+    async def run_batches(
+        self,
+        handler: BatchHandler[V] | BlockingBatchHandler[V],
+        *,
+        group: str,
+        batch: int = 500,
+        batch_wait: Duration = "10ms",
+        concurrency: int = 4,
+        threads: bool = False,
+        stop: asyncio.Event | None = None,
+        **options: Unpack[BatchOptions],
+    ) -> RunStatistics:
+        """Like `Corgi.run_batches`, with decoded values. A message with an invalid value is dead-lettered alone."""
+        return await self._mq.run_batches(
+            handler, self.name, group=group, batch=batch, batch_wait=batch_wait, concurrency=concurrency,
+            threads=threads, stop=stop, decode=self.decoded, **options,
+        )  # fmt: skip
 
     def result(self, value: V | None, *, key: Key = None, headers: Headers | None = None) -> Message[bytes]:
         """Build a message for this topic that an exactly-once handler can return.

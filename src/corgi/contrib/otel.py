@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import functools
 import inspect
-from collections.abc import Awaitable, Callable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any, TypeVar, cast
 
@@ -87,15 +87,18 @@ def processing(message: Message[Any], *, group: str | None = None) -> Iterator[S
 
 
 def traced(handler: H, *, group: str | None = None) -> H:
-    """Wrap a handler so that each attempt runs in a consumer span.
+    """Wrap a handler so that each attempt runs in a consumer span. That of a batch is linked to each of its messages.
 
     Args:
-        handler: A handler for ``mq.run``, asynchronous or not.
+        handler: A handler for ``mq.run`` or ``mq.run_batches``, asynchronous or not.
         group: The consumer group, for the attribute `messaging.consumer.group.name`.
 
     Returns:
         A handler with the same signature.
     """
+
+    def start_span(message: Any) -> Span:
+        return _batch_span(message, group) if isinstance(message, list) else _process_span(message, group)
 
     # The span stays the current trace after the call, because the runner publishes returned results afterwards.
     async def finish(span: Span, pending: Awaitable[Any]) -> Any:
@@ -103,13 +106,13 @@ def traced(handler: H, *, group: str | None = None) -> H:
             return await pending
 
     @functools.wraps(handler)
-    async def asynchronous(message: Message[Any], *more: Any) -> Any:
-        with _active(_process_span(message, group)):
+    async def asynchronous(message: Any, *more: Any) -> Any:
+        with _active(start_span(message)):
             return await handler(message, *more)
 
     @functools.wraps(handler)
-    def plain(message: Message[Any], *more: Any) -> Any:
-        span, result = _process_span(message, group), None
+    def plain(message: Any, *more: Any) -> Any:
+        span, result = start_span(message), None
         try:
             with _active(span, end=False):
                 result = handler(message, *more)
@@ -148,6 +151,22 @@ def _process_span(message: Message[Any], group: str | None) -> Span:
     creation = trace.get_current_span(parent).get_span_context()
     links = [Link(creation)] if creation.is_valid else []
     return _tracer.start_span(f"process {message.topic}", parent, SpanKind.CONSUMER, attributes, links)
+
+
+def _batch_span(messages: Sequence[Message[Any]], group: str | None) -> Span:
+    """Start a span that is linked to the creation context of each message. It names a topic only if they share one."""
+    topic = messages[0].topic
+    attributes = _attributes("process", topic) | {"messaging.batch.message_count": len(messages)}
+    name = f"process {topic}"
+    if any(message.topic != topic for message in messages):
+        name = "process"
+        del attributes["messaging.destination.name"]
+    if group is not None:
+        attributes["messaging.consumer.group.name"] = group
+    traces = dict.fromkeys(filter(None, [trace_of(message.headers) for message in messages]))
+    creations = [trace.get_current_span(_format.extract(_carrier(one))).get_span_context() for one in traces]
+    links = [Link(creation) for creation in creations if creation.is_valid]
+    return _tracer.start_span(name, _format.extract({}), SpanKind.CONSUMER, attributes, links)
 
 
 @contextmanager

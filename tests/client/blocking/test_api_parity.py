@@ -28,7 +28,11 @@ PAIRS = [
 INTERNAL = {"topic_known", "next_batch", "Nodes.join", "Timers.start"}  # also every name that starts with open_
 ASYNC_ONLY = {"Corgi.run_in"}  # its store is asynchronous
 # A synchronous run always uses threads, and fewer by default, and has no decode. A synchronous topic needs its type.
-RELEASED_DIFFERENCES = {"run": {"threads", "decode", "concurrency"}, "topic": {"type_"}}
+RELEASED_DIFFERENCES = {
+    "run": {"threads", "decode", "concurrency"},
+    "run_batches": {"threads", "decode"},
+    "topic": {"type_"},
+}
 ANY_DEFAULT = object()
 
 

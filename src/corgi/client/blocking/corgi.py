@@ -40,9 +40,10 @@ from corgi.client.blocking.users import Tokens, Users
 from corgi.client.blocking.views import Groups, Nodes, Queues, Timer, Timers, Topics
 from corgi.client.codecs import Codec, Format
 from corgi.client.consume.delivered import BlockingDelivered
+from corgi.client.consume.handlers.batches import BlockingBatchHandler
 from corgi.client.consume.handlers.runner import BlockingHandler, RunStatistics
 from corgi.client.consume.handlers.threads import ExitRequest, future_safe
-from corgi.client.consume.options import GroupOptions, HandlerOptions, QueueOptions, ReceiverOptions
+from corgi.client.consume.options import BatchOptions, GroupOptions, HandlerOptions, QueueOptions, ReceiverOptions
 from corgi.client.consume.replay import ReplayFrom, ReplayTo
 from corgi.client.core.options import BATCH_BYTES, BUFFER_BYTES, PREFETCH_BYTES
 from corgi.client.messages import Message, Receipt
@@ -226,6 +227,21 @@ class Topic(Generic[V]):
         merged = {**options, "group": group, "concurrency": concurrency}
         return self._thread.call(lambda: run_in_threads(self._topic.run, handler, stop, merged))
 
+    def run_batches(
+        self,
+        handler: BlockingBatchHandler[V],
+        *,
+        group: str,
+        batch: int = 500,
+        batch_wait: Duration = "10ms",
+        concurrency: int = 4,
+        stop: threading.Event | None = None,
+        **options: Unpack[BatchOptions],
+    ) -> RunStatistics:
+        """Like `Corgi.run_batches` of this module, with decoded values."""
+        merged = {**options, "group": group, "batch": batch, "batch_wait": batch_wait, "concurrency": concurrency}
+        return self._thread.call(lambda: run_in_threads(self._topic.run_batches, handler, stop, merged))
+
     def result(self, value: V | None, *, key: Key = None, headers: Headers | None = None) -> Message[bytes]:
         return self._topic.result(value, key=key, headers=headers)
 
@@ -378,6 +394,22 @@ class Corgi:
         """
         merged = {**options, "topic": topic, "group": group, "concurrency": concurrency}
         return self._thread.call(lambda: run_in_threads(self._mq.run, handler, stop, merged))
+
+    def run_batches(
+        self,
+        handler: BlockingBatchHandler[bytes],
+        topic: str | Sequence[str],
+        *,
+        group: str,
+        batch: int = 500,
+        batch_wait: Duration = "10ms",
+        concurrency: int = 4,
+        stop: threading.Event | None = None,
+        **options: Unpack[BatchOptions],
+    ) -> RunStatistics:
+        """Like `run`, but call a plain function with lists of messages, as `corgi.Corgi.run_batches` does."""
+        merged = {**options, "group": group, "batch": batch, "batch_wait": batch_wait, "concurrency": concurrency}
+        return self._thread.call(lambda: run_in_threads(self._mq.run_batches, handler, stop, merged | {"topic": topic}))
 
     def replay(
         self,

@@ -18,10 +18,12 @@ from corgi.client.arguments import (
     start_at,
 )
 from corgi.client.consume.group_subscription import GroupSubscription, group_subscription
+from corgi.client.consume.handlers.batches import BatchHandler, BlockingBatchHandler
 from corgi.client.consume.handlers.runner import BlockingHandler, Handler, RunStatistics
 from corgi.client.consume.lookups import look_up
 from corgi.client.consume.options import (
     DEFAULT_START,
+    BatchOptions,
     GroupOptions,
     HandlerOptions,
     Mode,
@@ -37,7 +39,7 @@ from corgi.client.consume.queue_reader import QueueReader, read_queue
 from corgi.client.consume.received import Received
 from corgi.client.consume.receiver import PREFETCH_DEFAULT, Receiver, start_pump
 from corgi.client.consume.replay import ReplayFrom, ReplayTo, replay, replay_pieces
-from corgi.client.consume.run import run_handler, run_in_store
+from corgi.client.consume.run import batch_limits, run_handler, run_in_store
 from corgi.client.consume.store import LocalStatistics, Store
 from corgi.client.consume.subscription import Subscription
 from corgi.client.core.subscriber import Start
@@ -415,6 +417,89 @@ class ConsumerApi(Publisher):
             stop=stop,
             decode=decode,
         )
+
+    @overload
+    async def run_batches(
+        self,
+        handler: BatchHandler[bytes],
+        topic: str | Sequence[str],
+        *,
+        group: str,
+        batch: int = 500,
+        batch_wait: Duration = "10ms",
+        concurrency: int = 4,
+        threads: Literal[False] = False,
+        stop: asyncio.Event | None = None,
+        decode: None = None,
+        **options: Unpack[BatchOptions],
+    ) -> RunStatistics: ...
+    @overload
+    async def run_batches(
+        self,
+        handler: BlockingBatchHandler[bytes],
+        topic: str | Sequence[str],
+        *,
+        group: str,
+        batch: int = 500,
+        batch_wait: Duration = "10ms",
+        concurrency: int = 4,
+        threads: Literal[True],
+        stop: asyncio.Event | None = None,
+        decode: None = None,
+        **options: Unpack[BatchOptions],
+    ) -> RunStatistics: ...
+    @overload
+    async def run_batches(
+        self,
+        handler: BatchHandler[V] | BlockingBatchHandler[V],
+        topic: str | Sequence[str],
+        *,
+        group: str,
+        batch: int = 500,
+        batch_wait: Duration = "10ms",
+        concurrency: int = 4,
+        threads: bool = False,
+        stop: asyncio.Event | None = None,
+        decode: Callable[[Message[bytes]], Message[V]],
+        **options: Unpack[BatchOptions],
+    ) -> RunStatistics: ...
+    async def run_batches(
+        self,
+        handler: BatchHandler[Any] | BlockingBatchHandler[Any],
+        topic: str | Sequence[str],
+        *,
+        group: str,
+        batch: int = 500,
+        batch_wait: Duration = "10ms",
+        concurrency: int = 4,
+        threads: bool = False,
+        stop: asyncio.Event | None = None,
+        decode: Callable[[Message[bytes]], Message[Any]] | None = None,
+        **options: Unpack[BatchOptions],
+    ) -> RunStatistics:
+        """Like `run`, but call `handler(messages)` with lists of messages, each of which is settled individually.
+
+        When the handler ends, a message on which it has called `ack()`, `retry()` or `reject()` is settled that way.
+        The others are acknowledged if it returns, and fail if it raises. A list can have several messages of a key,
+        in order. Those that follow a failed one are delivered again, and lose no attempt.
+
+        Args:
+            handler: A coroutine function or a plain function that takes a list of messages.
+            batch: The maximum number of messages in a list, at most 10,000.
+            batch_wait: How long a message may wait for its list to fill, at most one minute. 0 does not wait.
+            concurrency: The maximum number of lists that are handled at once.
+            **options: The options of `run`, except `semantics`. `handler_timeout` limits the call for a whole list.
+
+        Returns:
+            The totals of the run, in messages, after a graceful shutdown.
+
+        Raises:
+            CorgiError: As for `run`.
+        """
+        return await run_handler(
+            self._shell, handler, topic, group=group, batches=batch_limits(batch, batch_wait, options),
+            concurrency=concurrency, threads=threads, stop=stop, decode=decode, **options,
+        )  # fmt: skip
 
     async def run_in(
         self,

@@ -254,12 +254,13 @@ class AssignedUnit:
             before release 0.4.0.
         running: Number of messages that the application has received and not settled.
         ready: Messages that the runner may start, in order.
+        batched: The offsets of messages that have started in a batch, and are still queued in their lanes.
         finished: Messages whose results wait for the next commit.
         handed: At most once, the messages that wait for the next commit before they are delivered.
     """
 
     __slots__ = (
-        "committed", "finished", "full", "handed", "has_copies", "in_flight", "keeper", "lanes", "metadata",
+        "batched", "committed", "finished", "full", "handed", "has_copies", "in_flight", "keeper", "lanes", "metadata",
         "not_before_ms", "owner_epoch", "partition", "progress", "ready", "reset", "retry_at", "running", "sending",
         "slice", "start", "state", "topic", "topic_id", "version",
     )  # fmt: skip
@@ -284,6 +285,7 @@ class AssignedUnit:
         self.full = False  # backpressure: do not read from this unit
         self.lanes: Lanes[Delivered[Any]] = Lanes()
         self.ready: deque[Delivered[Any]] = deque()
+        self.batched: set[int] = set()
         self.finished: list[Finished] = []
         self.handed: list[Any] = []
         self.has_copies = False  # uncommitted results include a dead letter or a retry record

@@ -87,6 +87,23 @@ class HandlerOptions(GroupOptions, total=False):
     wait_for_topic: bool
 
 
+class BatchOptions(QueueOptions, total=False):
+    """Keyword arguments of ``run_batches`` that mean the same as for ``run``."""
+
+    order: Order
+    sharing: Sharing
+    slices: int
+    start: StartAt
+    instance: str
+    mode: Mode
+    retry: Retry | None
+    handler_timeout: Duration | None
+    rebalance_timeout: Duration
+    commit_interval: Duration
+    prefetch_bytes: int
+    read: Read
+
+
 @dataclass(frozen=True, slots=True)
 class ConsumeOptions:
     """Validated options of a member of a consumer group."""

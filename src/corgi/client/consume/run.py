@@ -1,4 +1,4 @@
-"""The entry points of ``mq.run`` and ``mq.run_in``: they validate the options, choose a source and start the runner."""
+"""The entry points of ``mq.run``, ``run_batches`` and ``run_in``. They validate options and choose a source."""
 
 from __future__ import annotations
 
@@ -11,11 +11,13 @@ from corgi.base.errors import CorgiError
 from corgi.client.admin.topics import Topics
 from corgi.client.arguments import Duration, StartAt, between, one_of, seconds
 from corgi.client.consume.failures import FailureHandler
+from corgi.client.consume.handlers.batches import BatchLimits, BatchRunner
 from corgi.client.consume.handlers.database_source import DatabaseSource
 from corgi.client.consume.handlers.runner import Decode, HandlerRunner, RunOptions, RunStatistics
 from corgi.client.consume.leases.queue_source import QueueSource, Survivors
 from corgi.client.consume.options import (
     DEFAULT_START,
+    BatchOptions,
     ConsumeOptions,
     Order,
     Retry,
@@ -24,7 +26,7 @@ from corgi.client.consume.options import (
     consume_options,
 )
 from corgi.client.consume.partitions.partition_source import PartitionSource
-from corgi.client.consume.retry_policy import RetryPolicy
+from corgi.client.consume.retry_policy import ATTEMPTS, BACKOFF, BACKOFF_MAX, RetryPolicy
 from corgi.client.consume.source import Source
 from corgi.client.consume.store import LocalStatistics, Store
 from corgi.client.consume.topic_wait import topics_exist
@@ -34,7 +36,8 @@ from corgi.client.transport.requests import route_of
 from corgi.client.transport.shell import Shell
 
 CONCURRENCY_MAX = 10_000
-BATCH_MAX = 10_000  # messages in one database transaction
+BATCH_MAX = 10_000  # messages in one call of a batch handler, or one database transaction
+BATCH_WAIT_S_MAX = 60.0
 
 
 async def run_handler(
@@ -46,19 +49,20 @@ async def run_handler(
     decode: Decode | None = None,
     concurrency: int,
     threads: bool = False,
-    order: Order,
-    semantics: Semantics,
-    start: StartAt,
-    attempts: int,
-    backoff: Duration,
-    backoff_max: Duration,
-    retry: Retry | None,
-    handler_timeout: Duration | None,
+    batches: BatchLimits | None = None,
+    order: Order = "key",
+    semantics: Semantics = "at_least_once",
+    start: StartAt = DEFAULT_START,
+    attempts: int = ATTEMPTS,
+    backoff: Duration = BACKOFF,
+    backoff_max: Duration = BACKOFF_MAX,
+    retry: Retry | None = None,
+    handler_timeout: Duration | None = None,
     stop: asyncio.Event | None,
     wait_for_topic: bool = False,
     **member_options: Any,
 ) -> RunStatistics:
-    """Implement ``Corgi.run``. ``member_options`` are further arguments of ``consume_options``."""
+    """Implement ``Corgi.run`` and ``run_batches``. ``member_options`` are passed to ``consume_options``."""
     _check_handler(handler, decode, threads)
     _check_stop(stop)
     retry_mode = _retry_mode(retry, order, semantics)
@@ -78,19 +82,33 @@ async def run_handler(
     queues = any(route.queues for route in routes)
     group = options.member.group
     failures = FailureHandler(shell, group, policy, queues=queues, retry_topic=retry_mode == "topic")
-    runner = HandlerRunner(shell, run_options, failures, decode)
+    if batches is None:
+        runner, batch = HandlerRunner(shell, run_options, failures, decode), 1
+    else:
+        runner, batch = BatchRunner(shell, run_options, failures, decode, batches), batches.size
     source: Source
     if queues:
         _check_queue_options(routes, order)
         starts = {} if start is DEFAULT_START else await _start_offsets(shell, routes, options.start)
         source = QueueSource(
             shell, routes, group, options.member.session_ms, failures, runner,
-            concurrency=concurrency, prefetch_bytes=options.prefetch_bytes, starts=starts,
+            concurrency=concurrency, batch=batch, prefetch_bytes=options.prefetch_bytes, starts=starts,
             survivors=_survivors(run_options),
         )  # fmt: skip
     else:
-        source = PartitionSource(shell, options, order, failures, runner)
+        source = PartitionSource(shell, options, order, failures, runner, batch)
     return await runner.run(source, handler, stop)
+
+
+def batch_limits(batch: int, batch_wait: Duration, options: BatchOptions) -> BatchLimits:
+    """Validate the arguments of ``Corgi.run_batches``. Raises "invalid-argument"."""
+    if unknown := sorted(options.keys() - BatchOptions.__optional_keys__):
+        hint = "batches are always handled at least once" if "semantics" in unknown else ""
+        raise CorgiError("invalid-argument", f"run_batches has no option {', '.join(unknown)}", hint=hint)
+    wait_s = 0 if batch_wait == 0 else seconds(batch_wait, "batch_wait")
+    if wait_s > BATCH_WAIT_S_MAX:
+        raise CorgiError("invalid-argument", f"batch_wait must be at most one minute, not {batch_wait!r}")
+    return BatchLimits(between(batch, "batch", 1, BATCH_MAX), wait_s)
 
 
 async def run_in_store(

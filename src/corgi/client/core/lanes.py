@@ -6,7 +6,7 @@ Invariant: at most one item per key is running, and items start in arrival order
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Hashable
+from collections.abc import Hashable, Sequence
 from typing import Generic, TypeVar
 
 T = TypeVar("T")
@@ -42,6 +42,10 @@ class Lanes(Generic[T]):
             return queue.popleft()
         del self._lanes[key]
         return None
+
+    def queued(self, key: Hashable) -> Sequence[T]:
+        """Return the items that wait behind the running one of ``key``."""
+        return self._lanes.get(key) or ()
 
     def take_waiting(self) -> list[T]:
         """Remove and return all queued items. Running items keep their lanes."""

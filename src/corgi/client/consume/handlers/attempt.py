@@ -10,7 +10,8 @@ next message of the key waiting until then, and makes the calls safe from any th
 from __future__ import annotations
 
 import asyncio
-from typing import Any, Final
+from collections.abc import Sequence
+from typing import Any, Final, NamedTuple
 
 from corgi.client.arguments import Duration, seconds
 from corgi.client.consume.delivered import Delivered, not_delivered
@@ -20,6 +21,12 @@ ACKNOWLEDGED: Final = "acknowledged"
 SETTLED: Final = "settled"  # replaces the verdict once the runner has read it
 
 
+class BatchLease(NamedTuple):
+    """The ``held`` of the copies in one batch. Its identity distinguishes them from those of earlier batches."""
+
+    keeper: Attempt
+
+
 class Attempt:
     """Reused by one worker for each of its attempts.
 
@@ -27,14 +34,16 @@ class Attempt:
         message: The source's message, or None between attempts.
         copy: The handler's copy, or None once the handler has ended. Its ``verdict`` is None, ``ACKNOWLEDGED`` or the
             exception that fails the attempt.
+        batch: In a run of batches, the source's messages. They take the place of ``message``.
+        lease: What their copies refer to, or None once the handler has ended.
         timeout: The running handler timeout, if there is one.
         revoked: Whether the lease was lost during this attempt.
         checked_at: When the worker last resumed or finished a handler.
     """
 
     __slots__ = (
-        "_at_most_once", "_delay_max_s", "_loop", "_timeout_s", "checked_at", "copy", "keeper", "message", "revoked",
-        "timeout",
+        "_at_most_once", "_delay_max_s", "_loop", "_timeout_s", "batch", "checked_at", "copy", "keeper", "lease",
+        "message", "revoked", "timeout",
     )  # fmt: skip
 
     def __init__(
@@ -43,6 +52,8 @@ class Attempt:
         self.keeper = self
         self.message: Delivered[Any] | None = None
         self.copy: Delivered[Any] | None = None
+        self.batch: list[Delivered[Any]] = []
+        self.lease: BatchLease | None = None
         self.timeout: asyncio.Timeout | None = None
         self.revoked = False
         self.checked_at = 0.0
@@ -50,6 +61,11 @@ class Attempt:
         self._timeout_s = timeout_s
         self._delay_max_s = delay_max_s
         self._at_most_once = at_most_once
+
+    @property
+    def messages(self) -> Sequence[Delivered[Any]]:
+        """The source's messages that are being handled."""
+        return self.batch if self.message is None else (self.message,)
 
     def end(self) -> None:
         """Drop the event loop, which may lead back to a copy. The garbage collector does not traverse messages."""
@@ -78,15 +94,18 @@ class Attempt:
         if not self._at_most_once:
             self._check(message)
         by_s = self._timeout_s if by is None else seconds(by, "by")
-        if self._timeout_s and message is self.copy and (loop := self._loop) is not None:
+        if self._timeout_s and self._is_current(message) and (loop := self._loop) is not None:
             loop.call_soon_threadsafe(self._reschedule, message, by_s)
 
     def _reschedule(self, message: Delivered[Any], by_s: float) -> None:
-        if message is self.copy and self.timeout is not None and not self.timeout.expired():
+        if self._is_current(message) and self.timeout is not None and not self.timeout.expired():
             self.timeout.reschedule(asyncio.get_running_loop().time() + by_s)
 
+    def _is_current(self, message: Delivered[Any]) -> bool:
+        return message is self.copy or message.held is self.lease
+
     def _check(self, message: Delivered[Any]) -> None:
-        if message is not self.copy or self.revoked:
+        if not self._is_current(message) or self.revoked:
             raise not_delivered(message)
 
     def _check_unsettled(self, message: Delivered[Any]) -> None:

@@ -10,7 +10,7 @@ import asyncio
 import logging
 import types
 from collections import deque
-from collections.abc import Callable, Coroutine, Generator
+from collections.abc import Callable, Coroutine, Generator, Sequence
 from dataclasses import dataclass
 from math import inf
 from typing import Any, Protocol
@@ -125,8 +125,8 @@ class BlockingMonitor:
         self._clock = clock
         self._warned_at = -inf
 
-    def blocked(self, message: Delivered[Any], duration_s: float) -> None:
-        """Record that the handler of this message did not yield for ``duration_s``."""
+    def blocked(self, messages: Sequence[Delivered[Any]], duration_s: float) -> None:
+        """Record that the handler of these messages did not yield for ``duration_s``."""
         now = self._clock()
         if now - self._warned_at >= WARNING_INTERVAL_S:
             self._warned_at = now
@@ -134,13 +134,14 @@ class BlockingMonitor:
                 "the handler of %s blocked the event loop for %.1f s; after session_timeout (%g s), a consumer of "
                 "a topic without queues loses its messages. Use threads=True with a plain function, or "
                 "asyncio.to_thread",
-                location(message), duration_s, self._session_s,
+                location(messages[0]), duration_s, self._session_s,
             )  # fmt: skip
         for earlier in self.attempts.values():
             earlier.expires_at += duration_s
         if duration_s >= self._session_s / 2:
             expires_at = now + REMEMBERED_SESSIONS * self._session_s
-            self.attempts[_identity(message)] = BlockingAttempt(message.attempt, self.revocations, expires_at)
+            for message in messages:
+                self.attempts[_identity(message)] = BlockingAttempt(message.attempt, self.revocations, expires_at)
 
     def succeeded(self, message: Delivered[Any]) -> None:
         """Record that the message was handled, if one of its attempts has blocked the loop."""
@@ -150,9 +151,12 @@ class BlockingMonitor:
     def lost_attempt(self, message: Delivered[Any]) -> BlockingAttempt | None:
         """Return the blocking attempt that has caused this redelivery, if there is one."""
         now = self._clock()
-        self.attempts = {identity: one for identity, one in self.attempts.items() if one.expires_at > now}
+        if self.attempts and next(iter(self.attempts.values())).expires_at <= now:
+            self.attempts = {identity: one for identity, one in self.attempts.items() if one.expires_at > now}
         found = self.attempts.get(_identity(message))
-        return found if found is not None and found.revocations < self.revocations else None
+        if found is None or found.expires_at <= now:
+            return None
+        return found if found.revocations < self.revocations else None
 
 
 def _identity(message: Delivered[Any]) -> tuple[str, int, int]:

@@ -29,7 +29,7 @@ from corgi.client.consume.handlers.threads import THREADS_MAX, ExitRequest, Hand
 from corgi.client.consume.retry_policy import Rejected
 from corgi.client.consume.source import AttemptWithdrawn, Source
 from corgi.client.messages import Message
-from corgi.client.trace.context import follow
+from corgi.client.trace.context import current_trace, follow
 from corgi.client.transport.shell import Shell
 
 V = TypeVar("V")
@@ -208,8 +208,8 @@ class HandlerRunner:
 
     async def _worker(self, attempt: Attempt) -> None:
         def report(duration_s: float) -> None:
-            if attempt.message is not None:
-                self._monitor.blocked(attempt.message, duration_s)
+            if attempt.messages:
+                self._monitor.blocked(attempt.messages, duration_s)
 
         try:
             await observed(self._work(attempt), attempt, self._clock, self._monitor.threshold_s, report)
@@ -257,7 +257,8 @@ class HandlerRunner:
             message.topic, message.partition, message.offset, message.timestamp, message.key, message.value,
             message.headers, message.attempt, attempt,
         )  # fmt: skip
-        follow(copy)
+        if copy.headers or current_trace() is not None:
+            follow(copy)
         returned: object = None
         error: BaseException | None = None
         try:
@@ -268,10 +269,7 @@ class HandlerRunner:
             error = raised
         finally:
             attempt.copy = None
-        now = self._clock()
-        if now - attempt.checked_at > self._monitor.threshold_s:
-            self._monitor.blocked(message, now - attempt.checked_at)
-        attempt.checked_at = now
+        self._check_blocking(attempt)
         if error is not None or copy.verdict is not None:
             # An exception's traceback refers to the copy, and the garbage collector cannot free a cycle through that.
             verdict, copy.verdict = copy.verdict, None if copy.verdict is None else SETTLED
@@ -287,6 +285,13 @@ class HandlerRunner:
         if error is None and results is not None:
             results.add(returned)
             await self._source.commit(message, await placed(self._shell, results, message))
+
+    def _check_blocking(self, attempt: Attempt) -> None:
+        """Report a handler that has occupied the event loop for too long since it last resumed."""
+        now = self._clock()
+        if now - attempt.checked_at > self._monitor.threshold_s:
+            self._monitor.blocked(attempt.messages, now - attempt.checked_at)
+        attempt.checked_at = now
 
     def _apply_verdict(
         self, attempt: Attempt, message: Delivered[Any], verdict: Any, error: BaseException | None
@@ -307,7 +312,8 @@ class HandlerRunner:
             self._fail(message, error)
         return error
 
-    async def _call(self, attempt: Attempt, copy: Delivered[Any], results: Results | None) -> object:
+    async def _call(self, attempt: Attempt, copy: object, results: Results | None) -> object:
+        """Call the handler with a copy, or with the copies of a batch, within the timeout."""
         more = (results,) if self._passes_results else ()
         if self._threads is not None:
             await self._threads.wait_for_thread()
@@ -324,12 +330,16 @@ class HandlerRunner:
         finally:
             attempt.timeout = None
 
-    async def _invoke(self, copy: Delivered[Any], more: tuple[object, ...]) -> object:
+    async def _invoke(self, copy: object, more: tuple[object, ...]) -> object:
         if self._threads is None:
             returned = self._handler(copy, *more)
         else:
-            returned = await self._threads.call(blocking_copy(copy), *more)
+            returned = await self._threads.call(self._for_thread(copy), *more)
         return await returned if returned is not None and inspect.isawaitable(returned) else returned
+
+    @staticmethod
+    def _for_thread(copy: Any) -> object:
+        return blocking_copy(copy)
 
     async def _absorb_cancellation(self, task: asyncio.Task[None]) -> None:
         """Discard a cancellation that was aimed at a handler, so that it cannot hit the worker's next message."""
@@ -352,19 +362,25 @@ class HandlerRunner:
             self._failures.fail(self._source, message, error)
 
     def _settled_from_memory(self, message: Delivered[Any]) -> bool:
+        verdict = self._remembered_verdict(message)
+        if isinstance(verdict, Rejected):
+            self._fail(message, verdict)
+        elif verdict is ACKNOWLEDGED:
+            self._source.ack(message)
+        return verdict is not None
+
+    def _remembered_verdict(self, message: Delivered[Any]) -> str | Rejected | None:
         """Account for an earlier attempt whose outcome was lost because its handler blocked the event loop."""
         lost = self._monitor.lost_attempt(message)
         if lost is None or self._at_most_once:
-            return False
+            return None
         if lost.succeeded and not self._exactly_once:
-            self._source.ack(message)
-        elif not self._failures.policy.allows(lost.attempt + 1):
+            return ACKNOWLEDGED
+        if not self._failures.policy.allows(lost.attempt + 1):
             message.attempt = lost.attempt
-            self._fail(message, Rejected("the handler blocked the event loop until the consumer's session expired"))
-        else:
-            message.attempt = max(message.attempt, lost.attempt + 1)
-            return False
-        return True
+            return Rejected("the handler blocked the event loop until the consumer's session expired")
+        message.attempt = max(message.attempt, lost.attempt + 1)
+        return None
 
 
 def decoded_value(decode: Decode, message: Delivered[Any]) -> Any:

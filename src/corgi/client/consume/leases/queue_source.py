@@ -44,7 +44,7 @@ Survivors = Literal["all", "unordered", "none"]
 
 
 class QueueSource:
-    """Implements ``Source``."""
+    """Implements ``BatchSource``."""
 
     delay_max_s = DELAY_MS_MAX / 1000
     stores_results = True
@@ -171,7 +171,7 @@ class QueueSource:
 
     def take_batch(self, limit: int) -> list[Delivered[Any]]:
         batch: list[Delivered[Any]] = []
-        rotation = self._rotation
+        rotation, lost = self._rotation, self._lost
         while rotation and len(batch) < limit and not (self._closing or self._draining):
             partition = rotation[0]
             if not (partition.ready and self._shell.core.queue_workers.holds(partition.work)):
@@ -187,7 +187,7 @@ class QueueSource:
             batch += started
             if alone and batch:
                 break
-        return batch
+        return batch if self._lost == lost else list(filter(self.holds, batch))  # a lease may have lapsed meanwhile
 
     def lane_of(self, message: Any) -> Hashable:
         return message.held, message.lane

@@ -2,15 +2,16 @@
 
 Assigned units take turns message by message, so the backlog of one topic or partition does not delay the others.
 
-Invariant: a lane (a key or a partition, as ``order`` says) has one started message at a time, in offset order. A failed
-message keeps its lane until it is acknowledged or moved to another topic.
+Invariant: a lane (a key or a partition, as ``order`` says) has one started message or batch at a time, in offset order.
+A failed message keeps its lane until it is acknowledged or moved to another topic.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Hashable, Sequence
+from itertools import islice
 from math import inf
 from typing import Any
 
@@ -22,7 +23,7 @@ from corgi.client.consume.failures import FailureHandler
 from corgi.client.consume.options import ConsumeOptions
 from corgi.client.consume.partitions import streams
 from corgi.client.consume.partitions.group_member import GroupMember
-from corgi.client.consume.source import SourceListener, SourceStatistics
+from corgi.client.consume.source import SourceListener, SourceStatistics, runs_alone
 from corgi.client.transport.shell import Shell
 
 READY_LOW = 256  # a unit with fewer ready messages decodes another batch
@@ -30,17 +31,24 @@ RECHECK_ACKS = 32  # while too many messages are unsettled, look for free capaci
 
 
 class PartitionSource:
-    """Implements ``Source``. Each unit's ``ready`` messages already hold their lanes."""
+    """Implements ``BatchSource``. Each unit's ``ready`` messages already hold their lanes."""
 
     delay_max_s = inf
     stores_results = True
 
     def __init__(
-        self, shell: Shell, options: ConsumeOptions, order: str, failures: FailureHandler, listener: SourceListener
+        self,
+        shell: Shell,
+        options: ConsumeOptions,
+        order: str,
+        failures: FailureHandler,
+        listener: SourceListener,
+        batch: int = 1,
     ) -> None:
         self._shell = shell
         self._failures = failures
         self._listener = listener
+        self._ready_low = max(READY_LOW, batch)
         self._by_key = order == "key"
         self._by_partition = order == "partition"
         self._at_most_once = options.semantics == "at_most_once"
@@ -62,8 +70,10 @@ class PartitionSource:
         rotation = self._rotation
         if self._may_have_more or (self._acks_until_recheck and not rotation):
             self._read()
-        if not rotation:
-            return None
+        return self._start_next() if rotation else None
+
+    def _start_next(self) -> Delivered[Any]:
+        rotation = self._rotation
         unit = rotation[0]
         ready = unit.ready
         message = ready.popleft()
@@ -71,11 +81,56 @@ class PartitionSource:
             rotation.rotate(-1)
         else:
             rotation.popleft()
-        if unit.full and len(ready) < READY_LOW:
+        if unit.full and len(ready) < self._ready_low:
             unit.full = False
             self._may_have_more = True
         unit.running += 1
         return message
+
+    def ready_count(self, limit: int) -> int:
+        rotation = self._rotation
+        if self._acks_until_recheck and not rotation:
+            self._read()
+        while self._may_have_more and sum([len(unit.ready) + unit.lanes.waiting for unit in rotation]) < limit:
+            self._read()
+        count = sum([len(unit.ready) for unit in rotation])
+        if count >= limit:
+            return count
+        heads = [head for unit in rotation if unit.lanes.waiting for head in unit.ready]
+        return count + sum([len(self._followers(head)) for head in heads])
+
+    def take_batch(self, limit: int) -> list[Delivered[Any]]:
+        batch: list[Delivered[Any]] = []
+        while self._rotation and len(batch) < limit:
+            head = self._rotation[0].ready[0]
+            alone = runs_alone(head, self._failures.policy)
+            if alone and batch:
+                break
+            batch.append(self._start_next())
+            if alone:
+                break
+            if head.attempt == 1 and (waiting := self._followers(head)):
+                followers = list(islice(waiting, limit - len(batch)))
+                head.held.batched.update([message.offset for message in followers])
+                head.held.running += len(followers)
+                batch += followers
+        return batch
+
+    def lane_of(self, message: Delivered[Any]) -> Hashable:
+        lane = self._lane(message)
+        return message.held, message.offset if lane is None else lane
+
+    def ack_batch(self, messages: Sequence[Delivered[Any]]) -> None:
+        for message in messages:
+            self.ack(message)
+
+    def put_back(self, message: Delivered[Any]) -> None:
+        unit: AssignedUnit = message.held
+        if message.offset in unit.batched:
+            unit.batched.remove(message.offset)
+        else:
+            self._make_next(message)
+        self._stopped_running(unit)
 
     def holds(self, message: Delivered[Any]) -> bool:
         return is_held(message)
@@ -100,10 +155,7 @@ class PartitionSource:
     def requeue(self, message: Delivered[Any], delay_s: float, reason: str) -> None:
         message.attempt += 1
         self._schedule(message, delay_s)
-        unit: AssignedUnit = message.held
-        unit.running -= 1
-        if unit.state is UnitState.DRAINING:
-            self._member.finished(unit)
+        self._stopped_running(message.held)
 
     async def commit(
         self, message: Delivered[Any], results: Sequence[Result], failure: FailedAttempt | None = None
@@ -208,7 +260,7 @@ class PartitionSource:
                 if not ready:
                     self._rotation.append(unit)
                 ready.append(message)
-                unit.full = len(ready) >= READY_LOW
+                unit.full = len(ready) >= self._ready_low
                 count += 1
         self._listener.notify(count)
 
@@ -223,15 +275,35 @@ class PartitionSource:
             self._may_have_more |= not self._acks_until_recheck
         lane = message.key if self._by_key else 0 if self._by_partition else None
         if lane is not None and (following := unit.lanes.leave(lane)) is not None:
+            if following.offset in unit.batched:
+                unit.batched.remove(following.offset)
+                return
             if not unit.ready:
                 self._rotation.append(unit)
             unit.ready.append(following)
+
+    def _lane(self, message: Delivered[Any]) -> Hashable | None:
+        """Return what orders the message within its unit, if anything. The paths of single messages inline this."""
+        return message.key if self._by_key else 0 if self._by_partition else None
+
+    def _followers(self, head: Delivered[Any]) -> Sequence[Delivered[Any]]:
+        unit: AssignedUnit = head.held
+        return unit.lanes.queued(self._lane(head))
+
+    def _stopped_running(self, unit: AssignedUnit) -> None:
+        unit.running -= 1
+        if unit.state is UnitState.DRAINING:
+            self._member.finished(unit)
 
     def _schedule(self, message: Delivered[Any], delay_s: float) -> None:
         self._retries[id(message)] = self._shell.loop.call_later(delay_s, self._resume, message)
 
     def _resume(self, message: Delivered[Any]) -> None:
         del self._retries[id(message)]
+        self._make_next(message)
+
+    def _make_next(self, message: Delivered[Any]) -> None:
+        """Make a message that has its lane the next one of its unit."""
         unit: AssignedUnit = message.held
         if unit.may_begin() and is_held(message):
             if not unit.ready:
