@@ -31,6 +31,8 @@ class Work(WireMessage, frozen=True, array_like=True, gc=False):
         named: (offset, key, priority) of the messages in ``WorkEnded.unnamed``. The key is None if no other message
             has to wait for it.
         sleeps: It may stop renewing its lease while it holds nothing (see ``StillWorking.asleep``).
+        withdrawn: Whether ``held`` has only messages that have started, as ``WorkEnded.revoked`` demands. Releases
+            before 0.5.0 omit it, and their messages cannot be revoked.
     """
 
     TYPE: ClassVar[int] = 34
@@ -49,6 +51,7 @@ class Work(WireMessage, frozen=True, array_like=True, gc=False):
     delegated: bool = False
     named: tuple[tuple[Offset, bytes | None, int], ...] = ()
     sleeps: bool = False
+    withdrawn: bool | None = None
 
 
 class WorkReply(WireMessage, frozen=True, array_like=True, gc=False):
@@ -123,8 +126,8 @@ class SettleMessages(WireMessage, frozen=True, array_like=True, gc=False):
 class SettleMessagesReply(WireMessage, frozen=True, array_like=True, gc=False):
     """``stored`` has the offset of each result, and ``timestamp_ms`` their common timestamp.
 
-    The messages in ``refused`` are not stored. Those in ``stale`` were left alone, because their lease has ended.
-    Releases before 0.4.0 omit that field.
+    The messages in ``refused`` are not stored. Those in ``stale`` were left alone, because their lease has ended
+    or, in a purge, because a consumer may still start them. Releases before 0.4.0 omit that field.
     """
 
     TYPE: ClassVar[int] = 163
@@ -360,6 +363,7 @@ class WorkEnded(WireMessage, frozen=True, array_like=True, gc=False):
 
     ``unnamed`` lists its in-flight messages that were deleted, so that the leader needs their keys (``Work.named``).
     ``timed_out`` means that the worker was silent for too long. It may still settle the messages that it has started.
+    With ``revoked``, it drops the messages that it has not started, and attaches again with ``Work.withdrawn``.
     """
 
     TYPE: ClassVar[int] = 247
@@ -368,3 +372,4 @@ class WorkEnded(WireMessage, frozen=True, array_like=True, gc=False):
     message: str = ""
     unnamed: tuple[Offset, ...] = ()
     timed_out: bool = False
+    revoked: bool = False

@@ -14,6 +14,7 @@ from corgi.base.records import encode_batch
 from corgi.broker.key_index.service import KeyIndexes
 from corgi.broker.queues.heartbeat_barriers import PROMPT_PER_TICK
 from corgi.broker.queues.led_partitions import LedPartitions
+from corgi.broker.queues.revocations import Revocations
 from corgi.broker.queues.sessions import CLOSED_GRACE_S, WorkerSessions
 from corgi.broker.queues.settlement.receipts import Receipts
 from corgi.broker.queues.settlement.settling import Settling
@@ -63,9 +64,10 @@ class Host:
         self.delivering = delivering = SimpleNamespace(schedule=schedule, values=values)
         indexes = KeyIndexes(self, delivering)
         self.leading = LedPartitions(self, router, delivering, indexes, QueueFiles(self, indexes, delivering))
-        self.queues = WorkerSessions(self, self.leading)
+        revocations = Revocations(self)
+        self.queues = WorkerSessions(self, self.leading, revocations)
         receipts = Receipts(self, self.leading, SimpleNamespace())  # these tests write no dead letters
-        self.settling = Settling(self, router, self.leading, receipts, self.queues.heard)
+        self.settling = Settling(self, router, self.leading, receipts, revocations, self.queues.heard)
 
     def later(self, call: Any) -> None:
         call()

@@ -49,6 +49,7 @@ from corgi.broker.queues.lookup import Lookup
 from corgi.broker.queues.management import Management
 from corgi.broker.queues.polls import Polls
 from corgi.broker.queues.rate_shares import BACKLOGS, RateShares
+from corgi.broker.queues.revocations import Revocations
 from corgi.broker.queues.sessions import WorkerSessions
 from corgi.broker.queues.settlement.dead_letters import DeadLetters
 from corgi.broker.queues.settlement.expiry import Expiry
@@ -196,9 +197,10 @@ class Services:
         self.expiry = Expiry(node, self.led_partitions, letters)
         self.rate_shares = RateShares(node, self.led_partitions, self.queries)
         self.hot_queues = HotQueues(node, self.led_partitions, lookup)
-        self.queues = WorkerSessions(node, self.led_partitions)
+        self.revocations = Revocations(node)
+        self.queues = WorkerSessions(node, self.led_partitions, self.revocations)
         receipts = Receipts(node, self.led_partitions, letters)
-        self.settling = Settling(node, self.router, self.led_partitions, receipts, self.queues.heard)
+        self.settling = Settling(node, self.router, self.led_partitions, receipts, self.revocations, self.queues.heard)
         self.polls = Polls(node, self.led_partitions, receipts)
         self.time_lookups = TimeLookups(node, self.delivering.values)
         self.shares = Shares(
@@ -265,7 +267,8 @@ class Services:
             self.settling,
             self.polls,
             Inspection(node, self.led_partitions, self.key_indexes),
-            Management(node, self.led_partitions),
+            self.revocations,
+            Management(node, self.led_partitions, self.revocations),
             OvertakenGroups(node, self.router, self.led_partitions),
             self.limits,
             self.hot_queues,

@@ -21,6 +21,7 @@ from corgi.base.ports import ClientSession, Message
 from corgi.base.queue_controls import check_change
 from corgi.broker.queues.led_partitions import Answer, LedPartitions
 from corgi.broker.queues.partition import GroupConsumers, Partition
+from corgi.broker.queues.revocations import Revocations
 from corgi.broker.queues.sessions import index_of
 from corgi.broker.queues.settlement.settlements import SUBMIT_S
 from corgi.broker.service.host import ServiceHost
@@ -41,9 +42,10 @@ TIMERS_PER_STEP = 500
 class Management(Service):
     """See the module."""
 
-    def __init__(self, host: ServiceHost, led: LedPartitions) -> None:
+    def __init__(self, host: ServiceHost, led: LedPartitions, revocations: Revocations) -> None:
         self._host = host
         self._led = led
+        self._revocations = revocations
 
     def handlers(self) -> Mapping[type, Handler]:
         return {
@@ -89,7 +91,7 @@ class Management(Service):
         self._host.submit(part.group, CommandKind.BARRIER, b"", passed, timeout_s=SUBMIT_S, fence=part.ballot)
 
     def control(self, client: ClientSession, correlation: int, message: q.ControlQueues) -> None:
-        """Reply once the change is in force."""
+        """Reply once the change is in force. After a pause, workers first return what they have not started."""
         answer = _answer(client, correlation, q.ControlQueuesReply)
 
         def go(part: Partition) -> None:
@@ -102,7 +104,14 @@ class Management(Service):
             change = msgspec.structs.replace(message.change, partitions=topic.partitions)
             check_change(change)
             settlement = Settlement(by=settled_by.worker_label(message.by), controls=change)
-            self._led.write_settlement(part, message.group, settlement, answer)
+            self._led.write_settlement(part, message.group, settlement, partial(written, part))
+
+        def written(part: Partition, error: int, text: str) -> None:
+            work = part.works.get(message.group)
+            if error or work is None or not message.change.paused:
+                answer(error, text)
+            else:
+                self._revocations.revoke(work, None, lambda _: answer(NOT_LEADER if part.ended else OK, ""))
 
         self._led.with_partition(message.topic, message.partition, go, answer)
 
@@ -121,19 +130,29 @@ class Management(Service):
             elif message.timers:
                 self._host.steps.run(_TimerPurge(self._host, part, message.before, done, answer).find())
             else:
-                self._purge_messages(self._led.consumers_of(part, message.group), message, done, answer)
+                self._revoke_and_purge(self._led.consumers_of(part, message.group), message, done, answer)
 
         self._led.with_partition(message.topic, message.partition, go, answer)
 
     def _end_of(self, part: Partition, *, timers: bool) -> Offset:
         return (self._host.groups[part.group].machine.partitions[DELAY, int(part.group)] if timers else part.log).end
 
+    def _revoke_and_purge(self, work: GroupConsumers, message: q.PurgeQueues, done: _Purged, answer: Answer) -> None:
+        def revoked(_unconfirmed: set[int]) -> None:
+            work.dispatch.purging -= 1
+            if work.part.ended:
+                answer(NOT_LEADER, "")
+                return
+            self._purge_messages(work, message, done, answer)
+            work.schedule()
+
+        work.require_reports()
+        work.dispatch.purging += 1
+        self._revocations.revoke(work, None, revoked)
+
     def _purge_messages(self, work: GroupConsumers, message: q.PurgeQueues, done: _Purged, answer: Answer) -> None:
         """Settle the messages that wait. Those in flight stay, so that their handlers may still retry them."""
         log, dispatch = work.part.log, work.dispatch
-        if work.absent:
-            answer(UNSETTLED, "the workers of the previous leader have not reported their messages yet")
-            return
         before = min(message.before, log.end)
         first, ranges = dispatch.settled.next_open(log.start), []
         timed = {*work.timed.leases, *work.timed.out} if message.leased else set()

@@ -113,6 +113,11 @@ class GroupConsumers:
         if not error:
             self.leaving -= {session for session in sessions if session not in self.dispatch.settled.workers}
 
+    def require_reports(self) -> None:
+        """Raise CorgiError "unsettled" while workers of an earlier leader may have messages that this one lacks."""
+        if self.absent:
+            raise CorgiError("unsettled", "the workers of the previous leader have not reported their messages yet")
+
     def holder_of(self, offset: int) -> str:
         """Return the consumer that has this message in flight, under the name that its settlements carry, or ""."""
         name = self.dispatch.leases.holder_of(offset)

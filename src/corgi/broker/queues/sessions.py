@@ -26,6 +26,7 @@ from corgi.broker.key_index.index import KeyIndex
 from corgi.broker.queues.heartbeat_barriers import HeartbeatBarriers, Tenure
 from corgi.broker.queues.led_partitions import BEGIN_S, CHECK_S, REQUEST_WEIGHT, LedPartitions
 from corgi.broker.queues.partition import GroupConsumers, Partition
+from corgi.broker.queues.revocations import Revocations
 from corgi.broker.queues.workers import Attachment, Worker
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.service import Handler, Service, plain
@@ -54,9 +55,10 @@ class Attached(Protocol):
 class WorkerSessions(Service):
     """See the module."""
 
-    def __init__(self, host: ServiceHost, led: LedPartitions) -> None:
+    def __init__(self, host: ServiceHost, led: LedPartitions, revocations: Revocations) -> None:
         self._host = host
         self._led = led
+        self._revocations = revocations
         self._workers: dict[ClientSession, dict[int, Worker]] = {}
         self._heard: dict[ClientSession, float] = {}
         self._expiry_check_at: dict[ClientSession, float] = {}  # none of the client's workers times out before then
@@ -104,7 +106,7 @@ class WorkerSessions(Service):
         delegated = message.held if message.delegated else ()
         attachment = Attachment(
             client, message.number, message.room, message.session_ms, session, message.unordered, delegated,
-            message.sleeps,
+            message.sleeps, message.withdrawn is not None,
         )  # fmt: skip
         work = self._led.consumers_of(part, message.group)
         worker = self._welcome(work, message, queue, attachment)
@@ -196,6 +198,8 @@ class WorkerSessions(Service):
             work.sessions[attachment.session] += 1
             work.pooled += queue is None
             work.dispatch.keep(worker, message.held)
+            if message.held and not message.withdrawn:
+                self._revocations.inherited(worker)
             return worker
         if attachment.number < worker.attachment.number:  # a delayed request, whose ``held`` is out of date
             raise CorgiError("consumer-fenced", "the worker has been attached again since")
@@ -209,6 +213,7 @@ class WorkerSessions(Service):
         work.dispatch.give_back(worker, frozenset(message.held), locked=False)
         if attachment.session in work.absent:  # its first request may have been delayed, and it has more by now
             work.dispatch.keep(worker, message.held)
+        self._revocations.attached(worker, withdrawn=bool(message.withdrawn))
         return worker
 
     # -- heartbeats and leaving ---------------------------------------------------------------------------------------

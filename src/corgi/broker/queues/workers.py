@@ -39,6 +39,7 @@ class Attachment(NamedTuple):
     unordered: bool  # it handles messages that are leased one by one
     delegated: tuple[Offset, ...] = ()  # the messages that it holds, if other connections settle them
     sleeps: bool = False  # it does not renew its lease while it holds nothing
+    revocable: bool = False  # it returns its prefetched messages on request
 
 
 class Worker:
@@ -130,12 +131,13 @@ class Worker:
         if not self.client.closed:
             self.client.push(WorkEnded(self.attachment.number, error, text, (), timed_out), ())
 
-    def request_reattach(self, error: int = NOT_LEADER, text: str = "report the messages in flight again") -> None:
+    def request_reattach(
+        self, error: int = NOT_LEADER, text: str = "report the messages in flight again", *, revoked: bool = False
+    ) -> None:
         """Ask the client to attach again, and report its messages in flight and the keys of deleted ones."""
         if not self.ended and not self.client.closed:
-            self.client.push(
-                WorkEnded(self.attachment.number, error, text, self.at.dispatch.handover.unnamed(self)), ()
-            )
+            unnamed = self.at.dispatch.handover.unnamed(self)
+            self.client.push(WorkEnded(self.attachment.number, error, text, unnamed, revoked=revoked), ())
 
     def notify_released(self, offsets: Iterable[Offset]) -> None:
         """Report that a request with a receipt has taken these messages from the worker."""

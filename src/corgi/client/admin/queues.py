@@ -270,7 +270,7 @@ class Queues:
         return await (await self._of(topic, group)).controls()
 
     async def purge_all(self, topic: str, *, group: str, delayed: bool = True) -> int:
-        """Settle every message of a topic for one consumer group, except those in flight.
+        """Settle every message of a topic for one consumer group, except those that have started.
 
         Args:
             topic: The topic.
@@ -285,6 +285,9 @@ class Queues:
     async def purge(self, topic: str, key: str | bytes, *, group: str, until: int | None = None) -> int:
         """Settle the messages of one queue for one consumer group.
 
+        A message that is counted never starts afterwards. A running handler finishes, and is not retried. Messages
+        with timed leases, and those of a worker that does not answer, stay and are not counted.
+
         Args:
             topic: The topic.
             key: The queue's key.
@@ -296,14 +299,18 @@ class Queues:
         """
         end = OFFSET_MAX if until is None else between(until, "until", 0, OFFSET_MAX)
         route, partition, name = await self._queue(topic, key)
-        count, last, by = 0, set[Offset](), f"{settled_by.PURGE}:{self._shell.process_name}"[:NAME_CHARS_MAX]
+        by = f"{settled_by.PURGE}:{self._shell.process_name}"[:NAME_CHARS_MAX]
+        count, last, kept = 0, set[int](), set[int]()
         while True:
             reply = await self._find(route, partition, group, FOUND_MAX, name, stored=False)
             offsets = tuple([at for info in reply.found for at in info.offsets if at not in last and at <= end])
             if not offsets:
                 return count
-            count, last = count + len(offsets), set(offsets)
-            await self._settle(route, SettleMessages(route.topic, partition, group_name(group), offsets, worker=by))
+            request = SettleMessages(route.topic, partition, group_name(group), offsets, worker=by)
+            stale = (await self._settle(route, request)).stale or ()
+            count += len(offsets) - len(stale)
+            kept.update(stale)
+            last = kept.union(offsets)
 
     async def reopen(self, topic: str, partition: int, offsets: Sequence[int], *, group: str) -> None:
         """Deliver settled or dead-lettered messages again, to one consumer group only.

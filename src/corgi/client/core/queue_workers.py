@@ -98,6 +98,10 @@ class Listener(Protocol):
         """No leader has confirmed the leases in time, so the in-flight messages may have been redelivered."""
         ...
 
+    def withdraw(self) -> None:
+        """Drop all messages that have not started."""
+        ...
+
     def lost(self) -> None:
         """The leases were revoked, and their messages must not be settled any more."""
         ...
@@ -132,6 +136,7 @@ class Attachment:
         held_s: How long after that it keeps its in-flight messages.
         known_as: The node and number of its latest attachment.
         unnamed: In-flight messages that were deleted, and whose keys the leader has asked for.
+        revoked: The leader has asked for the messages that have not started, and has not received the answer yet.
         resets: How often the consumer group had been reset when it last attached, or -1 if that is unknown.
         history: The history of the cluster in which it receives its messages, once it has attached.
         has_started: Messages may have started that the leader has not heard of. Any thread may set this.
@@ -145,8 +150,8 @@ class Attachment:
 
     __slots__ = (
         "asleep", "backoff", "confirmed_at", "early", "ended", "has_started", "held_s", "history", "kept", "known_as",
-        "listener", "may_sleep", "node", "number", "on_stopped", "resets", "retry_at", "spec", "term", "unanswered",
-        "unnamed", "used", "worker_set",
+        "listener", "may_sleep", "node", "number", "on_stopped", "resets", "retry_at", "revoked", "spec", "term",
+        "unanswered", "unnamed", "used", "worker_set",
     )  # fmt: skip
 
     def __init__(
@@ -166,7 +171,7 @@ class Attachment:
         self.unnamed: tuple[Offset, ...] = ()
         self.resets = -1
         self.history = ""
-        self.has_started = self.kept = self.ended = False
+        self.has_started = self.kept = self.ended = self.revoked = False
         self.may_sleep = self.used = self.asleep = False
         self.early: list[tuple[Taken, bytes]] = []
         self.unanswered = 0
@@ -307,6 +312,9 @@ class QueueWorkers:
         elif error.retryable or error.code == "consumer-fenced":
             if error.code == "consumer-fenced":
                 work.listener.lost()
+            if message.revoked:
+                work.revoked = True
+                work.listener.withdraw()
             work.unnamed = message.unnamed
             self._reattach(work)
         else:
@@ -405,6 +413,7 @@ class QueueWorkers:
             number, spec.topic, spec.partition, spec.group, spec.worker, max(spec.room, self._room_min), spec.queue,
             tuple(work.listener.held()), spec.session_ms, spec.start, f"{self._session}-{spec.session_ms}",
             unordered=True, delegated=spec.delegated, named=_names(work) if work.unnamed else (), sleeps=spec.sleeps,
+            withdrawn=work.revoked,
         )  # fmt: skip
 
         def on_answer(ask: PendingRequest, answer: Answer, _: memoryview) -> None:
@@ -431,7 +440,7 @@ class QueueWorkers:
                     work.listener.failed(error)
                 return
             work.backoff.reset()
-            work.unnamed = ()
+            work.unnamed, work.revoked = (), False
             assert isinstance(answer, WorkReply), "any other response is an error"
             work.confirmed_at = ask.sent_at - answer.led_before_ms / 1000
             work.node, work.term, work.known_as = ask.node, answer.term, (ask.node, number)

@@ -102,6 +102,9 @@ class Watch:
         self._leases.interrupted(self.machine)
         self._place.lapsed()
 
+    def withdraw(self) -> None:
+        self._place.withdraw()
+
     def lost(self) -> None:
         self._leases.interrupted(self.machine)
         self._place.lost()

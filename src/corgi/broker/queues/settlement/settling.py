@@ -11,6 +11,7 @@ carries results, which are stored with all of its entries or not at all.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from functools import partial
 from hashlib import blake2b
 from typing import Protocol, cast
 
@@ -26,6 +27,7 @@ from corgi.base.ports import ClientSession
 from corgi.base.settled_by import worker_label
 from corgi.broker.queues.led_partitions import LedPartitions
 from corgi.broker.queues.partition import GroupConsumers, Partition
+from corgi.broker.queues.revocations import Revocations
 from corgi.broker.queues.sessions import index_of
 from corgi.broker.queues.settlement.receipts import Receipts, lacks_history
 from corgi.broker.queues.settlement.settlements import settlement_batch
@@ -34,6 +36,7 @@ from corgi.broker.service.bounds import timeout_s
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.service import Handler, Service
+from corgi.broker.service.tasks import NoClient
 from corgi.broker.service.validation import check_writable
 from corgi.state import dedup
 from corgi.state.commands import guard_producer_at
@@ -81,12 +84,14 @@ class Settling(Service):
         router: PartitionRouter,
         led: LedPartitions,
         receipts: Receipts,
+        revocations: Revocations,
         heard: Callable[[ClientSession], None],
     ) -> None:
         self._host = host
         self._router = router
         self._led = led
         self._receipts = receipts
+        self._revocations = revocations
         self._heard = heard
         self._warn_at = 0.0
 
@@ -124,6 +129,8 @@ class Settling(Service):
             index_of(part)
             if message.attempts_max or message.dead or message.extended:
                 self._settle_receipts(part, client, message, reply)
+            elif _is_purge(message):
+                self._purge(self._led.consumers_of(part, message.group), message, reply)
             else:
                 self._settle(part, client, message, self._results(part, message, payload), reply)
 
@@ -179,6 +186,29 @@ class Settling(Service):
         for write in writes:
             write(written)
 
+    def _purge(self, work: GroupConsumers, message: SettleMessages, reply: Reply) -> None:
+        """Settle messages that wait or have started. Those that a consumer may still start stay, and are stale."""
+        part, settling = work.part, work.dispatch.withheld.settling
+        withheld = set(message.done) - settling
+        stale: set[int] = set()
+
+        def ended(error: int, text: str = "", *_: object, **__: object) -> None:
+            settling.difference_update(withheld)
+            reply(error, text, stale=tuple(sorted(stale)))
+
+        def revoked(unconfirmed: set[int]) -> None:
+            stale.update(unconfirmed)
+            purge = msgspec.structs.replace(message, done=tuple([at for at in message.done if at not in stale]))
+            if part.ended or not purge.done:
+                ended(NOT_LEADER if part.ended else OK)
+            else:  # not for the client's connection, whose own worker keeps the queue until its handler ends
+                write = partial(self._settle, client=NoClient(), message=purge, appends=[], reply=ended)
+                self._led.with_partition(message.topic, message.partition, write, ended)
+
+        work.require_reports()
+        settling.update(withheld)
+        self._revocations.revoke(work, frozenset(message.done), revoked)
+
     def _results(self, part: Partition, message: SettleMessages, payload: memoryview) -> Appends:
         appends: Appends = []
         at = 0
@@ -217,7 +247,7 @@ class Settling(Service):
             raise CorgiError("unsettled", "another retry of the same message is being written")
         now_ms = self._host.elapsed_ms(part.group)
         message, repeated = _new_attempts(message, settled, now_ms)
-        message = _without_extended(_without_locked(message, settled, now_ms), part.works.get(message.group))
+        message = _without_extended(message, part.works.get(message.group))
         settlement = Settlement(
             ranges_of(message.done),
             self._retries(part, message, settled, now_ms),
@@ -353,6 +383,11 @@ class Settling(Service):
         work.wake_consumers()
 
 
+def _is_purge(message: SettleMessages) -> bool:
+    only_settles = not (message.again or message.results or message.reopened)
+    return only_settles and settled_by.kind_of(message.worker) == "purged"
+
+
 def _last_offset(message: SettleMessages) -> int:
     pairs = (*message.again, *message.dead, *message.extended)
     return max((-1, *message.done, *message.reopened, *[pair[0] for pair in pairs]))
@@ -388,14 +423,6 @@ def _new_attempts(message: SettleMessages, settled: Settled, now_ms: int) -> tup
     again = tuple([entry for entry in message.again if entry[0] not in repeated])
     reasons = tuple([entry for entry in message.reasons if entry[0] not in repeated])
     return msgspec.structs.replace(message, again=again, reasons=reasons), list(repeated)
-
-
-def _without_locked(message: SettleMessages, settled: Settled, now_ms: int) -> SettleMessages:
-    """Leave the messages that share consumers hold out of a purge, because a new leader needs their locks."""
-    if not settled.tries or settled_by.kind_of(message.worker) != "purged":
-        return message
-    locked = dict(settled.tries.locks(now_ms))
-    return msgspec.structs.replace(message, done=tuple([offset for offset in message.done if offset not in locked]))
 
 
 def _without_extended(message: SettleMessages, work: GroupConsumers | None) -> SettleMessages:

@@ -41,10 +41,6 @@ class Keepable(Listener, Protocol):
         """Return the messages that have started or are being settled. Any thread may call this."""
         ...
 
-    def withdraw(self) -> None:
-        """Drop all messages that have not started."""
-        ...
-
 
 def keep_leases(shell: Shell, session_s: float) -> None:
     """Watch the client's event loop until the client is closed."""
@@ -210,6 +206,9 @@ class _Twin:
     def taken(self, message: Taken, payload: memoryview) -> None: ...
 
     def attached(self) -> None: ...
+
+    def withdraw(self) -> None:
+        """Do nothing, because it holds only messages that have started."""
 
     def lapsed(self) -> None:
         self.outcome = self.outcome or self.listener.lapsed
