@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import pytest
+from queue_world import TOPIC, Client, World
 
 from corgi.base.errors import NOT_LEADER, UNSETTLED
 from corgi.base.queue_controls import ControlChange
 from corgi.broker.queues.revocations import ANSWER_S
 from corgi.wire.poll_messages import Poll
 from corgi.wire.queue_messages import ControlQueues, PurgeQueues, SettleMessages, StillWorking, Work, WorkEnded
-from queue_world import TOPIC, Client, World
 
 PAUSE = ControlQueues(TOPIC, 0, "app", ControlChange(paused=True))
 

@@ -33,7 +33,7 @@ class Worker:
 
 
 async def busy_worker(mq, worker_client, topic, key):
-    await mq.topics.create(topic, queues=True, partitions=1, config={"keyless": "true"})
+    await mq.topics.create(topic, queues=True, partitions=1, keyless=True)
     (await mq.publish_many(topic, [(key, b"job")] * JOBS)).raise_first()
     worker = Worker(worker_client, topic)
     await eventually(lambda: worker.started)
