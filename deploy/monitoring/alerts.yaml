@@ -130,6 +130,44 @@ groups:
         annotations:
           summary: "Consumer group {{ $labels.group }} is over ten minutes behind in {{ $labels.topic }}."
           description: "See corgi group describe."
+      - alert: CorgiDeadLetters
+        expr: sum by (job, group, topic) (corgi_jobs{state="dead"}) > 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Consumer group {{ $labels.group }} has {{ $value }} dead letters in {{ $labels.topic }}."
+          description: "See corgi dlq errors, fix the cause, and then retry or drop them."
+      - alert: CorgiJobsWithoutWorker
+        expr: |
+          max by (job, group, topic) (corgi_jobs_oldest_seconds{group!=""}) > 300
+          and sum by (job, group, topic) (corgi_jobs{state=~"running|retrying"}) == 0
+          unless on (job, group, topic) (corgi_jobs_paused or corgi_jobs_redrive_topic)
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Jobs are waiting in {{ $labels.topic }}, and {{ $labels.group }} runs none."
+          description: "Start its workers, or check their logs."
+      - alert: CorgiJobsRetrying
+        expr: |
+          sum by (job, group, topic) (corgi_jobs{state="retrying"}) > 0
+          and max by (job, group, topic) (corgi_jobs_oldest_seconds) > 900
+          unless on (job, group, topic) (corgi_jobs_paused or corgi_jobs_redrive_topic)
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Jobs of {{ $labels.group }} in {{ $labels.topic }} keep failing."
+          description: "The workers' logs have the tracebacks; see also corgi queue list."
+      - alert: CorgiJobsUnreported
+        expr: corgi_jobs_unreported_queues > 0
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The node leads more queues with jobs than it reports, so alerts can miss some."
+          description: "Add nodes, or delete unused topics and consumer groups."
       - alert: CorgiCertificateExpiring
         expr: corgi_tls_certificate_valid_seconds < 30 * 86400
         for: 1h

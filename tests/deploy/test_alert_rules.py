@@ -8,8 +8,9 @@ import re
 import ssl
 import subprocess
 import urllib.request
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import pytest
 import yaml
@@ -33,6 +34,7 @@ Scrapes = dict[int, str]  # by node; a stopped node has none
 
 class Outage(NamedTuple):
     healthy: Scrapes
+    failing_jobs: Scrapes
     one_down: Scrapes
     two_down: Scrapes
 
@@ -75,6 +77,17 @@ def promtool(*arguments: object, stdin: str = "") -> None:
     assert done.returncode == 0, done.stdout + done.stderr
 
 
+async def add_failing_jobs(mq: corgi.Corgi) -> None:
+    """Create one queue for each job alert, and a paused one, which must raise none."""
+    for topic in ("dead", "retrying", "unattended", "paused"):
+        await mq.topics.create(topic, queues=True, cleanup="settled", cleanup_groups="workers")
+        await mq.publish(topic, b"job", key="k", timestamp=datetime.now(UTC) - timedelta(hours=1))
+    await mq.queues.pause("paused", group="workers")
+    for topic, action in (("dead", "reject"), ("retrying", "retry")):
+        [job] = await mq.leases.receive(topic, group="workers", wait=PATIENCE_S, lease="1h")
+        assert await mq.leases.settle(topic, [corgi.Verdict(job.receipt, action, "1h")]) == [None]
+
+
 async def record(cluster: MonitoredCluster) -> Outage:
     async with corgi.connect(cluster.url) as mq:
         await mq.topics.create("orders", partitions=1)
@@ -83,13 +96,23 @@ async def record(cluster: MonitoredCluster) -> Outage:
         async with mq.subscribe("orders", group="billing", start="earliest") as messages:
             (await anext(aiter(messages))).ack()
         groups = len((await mq.status())[0].groups)
+        settings: dict[str, Any] = {"queues": True, "cleanup": "settled", "cleanup_groups": "sqs"}
+        await mq.topics.create("failures", **settings)
+        await mq.topics.create("idle", redrive_topic="failures", redrive_attempts=1, **settings)
+        await mq.queues.pause("idle", group="sqs")
     healthy = await cluster.scrapes_with(
-        voting=3, peer_connected=6, group_available=GROUPS, groups_under_replicated=0, consumer_lag=1
+        voting=3, peer_connected=6, group_available=GROUPS, groups_under_replicated=0, consumer_lag=1, jobs_paused=1
     )
+    async with corgi.connect(cluster.url) as mq:
+        await add_failing_jobs(mq)
+        failing_jobs = await cluster.scrapes_with(jobs=4, jobs_paused=2, group_available=GROUPS)
+        for topic in ("dead", "retrying", "unattended", "paused"):
+            await mq.topics.delete(topic)
+    await cluster.scrapes_with(jobs=0, consumer_lag=1)
     cluster.kill(3)
     one_down = await cluster.scrapes_with(peer_connected=2, group_available=GROUPS, groups_under_replicated=groups)
     cluster.kill(2)
-    return Outage(healthy, one_down, await cluster.scrapes_with(peer_connected=0))
+    return Outage(healthy, failing_jobs, one_down, await cluster.scrapes_with(peer_connected=0))
 
 
 @pytest.fixture(scope="module")
@@ -144,6 +167,20 @@ def test_every_panel_of_the_dashboard_has_data(outage: Outage, tmp_path: Path) -
 
 def test_a_healthy_cluster_raises_no_alert(outage: Outage, tmp_path: Path) -> None:
     check_alerts(tmp_path, outage.healthy)
+
+
+def test_failing_jobs_raise_alerts_that_name_their_queues(outage: Outage, tmp_path: Path) -> None:
+    firing = 'group by (alertname, topic) (ALERTS{alertstate="firing", alertname=~"Corgi(DeadLetters|Jobs.*)"})'
+    expected = {"DeadLetters": "dead", "JobsRetrying": "retrying", "JobsWithoutWorker": "unattended"}
+    alerts = {f'{{alertname="Corgi{name}", topic="{topic}"}}': 1.0 for name, topic in expected.items()}
+    evaluate(tmp_path, outage.failing_jobs, {firing: alerts})
+
+
+def test_the_query_of_the_autoscaling_guide_counts_waiting_jobs(outage: Outage, tmp_path: Path) -> None:
+    guide = MONITORING.parents[1] / "docs" / "guides" / "operations" / "autoscaling.md"
+    [query] = re.findall(r"query: (.*)", guide.read_text())
+    totals = {"unattended": 1, "retrying": 1, "dead": 0}
+    evaluate(tmp_path, outage.failing_jobs, {query.replace("tasks", topic): {"{}": n} for topic, n in totals.items()})
 
 
 def test_a_stopped_node_raises_alerts(outage: Outage, tmp_path: Path) -> None:

@@ -6,10 +6,11 @@ import socket
 from collections.abc import AsyncIterator
 
 import pytest
+from prometheus_client.parser import text_string_to_metric_families
 
 from corgi.base.errors import CorgiError
 from corgi.server.address import Address
-from corgi.server.metrics import REQUEST_BYTES_MAX, MetricsServer, Sample
+from corgi.server.metrics import REQUEST_BYTES_MAX, STEPS_AT_ONCE, MetricsServer, Sample
 from corgi.server.ports import reserve_free
 
 SAMPLES = [
@@ -74,3 +75,16 @@ async def test_port_in_use_is_reported(address: Address) -> None:
         await server.listen(Address("127.0.0.1", taken.getsockname()[1]))
     assert caught.value.code == "port-in-use"
     await server.close()
+
+
+async def test_many_samples_are_formatted_in_steps_with_one_header_per_metric() -> None:
+    many = [Sample(name, 1, (("topic", f"t\n{at}"),)) for name in ("jobs", "jobs_paused") for at in range(450)]
+    server = MetricsServer(lambda: SAMPLES, stepped=lambda: [None] * 500 + many)
+    scrape, iterations = asyncio.create_task(server.answer(b"GET /metrics HTTP/1.1\r\n\r\n")), 0
+    while not scrape.done():
+        iterations += 1
+        await asyncio.sleep(0)
+    text = scrape.result().partition(b"\r\n\r\n")[2].decode()
+    sizes = [(family.name, len(family.samples)) for family in text_string_to_metric_families(text)]
+    assert sizes == [("corgi_records", 1), ("corgi_applied", 2), ("corgi_jobs", 450), ("corgi_jobs_paused", 450)]
+    assert iterations >= 1_400 // STEPS_AT_ONCE

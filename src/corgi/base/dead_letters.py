@@ -117,7 +117,7 @@ def holds_letters(name: str) -> bool:
     return _ANY_INFIX.search(name) is not None
 
 
-def owners_of(name: str, topics: Sequence[str], groups: Sequence[str]) -> Iterator[tuple[str, str]]:
+def owners_of(name: str, topics: Iterable[str], groups: Iterable[str]) -> Iterator[tuple[str, str]]:
     """Yield the pairs of topic and consumer group whose dead-letter or retry topic has this name.
 
     A hashed name does not always spell them out, so the given ``topics`` and ``groups`` are tried too.

@@ -15,13 +15,13 @@ from dataclasses import dataclass
 from operator import attrgetter
 
 from corgi.base.errors import CorgiError
+from corgi.base.letter_topics import cleanup_groups
 from corgi.base.limits import KIB, MIB
 from corgi.mirror.batches import has_batch
 from corgi.mirror.pace import Pace, monotonic
 from corgi.mirror.partition import TRUNCATED, Partition
 from corgi.mirror.source import Bounds, Fetched, Position, Source
 from corgi.mirror.target import Target, Write
-from corgi.state.settings import cleanup_groups
 
 FETCH_BYTES_MAX = 2 * MIB
 FETCH_BYTES_MIN = 16 * KIB

@@ -64,6 +64,22 @@ SECTIONS: dict[str, dict[str, MetricInfo]] = {
         ),
         "consumer_behind_seconds": MetricInfo("The age of the oldest unacknowledged message.", _CONSUMER),
     },
+    "Jobs": {
+        "jobs": MetricInfo(
+            "Jobs that are ready, running, retrying, delayed or dead, in the partitions that this node leads; sum it "
+            "over all nodes. The group is empty for a topic with queues that has no consumer group yet.",
+            (*_CONSUMER, "state"),
+        ),
+        "jobs_oldest_seconds": MetricInfo("The age of the oldest ready, running or retrying job, or 0.", _CONSUMER),
+        "jobs_paused": MetricInfo("1 if the consumer group is paused, and absent otherwise.", _CONSUMER),
+        "jobs_redrive_topic": MetricInfo(
+            "1 if the topic is the dead-letter queue of another topic, and absent otherwise.", _CONSUMER
+        ),
+        "jobs_unreported_queues": MetricInfo(
+            "Pairs of topic and consumer group that have jobs but no metrics. "
+            "A node reports 10,000 pairs with jobs, and 1,000 without."
+        ),
+    },
     "Backups": {
         "backup_exports": MetricInfo("Snapshots of Paxos groups that this node keeps for running backups."),
         "backup_pause_max_seconds": MetricInfo("The longest time for which a backup has paused writes on this node."),

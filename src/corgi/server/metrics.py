@@ -1,8 +1,8 @@
 """The HTTP listener of a node: Prometheus metrics (GET /metrics) and the health probes.
 
-A scrape is served on the node's event loop, so it sees a consistent state, and takes well under a millisecond. This
-module is imported only if ``metrics_listen`` is set. Each connection serves one request. Slow clients, oversized
-requests and connections over the limit are dropped.
+A scrape is served on the node's event loop. Most samples are taken at once, so they are consistent. Those whose number
+grows with the topics are taken in steps. This module is imported only if ``metrics_listen`` is set. Each connection
+serves one request. Slow clients, oversized requests and connections over the limit are dropped.
 """
 
 from __future__ import annotations
@@ -11,6 +11,8 @@ import asyncio
 import errno
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from itertools import groupby, islice
+from operator import attrgetter
 from typing import NamedTuple
 
 from prometheus_client import CollectorRegistry, generate_latest
@@ -28,6 +30,7 @@ from corgi.server.metric_catalog import METRICS
 REQUEST_BYTES_MAX = 8192
 REQUEST_S = 5.0
 CONNECTIONS_MAX = 16  # concurrent
+STEPS_AT_ONCE = 200  # per event loop iteration
 _REASONS = {
     200: "OK",
     400: "Bad Request",
@@ -92,16 +95,21 @@ class _Stream(asyncio.StreamReaderProtocol, asyncio.BufferedProtocol):
 
 
 class MetricsServer:
-    """The HTTP listener for metrics. ``probes`` are further paths, which never need authentication or TLS."""
+    """The HTTP listener for metrics. ``probes`` are further paths, which never need authentication or TLS.
+
+    ``stepped`` yields further samples, those of each metric together, and None for a step without one.
+    """
 
     def __init__(
         self,
         samples: Callable[[], Iterable[Sample]],
         *,
+        stepped: Callable[[], Iterable[Sample | None]] = tuple,
         probes: Mapping[str, Probe] = {},
         tls: NodeTls | None = None,
         may_scrape: MayScrape = lambda *_: True,
     ) -> None:
+        self._stepped = stepped
         self._may_scrape = may_scrape
         self._tls = tls or NodeTls()
         self._probes = {path.encode(): probe for path, probe in probes.items()}
@@ -138,7 +146,7 @@ class MetricsServer:
                 return
             request = await asyncio.wait_for(reader.readuntil(b"\r\n\r\n"), REQUEST_S)
             address = (writer.get_extra_info("peername") or "?")[0]
-            writer.write(self.answer(request, stream.certificate, address, certificate_times(writer)))
+            writer.write(await self.answer(request, stream.certificate, address, certificate_times(writer)))
             await asyncio.wait_for(writer.drain(), REQUEST_S)
         except (asyncio.IncompleteReadError, asyncio.LimitOverrunError, TimeoutError, OSError):
             pass  # the client does not speak HTTP, or does not read
@@ -146,7 +154,7 @@ class MetricsServer:
             self._open -= 1
             writer.close()
 
-    def answer(
+    async def answer(
         self, request: bytes, certificate: str | None = None, address: str = "", times: CertificateTimes | None = None
     ) -> bytes:
         """Return the complete response for a request head. ``certificate`` is as in ``_Stream``."""
@@ -173,8 +181,19 @@ class MetricsServer:
             return _response(401, b"send a token as 'Authorization: Bearer TOKEN', or a client certificate\n")
         if not allowed:
             return _response(403, b"the user lacks the permission describe on the cluster\n")
-        body = generate_latest(self._registry)
+        body = generate_latest(self._registry) + await _format_in_steps(iter(self._stepped()))
         return _response(200, body, CONTENT_TYPE_LATEST, head_only=method == b"HEAD")
+
+
+async def _format_in_steps(steps: Iterator[Sample | None]) -> bytes:
+    parts, previous = [], ""
+    while some := list(islice(steps, STEPS_AT_ONCE)):
+        for name, samples in groupby(filter(None, some), attrgetter("name")):
+            text = generate_latest(NodeCollector(list(samples).copy))
+            parts.append(text.split(b"\n", 2)[2] if name == previous else text)  # HELP and TYPE appear only once
+            previous = name
+        await asyncio.sleep(0)
+    return b"".join(parts)
 
 
 def _response(status: int, body: bytes, kind: str = "text/plain; charset=utf-8", *, head_only: bool = False) -> bytes:

@@ -340,6 +340,7 @@ def _event_log(driver: Driver) -> Iterator[None]:
 @contextlib.asynccontextmanager
 async def _metrics(driver: Driver, config: ServerConfig) -> AsyncIterator[None]:
     from corgi.server.address import parse_address
+    from corgi.server.job_samples import job_samples
     from corgi.server.metrics import MetricsServer
     from corgi.server.samples import samples
 
@@ -356,7 +357,11 @@ async def _metrics(driver: Driver, config: ServerConfig) -> AsyncIterator[None]:
         return not driver.running or driver.node.services.users.may_scrape(token, certificate, address, times)
 
     server = MetricsServer(
-        lambda: samples(driver) if driver.running else (), probes=probes, tls=driver.tls, may_scrape=may_scrape
+        lambda: samples(driver) if driver.running else (),
+        stepped=lambda: job_samples(driver.node) if driver.running else (),
+        probes=probes,
+        tls=driver.tls,
+        may_scrape=may_scrape,
     )
     await server.listen(parse_address(config.metrics_listen, what="metrics_listen"))
     try:

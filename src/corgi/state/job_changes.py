@@ -26,13 +26,13 @@ from corgi.base.job_state import (
     Reclaimed,
     Retries,
 )
+from corgi.base.letter_topics import cleanup_groups
 from corgi.base.mirrors import OFFSET_MAX
 from corgi.base.origin_headers import timer_name
 from corgi.state.dedup import CapturedIds, DedupIds
 from corgi.state.group_state import GroupState
 from corgi.state.retry_table import Try, is_timed
 from corgi.state.schedules import Schedule, ScheduleKey
-from corgi.state.settings import cleanup_groups
 from corgi.state.settled import FULL, PIECE, PIECE_BITS, Settled, ranges_of
 from corgi.state.timer_table import FrozenTimers, Timer, TimerTable
 

@@ -20,13 +20,13 @@ from corgi.base.command import Buffer
 from corgi.base.dead_letters import LARGE_LETTER_BYTES_MAX
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset, TopicId
+from corgi.base.letter_topics import cleanup_groups
 from corgi.base.mirrors import OFFSET_MAX, CopiedCursor, MirrorEntry
 from corgi.state.cursors import CursorKey, check_ranges
 from corgi.state.group_state import GroupState
 from corgi.state.index import MirrorState, PartitionLog
 from corgi.state.mirror_state import Observations
 from corgi.state.outcomes import AppendResult
-from corgi.state.settings import cleanup_groups
 from corgi.state.settled import is_standby
 
 # Base offset, length, magic, attributes, last offset delta, max timestamp, producer id, record count

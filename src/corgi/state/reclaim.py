@@ -23,11 +23,11 @@ from typing import NamedTuple
 from corgi.base import errors, levels
 from corgi.base.command import Buffer
 from corgi.base.ids import CHECKPOINTS, Offset, TopicId
+from corgi.base.letter_topics import cleanup_groups
 from corgi.state.commands import decode_log_start
 from corgi.state.compaction import CHANGES_MAX, replacement
 from corgi.state.group_state import GroupState
 from corgi.state.index import Change, PartitionLog
-from corgi.state.settings import cleanup_groups
 from corgi.state.settled import FULL, PIECE, PIECE_BITS, Settled
 
 _HEAD = struct.Struct(">IIQI")  # topic, partition, index version, number of rewrites

@@ -6,9 +6,6 @@ Invariant: everything in `__meta` has passed ``check_settings``, so readers need
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from functools import lru_cache
-
-import msgspec
 
 from corgi.base import levels, mirrors
 from corgi.base.batch import HEADER_BYTES
@@ -16,6 +13,7 @@ from corgi.base.dead_letters import LARGE_LETTER_BYTES_MAX, LETTER_BYTES_MAX, ho
 from corgi.base.errors import CorgiError
 from corgi.base.ids import RESERVED_NAMES
 from corgi.base.job_headers import PRIORITIES_MAX
+from corgi.base.letter_topics import group_names, redrive_topic
 from corgi.base.levels import Level
 from corgi.base.limits import (
     BATCH_BYTES_DEFAULT,
@@ -208,24 +206,8 @@ def compacted(config: Mapping[str, str]) -> bool:
     return "compact" in config.get("cleanup", "")
 
 
-def cleanup_groups(config: Mapping[str, str]) -> tuple[str, ...]:
-    """Return the consumer groups declared for ``cleanup=settled``. The result is empty for any other policy."""
-    return _group_names(config.get("cleanup_groups", "")) if config.get("cleanup") == "settled" else ()
-
-
-@lru_cache(maxsize=256)
-def _group_names(text: str) -> tuple[str, ...]:
-    """Parse names separated by commas, or a JSON array, which can hold any name. Return () for invalid JSON."""
-    if not text.startswith("["):
-        return tuple([name.strip() for name in text.split(",")])
-    try:
-        return msgspec.json.decode(text, type=tuple[str, ...])
-    except (msgspec.DecodeError, UnicodeError):
-        return ()
-
-
 def _check_group_names(key: str, text: str) -> None:
-    names = _group_names(text) if len(text) <= 8 * CLEANUP_GROUPS_MAX * _GROUP_NAME_MAX else ()
+    names = group_names(text) if len(text) <= 8 * CLEANUP_GROUPS_MAX * _GROUP_NAME_MAX else ()
     if not 1 <= len(names) <= CLEANUP_GROUPS_MAX or not all(1 <= len(name) <= _GROUP_NAME_MAX for name in names):
         form = f"1 to {CLEANUP_GROUPS_MAX} consumer group names, separated by commas or as a JSON array"
         raise CorgiError("invalid-argument", f"{key} must be {form}, not {text[:100]!r}")
@@ -255,9 +237,8 @@ def keeps_expired(config: Mapping[str, str]) -> bool:
 
 def redrive_of(config: Mapping[str, str], group: str) -> tuple[str, int]:
     """Return the topic for a consumer group's dead letters and the attempts that its polls allow, or ("", 0)."""
-    if "redrive_topic" not in config or group not in cleanup_groups(config):
-        return "", 0
-    return config["redrive_topic"], int(config["redrive_attempts"])
+    name = redrive_topic(config, group)
+    return name, int(config["redrive_attempts"]) if name else 0
 
 
 def has_delays(config: Mapping[str, str]) -> bool:

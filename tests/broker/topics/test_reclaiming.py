@@ -14,6 +14,7 @@ from corgi.base.batch import ATTRIBUTE_CONTROL, parse_header
 from corgi.base.command import CommandKind, encode_append, encode_data
 from corgi.base.errors import BY_NUMBER
 from corgi.base.ids import CHECKPOINTS, GroupId, NodeId, Offset, Slot, TopicId
+from corgi.base.letter_topics import cleanup_groups
 from corgi.base.records import decode_batch, encode_batch, restamped
 from corgi.broker.topics.reclaim_pass import without_settled
 from corgi.state.commands import encode_log_start
@@ -22,7 +23,7 @@ from corgi.state.index import PartitionLog
 from corgi.state.machine import Machine
 from corgi.state.outcomes import Outcome
 from corgi.state.reclaim import Rewrite, encode_reclaim
-from corgi.state.settings import check_compatible, check_level, check_settings, cleanup_groups
+from corgi.state.settings import check_compatible, check_level, check_settings
 from corgi.state.settled import PIECE, SettledKey, Settlement, encode_settlement, ranges_of
 from corgi.state.snapshot import Capture, Restorer
 from corgi.state.transaction_rules import encode_marker, encode_transaction_open

@@ -19,6 +19,7 @@ from corgi.base.ids import DELAY, Offset
 from corgi.base.origin_headers import is_named
 from corgi.base.ports import ClientSession, Message
 from corgi.base.queue_controls import check_change
+from corgi.broker.queues.job_counts import count_delayed, count_unsettled
 from corgi.broker.queues.led_partitions import Answer, LedPartitions
 from corgi.broker.queues.partition import GroupConsumers, Partition
 from corgi.broker.queues.revocations import Revocations
@@ -63,16 +64,11 @@ class Management(Service):
 
         def count(part: Partition) -> None:
             log, settled, work = part.log, self._led.settled(part, message.group), part.works.get(message.group)
-            in_flight = [] if work is None else work.dispatch.in_flight(log.end)
-            running = [offset for offset in in_flight if offset >= log.start and not settled.has(offset)]
-            waiting = settled.count_open(log.start, log.end) - len(running)
-            retrying = len(settled.tries) - sum(map(settled.tries.__contains__, running)) if settled.tries else 0
-            retrying = min(retrying, waiting)
-            delayed = self._host.groups[part.group].machine.timers.by_id.counts.get(log.topic, 0)
+            unsettled = count_unsettled(log, settled, work, self._host.elapsed_ms(part.group))
             controls = settled.controls
             if not message.paused_keys:
                 controls = msgspec.structs.replace(controls, paused_keys=())
-            counts = waiting - retrying, len(running), retrying, delayed
+            counts = *unsettled, count_delayed(self._host.groups[part.group], log.topic)
             ranges = settled.open_ranges(max(message.list_from, log.start), log.end if message.list_from >= 0 else 0)
             listed = tuple(islice(ranges, LISTED_RANGES_MAX))
             _reply(client, correlation, q.CountQueuesReply(OK, "", *counts, controls, listed, any(ranges)))

@@ -21,6 +21,7 @@ from typing import Any, Protocol, cast
 from corgi.base import settled_by
 from corgi.base.command import CommandKind
 from corgi.base.errors import CONSUMER_FENCED, NOT_LEADER, OK, CorgiError
+from corgi.base.letter_topics import cleanup_groups
 from corgi.base.ports import ClientSession
 from corgi.broker.key_index.index import KeyIndex
 from corgi.broker.queues.heartbeat_barriers import HeartbeatBarriers, Tenure
@@ -32,7 +33,6 @@ from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.service import Handler, Service, plain
 from corgi.broker.service.steps import STEP, in_steps
 from corgi.state.outcomes import Outcome
-from corgi.state.settings import cleanup_groups
 from corgi.state.settled import Settlement, Try
 from corgi.wire import queue_messages as q
 

@@ -16,11 +16,12 @@ from typing import NamedTuple
 
 from corgi.base.chunks import SPAN_MAX
 from corgi.base.ids import Offset
+from corgi.base.letter_topics import cleanup_groups
 from corgi.base.limits import KIB
 from corgi.broker.options import NodeOptions
 from corgi.state.chunking import ENTRIES_MAX, chunkable_count
 from corgi.state.index import PartitionLog
-from corgi.state.settings import UNLIMITED, cleanup_groups, retention
+from corgi.state.settings import UNLIMITED, retention
 
 TINY_BYTES = 2 * KIB  # the average batch of a run that is due at once is smaller
 SKIPPED_MAX = 256  # entries that one call passes over

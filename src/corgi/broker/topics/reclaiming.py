@@ -19,6 +19,7 @@ from corgi.base import errors, levels
 from corgi.base.command import Buffer, CommandKind
 from corgi.base.errors import CorgiError
 from corgi.base.ids import CHECKPOINTS, Ballot, GroupId, Offset, Slot, TopicId
+from corgi.base.letter_topics import cleanup_groups
 from corgi.broker.service.faults import report_rebuild
 from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.service.service import Service
@@ -29,7 +30,7 @@ from corgi.state.commands import PARTITIONS_PER_COMMAND, encode_log_start
 from corgi.state.index import PartitionLog
 from corgi.state.outcomes import Outcome
 from corgi.state.reclaim import settled_start
-from corgi.state.settings import cleanup_groups, min_compaction_lag_ms
+from corgi.state.settings import min_compaction_lag_ms
 from corgi.state.settled import is_standby
 
 SUBMIT_TIMEOUT_S = 10.0

@@ -24,8 +24,8 @@ from corgi.base import dead_letters as letters
 from corgi.base.batch import HEADER_BYTES
 from corgi.base.errors import CorgiError
 from corgi.base.job_headers import EXPIRES_AT
+from corgi.base.letter_topics import unresolved
 from corgi.base.limits import TOPIC_NAME_MAX
-from corgi.base.offset_ranges import committed, difference
 from corgi.base.records import RecordFields, encode_batch
 from corgi.client.admin.error_patterns import error_kind, error_pattern
 from corgi.client.admin.groups import Groups
@@ -203,7 +203,7 @@ class DeadLetters:
         if (redriven := await self._redriven()) is not None:
             return [Backlog(number, await redriven.ranges(number)) for number in range(redriven.route.partitions)]
         return [
-            Backlog(one.partition, difference(((one.start, one.end),), committed(max(one.offset, 0), one.ranges)))
+            Backlog(one.partition, unresolved(one.start, one.end, one.offset, one.ranges))
             for one in await self._cursors()
         ]
 

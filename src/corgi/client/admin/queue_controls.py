@@ -11,6 +11,7 @@ import msgspec
 from corgi.base import dead_letters
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset
+from corgi.base.letter_topics import unresolved
 from corgi.base.queue_controls import CONCURRENCY_MAX, NO_CONTROLS, ControlChange, check_change, interval_ms
 from corgi.client.admin.redriven_letters import redrive_route
 from corgi.client.arguments import between
@@ -176,11 +177,8 @@ class GroupQueues:
             if error.code != "unknown-topic":
                 raise
             return 0
-        count = 0
-        for cursor in reply.cursors:
-            position = max(cursor.offset, cursor.start)
-            count += cursor.end - position - sum(end - max(at, position) for at, end in cursor.ranges if end > position)
-        return count
+        ranges = [span for one in reply.cursors for span in unresolved(one.start, one.end, one.offset, one.ranges)]
+        return sum(end - first for first, end in ranges)
 
     async def _ask(self, request: q.CountQueues | q.PurgeQueues | q.ControlQueues, kind: type[R]) -> R:
         return await ask_for(self._shell, request, kind, group=int(self._route.groups[request.partition]))

@@ -15,6 +15,7 @@ from corgi.base import dead_letters as letters
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset
 from corgi.base.job_headers import EXPIRES_AT
+from corgi.base.letter_topics import redrive_topic
 from corgi.client.admin.topics import Topics
 from corgi.client.core.routing import TopicRoute
 from corgi.client.messages import Message
@@ -31,10 +32,10 @@ _NOT_REPLAYED = letters.OWN | {EXPIRES_AT}
 async def redrive_route(shell: Shell, source: str, group: str) -> TopicRoute | None:
     """Return the topic that holds a consumer group's dead letters in place of its dead-letter topic, if any."""
     try:
-        config = (await route_of(shell, source)).info.config
-        if "redrive_topic" not in config or group not in config["cleanup_groups"].replace(" ", "").split(","):
+        name = redrive_topic((await route_of(shell, source)).info.config, group)
+        if not name:
             return None
-        route = await route_of(shell, config["redrive_topic"])
+        route = await route_of(shell, name)
     except CorgiError as error:
         if error.code != "unknown-topic":
             raise

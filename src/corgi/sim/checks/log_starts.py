@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, NamedTuple, TypeAlias
 from corgi.base.command import Buffer, CommandKind, iter_commands
 from corgi.base.errors import NOT_LEADER, UNSETTLED
 from corgi.base.ids import FIRST_USER_TOPIC, GroupId, NodeId, Offset, Slot, TopicId
+from corgi.base.letter_topics import cleanup_groups
 from corgi.broker.topics.retention import system_bytes
 from corgi.sim.checks.chunks import Chunks
 from corgi.sim.checks.findings import Findings
@@ -21,7 +22,7 @@ from corgi.sim.checks.true_time import Deadline, Kind
 from corgi.sim.world import true_s
 from corgi.state.commands import decode_log_start
 from corgi.state.rules import starts_in_gaps
-from corgi.state.settings import UNLIMITED, cleanup_groups, retention
+from corgi.state.settings import UNLIMITED, retention
 
 if TYPE_CHECKING:
     from corgi.state.index import Entry, PartitionLog

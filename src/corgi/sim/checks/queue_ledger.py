@@ -13,12 +13,13 @@ from typing import TYPE_CHECKING, NamedTuple
 from corgi.base.batch import parse_header
 from corgi.base.command import Buffer, CommandKind, decode_data, iter_commands
 from corgi.base.ids import GroupId, Offset, Slot, TopicId
+from corgi.base.letter_topics import cleanup_groups
 from corgi.base.records import read_batch
 from corgi.sim.checks.findings import Findings
 from corgi.sim.checks.log_starts import expiry
 from corgi.sim.checks.true_time import Periods, TrueTime
 from corgi.state import settled
-from corgi.state.settings import UNLIMITED, cleanup_groups, has_queues, keeps_expired, queue_limits, retention
+from corgi.state.settings import UNLIMITED, has_queues, keeps_expired, queue_limits, retention
 from corgi.state.settled import Settled
 
 if TYPE_CHECKING:

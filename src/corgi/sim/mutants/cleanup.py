@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 
+from corgi.base.letter_topics import cleanup_groups
 from corgi.sim.clients.queue_features import SETTLED, SHARES
 from corgi.sim.mutants.mutant import PLAIN, Mutant
 from corgi.state import reclaim
-from corgi.state.settings import cleanup_groups
 
 
 def wait_for_the_first_group_only() -> tuple[object, str, Callable[..., tuple[str, ...]]]:

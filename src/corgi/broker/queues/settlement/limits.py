@@ -18,6 +18,7 @@ from itertools import filterfalse, islice
 from corgi.base import settled_by
 from corgi.base.errors import BY_CODE, BY_NUMBER
 from corgi.base.ids import GroupId, Offset, TopicId
+from corgi.base.letter_topics import cleanup_groups
 from corgi.broker.key_index.census import open_counts, open_offsets
 from corgi.broker.key_index.names import is_keyless
 from corgi.broker.queues.led_partitions import LedPartitions
@@ -30,7 +31,7 @@ from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.service import Service
 from corgi.state.index import PartitionLog
-from corgi.state.settings import UNLIMITED, cleanup_groups, has_queues, keeps_expired, queue_limits
+from corgi.state.settings import UNLIMITED, has_queues, keeps_expired, queue_limits
 from corgi.state.settled import Settled, Settlement, ranges_of
 
 CHECK_S = 1.0

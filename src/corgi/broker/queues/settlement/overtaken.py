@@ -9,13 +9,13 @@ from __future__ import annotations
 from functools import partial
 
 from corgi.base import settled_by
+from corgi.base.letter_topics import cleanup_groups
 from corgi.broker.queues.led_partitions import LedPartitions
 from corgi.broker.queues.settlement.settlements import submit_settlement
 from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.service import Service
 from corgi.state.outcomes import Outcome
-from corgi.state.settings import cleanup_groups
 from corgi.state.settled import Overtaken, SettledKey, Settlement
 
 WARNING_INTERVAL_S = 60.0  # for one consumer group and topic

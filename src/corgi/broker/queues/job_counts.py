@@ -1,0 +1,164 @@
+"""The number of jobs in each state. Both ``CountQueues`` and the metrics are answered from here.
+
+Counting reads the replicated state, and a dispatcher only if there is one. It therefore works without workers, changes
+nothing, and costs the same for any backlog.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from corgi.base.dead_letters import bookkeeper
+from corgi.base.ids import FIRST_USER_TOPIC, TopicId
+from corgi.base.letter_topics import LetterTopic, cleanup_groups, letter_topics, unresolved
+from corgi.base.mirrors import follows_jobs
+from corgi.broker.queues.led_partitions import LedPartitions
+from corgi.broker.queues.partition import GroupConsumers
+from corgi.broker.service.host import PaxosGroup, ServiceHost
+from corgi.state.cursors import CursorKey
+from corgi.state.index import PartitionLog
+from corgi.state.settings import has_queues
+from corgi.state.settled import Settled, SettledKey
+from corgi.state.topics import Topic
+
+STATES = ("ready", "running", "retrying", "delayed", "dead")
+NO_GROUP = ""  # stands for the future consumer group of a topic that has none yet
+
+
+class Unsettled(NamedTuple):
+    """A consumer group's unsettled messages in one partition."""
+
+    ready: int
+    running: int
+    retrying: int
+
+
+@dataclass(slots=True)
+class Jobs:
+    """A consumer group's jobs in the partitions of a topic that this node leads.
+
+    Attributes:
+        by_state: The counts that this node knows. For a plain topic without a share group, that is only "dead".
+        oldest_s: The age of the oldest unsettled message, or 0.
+        paused: Whether the whole consumer group is paused.
+        dead_letter_queue: Whether the topic is the redrive topic of another one.
+    """
+
+    by_state: Counter[str] = field(default_factory=Counter)
+    oldest_s: float = 0.0
+    paused: bool = False
+    dead_letter_queue: bool = False
+
+
+def count_unsettled(log: PartitionLog, settled: Settled, work: GroupConsumers | None, elapsed_ms: int) -> Unsettled:
+    """Divide a partition's unsettled messages by state. ``work`` is None if nobody has consumed under this leader."""
+    leased = (
+        [offset for offset, _ in settled.tries.locks(elapsed_ms)] if work is None else work.dispatch.in_flight(log.end)
+    )
+    running = [offset for offset in leased if offset >= log.start and not settled.has(offset)]
+    waiting = settled.count_open(log.start, log.end) - len(running)
+    failed = len(settled.tries) - sum(offset in settled.tries for offset in running)
+    retrying = min(failed, waiting)
+    return Unsettled(waiting - retrying, len(running), retrying)
+
+
+def count_delayed(group: PaxosGroup, topic: TopicId) -> int:
+    """Count a topic's timers in one Paxos group."""
+    return group.machine.timers.by_id.counts.get(topic, 0)
+
+
+class JobCensus:
+    """One count of the jobs in all partitions that this node leads.
+
+    Attributes:
+        jobs: The result of ``count``, by topic and consumer group.
+    """
+
+    def __init__(self, host: ServiceHost, led: LedPartitions) -> None:
+        self.jobs: defaultdict[tuple[str, str], Jobs] = defaultdict(Jobs)
+        self._host = host
+        self._led = led
+        self._groups: defaultdict[TopicId, set[str]] = defaultdict(set)
+        self._letters: defaultdict[str, list[LetterTopic]] = defaultdict(list)  # by the topic that holds them
+
+    def count(self) -> Iterator[None]:
+        """Count in small steps, between which the node may do anything else."""
+        yield from self._find_consumer_groups()
+        yield from self._find_letter_topics()
+        for group in list(self._host.groups):
+            with_timers: set[tuple[TopicId, str]] = set()
+            for log in list(group.machine.partitions.values()) if _leads(group) else ():
+                topic = self._host.meta.topics.by_id.get(log.topic)
+                if topic is not None and log.topic >= FIRST_USER_TOPIC and not follows_jobs(topic.config):
+                    yield from self._count_partition(group, topic, log, with_timers)
+
+    def _find_consumer_groups(self) -> Iterator[None]:
+        """Use followers' replicas too, because a consumer group may have used only some partitions so far."""
+        for group in list(self._host.groups):
+            for (topic, _), sets in list(group.machine.settled.by_partition.items()) if group.held else ():
+                self._groups[topic].update(sets)
+                yield
+
+    def _find_letter_topics(self) -> Iterator[None]:
+        configs = {topic.name: topic.config for topic in self._host.meta.topics.by_id.values()}
+        names: set[str] = set().union(*self._groups.values())
+        names.update(*[group.machine.cursors.groups() for group in self._host.groups if group.held])
+        for name in configs:
+            for letters in letter_topics(name, configs, names):
+                if not follows_jobs(configs[letters.source]):
+                    self._letters[letters.name].append(letters)
+            yield
+
+    def _count_partition(
+        self, group: PaxosGroup, topic: Topic, log: PartitionLog, with_timers: set[tuple[TopicId, str]]
+    ) -> Iterator[None]:
+        yield
+        for name in self._consumers_of(group, topic, log):
+            if not (_leads(group) and log.open):
+                return
+            self._count_jobs(group, topic, log, name)
+            if (log.topic, name) not in with_timers:
+                with_timers.add((log.topic, name))
+                self.jobs[topic.name, name].by_state["delayed"] += count_delayed(group, log.topic)
+            yield
+        for letters in self._letters.get(topic.name, ()):
+            if not (_leads(group) and log.open):
+                return
+            self.jobs[letters.source, letters.group].by_state["dead"] += _count_dead(group, log, letters)
+            if letters.redrive:
+                self.jobs[topic.name, letters.group].dead_letter_queue = True
+            yield
+
+    def _consumers_of(self, group: PaxosGroup, topic: Topic, log: PartitionLog) -> list[str]:
+        if has_queues(topic.config):
+            return sorted({*self._groups.get(log.topic, ()), *cleanup_groups(topic.config)}) or [NO_GROUP]
+        shares = group.machine.settled.by_partition.get((log.topic, log.partition), ()) if group.held else ()
+        return sorted(shares)
+
+    def _count_jobs(self, group: PaxosGroup, topic: Topic, log: PartitionLog, name: str) -> None:
+        settled, part = _settled(group, log, name), self._led.partitions.get((log.topic, log.partition))
+        work = None if part is None or part.ended else part.works.get(name)
+        jobs = self.jobs[topic.name, name]
+        jobs.by_state.update(count_unsettled(log, settled, work, self._host.elapsed_ms(group.id))._asdict(), dead=0)
+        jobs.paused |= settled.controls.paused
+        first = settled.next_open(log.start)
+        if first < log.end and log.find(first) < log.count and (published_ms := log.timestamp_near(first)) >= 0:
+            jobs.oldest_s = max(jobs.oldest_s, (self._host.wall_ms() - published_ms) / 1000)
+
+
+def _leads(group: PaxosGroup) -> bool:
+    return group.held and group.replica.leading
+
+
+def _settled(group: PaxosGroup, log: PartitionLog, name: str) -> Settled:
+    return group.machine.settled.find(SettledKey(name, log.topic, log.partition)) or Settled(log.start)
+
+
+def _count_dead(group: PaxosGroup, log: PartitionLog, letters: LetterTopic) -> int:
+    if letters.redrive:
+        return _settled(group, log, letters.group).count_open(log.start, log.end)
+    cursor = group.machine.cursors.get(CursorKey(bookkeeper(letters.group), log.topic, log.partition, 0))
+    return sum(end - first for first, end in unresolved(log.start, log.end, cursor.offset, cursor.ranges))
