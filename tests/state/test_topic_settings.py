@@ -2,7 +2,7 @@
 
 import pytest
 
-from corgi.base import levels
+from corgi.base import letter_topics, levels
 from corgi.base.batch import HEADER_BYTES
 from corgi.base.dead_letters import LARGE_LETTER_BYTES_MAX, LETTER_BYTES_MAX
 from corgi.base.errors import CorgiError
@@ -185,7 +185,8 @@ def test_only_dead_letters_may_have_their_batch_limit(size):
     ],
 )
 def test_accessor(accessor, config, expected):
-    assert getattr(settings, accessor)(config) == expected
+    module = letter_topics if accessor == "cleanup_groups" else settings
+    assert getattr(module, accessor)(config) == expected
 
 
 def test_redrive_applies_only_to_the_declared_groups():
