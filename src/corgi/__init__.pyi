@@ -26,8 +26,7 @@ from corgi.client.codecs import Codec
 from corgi.client.consume.delivered import Delivered
 from corgi.client.consume.group_subscription import GroupSubscription
 from corgi.client.consume.handlers.runner import RunStatistics
-from corgi.client.consume.leases.lender import Leased
-from corgi.client.consume.leases.receipts import Verdict
+from corgi.client.consume.leases.receipts import Leased, Verdict
 from corgi.client.consume.options import ReceiverOptions
 from corgi.client.consume.queue_reader import QueueReader
 from corgi.client.consume.received import Received, Settlement

@@ -8,8 +8,7 @@ from corgi.base.errors import CorgiError
 from corgi.client import corgi as asynchronous
 from corgi.client.arguments import Duration
 from corgi.client.blocking.loop_thread import LoopThread
-from corgi.client.consume.leases.lender import Leased
-from corgi.client.consume.leases.receipts import Verdict
+from corgi.client.consume.leases.receipts import Leased, Verdict
 from corgi.client.consume.retry_policy import ATTEMPTS
 from corgi.client.publish.publishing import Key
 

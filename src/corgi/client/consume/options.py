@@ -102,6 +102,7 @@ class BatchOptions(QueueOptions, total=False):
     commit_interval: Duration
     prefetch_bytes: int
     read: Read
+    wait_for_topic: bool
 
 
 @dataclass(frozen=True, slots=True)

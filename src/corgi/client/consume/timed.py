@@ -7,9 +7,9 @@ from functools import partial
 
 from corgi.base.errors import CorgiError
 from corgi.client.arguments import Duration, between, group_name, seconds, topic_name
-from corgi.client.consume.leases.lender import Leased, LeaseTerms, Lender, Settle
+from corgi.client.consume.leases.lender import LeaseTerms, Lender, Settle
 from corgi.client.consume.leases.polls import PollTerms, poll
-from corgi.client.consume.leases.receipts import REQUEST_VERDICTS_MAX, Verdict, lease_seconds, settle
+from corgi.client.consume.leases.receipts import REQUEST_VERDICTS_MAX, Leased, Verdict, lease_seconds, settle
 from corgi.client.consume.retry_policy import ATTEMPTS, ATTEMPTS_MAX
 from corgi.client.publish.publishing import Key, as_bytes
 from corgi.client.transport.requests import route_of

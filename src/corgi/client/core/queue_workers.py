@@ -50,6 +50,8 @@ LATE_SHARE = 0.45  # of the session timeout: a lease of this age shows that a he
 HELD_SHARE = 0.95  # share of the session for which the client trusts a lease; a margin for clock drift
 HELD_CLOSED_S = 2.5  # lease after a disconnect; the leader waits 3 s
 ATTACH_S = 5.0
+NO_NUMBER = -1  # of an attachment whose attach request has yet to be sent
+UNKNOWN_RESETS = -1  # before the first attach, and from a leader before release 0.4.0
 ALIGN_S = 0.25  # sleeping workers send their heartbeats at multiples of this on the wall clock
 NAMED_BYTES_MAX = HEADER_BYTES_MAX // 2  # keys in one attach request; the leader asks again for the others
 
@@ -137,7 +139,7 @@ class Attachment:
         known_as: The node and number of its latest attachment.
         unnamed: In-flight messages that were deleted, and whose keys the leader has asked for.
         revoked: The leader has asked for the messages that have not started, and has not received the answer yet.
-        resets: How often the consumer group had been reset when it last attached, or -1 if that is unknown.
+        resets: How often the consumer group had been reset when it last attached, or ``UNKNOWN_RESETS``.
         history: The history of the cluster in which it receives its messages, once it has attached.
         has_started: Messages may have started that the leader has not heard of. Any thread may set this.
         kept: Another thread has taken it over, because the event loop was blocked; see ``QueueWorkers.reclaim``.
@@ -162,20 +164,30 @@ class Attachment:
         self.worker_set = worker_set
         self.term = 0
         self.backoff = backoff
-        self.number = -1
+        self.number = NO_NUMBER
         self.node = NO_NODE
-        self.known_as = NO_NODE, -1
+        self.known_as = NO_NODE, NO_NUMBER
         self.confirmed_at = now
         self.held_s = spec.session_ms / 1000 * HELD_SHARE - LEASE_CHECK_S
         self.retry_at = now  # time of the next attach attempt
         self.unnamed: tuple[Offset, ...] = ()
-        self.resets = -1
+        self.resets = UNKNOWN_RESETS
         self.history = ""
         self.has_started = self.kept = self.ended = self.revoked = False
         self.may_sleep = self.used = self.asleep = False
         self.early: list[tuple[Taken, bytes]] = []
         self.unanswered = 0
         self.on_stopped: Callable[[], None] | None = None
+
+    @property
+    def attach_due(self) -> bool:
+        """Whether it must attach, and has not sent the request yet."""
+        return self.number == NO_NUMBER
+
+    @property
+    def has_outdated_leader(self) -> bool:
+        """Whether its leader, once it has attached, is too old for timed leases and for rejecting by receipt."""
+        return self.resets == UNKNOWN_RESETS
 
     def trusted_at(self, now: float) -> bool:
         """Return whether the lease is valid at this time. This only reads, so any thread may call it."""
@@ -448,7 +460,8 @@ class QueueWorkers:
             self._learn_term(work, work.term)
             work.worker_set.attached += 1
             work.worker_set.awaited |= answer.awaited
-            was_reset = answer.resets != work.resets and min(answer.resets, work.resets) >= 0 and message.held
+            both = answer.resets, work.resets
+            was_reset = answer.resets != work.resets and UNKNOWN_RESETS not in both and message.held
             work.resets, work.history = answer.resets, work.history or self._routing.history
             if was_reset:
                 work.listener.lost()
@@ -502,7 +515,7 @@ class QueueWorkers:
         if work.asleep:  # it has no lease that could lapse; the leader takes back the deliveries that wait here
             work.asleep, work.early, work.confirmed_at = False, [], self._clock.now()
         self._check_soon()
-        work.number = -1
+        work.number = NO_NUMBER
         work.retry_at = self._clock.now()
         self._due[work] = None
         self._wake()

@@ -15,9 +15,8 @@ from typing import Literal
 
 from corgi.base.errors import CorgiError
 from corgi.client.consume.api import ConsumerApi
-from corgi.client.consume.leases.lender import Leased
 from corgi.client.consume.leases.polls import PollTerms
-from corgi.client.consume.leases.receipts import Verdict
+from corgi.client.consume.leases.receipts import Leased, Verdict
 from corgi.client.consume.timed import Leases, poll_leases
 from corgi.sim.checks.true_time import Deadline, Kind
 from corgi.sim.clients.context import RunContext

@@ -15,8 +15,7 @@ from corgi.base.command import Buffer
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Slot
 from corgi.client.admin.topics import Topics
-from corgi.client.consume.leases.lender import Leased
-from corgi.client.consume.leases.receipts import Verdict
+from corgi.client.consume.leases.receipts import Leased, Verdict
 from corgi.client.consume.received import Received
 from corgi.client.consume.receiver import Receiver, start_pump
 from corgi.client.consume.timed import Leases

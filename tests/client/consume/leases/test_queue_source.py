@@ -55,7 +55,7 @@ class Shell:
         self.begun_ones.append((offset, then))
 
     def begin(self, spec: WorkerSpec, _listener: object) -> Any:
-        trusted = {"kept": False, "trusted_at": lambda _: not self.stood_still}
+        trusted = {"kept": False, "attach_due": False, "trusted_at": lambda _: not self.stood_still}
         return SimpleNamespace(spec=spec, number=1, node=NodeId(1), term=1, ended=False, resets=0, **trusted)
 
     def before_end(self, call: Any) -> None:

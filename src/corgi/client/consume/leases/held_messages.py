@@ -170,6 +170,9 @@ class HeldMessages(ABC):
     def taken(self, message: Taken, payload: memoryview) -> None: ...
 
     @abstractmethod
+    def withdraw(self) -> None: ...
+
+    @abstractmethod
     def lapsed(self) -> None: ...
 
     @abstractmethod

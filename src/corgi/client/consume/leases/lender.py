@@ -5,8 +5,8 @@ the settlement, and the leader notifies the lender (``Taken.settled``). ``lend``
 not need the lender any more. ``take`` keeps them in its session, so that they return at once when it closes; it then
 reports a failed attempt for each that is neither settled nor extended in time.
 
-Invariant: a lender for all queues has delivered at most one unsettled message of each queue. The reader of a single
-queue receives several at once, in order.
+A lender for all queues delivers the messages that a worker of the SDK would start (``held_messages``). The reader of a
+single queue receives several at once, in order.
 """
 
 from __future__ import annotations
@@ -15,23 +15,22 @@ import asyncio
 import contextlib
 from collections.abc import Awaitable, Iterator, Sequence
 from itertools import islice, zip_longest
-from typing import NamedTuple, Protocol
+from typing import Literal, NamedTuple, Protocol
 
 from corgi.base import settled_by
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset
-from corgi.base.job_headers import priority_of
-from corgi.base.limits import MIB
-from corgi.base.records import read_batch
-from corgi.client.consume.leases.receipts import Receipt, Verdict, outdated_node
+from corgi.client.consume.delivered import message_fields
+from corgi.client.consume.leases.held_messages import REPORTED, RESERVED, STARTED, HeldMessages, QueueMessage
+from corgi.client.consume.leases.receipts import RECEIVE_BYTES, Leased, Verdict, outdated_node, receipt_of
 from corgi.client.consume.options import check_queues
+from corgi.client.consume.retry_policy import RetryPolicy
 from corgi.client.core.queue_workers import QueueWorkers, WorkerSpec
 from corgi.client.core.routing import NO_NODE, Routing, TopicRoute
 from corgi.client.messages import Message
 from corgi.wire.queue_messages import Taken
 
 SESSION_MS = 10_000
-TAKE_BYTES = 4 * MIB  # of the values that are taken at once, beyond the first message
 WAIT_S_MIN = 0.2  # a leader does not report that it has nothing, so even a short poll waits
 STRAGGLERS_S = 0.05  # how long a poll that has messages waits for the other partitions
 
@@ -44,20 +43,6 @@ class LeaseTerms(NamedTuple):
     limit: int
     lease_s: float
     attempts: int
-
-
-class Leased(NamedTuple):
-    """A message to settle by receipt.
-
-    Attributes:
-        message: The message.
-        attempt: The number of this delivery attempt, starting at 1.
-        receipt: Identifies this delivery to `mq.leases`.
-    """
-
-    message: Message[bytes]
-    attempt: int
-    receipt: str
 
 
 class Core(Protocol):
@@ -108,6 +93,7 @@ class Lender:
         self.loop = asyncio.get_running_loop()
         self.topic = route.name
         self.terms = terms
+        self.policy = RetryPolicy.from_arguments(terms.attempts)
         self.error = core.refusal
         self._changed: asyncio.Future[None] | None = None
         self._closed = False
@@ -161,7 +147,7 @@ class Lender:
             await self._reject_exhausted()
             if self.error is not None:
                 raise self.error
-            if self._room() and any(next(partition.available(), None) for partition in self._partitions):
+            if self._room() and any(partition.available(1) for partition in self._partitions):
                 return True
             if self.loop.time() >= deadline:
                 return False
@@ -169,18 +155,18 @@ class Lender:
 
     def take(self) -> list[Leased]:
         """Start the next messages. Their leases end when the lender closes."""
-        taken = self._take()
+        taken = self._take(STARTED)
         for partition in self._partitions:
-            if partition.unreported:
+            if partition.deadlines:
                 self.core.queue_workers.report_starts(partition.work)
         self._arm()
         return taken
 
     async def lend(self) -> list[Leased]:
         """Give the next messages timed leases, and return them once those are stored. Raises CorgiError."""
-        if any(partition.waiting and partition.work.resets < 0 for partition in self._partitions):
+        if any(partition.open and partition.work.has_outdated_leader for partition in self._partitions):
             raise outdated_node()
-        taken = self._take(report=False)
+        taken = self._take(REPORTED)  # the extension reports them
         errors = await self.settle(self.topic, [Verdict(one.receipt, "extend", self.terms.lease_s) for one in taken])
         if taken and errors[0] is not None and all(errors) and errors[0].code != "not-delivered":
             raise errors[0]
@@ -209,185 +195,139 @@ class Lender:
         finally:
             timer.cancel()
 
-    def _take(self, *, report: bool = True) -> list[Leased]:
-        """Move the next messages to ``out``. Partitions take turns."""
+    def _take(self, state: int) -> list[Leased]:
+        """Start the next messages. Partitions take turns."""
         room, size = self._room(), 0
-        offers = [
-            [(partition, leased) for leased in islice(partition.available(), room)] for partition in self._partitions
-        ]
-        candidates = [offer for turn in zip_longest(*offers) for offer in turn if offer is not None]
+        turns = zip_longest(*[partition.available(room) for partition in self._partitions])
+        candidates = [message for turn in turns for message in turn if message is not None]
         self._partitions.append(self._partitions.pop(0))
         taken: list[Leased] = []
-        for partition, leased in candidates[:room]:
-            message = leased.message
+        for message in candidates[:room]:
             size += len(message.value or b"")
-            if taken and size > TAKE_BYTES:
+            if taken and size > RECEIVE_BYTES:
                 break
-            del partition.waiting[message.offset]
-            expires_at = self.loop.time() + self.terms.lease_s
-            partition.out[message.offset] = _Lease(
-                message.offset,
-                leased.attempt,
-                leased.receipt,
-                message.key,
-                expires_at,
-                priority_of(message.headers),
-                report,
-            )
-            partition.unreported += [Offset(message.offset)] * report
-            taken.append(leased)
+            message.held.start(message, state, self.loop.time() + self.terms.lease_s)
+            taken.append(Leased(Message(*message_fields(message)), message.attempt, self._receipt(message)))
         return taken
+
+    def _receipt(self, message: QueueMessage) -> str:
+        return str(receipt_of(message, self.terms.attempts, message.held.work.resets))
+
+    async def _settle_expired(self, messages: list[QueueMessage], action: Literal["retry", "reject"]) -> None:
+        verdicts = [Verdict(self._receipt(message), action, 0, settled_by.LEASE_EXPIRED) for message in messages]
+        with contextlib.suppress(CorgiError):
+            await self.settle(self.topic, verdicts, as_worker=True)
 
     async def _reject_exhausted(self) -> None:
         """Dead-letter the messages that have no attempts left. If that is not allowed, they are delivered."""
-        while exhausted := [receipt for partition in self._partitions for receipt in partition.pop_exhausted()]:
-            verdicts = [Verdict(receipt, "reject", reason=settled_by.LEASE_EXPIRED) for receipt in exhausted]
-            with contextlib.suppress(CorgiError):
-                await self.settle(self.topic, verdicts, as_worker=True)
+        while exhausted := [message for partition in self._partitions for message in partition.pop_exhausted()]:
+            await self._settle_expired(exhausted, "reject")
 
     def _room(self) -> int:
-        return self.terms.limit - sum([len(partition.out) for partition in self._partitions])
+        return self.terms.limit - sum([len(partition.deadlines) for partition in self._partitions])
 
-    def _first_leases(self) -> list[_Lease]:
-        """Return the oldest lease of each queue. A retry of that message also returns its successors."""
-        leases = [lease for partition in self._partitions for lease in partition.out.values()]
-        return leases if self.terms.key is None else leases[:1]
+    def _first_leases(self) -> list[tuple[float, QueueMessage]]:
+        """Return the started heads with their deadlines. A retry of a head also returns its followers."""
+        leases = [(at, one.open[offset]) for one in self._partitions for offset, at in one.deadlines.items()]
+        return [(deadline, message) for deadline, message in leases if message.is_head]
 
     def _arm(self) -> None:
         if self._timer is None and not self._closed and (leases := self._first_leases()):
-            self._timer = self.loop.call_at(min([lease.expires_at for lease in leases]), self._due)
+            self._timer = self.loop.call_at(min([deadline for deadline, _ in leases]), self._due)
 
     def _due(self) -> None:
         self._expiring = self.loop.create_task(self._expire())
 
     async def _expire(self) -> None:
         now = self.loop.time()
-        overdue = [lease for lease in self._first_leases() if lease.expires_at <= now]
-        with contextlib.suppress(CorgiError):
-            await self.settle(
-                self.topic,
-                [Verdict(lease.receipt, "retry", 0, settled_by.LEASE_EXPIRED) for lease in overdue],
-                as_worker=True,
-            )
-        for partition in self._partitions:
-            if any(partition.out.get(lease.offset) is lease for lease in overdue):  # it was not recorded
-                partition.drop([lease.offset for lease in overdue if lease.offset in partition.out])
+        overdue = [message for deadline, message in self._first_leases() if deadline <= now]
+        await self._settle_expired(overdue, "retry")
+        for message in overdue:
+            message.held.give_back(message)  # unless the leader has recorded the retry
         self._timer = None
         self._arm()
         self.update()
 
 
-class _Lease(NamedTuple):
-    offset: int
-    attempt: int
-    receipt: str
-    key: bytes | None
-    expires_at: float
-    priority: int
-    started: bool
-
-
-class _Partition:
-    """The ``Listener`` of one attachment. ``waiting`` has the messages that the consumer has not received yet."""
+class _Partition(HeldMessages):
+    """The messages of one attachment. ``deadlines`` has those that the consumer has received, by offset."""
 
     def __init__(self, lender: Lender, spec: WorkerSpec) -> None:
-        self.waiting: dict[int, Leased] = {}
-        self.out: dict[int, _Lease] = {}
-        self.unreported: list[Offset] = []
-        self._exhausted: list[int] = []
+        self.deadlines: dict[int, float] = {}
+        self._exhausted: list[QueueMessage] = []
         self._lender = lender
-        self.work = lender.core.queue_workers.begin(spec, self)
+        super().__init__(lender.core.queue_workers, lender.topic, spec)
 
-    def available(self) -> Iterator[Leased]:
-        """Yield the waiting messages that may be delivered now, in order."""
-        if not self.waiting or not self._lender.core.queue_workers.holds(self.work):
-            return
-        busy = {lease.key for lease in self.out.values()}
-        for leased in self.waiting.values():
-            key = leased.message.key
-            if self.work.spec.queue is not None or key is None or key not in busy:
-                busy.add(key)
-                yield leased
+    def available(self, limit: int) -> list[QueueMessage]:
+        """Return the messages that may be delivered now, in order."""
+        if not self.open or not self._lender.core.queue_workers.holds(self.work):
+            return []
+        return list(islice(self.ready if self.work.spec.queue is None else self._unstarted(), limit))
 
-    def drop(self, offsets: Sequence[int]) -> None:
-        """Return these leased messages to the leader, with all later ones of their queues."""
-        keys = {self.out.pop(offset).key for offset in offsets} - {None}
-        self.out = {offset: lease for offset, lease in self.out.items() if lease.key not in keys}
-        self.waiting = {offset: one for offset, one in self.waiting.items() if one.message.key not in keys}
-        self._lender.core.queue_workers.renew(self.work)
+    def start(self, message: QueueMessage, state: int, deadline: float) -> None:
+        if message.is_head:
+            self.ready.remove(message)
+        message.state = state
+        self.deadlines[message.offset] = deadline
+
+    def give_back(self, message: QueueMessage) -> None:
+        """Return a message to the leader, with its followers, if it is still held."""
+        if self.has(message):
+            self.forget(message.with_followers())
+            self._lender.core.queue_workers.renew(self.work)
+
+    def pop_exhausted(self) -> list[QueueMessage]:
+        """Return the waiting messages without attempts, each once."""
+        messages, self._exhausted = self._exhausted, []
+        return [message for message in messages if self.has(message) and message.state == RESERVED]
+
+    def _unstarted(self) -> Iterator[QueueMessage]:
+        return (message for message in self.open.values() if message.state == RESERVED)
+
+    # HeldMessages
+
+    def reached_head(self, messages: list[QueueMessage]) -> None:
+        self.ready += messages
+
+    def forget(self, messages: Sequence[QueueMessage]) -> None:
+        for message in messages:
+            self.deadlines.pop(message.offset, None)
+        super().forget(messages)
+
+    # Listener
 
     def held(self) -> Sequence[Offset]:
-        return [Offset(offset) for offset in (*self.out, *self.waiting)] if self._lender.claims else ()
+        return list(map(Offset, self.open)) if self._lender.claims else ()
 
-    def queue_of(self, offset: Offset) -> tuple[bytes | None, int]:
-        if (lease := self.out.get(offset)) is not None:
-            return lease.key, lease.priority
-        leased = self.waiting.get(offset)
-        return (None, 0) if leased is None else (leased.message.key, priority_of(leased.message.headers))
+    def busy(self) -> Sequence[Offset]:
+        return self.started(unreported=False)
 
     def taken(self, message: Taken, payload: memoryview) -> None:
-        for offset in message.settled:
-            self.out.pop(offset, None)
-            self.waiting.pop(offset, None)
-        spec, tries, at = self.work.spec, dict(message.tries), 0
-        for length in message.lengths:
-            for record in read_batch(payload[at : at + length], checked=True):
-                offset, headers = Offset(record.offset), tuple(record.headers or ())
-                attempt, attempts = 1 + tries.get(offset, 0), self._lender.terms.attempts
-                self.out.pop(offset, None)
-                self.waiting[offset] = Leased(
-                    Message(
-                        self._lender.topic, spec.partition, offset, record.timestamp, record.key, record.value, headers
-                    ),
-                    attempt,
-                    str(
-                        Receipt(
-                            spec.topic,
-                            spec.partition,
-                            offset,
-                            spec.group,
-                            spec.worker,
-                            attempt,
-                            attempts,
-                            self.work.resets,
-                            history=self.work.history,
-                        )
-                    ),
-                )
-                self._exhausted += [offset] * (attempt > attempts)
-            at += length
-        if retried := [at for at, count in message.tries if at in self.out and count >= self.out[at].attempt]:
-            self.drop(retried)  # while this worker was not attached
+        self.forget([self.open[offset] for offset in message.settled if offset in self.open])
+        self.admit(message, payload)
+        for offset, failures in message.tries:
+            held = self.open.get(offset)
+            if held is not None and failures >= held.attempt:  # it was retried while this worker was not attached
+                self.give_back(held)
+            elif held is not None and not self._lender.policy.allows(held.attempt):
+                self._exhausted.append(held)
         self._lender.update()
 
     def attached(self) -> None:
+        super().attached()
         if not self._lender.claims:
-            self.waiting, self.out = {}, {}
-        self.unreported = [Offset(lease.offset) for lease in self.out.values() if lease.started]
+            self.lost()
         self._lender.update()
 
-    def started(self, *, unreported: bool) -> Sequence[Offset]:
-        if not unreported:
-            return [Offset(lease.offset) for lease in list(self.out.values()) if lease.started]
-        started, self.unreported = self.unreported, []
-        return started
-
-    def pop_exhausted(self) -> list[str]:
-        """Return the receipts of waiting messages without attempts, each once."""
-        offsets, self._exhausted = self._exhausted, []
-        return [self.waiting[offset].receipt for offset in offsets if offset in self.waiting]
-
-    def busy(self) -> Sequence[Offset]:
-        return [Offset(offset) for offset in list(self.out)]
-
     def withdraw(self) -> None:
-        self.waiting = {}
+        self.forget(list(self._unstarted()))
 
     def lapsed(self) -> None:
         self.lost()
 
     def lost(self) -> None:
-        self.waiting, self.out = {}, {}
+        self.deadlines.clear()
+        self.forget_all()
         self._lender.update()
 
     def failed(self, error: CorgiError) -> None:

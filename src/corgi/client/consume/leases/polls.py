@@ -15,8 +15,7 @@ from typing import NamedTuple
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset
 from corgi.base.records import read_batch
-from corgi.client.consume.leases.lender import Leased
-from corgi.client.consume.leases.receipts import Receipt
+from corgi.client.consume.leases.receipts import Leased, Receipt
 from corgi.client.consume.retry_policy import ATTEMPTS_MAX
 from corgi.client.core.links import Answer
 from corgi.client.core.requests import PendingRequest

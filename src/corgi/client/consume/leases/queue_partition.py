@@ -238,7 +238,7 @@ class QueuePartition(HeldMessages):
         self._reattaching = not self.work.ended
         if self.work.node != NO_NODE:
             self._shell.core.queue_workers.renew(self.work)
-        elif self.work.number != -1:  # a request with the old values is in flight
+        elif not self.work.attach_due:  # a request with the old values is in flight
             self._renew_when_attached = True
 
     # Queues
@@ -348,7 +348,7 @@ class QueuePartition(HeldMessages):
         self._flush_due = False
         if self._in_flight or not (self._acks or self._retries):
             return
-        if self.work.number == -1 and not self.work.ended:
+        if self.work.attach_due and not self.work.ended:
             self._flush_soon()  # after the attach request of this iteration, which would otherwise have to be repeated
             return
         acks = cast("tuple[Offset, ...]", tuple(self._acks)[: self._entries_max])
@@ -440,7 +440,7 @@ class QueuePartition(HeldMessages):
 
         ``number`` and ``term`` are those of the attachment when the acknowledgement was sent.
         """
-        if self.work.number == number != -1:
+        if self.work.number == number and not self.work.attach_due:
             return
         if self.work.node == NO_NODE:
             self._settled_in_term = term if self._settled_in_term is None else min(term, self._settled_in_term)

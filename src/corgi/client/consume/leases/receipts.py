@@ -18,7 +18,7 @@ from corgi.base.dead_letters import ERROR_CHARACTERS_MAX, TRACEBACK_BYTES_MAX, w
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset, TopicId
 from corgi.base.incarnation import HISTORY_BYTES, foreign_receipt
-from corgi.base.limits import HEADER_BYTES_MAX
+from corgi.base.limits import HEADER_BYTES_MAX, MIB
 from corgi.client.arguments import NAME_MAX, Duration, seconds
 from corgi.client.consume.delivered import Delivered
 from corgi.client.consume.retry_policy import (
@@ -30,19 +30,36 @@ from corgi.client.consume.retry_policy import (
     retry_request,
 )
 from corgi.client.consume.tracebacks import traceback_in
+from corgi.client.core.queue_workers import UNKNOWN_RESETS
 from corgi.client.core.routing import TopicRoute
+from corgi.client.messages import Message
 from corgi.client.transport.requests import ask_for, route_of
 from corgi.client.transport.shell import Shell
 from corgi.wire.queue_bounds import DELAY_MS_MAX, LEASE_MS_MAX, REASON_MAX
 from corgi.wire.queue_messages import SettleMessages, SettleMessagesReply
 
 REQUEST_VERDICTS_MAX = 1_000
+RECEIVE_BYTES = 4 * MIB  # of the values that are leased at once, beyond the first message
 REQUEST_LETTERS_MAX = 80
 
 assert REQUEST_LETTERS_MAX * (4 * ERROR_CHARACTERS_MAX + TRACEBACK_BYTES_MAX + 500) < HEADER_BYTES_MAX
 
 _Natural = Annotated[int, Meta(ge=0, lt=2**31)]
 _Name = Annotated[str, Meta(min_length=1, max_length=NAME_MAX)]
+
+
+class Leased(NamedTuple):
+    """A message to settle by receipt.
+
+    Attributes:
+        message: The message.
+        attempt: The number of this delivery attempt, starting at 1.
+        receipt: Identifies this delivery to `mq.leases`.
+    """
+
+    message: Message[bytes]
+    attempt: int
+    receipt: str
 
 
 class Verdict(NamedTuple):
@@ -76,7 +93,7 @@ class Receipt(msgspec.Struct, array_like=True, frozen=True, gc=False):
     holder: _Name
     attempt: _Natural
     attempts: Annotated[int, Meta(ge=1, le=ATTEMPTS_MAX)]
-    resets: Annotated[int, Meta(ge=-1, lt=2**31)] = -1
+    resets: Annotated[int, Meta(ge=UNKNOWN_RESETS, lt=2**31)] = UNKNOWN_RESETS
     polled: bool = False
     history: Annotated[str, Meta(max_length=2 * HISTORY_BYTES)] = ""
 
@@ -218,7 +235,7 @@ async def _send(shell: Shell, route: TopicRoute, entries: list[_Entry], *, as_wo
     try:
         reply = await ask_for(shell, request, SettleMessagesReply, group=route.groups[first.partition])
     except CorgiError as error:
-        if error.code == "invalid-argument" and (request.dead or request.extended) and first.resets < 0:
+        if error.code == "invalid-argument" and (request.dead or request.extended) and first.resets == UNKNOWN_RESETS:
             raise outdated_node() from None
         raise
     return [_outcome(reply, entry.receipt.offset) for entry in entries]

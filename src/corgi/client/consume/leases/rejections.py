@@ -29,7 +29,7 @@ class Rejections:
         """
         partition: QueuePartition = message.held
         work = partition.work
-        if work.resets < 0:
+        if work.has_outdated_leader:
             return False
         number, term = work.number, work.term
         verdict = Verdict(str(receipt_of(message, self._attempts, work.resets)), "reject", None, reason)
