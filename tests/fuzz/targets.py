@@ -576,6 +576,7 @@ TARGETS = {
             ("invalid-argument",),
         ),
         Target("sqs_query", lambda: sqs_target.FORMS, sqs_target.read_form, ("invalid-argument",)),
+        Target("sqs_signature", lambda: sqs_target.SIGNATURES, sqs_target.read_signature, ("invalid-argument",)),
         Target("sqs_json", lambda: sqs_target.DOCUMENTS, sqs_target.read_document, ("invalid-argument",)),
         Target("configuration", lambda: [CONFIGURATION], configure, ("invalid-configuration", "unsafe-listener")),
         Target(

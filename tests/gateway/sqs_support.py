@@ -19,10 +19,12 @@ from botocore.exceptions import ClientError
 import corgi
 from corgi.gateway.options import GatewayOptions
 from corgi.gateway.serving import Running, serve
+from corgi.gateway.sqs.keys import AccessKey, add_key, read_keys
 from corgi.testing.embedded import Broker
 from waiting import PATIENCE_S
 
 BUILT = Path(__file__).resolve().parents[2] / ".clients" / "sqs"
+ADMIN = ("admin", "a long password")
 AWS_ENVIRONMENT = {
     "AWS_ACCESS_KEY_ID": "corgi",
     "AWS_SECRET_ACCESS_KEY": "corgi",
@@ -39,28 +41,44 @@ def _session() -> botocore.session.Session:
     return botocore.session.Session()
 
 
-def sqs_client(url: str, token: str | None = None, *, attempts: int = 1, region: str = "us-east-1") -> Any:
+def sqs_client(
+    url: str, token: str | None = None, *, key: AccessKey | None = None, attempts: int = 1, region: str = "us-east-1"
+) -> Any:
     """Return the client that ``boto3.client("sqs")`` returns. It leaves validation to the server."""
     assert url.startswith("http://127.0.0.1:")
     config = Config(retries={"total_max_attempts": attempts}, parameter_validation=False, proxies={})
+    key = key or AccessKey("corgi", "corgi", "")
     with mock.patch.dict(os.environ, AWS_ENVIRONMENT):
         return _session().create_client(
-            "sqs", region, endpoint_url=url, aws_access_key_id="corgi", aws_secret_access_key="corgi",
+            "sqs", region, endpoint_url=url, aws_access_key_id=key.id, aws_secret_access_key=key.secret,
             aws_session_token=token, config=config,
         )  # fmt: skip
 
 
 class Site:
-    """A node, with gateways on demand. ``sqs`` is a client of the first one."""
+    """A node, with gateways on demand. ``sqs`` is a client of the first one.
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, stack: contextlib.ExitStack, *, kafka: bool) -> None:
-        self._loop, self._stack = loop, stack
-        self.broker = self.enter(Broker(groups=2, kafka=kafka))
+    With a ``key_file``, which it creates, the node requires a login. ``access_key`` is the administrator's.
+    """
+
+    def __init__(
+        self, loop: asyncio.AbstractEventLoop, stack: contextlib.ExitStack, *, kafka: bool, key_file: Path | None
+    ) -> None:
+        self._loop, self._stack, self.key_file = loop, stack, key_file
+        user, password = ADMIN if key_file else (None, None)
+        self.broker = self.enter(Broker(groups=2, kafka=kafka, admin_password=password))
         self.servers = self.broker.servers
-        self.mq = self.enter(corgi.connect(self.servers))
-        self.running = self.gateway()
+        self.mq = self.enter(corgi.connect(self.servers, user=user, password=password))
+        self.access_key: Any = None
+        if key_file:
+            add_key(key_file)
+            self.access_key = self.issue()
+        self.running = self.gateway(key_file=key_file)
         self.url = self.running.url
-        self.sqs = self.client(self.url)
+        self.sqs = self.client(self.url, key=self.access_key)
+
+    def issue(self, user: str | None = None, **options: Any) -> AccessKey:
+        return read_keys(self.key_file)[-1].issue(self.run(self.mq.tokens.create(user, **options)).secret)
 
     def run(self, awaitable: Any) -> Any:
         async def wait() -> Any:
@@ -84,13 +102,13 @@ class Site:
 
 
 @contextlib.contextmanager
-def threaded_site(*, kafka: bool = False) -> Iterator[Site]:
+def threaded_site(*, kafka: bool = False, key_file: Path | None = None) -> Iterator[Site]:
     loop = asyncio.new_event_loop()
     thread = threading.Thread(target=loop.run_forever)
     thread.start()
     try:
         with contextlib.ExitStack() as stack:
-            yield Site(loop, stack, kafka=kafka)
+            yield Site(loop, stack, kafka=kafka, key_file=key_file)
     finally:
         asyncio.run_coroutine_threadsafe(loop.shutdown_default_executor(), loop).result()
         loop.call_soon_threadsafe(loop.stop)

@@ -9,6 +9,7 @@ import threading
 import time
 import uuid
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 from urllib.parse import urlencode
 from xml.etree import ElementTree
@@ -18,11 +19,13 @@ import pytest
 from sqs_support import Queue, Site, bodies, code_of, redrive_to, threaded_site
 
 from corgi import CorgiError, Verdict
+from corgi.auth.tokens import token_text
 from corgi.broker.queues import management
 from corgi.cli.main import main
 from corgi.gateway.limits import BODY_BYTES_MAX
 from corgi.gateway.sqs import moves, sending
 from corgi.gateway.sqs.endpoint import ACTIONS
+from corgi.gateway.sqs.keys import GatewayKey, add_key
 from waiting import PATIENCE_S, eventually_sync
 
 pytestmark = pytest.mark.long
@@ -943,14 +946,58 @@ def test_other_sites_and_links_change_nothing(site: Site, http: httpx.Client) ->
     assert http.post("/", data=form, headers={"origin": "https://other.example"}).status_code == 403
     assert http.post("/", data=form, headers={"host": "other.example"}).status_code == 403
     assert http.get("/", params=form, headers={"sec-fetch-site": "cross-site", **signed}).status_code == 403
-    assert "text/html" in http.get("/", params=form).headers["content-type"]
+    link = form | {"X-Amz-Credential": "corgi", "X-Amz-Signature": "00"}
+    for parameters, headers in [
+        (form, {}),
+        (form, {"authorization": "Basic cHJveHk6cHJveHk="}),
+        (link, {"sec-fetch-site": "none"}),
+        (link, {"user-agent": "Mozilla/5.0"}),
+        (link | {"X-Amz-Security-Token": "made-up"}, {"user-agent": "Mozilla/5.0"}),
+    ]:
+        refused = http.get("/", params=parameters, headers=headers)
+        assert (refused.status_code, "<Code>MissingAuthenticationToken<" in refused.text) == (403, True)
     assert queue.counts() == (0, 0, 0)
     assert http.get("/", params=form, headers=signed).status_code == 200
     assert code_of(queue.purge_queue) == "NonExistentQueue"
 
 
-def test_a_login_needs_a_corgi_token(site: Site) -> None:
-    for running, token in [(site.running, "unknown"), (site.gateway(behind_proxy=True), None)]:
+def test_a_program_sends_by_get(site: Site, http: httpx.Client) -> None:
+    queue, signature = site.queue(), {"X-Amz-Credential": "a/20260101/r/sqs/aws4_request", "X-Amz-Signature": "00"}
+    form = {"Action": "SendMessage", "QueueUrl": queue.url, "MessageBody": MARKUP}
+    assert http.get("/", params=form | signature).status_code == 200
+    assert bodies(queue.expect(1)) == [MARKUP]
+
+
+@pytest.mark.parametrize("path", ["/", "/topics", "/queue", "/queue/jobs", "/livez", "/static/console.css", "/0/jobs"])
+@pytest.mark.parametrize("method", ["GET", "HEAD", "POST", "PUT", "OPTIONS"])
+def test_no_other_route_answers_an_sqs_request(http: httpx.Client, method: str, path: str) -> None:
+    for marks in [
+        {"params": {"Version": "2012-11-05", "Action": "SendMessage"}},
+        {"params": {"X-Amz-Credential": "a"}},
+        {"params": {"AWSAccessKeyId": "a"}},
+        {"headers": {"authorization": "AWS4-HMAC-SHA256 Credential=a"}},
+        {"headers": {"x-amz-target": "AmazonSQS.SendMessage"}},
+    ]:
+        response = http.request(method, path, **marks)
+        assert (response.status_code in (400, 403), "x-amzn-requestid" in response.headers) == (True, True), marks
+
+
+def test_other_requests_keep_their_routes(http: httpx.Client) -> None:
+    for path in ("/", "/topics?name=Action=a", "/?lastAction=a", "/v1/topics?Action=a"):
+        response = http.get(path, headers={"x-amzn-trace-id": TRACE})
+        assert (response.status_code, "x-amzn-requestid" in response.headers) == (200, False), path
+
+
+def test_a_cluster_without_users_accepts_any_credentials(site: Site, tmp_path: Path) -> None:
+    add_key(tmp_path / "gateway.keys")
+    foreign = GatewayKey(bytes(32)).issue(token_text(bytes(32)))
+    for url in (site.url, site.gateway(key_file=tmp_path / "gateway.keys").url):
+        for login in ({}, {"key": foreign}, {"token": "FwoGZXIvYXdz" * 200}):
+            assert code_of(site.client(url, **login).list_queues) == ""
+
+
+def test_an_invalid_token_or_a_gateway_can_refuse_a_login(site: Site) -> None:
+    for running, token in [(site.running, "corgi_unknown"), (site.gateway(behind_proxy=True), None)]:
         assert code_of(site.client(running.url, token=token).list_queues) == "InvalidClientTokenId"
 
 

@@ -41,9 +41,18 @@ def site() -> Iterator[Site]:
         yield running
 
 
+@pytest.fixture
+def secure(tmp_path: Path) -> Iterator[Site]:
+    """A site on which every request needs a valid signature."""
+    with threaded_site(key_file=tmp_path / "gateway.keys") as running:
+        yield running
+
+
 def environment(site: Site) -> dict[str, str]:
     inherited = {name: value for name, value in os.environ.items() if not re.search("^AWS_|_proxy$", name, re.I)}
-    return inherited | AWS_ENVIRONMENT | {"AWS_ENDPOINT_URL_SQS": site.url}
+    key = site.access_key
+    login = {"AWS_ACCESS_KEY_ID": key.id, "AWS_SECRET_ACCESS_KEY": key.secret} if key else {}
+    return inherited | AWS_ENVIRONMENT | login | {"AWS_ENDPOINT_URL_SQS": site.url}
 
 
 def run(site: Site, *words: str, cwd: Path | None = None) -> list[str]:
@@ -62,8 +71,8 @@ def example(language: str) -> str:
 @pytest.mark.parametrize(
     "program", [pytest.param(name, marks=pytest.mark.integration(f"sqs-{name.split('-')[0]}")) for name in PROGRAMS]
 )
-def test_sqs_clients_of_other_languages(site: Site, program: str) -> None:
-    assert run(site, *PROGRAMS[program]) == ["hello"] * (program in ("go", "java-json")) + ["ok"]
+def test_sqs_clients_of_other_languages(secure: Site, program: str) -> None:
+    assert run(secure, *PROGRAMS[program]) == ["hello"] * (program in ("go", "java-json")) + ["ok"]
 
 
 @pytest.mark.parametrize("language", ["python", pytest.param("js", marks=pytest.mark.integration("sqs-node"))])
@@ -79,15 +88,15 @@ def test_the_compiled_examples_are_those_of_the_guide(language: str, source: str
 
 @pytest.mark.parametrize("pool", ["gevent", pytest.param("prefork", marks=pytest.mark.integration("pycurl"))])
 @pytest.mark.campaign
-def test_celerys_sqs_transport(site: Site, tmp_path: Path, pool: str) -> None:
+def test_celerys_sqs_transport(secure: Site, tmp_path: Path, pool: str) -> None:
     journal = tmp_path / "journal"
     journal.touch()
-    run(site, sys.executable, "-B", "celery_app.py", cwd=SOURCES)
+    run(secure, sys.executable, "-B", "celery_app.py", cwd=SOURCES)
     words = [sys.executable, "-B", "-m", "celery", "-A", "celery_app", "worker", "-c", "2", "-P", pool]
-    with subprocess.Popen(words, env=environment(site) | {"JOURNAL": str(journal)}, cwd=SOURCES) as worker:
+    with subprocess.Popen(words, env=environment(secure) | {"JOURNAL": str(journal)}, cwd=SOURCES) as worker:
         try:
             eventually_sync(
-                lambda: len(journal.read_text().split()) >= 3 and Queue(site.sqs, "celery").counts() == (0, 0, 0)
+                lambda: len(journal.read_text().split()) >= 3 and Queue(secure.sqs, "celery").counts() == (0, 0, 0)
             )
         finally:
             worker.terminate()

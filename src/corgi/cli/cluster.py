@@ -12,7 +12,7 @@ from cyclopts import App, Parameter
 
 from corgi.base import levels
 from corgi.base.errors import CorgiError
-from corgi.cli import cluster_tls
+from corgi.cli import cluster_gateway_keys, cluster_tls
 from corgi.cli.cluster_recover import recover
 from corgi.cli.cluster_settings import settings
 from corgi.cli.cluster_tls import FOLDER, ExtraHostsOption, ValidOption, validity
@@ -36,7 +36,7 @@ POLL_S = 0.05
 
 app = App(
     name="cluster",
-    help="Create or recover a cluster; manage settings, TLS, replica moves, replication and the feature level.",
+    help="Create or recover a cluster; manage settings, TLS, keys, replica moves, replication and the feature level.",
     help_epilogue="""Examples:
 
 corgi cluster init --nodes a.example,b.example,c.example
@@ -49,6 +49,7 @@ corgi cluster level --raise""",
     help_format="plaintext",
 )
 app.command(cluster_tls.app)
+app.command(cluster_gateway_keys.app)
 app.command(recover, help_epilogue="")
 app.command(settings, help_epilogue="")
 
@@ -69,12 +70,13 @@ def init(
 ) -> int:
     """Create the files of a new cluster that uses TLS and authentication.
 
-    Writes a CA, a profile for the user admin, and a folder per machine with its
-    configuration, certificate and systemd unit. No machine is contacted.
+    Writes a CA, a profile for the user admin, the gateways' key file, and a folder
+    per machine with its configuration, certificate and systemd unit. No machine
+    is contacted.
 
     Example: corgi cluster init --nodes a.example,b.example,c.example
 
-    JSON: {"cluster", "nodes": [folder], "profile"}
+    JSON: {"cluster", "nodes": [folder], "profile", "gateway_keys"}
 
     Parameters
     ----------
@@ -93,6 +95,7 @@ def init(
     program
         The path of the corgi command on the machines.
     """
+    from corgi.gateway.sqs.keys import add_key
     from corgi.server.cluster_folder import ADMIN
     from corgi.server.example import new_cluster_id
     from corgi.server.machine_files import Site
@@ -112,14 +115,18 @@ def init(
         metrics_port=metrics_port,
     )
     folders = create_cluster(folder, site, machines, validity(valid))
+    key_file = folder / cluster_gateway_keys.FILE.name
+    add_key(key_file)
     if output == "json":
-        print_json({"cluster": site.cluster, "nodes": list(map(str, folders)), "profile": str(folder / ADMIN)})
+        paths = {"nodes": list(map(str, folders)), "profile": str(folder / ADMIN), "gateway_keys": str(key_file)}
+        print_json({"cluster": site.cluster, **paths})
         return Exit.OK
     print("\n".join(map(str, folders)))
     say(f"copy each folder to {config_dir} on its machine, and start its corgi.service")
     say(f"let root own these files, and the group {systemd.USER} only read them: the unit decides who runs the node")
     say(f"then administer the cluster with: export CORGI_PROFILE={shlex.quote(str(folder.absolute() / ADMIN))}")
     say(f"keep {folder / 'ca'} private and backed up: its key can create any identity in this cluster")
+    say(f"for SQS access keys, give each gateway a copy of {key_file} with --gateway-keys")
     if len(machines) < 3:
         say("warning: a cluster of fewer than three machines does not survive the loss of one")
     return Exit.OK

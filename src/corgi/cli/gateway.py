@@ -34,6 +34,7 @@ def gateway(
     max_callers: int = 1_000,
     max_streams: int = 20_000,
     schema_registry: RegistryOption = None,
+    gateway_keys: Path | None = None,
     encrypted_disks: Switch = False,
     log_format: Literal["text", "json"] = "text",
 ) -> None:
@@ -67,6 +68,8 @@ def gateway(
         The maximum number of users and tokens that are active at once.
     max_streams
         The maximum number of event streams, WebSockets and long polls.
+    gateway_keys
+        The key file that all gateways share, to issue and verify SQS access keys. It is reloaded when it changes.
     encrypted_disks
         Declare that the disks of all nodes are encrypted. SQS queues then accept SqsManagedSseEnabled.
     log_format
@@ -93,6 +96,7 @@ def gateway(
         callers_max=max_callers,
         streams_max=max_streams,
         schema_registry=schema_registry,
+        key_file=gateway_keys,
         encrypted_disks=encrypted_disks,
     )
     logs.configure("warning", log_format)

@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
-from cyclopts import App
+from typing import Annotated
 
+from cyclopts import App, Parameter
+
+from corgi.base.errors import CorgiError
+from corgi.cli.cluster_gateway_keys import FILE, FileOption
 from corgi.cli.connection import ClusterOption
 from corgi.cli.exit_codes import Exit
 from corgi.cli.output import OutputOption, print_json, print_table
@@ -16,6 +20,8 @@ app = App(
     help_epilogue="""Examples:
 
 corgi token create prometheus --expires 365d
+
+corgi token create mailer --sqs
 
 corgi token list""",
     help_format="plaintext",
@@ -32,6 +38,8 @@ def create(
     key: str | None = None,
     group: str | None = None,
     description: str = "",
+    sqs: Annotated[bool, Parameter(negative=())] = False,
+    key_file: FileOption = FILE,
     cluster: ClusterOption = None,
     output: OutputOption = "table",
 ) -> int:
@@ -40,7 +48,8 @@ def create(
     Example: corgi token create billing --expires 90d
 
     JSON: {"id", "user", "expires_ms", "topic", "key", "group", "description",
-    "secret"}; the key is in base64
+    "secret"}; the key is in base64. --sqs adds "access_key_id" and
+    "secret_access_key".
 
     Parameters
     ----------
@@ -56,16 +65,31 @@ def create(
         Allow only this consumer group on that queue.
     description
         A note for corgi token list.
+    sqs
+        Print the token as an AWS access key for the SQS API.
     """
+    import msgspec
+
+    gateway_key = None
+    if sqs:
+        from corgi.gateway.sqs.keys import read_keys
+
+        gateway_key = read_keys(key_file)[-1]  # first, so that an unusable file leaves no token behind
+    elif key_file != FILE:
+        raise CorgiError("invalid-argument", "--gateway-keys requires --sqs", hint="add --sqs")
     token = call(
         cluster,
         lambda mq: mq.tokens.create(owner, expires=expires, topic=topic, key=key, group=group, description=description),
     )
+    pair = {}
+    if gateway_key is not None:
+        access_key = gateway_key.issue(token.secret)
+        pair = {"access_key_id": access_key.id, "secret_access_key": access_key.secret}
     if output == "json":
-        print_records(token)
+        print_json(msgspec.to_builtins(token) | pair)
     else:
         say(f"created the token {token.id} of {token.user}, valid until {local_time(token.expires_ms)}:")
-        print(token.secret)
+        print("\n".join(f"AWS_{name.upper()}={value}" for name, value in pair.items()) or token.secret)
     return Exit.OK
 
 

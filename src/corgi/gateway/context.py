@@ -16,6 +16,7 @@ from corgi.gateway.limits import DECODED_BYTES_MAX
 from corgi.gateway.options import GatewayOptions
 from corgi.gateway.pool import Caller, ClientPool
 from corgi.gateway.protocol import CONNECTION
+from corgi.gateway.sqs.keys import KeyFile
 from corgi.gateway.streams import Stream, Streams
 from corgi.schemas.decoder import Decoder
 
@@ -28,6 +29,7 @@ class Gateway:
 
     Attributes:
         options: Its settings.
+        keys: The keys of its SQS access keys, if it has a key file.
         pool: Its connections to the cluster.
         stopping: Set when a graceful shutdown begins. Streams must then end.
         streams: Its open event streams, WebSockets and long polls.
@@ -37,6 +39,7 @@ class Gateway:
 
     def __init__(self, options: GatewayOptions) -> None:
         self.options = options
+        self.keys = KeyFile(options.key_file) if options.key_file else None
         self.pool = ClientPool(options)
         self.stopping = asyncio.Event()
         self.streams = Streams(options)

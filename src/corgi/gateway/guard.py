@@ -46,7 +46,7 @@ class Guard:
         if self._root:
             remove_root(scope, self._root)
         sqs = is_sqs(scope)
-        refusal = self._refusal(scope, links=not sqs)
+        refusal = self._refusal(scope, sqs=sqs)
         if refusal is not None and not sqs:
             await _refuse(scope, send, refusal)
             return
@@ -64,7 +64,7 @@ class Guard:
         finally:
             self._gateway.finish(scope)
 
-    def _refusal(self, scope: Scope, *, links: bool) -> CorgiError | None:
+    def _refusal(self, scope: Scope, *, sqs: bool) -> CorgiError | None:
         host, origin, site = b"", None, None
         for name, value in scope["headers"]:
             if name == b"host":
@@ -82,7 +82,7 @@ class Guard:
             foreign = site not in _OWN_SITE
         if not foreign:
             return None
-        if origin in self._origins if scope["path"].startswith(API_PREFIX) else links and _is_link(scope):
+        if not sqs and (origin in self._origins if scope["path"].startswith(API_PREFIX) else _is_link(scope)):
             return None
         message = f"requests from the origin {(origin or b'of another site').decode('latin-1')!r} are not allowed"
         return CorgiError("origin-refused", message, hint="start the gateway with --allow-origin ORIGIN")

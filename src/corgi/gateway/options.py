@@ -35,6 +35,7 @@ class GatewayOptions:
         timeout_s: The time limit of a call to the cluster.
         root_path: The URL prefix under which a proxy publishes the gateway, such as ``/corgi``.
         schema_registry: The URL of a schema registry, with which the console decodes messages.
+        key_file: The gateway keys, with which it issues and verifies SQS access keys.
         encrypted_disks: The operator declares that the nodes' disks are encrypted, so SQS queues may ask for that.
     """
 
@@ -54,6 +55,7 @@ class GatewayOptions:
     timeout_s: float = 10.0
     root_path: str = ""
     schema_registry: str | None = field(default=None, repr=False)  # it may contain a password
+    key_file: Path | None = None
     encrypted_disks: bool = False
 
     def __post_init__(self) -> None:

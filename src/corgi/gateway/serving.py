@@ -52,7 +52,7 @@ async def serve(options: GatewayOptions, *, sock: socket.socket | None = None) -
         sock: A bound socket to use in place of ``options.port``. It is closed at the end.
 
     Raises:
-        CorgiError: `port-in-use`, `invalid-configuration` for an unusable address or certificate, or
+        CorgiError: `port-in-use`, `invalid-configuration` for an unusable address, certificate or key file, or
             `invalid-argument` for a root path that collides with a route.
     """
     gateway = Gateway(options)

@@ -5,7 +5,8 @@ from pathlib import Path
 
 from celery import Celery
 
-app = Celery(broker=os.environ["AWS_ENDPOINT_URL_SQS"].replace("http://", "sqs://corgi:corgi@"))
+login = f"{os.environ['AWS_ACCESS_KEY_ID']}:{os.environ['AWS_SECRET_ACCESS_KEY']}"
+app = Celery(broker=os.environ["AWS_ENDPOINT_URL_SQS"].replace("http://", f"sqs://{login}@"))
 app.conf.broker_transport_options = {"region": "us-east-1", "is_secure": False, "wait_time_seconds": 1}
 app.conf.task_acks_late = True
 

@@ -9,6 +9,7 @@ from litestar import delete, get, patch, post, put
 from litestar.params import JSONBody, PathParameter, QueryParameter
 
 from corgi import AuditEntry, Denial, TokenInfo, UserInfo
+from corgi.base.errors import CorgiError
 from corgi.gateway.api.common import (
     After,
     Client,
@@ -16,6 +17,7 @@ from corgi.gateway.api.common import (
     Limit,
     Name,
     Page,
+    Shared,
     bytes_of,
     page_of,
     seconds_of,
@@ -91,6 +93,7 @@ class NewToken(msgspec.Struct, forbid_unknown_fields=True):
         key_base64: The queue's key in Base64, if it is not text.
         group: The only consumer group that it may use.
         description: A note for lists.
+        sqs: Also return it as an AWS access key for the SQS API. The gateway needs `--gateway-keys`.
     """
 
     user: Name | None = None
@@ -100,6 +103,7 @@ class NewToken(msgspec.Struct, forbid_unknown_fields=True):
     key_base64: str | None = None
     group: Name | None = None
     description: str = ""
+    sqs: bool = False
 
 
 class IssuedToken(msgspec.Struct, omit_defaults=True):
@@ -115,6 +119,8 @@ class IssuedToken(msgspec.Struct, omit_defaults=True):
         key: The queue's key, if that is text.
         key_base64: The queue's key, if not.
         secret: The value for the `Authorization` header. It is returned only when the token is created.
+        access_key_id: The AWS access key ID, if the token was just created with `sqs`.
+        secret_access_key: The secret of that access key.
     """
 
     id: str
@@ -126,6 +132,8 @@ class IssuedToken(msgspec.Struct, omit_defaults=True):
     key: str | None = None
     key_base64: str | None = None
     secret: str | None = None
+    access_key_id: str | None = None
+    secret_access_key: str | None = None
 
 
 class Login(msgspec.Struct):
@@ -222,8 +230,11 @@ async def list_tokens(
 
 
 @post("/tokens", response_headers={"cache-control": "no-store"})
-async def create_token(mq: Client, data: JSONBody[NewToken]) -> IssuedToken:
+async def create_token(mq: Client, gateway: Shared, data: JSONBody[NewToken]) -> IssuedToken:
     """Create a token"""
+    if data.sqs and gateway.keys is None:
+        hint = "start the gateway with --gateway-keys FILE"
+        raise CorgiError("invalid-argument", "this gateway has no keys with which to issue access keys", hint=hint)
     token = await mq.tokens.create(
         data.user,
         expires=seconds_of(data.expires, "expires"),
@@ -232,7 +243,10 @@ async def create_token(mq: Client, data: JSONBody[NewToken]) -> IssuedToken:
         group=data.group,
         description=data.description,
     )
-    return _issued(token, token.secret)
+    issued = _issued(token, token.secret)
+    if data.sqs and gateway.keys is not None:
+        issued.access_key_id, issued.secret_access_key, _ = gateway.keys.issue(token.secret)
+    return issued
 
 
 @delete("/tokens/{token:str}")

@@ -1,12 +1,12 @@
 """The HTTP side of the SQS API: recognising its requests, decoding them, and encoding results and errors.
 
 The requests bypass the web framework, because the action is not in the path, and because they are a hot path.
-Signatures are not verified: a caller logs in with a Corgi token as its AWS session token.
 """
 
 from __future__ import annotations
 
 import asyncio
+import re
 from collections.abc import Awaitable, Callable
 from os import urandom
 from typing import Any
@@ -17,18 +17,20 @@ from litestar.types import Scope
 from corgi._internal import DECODER_LOCK
 from corgi.base.errors import CorgiError
 from corgi.base.limits import KIB
-from corgi.gateway.bodies import decode_json, read_body
-from corgi.gateway.callers import ANONYMOUS, from_token
+from corgi.gateway.bodies import decode_json
 from corgi.gateway.context import Gateway
 from corgi.gateway.problems import error_of
 from corgi.gateway.sqs import administration, moves, query, receiving, sending, shapes
 from corgi.gateway.sqs.errors import SqsError, invalid, missing, sqs_error
+from corgi.gateway.sqs.login import Login
 from corgi.gateway.sqs.queues import Call
 from corgi.gateway.sqs.records import uuid_of
 from corgi.gateway.sqs.shapes import Result
 
 THREAD_FROM_BYTES = 64 * KIB  # a larger form takes too long to parse in the event loop
-_TARGET, _TOKEN = b"x-amz-target", b"x-amz-security-token"
+_TARGET = b"x-amz-target"
+_SQS_HEADERS = {_TARGET: b"AmazonSQS.", b"authorization": b"AWS"}  # with the start of their values
+_SQS_PARAMETER = re.compile(rb"(?:^|&)(?:Action|AWSAccessKeyId|X-Amz-Credential)=")
 _REQUIRED = "Object missing required field `"
 
 ACTIONS: dict[str, tuple[Any, Callable[[Call, Any], Awaitable[Result]]]] = {
@@ -59,39 +61,44 @@ ACTIONS: dict[str, tuple[Any, Callable[[Call, Any], Awaitable[Result]]]] = {
 
 
 def is_sqs(scope: Scope) -> bool:
-    """Return whether a request is for the root or for a queue's URL, and is a POST or a signed GET.
+    """Return whether a request is meant for SQS, even if it is invalid.
 
-    A link cannot be signed, so following one never changes a queue.
+    No other route may answer one, because a sender that checks only the status would take a page for success.
     """
-    first = scope["path"].lstrip("/").partition("/")[0]
-    if first and not first.isdigit():
+    if "method" not in scope:  # a WebSocket
         return False
-    if scope.get("method") == "GET" and b"Action=" in scope["query_string"]:
-        return any(name == b"authorization" and value.startswith(b"AWS") for name, value in scope["headers"])
-    return scope.get("method") == "POST"
+    for name, value in scope["headers"]:
+        if name in _SQS_HEADERS and value.startswith(_SQS_HEADERS[name]):
+            return True
+    first = scope["path"].lstrip("/").partition("/")[0]
+    if first == "v1":  # a webhook's URL may have any parameters
+        return False
+    if first.isdigit() or _SQS_PARAMETER.search(scope["query_string"]):
+        return True
+    return not first and scope.get("method") == "POST"
 
 
 async def serve_sqs(gateway: Gateway, scope: Scope, receive: Any, send: Any, refusal: CorgiError | None) -> None:
     """Answer a request for which ``is_sqs`` holds, with ``refusal`` if there is one."""
-    target, token, request_id = None, "", uuid_of(urandom(16))
+    target, request_id = None, uuid_of(urandom(16))
     for name, value in scope["headers"]:
         if name == _TARGET:
             target = value.decode("latin-1")
-        elif name == _TOKEN:
-            token = value.decode("latin-1")
     status, headers = 200, [(b"x-amzn-requestid", request_id.encode()), (b"x-content-type-options", b"nosniff")]
     try:
         if refusal is not None:
             raise refusal
-        body = await read_body(scope, receive)
+        if scope.get("method") not in ("GET", "POST"):
+            raise SqsError("InvalidAction", "An SQS request must be a POST or a GET.")
+        login = Login(gateway, scope)
+        body = await login.read_body(receive)
         if target is not None:
             action, request = decode_json_request(target, body)
         elif len(form := body + b"&" + scope["query_string"]) < THREAD_FROM_BYTES:
             action, request = decode_query_request(form)
         else:
             action, request = await asyncio.to_thread(decode_query_request, form)
-        credentials = from_token(token) if token else ANONYMOUS
-        call = Call(gateway, scope, credentials, (await gateway.caller(scope, credentials)).mq)
+        call = Call(gateway, scope, login, await login.client())
         result = await ACTIONS[action][1](call, request)
         body = query.result_xml(action, result, request_id) if target is None else msgspec.json.encode(result or {})
     except Exception as exception:  # noqa: BLE001 - ``error_of`` logs the unexpected ones

@@ -8,13 +8,16 @@ from corgi.base.errors import CorgiError
 from corgi.gateway.problems import DETAIL_CHARS_MAX, status_of
 
 Name = Literal[
-    "AccessDeniedException", "BatchEntryIdsNotDistinct", "BatchRequestTooLong", "EmptyBatchRequest", "InternalFailure",
-    "InvalidAction", "InvalidAttributeName", "InvalidAttributeValue", "InvalidBatchEntryId", "InvalidClientTokenId",
-    "InvalidMessageContents", "InvalidParameterValueException", "MalformedQueryString", "MessageNotInflight",
-    "MissingAction", "MissingRequiredParameterException", "QueueDoesNotExist", "QueueNameExists",
-    "ReceiptHandleIsInvalid", "RequestThrottled", "ResourceNotFoundException", "SerializationException",
-    "ServiceUnavailable", "TooManyEntriesInBatchRequest", "UnsupportedOperation",
+    "AccessDeniedException", "BatchEntryIdsNotDistinct", "BatchRequestTooLong", "EmptyBatchRequest",
+    "IncompleteSignature", "InternalFailure", "InvalidAction", "InvalidAttributeName", "InvalidAttributeValue",
+    "InvalidBatchEntryId", "InvalidClientTokenId", "InvalidMessageContents", "InvalidParameterValueException",
+    "MalformedQueryString", "MessageNotInflight", "MissingAction", "MissingAuthenticationToken",
+    "MissingRequiredParameterException", "QueueDoesNotExist", "QueueNameExists", "ReceiptHandleIsInvalid",
+    "RequestExpired", "RequestThrottled", "ResourceNotFoundException", "SerializationException", "ServiceUnavailable",
+    "SignatureDoesNotMatch", "TooManyEntriesInBatchRequest", "UnsupportedOperation",
 ]  # fmt: skip
+
+LOGIN_HINT = "create an access key with: corgi token create --sqs"
 
 _PREFIXED: tuple[Name, ...] = (
     "BatchEntryIdsNotDistinct", "BatchRequestTooLong", "EmptyBatchRequest", "InvalidBatchEntryId", "MessageNotInflight",
@@ -31,7 +34,9 @@ _CODES: dict[Name, str] = {
 _STATUSES: dict[Name, int] = {
     "AccessDeniedException": 403,
     "InvalidClientTokenId": 403,
+    "MissingAuthenticationToken": 403,
     "RequestThrottled": 403,
+    "SignatureDoesNotMatch": 403,
     "MalformedQueryString": 404,
     "ReceiptHandleIsInvalid": 404,
     "ResourceNotFoundException": 404,
@@ -87,5 +92,5 @@ def sqs_error(error: SqsError | CorgiError) -> SqsError:
         status = status_of(error)
         name = "InvalidParameterValueException" if status < 500 else "ServiceUnavailable"
         name = "InternalFailure" if status == 500 else name
-    hint = "pass a Corgi token as the AWS session token" if name == "InvalidClientTokenId" else error.hint
+    hint = LOGIN_HINT if name == "InvalidClientTokenId" else error.hint
     return SqsError(name, f"{error.message} [{error.code}]; {hint}")

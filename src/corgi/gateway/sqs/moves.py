@@ -148,7 +148,7 @@ async def _store(mq: Corgi, source: Queue, task: Task) -> None:
 
 async def _run(call: Call, source: Queue, destination: Queue | None, task: Task) -> None:
     try:
-        async with call.gateway.pool.lease(call.credentials) as mq:
+        async with call.gateway.pool.lease(call.login.credentials) as mq:
             skipped: Skipped = {}
             try:
                 task.status = await _move_all(mq, source, destination, task, skipped, call.gateway.stopping)

@@ -50,12 +50,8 @@ _LIST_ELEMENTS = {
 
 def parse_form(form: bytes) -> dict[str, Any]:
     """Return the members of a request, with numbers still as text. Raises SqsError."""
-    try:
-        pairs = parse_qsl(form.decode(), keep_blank_values=True, errors="strict", max_num_fields=FIELDS_MAX)
-    except ValueError as error:
-        raise _malformed(str(error)) from None
     tree: dict[str, Any] = {}
-    for name, value in pairs:
+    for name, value in parse_pairs(form, "utf-8"):
         *path, last = name.split(".", _SEGMENTS_MAX)
         node = tree
         for segment in path:
@@ -66,6 +62,15 @@ def parse_form(form: bytes) -> dict[str, Any]:
     if members.get("Action") == "CreateQueue" and "Tags" in members:
         members["tags"] = members.pop("Tags")
     return members
+
+
+def parse_pairs(form: bytes, encoding: str) -> list[tuple[str, str]]:
+    """Return the names and values of a form or a query string. Raises SqsError."""
+    try:
+        text = form.decode(encoding)
+        return parse_qsl(text, keep_blank_values=True, encoding=encoding, errors="strict", max_num_fields=FIELDS_MAX)
+    except ValueError as error:
+        raise _malformed(str(error)) from None
 
 
 def _members(tree: dict[str, Any]) -> dict[str, Any]:

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
-from functools import cached_property
 from typing import Any, NamedTuple
 
 from litestar.types import Scope
@@ -17,9 +16,9 @@ from corgi import Corgi
 from corgi._internal import cached_settings
 from corgi.base.errors import CorgiError
 from corgi.base.limits import MIB
-from corgi.gateway.callers import Credentials
 from corgi.gateway.context import Gateway
 from corgi.gateway.sqs.errors import SqsError, missing
+from corgi.gateway.sqs.login import Login
 
 GROUP = "sqs"
 ACCOUNT = "000000000000"
@@ -33,7 +32,6 @@ NUMBERS = {  # attributes with their minimum, maximum and default
     "VisibilityTimeout": (0, 43_200, 30),
 }
 _ARN = re.compile(r"arn:[\w-]+:sqs:[\w-]*:\w*:([\w.-]{1,80})", re.ASCII)
-_REGION = re.compile(rb"Credential=[^/]*/\d+/([\w-]{1,40})/")
 
 
 class Queue(NamedTuple):
@@ -69,10 +67,10 @@ class Queue(NamedTuple):
 class Call:
     """One request, with its caller's client."""
 
-    def __init__(self, gateway: Gateway, scope: Scope, credentials: Credentials, mq: Corgi) -> None:
+    def __init__(self, gateway: Gateway, scope: Scope, login: Login, mq: Corgi) -> None:
         self.gateway = gateway
         self.scope = scope
-        self.credentials = credentials
+        self.login = login
         self.mq = mq
 
     async def queue(self, url: str, *, current: bool = False) -> Queue:
@@ -91,17 +89,12 @@ class Call:
 
     def url_of(self, name: str) -> str:
         """Return a queue's URL at the address that the caller used."""
-        options, host = self.gateway.options, self.headers.get(b"host", b"")
-        return f"http{'s' * options.secure}://{host.decode('latin-1')}{options.root_path}/{ACCOUNT}/{name}"
+        options, host = self.gateway.options, self.login.headers.get("host", "")
+        return f"http{'s' * options.secure}://{host}{options.root_path}/{ACCOUNT}/{name}"
 
     def arn_of(self, name: str) -> str:
         """Return a queue's ARN in the region for which the request was signed."""
-        found = _REGION.search(self.headers.get(b"authorization", b"")[:400])
-        return f"arn:aws:sqs:{found[1].decode() if found else 'us-east-1'}:{ACCOUNT}:{name}"
-
-    @cached_property
-    def headers(self) -> dict[bytes, bytes]:
-        return dict(self.scope["headers"])
+        return f"arn:aws:sqs:{self.login.region}:{ACCOUNT}:{name}"
 
 
 async def find_queue(mq: Corgi, name: str, *, current: bool = True) -> Queue | None:

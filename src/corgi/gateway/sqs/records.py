@@ -32,7 +32,7 @@ _NAME = re.compile(r"(?!aws\.|amazon\.|corgi-)(?=.{1,256}\Z)[\w-]+(\.[\w-]+)*", 
 _TYPE = re.compile(r"(String|Number|Binary)(\.[^\x00-\x1f\ufffe\uffff]{1,249})?")
 _NUMBER = re.compile(r"[+-]?(\d{1,200}(\.\d{0,200})?|\.\d{1,200})([eE][+-]?\d{1,3})?", re.ASCII)
 _ORIGIN = re.compile(rb"(.*)/(\d{1,19})/(\d{1,19})")
-_TRACE_HEADER = re.compile(rb"[ -~]{1,1024}")
+_TRACE_HEADER = re.compile(r"[ -~]{1,1024}")
 _PLAIN = bytes([9, 10, 13, *range(32, 128)])
 
 Attributes = dict[str, tuple[str, bytes]]  # the type and the value, by name
@@ -102,9 +102,9 @@ def checked_system_attributes(given: Mapping[str, AttributeValue]) -> Attributes
     return checked_attributes(given)
 
 
-def trace_headers(http_header: bytes) -> list[Header]:
+def trace_headers(http_header: str) -> list[Header]:
     """Return the headers that store an ``X-Amzn-Trace-Id``. A malformed one is ignored, since proxies set it too."""
-    return [(TRACE, http_header)] if _TRACE_HEADER.fullmatch(http_header) else []
+    return [(TRACE, http_header.encode())] if _TRACE_HEADER.fullmatch(http_header) else []
 
 
 def _checked_value(name: str, value: AttributeValue) -> bytes:

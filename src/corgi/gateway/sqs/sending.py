@@ -54,7 +54,7 @@ async def send_message_batch(call: Call, request: Batch[Send]) -> Result:
 
 async def _send(call: Call, queue: Queue, entries: Sequence[Send]) -> list[Outcome]:
     """As in SQS, an invalid entry fails the whole batch of a FIFO queue, so that no later entry overtakes it."""
-    trace = records.trace_headers(call.headers.get(b"x-amzn-trace-id", b""))
+    trace = records.trace_headers(call.login.headers.get("x-amzn-trace-id", ""))
     outcomes: list[Outcome] = []
     valid: list[tuple[int, Outgoing, dict[str, Any]]] = []
     size_max, delay_s, now_ms = queue.number("MaximumMessageSize"), queue.number("DelaySeconds"), int(time() * 1000)
