@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
 import subprocess
 import tarfile
-from collections.abc import Mapping
+import threading
+from collections.abc import Iterator, Mapping, Sequence
+from http.server import BaseHTTPRequestHandler, HTTPServer
 from io import BytesIO
 from pathlib import Path
 from typing import Any
@@ -33,10 +36,53 @@ def tool(name: str, *arguments: object, stdin: str = "", **environment: str) -> 
     return done.stdout
 
 
-def render(values: Mapping[str, Any], chart: Path = CHART) -> Manifests:
-    options = ("--namespace", NAMESPACE, "--kube-version=1.31.0", "--values=-")
-    text = tool("helm", "template", RELEASE, chart, *options, stdin=json.dumps(values))
+def render(values: Mapping[str, Any], chart: Path = CHART, kubeconfig: Path | None = None) -> Manifests:
+    """Render the chart. With a ``kubeconfig``, its lookups ask that API server."""
+    options = ["--namespace", NAMESPACE, "--kube-version=1.31.0", "--values=-"]
+    environment = {}
+    if kubeconfig is not None:
+        environment["KUBECACHEDIR"] = str(kubeconfig.with_name("cache"))
+        options += ["--dry-run=server", "--disable-openapi-validation", f"--kubeconfig={kubeconfig}"]
+    text = tool("helm", "template", RELEASE, chart, *options, stdin=json.dumps(values), **environment)
     return {(one["kind"], one["metadata"]["name"]): one for one in yaml.safe_load_all(text) if one}
+
+
+@contextlib.contextmanager
+def api_server(folder: Path, secrets: Sequence[str]) -> Iterator[Path]:
+    """Serve the names of these Secrets as Kubernetes would, and yield a kubeconfig for that."""
+    resource = {"name": "secrets", "namespaced": True, "kind": "Secret", "verbs": ["get"]}
+    documents: dict[str, Manifest] = {
+        "/version": {"major": "1", "minor": "31", "gitVersion": "v1.31.0"},
+        "/api": {"kind": "APIVersions", "versions": ["v1"]},
+        "/apis": {"kind": "APIGroupList", "groups": []},
+        "/api/v1": {"kind": "APIResourceList", "groupVersion": "v1", "resources": [resource]},
+    }
+    for name in secrets:
+        secret = {"apiVersion": "v1", "kind": "Secret", "metadata": {"name": name}}
+        documents[f"/api/v1/namespaces/{NAMESPACE}/secrets/{name}"] = secret
+
+    class Handler(BaseHTTPRequestHandler):
+        def do_GET(self) -> None:
+            document = documents.get(self.path.partition("?")[0])
+            self.send_response(200 if document else 404)
+            self.send_header("Content-Type", "application/json")
+            self.end_headers()
+            self.wfile.write(json.dumps(document or {}).encode())
+
+    with HTTPServer(("127.0.0.1", 0), Handler) as server:
+        config = {
+            "clusters": [{"name": "test", "cluster": {"server": f"http://127.0.0.1:{server.server_port}"}}],
+            "contexts": [{"name": "test", "context": {"cluster": "test"}}],
+            "current-context": "test",
+        }
+        (folder / "kubeconfig").write_text(json.dumps(config))
+        thread = threading.Thread(target=server.serve_forever)
+        thread.start()
+        try:
+            yield folder / "kubeconfig"
+        finally:
+            server.shutdown()
+            thread.join()
 
 
 def template_of(manifest: Manifest) -> Manifest:

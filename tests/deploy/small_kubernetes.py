@@ -187,7 +187,9 @@ class Kubernetes:
 
     def install(self, values: Mapping[str, Any], chart: Path = CHART) -> None:
         self.values = dict(values)
-        self.apply(render(values, chart))
+        manifests = render(values, chart)
+        self.run_hooks(manifests, "pre-install")
+        self.apply(manifests)
 
     def upgrade(self, **changes: Any) -> None:
         """Run ``helm upgrade``. Raises JobFailedError if a hook fails, and then takes no further step."""
@@ -199,7 +201,11 @@ class Kubernetes:
 
     def run_hooks(self, manifests: Manifests, event: str) -> None:
         for manifest in manifests.values():
-            if event in manifest["metadata"].get("annotations", {}).get("helm.sh/hook", "").split(","):
+            if event not in manifest["metadata"].get("annotations", {}).get("helm.sh/hook", "").split(","):
+                continue
+            if manifest["kind"] == "Secret":  # Helm would have found an existing one, and not rendered it
+                self.secrets.setdefault(manifest["metadata"]["name"], manifest["stringData"])
+            else:
                 self.run_job(manifest)
 
     # Controllers

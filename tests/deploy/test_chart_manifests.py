@@ -11,14 +11,27 @@ from typing import Any
 
 import pytest
 import yaml
-from chart_support import CHART, CLUSTER_ID, ROOT, SERVICE, Manifests, render, template_of, tool, unpack_release
+from chart_support import (
+    CHART,
+    CLUSTER_ID,
+    ROOT,
+    SERVICE,
+    Manifests,
+    api_server,
+    render,
+    template_of,
+    tool,
+    unpack_release,
+)
 
+from corgi.gateway.sqs.keys import read_keys
 from corgi.server.config import load
 
 pytestmark = [pytest.mark.long, pytest.mark.integration("helm")]
 
 SECURE: dict[str, Any] = {"clusterId": CLUSTER_ID, "tls": {"secretName": "tls"}}
 INSECURE: dict[str, Any] = {"clusterId": CLUSTER_ID, "insecure": True}
+GATEWAY = {"enabled": True, "behindProxy": True}
 PLACEMENT = {
     "nodeSelector": {"pool": "a"},
     "tolerations": [{"key": "dedicated", "operator": "Exists"}],
@@ -142,8 +155,49 @@ def test_keys_reach_only_the_pods_that_need_them(full: Manifests) -> None:
         return {one["secretName"] for one in secrets if "items" not in one}
 
     found = {name: whole_secrets(template) for name, template in templates(full).items()}
-    assert (found.pop("mq"), found.pop("mq-gateway")) == ({"mq-tls", "mq-admin"}, set())
+    assert (found.pop("mq"), found.pop("mq-gateway")) == ({"mq-tls", "mq-admin"}, {"mq-gateway-keys"})
     assert all(secrets == {"mq-admin"} for secrets in found.values())
+
+
+def test_the_chart_creates_a_gateway_key(full: Manifests, tmp_path: Path) -> None:
+    spec = templates(full)["mq-gateway"]["spec"]
+    [container], secret = spec["containers"], full["Secret", "mq-gateway-keys"]
+    [volume] = [one["name"] for one in spec["volumes"] if one["secret"]["secretName"] == "mq-gateway-keys"]
+    [folder] = [one["mountPath"] for one in container["volumeMounts"] if one["name"] == volume]
+    [(name, content)] = secret["stringData"].items()
+    assert f"--gateway-keys={folder}/{name}" in container["args"]
+    (tmp_path / name).write_text(content)
+    assert len(read_keys(tmp_path / name)) == 1
+    assert render(full_values())["Secret", "mq-gateway-keys"]["stringData"] != secret["stringData"]
+
+
+@pytest.mark.parametrize("exists", [False, True])
+def test_an_existing_gateway_key_is_never_replaced(tmp_path: Path, exists: bool) -> None:
+    secrets = ["mq-gateway-keys"] if exists else []
+    chart = shutil.copytree(CHART, tmp_path / "chart")
+    for template in chart.glob("templates/*.yaml"):
+        if template.name != "gateway-keys.yaml":  # the server knows no other kinds
+            template.unlink()
+    with api_server(tmp_path, secrets) as kubeconfig:
+        manifests = render(SECURE | {"gateway": GATEWAY}, chart, kubeconfig)
+    assert list(manifests) == ([] if exists else [("Secret", "mq-gateway-keys")])
+
+
+@pytest.mark.parametrize(
+    ("values", "mounted"),
+    [(SECURE | {"gateway": GATEWAY | {"keysSecretName": "own"}}, True), (INSECURE | {"gateway": GATEWAY}, False)],
+)
+def test_no_gateway_key_is_created_needlessly(values: dict[str, Any], mounted: bool) -> None:
+    manifests = render(values)
+    assert "Secret" not in {kind for kind, _ in (*manifests, *render(SECURE))}
+    template = json.dumps(templates(manifests)["mq-gateway"])
+    assert ('"secretName": "own"' in template, "--gateway-keys" in template) == (mounted, mounted)
+
+
+@pytest.mark.parametrize("encrypted", [False, True])
+def test_encrypted_storage_is_declared_to_the_gateway(encrypted: bool) -> None:
+    manifests = render(SECURE | {"gateway": GATEWAY, "storage": {"encrypted": encrypted}})
+    assert ("--encrypted-disks" in templates(manifests)["mq-gateway"]["spec"]["containers"][0]["args"]) == encrypted
 
 
 def test_the_ingress_leads_to_the_gateway(full: Manifests) -> None:

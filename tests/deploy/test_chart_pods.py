@@ -259,6 +259,8 @@ def test_gateway_backup_and_restore_with_cert_manager_on_ipv6(tmp_path: Path) ->
         post, path = cluster.pods["mq-gateway-0"].request, "/corgi/v1/topics/invoices/messages"
         assert post("POST", 7480, path, body=b"x", Host="mq.example.com", Authorization=login)[0] // 100 == 2
         assert post("POST", 7480, path, body=b"x", Host="mq.example.com")[0] == 401
+        headers = {"Host": "mq.example.com", "Authorization": login, "Content-Type": "application/json"}
+        assert post("POST", 7480, "/corgi/v1/tokens", body=b'{"sqs": true}', **headers)[0] == 201
         log = cluster.run_job(cluster.manifests["CronJob", "mq-backup"])
         assert "deleted 0 backups" in log
 

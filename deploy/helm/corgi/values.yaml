@@ -37,6 +37,8 @@ extraEnv: []
 storage:
   size: 20Gi
   className: ""
+  # Declares that this class encrypts its volumes. SQS queues then accept SqsManagedSseEnabled.
+  encrypted: false
 resources:
   requests:
     cpu: "1"
@@ -99,6 +101,9 @@ gateway:
   behindProxy: false
   # Accept requests without credentials. Only useful with `insecure`.
   allowAnonymous: false
+  # A Secret with gateway.keys, for SQS access keys. If empty, the chart creates RELEASE-gateway-keys once. Set it with
+  # Argo CD or `helm template`, which cannot see that Secret and would replace its key.
+  keysSecretName: ""
   # Further options of `corgi gateway`, such as [--allow-host, mq.example.com].
   extraArgs: []
   service:

@@ -46,6 +46,14 @@ app.kubernetes.io/instance: {{ (first .).Release.Name }}
 {{- end }}
 {{- end }}
 
+{{/* Empty if there is no gateway, or it needs no keys because nobody logs in. */}}
+{{- define "corgi.gatewayKeysSecret" -}}
+{{- if not (.Values.gateway).enabled }}
+{{- else if .Values.gateway.keysSecretName }}{{ .Values.gateway.keysSecretName }}
+{{- else if not .Values.insecure }}{{ .Release.Name }}-gateway-keys
+{{- end }}
+{{- end }}
+
 {{/* Not empty if `config` lists the members or names the certificates. The size of such a cluster is fixed. */}}
 {{- define "corgi.fixed" -}}
 {{- if pick .Values.config "members" "tls_cert" }}true{{ end }}

@@ -3,6 +3,7 @@
 {{- $selector := include "corgi.componentSelector" (list $ "gateway") }}
 {{- $ingress := .ingress | default dict }}
 {{- $https := (.tls).secretName }}
+{{- $keys := include "corgi.gatewayKeysSecret" $ }}
 {{- $scheme := ternary "HTTP" "HTTPS" (not $https) }}
 {{- if not (or $https $ingress.enabled .behindProxy) }}
 {{- fail "the gateway needs TLS: set gateway.ingress.enabled, gateway.tls.secretName or gateway.behindProxy" }}
@@ -48,6 +49,12 @@ spec:
             {{- if .allowAnonymous }}
             - --allow-anonymous
             {{- end }}
+            {{- if $keys }}
+            - --gateway-keys=/etc/corgi-gateway/gateway.keys
+            {{- end }}
+            {{- if $.Values.storage.encrypted }}
+            - --encrypted-disks
+            {{- end }}
             {{- range .extraArgs }}
             - {{ quote . }}
             {{- end }}
@@ -59,6 +66,9 @@ spec:
             {{- end }}
             {{- if $https }}
             - {name: https, mountPath: /etc/corgi-https, readOnly: true}
+            {{- end }}
+            {{- if $keys }}
+            - {name: keys, mountPath: /etc/corgi-gateway, readOnly: true}
             {{- end }}
           ports:
             - {name: {{ lower $scheme }}, containerPort: 7480}
@@ -78,6 +88,12 @@ spec:
         - name: https
           secret:
             secretName: {{ quote $https }}
+            defaultMode: 0440
+        {{- end }}
+        {{- if $keys }}
+        - name: keys
+          secret:
+            secretName: {{ quote $keys }}
             defaultMode: 0440
         {{- end }}
 ---
