@@ -10,7 +10,7 @@ from corgi.client.arguments import as_datetime, between, seconds_in
 from corgi.client.consume.leases.lender import LeaseTerms, Lender
 from corgi.client.consume.leases.queue_client import QueueClients
 from corgi.client.consume.options import session_milliseconds
-from corgi.client.consume.timed import cached_settings, open_lender, settler_of
+from corgi.client.consume.timed import cached_settings, open_lender, receive_leases, settler_of
 from corgi.client.consume.tracebacks import Reason
 from corgi.client.decoding import DECODER_LOCK
 from corgi.wire.queue_bounds import HOT_MAX
@@ -29,6 +29,7 @@ __all__ = [
     "count_messages",
     "history_of",
     "open_lender",
+    "receive_leases",
     "seconds_in",
     "session_milliseconds",
     "settler_of",

@@ -311,6 +311,24 @@ async def test_a_websocket_delivers_each_queue_in_order(site: Site) -> None:
     assert (seen, ws.close_code) == ({key: list("01234") for key in "abc"}, 4400)
 
 
+@pytest.mark.parametrize("protocol", ["websocket", "poll"])
+async def test_consumers_follow_key_concurrency(site: Site, protocol: str) -> None:
+    topic = await new_topic(site, 1, queues=True)
+    await site.mq.queues.configure(topic.rpartition("/")[2], group="app", key_concurrency=3)
+    await publish(site.http, topic, *[("k", str(number)) for number in range(4)])
+    messages: list[dict[str, Any]] = []
+    async with contextlib.AsyncExitStack() as stack:
+        if protocol == "websocket":
+            url = f"ws://127.0.0.1:{site.running.port}{topic}/socket?group=app"
+            ws = await stack.enter_async_context(connect(url, proxy=None))
+            while len(messages) < 3:
+                messages += json.loads(await ws.recv()).get("messages", [])
+        else:
+            messages = await receive(site.http, topic, lease="1h")
+        assert [one["value"] for one in messages] == ["0", "1", "2"]
+        assert await receive(site.http, topic, wait="0s") == []
+
+
 async def test_a_delayed_message_can_be_listed_and_cancelled(site: Site) -> None:
     topic = await new_topic(site, delays=True)
     only = {"topic": topic.rpartition("/")[2]}

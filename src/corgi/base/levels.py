@@ -71,6 +71,7 @@ COPIED_USERS = Level(5)  # a standby copies users, and records where each came f
 MIRROR_STATUS = Level(5)  # a copy records open transactions, skipped offsets and its mirror's report
 EXACT_STARTS = Level(5)  # a log start may be moved into a gap of the offsets, where a committed offset may be
 DATED_BATCHES = Level(5)  # the index gives a batch without a timestamp the log time at which it was stored
+POLL_ATTEMPTS = Level(5)  # leaders follow Poll.attempts, which those of 0.4.0 ignore
 PROMISED_COPIES = Level(5)  # a learner promises to keep its copy before it becomes a voter
 
 # The peer protocol version of the first release of each level.

@@ -23,6 +23,7 @@ class Poll(WireMessage, frozen=True, array_like=True, gc=False):
         limit: The maximum number of new messages. With 0, the request only renews.
         wait_ms: How long to wait for a message. With 0, an empty reply is sent only after a barrier.
         unordered: If the consumer group's ``key_concurrency`` is 1, lift that limit first.
+        attempts: If not 0, lease one message of each ordered key, and dead-letter a message after this many attempts.
     """
 
     TYPE: ClassVar[int] = 70
@@ -35,6 +36,7 @@ class Poll(WireMessage, frozen=True, array_like=True, gc=False):
     lease_ms: int
     wait_ms: int = 0
     unordered: bool = False
+    attempts: int = 0
 
 
 class PollReply(WireMessage, frozen=True, array_like=True, gc=False):
@@ -75,5 +77,6 @@ def check_end_poll(message: EndPoll | Poll) -> None:
 def check_poll(message: Poll) -> None:
     check_end_poll(message)
     check_range("limit", message.limit, 0, POLLED_MAX)
+    check_range("attempts", message.attempts, 0, I64)
     check_range("lease_ms", message.lease_ms, 0, LEASE_MS_MAX)
     check_range("wait_ms", message.wait_ms, 0, TIMEOUT_MS_MAX)

@@ -39,7 +39,7 @@ from corgi.delivery.limits import FRAME_BATCHES
 from corgi.delivery.turns import Turn
 from corgi.state.outcomes import Outcome
 from corgi.state.settings import redrive_of
-from corgi.state.settled import LOCKS_FACTOR, Settlement
+from corgi.state.settled import LOCKS_FACTOR, SettledKey, Settlement
 from corgi.wire.poll_messages import EndPoll, EndPollReply, Poll, PollReply
 
 REPLY_BYTES = 4 * MIB  # a reply ends with the batch that exceeds this
@@ -71,11 +71,13 @@ class Polls(Service):
             self.host.require_level(self.host.groups[part.group].level, levels.POLLS, "the SQS API")
             if message.unordered and self._led.settled(part, message.group).controls.key_concurrency == 1:
                 change = Settlement(controls=ControlChange(key_concurrency=CONCURRENCY_MAX))
-                self._led.write_settlement(part, message.group, change, lifted)
+                self._led.write_settlement(part, message.group, change, prepared)
+            elif message.attempts and self._is_new(part, message.group):  # like a worker, it creates its group
+                self._led.write_settlement(part, message.group, Settlement(), prepared)
             elif not client.closed:
                 self._add(_Poll(self, self._led.consumers_of(part, message.group), client, correlation, message))
 
-        def lifted(error: int, text: str) -> None:
+        def prepared(error: int, text: str) -> None:
             if error:
                 answer(error, text)
             else:
@@ -94,6 +96,10 @@ class Polls(Service):
             self.receipts.refund(work, work.timed.of_holder(holder_number(message.holder)), answer)
 
         self._led.with_partition(message.topic, message.partition, end, answer)
+
+    def _is_new(self, part: Partition, group: str) -> bool:
+        key = SettledKey(group, part.log.topic, part.log.partition)
+        return self.host.groups[part.group].machine.settled.find(key) is None
 
     def _add(self, poll: _Poll) -> None:
         work, mine = poll.at, self._by_client.get(poll.client, {})
@@ -166,11 +172,10 @@ class _Poll:
 
     __slots__ = (
         "_confirmed", "_correlation", "_heads", "_holder", "_picked", "_polls", "_unread", "_waiting", "at", "client",
-        "ended", "name", "out", "overdue", "queued", "reading", "request",
+        "ended", "name", "out", "overdue", "queued", "reading", "request", "run_max",
     )  # fmt: skip
 
     queue: int | None = None
-    run_max = RUN_MAX
     urgent = True
 
     def __init__(
@@ -180,6 +185,7 @@ class _Poll:
         self.client = client
         self.request = request
         self.name = request.holder
+        self.run_max = 1 if request.attempts else RUN_MAX
         self.out: dict[Offset, Queue] = {}
         self.ended = self.overdue = self.queued = self.reading = False
         self._polls = polls
@@ -243,7 +249,7 @@ class _Poll:
             dispatch.step()
         if dispatch.queues.ready_count < limit:
             work.scan()
-        self._heads = self._expired_heads(limit)
+        self._heads = {} if self.request.attempts else self._expired_heads(limit)
         limit -= len(self._heads)
         taken: list[Offset] = []
         fewest_queues = not dispatch.backlog.keys_unordered  # a lease blocks its key for all other consumers
@@ -275,7 +281,9 @@ class _Poll:
         return found
 
     def _attempts_max(self) -> float:
-        """Return after how many attempts a message moves to the topic's ``redrive_topic``, if that exists."""
+        """Return after how many attempts a message is dead-lettered. By default, that needs a ``redrive_topic``."""
+        if self.request.attempts:
+            return self.request.attempts
         name, attempts = redrive_of(self.at.part.log.config, self.at.name)
         return inf if self._polls.host.meta.topics.get(name) is None else attempts
 
@@ -351,7 +359,7 @@ class _Poll:
         if not read:
             self.end(UNSETTLED, "the messages were settled while they were read")
             return
-        self._polls.receipts.lend(work, self, read, self._holder, self.request.lease_ms, written)
+        self._polls.receipts.lend(work, self, read, self._holder, self.request.lease_ms, written, self.request.attempts)
         self._leave()
 
     def _leave(self) -> None:

@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from contextlib import AbstractAsyncContextManager, nullcontext
 from functools import partial
 
+from corgi.base import levels
 from corgi.base.errors import CorgiError
 from corgi.client.arguments import Duration, between, group_name, seconds, topic_name
 from corgi.client.consume.leases.lender import LeaseTerms, Lender, Settle
 from corgi.client.consume.leases.polls import PollTerms, poll
 from corgi.client.consume.leases.receipts import REQUEST_VERDICTS_MAX, Leased, Verdict, lease_seconds, settle
+from corgi.client.consume.options import check_queues
 from corgi.client.consume.retry_policy import ATTEMPTS, ATTEMPTS_MAX
 from corgi.client.publish.publishing import Key, as_bytes
 from corgi.client.transport.requests import route_of
@@ -42,7 +45,7 @@ class Leases:
         Args:
             topic: The topic.
             group: The consumer group.
-            limit: The maximum number of messages, at most 1,000. They are of different keys.
+            limit: The maximum number of messages, at most 1,000. Each key has up to `key_concurrency` of them.
             wait: How long to wait for the first message.
             lease: How long each message stays leased, at most 12 hours.
             attempts: The total number of attempts before a message is dead-lettered.
@@ -59,11 +62,7 @@ class Leases:
             lease_seconds(lease), between(attempts, "attempts", 1, ATTEMPTS_MAX),
         )  # fmt: skip
         wait_s = 0 if wait == 0 else seconds(wait, "wait")
-        lender = await open_lender(self, topic, terms, poll=True)
-        try:
-            return await lender.lend() if await lender.poll(wait_s, self._shell.options.request_timeout_s) else []
-        finally:
-            lender.close()
+        return await receive_leases(self, topic, terms, wait_s, nullcontext())
 
     async def settle(self, topic: str, verdicts: Sequence[Verdict]) -> list[CorgiError | None]:
         """Acknowledge, retry, reject or extend messages by their receipts.
@@ -104,6 +103,28 @@ class Leases:
 def settler_of(leases: Leases) -> Settle:
     """Return the function with which a `Lender` settles messages through this client."""
     return partial(settle, leases._shell)
+
+
+async def receive_leases(
+    leases: Leases, topic: str, terms: LeaseTerms, wait_s: float, waiting: AbstractAsyncContextManager[None]
+) -> list[Leased]:
+    """Implement `mq.leases.receive`. ``waiting`` may end the wait early by a cancellation, at no cost in attempts."""
+    shell = leases._shell
+    route = await route_of(shell, topic_name(topic))
+    check_queues(route.info.config, route.name)
+    if terms.key is None and shell.core.routing.level >= levels.POLL_ATTEMPTS:
+        poll_terms = PollTerms(terms.group, terms.limit, terms.lease_s, wait_s)
+        leased: list[Leased] = []
+        async with waiting:
+            leased += await poll(shell, route, poll_terms, terms.attempts)
+        return leased
+    lender, found = await open_lender(leases, topic, terms, poll=True), False  # only a worker can own a queue
+    try:
+        async with waiting:
+            found = await lender.poll(wait_s, shell.options.request_timeout_s)
+        return await lender.lend() if found else []
+    finally:
+        lender.close()
 
 
 async def open_lender(leases: Leases, topic: str, terms: LeaseTerms, *, poll: bool = False) -> Lender:

@@ -15,7 +15,7 @@ from litestar.types import Scope
 from msgspec import Meta
 
 from corgi import CorgiError, Leased, Verdict
-from corgi._internal import LeaseTerms, Lender, open_lender
+from corgi._internal import LeaseTerms, Lender, open_lender, receive_leases
 from corgi.gateway.api.common import (
     DURATION_PATTERN,
     Client,
@@ -179,19 +179,13 @@ async def receive_messages(
 ) -> Encoded[Received]:
     """Receive messages
 
-    Leases messages of a topic with queues, at most one for each key. With a key, it reads only that queue, and returns
-    several of its messages in order.
+    Leases messages of a topic with queues, one for each key unless `key_concurrency` allows more. With a key, it reads
+    only that queue, and returns several of its messages in order.
     """
     wait_s = seconds_of(wait, "wait", WAIT_S_MAX)
     terms = LeaseTerms(group, bytes_of(key, key_base64, "key"), limit, _lease_s(lease), attempts)
-    stream, found = gateway.open_stream(request.scope), False
-    lender = await open_lender(mq.leases, topic, terms, poll=True)
-    try:
-        async with stream.running():
-            found = await lender.poll(wait_s, gateway.options.timeout_s)
-        taken = await lender.lend() if found else []  # not interrupted, or the messages would lose an attempt
-    finally:
-        lender.close()
+    stream = gateway.open_stream(request.scope)
+    taken = await receive_leases(mq.leases, topic, terms, wait_s, stream.running())
     return Encoded(Received([_leased_json(leased) for leased in taken]))
 
 

@@ -114,9 +114,19 @@ class Receipts:
     # -- polls ---------------------------------------------------------------------------------------------------------
 
     def lend(
-        self, work: GroupConsumers, poll: Taker, offsets: Sequence[Offset], holder: int, ms: int, then: Lent
+        self,
+        work: GroupConsumers,
+        poll: Taker,
+        offsets: Sequence[Offset],
+        holder: int,
+        ms: int,
+        then: Lent,
+        attempts: int = 0,
     ) -> None:
-        """Give timed leases to all messages of a poll, renew those of its holder, and take over those of others."""
+        """Give timed leases to all messages of a poll, renew those of its holder, and take over those of others.
+
+        ``attempts``: if not 0, a message is dead-lettered when the lease of this attempt expires.
+        """
         timed, tries = work.timed, work.dispatch.settled.tries
         until_ms, elapsed_ms = work.steady_ms() + ms, work.elapsed_ms() + ms
         new: dict[Offset, TimedLease] = {}
@@ -126,7 +136,12 @@ class Receipts:
                 new[offset] = TimedLease(holder, 1 + (tried.attempts if tried else 0), until_ms)
             elif timed.leases[offset].holder != holder:
                 new[offset] = TimedLease(holder, 1 + timed.leases[offset].attempt, until_ms)
-            timed.put(offset, new.get(offset) or timed.leases[offset]._replace(until_ms=until_ms))
+            lease = new.get(offset) or timed.leases[offset]._replace(until_ms=until_ms)
+            if 0 < attempts <= lease.attempt:
+                lease = lease._replace(last=True)
+                if offset in new:
+                    new[offset] = lease
+            timed.put(offset, lease)
         for queue in {queue.name: queue for queue in poll.out.values()}.values():
             work.dispatch.leases.transfer(queue, queue.out[-1], timed)
         leased = tuple([(offset, timed.leases[offset].attempt) for offset in offsets])

@@ -1,4 +1,4 @@
-"""Queue workers that receive messages on behalf of other processes, such as the consumers of the HTTP API.
+"""Queue workers that receive messages on behalf of other processes, such as the streams of the HTTP API.
 
 A lender never settles for its consumer. The consumer sends a receipt through any client, the partition's leader stores
 the settlement, and the leader notifies the lender (``Taken.settled``). ``lend`` gives messages timed leases, which do
@@ -22,6 +22,7 @@ from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset
 from corgi.client.consume.delivered import message_fields
 from corgi.client.consume.leases.held_messages import REPORTED, RESERVED, STARTED, HeldMessages, QueueMessage
+from corgi.client.consume.leases.polls import no_leader
 from corgi.client.consume.leases.receipts import RECEIVE_BYTES, Leased, Verdict, outdated_node, receipt_of
 from corgi.client.consume.options import check_queues
 from corgi.client.consume.retry_policy import RetryPolicy
@@ -113,11 +114,7 @@ class Lender:
     async def confirm(self, timeout_s: float) -> None:
         """Raise an error if no partition accepts the lender, so that an outage does not look like an empty queue."""
         if not (await self._attached(0) or await self._attached(timeout_s)):
-            routing = self.core.routing
-            no_quorum = routing.no_majority(routing.group_of(self.topic, 0), "no message was received")
-            if no_quorum is not None and self.claims:  # the client of one queue connects to one node only
-                raise no_quorum
-            raise CorgiError("timeout", f"no leader of {self.topic!r} has answered", hint="try again")
+            raise no_leader(self.core.routing, self.topic, knows_all_nodes=self.claims)  # a QueueClient knows one
 
     async def poll(self, wait_s: float, timeout_s: float) -> bool:
         """Wait for the messages of a poll, and return whether there are any. Raises CorgiError."""
