@@ -14,6 +14,7 @@ from typing import Any
 from corgi.base.command import Buffer
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Slot
+from corgi.broker.queues.dispatch.timed_leases import holder_number
 from corgi.client.admin.topics import Topics
 from corgi.client.consume.leases.receipts import Leased, Verdict
 from corgi.client.consume.received import Received
@@ -26,6 +27,7 @@ from corgi.sim.clients.retrying import until_done
 from corgi.sim.cluster import ClusterOptions
 from corgi.sim.focus.scenario import Scenario
 from corgi.state.machine import Machine as StateMachine
+from corgi.state.retry_table import is_timed
 
 TOPIC, GROUP = "jobs", "app"
 JOBS, KEYS = 60, 12
@@ -52,6 +54,7 @@ class LeaseRules(Scenario):
         self._starts: Counter[int] = Counter()
         self._timed: dict[bytes | int, tuple[object, float]] = {}  # by queue: a confirmed timed lease, and its deadline
         self._acknowledged: set[tuple[str, int]] = set()  # by the process that did it
+        self._lent: set[tuple[int, int, int]] = set()  # the offset, holder and attempt of each timed lease
         self._published = False
         self._left = JOBS
         self._slot = Slot(0)
@@ -145,7 +148,12 @@ class LeaseRules(Scenario):
 
     def _note_extensions(self, request: Any) -> None:
         """Count a message as started once its lease is requested, because the reply may be lost."""
-        self._starts.update([offset for offset, _ in getattr(request, "extended", ())])
+        for offset, _ in getattr(request, "extended", ()):
+            self._note_lease(offset, holder_number(request.holder), dict(request.attempts)[offset])
+
+    def _note_lease(self, offset: int, holder: int, attempt: int) -> None:
+        self._starts[offset] += (offset, holder, attempt) not in self._lent
+        self._lent.add((offset, holder, attempt))
 
     async def _hold(self, machine: Machine, leases: Leases, leased: Leased, until: float) -> None:
         offset, key = leased.message.offset, leased.message.key
@@ -192,6 +200,8 @@ class LeaseRules(Scenario):
             log = machine.partitions[key.topic, key.partition]
             self._left = settled.count_open(0, max(log.end, JOBS))
             for offset, tried in settled.tries.entries():
+                if is_timed(tried.holder):  # a poll's message counts from here on, although its reply may be lost
+                    self._note_lease(offset, tried.holder, tried.attempts)
                 if self.tally.fails("lease-charged", tried.attempts > self._starts[offset]):
                     text = f"message {offset} has used {tried.attempts} attempts in {self._starts[offset]} starts"
                     self.context.violate("lease-charged", text)
