@@ -4,7 +4,7 @@
 """
 
 from corgi.client.admin.mirrors import consumer_groups
-from corgi.client.admin.queues import count_messages
+from corgi.client.admin.queues import checked_stats, count_messages
 from corgi.client.admin.topics import history_of
 from corgi.client.arguments import as_datetime, between, seconds_in
 from corgi.client.consume.leases.lender import LeaseTerms, Lender
@@ -25,6 +25,7 @@ __all__ = [
     "as_datetime",
     "between",
     "cached_settings",
+    "checked_stats",
     "consumer_groups",
     "count_messages",
     "history_of",

@@ -44,6 +44,27 @@ async def submit(http: httpx.AsyncClient, address: str, **fields: str) -> httpx.
     return await http.post(address, data={**hidden_fields(form.text), **fields}, follow_redirects=True)
 
 
+async def fail_with_traceback(mq: corgi.Corgi, topic: str, group: str, count: int) -> None:
+    """Dead-letter ``count`` messages with an exception whose text is the message's value."""
+    stop, seen = asyncio.Event(), []
+
+    def look_up_customer(message: Any) -> None:
+        seen.append(message)
+        if len(seen) == count:
+            stop.set()
+        raise LookupError(message.value.decode())
+
+    await mq.run(look_up_customer, topic, group=group, start="earliest", attempts=1, stop=stop)
+
+
+async def sqs_queues(mq: corgi.Corgi, dead_letter_queue: str, *sources: str) -> None:
+    """Create topics as the SQS API does."""
+    settings: dict[str, Any] = {"queues": True, "keyless": True, "cleanup": "settled", "cleanup_groups": "sqs"}
+    await mq.topics.create(dead_letter_queue, partitions=1, **settings)
+    for source in sources:
+        await mq.topics.create(source, partitions=1, redrive_topic=dead_letter_queue, redrive_attempts=1, **settings)
+
+
 async def consume(mq: corgi.Corgi, topic: str, group: str, count: int) -> None:
     """Handle ``count`` messages, and reject those with an "error" header, giving it as the reason."""
     stop, seen = asyncio.Event(), []

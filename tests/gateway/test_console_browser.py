@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 from browser_support import browser_page
-from console_support import consume
+from console_support import HOSTILE, consume, fail_with_traceback, sqs_queues
 from gateway_support import embedded_site, gateway_for
 from playwright.async_api import Route, expect
 
@@ -53,6 +53,27 @@ async def test_find_a_message_read_its_history_retry_it_and_reset_the_group(monk
         await mq.publish("orders", "pudding", key="table-9")
         await expect(page.locator("#matches tr").first).to_contain_text("pudding")
         await expect(page.locator("#matches tr")).to_have_count(25)
+
+
+async def test_read_a_traceback_and_retry_from_an_sqs_dead_letter_queue() -> None:
+    async with browser_page() as page, embedded_site() as site:
+        await sqs_queues(site.mq, "failures", "jobs")
+        await site.mq.publish_many("jobs", [HOSTILE] * 3)
+        await fail_with_traceback(site.mq, "jobs", "sqs", 3)
+
+        await page.goto(site.running.url)
+        await page.get_by_role("link", name="3 dead letters in sqs").click()
+        await expect(page.get_by_role("link", name="failures")).to_be_visible()
+        await page.get_by_role("link", name="LookupError").click()
+        await expect(page.locator("pre.traceback")).to_contain_text("in look_up_customer")
+        await page.get_by_role("link", name="Traceback").first.click()
+        await expect(page.locator("pre.traceback")).to_contain_text("<script>alert(1)</script>")
+
+        await page.go_back()
+        await page.get_by_role("link", name="Retry all 3…").click()
+        await page.get_by_role("button", name="Retry 3").click()
+        await expect(page.get_by_text("Nothing to do")).to_be_visible()
+        assert (await site.mq.queues.stats("jobs", group="sqs")).ready == 3
 
 
 async def test_cancel_a_search_and_continue_it(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -240,6 +240,11 @@ async def test_failures_end_as_dead_letters_that_can_be_retried(site: Site, othe
         "resolved"
     ] == 1
     assert [one["value"] for one in await receive(other, topic)] == ["bad"]
+    assert first["items"][0]["traceback"] == ""
+    for letter, dropped in ((second["items"][0], 0), (first["items"][0], 1)):
+        resolution = {"action": "drop", "error_kind": letter["error_kind"]}
+        done = await site.http.post(f"{topic}/dead-letters/resolve", params=group, json=resolution)
+        assert done.json()["resolved"] == dropped
 
 
 async def test_a_lease_outlasts_a_gateway_that_stops(site: Site) -> None:

@@ -508,12 +508,14 @@ cases(
         "dead_letters.drop": lambda mq, _: letters(mq).drop(),
         "queues.reopen": lambda mq, v: mq.queues.reopen("jobs", 0, [v["offset"]], **G),
     },
-    *[f"corgi dlq {verb} jobs g" for verb in ("list", "retry", "drop")],
+    *[f"corgi dlq {verb} jobs g" for verb in ("list", "errors", "retry", "drop")],
     *(f"GET {JOBS}/dead-letters?group=g", f'POST {JOBS}/dead-letters/resolve?group=g {{"action":"retry"}}'),
     *(f"GET /dead-letters/csv?{DEAD}", f"POST /dead-letters/resolve?{DEAD}&action=drop ends=0.999&total=1"),
     given=a_letter,
 )
-cases("read jobs, read g", {}, f"GET /dead-letters/error?{DEAD}&error=none", ends="not-found")
+cases(
+    "read jobs, read g", {}, f"GET /dead-letters/error?{DEAD}&error=none", "corgi dlq show jobs g 9-9", ends="not-found"
+)
 cases(
     "read jobs, read g, write jobs",
     {"dead_letters.replay": lambda mq, _: letters(mq).replay()},

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import asdict, dataclass
 from typing import TYPE_CHECKING, Annotated, Any, cast
 
 from cyclopts import App, Parameter
@@ -9,9 +10,9 @@ from cyclopts import App, Parameter
 from corgi.base.errors import CorgiError
 from corgi.cli.connection import ClusterOption, connected, run
 from corgi.cli.exit_codes import Exit
-from corgi.cli.message_format import as_json
+from corgi.cli.message_format import as_json, iso
 from corgi.cli.output import OutputOption, print_json, print_table
-from corgi.cli.terminal import plural, say
+from corgi.cli.terminal import one_line, plural, printable, say
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -20,20 +21,174 @@ if TYPE_CHECKING:
 
 app = App(
     name="dlq",
-    help="List, replay, retry and drop the dead letters of a consumer group.",
+    help="Inspect, replay, retry and drop the dead letters of a consumer group.",
     help_epilogue="""Examples:
 
-corgi dlq list orders billing
+corgi dlq errors orders billing
 
-corgi dlq replay orders billing
+corgi dlq list orders billing --error KeyError
 
-corgi dlq retry inbox push""",
+corgi dlq show orders billing 0-17
+
+corgi dlq retry inbox push --id 0-17""",
     help_format="plaintext",
 )
+IdsOption = Annotated[list[str] | None, Parameter(name="--id", negative=())]
+KINDS_MAX = 1_000  # further kinds of errors are counted together
+KEY_CHARACTERS, TEXT_CHARACTERS = 30, 60  # in a table
+
+
+@dataclass(slots=True)
+class _Kind:
+    """The letters whose errors have one pattern. ``newest_id`` is the letter of the newest message."""
+
+    kind: str
+    pattern: str
+    count: int
+    oldest_ms: int
+    newest_ms: int
+    newest_id: str
+
+    def add(self, letter: DeadLetter) -> None:
+        self.count += 1
+        self.oldest_ms = min(self.oldest_ms, letter.timestamp)
+        if letter.timestamp >= self.newest_ms:
+            self.newest_ms, self.newest_id = letter.timestamp, letter.id
+
+
+class _Filter:
+    """Selects the letters that match all of --id, --kind and --error, and remembers the IDs that it has seen."""
+
+    def __init__(self, ids: list[str] | None, kind: str | None, error: str | None) -> None:
+        if error == "":
+            raise CorgiError("invalid-argument", "--error is empty", hint="omit it to select all dead letters")
+        self._ids, self._kind, self._error = set(ids or ()), kind, error
+        self._unseen = set(self._ids)
+        self.select = self.matches if ids or kind is not None or error else None
+
+    def matches(self, letter: DeadLetter) -> bool:
+        self._unseen.discard(letter.id)
+        return (
+            (not self._ids or letter.id in self._ids)
+            and (self._kind is None or letter.error_kind == self._kind)
+            and (self._error is None or self._error in letter.error)
+        )
+
+    def check_ids(self, topic: str, group: str, done: str = "") -> None:
+        """Raise "not-found" if an ID names no unresolved letter. ``done`` says what happened to the others."""
+        if self._unseen:
+            text = f"{done}there is no unresolved dead letter with the ID {', '.join(sorted(self._unseen))}"
+            raise CorgiError("not-found", text, hint=f"list the IDs with: corgi dlq list {topic} {group}")
+
+
+@app.command(help_epilogue="")
+def errors(topic: str, group: str, /, *, cluster: ClusterOption = None, output: OutputOption = "table") -> int:
+    """Count the unresolved dead letters by kind of error, most frequent first.
+
+    Errors of one kind differ only in values such as IDs and amounts.
+
+    Example: corgi dlq errors orders billing
+
+    JSON: [{"kind", "pattern", "count", "oldest_ms", "newest_ms", "newest_id"}],
+    where the times are those at which the messages were published.
+
+    Parameters
+    ----------
+    topic
+        The topic that was consumed.
+    group
+        The consumer group that failed to handle the messages.
+    """
+
+    async def work() -> list[_Kind]:
+        kinds: dict[str, _Kind] = {}
+        async with connected(cluster) as mq:
+            async for letter in mq.dead_letters(topic, group=group).unresolved():
+                kind, pattern = letter.error_kind, letter.error_pattern
+                if kind not in kinds and len(kinds) >= KINDS_MAX:
+                    kind, pattern = "", "(other errors)"
+                kinds.setdefault(kind, _Kind(kind, pattern, 0, letter.timestamp, letter.timestamp, "")).add(letter)
+        return sorted(kinds.values(), key=lambda one: -one.count)
+
+    found = run(work())
+    if output == "json":
+        print_json([asdict(one) for one in found])
+    elif not found:
+        say(f"consumer group {group} has no unresolved dead letters of {topic}")
+    else:
+        rows = [(one.kind, one.count, one.newest_id, iso(one.newest_ms), one.pattern) for one in found]
+        print_table(("kind", ">letters", "newest", "published", "error"), rows)
+    return Exit.OK
+
+
+@app.command(help_epilogue="")
+def show(
+    topic: str,
+    group: str,
+    id_: Annotated[str, Parameter(name="ID")],
+    /,
+    *,
+    cluster: ClusterOption = None,
+    output: OutputOption = "table",
+) -> int:
+    """Show one dead letter in full, with the traceback of its last attempt.
+
+    Example: corgi dlq show orders billing 0-17
+
+    JSON: one letter as corgi dlq list shows it, with "id", "kind" and "traceback".
+
+    Parameters
+    ----------
+    topic
+        The topic that was consumed.
+    group
+        The consumer group that failed to handle the messages.
+    id_
+        The letter's ID, from corgi dlq list or corgi dlq errors.
+    """
+    chosen = _Filter([id_], None, None)
+
+    async def work() -> DeadLetter | None:
+        async with connected(cluster) as mq:
+            async for letter in mq.dead_letters(topic, group=group).unresolved():
+                if chosen.matches(letter):
+                    return letter
+        return None
+
+    letter = run(work())
+    chosen.check_ids(topic, group)
+    assert letter is not None
+    if output == "json":
+        print_json({**_document(letter), "id": letter.id, "kind": letter.error_kind, "traceback": letter.traceback})
+        return Exit.OK
+    origin = letter.origin
+    fields = {
+        "id": letter.id,
+        "original": f"{origin.topic} {origin.partition}@{origin.offset}" if origin else "unknown",
+        "published": iso(letter.timestamp),
+        "attempts": _attempts(letter),
+        "key": _text(letter.key),
+        "value": _text(letter.value),
+        "kind": letter.error_kind,
+        "error": letter.error,
+    }
+    lines = [f"{name:<11}{one_line(text)}" for name, text in fields.items()]
+    print("\n".join([*lines, "", printable(letter.traceback) or "No traceback was recorded."]))
+    return Exit.OK
 
 
 @app.command(name="list", alias="ls", help_epilogue="")
-def list_(topic: str, group: str, /, *, cluster: ClusterOption = None, output: OutputOption = "table") -> int:
+def list_(
+    topic: str,
+    group: str,
+    /,
+    *,
+    ids: IdsOption = None,
+    kind: str | None = None,
+    error: str | None = None,
+    cluster: ClusterOption = None,
+    output: OutputOption = "table",
+) -> int:
     """List the dead letters that have not been replayed, retried or dropped.
 
     Example: corgi dlq list orders billing -o json
@@ -48,24 +203,30 @@ def list_(topic: str, group: str, /, *, cluster: ClusterOption = None, output: O
         The topic that was consumed.
     group
         The consumer group that failed to handle the messages.
+    ids
+        Only the letter with this ID, from corgi dlq list. Can be repeated.
+    kind
+        Only the letters with this kind of error, from corgi dlq errors.
+    error
+        Only the letters whose error contains this text.
     """
-    import json
+    chosen = _Filter(ids, kind, error)
 
-    async def work() -> list[dict[str, Any]]:
+    async def work() -> list[Any]:
         async with connected(cluster) as mq:
             letters = mq.dead_letters(topic, group=group).unresolved()
-            if output == "json":
-                return [{**_summary(letter), "message": json.loads(as_json(letter))} async for letter in letters]
-            return [_summary(letter) async for letter in letters]
+            shown = _document if output == "json" else _row
+            return [shown(letter) async for letter in letters if chosen.matches(letter)]
 
     rows = run(work())
     if output == "json":
         print_json(rows)
-    elif not rows:
+    elif rows:
+        print_table(("id", "published", "key", ">attempts", "error", "value"), rows)
+    elif chosen.select is None:
         say(f"consumer group {group} has no unresolved dead letters of {topic}")
     else:
-        headings = [name.upper().replace("_", " ") for name in rows[0]]
-        print_table(headings, [[str(value) for value in row.values()] for row in rows])
+        say("no unresolved dead letter matches")
     return Exit.OK
 
 
@@ -75,6 +236,9 @@ def replay(
     group: str,
     /,
     *,
+    ids: IdsOption = None,
+    kind: str | None = None,
+    error: str | None = None,
     unverified: Annotated[bool, Parameter(negative=())] = False,
     cluster: ClusterOption = None,
     output: OutputOption = "table",
@@ -95,11 +259,20 @@ def replay(
         The topic that was consumed.
     group
         The consumer group that failed to handle the messages.
+    ids
+        Only the letter with this ID, from corgi dlq list. Can be repeated.
+    kind
+        Only the letters with this kind of error, from corgi dlq errors.
+    error
+        Only the letters whose error contains this text.
     unverified
         Also publish the letters of consumers that may not publish to the topic,
         when no stored original confirms their content.
     """
-    replayed, remaining = _resolve(cluster, topic, group, lambda letters: letters.replay(unverified=unverified))
+    chosen = _Filter(ids, kind, error)
+    replayed, remaining = _resolve(
+        cluster, topic, group, chosen, lambda letters: letters.replay(chosen.select, unverified=unverified)
+    )
     if remaining:
         raise CorgiError(
             "invalid-record",
@@ -111,13 +284,23 @@ def replay(
 
 
 @app.command(help_epilogue="")
-def retry(topic: str, group: str, /, *, cluster: ClusterOption = None, output: OutputOption = "table") -> int:
+def retry(
+    topic: str,
+    group: str,
+    /,
+    *,
+    ids: IdsOption = None,
+    kind: str | None = None,
+    error: str | None = None,
+    cluster: ClusterOption = None,
+    output: OutputOption = "table",
+) -> int:
     """Redeliver the original messages to this consumer group only.
 
     This works only on topics with queues, and only while the topic still stores
     the original messages. Otherwise, use corgi dlq replay.
 
-    Example: corgi dlq retry inbox push
+    Example: corgi dlq retry inbox push --error ConnectionError
 
     JSON: {"retried"}
 
@@ -127,8 +310,15 @@ def retry(topic: str, group: str, /, *, cluster: ClusterOption = None, output: O
         The topic that was consumed.
     group
         The consumer group that failed to handle the messages.
+    ids
+        Only the letter with this ID, from corgi dlq list. Can be repeated.
+    kind
+        Only the letters with this kind of error, from corgi dlq errors.
+    error
+        Only the letters whose error contains this text.
     """
-    retried, remaining = _resolve(cluster, topic, group, lambda letters: letters.retry())
+    chosen = _Filter(ids, kind, error)
+    retried, remaining = _resolve(cluster, topic, group, chosen, lambda letters: letters.retry(chosen.select))
     if remaining:
         raise CorgiError(
             "offset-out-of-range",
@@ -139,7 +329,17 @@ def retry(topic: str, group: str, /, *, cluster: ClusterOption = None, output: O
 
 
 @app.command(help_epilogue="")
-def drop(topic: str, group: str, /, *, cluster: ClusterOption = None, output: OutputOption = "table") -> int:
+def drop(
+    topic: str,
+    group: str,
+    /,
+    *,
+    ids: IdsOption = None,
+    kind: str | None = None,
+    error: str | None = None,
+    cluster: ClusterOption = None,
+    output: OutputOption = "table",
+) -> int:
     """Mark the dead letters as resolved without handling them.
 
     corgi dlq list no longer shows them. They remain readable in the topic
@@ -155,19 +355,34 @@ def drop(topic: str, group: str, /, *, cluster: ClusterOption = None, output: Ou
         The topic that was consumed.
     group
         The consumer group that failed to handle the messages.
+    ids
+        Only the letter with this ID, from corgi dlq list. Can be repeated.
+    kind
+        Only the letters with this kind of error, from corgi dlq errors.
+    error
+        Only the letters whose error contains this text.
     """
-    dropped, _ = _resolve(cluster, topic, group, lambda letters: letters.drop())
+    chosen = _Filter(ids, kind, error)
+    dropped, _ = _resolve(cluster, topic, group, chosen, lambda letters: letters.drop(chosen.select))
     return _report(output, "dropped", dropped, "dropped")
 
 
 def _resolve(
-    cluster: str | None, topic: str, group: str, operation: Callable[[DeadLetters], Awaitable[Resolution]]
+    cluster: str | None,
+    topic: str,
+    group: str,
+    chosen: _Filter,
+    operation: Callable[[DeadLetters], Awaitable[Resolution]],
 ) -> tuple[int, int]:
     async def work() -> Resolution:
         async with connected(cluster) as mq:
             return await operation(mq.dead_letters(topic, group=group))
 
-    return cast("Resolution | None", run(work(), until_terminated=True)) or (0, 0)  # None after SIGTERM
+    result = cast("Resolution | None", run(work(), until_terminated=True))
+    if result is None:  # after SIGTERM
+        return 0, 0
+    chosen.check_ids(topic, group, f"{plural(result.resolved, 'letter')} resolved, but " if result.resolved else "")
+    return result
 
 
 def _report(output: str, field: str, count: int, text: str) -> int:
@@ -178,7 +393,28 @@ def _report(output: str, field: str, count: int, text: str) -> int:
     return Exit.OK
 
 
-def _summary(letter: DeadLetter) -> dict[str, Any]:
+def _row(letter: DeadLetter) -> tuple[str, ...]:
+    key = _cell(_text(letter.key, 4 * KEY_CHARACTERS + 1), KEY_CHARACTERS)
+    value = _cell(_text(letter.value, 4 * TEXT_CHARACTERS + 1), TEXT_CHARACTERS)
+    return letter.id, iso(letter.timestamp), key, _attempts(letter), _cell(letter.error, TEXT_CHARACTERS), value
+
+
+def _text(data: bytes | None, bytes_max: int | None = None) -> str:
+    return "(none)" if data is None else data[:bytes_max].decode(errors="backslashreplace")
+
+
+def _cell(text: str, width: int) -> str:
+    line = one_line(text)
+    return line if len(line) <= width else line[: width - 1] + "…"
+
+
+def _attempts(letter: DeadLetter) -> str:
+    return str(letter.attempts) if letter.attempts >= 0 else "unknown"
+
+
+def _document(letter: DeadLetter) -> dict[str, Any]:
+    import json
+
     origin = letter.origin
     return {
         "partition": letter.partition,
@@ -188,4 +424,5 @@ def _summary(letter: DeadLetter) -> dict[str, Any]:
         "from_topic": origin.topic if origin else "",
         "from_partition": origin.partition if origin else -1,
         "from_offset": origin.offset if origin else -1,
+        "message": json.loads(as_json(letter)),
     }

@@ -33,17 +33,22 @@ def stats(topic: str, /, *, group: GroupOption, cluster: ClusterOption = None, o
     group
         The consumer group. It need not exist yet.
     """
+    from corgi.client.admin.queues import checked_stats
 
-    async def work() -> QueueStats:
+    async def work() -> tuple[QueueStats, bool]:
         async with connected_for_group(cluster, group) as mq:
-            return await mq.queues.stats(topic, group=group)
+            return await checked_stats(mq.queues, topic, group)
 
-    found = run(work())
+    found, dead_known = run(work())
+    if not dead_known:
+        say(f"warning: the dead letters are not counted, because you may not read the redrive topic of {topic}")
     counts = {name: getattr(found, name) for name in COUNTS}
     if output == "json":
         print_json(counts | {"paused": found.paused})
     else:
-        print_table([f">{name}" for name in COUNTS], [tuple(counts.values())])
+        print_table(
+            [f">{name}" for name in COUNTS], [tuple((counts if dead_known else counts | {"dead": "unknown"}).values())]
+        )
         if found.paused:
             say(f"consumer group {group} is paused")
     return Exit.OK

@@ -109,8 +109,12 @@ class GroupQueues:
         self._one_per_paxos_group = {group: partition for partition, group in enumerate(route.groups)}.values()
 
     async def stats(self) -> QueueStats:
+        return (await self.checked_stats())[0]
+
+    async def checked_stats(self) -> tuple[QueueStats, bool]:
+        """Return the statistics, and whether the dead letters could be counted."""
         counts, dead = await asyncio.gather(self.counts(), self._count_dead())
-        return msgspec.structs.replace(counts, dead=dead)
+        return msgspec.structs.replace(counts, dead=dead or 0), dead is not None
 
     async def counts(self) -> QueueStats:
         """Return the statistics without the dead letters."""
@@ -160,7 +164,7 @@ class GroupQueues:
         requests = [q.CountQueues(route.topic, number, self._group, paused_keys) for number in range(route.partitions)]
         return await asyncio.gather(*[self._ask(request, q.CountQueuesReply) for request in requests])
 
-    async def _count_dead(self) -> int:
+    async def _count_dead(self) -> int | None:
         try:
             if (route := await redrive_route(self._shell, self._route.name, self._group)) is not None:
                 counts = await GroupQueues(self._shell, self._group, route).counts()
@@ -168,7 +172,7 @@ class GroupQueues:
         except CorgiError as error:
             if error.code != "permission-denied":  # consumers need no right to a redrive topic
                 raise
-            return 0
+            return None
         try:
             route = await route_of(self._shell, dead_letters.dead_topic(self._route.name, self._group))
             units = tuple([(route.topic, partition, 0) for partition in range(route.partitions)])

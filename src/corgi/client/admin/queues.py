@@ -453,6 +453,11 @@ async def count_messages(queues: Queues, topic: str, group: str) -> QueueStats:
     return await (await queues._of(topic, group)).counts()
 
 
+async def checked_stats(queues: Queues, topic: str, group: str) -> tuple[QueueStats, bool]:
+    """Return `mq.queues.stats`, and whether the user may count its dead letters. Pass `mq.queues`."""
+    return await (await queues._of(topic, group)).checked_stats()
+
+
 async def purge_with_leases(queues: Queues, topic: str, group: str) -> int:
     """Like `mq.queues.purge_all`, but also purge the messages with timed leases. Pass `mq.queues`."""
     return await (await queues._of(topic, group)).purge(delayed=True, leased=True)

@@ -39,14 +39,18 @@ class DeadLetter(StoredMessage, kw_only=True):
     Attributes:
         id: The ID of the dead letter within its dead-letter topic.
         error: The last error, or the reason for the rejection.
+        error_kind: An ID that is the same for errors that differ only in values such as IDs and amounts.
+        traceback: The traceback of the last attempt, or empty.
     """
 
     id: str
     error: str
+    error_kind: str
+    traceback: str
 
 
 class Resolution(msgspec.Struct, forbid_unknown_fields=True):
-    """An action on dead letters. Without `ids` and `error`, it applies to all unresolved ones.
+    """An action on dead letters. Without `ids`, `error` and `error_kind`, it applies to all unresolved ones.
 
     Attributes:
         action: `retry` redelivers the original message to this consumer group only. `replay` publishes it again.
@@ -54,12 +58,14 @@ class Resolution(msgspec.Struct, forbid_unknown_fields=True):
         ids: Select only the dead letters with these IDs.
         error: Select only the dead letters whose error contains this text.
         unverified: For `replay`, trust a dead letter with the header `corgi-unverified` whose original is gone.
+        error_kind: Select only the dead letters with this kind of error.
     """
 
     action: Literal["retry", "replay", "drop"]
     ids: Annotated[list[str], Meta(max_length=PAGE_ITEMS_MAX)] | None = None
     error: str | None = None
     unverified: bool = False
+    error_kind: str | None = None
 
 
 class Resolved(msgspec.Struct):
@@ -93,7 +99,11 @@ async def list_dead_letters(
 ) -> Page[DeadLetter]:
     """List unresolved dead letters"""
     page = await mq.dead_letters(topic, group=group).page(after=after, limit=limit)
-    return Page([to_json(letter, DeadLetter, id=letter.id, error=letter.error) for letter in page.items], page.next)
+    items = [
+        to_json(one, DeadLetter, id=one.id, error=one.error, error_kind=one.error_kind, traceback=one.traceback)
+        for one in page.items
+    ]
+    return Page(items, page.next)
 
 
 @post("/topics/{topic:str}/dead-letters/resolve", status_code=200)
@@ -102,10 +112,14 @@ async def resolve_dead_letters(mq: Client, topic: TopicPath, group: Group, data:
     ids = None if data.ids is None else set(data.ids)
 
     def selected(letter: corgi.DeadLetter) -> bool:
-        return (ids is None or letter.id in ids) and (data.error is None or data.error in letter.error)
+        return (
+            (ids is None or letter.id in ids)
+            and (data.error is None or data.error in letter.error)
+            and (data.error_kind is None or data.error_kind == letter.error_kind)
+        )
 
     letters = mq.dead_letters(topic, group=group)
-    select = None if ids is None and data.error is None else selected
+    select = None if ids is None and data.error is None and data.error_kind is None else selected
     if data.action == "replay":
         return Resolved(*await letters.replay(select, unverified=data.unverified))
     return Resolved(*await (letters.retry if data.action == "retry" else letters.drop)(select))

@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 
 from corgi.gateway.console.formats import count, duration, url
 from corgi.gateway.console.lag import GroupLag
-from corgi.gateway.console.letter_index import Source
+from corgi.gateway.console.letter_index import DeadCounts
 
 LAG_S_MIN = 30.0  # a smaller lag is not reported
 LAGGING_GROUPS_MAX = 5
@@ -75,7 +75,7 @@ def of_cluster(report: Mapping[str, Any]) -> list[Finding]:
     return findings
 
 
-def of_consumers(lags: Iterable[GroupLag], dead: Mapping[Source, int]) -> list[Finding]:
+def of_consumers(lags: Iterable[GroupLag], dead: DeadCounts) -> list[Finding]:
     """Return the consumer groups that have a high lag that is not shrinking, or dead letters."""
     findings: list[Finding] = []
     for lag in sorted(lags, key=lambda lag: -lag.behind_s):
@@ -86,10 +86,10 @@ def of_consumers(lags: Iterable[GroupLag], dead: Mapping[Source, int]) -> list[F
         ):
             text = f"{lag.description.name} is {duration(lag.behind_s)} behind"
             findings.append(Finding("warn", text, trend.detail, url("/group", name=lag.description.name)))
-    if sources := [source for source, size in dead.items() if size]:
+    if sources := [source for source, size in dead.sizes.items() if size]:
         names = sorted({source.group for source in sources})
         groups = ", ".join(names) if len(names) <= 3 else count(len(names), "consumer group")
-        text = f"{count(sum(dead.values()), 'dead letter')} in {groups}"
+        text = f"{count(dead.total, 'dead letter')} in {groups}"
         findings.append(Finding("warn", text, "Fix the cause of each error, then retry the messages.", "/dead-letters"))
     return findings
 

@@ -10,13 +10,14 @@ import asyncio
 import heapq
 from array import array
 from bisect import bisect_left
-from collections.abc import Collection, Iterable, Sequence
-from hashlib import blake2b
+from collections.abc import Iterable, Sequence
 from itertools import islice
 from typing import NamedTuple
 
-from corgi import Backlog, Corgi, DeadLetter, DeadLetters, TopicDescription
+from corgi import Backlog, Corgi, DeadLetter, DeadLetters, Message, TopicDescription
 from corgi.base import dead_letters
+from corgi.base.errors import CorgiError
+from corgi.base.letter_topics import redrive_topic
 from corgi.base.limits import KIB
 
 PATTERNS_MAX = 100  # further patterns are counted together
@@ -27,7 +28,7 @@ OTHER = "other"
 
 
 class Source(NamedTuple):
-    """A topic and a consumer group that has a dead-letter topic for it."""
+    """A topic and a consumer group that may have dead letters of it."""
 
     topic: str
     group: str
@@ -37,8 +38,36 @@ class Source(NamedTuple):
         """The name of the dead-letter topic."""
         return dead_letters.dead_topic(self.topic, self.group)
 
+    async def letter_topic(self, mq: Corgi) -> TopicDescription:
+        """Describe the topic that holds the letters: the redrive topic if it is in use, or the dead-letter topic."""
+        try:
+            name = redrive_topic((await mq.topics.describe(self.topic)).config, self.group)
+            if name and (topic := await mq.topics.describe(name)).config.get("queues") == "true":
+                return topic
+        except CorgiError as error:
+            if error.code != "unknown-topic":
+                raise
+        return await mq.topics.describe(self.dead_topic)
+
     def letters(self, mq: Corgi) -> DeadLetters:
         return mq.dead_letters(self.topic, group=self.group)
+
+
+class DeadCounts(NamedTuple):
+    """The numbers of unresolved dead letters.
+
+    Attributes:
+        sizes: By source. Each source of a shared redrive topic has the size of the whole topic.
+        total: Their sum, in which a redrive topic counts once.
+        unknown: How many sources the caller may not count.
+    """
+
+    sizes: dict[Source, int]
+    total: int
+    unknown: int
+
+
+NOT_COUNTED = DeadCounts({}, 0, 0)
 
 
 class ErrorGroup:
@@ -88,6 +117,7 @@ class LetterIndex:
         unread: The number of unresolved offsets that are not indexed yet.
         read_to: By partition, the offset below which all letters are indexed.
         loaded: Whether ``unread`` is known.
+        topic: The topic that holds the letters.
     """
 
     def __init__(self, source: Source) -> None:
@@ -95,6 +125,7 @@ class LetterIndex:
         self.unread = 0
         self.read_to: dict[int, int] = {}
         self.loaded = False
+        self.topic = source.dead_topic
         self._groups: dict[str, ErrorGroup] = {}  # by pattern
         self._other = ErrorGroup(OTHER, f"Other errors (beyond the first {PATTERNS_MAX} kinds)", "")
         self._backlog: dict[int, tuple[tuple[int, int], ...]] = {}
@@ -110,9 +141,22 @@ class LetterIndex:
         """The number of indexed letters."""
         return sum(group.size for group in self.groups)
 
-    async def update(self, mq: Corgi, topic: TopicDescription) -> LetterIndex:
+    @property
+    def redriven(self) -> bool:
+        """Whether the letters are in a redrive topic, which can hold other messages too."""
+        return self.topic != self.source.dead_topic
+
+    @property
+    def others(self) -> int:
+        """The number of unsettled messages in the redrive topic that do not come from this source."""
+        offsets = sum(end - first for ranges in self._backlog.values() for first, end in ranges)
+        return offsets - self.unread - self.size if self.redriven else 0
+
+    async def update(self, mq: Corgi) -> LetterIndex:
         """Forget resolved letters and read new ones. The index can be used, and the call cancelled, meanwhile."""
+        topic = await self.source.letter_topic(mq)
         backlog = await self.source.letters(mq).backlog()
+        self.topic = topic.name
         if topic.id != self._topic_id or any(map(self._reopened, backlog)):
             self._topic_id, self.read_to, self._groups, self._backlog = topic.id, {}, {}, {}
             self._other.partitions.clear()
@@ -138,10 +182,15 @@ class LetterIndex:
 
     async def _read(self, mq: Corgi, topic: TopicDescription, partition: int, first: int, end: int) -> None:
         while (offset := max(first, self.read_to.get(partition, 0))) < end and self.size < LETTERS_MAX:
-            piece = await mq.topics.fetch(topic, partition, offset, bytes_max=READ_BYTES)
+            try:
+                piece = await mq.topics.fetch(topic, partition, offset, bytes_max=READ_BYTES)
+            except CorgiError as error:
+                if error.code != "offset-out-of-range":
+                    raise
+                return  # they were deleted after the backlog was read
             if piece.next_offset <= offset:
                 return  # an open transaction
-            letters = [message for message in piece.messages if message.offset < end]
+            letters = [message for message in piece.messages if message.offset < end and self._is_own(message)]
             for at, letter in enumerate(letters, 1):
                 self._add(DeadLetter.of(letter))
                 if at % LETTERS_AT_ONCE == 0:
@@ -150,12 +199,14 @@ class LetterIndex:
             self.read_to[partition] = min(piece.next_offset, end)
             self._count_unread()
 
+    def _is_own(self, message: Message[bytes]) -> bool:
+        return not self.redriven or message.header(dead_letters.TOPIC) == self.source.topic.encode()
+
     def _add(self, letter: DeadLetter) -> None:
         pattern = letter.error_pattern
         group = self._groups.get(pattern)
         if group is None and len(self._groups) < PATTERNS_MAX:
-            id_ = blake2b(pattern.encode(), digest_size=8).hexdigest()
-            group = self._groups[pattern] = ErrorGroup(id_, pattern, letter.error)
+            group = self._groups[pattern] = ErrorGroup(letter.error_kind, pattern, letter.error)
         columns = (group or self._other).partitions
         if letter.partition not in columns:
             columns[letter.partition] = array("q"), array("q")
@@ -168,20 +219,6 @@ class LetterIndex:
             for partition, ranges in self._backlog.items()
             for first, end in ranges
         )
-
-
-def find_sources(topics: Collection[str], groups: Collection[str]) -> list[Source]:
-    """Return the sources of the dead-letter topics among ``topics``."""
-    found = []
-    for name in topics:
-        at = -1
-        while (at := name.find(".dead", at + 1)) > 0:
-            topic, separator, rest = name[:at], name[at + 5 : at + 6], name[at + 6 :]
-            if topic in topics and separator == "." and rest:
-                found.append(Source(topic, rest))
-            elif topic in topics and separator == "-":  # the group's name is hashed
-                found += [Source(topic, group) for group in groups if dead_letters.dead_topic(topic, group) == name]
-    return sorted(found)
 
 
 def _entries(partition: int, offsets: array[int], times: array[int]) -> Iterable[tuple[int, int, int]]:

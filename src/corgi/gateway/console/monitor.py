@@ -9,15 +9,16 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Hashable
+from collections.abc import AsyncIterator, Awaitable, Callable, Hashable, Mapping
 from typing import Any, NamedTuple, TypeVar
 
 from corgi import Corgi, DeadLetters, GroupSummary, Resolution, TopicDescription
 from corgi.base.errors import CorgiError
+from corgi.base.letter_topics import LetterTopic, cleanup_groups, letter_topics
 from corgi.gateway.callers import Credentials
 from corgi.gateway.console.feed import Feed
 from corgi.gateway.console.lag import UNITS_MAX, GroupLag
-from corgi.gateway.console.letter_index import LetterIndex, Source, find_sources
+from corgi.gateway.console.letter_index import DeadCounts, LetterIndex, Source
 from corgi.gateway.console.series import FINE_S, Series
 from corgi.gateway.pool import ClientPool
 
@@ -61,7 +62,7 @@ class Monitor:
         self.groups = self._feed(self._groups)
         self.lags = self._feed(self._lags)
         self.dead = self._feed(self._dead)
-        self.published, self.finished, self.dead_total = Series(), Series(), Series()
+        self.published, self.finished = Series(), Series()
         self.topic_rates: dict[str, Series] = {}
         self.node_rates: dict[int, Series] = {}
         self.group_lags: dict[str, GroupLag] = {}
@@ -86,11 +87,7 @@ class Monitor:
         """Return the index of a source's dead letters, and the feed that updates it."""
         if source not in self._indexes:
             index = LetterIndex(source)
-
-            async def update(mq: Corgi) -> LetterIndex:
-                return await index.update(mq, await mq.topics.describe(source.dead_topic))
-
-            self._indexes[source] = index, self._feed(update)
+            self._indexes[source] = index, self._feed(index.update)
             if len(self._indexes) > 2 * SOURCES_MAX:
                 del self._indexes[next(iter(self._indexes))]
         return self._indexes[source]
@@ -196,20 +193,36 @@ class Monitor:
             self.finished.add(time.time(), sum(rates))
         return lags
 
-    async def _dead(self, mq: Corgi) -> dict[Source, int]:
+    async def _dead(self, mq: Corgi) -> DeadCounts:
         """Count the unresolved dead letters of each source that the caller may read."""
         topics, groups = await self._known(self.topics), await self._known(self.groups)
-        counts = {}
-        for source in find_sources(topics, groups):
-            if "redrive_topic" in topics[source.topic].config:  # its letters are shown as that topic's queue
-                continue
+        configs = {name: topic.config for name, topic in topics.items()}
+        sizes, unknown = {}, 0
+        counted: dict[tuple[str, str], int] = {}  # by the topic that holds the letters, and consumer group
+        found = [one for name in configs for one in letter_topics(name, configs, groups)]
+        for letters in found + _unlisted_redrive_topics(configs, found):
+            source, place = Source(letters.source, letters.group), (letters.name, letters.group)
             try:
-                counts[source] = sum(one.size for one in await source.letters(mq).backlog())
+                if place not in counted:
+                    counted[place] = sum(one.size for one in await source.letters(mq).backlog())
+                sizes[source] = counted[place]
             except CorgiError as error:
                 if error.retryable:
                     raise
-        self.dead_total.add(time.time(), sum(counts.values()))
-        return counts
+                unknown += error.code not in ("unknown-topic", "unknown-group")  # which have just been deleted
+        return DeadCounts(sizes, sum(counted.values()), unknown)
+
+
+def _unlisted_redrive_topics(configs: Mapping[str, Mapping[str, str]], found: list[LetterTopic]) -> list[LetterTopic]:
+    """Return the redrive topics that are named but not listed. They are deleted, or hidden from the caller."""
+    sources = {(one.source, one.group) for one in found}
+    return [
+        LetterTopic(name, group, config["redrive_topic"], redrive=True)
+        for name, config in configs.items()
+        if "redrive_topic" in config
+        for group in cleanup_groups(config)
+        if (name, group) not in sources
+    ]
 
 
 class Monitors:

@@ -10,6 +10,7 @@ from corgi.base.errors import CorgiError
 from corgi.base.memory import USES
 from corgi.gateway.console import findings
 from corgi.gateway.console.feed import Feed
+from corgi.gateway.console.letter_index import NOT_COUNTED
 from corgi.gateway.console.visit import Result, View, Visit, page
 
 TOP_ROWS = 5
@@ -21,11 +22,11 @@ async def overview(visit: Visit) -> Result:
     monitor = visit.monitor
     report, _ = await asyncio.gather(_report(visit), visit.load(monitor.totals, monitor.lags, monitor.dead))
     lags = sorted((monitor.lags.value or {}).values(), key=lambda lag: (-lag.behind_s, lag.description.name))
-    dead, totals = monitor.dead.value or {}, monitor.totals.value or {}
+    dead, totals = monitor.dead.value or NOT_COUNTED, monitor.totals.value or {}
     busy = sorted(monitor.topic_rates.keys() & totals.keys(), key=lambda name: (-(totals[name].rate or 0), name))
     found = (findings.of_cluster(report) if report else []) + findings.of_consumers(lags, dead)
     return page(
-        "overview", report=report, findings=found, lags=lags[:TOP_ROWS], dead=sum(dead.values()),
+        "overview", report=report, findings=found, lags=lags[:TOP_ROWS], dead=monitor.dead.value,
         topics=[(name, totals[name]) for name in busy[:TOP_ROWS]], monitor=monitor,
     )  # fmt: skip
 

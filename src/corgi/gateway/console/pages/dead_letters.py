@@ -10,7 +10,7 @@ from corgi.base.errors import CorgiError
 from corgi.gateway import problems
 from corgi.gateway.console.downloads import as_csv
 from corgi.gateway.console.formats import count, message_url
-from corgi.gateway.console.letter_index import OTHER, ErrorGroup, LetterIndex, Source
+from corgi.gateway.console.letter_index import NOT_COUNTED, OTHER, ErrorGroup, LetterIndex, Source
 from corgi.gateway.console.monitor import Job
 from corgi.gateway.console.pages.groups import places
 from corgi.gateway.console.pages.topics import consumers_of
@@ -27,7 +27,7 @@ async def dead_letters(visit: Visit) -> Result:
     """What failed, and why?"""
     monitor = visit.monitor
     await visit.load(monitor.dead)
-    counts = monitor.dead.value or {}
+    counts = (monitor.dead.value or NOT_COUNTED).sizes
     sources = [_source(visit)] if "topic" in visit.query else sorted(s for s, size in counts.items() if size)
     indexes = [monitor.letters(source) for source in sources[:SOURCES_SHOWN]]
     await asyncio.gather(*[feed.get(0.1) for _, feed in indexes])
@@ -38,7 +38,7 @@ async def dead_letters(visit: Visit) -> Result:
     monitor.jobs = {source: job for source, job in monitor.jobs.items() if not job.task.done()}
     return page(
         "dead_letters", indexes=[index for index, _ in indexes], more=sources[SOURCES_SHOWN:], counts=counts,
-        jobs=monitor.jobs, ended=ended, errors_max=None if len(sources) == 1 else ERRORS_SHOWN,
+        dead=monitor.dead.value, jobs=monitor.jobs, ended=ended, errors_max=None if len(sources) == 1 else ERRORS_SHOWN,
     )  # fmt: skip
 
 
@@ -51,10 +51,11 @@ async def letters(visit: Visit) -> Result:
         raise feed.error.copy()
     error = _error_group(visit, index)
     shown = visit.slice(range(error.size))
-    found = await visit.mq.topics.read(source.dead_topic, error.newest(shown.first, ROWS))
+    found = await visit.mq.topics.read(index.topic, error.newest(shown.first, ROWS))
     rows = [(letter, letter.error, letter.attempts, _history_link(letter)) for letter in map(DeadLetter.of, found)]
     await visit.decoding.load([letter for letter, *_ in rows])
-    return page("letters", source=source, error=error, shown=shown, rows=rows)
+    example = next((letter for letter, *_ in rows if letter.traceback), None)
+    return page("letters", source=source, error=error, shown=shown, rows=rows, example=example)
 
 
 async def download(visit: Visit) -> Result:
@@ -130,7 +131,9 @@ async def _ask(visit: Visit, source: Source, action: str) -> Result:
     effects = [f"This affects {count(total, 'dead letter')} of {source.group} in {source.topic}{which}."]
     if not chosen and (index.unread or not index.loaded):
         effects.append("More dead letters are still being grouped, and are not included. Reload to include them.")
-    if action == "drop":
+    if action == "drop" and index.redriven:
+        effects.append(f"They will not be handled, and are deleted from {index.topic}.")
+    elif action == "drop":
         effects.append(f"They will not be handled. They stay readable in {source.dead_topic} until its retention ends.")
     elif action == "retry":
         effects.append(f"The original messages are delivered again, to {source.group} only.")

@@ -9,6 +9,7 @@ from corgi import TraceEvent
 from corgi.base.errors import CorgiError
 from corgi.gateway.console.formats import count, url
 from corgi.gateway.console.lag import CURRENT_S, GroupLag
+from corgi.gateway.console.letter_index import NOT_COUNTED
 from corgi.gateway.console.pages.topics import time_of
 from corgi.gateway.console.visit import Redirect, Result, View, Visit, confirm, page
 
@@ -36,10 +37,11 @@ async def group(visit: Visit) -> Result:
     if lag is None:
         raise (feed.error or CorgiError("timeout")).copy()
     units = sorted(lag.description.units, key=lambda unit: not unit.lag)
+    dead = monitor.dead.value or NOT_COUNTED
     return page(
         "group", lag=lag, group=lag.description, shown=visit.slice(units), blocker=await _last_failure(visit, lag),
         topics=sorted({unit.topic for unit in units}), oldest={one[:2]: one for one in reversed(lag.oldest)},
-        dead={source: size for source, size in (monitor.dead.value or {}).items() if source.group == name and size},
+        dead={source: size for source, size in dead.sizes.items() if source.group == name and size},
     )  # fmt: skip
 
 

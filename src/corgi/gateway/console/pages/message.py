@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
+from typing import NamedTuple
 
 from corgi import DeadLetter, MessageTrace, TraceEvent
 from corgi.base import dead_letters
 from corgi.base.errors import CorgiError
+from corgi.base.offset_ranges import contains
 from corgi.gateway.console.formats import text_of, url
 from corgi.gateway.console.history import history
 from corgi.gateway.console.letter_index import Source
@@ -19,6 +21,13 @@ COPIES_MAX = 10  # retry copies that are followed
 DEAD_LANES_MAX = 10
 
 
+class _Letter(NamedTuple):
+    """A message's dead letter. ``retry_link`` is "" if the letter is resolved."""
+
+    retry_link: str
+    traceback: str
+
+
 async def message(visit: Visit) -> Result:
     """What happened to this message?"""
     trace, _ = await asyncio.gather(_trace(visit), visit.monitor.groups.get())
@@ -27,13 +36,13 @@ async def message(visit: Visit) -> Result:
     deliverable = trace.stored and not trace.timer and not any(event.kind == "aborted" for event in events)
     story = history(events, consumers_of(visit, shown.topic) if deliverable else ())
     dead = [lane.entries[-1].event for lane in story.lanes if lane.entries and lane.entries[-1].event.kind == "dead"]
-    retries = {event.group: await _retry_link(visit, shown.topic, event) for event in dead[:DEAD_LANES_MAX]}
+    letters = {event.group: await _letter_of(visit, shown.topic, event) for event in dead[:DEAD_LANES_MAX]}
     parent = text_of(shown.header("traceparent")).split("-")
     await visit.decoding.load([shown])
     decoded = visit.decoding.of(shown.value)
     text = decoded.text if decoded else b""
     return page(
-        "message", trace=trace, message=shown, story=story, retries=retries, original=shown.origin,
+        "message", trace=trace, message=shown, story=story, letters=letters, original=shown.origin,
         value=None if shown.value is None else payload(shown.value, visit.query["as"], text), decoded=decoded,
         trace_id=parent[1] if len(parent) == 4 else "",
     )  # fmt: skip
@@ -72,22 +81,27 @@ async def _with_retry_copies(visit: Visit, trace: MessageTrace) -> list[TraceEve
     return events
 
 
-async def _retry_link(visit: Visit, topic: str, event: TraceEvent) -> str | None:
-    """Return where to retry the event's dead letter, "" if it is resolved, or None if that is unknown."""
+async def _letter_of(visit: Visit, topic: str, event: TraceEvent) -> _Letter | None:
+    """Look up the event's dead letter. Return None if it is unknown."""
     source = Source(topic, event.group)
-    letter = next((place for place in event.places if place.topic == source.dead_topic), None)
-    if letter is None:
-        return None
     try:
+        holder = await source.letter_topic(visit.mq)
+        place = next((place for place in event.places if place.topic == holder.name), None)
+        if place is None:
+            return None
         backlog = dict(await source.letters(visit.mq).backlog())
+        stored = await visit.mq.topics.read(holder, [(place.partition, place.offset)])
     except CorgiError as error:
         if error.retryable:
             raise
         return None
-    if not any(first <= letter.offset < end for first, end in backlog.get(letter.partition, ())):
-        return ""
-    chosen = f"{letter.partition}.{letter.offset}"
-    return url("/dead-letters/resolve", topic=topic, group=event.group, action="retry", letter=chosen)
+    traceback = DeadLetter.of(stored[0]).traceback if stored else ""
+    if not contains(backlog.get(place.partition, ()), place.offset):
+        return _Letter("", traceback)
+    chosen = f"{place.partition}.{place.offset}"
+    return _Letter(
+        url("/dead-letters/resolve", topic=topic, group=event.group, action="retry", letter=chosen), traceback
+    )
 
 
 ROUTES: dict[str, View] = {"/message": message, "/message/value": value}

@@ -5,7 +5,10 @@ from __future__ import annotations
 import asyncio
 from functools import partial
 
+from msgspec.structs import asdict
+
 from corgi import Corgi, QueueDescription
+from corgi._internal import checked_stats
 from corgi.gateway.console.formats import count, text_of, url
 from corgi.gateway.console.pages.topics import consumers_of
 from corgi.gateway.console.visit import Redirect, Result, View, Visit, confirm, page
@@ -91,8 +94,10 @@ async def control(visit: Visit) -> Result:
     return Redirect(back, notice)
 
 
-async def _stats(topic: str, group: str, mq: Corgi) -> object:
-    return await mq.queues.stats(topic, group=group)
+async def _stats(topic: str, group: str, mq: Corgi) -> dict[str, object]:
+    """Return the fields of ``QueueStats``. "dead" is None if the caller may not count the dead letters."""
+    stats, dead_known = await checked_stats(mq.queues, topic, group)
+    return asdict(stats) | {"dead": stats.dead if dead_known else None}
 
 
 async def _oldest(topic: str, group: str, mq: Corgi) -> list[QueueDescription]:

@@ -13,6 +13,7 @@ from corgi import Message, TopicDescription, TopicSettings
 from corgi._internal import as_datetime, seconds_in
 from corgi.base import dead_letters
 from corgi.base.errors import CorgiError
+from corgi.base.letter_topics import cleanup_groups
 from corgi.gateway.console.decoding import Search
 from corgi.gateway.console.downloads import as_csv
 from corgi.gateway.console.formats import count, iso, message_url, url
@@ -136,9 +137,9 @@ async def delete(visit: Visit) -> Result:
 
 
 def consumers_of(visit: Visit, name: str) -> list[str]:
-    """Return the consumer groups that have members or committed offsets in a topic."""
-    lags = visit.monitor.group_lags
-    return [
+    """Return the consumer groups that have members or committed offsets in a topic, or that its settings name."""
+    lags, topic = visit.monitor.group_lags, (visit.monitor.topics.value or {}).get(name)
+    active = [
         group.name
         for group in (visit.monitor.groups.value or {}).values()
         if name in group.topics
@@ -148,6 +149,7 @@ def consumers_of(visit: Visit, name: str) -> list[str]:
             and any(u.topic == name for u in lags[group.name].description.units)
         )
     ]
+    return list(dict.fromkeys([*active, *(cleanup_groups(topic.config) if topic else ())]))
 
 
 def time_of(text: str, name: str) -> datetime:
