@@ -19,6 +19,7 @@ from corgi.mirror.job_feed import JobFeed
 from corgi.mirror.opening import open_source
 from corgi.mirror.plan import Selection
 from corgi.mirror.target import Target
+from corgi.server.job_samples import job_samples
 from corgi.state.settled import SettledKey
 from waiting import PATIENCE_S, eventually
 
@@ -368,3 +369,15 @@ async def test_status_lists_the_consumer_groups_of_queues(world):
         await eventually(partial(false_on_error, partial(listed, "workers")))
         await world.source.groups.delete("workers")
         await eventually(listed)
+
+
+async def test_a_standby_has_job_metrics_only_after_its_promotion(world):
+    def jobs_in_metrics(broker):
+        return sum(one.value for one in job_samples(broker._driver.node) if one and one.name == "jobs")
+
+    await world.source.publish("jobs", b"job")
+    async with world.mirror():
+        await world.caught_up("jobs")
+        assert (jobs_in_metrics(world.source_broker), jobs_in_metrics(world.target_broker)) == (1, 0)
+    await lose_primary(world)
+    await eventually(lambda: jobs_in_metrics(world.target_broker) == 1)

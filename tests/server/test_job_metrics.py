@@ -8,9 +8,11 @@ from datetime import UTC, datetime
 from typing import Any
 
 import pytest
+from tests.broker.queues.share_world import Member, World
 
 import corgi
 from corgi.broker.queues.job_counts import STATES
+from corgi.broker.queues.shares.sessions import ACCEPT, REJECT
 from corgi.server import job_samples as module
 from corgi.server.job_samples import job_samples
 from corgi.server.metric_catalog import METRICS
@@ -186,3 +188,24 @@ async def test_topics_and_leaders_may_change_between_steps(virtual_cluster) -> N
         virtual_cluster.heal()
         await asyncio.sleep(10)
         assert all(0 <= sample.value <= 3 for one in scrapes for sample in one if sample and sample.name == "jobs")
+
+
+def jobs_of(*nodes: Any) -> dict[str, float]:
+    """Return the counts that are not zero, by state."""
+    totals: Counter[str] = Counter()
+    for sample in [one for node in nodes for one in job_samples(node) if one and one.name == "jobs"]:
+        totals[dict(sample.labels)["state"]] += sample.value
+    return dict(+totals)
+
+
+def test_a_share_group_of_a_plain_topic_is_counted() -> None:
+    world = World()
+    world.publish(b"before the group started")
+    member = Member(world, "one")
+    member.ask()
+    world.publish(b"a", b"b", b"c")
+    member.ask()
+    member.ask({1: ACCEPT, 2: REJECT}, fetch=False)
+    world.run(1.0)
+    world.publish(b"d", b"e")
+    assert jobs_of(*world.nodes.values()) == {"ready": 2, "running": 1, "dead": 1}

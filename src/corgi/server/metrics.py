@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import errno
 import re
+import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import groupby, islice
 from operator import attrgetter
@@ -30,7 +31,7 @@ from corgi.server.metric_catalog import METRICS
 REQUEST_BYTES_MAX = 8192
 REQUEST_S = 5.0
 CONNECTIONS_MAX = 16  # concurrent
-STEPS_AT_ONCE = 200  # per event loop iteration
+STEPS_AT_ONCE, STEPS_S = 200, 0.005  # the limits of one event loop iteration
 _REASONS = {
     200: "OK",
     400: "Bad Request",
@@ -187,13 +188,22 @@ class MetricsServer:
 
 async def _format_in_steps(steps: Iterator[Sample | None]) -> bytes:
     parts, previous = [], ""
-    while some := list(islice(steps, STEPS_AT_ONCE)):
+    while some := _next_steps(steps):
         for name, samples in groupby(filter(None, some), attrgetter("name")):
             text = generate_latest(NodeCollector(list(samples).copy))
             parts.append(text.split(b"\n", 2)[2] if name == previous else text)  # HELP and TYPE appear only once
             previous = name
         await asyncio.sleep(0)
     return b"".join(parts)
+
+
+def _next_steps(steps: Iterator[Sample | None]) -> list[Sample | None]:
+    taken, until = [], time.monotonic() + STEPS_S
+    for step in islice(steps, STEPS_AT_ONCE):
+        taken.append(step)
+        if time.monotonic() > until:
+            break
+    return taken
 
 
 def _response(status: int, body: bytes, kind: str = "text/plain; charset=utf-8", *, head_only: bool = False) -> bytes:

@@ -75,6 +75,13 @@ async def test_an_exception_is_logged_and_kept(mq, name, queues, options, caplog
     assert not [event for event in trace.events if "traceback" in event.text.lower()]
 
 
+async def test_a_failure_outside_the_application_has_no_traceback(mq, name) -> None:
+    await mq.topics.create(name, queues=True)
+    await mq.publish(name, b"{}", key="ada")
+    [letter] = await run_until_dead(mq, name, lambda _: asyncio.Event().wait(), attempts=1, handler_timeout="1s")
+    assert ("handler" in letter.error, letter.traceback) == (True, "")
+
+
 async def test_at_most_once_logs_the_exception(mq, name, caplog) -> None:
     await mq.topics.create(name, queues=True)
     await mq.publish(name, b"{}", key="ada")

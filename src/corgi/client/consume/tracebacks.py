@@ -7,7 +7,8 @@ from traceback import TracebackException
 from corgi.base.dead_letters import ERROR_CHARACTERS_MAX, bounded_traceback
 
 FRAMES_MAX = 50  # the innermost ones of each exception
-_RUNNERS = ("corgi.", "concurrent.futures.")  # modules whose frames precede the handler's
+# Modules that are not the application. Paths in the simulator's letters would make its runs differ between machines.
+_RUNNERS = ("corgi.client.", "corgi.contrib.", "corgi.sim.", "concurrent.futures.")
 
 
 class Reason(str):
@@ -30,12 +31,12 @@ def traceback_in(reason: str) -> str:
 
 
 def traceback_of(error: BaseException) -> str:
-    """Format an exception and its causes, starting at the application's first frame. Return "" if it was not raised."""
+    """Format an exception and its causes, starting at the application's first frame. Return "" if it has none."""
     frames = error.__traceback__
+    while frames is not None and str(frames.tb_frame.f_globals.get("__name__")).startswith(_RUNNERS):
+        frames = frames.tb_next
     if frames is None:
         return ""
-    while frames.tb_next is not None and str(frames.tb_frame.f_globals.get("__name__")).startswith(_RUNNERS):
-        frames = frames.tb_next
     try:
         parts = TracebackException(type(error), error, frames, limit=-FRAMES_MAX, compact=True).format()
         return "".join(map(_shortened, parts)).rstrip()

@@ -52,7 +52,9 @@ async def letters(visit: Visit) -> Result:
     error = _error_group(visit, index)
     shown = visit.slice(range(error.size))
     found = await visit.mq.topics.read(index.topic, error.newest(shown.first, ROWS))
-    rows = [(letter, letter.error, letter.attempts, _history_link(letter)) for letter in map(DeadLetter.of, found)]
+    rows = [
+        (letter, letter.error, letter.attempts, _history_link(letter, index)) for letter in map(DeadLetter.of, found)
+    ]
     await visit.decoding.load([letter for letter, *_ in rows])
     example = next((letter for letter, *_ in rows if letter.traceback), None)
     return page("letters", source=source, error=error, shown=shown, rows=rows, example=example)
@@ -174,8 +176,9 @@ def _error_group(visit: Visit, index: LetterIndex) -> ErrorGroup:
     return found
 
 
-def _history_link(letter: DeadLetter) -> str:
-    place = letter.origin or letter
+def _history_link(letter: DeadLetter, index: LetterIndex) -> str:
+    """Link to the original message, unless it was deleted when its letter moved to a redrive topic."""
+    place = letter if index.redriven else letter.origin or letter
     return message_url(place.topic, place.partition, place.offset)
 
 
