@@ -20,7 +20,11 @@ from botocore.exceptions import ClientError
 from sqs_support import ADMIN, Queue, Site, bodies, code_of, redrive_to, threaded_site
 
 from corgi import CorgiError
+from corgi.auth.access import Kind, Operation, Rule
+from corgi.auth.policy import record_of
+from corgi.base.directory import Edit
 from corgi.cli.main import main
+from corgi.client.admin.users import _change
 from corgi.gateway.sqs import keys
 from corgi.gateway.sqs.keys import AccessKey
 from waiting import PATIENCE_S, eventually_sync
@@ -284,6 +288,22 @@ def test_a_move_task_runs_with_an_access_key(site: Site) -> None:
     dead.send("x")
     site.sqs.start_message_move_task(SourceArn=dead.arn, DestinationArn=queue.arn)
     assert bodies(queue.expect(1)) == ["x"]
+
+
+def test_a_task_needs_no_more_rights_to_pass_a_skipped_message(site: Site) -> None:
+    dead = site.queue(fifo=True)
+    queue = site.queue(fifo=True, RedrivePolicy=redrive_to(dead))
+    dead.send("sent directly", "g")
+    queue.send("letter", "g")
+    eventually_sync(lambda: not queue.receive(VisibilityTimeout=0) and dead.counts()[0] == 2)
+    site.run(site.mq.users.add("mover", publish=[queue.name], consume=[dead.name], groups=["sqs"]))
+    rule = Rule("mover", True, Operation.ALTER_CONFIGS, Kind.TOPIC, dead.name)
+    site.run(_change(site.mq._shell, Edit("grant", rules=(record_of(rule),))))
+    site.client(site.url, key=site.issue("mover")).start_message_move_task(
+        SourceArn=dead.arn, MaxNumberOfMessagesPerSecond=1
+    )
+    eventually_sync(lambda: site.sqs.list_message_move_tasks(SourceArn=dead.arn)["Results"][0]["Status"] == "COMPLETED")
+    assert (bodies(queue.expect(1)), sum(dead.counts())) == (["letter"], 1)
 
 
 def test_gateway_keys_rotate_without_a_restart(site: Site, tmp_path: Path, monkeypatch, caplog) -> None:

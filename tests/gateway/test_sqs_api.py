@@ -812,6 +812,57 @@ def test_a_task_skips_messages_without_a_source(
     assert (sorted(left), left["sent directly"]) == (["0", "sent directly"], direct["MessageId"])
 
 
+def blocked_group(site: Site, count: int) -> tuple[Queue, Queue]:
+    """Return a FIFO queue and its dead-letter queue, in which letters wait behind a message that was sent directly."""
+    queue, dead, _ = dead_lettered(site, 0, fifo=True)
+    dead.send("sent directly", "g")
+    for number in range(count):
+        queue.send(str(number), "g")
+    exhaust(queue, dead, count + 1)
+    dead.expect(1, VisibilityTimeout=0)  # from now on it is received alone
+    eventually_sync(lambda: dead.counts()[1] == 0)
+    return queue, dead
+
+
+@pytest.mark.parametrize("limit", [2, 100])
+def test_a_skipped_message_does_not_block_its_group(site: Site, monkeypatch: pytest.MonkeyPatch, limit: int) -> None:
+    monkeypatch.setattr(moves, "STEP_MESSAGES", limit)
+    monkeypatch.setattr(moves, "UNDELETED_MAX", limit)
+    queue, dead = blocked_group(site, 5)
+    site.sqs.start_message_move_task(SourceArn=dead.arn)
+    assert task_of(site, dead, "COMPLETED")["ApproximateNumberOfMessagesMoved"] == 5
+    assert (bodies(queue.expect(5)), sum(queue.counts()), sum(dead.counts())) == (list("01234"), 5, 1)
+    assert bodies(dead.expect(1)) == ["sent directly"]
+
+
+def test_a_task_is_cancelled_behind_a_skipped_message(site: Site) -> None:
+    queue, dead = blocked_group(site, 40)
+    started = site.sqs.start_message_move_task(SourceArn=dead.arn, MaxNumberOfMessagesPerSecond=1)
+    eventually_sync(lambda: queue.counts()[0])
+    site.sqs.cancel_message_move_task(TaskHandle=started["TaskHandle"])
+    moved = task_of(site, dead, "CANCELLED")["ApproximateNumberOfMessagesMoved"]
+    assert (sum(queue.counts()), sum(dead.counts())) == (moved, 41 - moved)
+    assert moved < 40
+
+
+def test_a_failed_copy_behind_a_skipped_message_deletes_nothing(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    queue, dead = blocked_group(site, 4)
+    publish = sending._publish
+
+    async def refuse_third(mq: Any, message: Any, now_ms: int) -> Any:
+        return CorgiError("disk-full", "no space") if message.value == b"2" else await publish(mq, message, now_ms)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(sending, "_publish", refuse_third)
+        site.sqs.start_message_move_task(SourceArn=dead.arn)
+        assert task_of(site, dead, "FAILED")["FailureReason"] == "no space"
+    assert (sum(queue.counts()), sum(dead.counts())) == (2, 3)
+    eventually_sync(lambda: dead.counts()[1] == 0)
+    site.sqs.start_message_move_task(SourceArn=dead.arn)
+    task_of(site, dead, "COMPLETED")
+    assert (bodies(queue.expect(4)), sum(dead.counts())) == (list("0123"), 1)
+
+
 def test_a_task_holds_a_limited_number_of_skipped_messages(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(moves, "STEP_MESSAGES", 1)
     monkeypatch.setattr(moves, "SKIPPED_MAX", 2)
@@ -841,7 +892,9 @@ def test_a_task_that_dies_after_copying_repeats_nothing(site: Site, monkeypatch:
 
     async def copy_and_die(call: Any, source: Any, *_: Any) -> None:
         found = await moves.poll_leases(call.mq.leases, source.name, moves.PollTerms("sqs", 10, 0, 20))
-        await moves.publish_in_order(call.mq, [moves._copy(leased, "") for leased in found], int(time.time() * 1000))
+        await moves.publish_in_order(
+            call.mq, [moves._copy(leased.message, "") for leased in found], int(time.time() * 1000)
+        )
 
     with monkeypatch.context() as patch:
         patch.setattr(moves, "_run", copy_and_die)

@@ -10,9 +10,10 @@ from pathlib import Path
 
 import pytest
 from confluent_kafka import Producer
-from sqs_support import AWS_ENVIRONMENT, BUILT, Queue, Site, bodies, sqs_client, threaded_site
+from sqs_support import AWS_ENVIRONMENT, BUILT, Queue, Site, bodies, code_of, sqs_client, threaded_site
 
 import corgi
+from corgi.gateway.sqs.keys import add_key
 from process_cluster import ProcessCluster
 from waiting import PATIENCE_S, eventually_sync
 
@@ -119,14 +120,20 @@ def test_a_visibility_timeout_outlasts_its_gateway_and_leader(tmp_path: Path) ->
         stack.callback(cluster.stop, grace_s=0)
         cluster.start()
         words = [sys.executable, "-m", "corgi", "gateway", "--listen", "127.0.0.1:0", "--cluster", cluster.native]
+        words += ["--gateway-keys", tmp_path / "gateway.keys", "--encrypted-disks"]
+        [gateway_key] = add_key(tmp_path / "gateway.keys")
+        with corgi.connect_sync(cluster.native) as mq:
+            key = gateway_key.issue(mq.tokens.create().secret)
         gateways = [stack.enter_context(subprocess.Popen(words, stdout=subprocess.PIPE, text=True)) for _ in "ab"]
         for gateway in gateways:
             stack.callback(gateway.kill)
         doomed, surviving = [
-            stack.enter_context(contextlib.closing(sqs_client(gateway.stdout.readline().strip(), attempts=5)))
+            stack.enter_context(contextlib.closing(sqs_client(gateway.stdout.readline().strip(), key=key, attempts=5)))
             for gateway in gateways
         ]
-        queue = Queue.create(doomed, fifo=True)
+        with contextlib.closing(sqs_client(doomed.meta.endpoint_url, key=key._replace(secret="wrong"))) as forged:
+            assert code_of(forged.list_queues) == "SignatureDoesNotMatch"
+        queue = Queue.create(doomed, fifo=True, SqsManagedSseEnabled="true")
         for body in "abc":
             queue.send(body, "g")
         held = queue.receive(2, WaitTimeSeconds=20)

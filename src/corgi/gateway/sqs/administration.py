@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 from time import time
 from typing import Any
 
+from corgi import Corgi
 from corgi._internal import count_messages
 from corgi.base.errors import CorgiError
 from corgi.base.limits import MIB
@@ -91,12 +92,13 @@ async def list_queues(call: Call, request: shapes.Listing) -> Result:
 
 
 async def list_dead_letter_source_queues(call: Call, request: shapes.Listing) -> Result:
-    return _page(call, request, await sources_of(call, await call.queue(request.queue_url, current=True)), "queueUrls")
+    queue = await call.queue(request.queue_url, current=True)
+    return _page(call, request, await sources_of(call.mq, queue), "queueUrls")
 
 
-async def sources_of(call: Call, queue: Queue) -> list[Queue]:
+async def sources_of(mq: Corgi, queue: Queue) -> list[Queue]:
     """Return the queues whose dead-letter queue this is."""
-    return [one for one in await all_queues(call.mq) if one.config.get("redrive_topic") == queue.name]
+    return [one for one in await all_queues(mq) if one.config.get("redrive_topic") == queue.name]
 
 
 def _page(call: Call, request: shapes.Listing, queues: Sequence[Queue], member: str) -> dict[str, Any]:

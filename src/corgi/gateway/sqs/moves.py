@@ -13,13 +13,14 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+from collections.abc import Sequence
 from secrets import token_hex
 from time import time
 from typing import Any
 
 import msgspec
 
-from corgi import Corgi, Leased, Verdict
+from corgi import Corgi, Leased, Message, Verdict
 from corgi._internal import count_messages
 from corgi.base import dead_letters
 from corgi.base.errors import CorgiError
@@ -29,7 +30,7 @@ from corgi.gateway.sqs import records
 from corgi.gateway.sqs.administration import sources_of
 from corgi.gateway.sqs.errors import SqsError, invalid, within
 from corgi.gateway.sqs.queues import ATTRIBUTE, GROUP, Call, Queue, alter_queue, find_queue, name_in_arn
-from corgi.gateway.sqs.sending import Outgoing, publish_in_order
+from corgi.gateway.sqs.sending import Outgoing, Published, publish_in_order
 from corgi.gateway.sqs.shapes import CancelMove, ListMoves, Result, StartMove
 from corgi.integration import PollTerms, poll_leases
 
@@ -38,6 +39,7 @@ TASKS_MAX = 10  # that a queue remembers
 RATE_MAX = 500  # messages per second
 STEP_MESSAGES = 100
 SKIPPED_MAX = 1_000  # messages without a source, after which a task fails
+UNDELETED_MAX = 10_000  # copied letters behind skipped messages
 LEASE_S = 120
 REPORT_S = 1.0
 LOST_MS = 60_000  # without a report
@@ -59,7 +61,6 @@ class Task(msgspec.Struct):
     reason: str = ""
 
 
-Skipped = dict[tuple[int, int], str]  # the latest receipt, by partition and offset
 _decode_task = msgspec.json.Decoder(Task).decode
 
 
@@ -69,7 +70,7 @@ async def start_message_move_task(call: Call, request: StartMove) -> Result:
     destination = await _queue_of(call, request.destination_arn) if request.destination_arn else None
     if destination is not None and (destination.fifo != source.fifo or destination.name == source.name):
         raise invalid("The destination must be another queue of the same type as the source, standard or FIFO.")
-    if not await sources_of(call, source):
+    if not await sources_of(call.mq, source):
         raise invalid(f"The source {source.name!r} must be the dead-letter queue of another queue.")
     earlier = _tasks_of(source)
     if earlier and earlier[0].status in ("RUNNING", "CANCELLING"):
@@ -149,81 +150,158 @@ async def _store(mq: Corgi, source: Queue, task: Task) -> None:
 async def _run(call: Call, source: Queue, destination: Queue | None, task: Task) -> None:
     try:
         async with call.gateway.pool.lease(call.login.credentials) as mq:
-            skipped: Skipped = {}
+            run = _Run(mq, source, destination, task, call.gateway.stopping)
             try:
-                task.status = await _move_all(mq, source, destination, task, skipped, call.gateway.stopping)
+                task.status = await run.move_all()
             except (CorgiError, SqsError) as error:
                 task.status, task.reason = "FAILED", error.message[:300]
             if await _refreshed(mq, source) is not None:
-                with contextlib.suppress(CorgiError):  # their leases end anyway
-                    await mq.leases.settle(source.name, [Verdict(one, "extend", 0) for one in skipped.values()])
+                await run.release_skipped()
                 await _store(mq, source, task)
     except CorgiError as error:
         logger.warning("the end of the task that moved the messages of %s was not recorded: %s", source.name, error)
 
 
-async def _move_all(
-    mq: Corgi, source: Queue, destination: Queue | None, task: Task, skipped: Skipped, stopping: asyncio.Event
-) -> str:
-    """Move as many messages as were visible at the start, and return the final status."""
-    now = asyncio.get_running_loop().time
-    reported_at = now()
-    while (remaining := task.total - task.moved - len(skipped)) > 0:
-        if len(skipped) >= SKIPPED_MAX:
-            return "FAILED"
-        current, began = await _refreshed(mq, source), now()
-        if current is None or current.config.get(CANCELLED) == task.id:
+class _CancelledError(Exception):
+    """The task was cancelled, or its source was deleted."""
+
+
+class _Run:
+    """The work of one task."""
+
+    def __init__(
+        self, mq: Corgi, source: Queue, destination: Queue | None, task: Task, stopping: asyncio.Event
+    ) -> None:
+        self._mq = mq
+        self._source = source
+        self._destination = destination
+        self._task = task
+        self._stopping = stopping
+        self._now = asyncio.get_running_loop().time
+        self._reported_at = self._next_step_at = self._now()
+        self._skipped: dict[tuple[int, int], str] = {}  # the latest receipt, by partition and offset
+        self._blocked_groups: set[bytes | None] = set()  # of a FIFO queue, by skipped messages
+
+    async def move_all(self) -> str:
+        """Move as many messages as were visible at the start, and return the final status."""
+        try:
+            while self._step_limit() > 0:
+                if len(self._skipped) >= SKIPPED_MAX:
+                    return "FAILED"
+                await self._begin_step()
+                terms = PollTerms(GROUP, self._step_limit(), LEASE_S, 1.0, not self._source.fifo)
+                found = await poll_leases(self._mq.leases, self._source.name, terms)
+                if not found:
+                    break
+                await self._move(found)
+            if self._blocked_groups:
+                for origin in await sources_of(self._mq, self._source):
+                    await self._move_blocked(origin)
+        except _CancelledError:
             return "CANCELLED"
-        if stopping.is_set():
+        return "FAILED" if self._skipped and not self._task.moved else "COMPLETED"
+
+    async def release_skipped(self) -> None:
+        verdicts = [Verdict(receipt, "extend", 0) for receipt in self._skipped.values()]
+        with contextlib.suppress(CorgiError):  # their leases end anyway
+            await self._mq.leases.settle(self._source.name, verdicts)
+
+    def _step_limit(self) -> int:
+        task = self._task
+        return min(task.rate or STEP_MESSAGES, STEP_MESSAGES, task.total - task.moved - len(self._skipped))
+
+    async def _begin_step(self) -> None:
+        """Keep to the rate, check that the task may continue, and report its progress."""
+        await asyncio.sleep(self._next_step_at - self._now())
+        self._next_step_at = self._now()
+        current = await _refreshed(self._mq, self._source)
+        if current is None or current.config.get(CANCELLED) == self._task.id:
+            raise _CancelledError
+        if self._stopping.is_set():
             raise invalid("The gateway that ran the task has stopped. Start another task.")
-        if began - reported_at >= REPORT_S:
-            await _store(mq, source, task)
-            reported_at = began
-        limit = min(task.rate or STEP_MESSAGES, STEP_MESSAGES, remaining)
-        found = await poll_leases(mq.leases, source.name, PollTerms(GROUP, limit, LEASE_S, 1.0, not source.fifo))
-        if not found:
-            break
-        moved_before = task.moved
-        await _move(mq, source, destination, task, found, skipped)
-        if skipped:
-            task.reason = _why_skipped(source, len(skipped))
-        if task.rate and len(found) < remaining:
-            await asyncio.sleep(began + (task.moved - moved_before) / task.rate - now())
-    return "FAILED" if skipped and not task.moved else "COMPLETED"
+        if self._now() - self._reported_at >= REPORT_S:
+            self._reported_at = self._now()
+            await _store(self._mq, self._source, self._task)
 
-
-def _why_skipped(source: Queue, count: int) -> str:
-    reason = f"CouldNotDetermineMessageSource: {count} of the messages had no source queue, and stayed."
-    blocked = " They can block the later messages of their groups." if source.fifo else ""
-    return f"{reason}{blocked} Give a DestinationArn to move them."
-
-
-async def _move(
-    mq: Corgi, source: Queue, destination: Queue | None, task: Task, found: list[Leased], skipped: Skipped
-) -> None:
-    """Copy messages and delete them, or add them to ``skipped``. Those whose copy failed become visible again."""
-    stored = [False] * len(found)
-    try:
-        for queue in (source, destination):  # after the poll, which finds the source by its name
-            if queue is not None and await _refreshed(mq, queue) is None:
-                raise invalid(f"The queue {queue.name!r} was deleted while the task was running.")
-        copies = [_copy(leased, task.destination) for leased in found]
-        queues = {name for name in {copy.topic for copy in copies} if await find_queue(mq, name)}
-        for leased, copy in zip(found, copies, strict=True):
-            if copy.topic not in queues:
-                skipped[leased.message.partition, leased.message.offset] = leased.receipt
-        found = [leased for leased, copy in zip(found, copies, strict=True) if copy.topic in queues]
-        copies = [copy for copy in copies if copy.topic in queues]
+    async def _move(self, found: list[Leased]) -> None:
+        """Copy messages and delete them, or skip them. Those that could not be copied become visible again."""
         stored = [False] * len(found)
-        published = await publish_in_order(mq, copies, int(time() * 1000))
-        stored = [not isinstance(one, CorgiError) for one in published]
-    finally:
-        verdicts = [Verdict(one.receipt, "ack" if ok else "extend", 0) for one, ok in zip(found, stored, strict=True)]
-        settled = await mq.leases.settle(source.name, verdicts)
-    task.moved += sum(stored)
-    for error in (*published, *settled):
-        if isinstance(error, CorgiError):
-            raise error
+        try:
+            for queue in (self._source, self._destination):  # after the poll, which finds the source by its name
+                if queue is not None and await _refreshed(self._mq, queue) is None:
+                    raise invalid(f"The queue {queue.name!r} was deleted while the task was running.")
+            found = await self._skip_unmovable(found)
+            stored = [False] * len(found)
+            published = await self._publish([_copy(one.message, self._task.destination) for one in found])
+            stored = [not isinstance(one, CorgiError) for one in published]
+        finally:
+            verdicts = [
+                Verdict(one.receipt, "ack" if ok else "extend", 0) for one, ok in zip(found, stored, strict=True)
+            ]
+            settled = await self._mq.leases.settle(self._source.name, verdicts)
+        _raise_first([*published, *settled])
+
+    async def _skip_unmovable(self, found: list[Leased]) -> list[Leased]:
+        """Skip the messages that have no queue to go to, and return the others."""
+        targets = [_target_of(one.message, self._task.destination) for one in found]
+        queues = {name for name in set(targets) if await find_queue(self._mq, name)}
+        movable = []
+        for leased, target in zip(found, targets, strict=True):
+            if target in queues:
+                movable.append(leased)
+                continue
+            self._skipped[leased.message.partition, leased.message.offset] = leased.receipt
+            if self._source.fifo:
+                self._blocked_groups.add(leased.message.key)
+            count = f"{len(self._skipped)} or more messages have no source queue"
+            self._task.reason = f"CouldNotDetermineMessageSource: {count}. Give a DestinationArn to move them."
+        return movable
+
+    async def _move_blocked(self, origin: Queue) -> None:
+        """Move the letters of one queue that no poll can reach, because a skipped message leads their group.
+
+        They are read without leases. Deleting them takes a scan, so it is done for many at once.
+        """
+        letters = self._mq.dead_letters(origin.name, group=GROUP)
+        copied: set[str | None] = set()  # deduplication IDs
+
+        async def delete_copied() -> None:
+            if copied and await _refreshed(self._mq, self._source) is not None:
+                await letters.drop(lambda letter: _copy_id(letter) in copied)
+            copied.clear()
+
+        after = None
+        try:
+            while self._step_limit() > 0:
+                await self._begin_step()
+                page = await letters.page(after=after, limit=self._step_limit())
+                own = [one for one in page.items if one.topic == self._source.name]  # the policy may have changed
+                copies = [_copy(one, origin.name) for one in own if one.key in self._blocked_groups]
+                published = await self._publish(copies)
+                for copy, outcome in zip(copies, published, strict=True):
+                    if not isinstance(outcome, CorgiError):
+                        copied.add(copy.dedup_id)
+                _raise_first(published)
+                if len(copied) >= UNDELETED_MAX:
+                    await delete_copied()
+                if (after := page.next) is None:
+                    break
+        finally:
+            await delete_copied()
+
+    async def _publish(self, copies: Sequence[Outgoing]) -> list[Published]:
+        """Publish copies, and count them towards the progress and the rate."""
+        published = await publish_in_order(self._mq, copies, int(time() * 1000))
+        self._task.moved += sum(not isinstance(one, CorgiError) for one in published)
+        if self._task.rate:
+            self._next_step_at += len(copies) / self._task.rate
+        return published
+
+
+def _raise_first(outcomes: Sequence[object]) -> None:
+    for outcome in outcomes:
+        if isinstance(outcome, CorgiError):
+            raise outcome
 
 
 async def _refreshed(mq: Corgi, queue: Queue) -> Queue | None:
@@ -232,12 +310,16 @@ async def _refreshed(mq: Corgi, queue: Queue) -> Queue | None:
     return current if current is not None and current.id == queue.id else None
 
 
-def _copy(leased: Leased, destination: str) -> Outgoing:
+def _copy(message: Message[bytes], destination: str) -> Outgoing:
     """As in SQS, the copy is a new message, with another MessageId."""
-    message, headers = leased.message, dict(leased.message.headers)
-    topic = destination or (headers.get(dead_letters.TOPIC) or b"").decode(errors="replace")
-    dedup_id = dead_letters.copy_id(message.topic, message.partition, message.offset, message.timestamp)
+    topic, window_s = _target_of(message, destination), dead_letters.COPY_WINDOW_MS // 1000
     kept = [header for header in message.headers if header[0] not in _NOT_COPIED]
-    return Outgoing(
-        topic, message.value or b"", message.key or None, kept, dedup_id, dead_letters.COPY_WINDOW_MS // 1000
-    )
+    return Outgoing(topic, message.value or b"", message.key or None, kept, _copy_id(message), window_s)
+
+
+def _target_of(message: Message[bytes], destination: str) -> str:
+    return destination or (dict(message.headers).get(dead_letters.TOPIC) or b"").decode(errors="replace")
+
+
+def _copy_id(message: Message[bytes]) -> str:
+    return dead_letters.copy_id(message.topic, message.partition, message.offset, message.timestamp)
