@@ -123,7 +123,8 @@ def test_a_visibility_timeout_outlasts_its_gateway_and_leader(tmp_path: Path) ->
         words += ["--gateway-keys", tmp_path / "gateway.keys", "--encrypted-disks"]
         [gateway_key] = add_key(tmp_path / "gateway.keys")
         with corgi.connect_sync(cluster.native) as mq:
-            key = gateway_key.issue(mq.tokens.create().secret)
+            mq.users.add("operator", admin=True)
+            key = gateway_key.issue(mq.tokens.create("operator").secret)
         gateways = [stack.enter_context(subprocess.Popen(words, stdout=subprocess.PIPE, text=True)) for _ in "ab"]
         for gateway in gateways:
             stack.callback(gateway.kill)
