@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import threading
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
 import corgi
 from corgi.client.consume.retry_policy import RetryPolicy
+from waiting import PATIENCE_S, eventually_sync
 
 
 def test_the_named_policy_lasts_about_a_day() -> None:
@@ -69,3 +72,18 @@ async def test_a_waiting_worker_ends_when_its_client_closes(virtual_cluster, nam
     with pytest.raises(corgi.CorgiError) as raised:
         await running
     assert raised.value.code == "closed"
+
+
+@pytest.mark.long
+def test_a_synchronous_worker_waits_for_its_topic(servers, name, caplog) -> None:
+    stop = threading.Event()
+    with corgi.connect_sync(servers) as mq, ThreadPoolExecutor() as pool:
+        options = {"group": "g", "wait_for_topic": True, "stop": stop, **corgi.RETRY_FOR_A_DAY}
+        running = pool.submit(mq.run, lambda _: stop.set(), name, **options)
+        try:
+            eventually_sync(lambda: "waits for the topic" in caplog.text)
+            mq.topics.create(name)
+            mq.publish(name, b"first")
+            assert running.result(PATIENCE_S).handled == 1
+        finally:
+            stop.set()
