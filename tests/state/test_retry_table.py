@@ -18,7 +18,12 @@ def test_table_matches_a_dict_and_old_versions_are_immutable(seed: int, monkeypa
     table, plain, versions = NO_RETRIES, {}, []
     for _ in range(150):
         act = chance.random()
-        if act < 0.55:
+        if act < 0.25:
+            firsts = [chance.randrange(180) for _ in range(chance.randrange(5))]
+            runs = [(at, at + chance.randrange(1, 20), Try(chance.randrange(99), 2, at % 3)) for at in firsts]
+            table = table.with_runs(runs)
+            plain = plain | {at: one for first, end, one in runs for at in range(first, end)}
+        elif act < 0.55:
             entries = [
                 (chance.randrange(200), Try(chance.randrange(99), 1, chance.randrange(3)))
                 for _ in range(chance.randrange(20))
@@ -38,7 +43,9 @@ def test_table_matches_a_dict_and_old_versions_are_immutable(seed: int, monkeypa
     for table, plain in versions:
         assert list(table.entries()) == sorted(plain.items())
         assert dict(table.locks(30)) == {at: one for at, one in plain.items() if one.holder and one.not_before_ms > 30}
-        assert len(table) == len(plain)
+        assert (len(table), list(table), table.end) == (len(plain), sorted(plain), max(plain, default=-1) + 1)
+        some = sorted(chance.sample(range(210), 150))
+        assert table.among(some) == {at: plain[at] for at in some if at in plain}
         assert [table.get(at) for at in range(-1, 201)] == [plain.get(at) for at in range(-1, 201)]
 
 
@@ -46,3 +53,11 @@ def test_an_update_of_a_large_table_shares_the_pages_it_does_not_touch() -> None
     large = NO_RETRIES.updated((offset, Try(1, 1)) for offset in range(50_000))
     changed = large.updated([(7, Try(2, 2))]).without([(40_000, 40_001)])
     assert len({id(page) for page in changed._pages} - {id(page) for page in large._pages}) == 2
+
+
+def test_run_is_split_only_where_its_messages_end_differently() -> None:
+    lease, failure = Try(30_000, 1, 1 << 16), Try(5, 1)
+    table = NO_RETRIES.with_runs([(0, 1_000, lease)]).without([(0, 400)]).updated([(500, failure)])
+    assert list(table.runs_in(0, 2_000)) == [(400, 500, lease), (500, 501, failure), (501, 1_000, lease)]
+    assert list(table.leases(0)) == [(400, 500, lease), (501, 1_000, lease)]
+    assert table.without([(1_000, 2_000), (0, 400), (450, 450)]) is table

@@ -13,7 +13,7 @@ from corgi.base.ids import CHECKPOINTS, Slot
 from corgi.base.limits import CLOCK_HOLD_S, CLOCK_STEP_MS
 from corgi.state.commands import encode_log_time
 from corgi.state.dedup import Claim, DedupIds
-from corgi.state.retry_table import NO_RETRIES, Try, is_timed
+from corgi.state.retry_table import NO_RETRIES, Try, is_member
 from corgi.state.settled import SettledKey, Settlement, encode_settlement
 from corgi.state.timeline import MARK_MS, MARKS_MAX, Timeline
 
@@ -156,7 +156,7 @@ def test_empty_retry_table_has_no_entries() -> None:
 
 def test_retry_entries_identify_suspects_and_timed_leases() -> None:
     assert [Try(deadline_ms, 1).suspect for deadline_ms in (0, 1)] == [True, False]
-    assert [is_timed(holder) for holder in (0, 1 << 16, 1 << 16 | 1)] == [False, True, False]
+    assert [is_member(holder) for holder in (0, 1 << 16, 1 << 16 | 1)] == [False, False, True]
 
 
 def test_removing_absent_offsets_keeps_the_table() -> None:

@@ -62,6 +62,7 @@ MIRRORS = Level(4)  # mirrored topics, which store batches at the offsets that t
 
 # Level 5, release 0.5.0
 ELAPSED_TIME = Level(5)  # durations are measured in a Paxos group's elapsed time, and log time is the latest date
+LEASED_RUNS = Level(5)  # a settlement leases a run of offsets with one entry
 VALUE_CHECKSUMS = Level(5)  # a snapshot keeps the checksum of each retained value
 FENCED_CLAIMS = Level(5)  # a Paxos group refuses the claims of a deposed coordinator
 HISTORY_CURSORS = Level(5)  # the cursors of the HTTP API name their history, which gateways of 0.4.0 cannot parse

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from operator import itemgetter
 
 Range = tuple[int, int]  # the first offset, and the offset after the last
@@ -16,6 +16,23 @@ def contains(ranges: Sequence[Range], offset: int) -> bool:
     """Return whether ``offset`` is in one of ``ranges``."""
     i = bisect_right(ranges, offset, key=_first)
     return i > 0 and offset < ranges[i - 1][1]
+
+
+def ranges_of(offsets: Iterable[int]) -> Ranges:
+    """Join consecutive offsets into ranges."""
+    ordered = sorted(set(offsets))
+    if not ordered:
+        return ()
+    first = end = ordered[0]
+    if ordered[-1] - first + 1 == len(ordered):
+        return ((first, first + len(ordered)),)
+    found = []
+    for offset in ordered:
+        if offset != end:
+            found.append((first, end))
+            first = offset
+        end = offset + 1
+    return (*found, (first, end))
 
 
 def committed(offset: int, ranges: Sequence[Range] = ()) -> Ranges:

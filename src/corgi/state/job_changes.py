@@ -31,7 +31,7 @@ from corgi.base.mirrors import OFFSET_MAX
 from corgi.base.origin_headers import timer_name
 from corgi.state.dedup import CapturedIds, DedupIds
 from corgi.state.group_state import GroupState
-from corgi.state.retry_table import Try, is_timed
+from corgi.state.retry_table import Try, is_member
 from corgi.state.schedules import Schedule, ScheduleKey
 from corgi.state.settled import FULL, PIECE, PIECE_BITS, Settled, ranges_of
 from corgi.state.timer_table import FrozenTimers, Timer, TimerTable
@@ -173,7 +173,7 @@ def _retry_rows(entries: Iterable[tuple[int, Try]], elapsed_ms: int) -> bytes:
     rows = []
     for offset, tried in entries:
         wait_ms = job_state.SUSPECT if tried.suspect else max(0, tried.not_before_ms - elapsed_ms)
-        holder = tried.holder if is_timed(tried.holder) else 0
+        holder = 0 if is_member(tried.holder) else tried.holder
         rows.append(job_state.RETRY.pack(offset, wait_ms, tried.attempts, holder))
     return b"".join(rows)
 

@@ -1,8 +1,10 @@
-"""The retry table: attempts and retry times of the failed messages of one consumer group in one partition.
+"""The retry table: attempts, retry times and timed leases of one consumer group in one partition.
 
-The table is an immutable mapping in sorted pages. An update copies only the pages it touches and the list of pages, so
-it stays cheap with a million entries, and snapshots can keep the old version. An entry takes 24 bytes, and more
-while it is a lock: that of a share group, or a timed lease.
+The table is an immutable mapping from offsets, stored as runs of consecutive offsets in sorted pages. A run is split
+only when its messages end differently. An update copies only the pages it touches and the list of pages, so it stays
+cheap with a million entries, and snapshots can keep the old version. A run takes 32 bytes, and more while it is leased.
+
+Invariant: how the offsets are divided into runs and pages has no effect on any result.
 """
 
 from __future__ import annotations
@@ -13,15 +15,17 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import repeat
 from typing import Any, NamedTuple
 
-PAGE_ENTRIES = 512  # a page is split when it holds twice as many
-HOLDER_NODE_BITS = 16  # the low bits of a holder name the node that granted a share lock, and are 0 in a timed lease
+from corgi.base.offset_ranges import Range, ranges_of
+
+PAGE_ENTRIES = 512  # a page is split when it holds twice as many runs
+HOLDER_NODE_BITS = 16  # the low bits of a holder name the node that granted a share lock, and are otherwise 0
 _FIELD_MAX = 2**63 - 1
 
 
 class Try(NamedTuple):
     """A message has failed ``attempts`` times and may be redelivered at ``not_before_ms``, in elapsed time.
 
-    With a ``holder``, it is locked for that consumer until then, and its attempt has been counted in advance.
+    With a ``holder``, it is leased to that consumer until then, and its attempt has been counted in advance.
     """
 
     not_before_ms: int
@@ -34,37 +38,72 @@ class Try(NamedTuple):
         return not self.not_before_ms
 
 
-def is_timed(holder: int) -> bool:
-    """Return whether this is the holder of a timed lease."""
-    return holder > 0 and not holder % (1 << HOLDER_NODE_BITS)
+Run = tuple[int, int, Try]  # the first offset, the offset after the last, and the entry that they share
+
+
+def is_member(holder: int) -> bool:
+    """Return whether a holder is a member of a share group. Other holders settle with receipts."""
+    return bool(holder % (1 << HOLDER_NODE_BITS))
 
 
 class _Page(NamedTuple):
-    """Parallel columns, sorted by offset. Never empty, and never changed once a table refers to it."""
+    """Parallel columns with one row per run, sorted by offset. Never empty, and never changed once a table has it."""
 
-    offsets: array[int]
+    firsts: array[int]
+    ends: array[int]
     times: array[int]
     attempts: array[int]
-    holders: dict[int, int]  # by offset, for the entries that have one
+    holders: dict[int, int]  # by first offset, for the runs that have one
 
     @property
-    def columns(self) -> tuple[array[int], array[int], array[int]]:
-        return self.offsets, self.times, self.attempts
+    def columns(self) -> tuple[array[int], array[int], array[int], array[int]]:
+        return self.firsts, self.ends, self.times, self.attempts
 
-    def at(self, i: int) -> Try:
-        return Try(self.times[i], self.attempts[i], self.holders.get(self.offsets[i], 0))
+    def at(self, row: int) -> Try:
+        return Try(self.times[row], self.attempts[row], self.holders.get(self.firsts[row], 0))
+
+    def runs(self) -> Iterator[Run]:
+        holders = map(self.holders.get, self.firsts, repeat(0))
+        return zip(self.firsts, self.ends, map(Try, self.times, self.attempts, holders), strict=True)
 
     def copy(self) -> _Page:
-        return _Page(self.offsets[:], self.times[:], self.attempts[:], self.holders.copy())
+        return _Page(self.firsts[:], self.ends[:], self.times[:], self.attempts[:], self.holders.copy())
 
     def part(self, start: int, stop: int | None) -> _Page:
-        offsets = self.offsets[start:stop]
-        holders = {offset: holder for offset, holder in self.holders.items() if offsets[0] <= offset <= offsets[-1]}
-        return _Page(offsets, self.times[start:stop], self.attempts[start:stop], holders)
+        firsts, ends, times, attempts = [column[start:stop] for column in self.columns]
+        holders = {first: holder for first, holder in self.holders.items() if firsts[0] <= first <= firsts[-1]}
+        return _Page(firsts, ends, times, attempts, holders)
 
     def joined(self, other: _Page) -> _Page:
-        offsets, times, attempts = [left + right for left, right in zip(self.columns, other.columns, strict=True)]
-        return _Page(offsets, times, attempts, self.holders | other.holders)
+        firsts, ends, times, attempts = [left + right for left, right in zip(self.columns, other.columns, strict=True)]
+        return _Page(firsts, ends, times, attempts, self.holders | other.holders)
+
+    def insert(self, row: int, first: int, end: int, tried: Try) -> None:
+        not_before_ms, attempts, holder = tried
+        self.firsts.insert(row, first)
+        self.ends.insert(row, end)
+        self.times.insert(row, min(not_before_ms, _FIELD_MAX))
+        self.attempts.insert(row, min(attempts, _FIELD_MAX))
+        if holder:
+            self.holders[first] = holder
+
+    def cut(self, low: int, high: int, first: int, end: int) -> int:
+        """Remove the offsets ``first`` to ``end``, which overlap the rows ``low`` to ``high``. Return their number."""
+        firsts, ends = self.firsts, self.ends
+        remains: list[Run] = []
+        if ends[high - 1] > end:
+            remains.append((end, ends[high - 1], self.at(high - 1)))
+        if firsts[low] < first:
+            remains.append((firsts[low], first, self.at(low)))
+        removed = sum(ends[low:high]) - sum(firsts[low:high])
+        if self.holders:
+            for offset in firsts[low:high]:
+                self.holders.pop(offset, None)
+        del firsts[low:high], ends[low:high], self.times[low:high], self.attempts[low:high]
+        for run in remains:
+            self.insert(low, *run)
+            removed -= run[1] - run[0]
+        return removed
 
 
 class RetryTable(Mapping[int, Try]):
@@ -72,17 +111,18 @@ class RetryTable(Mapping[int, Try]):
 
     __slots__ = ("_count", "_firsts", "_pages")
 
-    def __init__(self) -> None:
-        self._pages: list[_Page] = []
-        self._firsts: list[int] = []  # the first offset of each page
-        self._count = 0
+    def __init__(self, pages: Sequence[_Page] = (), firsts: Sequence[int] = (), count: int = 0) -> None:
+        self._pages = pages
+        self._firsts = firsts  # the first offset of each page
+        self._count = count
 
     def __len__(self) -> int:
         return self._count
 
     def __iter__(self) -> Iterator[int]:
         for page in self._pages:
-            yield from page.offsets
+            for first, end in zip(page.firsts, page.ends, strict=True):
+                yield from range(first, end)
 
     def __getitem__(self, offset: int) -> Try:
         found = self._locate(offset)
@@ -105,111 +145,151 @@ class RetryTable(Mapping[int, Try]):
         if number < 0:
             return None
         page = self._pages[number]
-        i = bisect_right(page.offsets, offset) - 1
-        return (page, i) if page.offsets[i] == offset else None
+        row = bisect_right(page.firsts, offset) - 1
+        return (page, row) if offset < page.ends[row] else None
+
+    @property
+    def end(self) -> int:
+        """The offset after the last entry, or 0. Comparing with it is much cheaper than a lookup."""
+        return self._pages[-1].ends[-1] if self._pages else 0
+
+    def runs_in(self, first: int, end: int) -> Iterator[Run]:
+        """Yield the runs from ``first`` to before ``end``, cut to that range."""
+        for number in range(max(bisect_right(self._firsts, first) - 1, 0), bisect_left(self._firsts, end)):
+            page = self._pages[number]
+            for row in range(bisect_right(page.ends, first), bisect_left(page.firsts, end)):
+                yield max(page.firsts[row], first), min(page.ends[row], end), page.at(row)
+
+    def among(self, offsets: Sequence[int]) -> dict[int, Try]:
+        """Return the entries of these ascending offsets, with one search for each range of them."""
+        found: dict[int, Try] = {}
+        if self._count and offsets:
+            for first, end in ranges_of(offsets[: bisect_left(offsets, self.end)]):
+                for run_first, run_end, tried in self.runs_in(first, end):
+                    found.update(dict.fromkeys(range(run_first, run_end), tried))
+        return found
 
     def entries(self, shared_with: RetryTable | None = None) -> Iterator[tuple[int, Try]]:
         """Iterate like ``items``, without a search for each entry. Skip the pages that another version shares."""
         shared = set() if shared_with is None else set(map(id, shared_with._pages))
         for page in [page for page in self._pages if id(page) not in shared]:
-            holders = map(page.holders.get, page.offsets, repeat(0))
-            yield from zip(page.offsets, map(Try, page.times, page.attempts, holders), strict=True)
+            yield from [(offset, tried) for first, end, tried in page.runs() for offset in range(first, end)]
 
     def rows(self) -> Iterator[tuple[int, Any]]:
         """Iterate over the entries as they are stored. One without a holder has the form that every release reads."""
         return ((offset, tried if tried.holder else tried[:2]) for offset, tried in self.entries())
 
-    def locks(self, now_ms: int) -> Iterator[tuple[int, Try]]:
-        """Yield the locks that have not expired, in offset order."""
+    def leases(self, now_ms: int) -> Iterator[Run]:
+        """Yield the runs whose leases have not expired, in offset order."""
         for page in self._pages:
-            for offset in sorted(page.holders):
-                if (lock := page.at(bisect_left(page.offsets, offset))).not_before_ms > now_ms:
-                    yield offset, lock
+            for first in sorted(page.holders):
+                row = bisect_left(page.firsts, first)
+                if page.times[row] > now_ms:
+                    yield first, page.ends[row], page.at(row)
+
+    def locks(self, now_ms: int) -> Iterator[tuple[int, Try]]:
+        """Yield ``leases`` message by message."""
+        for first, end, lease in self.leases(now_ms):
+            yield from zip(range(first, end), repeat(lease))
 
     def waits_after(self, now_ms: int) -> bool:
-        """Return whether any backoff or lock ends after this time."""
+        """Return whether any backoff or lease ends after this time."""
         return any(max(page.times) > now_ms for page in self._pages)
 
     def updated(self, entries: Iterable[tuple[int, Try]]) -> RetryTable:
         """Return a table with these entries added or replaced."""
-        table = self._copy()
-        pages, firsts = table._pages, table._firsts
-        copied: set[int] = set()  # ids of the pages that only the new table refers to
-        for offset, (not_before_ms, attempts, holder) in entries:
-            if not pages:
-                pages.append(_Page(array("q"), array("q"), array("q"), {}))
-                firsts.append(offset)
-            number = max(bisect_right(firsts, offset) - 1, 0)
-            page = pages[number]
-            if id(page) not in copied:
-                page = pages[number] = page.copy()
-                copied.add(id(page))
-            i = bisect_left(page.offsets, offset)
-            if i == len(page.offsets) or page.offsets[i] != offset:
-                for column in page.columns:
-                    column.insert(i, offset)
-                firsts[number] = page.offsets[0]
-                table._count += 1
-            page.times[i], page.attempts[i] = min(not_before_ms, _FIELD_MAX), min(attempts, _FIELD_MAX)
-            if holder:
-                page.holders[offset] = holder
-            elif page.holders:
-                page.holders.pop(offset, None)
-            if len(page.offsets) >= 2 * PAGE_ENTRIES:
-                halves = page.part(0, PAGE_ENTRIES), page.part(PAGE_ENTRIES, None)
-                copied.remove(id(page))
-                copied.update(map(id, halves))
-                pages[number : number + 1] = halves
-                firsts.insert(number + 1, halves[1].offsets[0])
-        return table
+        return self.with_runs((offset, offset + 1, tried) for offset, tried in entries)
 
-    def without(self, ranges: Sequence[tuple[int, int]]) -> RetryTable:
+    def with_runs(self, runs: Iterable[Run]) -> RetryTable:
+        """Return a table with these runs, which replace the entries that they overlap."""
+        draft = _Draft(self._pages, self._firsts, self._count)
+        for first, end, tried in runs:
+            draft.put(first, end, tried)
+        return RetryTable(draft.pages, draft.firsts, draft.count)
+
+    def without(self, ranges: Sequence[Range]) -> RetryTable:
         """Return a table without the offsets in these half-open ranges, or this table if it has none of them."""
-        table = self
+        draft, table_end = _Draft(self._pages, self._firsts, self._count), self.end
         for first, end in ranges:
-            number = max(bisect_right(table._firsts, first) - 1, 0)
-            stop = bisect_left(table._firsts, end)
-            for at in range(stop - 1, number - 1, -1):
-                offsets = table._pages[at].offsets
-                low, high = bisect_left(offsets, first), bisect_left(offsets, end)
-                if low < high:
-                    if table is self:
-                        table = self._copy()
-                    table._cut(at, low, high)
-        return table
+            if first < table_end and first < end:
+                draft.remove(first, end)
+        return self if draft.count == self._count else RetryTable(draft.pages, draft.firsts, draft.count)
 
     def moved(self, after_ms: int, move: Callable[[int], int]) -> RetryTable:
         """Return a table with ``move`` applied to the times after ``after_ms``, or this table if there are none."""
-        table = self
-        for number, page in enumerate(self._pages):
+        if not self.waits_after(after_ms):
+            return self
+        pages = list(self._pages)
+        for number, page in enumerate(pages):
             if max(page.times) > after_ms:
-                if table is self:
-                    table = self._copy()
                 times = array("q", [move(one) if one > after_ms else one for one in page.times])
-                table._pages[number] = page._replace(times=times)
-        return table
+                pages[number] = page._replace(times=times)
+        return RetryTable(pages, self._firsts, self._count)
 
-    def _copy(self) -> RetryTable:
-        table = RetryTable()
-        table._pages, table._firsts, table._count = self._pages[:], self._firsts[:], self._count
-        return table
 
-    def _cut(self, number: int, low: int, high: int) -> None:
-        """Remove entries ``low`` to ``high`` of a page, in a table that is still being built."""
-        self._count -= high - low
-        old = self._pages[number]
-        if high - low == len(old.offsets):
-            del self._pages[number], self._firsts[number]
-            return
-        page = self._pages[number] = old.copy()
-        for offset in old.offsets[low:high] if old.holders else ():
-            page.holders.pop(offset, None)
-        for column in page.columns:
-            del column[low:high]
-        self._firsts[number] = page.offsets[0]
-        if number and len(page.offsets) + len(self._pages[number - 1].offsets) <= PAGE_ENTRIES:
-            self._pages[number - 1] = self._pages[number - 1].joined(page)
-            del self._pages[number], self._firsts[number]
+class _Draft:
+    """The next version of a table. It copies a page before it first changes it."""
+
+    __slots__ = ("_copied", "count", "firsts", "pages")
+
+    def __init__(self, pages: Sequence[_Page], firsts: Sequence[int], count: int) -> None:
+        self.pages = list(pages)
+        self.firsts = list(firsts)
+        self.count = count
+        self._copied: set[int] = set()  # ids of the pages that no table refers to
+
+    def put(self, first: int, end: int, tried: Try) -> None:
+        pages, firsts = self.pages, self.firsts
+        if pages and first < pages[-1].ends[-1]:
+            self.remove(first, end)
+        if not pages:
+            pages.append(_Page(array("q"), array("q"), array("q"), array("q"), {}))
+            firsts.append(first)
+        number = max(bisect_right(firsts, first) - 1, 0)
+        page = self._writable(number)
+        page.insert(bisect_left(page.firsts, first), first, end, tried)
+        self.count += end - first
+        firsts[number] = page.firsts[0]
+        if len(page.firsts) >= 2 * PAGE_ENTRIES:
+            self._split(number)
+
+    def remove(self, first: int, end: int) -> None:
+        pages, firsts = self.pages, self.firsts
+        lowest = max(bisect_right(firsts, first) - 1, 0)
+        for number in reversed(range(lowest, bisect_left(firsts, end))):
+            low, high = bisect_right(pages[number].ends, first), bisect_left(pages[number].firsts, end)
+            if low < high:
+                self.count -= self._writable(number).cut(low, high, first, end)
+                self._rebalance(number)
+
+    def _writable(self, number: int) -> _Page:
+        page = self.pages[number]
+        if id(page) not in self._copied:
+            page = self.pages[number] = page.copy()
+            self._copied.add(id(page))
+        return page
+
+    def _rebalance(self, number: int) -> None:
+        """Delete, join or split a page after a cut."""
+        page = self.pages[number]
+        if not page.firsts:
+            self._replace(number, number + 1)
+        elif number and len(page.firsts) + len(self.pages[number - 1].firsts) <= PAGE_ENTRIES:
+            self._replace(number - 1, number + 1, self.pages[number - 1].joined(page))
+        elif len(page.firsts) >= 2 * PAGE_ENTRIES:
+            self._split(number)
+        else:
+            self.firsts[number] = page.firsts[0]
+
+    def _split(self, number: int) -> None:
+        page = self.pages[number]
+        self._replace(number, number + 1, page.part(0, PAGE_ENTRIES), page.part(PAGE_ENTRIES, None))
+
+    def _replace(self, start: int, stop: int, *new: _Page) -> None:
+        self._copied.difference_update(map(id, self.pages[start:stop]))
+        self._copied.update(map(id, new))
+        self.pages[start:stop] = new
+        self.firsts[start:stop] = [page.firsts[0] for page in new]
 
 
 NO_RETRIES = RetryTable()

@@ -12,10 +12,11 @@ offset.
 
 from __future__ import annotations
 
-from bisect import bisect_right
+from bisect import bisect_left, bisect_right
 from collections import deque
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from itertools import takewhile
+from operator import itemgetter
 from types import MappingProxyType
 from typing import Annotated, Any, NamedTuple
 
@@ -27,16 +28,17 @@ from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset, TopicId
 from corgi.base.levels import Level
 from corgi.base.mirrors import follows_jobs
+from corgi.base.offset_ranges import Range, contains, difference, ranges_of, union
 from corgi.base.queue_controls import NO_CONTROLS, ControlChange, Controls, changed_controls
 from corgi.base.records import encode_batch
 from corgi.state.commands import Natural
 from corgi.state.cursors import NAME_MAX, SETTLEMENT, CheckpointKey
 from corgi.state.index import PartitionLog
-from corgi.state.retry_table import NO_RETRIES, RetryTable, Try, is_timed
+from corgi.state.retry_table import NO_RETRIES, RetryTable, Run, Try, is_member
 from corgi.state.session_table import updated_sessions
 from corgi.state.settings import compacted
 
-__all__ = ["Settled", "SettledKey", "SettledSets", "Settlement", "Try"]
+__all__ = ["Settled", "SettledKey", "SettledSets", "Settlement", "Try", "ranges_of"]
 
 PIECE_BITS = 16
 PIECE = 1 << PIECE_BITS
@@ -50,9 +52,13 @@ WORKERS_MAX = 50_000  # client sessions of one group in one partition
 LEVEL_2_TRIES_MAX = 10_000
 LEVEL_2_WORKERS_MAX = 1_000
 SETS_MAX = 10_000  # consumer groups of one partition
-NO_WAIT = 1  # the deadline of a message that may be delivered at once; 0 marks a suspect
+SUSPECT = 0  # the deadline of a message whose worker died
+NO_WAIT = 1  # that of any other message that may be delivered at once
 RANGES_MAX = 10_000  # in one settlement
 NOTHING: Mapping[Any, Any] = MappingProxyType({})
+LEVEL_4_FIELDS = 15  # of a settlement; the later ones are written only if they are used
+
+Leased = tuple[int, int, int, int]  # the first offset of a run, its end, the deadline and the number of the attempt
 
 
 class SettledKey(NamedTuple):
@@ -150,14 +156,16 @@ class Settlement(msgspec.Struct, frozen=True, array_like=True, gc=False):
         left: Worker sessions to remove.
         start: Where the group starts if it has no set yet; -1 means the log start.
         once: Refuse the whole settlement if any offset in ``done`` is already settled.
-        given: Like ``tries``, for messages that are leased until that time.
+        given: ``leased``, message by message, as it is stored below level 5.
         by: Who settled, for traces.
         why: (offset, reason) for failed attempts and dead letters, for traces.
         reset: If not -1, settle everything below this offset, reopen the rest and clear the retry table (level 3).
         controls: A change of the group's pauses or limits (level 3).
-        holder: The consumer that holds the locks in ``given`` (level 4).
+        holder: The consumer that holds the leases (level 4).
         if_locked: Refuse the whole settlement unless each offset in ``done`` is settled, or locked for ``holder``.
         resets: If not -1, refuse the whole settlement unless the group has been reset this often (level 4).
+        shift_ms: Stored deadlines are dates, which traces show. Adding this gives elapsed time (level 5).
+        leased: (first, end, deadline, attempt) of runs of messages with timed leases (level 5).
     """
 
     done: tuple[tuple[Natural, Natural], ...] = ()
@@ -175,12 +183,12 @@ class Settlement(msgspec.Struct, frozen=True, array_like=True, gc=False):
     holder: Natural = 0
     if_locked: bool = False
     resets: int = -1
+    shift_ms: int = 0
+    leased: tuple[tuple[Natural, Natural, Natural, Natural], ...] = ()
 
-
-class _DatedSettlement(Settlement, frozen=True, array_like=True, gc=False):
-    """A stored settlement whose deadlines are dates, which traces show. Adding ``shift_ms`` gives elapsed time."""
-
-    shift_ms: int = 0  # written only from level 5 on
+    @property
+    def has_deadlines(self) -> bool:
+        return bool(self.tries or self.given or self.leased)
 
 
 class Overtaken(NamedTuple):
@@ -207,47 +215,31 @@ class Changes:
 
 
 _encode = msgspec.msgpack.Encoder().encode
-_dated_settlement = msgspec.msgpack.Decoder(_DatedSettlement).decode
 _settlement = msgspec.msgpack.Decoder(Settlement).decode
 
 
 def encode_settlement(key: SettledKey, settlement: Settlement | None, timestamp_ms: int) -> bytes:
     """Return the batch to append to `__checkpoints/i`, where i is the partition's Paxos group. None deletes the set."""
     name = _encode(CheckpointKey(SETTLEMENT, *key, 0))
-    return encode_batch([(name, None if settlement is None else _encode(settlement), (), timestamp_ms)])
+    value = None
+    if settlement is not None:
+        fields = msgspec.structs.astuple(settlement)
+        value = _encode(fields if settlement.shift_ms or settlement.leased else fields[:LEVEL_4_FIELDS])
+    return encode_batch([(name, value, (), timestamp_ms)])
 
 
-def ranges_of(offsets: Iterable[int]) -> tuple[tuple[int, int], ...]:
-    """Join consecutive offsets into sorted half-open ranges."""
-    found: list[tuple[int, int]] = []
-    for offset in sorted(set(offsets)):
-        if found and found[-1][1] == offset:
-            found[-1] = (found[-1][0], offset + 1)
-        else:
-            found.append((offset, offset + 1))
-    return tuple(found)
+def lease_runs(settlement: Settlement) -> list[Leased]:
+    """Return the leases that a settlement grants, in either of their stored forms."""
+    return [*[(at, at + 1, until, attempt) for at, until, attempt in settlement.given], *settlement.leased]
 
 
-def with_dates(settlement: Settlement, shift_ms: int) -> Settlement:
-    """Return the stored form of a settlement with deadlines. ``shift_ms`` is the elapsed time minus the date."""
-    dated = _shifted(settlement, -shift_ms)
-    return _DatedSettlement(*msgspec.structs.astuple(dated), shift_ms)  # type: ignore[call-arg]
-
-
-def _in_elapsed_time(value: bytes) -> Settlement | None:
-    try:
-        stored = _dated_settlement(value)
-    except (msgspec.DecodeError, UnicodeDecodeError):
-        return None
-    return _shifted(stored, stored.shift_ms) if stored.shift_ms else stored
-
-
-def _shifted(settlement: Settlement, by_ms: int) -> Settlement:
-    def shifted(entries: tuple[tuple[int, int, int], ...]) -> tuple[tuple[int, int, int], ...]:
-        moved = [(at, when if when <= NO_WAIT else max(when + by_ms, NO_WAIT), count) for at, when, count in entries]
-        return tuple(moved)
-
-    return msgspec.structs.replace(settlement, tries=shifted(settlement.tries), given=shifted(settlement.given))
+def stored_form(settlement: Settlement, level: Level, shift_ms: int) -> Settlement:
+    """Return a settlement as this level stores it. ``shift_ms`` is the elapsed time minus the date."""
+    if level < levels.LEASED_RUNS:
+        settlement = msgspec.structs.replace(settlement, given=_by_offset(lease_runs(settlement)), leased=())
+    if level < levels.ELAPSED_TIME:
+        return settlement
+    return msgspec.structs.replace(_shifted(settlement, -shift_ms), shift_ms=shift_ms)
 
 
 def read_settlement(value: bytes) -> Settlement | None:
@@ -257,6 +249,32 @@ def read_settlement(value: bytes) -> Settlement | None:
     except (msgspec.DecodeError, UnicodeDecodeError):
         return None
     return settlement
+
+
+def _as_applied(value: bytes, level: Level) -> Settlement | None:
+    """Decode a settlement with its deadlines in elapsed time, and without the fields that this level ignores."""
+    stored = read_settlement(value)
+    if stored is None or not (stored.shift_ms or stored.leased):
+        return stored
+    if level < levels.LEASED_RUNS:
+        stored = msgspec.structs.replace(stored, leased=())
+    return _shifted(stored, stored.shift_ms) if level >= levels.ELAPSED_TIME else stored
+
+
+def _shifted(settlement: Settlement, by_ms: int) -> Settlement:
+    def moved(when: int) -> int:
+        return when if when <= NO_WAIT else max(when + by_ms, NO_WAIT)
+
+    return msgspec.structs.replace(
+        settlement,
+        tries=tuple([(at, moved(when), count) for at, when, count in settlement.tries]),
+        given=tuple([(at, moved(when), count) for at, when, count in settlement.given]),
+        leased=tuple([(first, end, moved(when), count) for first, end, when, count in settlement.leased]),
+    )
+
+
+def _by_offset(runs: Iterable[Leased]) -> tuple[tuple[int, int, int], ...]:
+    return tuple([(at, until, attempt) for first, end, until, attempt in runs for at in range(first, end)])
 
 
 def tries_max(level: Level) -> int:
@@ -342,7 +360,7 @@ class SettledSets:
                 raise CorgiError("group-not-empty", f"consumer group {key.group!r} still has workers")
             self.changed.reset[key] = None
             return None
-        settlement = _in_elapsed_time(value) if level >= levels.ELAPSED_TIME else read_settlement(value)
+        settlement = _as_applied(value, level)
         if settlement is None:
             raise CorgiError("invalid-argument", "the settlement cannot be decoded")
         if log is None:
@@ -407,7 +425,8 @@ class SettledSets:
 
 def settle(settled: Settled, settlement: Settlement, end: Offset, level: Level = levels.NEWEST) -> Settled:
     """Return the set after a settlement. Raises CorgiError if the settlement is invalid."""
-    if max(len(settlement.done), len(settlement.tries) + len(settlement.given), len(settlement.reopened)) > RANGES_MAX:
+    deadlines = len(settlement.tries) + len(settlement.given) + len(settlement.leased)
+    if max(len(settlement.done), deadlines, len(settlement.reopened)) > RANGES_MAX:
         raise CorgiError("invalid-argument", f"a settlement can have at most {RANGES_MAX} ranges")
     floor, pieces, tries, workers, controls, resets = settled
     if settlement.done or settlement.reopened:
@@ -415,7 +434,7 @@ def settle(settled: Settled, settlement: Settlement, end: Offset, level: Level =
         _add_done(settled, settlement, changed, end)
         floor = _advance_floor(_reopen(floor, settlement.reopened, changed, end), changed)
         pieces = changed or NOTHING
-    if settlement.tries or settlement.given or (tries and settlement.done):
+    if deadlines or (tries and settlement.done):
         tries = _retries_after(Settled(floor, pieces, tries), settlement, end, level)
     if settlement.joined or settlement.left:
         present = updated_sessions(workers, settlement.left, settlement.joined)
@@ -457,17 +476,13 @@ def _deleted_locks(tries: RetryTable, settlement: Settlement, start: Offset, ela
     if settlement.reset >= 0 or next(iter(tries), start) >= start:
         return []
     done = () if settlement.by == settled_by.RETENTION else settlement.done
-    released, renewed = {at for at, _, _ in settlement.tries}, {at: until for at, until, _ in settlement.given}
+    released = {at for at, _, _ in settlement.tries}
+    renewed = {at: until for at, until, _ in _by_offset(lease_runs(settlement))}
     return [
         (at, lock._replace(not_before_ms=renewed.get(at, lock.not_before_ms)))
         for at, lock in takewhile(lambda entry: entry[0] < start, tries.locks(elapsed_ms))
-        if not (is_timed(lock.holder) or at in released or _is_in(done, at))
+        if is_member(lock.holder) and at not in released and not contains(done, at)
     ]
-
-
-def _is_in(ranges: Sequence[tuple[int, int]], offset: int) -> bool:
-    at = bisect_right(ranges, offset, key=lambda one: one[0])
-    return at > 0 and offset < ranges[at - 1][1]
 
 
 def _check_locked(settled: Settled, settlement: Settlement, end: Offset) -> None:
@@ -520,28 +535,44 @@ def _reopen(floor: Offset, offsets: Sequence[int], pieces: dict[int, int], end: 
 def _retries_after(settled: Settled, settlement: Settlement, end: Offset, level: Level) -> RetryTable:
     """Return the new retry table.
 
-    From level 3 on, a full table omits new entries and the settlement still applies, unless they are timed leases.
+    From level 3 on, a full table omits new entries and the settlement still applies, unless they have receipts.
     """
     table = settled.tries.without(settlement.done) if settled.tries else settled.tries
-    given_to = settlement.holder if level >= levels.FENCED_WRITES else 0
-    entries = [
-        (offset, Try(when, attempts, holder))
-        for some, holder in ((settlement.tries, 0), (settlement.given, given_to))
-        for offset, when, attempts in some
-        if offset < end and not settled.has(offset)
-    ]
-    if level >= levels.FENCED_WRITES and (unused := {at for at, one in entries if not (one.attempts or one.suspect)}):
-        table, entries = table.without(ranges_of(unused)), [entry for entry in entries if entry[0] not in unused]
-    limit = tries_max(level)
-    if given_to:  # locks have room of their own, so that failing messages do not prevent deliveries
-        limit *= LOCKS_FACTOR
-    if len(table) + len(entries) > limit:
-        new = list(dict.fromkeys([offset for offset, _ in entries if offset not in table]))
-        omitted = set(new[max(limit - len(table), 0) :])
-        if omitted and (level < levels.LARGE_RETRY_TABLES or is_timed(given_to)):
+    holder = settlement.holder if level >= levels.FENCED_WRITES else 0
+    limit = tries_max(level) * (LOCKS_FACTOR if holder else 1)  # so that failing messages do not prevent deliveries
+    runs = _open_runs(settled, [(at, at + 1, when, count) for at, when, count in settlement.tries], 0, end)
+    runs += _open_runs(settled, lease_runs(settlement), holder, end)
+    unused = [(first, stop) for first, stop, tried in runs if not (tried.attempts or tried.suspect)]
+    if unused and level >= levels.FENCED_WRITES:
+        table, runs = table.without(unused), _runs_without(runs, union(unused, ()))
+    if len(table) + sum([stop - first for first, stop, _ in runs]) > limit:
+        offsets = dict.fromkeys([at for first, stop, _ in runs for at in range(first, stop)])
+        omitted = [at for at in offsets if at not in table][max(limit - len(table), 0) :]
+        if omitted and (level < levels.LARGE_RETRY_TABLES or (holder and not is_member(holder))):
             raise CorgiError("overloaded", f"{limit} messages of the partition are already waiting for a retry")
-        entries = [entry for entry in entries if entry[0] not in omitted]
-    return table.updated(entries) if entries else table
+        runs = _runs_without(runs, ranges_of(omitted))
+    return table.with_runs(runs) if runs else table
+
+
+def _open_runs(settled: Settled, entries: Sequence[Leased], holder: int, end: Offset) -> list[Run]:
+    """Return the parts of these entries that are unsettled and before ``end``."""
+    runs: list[Run] = []
+    open_from = settled.open_from() if entries else 0
+    for first, stop, when, attempts in entries:
+        tried = Try(when, attempts, holder)
+        if open_from <= first < stop <= end or (first + 1 == stop <= end and not settled.has(first)):
+            runs.append((first, stop, tried))
+        else:
+            runs += [(*part, tried) for part in settled.open_ranges(first, min(stop, end))]
+    return runs
+
+
+def _runs_without(runs: Iterable[Run], ranges: Sequence[Range]) -> list[Run]:
+    kept: list[Run] = []
+    for first, end, tried in runs:
+        overlapping = ranges[bisect_right(ranges, first, key=itemgetter(1)) : bisect_left(ranges, (end,))]
+        kept += [(*part, tried) for part in difference([(first, end)], overlapping)]
+    return kept
 
 
 def _any_settled(settled: Settled, first: int, end: int) -> bool:

@@ -104,6 +104,9 @@ class World(Cluster):
         self.run(0.1)
         assert [one.error for one in self.client.replies if hasattr(one, "error")] in ([], [0])
 
+    def create_dead_letter_topic(self) -> None:
+        self.ask(CreateTopic("inbox.dead.app", 1, {}, "inbox", -1, 5000))
+
     def configure(self, settings: dict[str, str | None], group: str = "app") -> str:
         """Change a group's settings; return the error code, if any."""
         errors: list[int] = []

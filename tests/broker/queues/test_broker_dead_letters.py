@@ -105,7 +105,7 @@ def test_the_dead_letter_topic_grows_with_its_source() -> None:
     world.ask(CreateTopic(DEAD, 1, {}, "inbox", -1, 5000))
     world.ask(AlterTopic("inbox", 3))
     services = world.nodes[world.leader()].services
-    topics, source = services.shares._dead_letters._letters._topics, services.router.topics.by_name["inbox"]
+    topics, source = services.leasing._letters._topics, services.router.topics.by_name["inbox"]
     assert topics.ready(source, "app", 2) is None
     world.run(0.3)
     grown = topics.ready(source, "app", 2)
@@ -124,7 +124,7 @@ def test_a_message_that_cannot_be_read_is_not_settled_without_its_copy(monkeypat
         return CorgiError("log-damaged")
 
     with monkeypatch.context() as patched:
-        patched.setattr(world.nodes[world.leader()].services.shares._dead_letters._letters, "_read", damaged)
+        patched.setattr(world.nodes[world.leader()].services.leasing._letters, "_read", damaged)
         member.ask({0: REJECT}, fetch=False)
         assert world.left() == world.left() == [0]
     assert world.left() == []

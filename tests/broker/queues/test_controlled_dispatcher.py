@@ -103,7 +103,7 @@ class Model:
         self.dispatch.give_back(self.chance.choice(self.workers), locked=False)
 
     def rescan(self) -> None:
-        self.dispatch.queues.rescan(Offset(self.chance.randrange(self.log.end + 1)))
+        self.dispatch._queues.rescan(Offset(self.chance.randrange(self.log.end + 1)))
 
     def control(self) -> None:
         choice = self.chance.choice

@@ -9,7 +9,7 @@ from corgi.base.ids import Offset
 from corgi.base.job_headers import PRIORITY
 from corgi.base.records import encode_batch
 from corgi.wire.messages import DeleteRecords, Produce
-from corgi.wire.queue_messages import Taken, Work, WorkEnded
+from corgi.wire.queue_messages import SettleMessages, StopWork, Taken, Work, WorkEnded
 
 
 def restart_without_the_first_message(world: World) -> None:
@@ -92,3 +92,30 @@ def test_the_priority_selects_the_queue() -> None:
     assert other.taken == []
     world.done(0)
     assert other.taken == [1]
+
+
+@pytest.mark.parametrize("failover", [False, True])
+def test_running_message_that_cleanup_removes_keeps_its_key_and_is_settled(monkeypatch, failover) -> None:
+    """Another consumer group decides about cleanup, so the message is unsettled although the index has forgotten it."""
+    monkeypatch.setattr("corgi.broker.topics.reclaim_pass.WASTE_BYTES_MIN", 1)
+    monkeypatch.setattr("corgi.broker.key_index.memtable.MEMTABLE_POSTINGS", 20)
+    world = World(cleanup="settled", cleanup_groups="other")
+    world.publish(b"a")
+    world.publish(b"b")
+    world.done(0)
+    first = world.attach("first")
+    world.ask(Work(2, TOPIC, 0, "app", "first", 1, None, (1,), 60_000, unordered=True), client=first)
+    for _ in range(10):
+        world.publish(*[b"b"] * 20)
+    world.ask(SettleMessages(TOPIC, 0, "other", tuple(range(1, 202))))
+    world.run(15.0, 0.02)
+    if failover:
+        world.kill(world.leader())
+        world.run(3.0, 0.02)
+        first = world.attach("first", 3, (1,))
+    second = world.attach("second")
+    world.run(1.0)
+    assert second.taken == []
+    world.ask(StopWork((2, 3)), client=first)
+    world.run(1.0)
+    assert (second.taken[0], world.left()[0]) == (182, 182)  # the last batch is kept

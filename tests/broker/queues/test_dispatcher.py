@@ -72,8 +72,8 @@ class Partition:
         tail.end = self.log.end
         self.dispatch.step()
         for key in keys:
-            if getattr(self.dispatch.queues.unpacked.get(key), "reader", None):
-                self.dispatch.queues.arrived(key)
+            if getattr(self.dispatch._queues.unpacked.get(key), "reader", None):
+                self.dispatch._queues.arrived(key)
 
     def take(self, worker: Worker, most: int, scans: int = 10_000) -> list[int]:
         while scans and worker.queue is None and self.dispatch.scan():
@@ -165,13 +165,13 @@ def test_reader_owns_its_queue_exclusively() -> None:
     partition, worker, reader = Partition(), Worker("one"), Worker("reader", queue=2)
     partition.publish(2, 1, 2)
     assert partition.take(worker, 1) == [0]
-    assert partition.dispatch.queues.read(reader) is None
+    assert partition.dispatch._queues.read(reader) is None
     assert partition.take(reader, 9) == []  # the worker holds a message of that queue
     partition.done(0)
     assert partition.take(worker, 9) == [1]
     assert partition.take(reader, 9) == [2]
     newer = Worker("newer", queue=2)
-    assert partition.dispatch.queues.read(newer) is reader
+    assert partition.dispatch._queues.read(newer) is reader
     assert partition.take(newer, 9) == []
     partition.dispatch.give_back(reader)
     partition.drop(reader)
@@ -181,7 +181,7 @@ def test_reader_owns_its_queue_exclusively() -> None:
 def test_reader_receives_more_before_settling_everything() -> None:
     partition, reader, worker = Partition(), Worker("reader", queue=1), Worker("worker")
     partition.publish(*[1, 2] * 300)
-    partition.dispatch.queues.read(reader)
+    partition.dispatch._queues.read(reader)
     assert partition.take(reader, 100) == list(range(0, 200, 2))
     assert partition.take(reader, 50) == list(range(200, 300, 2))
     assert partition.take(worker, 1) == [1]
@@ -197,7 +197,7 @@ def test_reader_receives_nothing_after_a_retried_message() -> None:
     partition, reader = Partition(), Worker("reader", queue=1)
     partition.publish(1, 1, 1)
     partition.dispatch.settled = settle(Settled(), Settlement(tries=((1, 0, 3),)), Offset(3))
-    partition.dispatch.queues.read(reader)
+    partition.dispatch._queues.read(reader)
     assert partition.take(reader, 3) == [0, 1]
     assert partition.take(reader, 3) == []
     partition.done(0)
@@ -266,14 +266,14 @@ def test_a_queue_with_many_messages_costs_no_more_than_others() -> None:
     partition.publish(*[1] * 5000)
     while partition.dispatch.scan():
         pass
-    [queue] = partition.dispatch.queues.unpacked.values()
+    [queue] = partition.dispatch._queues.unpacked.values()
     assert len(queue.known) <= KNOWN_MAX
     seen = []
     while taken := partition.take(worker, 50):
         seen += taken
         partition.done(*taken)
     assert seen == list(range(5000))
-    assert not partition.dispatch.queues.unpacked
+    assert not partition.dispatch._queues.unpacked
 
 
 def reopen_one(partition: Partition, chance: random.Random) -> None:
@@ -284,7 +284,7 @@ def reopen_one(partition: Partition, chance: random.Random) -> None:
         if chance.random() < 0.5:
             partition.dispatch.reopen([offset])
         else:
-            partition.dispatch.queues.rescan(offset)
+            partition.dispatch._queues.rescan(offset)
 
 
 @pytest.mark.parametrize("seed", range(cases(60)))
@@ -322,7 +322,7 @@ def test_delivery_follows_queue_order(seed: int, monkeypatch: pytest.MonkeyPatch
         if step % 20 == 0:
             reopen_one(partition, chance)
         if step == 50:
-            partition.dispatch.queues.read(reader)
+            partition.dispatch._queues.read(reader)
         if step == 300:
             partition.dispatch.give_back(reader)
             partition.drop(reader)
@@ -336,19 +336,19 @@ def test_delivery_follows_queue_order(seed: int, monkeypatch: pytest.MonkeyPatch
         partition.advance(now + 100)
         taken = partition.take(workers[0], 10)
         if not (
-            taken or partition.dispatch.queues.ready_count or partition.dispatch.next_ms or partition.dispatch.scan()
+            taken or partition.dispatch._queues.ready_count or partition.dispatch.next_ms or partition.dispatch.scan()
         ):
             break
         partition.done(*taken)
     assert partition.dispatch.settled.floor == partition.log.end
-    assert (partition.dispatch.queues.unpacked, partition.dispatch.queues.packed.count) == ({}, 0)
+    assert (partition.dispatch._queues.unpacked, partition.dispatch._queues.packed.count) == ({}, 0)
 
 
 def test_reader_waits_for_a_claim_from_before_the_failover() -> None:
     partition, before, reader = Partition(), Worker("before"), Worker("reader", queue=1)
     partition.publish(1, 1, 1)
     partition.dispatch.keep(before, [Offset(0)])
-    partition.dispatch.queues.read(reader)
+    partition.dispatch._queues.read(reader)
     assert partition.dispatch.take(reader, 10) == []
     assert list(before.out) == [0]
     partition.done(0)
@@ -414,7 +414,7 @@ def test_queues_that_wait_for_a_retry_do_not_stop_the_scan_and_are_packed() -> N
         failures = Settlement(tries=tuple(tries[at : at + 5_000]))
         partition.dispatch.settled = settle(partition.dispatch.settled, failures, partition.log.end)
     drain(partition, worker, count + 1)
-    assert (partition.dispatch.queues.packed.waiting, len(partition.dispatch.queues.unpacked)) == (count, 1)
+    assert (partition.dispatch._queues.packed.waiting, len(partition.dispatch._queues.unpacked)) == (count, 1)
     partition.advance(600_000)
     assert len(partition.dispatch.take(worker, 10)) == 10
 
@@ -436,19 +436,19 @@ def test_offsets_without_a_message_are_handed_over_for_settlement() -> None:
     while partition.dispatch.scan():
         pass
     assert partition.dispatch.take(worker, 9) == [7, 4_000]
-    assert partition.dispatch.scanner.skipped == [(0, 7), (8, 4_000), (4_001, 5_000)]
+    assert partition.dispatch._scanner.skipped == [(0, 7), (8, 4_000), (4_001, 5_000)]
 
 
 def test_a_reader_is_woken_when_the_claim_that_blocked_it_is_withdrawn() -> None:
     partition, worker, reader = Partition(), Worker("one"), Worker("reader", queue=1)
     partition.publish(1)
     partition.publish(2, indexed=False)
-    partition.dispatch.queues.read(reader)
-    partition.dispatch.leases.woken.clear()
+    partition.dispatch._queues.read(reader)
+    partition.dispatch._leases.woken.clear()
     partition.dispatch.keep(worker, [Offset(1)])
     assert partition.take(reader, 1) == []
     partition.dispatch.give_back(worker)
-    assert reader in partition.dispatch.leases.woken
+    assert reader in partition.dispatch._leases.woken
     assert partition.take(reader, 1) == [0]
 
 

@@ -94,7 +94,7 @@ def test_a_backlog_without_keys_is_one_queue_and_does_not_delay_a_key() -> None:
     world.work(2)
     assert 20_000 in world.drain(3)
     dispatch = world.services.led_partitions.partitions[TOPIC, 0].works["app"].dispatch
-    assert len(dispatch.queues.unpacked) + dispatch.queues.ready_count < 6
+    assert len(dispatch._queues.unpacked) + dispatch._queues.ready_count < 6
     assert world.ask(FindQueues(TOPIC, 0, "app")).queues == 1
 
 

@@ -40,7 +40,7 @@ def deliveries(seed: int) -> list[list[int]]:
     dispatch, names = Dispatcher(index, Settled(), host), [KEYLESS] * chance.choice((0, 20)) + list(range(1, 40))
     for now[0] in range(1, 150):
         act, taker = chance.random(), chance.choice(takers)
-        heads = sorted({queue.out[0] for queue in taker.out.values()})
+        heads = sorted({dispatch.in_flight_with(offset)[0] for offset in taker.out})
         if act < 0.2:
             first, log.end = log.end, Offset(log.end + chance.randrange(60))
             index.tail.add(range(first, log.end), [chance.choice(names) for _ in range(first, log.end)])
@@ -51,7 +51,7 @@ def deliveries(seed: int) -> list[list[int]]:
         elif act < 0.85:
             done = heads if act < 0.8 else chance.sample(range(log.end), min(log.end, 5))
             dispatch.settled = settle(dispatch.settled, Settlement(ranges_of(done)), log.end)
-            dispatch.done(done if act < 0.8 else [at for at in done if at not in dispatch.leases.in_flight])
+            dispatch.done(done if act < 0.8 else [at for at in done if at not in dispatch._leases.in_flight])
         elif act < 0.95 and heads:
             dispatch.settled = settle(dispatch.settled, Settlement(tries=((heads[0], now[0] + 5, 1),)), log.end)
             dispatch.failed(heads[0], now[0] + 5)
@@ -65,6 +65,7 @@ def deliveries(seed: int) -> list[list[int]]:
 def test_inlined_dispatching_equals_the_general_rules(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     inlined = deliveries(seed)
     monkeypatch.setattr(Turns, "_unrestricted", lambda _: False)
+    monkeypatch.setattr(Turns, "_all_new", lambda *_: False)
     monkeypatch.setattr(ReadyQueues, "rest_all", lambda self, queues: list(map(self.rest, queues)))
     assert deliveries(seed) == inlined
     assert sum(map(len, inlined)) > 100

@@ -15,7 +15,6 @@ from corgi.base.levels import Level
 from corgi.base.queue_controls import CONCURRENCY_MAX, ControlChange
 from corgi.base.records import encode_batch
 from corgi.broker.queues import polls
-from corgi.broker.queues.dispatch import timed_leases
 from corgi.broker.queues.settlement.dead_letters import DeadLetters
 from corgi.delivery.values import Values
 from corgi.state import settled
@@ -508,16 +507,6 @@ def test_a_connection_has_a_limit_of_polls(monkeypatch: pytest.MonkeyPatch) -> N
     world = World()
     reply = world.request(Poll(TOPIC, 0, "app", 2, "b", 1, HOUR_MS, 1_000), client=waiting(world, "a"))
     assert BY_NUMBER[reply.error].code == "too-many-subscriptions"
-
-
-def test_the_index_of_holders_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(timed_leases, "STALE_MAX", 2)
-    leases = timed_leases.TimedLeases(settled.NO_RETRIES, 0, 0)
-    leases.put(0, timed_leases.TimedLease(7, 1, 5))
-    for holder in range(100, 200):
-        leases.put(1, timed_leases.TimedLease(holder, 1, 5))
-    assert [leases.of_holder(holder) for holder in (7, 198, 199)] == [[0], [], [1]]
-    assert len(leases._by_holder) < 10
 
 
 @pytest.mark.parametrize("config", [{"label.a": ""}, REDRIVEN])

@@ -224,7 +224,9 @@ def test_a_lock_that_outlasts_a_clock_step_does_not_stall_retention_and_delivery
     world.publish(b"b")
     world.clock.offset_ms -= 3_600_000
     world.run(4.0, 0.05)  # the lock expires by the steady clock, but not by the wall clock
-    assert (two.ask(), two.has.get(0)) == ("", 2)
+    assert world.nodes[world.leader()].groups[GROUP].machine.partitions[TOPIC, 0].start > 0
+    world.publish(b"a")
+    assert (two.ask(wait_s=1.0), two.has.get(2)) == ("", 1)
 
 
 @pytest.mark.parametrize("floor_passed", [False, True])

@@ -8,7 +8,7 @@ from queue_world import TOPIC, Client, World
 from corgi.base.errors import BY_NUMBER
 from corgi.base.incarnation import history_id
 from corgi.base.queue_controls import ControlChange
-from corgi.broker.queues.settlement import receipts
+from corgi.broker.queues.settlement import leasing
 from corgi.state import settled
 from corgi.state.settled import Settlement
 from corgi.wire.queue_messages import ControlQueues, CountQueues, SettleMessages, StillWorking, StopWork, Taken, Work
@@ -240,7 +240,7 @@ def test_nothing_settles_a_message_that_was_delivered_before_a_reset() -> None:
 
 
 def test_more_leases_expire_than_one_tick_takes(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(receipts, "EXPIRIES_AT_ONCE", 3)
+    monkeypatch.setattr(leasing, "EXPIRIES_AT_ONCE", 3)
     world = World()
     world.publish(*[b"%d" % number for number in range(10)])
     lend(world, *range(10), ms=500)

@@ -53,6 +53,7 @@ from corgi.broker.queues.revocations import Revocations
 from corgi.broker.queues.sessions import WorkerSessions
 from corgi.broker.queues.settlement.dead_letters import DeadLetters
 from corgi.broker.queues.settlement.expiry import Expiry
+from corgi.broker.queues.settlement.leasing import Leasing
 from corgi.broker.queues.settlement.limits import Limits
 from corgi.broker.queues.settlement.overtaken import OvertakenGroups
 from corgi.broker.queues.settlement.receipts import Receipts
@@ -199,12 +200,13 @@ class Services:
         self.hot_queues = HotQueues(node, self.led_partitions, lookup)
         self.revocations = Revocations(node)
         self.queues = WorkerSessions(node, self.led_partitions, self.revocations)
-        receipts = Receipts(node, self.led_partitions, letters)
+        self.leasing = Leasing(node, self.led_partitions, letters)
+        receipts = Receipts(node, self.leasing)
         self.settling = Settling(node, self.router, self.led_partitions, receipts, self.revocations, self.queues.heard)
-        self.polls = Polls(node, self.led_partitions, receipts)
+        self.polls = Polls(node, self.led_partitions, self.leasing)
         self.time_lookups = TimeLookups(node, self.delivering.values)
         self.shares = Shares(
-            node, self.led_partitions, configs.share_settings, configs.load, letters, self.time_lookups.find
+            node, self.led_partitions, configs.share_settings, configs.load, self.leasing, self.time_lookups.find
         )
         offsets = OffsetQueries(node, self.router, self.queries, self.barriers, self.time_lookups)
         self.movers = ReplicaMover(
@@ -265,6 +267,7 @@ class Services:
             self.led_partitions,
             self.queues,
             self.settling,
+            self.leasing,
             self.polls,
             Inspection(node, self.led_partitions, self.key_indexes),
             self.revocations,

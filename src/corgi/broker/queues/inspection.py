@@ -68,7 +68,7 @@ class Inspection(Service):
 
         def worker_of(name: int) -> str:
             work = part.works.get(message.group)
-            return "" if work is None else work.dispatch.queues.worker_of(name)
+            return "" if work is None else work.worker_of(name)
 
         def out_of_time() -> bool:
             return message.budget_ms > 0 and (clock.now() - began) * 1000 >= message.budget_ms

@@ -61,6 +61,7 @@ class LedPartitions(Service):
         self.partitions: dict[tuple[TopicId, int], Partition] = {}
         self.when_ended: list[Ended] = []
         self.when_reset: list[Callable[[GroupConsumers], None]] = []
+        self.when_unlocked: list[Callable[[GroupConsumers, Settlement], None]] = []
         self.when_expired: list[Callable[[GroupConsumers], None]] = []
         self.when_ticked: list[Callable[[float], None]] = []
         self.schedule = delivering.schedule
@@ -264,7 +265,7 @@ class LedPartitions(Service):
     def _update_dispatchers(self, changed: Changes) -> None:
         for key in changed.sets:
             work = self.find_consumers(key)
-            if work is not None and work.dispatch.settled.controls is not work.dispatch.throttle.controls:
+            if work is not None and work.dispatch.settled.controls is not work.dispatch.controls:
                 work.schedule()
         for work in filter(None, map(self.find_consumers, changed.reset)):
             for reset in self.when_reset:
@@ -274,8 +275,9 @@ class LedPartitions(Service):
             if reopened := self.find_consumers(key):
                 reopened.dispatch.reopen(offsets)
         for key, settlement in changed.unlocked:
-            if unlocked := self.find_consumers(key):
-                unlocked.dispatch.unlocked([at for first, end in settlement.done for at in range(first, end)])
+            if work := self.find_consumers(key):
+                for unlocked in self.when_unlocked:
+                    unlocked(work, settlement)
         changed.sets.clear()
         changed.reset.clear()
         changed.reopened.clear()
@@ -311,8 +313,8 @@ class LedPartitions(Service):
         ready = unpacked = 0
         self._punctual = False
         for part in self.partitions.values():
-            ready += sum([work.dispatch.queues.ready_count for work in part.following])
-            unpacked += sum([len(work.dispatch.queues.unpacked) for work in part.following])
+            ready += sum([work.dispatch.ready_count for work in part.following])
+            unpacked += sum([work.dispatch.unpacked_count for work in part.following])
             self._punctual |= bool(part.leasing)
             for work in list(part.timed):
                 self._punctual = True
@@ -333,22 +335,20 @@ class LedPartitions(Service):
             if left := tuple([session for session in gone if session not in work.sessions]):  # the others have returned
                 work.leaving.update(left)
                 self.write_settlement(work.part, work.name, Settlement(left=left), partial(work.sessions_left, left))
-        if dispatch.scanner.skipped and not work.awaits_deleted_lock():  # settling would end the lock
-            ranges, dispatch.scanner.skipped = (
-                _joined(dispatch.scanner.skipped[:RANGES_MAX]),
-                dispatch.scanner.skipped[RANGES_MAX:],
-            )
+        if dispatch.skipped and not dispatch.unnamed(work.timed):  # settling would end a lease on a deleted message
+            ranges = _joined(dispatch.skipped[:RANGES_MAX])
+            del dispatch.skipped[:RANGES_MAX]
 
             def written(error: int, _text: str) -> None:
                 if error:
-                    dispatch.scanner.skipped += ranges
+                    dispatch.skipped.extend(ranges)
                     work.part.timed[work] = None
 
             self.write_settlement(work.part, work.name, Settlement(tuple(ranges), by=settled_by.SKIPPED), written)
         due_ms = dispatch.next_ms
         if gone or (due_ms is not None and due_ms <= self.steady_ms()):
             work.schedule()
-        elif due_ms is None and not (work.absent or dispatch.scanner.skipped):
+        elif due_ms is None and not (work.absent or dispatch.skipped):
             del work.part.timed[work]
 
     def next_deadline(self) -> float | None:
@@ -363,7 +363,7 @@ class LedPartitions(Service):
     def gauges(self) -> dict[str, float]:
         parts = self.partitions.values()
         return {
-            "queues_ready": sum(work.dispatch.queues.ready_count for part in parts for work in part.following),
+            "queues_ready": sum(work.dispatch.ready_count for part in parts for work in part.following),
             "queues_in_memory": sum(len(part.in_memory) for part in parts),
             "queue_memory_bytes": self._shared.memory.bytes,
         }

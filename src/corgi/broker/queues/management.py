@@ -24,6 +24,7 @@ from corgi.broker.queues.led_partitions import Answer, LedPartitions
 from corgi.broker.queues.partition import GroupConsumers, Partition
 from corgi.broker.queues.revocations import Revocations
 from corgi.broker.queues.sessions import index_of
+from corgi.broker.queues.settlement.leasing import Leasing
 from corgi.broker.queues.settlement.settlements import SUBMIT_S
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.service import Handler, Service, plain
@@ -170,10 +171,7 @@ class Management(Service):
         def written(error: int, text: str) -> None:
             dispatch.purging -= 1
             if not work.part.ended:
-                purged = list(filter(dispatch.settled.has, timed))
-                for offset in purged:
-                    work.timed.leases.pop(offset, None)
-                dispatch.done(purged, work.timed.client)
+                Leasing.drop(work, list(filter(dispatch.settled.has, timed)))
                 dispatch.purged()
             if error:
                 answer(error, text)

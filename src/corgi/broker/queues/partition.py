@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import Counter, OrderedDict, deque
+from collections import Counter, OrderedDict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from typing import Any, NamedTuple, Protocol, cast
@@ -24,8 +24,7 @@ from corgi.broker.service.tasks import NoClient
 from corgi.delivery.turns import Job, Turn
 from corgi.delivery.values import Values
 from corgi.state.index import PartitionLog
-from corgi.state.retry_table import is_timed
-from corgi.state.settled import Settled, SettledKey, Try
+from corgi.state.settled import Settled
 
 ANNOUNCE_STEP = 16_384  # new messages that are matched against the readers in one step
 MEMORY_FROM_READERS = 4  # a queue with this many readers moves to memory,
@@ -72,13 +71,12 @@ class GroupConsumers:
         pooled: The number of workers that take from all queues.
         shares: Members that speak Kafka's share group protocol. Their type belongs to a module above this one.
         idle: Consumers that found nothing to take.
-        inherited: The share locks of earlier leaders, in offset order. Some may have ended.
         timed: The taker of the messages that have a timed lease.
     """
 
     __slots__ = (
-        "absent", "confirmed", "confirming", "dispatch", "idle", "inherited", "leaving", "name", "part", "pooled",
-        "sessions", "shares", "timed", "workers",
+        "absent", "confirmed", "confirming", "dispatch", "idle", "leaving", "name", "part", "pooled", "sessions",
+        "shares", "timed", "workers",
     )  # fmt: skip
 
     def __init__(self, part: Partition, name: str, settled: Settled) -> None:
@@ -94,19 +92,10 @@ class GroupConsumers:
         self.pooled = 0
         self.shares: dict[str, Any] = {}
         self.idle: OrderedDict[Consumer, None] = OrderedDict()  # a plain dict is slow to pop from the front
-        self.inherited = deque([one for one in settled.tries.locks(self.elapsed_ms()) if not is_timed(one[1].holder)])
         self.timed = TimedLeases(settled.tries, self.elapsed_ms(), self.steady_ms())
         if self.timed.leases:
             self.dispatch.keep(self.timed, sorted(self.timed.leases))
             part.leasing[self] = None
-
-    @property
-    def read_committed(self) -> bool:
-        return self.dispatch.scanner.read_committed
-
-    @read_committed.setter
-    def read_committed(self, value: bool) -> None:
-        self.dispatch.scanner.read_committed = value
 
     def sessions_left(self, sessions: Iterable[str], error: int, _text: str) -> None:
         """Handle the outcome of the settlement that removes these sessions."""
@@ -120,30 +109,19 @@ class GroupConsumers:
 
     def holder_of(self, offset: int) -> str:
         """Return the consumer that has this message in flight, under the name that its settlements carry, or ""."""
-        name = self.dispatch.leases.holder_of(offset)
+        name = self._name_at(Offset(offset))
         return self.shares[name].session.by if name in self.shares else name
 
-    @contained(lambda: True)
-    def awaits_deleted_lock(self) -> bool:
-        """Return whether a member holds a deleted message from an earlier leader. It could belong to any queue."""
-        while self.inherited and not self._still_locked(*self.inherited[0]):
-            self.inherited.popleft()
-        log, source = self.part.log, self.part.source
-        for offset, lock in self.inherited:
-            if offset >= max(log.start, log.cleaned.to):
-                break
-            if self._still_locked(offset, lock) and (offset < log.start or not source.hash_at(offset)):
-                return True
-        return False
+    def worker_of(self, queue: int) -> str:
+        """Return the name of the consumer that has messages of this queue in flight, or ""."""
+        offset = self.dispatch.first_in_flight(queue)
+        return "" if offset is None else self._name_at(offset)
 
-    def _still_locked(self, offset: int, lock: Try) -> bool:
-        """Return whether an earlier leader's lock is valid, and has not become a lease of this dispatcher."""
-        part = self.part
-        sets = part.shared.host.groups[part.group].machine.settled
-        settled = sets.find(SettledKey(self.name, part.log.topic, part.log.partition))
-        current = None if settled is None else settled.tries.get(offset)
-        valid = current is not None and current.holder == lock.holder and current.not_before_ms > self.elapsed_ms()
-        return valid and not self.dispatch.leases.taker_of(Offset(offset))
+    def _name_at(self, offset: Offset) -> str:
+        taker, lease = self.dispatch.taker_of(offset), self.timed.leases.get(offset)
+        if taker is None:
+            return ""
+        return lease.member if lease is not None and lease.member else taker.name
 
     def wake_consumers(self) -> None:
         """Wake as many consumers as there is work for."""
@@ -152,18 +130,18 @@ class GroupConsumers:
             self.part.following[self] = None
             return
         dispatch.refresh()
-        woken, dispatch.leases.woken = dispatch.leases.woken, {}
+        woken = dispatch.pop_woken()
         woken.pop(self.timed, None)
-        if dispatch.throttle.rotates:
+        if dispatch.rotates:
             self._wake_idle()
         for taker in woken:
             self.part.wake(cast("Consumer", taker))
-        if self.idle and not dispatch.throttle.rotates:
+        if self.idle and not dispatch.rotates:
             self._wake_idle()
 
     def _wake_idle(self) -> None:
-        ready = self.dispatch.queues.ready_count
-        for _ in range(min(len(self.idle), ready and ready + self.dispatch.turns.spare)):
+        ready = self.dispatch.ready_count
+        for _ in range(min(len(self.idle), ready and ready + self.dispatch.spare)):
             self.part.wake(self.idle.popitem(last=False)[0])
 
     def expire(self, offsets: Sequence[Offset]) -> None:
@@ -195,7 +173,7 @@ class GroupConsumers:
 
     @property
     def takers(self) -> int:
-        return self.pooled + len(self.shares)
+        return self.pooled + len(self.shares) if self.part.queues else 1  # as in Kafka, which fills one fetch first
 
     def steady_ms(self) -> int:
         return int(self.part.shared.host.clock.now() * 1000)
@@ -288,8 +266,8 @@ class Partition:
         """Settle the removed messages that the index has dropped from this range. A reset may have reopened them."""
         for work in list(self.works.values()):
             dispatch, at = work.dispatch, first
-            while at < min(end, dispatch.queues.scanned_to) and not self.ended and self.works.get(work.name) is work:
-                at = dispatch.scanner.skip_removed(at, end, set(dispatch.in_flight(end)))
+            while at < min(end, dispatch.scanned_to) and not self.ended and self.works.get(work.name) is work:
+                at = dispatch.skip_removed(at, end, set(dispatch.in_flight(end)))
                 yield dispatch.take_cost()
 
     def add_reader(self, name: int, work: GroupConsumers) -> None:
@@ -323,7 +301,7 @@ class Partition:
             work.dispatch.step()
             work.scan()
             work.wake_consumers()
-            if work.absent or work.dispatch.scanner.skipped or work.dispatch.next_ms is not None:
+            if work.absent or work.dispatch.skipped or work.dispatch.next_ms is not None:
                 self.timed[work] = None
             turn.spend(1, work.dispatch.take_cost())
         return more or bool(self.due)
@@ -341,6 +319,6 @@ class Partition:
             names = list(self.readers)
         for name in dict.fromkeys(filter(self.readers.__contains__, names)):
             for work in self.readers[name]:
-                work.dispatch.queues.arrived(name)
+                work.dispatch.arrived(name)
                 work.wake_consumers()
         return self._announced_to < index.tail.end

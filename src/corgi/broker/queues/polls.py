@@ -14,9 +14,8 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from heapq import heappop, heappush
 from itertools import count, islice
-from math import inf
 
-from corgi.base import levels
+from corgi.base import levels, settled_by
 from corgi.base.command import CommandKind
 from corgi.base.errors import BY_NUMBER, OK, UNSETTLED, CorgiError
 from corgi.base.ids import Offset
@@ -25,13 +24,14 @@ from corgi.base.ports import ClientSession
 from corgi.base.queue_controls import CONCURRENCY_MAX, ControlChange
 from corgi.broker.queues.containment import contained
 from corgi.broker.queues.dispatch.dispatcher import RUN_MAX
-from corgi.broker.queues.dispatch.queue_state import Queue
+from corgi.broker.queues.dispatch.queue_state import Flight
 from corgi.broker.queues.dispatch.timed_leases import TimedLease, holder_number
 from corgi.broker.queues.led_partitions import BEGIN_S, LedPartitions
 from corgi.broker.queues.partition import GroupConsumers, Partition
 from corgi.broker.queues.sessions import WORKERS_MAX, index_of
-from corgi.broker.queues.settlement.receipts import EXPIRIES_AT_ONCE, RETRY_MS, Receipts
+from corgi.broker.queues.settlement.leasing import EXPIRIES_AT_ONCE, RETRY_MS, Leasing, Terms
 from corgi.broker.queues.storage.reading import Picked, pick
+from corgi.broker.queues.transitions import is_exhausted
 from corgi.broker.queues.workers import MESSAGE_COST
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.service import Handler, Service, plain
@@ -49,16 +49,16 @@ CATCH_UP_S = 0.25  # how long a poll without a wait may wait for the dispatcher 
 class Polls(Service):
     """See the module."""
 
-    def __init__(self, host: ServiceHost, led: LedPartitions, receipts: Receipts) -> None:
+    def __init__(self, host: ServiceHost, led: LedPartitions, leasing: Leasing) -> None:
         self.host = host
-        self.receipts = receipts
+        self.leasing = leasing
         self._led = led
         self._by_client: dict[ClientSession, dict[int, _Poll]] = {}
         self._by_work: dict[GroupConsumers, dict[_Poll, None]] = {}
         self._deadlines: list[tuple[float, int, _Poll]] = []  # a heap; entries may be stale
         self._serial = count()
         led.when_ended.append(self._ended)
-        receipts.when_head_expired.append(self._wake_for_heads)
+        leasing.when_head_expired.append(self._wake_for_heads)
 
     def handlers(self) -> Mapping[type, Handler]:
         return {Poll: plain(self.poll), EndPoll: plain(self.end_poll)}
@@ -93,7 +93,7 @@ class Polls(Service):
             if (poll := self._by_client.get(client, {}).get(message.call)) is not None:
                 poll.end(OK)
             work = self._led.consumers_of(part, message.group)
-            self.receipts.refund(work, work.timed.of_holder(holder_number(message.holder)), answer)
+            self.leasing.refund(work, work.timed.of_holder(holder_number(message.holder)), answer)
 
         self._led.with_partition(message.topic, message.partition, end, answer)
 
@@ -112,7 +112,7 @@ class Polls(Service):
             work.pooled += 1  # all polls count as one taker, so that a short backlog is not spread over them
         self._by_work.setdefault(work, {})[poll] = None
         if not poll.request.wait_ms and work.timed.leases:
-            self.receipts.expire(work.part, work)  # a lease that was shortened to 0 must not wait for the next tick
+            self.leasing.expire(work)  # a lease that was shortened to 0 must not wait for the next tick
         work.part.wake(poll)
 
     def remove(self, poll: _Poll) -> None:
@@ -186,7 +186,7 @@ class _Poll:
         self.request = request
         self.name = request.holder
         self.run_max = 1 if request.attempts else RUN_MAX
-        self.out: dict[Offset, Queue] = {}
+        self.out: dict[Offset, Flight] = {}
         self.ended = self.overdue = self.queued = self.reading = False
         self._polls = polls
         self._correlation = correlation
@@ -243,25 +243,26 @@ class _Poll:
         if not dispatch.blocked and (held := self._held()):
             return held
         if work.absent or dispatch.blocked:
-            dispatch.leases.woken[self] = None
+            dispatch.wake_later(self)
             return []
         if self._confirmed:
             dispatch.step()
-        if dispatch.queues.ready_count < limit:
+        if dispatch.ready_count < limit:
             work.scan()
         self._heads = {} if self.request.attempts else self._expired_heads(limit)
         limit -= len(self._heads)
         taken: list[Offset] = []
-        fewest_queues = not dispatch.backlog.keys_unordered  # a lease blocks its key for all other consumers
+        fewest_queues = not dispatch.keys_unordered  # a lease blocks its key for all other consumers
+        leasing, attempts_max = self._polls.leasing, self._attempts_max()
         while len(taken) < limit and (more := dispatch.take(self, limit - len(taken), fewest_queues)):
-            taken += self._without_exhausted(more)
-            if not (taken and dispatch.queues.ready_count):
+            taken += leasing.without_exhausted(work, self, sorted(more), attempts_max, settled_by.LEASE_EXPIRED)
+            if not (taken and dispatch.ready_count):
                 break
         return sorted([*self._heads, *taken])
 
     def _expired_heads(self, limit: int) -> dict[Offset, TimedLease]:
         """Return leases to take over. Messages that are gone or have no attempts left make way for their successors."""
-        work, timed, receipts = self.at, self.at.timed, self._polls.receipts
+        work, timed, leasing = self.at, self.at.timed, self._polls.leasing
         found: dict[Offset, TimedLease] = {}
         for _ in range(min(len(timed.expired_heads), EXPIRIES_AT_ONCE)):
             if len(found) >= limit:
@@ -270,22 +271,22 @@ class _Poll:
             offset = timed.pop_expired_head(now_ms + RETRY_MS)
             if (lease := timed.leases.get(offset)) is None or lease.until_ms > now_ms:
                 continue
-            if work.dispatch.backlog.is_gone(offset):
-                receipts.drop(work, [offset])
+            if work.dispatch.is_gone(offset):
+                leasing.drop(work, [offset])
             elif not work.dispatch.may_redeliver(offset):
                 continue
-            elif lease.attempt >= self._attempts_max():
-                receipts.redrive_head(work, offset)
+            elif is_exhausted(lease.attempt, self._attempts_max()):
+                leasing.bury_leased(work, {offset: settled_by.LEASE_EXPIRED})
             else:
                 found[offset] = lease
         return found
 
-    def _attempts_max(self) -> float:
-        """Return after how many attempts a message is dead-lettered. By default, that needs a ``redrive_topic``."""
+    def _attempts_max(self) -> int:
+        """Return after how many attempts a message is dead-lettered, or 0. By default, that needs a redrive topic."""
         if self.request.attempts:
             return self.request.attempts
         name, attempts = redrive_of(self.at.part.log.config, self.at.name)
-        return inf if self._polls.host.meta.topics.get(name) is None else attempts
+        return 0 if self._polls.host.meta.topics.get(name) is None else attempts
 
     def _held(self) -> list[Offset]:
         """Return the holder's leased messages, without those that a read has found expired or deleted.
@@ -295,28 +296,11 @@ class _Poll:
         timed, dispatch = self.at.timed, self.at.dispatch
         leased = [at for at in timed.of_holder(self._holder) if at in timed.out]
         first_held = [at for at in leased if timed.leases[timed.run_of(at)[0]].holder == self._holder]
-        return [at for at in first_held if not dispatch.skips_earlier(timed.out[at])]
-
-    def _without_exhausted(self, offsets: list[Offset]) -> list[Offset]:
-        """Move the messages that have used up their attempts to the topic's ``redrive_topic``, if that exists."""
-        work = self.at
-        tries, attempts = work.dispatch.settled.tries, self._attempts_max()
-        if not tries or attempts == inf:
-            return offsets
-        exhausted = [at for at in offsets if (tried := tries.get(at)) and tried.attempts >= attempts]
-        # One that follows an unsettled message of its key waits for its turn, because a key has only one taker.
-        first = [at for at in exhausted if self.out[at].out[0] == at]
-        if len(first) < len(exhausted):
-            work.dispatch.give_back(self, self.out.keys() - (set(exhausted) - set(first)), locked=False)
-        if first:
-            self._polls.receipts.redrive(work, [self.out[at] for at in first])
-            work.dispatch.leases.woken.pop(self, None)
-            work.schedule()
-        return [at for at in offsets if at in self.out]
+        return [at for at in first_held if not dispatch.skips_earlier(at)]
 
     def _wait(self) -> None:
-        work, queues = self.at, self.at.dispatch.queues
-        caught_up = queues.scanned_to >= work.part.log.end and not (queues.ready_count or work.dispatch.blocked)
+        work, dispatch = self.at, self.at.dispatch
+        caught_up = dispatch.scanned_to >= work.part.log.end and not (dispatch.ready_count or dispatch.blocked)
         if self.overdue or (self._confirmed and caught_up) or not (self.request.limit or work.dispatch.blocked):
             self.end(OK)
             return
@@ -348,18 +332,21 @@ class _Poll:
         if self.out.keys() - read:
             work.dispatch.give_back(self, read, locked=False)
 
-        def written(error: int, text: str, leased: tuple[tuple[Offset, int], ...]) -> None:
+        def written(error: int, text: str) -> None:
             if error:
                 _reply(self.client, self._correlation, PollReply, error, text)
             elif not self.client.closed:
                 lengths = tuple([length for one in picked for length in one.lengths])
-                reply = PollReply(OK, "", lengths, leased, settled.resets)
+                leased = [(Offset(at), attempt) for first, end, _, attempt in grant.runs for at in range(first, end)]
+                reply = PollReply(OK, "", lengths, tuple(leased), settled.resets)
                 self.client.reply(self._correlation, reply, [buffer for one in picked for buffer in one.buffers])
 
         if not read:
             self.end(UNSETTLED, "the messages were settled while they were read")
             return
-        self._polls.receipts.lend(work, self, read, self._holder, self.request.lease_ms, written, self.request.attempts)
+        terms = Terms(self._holder, self.request.lease_ms, self.request.attempts)
+        grant = self._polls.leasing.grant(work, read, terms, self)
+        self._polls.leasing.write(work, grant, self._holder, written)
         self._leave()
 
     def _leave(self) -> None:

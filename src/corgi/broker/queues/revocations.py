@@ -112,7 +112,7 @@ def _unconfirmed(revocation: _Revocation) -> set[int]:
         in_flight.intersection_update(revocation.offsets)
 
     def has_started(offset: int) -> bool:
-        taker = dispatch.leases.taker_of(offset)
+        taker = dispatch.taker_of(offset)
         return isinstance(taker, Worker) and (taker in revocation.confirmed or offset in taker.started)
 
     return {offset for offset in in_flight if not has_started(offset)}

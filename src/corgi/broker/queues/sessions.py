@@ -28,12 +28,13 @@ from corgi.broker.queues.heartbeat_barriers import HeartbeatBarriers, Tenure
 from corgi.broker.queues.led_partitions import BEGIN_S, CHECK_S, REQUEST_WEIGHT, LedPartitions
 from corgi.broker.queues.partition import GroupConsumers, Partition
 from corgi.broker.queues.revocations import Revocations
+from corgi.broker.queues.transitions import State, Verdict, transition
 from corgi.broker.queues.workers import Attachment, Worker
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.service import Handler, Service, plain
 from corgi.broker.service.steps import STEP, in_steps
 from corgi.state.outcomes import Outcome
-from corgi.state.settled import Settlement, Try
+from corgi.state.settled import Settlement
 from corgi.wire import queue_messages as q
 
 CLOSED_GRACE_S = 3.0  # a worker whose connection broke may attach on another one within this time
@@ -121,7 +122,7 @@ class WorkerSessions(Service):
         if message.held:
             self._reconfirm_at[worker] = now + RECONFIRM_S
         if queue is not None:
-            before = cast("Worker | None", work.dispatch.queues.read(worker))
+            before = cast("Worker | None", work.dispatch.add_reader(worker))
             part.add_reader(queue, work)
             if before is not None and before is not worker:
                 before.end(CONSUMER_FENCED, "another reader has taken over the queue")
@@ -285,10 +286,11 @@ class WorkerSessions(Service):
         tries = work.dispatch.settled.tries
         started = worker.started & worker.out.keys()
         work.dispatch.suspect(worker)
-        unknown = [at for at in worker.out if at not in tries or not tries[at].suspect]
-        again = [
-            (at, 0, (tries.get(at) or Try(0, 0)).attempts + (at in started)) for at in sorted({*started, *unknown})
-        ]
+        again = []
+        for offset in sorted(worker.out):
+            tried, state = tries.get(offset), State.STARTED if offset in started else State.RESERVED
+            if state is State.STARTED or tried is None or not tried.suspect:
+                again.append(transition(state, Verdict.LAPSE, tried.attempts if tried else 0).entry(offset))
         free = max(self._led.retry_capacity(work.part) - len(tries), 0)
         omitted = set([entry for entry in again if entry[0] not in tries][free:])  # level 2 would refuse them all
         again = [entry for entry in again if entry not in omitted]
@@ -378,9 +380,7 @@ class WorkerSessions(Service):
         for client in [client for client in self._checks_soon if now >= self._expiry_check_at[client]]:
             self._check_client(client, now)
         for worker in [worker for worker, at in self._reconfirm_at.items() if now >= at]:
-            if worker.ended or (
-                worker.ready and not worker.at.dispatch.handover.awaits_index
-            ):  # else its claims are still open
+            if worker.ended or (worker.ready and not worker.at.dispatch.awaits_index):  # else its claims are still open
                 del self._reconfirm_at[worker]
                 self._report_settlements(worker)
                 self._reconfirm(worker)
@@ -409,7 +409,7 @@ class WorkerSessions(Service):
         for the message's key.
         """
         dispatch = worker.at.dispatch
-        if worker.ready and (dispatch.handover.unnamed(worker) or any(map(dispatch.settled.has, worker.out))):
+        if worker.ready and (dispatch.unnamed(worker) or any(map(dispatch.settled.has, worker.out))):
             worker.request_reattach()
 
     def _check_client(self, client: ClientSession, now: float) -> None:

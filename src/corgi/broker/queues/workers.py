@@ -11,7 +11,7 @@ from corgi.base.limits import MIB
 from corgi.base.ports import ClientSession
 from corgi.broker.queues.containment import contained
 from corgi.broker.queues.dispatch.dispatcher import RUN_MAX
-from corgi.broker.queues.dispatch.queue_state import Queue
+from corgi.broker.queues.dispatch.queue_state import Flight
 from corgi.broker.queues.partition import GroupConsumers
 from corgi.broker.queues.storage.reading import pick
 from corgi.delivery.limits import FRAME_BATCHES
@@ -66,7 +66,7 @@ class Worker:
         self.queue = queue
         self.attachment = attachment
         self.client = attachment.client
-        self.out: dict[Offset, Queue] = {}
+        self.out: dict[Offset, Flight] = {}
         self.acknowledging: frozenset[Offset] = frozenset()
         self.started: set[Offset] = set()
         self.ready = False
@@ -136,7 +136,7 @@ class Worker:
     ) -> None:
         """Ask the client to attach again, and report its messages in flight and the keys of deleted ones."""
         if not self.ended and not self.client.closed:
-            unnamed = self.at.dispatch.handover.unnamed(self)
+            unnamed = self.at.dispatch.unnamed(self)
             self.client.push(WorkEnded(self.attachment.number, error, text, unnamed, revoked=revoked), ())
 
     def notify_released(self, offsets: Iterable[Offset]) -> None:
@@ -161,7 +161,7 @@ class Worker:
             self._pass_on_wakeup()
             return False
         if self.at.absent:
-            self.at.dispatch.leases.woken[self] = None
+            self.at.dispatch.wake_later(self)
             return False
         self._taken = [offset for offset in self._taken if offset in self.out]  # the rest returned with a failed one
         if not self._taken:
@@ -175,7 +175,7 @@ class Worker:
     def _pass_on_wakeup(self) -> None:
         """Wake an idle worker, because this one may have been woken in its place and cannot take anything."""
         at = self.at
-        if self.queue is None and at.idle and at.dispatch.queues.ready_count and not at.part.ended:
+        if self.queue is None and at.idle and at.dispatch.ready_count and not at.part.ended:
             at.wake_consumers()
 
     def _credit(self) -> int:
@@ -191,7 +191,7 @@ class Worker:
         if credit <= 0:
             self._pass_on_wakeup()
             return
-        if self.queue is None and at.dispatch.queues.ready_count < credit:
+        if self.queue is None and at.dispatch.ready_count < credit:
             at.scan()
         was_empty = not self.out
         self._taken = sorted(at.dispatch.take(self, credit))
@@ -199,17 +199,17 @@ class Worker:
             self._taken = at.dispatch.take_more(self, self.acknowledging, credit)
         if was_empty and self._taken and self.attachment.sleeps:
             self.woken_at = at.part.shared.host.clock.now()
-        if not self.attachment.unordered and any(self.out[offset].name < 0 for offset in self._taken):
+        if not self.attachment.unordered and any(map(at.dispatch.is_unordered, self._taken)):
             self._end_outdated()
         elif not self._taken and self.queue is None:
             at.idle[self] = None
-        elif at.dispatch.turns.spare:
+        elif at.dispatch.spare:
             self._pass_on_wakeup()
 
     def _end_outdated(self) -> None:
         """End a worker whose client would hold unordered messages without ever handling or returning them."""
         taken, self._taken = self._taken, []
-        self.at.dispatch.give_back(self, self.out.keys() - taken, locked=False)
+        self.at.dispatch.put_back(self, taken, locked=False)
         self.end(OUTDATED, OUTDATED_TEXT)
         self.at.wake_consumers()
 
@@ -221,7 +221,7 @@ class Worker:
             self.end(picked.error.kind.number, picked.error.message)
         if picked.offsets:
             sent = picked.offsets
-            failed = [(offset, tries[offset]) for offset in sent if offset in tries] if tries else []
+            failed = [(Offset(offset), tried) for offset, tried in tries.among(sent).items()]
             attempts = tuple([(offset, tried.attempts) for offset, tried in failed])
             orphans = tuple([offset for offset, tried in failed if tried.suspect])
             if self.started:
@@ -229,6 +229,6 @@ class Worker:
             self._given += len(sent)
             self._size += (picked.size / len(sent) - self._size) / 2
             turn.spend(len(picked.lengths) + FRAME_BATCHES, picked.size)
-            unordered = self.at.dispatch.leases.unordered_keys_of(sent)
+            unordered = self.at.dispatch.unordered_keys_of(sent)
             taken = Taken(self.attachment.number, tuple(picked.lengths), attempts, orphans, (), unordered)
             self.client.push(taken, picked.buffers)

@@ -21,7 +21,7 @@ from corgi.base.ids import GroupId, Offset, Slot
 from corgi.base.offset_ranges import Range, Ranges, committed, difference
 from corgi.state.cursors import CheckpointKey
 from corgi.state.index import PartitionLog
-from corgi.state.settled import Settlement
+from corgi.state.settled import Settlement, lease_runs
 from corgi.state.trace_notes import DetailedCheckpoint, HistoryRecord, TraceNote, read_history_batch
 
 SEGMENT_POSTINGS = 8_192  # sorting them takes about a millisecond
@@ -150,10 +150,11 @@ class Builder:
 def _settlement_ranges(settlement: Settlement) -> Iterable[Range] | None:
     if settlement.reset >= 0:
         return None
-    if not (settlement.tries or settlement.given or settlement.reopened):
+    if not (settlement.has_deadlines or settlement.reopened):
         return settlement.done
-    offsets = [*[attempt[0] for attempt in (*settlement.tries, *settlement.given)], *settlement.reopened]
-    return (*settlement.done, *[(offset, offset + 1) for offset in offsets])
+    offsets = [*[attempt[0] for attempt in settlement.tries], *settlement.reopened]
+    leased = [(first, end) for first, end, _, _ in lease_runs(settlement)]
+    return (*settlement.done, *leased, *[(offset, offset + 1) for offset in offsets])
 
 
 class HistoryIndex:

@@ -21,7 +21,7 @@ from corgi.base.offset_ranges import contains
 from corgi.base.queue_controls import Controls
 from corgi.base.trace_records import DEAD, DROPPED, CommitDetail, FailedAttempt
 from corgi.broker.trace.outcomes import Outcome
-from corgi.state.settled import Settlement
+from corgi.state.settled import Settlement, lease_runs
 from corgi.state.trace_notes import DetailedCheckpoint, HistoryRecord, TraceNote
 from corgi.wire.trace_messages import EventInfo, RecordInfo
 
@@ -89,8 +89,8 @@ class Timeline:
             if at == offset and why != settled_by.NO_ATTEMPT:
                 again = not_before_ms if not_before_ms > time else 0
                 self._attempt(EventInfo(time, "failed", name, body.by, attempt, why or "", again))
-        for at, _, attempt in body.given:
-            if at == offset and body.by != settled_by.TIMED_LEASE:
+        for first, end, _, attempt in lease_runs(body):
+            if first <= offset < end and body.by != settled_by.TIMED_LEASE:
                 self._attempt(EventInfo(time, "given", name, body.by, attempt))
 
     def _settled(self, record: HistoryRecord, body: Settlement, why: str | None, outcome: Outcome) -> None:

@@ -6,6 +6,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Collection, Iterator
 from contextlib import AsyncExitStack, aclosing
 from datetime import datetime
 from heapq import heapify, heappop, heappush
+from itertools import repeat
 from typing import Literal, cast, get_args
 
 from corgi.base import settled_by
@@ -145,8 +146,11 @@ def _settlement_events(
                 yield offset, TraceEvent(time, kind, group, by)
     for offset in body.reopened:
         yield offset, TraceEvent(time, "reopened", group, by)
-    for offset, _, attempt in body.given if body.by != settled_by.TIMED_LEASE else ():
-        yield offset, TraceEvent(time, "given", group, by, attempt)
+    if body.by != settled_by.TIMED_LEASE:
+        for offset, _, attempt in body.given:
+            yield offset, TraceEvent(time, "given", group, by, attempt)
+        for first, end, _, attempt in body.leased:
+            yield from zip(range(first, end), repeat(TraceEvent(time, "given", group, by, attempt)))
     for offset, not_before_ms, attempt in body.tries:
         if (reason := reasons.get(offset, "")) != settled_by.NO_ATTEMPT:
             again = not_before_ms if not_before_ms > time else 0

@@ -53,6 +53,13 @@ class Settlement(msgspec.Struct, frozen=True, array_like=True, gc=False):
     given: tuple[tuple[int, int, int], ...] = ()
     by: str = ""
     why: tuple[tuple[int, str], ...] = ()
+    reset: int = -1
+    controls: object = None
+    holder: int = 0
+    if_locked: bool = False
+    resets: int = -1
+    shift_ms: int = 0
+    leased: tuple[tuple[int, int, int, int], ...] = ()  # the first offset, the end, the deadline and the attempt
 
 
 class TraceNote(msgspec.Struct, frozen=True, array_like=True, gc=False):

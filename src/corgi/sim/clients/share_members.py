@@ -313,7 +313,7 @@ class ShareMember(Client):
                 for one in parts:
                     if one.acquired and one.share is not None:
                         offsets = [at for some in one.acquired for at in range(some.first, some.last + 1)]
-                        ballot, resent = one.share.at.part.ballot, bool(one.resent)
+                        ballot, resent = one.share.at.part.ballot, one.resent
                         self.group.fetched(request.member, self.partition, offsets, ballot, asked_at, resent=resent)
                 done(parts)
 

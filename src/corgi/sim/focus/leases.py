@@ -27,7 +27,6 @@ from corgi.sim.clients.retrying import until_done
 from corgi.sim.cluster import ClusterOptions
 from corgi.sim.focus.scenario import Scenario
 from corgi.state.machine import Machine as StateMachine
-from corgi.state.retry_table import is_timed
 
 TOPIC, GROUP = "jobs", "app"
 JOBS, KEYS = 60, 12
@@ -200,7 +199,7 @@ class LeaseRules(Scenario):
             log = machine.partitions[key.topic, key.partition]
             self._left = settled.count_open(0, max(log.end, JOBS))
             for offset, tried in settled.tries.entries():
-                if is_timed(tried.holder):  # a poll's message counts from here on, although its reply may be lost
+                if tried.holder:  # a poll's message counts from here on, although its reply may be lost
                     self._note_lease(offset, tried.holder, tried.attempts)
                 if self.tally.fails("lease-charged", tried.attempts > self._starts[offset]):
                     text = f"message {offset} has used {tried.attempts} attempts in {self._starts[offset]} starts"

@@ -13,8 +13,8 @@ from corgi.base.errors import CorgiError
 from corgi.base.limits import CLOCK_SKEW_MS_MAX
 from corgi.broker.delays import requests, scheduler
 from corgi.broker.delays.requests import DelayRequests
+from corgi.broker.queues.settlement.leasing import Leasing, Terms
 from corgi.broker.queues.settlement.limits import Limits
-from corgi.broker.queues.settlement.receipts import Receipts
 from corgi.broker.service.router import PartitionRouter
 from corgi.broker.topics import retention
 from corgi.sim.clients.queue_features import LIMITS, RETENTION
@@ -63,12 +63,12 @@ def scale_windows(factor: float) -> Patch:
 
 
 def move_leases_of_polls(by_ms: int) -> Patch:
-    lend = Receipts.lend
+    grant = Leasing.grant
 
-    def moved(self: Receipts, work: Any, poll: Any, offsets: Any, holder: int, ms: int, then: Any) -> None:
-        lend(self, work, poll, offsets, holder, ms + by_ms, then)
+    def moved(self: Leasing, work: Any, offsets: Any, terms: Terms, taker: Any = None) -> Any:
+        return grant(self, work, offsets, terms._replace(duration_ms=terms.duration_ms + by_ms * bool(taker)), taker)
 
-    return Receipts, "lend", moved
+    return Leasing, "grant", moved
 
 
 def refuse_writes_while_a_clock_is_wrong() -> Patch:

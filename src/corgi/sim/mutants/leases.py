@@ -32,9 +32,9 @@ def drop_settlements_on_a_lapse() -> Patch:
 def keep_the_first_deadline() -> Patch:
     put = TimedLeases.put
 
-    def unchanged(self: TimedLeases, offset: Any, lease: Any) -> None:
-        if not (offset in self.leases and self.leases[offset].until_ms):
-            put(self, offset, lease)
+    def unchanged(self: TimedLeases, offsets: Any, lease: Any) -> None:
+        deadlines = [old.until_ms for old, _ in self.grouped(offsets) if old.until_ms]
+        put(self, offsets, replace(lease, until_ms=min(deadlines)) if deadlines else lease)
 
     return TimedLeases, "put", unchanged
 

@@ -6,7 +6,7 @@ from typing import Protocol
 
 from corgi.base.ids import Offset
 from corgi.broker.key_index.names import is_keyless, without_priority
-from corgi.broker.queues.dispatch.queue_state import Queue
+from corgi.broker.queues.dispatch.queue_state import Queue, single_name
 from corgi.broker.queues.dispatch.sources import Source
 from corgi.state.settled import Settled
 
@@ -48,7 +48,7 @@ class Backlog:
     """The messages of one consumer group in one partition.
 
     A queue is *unordered* if its messages have no key, or the group has ``key_concurrency``. Each of its messages is
-    then leased as a *single*: a queue of one message, named ``~offset``.
+    then leased as a *single*: a queue of one message.
 
     Attributes:
         settled: The group's settled set, as last applied.
@@ -69,15 +69,20 @@ class Backlog:
         """Return whether the message is settled or deleted."""
         return offset < self.source.log.start or self.settled.has(offset)
 
+    def is_removed(self, offset: Offset) -> bool:
+        """Return whether cleanup has removed the message, and the index has forgotten it. It may be unsettled."""
+        source = self.source
+        return offset < source.log.cleaned.to and source.covered_to(offset) > offset and not source.hash_at(offset)
+
     def is_unordered(self, name: int) -> bool:
         return self.keys_unordered or is_keyless(name)
 
     def name_at(self, offset: int) -> int | None:
         """Return the name of the queue in which this message is leased, or None if the index has none."""
         name = self.source.hash_at(offset)
-        return ~offset if name and self.is_unordered(name) else name
+        return single_name(offset) if name and self.is_unordered(name) else name
 
     def key_of(self, queue: Queue) -> int:
         """Return the name that all queues and singles of one key share, whatever their priority."""
-        name = queue.parent if queue.name < 0 else queue.name
+        name = queue.parent if queue.single else queue.name
         return (without_priority(name) or 1) if self.source.priorities > 1 else name

@@ -32,11 +32,11 @@ class Handover:
     @property
     def awaits_index(self) -> bool:
         """Whether the index has yet to name the queue of a message in flight."""
-        return not all(self._backlog.is_gone(offset) for _, offset in self.claims)
+        return not all(self._is_deleted(offset) for _, offset in self.claims)
 
     def unnamed(self, taker: Taker) -> tuple[Offset, ...]:
         """Return the messages of a taker whose queues only that taker can name, because they were deleted."""
-        return tuple([offset for one, offset in self.claims if one is taker and self._backlog.is_gone(offset)])
+        return tuple([offset for one, offset in self.claims if one is taker and self._is_deleted(offset)])
 
     def keep(self, taker: Taker, offsets: Iterable[Offset]) -> None:
         """Record that a taker still has these messages."""
@@ -61,7 +61,7 @@ class Handover:
             if source.covered_to(offset) <= offset and not backlog.is_gone(offset):
                 source.wanted = min(source.wanted, offset)
                 self.claims.append((taker, offset))
-            elif (name := backlog.name_at(offset)) or not backlog.is_gone(offset):
+            elif (name := backlog.name_at(offset)) or not self._is_deleted(offset):
                 self._occupy(taker, offset, name)
             elif taker.queue is None:
                 self.claims.append((taker, offset))
@@ -70,6 +70,9 @@ class Handover:
         if claims and not self.claims:
             readers = [queue.reader for queue in self._queues.unpacked.values() if queue.reader is not None]
             self._leases.woken.update(dict.fromkeys(readers))
+
+    def _is_deleted(self, offset: Offset) -> bool:
+        return self._backlog.is_gone(offset) or self._backlog.is_removed(offset)
 
     def _occupy(self, taker: Taker, offset: Offset, name: int | None) -> None:
         if not name:

@@ -1,6 +1,7 @@
 """Which taker has which message in flight.
 
-Invariant: a message in flight is listed in ``in_flight``, in its queue's ``out`` and in its taker's ``out``.
+Invariant: a message in flight is listed in ``in_flight`` and in its taker's ``out``, and unless it is in a run,
+in its queue's ``out``.
 """
 
 from __future__ import annotations
@@ -10,7 +11,7 @@ from collections.abc import Iterable, Sequence
 from corgi.base.ids import Offset
 from corgi.broker.key_index.names import is_keyless
 from corgi.broker.queues.dispatch.backlog import Backlog
-from corgi.broker.queues.dispatch.queue_state import Queue, Taker
+from corgi.broker.queues.dispatch.queue_state import Flight, Queue, Run, Taker, offset_of_single, single_name
 
 Claim = tuple[Taker, Offset]
 
@@ -27,7 +28,7 @@ class Leases:
     __slots__ = ("_backlog", "_counts_keys", "busy", "in_flight", "rivals", "woken")
 
     def __init__(self, backlog: Backlog) -> None:
-        self.in_flight: dict[Offset, Queue] = {}
+        self.in_flight: dict[Offset, Flight] = {}
         self.woken: dict[Taker, None] = {}
         self.rivals: dict[int, list[Claim]] = {}
         self.busy: dict[int, set[int]] = {}
@@ -39,17 +40,12 @@ class Leases:
         queue = self.in_flight.get(Offset(offset))
         return None if queue is None else queue.worker
 
-    def holder_of(self, offset: int) -> str:
-        """Return the name of the taker that has this message in flight, or ""."""
-        taker = self.taker_of(offset)
-        return "" if taker is None else taker.name
-
     def unordered_keys_of(self, offsets: Sequence[Offset]) -> tuple[Offset, ...]:
         """Return those of these messages in flight that have a key and are singles."""
         if not self._backlog.had_unordered_keys:
             return ()
-        queues = filter(None, map(self.in_flight.get, offsets))
-        return tuple([Offset(~queue.name) for queue in queues if queue.name < 0 and not is_keyless(queue.parent)])
+        queues = [queue for queue in map(self.in_flight.get, offsets) if isinstance(queue, Queue)]
+        return tuple([offset_of_single(one.name) for one in queues if one.single and not is_keyless(one.parent)])
 
     def lease(self, queue: Queue, taker: Taker, offsets: Sequence[Offset]) -> None:
         if offsets:
@@ -61,14 +57,27 @@ class Leases:
             for offset in offsets:
                 taker.out[offset] = self.in_flight[offset] = queue
 
-    def lease_singles(self, singles: Sequence[Queue], parent: int, taker: Taker, offsets: Sequence[Offset]) -> None:
-        """Like ``lease`` for each of these new singles, if keys are not counted."""
-        for single, offset in zip(singles, offsets, strict=True):
-            single.parent, single.worker = parent, taker
-            single.out.append(offset)
-        leased = dict(zip(offsets, singles, strict=True))
+    def lease_run(self, parent: int, taker: Taker, offsets: Sequence[Offset]) -> None:
+        """Lease keyless messages that are not singles."""
+        leased = dict.fromkeys(offsets, Run(parent, taker))
         self.in_flight.update(leased)
         taker.out.update(leased)
+
+    def split(self, offset: Offset) -> Queue | None:
+        """If this message is in flight in a run, replace it with a single, and return that."""
+        run = self.in_flight.get(offset)
+        if not isinstance(run, Run):
+            return None
+        single = self.in_flight[offset] = run.worker.out[offset] = Queue(single_name(offset), offset + 1, more=False)
+        single.parent, single.worker, single.out = run.parent, run.worker, [offset]
+        return single
+
+    def hand_over(self, taker: Taker, successor: Taker) -> None:
+        """Give all messages of a taker to another."""
+        for flight in set(taker.out.values()):
+            flight.worker = successor
+        successor.out.update(taker.out)
+        taker.out.clear()
 
     def release_all(self, offsets: Iterable[Offset], client: object) -> tuple[list[Queue], list[Offset]]:
         """Release the messages that ``client`` has in flight, or any client if it is None.
@@ -87,9 +96,10 @@ class Leases:
                 taker, out = queue.worker, queue.worker.out
                 self.woken[taker] = None
             del in_flight[offset], out[offset]
-            queue.out.remove(offset)
-            if not queue.out:
-                emptied.append(queue)
+            if type(queue) is Queue:
+                queue.out.remove(offset)
+                if not queue.out:
+                    emptied.append(queue)
         return emptied, others
 
     def release(self, queue: Queue, offset: Offset) -> None:

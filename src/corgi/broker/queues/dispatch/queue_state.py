@@ -29,7 +29,7 @@ class Taker(Protocol):
 
     name: str
     queue: int | None
-    out: dict[Offset, Queue]
+    out: dict[Offset, Flight]
 
     @property
     def client(self) -> object: ...
@@ -38,15 +38,43 @@ class Taker(Protocol):
     def run_max(self) -> int: ...
 
 
+def single_name(offset: int) -> int:
+    """Return the name of a single, which is a queue of one unordered message. No key has such a name."""
+    return ~offset
+
+
+def is_single(name: int) -> bool:
+    return name < 0
+
+
+def offset_of_single(name: int) -> Offset:
+    return Offset(~name)
+
+
+class Run:
+    """Keyless messages in flight at one taker, which share this object instead of being singles.
+
+    A message becomes a single when anything but its settlement concerns it; see ``ReadyQueues.load``.
+    """
+
+    __slots__ = ("parent", "worker")
+
+    def __init__(self, parent: int, worker: Taker) -> None:
+        self.parent = parent
+        self.worker = worker
+
+
 class Queue:
     """A queue that has unsettled messages or a reader."""
 
     __slots__ = (
-        "careful", "cleared", "known", "more", "name", "next", "out", "parent", "reader", "ready", "until_ms", "worker",
+        "careful", "cleared", "known", "more", "name", "next", "out", "parent", "reader", "ready", "single", "until_ms",
+        "worker",
     )  # fmt: skip
 
     def __init__(self, name: int, next_: int, *, more: bool) -> None:
         self.name = name
+        self.single = name < 0
         self.known: list[Offset] = []  # its next messages, in order
         self.next = Offset(next_)  # every unsettled message before this offset is in ``known`` or ``out``
         self.more = more  # it may have messages from ``next`` on that the scan has already passed
@@ -70,15 +98,19 @@ class Queue:
         return self.cleared <= self.known[0] if self.known else self.cleared < self.next
 
 
+Flight = Queue | Run  # what a message in flight belongs to
+
+
 class QueueTable:
     """Queues without a reader and without messages in flight, in sorted arrays. Only the head of each is kept."""
 
-    __slots__ = ("_shards", "count", "waiting")
+    __slots__ = ("_shards", "count", "singles_before", "waiting")
 
     def __init__(self) -> None:
         self._shards: dict[int, tuple[array[int], array[int], array[int]]] = {}  # names, packed states, times
         self.count = 0
         self.waiting = 0  # how many of them wait for a time
+        self.singles_before = 0  # the table has never had a single at or after this offset
 
     def put(self, queue: Queue) -> None:
         """Add a queue that is not in the table."""
@@ -97,6 +129,8 @@ class QueueTable:
         times.insert(i, queue.until_ms)
         self.count += 1
         self.waiting += bool(queue.until_ms)
+        if queue.single:
+            self.singles_before = max(self.singles_before, offset_of_single(queue.name) + 1)
 
     def pop(self, name: int) -> Queue | None:
         """Remove a queue and return it, if it is in the table."""

@@ -19,7 +19,17 @@ from corgi.broker.key_index.index import UNREADABLE
 from corgi.broker.queues.dispatch.backlog import Backlog, DispatcherHost
 from corgi.broker.queues.dispatch.leases import Leases
 from corgi.broker.queues.dispatch.priorities import PriorityRounds
-from corgi.broker.queues.dispatch.queue_state import NO_OFFSET, PARKED, Queue, QueueTable, Taker
+from corgi.broker.queues.dispatch.queue_state import (
+    NO_OFFSET,
+    PARKED,
+    Queue,
+    QueueTable,
+    Run,
+    Taker,
+    is_single,
+    offset_of_single,
+    single_name,
+)
 from corgi.broker.queues.dispatch.rounds import NEW, Rounds
 
 QUEUE_COST = 2_048  # an operation on a queue takes as long as sending this many bytes
@@ -69,26 +79,32 @@ class ReadyQueues:
         """When ``advance`` is due."""
         return self.timers[0] >> _NAME_BITS if self.timers else None
 
-    def worker_of(self, name: int) -> str:
-        """Return the name of the worker that has messages of this queue in flight, or ""."""
-        queue = self.unpacked.get(name)
-        return "" if queue is None or queue.worker is None else queue.worker.name
+    def in_flight(self, offset: Offset) -> Queue | None:
+        """Return the queue of a message in flight. If the message is in a run, it becomes a single."""
+        flight = self._leases.in_flight.get(offset)
+        return self.load(single_name(offset)) if isinstance(flight, Run) else flight
 
     # -- transitions ---------------------------------------------------------------------------------------------------
 
     def load(self, name: int) -> Queue | None:
         self._backlog.cost += QUEUE_COST
         queue = self.unpacked.get(name)
-        if queue is None and self.packed.count and (queue := self.packed.pop(name)):
-            self.unpacked[name] = queue
+        if queue is None:
+            if is_single(name):
+                queue = self._leases.split(offset_of_single(name))
+            if queue is None and self.packed.count:
+                queue = self.packed.pop(name)
+            if queue is not None:
+                self.unpacked[name] = queue
         return queue
 
     def load_or_create(self, name: int) -> Queue:
         queue = self.load(name)
         if queue is None:
-            queue = self.unpacked[name] = Queue(name, self.scanned_to if name > 0 else ~name + 1, more=name > 0)
-        if name <= 0:
-            queue.parent = queue.parent or self._backlog.source.hash_at(~name) or UNREADABLE
+            first = offset_of_single(name) + 1 if is_single(name) else self.scanned_to
+            queue = self.unpacked[name] = Queue(name, first, more=not is_single(name))
+        if queue.single:
+            queue.parent = queue.parent or self._backlog.source.hash_at(offset_of_single(name)) or UNREADABLE
         return queue
 
     def whose_turn(self, name: int) -> Queue | None:
@@ -135,7 +151,7 @@ class ReadyQueues:
                 self.rest(queue)
             elif not (queue.known or queue.more):
                 del unpacked[queue.name]
-            elif queue.known and queue.name > 0:
+            elif queue.known and not queue.single:
                 queue.worker, queue.ready = None, True
                 add(queue.name, queue.known[0])
             else:
@@ -143,7 +159,7 @@ class ReadyQueues:
                 simple = not self.due
 
     def make_ready(self, queue: Queue, *, new: bool = False) -> None:
-        if queue.name <= 0:
+        if queue.single:
             self._make_due(queue)
         elif queue.out or queue.until_ms:
             return
@@ -160,7 +176,7 @@ class ReadyQueues:
 
     def _make_due(self, single: Queue) -> None:
         """Have a single delivered in its parent's turn, so that retries get no more turns than their key has."""
-        backlog, offset = self._backlog, Offset(~single.name)
+        backlog, offset = self._backlog, offset_of_single(single.name)
         parent = UNREADABLE if backlog.is_gone(offset) else single.parent or backlog.source.hash_at(offset)
         if not parent or not backlog.is_unordered(parent):  # an ordered parent finds the message itself
             del self.unpacked[single.name]
@@ -237,9 +253,9 @@ class ReadyQueues:
 
     def rewind(self, queue: Queue, offset: Offset) -> None:
         """Have a queue look up its messages from ``offset`` on again."""
-        if queue.name <= 0:
-            if offset <= ~queue.name:
-                queue.known = [Offset(~queue.name)]
+        if queue.single:
+            if offset <= offset_of_single(queue.name):
+                queue.known = [offset_of_single(queue.name)]
             return
         if self._backlog.is_unordered(queue.name):  # a rescan forgets its packed singles
             offset = min(offset, self._backlog.settled.floor)
@@ -250,6 +266,8 @@ class ReadyQueues:
         """Forget the packed queues and scan again, because any message from ``offset`` on may have been reopened."""
         self.scanned_to = max(min(self.scanned_to, offset, self._backlog.settled.floor), self._backlog.source.log.start)
         self._forget_packed()
+        for in_flight in list(self._leases.in_flight):
+            self.in_flight(in_flight)  # the messages of runs are rewound as singles
         for queue in list(self.unpacked.values()):
             queue.ready = False
             self.rewind(queue, offset)

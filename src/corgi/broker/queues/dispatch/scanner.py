@@ -15,9 +15,11 @@ from typing import cast
 from corgi.base.ids import Offset
 from corgi.broker.key_index.census import unsettled
 from corgi.broker.key_index.index import UNREADABLE
+from corgi.broker.key_index.names import KEYLESS
 from corgi.broker.queues.dispatch.backlog import Backlog, DispatcherHost
 from corgi.broker.queues.dispatch.queue_state import SHARDS, Queue
 from corgi.broker.queues.dispatch.ready_queues import QUEUE_COST, STEP_QUEUES, ReadyQueues
+from corgi.broker.queues.dispatch.sources import Unkeyed
 
 KNOWN_MAX = 16  # messages of one queue that are looked up in advance
 SKIP_MAX = 8_192  # settled messages that one lookup passes over
@@ -78,6 +80,12 @@ class Scanner:
                 self.scans_owed = 0
             return False
         self.scans_owed = max(self.scans_owed - 1, 0) if stop < log.end else 0
+        if isinstance(self._source, Unkeyed):  # there is only one queue to find
+            queue = queues.load_or_create(KEYLESS)
+            queue.more = True
+            queues.make_ready(queue, new=True)
+            queues.scanned_to = end
+            return True
         offsets, names = self._source.between(first, stop)
         if len(offsets) < stop - first:
             self._skip_gaps(first, offsets, stop)
@@ -168,7 +176,7 @@ class Scanner:
             found = unsettled(settled, offsets)
             if len(found) > limit:
                 found, first = found[:limit], Offset(found[limit])
-        queue.known += map(Offset, found)
+        queue.known += cast("list[Offset]", found)
         queue.next, queue.more = first, first < end
 
     # -- changes of the settled set that no worker made ----------------------------------------------------------------

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from typing import Protocol
 
 from corgi.base.ids import Offset
+from corgi.broker.key_index.names import KEYLESS
 from corgi.state.index import PartitionLog
 
 
@@ -28,7 +29,7 @@ class Source(Protocol):
 
 
 class Unkeyed:
-    """The source for a share group on a plain topic, where every message is a queue of its own."""
+    """The source for a share group on a plain topic, whose messages are all treated as keyless."""
 
     def __init__(self, log: PartitionLog) -> None:
         self.log = log
@@ -42,10 +43,11 @@ class Unkeyed:
         return Offset(max(offset, self.log.end))
 
     def find(self, key_hash: int, first: int, end: int, limit: int) -> tuple[list[int], Offset]:
-        return [key_hash - 1] if first < key_hash <= end else [], Offset(max(first, end))
+        stop = max(first, min(first + limit, end))
+        return list(range(first, stop)), Offset(stop)
 
     def between(self, first: int, end: int) -> tuple[list[int], list[int]]:
-        return list(range(first, end)), list(range(first + 1, end + 1))
+        return list(range(first, end)), [KEYLESS] * (end - first)
 
     def hash_at(self, offset: int) -> int | None:
-        return offset + 1
+        return KEYLESS

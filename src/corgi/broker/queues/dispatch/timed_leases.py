@@ -1,44 +1,65 @@
-"""Timed leases: messages that stay in flight until a deadline, whatever becomes of the worker that received them.
+"""Timed leases: messages that stay in flight until a deadline, whatever becomes of the consumer that received them.
 
-The retry table records each as a lock, with its attempt counted in advance, so a new leader restores it.
+The retry table records each lease, so a new leader restores it. The messages of one delivery share one object, until
+some of them are renewed or settled on their own.
+
+Invariant: a message is in ``TimedLeases.leases`` exactly if it is in the ``offsets`` of that lease.
 """
 
 from __future__ import annotations
 
+from collections.abc import Collection, Iterable, Sequence
+from dataclasses import dataclass, field, replace
 from heapq import heapify, heappop, heappush
-from typing import NamedTuple
+from itertools import count, groupby
 
 from xxhash import xxh3_64_intdigest
 
-from corgi.base.ids import Offset
+from corgi.base import settled_by
+from corgi.base.ids import NodeId, Offset
 from corgi.base.ports import ClientSession
-from corgi.broker.queues.dispatch.queue_state import Queue
+from corgi.broker.queues.dispatch.queue_state import Flight, Queue
 from corgi.broker.service.tasks import NoClient
-from corgi.state.retry_table import HOLDER_NODE_BITS, RetryTable, is_timed
+from corgi.state.retry_table import HOLDER_NODE_BITS, RetryTable, is_member
 
-STALE_MAX = 1_000  # entries of the index by holder, beyond one for each lease
+STALE_MAX = 100  # entries of the heap, beyond two for each lease
 
 
-class TimedLease(NamedTuple):
-    """One delivery.
+@dataclass(eq=False, slots=True)
+class TimedLease:
+    """Messages that have the same holder, attempt and deadline. The log records only those three.
 
     Attributes:
-        holder: See ``holder_number``.
+        holder: See ``holder_number`` and ``member_number``.
         until_ms: The deadline, on the steady clock.
-        last: The message becomes a dead letter if this lease expires. The log does not record this.
-        client: The connection of the worker that received it, if this leader delivered it.
+        attempts_max: If the lease lapses in this attempt, its messages become dead letters with ``dead_reason``.
+        member: The name of the holder, if it is a member of a share group.
+        client: The connection of the worker that received the messages, if this leader delivered them.
     """
 
     holder: int
     attempt: int
     until_ms: int
-    last: bool = False
+    attempts_max: int = 0
+    dead_reason: str = settled_by.LEASE_EXPIRED
+    member: str = ""
     client: object = None
+    offsets: set[Offset] = field(default_factory=set, init=False)
 
 
 def holder_number(worker: str) -> int:
-    """Return how the log names a worker. Unlike the holder of a share group's lock, it includes no node."""
+    """Return how the log names a consumer that settles with receipts."""
     return (xxh3_64_intdigest(worker.encode()) >> HOLDER_NODE_BITS + 1 | 1) << HOLDER_NODE_BITS
+
+
+def member_number(member: str, node: NodeId) -> int:
+    """Return how the log names a member of a share group, for the leases that this node grants."""
+    return xxh3_64_intdigest(member.encode()) >> HOLDER_NODE_BITS + 1 << HOLDER_NODE_BITS | node
+
+
+def consumer_of(holder: int) -> int:
+    """Return the part of a holder that does not depend on the node that granted the lease."""
+    return holder >> HOLDER_NODE_BITS
 
 
 class TimedLeases:
@@ -51,7 +72,7 @@ class TimedLeases:
             flight, and a poll may take them over. Entries may be stale.
     """
 
-    __slots__ = ("_by_holder", "_deadlines", "_indexed", "client", "expired_heads", "leases", "out")
+    __slots__ = ("_by_consumer", "_count", "_deadlines", "_serial", "client", "expired_heads", "leases", "out")
 
     name = "timed lease"
     queue: int | None = None
@@ -59,64 +80,108 @@ class TimedLeases:
 
     def __init__(self, tries: RetryTable, elapsed_ms: int, steady_ms: int) -> None:
         self.client: ClientSession = NoClient()
-        self.out: dict[Offset, Queue] = {}
+        self.out: dict[Offset, Flight] = {}
         self.leases: dict[Offset, TimedLease] = {}
         self.expired_heads: dict[Offset, None] = {}
-        self._deadlines: list[tuple[int, Offset]] = []  # a heap; entries may be stale
-        self._by_holder: dict[int, dict[Offset, None]] = {}  # entries may be stale
-        self._indexed = 0  # an upper bound on their number
+        self._by_consumer: dict[int, dict[TimedLease, None]] = {}
+        self._count = 0  # of the lease objects
+        self._deadlines: list[tuple[int, int, TimedLease]] = []  # a heap; entries may be stale
+        self._serial = count()
         # A holder's expired leases are restored with its others. They may precede those in a queue, and a repeated
         # poll must not return the later messages without them.
-        holders = {lock.holder for _, lock in tries.locks(elapsed_ms) if is_timed(lock.holder)}
-        for offset, lock in tries.locks(0) if holders else ():
-            if lock.holder in holders:
-                self.put(
-                    Offset(offset), TimedLease(lock.holder, lock.attempts, lock.not_before_ms - elapsed_ms + steady_ms)
-                )
+        holders = {logged.holder for _, _, logged in tries.leases(elapsed_ms)}
+        for first, end, logged in tries.leases(0) if holders else ():
+            if logged.holder in holders:
+                until_ms = logged.not_before_ms - elapsed_ms + steady_ms
+                self.put(list(map(Offset, range(first, end))), TimedLease(logged.holder, logged.attempts, until_ms))
 
-    def put(self, offset: Offset, lease: TimedLease) -> None:
-        self.leases[offset] = lease
-        if len(self._deadlines) > 2 * len(self.leases):
-            self._deadlines = [(one.until_ms, at) for at, one in self.leases.items()]
-            heapify(self._deadlines)
-        else:
-            heappush(self._deadlines, (lease.until_ms, offset))
-        self._by_holder.setdefault(lease.holder, {})[offset] = None
-        self._indexed += 1
-        if self._indexed > 2 * len(self.leases) + STALE_MAX:
-            self._by_holder, self._indexed = {}, len(self.leases)
-            for at, one in self.leases.items():
-                self._by_holder.setdefault(one.holder, {})[at] = None
+    def put(self, offsets: Collection[Offset], lease: TimedLease) -> None:
+        """Give these messages a new lease, which replaces any that they have."""
+        if not self.leases.keys().isdisjoint(offsets):
+            self._remove(offsets)
+        lease.offsets.update(offsets)
+        self.leases.update(dict.fromkeys(offsets, lease))
+        self._by_consumer.setdefault(consumer_of(lease.holder), {})[lease] = None
+        self._count += 1
+        self._check_at(lease.until_ms, lease)
+
+    def end(self, offsets: Iterable[Offset]) -> list[tuple[TimedLease, list[Offset]]]:
+        """End the leases on these messages, and return them as ``grouped`` does. The messages stay in flight."""
+        ended = self._remove(offsets)
+        for lease, some in ended:
+            if not is_member(lease.holder):  # a member holds one message of a queue at a time
+                for offset in some:
+                    self._check_rest_of_queue(offset)
+        return ended
+
+    def grouped(self, offsets: Iterable[Offset]) -> list[tuple[TimedLease, list[Offset]]]:
+        """Return those of these messages that are leased, joined where neighbours share a lease."""
+        return [(lease, list(some)) for lease, some in groupby(offsets, self.leases.get) if lease is not None]
+
+    def leases_of(self, holder: int) -> Collection[TimedLease]:
+        """Return the leases of this holder, whichever node granted them."""
+        return self._by_consumer.get(consumer_of(holder), ())
 
     def of_holder(self, holder: int) -> list[Offset]:
         """Return the messages that this holder has leased, in order."""
-        offsets = self._by_holder.get(holder, ())
-        return sorted([at for at in offsets if (lease := self.leases.get(at)) and lease.holder == holder])
+        return sorted([offset for lease in self.leases_of(holder) for offset in lease.offsets])
+
+    def holds_all(self, holder: int, offsets: Iterable[Offset]) -> bool:
+        own = self.leases_of(holder)
+        return all(lease in own for lease in set(map(self.leases.get, offsets)))
 
     def run_of(self, offset: Offset) -> list[Offset]:
         """Return the leased messages of this message's queue, in order. They expire together."""
         queue = self.out.get(offset)
-        return [offset] if queue is None else [one for one in queue.out if one in self.leases]
-
-    def released(self, offset: Offset) -> None:
-        """Have ``due`` return the remaining leases of a message's queue, which may have been waiting for this one."""
-        queue = self.out.get(offset)
-        if queue is not None and len(queue.out) > 1 and (run := self.run_of(offset)):
-            for at in {run[0], max(run, key=lambda at: self.leases[at].until_ms)}:
-                heappush(self._deadlines, (self.leases[at].until_ms, at))
+        in_flight: Sequence[Offset] = queue.out if isinstance(queue, Queue) else [offset]
+        return [one for one in in_flight if one in self.leases]
 
     def pop_expired_head(self, recheck_ms: int) -> Offset:
         """Remove one of ``expired_heads``. If it is still expired at ``recheck_ms``, ``due`` returns it again."""
         offset = next(iter(self.expired_heads))
         del self.expired_heads[offset]
-        heappush(self._deadlines, (recheck_ms, offset))
+        if (lease := self.leases.get(offset)) is not None:
+            self._check_at(recheck_ms, lease)
         return offset
 
     def due(self, now_ms: int, limit: int) -> list[Offset]:
-        """Return up to ``limit`` leases that have expired. Each is returned once."""
-        found: dict[Offset, None] = {}
+        """Return messages whose leases have expired, fewer than twice ``limit``. Each is returned at least once."""
+        found: set[Offset] = set()
         while self._deadlines and self._deadlines[0][0] <= now_ms and len(found) < limit:
-            offset = heappop(self._deadlines)[1]
-            if offset in self.leases and self.leases[offset].until_ms <= now_ms:
-                found[offset] = None
+            lease = heappop(self._deadlines)[2]
+            if lease.until_ms <= now_ms:
+                if len(lease.offsets) > limit:
+                    self.put(sorted(lease.offsets)[limit:], replace(lease))
+                found |= lease.offsets
         return sorted(found)
+
+    def _remove(self, offsets: Iterable[Offset]) -> list[tuple[TimedLease, list[Offset]]]:
+        removed = self.grouped(dict.fromkeys(offsets))
+        for lease, some in removed:
+            for offset in some:
+                del self.leases[offset]
+            lease.offsets.difference_update(some)
+            if not lease.offsets:
+                self._forget(lease)
+        return removed
+
+    def _forget(self, lease: TimedLease) -> None:
+        lease.offsets = set()  # the heap may keep the lease for long, and an emptied set keeps its memory
+        consumer = consumer_of(lease.holder)
+        del self._by_consumer[consumer][lease]
+        self._count -= 1
+        if not self._by_consumer[consumer]:
+            del self._by_consumer[consumer]
+
+    def _check_rest_of_queue(self, offset: Offset) -> None:
+        """Have ``due`` return the remaining leases of a message's queue, which may have been waiting for this one."""
+        if rest := [self.leases[one] for one in self.run_of(offset)]:
+            for lease in dict.fromkeys([rest[0], max(rest, key=lambda one: one.until_ms)]):
+                self._check_at(lease.until_ms, lease)
+
+    def _check_at(self, time_ms: int, lease: TimedLease) -> None:
+        if len(self._deadlines) > 2 * self._count + STALE_MAX:
+            live = [one for leases in self._by_consumer.values() for one in leases]
+            self._deadlines = [(one.until_ms, next(self._serial), one) for one in live]
+            heapify(self._deadlines)
+        heappush(self._deadlines, (time_ms, next(self._serial), lease))

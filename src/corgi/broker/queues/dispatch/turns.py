@@ -1,12 +1,13 @@
 """Turns: leasing the next messages of the ready queues to a taker.
 
 An unordered queue takes turns like any other, and costs the same however long it is. In its turn it splits off its next
-messages as singles. A single is leased, fails and waits for its retry alone.
+messages as singles. A single is leased, fails and waits for its retry alone. New keyless messages are leased as one
+run instead, and become singles only if they are not simply settled.
 
 Invariants:
 
 - The messages of an ordered queue are delivered in order, and to one taker until that has none left in flight.
-- Every unsettled message that an unordered queue has passed is a single.
+- Every unsettled message that an unordered queue has passed is a single, or in flight in a run.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from corgi.base.queue_controls import NO_CONTROLS
 from corgi.broker.key_index.names import KEYLESS, is_keyless
 from corgi.broker.queues.dispatch.backlog import Backlog, DispatcherHost
 from corgi.broker.queues.dispatch.leases import Leases
-from corgi.broker.queues.dispatch.queue_state import Queue, Taker
+from corgi.broker.queues.dispatch.queue_state import Queue, Taker, single_name
 from corgi.broker.queues.dispatch.ready_queues import QUEUE_COST, STEP_QUEUES, ReadyQueues
 from corgi.broker.queues.dispatch.scanner import KNOWN_MAX, Scanner
 from corgi.broker.queues.dispatch.throttle import Throttle
@@ -28,6 +29,7 @@ from corgi.broker.queues.dispatch.withheld import Withheld
 
 RUN_AHEAD = 8_192  # a run ends this many offsets after the average position of the queues,
 RUN_AHEAD_FROM = 64  # if this many are active; otherwise they drift apart, and each needs its own read from disk
+RUN_MESSAGES_PER_COST = 8  # leasing this many messages in a run takes as long as an operation on a queue
 READ_MAX = 500  # messages that the reader of a queue receives at once
 
 
@@ -90,9 +92,7 @@ class Turns:
 
     def _unrestricted(self) -> bool:
         """Return whether no limit, pause or priority affects any queue."""
-        withheld = self._withheld
-        waiting = withheld.pauses or withheld.settling
-        limited = waiting or self._throttle.controls is not NO_CONTROLS or self._leases.busy
+        limited = self._withheld.pauses or self._throttle.controls is not NO_CONTROLS or self._leases.busy
         return not (limited or self._backlog.keys_unordered or self._backlog.source.priorities > 1)
 
     def _short_turns(self, name: int, turns: int, taker: Taker, taken: list[Offset], limit: int) -> tuple[int, int]:
@@ -103,16 +103,17 @@ class Turns:
         if not self._unrestricted():
             return name, turns
         settled, first = self._backlog.settled, max(self._backlog.source.log.start, self._withheld.too_old)
-        open_from, tries, count = settled.open_from(), settled.tries or (), len(taken)
+        open_from, tries, count = settled.open_from(), settled.tries, len(taken)
+        tries_end, settling = tries.end, self._withheld.settling
         get, pop, in_flight, out = self._queues.unpacked.get, self._queues.rounds.pop, self._leases.in_flight, taker.out
         for _ in range(min(turns, limit - count - 1)):
             queue = get(name)
             if queue is None or not queue.known or queue.out or queue.until_ms or queue.careful or queue.reader:
                 break
             offset = queue.known[0]
-            if offset < first or offset in in_flight or offset in tries or name == KEYLESS:
+            if offset < first or offset in in_flight or offset in settling or name == KEYLESS:
                 break
-            if offset < open_from and settled.has(offset):
+            if (offset < open_from and settled.has(offset)) or (offset < tries_end and offset in tries):
                 break
             del queue.known[0]
             queue.ready, queue.worker = False, taker
@@ -166,14 +167,14 @@ class Turns:
 
     def continue_run(self, queue: Queue, taker: Taker, limit: int) -> list[Offset]:
         """Lease more messages of an ordered queue to the taker that has its earlier ones."""
-        if queue.name <= 0 or queue.until_ms or queue.reader or not self._may_continue(queue, taker):
+        if queue.single or queue.until_ms or queue.reader or not self._may_continue(queue, taker):
             return []
         return self._lease_next(queue, taker, limit, inf)
 
     def _lease_next(self, queue: Queue, taker: Taker, limit: int, run_end: float) -> list[Offset]:
         given: list[Offset] = []
         settled, oldest = self._backlog.settled, self._backlog.source.log.start
-        withheld, in_flight, any_failed = self._withheld, self._leases.in_flight, bool(settled.tries)
+        withheld, in_flight, tries_end = self._withheld, self._leases.in_flight, settled.tries.end
         open_from = settled.open_from() if limit > 1 else inf
         while len(given) < limit:
             if not queue.known and queue.more:
@@ -183,7 +184,7 @@ class Turns:
             offset = queue.known.pop(0)
             if offset < oldest or (offset < open_from and settled.has(offset)) or offset in in_flight:
                 continue
-            failed_before = any_failed and offset in settled.tries
+            failed_before = offset < tries_end and offset in settled.tries
             may_block = failed_before or withheld.pauses or withheld.settling or offset < withheld.too_old
             if may_block and (until_ms := withheld.until_ms(queue, offset)):
                 queue.known.insert(0, offset)
@@ -236,38 +237,37 @@ class Turns:
         for _ in range(min(len(due), limit + STEP_QUEUES)):
             if len(given) >= limit:
                 break
-            if single := self._queues.whose_turn(~heappop(due)):
+            if single := self._queues.whose_turn(single_name(heappop(due))):
                 single.parent = parent
                 given += self._give(single, taker, 1)
         if not due:
             del self._queues.due[parent]
         return given
 
-    def _all_deliverable(self, offsets: list[Offset]) -> bool:
-        """Return whether these ascending messages of an unordered queue are all new, and need not wait."""
-        settled, queues = self._backlog.settled, self._queues
+    def _all_new(self, offsets: list[Offset]) -> bool:
+        """Return whether these ascending keyless messages have never been delivered, and need not wait."""
+        settled, queues, withheld = self._backlog.settled, self._queues, self._withheld
+        new_from = max(self._backlog.source.log.start, settled.open_from(), settled.tries.end, withheld.too_old)
         return (
-            self._unrestricted()
-            and not queues.packed.count
-            and offsets[0] >= max(self._backlog.source.log.start, self._withheld.too_old, settled.open_from())
-            and not (settled.tries and any(map(settled.tries.__contains__, offsets)))
-            and queues.unpacked.keys().isdisjoint(map(invert, offsets))
+            offsets[0] >= max(new_from, queues.packed.singles_before)
+            and withheld.settling.isdisjoint(offsets)
+            and withheld.pauses.keys().isdisjoint(offsets)
+            and queues.unpacked.keys().isdisjoint(map(invert, offsets))  # ``single_name``, without a call each
             and self._leases.in_flight.keys().isdisjoint(offsets)
         )
 
     def _split_off(self, queue: Queue, taker: Taker, limit: int) -> list[Offset]:
         offsets, queue.known = queue.known[:limit], queue.known[limit:]
-        given: list[Offset] = []
-        if len(offsets) > 1 and self._all_deliverable(offsets):
-            singles = [Queue(~offset, offset + 1, more=False) for offset in offsets]
-            self._queues.unpacked.update(zip(map(invert, offsets), singles, strict=True))
-            self._leases.lease_singles(singles, queue.name, taker, offsets)
-            self._backlog.cost += len(offsets) * QUEUE_COST
+        if offsets and is_keyless(queue.name) and self._all_new(offsets):
+            self._leases.lease_run(queue.name, taker, offsets)
+            self._backlog.cost += QUEUE_COST * (1 + len(offsets) // RUN_MESSAGES_PER_COST)
             return offsets
+        given: list[Offset] = []
         for offset in offsets:
-            single = self._queues.load(~offset)
+            name = single_name(offset)
+            single = self._queues.load(name)
             if single is None:
-                single = self._queues.unpacked[~offset] = Queue(~offset, offset + 1, more=False)
+                single = self._queues.unpacked[name] = Queue(name, offset + 1, more=False)
                 single.known, single.parent = [offset], queue.name
                 given += self._give(single, taker, 1)
             else:  # the queue has looked this message up twice

@@ -117,10 +117,12 @@ class Limits(Service):
         A new leader needs a locked message to know which queue must wait, because a Kafka client cannot report that.
         """
         now_ms = self._host.elapsed_ms(group.id)
-        locked = [Offset(offset) for settled in sets for offset, _ in settled.tries.locks(now_ms)]
+        runs = [run for settled in sets for run in settled.tries.leases(now_ms)]
+        locked = [Offset(max(first, log.start)) for first, end, _ in runs if end > log.start]
         if part is not None:
             part.deleting_to = start
-            locked += [at for work in part.works.values() for share in work.shares.values() for at in share.out]
+            for work in part.works.values():  # these leases may not be in the log yet
+                locked += [at for taker in (work.timed, *work.shares.values()) for at in taker.out]
         return min([start, *[offset for offset in locked if offset >= log.start]])
 
     def topics_changed(self, names: Collection[str]) -> None:
@@ -193,7 +195,7 @@ class Limits(Service):
     def _expire_before(self, work: GroupConsumers, end: Offset) -> None:
         dispatch = work.dispatch
         first = Offset(max(dispatch.settled.floor, work.part.log.start))
-        dispatch.withheld.too_old = end
+        dispatch.too_old = end
         if dispatch.settled.next_open(first) >= end:
             return
         held = dispatch.in_flight(end)
@@ -218,7 +220,7 @@ class Limits(Service):
     def _count(self, work: GroupConsumers, checks: _Checks, length_max: int) -> Iterator[None]:
         """Count the messages of each queue, and expire the oldest of the queues that have too many."""
         log, dispatch, index = work.part.log, work.dispatch, index_of(work.part)
-        first, end = Offset(max(dispatch.settled.floor, dispatch.withheld.too_old, log.start)), index.tail.end
+        first, end = Offset(max(dispatch.settled.floor, dispatch.too_old, log.start)), index.tail.end
         waiting = dispatch.settled.count_open(first, end)
         keep = keeps_expired(log.config)
         budget = LETTERS_MAX if keep else COMMAND_MESSAGES_MAX * COMMANDS_MAX
@@ -269,9 +271,7 @@ class Limits(Service):
             length += len(offsets)
             yield
         waiting = [
-            Offset(offset)
-            for offset in oldest
-            if not (dispatch.leases.holder_of(offset) or dispatch.settled.has(offset))
+            Offset(offset) for offset in oldest if not (dispatch.taker_of(offset) or dispatch.settled.has(offset))
         ]
         surplus = min(length - (len(oldest) - len(waiting)) - length_max, limit)
         return dispatch.withhold(waiting[: max(surplus, 0)], self._until_ms())

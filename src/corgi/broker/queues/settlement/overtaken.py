@@ -61,7 +61,7 @@ class OvertakenGroups(Service):
 
     def _settled(self, key: SettledKey, had_retries: bool, _outcome: Outcome) -> None:
         work = self._led.find_consumers(key)
-        if work is not None and (had_retries or work.dispatch.withheld.pauses):
+        if work is not None and (had_retries or work.dispatch.withholds):
             work.dispatch.recheck()
             work.schedule()
 

@@ -4,13 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from corgi.base import levels
 from corgi.base.command import CommandKind, encode_data
 from corgi.base.ids import CHECKPOINTS, GroupId
 from corgi.broker.service.fence import Fence
 from corgi.broker.service.host import ServiceHost
 from corgi.state.outcomes import Outcome
-from corgi.state.settled import SettledKey, Settlement, encode_settlement, with_dates
+from corgi.state.settled import SettledKey, Settlement, encode_settlement, stored_form
 
 SUBMIT_S = 5.0
 
@@ -30,6 +29,6 @@ def submit_settlement(
 def settlement_batch(host: ServiceHost, group: GroupId, key: SettledKey, settlement: Settlement) -> bytes:
     """Return the batch for `__checkpoints`. The deadlines of ``settlement`` are in the group's elapsed time."""
     date_ms = host.wall_ms()
-    if (settlement.tries or settlement.given) and host.groups[group].level >= levels.ELAPSED_TIME:
-        settlement = with_dates(settlement, host.elapsed_ms(group) - date_ms)
+    if settlement.has_deadlines:
+        settlement = stored_form(settlement, host.groups[group].level, host.elapsed_ms(group) - date_ms)
     return encode_settlement(key, settlement, date_ms)

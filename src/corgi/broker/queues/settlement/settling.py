@@ -31,6 +31,7 @@ from corgi.broker.queues.revocations import Revocations
 from corgi.broker.queues.sessions import index_of
 from corgi.broker.queues.settlement.receipts import Receipts, lacks_history
 from corgi.broker.queues.settlement.settlements import settlement_batch
+from corgi.broker.queues.transitions import State, Verdict, transition
 from corgi.broker.queues.workers import Worker
 from corgi.broker.service.bounds import timeout_s
 from corgi.broker.service.host import ServiceHost
@@ -188,12 +189,11 @@ class Settling(Service):
 
     def _purge(self, work: GroupConsumers, message: SettleMessages, reply: Reply) -> None:
         """Settle messages that wait or have started. Those that a consumer may still start stay, and are stale."""
-        part, settling = work.part, work.dispatch.withheld.settling
-        withheld = set(message.done) - settling
+        part = work.part
         stale: set[int] = set()
 
         def ended(error: int, text: str = "", *_: object, **__: object) -> None:
-            settling.difference_update(withheld)
+            work.dispatch.end_settling(message.done)
             reply(error, text, stale=tuple(sorted(stale)))
 
         def revoked(unconfirmed: set[int]) -> None:
@@ -206,7 +206,7 @@ class Settling(Service):
                 self._led.with_partition(message.topic, message.partition, write, ended)
 
         work.require_reports()
-        settling.update(withheld)
+        work.dispatch.begin_settling(message.done)
         self._revocations.revoke(work, frozenset(message.done), revoked)
 
     def _results(self, part: Partition, message: SettleMessages, payload: memoryview) -> Appends:
@@ -317,7 +317,8 @@ class Settling(Service):
             tried = settled.tries.get(offset)
             free -= tried is None
             if tried is not None or free >= 0:
-                entries.append((offset, now_ms + delay_ms, 1 + (tried.attempts if tried else 0)))
+                failure = transition(State.STARTED, Verdict.FAIL, tried.attempts if tried else 0)
+                entries.append(failure.entry(offset, now_ms + delay_ms))
         if len(entries) < len(message.again):
             self._host.count("queue_retries_not_recorded", len(message.again) - len(entries))
             if self._host.clock.now() >= self._warn_at:
@@ -337,7 +338,7 @@ class Settling(Service):
         """
         self._host.count("queue_retries_repeated", len(repeated))
         tries = work.dispatch.settled.tries
-        for worker in dict.fromkeys(map(work.dispatch.leases.taker_of, repeated)):
+        for worker in dict.fromkeys(map(work.dispatch.taker_of, repeated)):
             if not isinstance(worker, Worker) or worker.ended or worker.client.closed:
                 continue
             if worker.name == holder:
@@ -349,7 +350,7 @@ class Settling(Service):
     def _release_for_holder(self, work: GroupConsumers, message: SettleMessages, *, applied: bool) -> None:
         """Release as if the named worker had sent the request, and notify it. Other workers keep their messages."""
         offsets = (*message.done, *[offset for offset, _ in message.again])
-        takers = {offset: taker for offset in offsets if (taker := work.dispatch.leases.taker_of(offset)) is not None}
+        takers = {offset: taker for offset in offsets if (taker := work.dispatch.taker_of(offset)) is not None}
         others = {offset for offset, taker in takers.items() if taker.name != message.holder or taker is work.timed}
         own = msgspec.structs.replace(
             message,
@@ -398,7 +399,7 @@ def _acknowledging(part: Partition, client: ClientSession, message: SettleMessag
     work = part.works.get(message.group)
     if work is None or not message.done or message.again or message.results or message.holder:
         return None
-    taker = work.dispatch.leases.taker_of(message.done[0])
+    taker = work.dispatch.taker_of(message.done[0])
     return taker if isinstance(taker, Worker) and taker.client is client else None
 
 

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+from bisect import bisect_left
+
 from corgi.base.errors import NOT_LEADER
 from corgi.base.ids import Offset
-from corgi.broker.queues.shares.dead_letters import NEVER_ACKNOWLEDGED, ShareDeadLetters
-from corgi.broker.queues.shares.sessions import Acquired, Exchange, Share, SharePart
+from corgi.broker.queues.settlement.leasing import Leasing
+from corgi.broker.queues.shares.sessions import NEVER_ACKNOWLEDGED, Exchange, Share, SharePart
 from corgi.broker.queues.storage.reading import pick
+from corgi.broker.queues.transitions import is_exhausted
 from corgi.broker.service.group_settings import ShareSettings
-from corgi.broker.service.host import ServiceHost
 
 MEMBER_LOCKS_DEFAULT = 2_000  # per member and partition, if the group has no limit of its own
 DELETION_WAIT_MS = 250  # between checks of a message that retention is about to delete
@@ -23,7 +25,7 @@ def response_limit(deliveries: int, delivery_limit: int, records_max: int) -> in
     threshold = max(2, (delivery_limit + 1) // 2)
     if deliveries < threshold:
         return records_max
-    if deliveries >= delivery_limit - 1:
+    if is_exhausted(deliveries + 1, delivery_limit):
         return 1
     return max(1, records_max >> (deliveries - threshold + 1))
 
@@ -31,9 +33,8 @@ def response_limit(deliveries: int, delivery_limit: int, records_max: int) -> in
 class Acquisition:
     """Takes messages from the dispatchers of a session's partitions, and reads them into the response."""
 
-    def __init__(self, host: ServiceHost, dead_letters: ShareDeadLetters) -> None:
-        self._host = host
-        self._dead_letters = dead_letters
+    def __init__(self, leasing: Leasing) -> None:
+        self._leasing = leasing
 
     def take(self, exchange: Exchange, settings: ShareSettings) -> None:
         """Fill ``taken`` of the request's partitions. Where there is nothing, register the member as idle."""
@@ -53,14 +54,10 @@ class Acquisition:
                 count += len(again)
                 continue
             offered = self._offered(share, settings, limit - count)
-            taken: list[Offset] = []
-            for offset in offered:
-                allowed = response_limit(share.deliveries(offset), settings.attempts, exchange.request.records_max)
-                if count >= min(limit, allowed):
-                    break
-                taken.append(offset)
-                count, limit = count + 1, min(limit, allowed)
-            share.give_back(offered[len(taken) :])
+            taken, limit = _fitting(share, offered, count, limit, settings.attempts, exchange.request.records_max)
+            count += len(taken)
+            if len(taken) < len(offered):
+                share.at.dispatch.put_back(share, offered[len(taken) :])
             if taken:
                 exchange.part(share).taken = taken
             else:
@@ -69,91 +66,84 @@ class Acquisition:
             first = next(iter(session.shares))
             session.shares[first] = session.shares.pop(first)
 
-    def read(self, exchange: Exchange, settings: ShareSettings) -> bool:
-        """Read the taken messages and lock them; give back those that do not fit. Return False while the disk reads."""
+    def read(self, exchange: Exchange) -> bool:
+        """Read the taken messages, and give back those that do not fit. Return False while the disk reads."""
         for part in exchange.parts.values():
             share = part.share
             if not part.taken or share is None:
                 continue
-            part.taken = [] if share.ended else [offset for offset in part.taken if offset in share.out]
-            if not self._read_partition(exchange, part, share, settings):
+            part.taken = [] if share.ended else share.deliverable(part.taken)
+            if not _read_partition(exchange, part, share):
                 return False
-            share.give_back(part.taken)
-            part.taken = []
+            if part.taken:
+                share.at.dispatch.put_back(share, part.taken)
+                part.taken = []
         return True
 
-    @staticmethod
-    def _unsent(share: Share) -> list[Offset]:
+    def _unsent(self, share: Share) -> list[Offset]:
         """Return the messages to deliver again, and release those that were settled through the previous leader."""
-        dispatch = share.at.dispatch
-        logged = dispatch.settled  # a deleted message counts as settled, but keeps its lock
-        if settled := [offset for offset in share.unsent if logged.has(offset) and offset not in logged.tries]:
-            share.unsent.difference_update(settled)
-            for offset in settled:
-                share.locks.pop(offset, None)
-            dispatch.done(settled, share.client)
-            share.at.wake_consumers()
-        return sorted(share.unsent.intersection(share.out))
+        work, leased = share.at, share.leased_among(sorted(share.unsent))
+        logged = work.dispatch.settled  # a deleted message counts as settled, but keeps its lease
+        if settled := [offset for offset in leased if logged.has(offset) and offset not in logged.tries]:
+            self._leasing.drop(work, settled)
+            work.wake_consumers()
+        share.unsent = set(leased).difference(settled)
+        return sorted(share.unsent & work.timed.out.keys())
 
     def _offered(self, share: Share, settings: ShareSettings, wanted: int) -> list[Offset]:
         """Take up to ``wanted`` messages from the dispatcher, and dead-letter those that have no delivery left."""
-        work = share.at
-        work.read_committed = settings.read_committed
+        work, dispatch = share.at, share.at.dispatch
+        dispatch.read_committed = settings.read_committed
         if settings.locks_max is None:
-            wanted = min(wanted, MEMBER_LOCKS_DEFAULT - len(share.out))
+            wanted = min(wanted, MEMBER_LOCKS_DEFAULT - share.leased_count)
         else:
-            wanted = min(wanted, settings.locks_max - sum([len(one.out) for one in work.shares.values()]))
-        if wanted <= 0 or work.absent or work.awaits_deleted_lock():
+            reading = sum([len(one.out) for one in work.shares.values()])
+            wanted = min(wanted, settings.locks_max - len(work.timed.out) - reading)
+        if wanted <= 0 or work.absent:
             return []
-        if work.dispatch.queues.ready_count < wanted and work.scan():
+        if dispatch.ready_count < wanted and work.scan():
             work.part.wake(work.part)
-        offered = sorted(work.dispatch.take(share, wanted))
-        if offered and work.dispatch.turns.spare:
+        offered = sorted(dispatch.take(share, wanted))
+        if offered and dispatch.spare:
             work.wake_consumers()
         if offered and offered[0] < work.part.deleting_to:
-            # Retention waits for a lock that has not expired in elapsed time, which may lag.
-            locked = dict(work.dispatch.settled.tries.locks(work.elapsed_ms()))
+            # Retention waits for a lease that has not expired in elapsed time, which may lag.
+            locked = dict(dispatch.settled.tries.locks(work.elapsed_ms()))
             for offset in [offset for offset in offered if offset < work.part.deleting_to and offset not in locked]:
-                work.dispatch.failed(offset, work.steady_ms() + DELETION_WAIT_MS)
+                dispatch.failed(offset, work.steady_ms() + DELETION_WAIT_MS)
             offered = [offset for offset in offered if offset in share.out]
             work.schedule()
-        exhausted = {offset for offset in offered if share.deliveries(offset) >= settings.attempts}
-        if exhausted:
-            self._dead_letters.bury(work, {NEVER_ACKNOWLEDGED: list(exhausted)})
-        return [offset for offset in offered if offset not in exhausted]
-
-    def _read_partition(self, exchange: Exchange, part: SharePart, share: Share, settings: ShareSettings) -> bool:
-        """Move batches from ``part.taken`` into the response. Only its first batch may exceed the byte limit."""
-        expires_at = self._host.clock.now() + settings.lock_s
-        expires_ms = share.at.elapsed_ms() + int(settings.lock_s * 1000)
-        while part.taken and exchange.size < exchange.request.bytes_max:
-            picked = pick(share.at, part.taken, share, 1, held=share.unsent)  # exactly one batch
-            share.unsent.difference_update(picked.gone)  # the member may be handling them, so their locks remain
-            if exchange.size and exchange.size + picked.size > exchange.request.bytes_max:
-                part.taken += picked.offsets
-                break
-            part.buffers += picked.buffers
-            exchange.size += picked.size
-            for offset in picked.offsets:
-                deliveries = max(share.deliveries(offset) + (offset not in share.unsent), 1)
-                if offset in share.unsent:
-                    share.unsent.remove(offset)
-                    part.resent.append(offset)
-                share.locks.pop(offset, None)
-                share.locks[offset] = expires_at
-                part.locked.append((offset, expires_ms, deliveries))
-                _add_acquired(part.acquired, offset, deliveries)
-            if picked.waiting:
-                return False
-            if picked.error is not None:
-                part.error, part.text = picked.error.kind.number, picked.error.message
-            if not picked.offsets:
-                break
-        return True
+        return self._leasing.without_exhausted(work, share, offered, settings.attempts, NEVER_ACKNOWLEDGED)
 
 
-def _add_acquired(acquired: list[Acquired], offset: Offset, deliveries: int) -> None:
-    if acquired and acquired[-1].last + 1 == offset and acquired[-1].deliveries == deliveries:
-        acquired[-1] = acquired[-1]._replace(last=offset)
-    else:
-        acquired.append(Acquired(offset, offset, deliveries))
+def _fitting(
+    share: Share, offered: list[Offset], count: int, limit: int, delivery_limit: int, records_max: int
+) -> tuple[list[Offset], int]:
+    """Return the leading messages that may join a response of ``count``, and the response's new ``limit``."""
+    for offset, tried in share.at.dispatch.settled.tries.among(offered).items():
+        position = bisect_left(offered, offset)
+        allowed = min(limit, response_limit(tried.attempts, delivery_limit, records_max))
+        if count + position >= allowed:
+            return offered[: min(position, limit - count)], limit
+        limit = allowed
+    return offered[: limit - count], limit
+
+
+def _read_partition(exchange: Exchange, part: SharePart, share: Share) -> bool:
+    """Move batches from ``part.taken`` into the response. Only its first batch may exceed the byte limit."""
+    while part.taken and (space := exchange.request.bytes_max - exchange.size) > 0:
+        picked = pick(share.at, part.taken, share, space, held=share.unsent)
+        share.unsent.difference_update(picked.gone)  # the member may be handling them, so their leases remain
+        overflows = picked.size > space and bool(exchange.size or len(picked.lengths) > 1)
+        if overflows:
+            part.taken += picked.remove_last()
+        part.buffers += picked.buffers
+        part.read += picked.offsets
+        exchange.size += picked.size
+        if picked.waiting:
+            return False
+        if picked.error is not None:
+            part.error, part.text = picked.error.kind.number, picked.error.message
+        if overflows or picked.error is not None or not picked.offsets:
+            break
+    return True

@@ -12,49 +12,29 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 
-from xxhash import xxh3_64_intdigest
-
 from corgi.base import levels
 from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId, Offset, TopicId
+from corgi.broker.queues.dispatch.timed_leases import member_number
+from corgi.broker.queues.settlement.leasing import Terms
 from corgi.broker.queues.settlement.settlements import submit_settlement
 from corgi.broker.queues.shares.sessions import Share, ShareSession
 from corgi.broker.service.fence import Unfenced
 from corgi.broker.service.host import ServiceHost
-from corgi.state.retry_table import HOLDER_NODE_BITS
 from corgi.state.settled import SettledKey, Settlement, ranges_of
 
-_MEMBER_BITS = 47
+
+def logs_holders(host: ServiceHost, group: GroupId) -> bool:
+    return host.groups[group].level >= levels.FENCED_WRITES
 
 
-def holder_of(host: ServiceHost, group: GroupId, session: ShareSession) -> int:
-    """Return the holder of the locks that this node grants to a member, or 0 if the log cannot record it."""
-    if host.groups[group].level < levels.FENCED_WRITES:
-        return 0
-    return _member_number(session) << HOLDER_NODE_BITS | host.options.node
-
-
-def _member_number(session: ShareSession) -> int:
-    return xxh3_64_intdigest(session.member.encode()) >> 64 - _MEMBER_BITS
-
-
-def take_over_locks(host: ServiceHost, share: Share) -> None:
-    """Give a member that has just attached the locks that an earlier leader granted to it."""
-    work, member = share.at, _member_number(share.session)
-    now, now_ms = host.clock.now(), work.elapsed_ms()
-    own = sorted(
-        (lock.not_before_ms, Offset(offset))
-        for offset, lock in work.dispatch.settled.tries.locks(now_ms)
-        if lock.holder >> HOLDER_NODE_BITS == member
-        and offset >= work.part.log.start
-        and not work.dispatch.leases.taker_of(offset)
-    )
-    for until_ms, offset in own:
-        share.locks[offset] = now + (until_ms - now_ms) / 1000
-        share.unsent.add(offset)
-    if own:
-        host.count("share_locks_taken_over", len(own))
-        work.dispatch.keep(share, list(share.locks))
+def take_over_locks(host: ServiceHost, share: Share, terms: Terms) -> None:
+    """Have the leases that an earlier leader granted to a member delivered to it again."""
+    for lease in share.leases:
+        lease.attempts_max, lease.dead_reason, lease.member = terms.attempts_max, terms.dead_reason, terms.member
+        share.unsent.update([offset for offset in lease.offsets if offset >= share.at.part.log.start])
+    if share.unsent:
+        host.count("share_locks_taken_over", len(share.unsent))
 
 
 def forward_acceptance(
@@ -70,7 +50,8 @@ def forward_acceptance(
     except CorgiError:
         then(False)
         return
-    if holder := holder_of(host, group, session):
+    if logs_holders(host, group):
+        holder = member_number(session.member, host.options.node)
         settlement = Settlement(ranges_of(offsets), by=session.by, holder=holder, if_locked=True)
         key = SettledKey(session.group, *partition)
         submit_settlement(host, group, key, settlement, lambda outcome: then(not outcome.error), Unfenced.GUARDED)

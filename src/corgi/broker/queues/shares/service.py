@@ -1,9 +1,8 @@
 """Share sessions (KIP-932) on the partitions that this node leads: members fetch messages and acknowledge each one.
 
 A member gets one message of a queue at a time, and the next one after acknowledging it. In a topic without queues,
-every message is its own queue. A member holds a message until its lock expires. The delivery and the lock are written
-to the log before the response is sent. So a new leader respects the lock, and the deliveries to a member that dies
-still count.
+messages have no order. Kafka's lock on a message is a timed lease, which is written to the log before the
+response is sent. So a new leader respects the lock, and the deliveries to a member that dies still count.
 
     request ─▶ apply acknowledgements, take messages ─▶ read them ─▶ write to the log ─▶ response
 
@@ -18,21 +17,27 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 from heapq import heappop, heappush
+from itertools import groupby
+from operator import itemgetter
+from typing import cast
 
-from corgi.base.errors import INVALID_ARGUMENT, NOT_LEADER, OK, CorgiError
+from corgi.base.errors import BY_NUMBER, INVALID_ARGUMENT, NOT_LEADER, OK, CorgiError
 from corgi.base.ids import GroupId, Offset
 from corgi.base.ports import ClientSession
 from corgi.broker.queues.led_partitions import LedPartitions
-from corgi.broker.queues.partition import Partition
-from corgi.broker.queues.settlement.dead_letters import DeadLetters
+from corgi.broker.queues.partition import GroupConsumers, Partition
+from corgi.broker.queues.settlement.leasing import Ending, Grant, Leasing
 from corgi.broker.queues.shares.acquisition import Acquisition
-from corgi.broker.queues.shares.dead_letters import NEVER_ACKNOWLEDGED, REJECTED, RELEASED_TOO_OFTEN, ShareDeadLetters
-from corgi.broker.queues.shares.locks import forward_acceptance, holder_of, take_over_locks
+from corgi.broker.queues.shares.locks import forward_acceptance, logs_holders, take_over_locks
 from corgi.broker.queues.shares.sessions import (
     ACCEPT,
     GAP,
     REJECT,
+    REJECTED,
+    RELEASE,
+    RELEASED_TOO_OFTEN,
     RENEW,
+    Acquired,
     Exchange,
     OnShared,
     Share,
@@ -40,11 +45,12 @@ from corgi.broker.queues.shares.sessions import (
     ShareRequest,
     ShareSession,
 )
+from corgi.broker.queues.transitions import Fate, State, Transition, Verdict, transition
 from corgi.broker.service.group_settings import LOCKS_MAX, SETTINGS, ShareSettings
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.service import Service
 from corgi.state.index import PartitionLog
-from corgi.state.settled import SettledKey, Settlement, ranges_of
+from corgi.state.settled import NO_WAIT, SettledKey, Settlement, ranges_of
 
 SESSIONS_MAX = 2_000
 ACKNOWLEDGEMENTS_MAX = SETTINGS[LOCKS_MAX].maximum  # per partition and request: no member holds more messages
@@ -52,6 +58,14 @@ CLOSED_GRACE_S = 3.0  # a member whose connection closes may reconnect within th
 BACKOFF_STEPS = 10  # see _fetch
 CHECK_S = 0.1
 SESSION_ENDED = "its consumer closed or disconnected"  # the reason for a failed delivery, in traces
+
+VERDICTS = {
+    ACCEPT: Verdict.ACKNOWLEDGE,
+    RELEASE: Verdict.FAIL,  # as in Kafka, a released delivery counts
+    GAP: Verdict.FAIL,
+    REJECT: Verdict.REJECT,
+    RENEW: Verdict.EXTEND,
+}
 
 _UNKNOWN_MEMBER = CorgiError("unknown-member").kind.number
 _NOT_DELIVERED = CorgiError("not-delivered").kind.number
@@ -74,7 +88,7 @@ class Shares(Service):
         led: LedPartitions,
         settings: Callable[[str], ShareSettings],
         load_settings: Callable[[str, Callable[[int], None]], None],
-        letters: DeadLetters,
+        leasing: Leasing,
         find_time: FindTime,
     ) -> None:
         self._find_time = find_time
@@ -82,8 +96,8 @@ class Shares(Service):
         self._load_settings = load_settings
         self._host = host
         self._led = led
-        self._dead_letters = ShareDeadLetters(host, led, letters)
-        self._acquisition = Acquisition(host, self._dead_letters)
+        self._leasing = leasing
+        self._acquisition = Acquisition(leasing)
         self._sessions: dict[tuple[str, str], ShareSession] = {}
         self._deadlines: list[tuple[float, int, Exchange]] = []  # a heap of fetches that wait for messages
         self._sequence = 0
@@ -195,14 +209,15 @@ class Shares(Service):
 
     def _attach(self, session: ShareSession, partition: Partition) -> Share:
         work = self._led.consumers_of(partition, session.group)
-        work.read_committed = self.settings(session.group).read_committed
+        settings = self.settings(session.group)
+        work.dispatch.read_committed = settings.read_committed
         share: Share | None = work.shares.get(session.member)
         if share is not None and share.session is session and not share.ended:
             return share  # an earlier request has attached it in the meantime
         if share is not None:
             self._detach(share)
         share = work.shares[session.member] = Share(self.resume, work, session)
-        take_over_locks(self._host, share)
+        take_over_locks(self._host, share, share.terms(settings))
         return share
 
     def _detach(self, share: Share) -> None:
@@ -214,25 +229,13 @@ class Shares(Service):
             return
         share.ended = True
         work = share.at
-        held = [offset for offset in share.locks if offset in share.out and share.deliveries(offset)]
         work.dispatch.give_back(share)
         work.dispatch.leave(share)
         work.idle.pop(share, None)
         if work.shares.get(share.name) is share:
             del work.shares[share.name]
-        if left := sorted(self._bury_exhausted(share, held)):  # end the locks in the log, for the next leader
-            tries = tuple([(offset, 0, share.deliveries(offset)) for offset in left])
-            why = tuple([(offset, SESSION_ENDED) for offset in left])
-            settlement = Settlement(tries=tries, by=share.session.by, why=why)
-            self._led.write_settlement(work.part, work.name, settlement)
+        self._leasing.lapse(work, work.timed.of_holder(share.holder), SESSION_ENDED, share.session.by)
         work.wake_consumers()
-
-    def _bury_exhausted(self, share: Share, offsets: list[Offset]) -> list[Offset]:
-        """Dead-letter those of these unacknowledged messages that have had their last delivery; return the others."""
-        limit = self.settings(share.session.group).attempts
-        if exhausted := [offset for offset in offsets if share.deliveries(offset) >= limit]:
-            self._dead_letters.bury(share.at, {NEVER_ACKNOWLEDGED: exhausted})
-        return [offset for offset in offsets if share.deliveries(offset) < limit]
 
     def _close(self, session: ShareSession) -> None:
         for share in session.shares.values():
@@ -249,8 +252,11 @@ class Shares(Service):
             return
         for part in exchange.parts.values():
             if part.share is not None and not part.share.ended:
-                part.share.give_back(part.taken)
+                unsent = part.taken + part.read if exchange.client.closed else part.taken
+                part.share.at.dispatch.put_back(part.share, unsent)
             part.taken = []
+            if exchange.client.closed:
+                part.read = []
         self._write(exchange)
 
     # -- one request --------------------------------------------------------------------------------------------------
@@ -273,7 +279,7 @@ class Shares(Service):
         self._end_fetch(session)
         # Some clients send acknowledgements only after their pending fetch returns. So a member that holds messages
         # waits only 0, 1, 3, 7 ... ms for more.
-        holds = any(share.out for share in session.shares.values())
+        holds = any(share.leases for share in session.shares.values())
         backoff_s = (2**session.empty - 1) / 1000 if holds else exchange.request.wait_s
         exchange.deadline = self._host.clock.now() + min(exchange.request.wait_s, backoff_s)
         session.fetching = exchange
@@ -285,36 +291,30 @@ class Shares(Service):
         if share is None:
             part.ack_error = part.error or NOT_LEADER
             return
-        kinds = _kinds_by_offset(part)
-        if kinds is None:
+        by_kind = _offsets_by_kind(part)
+        if by_kind is None:
             part.ack_error = INVALID_ARGUMENT
             return
-        highest = RENEW if settings.renew_enabled else REJECT
-        if not all(
-            offset in share.out and offset in share.locks and GAP <= kinds[offset] <= highest for offset in kinds
-        ):
+        work, allowed = share.at, VERDICTS.keys() - (set() if settings.renew_enabled else {RENEW})
+        if not (by_kind.keys() <= allowed and all(work.timed.holds_all(share.holder, one) for one in by_kind.values())):
             part.ack_error = _NOT_DELIVERED
             return
-        now_ms, steady_ms = share.at.elapsed_ms(), self._led.steady_ms()
-        dispatch = share.at.dispatch
-        for offset, kind in sorted(kinds.items()):
-            deliveries = share.deliveries(offset) or 1
-            del share.locks[offset]
-            share.unsent.discard(offset)
-            if kind == RENEW:
-                share.locks[offset] = self._host.clock.now() + settings.lock_s
-                part.locked.append((offset, now_ms + int(settings.lock_s * 1000), deliveries))
-            elif kind == ACCEPT:
-                part.accepted.append(offset)
-            elif kind == REJECT or deliveries >= settings.attempts:
-                part.dead.setdefault(REJECTED if kind == REJECT else RELEASED_TOO_OFTEN, []).append(offset)
-            else:
-                pause_ms = int(settings.pause_s * 1000)
-                part.released.append((offset, now_ms + pause_ms if pause_ms else 0, deliveries))
-                dispatch.failed(offset, steady_ms + pause_ms)
-        dispatch.withheld.settling.update(part.accepted)
-        dispatch.done(part.accepted)
-        dispatch.advance(steady_ms)  # messages released without a pause are available at once
+        for kind, offsets in by_kind.items():
+            share.unsent.difference_update(offsets)
+            for lease, some in work.timed.grouped(offsets):
+                result = transition(State.TIMED, VERDICTS[kind], lease.attempt, settings.attempts)
+                if result.fate is Fate.SETTLED:
+                    part.accepted += some
+                elif result.fate is Fate.LEASED:
+                    part.renewed += some
+                elif result.fate is Fate.DEAD:
+                    part.dead |= dict.fromkeys(some, REJECTED if kind == REJECT else RELEASED_TOO_OFTEN)
+                else:
+                    _release(work, part, some, result, int(settings.pause_s * 1000))
+        # Their successors may join the response, because their leases are written in the same command.
+        work.dispatch.begin_settling(part.accepted)
+        self._leasing.drop(work, part.accepted)
+        work.dispatch.advance(work.steady_ms())  # messages released without a pause are available at once
 
     def resume(self, session: ShareSession) -> int:
         """Take and read messages for the session's waiting fetch. Return the number of bytes read."""
@@ -322,14 +322,13 @@ class Shares(Service):
         if exchange is None or exchange.pending:
             return 0
         if exchange.client.closed:
-            session.fetching = None
-            self._abandon(exchange)
+            self._end_fetch(session)
             return 0
         settings = self.settings(session.group)
-        if not any(part.taken or part.acquired for part in exchange.parts.values()):
+        if not any(part.taken or part.read for part in exchange.parts.values()):
             self._acquisition.take(exchange, settings)
         before = exchange.size
-        if not self._acquisition.read(exchange, settings):
+        if not self._acquisition.read(exchange):
             return exchange.size - before  # resumed when the disk has answered
         if _has_results(exchange) or self._host.clock.now() >= exchange.deadline:
             session.fetching = None
@@ -342,77 +341,82 @@ class Shares(Service):
         return exchange.size - before
 
     def _write(self, exchange: Exchange) -> None:
-        """Log the acknowledgements and the new locks, then respond."""
+        """Log the acknowledgements and the new leases, then respond."""
         exchange.pending = 1
         for part in exchange.parts.values():
             share = part.share
             if share is None:
                 continue
-            if share.ended:  # after the acknowledgements were checked; none of them is logged
+            if share.ended:
                 part.error = part.error or NOT_LEADER
+                part.read, part.buffers = [], []
+            if share.at.part.ended:  # after the acknowledgements were checked; none of them is logged
                 part.ack_error = part.ack_error or (NOT_LEADER if part.acknowledgements else OK)
-                part.acquired.clear()
-                part.buffers.clear()
-                continue
-            if part.dead:
-                exchange.pending += 1
-                self._dead_letters.bury(share.at, part.dead, partial(self._buried, exchange, part))
-            if part.accepted or part.released or part.locked:
-                exchange.pending += 1
-                holder = holder_of(self._host, share.at.part.group, share.session)
-                released, locked = tuple(sorted(part.released)), tuple(sorted(part.locked))
-                settlement = Settlement(
-                    ranges_of(part.accepted), released, given=locked, by=share.session.by, holder=holder
-                )
-                written = partial(self._written, exchange, part, share)
-                self._led.write_settlement(share.at.part, share.at.name, settlement, written)
+            else:
+                self._write_part(exchange, part, share)
         self._write_finished(exchange)
 
-    def _written(self, exchange: Exchange, part: SharePart, share: Share, error: int, text: str) -> None:
-        replica = self._host.groups[share.at.part.group].replica
-        share.at.dispatch.withheld.settling.difference_update(part.accepted)
-        if error:
+    def _write_part(self, exchange: Exchange, part: SharePart, share: Share) -> None:
+        work, terms = share.at, share.terms(self.settings(share.session.group))
+        if dead := share.leased_among(part.dead):
+            exchange.pending += 1
+            reasons = {offset: part.dead[offset] for offset in dead}
+            self._leasing.bury_leased(work, reasons, partial(self._buried, exchange, part, share))
+        read, renewed = share.deliverable(part.read), share.leased_among(sorted(part.renewed))
+        if len(dead) + len(renewed) < len(part.dead) + len(part.renewed):  # their leases expired during a read
+            part.ack_error = _NOT_DELIVERED
+        delivery = self._leasing.grant(work, read, terms, share) if read else Grant()
+        renewal = self._leasing.grant(work, renewed, terms) if renewed else Grant()
+        share.unsent -= delivery.renewed
+        part.resent = bool(delivery.renewed)
+        part.acquired = [Acquired(Offset(first), Offset(end - 1), count) for first, end, _, count in delivery.runs]
+        if part.accepted or part.released or read or renewed:
+            exchange.pending += 1
+            settlement = Settlement(
+                ranges_of(part.accepted),
+                tuple(sorted(part.released)),
+                leased=tuple(sorted(delivery.runs + renewal.runs)),
+                by=share.session.by,
+                holder=share.holder if logs_holders(self._host, work.part.group) else 0,
+            )
+            written = partial(self._written, exchange, part, share, delivery)
+            self._led.write_settlement(work.part, work.name, settlement, written)
+
+    def _written(
+        self, exchange: Exchange, part: SharePart, share: Share, delivery: Grant, error: int, text: str
+    ) -> None:
+        work, dispatch = share.at, share.at.dispatch
+        replica = self._host.groups[work.part.group].replica
+        dispatch.end_settling(part.accepted)
+        if error:  # the write may or may not be in the log, so the dispatcher checks the messages again
             part.ack_error = error if part.acknowledgements else OK
             part.error, part.text = error, text
-            self._roll_back(part, share)
-        elif not replica.leading or replica.ballot != share.at.part.ballot:
+            self._withdraw(part, share, delivery)
+            if not work.part.ended:
+                dispatch.reopen([*part.accepted, *[offset for offset, _, _ in part.released]])
+        elif not replica.leading or replica.ballot != work.part.ballot:
             part.error = NOT_LEADER  # the new leader may have delivered the messages before this was logged
-            self._roll_back(part, share)
-        elif any(map(share.at.dispatch.settled.has, _acquired_offsets(part))):  # such as through the previous leader
-            self._withdraw(part, share, _acquired_offsets(part))
-        share.at.wake_consumers()
+            self._withdraw(part, share, delivery)
+        elif any(dispatch.settled.count_open(first, end) < end - first for first, end, _, _ in delivery.runs):
+            self._withdraw(part, share, delivery)  # one was settled, such as through the previous leader
+        work.wake_consumers()
         self._write_finished(exchange)
 
-    def _buried(self, exchange: Exchange, part: SharePart, error: int) -> None:
+    def _buried(self, exchange: Exchange, part: SharePart, share: Share, error: int, _text: str) -> None:
         part.ack_error = part.ack_error or error
+        work = share.at
+        if error and not work.part.ended and (offsets := share.leased_among(part.dead)):
+            self._host.count("share_messages_not_buried", len(offsets))
+            self._host.note("dead-letters-failed", work.part.group, BY_NUMBER[error].meaning)
+            self._leasing.end(work, {offset: Ending(Verdict.FAIL, part.dead[offset]) for offset in offsets})
         self._write_finished(exchange)
 
-    def _roll_back(self, part: SharePart, share: Share) -> None:
-        """The write may or may not be in the log: the member gets nothing, and the dispatcher checks them again."""
-        offsets = [*part.accepted, *part.taken, *[Offset(offset) for offset, _, _ in (*part.released, *part.locked)]]
-        self._withdraw(part, share, offsets)
-        if not share.ended:
-            share.at.dispatch.reopen(offsets)
-
-    @staticmethod
-    def _withdraw(part: SharePart, share: Share, offsets: list[Offset]) -> None:
-        """Remove all messages from the response, and take back these. The member keeps what it held before."""
-        share.unsent.update(filter(share.out.__contains__, part.resent))
-        if not share.ended:
-            share.give_back(offsets)
-        for offset in set(offsets) - share.unsent:
-            share.locks.pop(offset, None)
+    def _withdraw(self, part: SharePart, share: Share, delivery: Grant) -> None:
+        """Remove all messages from the response. The member keeps what it held before."""
+        self._leasing.cancel(share.at, delivery, locked=True)
+        share.unsent |= delivery.renewed
         part.acquired.clear()
         part.buffers.clear()
-
-    def _abandon(self, exchange: Exchange) -> None:
-        """The client disconnected before anything was logged: undo the whole request."""
-        exchange.ended = True
-        for part in exchange.parts.values():
-            part.taken += [offset for offsets in part.dead.values() for offset in offsets]
-            if part.share is not None and (part.accepted or part.released or part.locked or part.taken):
-                part.share.at.dispatch.withheld.settling.difference_update(part.accepted)
-                self._roll_back(part, part.share)
 
     def _write_finished(self, exchange: Exchange) -> None:
         exchange.pending -= 1
@@ -426,9 +430,9 @@ class Shares(Service):
         for part in stranded:
             part.forwarded = True
         for part in stranded:
-            kinds, then = _kinds_by_offset(part), partial(self._forwarded, exchange, part)
-            if kinds and set(kinds.values()) == {ACCEPT}:
-                forward_acceptance(self._host, exchange.session, (part.topic, part.partition), kinds, then)
+            by_kind, then = _offsets_by_kind(part), partial(self._forwarded, exchange, part)
+            if by_kind and by_kind.keys() == {ACCEPT}:
+                forward_acceptance(self._host, exchange.session, (part.topic, part.partition), by_kind[ACCEPT], then)
             else:
                 then(False)
 
@@ -465,46 +469,21 @@ class Shares(Service):
                 session.lost_at = self._host.clock.now()
 
     def advance(self, now: float) -> None:
-        """Answer fetches whose wait is over, expire locks, and close the sessions of disconnected members."""
+        """Answer fetches whose wait is over, and close the sessions of disconnected members."""
         while self._deadlines and self._deadlines[0][0] <= now:
             exchange = heappop(self._deadlines)[2]
             if exchange.session.fetching is exchange:
                 self.resume(exchange.session)
-        if now < self._check_at or not (self._sessions or self._dead_letters.retrying):
+        if now < self._check_at or not self._sessions:
             return
         self._check_at = now + CHECK_S
-        self._dead_letters.retry()
         for session in list(self._sessions.values()):
             if session.lost_at is not None and now >= session.lost_at + CLOSED_GRACE_S:
                 self._host.count("share_members_lost")
                 self._close(session)
-                continue
-            for share in [share for share in session.shares.values() if not share.ended]:
-                self._expire_locks(share, now)
-
-    def _expire_locks(self, share: Share, now: float) -> None:
-        if share.unsent and (deleted := share.at.dispatch.handover.unnamed(share)):  # a member cannot name their queues
-            share.at.dispatch.named(share, dict.fromkeys(deleted))
-            share.at.wake_consumers()
-        expired = []
-        for offset, until in share.locks.items():
-            if until > now:
-                break
-            expired.append(offset)
-        if not expired:
-            return
-        held = [offset for offset in expired if offset in share.out or offset in share.unsent]
-        share.unsent.difference_update(expired)
-        for offset in expired:
-            del share.locks[offset]
-        for offset in held:
-            share.at.dispatch.failed(offset, 0)
-        self._host.count("share_locks_over", len(held))
-        self._bury_exhausted(share, held)
-        share.at.wake_consumers()
 
     def next_deadline(self) -> float | None:
-        if not (self._sessions or self._dead_letters.retrying):
+        if not self._sessions:
             return None
         return min(self._check_at, self._deadlines[0][0]) if self._deadlines else self._check_at
 
@@ -512,24 +491,31 @@ class Shares(Service):
         return {"share_members": float(len(self._sessions))}
 
 
-def _kinds_by_offset(part: SharePart) -> dict[Offset, int] | None:
+def _offsets_by_kind(part: SharePart) -> dict[int, list[Offset]] | None:
     """Expand the acknowledged ranges. Return None if they are malformed, overlap, or are too many."""
-    kinds: dict[Offset, int] = {}
-    for one in part.acknowledgements:
-        count = one.last - one.first + 1
-        expected = len(kinds) + count
-        if count < 1 or expected > ACKNOWLEDGEMENTS_MAX or len(one.kinds) not in (1, count):
+    by_kind: dict[int, list[int]] = {}
+    end, total = None, 0
+    for first, last, kinds in sorted(part.acknowledgements, key=itemgetter(0)):
+        count = last - first + 1
+        total += count
+        overlaps = end is not None and first < end
+        if count < 1 or overlaps or total > ACKNOWLEDGEMENTS_MAX or len(kinds) not in (1, count):
             return None
-        for i in range(count):
-            kinds[Offset(one.first + i)] = one.kinds[i if len(one.kinds) > 1 else 0]
-        if len(kinds) != expected:
-            return None
-    return kinds
+        end = first
+        for kind, same in groupby(kinds):
+            start, end = end, end + (len(list(same)) if len(kinds) > 1 else count)
+            by_kind.setdefault(kind, []).extend(range(start, end))
+    return cast("dict[int, list[Offset]]", by_kind)
 
 
-def _acquired_offsets(part: SharePart) -> list[Offset]:
-    return [Offset(offset) for one in part.acquired for offset in range(one.first, one.last + 1)]
+def _release(work: GroupConsumers, part: SharePart, offsets: list[Offset], result: Transition, pause_ms: int) -> None:
+    """Return messages to their queues now, and add their entries to the request's write."""
+    work.timed.end(offsets)
+    retry_at_ms = work.elapsed_ms() + pause_ms if pause_ms else NO_WAIT
+    for offset in offsets:
+        part.released.append(result.entry(offset, retry_at_ms))
+        work.dispatch.failed(offset, work.steady_ms() + pause_ms)
 
 
 def _has_results(exchange: Exchange) -> bool:
-    return any(part.acknowledgements or part.acquired or part.error for part in exchange.parts.values())
+    return any(part.acknowledgements or part.read or part.error for part in exchange.parts.values())

@@ -2,20 +2,26 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import NamedTuple
 
 from corgi.base.command import Buffer
 from corgi.base.errors import OK
 from corgi.base.ids import Offset, TopicId
 from corgi.base.ports import ClientSession
-from corgi.broker.queues.dispatch.queue_state import Queue
+from corgi.broker.queues.dispatch.queue_state import Flight
+from corgi.broker.queues.dispatch.timed_leases import TimedLease, member_number
 from corgi.broker.queues.partition import GroupConsumers
+from corgi.broker.queues.settlement.leasing import Terms
+from corgi.broker.service.group_settings import ShareSettings
 from corgi.broker.service.tasks import NoClient
 from corgi.delivery.turns import Turn
 
 ACCEPT, RELEASE, REJECT, RENEW = 1, 2, 3, 4
 GAP = 0  # the client did not find the message in the response
+REJECTED = "rejected"  # the reasons of dead letters
+RELEASED_TOO_OFTEN = "released too often"
+NEVER_ACKNOWLEDGED = "not acknowledged within the delivery limit"
 REPEATS_MAX = 5  # a client may open several sessions in a row while it rejoins its group
 CLIENT_NAME_CHARACTERS = 40  # how much of the client id is recorded with each settlement, for traces
 
@@ -64,8 +70,8 @@ class SharePart:
     """One partition of a request in progress, which becomes its result. Errors are Corgi's error numbers."""
 
     __slots__ = (
-        "accepted", "ack_error", "acknowledgements", "acquired", "buffers", "dead", "error", "forwarded", "locked",
-        "partition", "released", "requested", "resent", "share", "taken", "text", "topic",
+        "accepted", "ack_error", "acknowledgements", "acquired", "buffers", "dead", "error", "forwarded", "partition",
+        "read", "released", "renewed", "requested", "resent", "share", "taken", "text", "topic",
     )  # fmt: skip
 
     def __init__(
@@ -80,12 +86,13 @@ class SharePart:
         self.text = ""
         self.ack_error = OK
         self.accepted: list[Offset] = []
-        self.dead: dict[bytes, list[Offset]] = {}  # to be dead-lettered, by reason
+        self.dead: dict[Offset, str] = {}  # to be dead-lettered, with the reason
         self.released: list[tuple[int, int, int]] = []  # offset, redeliver not before (ms), deliveries
-        self.locked: list[tuple[int, int, int]] = []  # offset, locked until (ms), deliveries
-        self.resent: list[Offset] = []  # those of ``locked`` that came from ``Share.unsent``
+        self.renewed: list[Offset] = []
+        self.resent = False  # some of ``acquired`` came from ``Share.unsent``
         self.forwarded = False  # its acknowledgements were sent on to another leader
         self.taken: list[Offset] = []  # from the dispatcher, and not read yet
+        self.read: list[Offset] = []  # the messages in ``buffers``
         self.buffers: list[Buffer] = []
         self.acquired: list[Acquired] = []
 
@@ -143,15 +150,17 @@ class ShareSession:
 
 
 class Share:
-    """One member on one partition. The dispatcher treats it like a worker.
+    """One member on one partition. Its messages are in ``out`` only while they are read; then they have timed leases.
 
-    ``locks`` has the expiry time of each message that was delivered and is not acknowledged yet. ``wanted`` says
-    whether the member still fetches from the partition. ``unsent`` has the locked messages of an earlier leader or
-    session, until they are delivered again.
+    Attributes:
+        holder: The holder of the leases that this node grants to the member.
+        wanted: The member still fetches from the partition.
+        unsent: Its leased messages from an earlier leader or session, until they are delivered again. Some of those
+            leases may have ended.
     """
 
     __slots__ = (
-        "_repeated", "_resume", "at", "client", "ended", "locks", "name", "out", "queue", "queued", "run_max",
+        "_repeated", "_resume", "at", "client", "ended", "holder", "name", "out", "queue", "queued", "run_max",
         "session", "unsent", "wanted",
     )  # fmt: skip
 
@@ -161,10 +170,10 @@ class Share:
         self.session = session
         self.client: ClientSession = NoClient()
         self.name = session.member
+        self.holder = member_number(session.member, at.part.shared.host.options.node)
         self.queue: int | None = None
         self.run_max = 1
-        self.out: dict[Offset, Queue] = {}
-        self.locks: dict[Offset, float] = {}  # in order of expiry
+        self.out: dict[Offset, Flight] = {}
         self.unsent: set[Offset] = set()
         self._repeated: dict[tuple[Offset, int], int] = {}  # how often ``restart`` has repeated each delivery
         self.ended = False
@@ -175,25 +184,38 @@ class Share:
     def urgent(self) -> bool:
         return True
 
-    def deliveries(self, offset: Offset) -> int:
-        """Return how often the message has been delivered, according to the log."""
-        tried = self.at.dispatch.settled.tries.get(offset)
-        return 0 if tried is None else tried.attempts
+    @property
+    def leases(self) -> Collection[TimedLease]:
+        return self.at.timed.leases_of(self.holder)
+
+    @property
+    def leased_count(self) -> int:
+        return sum([len(lease.offsets) for lease in self.leases])
+
+    def leased_among(self, offsets: Iterable[Offset]) -> list[Offset]:
+        """Return those of these messages that are leased to the member."""
+        own = self.leases
+        return [offset for lease, some in self.at.timed.grouped(offsets) if lease in own for offset in some]
+
+    def deliverable(self, offsets: Iterable[Offset]) -> list[Offset]:
+        """Return those of these messages that it has taken and still has, or that are to be delivered again."""
+        if not self.unsent:
+            return list(filter(self.out.__contains__, offsets))
+        again = set(self.leased_among(self.unsent))
+        return [offset for offset in offsets if offset in self.out or offset in again]
+
+    def terms(self, settings: ShareSettings) -> Terms:
+        return Terms(self.holder, int(settings.lock_s * 1000), settings.attempts, NEVER_ACKNOWLEDGED, self.name)
 
     def restart(self) -> None:
-        """Deliver the locked messages again, because a client that opens a new session may have dropped them.
+        """Deliver the leased messages again, because a client that opens a new session may have dropped them.
 
-        Only REPEATS_MAX times, or the lock on a message that makes its client reconnect would never expire.
+        Only REPEATS_MAX times, or the lease on a message that makes its client reconnect would never expire.
         """
-        held = [(offset, self.deliveries(offset)) for offset in self.locks if offset in self.out]
+        held = [(offset, lease.attempt) for lease in self.leases for offset in lease.offsets]
         self._repeated = {delivery: self._repeated.get(delivery, 0) + 1 for delivery in held}
         self.unsent.update([offset for (offset, _), count in self._repeated.items() if count <= REPEATS_MAX])
         self.wanted = False
-
-    def give_back(self, offsets: Sequence[Offset]) -> None:
-        """Return these messages to the dispatcher, and keep the others. The member may be handling unsent ones."""
-        if offsets:
-            self.at.dispatch.give_back(self, (self.out.keys() - offsets) | self.unsent)
 
     def value_ready(self) -> None:
         self.at.part.wake(self)

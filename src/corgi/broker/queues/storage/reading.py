@@ -26,7 +26,7 @@ EXPIRED_BYTES_MAX = MIB  # of the batches in which one call finds expired messag
 class Picked:
     """The batches to send. ``waiting``: the next message is being read from disk, and the waiter will be called."""
 
-    __slots__ = ("buffers", "error", "gone", "lengths", "offsets", "size", "waiting")
+    __slots__ = ("_before_last", "buffers", "error", "gone", "lengths", "offsets", "size", "waiting")
 
     def __init__(self) -> None:
         self.lengths: list[int] = []
@@ -36,12 +36,21 @@ class Picked:
         self.size = 0
         self.waiting = False
         self.error: CorgiError | None = None
+        self._before_last = 0  # the number of offsets before those of the last batch
 
     def add(self, batch: Buffer, base: int, epoch: int, offsets: Sequence[Offset]) -> None:
         self.buffers += for_delivery(batch, base, epoch)
         self.lengths.append(len(batch))
         self.size += len(batch)
+        self._before_last = len(self.offsets)
         self.offsets += offsets
+
+    def remove_last(self) -> list[Offset]:
+        """Remove the batch that exceeded the byte limit, and return its offsets."""
+        removed = self.offsets[self._before_last :]
+        del self.offsets[self._before_last :], self.buffers[-2:]
+        self.size -= self.lengths.pop()
+        return removed
 
 
 def pick(
@@ -63,7 +72,7 @@ def pick(
         while taken and picked.size < bytes_max and not picked.waiting and reader.expired_bytes < EXPIRED_BYTES_MAX:
             reader.next_batch(queue)
         if reader.expired_bytes:
-            taken[:] = filter(at.dispatch.leases.taker_of, taken)
+            taken[:] = filter(at.dispatch.taker_of, taken)
     except CorgiError as error:
         picked.error = CorgiError(error.code, f"message {taken[0]} cannot be read: {error.message}")
     except Exception as error:  # noqa: BLE001 - see ``containment``
@@ -124,7 +133,7 @@ class _Reader:
         if expired := batch.expired(offsets, self._part.shared.host.timekeeper.confirmed_ms()):
             self._at.expire(expired)
             self.expired_bytes += batch.size
-        return list(filter(self._at.dispatch.leases.taker_of, offsets)) if self.expired_bytes else offsets
+        return list(filter(self._at.dispatch.taker_of, offsets)) if self.expired_bytes else offsets
 
     def _from_memory(self, queue: int, entry: Entry) -> bool:
         part = self._part
@@ -196,7 +205,7 @@ class _Reader:
         header, transactions = parse_header(data), self._part.log.transactions
         if header.attributes & ATTRIBUTE_CONTROL:
             return True
-        checked = self._at.read_committed and bool(header.attributes & ATTRIBUTE_TRANSACTIONAL)
+        checked = self._at.dispatch.read_committed and bool(header.attributes & ATTRIBUTE_TRANSACTIONAL)
         return checked and transactions is not None and transactions.hides(header.producer_id, entry.base_offset)
 
     def _cache_for_readers(self, queue: int, entry: Entry, batch: StoredBatch) -> StoredBatch:

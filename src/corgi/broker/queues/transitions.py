@@ -1,0 +1,86 @@
+"""What each verdict does to a leased message, for every protocol.
+
+A session lease is in the leader's memory, and its attempt is counted when it fails. A timed lease is in the log, and
+its attempt is counted when it is granted. Share locks, SQS visibility timeouts and HTTP leases are timed leases.
+"""
+
+from __future__ import annotations
+
+from enum import Enum, auto
+from typing import NamedTuple
+
+from corgi.state.settled import NO_WAIT, SUSPECT
+
+
+class State(Enum):
+    RESERVED = auto()  # a session lease on a message that has not started, as far as the leader knows
+    STARTED = auto()  # a session lease on a message that has started
+    TIMED = auto()
+
+
+class Verdict(Enum):
+    ACKNOWLEDGE = auto()
+    FAIL = auto()
+    REJECT = auto()
+    RELEASE = auto()  # the consumer did not handle the message
+    EXTEND = auto()  # grant or renew a timed lease
+    LAPSE = auto()  # the deadline has passed, or the consumer is gone
+
+
+class Fate(Enum):
+    SETTLED = auto()
+    DEAD = auto()  # settled with a dead letter
+    LEASED = auto()
+    READY = auto()
+    BACKOFF = auto()
+    SUSPECT = auto()  # ready, and its next start is reported in advance
+
+
+# The fate of the message, and the change of its number of attempts in the retry table.
+TRANSITIONS: dict[tuple[State, Verdict], tuple[Fate, int]] = {
+    (State.RESERVED, Verdict.ACKNOWLEDGE): (Fate.SETTLED, +1),
+    (State.RESERVED, Verdict.FAIL): (Fate.BACKOFF, +1),
+    (State.RESERVED, Verdict.REJECT): (Fate.DEAD, +1),
+    (State.RESERVED, Verdict.RELEASE): (Fate.READY, 0),
+    (State.RESERVED, Verdict.EXTEND): (Fate.LEASED, +1),
+    (State.RESERVED, Verdict.LAPSE): (Fate.SUSPECT, 0),
+    (State.STARTED, Verdict.ACKNOWLEDGE): (Fate.SETTLED, +1),
+    (State.STARTED, Verdict.FAIL): (Fate.BACKOFF, +1),
+    (State.STARTED, Verdict.REJECT): (Fate.DEAD, +1),
+    (State.STARTED, Verdict.RELEASE): (Fate.READY, 0),
+    (State.STARTED, Verdict.EXTEND): (Fate.LEASED, +1),
+    (State.STARTED, Verdict.LAPSE): (Fate.SUSPECT, +1),
+    (State.TIMED, Verdict.ACKNOWLEDGE): (Fate.SETTLED, 0),
+    (State.TIMED, Verdict.FAIL): (Fate.BACKOFF, 0),
+    (State.TIMED, Verdict.REJECT): (Fate.DEAD, 0),
+    (State.TIMED, Verdict.RELEASE): (Fate.READY, -1),
+    (State.TIMED, Verdict.EXTEND): (Fate.LEASED, 0),
+    (State.TIMED, Verdict.LAPSE): (Fate.BACKOFF, 0),
+}
+
+assert len(TRANSITIONS) == len(State) * len(Verdict)
+
+
+class Transition(NamedTuple):
+    fate: Fate
+    attempts: int
+
+    def entry(self, offset: int, retry_at_ms: int = NO_WAIT) -> tuple[int, int, int]:
+        """Return the entry of ``Settlement.tries`` for a message that returns to its queue."""
+        if self.fate is Fate.BACKOFF:
+            return offset, retry_at_ms, self.attempts
+        return offset, SUSPECT if self.fate is Fate.SUSPECT else NO_WAIT, self.attempts
+
+
+def transition(state: State, verdict: Verdict, attempts: int, attempts_max: int = 0) -> Transition:
+    """Return what becomes of a message with this many ``attempts`` in the retry table."""
+    fate, change = TRANSITIONS[state, verdict]
+    attempts += change
+    if fate is Fate.BACKOFF and is_exhausted(attempts, attempts_max):
+        fate = Fate.DEAD
+    return Transition(fate, attempts)
+
+
+def is_exhausted(attempts: int, attempts_max: int) -> bool:
+    """Return whether a message has used up its attempts. A limit of 0 means that the leader enforces none."""
+    return 0 < attempts_max <= attempts
