@@ -18,6 +18,7 @@ HEADER = struct.Struct(">qiibIhiqqqhii")
 HEADER_BYTES = HEADER.size
 PREFIX = struct.Struct(">qii")  # base offset, batch length, leader epoch: rewritten on each read
 PREFIX_BYTES = PREFIX.size
+RECORD_COUNT = struct.Struct(f">{HEADER_BYTES - 4}xi")  # the last field of the header
 LENGTH_OVERHEAD = 12  # bytes before and including the length field
 MAGIC = 2
 CRC_FROM = 21  # the CRC covers everything from the attributes on

@@ -5,10 +5,11 @@ A consumer receives a whole stored batch if it has taken every record in it, and
 
 from __future__ import annotations
 
-from bisect import bisect_left
+from bisect import bisect_left, bisect_right
 from collections.abc import Container, Iterator, Sequence
+from operator import sub
 
-from corgi.base.batch import ATTRIBUTE_CONTROL, ATTRIBUTE_TRANSACTIONAL, parse_header
+from corgi.base.batch import ATTRIBUTE_CONTROL, ATTRIBUTE_TRANSACTIONAL, RECORD_COUNT, parse_header
 from corgi.base.chunks import Directory
 from corgi.base.command import Buffer
 from corgi.base.errors import CorgiError
@@ -45,6 +46,13 @@ class Picked:
         self._before_last = len(self.offsets)
         self.offsets += offsets
 
+    def add_slice(self, batches: Buffer, bounds: Sequence[int], offsets: Sequence[Offset]) -> None:
+        """Add batches of a chunk, which already have their offsets. They must fit within the byte limit."""
+        self.buffers.append(batches)
+        self.lengths += map(sub, bounds[1:], bounds)
+        self.size += len(batches)
+        self.offsets += offsets
+
     def remove_last(self) -> list[Offset]:
         """Remove the batch that exceeded the byte limit, and return its offsets."""
         removed = self.offsets[self._before_last :]
@@ -66,7 +74,7 @@ def pick(
     Offsets that hold nothing to deliver, or an expired message, are removed too, and are released. ``queue``: all are
     messages of this queue. ``held``: the consumer has received these before, and keeps them even if they are deleted.
     """
-    reader = _Reader(at, taken, waiter, held)
+    reader = _Reader(at, taken, waiter, held, bytes_max)
     picked = reader.picked
     try:
         while taken and picked.size < bytes_max and not picked.waiting and reader.expired_bytes < EXPIRED_BYTES_MAX:
@@ -81,15 +89,19 @@ def pick(
 
 
 class _Reader:
-    def __init__(self, at: GroupConsumers, taken: list[Offset], waiter: Waiter, held: Container[Offset]) -> None:
+    def __init__(
+        self, at: GroupConsumers, taken: list[Offset], waiter: Waiter, held: Container[Offset], bytes_max: int
+    ) -> None:
         self.picked = Picked()
         self._at = at
         self._part = at.part
         self._taken = taken
         self._waiter = waiter
         self._held = held
+        self._bytes_max = bytes_max
         self._expiring = bool(taken) and at.part.index is not None and at.part.index.may_expire(taken[0], taken[-1] + 1)
         self._chunk: tuple[Entry, Buffer, Directory] | None = None  # the last one that was read
+        self._may_slice = at.part.log.transactions is None and not self._expiring
         self.expired_bytes = 0
 
     def next_batch(self, queue: int | None) -> None:
@@ -164,18 +176,39 @@ class _Reader:
         return value
 
     def _from_chunk(self, queue: int | None, chunk: Entry, i: int) -> None:
-        """Send the batch of a chunk that holds the first offset."""
+        """Send the batch of a chunk that holds the first offset, and if possible the following ones."""
         if self._chunk is None or self._chunk[0] != chunk:
             value = self._value(chunk, i)
             if value is None:
                 return
             self._chunk = chunk, value, chunk.directory(value)
         _, value, directory = self._chunk
-        entry = chunk.numbered(value, directory, directory.find(self._taken[0]))
+        number = directory.find(self._taken[0])
+        if self._may_slice and self._send_slice(memoryview(value)[chunk.at :], directory, number):
+            return
+        entry = chunk.numbered(value, directory, number)
         if self._taken[0] < entry.base_offset:
             self._discard(self._before(entry.base_offset))
         elif queue is None or not self._from_memory(queue, entry):
             self._from_log(queue, entry, i, value)
+
+    def _send_slice(self, batches: memoryview, directory: Directory, first: int) -> bool:
+        """Send batches of a chunk as one slice, from number ``first`` on, if all messages of several are taken."""
+        taken, offset = self._taken, self._taken[0]
+        if len(taken) < 2 or taken[1] != offset + 1 or directory.offset_before(first) != offset:
+            return False
+        consecutive = bisect_right(range(len(taken)), int(offset), key=lambda at: taken[at] - at)
+        fitting = bisect_right(directory.ends, directory.position(first) + self._bytes_max - self.picked.size)
+        stop = min(directory.find(offset + consecutive), fitting)
+        if stop < first + 2:
+            return False
+        bounds, count = directory.bounds(first, stop), directory.offset_before(stop) - offset
+        if sum([RECORD_COUNT.unpack_from(batches, at)[0] for at in bounds[:-1]]) != count:
+            self._may_slice = False  # some offsets have no record
+            return False
+        self.picked.add_slice(batches[bounds[0] : bounds[-1]], bounds, taken[:count])
+        del taken[:count]
+        return True
 
     def _from_log(self, queue: int | None, entry: Entry, i: int, value: Buffer | None = None) -> None:
         part, shared = self._part, self._part.shared
