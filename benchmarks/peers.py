@@ -13,6 +13,7 @@ latency     time from a publish to its acknowledgement, one at a time
 delivery    the same until a consumer has the message too (Corgi and Kafka)
 jobs        publish jobs of 100 B, then let three competing workers acknowledge each of them individually;
             Corgi also runs with ordered keys, and with a batch handler
+shares      work off backlogs with the same share consumers, also of single messages (Corgi and Kafka)
 history     replay messages that were published one at a time, from the disk and the page cache (Corgi and Kafka)
 steady      end-to-end latency of 2,000 keyed messages a second from eight producers (Corgi and Kafka)
 gap         the write outage when the leader is killed with SIGKILL, and whether anything is lost

@@ -9,6 +9,8 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator, Callable, Sequence
 from typing import Protocol
 
+FAILING_ONE_IN = 100  # jobs whose first attempt fails in ``work_with_failures``, which the clients of Corgi have
+
 
 class Client(Protocol):
     """A connected client. "Topic" stands for a stream or a queue in brokers that use those terms."""

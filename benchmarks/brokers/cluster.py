@@ -20,8 +20,8 @@ NODES = 3
 START_S = 240.0  # allows for a busy machine
 STOP_S = 15.0
 POLL_S = 0.1
-TESTS = ("throughput", "latency", "delivery", "jobs", "history", "steady", "gap")
-KAFKA_TESTS = ("history", "steady")  # need Kafka's protocol
+TESTS = ("throughput", "latency", "delivery", "jobs", "shares", "history", "steady", "gap")
+KAFKA_TESTS = ("shares", "history", "steady")  # need Kafka's protocol
 
 
 class PeerError(Exception):

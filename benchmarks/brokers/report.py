@@ -50,6 +50,12 @@ FIGURES = (
     Figure("job_cpu", "Broker CPU per job", "µs", headline=True),
     Figure("keyed_job_cpu", "Broker CPU per job, Corgi with 10,000 ordered keys", "µs"),
     Figure("batch_job_cpu", "Broker CPU per job, Corgi with a batch handler", "µs"),
+    Figure("failing_jobs_share", "Backlog rate with 1 % of the jobs failing, against none", "ratio", higher=True),
+    Figure("share_jobs", "Backlog rate of share consumers", "jobs/s", higher=True, headline=True),
+    Figure("single_jobs", "Backlog rate of share consumers, single messages", "jobs/s", higher=True),
+    Figure("share_failing_jobs_share", "Share consumers with 1 % failing, against none", "ratio", higher=True),
+    Figure("share_job_cpu", "Broker CPU per job of a share consumer", "µs"),
+    Figure("single_job_cpu", "Broker CPU per job of a share consumer, single messages", "µs"),
     Figure("p50_ms", "Latency of one publish, p50", "ms", headline=True),
     Figure("p99_ms", "Latency of one publish, p99", "ms"),
     Figure("delivery_p50_ms", "End-to-end latency of one message, p50", "ms"),
@@ -80,7 +86,7 @@ def figures_table(document: Document) -> str:
 
 
 def peers_table(document: Document) -> str:
-    """Return Corgi's ratios to the other brokers. Against Kafka both sides use librdkafka, except for jobs."""
+    """Return Corgi's ratios to the other brokers. Against Kafka both sides use librdkafka, except for the job rows."""
     return _ratios_table(document, "Corgi ÷ other broker", _peer_pairs(document))
 
 

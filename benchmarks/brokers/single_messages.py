@@ -1,6 +1,6 @@
 """Loads of messages that are published one at a time, for brokers that speak Kafka's protocol.
 
-Both use librdkafka, PARTITIONS partitions, and keyed messages of SIZE bytes.
+All use librdkafka, PARTITIONS partitions, and keyed messages of SIZE bytes.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ PARTITIONS = 12
 SIZE = 200
 KEYS = 10_000
 HISTORY = "peers-history"
+JOBS = "peers-single-jobs"
 IN_FLIGHT = 96  # requests while the history is written
 REST_S = 5.0  # for background work after that
 STEADY_RATE = 2_000
@@ -28,16 +29,16 @@ WAIT_S = 60.0
 CpuSeconds = Callable[[], float]
 
 
-def write_history(bootstrap: str, count: int) -> None:
+def write_history(bootstrap: str, count: int, topic: str = HISTORY, partitions: int = PARTITIONS) -> None:
     """Store ``count`` batches of one message each, unless an earlier round has done so."""
     admin = AdminClient({"bootstrap.servers": bootstrap})
-    if HISTORY in admin.list_topics(timeout=WAIT_S).topics:
+    if topic in admin.list_topics(timeout=WAIT_S).topics:
         return
-    admin.create_topics([NewTopic(HISTORY, PARTITIONS, 3)])[HISTORY].result(WAIT_S)
+    admin.create_topics([NewTopic(topic, partitions, 3)])[topic].result(WAIT_S)
     # Kafka handles one request of a connection at a time, so acks=all would take very long. Only the result matters.
     producer = Producer({"bootstrap.servers": bootstrap, "batch.num.messages": 1, "linger.ms": 0, "acks": 1})
     for number in range(count):
-        producer.produce(HISTORY, bytes(SIZE), b"%d" % (number % KEYS), partition=number % PARTITIONS)
+        producer.produce(topic, bytes(SIZE), b"%d" % (number % KEYS), partition=number % partitions)
         if not (number + 1) % IN_FLIGHT:
             producer.flush(WAIT_S)
     producer.flush(WAIT_S)

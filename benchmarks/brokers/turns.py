@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.brokers import bounds
-from benchmarks.brokers.cluster import KAFKA_TESTS, Cluster, PeerError, Way
+from benchmarks.brokers.cluster import Cluster, PeerError, Way
 
 from corgi.base.errors import CorgiError
 
@@ -126,7 +126,7 @@ class Turns:
                 "test": test,
                 "addresses": cluster.addresses(way),
                 "nodes": cluster.nodes(way),
-                "seconds": self._plan.seconds * (1 if bulk or test in KAFKA_TESTS else SINGLE_SHARE),
+                "seconds": self._plan.seconds * (1 if bulk or test in ("history", "steady") else SINGLE_SHARE),
                 "size": size,
                 "folder": str(cluster.folder),
                 "warming_up": warming_up,

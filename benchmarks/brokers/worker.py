@@ -21,6 +21,7 @@ from dataclasses import dataclass
 from functools import partial
 from itertools import pairwise
 from pathlib import Path
+from typing import Any, NamedTuple, cast
 
 import uvloop
 from benchmarks.brokers.client import Client
@@ -39,6 +40,7 @@ READ_SHARE = 2  # reading a backlog may take this multiple of its publishing tim
 PACE_S = 0.005
 BEFORE_S, AFTER_S, CALM_S = 1.0, 2.0, 2.0  # load before and after the kill; pause-free time needed to finish
 HISTORY_PER_S = 72_000  # single messages for each second of ``Task.seconds``
+SINGLE_JOBS_PER_S = 50_000  # the same, for a backlog of jobs
 STEADY_SHARE = 1.5  # of ``Task.seconds``
 STEADY_WARM_UP_SHARE = 10  # a JVM needs a minute of small requests to compile their code
 PAUSE_S = 0.25  # a longer wait counts as a pause
@@ -58,6 +60,18 @@ class Task:
     size: int = 100
     folder: str = ""  # of the cluster
     warming_up: bool = False
+
+
+class Cost(NamedTuple):
+    """What one job takes: seconds, and µs of the brokers' CPU."""
+
+    each_s: float
+    cpu_us: float
+
+
+class JobRun(NamedTuple):
+    publish: Cost
+    drain: Cost
 
 
 async def throughput(client: Client, task: Task) -> Figures:
@@ -104,25 +118,53 @@ async def backlog(client: Client, topic: str, count: int, task: Task) -> Figures
 async def jobs(client: Client, task: Task) -> Figures:
     """Measure jobs without keys, with keys, and with a batch handler. For other brokers than Corgi, that is one run."""
     plain = keyed = batched = await job_run(client, task, keyed=False)
+    figures = {}
     if task.client == "corgi_sdk":
         keyed = await job_run(client, task, keyed=True)
         batched = await job_run(client, task, keyed=False, work="work_in_batches")
-    names = "jobs", "job_cpu", "keyed_jobs", "keyed_job_cpu", "batch_jobs", "batch_job_cpu"
-    return dict(zip(names, (*plain, *keyed, *batched), strict=True))
+        failing = await job_run(client, task, keyed=False, work="work_with_failures")
+        figures["failing_jobs_share"] = plain.drain.each_s / failing.drain.each_s
+    for prefix, run in (("", plain), ("keyed_", keyed), ("batch_", batched)):
+        figures[f"{prefix}jobs"] = 1 / (run.publish.each_s + run.drain.each_s)
+        figures[f"{prefix}job_cpu"] = run.publish.cpu_us + run.drain.cpu_us
+    return figures
 
 
-async def job_run(client: Client, task: Task, *, keyed: bool, work: str = "work") -> tuple[float, float]:
-    """Publish jobs, then drain them. Return the jobs per second and the brokers' µs per job, over both phases.
+async def shares(client: Client, task: Task) -> Figures:
+    """Work off backlogs with share consumers: published in bulk, the same with failures, and one at a time."""
+    from benchmarks.brokers import single_messages  # only the clients of Kafka have librdkafka
 
-    The drain is timed from the first job, because joining a group takes some brokers seconds. ``work`` names the
-    method of the client that a worker runs.
-    """
+    bulk = (await job_run(client, task, keyed=False)).drain
+    failing = (await job_run(client, task, keyed=False, work="work_with_failures")).drain
+    count = round(SINGLE_JOBS_PER_S * task.seconds)
+    single_messages.write_history(",".join(task.addresses), count, single_messages.JOBS, PARTITIONS)
+    single = await drain(task, single_messages.JOBS, count, "work", await cast("Any", client).new_share_group())
+    return {
+        "share_jobs": 1 / bulk.each_s,
+        "share_job_cpu": bulk.cpu_us,
+        "share_failing_jobs_share": bulk.each_s / failing.each_s,
+        "single_jobs": 1 / single.each_s,
+        "single_job_cpu": single.cpu_us,
+    }
+
+
+async def job_run(client: Client, task: Task, *, keyed: bool, work: str = "work") -> JobRun:
+    """Publish jobs, then drain them. ``work`` names the method of the client that a worker runs."""
     topic = await created(client, partial(client.create_queue, keyed=keyed))
     nodes, values = task.nodes.values(), make_values(VALUES, task.size)
     before, began = processor_s(nodes), time.monotonic()
     count = await client.publish(topic, values, began + task.seconds)
-    each_s, each_cpu_s = (time.monotonic() - began) / count, (processor_s(nodes) - before) / count
-    done, first, finished = 0, 0, asyncio.Event()
+    published = Cost((time.monotonic() - began) / count, (processor_s(nodes) - before) / count * 1e6)
+    drained = await drain(task, topic, count, work)
+    await client.delete(topic)
+    return JobRun(published, drained)
+
+
+async def drain(task: Task, topic: str, count: int, work: str, *arguments: str) -> Cost:
+    """Work off a backlog. It is timed from the first job, because joining a group takes some brokers seconds."""
+    nodes, finished = task.nodes.values(), asyncio.Event()
+    done = first = 0
+    before = began = 0.0
 
     def handled(more: int) -> None:
         nonlocal done, first, before, began
@@ -133,7 +175,7 @@ async def job_run(client: Client, task: Task, *, keyed: bool, work: str = "work"
             finished.set()
 
     clients = [await connected(task) for _ in range(WORKERS)]
-    workers = [asyncio.create_task(getattr(one, work)(topic, handled)) for one in clients]
+    workers = [asyncio.create_task(getattr(one, work)(topic, handled, *arguments)) for one in clients]
     waiting = asyncio.create_task(finished.wait())
     ended, _ = await asyncio.wait([waiting, *workers], timeout=PATIENCE_S, return_when=asyncio.FIRST_COMPLETED)
     took_s, used_s, rest = time.monotonic() - began, processor_s(nodes) - before, done - first
@@ -144,8 +186,7 @@ async def job_run(client: Client, task: Task, *, keyed: bool, work: str = "work"
         await one.close()
     if ended != {waiting}:
         raise RuntimeError(f"only {done} of {count} jobs were handled: {[one.exception() for one in ended]}")
-    await client.delete(topic)
-    return 1 / (each_s + took_s / rest), (each_cpu_s + used_s / rest) * 1e6
+    return Cost(took_s / rest, used_s / rest * 1e6)
 
 
 async def latency(client: Client, task: Task) -> Figures:
@@ -312,6 +353,7 @@ TESTS: Mapping[str, Callable[[Client, Task], Awaitable[Figures]]] = {
     "latency": latency,
     "delivery": delivery,
     "jobs": jobs,
+    "shares": shares,
     "history": history,
     "steady": steady,
     "gap": gap,

@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import logging
 import time
 from collections.abc import AsyncGenerator, Callable, Sequence
+
+from benchmarks.brokers.client import FAILING_ONE_IN
 
 import corgi
 from corgi.client.publish.receipts import PendingReceipt
@@ -81,6 +84,15 @@ class Client:
         async def handle(_: corgi.Delivered[bytes]) -> None:
             handled(1)
 
+        await self._mq.run(handle, topic, group=topic, concurrency=CONCURRENCY)
+
+    async def work_with_failures(self, topic: str, handled: Callable[[int], None]) -> None:
+        async def handle(job: corgi.Delivered[bytes]) -> None:
+            if job.attempt == 1 and not job.offset % FAILING_ONE_IN:
+                raise ConnectionError("the benchmark fails this job once")
+            handled(1)
+
+        logging.getLogger("corgi").setLevel(logging.CRITICAL)
         await self._mq.run(handle, topic, group=topic, concurrency=CONCURRENCY)
 
     async def work_in_batches(self, topic: str, handled: Callable[[int], None]) -> None:

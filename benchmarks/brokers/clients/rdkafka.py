@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import secrets
 import threading
 import time
 from collections.abc import AsyncGenerator, Callable, Sequence
 from typing import Any
 
-from confluent_kafka import Consumer, KafkaError, KafkaException, Message, Producer, ShareConsumer
+from benchmarks.brokers.client import FAILING_ONE_IN
+from confluent_kafka import AcknowledgeType, Consumer, KafkaError, KafkaException, Message, Producer, ShareConsumer
 from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, ConfigResource, NewTopic, ResourceType
 
 WAIT_S = 60
@@ -90,20 +92,31 @@ class Client:
 
     async def create_queue(self, topic: str, *, keyed: bool) -> None:
         await self.create(topic, 3)
-        entry = ConfigEntry("share.auto.offset.reset", "earliest", incremental_operation=AlterConfigOpType.SET)
-        group = ConfigResource(ResourceType.GROUP, topic, incremental_configs=[entry])
-        self._administrator.incremental_alter_configs([group])[group].result(WAIT_S)
+        await self.new_share_group(topic)
 
-    async def work(self, topic: str, handled: Callable[[int], None]) -> None:
+    async def new_share_group(self, name: str = "") -> str:
+        """Configure a share group that starts at the oldest message, and return its name."""
+        name = name or f"peers-{secrets.token_hex(4)}"
+        entry = ConfigEntry("share.auto.offset.reset", "earliest", incremental_operation=AlterConfigOpType.SET)
+        group = ConfigResource(ResourceType.GROUP, name, incremental_configs=[entry])
+        self._administrator.incremental_alter_configs([group])[group].result(WAIT_S)
+        return name
+
+    async def work_with_failures(self, topic: str, handled: Callable[[int], None]) -> None:
+        await self.work(topic, handled, failing=True)
+
+    async def work(self, topic: str, handled: Callable[[int], None], group: str = "", *, failing: bool = False) -> None:
         """Poll in a thread: a share consumer fetches only while it is polled, and the workers must not take turns."""
         loop, stop = asyncio.get_running_loop(), threading.Event()
 
         def poll() -> None:
-            settings = {"group.id": topic, "share.acknowledgement.mode": "explicit", "max.poll.records": 1_000}
+            settings = {"group.id": group or topic, "share.acknowledgement.mode": "explicit", "max.poll.records": 1_000}
             with ShareConsumer({**self._common, **settings, "fetch.wait.max.ms": 10}) as consumer:
                 consumer.subscribe([topic])
                 while not stop.is_set():
                     messages = [one for one in consumer.poll(0.1) if one.error() is None]
+                    if failing:
+                        messages = _release_some(consumer, messages)
                     for message in messages:
                         consumer.acknowledge(message)
                     loop.call_soon_threadsafe(handled, len(messages))
@@ -117,3 +130,14 @@ class Client:
 
     async def close(self) -> None:
         self._prompt.purge()
+
+
+def _release_some(consumer: ShareConsumer, messages: list[Message]) -> list[Message]:
+    """Release the first delivery of one message in FAILING_ONE_IN, and return the others."""
+    kept = []
+    for message in messages:
+        if (message.offset() or 0) % FAILING_ONE_IN or message.delivery_count() != 1:
+            kept.append(message)
+        else:
+            consumer.acknowledge(message, AcknowledgeType.RELEASE)
+    return kept
