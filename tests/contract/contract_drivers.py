@@ -1,12 +1,14 @@
 """One driver for each way to consume a queue. To add one, write its application in ``apps`` and add a row here.
 
 An application's module has ``send(queue, name)``, the exception class ``ERRORS`` that its framework raises in an
-outage, and optionally ``outcome(sent)``. Its worker runs ``contract_task`` in ``SLOTS`` slots.
+outage, and optionally ``outcome(sent)``. Its worker runs ``contract_task`` in ``SLOTS`` slots. ``send`` also
+takes the options ``key``, ``priority`` and ``expires_s``, unless the driver is exempt from the scenarios that use them.
 """
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from collections.abc import Mapping
+from dataclasses import dataclass, field
 
 from apps.contract_terms import SLOTS
 
@@ -21,9 +23,11 @@ class Driver:
         command: The arguments of ``python -m`` that start a worker. ``{queue}`` and ``{worker}`` are replaced.
         adapter: Whether it creates its topics, stores results, and outlives a missing or replaced cluster.
         prefetches: Whether a busy worker always holds further tasks.
-        timed_leases: Whether a lease ends at a deadline, even if its worker is alive.
+        timed_leases: Whether a lease can end in an outage or at a deadline, even if its worker is alive.
         outwaits_stalls: Whether a publish that gets no answer waits for a minute, instead of failing within seconds.
+        drops_acks: Whether its client drops acknowledgements when the leader changes, so that a task is repeated.
         quick: Whether ``make integration`` includes it.
+        exempt: The scenarios that its protocol cannot express, each with the reason.
     """
 
     name: str
@@ -33,20 +37,41 @@ class Driver:
     prefetches: bool = True
     timed_leases: bool = False
     outwaits_stalls: bool = False
+    drops_acks: bool = False
     quick: bool = True
+    exempt: Mapping[str, str] = field(default_factory=dict)
 
 
 _CELERY = f"celery -A contract_celery worker -c {SLOTS} -Q {{queue}} -n {{queue}}-{{worker}} --without-mingle -P"
 _TASKIQ = "taskiq worker contract_taskiq:broker --workers 1"
+_DJANGO = f"contract_django corgi_worker --threads {SLOTS} --queue {{queue}}"
+
+_NO_EXPIRY = {"expiry": "a task has no expiry time that the broker could see"}
+_NO_KEYS = dict.fromkeys(("key_order", "key_concurrency"), "a task has no key")
+_SQS = {
+    "key_order": "a standard queue does not order its message groups",
+    "priorities": "a message has no priority",
+    "expiry": "only a whole queue has a retention period",
+}
+_WEBSOCKET = {"poison": "a gateway cannot tell a crash from a closed socket, which counts as no attempt"}
 
 DRIVERS = (
     Driver("run", "sdk", "contract_sdk run", adapter=False, prefetches=False),
+    Driver("batches", "sdk", "contract_sdk batches", adapter=False, quick=False),
     Driver("receiver", "sdk", "contract_sdk receiver", adapter=False),
     Driver("http", "http", "contract_http", adapter=False, prefetches=False, timed_leases=True),
-    Driver("sqs", "sqs", "contract_sqs", adapter=False, prefetches=False, timed_leases=True, quick=False),
+    Driver(
+        "websocket", "websocket", "contract_websocket", adapter=False, prefetches=False, timed_leases=True,
+        exempt=_WEBSOCKET,
+    ),
+    Driver("sqs", "sqs", "contract_sqs", adapter=False, prefetches=False, timed_leases=True, quick=False, exempt=_SQS),
+    Driver(
+        "share", "share", "contract_share", adapter=False, prefetches=False, timed_leases=True, drops_acks=True,
+        quick=False,
+    ),
     Driver("prefork", "celery", f"{_CELERY} prefork", outwaits_stalls=True),
     Driver("gevent", "celery", f"{_CELERY} gevent", outwaits_stalls=True),
-    Driver("django", "django", f"contract_django corgi_worker --threads {SLOTS} --queue {{queue}}", prefetches=False),
-    Driver("dramatiq", "dramatiq", f"dramatiq contract_dramatiq --processes 1 --threads {SLOTS}"),
-    Driver("taskiq", "taskiq", f"{_TASKIQ} --max-async-tasks {SLOTS} --max-prefetch {SLOTS}"),
-)
+    Driver("django", "django", _DJANGO, prefetches=False, exempt=_NO_KEYS | _NO_EXPIRY),
+    Driver("dramatiq", "dramatiq", f"dramatiq contract_dramatiq --processes 1 --threads {SLOTS}", exempt=_NO_EXPIRY),
+    Driver("taskiq", "taskiq", f"{_TASKIQ} --max-async-tasks {SLOTS} --max-prefetch {SLOTS}", exempt=_NO_EXPIRY),
+)  # fmt: skip

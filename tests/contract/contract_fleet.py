@@ -12,7 +12,7 @@ import sys
 import time
 import traceback
 from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
@@ -43,16 +43,18 @@ class Fleet:
     def __init__(self, folder: Path, drivers: Sequence[Driver], stack: ExitStack) -> None:
         self.folder = folder
         self.failures: dict[str, str] = {}
+        self._playing: list[Team] = []
         # With one Paxos group, one node leads every queue, so that all frameworks share each fault.
-        self.cluster = ProcessCluster(folder / "cluster", groups=1)
+        self.cluster = ProcessCluster(folder / "cluster", groups=1, kafka_port=0)
         stack.callback(lambda: self.cluster.stop(grace_s=0))
         self.cluster.start()
         stack.callback(jobs.close_clients)
         path = os.pathsep.join(filter(None, (str(APPS), os.environ.get("PYTHONPATH"))))
         self.environment = os.environ | {"PYTHONPATH": path, "CONTRACT_URL": f"corgi://{self.cluster.native}"}
+        self.environment["CONTRACT_KAFKA"] = self.cluster.kafka
         self._stack = stack
         self._gateway: subprocess.Popen[bytes] | None = None
-        if any(driver.prefix in ("http", "sqs") for driver in drivers):
+        if any(driver.prefix in ("http", "websocket", "sqs") for driver in drivers):
             self._start_gateway("127.0.0.1:0")
         channels = [
             [stack.enter_context(end) for end in socket.socketpair(type=socket.SOCK_SEQPACKET)] for _ in drivers
@@ -79,7 +81,8 @@ class Fleet:
     def play(self, scenario: Callable[[Fleet], None]) -> dict[str, str]:
         """Run a scenario, and return a report for each framework that has failed it."""
         self.failures = {}
-        for team in self.teams:
+        self._playing = [team for team in self.teams if scenario.__name__ not in team.driver.exempt]
+        for team in self._playing:
             team.begin(scenario.__name__)
         self.each(Team.prepare)
         scenario(self)
@@ -98,7 +101,7 @@ class Fleet:
                 self.failures[team.driver.name] = f"{traceback.format_exc()}\n{team.report()}"
 
         with ThreadPoolExecutor(len(self.teams)) as pool:
-            list(pool.map(attempt, [team for team in self.teams if team.driver.name not in self.failures]))
+            list(pool.map(attempt, [team for team in self._playing if team.driver.name not in self.failures]))
 
     def ask(self, question: Callable[[corgi.Corgi], Any]) -> Any:
         """Call a coroutine function with a client of the current cluster."""
@@ -134,7 +137,7 @@ class Fleet:
     def found_again(self, *, same_id: bool) -> None:
         """Replace the cluster with an empty one at the same addresses."""
         old = self.cluster
-        ports = [node.port for node in old.nodes]
+        ports = [(node.port, node.kafka_port) for node in old.nodes]
         old.stop(grace_s=0)
         shutil.rmtree(old.options.folder)
         self.cluster = _Successor(old.options, ports, old.cluster_id if same_id else None)
@@ -159,9 +162,9 @@ class Fleet:
 class _Successor(ProcessCluster):
     """A new cluster on given ports, and optionally with a given ID."""
 
-    def __init__(self, options: LocalOptions, ports: Sequence[int], cluster_id: str | None) -> None:
+    def __init__(self, options: LocalOptions, ports: Sequence[tuple[int, int]], cluster_id: str | None) -> None:
         super().__init__(options.folder, groups=options.groups)
-        self._spare = [(port, 0) for port in ports]
+        self._spare = list(ports)
         self._given_id = cluster_id
 
     def ports_known(self) -> None:
@@ -256,15 +259,15 @@ class Team:
 
     # Tasks
 
-    def send(self, *names: str) -> None:
+    def send(self, *names: str, **options: Any) -> None:
         for name in names:
-            reply = self.try_to_send(name)
+            reply = self.try_to_send(name, **options)
             assert not reply, f"{name} was not sent: {reply['error']}"
             self.sent.append(name)
 
-    def try_to_send(self, name: str) -> dict[str, Any]:
+    def try_to_send(self, name: str, **options: Any) -> dict[str, Any]:
         """Return nothing, or the ``error`` and whether it is the framework's ``own``."""
-        return self._request("send", name)
+        return self._request("send", name, **options)
 
     def outcome(self, name: str) -> str | None:
         """Return "done", "failed", or None while the task has no result."""
@@ -285,6 +288,15 @@ class Team:
 
     def stats(self) -> corgi.QueueStats:
         return self._fleet.ask(lambda mq: mq.queues.stats(self._topic, group=self._group))
+
+    def control(self, method: str, **options: Any) -> Any:
+        """Call a method of ``mq.queues`` for the queue, as an operator would."""
+        return self._fleet.ask(lambda mq: getattr(mq.queues, method)(self._topic, group=self._group, **options))
+
+    def discard(self, *names: str) -> dict[str, Collection[int]]:
+        """Expect no result of these tasks. Return the numbers of starts that they may have."""
+        self.sent = [name for name in self.sent if name not in names]
+        return dict.fromkeys(names, (0,))
 
     def charged(self, count: int) -> set[str]:
         """Return the tasks that have used an attempt, of the ``count`` that wait. This reserves and returns them."""
@@ -338,9 +350,9 @@ class Team:
             os.killpg(process.pid, signal.SIGKILL)
         process.wait()
 
-    def _request(self, action: str, name: str) -> dict[str, Any]:
+    def _request(self, action: str, name: str, **options: Any) -> dict[str, Any]:
         self._requests += 1
-        self._publisher.send(json.dumps([self._requests, action, self._queue, self._full(name)]).encode())
+        self._publisher.send(json.dumps([self._requests, action, self._queue, self._full(name), options]).encode())
         while True:
             number, reply = json.loads(self._publisher.recv(PACKET_BYTES))
             if number == self._requests:  # and not one that has timed out

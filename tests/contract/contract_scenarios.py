@@ -24,7 +24,7 @@ def leader_killed(fleet: Fleet) -> None:
     fleet.cluster.kill(fleet.leader())
     fleet.each(lambda team: (team.release(RUNNING[0]), team.send(*LATER)))
     fleet.each(lambda team: finish(team, (*WAITING, *LATER)))
-    fleet.each(verify)
+    fleet.each(verify_failover)
     fleet.start_nodes()
 
 
@@ -36,7 +36,7 @@ def rolling_restart(fleet: Fleet) -> None:
         fleet.stop_node(number)
         fleet.each(lambda team, name=name: (team.send(name), finish(team, [name])))
         fleet.start_nodes()
-    fleet.each(verify)
+    fleet.each(verify_failover)
 
 
 def outage(fleet: Fleet) -> None:
@@ -185,7 +185,103 @@ def _replace_cluster(fleet: Fleet, *, same_id: bool) -> None:
     fleet.each(continue_)
 
 
+def key_order(fleet: Fleet) -> None:
+    """The tasks of a key run one at a time and in order, although a slot is free. Other keys do not wait for them."""
+
+    def check(team: Team) -> None:
+        team.send(RUNNING[0], *WAITING, key="tenant")
+        team.until("the first task started", team.starts)
+        team.send(LATER[0], key="other")
+        finish(team, LATER[:1])
+        assert list(team.starts()) == [RUNNING[0], LATER[0]]
+        verify(team)
+        assert list(team.starts())[2:] == list(WAITING)
+
+    fleet.each(check)
+
+
+def key_concurrency(fleet: Fleet) -> None:
+    """With a key concurrency, that many tasks of a key run at once, and no worker receives a further one."""
+
+    def check(team: Team) -> None:
+        team.control("configure", key_concurrency=SLOTS)
+        team.send(*RUNNING, *WAITING, key="tenant")
+        team.until("two tasks of the key started", lambda: len(team.starts()) >= SLOTS)
+        if not team.driver.prefetches:  # then only a worker with a free slot asks for more
+            team.start_worker()
+            team.send(LATER[0], key="other")
+            finish(team, LATER[:1])
+        pause(1)
+        team.until("only two tasks were in flight", lambda: team.stats().running == SLOTS)
+        assert team.starts().keys() - set(LATER) == set(RUNNING)
+        verify(team)
+        team.control("configure", key_concurrency=None)
+
+    fleet.each(check)
+
+
+def priorities(fleet: Fleet) -> None:
+    """Urgent tasks overtake a backlog. One of the first deliveries may be the share of the lower priority."""
+    routine, urgent = [f"{name}-held" for name in WAITING], [f"{name}-held" for name in LATER]
+
+    def check(team: Team) -> None:
+        team.control("pause")
+        team.send(*routine)
+        team.send(*urgent, priority=5)
+        team.control("resume")
+        team.until("the slots were full", lambda: len(team.starts()) >= SLOTS)
+        assert len(team.starts().keys() & routine) <= 1, f"the first tasks were {list(team.starts())}"
+        verify(team)
+
+    fleet.each(check)
+
+
+def expiry(fleet: Fleet) -> None:
+    """A task that expires while it waits never starts, and is not a dead letter."""
+
+    def check(team: Team) -> None:
+        team.control("pause")
+        team.send("stale", expires_s=1)
+        team.send("fresh", expires_s=3_600)
+        pause(1.5)
+        team.control("resume")
+        verify(team, team.discard("stale"))
+
+    fleet.each(check)
+
+
+def paused(fleet: Fleet) -> None:
+    """During a pause, running tasks finish and no other starts, even if it was prefetched. None uses an attempt."""
+
+    def check(team: Team) -> None:
+        occupy(team)
+        team.control("pause")
+        team.release(*RUNNING)
+        finish(team, RUNNING)
+        team.until("no task was in flight", lambda: not team.stats().running)
+        pause(1)
+        assert set(team.starts()) == set(RUNNING)
+        assert (team.stats().ready, team.stats().retrying) == (len(WAITING), 0)
+        team.control("resume")
+        verify(team)
+
+    fleet.each(check)
+
+
+def purged(fleet: Fleet) -> None:
+    """A purge counts the waiting and the prefetched tasks, and none of them starts. Running and later ones finish."""
+
+    def check(team: Team) -> None:
+        occupy(team)
+        assert (count := team.control("purge_all")) == len(WAITING), f"{count} tasks were purged"
+        team.send(*LATER)
+        verify(team, team.discard(*WAITING))
+
+    fleet.each(check)
+
+
 SCENARIOS = (
+    key_order, key_concurrency, priorities, expiry, paused, purged,
     leader_killed, sigterm, sigkill, poison, blocked_loop, rolling_restart, outage, stall, late_cluster,
     new_incarnation, new_cluster,
 )  # fmt: skip
@@ -220,6 +316,10 @@ def send_eventually(team: Team, name: str) -> None:
     """Wait until the publisher has found the cluster again, and then send a task."""
     team.until("the publisher recovered", lambda: not team.try_to_send("probe"))
     team.send(name)
+
+
+def verify_failover(team: Team) -> None:
+    verify(team, dict.fromkeys(team.sent, (1, 2)) if team.driver.drops_acks else None)
 
 
 def verify(team: Team, starts: Mapping[str, Collection[int]] | None = None, failed: Collection[str] = ()) -> None:

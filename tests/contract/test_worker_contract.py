@@ -10,9 +10,9 @@ import os
 from collections.abc import Callable, Iterator
 
 import pytest
-from contract_drivers import DRIVERS
+from contract_drivers import DRIVERS, Driver
 from contract_fleet import Fleet
-from contract_scenarios import SCENARIOS, leader_killed, sigterm
+from contract_scenarios import SCENARIOS, leader_killed, purged, sigterm
 
 SELECTED = os.environ.get("CONTRACT", "")
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900), pytest.mark.extended]
@@ -30,15 +30,25 @@ def fleet(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Fleet]:
 # The quick scenarios are one test, so that parallel pytest workers do not each start a fleet.
 @pytest.mark.parametrize(
     "scenarios",
-    [[scenario] for scenario in SCENARIOS] if SELECTED else [[leader_killed, sigterm]],
+    [[scenario] for scenario in SCENARIOS] if SELECTED else [[purged, leader_killed, sigterm]],
     ids=lambda scenarios: "-".join(scenario.__name__ for scenario in scenarios),
 )
 def test_workers_keep_the_contract(fleet: Fleet, scenarios: list[Callable[[Fleet], None]]) -> None:
     reports = []
     for scenario in scenarios:
         failures = fleet.play(scenario)
-        verdicts = [f"{team.driver.name}={'FAILED' if team.driver.name in failures else 'ok'}" for team in fleet.teams]
+        verdicts = [f"{team.driver.name}={_verdict(team.driver, scenario.__name__, failures)}" for team in fleet.teams]
         print(f"\n{scenario.__name__:16}", *verdicts, end=" ")  # noqa: T201 - the matrix that make contract shows
         reports += [f"=== {name} in {scenario.__name__}\n{report}" for name, report in failures.items()]
     if reports:
         pytest.fail("\n\n".join(reports), pytrace=False)
+
+
+def test_exemptions_name_scenarios() -> None:
+    assert {name for driver in DRIVERS for name in driver.exempt} <= {scenario.__name__ for scenario in SCENARIOS}
+
+
+def _verdict(driver: Driver, scenario: str, failures: dict[str, str]) -> str:
+    if scenario in driver.exempt:
+        return f"exempt ({driver.exempt[scenario]})"
+    return "FAILED" if driver.name in failures else "ok"

@@ -16,8 +16,9 @@ if QUICK:
 task = app.task(perform)
 
 
-def send(queue: str, name: str) -> AsyncResult:
-    return task.apply_async((name,), queue=queue)
+def send(queue: str, name: str, key: str | None = None, priority: int = 0, expires_s: int | None = None) -> AsyncResult:
+    headers = None if key is None else {"corgi_key": key}
+    return task.apply_async((name,), queue=queue, headers=headers, priority=priority, expires=expires_s)
 
 
 def outcome(result: AsyncResult) -> str | None:

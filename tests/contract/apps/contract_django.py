@@ -24,8 +24,8 @@ def perform(name: str) -> str:
     return contract_task.perform(name)
 
 
-def send(queue: str, name: str):
-    return perform.using(queue_name=queue).enqueue(name)
+def send(queue: str, name: str, priority: int = 0):
+    return perform.using(queue_name=queue, priority=priority).enqueue(name)
 
 
 def outcome(result) -> str | None:

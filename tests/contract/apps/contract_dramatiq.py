@@ -15,8 +15,9 @@ dramatiq.set_broker(broker)
 actor = dramatiq.actor(perform, queue_name=QUEUE or "default", store_results=True)
 
 
-def send(queue: str, name: str) -> dramatiq.Message:
-    return broker.enqueue(actor.message(name).copy(queue_name=queue))
+def send(queue: str, name: str, key: str | None = None, priority: int = 0) -> dramatiq.Message:
+    options = {"broker_priority": priority} | ({} if key is None else {"corgi_key": key})
+    return broker.enqueue(actor.message(name).copy(queue_name=queue, options=options))
 
 
 def outcome(message: dramatiq.Message) -> str | None:

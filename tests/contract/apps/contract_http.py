@@ -2,16 +2,16 @@
 
 import json
 import os
-import signal
 import threading
 import time
 from contextlib import suppress
 from http.client import HTTPException
 from urllib.error import HTTPError
+from urllib.parse import urlencode
 from urllib.request import ProxyHandler, Request, build_opener
 
-from contract_task import QUEUE, perform
-from contract_terms import ATTEMPTS, LONG_S, QUICK, SESSION_S, SLOTS
+from contract_task import QUEUE, perform, work_in_threads
+from contract_terms import ATTEMPTS, LONG_S, QUICK, SESSION_S
 
 ERRORS = HTTPError
 LEASE = f"{LONG_S if QUICK else SESSION_S // 2}s"
@@ -19,14 +19,16 @@ RETRY_S = 0.5
 _open = build_opener(ProxyHandler({})).open
 
 
-def post(queue: str, action: str, body: object = None) -> dict:
-    url = f"{os.environ['CONTRACT_GATEWAY']}/v1/topics/http.{queue}/{action}"
+def post(queue: str, action: str, body: object = None, prefix: str = "http") -> dict:
+    url = f"{os.environ['CONTRACT_GATEWAY']}/v1/topics/{prefix}.{queue}/{action}"
     with _open(Request(url, json.dumps(body).encode(), {"Content-Type": "application/json"})) as response:
         return json.load(response)
 
 
-def send(queue: str, name: str) -> None:
-    post(queue, "messages", name)
+def send(queue: str, name: str, expires_s: int | None = None, prefix: str = "http", **options: object) -> None:
+    if expires_s is not None:
+        options["expires"] = f"{expires_s}s"
+    post(queue, f"messages?{urlencode(options)}", name, prefix)
 
 
 def handle(message: dict) -> None:
@@ -61,10 +63,4 @@ def work(stop: threading.Event) -> None:
 
 
 if __name__ == "__main__":
-    stopping = threading.Event()
-    signal.signal(signal.SIGTERM, lambda *_: stopping.set())
-    threads = [threading.Thread(target=work, args=(stopping,)) for _ in range(SLOTS)]
-    for thread in threads:
-        thread.start()
-    for thread in threads:
-        thread.join()
+    work_in_threads(work)

@@ -20,10 +20,10 @@ def serve(descriptor: int, application: ModuleType) -> None:
     sent = {}
     with socket.socket(fileno=descriptor) as channel:
         while packet := channel.recv(PACKET_BYTES):
-            number, action, queue, name = json.loads(packet)
+            number, action, queue, name, options = json.loads(packet)
             try:
                 if action == "send":
-                    sent[queue, name], reply = application.send(queue, name), {}
+                    sent[queue, name], reply = application.send(queue, name, **options), {}
                 else:
                     reply = {"outcome": application.outcome(sent[queue, name])}
             except Exception as error:  # noqa: BLE001 - the scenario judges it

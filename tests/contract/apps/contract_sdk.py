@@ -1,4 +1,4 @@
-"""Workers on the SDK: ``python -m contract_sdk run`` and ``python -m contract_sdk receiver``."""
+"""Workers on the SDK: ``python -m contract_sdk run``, ``batches`` or ``receiver``."""
 
 import asyncio
 import functools
@@ -15,9 +15,9 @@ ERRORS = corgi.CorgiError
 _client = functools.cache(lambda: corgi.connect_sync(URL, **{"publish_timeout": "5s"} | TIMEOUTS))
 
 
-def send(queue: str, name: str) -> None:
+def send(queue: str, name: str, expires_s: int | None = None, **options: object) -> None:
     try:
-        _client().publish(f"sdk.{queue}", name)
+        _client().publish(f"sdk.{queue}", name, expires=expires_s, **options)
     except corgi.CorgiError:
         if (error := _client().connection_error) and error.code == "wrong-cluster":
             _client().close()
@@ -25,14 +25,21 @@ def send(queue: str, name: str) -> None:
         raise
 
 
-async def run() -> None:
+async def run(*, batches: bool) -> None:
     async def handle(message: corgi.Delivered[bytes]) -> None:
         await perform_async(message.value.decode())
 
+    async def handle_batch(messages: list[corgi.Delivered[bytes]]) -> None:
+        await asyncio.gather(*map(handle, messages))
+
     stop = asyncio.Event()
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, stop.set)
+    options = {"group": "workers", "concurrency": SLOTS, "attempts": ATTEMPTS, "stop": stop}
     async with corgi.connect(URL, **TIMEOUTS) as mq:
-        await mq.run(handle, f"sdk.{QUEUE}", group="workers", concurrency=SLOTS, attempts=ATTEMPTS, stop=stop)
+        if batches:
+            await mq.run_batches(handle_batch, f"sdk.{QUEUE}", batch=2, **options)
+        else:
+            await mq.run(handle, f"sdk.{QUEUE}", **options)
 
 
 def receive() -> None:
@@ -62,4 +69,4 @@ def receive() -> None:
 
 
 if __name__ == "__main__":
-    asyncio.run(run()) if sys.argv[1] == "run" else receive()
+    receive() if sys.argv[1] == "receiver" else asyncio.run(run(batches=sys.argv[1] == "batches"))

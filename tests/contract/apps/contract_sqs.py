@@ -1,7 +1,6 @@
 """A worker on the SQS API, as one would write it with any AWS SDK: ``python -m contract_sqs``."""
 
 import os
-import signal
 import threading
 import time
 from contextlib import suppress
@@ -9,8 +8,8 @@ from contextlib import suppress
 import boto3
 from botocore.config import Config
 from botocore.exceptions import BotoCoreError, ClientError
-from contract_task import QUEUE, perform
-from contract_terms import SESSION_S, SLOTS
+from contract_task import QUEUE, perform, work_in_threads
+from contract_terms import SESSION_S
 
 ERRORS = ClientError
 VISIBILITY_S = SESSION_S // 2
@@ -23,8 +22,9 @@ sqs = boto3.client(
 )  # fmt: skip
 
 
-def send(queue: str, name: str) -> None:
-    sqs.send_message(QueueUrl=f"sqs-{queue}", MessageBody=name)
+def send(queue: str, name: str, key: str | None = None) -> None:
+    group = {} if key is None else {"MessageGroupId": key}
+    sqs.send_message(QueueUrl=f"sqs-{queue}", MessageBody=name, **group)
 
 
 def handle(message: dict) -> None:
@@ -59,10 +59,4 @@ def work(stop: threading.Event) -> None:
 
 
 if __name__ == "__main__":
-    stopping = threading.Event()
-    signal.signal(signal.SIGTERM, lambda *_: stopping.set())
-    threads = [threading.Thread(target=work, args=(stopping,)) for _ in range(SLOTS)]
-    for thread in threads:
-        thread.start()
-    for thread in threads:
-        thread.join()
+    work_in_threads(work)

@@ -13,10 +13,12 @@ import os
 import select
 import signal
 import sys
+import threading
 import time
+from collections.abc import Callable
 from pathlib import Path
 
-from contract_terms import POLL_S
+from contract_terms import POLL_S, SLOTS
 
 URL = os.environ["CONTRACT_URL"]
 QUEUE = os.environ.get("CONTRACT_QUEUE", "")  # only workers have the others
@@ -36,6 +38,17 @@ async def perform_async(name: str) -> str:
     while _waits(name, "held"):  # noqa: ASYNC110 - it waits for a file
         await asyncio.sleep(POLL_S)
     return _finish(name)
+
+
+def work_in_threads(work: Callable[[threading.Event], None]) -> None:
+    """Run one thread for each slot. ``work`` returns after SIGTERM has set its event."""
+    stop = threading.Event()
+    signal.signal(signal.SIGTERM, lambda *_: stop.set())
+    threads = [threading.Thread(target=work, args=(stop,)) for _ in range(SLOTS)]
+    for thread in threads:
+        thread.start()
+    for thread in threads:
+        thread.join()
 
 
 def _begin(name: str) -> None:

@@ -17,8 +17,9 @@ broker.with_result_backend(CorgiResultBackend(URL, **TIMEOUTS))
 task = broker.register_task(perform_async, "perform")
 
 
-def send(queue: str, name: str) -> AsyncTaskiqTask:
-    return _wait(task.kicker().with_labels(queue_name=queue).kiq(name))
+def send(queue: str, name: str, key: str | None = None, priority: int = 0) -> AsyncTaskiqTask:
+    labels = {"queue_name": queue, "priority": priority} | ({} if key is None else {"corgi_key": key})
+    return _wait(task.kicker().with_labels(**labels).kiq(name))
 
 
 def outcome(sent: AsyncTaskiqTask) -> str | None:
