@@ -10,6 +10,7 @@ from corgi.client.arguments import as_datetime, between, seconds_in
 from corgi.client.consume.leases.lender import LeaseTerms, Lender
 from corgi.client.consume.leases.queue_client import QueueClients
 from corgi.client.consume.options import session_milliseconds
+from corgi.client.consume.retry_policy import allows_attempt
 from corgi.client.consume.timed import cached_settings, open_lender, receive_leases, settler_of
 from corgi.client.consume.tracebacks import Reason
 from corgi.client.decoding import DECODER_LOCK
@@ -22,6 +23,7 @@ __all__ = [
     "Lender",
     "QueueClients",
     "Reason",
+    "allows_attempt",
     "as_datetime",
     "between",
     "cached_settings",

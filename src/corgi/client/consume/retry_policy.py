@@ -73,8 +73,8 @@ class RetryPolicy:
         return cls(between(attempts, "attempts", 1, ATTEMPTS_MAX), backoff_s, backoff_max_s, chance)
 
     def allows(self, attempt: int) -> bool:
-        """Return whether a message may have this attempt, counted from 1. Nothing else in the client decides that."""
-        return attempt <= self.attempts
+        """Return whether a message may have this attempt, counted from 1."""
+        return allows_attempt(attempt, self.attempts)
 
     def delay_s(self, attempt: int) -> float:
         """Return the backoff that follows the given failed attempt, counted from 1."""
@@ -89,6 +89,11 @@ class RetryPolicy:
         if isinstance(error, RetryRequested) and error.after_s is not None:
             return error.after_s
         return self.delay_s(attempt)
+
+
+def allows_attempt(attempt: int, attempts: int) -> bool:
+    """Return whether an attempt is within a limit. Nothing else in the client decides that attempts are used up."""
+    return attempt <= attempts
 
 
 def retry_request(after: Duration | None, delay_max_s: float) -> RetryRequested:

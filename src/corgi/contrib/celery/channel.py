@@ -21,6 +21,7 @@ from kombu.exceptions import ChannelError, DecodeError
 from kombu.transport.base import StdChannel, to_rabbitmq_queue_arguments
 
 from corgi import Corgi, CorgiError, Settlement
+from corgi._internal import allows_attempt
 from corgi.contrib.celery import bodies
 from corgi.contrib.celery.broker import Broker, reply_key
 from corgi.contrib.celery.errors import ClusterUnavailable, RequestRefused, translated
@@ -449,7 +450,7 @@ class Channel(StdChannel):  # type: ignore[misc]
         if lease is None:
             if requeue:
                 message.source.requeue(message.arrival)
-        elif requeue and lease.attempt == 1 < self.options.attempts:
+        elif requeue and lease.attempt == 1 and allows_attempt(2, self.options.attempts):
             # Only a counted attempt lets the next worker see that the message is redelivered.
             self.settle(partial(lease.retry, REQUEUE_S, reason="requeued by the consumer"))
         elif requeue:

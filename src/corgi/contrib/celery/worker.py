@@ -26,7 +26,7 @@ from celery.worker.control import Panel
 from kombu.exceptions import KombuError
 
 from corgi import Corgi
-from corgi._internal import Reason
+from corgi._internal import Reason, allows_attempt
 from corgi.contrib.celery import prefetched, records
 from corgi.contrib.celery.channel import Message
 from corgi.contrib.celery.records import Envelope
@@ -150,7 +150,7 @@ def _settle(request: Any, error: BaseException, traceback: str, *, held: bool, r
     if getattr(request, "corgi_succeeded", False):
         if held:
             channel.settle(message.ack_lease)
-    elif requeue and lease.attempt >= options.attempts:
+    elif requeue and not allows_attempt(lease.attempt + 1, options.attempts):
         _give_up(request, reason)
     elif requeue:
         channel.settle(partial(lease.retry, reason=reason))

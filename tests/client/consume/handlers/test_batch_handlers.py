@@ -235,6 +235,46 @@ async def test_an_invalid_value_is_dead_lettered_before_its_key_continues(mq, na
     assert (calls, await dead_values(mq, name)) == ([[Order(0)], [Order(2)]], [1])
 
 
+@pytest.mark.parametrize(("raises", "attempts"), [(False, [1]), (True, [1, 2, 3])])
+async def test_a_batch_that_blocks_beyond_its_session_does_not_run_forever(virtual_cluster, mq, name, raises, attempts):
+    seen = defaultdict(list)
+
+    async def handler(messages):
+        for message in messages:
+            seen[message.value].append(message.attempt)
+        virtual_cluster.stall(15)
+        if raises:
+            raise ValueError
+
+    await fill(mq, name, "ab", queues=False)
+    async with running(mq, name, handler, attempts=3, concurrency=1):
+        await asyncio.sleep(300)
+    assert seen == {b"0": attempts, b"1": attempts}
+
+
+async def test_a_purge_reaches_a_batch_that_is_filling(mq, name):
+    calls = []
+    await fill(mq, name, "aab")
+    async with running(mq, name, calls.append, batch_wait="10s"):
+        await asyncio.sleep(5)
+        assert await mq.queues.purge_all(name, group="g") == 3
+        await asyncio.sleep(20)
+    assert calls == []
+
+
+@pytest.mark.virtual_cluster(nodes=3)
+async def test_a_running_batch_survives_a_failover(virtual_cluster, mq, name):
+    async def handler(messages):
+        if len(messages) == 4:
+            virtual_cluster.nodes.kill((await mq.topics.describe(name)).partitions[0].leader)
+            await asyncio.sleep(20)
+            next(message for message in messages if message.value == b"1").retry()
+
+    await fill(mq, name, "aaab")
+    calls, _ = await calls_of(mq, name, handler, 6)
+    assert calls == [[(0, 1), (1, 1), (2, 1), (3, 1)], [(1, 2)], [(2, 1)]]
+
+
 async def test_a_batch_inherits_no_trace_context(mq, name):
     traces = []
     await fill(mq, name, [])
