@@ -46,6 +46,7 @@ SAMPLES: dict[object, object] = {
     datetime: datetime(2030, 1, 1, tzinfo=UTC),
     Exception: KeyError("cause"),
     Address: Address("host", 1),
+    _internal.Reason: _internal.Reason.of("text", "traceback"),
     corgi.Codec: corgi.Codec("text", str.encode, bytes.decode),
     corgi.CorgiError: corgi.CorgiError("timeout", "too slow", hint="wait"),
 }
