@@ -8,6 +8,7 @@ import os
 import shutil
 import signal
 import subprocess
+import sys
 import time
 from collections import defaultdict
 from collections.abc import Callable, Sequence
@@ -196,4 +197,54 @@ async def test_rolling_upgrade_keeps_delays_leases_and_backoffs(tmp_path: Path) 
                 assert old_ms - 100 <= new_ms <= old_ms + PATIENCE_S * 1000
             assert await mq.leases.receive("later", group="g", lease="1h") == []
     finally:
+        await asyncio.to_thread(cluster.stop)
+
+
+OLD_WORKER = """
+import asyncio, sys
+sys.path.insert(0, sys.argv[1])
+import corgi
+
+async def handle(job):
+    print(job.offset, job.attempt, flush=True)
+    if job.offset == 0:
+        await asyncio.to_thread(sys.stdin.readline)
+
+async def main():
+    async with corgi.connect(sys.argv[2]) as mq:
+        await mq.run(handle, "jobs", group="g", session_timeout="10m")
+
+asyncio.run(main())
+"""
+
+
+async def test_worker_and_receipt_of_0_4_0_last_through_the_upgrade(tmp_path: Path) -> None:
+    """The old worker cannot return its prefetched jobs, so a purge neither takes nor counts them."""
+    source = source_of(RELEASES["0.4.0"][0], tmp_path)
+    cluster = MixedCluster(tmp_path / "cluster", source)
+    await asyncio.to_thread(cluster.start)
+    worker = None
+    try:
+        async with corgi.connect(cluster.native) as mq, asyncio.timeout(3 * PATIENCE_S):
+            await status_when(mq, lambda told: told["feature_level"]["level"] == RELEASES["0.4.0"][1])
+            await mq.topics.create("jobs", queues=True, partitions=1)
+            (await mq.publish_many("jobs", [("ada", b"job")] * 3)).raise_first()
+            [leased] = await mq.leases.receive("jobs", group="http", lease="1h", wait="20s")
+            command = sys.executable, "-c", OLD_WORKER, str(source), cluster.native
+            worker = await asyncio.create_subprocess_exec(*command, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+            assert await worker.stdout.readline() == b"0 1\n"
+            for number in (1, 2, 3):
+                await asyncio.to_thread(cluster.change, number, old=False)
+                await status_when(mq, lambda told: bool(told["healthy"]))
+            assert await mq.raise_level() == levels.NEWEST
+            await status_when(mq, lambda told: told["feature_level"]["level"] == levels.NEWEST)
+            await mq.leases.extend("jobs", leased.receipt, "1h")
+            assert await mq.leases.settle("jobs", [corgi.Verdict(leased.receipt, "ack")]) == [None]
+            assert await mq.queues.purge_all("jobs", group="g") == 0
+            worker.stdin.write(b"\n")
+            assert [await worker.stdout.readline() for _ in range(2)] == [b"1 1\n", b"2 1\n"]
+    finally:
+        if worker is not None:
+            worker.kill()
+            await worker.communicate()
         await asyncio.to_thread(cluster.stop)
