@@ -25,6 +25,7 @@ _NAMES = {
         "GroupUnit",
         "OldestMessage",
     ),
+    "corgi.client.admin.jobs": ("Cancellation", "Job"),
     "corgi.client.admin.lateness": ("Lateness",),
     "corgi.client.admin.mirrors": ("MirroredGroup", "MirroredTopic"),
     "corgi.client.admin.nodes": ("ClusterNode", "Move", "Placement", "Plan"),

@@ -10,6 +10,7 @@ from corgi.client.admin.groups import (
     GroupUnit,
     OldestMessage,
 )
+from corgi.client.admin.jobs import Cancellation, Job
 from corgi.client.admin.lateness import Lateness
 from corgi.client.admin.mirrors import MirroredGroup, MirroredTopic
 from corgi.client.admin.nodes import ClusterNode, Move, Placement, Plan
@@ -53,6 +54,7 @@ __all__ = [
     "AtomicReceipt",
     "AuditEntry",
     "Backlog",
+    "Cancellation",
     "Check",
     "ClusterNode",
     "Codec",
@@ -72,6 +74,7 @@ __all__ = [
     "GroupSummary",
     "GroupUnit",
     "Identity",
+    "Job",
     "Lateness",
     "Leased",
     "Message",

@@ -323,6 +323,27 @@ def test_terminal_shows_what_pub_or_sub_waits_for(corgi: Shell) -> None:
 
 
 @pytest.mark.long
+def test_jobs_are_listed_cancelled_and_run_now(corgi: Shell) -> None:
+    corgi("topic", "create", "mail", "--queues", "--partitions", "1")
+    with connect_sync(os.environ["CORGI_CLUSTER"]) as mq:
+        mq.publish_many("mail", [("ada", b"\x1b[2Jevil\n"), ("ada", b"next")])
+        mq.leases.receive("mail", group="g", lease="1h")
+        timers = [mq.publish("mail", b"later", key="bob", delay="1h").id for _ in range(2)]
+    _, out, _ = corgi("job", "list", "mail", "-g", "g")
+    assert out.splitlines()[1].split()[:3] == ["mail/0@0", "ada", "0"]
+    assert "\x1b" not in out
+    _, out, err = corgi("job", "list", "mail", "-g", "g", "--state", "delayed", "--limit", "1")
+    rest = corgi.json("job", "list", "mail", "-g", "g", "--state", "delayed", "--after", err.split()[-1])
+    assert [out.splitlines()[1].split()[0], *[job["id"] for job in rest["jobs"]]] == timers
+    assert corgi.json("job", "cancel", "mail/0@0", "-g", "g") == {"started": True, "running": True}
+    assert "it had not started" in corgi("job", "cancel", "mail/0@1", "-g", "g")[2]
+    assert "[job-over]" in corgi("job", "cancel", "mail/0@1", "-g", "g")[2]
+    assert corgi.json("job", "run-now", timers[0], "-g", "g") == {"id": timers[0]}
+    assert corgi.json("job", "run-now", "mail", "--all", "-g", "g") == {"count": 1}
+    ready = corgi.json("job", "list", "mail", "-g", "g", "--state", "ready")["jobs"]
+    assert [job["message"]["value"] for job in ready] == ["later", "later"]
+
+
 def test_queue_top_shows_the_busiest_queues(corgi: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("corgi.broker.queues.top.WINDOW_S", 3600.0)
     corgi("topic", "create", "inbox", "--queues")

@@ -145,6 +145,14 @@ async def a_group(mq: corgi.Corgi) -> Values:
     return {}
 
 
+async def a_job_id(mq: corgi.Corgi) -> Values:
+    return {"job": f"jobs/0@{(await a_job(mq))['offset']}"}
+
+
+async def a_delayed_job(mq: corgi.Corgi) -> Values:
+    return {"job": (await mq.publish("jobs", b"{}", key="later", delay="1h")).id}
+
+
 async def a_timer(mq: corgi.Corgi) -> Values:
     return {"timer": (await mq.publish("log", b"", delay="1h")).id}
 
@@ -478,6 +486,32 @@ cases(
     *[f"POST {JOBS}/queues/{verb}?group=g&key=paused" for verb in ("pause", "resume")],
     *(f"GET {JOBS}/queues?group=g", f"GET {JOBS}/queues/longest?group=g"),
     f'PATCH {JOBS}/queues/controls?group=g {{"key_concurrency":1}}',
+)
+for needs, given in (("read jobs, read g", a_job_id), ("write jobs", a_delayed_job)):
+    cases(
+        needs,
+        {
+            "jobs.cancel": lambda mq, v: mq.jobs.cancel(v["job"], **G),
+            "jobs.run_now": lambda mq, v: mq.jobs.run_now(v["job"], **G),
+        },
+        *[f"corgi job {verb} $job --group g" for verb in ("cancel", "run-now")],
+        *[f"POST /v1/jobs/{verb}?group=g&job=$job" for verb in ("cancel", "run-now")],
+        *[f"POST /queues/jobs/{verb}?{DEAD}&state=ready&job=$job" for verb in ("cancel", "run-now")],
+        given=given,
+    )
+cases(
+    "read jobs, read g",
+    {
+        "jobs.list": lambda mq, _: mq.jobs.list("jobs", state="ready", **G),
+        "jobs.run_all_now": lambda mq, _: mq.jobs.run_all_now("jobs", state="retrying", **G),
+    },
+    *("corgi job list jobs --group g", f"GET {JOBS}/jobs?group=g&state=ready", f"GET /queues/jobs?{DEAD}"),
+    f"POST {JOBS}/jobs/run-now?group=g&state=retrying",
+)
+cases(
+    "read jobs, read g, write jobs",
+    {"jobs.run_all_now": lambda mq, _: mq.jobs.run_all_now("jobs", **G)},
+    "corgi job run-now jobs --all --group g",
 )
 cases(
     "describe jobs, describe g, describe dead, describe resolved",

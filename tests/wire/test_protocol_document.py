@@ -34,6 +34,7 @@ from corgi.wire.frame import FRAME, encode_frame
 from corgi.wire.mirror_messages import MirrorInfo
 from corgi.wire.receiver import Receiver, Scratch
 from corgi.wire.session import MESSAGE_CHARACTERS_MAX
+from corgi.wire.steering_messages import JobInfo
 
 TEXT = (Path(__file__).resolve().parents[2] / "docs/internals/protocol.md").read_text(encoding="utf-8")
 _PARTS = (
@@ -42,7 +43,7 @@ _PARTS = (
     t.Checkpoint, t.TransactionInfo, q.QueueInfo, d.TimerInfo, n.ClusterNode, n.GroupPlace, n.KnownNode,
     r.TraceInfo, r.RecordInfo, r.EventInfo,
     n.ReplicaMove, MirrorEntry, CopiedCursor, MirrorInfo, MirrorReport, MirrorOverview, Finding,
-    u.UserSummary, u.DenialInfo,
+    JobInfo, u.UserSummary, u.DenialInfo,
 )  # fmt: skip
 NESTED: dict[str, Any] = {part.__name__: part for part in _PARTS}
 MESSAGES: dict[str, type[m.WireMessage]] = {

@@ -28,7 +28,7 @@ Code = Literal[
     "origin-refused", "unsupported-media-type", "tls-failed", "tls-required", "certificate-refused", "node-removed",
     "permission-denied", "unknown-user", "user-exists", "unknown-token", "quota-exceeded", "last-administrator",
     "directory-full", "cluster-replaced", "namespace-in-use",
-    "topic-mirrored", "mirror-conflict", "mirror-fenced", "mirror-source-failed", "promotion-refused",
+    "topic-mirrored", "mirror-conflict", "mirror-fenced", "mirror-source-failed", "promotion-refused", "job-over",
 ]  # fmt: skip
 
 
@@ -200,6 +200,7 @@ _ROWS: tuple[ErrorKind, ...] = (
               "check --from and the other --from options; see docs/guides/operations/mirror.md"),
     ErrorKind(144, "promotion-refused", False, "The copy may be incomplete, so its topics were not promoted.",
               "stop the source's producers and consumers, and let the mirror catch up; if the source is gone, use --force"),
+    ErrorKind(150, "job-over", False, "The job is already settled, or is not stored.", "see what became of it: corgi trace"),
 )  # fmt: skip
 
 BY_NUMBER: dict[int, ErrorKind] = {row.number: row for row in _ROWS}

@@ -74,6 +74,7 @@ EXACT_STARTS = Level(5)  # a log start may be moved into a gap of the offsets, w
 DATED_BATCHES = Level(5)  # the index gives a batch without a timestamp the log time at which it was stored
 POLL_ATTEMPTS = Level(5)  # leaders follow Poll.attempts, which those of 0.4.0 ignore
 PROMISED_COPIES = Level(5)  # a learner promises to keep its copy before it becomes a voter
+STEERED_JOBS = Level(5)  # a cancelled job keeps its timed lease, and a postponed one waits without an attempt
 
 # The peer protocol version of the first release of each level.
 PEER_VERSIONS = {FIRST: 1, Level(2): 4, Level(3): 5, Level(4): 6, Level(5): 7}

@@ -51,7 +51,7 @@ def events(
     topic
         Only events of this topic.
     kind
-        given, failed, done, dead, reopened or purged. May be repeated.
+        given, failed, done, dead, reopened, purged, cancelled, postponed or expedited. May be repeated.
     group
         Only events of this consumer group.
     start

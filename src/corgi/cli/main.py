@@ -31,6 +31,7 @@ COMMANDS = {
     "pub": ("corgi.cli.pub:pub", "Publish lines from stdin or a file."),
     "sub": ("corgi.cli.sub:sub", "Print messages as they arrive."),
     "queue": ("corgi.cli.queue:app", "Inspect and manage the queues of a topic."),
+    "job": ("corgi.cli.job:app", "List jobs by state, cancel them, and run them now."),
     "timer": ("corgi.cli.timer:app", "List and cancel delayed messages."),
     "schedule": ("corgi.cli.schedule:app", "Create, list and delete recurring messages."),
     "get": ("corgi.cli.get:get", "Print the newest message of a key."),
@@ -60,6 +61,7 @@ COMMANDS = {
 _GROUPS = (
     "topic",
     "queue",
+    "job",
     "timer",
     "schedule",
     "group",

@@ -15,6 +15,7 @@ from corgi.base.incarnation import same_history
 from corgi.client.admin.dead_letters import DeadLetters
 from corgi.client.admin.groups import GroupDescription, Groups
 from corgi.client.admin.health import LINKS_S, check_health
+from corgi.client.admin.jobs import Jobs
 from corgi.client.admin.lateness import Lateness, lateness
 from corgi.client.admin.mirrors import MirroredTopic, mirrored_topics
 from corgi.client.admin.nodes import Nodes
@@ -49,7 +50,7 @@ from corgi.wire.messages import RaiseLevel, RaiseLevelReply, Status, StatusReply
 
 V = TypeVar("V")
 # The attributes that only a connected client has.
-VIEWS = ("topics", "groups", "queues", "leases", "timers", "schedules", "users", "tokens", "nodes")
+VIEWS = ("topics", "groups", "queues", "jobs", "leases", "timers", "schedules", "users", "tokens", "nodes")
 
 
 class Corgi(ConsumerApi, TransactionApi):
@@ -62,6 +63,7 @@ class Corgi(ConsumerApi, TransactionApi):
         topics: Topic administration.
         groups: Consumer group administration.
         queues: Inspection and purging of queues.
+        jobs: Listing, cancelling and expediting single jobs.
         timers: Listing and cancelling of delayed messages.
         leases: Timed leases, and settlement by receipt.
         schedules: Recurring messages.
@@ -77,6 +79,7 @@ class Corgi(ConsumerApi, TransactionApi):
         self.leases = Leases(shell)
         self.schedules = Schedules(shell)
         self.queues = Queues(shell)
+        self.jobs = Jobs(shell)
         self.nodes = Nodes(shell)
         self.users = Users(shell)
         self.tokens = Tokens(shell)
@@ -210,7 +213,8 @@ class Corgi(ConsumerApi, TransactionApi):
 
         Args:
             topic: Only events of this topic. By default, events of all topics.
-            kinds: Any of "given", "failed", "done", "dead", "reopened" and "purged". Topics without queues
+            kinds: Any of "given", "failed", "done", "dead", "reopened", "purged", "cancelled", "postponed" and
+                "expedited". Topics without queues
                 have only "failed" and "dead", except in share groups.
             start: "latest", "earliest" or a time.
             follow: If False, stop at the last event that existed at the start.

@@ -149,6 +149,11 @@ class RetryTable(Mapping[int, Try]):
         return (page, row) if offset < page.ends[row] else None
 
     @property
+    def start(self) -> int:
+        """The offset of the first entry, or 0."""
+        return self._firsts[0] if self._firsts else 0
+
+    @property
     def end(self) -> int:
         """The offset after the last entry, or 0. Comparing with it is much cheaper than a lookup."""
         return self._pages[-1].ends[-1] if self._pages else 0

@@ -150,7 +150,8 @@ class Settlement(msgspec.Struct, frozen=True, array_like=True, gc=False):
     Attributes:
         done: Sorted half-open ranges of offsets to settle.
         tries: (offset, not before, attempts) of messages that failed. A time of 0 marks a suspect. From level 4 on, an
-            entry with another time and no attempts removes the message from the retry table.
+            entry with another time and no attempts removes the message from the retry table. From level 5 on, only the
+            time NO_WAIT does, and any other postpones the message.
         reopened: Settled offsets to deliver again.
         joined: Worker sessions to add, with their timeouts in ms.
         left: Worker sessions to remove.
@@ -251,10 +252,12 @@ def read_settlement(value: bytes) -> Settlement | None:
     return settlement
 
 
-def _as_applied(value: bytes, level: Level) -> Settlement | None:
+def _as_applied(value: bytes, level: Level) -> Settlement:
     """Decode a settlement with its deadlines in elapsed time, and without the fields that this level ignores."""
     stored = read_settlement(value)
-    if stored is None or not (stored.shift_ms or stored.leased):
+    if stored is None:
+        raise CorgiError("invalid-argument", "the settlement cannot be decoded")
+    if not (stored.shift_ms or stored.leased):
         return stored
     if level < levels.LEASED_RUNS:
         stored = msgspec.structs.replace(stored, leased=())
@@ -361,8 +364,6 @@ class SettledSets:
             self.changed.reset[key] = None
             return None
         settlement = _as_applied(value, level)
-        if settlement is None:
-            raise CorgiError("invalid-argument", "the settlement cannot be decoded")
         if log is None:
             raise CorgiError("partition-not-open")
         if compacted(log.config):
@@ -383,6 +384,8 @@ class SettledSets:
         if level >= levels.FENCED_WRITES:
             present = self._guard(key, present, settlement, log.end)
         after = settle(present, settlement, log.end, level)
+        if present.tries and level >= levels.STEERED_JOBS:
+            after = after._replace(tries=_with_cancelled_leases(present.tries, after, settlement, elapsed_ms))
         if settlement.reopened:
             self.changed.reopened.append((key, settlement.reopened))
         return after._replace(tries=after.tries.updated(locks)) if locks else after
@@ -485,6 +488,22 @@ def _deleted_locks(tries: RetryTable, settlement: Settlement, start: Offset, ela
     ]
 
 
+def _with_cancelled_leases(before: RetryTable, after: Settled, settlement: Settlement, elapsed_ms: int) -> RetryTable:
+    """Return the new retry table, in which a cancelled message keeps its timed lease, so that its key stays blocked.
+
+    Any later settlement or retry of the message ends that lease. One that merely expires is dropped below the floor.
+    """
+    table = after.tries
+    if settled_by.is_cancellation(settlement.by):
+        runs = [run for first, end in settlement.done for run in before.runs_in(first, end)]
+        return table.with_runs([run for run in runs if run[2].holder and run[2].not_before_ms > elapsed_ms])
+    ended = [at for at, _, _ in settlement.tries if after.has(at)]
+    if table.start < after.floor:
+        below = table.runs_in(0, after.floor)
+        ended += [at for first, end, lease in below if lease.not_before_ms <= elapsed_ms for at in range(first, end)]
+    return table.without(ranges_of(ended)) if ended else table
+
+
 def _check_locked(settled: Settled, settlement: Settlement, end: Offset) -> None:
     for first, stop in settlement.done:
         if stop > end:
@@ -542,7 +561,11 @@ def _retries_after(settled: Settled, settlement: Settlement, end: Offset, level:
     limit = tries_max(level) * (LOCKS_FACTOR if holder else 1)  # so that failing messages do not prevent deliveries
     runs = _open_runs(settled, [(at, at + 1, when, count) for at, when, count in settlement.tries], 0, end)
     runs += _open_runs(settled, lease_runs(settlement), holder, end)
-    unused = [(first, stop) for first, stop, tried in runs if not (tried.attempts or tried.suspect)]
+    unused = [
+        (first, stop)
+        for first, stop, tried in runs
+        if not (tried.attempts or tried.suspect or _is_postponed(tried, level))
+    ]
     if unused and level >= levels.FENCED_WRITES:
         table, runs = table.without(unused), _runs_without(runs, union(unused, ()))
     if len(table) + sum([stop - first for first, stop, _ in runs]) > limit:
@@ -552,6 +575,10 @@ def _retries_after(settled: Settled, settlement: Settlement, end: Offset, level:
             raise CorgiError("overloaded", f"{limit} messages of the partition are already waiting for a retry")
         runs = _runs_without(runs, ranges_of(omitted))
     return table.with_runs(runs) if runs else table
+
+
+def _is_postponed(tried: Try, level: Level) -> bool:
+    return level >= levels.STEERED_JOBS and tried.not_before_ms > NO_WAIT and not tried.holder
 
 
 def _open_runs(settled: Settled, entries: Sequence[Leased], holder: int, end: Offset) -> list[Run]:

@@ -29,6 +29,7 @@ from corgi.wire.queue_messages import SettleMessages
 from corgi.wire.ranges import I64, TIMEOUT_MS_MAX, U32, check_partition, check_range, check_text
 from corgi.wire.schedule_messages import ChangeSchedule, ListSchedules, check_change_schedule, check_list_schedules
 from corgi.wire.spool_messages import Spool
+from corgi.wire.steering_messages import STEERING_CHECKS
 from corgi.wire.trace_bounds import TRACE_CHECKS
 from corgi.wire.transaction_bounds import TRANSACTION_CHECKS, check_batches
 from corgi.wire.transaction_messages import Atomic, Prepare, Transact
@@ -184,6 +185,7 @@ _CHECKS: dict[type[m.WireMessage], Callable[[Any], None]] = {
     **GROUP_CHECKS,
     **TRANSACTION_CHECKS,
     **QUEUE_CHECKS,
+    **STEERING_CHECKS,
     **DELAY_CHECKS,
     **NODE_CHECKS,
     **TRACE_CHECKS,

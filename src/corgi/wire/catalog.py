@@ -8,6 +8,7 @@ from corgi.wire import group_messages as g
 from corgi.wire import messages as m
 from corgi.wire import node_messages as n
 from corgi.wire import queue_messages as q
+from corgi.wire import steering_messages as s
 from corgi.wire import trace_messages as r
 from corgi.wire import transaction_messages as t
 from corgi.wire import user_messages as u
@@ -31,6 +32,7 @@ REQUESTS: dict[int, type[m.WireMessage]] = {
         t.Atomic, t.Transact,
         q.Work, q.SettleMessages, q.StopWork, q.StillWorking, q.FindQueues,
         q.FindHotQueues, q.CountQueues, q.PurgeQueues, q.ControlQueues, Poll, EndPoll,
+        s.ListJobs, s.CancelJob, s.ExpediteJobs, s.FireTimers,
         d.PublishLater, d.CancelTimer, d.ListTimers, Spool,
         LookUpKey, PublishOnce, ChangeSchedule, ListSchedules,
         b.TakeCut, b.ReadCut, b.ResumeRestored,
@@ -55,7 +57,7 @@ REPLIES: dict[int, type[m.WireMessage]] = {
         t.WatchReply, t.ListTransactionsReply, t.AtomicReply, t.TransactReply, t.CheckBack,
         q.WorkReply, q.SettleMessagesReply, q.StopWorkReply, q.StillWorkingReply, q.FindQueuesReply, q.Taken,
         q.WorkEnded, q.FindHotQueuesReply, q.CountQueuesReply, q.PurgeQueuesReply, q.ControlQueuesReply,
-        PollReply, EndPollReply,
+        PollReply, EndPollReply, s.ListJobsReply, s.CancelJobReply, s.ExpediteJobsReply, s.FireTimersReply,
         d.PublishLaterReply, d.CancelTimerReply, d.ListTimersReply, SpoolReply,
         LookUpKeyReply, PublishOnceReply, ChangeScheduleReply, ListSchedulesReply,
         b.TakeCutReply, b.ReadCutReply, b.ResumeRestoredReply,

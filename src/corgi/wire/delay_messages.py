@@ -43,6 +43,7 @@ class CancelTimer(WireMessage, frozen=True, array_like=True, gc=False):
 
     A name can be used again, so a named timer takes two requests. One with ``find`` changes nothing and returns the
     timer's offset. The second has that ``offset``, so that a late copy of it cannot cancel a successor.
+    ``audited`` marks an operator's request, which is recorded in the audit log.
     """
 
     TYPE: ClassVar[int] = 40
@@ -52,6 +53,7 @@ class CancelTimer(WireMessage, frozen=True, array_like=True, gc=False):
     timeout_ms: int = 10_000
     find: bool = False
     offset: int = -1
+    audited: bool = False
 
 
 class CancelTimerReply(WireMessage, frozen=True, array_like=True, gc=False):

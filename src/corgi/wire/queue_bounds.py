@@ -64,6 +64,7 @@ def _settle(message: q.SettleMessages) -> None:
         raise CorgiError("invalid-argument", "a request with receipts can neither store results nor reopen messages")
     check_range("timeout_ms", message.timeout_ms, 1, TIMEOUT_MS_MAX)
     check_range("reasons", len(message.reasons), 0, SETTLED_MAX)  # the leader validates each entry
+    check_range("messages postponed", len(message.postponed), 0, SETTLED_MAX)
     check_range("attempts", len(message.attempts), 0, SETTLED_MAX)
     check_range("the length of a token", len(message.token or b""), 0, TOKEN_BYTES_MAX)
     check_range("the length of a worker's name", len(message.worker), 0, NAME_CHARS_MAX)
@@ -76,6 +77,7 @@ def _numbers(message: q.StopWork | q.StillWorking) -> None:
 def _still_working(message: q.StillWorking) -> None:
     _numbers(message)
     check_range("numbers", len(message.whole) + len(message.asleep), 0, NUMBERS_MAX)
+    check_range("ages", len(message.ages), 0, ROOM_MAX)
     check_range("messages begun", len(message.begun), 0, NUMBERS_MAX)
     check_range("messages started", sum([1 + len(offsets) for _, offsets in message.started]), 0, 2 * ROOM_MAX)
 

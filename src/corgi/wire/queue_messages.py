@@ -59,7 +59,8 @@ class WorkReply(WireMessage, frozen=True, array_like=True, gc=False):
 
     ``awaited`` means that nothing is delivered until the client reports all its workers as attached (StillWorking).
     ``resets`` is how often the consumer group has been reset. Releases before 0.4.0 omit it; they do not know
-    ``SettleMessages.dead`` and ``extended`` either. ``sleeps`` grants ``Work.sleeps``.
+    ``SettleMessages.dead`` and ``extended`` either. ``sleeps`` grants ``Work.sleeps``. ``cancelled`` is as in
+    WorkEnded.
     """
 
     TYPE: ClassVar[int] = 162
@@ -70,6 +71,7 @@ class WorkReply(WireMessage, frozen=True, array_like=True, gc=False):
     awaited: bool = False
     resets: int = -1
     sleeps: bool = False
+    cancelled: tuple[Offset, ...] = ()
 
 
 class SettleMessages(WireMessage, frozen=True, array_like=True, gc=False):
@@ -98,6 +100,7 @@ class SettleMessages(WireMessage, frozen=True, array_like=True, gc=False):
         patient: Nothing on the client waits for the reply, so the write may be delayed by a few tens of milliseconds.
         history: The ``history_id`` in the receipts. The request is refused if the cluster has another. Receipts of
             release 0.4.0 have none, and settle only the messages that their ``holder`` still has.
+        postponed: The offsets in ``again`` whose attempt does not count. It needs feature level 5.
     """
 
     TYPE: ClassVar[int] = 35
@@ -121,6 +124,7 @@ class SettleMessages(WireMessage, frozen=True, array_like=True, gc=False):
     polled: bool = False
     patient: bool = False
     history: str = ""
+    postponed: tuple[Offset, ...] = ()
 
 
 class SettleMessagesReply(WireMessage, frozen=True, array_like=True, gc=False):
@@ -160,6 +164,7 @@ class StillWorking(WireMessage, frozen=True, array_like=True, gc=False):
         started: (number, offsets) of other messages that have started.
         asleep: Workers that hold nothing. They stay attached, but their leases are not renewed.
         dated: The client subtracts ``StillWorkingReply.led_before_ms``, so a recent proof of leadership is enough.
+        ages: (number, offset, ms since its start) of messages in ``started`` that were reported before.
     """
 
     TYPE: ClassVar[int] = 37
@@ -169,6 +174,7 @@ class StillWorking(WireMessage, frozen=True, array_like=True, gc=False):
     started: tuple[tuple[int, tuple[Offset, ...]], ...] = ()
     asleep: tuple[int, ...] = ()
     dated: bool = False
+    ages: tuple[tuple[int, Offset, int], ...] = ()
 
 
 class StillWorkingReply(WireMessage, frozen=True, array_like=True, gc=False):
@@ -364,6 +370,7 @@ class WorkEnded(WireMessage, frozen=True, array_like=True, gc=False):
     ``unnamed`` lists its in-flight messages that were deleted, so that the leader needs their keys (``Work.named``).
     ``timed_out`` means that the worker was silent for too long. It may still settle the messages that it has started.
     With ``revoked``, it drops the messages that it has not started, and attaches again with ``Work.withdrawn``.
+    The messages in ``cancelled`` are settled. It stops their handlers, and releases each when its handler has ended.
     """
 
     TYPE: ClassVar[int] = 247
@@ -373,3 +380,4 @@ class WorkEnded(WireMessage, frozen=True, array_like=True, gc=False):
     unnamed: tuple[Offset, ...] = ()
     timed_out: bool = False
     revoked: bool = False
+    cancelled: tuple[Offset, ...] = ()

@@ -19,6 +19,7 @@ from corgi.broker.consumers.share_groups import ShareGroups
 from corgi.broker.consumers.share_offsets import ShareOffsets
 from corgi.broker.consumers.terms import Terms
 from corgi.broker.delays.deduplication import PUBLISHED, Deduplication
+from corgi.broker.delays.early import EarlyRelease
 from corgi.broker.delays.release import Release
 from corgi.broker.delays.replanning import Replanning
 from corgi.broker.delays.requests import TIMER, TIMERS, DelayRequests
@@ -59,6 +60,9 @@ from corgi.broker.queues.settlement.overtaken import OvertakenGroups
 from corgi.broker.queues.settlement.receipts import Receipts
 from corgi.broker.queues.settlement.settling import Settling
 from corgi.broker.queues.shares.service import Shares
+from corgi.broker.queues.steering.backoffs import Backoffs
+from corgi.broker.queues.steering.cancellation import Cancellations
+from corgi.broker.queues.steering.job_lists import JobLists
 from corgi.broker.queues.storage.queue_files import QueueFiles
 from corgi.broker.queues.top import HotQueues
 from corgi.broker.service.answers import Answers, QueryKind
@@ -272,6 +276,9 @@ class Services:
             Inspection(node, self.led_partitions, self.key_indexes),
             self.revocations,
             Management(node, self.led_partitions, self.revocations),
+            JobLists(node, self.led_partitions),
+            Cancellations(node, self.led_partitions, self.revocations),
+            Backoffs(node, self.led_partitions),
             OvertakenGroups(node, self.router, self.led_partitions),
             self.limits,
             self.hot_queues,
@@ -280,6 +287,7 @@ class Services:
             self.share_groups,
             DelayRequests(node, self.router, self.queries, lambda: node.levels.noted),
             Release(node, self.delivering.values, self.scheduler),
+            EarlyRelease(node, self.router, self.delivering),
             self.deduplication,
             ScheduleRequests(node, self.router, self.queries, self.users),
             self.scheduler,

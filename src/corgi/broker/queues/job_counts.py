@@ -60,7 +60,7 @@ def count_unsettled(log: PartitionLog, settled: Settled, work: GroupConsumers | 
     )
     running = [offset for offset in leased if offset >= log.start and not settled.has(offset)]
     waiting = settled.count_open(log.start, log.end) - len(running)
-    failed = len(settled.tries) - sum(offset in settled.tries for offset in running)
+    failed = len(settled.tries) - sum(offset in settled.tries for offset in leased)
     retrying = min(failed, waiting)
     return Unsettled(waiting - retrying, len(running), retrying)
 

@@ -10,17 +10,19 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from functools import partial
+from typing import Any, Protocol
 
 from corgi.base import levels, settled_by
 from corgi.base.command import CommandKind
 from corgi.base.errors import BY_NUMBER, NOT_LEADER, TOPIC_MIRRORED, CorgiError, InvariantError
 from corgi.base.ids import FIRST_USER_TOPIC, GroupId, Offset, TopicId
 from corgi.base.limits import MIB
+from corgi.base.ports import ClientSession, Message
 from corgi.broker.key_index.index import KeyIndex
 from corgi.broker.key_index.runs import DamagedRun
 from corgi.broker.key_index.service import KeyIndexes
 from corgi.broker.queues.partition import Capacity, GroupConsumers, Partition, Shared
-from corgi.broker.queues.settlement.settlements import submit_settlement
+from corgi.broker.queues.settlement.settlements import SUBMIT_S, submit_settlement
 from corgi.broker.queues.storage.batch_cache import BatchCache
 from corgi.broker.queues.storage.queue_files import QueueFiles
 from corgi.broker.service.delivering import DeliveryService
@@ -45,6 +47,21 @@ STANDBY = "the topic is a standby, so its jobs run in the primary cluster until 
 
 Answer = Callable[[int, str], None]  # error number, message
 Ended = Callable[[Partition, int, str], None]
+
+
+class Reply(Protocol):
+    def __call__(self, error: int, text: str, /, *fields: Any) -> None:
+        """Send a reply with these fields."""
+
+
+def replier(client: ClientSession, correlation: int, kind: Callable[..., Message]) -> Reply:
+    """Return the function that answers a request. An error without a text gets its standard meaning."""
+
+    def reply(error: int, text: str, /, *fields: Any) -> None:
+        if not client.closed:
+            client.reply(correlation, kind(error, text or (BY_NUMBER[error].meaning if error else ""), *fields))
+
+    return reply
 
 
 class LedPartitions(Service):
@@ -111,6 +128,24 @@ class LedPartitions(Service):
             proceed(None)
         else:
             part.waiting.append(proceed)
+
+    def resume(self, part: Partition, then: Callable[[], None], answer: Answer) -> None:
+        """Continue a request after a wait, as ``with_partition`` does, unless the partition has ended."""
+        if part.ended:
+            answer(NOT_LEADER, "")
+        else:
+            self.with_partition(part.log.topic, part.log.partition, lambda _: then(), answer)
+
+    def after_barrier(self, part: Partition, then: Callable[[], None], answer: Answer) -> None:
+        """Call ``then`` once every earlier write is applied here, if this node still leads."""
+
+        def passed(outcome: Outcome) -> None:
+            if outcome.error:
+                answer(outcome.error, outcome.detail)
+            else:
+                self.resume(part, then, answer)
+
+        self._host.submit(part.group, CommandKind.BARRIER, b"", passed, timeout_s=SUBMIT_S, fence=part.ballot)
 
     def _partition(self, topic: TopicId, partition: int) -> Partition:
         number, log = self._router.to_read(topic, partition)
@@ -211,6 +246,13 @@ class LedPartitions(Service):
             if work.absent:
                 part.timed[work] = None
         return work
+
+    def view_of(self, part: Partition, name: str) -> GroupConsumers:
+        """Like ``consumers_of``, with the newest settled set. Nothing is kept for a group that does not exist."""
+        key = SettledKey(name, part.log.topic, part.log.partition)
+        if self._host.groups[part.group].machine.settled.find(key) is None:
+            return GroupConsumers(part, name, Settled(part.log.start))
+        return self.find_consumers(key) or self.consumers_of(part, name)
 
     def settled(self, part: Partition, name: str) -> Settled:
         """Return a consumer group's settled set, as last applied."""

@@ -14,13 +14,13 @@ import msgspec
 
 from corgi.base import levels, settled_by
 from corgi.base.command import CommandKind, encode_data
-from corgi.base.errors import BY_NUMBER, NOT_LEADER, OK, UNSETTLED
+from corgi.base.errors import NOT_LEADER, OK, UNSETTLED
 from corgi.base.ids import DELAY, Offset
 from corgi.base.origin_headers import is_named
-from corgi.base.ports import ClientSession, Message
+from corgi.base.ports import ClientSession
 from corgi.base.queue_controls import check_change
 from corgi.broker.queues.job_counts import count_delayed, count_unsettled
-from corgi.broker.queues.led_partitions import Answer, LedPartitions
+from corgi.broker.queues.led_partitions import Answer, LedPartitions, replier
 from corgi.broker.queues.partition import GroupConsumers, Partition
 from corgi.broker.queues.revocations import Revocations
 from corgi.broker.queues.sessions import index_of
@@ -57,11 +57,11 @@ class Management(Service):
         }
 
     def count(self, client: ClientSession, correlation: int, message: q.CountQueues) -> None:
-        answer = _answer(client, correlation, q.CountQueuesReply)
+        answer = replier(client, correlation, q.CountQueuesReply)
 
         def go(part: Partition) -> None:
             index_of(part)
-            self._after_barrier(part, partial(count, part), answer)
+            self._led.after_barrier(part, partial(count, part), answer)
 
         def count(part: Partition) -> None:
             log, settled, work = part.log, self._led.settled(part, message.group), part.works.get(message.group)
@@ -72,24 +72,13 @@ class Management(Service):
             counts = *unsettled, count_delayed(self._host.groups[part.group], log.topic)
             ranges = settled.open_ranges(max(message.list_from, log.start), log.end if message.list_from >= 0 else 0)
             listed = tuple(islice(ranges, LISTED_RANGES_MAX))
-            _reply(client, correlation, q.CountQueuesReply(OK, "", *counts, controls, listed, any(ranges)))
+            answer(OK, "", *counts, controls, listed, any(ranges))
 
         self._led.with_partition(message.topic, message.partition, go, answer)
 
-    def _after_barrier(self, part: Partition, then: Callable[[], None], answer: Answer) -> None:
-        """Call ``then`` once every earlier write is applied here, if this node still leads."""
-
-        def passed(outcome: Outcome) -> None:
-            if outcome.error or part.ended:
-                answer(outcome.error or NOT_LEADER, outcome.detail)
-            else:
-                self._led.with_partition(part.log.topic, part.log.partition, lambda _: then(), answer)
-
-        self._host.submit(part.group, CommandKind.BARRIER, b"", passed, timeout_s=SUBMIT_S, fence=part.ballot)
-
     def control(self, client: ClientSession, correlation: int, message: q.ControlQueues) -> None:
         """Reply once the change is in force. After a pause, workers first return what they have not started."""
-        answer = _answer(client, correlation, q.ControlQueuesReply)
+        answer = replier(client, correlation, q.ControlQueuesReply)
 
         def go(part: Partition) -> None:
             index_of(part)
@@ -115,15 +104,15 @@ class Management(Service):
     # -- purging ------------------------------------------------------------------------------------------------------
 
     def purge(self, client: ClientSession, correlation: int, message: q.PurgeQueues) -> None:
-        answer = _answer(client, correlation, q.PurgeQueuesReply)
+        answer = replier(client, correlation, q.PurgeQueuesReply)
 
         def done(count: int, before: int, more: bool) -> None:
-            _reply(client, correlation, q.PurgeQueuesReply(OK, "", count, Offset(before), more))
+            answer(OK, "", count, before, more)
 
         def go(part: Partition) -> None:
             index_of(part)
             if message.before < 0:
-                self._after_barrier(part, lambda: done(0, self._end_of(part, timers=message.timers), True), answer)
+                self._led.after_barrier(part, lambda: done(0, self._end_of(part, timers=message.timers), True), answer)
             elif message.timers:
                 self._host.steps.run(_TimerPurge(self._host, part, message.before, done, answer).find())
             else:
@@ -248,15 +237,3 @@ class _TimerPurge:
         else:
             self._cancelled += len(ids)
         self._cancel_next()
-
-
-def _answer(client: ClientSession, correlation: int, kind: Callable[[int, str], Message]) -> Answer:
-    def answer(error: int, text: str) -> None:
-        _reply(client, correlation, kind(error, text or (BY_NUMBER[error].meaning if error else "")))
-
-    return answer
-
-
-def _reply(client: ClientSession, correlation: int, message: Message) -> None:
-    if not client.closed:
-        client.reply(correlation, message)

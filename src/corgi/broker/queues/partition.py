@@ -107,6 +107,12 @@ class GroupConsumers:
         if self.absent:
             raise CorgiError("unsettled", "the workers of the previous leader have not reported their messages yet")
 
+    def require_holders(self) -> None:
+        """Like ``require_reports``, and also until the dispatcher knows who holds each message in flight."""
+        self.require_reports()
+        if self.dispatch.blocked:
+            raise CorgiError("unsettled", "the new leader is still restoring the leases")
+
     def holder_of(self, offset: int) -> str:
         """Return the consumer that has this message in flight, under the name that its settlements carry, or ""."""
         name = self._name_at(Offset(offset))

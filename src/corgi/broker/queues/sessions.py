@@ -139,7 +139,8 @@ class WorkerSessions(Service):
             work.confirmed[session] = max(led_at, work.confirmed.get(session, led_at))
             worker.ready, worker.named_at = True, self._host.clock.now()
             resets = self._led.settled(part, work.name).resets
-            answer(OK, "", int((now - led_at) * 1000), int(part.ballot), session in work.absent, resets, message.sleeps)
+            led_before_ms, awaited = int((now - led_at) * 1000), session in work.absent
+            answer(OK, "", led_before_ms, int(part.ballot), awaited, resets, message.sleeps, worker.to_cancel())
             self._led.schedule.wake(worker)
             work.wake_consumers()
 
@@ -284,7 +285,7 @@ class WorkerSessions(Service):
             self._lost[worker] = self._host.clock.now() + CHECK_S  # its own report is being written, with a backoff
             return
         tries = work.dispatch.settled.tries
-        started = worker.started & worker.out.keys()
+        started = worker.started.keys() & worker.out.keys()
         work.dispatch.suspect(worker)
         again = []
         for offset in sorted(worker.out):
@@ -390,7 +391,8 @@ class WorkerSessions(Service):
 
     def _report_settlements(self, worker: Worker) -> None:
         """Notify a worker of what others have settled for it. It misses a settlement while it is not attached."""
-        held = worker.attachment.delegated
+        cancelled = worker.to_cancel()  # these keep their queues until their consumers settle them
+        held = [offset for offset in worker.attachment.delegated if offset not in cancelled]
         if held and worker.ready and not (worker.ended or worker.client.closed):
             settled = self._led.settled(worker.at.part, worker.at.name)
             log = worker.at.part.log
@@ -433,6 +435,9 @@ def _take_reports(workers: Mapping[int, Worker], message: q.StillWorking) -> Non
     for worker in filter(None, map(workers.get, message.whole)):
         if worker.at.absent.pop(worker.attachment.session, None) is not None:
             worker.at.schedule()
+    for number, offset, age_ms in message.ages:
+        if number in workers:
+            workers[number].note_started((offset,), max(age_ms, 0))
     for number, offsets in (*message.started, *[(number, (offset,)) for number, offset in message.begun]):
         if number in workers:
             workers[number].note_started(offsets)

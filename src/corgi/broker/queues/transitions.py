@@ -23,6 +23,7 @@ class Verdict(Enum):
     FAIL = auto()
     REJECT = auto()
     RELEASE = auto()  # the consumer did not handle the message
+    POSTPONE = auto()  # the consumer wants to handle it later, and the attempt does not count
     EXTEND = auto()  # grant or renew a timed lease
     LAPSE = auto()  # the deadline has passed, or the consumer is gone
 
@@ -33,6 +34,7 @@ class Fate(Enum):
     LEASED = auto()
     READY = auto()
     BACKOFF = auto()
+    POSTPONED = auto()  # like a backoff, but it cannot use up the attempts
     SUSPECT = auto()  # ready, and its next start is reported in advance
 
 
@@ -42,18 +44,21 @@ TRANSITIONS: dict[tuple[State, Verdict], tuple[Fate, int]] = {
     (State.RESERVED, Verdict.FAIL): (Fate.BACKOFF, +1),
     (State.RESERVED, Verdict.REJECT): (Fate.DEAD, +1),
     (State.RESERVED, Verdict.RELEASE): (Fate.READY, 0),
+    (State.RESERVED, Verdict.POSTPONE): (Fate.POSTPONED, 0),
     (State.RESERVED, Verdict.EXTEND): (Fate.LEASED, +1),
     (State.RESERVED, Verdict.LAPSE): (Fate.SUSPECT, 0),
     (State.STARTED, Verdict.ACKNOWLEDGE): (Fate.SETTLED, +1),
     (State.STARTED, Verdict.FAIL): (Fate.BACKOFF, +1),
     (State.STARTED, Verdict.REJECT): (Fate.DEAD, +1),
     (State.STARTED, Verdict.RELEASE): (Fate.READY, 0),
+    (State.STARTED, Verdict.POSTPONE): (Fate.POSTPONED, 0),
     (State.STARTED, Verdict.EXTEND): (Fate.LEASED, +1),
     (State.STARTED, Verdict.LAPSE): (Fate.SUSPECT, +1),
     (State.TIMED, Verdict.ACKNOWLEDGE): (Fate.SETTLED, 0),
     (State.TIMED, Verdict.FAIL): (Fate.BACKOFF, 0),
     (State.TIMED, Verdict.REJECT): (Fate.DEAD, 0),
     (State.TIMED, Verdict.RELEASE): (Fate.READY, -1),
+    (State.TIMED, Verdict.POSTPONE): (Fate.POSTPONED, -1),
     (State.TIMED, Verdict.EXTEND): (Fate.LEASED, 0),
     (State.TIMED, Verdict.LAPSE): (Fate.BACKOFF, 0),
 }
@@ -67,7 +72,7 @@ class Transition(NamedTuple):
 
     def entry(self, offset: int, retry_at_ms: int = NO_WAIT) -> tuple[int, int, int]:
         """Return the entry of ``Settlement.tries`` for a message that returns to its queue."""
-        if self.fate is Fate.BACKOFF:
+        if self.fate is Fate.POSTPONED or (self.fate is Fate.BACKOFF and self.attempts):
             return offset, retry_at_ms, self.attempts
         return offset, SUSPECT if self.fate is Fate.SUSPECT else NO_WAIT, self.attempts
 

@@ -49,15 +49,17 @@ class Worker:
         queue: The only queue that it reads, or None if it takes from all queues.
         out: Its messages in flight.
         acknowledging: Those whose acknowledgement is being written. They do not count against its credit.
-        started: The messages that it has reported starting. Some may no longer be in flight.
+        started: When the messages that it has reported starting did so, on the steady clock. Some may no longer be in
+            flight.
+        cancelled: The messages that were cancelled while it held them; see ``to_cancel``.
         ready: Its session is in the log, and this node was confirmed as the leader.
         named_at: When it became ready or was last named in a heartbeat.
         woken_at: When it last received messages while it had none, if it may sleep.
     """
 
     __slots__ = (
-        "_given", "_size", "_taken", "_waiting", "acknowledging", "at", "attachment", "client", "ended", "name",
-        "named_at", "out", "queue", "queued", "ready", "started", "woken_at",
+        "_given", "_size", "_taken", "_waiting", "acknowledging", "at", "attachment", "cancelled", "client", "ended",
+        "name", "named_at", "out", "queue", "queued", "ready", "started", "woken_at",
     )  # fmt: skip
 
     def __init__(self, at: GroupConsumers, name: str, queue: int | None, attachment: Attachment) -> None:
@@ -68,7 +70,8 @@ class Worker:
         self.client = attachment.client
         self.out: dict[Offset, Flight] = {}
         self.acknowledging: frozenset[Offset] = frozenset()
-        self.started: set[Offset] = set()
+        self.started: dict[Offset, int] = {}
+        self.cancelled: set[Offset] = set()
         self.ready = False
         self.named_at = self.woken_at = 0.0
         self.ended = False
@@ -106,11 +109,18 @@ class Worker:
         self.ready = False
         self._taken = []
 
-    def note_started(self, offsets: Iterable[Offset]) -> None:
+    def note_started(self, offsets: Iterable[Offset], age_ms: int = 0) -> None:
         """Record that these messages have started, so that they use up an attempt if the worker dies."""
-        self.started.update(offsets)
+        started_ms = self.at.steady_ms() - age_ms
+        for offset in offsets:
+            self.started.setdefault(offset, started_ms)
         if len(self.started) > (ROOM_MAX if self.at.dispatch.blocked else 2 * len(self.out)):  # claims are not in out
-            self.started &= self.out.keys()
+            self.started = {offset: ms for offset, ms in self.started.items() if offset in self.out}
+
+    def to_cancel(self) -> tuple[Offset, ...]:
+        """Return the cancelled messages that it has not released yet."""
+        self.cancelled = {at for at in self.cancelled if at in self.out and self.at.dispatch.settled.has(at)}
+        return tuple(sorted(self.cancelled))
 
     def refill(self, acknowledged: Sequence[Offset]) -> None:
         """Replace these messages now, so that the worker has work while their acknowledgement is written.
@@ -137,7 +147,8 @@ class Worker:
         """Ask the client to attach again, and report its messages in flight and the keys of deleted ones."""
         if not self.ended and not self.client.closed:
             unnamed = self.at.dispatch.unnamed(self)
-            self.client.push(WorkEnded(self.attachment.number, error, text, unnamed, revoked=revoked), ())
+            ended = WorkEnded(self.attachment.number, error, text, unnamed, revoked=revoked, cancelled=self.to_cancel())
+            self.client.push(ended, ())
 
     def notify_released(self, offsets: Iterable[Offset]) -> None:
         """Report that a request with a receipt has taken these messages from the worker."""
@@ -225,7 +236,8 @@ class Worker:
             attempts = tuple([(offset, tried.attempts) for offset, tried in failed])
             orphans = tuple([offset for offset, tried in failed if tried.suspect])
             if self.started:
-                self.started.difference_update(sent)
+                for offset in self.started.keys() & sent:
+                    del self.started[offset]
             self._given += len(sent)
             self._size += (picked.size / len(sent) - self._size) / 2
             turn.spend(len(picked.lengths) + FRAME_BATCHES, picked.size)

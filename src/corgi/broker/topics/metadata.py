@@ -55,6 +55,7 @@ class MetadataQueries(Service):
         "_barriers",
         "_host",
         "_leaders",
+        "_level",
         "_names",
         "_notifying",
         "_options",
@@ -74,6 +75,7 @@ class MetadataQueries(Service):
         self._notifying = False
         self._options = host.options  # as last reported to watchers
         self._replicas = {group.id: replicas_of(group) for group in host.groups}  # likewise
+        self._level = 0  # likewise
 
     def handlers(self) -> Mapping[type, Handler]:
         return {Metadata: plain(self.received)}
@@ -136,6 +138,10 @@ class MetadataQueries(Service):
         """Notify the watchers of the changes in this event loop iteration."""
         if self._host.options is not self._options:
             self._check_nodes()
+        if self._host.meta.level != self._level:  # running workers need the feature level to postpone a job
+            self._level = self._host.meta.level
+            if self._watchers:
+                self._names[SYSTEM_TOPIC_NAMES[META]] = None
         if (self._leaders or self._names) and not self._notifying:
             self._notifying = True
             self._host.steps.run(self._notify_all())

@@ -13,6 +13,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Iterator
 from functools import partial
+from itertools import islice
 from typing import NamedTuple
 
 from corgi.base import errors, levels
@@ -33,6 +34,7 @@ from corgi.state.reclaim import settled_start
 from corgi.state.settings import min_compaction_lag_ms
 from corgi.state.settled import is_standby
 
+LEASES_CHECKED_MAX = 1_000  # runs of one consumer group in one partition
 SUBMIT_TIMEOUT_S = 10.0
 READ_TIMEOUT_S = 60.0  # a damaged value has to be fetched from a peer
 BURST_S = 0.25  # how much unused byte budget is saved up
@@ -153,16 +155,30 @@ class Reclaiming(Service):
     def _first_young(self, term: _Term, log: PartitionLog) -> Offset:
         """Return the first offset that ``min_compaction_lag_ms`` still protects, or the end.
 
-        A standby keeps every message that its primary could still reopen.
+        A standby keeps every message that its primary could still reopen. A cancelled message stays while it has a
+        timed lease, because a new leader needs it to know which key must wait.
         """
         if log.mirror is not None and is_standby(log, term.group.level):
             return Offset(min(log.mirror.jobs.reclaimed, log.end))
+        end = self._first_cancelled(term, log)
         lag_ms = min_compaction_lag_ms(log.config)
         if not lag_ms:
-            return log.end
+            return end
         now_ms = self._host.timekeeper.confirmed_ms()
         first = log.find_since(now_ms - lag_ms + 1, now_ms, term.group.machine.timeline)
-        return log.entry(first).base_offset if first < log.count else log.end
+        return min(log.entry(first).base_offset, end) if first < log.count else end
+
+    def _first_cancelled(self, term: _Term, log: PartitionLog) -> Offset:
+        """Return the first settled message among the oldest timed leases, or the end."""
+        sets = term.group.machine.settled.by_partition.get((log.topic, log.partition), {})
+        now_ms = self._host.elapsed_ms(term.group.id)
+        cancelled = [
+            Offset(first)
+            for settled in sets.values()
+            for first, _, _ in islice(settled.tries.leases(now_ms), LEASES_CHECKED_MAX)
+            if first >= log.start and settled.has(first)
+        ]
+        return min(cancelled, default=log.end)
 
     def _trim(self, term: _Term, starts: list[tuple[TopicId, int, Offset]]) -> None:
         """Propose the new log starts, one command after the other."""

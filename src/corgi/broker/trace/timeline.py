@@ -86,9 +86,10 @@ class Timeline:
         if offset in body.reopened:
             self._open(EventInfo(time, "reopened", name, body.by))
         for at, not_before_ms, attempt in body.tries:
-            if at == offset and why != settled_by.NO_ATTEMPT:
+            if at == offset and (kind := settled_by.retry_kind(body.by, why or "")):
                 again = not_before_ms if not_before_ms > time else 0
-                self._attempt(EventInfo(time, "failed", name, body.by, attempt, why or "", again))
+                details = (attempt, why or "") if kind == "failed" else (0, "")
+                self._attempt(EventInfo(time, kind, name, settled_by.name_of(body.by), *details, again))
         for first, end, _, attempt in lease_runs(body):
             if first <= offset < end and body.by != settled_by.TIMED_LEASE:
                 self._attempt(EventInfo(time, "given", name, body.by, attempt))

@@ -24,6 +24,8 @@ from corgi.wire import group_messages as g
 from corgi.wire import messages as m
 from corgi.wire import node_messages as n
 from corgi.wire import queue_messages as q
+from corgi.wire import steering_messages as s
+from corgi.wire.delay_messages import CancelTimer
 from corgi.wire.schedule_messages import ChangeSchedule
 
 DETAIL_CHARACTERS_MAX = 2_000
@@ -109,6 +111,30 @@ def _control(request: q.ControlQueues, name_of: NameOf) -> Entry:
     return action, request.group, where
 
 
+def _cancel_job(request: s.CancelJob, name_of: NameOf) -> Entry:
+    where = _detail(topic=name_of(request.topic), partition=request.partition, offset=request.offset)
+    return "cancel-job", request.group, where
+
+
+def _expedite(request: s.ExpediteJobs, name_of: NameOf) -> Entry:
+    action, field = ("run-jobs-now", "from_offset") if request.onward else ("run-job-now", "offset")
+    where = _detail(topic=name_of(request.topic), partition=request.partition, **{field: request.first})
+    return action, request.group, where
+
+
+def _cancel_timer(request: CancelTimer, name_of: NameOf) -> Entry | None:
+    if request.find or not request.audited:
+        return None
+    return "cancel-timer", name_of(request.topic), _detail(partition=request.partition, timer=request.id.hex())
+
+
+def _fire_timers(request: s.FireTimers, name_of: NameOf) -> Entry | None:
+    if request.before < 0:
+        return None  # it only asks which timers exist
+    action, timer = ("fire-timers", None) if request.id is None else ("fire-timer", request.id.hex())
+    return action, name_of(request.topic), _detail(partition=request.partition, timer=timer)
+
+
 def _schedule(request: ChangeSchedule, name_of: NameOf) -> Entry:
     if not request.length:
         return "delete-schedule", request.name, _detail(topic=name_of(request.topic))
@@ -126,6 +152,10 @@ AUDITED: dict[type, Callable[[Any, NameOf], Entry | None]] = {
     g.ResetGroup: lambda one, name_of: ("reset-group", one.group, _positions(one.offsets, name_of)),
     q.PurgeQueues: _purge,
     q.ControlQueues: _control,
+    s.CancelJob: _cancel_job,
+    s.ExpediteJobs: _expedite,
+    s.FireTimers: _fire_timers,
+    CancelTimer: _cancel_timer,
     b.TakeCut: lambda *_: ("create-backup", "", ""),
     b.ResumeRestored: lambda *_: ("resume-restored", "", ""),
     m.RaiseLevel: lambda one, _: ("raise-level", "", _detail(gone=" ".join(map(str, one.gone)) or None)),

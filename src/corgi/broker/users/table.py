@@ -27,6 +27,7 @@ from corgi.wire import group_messages as g
 from corgi.wire import messages as m
 from corgi.wire import node_messages as n
 from corgi.wire import queue_messages as q
+from corgi.wire import steering_messages as s
 from corgi.wire import trace_messages as r
 from corgi.wire import transaction_messages as t
 from corgi.wire import user_messages as u
@@ -390,6 +391,10 @@ TABLE: dict[type, Row] = {
     q.PurgeQueues: _purge_queues,
     q.ControlQueues: consumes,
     q.FindHotQueues: on_topic(READ),
+    s.ListJobs: consumes,
+    s.CancelJob: consumes,
+    s.ExpediteJobs: consumes,
+    s.FireTimers: on_topic(WRITE),
     # Transactions
     t.InitTransactions: _named,
     t.EndTransaction: _named,

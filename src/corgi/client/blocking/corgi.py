@@ -31,6 +31,7 @@ from corgi.client.admin.users import Identity
 from corgi.client.arguments import Acks, Compression, Duration, Headers, Read, StartAt, Time
 from corgi.client.blocking.consuming import GroupSubscription, QueueReader, Subscription, replayed
 from corgi.client.blocking.dead_letters import DeadLetters
+from corgi.client.blocking.jobs import Jobs
 from corgi.client.blocking.leases import Leases
 from corgi.client.blocking.loop_thread import LoopThread
 from corgi.client.blocking.receiver import Receiver
@@ -258,6 +259,7 @@ class Corgi:
         self.topics = Topics(thread, mq)
         self.groups = Groups(thread, mq)
         self.queues = Queues(thread, mq)
+        self.jobs = Jobs(thread, mq)
         self.timers = Timers(thread, mq)
         self.leases = Leases(thread, mq)
         self.schedules = Schedules(thread, mq)

@@ -37,6 +37,7 @@ class Delivered(Message[V], Generic[V], gc=False):
 
     Attributes:
         attempt: The number of this delivery attempt, starting at 1.
+        cancelled: Whether an operator has cancelled the job. A handler in a thread should check this, and return.
     """
 
     attempt: int = 1
@@ -44,6 +45,7 @@ class Delivered(Message[V], Generic[V], gc=False):
     verdict: Any = None  # not None once the application has settled the message
     _stored_value: bytes | None = None  # survives decoding, for the dead letter
     _suspect: bool = False  # its previous consumer died
+    cancelled: bool = False
 
     def __reduce__(self) -> tuple[Any, ...]:
         """Pickle the message without its lease. The copy cannot be settled."""
@@ -68,6 +70,18 @@ class Delivered(Message[V], Generic[V], gc=False):
                 `not-delivered`.
         """
         self.held.keeper.retry(self, after)
+
+    def postpone(self, delay: Duration) -> None:
+        """Redeliver the message later, without using up an attempt. The later messages of its key wait for it.
+
+        Args:
+            delay: The delay, at most 30 days.
+
+        Raises:
+            CorgiError: `invalid-argument` for an invalid delay or a topic without queues, `unsupported-version` below
+                feature level 5, or `not-delivered`. The message then stays unsettled.
+        """
+        self.held.keeper.postpone(self, delay)
 
     def reject(self, reason: str = "") -> None:
         """Move the message to the dead-letter topic without further attempts.
@@ -118,6 +132,15 @@ class BlockingDelivered(Message[V], Generic[V]):
     def retry(self, after: Duration | None = None) -> None:
         """Redeliver the message later."""
         self.call(lambda: self.inner.retry(after))
+
+    def postpone(self, delay: Duration) -> None:
+        """Redeliver the message later, without using up an attempt."""
+        self.call(lambda: self.inner.postpone(delay))
+
+    @property
+    def cancelled(self) -> bool:
+        """Whether an operator has cancelled the job."""
+        return bool(self.inner.cancelled)
 
     def reject(self, reason: str = "") -> None:
         """Move the message to the dead-letter topic without further attempts."""
@@ -179,12 +202,21 @@ def not_delivered(message: Message[Any]) -> CorgiError:
     return CorgiError("not-delivered", f"{location(message)} is already settled, or was taken from this consumer")
 
 
+def cannot_postpone() -> CorgiError:
+    text = "only a message of a topic with queues can be postponed"
+    return CorgiError(
+        "invalid-argument", text, hint="use message.retry(after=...), or create the topic with queues=True"
+    )
+
+
 class Settler(Protocol):
     """Receives the application's calls on a message. Every method raises "not-delivered" after the lease has ended."""
 
     def ack(self, message: Delivered[Any]) -> None: ...
 
     def retry(self, message: Delivered[Any], after: Duration | None) -> None: ...
+
+    def postpone(self, message: Delivered[Any], delay: Duration) -> None: ...
 
     def reject(self, message: Delivered[Any], reason: str) -> None: ...
 
@@ -330,6 +362,9 @@ class _Unassigned:
             raise not_delivered(message)
 
     def retry(self, message: Delivered[Any], after: Duration | None) -> None:
+        raise not_delivered(message)
+
+    def postpone(self, message: Delivered[Any], delay: Duration) -> None:
         raise not_delivered(message)
 
     def reject(self, message: Delivered[Any], reason: str) -> None:

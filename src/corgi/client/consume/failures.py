@@ -14,18 +14,21 @@ from collections.abc import Awaitable, Callable, Coroutine
 from math import inf
 from typing import Any
 
+from corgi.base import levels
 from corgi.base.dead_letters import fits
 from corgi.base.errors import CorgiError
 from corgi.base.limits import BATCH_BYTES_MAX
 from corgi.base.records import RecordFields
+from corgi.client.arguments import Duration, seconds
 from corgi.client.consume.dead_letters import DeadLetterWriter
-from corgi.client.consume.delivered import Delivered, Result, location
-from corgi.client.consume.retry_policy import RetryPolicy, error_text
+from corgi.client.consume.delivered import Delivered, Result, cannot_postpone, location
+from corgi.client.consume.retry_policy import Postponed, RetryPolicy, error_text
 from corgi.client.consume.source import Leases
 from corgi.client.consume.tracebacks import Reason, traceback_in, traceback_of
 from corgi.client.core.backoff import Backoff
 from corgi.client.trace.attempts import FailureReporter, final_failure
 from corgi.client.transport.shell import Shell
+from corgi.wire.queue_bounds import DELAY_MS_MAX
 
 logger = logging.getLogger("corgi.client")
 WRITE_BACKOFF_S = (0.05, 10.0)  # between attempts to write a copy
@@ -41,6 +44,7 @@ class FailureHandler:
         retried: Number of failed attempts that were scheduled for another attempt.
         dead: Number of messages that were dead-lettered.
         reject_at_leader: Has the leader dead-letter a message with a reason, and returns whether it could.
+        postpone_at_leader: Returns a message for a number of seconds. Only topics with queues have this.
     """
 
     def __init__(
@@ -50,6 +54,7 @@ class FailureHandler:
         self.retried = 0
         self.dead = 0
         self.reject_at_leader: Callable[[Delivered[Any], str], Awaitable[bool]] | None = None
+        self.postpone_at_leader: Callable[[Delivered[Any], float], None] | None = None
         self._shell = shell
         self._writer = DeadLetterWriter(shell, group)
         self._reporter = FailureReporter(shell, group)
@@ -62,6 +67,9 @@ class FailureHandler:
 
     def fail(self, leases: Leases, message: Delivered[Any], error: BaseException, reason: str = "") -> None:
         """Retry or dead-letter a message after a failed attempt. ``reason`` replaces the text of ``error``."""
+        if isinstance(error, Postponed) and self.postpone_at_leader is not None:
+            self.postpone_at_leader(message, error.delay_s)
+            return
         delay_s = self.policy.decide(message.attempt, error)
         reason = reason or error_text(error)
         if error.__traceback__ is not None:
@@ -77,6 +85,18 @@ class FailureHandler:
                 self._start_move(leases, message, topic, fields, reason, delay_s)
                 return
         self.redeliver(leases, message, delay_s, reason)
+
+    def postponement(self, delay: Duration) -> Postponed:
+        """Validate a call of ``message.postpone()``, and return its verdict. Any thread may call this."""
+        if self.postpone_at_leader is None:
+            raise cannot_postpone()
+        if self._shell.core.routing.level < levels.STEERED_JOBS:
+            raise levels.not_active("postponing a job", levels.STEERED_JOBS)
+        delay_s = seconds(delay, "delay")
+        if delay_s * 1000 > DELAY_MS_MAX:
+            text = f"a job can be postponed by at most {DELAY_MS_MAX // 86_400_000} days, not {delay!r}"
+            raise CorgiError("invalid-argument", text, hint="for a longer wait, publish it again with delay=")
+        return Postponed(delay_s)
 
     def redeliver(self, leases: Leases, message: Delivered[Any], delay_s: float, reason: str) -> None:
         """Schedule another attempt in place, regardless of the number of attempts."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Container
+from collections.abc import Container, Sequence
 from types import TracebackType
 from typing import Any, Generic, Self, TypeVar
 
@@ -149,6 +149,9 @@ class _ReaderSettler:
     def revoked(self, holder: object, kept: Container[int] = ()) -> None:
         """Do nothing: the application learns of it when it settles the message."""
 
+    def cancelled(self, messages: Sequence[Delivered[Any]]) -> None:
+        """Do nothing: the application can ask ``Delivered.cancelled``."""
+
     def ack(self, message: Delivered[Any]) -> None:
         self._check(message)
         message.verdict = "acknowledged"
@@ -158,6 +161,10 @@ class _ReaderSettler:
     def retry(self, message: Delivered[Any], after: Duration | None) -> None:
         self._check(message)
         self.failed(message, retry_request(after, self.source.delay_max_s))
+
+    def postpone(self, message: Delivered[Any], delay: Duration) -> None:
+        self._check(message)
+        self.failed(message, self._failures.postponement(delay))
 
     def reject(self, message: Delivered[Any], reason: str) -> None:
         self._check(message)

@@ -122,6 +122,11 @@ class Received(Message[V], Generic[V]):
         return self._lease is not None and bool(self._lease.leased)
 
     @property
+    def cancelled(self) -> bool:
+        """Whether an operator has cancelled the job. Its key waits until the message is settled or released."""
+        return self._lease is not None and bool(self._lease.message.cancelled)
+
+    @property
     def receipt(self) -> str:
         """Identifies this delivery to `mq.leases`, with which any client can settle the message or extend its lease."""
         return str(self._held().receipt)

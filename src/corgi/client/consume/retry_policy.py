@@ -43,6 +43,14 @@ class RetryRequested(Exception):
         self.after_s = after_s
 
 
+class Postponed(Exception):
+    """The application called ``message.postpone()``. The attempt does not count."""
+
+    def __init__(self, delay_s: float) -> None:
+        super().__init__("the application called postpone()")
+        self.delay_s = delay_s
+
+
 @dataclass(frozen=True, slots=True)
 class RetryPolicy:
     """Exponential backoff with jitter, up to a number of attempts.

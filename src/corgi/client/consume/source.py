@@ -136,3 +136,7 @@ class SourceListener(Protocol):
     def revoked(self, holder: object, kept: Container[int] = ()) -> None:
         """Report that the messages whose ``held`` is ``holder`` were taken away, except those at these offsets."""
         ...
+
+    def cancelled(self, messages: Sequence[Delivered[Any]]) -> None:
+        """Report that an operator has cancelled these started messages. They stay leased until they are released."""
+        ...

@@ -104,6 +104,10 @@ class Listener(Protocol):
         """Drop all messages that have not started."""
         ...
 
+    def cancel(self, offsets: Sequence[Offset]) -> None:
+        """An operator has cancelled these messages. This is repeated until they are released."""
+        ...
+
     def lost(self) -> None:
         """The leases were revoked, and their messages must not be settled any more."""
         ...
@@ -142,6 +146,7 @@ class Attachment:
         resets: How often the consumer group had been reset when it last attached, or ``UNKNOWN_RESETS``.
         history: The history of the cluster in which it receives its messages, once it has attached.
         has_started: Messages may have started that the leader has not heard of. Any thread may set this.
+        started_at: When each start was first reported, for the next leader. Entries may be stale.
         kept: Another thread has taken it over, because the event loop was blocked; see ``QueueWorkers.reclaim``.
         unanswered: Its attach and stop requests without a reply.
         may_sleep: Its leader allows it to sleep.
@@ -152,8 +157,8 @@ class Attachment:
 
     __slots__ = (
         "asleep", "backoff", "confirmed_at", "early", "ended", "has_started", "held_s", "history", "kept", "known_as",
-        "listener", "may_sleep", "node", "number", "on_stopped", "resets", "retry_at", "revoked", "spec", "term",
-        "unanswered", "unnamed", "used", "worker_set",
+        "listener", "may_sleep", "node", "number", "on_stopped", "resets", "retry_at", "revoked", "spec",
+        "started_at", "term", "unanswered", "unnamed", "used", "worker_set",
     )  # fmt: skip
 
     def __init__(
@@ -176,6 +181,7 @@ class Attachment:
         self.has_started = self.kept = self.ended = self.revoked = False
         self.may_sleep = self.used = self.asleep = False
         self.early: list[tuple[Taken, bytes]] = []
+        self.started_at: dict[Offset, float] = {}
         self.unanswered = 0
         self.on_stopped: Callable[[], None] | None = None
 
@@ -274,13 +280,17 @@ class QueueWorkers:
         link.request(message, (), lambda answer, _: then(isinstance(answer, StillWorkingReply)))
         self._wake()
 
-    def report_starts(self, work: Attachment) -> None:
-        """Notify the leader of the messages that have started. A message that ends quickly is never reported."""
+    def report_starts(self, work: Attachment, *, again: bool = False) -> None:
+        """Notify the leader of the messages that have started. A message that ends quickly is never reported.
+
+        ``again``: the worker has just attached, so the report repeats earlier ones, with the age of each start.
+        """
         link = self._routing.links.get(work.node)
         if link is not None:  # otherwise all are reported after the next attach
             work.has_started = False
             if offsets := tuple(work.listener.started(unreported=True))[:ROOM_MAX]:
-                link.request(StillWorking((), (), (), ((work.number, offsets),)), (), _nothing)
+                ages = _note_starts(work, offsets, self._clock.now(), again=again)
+                link.request(StillWorking((), (), (), ((work.number, offsets),), ages=ages), (), _nothing)
                 self._wake()
 
     def holds(self, work: Attachment) -> bool:
@@ -329,6 +339,8 @@ class QueueWorkers:
                 work.listener.withdraw()
             work.unnamed = message.unnamed
             self._reattach(work)
+            if message.cancelled:
+                work.listener.cancel(message.cancelled)
         else:
             self._drop(work)
             work.listener.failed(error)
@@ -473,7 +485,9 @@ class QueueWorkers:
             self._heartbeat_at[ask.node] = min(self._heartbeat_at.get(ask.node, heartbeat_at), heartbeat_at)
             work.listener.attached()
             if message.held:
-                self.report_starts(work)
+                self.report_starts(work, again=True)
+            if answer.cancelled:
+                work.listener.cancel(answer.cancelled)
 
         work.unanswered += 1
         self._requests.ask(message, on_answer, group=spec.home, judge=_error_of, timeout_s=ATTACH_S)
@@ -606,6 +620,20 @@ def _needs_check_at(work: Attachment) -> float:
     if not work.may_sleep or work.listener.held():
         return -inf
     return work.confirmed_at + LATE_SHARE * work.spec.session_ms / 1000
+
+
+def _note_starts(
+    work: Attachment, offsets: Sequence[Offset], now: float, *, again: bool
+) -> tuple[tuple[int, Offset, int], ...]:
+    """Remember when these starts were first reported, and return the ``StillWorking.ages`` of a repeated report."""
+    known = work.started_at
+    if again:
+        work.started_at = {offset: known.get(offset, now) for offset in offsets}
+        return tuple([(work.number, offset, int((now - at) * 1000)) for offset, at in work.started_at.items()])
+    known.update(dict.fromkeys(offsets, now))
+    if len(known) > 2 * len(held := work.listener.held()):
+        work.started_at = {offset: known[offset] for offset in held if offset in known}
+    return ()
 
 
 def _names(work: Attachment) -> tuple[tuple[Offset, bytes | None, int], ...]:

@@ -181,17 +181,7 @@ class Timers:
         if topic is not None:
             await self._cancel_named(topic_name(topic), short_id(id, "timer_id", TIMER_NAME_BYTES_MAX))
             return
-        topic, partition, name = timer_parts(id)
-        route = await route_of(self._shell, topic)
-        if partition >= route.partitions:
-            raise CorgiError("unknown-partition", f"{topic} has partitions 0 to {route.partitions - 1}")
-        message = CancelTimer(name, route.topic, partition)
-        group = int(route.groups[partition])
-        if is_named(name):
-            find = msgspec.structs.replace(message, find=True)
-            found = await ask_for(self._shell, find, CancelTimerReply, group=group)
-            message = msgspec.structs.replace(message, offset=found.offset)
-        await ask_for(self._shell, message, CancelTimerReply, group=group)
+        await cancel_timer(self._shell, id)
 
     async def _cancel_named(self, topic: str, name: bytes) -> None:
         """Try each Paxos group of the topic, because the message's key may have chosen any partition."""
@@ -263,6 +253,21 @@ class Timers:
                     self._last_due_ms.clear()
                 self._last_due_ms[same_delay] = reply.due_ms
             return reply.due_ms
+
+
+async def cancel_timer(shell: Shell, id_: str, *, audited: bool = False) -> None:
+    """Cancel a timer by its id. ``audited`` has the node record that in the audit log."""
+    topic, partition, name = timer_parts(id_)
+    route = await route_of(shell, topic)
+    if partition >= route.partitions:
+        raise CorgiError("unknown-partition", f"{topic} has partitions 0 to {route.partitions - 1}")
+    message = CancelTimer(name, route.topic, partition, audited=audited)
+    group = int(route.groups[partition])
+    if is_named(name):
+        find = msgspec.structs.replace(message, find=True)
+        found = await ask_for(shell, find, CancelTimerReply, group=group)
+        message = msgspec.structs.replace(message, offset=found.offset)
+    await ask_for(shell, message, CancelTimerReply, group=group)
 
 
 def choose_partition(route: TopicRoute, key: bytes | None, partition: int | None, chance: float) -> int:

@@ -23,7 +23,7 @@ from corgi.client.transport.requests import ask, info_of, route_of
 from corgi.client.transport.shell import Shell
 from corgi.wire.messages import Fetch
 
-EventKind = Literal["given", "failed", "done", "dead", "reopened", "purged"]
+EventKind = Literal["given", "failed", "done", "dead", "reopened", "purged", "cancelled", "postponed", "expedited"]
 _NOTES_REMEMBERED = 10_000  # to recognise a note that was stored twice
 
 
@@ -137,7 +137,7 @@ def _settlement_events(
 ) -> Iterator[tuple[int, TraceEvent]]:
     time, group, reasons = record.timestamp, record.key.group, dict(body.why)
     kind, by = cast("Kind", settled_by.kind_of(body.by)), settled_by.name_of(body.by)
-    exact = kind in ("done", "purged")  # the broker's own ranges may span messages that were settled earlier
+    exact = kind in ("done", "purged", "cancelled")  # the broker's own ranges may span settled messages
     for first, end in body.done if reasons or (exact and kind in kinds) else ():
         for offset in range(first, end):
             if offset in reasons:
@@ -152,6 +152,8 @@ def _settlement_events(
         for first, end, _, attempt in body.leased:
             yield from zip(range(first, end), repeat(TraceEvent(time, "given", group, by, attempt)))
     for offset, not_before_ms, attempt in body.tries:
-        if (reason := reasons.get(offset, "")) != settled_by.NO_ATTEMPT:
+        reason = reasons.get(offset, "")
+        if retry_kind := settled_by.retry_kind(body.by, reason):
             again = not_before_ms if not_before_ms > time else 0
-            yield offset, TraceEvent(time, "failed", group, by, attempt, reason, again)
+            details = (attempt, reason) if retry_kind == "failed" else (0, "")
+            yield offset, TraceEvent(time, cast("Kind", retry_kind), group, by, *details, again)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from litestar import Router
 
-from corgi.gateway.api import consuming, delays, failures, nodes, publishing, queues, reading, topics, users
+from corgi.gateway.api import consuming, delays, failures, jobs, nodes, publishing, queues, reading, topics, users
 
 SUBJECTS = {
     "Publishing": publishing.HANDLERS,
@@ -12,6 +12,7 @@ SUBJECTS = {
     "Consuming": consuming.HANDLERS,
     "Topics and consumer groups": topics.HANDLERS,
     "Queues": queues.HANDLERS,
+    "Jobs": jobs.HANDLERS,
     "Dead letters and traces": failures.HANDLERS,
     "Timers and schedules": delays.HANDLERS,
     "Cluster": nodes.HANDLERS,

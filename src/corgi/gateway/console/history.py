@@ -16,7 +16,7 @@ KINDS = {
     "uncommitted": ("Transaction open", "warn"),
     "aborted": ("Transaction aborted", "bad"),
     "scheduled": ("Scheduled", "info"),
-    "cancelled": ("Timer cancelled", "idle"),
+    "cancelled": ("Cancelled", "idle"),
     "released": ("Timer fired", "info"),
     "given": ("Delivered", "info"),
     "in_flight": ("In flight", "info"),
@@ -24,6 +24,8 @@ KINDS = {
     "done": ("Done", "good"),
     "dead": ("Dead-lettered", "bad"),
     "reopened": ("Queued again", "info"),
+    "postponed": ("Postponed", "info"),
+    "expedited": ("Run now", "info"),
     "purged": ("Purged", "idle"),
     "expired": ("Expired", "bad"),
     "skipped": ("Skipped", "idle"),
@@ -88,6 +90,8 @@ def _lane(group: str, entries: list[Entry]) -> Lane:
         summary += f", with {count(failures + (last.event.kind == 'dead'), 'failed attempt')}"
     if last.event.kind == "failed" and last.event.again:
         label, summary = "Retrying", f"next attempt {ago(last.event.again)}"
+    elif last.event.kind == "postponed" and last.event.again:
+        summary = f"runs again {ago(last.event.again)}"
     omitted = max(len(entries) - EVENTS_SHOWN, 0)
     shown = entries[: EVENTS_SHOWN // 2] + entries[EVENTS_SHOWN // 2 + omitted :]
     return Lane(group, label, last.tone, summary, shown, omitted)

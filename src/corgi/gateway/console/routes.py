@@ -27,6 +27,7 @@ from corgi.gateway.console.pages import (
     cluster,
     dead_letters,
     groups,
+    jobs,
     message,
     mirrors,
     queues,
@@ -40,7 +41,7 @@ from corgi.gateway.problems import error_of, status_of
 from corgi.gateway.root_path import add_root
 
 HttpRequest = Request[Any, Any, Any]
-SECTIONS = (cluster, topics, message, groups, queues, dead_letters, scheduled, mirrors, access)
+SECTIONS = (cluster, topics, message, groups, queues, jobs, dead_letters, scheduled, mirrors, access)
 CSRF_COOKIE, NOTICE_COOKIE = "corgi_csrf", "corgi_notice"
 NOTICE_CHARACTERS_MAX = 300
 STALE_S = 15.0

@@ -22,7 +22,7 @@ OF_QUEUES = (
     "queue-in-two-hands", "queue-session-lost", "queue-held-too-long", "queue-lost", "queue-again", "queue-attempts",
     "late", "queue-backoff", "queue-results", "queue-reset", "queue-lookup", "delayed-order", "deleted-unsettled",
     "retention-unreported", "trace-wrong", "trace-incomplete", "settled-sets-differ",
-    "job-lost", "job-expired", "job-purged", "job-paused", "job-counts",
+    "job-lost", "job-expired", "job-purged", "job-paused", "job-counts", "job-cancelled",
     "job-priority", "job-rate", "job-key-rate", "job-concurrency", "job-key-concurrency",
     "dedup-twice", "schedule-twice", "stale-lookup", "over-prefetch", "redelivered-after-ack",
     "schedule-missed", "dedup-late", "poll-early", "poll-late", "waits-for-clocks",

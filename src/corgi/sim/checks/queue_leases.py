@@ -105,6 +105,9 @@ class Watch:
     def withdraw(self) -> None:
         self._place.withdraw()
 
+    def cancel(self, offsets: Sequence[Offset]) -> None:
+        self._place.cancel(offsets)
+
     def lost(self) -> None:
         self._leases.interrupted(self.machine)
         self._place.lost()

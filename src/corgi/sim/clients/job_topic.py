@@ -1,8 +1,10 @@
-"""A job topic beside the queue topic: keyless messages, priorities, expiry, a purge, pauses and limits.
+"""A job topic beside the queue topic: keyless messages, priorities, expiry, a purge, cancellations, pauses and limits.
 
 An operator fills the topic while its consumer group is paused, starts a worker, and resumes the group. The worker
 checks each job as it starts. Order and limits are checked only during its first attachment, because a new leader
 starts its rate limits again, and may deliver what the worker has not received.
+
+At the end, the operator cancels the running job of an ordered key, and the prefetched one after it.
 """
 
 from __future__ import annotations
@@ -17,6 +19,7 @@ from typing import Any, TypeVar
 from corgi.base.errors import CorgiError
 from corgi.broker.queues import led_partitions
 from corgi.broker.queues.dispatch import scanner
+from corgi.client.admin.jobs import Cancellation, Jobs
 from corgi.client.admin.queues import Queues
 from corgi.client.admin.topics import Topics
 from corgi.client.consume.run import run_handler
@@ -26,13 +29,15 @@ from corgi.sim.clients.machines import Machine, Program
 from corgi.sim.clients.queue_context import REFUSED, RETRY_S, QueueContext
 from corgi.sim.clients.queue_workers import ENDS
 from corgi.wire.messages import WireMessage
-from corgi.wire.queue_messages import WorkReply
+from corgi.wire.queue_messages import ControlQueues, ControlQueuesReply, WorkReply
 
 TOPIC, GROUP = "jobs", "job-workers"
-TENANT, PAUSED = b"tenant", b"paused"
+TENANT, PAUSED, STEERED = b"tenant", b"paused", b"steered"
 PER_SECOND, BURST, CONCURRENCY, KEY_CONCURRENCY = 10, 3, 6, 2
 KEY_INTERVAL_S = 0.4
 JOB_S = 1.0
+LONG_JOB_S = 3.0  # of the jobs that are cancelled
+CLEANUP_S = 0.5  # that such a job needs after its cancellation
 POLLS_MAX = 50  # for the worker to attach, and to start a job
 QUEUES = 4  # one for each combination of key and priority that is published
 CROWDED_MAX = 1_000  # no node of a run has more ready queues
@@ -51,10 +56,15 @@ class JobTopic:
         self._published = self._attachments = self._starts = self._tenant_starts = 0
         self._forbidden: dict[bytes, str] = {}  # jobs that must not start, and the check that they would fail
         self._waiting: set[bytes] = set()
+        self._interrupted = False  # one of them has lost its lease
+        self._controls_open = 0  # unanswered requests, which may still make the key unordered again
         self._running: list[bytes | None] = []  # their keys
+        self._steered: list[int] = []  # the offsets of the jobs of STEERED that have started
+        self._cancelled: dict[int, Cancellation] = {}
         self._resumed_at: dict[bytes | None, float] = {}
 
     async def run(self, machine: Machine) -> None:
+        machine.asked, machine.saw = self._count_control, self._count_control_reply
         queues, publish = Queues(machine.shell), partial(self._publish, Publisher(machine.shell))
         await _repeat(lambda: Topics(machine.shell).create(TOPIC, exist_ok=True, queues=True, priorities=3))
         self._forbidden |= dict.fromkeys(await publish(2), "job-purged")
@@ -81,6 +91,7 @@ class JobTopic:
             for key in (None, PAUSED):  # a delayed copy of a request may have paused it again
                 await _repeat(partial(queues.resume, TOPIC, group=GROUP, key=key))
             await asyncio.sleep(JOB_S / 2)
+        await self._cancel(machine, queues)
         worker.ask_to_stop()
         tally = self._topic.context.tally
         tally.judge("job-lost", self._published - len(self._forbidden))
@@ -88,6 +99,58 @@ class JobTopic:
             tally.judge(check)
         if self._waiting:
             self._topic.context.violate("job-lost", f"settled without having run: {sorted(self._waiting)}")
+
+    async def _cancel(self, machine: Machine, queues: Queues) -> None:
+        """Cancel two of three jobs of a key, and wait until the group has settled the third."""
+        limits: Any = dict.fromkeys(("rate", "key_rate", "concurrency", "key_concurrency"))
+        await _repeat(lambda: queues.configure(TOPIC, group=GROUP, **limits))
+        await _repeat(partial(queues.pause, TOPIC, group=GROUP, key=STEERED))  # so that they are prefetched together
+        publish = partial(Publisher(machine.shell).publish, TOPIC, b"", key=STEERED, timestamp=0)
+        offsets = [(await _repeat(publish)).offset for _ in range(3)]
+        for _ in range(POLLS_MAX):
+            await _repeat(partial(queues.resume, TOPIC, group=GROUP, key=STEERED))
+            if self._steered:
+                break
+            await asyncio.sleep(RETRY_S)
+        for offset in reversed(offsets[:2]):
+            try:
+                result = await _repeat(partial(Jobs(machine.shell).cancel, f"{TOPIC}/0@{offset}", group=GROUP))
+            except CorgiError as error:
+                if error.code != "job-over":
+                    raise
+                continue
+            self._cancelled[offset] = result
+            self._topic.count("jobs_cancelled")
+            self._topic.context.tally.judge("job-cancelled")
+            if offset in self._steered and not (result.started or self._interrupted):
+                self._topic.context.violate("job-cancelled", f"job {offset} had started, but the answer was {result}")
+        while (left := await _repeat(lambda: queues.stats(TOPIC, group=GROUP))).ready + left.running + left.retrying:
+            for key in (None, STEERED):
+                await _repeat(partial(queues.resume, TOPIC, group=GROUP, key=key))
+            await asyncio.sleep(JOB_S / 2)
+
+    def _count_control(self, message: WireMessage) -> None:
+        self._controls_open += _sets_limits(message)
+
+    def _count_control_reply(self, message: WireMessage, answer: Answer) -> None:
+        self._controls_open -= _sets_limits(message) and isinstance(answer, ControlQueuesReply)
+
+    async def _handle_steered(self, message: Any) -> None:
+        context, result = self._topic.context, self._cancelled.get(message.offset)
+        if result is not None and not result.running:
+            context.violate("job-cancelled", f"job {message.offset} started after its cancellation")
+        if STEERED in self._running and not (self._interrupted or self._controls_open):
+            context.violate("job-cancelled", f"job {message.offset} started before its predecessor had ended")
+        self._steered.append(message.offset)
+        self._running.append(STEERED)
+        try:
+            await asyncio.sleep(LONG_JOB_S)
+        except asyncio.CancelledError:
+            self._interrupted |= not message.cancelled
+            await asyncio.sleep(CLEANUP_S)
+            raise
+        finally:
+            self._running.remove(STEERED)
 
     async def _check_counts(self, queues: Queues) -> None:
         """No worker has started, so every stored job is ready unless it was purged."""
@@ -128,6 +191,9 @@ class JobTopic:
                 await asyncio.sleep(RETRY_S)
 
     async def _handle(self, message: Any) -> None:
+        if message.key == STEERED:
+            await self._handle_steered(message)
+            return
         self._starts += 1
         self._tenant_starts += message.key == TENANT
         self._running.append(message.key)
@@ -156,6 +222,10 @@ class JobTopic:
             cases["job-priority"] = (message.priority != 2, again or "shrunken scan" * _scan_may_pause())
         failed = [check for check, case in cases.items() if self._topic.context.tally.fails(check, *case)]
         return self._forbidden.get(message.value) or next(iter(failed), None)
+
+
+def _sets_limits(message: WireMessage) -> bool:
+    return isinstance(message, ControlQueues) and message.change.key_concurrency == KEY_CONCURRENCY
 
 
 def _scan_may_pause() -> bool:

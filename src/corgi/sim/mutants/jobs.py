@@ -14,6 +14,8 @@ from corgi.broker.queues.dispatch import priorities
 from corgi.broker.queues.dispatch.throttle import Throttle
 from corgi.broker.queues.dispatch.turns import Turns
 from corgi.broker.queues.management import Management
+from corgi.broker.queues.steering.cancellation import Cancellations
+from corgi.client.consume.leases.queue_partition import QueuePartition
 from corgi.sim.clients.queue_features import JOBS
 from corgi.sim.mutants.mutant import PLAIN, Mutant
 
@@ -42,6 +44,26 @@ def ignore_expiry() -> Patch:
 
 def purge_nothing() -> Patch:
     return Management, "_purge_messages", lambda _self, _work, _message, done, _answer: done(0, 0, False)
+
+
+def release_cancelled_jobs_at_once() -> Patch:
+    cancel = QueuePartition.cancel
+
+    def hasty(self: QueuePartition, offsets: Any) -> None:
+        cancel(self, offsets)
+        for message in filter(None, map(self.open.get, offsets)):
+            self.put_back(message)
+
+    return QueuePartition, "cancel", hasty
+
+
+def call_every_job_unstarted() -> Patch:
+    stop_worker = Cancellations._stop_worker
+
+    def wrong(self: Cancellations, work: Any, offset: Any, progress: Any, reply: Any) -> None:
+        stop_worker(self, work, offset, progress._replace(started=False, running=False), reply)
+
+    return Cancellations, "_stop_worker", wrong
 
 
 def count_settled_messages() -> Patch:
@@ -76,6 +98,8 @@ JOB_MUTANTS: dict[str, Mutant] = {
         ("job-priority", "ignored", "the highest priority goes first", ignore_priorities),
         ("job-expired", "delivered", "an expired message is not delivered", ignore_expiry),
         ("job-purged", "delivered", "a purge settles the waiting messages", purge_nothing),
+        ("job-cancelled", "released", "a cancelled job keeps its key until it ends", release_cancelled_jobs_at_once),
+        ("job-cancelled", "unstarted", "a cancellation says whether the job had started", call_every_job_unstarted),
         ("job-counts", "wrong", "the counts omit settled messages", count_settled_messages),
         ("job-paused", "group", "a paused group receives nothing", overriding(paused=False)),
         ("job-paused", "key", "a paused key delivers nothing", overriding(paused_keys=())),

@@ -19,7 +19,7 @@ def charge_reserved_messages() -> Patch:
     expire = WorkerSessions._expire
 
     def harsh(self: WorkerSessions, worker: Any) -> None:
-        worker.started.update(worker.out)
+        worker.note_started(worker.out)
         expire(self, worker)
 
     return WorkerSessions, "_expire", harsh

@@ -162,6 +162,11 @@ class Dispatcher:
     def in_flight_count(self) -> int:
         return len(self._leases.in_flight) + len(self._handover.claims)
 
+    @property
+    def leased(self) -> Collection[Offset]:
+        """The messages that have a taker."""
+        return self._leases.in_flight.keys()
+
     def in_flight(self, end: Offset) -> list[Offset]:
         """Return the offsets before ``end`` that are in flight, also under an earlier leader, in order."""
         return sorted([offset for offset in {*self._leases.in_flight, *self._held_elsewhere()} if offset < end])
@@ -463,6 +468,14 @@ class Dispatcher:
     def reopen(self, offsets: Collection[int]) -> None:
         """Deliver these messages again. They were settled, or believed to be."""
         self._scanner.reopen(offsets)
+
+    @contained()
+    def end_backoffs(self, offsets: Iterable[Offset]) -> None:
+        """Resume the queues of these messages, whose times in the retry table have been cleared."""
+        for offset in offsets:
+            self._withheld.pauses.pop(offset, None)
+            if offset >= self._backlog.source.log.start and (name := self._backlog.name_at(offset)):
+                self._queues.end_wait(name)
 
     @contained()
     def recheck(self) -> None:

@@ -222,6 +222,13 @@ class ReadyQueues:
                 queue.until_ms = 0
             self.rest(queue)
 
+    def end_wait(self, name: int) -> None:
+        """Resume a queue that waits for a time. The retry table then decides whether its next message must wait."""
+        if queue := self.load(name):
+            if 0 < queue.until_ms < PARKED:
+                queue.until_ms, queue.cleared = 0, NO_OFFSET
+            self.rest(queue)
+
     # -- parking -------------------------------------------------------------------------------------------------------
 
     def park(self, queue: Queue, key: int) -> None:

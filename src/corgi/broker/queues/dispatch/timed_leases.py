@@ -35,6 +35,7 @@ class TimedLease:
         attempts_max: If the lease lapses in this attempt, its messages become dead letters with ``dead_reason``.
         member: The name of the holder, if it is a member of a share group.
         client: The connection of the worker that received the messages, if this leader delivered them.
+        started_ms: When their attempt started, on the steady clock, if that was under this leader.
     """
 
     holder: int
@@ -44,6 +45,7 @@ class TimedLease:
     dead_reason: str = settled_by.LEASE_EXPIRED
     member: str = ""
     client: object = None
+    started_ms: int | None = None
     offsets: set[Offset] = field(default_factory=set, init=False)
 
 

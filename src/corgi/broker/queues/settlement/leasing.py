@@ -94,27 +94,28 @@ class Leasing(Service):
         timed, dispatch = work.timed, work.dispatch
         taken = [] if taker is None else list(filter(taker.out.__contains__, offsets))
         failed = dispatch.settled.tries.among(taken)
-        by_attempt: dict[tuple[int, object], list[Offset]] = {}  # and by ``TimedLease.client``
-        by_attempt[_next_attempt(0), None] = [at for at in taken if at not in failed] if failed else taken
+        now_ms = work.steady_ms()
+        by_attempt: dict[tuple[int, object, int | None], list[Offset]] = {}  # and by ``client`` and ``started_ms``
+        by_attempt[_next_attempt(0), None, now_ms] = [at for at in taken if at not in failed] if failed else taken
         for offset, tried in failed.items():
-            by_attempt.setdefault((_next_attempt(tried.attempts), None), []).append(Offset(offset))
+            by_attempt.setdefault((_next_attempt(tried.attempts), None, now_ms), []).append(Offset(offset))
         renewed: set[Offset] = set()
         for old, some in timed.grouped(sorted(set(offsets).difference(taken))) if len(taken) < len(offsets) else ():
             if consumer_of(old.holder) == consumer_of(terms.holder):
                 attempt = transition(State.TIMED, Verdict.EXTEND, old.attempt).attempts
-                by_attempt.setdefault((attempt, old.client), []).extend(some)
+                by_attempt.setdefault((attempt, old.client, old.started_ms), []).extend(some)
                 renewed.update(some)
             else:
-                by_attempt.setdefault((_next_attempt(old.attempt), None), []).extend(some)
+                by_attempt.setdefault((_next_attempt(old.attempt), None, now_ms), []).extend(some)
         if taker is not None and taken:
             dispatch.hand_over(taker, timed)
-        holder, duration_ms, *policy = terms
-        until_ms, logged_ms = work.steady_ms() + duration_ms, work.elapsed_ms() + duration_ms
+        holder, duration_ms, attempts_max, reason, member = terms
+        until_ms, logged_ms = now_ms + duration_ms, work.elapsed_ms() + duration_ms
         runs: list[Leased] = []
         leases = []
-        for (attempt, client), some in by_attempt.items():
+        for (attempt, client, started_ms), some in by_attempt.items():
             if some:
-                leases.append(TimedLease(holder, attempt, until_ms, *policy, client=client))  # type: ignore[arg-type,misc]
+                leases.append(TimedLease(holder, attempt, until_ms, attempts_max, reason, member, client, started_ms))
                 timed.put(some, leases[-1])
                 runs += [(first, end, logged_ms, attempt) for first, end in ranges_of(some)]
         work.part.leasing[work] = None

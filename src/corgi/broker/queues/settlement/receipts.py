@@ -59,18 +59,20 @@ class Receipts:
             message, stale = _only_held(work, message, receipts)
         stale.update([offset for offset in (*message.done, *dict(message.dead)) if receipts.is_superseded(offset)])
         gone = [at for at, _ in message.extended if message.polled and work.dispatch.is_gone(at)]
+        stale.update(cancelled := [at for at, _ in message.extended if receipts.is_cancelled(at)])
         stale.update(gone, [at for at, _ in message.extended if not (receipts.is_current(at) or receipts.is_late(at))])
         if work.absent and any(offset in stale for offset, _ in message.extended):
             raise CorgiError("unsettled", "the new leader is waiting for the workers to report their messages")
         by, reasons = settled_by.worker_label(message.worker), dict(message.reasons)
-        if blocking := list(filter(receipts.is_timed, gone)):
+        if blocking := [at for at in gone if receipts.is_timed(at) and at not in cancelled]:
             self._leasing.drop(work, blocking)
             work.wake_consumers()
         writes: list[Write] = []
         if extended := {at: min(max(ms, 0), LEASE_MS_MAX) for at, ms in message.extended if at not in stale}:
             writes.append(partial(self._extend, work, extended, message))
         if again := {at: min(max(ms, 0), DELAY_MS_MAX) for at, ms in message.again if receipts.is_timed(at)}:
-            endings = {at: Ending(Verdict.FAIL, reasons.get(at, ""), ms) for at, ms in again.items()}
+            verdicts = dict.fromkeys(message.postponed, Verdict.POSTPONE)
+            endings = {at: Ending(verdicts.get(at, Verdict.FAIL), reasons.get(at, ""), ms) for at, ms in again.items()}
             writes.append(partial(self._leasing.end, work, endings, by))
         if dead := {offset: reason for offset, reason in message.dead if offset not in stale}:
             attempts = {offset: receipts.attempts.get(offset, 0) for offset in dead}
@@ -161,6 +163,11 @@ class _Receipts:
         lease = self._work.timed.leases.get(offset)
         return lease is not None and (lease.holder, lease.attempt) == (self._number, self.attempts.get(offset))
 
+    def is_cancelled(self, offset: Offset) -> bool:
+        """Return whether the message was cancelled under a timed lease, which lasts but cannot be extended."""
+        settled = self._work.dispatch.settled
+        return offset in settled.tries and settled.has(offset)
+
     def is_held(self, offset: Offset) -> bool:
         """Return whether the holder has a lease of either kind on the message, for any attempt."""
         if (lease := self._work.timed.leases.get(offset)) is not None:
@@ -219,7 +226,8 @@ def _take_from_worker(work: GroupConsumers, offsets: Iterable[Offset], holder: i
             for one in dispatch.in_flight_with(offset):
                 tried = dispatch.settled.tries.get(one)
                 attempt = transition(State.STARTED, Verdict.EXTEND, tried.attempts if tried else 0).attempts
-                work.timed.put([one], TimedLease(holder, attempt, 0, client=worker.client))
+                started_ms = worker.started.get(one, work.steady_ms())
+                work.timed.put([one], TimedLease(holder, attempt, 0, client=worker.client, started_ms=started_ms))
                 taken.add(one)
     for worker, moved in released.items():
         worker.notify_released(moved)

@@ -1,8 +1,8 @@
 """Settlement requests of workers: acknowledgements, retries and reopened messages, with or without results.
 
 Clients resend a request whose outcome is unknown. An acknowledgement is idempotent by itself. A retry names the attempt
-that failed, and counts only if that is the next one in the retry table. A request to reopen messages claims its token
-like a deduplication ID.
+that failed, and counts only if that is the next one in the retry table. A postponement counts nothing, and is ignored
+while its message waits. A request to reopen messages claims its token like a deduplication ID.
 
 Invariant: an invalid entry never prevents the other entries of its request from being applied, unless the request
 carries results, which are stored with all of its entries or not at all.
@@ -113,6 +113,10 @@ class Settling(Service):
     def settle(self, client: ClientSession, correlation: int, message: SettleMessages, payload: memoryview) -> None:
         """Reply once the settlement has been applied."""
         self._heard(client)
+        if message.postponed:
+            reasons = dict(message.reasons) | dict.fromkeys(message.postponed, settled_by.POSTPONED)
+            again = tuple([(at, reasons[at]) for at, _ in message.again if at in reasons])
+            message = msgspec.structs.replace(message, reasons=again)
 
         def reply(
             error: int,
@@ -128,6 +132,8 @@ class Settling(Service):
 
         def go(part: Partition) -> None:
             index_of(part)
+            if message.postponed:
+                self._host.require_level(self._host.groups[part.group].level, levels.STEERED_JOBS, "postponing a job")
             if message.attempts_max or message.dead or message.extended:
                 self._settle_receipts(part, client, message, reply)
             elif _is_purge(message):
@@ -313,12 +319,13 @@ class Settling(Service):
             now_ms = self._host.wall_ms()  # log time can stand still: all retries would look repeated
         capacity = tries_max(level)
         free, entries = capacity - len(settled.tries), []
+        verdicts = dict.fromkeys(message.postponed, Verdict.POSTPONE)
         for offset, delay_ms in message.again:
             tried = settled.tries.get(offset)
             free -= tried is None
             if tried is not None or free >= 0:
-                failure = transition(State.STARTED, Verdict.FAIL, tried.attempts if tried else 0)
-                entries.append(failure.entry(offset, now_ms + delay_ms))
+                result = transition(State.STARTED, verdicts.get(offset, Verdict.FAIL), tried.attempts if tried else 0)
+                entries.append(result.entry(offset, now_ms + delay_ms))
         if len(entries) < len(message.again):
             self._host.count("queue_retries_not_recorded", len(message.again) - len(entries))
             if self._host.clock.now() >= self._warn_at:
@@ -410,10 +417,12 @@ def _new_attempts(message: SettleMessages, settled: Settled, now_ms: int) -> tup
     """
     if not message.again:
         return message, []
-    attempts = dict(message.attempts)
+    attempts, postponed = dict(message.attempts), frozenset(message.postponed)
 
     def is_repeated(offset: Offset) -> bool:
         tried = settled.tries.get(offset) or Try(0, 0)
+        if offset in postponed and tried.not_before_ms > now_ms:
+            return True
         if offset in attempts:
             return attempts[offset] != tried.attempts + 1 and not settled.has(offset)
         return tried.not_before_ms > now_ms

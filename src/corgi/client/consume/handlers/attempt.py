@@ -3,19 +3,19 @@
 A handler receives a copy of the message that is valid for one attempt. It can therefore change neither the bytes of a
 dead letter nor, from an abandoned thread, the outcome of a later attempt.
 
-``ack``, ``retry`` and ``reject`` only record a verdict, which the runner applies when the handler ends. That keeps the
-next message of the key waiting until then, and makes the calls safe from any thread.
+``ack``, ``retry``, ``postpone`` and ``reject`` only record a verdict, which the runner applies when the handler ends.
+That keeps the next message of the key waiting until then, and makes the calls safe from any thread.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, Final, NamedTuple
 
 from corgi.client.arguments import Duration, seconds
 from corgi.client.consume.delivered import Delivered, not_delivered
-from corgi.client.consume.retry_policy import Rejected, retry_request
+from corgi.client.consume.retry_policy import Postponed, Rejected, retry_request
 
 ACKNOWLEDGED: Final = "acknowledged"
 SETTLED: Final = "settled"  # replaces the verdict once the runner has read it
@@ -35,6 +35,7 @@ class Attempt:
         copy: The handler's copy, or None once the handler has ended. Its ``verdict`` is None, ``ACKNOWLEDGED`` or the
             exception that fails the attempt.
         batch: In a run of batches, the source's messages. They take the place of ``message``.
+        copies: The handler's copies of them.
         lease: What their copies refer to, or None once the handler has ended.
         timeout: The running handler timeout, if there is one.
         revoked: Whether the lease was lost during this attempt.
@@ -42,17 +43,24 @@ class Attempt:
     """
 
     __slots__ = (
-        "_at_most_once", "_delay_max_s", "_loop", "_timeout_s", "batch", "checked_at", "copy", "keeper", "lease",
-        "message", "revoked", "timeout",
+        "_at_most_once", "_delay_max_s", "_loop", "_postponement", "_timeout_s", "batch", "checked_at", "copies",
+        "copy", "keeper", "lease", "message", "revoked", "timeout",
     )  # fmt: skip
 
     def __init__(
-        self, loop: asyncio.AbstractEventLoop, timeout_s: float, delay_max_s: float, *, at_most_once: bool
+        self,
+        loop: asyncio.AbstractEventLoop,
+        timeout_s: float,
+        delay_max_s: float,
+        postponement: Callable[[Duration], Postponed],
+        *,
+        at_most_once: bool,
     ) -> None:
         self.keeper = self
         self.message: Delivered[Any] | None = None
         self.copy: Delivered[Any] | None = None
         self.batch: list[Delivered[Any]] = []
+        self.copies: list[Delivered[Any]] = []
         self.lease: BatchLease | None = None
         self.timeout: asyncio.Timeout | None = None
         self.revoked = False
@@ -60,6 +68,7 @@ class Attempt:
         self._loop: asyncio.AbstractEventLoop | None = loop
         self._timeout_s = timeout_s
         self._delay_max_s = delay_max_s
+        self._postponement = postponement
         self._at_most_once = at_most_once
 
     @property
@@ -80,6 +89,10 @@ class Attempt:
     def retry(self, message: Delivered[Any], after: Duration | None) -> None:
         self._check_unsettled(message)
         message.verdict = retry_request(after, self._delay_max_s)
+
+    def postpone(self, message: Delivered[Any], delay: Duration) -> None:
+        self._check_unsettled(message)
+        message.verdict = self._postponement(delay)
 
     def reject(self, message: Delivered[Any], reason: str) -> None:
         self._check_unsettled(message)

@@ -57,6 +57,17 @@ class BatchRunner(HandlerRunner):
                 attempt.revoked = True
                 task.cancel()
 
+    def cancelled(self, messages: Sequence[Delivered[Any]]) -> None:
+        """Mark the handlers' copies. A coroutine is cancelled only if no other message of its batch is left."""
+        for attempt, task in self._workers.items():
+            if attempt.lease is None or attempt.revoked:
+                continue
+            for message, copy in zip(attempt.batch, attempt.copies, strict=True):
+                copy.cancelled = message.cancelled
+            if self._threads is None and all(message.cancelled for message in attempt.batch):
+                attempt.revoked = True
+                task.cancel()
+
     async def _work(self, attempt: Attempt) -> None:
         task = self._workers[attempt]
         while not self._ended.is_set():
@@ -109,6 +120,7 @@ class BatchRunner(HandlerRunner):
             )
             for one in attempt.batch
         ]
+        attempt.copies = copies
         follow_trace(None)
         error: BaseException | None = None
         try:
@@ -120,7 +132,7 @@ class BatchRunner(HandlerRunner):
         except (Exception, asyncio.CancelledError) as raised:  # noqa: BLE001 - whatever a handler raises
             error = raised
         finally:
-            attempt.lease = None
+            attempt.lease, attempt.copies = None, []
         self._check_blocking(attempt)
         messages, attempt.batch = attempt.batch, []
         if error is None and not [copy for copy in copies if copy.verdict is not None]:
@@ -173,7 +185,7 @@ class BatchRunner(HandlerRunner):
                 acknowledged.append(message)
             else:
                 stopped.add(source.lane_of(message))
-                if verdict is None and interrupted:
+                if (verdict is None and interrupted) or message.cancelled:
                     source.put_back(message)
                 else:
                     failures.append((message, error if verdict is None else verdict))

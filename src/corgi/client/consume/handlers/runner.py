@@ -6,8 +6,9 @@ timeouts, threads, cancellation and shutdown. Failed attempts go to the ``Failur
 There is no task per message. ``concurrency`` worker tasks call the handler in a loop, so a handler that never waits
 costs only its coroutine.
 
-Invariant: every attempt ends in one of four ways. The message is acknowledged, it goes to the failure handler, its
-source has taken it back, or the run is shutting down and the source returns it to the consumer group.
+Invariant: every attempt ends in one of five ways. The message is acknowledged, it goes to the failure handler, its
+source has taken it back, it was cancelled and is released, or the run is shutting down and the source returns it to the
+consumer group.
 """
 
 from __future__ import annotations
@@ -15,9 +16,9 @@ from __future__ import annotations
 import asyncio
 import inspect
 from collections import deque
-from collections.abc import Callable, Container
+from collections.abc import Callable, Container, Sequence
 from dataclasses import dataclass
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple, TypeVar, cast
 
 from corgi.base.errors import CorgiError
 from corgi.client.consume.delivered import BlockingDelivered, Delivered, blocking_copy
@@ -26,8 +27,8 @@ from corgi.client.consume.handlers.attempt import ACKNOWLEDGED, SETTLED, Attempt
 from corgi.client.consume.handlers.event_loop import BlockingMonitor, StartGate, observed
 from corgi.client.consume.handlers.results import Results, placed
 from corgi.client.consume.handlers.threads import THREADS_MAX, ExitRequest, HandlerThreads
-from corgi.client.consume.retry_policy import Rejected
-from corgi.client.consume.source import AttemptWithdrawn, Source
+from corgi.client.consume.retry_policy import Postponed, Rejected
+from corgi.client.consume.source import AttemptWithdrawn, BatchSource, Source
 from corgi.client.messages import Message
 from corgi.client.trace.context import current_trace, follow
 from corgi.client.transport.shell import Shell
@@ -153,6 +154,15 @@ class HandlerRunner:
                 attempt.revoked = True
                 task.cancel()
 
+    def cancelled(self, messages: Sequence[Delivered[Any]]) -> None:
+        """Cancel the coroutines of these messages. A thread cannot be stopped, so its message is only marked."""
+        cancelled = set(map(id, messages))
+        for attempt, task in self._workers.items():
+            if id(attempt.message) in cancelled and attempt.copy is not None:
+                attempt.copy.cancelled = True
+                if self._threads is None:
+                    task.cancel()
+
     def abort(self, fault: BaseException) -> None:
         """End the run, which raises ``fault``."""
         if self._fault is None:
@@ -176,7 +186,11 @@ class HandlerRunner:
             self._threads = HandlerThreads(self._loop, handler, count)
         for _ in range(count):
             attempt = Attempt(
-                self._loop, options.handler_timeout_s, source.delay_max_s, at_most_once=self._at_most_once
+                self._loop,
+                options.handler_timeout_s,
+                source.delay_max_s,
+                self._failures.postponement,
+                at_most_once=self._at_most_once,
             )
             self._workers[attempt] = self._loop.create_task(self._worker(attempt))
 
@@ -248,9 +262,7 @@ class HandlerRunner:
 
     async def _attempt(self, attempt: Attempt, message: Delivered[Any], task: asyncio.Task[None]) -> None:
         """Call the handler once and settle the message."""
-        if message._suspect and not await self._source.start(message):
-            return
-        if self._at_most_once and not await self._source.ack_first(message):
+        if (message._suspect or self._at_most_once) and not await self._confirm_start(message):
             return
         results = Results() if self._exactly_once else None
         copy = attempt.copy = Delivered(
@@ -270,7 +282,10 @@ class HandlerRunner:
         finally:
             attempt.copy = None
         self._check_blocking(attempt)
-        if error is not None or copy.verdict is not None:
+        if copy.cancelled:
+            error, copy.verdict = AttemptWithdrawn(), SETTLED
+            self._release_cancelled(message)
+        elif error is not None or copy.verdict is not None:
             # An exception's traceback refers to the copy, and the garbage collector cannot free a cycle through that.
             verdict, copy.verdict = copy.verdict, None if copy.verdict is None else SETTLED
             error = self._apply_verdict(attempt, message, verdict, error)
@@ -285,6 +300,23 @@ class HandlerRunner:
         if error is None and results is not None:
             results.add(returned)
             await self._source.commit(message, await placed(self._shell, results, message))
+
+    async def _confirm_start(self, message: Delivered[Any]) -> bool:
+        """Wait for the leader before a suspect or an at-most-once message starts. Return whether it may."""
+        if message._suspect and not await self._source.start(message):
+            return False
+        if self._at_most_once and not await self._source.ack_first(message):
+            return False
+        if message.cancelled:
+            self._release_cancelled(message)
+        return not message.cancelled
+
+    def _release_cancelled(self, message: Delivered[Any]) -> None:
+        """Let the next message of the key start. The leader has settled this one already."""
+        if self._at_most_once:
+            self._source.ack(message)
+        else:
+            cast("BatchSource", self._source).put_back(message)
 
     def _check_blocking(self, attempt: Attempt) -> None:
         """Report a handler that has occupied the event loop for too long since it last resumed."""
@@ -354,7 +386,7 @@ class HandlerRunner:
             task.uncancel()
 
     def _fail(self, message: Delivered[Any], error: BaseException) -> None:
-        self._failed += 1
+        self._failed += not isinstance(error, Postponed)
         if self._at_most_once:
             self._failures.discard(message, error)
             self._source.ack(message)

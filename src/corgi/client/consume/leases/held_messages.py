@@ -88,7 +88,7 @@ class HeldMessages(ABC):
             attempt = 1 + tries[offset] if offset in tries else 1
             message = leased[offset] = QueueMessage(
                 topic, partition, offset, record.timestamp, key, value, tuple(record.headers), attempt, self, None,
-                value, offset in suspects, lane,
+                value, offset in suspects, False, lane,
             )  # fmt: skip
             if lane in lines:
                 message.line = lines[lane]
@@ -171,6 +171,9 @@ class HeldMessages(ABC):
 
     @abstractmethod
     def withdraw(self) -> None: ...
+
+    @abstractmethod
+    def cancel(self, offsets: Sequence[Offset]) -> None: ...
 
     @abstractmethod
     def lapsed(self) -> None: ...

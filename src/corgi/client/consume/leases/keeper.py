@@ -210,6 +210,9 @@ class _Twin:
     def withdraw(self) -> None:
         """Do nothing, because it holds only messages that have started."""
 
+    def cancel(self, offsets: Sequence[Offset]) -> None:
+        """Do nothing: the leader repeats it when the original attaches again."""
+
     def lapsed(self) -> None:
         self.outcome = self.outcome or self.listener.lapsed
 

@@ -319,6 +319,11 @@ class _Partition(HeldMessages):
     def withdraw(self) -> None:
         self.forget(list(self._unstarted()))
 
+    def cancel(self, offsets: Sequence[Offset]) -> None:
+        """A message that the consumer has received stays until it is settled or expires."""
+        self.forget([message for message in self._unstarted() if message.offset in offsets])
+        self._lender.update()
+
     def lapsed(self) -> None:
         self.lost()
 

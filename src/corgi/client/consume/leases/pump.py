@@ -13,7 +13,7 @@ import asyncio
 import logging
 import threading
 from collections import deque
-from collections.abc import Callable, Container
+from collections.abc import Callable, Container, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any, cast
@@ -271,6 +271,9 @@ class Pump:
         elif not self._fill_due:
             self._fill_due = True
             self.shell.loop.call_soon(self._fill)
+
+    def cancelled(self, messages: Sequence[Delivered[Any]]) -> None:
+        """Do nothing: the application can ask ``Received.cancelled``."""
 
     def revoked(self, holder: object, kept: Container[int] = ()) -> None:
         def is_lost(received: Received[Any]) -> bool:

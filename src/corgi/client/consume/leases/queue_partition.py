@@ -43,6 +43,7 @@ class _Retry(NamedTuple):
     attempt: int
     delay_ms: int
     reason: str
+    postponed: bool = False
 
 
 class PartitionEvents(Protocol):
@@ -62,6 +63,10 @@ class PartitionEvents(Protocol):
 
     def lost(self, partition: QueuePartition, count: int) -> None:
         """Messages were taken away, ``count`` of them because their lease has ended."""
+        ...
+
+    def cancelled(self, messages: list[QueueMessage]) -> None:
+        """An operator has cancelled these messages, which have started."""
         ...
 
     def survives(self, message: QueueMessage) -> bool:
@@ -140,7 +145,7 @@ class QueuePartition(HeldMessages):
 
     def put_back(self, message: QueueMessage) -> None:
         """Undo the start of a message. It runs again without using an attempt."""
-        if message.is_head or message.lapsed:
+        if message.is_head or message.lapsed or message.cancelled:
             self.release(message, lambda _: None)
         else:
             message.state = RESERVED
@@ -197,6 +202,17 @@ class QueuePartition(HeldMessages):
         with self._starting:
             self._drop([message for message in self.open.values() if not message.state])
         self._events.lost(self, 0)
+
+    def cancel(self, offsets: Sequence[Offset]) -> None:
+        with self._starting:
+            messages = [one for one in map(self.open.get, offsets) if one is not None and not one.cancelled]
+            for message in messages:
+                message.cancelled = True
+            dropped = self._drop([message for message in messages if not message.state])
+        if dropped:
+            self._events.lost(self, 0)
+        if messages:
+            self._events.cancelled([message for message in messages if message.state])
 
     def lost(self) -> None:
         count, self._revocations = len(self.open), self._revocations + 1
@@ -283,7 +299,14 @@ class QueuePartition(HeldMessages):
 
     def retry(self, message: Any, delay_s: float, reason: str) -> None:
         """Return a leased message, and the rest of its queue, with the next request."""
-        self._retries[message.offset] = _Retry(message.attempt, int(delay_s * 1000), reason[:REASON_MAX])
+        self._return_later(message, _Retry(message.attempt, int(delay_s * 1000), reason[:REASON_MAX]))
+
+    def postpone(self, message: Any, delay_s: float) -> None:
+        """Like ``retry``, without counting the attempt."""
+        self._return_later(message, _Retry(message.attempt, int(delay_s * 1000), "", postponed=True))
+
+    def _return_later(self, message: Any, retry: _Retry) -> None:
+        self._retries[message.offset] = retry
         self.forget(message.with_followers())
         self._failed_queues[message.lane] = message.offset
         self._flush_soon()
@@ -366,6 +389,7 @@ class QueuePartition(HeldMessages):
             reasons=tuple([(offset, retry.reason) for offset, retry in retries.items()]),
             attempts=tuple([(offset, retry.attempt) for offset, retry in retries.items()]), resets=self.work.resets,
             patient=not (self.watchers or self.open),
+            postponed=tuple([offset for offset, retry in retries.items() if retry.postponed]),
         )  # fmt: skip
 
         def answered(_: PendingRequest, answer: Answer, __: memoryview) -> None:

@@ -83,6 +83,7 @@ class QueueSource:
         self._suspects = Suspects(shell.core.queue_workers, failures.policy, self._offer_suspect)
         self._rejections = Rejections(shell, failures.policy.attempts)
         failures.reject_at_leader = self._reject
+        failures.postpone_at_leader = lambda message, delay_s: message.held.postpone(message, delay_s)
         self._survivors = survivors
         self._rotation: deque[QueuePartition] = deque()  # partitions that may have ready messages
         self._in_rotation: set[QueuePartition] = set()
@@ -317,6 +318,10 @@ class QueueSource:
         self._progress.set()
         if not self._acked_first:  # cancelling an at-most-once handler would lose its message
             self._listener.revoked(partition, partition.open)
+
+    def cancelled(self, messages: list[QueueMessage]) -> None:
+        self._listener.cancelled(messages)
+        self._listener.notify()
 
     def survives(self, message: QueueMessage) -> bool:
         return self._survivors == "all" or (self._survivors == "unordered" and isinstance(message.lane, int))

@@ -26,6 +26,7 @@ from corgi.client.consume.delivered import (
     InFlightCommit,
     Result,
     UnitState,
+    cannot_postpone,
     check_held,
     is_held,
     location,
@@ -192,6 +193,9 @@ class GroupIteration:
         request = retry_request(after, self.delay_max_s)
         delay_s = request.after_s or self._failures.policy.delay_s(message.attempt)
         self._failures.redeliver(self, message, delay_s, error_text(request))
+
+    def postpone(self, message: Delivered[Any], delay: Duration) -> None:
+        raise cannot_postpone()
 
     def reject(self, message: Delivered[Any], reason: str) -> None:
         self._check_unsettled(message)

@@ -1,0 +1,172 @@
+"""Publishing delayed messages before they are due, at an operator's request.
+
+The commands are those of ``release``: each publishes messages and ends their timers, and is refused as a whole if one
+of the timers has ended. So a message is published once, even if it becomes due or is cancelled meanwhile.
+
+Invariant: a request has one command in flight, with the timers that are due first, so a key keeps its order.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Mapping
+from functools import partial
+
+from corgi.base.batch import parse_header
+from corgi.base.command import Buffer, CommandKind, encode_data
+from corgi.base.errors import OK, UNSETTLED, CorgiError, error_from_number
+from corgi.base.ids import DELAY, Offset
+from corgi.base.origin_headers import is_named
+from corgi.base.ports import ClientSession
+from corgi.base.records import encode_batch, read_batch
+from corgi.broker.delays.batches import Batches
+from corgi.broker.delays.release import COMMAND_BYTES, SUBMIT_TIMEOUT_S, TIMERS_PER_COMMAND, WHOLE
+from corgi.broker.delays.requests import reply
+from corgi.broker.service.delivering import DeliveryService
+from corgi.broker.service.fence import Unfenced
+from corgi.broker.service.host import PaxosGroup, ServiceHost
+from corgi.broker.service.router import PartitionRouter
+from corgi.broker.service.service import Handler, Service, plain
+from corgi.broker.service.tasks import WAIT, Steps, Task
+from corgi.broker.service.timer_messages import TimerMessages
+from corgi.broker.service.validation import check_not_mirrored
+from corgi.state.commands import guard_timers_at
+from corgi.state.outcomes import Outcome
+from corgi.state.timer_table import NamedTimer
+from corgi.state.timers import encode_ended
+from corgi.wire.steering_messages import FireTimers, FireTimersReply
+
+FIRED_MAX = 20_000  # timers in one request
+TIMER_COST = 2_048  # of finding or reading one timer, in bytes of the delivery schedule's budget
+
+
+class EarlyRelease(Service):
+    """See the module."""
+
+    def __init__(self, host: ServiceHost, router: PartitionRouter, delivering: DeliveryService) -> None:
+        self._host = host
+        self._router = router
+        self._delivering = delivering
+
+    def handlers(self) -> Mapping[type, Handler]:
+        return {FireTimers: plain(self.fire)}
+
+    def fire(self, client: ClientSession, correlation: int, message: FireTimers) -> None:
+        """Raises CorgiError if the request is refused before anything is proposed."""
+        place = self._router.to_write(message.topic, message.partition)
+        check_not_mirrored(place)
+        answer = partial(reply, client, correlation)
+
+        def failed(error: Exception) -> None:
+            if not isinstance(error, CorgiError):
+                raise error
+            answer(FireTimersReply(error.kind.number, error.message))
+
+        steps = partial(self._fire, self._host.groups[place.group], message, answer)
+        Task(steps, self._delivering.schedule.wake, failed)
+
+    def _fire(
+        self, group: PaxosGroup, message: FireTimers, answer: Callable[[FireTimersReply], None], task: Task
+    ) -> Steps[None]:
+        if error := (yield from self._submit(group, CommandKind.BARRIER, b"", task)):
+            raise error
+        if message.before < 0:
+            if message.id is not None and not _named(group, message):
+                raise CorgiError("timer-over")
+            answer(FireTimersReply(OK, "", 0, group.machine.partitions[DELAY, int(group.id)].end, more=True))
+            return
+        timers = deque((yield from _find(group, message)))
+        count, more = 0, len(timers) >= FIRED_MAX
+        while timers:
+            body, fired = yield from self._command(group, timers, task)
+            error = (yield from self._submit(group, CommandKind.DATA, body, task)) if fired else None
+            if error is None:
+                count += fired
+            elif error.kind.number == UNSETTLED and count:  # one of them has ended; the next request finds the others
+                more = True
+                break
+            else:
+                raise error
+        if message.id is not None and group.machine.timers.history.cancelled(message.id):
+            raise CorgiError("timer-over", "the delayed message was cancelled")
+        answer(FireTimersReply(OK, "", count, message.before, more))
+
+    def _command(self, group: PaxosGroup, timers: deque[NamedTimer], task: Task) -> Steps[tuple[bytes, int]]:
+        """Remove the next timers, and return the command that fires those that are pending, and their number."""
+        now_ms = self._host.wall_ms()
+        batches, messages = Batches(now_ms), TimerMessages(group, self._delivering.values, task)
+        fired: list[tuple[bytes, Offset]] = []
+        while timers and len(fired) < TIMERS_PER_COMMAND and batches.size < COMMAND_BYTES:
+            _check_leader(group)
+            id_, timer = timers[0]
+            log = group.machine.partitions.get((timer.topic, timer.partition))
+            if log is None or group.machine.timers.by_id.get(id_) != timer:
+                timers.popleft()
+                yield TIMER_COST
+                continue
+            batch = messages.read(id_, timer)
+            if batch is None:
+                yield WAIT
+                continue
+            if isinstance(batch, CorgiError):
+                raise batch.copy()
+            if len(batch):
+                batches.add(timer.topic, timer.partition, _dated(batch, now_ms), log.batch_bytes_max)
+            fired.append((id_, timer.offset))
+            timers.popleft()
+            yield TIMER_COST + len(batch)
+        if not fired:
+            return b"", 0
+        ended = encode_ended([id_ for id_, _ in fired], now_ms, cancelled=False)
+        named = [one for one in fired if is_named(one[0])]  # a name may have been used again
+        guards = [guard_timers_at(named)] if named else WHOLE
+        return encode_data([*batches.take(), (DELAY, int(group.id), ended)], guards), len(fired)
+
+    def _submit(self, group: PaxosGroup, kind: CommandKind, body: bytes, task: Task) -> Steps[CorgiError | None]:
+        """Return the error of a command. Raises "not-leader" unless this node leads afterwards."""
+        outcomes: list[Outcome] = []
+
+        def decided(outcome: Outcome) -> None:
+            outcomes.append(outcome)
+            task.wake()
+
+        self._host.submit(group.id, kind, body, decided, timeout_s=SUBMIT_TIMEOUT_S, fence=Unfenced.GUARDED)
+        while not outcomes:
+            yield WAIT
+        _check_leader(group)
+        return error_from_number(outcomes[0].error, outcomes[0].detail) if outcomes[0].error else None
+
+
+def _check_leader(group: PaxosGroup) -> None:
+    if not (group.held and group.replica.leading):
+        raise CorgiError("not-leader", "another node leads the partition")
+
+
+def _named(group: PaxosGroup, message: FireTimers) -> list[NamedTimer]:
+    """Return the timer that a request names, if it is pending in the request's topic."""
+    id_ = message.id or b""
+    timer = group.machine.timers.by_id.get(id_) if id_ else None
+    return [] if timer is None or timer.topic != message.topic else [(id_, timer)]
+
+
+def _find(group: PaxosGroup, message: FireTimers) -> Steps[list[NamedTimer]]:
+    """Return the timers that a request fires, in the order of their due times."""
+    if message.id is not None:
+        return [one for one in _named(group, message) if one[1].offset < message.before]
+    frozen = group.machine.timers.by_id.freeze()
+    found: list[NamedTimer] = []
+    for key in frozen.in_order((message.topic,)):
+        if key is not None and (one := frozen.decode(key))[1].offset < message.before:
+            found.append(one)
+        if len(found) >= FIRED_MAX:
+            break
+        yield TIMER_COST
+    return found
+
+
+def _dated(batch: Buffer, now_ms: int) -> Buffer:
+    """Replace timestamps in the future, because the SDK gives a delayed message its due time as the timestamp."""
+    if parse_header(batch).attributes:  # it is compressed, and from another client
+        return batch
+    records = read_batch(batch, checked=True)
+    return encode_batch([(one.key, one.value, one.headers, min(one.timestamp, now_ms)) for one in records])

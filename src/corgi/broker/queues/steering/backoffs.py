@@ -1,0 +1,88 @@
+"""Ending the backoffs of jobs that wait for a retry, or that their handlers have postponed.
+
+Invariant: only the entries of jobs that are not in flight are rewritten. Any other write for such a job is submitted
+later, so no attempt and no lease is overwritten.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from functools import partial
+from itertools import islice
+
+from corgi.base import levels, settled_by
+from corgi.base.errors import OK
+from corgi.base.ids import Offset
+from corgi.base.ports import ClientSession
+from corgi.broker.queues.led_partitions import LedPartitions, Reply, replier
+from corgi.broker.queues.partition import GroupConsumers, Partition
+from corgi.broker.queues.sessions import index_of
+from corgi.broker.queues.steering.cancellation import job_over
+from corgi.broker.service.host import ServiceHost
+from corgi.broker.service.service import Handler, Service, plain
+from corgi.state.settled import NO_WAIT, Settlement
+from corgi.wire.steering_messages import ExpediteJobs, ExpediteJobsReply
+
+EXPEDITED_MAX = 1_000  # entries of the retry table that one request examines
+
+
+class Backoffs(Service):
+    """See the module."""
+
+    def __init__(self, host: ServiceHost, led: LedPartitions) -> None:
+        self._host = host
+        self._led = led
+
+    def handlers(self) -> Mapping[type, Handler]:
+        return {ExpediteJobs: plain(self.expedite)}
+
+    def expedite(self, client: ClientSession, correlation: int, message: ExpediteJobs) -> None:
+        reply = replier(client, correlation, ExpediteJobsReply)
+
+        def go(part: Partition) -> None:
+            index_of(part)
+            self._host.require_level(self._host.groups[part.group].level, levels.STEERED_JOBS, "running a job now")
+            self._led.after_barrier(part, partial(self._expedite, part, message, reply), reply)
+
+        self._led.with_partition(message.topic, message.partition, go, reply)
+
+    def _expedite(self, part: Partition, message: ExpediteJobs, reply: Reply) -> None:
+        work = self._led.view_of(part, message.group)
+        dispatch = work.dispatch
+        if not message.onward and (message.first >= part.log.end or dispatch.is_gone(message.first)):
+            raise job_over(message.first)
+        work.require_holders()
+        end = part.log.end if message.onward else message.first + 1
+        attempts, resume = _waiting(work, max(message.first, part.log.start), end)
+        if not attempts:
+            reply(OK, "", 0, resume)
+            return
+
+        def written(error: int, text: str) -> None:
+            if not (error or part.ended):
+                dispatch.end_backoffs(attempts)
+                if message.onward and resume < 0:
+                    dispatch.recheck()  # it drops the timers of the ended backoffs
+                work.schedule()
+            reply(error, text, len(attempts), resume)
+
+        settlement = Settlement(
+            tries=tuple([(offset, NO_WAIT, count) for offset, count in attempts.items()]),
+            by=f"{settled_by.RUN_NOW}:{message.by}",
+            why=tuple([(offset, settled_by.NO_ATTEMPT) for offset in attempts]),
+            resets=dispatch.settled.resets,
+        )
+        self._led.write_settlement(part, message.group, settlement, written)
+
+
+def _waiting(work: GroupConsumers, first: int, end: int) -> tuple[dict[Offset, int], int]:
+    """Return the attempts of the next jobs that are in a backoff, and the offset at which to continue, or -1."""
+    runs = work.dispatch.settled.tries.runs_in(first, end)
+    entries = ((Offset(offset), tried) for low, high, tried in runs for offset in range(low, high))
+    now_ms, leased, retrying = work.elapsed_ms(), work.dispatch.leased, work.part.retrying
+    attempts = {
+        offset: tried.attempts
+        for offset, tried in islice(entries, EXPEDITED_MAX)
+        if tried.not_before_ms > now_ms and not (tried.holder or offset in leased or (work.name, offset) in retrying)
+    }
+    return attempts, next((offset for offset, _ in entries), -1)

@@ -1,0 +1,184 @@
+"""``corgi job``: list the jobs of a topic with queues, cancel them, and run them now."""
+
+from __future__ import annotations
+
+import json
+from datetime import datetime
+from typing import TYPE_CHECKING, Annotated, Any, Literal
+
+from cyclopts import App, Parameter
+
+from corgi.base.errors import CorgiError
+from corgi.cli.connection import ClusterOption, run
+from corgi.cli.exit_codes import Exit
+from corgi.cli.group_names import connected_for_group
+from corgi.cli.message_format import as_json
+from corgi.cli.output import LimitOption, OutputOption, print_json, print_table
+from corgi.cli.queue_controls import GroupOption
+from corgi.cli.terminal import one_line, plural, say
+
+if TYPE_CHECKING:
+    from corgi.client.admin.jobs import Cancellation, Job
+    from corgi.client.pages import Page
+
+app = App(
+    name="job",
+    help="List jobs by state, cancel them, and run them now.",
+    help_epilogue="""Examples:
+
+corgi job list mail --group senders --state running
+
+corgi job cancel mail/0@17 --group senders
+
+corgi job run-now mail --all --group senders""",
+    help_format="plaintext",
+)
+SHOWN_CHARACTERS = 40  # of a key or a value in a table
+
+
+@app.command(name="list", alias="ls", help_epilogue="")
+def list_(
+    topic: str,
+    /,
+    *,
+    group: GroupOption,
+    state: Literal["ready", "running", "retrying", "delayed"] = "running",
+    limit: LimitOption = 20,
+    after: str | None = None,
+    cluster: ClusterOption = None,
+    output: OutputOption = "table",
+) -> int:
+    """List the jobs in one state.
+
+    Example: corgi job list mail --group senders --state retrying
+
+    JSON: {"next", "jobs": [{"id", "state", "attempts", "due_ms", "worker",
+    "running_ms", "cancelled", "message"}]}
+
+    Parameters
+    ----------
+    topic
+        A topic that was created with --queues.
+    group
+        The consumer group.
+    state
+        Which jobs to list.
+    limit
+        How many to show, 1,000 at most.
+    after
+        Continue an earlier listing from this position.
+    """
+
+    async def work() -> Page[Job]:
+        async with connected_for_group(cluster, group) as mq:
+            return await mq.jobs.list(topic, group=group, state=state, after=after, limit=limit)
+
+    page = run(work())
+    if output == "json":
+        print_json({"next": page.next, "jobs": [_document(job) for job in page.items]})
+        return Exit.OK
+    if page.items:
+        timing = "running for" if state == "running" else "due"
+        print_table(("job", "key", ">failures", timing, "worker", "value"), [_row(job) for job in page.items])
+    if page.next is not None:
+        say(f"there may be more; continue with --after {page.next}")
+    elif not page.items:
+        say(f"no {'further ' if after else ''}jobs of {topic} are {state}")
+    return Exit.OK
+
+
+@app.command(help_epilogue="")
+def cancel(job: str, /, *, group: GroupOption, cluster: ClusterOption = None, output: OutputOption = "table") -> int:
+    """Cancel a delayed, waiting or running job.
+
+    Example: corgi job cancel mail/0@17 --group senders
+
+    JSON: {"started", "running"}
+
+    Parameters
+    ----------
+    job
+        The job's ID, as shown by corgi job list.
+    group
+        The consumer group. A delayed job is cancelled for all groups.
+    """
+
+    async def work() -> Cancellation:
+        async with connected_for_group(cluster, group) as mq:
+            return await mq.jobs.cancel(job, group=group)
+
+    result = run(work())
+    if output == "json":
+        print_json({"started": result.started, "running": result.running})
+    elif result.running:
+        say(f"cancelled {job}; it was running, and its key waits until it has stopped")
+    else:
+        say(f"cancelled {job}; {'it had run before' if result.started else 'it had not started'}")
+    return Exit.OK
+
+
+@app.command(help_epilogue="")
+def run_now(
+    job: str,
+    /,
+    *,
+    group: GroupOption,
+    all_: Annotated[bool, Parameter(name="--all", negative=())] = False,
+    state: Literal["retrying", "delayed"] | None = None,
+    cluster: ClusterOption = None,
+    output: OutputOption = "table",
+) -> int:
+    """End the delay or the backoff of a job, or of all jobs of a topic.
+
+    Example: corgi job run-now mail --all --state retrying --group senders
+
+    JSON: {"id"}, or with --all {"count"}
+
+    Parameters
+    ----------
+    job
+        The job's ID, as shown by corgi job list. With --all, the topic.
+    group
+        The consumer group. A delayed job is published for all groups.
+    all_
+        Run all jobs of the topic that are delayed or wait for a retry.
+    state
+        With --all, run only the jobs in this state.
+    """
+    if state is not None and not all_:
+        raise CorgiError("invalid-argument", "--state requires --all")
+
+    async def work() -> int:
+        async with connected_for_group(cluster, group) as mq:
+            if all_:
+                return await mq.jobs.run_all_now(job, group=group, state=state)
+            await mq.jobs.run_now(job, group=group)
+            return 1
+
+    count = run(work())
+    if output == "json":
+        print_json({"count": count} if all_ else {"id": job})
+    else:
+        say(f"ended the wait of {plural(count, 'job')}" if all_ else f"{job} is due now")
+    return Exit.OK
+
+
+def _document(job: Job) -> dict[str, Any]:
+    fields = ("id", "state", "attempts", "due_ms", "worker", "running_ms", "cancelled")
+    return {name: getattr(job, name) for name in fields} | {"message": json.loads(as_json(job.message))}
+
+
+def _row(job: Job) -> tuple[str, str, int, str, str, str]:
+    if job.state == "running":
+        timing = "unknown" if job.running_ms is None else f"{job.running_ms / 1000:.1f} s"
+        timing += ", cancelled" if job.cancelled else ""
+    else:
+        timing = (
+            datetime.fromtimestamp(job.due_ms / 1000).astimezone().isoformat(" ", "seconds") if job.due_ms else "now"
+        )
+    return job.id, _shown(job.message.key), job.attempts, timing, one_line(job.worker), _shown(job.message.value)
+
+
+def _shown(data: bytes | None) -> str:
+    text = one_line((data or b"")[: 4 * SHOWN_CHARACTERS].decode(errors="replace"))
+    return text if len(text) <= SHOWN_CHARACTERS else text[: SHOWN_CHARACTERS - 1] + "…"

@@ -1,0 +1,266 @@
+"""``mq.jobs``: listing the jobs of a topic with queues by state, cancelling them, and running them now."""
+
+from __future__ import annotations
+
+import asyncio
+import builtins
+import re
+from collections.abc import Sequence
+from typing import Literal, get_args
+
+import msgspec
+
+from corgi.base.errors import CorgiError
+from corgi.base.ids import Offset
+from corgi.client.arguments import between, group_name, topic_name
+from corgi.client.consume.options import check_queues
+from corgi.client.core.routing import TopicRoute
+from corgi.client.messages import Message
+from corgi.client.pages import Page, cursor_of, numbers_in
+from corgi.client.publish.timers import Timer, Timers, cancel_timer, timer_parts
+from corgi.client.trace.traces import Traces
+from corgi.client.transport.fetching import FetchTarget, fetch_each
+from corgi.client.transport.requests import ask_for, route_of
+from corgi.client.transport.shell import Shell
+from corgi.wire import steering_messages as s
+from corgi.wire.group_bounds import NAME_CHARS_MAX
+from corgi.wire.queue_bounds import FOUND_MAX
+
+JobState = Literal["ready", "running", "retrying", "delayed"]
+WaitingState = Literal["retrying", "delayed"]
+
+CONTINUATIONS_MAX = 10  # of one page, within partitions; each examines a bounded number of jobs
+FETCH_BYTES = 65_536
+TIMERS_AT_ONCE = 8  # whose messages are read
+STEER_S = 30.0  # a new leader first waits for the workers, and so does each handshake
+
+_STORED_JOB = re.compile(r"([^/]+)/([0-9]{1,9})@([0-9]{1,18})")
+
+
+class Job(msgspec.Struct, frozen=True):
+    """A message of a topic with queues, as one consumer group sees it.
+
+    Attributes:
+        id: For `cancel` and `run_now`: `topic/partition@offset`, or the ID of a delayed job's timer.
+        state: "ready", "running", "retrying" or "delayed".
+        message: The message. That of a delayed job has the offset -1.
+        attempts: The number of failed attempts.
+        due_ms: When its delay, its backoff or its timed lease ends, in milliseconds since 1970, or 0.
+        worker: The consumer that runs it or has prefetched it, or "".
+        running_ms: How long it has run. None unless it is running, and for a timed lease from an earlier leader.
+        cancelled: It was cancelled or purged, and is still running.
+    """
+
+    id: str
+    state: JobState
+    message: Message[bytes]
+    attempts: int = 0
+    due_ms: int = 0
+    worker: str = ""
+    running_ms: int | None = None
+    cancelled: bool = False
+
+
+class Cancellation(msgspec.Struct, frozen=True):
+    """The result of `mq.jobs.cancel`.
+
+    Attributes:
+        started: Whether the job was running, or had failed or been postponed before.
+        running: Whether it was running, or may have been because its worker did not answer.
+    """
+
+    started: bool
+    running: bool
+
+
+class Jobs:
+    """`mq.jobs`. Every method raises "unknown-topic", or "invalid-argument" for a topic without queues."""
+
+    def __init__(self, shell: Shell) -> None:
+        self._shell = shell
+
+    async def list(
+        self, topic: str, *, group: str, state: JobState, after: str | None = None, limit: int = 100
+    ) -> Page[Job]:
+        """Return a page of the jobs in one state, by partition and offset. Delayed jobs are sorted by due time.
+
+        A page examines a bounded number of jobs, so it may be short or empty although `next` is set.
+
+        Args:
+            topic: The topic.
+            group: The consumer group.
+            state: "ready", "running", "retrying" or "delayed". A prefetched job is not running yet.
+            after: The `next` of the previous page.
+            limit: The maximum number of jobs, up to 1,000.
+        """
+        _check_state(state, get_args(JobState))
+        between(limit, "limit", 1, FOUND_MAX)
+        route, group = await self._route(topic), group_name(group)
+        if state == "delayed":
+            return await self._delayed(topic, after, limit)
+        partition, first = (0, 0) if after is None else numbers_in(after, 2)
+        found: builtins.list[tuple[int, s.JobInfo]] = []
+        continuations = 0
+        while partition < route.partitions and len(found) < limit and continuations < CONTINUATIONS_MAX:
+            request = s.ListJobs(route.topic, partition, group, state, Offset(first), limit - len(found))
+            reply = await ask_for(self._shell, request, s.ListJobsReply, group=int(route.groups[partition]))
+            found += [(partition, info) for info in reply.jobs]
+            partition, first = (partition + 1, 0) if reply.resume < 0 else (partition, reply.resume)
+            continuations += reply.resume >= 0
+        following = cursor_of(partition, first) if partition < route.partitions else None
+        return Page(await self._with_messages(route, state, found), following)
+
+    async def cancel(self, id: str, *, group: str) -> Cancellation:
+        """Cancel a job, so that it is not delivered again.
+
+        A running coroutine is cancelled, and a thread sees `message.cancelled`. The next job of its key starts when
+        the handler has ended or its lease has lapsed. This call does not wait for that.
+
+        Args:
+            id: The job's ID, `topic/partition@offset`, or the ID of a timer.
+            group: The consumer group. A delayed job is cancelled for all groups.
+
+        Raises:
+            CorgiError: "job-over" if the job is already settled, "timer-over" if a delayed job has been published, or
+                "unsupported-version" below feature level 5.
+        """
+        route, partition, place = await self._locate(id)
+        if isinstance(place, bytes):
+            await cancel_timer(self._shell, id, audited=True)
+            return Cancellation(started=False, running=False)
+        token = self._shell.token().encode()
+        request = s.CancelJob(route.topic, partition, group_name(group), place, token, self._by())
+        home = int(route.groups[partition])
+        reply = await ask_for(self._shell, request, s.CancelJobReply, group=home, timeout_s=STEER_S)
+        return Cancellation(reply.started, reply.running)
+
+    async def run_now(self, id: str, *, group: str) -> None:
+        """End a job's delay or backoff. It keeps its attempts, and still waits for its key, pauses and limits.
+
+        Args:
+            id: The job's ID. Nothing happens to a job that is ready or running.
+            group: The consumer group. A delayed job is published for all groups.
+
+        Raises:
+            CorgiError: As for `cancel`.
+        """
+        route, partition, place = await self._locate(id)
+        if isinstance(place, bytes):
+            await self._fire(route, partition, place)
+            return
+        request = s.ExpediteJobs(route.topic, partition, group_name(group), place, by=self._by())
+        home = int(route.groups[partition])
+        await ask_for(
+            self._shell, request, s.ExpediteJobsReply, group=home, timeout_s=STEER_S, ok_if_repeated="job-over"
+        )
+
+    async def run_all_now(self, topic: str, *, group: str, state: WaitingState | None = None) -> int:
+        """Like `run_now`, for all jobs of a topic that are delayed or wait for a retry.
+
+        Args:
+            topic: The topic.
+            group: The consumer group. Delayed jobs are published for all groups.
+            state: Only the "retrying" or only the "delayed" jobs. By default, both.
+
+        Returns:
+            The number of jobs whose wait has ended. It may be too low if a leader changed meanwhile.
+        """
+        if state is not None:
+            _check_state(state, get_args(WaitingState))
+        route, group, count = await self._route(topic), group_name(group), 0
+        if state is None:  # a user who may not end the backoffs must be refused before any timer fires
+            await ask_for(
+                self._shell,
+                s.ListJobs(route.topic, 0, group, "ready", limit=1),
+                s.ListJobsReply,
+                group=int(route.groups[0]),
+            )
+        if state != "retrying":
+            one_per_paxos_group = {home: partition for partition, home in enumerate(route.groups)}.values()
+            count += sum(await asyncio.gather(*[self._fire(route, one, None) for one in one_per_paxos_group]))
+        if state != "delayed":
+            count += sum(await asyncio.gather(*[self._expedite(route, one, group) for one in range(route.partitions)]))
+        return count
+
+    async def _expedite(self, route: TopicRoute, partition: int, group: str) -> int:
+        count, first, home = 0, Offset(0), int(route.groups[partition])
+        while first >= 0:
+            request = s.ExpediteJobs(route.topic, partition, group, first, onward=True, by=self._by())
+            reply = await ask_for(self._shell, request, s.ExpediteJobsReply, group=home, timeout_s=STEER_S)
+            count, first = count + reply.count, reply.resume
+        return count
+
+    async def _fire(self, route: TopicRoute, partition: int, timer: bytes | None) -> int:
+        count, before, more, home = 0, Offset(-1), True, int(route.groups[partition])
+        while more:
+            request = s.FireTimers(route.topic, partition, timer, before)
+            reply = await ask_for(self._shell, request, s.FireTimersReply, group=home, timeout_s=STEER_S)
+            count, before, more = count + reply.count, reply.before, reply.more
+        return count
+
+    async def _with_messages(
+        self, route: TopicRoute, state: JobState, found: Sequence[tuple[int, s.JobInfo]]
+    ) -> builtins.list[Job]:
+        """Fetch the jobs' messages. A job whose message was deleted is listed only while it runs."""
+        messages = await fetch_each(
+            self._shell,
+            lambda number: FetchTarget(route.name, route.topic, number, int(route.groups[number])),
+            [(partition, info.offset) for partition, info in found],
+            bytes_max=FETCH_BYTES,
+            wait_ms=0,
+        )
+        jobs = []
+        for partition, info in found:
+            message = messages[partition, info.offset]
+            if message is not None or state == "running":
+                job = Job(
+                    f"{route.name}/{partition}@{info.offset}", state,
+                    message or Message(route.name, partition, info.offset), info.attempts, info.due_ms, info.worker,
+                    None if info.running_ms < 0 else info.running_ms, info.settled,
+                )  # fmt: skip
+                jobs.append(job)
+        return jobs
+
+    async def _delayed(self, topic: str, after: str | None, limit: int) -> Page[Job]:
+        page = await Timers(self._shell).page(topic, after=after, limit=limit)
+        slots = asyncio.Semaphore(TIMERS_AT_ONCE)
+
+        async def job_of(timer: Timer) -> Job:
+            async with slots:
+                traces = await Traces(self._shell).find(
+                    topic, at=None, key=None, header=None, timer=timer.id, since="1h", until=None, limit=1,
+                    include_deleted=False, include_timers=True,
+                )  # fmt: skip
+            message: Message[bytes] = traces[0].message if traces else Message(topic, timer.partition)
+            return Job(timer.id, "delayed", message, due_ms=timer.due)
+
+        return Page(await asyncio.gather(*map(job_of, page.items)), page.next, page.total)
+
+    async def _locate(self, id_: object) -> tuple[TopicRoute, int, Offset | bytes]:
+        """Return a job's topic, its partition, and its offset or the id of its timer."""
+        place: Offset | bytes
+        if stored := _STORED_JOB.fullmatch(str(id_)):
+            topic, partition, place = stored[1], int(stored[2]), Offset(int(stored[3]))
+        else:
+            try:
+                topic, partition, place = timer_parts(str(id_))
+            except CorgiError:
+                text = f"{id_!r:.300} is not a job ID, such as mail/0@17"
+                raise CorgiError("invalid-argument", text, hint="see: corgi job list") from None
+        route = await self._route(topic)
+        if partition >= route.partitions:
+            raise CorgiError("unknown-partition", f"{topic} has partitions 0 to {route.partitions - 1}")
+        return route, partition, place
+
+    async def _route(self, topic: str) -> TopicRoute:
+        route = await route_of(self._shell, topic_name(topic))
+        check_queues(route.info.config, topic)
+        return route
+
+    def _by(self) -> str:
+        return self._shell.process_name[:NAME_CHARS_MAX]
+
+
+def _check_state(state: object, allowed: Sequence[str]) -> None:
+    if state not in allowed:
+        raise CorgiError("invalid-argument", f"state must be one of {', '.join(allowed)}, not {state!r:.100}")

@@ -1,0 +1,98 @@
+"""Listing and steering single jobs."""
+
+from __future__ import annotations
+
+from typing import Annotated, Literal
+
+import msgspec
+from litestar import get, post
+from litestar.params import QueryParameter
+
+from corgi import Cancellation
+from corgi.gateway.api.common import After, Client, Group, Limit, Page, TopicPath
+from corgi.gateway.messages import StoredMessage, to_json
+
+State = Literal["ready", "running", "retrying", "delayed"]
+JobId = Annotated[str, QueryParameter(description="The job's ID, such as `mail/0@17`.", max_length=1_000)]
+JobState = Annotated[State, QueryParameter(name="state", description="Which jobs to list.")]
+WaitingState = Annotated[
+    Literal["retrying", "delayed"] | None,
+    QueryParameter(name="state", description="Only the jobs in this state. By default, both."),
+]
+
+
+class Job(msgspec.Struct):
+    """A job, as a consumer group sees it.
+
+    Attributes:
+        id: Its ID.
+        state: Its state. A prefetched job is not running yet.
+        attempts: Its failed attempts.
+        due_ms: When its delay, its backoff or its timed lease ends, or 0.
+        worker: The consumer that runs it or has prefetched it.
+        running_ms: How long it has run, if it is running and that is known.
+        cancelled: It was cancelled or purged, and is still running.
+        message: Its message. That of a delayed job has the offset -1.
+    """
+
+    id: str
+    state: State
+    attempts: int
+    due_ms: int
+    worker: str
+    running_ms: int | None
+    cancelled: bool
+    message: StoredMessage
+
+
+class Expedited(msgspec.Struct):
+    """The result of running jobs now.
+
+    Attributes:
+        count: The number of jobs whose wait has ended.
+    """
+
+    count: int
+
+
+@get("/topics/{topic:str}/jobs")
+async def list_jobs(
+    mq: Client, topic: TopicPath, group: Group, job_state: JobState, after: After = None, limit: Limit = 100
+) -> Page[Job]:
+    """List the jobs in one state
+
+    A page examines a bounded number of jobs, so it may be short or empty although `next` is set.
+    """
+    page = await mq.jobs.list(topic, group=group, state=job_state, after=after, limit=limit)
+    jobs = [
+        Job(
+            one.id, one.state, one.attempts, one.due_ms, one.worker, one.running_ms, one.cancelled,
+            to_json(one.message, StoredMessage),
+        )
+        for one in page.items
+    ]  # fmt: skip
+    return Page(jobs, page.next)
+
+
+@post("/jobs/cancel", status_code=200)
+async def cancel_job(mq: Client, job: JobId, group: Group) -> Cancellation:
+    """Cancel a delayed, waiting or running job
+
+    The next job of its key starts when its handler has ended or its lease has lapsed.
+    """
+    return await mq.jobs.cancel(job, group=group)
+
+
+@post("/jobs/run-now", status_code=204)
+async def run_job_now(mq: Client, job: JobId, group: Group) -> None:
+    """End a job's delay or backoff"""
+    await mq.jobs.run_now(job, group=group)
+
+
+@post("/topics/{topic:str}/jobs/run-now", status_code=200)
+async def run_jobs_now(mq: Client, topic: TopicPath, group: Group, job_state: WaitingState = None) -> Expedited:
+    """End the delays and backoffs of all jobs"""
+    return Expedited(await mq.jobs.run_all_now(topic, group=group, state=job_state))
+
+
+HANDLERS = (list_jobs, cancel_job, run_job_now, run_jobs_now)

@@ -1,0 +1,157 @@
+"""Requests that list, cancel and expedite single jobs of a topic with queues, and their validation."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, ClassVar
+
+from corgi.base.errors import CorgiError
+from corgi.base.ids import Offset, TopicId
+from corgi.wire.group_bounds import NAME_CHARS_MAX
+from corgi.wire.messages import WireMessage
+from corgi.wire.queue_bounds import FOUND_MAX, TOKEN_BYTES_MAX
+from corgi.wire.ranges import I64, check_partition, check_range
+
+LISTED_STATES = ("ready", "running", "retrying")
+
+
+class ListJobs(WireMessage, frozen=True, array_like=True, gc=False):
+    """Lists a consumer group's jobs in one of ``LISTED_STATES``, from the offset ``first`` on."""
+
+    TYPE: ClassVar[int] = 72
+    topic: TopicId
+    partition: int
+    group: str
+    state: str
+    first: Offset = Offset(0)
+    limit: int = 100
+
+
+class JobInfo(WireMessage, frozen=True, array_like=True, gc=False):
+    """One job.
+
+    Attributes:
+        attempts: Its failed attempts.
+        due_ms: When its backoff or its timed lease ends, or 0.
+        worker: The consumer that holds it.
+        running_ms: How long it has run, or -1 if that is unknown.
+        settled: It was cancelled or purged, and its consumer still holds it.
+    """
+
+    offset: Offset
+    attempts: int = 0
+    due_ms: int = 0
+    worker: str = ""
+    running_ms: int = -1
+    settled: bool = False
+
+
+class ListJobsReply(WireMessage, frozen=True, array_like=True, gc=False):
+    """``resume`` is the ``first`` of the next request, or -1. It may follow a short or empty list."""
+
+    TYPE: ClassVar[int] = 200
+    error: int
+    message: str = ""
+    jobs: tuple[JobInfo, ...] = ()
+    resume: Offset = Offset(-1)
+
+
+class CancelJob(WireMessage, frozen=True, array_like=True, gc=False):
+    """Settles one job, and has its worker stop it. A request with the same ``token`` gets the same answer."""
+
+    TYPE: ClassVar[int] = 73
+    topic: TopicId
+    partition: int
+    group: str
+    offset: Offset
+    token: bytes
+    by: str = ""
+
+
+class CancelJobReply(WireMessage, frozen=True, array_like=True, gc=False):
+    """``started``: an attempt has or may have started. ``running``: it had not ended when the job was cancelled."""
+
+    TYPE: ClassVar[int] = 201
+    error: int
+    message: str = ""
+    started: bool = False
+    running: bool = False
+
+
+class ExpediteJobs(WireMessage, frozen=True, array_like=True, gc=False):
+    """Ends the backoff of the job at ``first`` or, with ``onward``, of the next jobs from there on."""
+
+    TYPE: ClassVar[int] = 74
+    topic: TopicId
+    partition: int
+    group: str
+    first: Offset
+    onward: bool = False
+    by: str = ""
+
+
+class ExpediteJobsReply(WireMessage, frozen=True, array_like=True, gc=False):
+    """``count`` backoffs have ended. ``resume`` is the ``first`` of the next request, or -1."""
+
+    TYPE: ClassVar[int] = 202
+    error: int
+    message: str = ""
+    count: int = 0
+    resume: Offset = Offset(-1)
+
+
+class FireTimers(WireMessage, frozen=True, array_like=True, gc=False):
+    """Publishes the timer ``id`` now or, without one, the topic's timers in the partition's Paxos group.
+
+    ``before`` is as in PurgeQueues: a request with -1 only returns the value for the next ones.
+    """
+
+    TYPE: ClassVar[int] = 75
+    topic: TopicId
+    partition: int
+    id: bytes | None = None
+    before: Offset = Offset(-1)
+
+
+class FireTimersReply(WireMessage, frozen=True, array_like=True, gc=False):
+    """``count`` timers have fired. If ``more`` is set, repeat the request with ``before``."""
+
+    TYPE: ClassVar[int] = 203
+    error: int
+    message: str = ""
+    count: int = 0
+    before: Offset = Offset(-1)
+    more: bool = False
+
+
+def _check_jobs(message: ListJobs | CancelJob | ExpediteJobs, offset: int, by: str = "") -> None:
+    check_partition(message.topic, message.partition)
+    check_range("the length of a consumer group's name", len(message.group), 1, NAME_CHARS_MAX)
+    check_range("the offset", offset, 0, I64)
+    check_range("the length of a client's name", len(by), 0, NAME_CHARS_MAX)
+
+
+def _check_list(message: ListJobs) -> None:
+    _check_jobs(message, message.first)
+    check_range("limit", message.limit, 1, FOUND_MAX)
+    if message.state not in LISTED_STATES:
+        raise CorgiError("invalid-argument", f"the state must be one of {', '.join(LISTED_STATES)}")
+
+
+def _check_cancel(message: CancelJob) -> None:
+    _check_jobs(message, message.offset, message.by)
+    check_range("the length of a token", len(message.token), 1, TOKEN_BYTES_MAX)
+
+
+def _check_fire(message: FireTimers) -> None:
+    check_partition(message.topic, message.partition)
+    check_range("the length of a timer's id", len(message.id or b""), 0, TOKEN_BYTES_MAX)
+    check_range("before", message.before, -1, I64)
+
+
+STEERING_CHECKS: dict[type[WireMessage], Callable[[Any], None]] = {
+    ListJobs: _check_list,
+    CancelJob: _check_cancel,
+    ExpediteJobs: lambda message: _check_jobs(message, message.first, message.by),
+    FireTimers: _check_fire,
+}

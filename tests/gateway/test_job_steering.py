@@ -1,0 +1,124 @@
+"""Listing and steering jobs over HTTP and in the console, and the audit entries of that."""
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+
+import pytest
+from browser_support import browser_page
+from console_support import HOSTILE
+from gateway_support import embedded_site
+from playwright.async_api import expect
+
+import corgi
+from corgi.testing.embedded import Broker
+from waiting import PATIENCE_S, eventually
+
+pytestmark = pytest.mark.long
+expect.set_options(timeout=60_000)
+
+
+@asynccontextmanager
+async def busy_queue(mq: corgi.Corgi) -> AsyncIterator[list[bytes]]:
+    """Give "mail" a job in each state, and yield the values of the jobs that have succeeded."""
+    stop, succeeded = asyncio.Event(), []
+
+    async def handle(job: corgi.Delivered[bytes]) -> None:
+        if job.offset == 0:
+            await stop.wait()
+        if job.value == b"flaky" and job.attempt == 1:
+            job.retry("1h")
+        else:
+            succeeded.append(job.value)
+
+    await mq.topics.create("mail", queues=True, partitions=1)
+    await mq.publish_many("mail", [(HOSTILE, HOSTILE), (HOSTILE, "next"), ("bob", "flaky")])
+    await mq.publish("mail", "reminder", key="eve", delay="1h")
+    run = asyncio.create_task(mq.run(handle, "mail", group="g", concurrency=4, stop=stop, session_timeout=PATIENCE_S))
+
+    async def is_busy() -> bool:
+        return all([(await mq.jobs.list("mail", group="g", state=state)).items for state in ("running", "retrying")])
+
+    try:
+        await eventually(is_busy)
+        yield succeeded
+    finally:
+        stop.set()
+        await run
+
+
+async def test_jobs_are_listed_and_steered_over_http() -> None:
+    async with embedded_site() as site, busy_queue(site.mq) as succeeded:
+
+        async def only(state: str) -> dict:
+            [job] = (await site.http.get("/v1/topics/mail/jobs", params={"group": "g", "state": state})).json()["items"]
+            return job
+
+        running, retrying, delayed = [await only(state) for state in ("running", "retrying", "delayed")]
+        assert (running["id"], running["message"]["key"]) == ("mail/0@0", HOSTILE)
+        assert running["running_ms"] >= 0
+        assert (retrying["attempts"], delayed["message"]["value"]) == (1, "reminder")
+        answers = [await site.http.post("/v1/jobs/cancel?group=g&job=mail/0@0") for _ in range(2)]
+        assert answers[0].json() == {"started": True, "running": True}
+        assert (answers[1].status_code, answers[1].json()["code"]) == (409, "job-over")
+        assert (await site.http.post("/v1/jobs/run-now", params={"group": "g", "job": delayed["id"]})).is_success
+        assert (await site.http.post("/v1/topics/mail/jobs/run-now?group=g")).json() == {"count": 1}
+        await eventually(lambda: sorted(succeeded) == [b"flaky", b"next", b"reminder"])
+        assert (await site.http.get("/v1/topics/mail/jobs?group=g&state=dead")).status_code == 400
+
+
+async def test_steering_is_audited() -> None:
+    async with (
+        Broker(groups=1, admin_password="admin-secret") as broker,
+        corgi.connect(broker.servers, user="admin", password="admin-secret") as mq,
+        busy_queue(mq),
+    ):
+        timers = [await mq.publish("mail", "later", key="eve", delay="1h") for _ in range(3)]
+        await timers[0].cancel()  # an application's own cancellations are not recorded
+        await mq.jobs.cancel(timers[1].id, group="g")
+        await mq.jobs.run_now(timers[2].id, group="g")
+        await mq.jobs.cancel("mail/0@0", group="g")
+        await mq.jobs.run_now("mail/0@2", group="g")
+        await mq.jobs.run_all_now("mail", group="g")
+
+        async def entries() -> list[tuple[str, str, str]]:
+            found = [(one.action, one.subject, one.detail) for one in await mq.users.audit() if one.user == "admin"]
+            return found if any(action == "run-jobs-now" for action, _, _ in found) else []
+
+        assert sorted(one for one in await eventually(entries) if one[0] != "create-topic") == [
+            ("cancel-job", "g", "topic=mail, partition=0, offset=0"),
+            ("cancel-timer", "mail", f"partition=0, timer={timers[1].id.split('/')[2]}"),
+            ("fire-timer", "mail", f"partition=0, timer={timers[2].id.split('/')[2]}"),
+            ("fire-timers", "mail", "partition=0"),
+            ("run-job-now", "g", "topic=mail, partition=0, offset=2"),
+            ("run-jobs-now", "g", "topic=mail, partition=0, from_offset=0"),
+        ]
+
+
+@pytest.mark.integration("chromium")
+async def test_cancel_a_running_job_and_run_others_now_in_a_browser() -> None:
+    async with browser_page() as page, embedded_site() as site, busy_queue(site.mq) as succeeded:
+        tabs, rows = page.get_by_role("navigation", name="State"), page.locator("#live tbody tr")
+        await page.goto(f"{site.running.url}/queues?topic=mail&group=g")
+        await page.get_by_role("link", name="Jobs").click()
+        await expect(rows).to_contain_text("<script>alert(1)</script>")
+        await page.get_by_role("link", name="Cancel…").click()
+        await page.get_by_role("button", name="Cancel job").click()
+        await expect(page.get_by_text("Cancelled the job. It was running.")).to_be_visible()
+        await expect(page.get_by_text("No jobs are running.")).to_be_visible()
+
+        await tabs.get_by_role("link", name="Retrying").click()
+        await page.get_by_role("link", name="Run now…").click()
+        await page.get_by_role("button", name="Run now").click()
+        await expect(page.get_by_text("The job is due now.")).to_be_visible()
+
+        await tabs.get_by_role("link", name="Delayed").click()
+        await expect(rows).to_contain_text("reminder")
+        await page.get_by_role("link", name="Run all now…").click()
+        await expect(page.get_by_text("for all consumer groups")).to_be_visible()
+        await page.get_by_role("button", name="Run now").click()
+        await expect(page.get_by_text("Ended the wait of 1 job.")).to_be_visible()
+        await eventually(lambda: sorted(succeeded) == [b"flaky", b"next", b"reminder"])
+
+        await page.goto(f"{site.running.url}/message?topic=mail&partition=0&offset=0")
+        await expect(page.locator("#group-1")).to_contain_text("Cancelled")
