@@ -10,6 +10,7 @@ from typing import NamedTuple
 
 import msgspec
 
+from corgi.base.queue_controls import ControlChange
 from corgi.base.trace_records import CommitDetail, FailedAttempt
 from corgi.client.messages import Message
 
@@ -54,7 +55,7 @@ class Settlement(msgspec.Struct, frozen=True, array_like=True, gc=False):
     by: str = ""
     why: tuple[tuple[int, str], ...] = ()
     reset: int = -1
-    controls: object = None
+    controls: ControlChange | None = None
     holder: int = 0
     if_locked: bool = False
     resets: int = -1
