@@ -11,6 +11,7 @@ from corgi.broker.queues.shares.sessions import ACCEPT, RELEASE, REPEATS_MAX
 from corgi.broker.service.group_settings import ATTEMPTS
 from corgi.wire.messages import DeleteRecords
 from corgi.wire.queue_messages import PurgeQueues, SettleMessages
+from corgi.wire.steering_messages import CancelJob
 
 
 def holding(**config: str) -> tuple[World, Member, Member]:
@@ -211,6 +212,23 @@ def test_purges_and_limits_spare_the_locks_of_an_earlier_leader(how: str) -> Non
     else:
         world.run(2.5, 0.05)
     assert world.left() == [0, 2]
+
+
+@pytest.mark.parametrize("end", ["accepted", "released", "expired"])
+def test_cancelled_message_keeps_its_lock_and_is_not_delivered_again(end: str) -> None:
+    world, _, two = holding()
+    world.ask(CancelJob(TOPIC, 0, "app", Offset(0), b"token"))
+    assert world.left() == [1, 2, 3]
+    world.hand_over()
+    one = returning(world)
+    assert (one.ask(), one.has) == ("", {2: 1})
+    assert (two.ask(), two.has) == ("", {})
+    if end == "expired":
+        world.run(31.0, 0.5)
+    else:
+        one.has[0] = 1
+        assert one.ask({0: ACCEPT if end == "accepted" else RELEASE}, fetch=False) == ""
+    assert (two.ask(), 0 in two.has, two.has[1]) == ("", False, 1)
 
 
 def test_a_lock_that_outlasts_a_clock_step_does_not_stall_retention_and_delivery(monkeypatch) -> None:

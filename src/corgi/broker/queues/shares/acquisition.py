@@ -87,7 +87,8 @@ class Acquisition:
         if settled := [offset for offset in leased if logged.has(offset) and offset not in logged.tries]:
             self._leasing.drop(work, settled)
             work.wake_consumers()
-        share.unsent = set(leased).difference(settled)
+        cancelled = [offset for offset in leased if offset >= work.part.log.start and logged.has(offset)]
+        share.unsent = set(leased).difference(settled, cancelled)
         return sorted(share.unsent & work.timed.out.keys())
 
     def _offered(self, share: Share, settings: ShareSettings, wanted: int) -> list[Offset]:
