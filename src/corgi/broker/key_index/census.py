@@ -46,7 +46,7 @@ class OpenMask:
 
 def unsettled(settled: Settled, offsets: list[int]) -> list[int]:
     """Return those of these ascending offsets that are not settled."""
-    if not offsets or (not settled.pieces and offsets[0] >= settled.floor):
+    if not offsets or offsets[0] >= settled.open_from():
         return offsets
     if len(offsets) > SCALAR_MAX and offsets[-1] - offsets[0] + 1 == len(offsets):
         return list(settled.open_in(offsets[0], offsets[-1] + 1))

@@ -45,6 +45,9 @@ class Memtable:
     def find(self, key_hash: int, first: int, limit: int) -> list[int]:
         """Return the first ``limit`` offsets of a key at or after ``first``."""
         start = bisect_left(self.offsets, first)
+        following = self.hashes[start : start + limit]
+        if following and following[-1] == key_hash and following == array("q", [key_hash]) * len(following):
+            return self.offsets[start : start + limit].tolist()  # as in a topic without keys
         if len(self.hashes) - start > SHORT_SEARCH and is_loaded():
             positions = (np.frombuffer(self.hashes, np.int64)[start:] == key_hash).nonzero()[0][:limit]
             return [self.offsets[start + i] for i in positions.tolist()]

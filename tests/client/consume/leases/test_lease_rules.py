@@ -11,7 +11,7 @@ import pytest
 import uvloop
 
 import corgi
-from corgi.client.consume.leases import keeper
+from corgi.client.consume.leases import keeper, queue_partition
 from corgi.client.core import queue_workers
 from waiting import PATIENCE_S, eventually_sync
 
@@ -299,3 +299,22 @@ async def test_a_suspended_consumer_loses_its_message_after_its_session(virtual_
         takeover = virtual_cluster.spawn(take_over())
         virtual_cluster.stall(60)
         assert 29.9 < await takeover - suspended_at < 31
+
+
+async def test_gathered_acknowledgements_are_sent_although_the_handlers_stall(mq, name):
+    await mq.topics.create(name, queues=True, partitions=1, keyless=True)
+    (await mq.publish_many(name, [b"job"] * 400)).raise_first()
+    stalled, stop = asyncio.Event(), asyncio.Event()
+
+    async def handle(message):
+        if message.offset >= 60:
+            stalled.set()
+            await stop.wait()
+
+    running = asyncio.create_task(mq.run(handle, name, group="g", concurrency=100, stop=stop))
+    await stalled.wait()
+    await asyncio.sleep(2 * queue_partition.GATHER_S + 0.1)
+    stats = await mq.queues.stats(name, group="g")
+    stop.set()
+    await running
+    assert stats.ready + stats.running == 340

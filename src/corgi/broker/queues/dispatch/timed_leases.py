@@ -8,7 +8,7 @@ Invariant: a message is in ``TimedLeases.leases`` exactly if it is in the ``offs
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field, replace
 from heapq import heapify, heappop, heappush
 from itertools import count, groupby
@@ -18,7 +18,7 @@ from xxhash import xxh3_64_intdigest
 from corgi.base import settled_by
 from corgi.base.ids import NodeId, Offset
 from corgi.base.ports import ClientSession
-from corgi.broker.queues.dispatch.queue_state import Flight, Queue
+from corgi.broker.queues.dispatch.queue_state import NO_OFFSET, Flight, Queue
 from corgi.broker.service.tasks import NoClient
 from corgi.state.retry_table import HOLDER_NODE_BITS, RetryTable, is_member
 
@@ -107,7 +107,7 @@ class TimedLeases:
         self._count += 1
         self._check_at(lease.until_ms, lease)
 
-    def end(self, offsets: Iterable[Offset]) -> list[tuple[TimedLease, list[Offset]]]:
+    def end(self, offsets: Collection[Offset]) -> list[tuple[TimedLease, list[Offset]]]:
         """End the leases on these messages, and return them as ``grouped`` does. The messages stay in flight."""
         ended = self._remove(offsets)
         for lease, some in ended:
@@ -116,8 +116,11 @@ class TimedLeases:
                     self._check_rest_of_queue(offset)
         return ended
 
-    def grouped(self, offsets: Iterable[Offset]) -> list[tuple[TimedLease, list[Offset]]]:
+    def grouped(self, offsets: Collection[Offset]) -> list[tuple[TimedLease, list[Offset]]]:
         """Return those of these messages that are leased, joined where neighbours share a lease."""
+        first = self.leases.get(next(iter(offsets), NO_OFFSET))
+        if first is not None and first.offsets.issuperset(offsets):
+            return [(first, list(offsets))]
         return [(lease, list(some)) for lease, some in groupby(offsets, self.leases.get) if lease is not None]
 
     def leases_of(self, holder: int) -> Collection[TimedLease]:
@@ -128,9 +131,9 @@ class TimedLeases:
         """Return the messages that this holder has leased, in order."""
         return sorted([offset for lease in self.leases_of(holder) for offset in lease.offsets])
 
-    def holds_all(self, holder: int, offsets: Iterable[Offset]) -> bool:
+    def holds_all(self, holder: int, offsets: Collection[Offset]) -> bool:
         own = self.leases_of(holder)
-        return all(lease in own for lease in set(map(self.leases.get, offsets)))
+        return sum([len(some) for lease, some in self.grouped(offsets) if lease in own]) == len(offsets)
 
     def run_of(self, offset: Offset) -> list[Offset]:
         """Return the leased messages of this message's queue, in order. They expire together."""
@@ -157,14 +160,15 @@ class TimedLeases:
                 found |= lease.offsets
         return sorted(found)
 
-    def _remove(self, offsets: Iterable[Offset]) -> list[tuple[TimedLease, list[Offset]]]:
-        removed = self.grouped(dict.fromkeys(offsets))
+    def _remove(self, offsets: Collection[Offset]) -> list[tuple[TimedLease, list[Offset]]]:
+        removed, forget_message = self.grouped(offsets), self.leases.pop
         for lease, some in removed:
             for offset in some:
-                del self.leases[offset]
-            lease.offsets.difference_update(some)
-            if not lease.offsets:
-                self._forget(lease)
+                forget_message(offset, None)
+            if lease.offsets:  # an offset may be named twice
+                lease.offsets.difference_update(some)
+                if not lease.offsets:
+                    self._forget(lease)
         return removed
 
     def _forget(self, lease: TimedLease) -> None:

@@ -250,9 +250,9 @@ class Turns:
         new_from = max(self._backlog.source.log.start, settled.open_from(), settled.tries.end, withheld.too_old)
         return (
             offsets[0] >= max(new_from, queues.packed.singles_before)
-            and withheld.settling.isdisjoint(offsets)
-            and withheld.pauses.keys().isdisjoint(offsets)
-            and queues.unpacked.keys().isdisjoint(map(invert, offsets))  # ``single_name``, without a call each
+            and (not withheld.settling or withheld.settling.isdisjoint(offsets))
+            and (not withheld.pauses or withheld.pauses.keys().isdisjoint(offsets))
+            and (len(queues.unpacked) == 1 or queues.unpacked.keys().isdisjoint(map(invert, offsets)))  # no single
             and self._leases.in_flight.keys().isdisjoint(offsets)
         )
 

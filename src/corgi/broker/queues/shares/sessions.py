@@ -192,7 +192,7 @@ class Share:
     def leased_count(self) -> int:
         return sum([len(lease.offsets) for lease in self.leases])
 
-    def leased_among(self, offsets: Iterable[Offset]) -> list[Offset]:
+    def leased_among(self, offsets: Collection[Offset]) -> list[Offset]:
         """Return those of these messages that are leased to the member."""
         own = self.leases
         return [offset for lease, some in self.at.timed.grouped(offsets) if lease in own for offset in some]

@@ -8,6 +8,7 @@ and so may be started messages: they are claimed again, so that a task which out
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import threading
 from collections.abc import Callable, Collection, Iterable, Sequence
@@ -32,6 +33,9 @@ from corgi.wire.queue_messages import SettleMessages, SettleMessagesReply, Taken
 logger = logging.getLogger("corgi.client")
 ENTRIES_MAX = 5_000  # acknowledgements, and as many retries, in one request
 SETTLE_TIMEOUT_S = 30.0
+GATHERED_MIN = 50  # with this many acknowledgements at once, a request waits for more,
+GATHERED_PER_READY = 4  # until it has this many for each message that is ready,
+GATHER_S = 0.03  # or for this long
 REFUSED_DELAY_S = 1.0  # before a message whose settlement was refused is given back for redelivery
 
 Watcher = Callable[[CorgiError | None], None]
@@ -105,6 +109,7 @@ class QueuePartition(HeldMessages):
         self._refused: set[int] = set()
         self._entries_max = ENTRIES_MAX
         self._flush_due = False
+        self._gathering: asyncio.TimerHandle | None = None
         self._reattaching = False  # for a change of credit
         self._renew_when_attached = False
         self._settled_in_term: int | None = None  # the oldest term of acknowledgements confirmed while detached
@@ -366,10 +371,27 @@ class QueuePartition(HeldMessages):
             self._flush_due = True
             self._shell.before_end(self._flush)
 
-    def _flush(self) -> None:
+    def _gathers(self) -> bool:
+        """Return whether to wait for more acknowledgements, because each request costs a consensus round.
+
+        That pays only for fast handlers with plenty of ready messages, which do not need the refill yet.
+        """
+        is_early = GATHERED_MIN <= len(self._acks) < len(self.ready) * GATHERED_PER_READY and not self.watchers
+        if is_early and self._gathering is None:
+            self._gathering = self._shell.loop.call_later(GATHER_S, self._gathered)
+        elif self._gathering is not None and not is_early:
+            self._gathering.cancel()
+            self._gathering = None
+        return is_early
+
+    def _gathered(self) -> None:
+        self._gathering = None
+        self._flush(gather=False)
+
+    def _flush(self, *, gather: bool = True) -> None:
         """Send the pending settlements, unless a request is in flight."""
         self._flush_due = False
-        if self._in_flight or not (self._acks or self._retries):
+        if self._in_flight or not (self._acks or self._retries) or (gather and self._gathers()):
             return
         if self.work.attach_due and not self.work.ended:
             self._flush_soon()  # after the attach request of this iteration, which would otherwise have to be repeated
