@@ -73,6 +73,7 @@ MIRROR_STATUS = Level(5)  # a copy records open transactions, skipped offsets an
 EXACT_STARTS = Level(5)  # a log start may be moved into a gap of the offsets, where a committed offset may be
 DATED_BATCHES = Level(5)  # the index gives a batch without a timestamp the log time at which it was stored
 POLL_ATTEMPTS = Level(5)  # leaders follow Poll.attempts, which those of 0.4.0 ignore
+GROUP_LOADS = Level(5)  # leaders report the traffic and size of their Paxos groups
 PROMISED_COPIES = Level(5)  # a learner promises to keep its copy before it becomes a voter
 STEERED_JOBS = Level(5)  # a cancelled job keeps its timed lease, and a postponed one waits without an attempt
 

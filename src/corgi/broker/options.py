@@ -55,6 +55,9 @@ class NodeOptions:
     kafka: Mapping[str, Mapping[NodeId, tuple[str, int]]] = field(default_factory=dict)
     replace_after_s: float = 600.0  # after this much downtime, a node's replicas move to other nodes if possible
     move_bytes_per_s: int = 32 * MIB  # rate limit for copying the older values of groups that move here
+    load_smoothing_s: float = 300.0  # the time constant of a Paxos group's average traffic
+    imbalance_traffic_min: int = 1 * MIB  # per second; smaller differences between nodes move no leader
+    imbalance_bytes_min: int = 1024 * MIB  # smaller differences between nodes move no replica
     labels: Mapping[NodeId, str] = field(default_factory=dict)
     certificate_names: Mapping[NodeId, str] = field(default_factory=dict)  # of members without the default name
     joins_need_certificate: bool = False

@@ -526,6 +526,25 @@ class CopyKept(PeerMessage, frozen=True, array_like=True, gc=False):
     ballot: Ballot
 
 
+_Figure = Annotated[int, msgspec.Meta(ge=0)]
+
+
+class GroupLoad(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A group's smoothed ``traffic`` in bytes written per second, its ``bytes`` on one disk, and their recent peaks."""
+
+    traffic: _Figure = 0
+    bytes: _Figure = 0
+    peak_traffic: _Figure = 0
+    peak_bytes: _Figure = 0
+
+
+class LoadReport(PeerMessage, frozen=True, array_like=True, gc=False):
+    """The load of groups that the sender leads. Since feature level 5."""
+
+    TYPE: ClassVar[int] = 118
+    loads: dict[GroupId, GroupLoad]
+
+
 class Gossip(PeerMessage, frozen=True, array_like=True, gc=False):
     """A gossip packet, plus the clock, disk and memory fields of a heartbeat."""
 
@@ -577,7 +596,7 @@ PEER_TYPES: dict[int, type[PeerMessage]] = {
         Prepare, Promise, Refuse, LeaderLives, Accept, Accepted, Commit, Forward, ForwardRefused, Learn, Learned,
         Handover, Recall, Remembered, Rejoin, Rejoined, ReadSlot, SlotRead, SnapshotOffer, AskSnapshot, SnapshotPart,
         ReadSlots, SlotsRead, FeatureLevel, Question, Answer, Outcomes, Announce, AskMeta, MetaUpdate, WantLeader,
-        CutRequest, CutReply, KeepCopy, CopyKept,
+        CutRequest, CutReply, KeepCopy, CopyKept, LoadReport,
         Heartbeat, PeerHello,
         DirectorySync,
     )

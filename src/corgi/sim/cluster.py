@@ -74,6 +74,9 @@ class ClusterOptions:
     rise_after_s: float = 0.0  # delay before the feature level rises
     replace_after_s: float = NEVER_S
     move_bytes_per_s: int = 8 * 1024 * 1024
+    load_smoothing_s: float = 300.0
+    imbalance_traffic_min: int = 1 << 20
+    imbalance_bytes_min: int = 1 << 30
     rewrite_below: float = 0.25
     scrub_bytes_s: int = 0
     compaction_bytes_min: int = 1
@@ -258,6 +261,9 @@ class Cluster:
             rise_after_s=self.options.rise_after_s,
             replace_after_s=self.options.replace_after_s,
             move_bytes_per_s=self.options.move_bytes_per_s,
+            load_smoothing_s=self.options.load_smoothing_s,
+            imbalance_traffic_min=self.options.imbalance_traffic_min,
+            imbalance_bytes_min=self.options.imbalance_bytes_min,
             rewrite_below=self.options.rewrite_below,
             rewrite_bytes_per_s=REWRITE_BYTES_PER_S,
             retention_interval_s=RETENTION_INTERVAL_S,

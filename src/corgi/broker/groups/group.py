@@ -44,6 +44,7 @@ class Group:
         "slots",
         "stopwatch",
         "values",
+        "written_bytes",
     )  # fmt: skip
 
     def __init__(
@@ -63,6 +64,7 @@ class Group:
         self.forwarded = ForwardedCommands(proposals.large_bytes)
         self.remote = RemoteOutcomes()
         self.paused_until = 0.0  # the leader proposes no commands before this time, because of a backup's cut
+        self.written_bytes = 0  # of the values that this process has applied as the leader
         self.awaited_to = Slot(0)  # other nodes wait for outcomes in the slots up to here
 
     @property

@@ -17,6 +17,7 @@ from corgi.base.command import CommandKind, encode_data
 from corgi.base.errors import CorgiError
 from corgi.base.ids import META, GroupId, NodeId
 from corgi.base.replica_sets import REPLICAS_MAX
+from corgi.broker.membership.loads import GroupLoads
 from corgi.broker.membership.move_plan import REASONS, Facts, GroupFacts, Plan
 from corgi.broker.service.fence import Fence, Unfenced
 from corgi.broker.service.host import PaxosGroup, ServiceHost, replicas_of
@@ -55,13 +56,20 @@ class ReplicaMover(Service):
     """
 
     def __init__(
-        self, host: ServiceHost, change_set: ChangeSet, linked: OfNode, full: OfNode, spooling: Callable[[], bool]
+        self,
+        host: ServiceHost,
+        change_set: ChangeSet,
+        linked: OfNode,
+        full: OfNode,
+        spooling: Callable[[], bool],
+        loads: GroupLoads,
     ) -> None:
         self._host = host
         self._change_set = change_set
         self._linked = linked
         self._full = full
         self._spooling = spooling
+        self.loads = loads
         self._check_at = 0.0
         self._checked_view = self._view
         self._deciding = False
@@ -135,6 +143,7 @@ class ReplicaMover(Service):
         if now < self._check_at and self._view is self._checked_view:
             return
         self._check_at, self._checked_view = now + CHECK_S, self._view
+        self.loads.advance(now)
         if not self._view.nodes:
             return
         self._notice(now)

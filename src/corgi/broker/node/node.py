@@ -49,6 +49,7 @@ from corgi.broker.groups.stopwatch import Stopwatch
 from corgi.broker.groups.values import Values
 from corgi.broker.membership.announcements import Announcements
 from corgi.broker.membership.feature_levels import FeatureLevels
+from corgi.broker.membership.loads import GroupLoads
 from corgi.broker.membership.meta_sync import OF_NODES, MetaSync
 from corgi.broker.membership.migration import Migration
 from corgi.broker.membership.promised_copies import OF_COPIES, PromisedCopies
@@ -213,6 +214,7 @@ class Node(NodeContext):
             self, detector, self.timekeeper, self.disk_space, self.peer_disks, local_groups, identity, self.roster
         )
         self.leadership = Leadership(self, detector, self.disk_space, local_groups, identity, self.roster)
+        self.loads = GroupLoads(self, lambda: self.values.counting)
         self.promised_copies = PromisedCopies(self, local_groups, self.backfill)
         self.migration = Migration(
             self,
@@ -312,6 +314,7 @@ class Node(NodeContext):
             self.replica_sets,
             self.promised_copies,
             self.levels,
+            self.loads,
             self.gossip,
             self.backups,
             *self.services.peer_receivers,
@@ -422,6 +425,7 @@ class Node(NodeContext):
         self.levels.peer_connected(peer, version)
         self.services.queries.peer_connected(peer, version)
         self.installs.peer_connected(peer)
+        self.loads.peer_connected(peer)
         self.services.users.copy.peer_connected(peer)
         for group in self.groups:
             group.replica.peer_connected(peer)

@@ -30,6 +30,7 @@ from corgi.broker.groups.values import Values
 from corgi.broker.key_index.lookups import KeyLookups
 from corgi.broker.key_index.service import KeyIndexes
 from corgi.broker.membership.feature_levels import FeatureLevels
+from corgi.broker.membership.loads import GroupLoads
 from corgi.broker.membership.moves import ReplicaMover
 from corgi.broker.membership.replica_sets import ReplicaSets
 from corgi.broker.membership.requests import MembershipRequests
@@ -121,6 +122,7 @@ class NodeParts(ServiceHost, Protocol):
     disk_space: DiskSpace
     values: Values
     levels: FeatureLevels
+    loads: GroupLoads
     replica_sets: ReplicaSets
     incarnations: dict[NodeId, bytes]
 
@@ -219,6 +221,7 @@ class Services:
             node.linked,
             lambda peer: node.disk_space.is_full(peer) or peer in self.memory.full_nodes,
             lambda: self.spools.gauges()["spool_bytes"] > 0,
+            node.loads,
         )
         self.node_requests = NodeRequests(node.status, node.levels.raise_now)
         membership = MembershipRequests(node, self.barriers, self.movers, node.incarnations, lambda: node.levels.noted)

@@ -47,7 +47,10 @@ class Applier:
         machine = found.machine
         epoch = machine.epoch
         outcomes = machine.apply(slot, value)
-        found.stopwatch.applied(value, int(self._ctx.clock.now() * 1000), leading=found.replica.leading)
+        leading = found.replica.leading
+        if leading:
+            found.written_bytes += len(value)
+        found.stopwatch.applied(value, int(self._ctx.clock.now() * 1000), leading=leading)
         self._values.applied(group, slot, value, machine.stored, machine.take_dropped())
         self._work.applied(group, len(outcomes))
         if may_change_set(value):
