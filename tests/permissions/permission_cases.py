@@ -565,6 +565,7 @@ cases(
         "status": lambda mq, _: mq.status(),
         "health": lambda mq, _: mq.health(),
         "nodes.list": lambda mq, _: mq.nodes.list(),
+        "nodes.groups": lambda mq, _: mq.nodes.groups(),
         "nodes.plan": lambda mq, _: mq.nodes.plan(),
         "nodes.tls": lambda mq, _: mq.nodes.tls(),
         "nodes.safe_to_stop": lambda mq, _: mq.nodes.safe_to_stop(1),
@@ -593,6 +594,7 @@ cases(
         "nodes.pause": lambda mq, _: mq.nodes.pause(),
         "nodes.resume": lambda mq, _: mq.nodes.resume(),
         "nodes.set_replicas": lambda mq, _: mq.nodes.set_replicas(1),
+        "nodes.set_groups": lambda mq, _: mq.nodes.set_groups(1),
         "nodes.drain": lambda mq, _: mq.nodes.drain(1, cancel=True),
         "users.denials": lambda mq, _: mq.users.denials(),
         "tokens.create": lambda mq, _: mq.tokens.create("admin"),
@@ -600,6 +602,7 @@ cases(
     },
     *("corgi node invite", "corgi node replace 1", "corgi node drain 1 --cancel", "corgi user denials"),
     *("corgi cluster pause", "corgi cluster resume", "corgi cluster replicas 1", "corgi token create admin"),
+    "corgi cluster groups 1",
     *("DELETE /v1/nodes/1/drain", "GET /v1/denials"),
 )
 cases(

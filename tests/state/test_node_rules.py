@@ -63,7 +63,7 @@ def test_names_and_the_incarnation_are_set_once() -> None:
     nodes = with_nodes(1)
     results = [change(nodes, n.name_change(*one)) for one in ((2, "a"), (1, ""), (1, "a"), (1, "b"))]
     assert results == ["invalid-argument", "invalid-argument", "ok", "invalid-argument"]
-    assert len(nodes.view.encodable()) == len(nodes.view) - 2
+    assert nodes.view.encodable()[-1] == {1: "a"}
     change(nodes, n.incarnation_change("first"), n.incarnation_change("second"))
     assert nodes.view.encodable()[-2:] == ({1: "a"}, "first")
 

@@ -154,7 +154,7 @@ def install(path: Path) -> Path | None:
 def prepare_state(machine: Machine, founders: Sequence[NodeId], added_replicas: int = 0) -> None:
     """Remove the old nodes and clients from a group's state, and pause its retention and timers.
 
-    ``added_replicas`` is the replica count of a group that was added for topics with their own count. Like all groups,
+    ``added_replicas`` is the replica count of a group that was added after the bootstrap. Like all groups,
     it starts on every founder.
     """
     fence_old_clients(machine)
@@ -165,7 +165,7 @@ def prepare_state(machine: Machine, founders: Sequence[NodeId], added_replicas: 
     machine.replica_set = ReplicaSet(machine.applied, tuple(founders)) if on_some else ReplicaSet()
     old = machine.nodes.view
     further = tuple(GroupPlacement(tuple(founders[: len(place.nodes)])) for place in old.further)
-    machine.nodes.commit(Nodes().view._replace(further=further, settings=old.settings))
+    machine.nodes.commit(Nodes().view._replace(further=further, added=old.added, settings=old.settings))
     machine.backups = machine.backups._replace(paused=True)
 
 

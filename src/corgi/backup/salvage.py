@@ -152,9 +152,8 @@ class Salvage:
         nodes = {n: one for n, one in members.items() if n == node or n in old.nodes or n > old.highest}
         replicas = old.policy.replicas or max(REPLICAS, min(len(self._options.first_replicas), REPLICAS_MAX - 1))
         highest = NodeId(max(old.highest, *nodes))
-        return View(
-            nodes, {}, {}, highest, Policy(replicas), old.version + 1, old.further, old.names, settings=old.settings
-        )
+        view = View(nodes, {}, {}, highest, Policy(replicas), old.version + 1, old.further, old.names)
+        return view._replace(settings=old.settings, added=old.added)
 
 
 def _next_value(group: SalvagedGroup, slot: Slot) -> Buffer | None:

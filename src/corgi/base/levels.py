@@ -76,6 +76,7 @@ POLL_ATTEMPTS = Level(5)  # leaders follow Poll.attempts, which those of 0.4.0 i
 GROUP_LOADS = Level(5)  # leaders report the traffic and size of their Paxos groups
 PROMISED_COPIES = Level(5)  # a learner promises to keep its copy before it becomes a voter
 STEERED_JOBS = Level(5)  # a cancelled job keeps its timed lease, and a postponed one waits without an attempt
+ADDED_GROUPS = Level(5)  # ordinary topics may use added Paxos groups, and a topic may list its partitions' groups
 
 # The peer protocol version of the first release of each level.
 PEER_VERSIONS = {FIRST: 1, Level(2): 4, Level(3): 5, Level(4): 6, Level(5): 7}

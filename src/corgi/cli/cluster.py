@@ -45,6 +45,8 @@ corgi cluster plan --drain 2
 
 corgi cluster replicas 3
 
+corgi cluster groups 18
+
 corgi cluster level --raise""",
     help_format="plaintext",
 )
@@ -225,6 +227,41 @@ def replicas(count: int | None = None, /, *, cluster: ClusterOption = None, outp
     print(found.replicas)
     if count is not None:
         say(_summary(found))
+    return Exit.OK
+
+
+@app.command(help_epilogue="")
+def groups(count: int | None = None, /, *, cluster: ClusterOption = None, output: OutputOption = "table") -> int:
+    """Show or raise the number of Paxos groups, so that more nodes can lead writes.
+
+    New topics and added partitions use the least loaded Paxos groups. Existing
+    partitions stay where they are. Paxos groups cannot be removed.
+
+    Example: corgi cluster groups 18
+
+    JSON: {"groups"}
+
+    Parameters
+    ----------
+    count
+        The new total, without memory groups. Two per node are usually enough.
+    """
+
+    async def work() -> int:
+        async with connected(cluster) as mq:
+            if count is None:
+                return await mq.nodes.groups()
+            await linked_nodes(mq)
+            await mq.nodes.set_groups(count)
+            return count
+
+    found = run(work())
+    if output == "json":
+        print_json({"groups": found})
+        return Exit.OK
+    print(found)
+    if count is not None:
+        say("existing partitions stay in their Paxos groups; new topics and added partitions use the least loaded ones")
     return Exit.OK
 
 

@@ -102,7 +102,7 @@ class ServerConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_o
             the data folder.
         cluster_name: A display name for the log.
         groups: The number of Paxos groups at bootstrap, 8 if unset. It must be the same on all nodes and cannot be
-            changed.
+            changed; corgi cluster groups adds more.
         memory_groups: Additional Paxos groups for topics with durability memory, 2 if unset; 0 disables such topics.
             Fixed like groups. A cluster created without them has 0; set that when one of its nodes rejoins.
         suspicion_ms: How long another node may be silent before it is suspected to have failed. A killed process is

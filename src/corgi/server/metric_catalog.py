@@ -97,6 +97,8 @@ SECTIONS: dict[str, dict[str, MetricInfo]] = {
         "group_live_bytes": MetricInfo("The Paxos group's live data on this node.", _GROUP),
         "groups_held": MetricInfo("Paxos groups with a replica on this node."),
         "groups_coming": MetricInfo("Paxos groups that are moving to this node."),
+        "groups_ordinary": MetricInfo("Paxos groups that store ordinary topics; see corgi cluster groups."),
+        "nodes_idle": MetricInfo("Nodes in excess of both the durable Paxos groups and the replication factor."),
         "groups_further": MetricInfo("Paxos groups created after bootstrap."),
         "groups_under_replicated": MetricInfo(
             "Paxos groups led by this node that have too few reachable replicas; sum it over all nodes."

@@ -22,12 +22,13 @@ from corgi.state.settled import PIECE, Settled
 from corgi.state.timer_history import TimerHistory
 from corgi.state.timer_table import TimerTable
 
-# Process-local fields: pending notifications for readers and snapshots, search bounds, and the undo log
-# of the current command.
+# Process-local fields: pending notifications for readers and snapshots, search bounds, indexes, and the
+# undo log of the current command.
 _PROCESS_LOCAL = frozenset(
     {"_moved", "_opened", "_topic_changes", "_undo", "_watches"}
     | {"added", "before_change", "changed", "dropped", "why_ended", "moved", "renewed", "stored", "timeline", "work"}
     | {"_longest", "append_time_topics", "time_bounds"}
+    | {"_families", "partitions_by_group"}
 )
 _COMPARED_SEPARATELY = frozenset({"digest"})  # covers everything applied, including rejected commands
 _IN_ORDER = frozenset({"by_producer", "open"})  # dictionaries whose order is significant

@@ -24,7 +24,7 @@ from corgi.base.replica_sets import REPLICAS_MAX
 
 INVITES_MAX = 1000
 _MARK = b"\0"
-_NAME, _INCARNATION, _SETTINGS = "name", "incarnation", "settings"
+_NAME, _INCARNATION, _SETTINGS, _ADDED = "name", "incarnation", "settings", "added"
 _NODE, _INVITE, _PLACE, _POLICY, _VERSION, _FURTHER = "node", "invite", "place", "policy", "version", "further"
 
 _Text = Annotated[str, Meta(max_length=300)]
@@ -99,12 +99,20 @@ class View(NamedTuple):
     names: dict[NodeId, str] = {}  # noqa: RUF012 - never changed in place; certificate names, kept after a removal
     incarnation: str = ""  # the id that a cluster of an earlier release acquired at feature level 4
     settings: dict[str, str] = {}  # noqa: RUF012 - never changed in place; see ``state.cluster_settings``
+    added: tuple[int, ...] = ()  # the indexes in ``further`` of the groups that follow the cluster's replication factor
 
     def encodable(self) -> tuple[object, ...]:
-        """Return the fields to encode. Earlier releases cannot read the last three, which are empty at their levels."""
-        if self.settings:
-            return self
-        return self[:-1] if self.incarnation else self[:-2] if self.names else self[:-3]
+        """Return the fields to encode. Earlier releases cannot read the last four, which are empty at their levels."""
+        end = len(self)
+        while end > len(self) - 4 and not self[end - 1]:
+            end -= 1
+        return self[:end]
+
+    def fixed_replicas(self, index: int) -> int:
+        """Return the replica count of the group at this index of ``further``, or 0 if it has the cluster's."""
+        if not 0 <= index < len(self.further) or index in self.added:
+            return 0
+        return len(self.further[index].nodes)
 
     def is_removed(self, node: NodeId) -> bool:
         return node <= self.highest and node not in self.nodes
@@ -115,6 +123,7 @@ _FORMS: dict[str, msgspec.msgpack.Decoder[Value]] = {
     _NODE: msgspec.msgpack.Decoder(NodeRecord),
     _INVITE: msgspec.msgpack.Decoder(Invite),
     _FURTHER: msgspec.msgpack.Decoder(GroupPlacement),
+    _ADDED: msgspec.msgpack.Decoder(GroupPlacement),
     _PLACE: msgspec.msgpack.Decoder(GroupPlacement),
     _POLICY: msgspec.msgpack.Decoder(Policy),
     _NAME: msgspec.msgpack.Decoder(_Text),
@@ -157,9 +166,12 @@ def unchanged_since(view: View) -> Change:
     return _VERSION, str(view.version), None
 
 
-def further_change(index: int, founders: GroupPlacement) -> Change:
-    """Return the change that adds a Paxos group. ``index`` counts the groups created after the bootstrap."""
-    return _FURTHER, str(index), founders
+def further_change(index: int, founders: GroupPlacement, *, fixed: bool = True) -> Change:
+    """Return the change that adds a Paxos group. ``index`` counts the groups created after the bootstrap.
+
+    A ``fixed`` group always has as many replicas as founders. Any other follows the cluster's replication factor.
+    """
+    return _FURTHER if fixed else _ADDED, str(index), founders
 
 
 def encode_changes(changes: list[Change], timestamp_ms: int) -> bytes:
@@ -198,6 +210,8 @@ class Nodes:
                 view = _change_node(view, NodeId(int(what)), value)
             elif kind == _FURTHER:
                 view = _add_group(view, int(what), value)
+            elif kind == _ADDED:
+                view = _add_group(view, int(what), value)._replace(added=(*view.added, int(what)))
             elif kind == _INVITE:
                 _change_invite(view, what, value)
             elif kind == _NAME:

@@ -4,13 +4,21 @@ A record's key is the topic's name. Its value is a ``TopicRecord``, or null to d
 from the offset of the record that created it. Ids are therefore never reused, and a node can tell a deleted topic from
 one that it has not heard of yet.
 
-Invariant: `__meta/0` contains only records that were valid changes when they were appended.
+Colocated topics form a family, whose members have the same ``anchor``, ``groups`` and ``first``.
+
+Invariants: `__meta/0` contains only records that were valid changes when they were appended. A partition never changes
+its Paxos group. Within a family, partitions with the same number are in the same Paxos group.
 """
 
 from __future__ import annotations
 
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from itertools import cycle, islice
+
 import crc32c
 import msgspec
+from msgspec.structs import replace
 
 from corgi.base import levels
 from corgi.base.batch import ATTRIBUTE_CODEC, parse_header
@@ -39,6 +47,8 @@ class TopicRecord(msgspec.Struct, frozen=True, array_like=True):
 
     A ``topic`` of 0 creates a topic. Otherwise it is the id of the topic to alter, whose ``anchor``, ``groups`` and
     ``first`` must not change. ``source`` is read only at the creation.
+
+    ``placed`` proposes a Paxos group for each partition. It applies to those that no topic of the family has yet.
     """
 
     topic: Unsigned32
@@ -48,13 +58,18 @@ class TopicRecord(msgspec.Struct, frozen=True, array_like=True):
     config: dict[str, str]
     first: Unsigned32 = 0
     source: str | None = None
+    placed: tuple[GroupId, ...] = ()
+
+
+Family = tuple[int, int, int]  # anchor, groups, first
 
 
 class Topic(msgspec.Struct, frozen=True):
     """One topic. ``version`` is the offset in `__meta/0` of its last change.
 
-    Its partitions are spread over ``groups`` Paxos groups, starting with group ``first``; both are fixed at creation.
-    The default groups come first, then the memory groups, then those for topics with their own replica count.
+    Its partitions rotate over ``groups`` Paxos groups, starting with group ``first``; both are fixed at creation.
+    The default groups come first, then the memory groups, then those that were created later. If any partition is
+    elsewhere, ``placed`` lists the Paxos groups of all. Otherwise it is unset, and so is not encoded.
 
     For a name like that of a dead-letter or retry topic, ``source`` is the topic whose letters it holds, or "" if it is
     an ordinary topic. It is None for all other names, and for topics created below ``levels.OWNERS``.
@@ -69,15 +84,40 @@ class Topic(msgspec.Struct, frozen=True):
     version: int
     first: int = 0
     source: str | None = None
+    placed: tuple[GroupId, ...] | msgspec.UnsetType = msgspec.UNSET
+
+    @property
+    def family(self) -> Family:
+        return self.anchor, self.groups, self.first
+
+    def partition_groups(self) -> tuple[GroupId, ...]:
+        """Return the Paxos group of each partition."""
+        return self.placed or self._rotation()
+
+    def _rotation(self) -> tuple[GroupId, ...]:
+        steps = range(min(self.groups, self.partitions))
+        one_round = [GroupId(self.first + (self.anchor + step) % self.groups) for step in steps]
+        return tuple(islice(cycle(one_round), self.partitions))
 
     def group_of(self, partition: int) -> GroupId:
+        if self.placed and 0 <= partition < self.partitions:
+            return self.placed[partition]
         return GroupId(self.first + (self.anchor + partition) % self.groups)
 
-    def partitions_in(self, group: GroupId) -> range:
+    def partitions_in(self, group: GroupId) -> Sequence[int]:
         """Return this topic's partitions in a Paxos group, in ascending order."""
+        if self.placed:
+            return list(_positions(self.placed, group))
         if not self.first <= group < self.first + self.groups:
             return range(0)
         return range((group - self.first - self.anchor) % self.groups, self.partitions, self.groups)
+
+
+def _positions(groups: tuple[GroupId, ...], group: GroupId) -> Iterator[int]:
+    position = -1
+    for _ in range(groups.count(group)):
+        position = groups.index(group, position + 1)
+        yield position
 
 
 Changes = dict[str, Topic | None]  # the new topic for each name; None deletes it
@@ -89,6 +129,11 @@ _decode = msgspec.msgpack.Decoder(TopicRecord).decode
 def default_anchor(name: str, groups: int) -> int:
     """Return the default position of a topic's partition 0. The result must be the same in every release."""
     return crc32c.crc32c(name.encode()) % groups
+
+
+def family_anchor(name: str, groups: int) -> int:
+    """Return an anchor for the same position as ``default_anchor``, which other names are unlikely to share."""
+    return crc32c.crc32c(name.encode()) % (_ANCHOR_END // groups * groups)
 
 
 def created_id(version: Offset) -> TopicId:
@@ -105,7 +150,7 @@ def encode_topic_record(name: str, record: TopicRecord | None, timestamp_ms: int
 class Topics:
     """All topics, by name and by id. ``end`` is the offset in `__meta/0` up to which this view is current."""
 
-    __slots__ = ("_watches", "by_id", "by_name", "end", "groups")
+    __slots__ = ("_families", "_watches", "by_id", "by_name", "end", "groups", "partitions_by_group")
 
     def __init__(self, groups: int) -> None:
         self.groups = groups
@@ -113,6 +158,8 @@ class Topics:
         self.by_name: dict[str, Topic] = {}
         self.by_id: dict[TopicId, Topic] = {}
         self.end = Offset(0)
+        self.partitions_by_group: Counter[GroupId] = Counter()
+        self._families: dict[Family, dict[TopicId, Topic]] = {}
 
     def get(self, name: str) -> Topic | None:
         return self.by_name.get(name)
@@ -120,6 +167,11 @@ class Topics:
     def any_in(self, group: int) -> bool:
         """Return whether any topic uses the range of Paxos groups that starts with this one."""
         return any(topic.first == group for topic in self.by_id.values())
+
+    def groups_of_family(self, family: Family) -> tuple[GroupId, ...]:
+        """Return the Paxos group of each partition number that any topic of the family has."""
+        widest = max(self._families.get(family, {}).values(), key=lambda topic: topic.partitions, default=None)
+        return () if widest is None else widest.partition_groups()
 
     def deleted(self, topic: TopicId) -> bool:
         """Return whether the topic with this id was deleted. An id that this view has not reached yet gives False."""
@@ -167,8 +219,24 @@ class Topics:
             except (UnicodeDecodeError, msgspec.DecodeError):
                 raise CorgiError("invalid-argument", "a record of __meta does not decode") from None
             present = changes[name] if name in changes else self.by_name.get(name)
-            changes[name] = _changed(name, present, value, Offset(offset), level)
+            topic = _changed(name, present, value, Offset(offset), level)
+            if topic is not None and value is not None and level >= levels.ADDED_GROUPS:
+                topic = self._placed(topic, value.placed, changes)
+            changes[name] = topic
         return changes, Offset(base_offset + len(records))
+
+    def _placed(self, topic: Topic, proposed: tuple[GroupId, ...], staged: Changes) -> Topic:
+        """Return the topic with its partitions in their family's Paxos groups, and new ones in the proposed groups.
+
+        The family takes precedence, so colocated topics stay together even if they are expanded concurrently.
+        """
+        if len(proposed) not in (0, topic.partitions) or not all(0 <= group < GROUPS_MAX for group in proposed):
+            raise CorgiError("invalid-argument", "each partition needs one valid Paxos group")
+        relatives = [one.partition_groups() for one in staged.values() if one and one.family == topic.family]
+        taken = max([self.groups_of_family(topic.family), *relatives], key=len)[: topic.partitions]
+        rotation = topic.partition_groups()
+        groups = taken + (proposed or rotation)[len(taken) :]
+        return topic if groups == rotation else replace(topic, placed=groups)
 
     def commit(self, changes: Changes, end: Offset) -> Changes:
         """Apply staged changes, and return the changes that undo them."""
@@ -176,16 +244,28 @@ class Topics:
         for name, topic in changes.items():
             present = before[name] = self.by_name.get(name)
             if present is not None:
-                del self.by_id[present.topic]
+                self._unindex(present)
                 self._notify(present)
             if topic is None:
                 self.by_name.pop(name, None)
             else:
                 self.by_name[name] = topic
-                self.by_id[topic.topic] = topic
+                self._index(topic)
                 self._notify(topic)
         self.end = end
         return before
+
+    def _index(self, topic: Topic) -> None:
+        self.by_id[topic.topic] = topic
+        self._families.setdefault(topic.family, {})[topic.topic] = topic
+        self.partitions_by_group.update(topic.partition_groups())
+
+    def _unindex(self, topic: Topic) -> None:
+        del self.by_id[topic.topic]
+        del self._families[topic.family][topic.topic]
+        if not self._families[topic.family]:
+            del self._families[topic.family]
+        self.partitions_by_group.subtract(Counter(topic.partition_groups()))
 
     def _notify(self, topic: Topic) -> None:
         for changed in self._watches:

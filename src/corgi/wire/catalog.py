@@ -38,7 +38,7 @@ REQUESTS: dict[int, type[m.WireMessage]] = {
         b.TakeCut, b.ReadCut, b.ResumeRestored,
         r.FindTogether, r.FindMessages, r.TraceMessages, r.RecordTrace, r.ReadEvents,
         n.ListNodes, n.InviteNode, n.JoinCluster, n.DrainNode, n.RemoveNode, n.SetReplicas, n.PauseMoves,
-        n.ConfigureCluster,
+        n.ConfigureCluster, n.SetGroups,
         DescribeTls,
         WriteMirror, DescribeMirror, ReadJobState, WriteJobState,
         u.Login, u.WhoAmI, u.ChangeUsers, u.ListUsers, u.ListTokens, u.ListDenials, u.ReadUsers, u.CopyUsers,

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import Any
 
 from corgi.base.errors import CorgiError
-from corgi.base.limits import NODES_MAX
+from corgi.base.limits import GROUPS_MAX, NODES_MAX
 from corgi.base.replica_sets import REPLICAS_MAX
 from corgi.wire import node_messages as n
 from corgi.wire.messages import WireMessage
@@ -56,6 +56,11 @@ def _replicas(message: n.SetReplicas) -> None:
     _timeout(message)
 
 
+def _groups(message: n.SetGroups) -> None:
+    check_range("groups", message.groups, 1, GROUPS_MAX)
+    _timeout(message)
+
+
 NODE_CHECKS: dict[type[WireMessage], Callable[[Any], None]] = {
     n.ListNodes: _list,
     n.InviteNode: _invite,
@@ -63,6 +68,7 @@ NODE_CHECKS: dict[type[WireMessage], Callable[[Any], None]] = {
     n.DrainNode: _node,
     n.RemoveNode: _node,
     n.SetReplicas: _replicas,
+    n.SetGroups: _groups,
     n.PauseMoves: _timeout,
     n.ConfigureCluster: _timeout,
 }

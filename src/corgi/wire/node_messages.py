@@ -155,6 +155,14 @@ class SetReplicas(WireMessage, frozen=True, array_like=True, gc=False):
     timeout_ms: int = 10_000
 
 
+class SetGroups(WireMessage, frozen=True, array_like=True, gc=False):
+    """Adds Paxos groups, until ``groups`` of them store ordinary topics."""
+
+    TYPE: ClassVar[int] = 81
+    groups: int
+    timeout_ms: int = 10_000
+
+
 class PauseMoves(WireMessage, frozen=True, array_like=True, gc=False):
     """Pauses or resumes the start of replica moves."""
 
@@ -172,7 +180,7 @@ class ConfigureCluster(WireMessage, frozen=True, array_like=True, gc=False):
 
 
 class NodesReply(WireMessage, frozen=True, array_like=True, gc=False):
-    """The response to InviteNode, DrainNode, RemoveNode, SetReplicas, PauseMoves and ConfigureCluster."""
+    """The response to InviteNode, DrainNode, RemoveNode, SetReplicas, SetGroups, PauseMoves and ConfigureCluster."""
 
     TYPE: ClassVar[int] = 179
     error: int

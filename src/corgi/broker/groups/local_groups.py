@@ -87,7 +87,12 @@ class LocalGroups:
         time.
         """
         copies = [group for group in self.here if not group.replica.votes]
-        return [g.id for g in copies if self.may_differ(g, g.replica.ballot) or self._may_go(g)]
+        return [group.id for group in copies if self.is_unfit(group)]
+
+    def is_unfit(self, group: Group) -> bool:
+        if group.absent or group.replica.votes:
+            return False
+        return self.may_differ(group, group.replica.ballot) or self._may_go(group)
 
     def _may_go(self, group: Group) -> bool:
         return group.announced is not None and self._ctx.options.node not in group.announced.learners

@@ -50,6 +50,13 @@ class Announcements:
             self.refresh()
             self._replica_sets.release_promises()
 
+    def leader_changed(self, group: Group) -> None:
+        """Announce a change at once, unless it was announced together with that of another group."""
+        last = self._own.get(group.id)
+        announced = None if last is None else last.ballot
+        if announced != (group.replica.ballot if self._has_begun(group) else None):
+            self.refresh()
+
     def refresh(self) -> None:
         """Send the announcements if they have changed or are due to be repeated."""
         if not self._ctx.spread:

@@ -93,8 +93,7 @@ class ReplicaMover(Service):
 
     def replicas_of(self, group: GroupId) -> int:
         """Return the desired number of replicas of a group."""
-        index, further = group - self._host.options.first_groups, self._view.further
-        return len(further[index].nodes) if 0 <= index < len(further) else self.replicas
+        return self._view.fixed_replicas(group - self._host.options.first_groups) or self.replicas
 
     def plan(
         self, records: Mapping[NodeId, NodeRecord], then: Callable[[Plan], None], drain: Collection[NodeId] = ()

@@ -124,7 +124,7 @@ class ReplicaSets:
     def _lacks(self, group: Group, node: NodeId) -> bool:
         """Return whether the node is still fetching values of the group."""
         if node == self._ctx.options.node:
-            return group.id in self._backfill.lacking()
+            return self._backfill.lacks(group)
         view = self._detector.peers[node]
         return group.id in view.lacking or group.id not in view.leads
 

@@ -17,6 +17,7 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Callable, Mapping
 from functools import partial
+from itertools import cycle, islice
 from typing import Protocol, runtime_checkable
 
 from msgspec.structs import replace
@@ -70,6 +71,7 @@ from corgi.wire.node_messages import (
     NodesReply,
     PauseMoves,
     RemoveNode,
+    SetGroups,
     SetReplicas,
 )
 
@@ -137,6 +139,7 @@ class MembershipRequests(Service):
             DrainNode: plain(self._drain),
             RemoveNode: plain(self._remove),
             SetReplicas: plain(self._set_replicas),
+            SetGroups: plain(self._set_groups),
             PauseMoves: plain(self._pause),
             ConfigureCluster: plain(self._configure),
         }
@@ -271,6 +274,24 @@ class MembershipRequests(Service):
 
         self._change(client, message.timeout_ms, make, _answer(client, correlation))
 
+    def _set_groups(self, client: ClientSession, correlation: int, message: SetGroups) -> None:
+        def make(view: View) -> list[Change]:
+            levels.require(self._host.meta.level, self._rising_to(), levels.ADDED_GROUPS, "adding Paxos groups")
+            options = self._host.options
+            present = options.groups + len(view.added)
+            limit = present + GROUPS_MAX - options.first_groups - len(view.further)
+            if message.groups < present:
+                raise CorgiError("invalid-argument", f"the cluster has {present} Paxos groups, and none can be removed")
+            if message.groups > limit:
+                what = f"this cluster can have at most {limit} Paxos groups for ordinary topics"
+                raise CorgiError("invalid-argument", f"{what}, because the limit for all kinds is {GROUPS_MAX}")
+            if message.groups == present:
+                return []
+            replicas = min(self._movers.replicas, len(self._staying(view)))
+            return self._new_groups(view, message.groups - present, replicas, fixed=False)
+
+        self._change(client, message.timeout_ms, make, _answer(client, correlation))
+
     def _pause(self, client: ClientSession, correlation: int, message: PauseMoves) -> None:
         def make(view: View) -> list[Change]:
             return [policy_change(replace(view.policy, paused=message.paused))]
@@ -294,7 +315,7 @@ class MembershipRequests(Service):
         CorgiError "invalid-argument" or "no-quorum".
         """
         view, options = self._view, self._host.options
-        staying = {node: record.label for node, record in self._recorded(view).items() if not record.leaving}
+        staying = self._staying(view)
         if replicas > len(staying):
             raise CorgiError(
                 "invalid-argument", f"{replicas} replicas need {replicas} nodes, but there are {len(staying)}"
@@ -304,20 +325,37 @@ class MembershipRequests(Service):
         if replicas < REPLICAS:
             what = f"a topic needs the cluster's replica count or at least {REPLICAS}: fewer cannot survive a lost disk"
             raise CorgiError("invalid-argument", what)
-        for index, founders in enumerate(view.further):
-            if len(founders.nodes) == replicas:
+        for index in range(len(view.further)):
+            if view.fixed_replicas(index) == replicas:
                 return options.first_groups + index, b""
         first = options.first_groups + len(view.further)
         if first + options.groups > GROUPS_MAX:
             raise CorgiError(
                 "invalid-argument", f"this replica count would exceed the limit of {GROUPS_MAX} Paxos groups"
             )
-        there = {node: label for node, label in staying.items() if self._movers.is_reachable(node)}
+        changes = self._new_groups(view, options.groups, replicas, fixed=True)
+        return first, encode_changes([unchanged_since(view), *changes], self._host.wall_ms())
+
+    def _new_groups(self, view: View, count: int, replicas: int, *, fixed: bool) -> list[Change]:
+        """Return the changes that create Paxos groups on the reachable nodes. Raises CorgiError "no-quorum"."""
+        there = {node: label for node, label in self._staying(view).items() if self._movers.is_reachable(node)}
         if replicas > len(there):
             raise CorgiError("no-quorum", f"{replicas} replicas need {replicas} nodes, but {len(there)} are reachable")
-        sets = place({GroupId(first + i): Requirement((), replicas) for i in range(options.groups)}, there)
-        made = [further_change(group - options.first_groups, GroupPlacement(nodes)) for group, nodes in sets.items()]
-        return first, encode_changes([unchanged_since(view), *self._founders(view), *made], self._host.wall_ms())
+        first = self._host.options.first_groups + len(view.further)
+        distinct = (
+            count if fixed else min(count, len(there))
+        )  # repeating these bounds the work; the planner does the rest
+        sets = place({GroupId(first + i): Requirement((), replicas) for i in range(distinct)}, there)
+        founders = islice(cycle(sets.values()), count)
+        made = [
+            further_change(index, GroupPlacement(nodes), fixed=fixed)
+            for index, nodes in enumerate(founders, start=len(view.further))
+        ]
+        return [*self._founders(view), *made]
+
+    def _staying(self, view: View) -> dict[NodeId, str]:
+        """Return the labels of the nodes that are not being drained."""
+        return {node: record.label for node, record in self._recorded(view).items() if not record.leaving}
 
     # -- recording changes ---------------------------------------------------------------------------------------------
 

@@ -666,7 +666,7 @@ class Node(NodeContext):
         self.network.send(peer, message, payload)
 
     def _leader_changed(self, group: Group) -> None:
-        self.announcements.refresh()
+        self.announcements.leader_changed(group)
         self.witness.epoch_applied(group.id)
         self.requests.leader_changed(group)
 

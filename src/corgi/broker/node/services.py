@@ -34,6 +34,7 @@ from corgi.broker.membership.loads import GroupLoads
 from corgi.broker.membership.moves import ReplicaMover
 from corgi.broker.membership.replica_sets import ReplicaSets
 from corgi.broker.membership.requests import MembershipRequests
+from corgi.broker.membership.roster import Roster
 from corgi.broker.messages.fetch import Fetches
 from corgi.broker.messages.job_reads import JobReads
 from corgi.broker.messages.job_writes import JobWrites
@@ -124,6 +125,7 @@ class NodeParts(ServiceHost, Protocol):
     levels: FeatureLevels
     loads: GroupLoads
     replica_sets: ReplicaSets
+    roster: Roster
     incarnations: dict[NodeId, bytes]
 
     def send(self, peer: NodeId, message: PeerMessage, payload: Buffer = b"") -> None: ...
@@ -227,6 +229,7 @@ class Services:
         membership = MembershipRequests(node, self.barriers, self.movers, node.incarnations, lambda: node.levels.noted)
         self.administration.check_memory = self.memory.check
         self.administration.groups_for = membership.groups_for
+        self.administration.preferred_leader = lambda group: node.roster.preferred(node.groups[group])
         self.traces = Traces(
             node, self.router, self.barriers, self.producer_names, node.values.read, node.values.in_memory,
             self._holders,

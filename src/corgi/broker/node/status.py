@@ -85,7 +85,11 @@ def placement_gauges(node: StatusSource) -> dict[str, float]:
     others = [group for group in node.groups if not group.held]
     coming = [group for group in others if group.id in view.places and node.options.node in view.places[group.id].nodes]
     led = [group for group in node.groups if group.replica.leading]
+    staying = len(node.options.members) - sum(record.leaving for record in view.nodes.values())
+    durable = node.options.groups + node.options.further_groups
     return {
+        "groups_ordinary": float(node.options.groups + len(view.added)),
+        "nodes_idle": float(max(0, staying - max(durable, movers.replicas))),
         "groups_held": float(len(node.groups) - len(others)),
         "groups_coming": float(len(coming)),
         "groups_further": float(node.options.further_groups),

@@ -71,6 +71,16 @@ class Backfill:
             return unfit
         return sorted(self.unasked.union(self._repairs.recoverable_groups, unfit))
 
+    def lacks(self, group: Group) -> bool:
+        """Return whether ``lacking`` includes this group, without checking the others."""
+        if self._snapshots.possible and self._values.counting:
+            return True
+        if self._ctx.spread and self._local_groups.is_unfit(group):
+            return True
+        if not self.unasked and not self._repairs.wanted:
+            return False
+        return group.id in self.unasked or group.id in self._repairs.recoverable_groups
+
     def advance(self, now: float) -> None:
         """Request the next values. Called periodically, and at ``due``."""
         per_s = self._ctx.options.move_bytes_per_s

@@ -9,6 +9,7 @@ Invariant: a request's ``done`` is called exactly once, at the latest shortly af
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Collection, Mapping
 from functools import partial
 from typing import NamedTuple
@@ -19,13 +20,14 @@ from corgi.base import errors, levels
 from corgi.base.command import CommandKind, encode_data
 from corgi.base.dead_letters import source_of
 from corgi.base.errors import BY_NUMBER, CorgiError
-from corgi.base.ids import AUDIT, AUDIT_NAME, META, SYSTEM_TOPIC_NAMES, GroupId, TopicId
+from corgi.base.ids import AUDIT, AUDIT_NAME, META, SYSTEM_TOPIC_NAMES, GroupId, NodeId, TopicId
 from corgi.base.levels import Level
 from corgi.broker.service.answers import QueryKind
 from corgi.broker.service.fence import Unfenced
 from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.service.queries import Queries, QueryResults
 from corgi.broker.service.service import Service
+from corgi.broker.topics.assignment import Candidate, assign
 from corgi.broker.topics.reconciler import PartitionReconciler
 from corgi.state.cluster_settings import topic_defaults
 from corgi.state.commands import guard_topic_absent, guard_topic_at
@@ -44,7 +46,15 @@ from corgi.state.settings import (
     own_replicas,
     priorities,
 )
-from corgi.state.topics import Topic, TopicRecord, Topics, created_id, default_anchor, encode_topic_record
+from corgi.state.topics import (
+    Topic,
+    TopicRecord,
+    Topics,
+    created_id,
+    default_anchor,
+    encode_topic_record,
+    family_anchor,
+)
 from corgi.wire.messages import AlterTopic, CreateTopic, DeleteTopic, TopicInfo
 
 Done = Callable[[int, str, TopicInfo | None], None]  # error number or 0, message, the topic if it exists
@@ -101,11 +111,14 @@ class _Waiting:
 
     __slots__ = ("left", "request", "topic", "version")
 
-    def __init__(self, request: _Request, topic: Topic, version: int | None, groups: int) -> None:
+    def __init__(self, request: _Request, topic: Topic, version: int | None) -> None:
         self.request = request
         self.topic = topic
         self.version = version
-        self.left = {group: some for group in range(groups) if (some := list(topic.partitions_in(GroupId(group))))}
+        groups = topic.partition_groups()
+        self.left: dict[int, list[int]] = {group: [] for group in sorted(set(groups))}
+        for partition, group in enumerate(groups):
+            self.left[group].append(partition)
 
     def check_local(self, group: PaxosGroup) -> bool:
         """Remove the finished partitions of a local Paxos group. Return whether all partitions are finished."""
@@ -149,6 +162,8 @@ class Administration(Service):
         self._groups, self._memory_groups = len(host.groups) - memory_groups, memory_groups  # as bootstrapped
         self.when_opened: Callable[[Collection[str]], None] = _nothing  # called when these topics' partitions change
         self.groups_for: Callable[[int], tuple[int, bytes]] = lambda _: (0, b"")  # see ``Membership.groups_for``
+        self.preferred_leader: Callable[[GroupId], NodeId] = lambda _: NodeId(0)
+        self._proposed: Counter[GroupId] = Counter()  # new partitions whose records are not decided yet
         self.check_memory: Callable[[], None] = lambda: None  # raises CorgiError if no partitions may be added
         self._reconciler = PartitionReconciler(host)
         self._changed = self._topics.watch()
@@ -305,7 +320,8 @@ class Administration(Service):
             first = found
             if not first:
                 del config["replicas"]
-        anchor = message.anchor if message.anchor >= 0 else default_anchor(message.name, groups)
+        anchor_of = family_anchor if self._host.meta.level >= levels.ADDED_GROUPS else default_anchor
+        anchor = message.anchor if message.anchor >= 0 else anchor_of(message.name, groups)
         guards = [guard_topic_absent(message.name)]
         if message.colocate_with:
             beside = self._found(request, message.colocate_with)
@@ -320,10 +336,33 @@ class Administration(Service):
             guards.append(guard_topic_at(beside.name, beside.topic, beside.version))
         source = source_of(message.name, self._topics.by_name) if self._host.meta.level >= levels.OWNERS else None
         record = TopicRecord(0, message.partitions, anchor, groups, config, first, source)
+        record = self._placed(record, balance=message.anchor < 0)
         if in_memory(config):
             self._when_memory_groups_respond(request, lambda: self._submit(request, message.name, record, guards, None))
         else:
             self._submit(request, message.name, record, guards, None)
+
+    def _placed(self, record: TopicRecord, *, balance: bool = True) -> TopicRecord:
+        """Return the record with a Paxos group for each partition. Without ``balance``, they follow the anchor.
+
+        Until Paxos groups are added, the hash of the names balances the topics, and the load is ignored.
+        """
+        if self._host.meta.level < levels.ADDED_GROUPS:
+            return record
+        groups = list(map(GroupId, range(record.first, record.first + record.groups)))
+        added = () if record.first else self._host.meta.nodes.view.added
+        groups += [GroupId(self._groups + self._memory_groups + index) for index in added]
+        start = record.anchor % len(groups)
+        candidates = [
+            Candidate(
+                group,
+                self.preferred_leader(group) if balance else NodeId(0),
+                self._topics.partitions_by_group[group] + self._proposed[group] if balance and added else 0,
+            )
+            for group in groups[start:] + groups[:start]
+        ]
+        existing = self._topics.groups_of_family((record.anchor, record.groups, record.first))
+        return replace(record, placed=assign(existing, record.partitions, candidates))
 
     def _first_group_with_replicas(self, request: _Request, replicas: int) -> int | None:
         """Return the first Paxos group with this replica count.
@@ -418,7 +457,7 @@ class Administration(Service):
             return
         record = TopicRecord(topic.topic, partitions, topic.anchor, topic.groups, config, topic.first)
         guard = guard_topic_at(topic.name, topic.topic, topic.version)
-        self._submit(request, topic.name, record, [guard], None)
+        self._submit(request, topic.name, self._placed(record), [guard], None)
 
     def _try_delete(self, request: _Request, message: DeleteTopic) -> None:
         topic = self._found(request, message.name)
@@ -453,13 +492,18 @@ class Administration(Service):
         guards: list[tuple[int, bytes]],
         deleted: Topic | None,
     ) -> None:
+        present = self._topics.get(name)
+        proposed = Counter(record.placed[present.partitions if present else 0 :] if record else ())
+        self._proposed.update(proposed)
+
         def decided(outcome: Outcome) -> None:
+            self._proposed.subtract(proposed)
             if outcome.error == errors.UNSETTLED and request.rounds < ROUNDS_MAX:
                 self._again(request)
             elif outcome.error:
                 request.done(outcome.error, outcome.detail or BY_NUMBER[outcome.error].meaning, None)
             elif deleted is not None:
-                self._wait(_Waiting(request, deleted, None, len(self._host.groups)))
+                self._wait(_Waiting(request, deleted, None))
             else:
                 version = outcome.appends[0].base_offset
                 topic = TopicId(record.topic) if record and record.topic else created_id(version)
@@ -496,7 +540,7 @@ class Administration(Service):
         if present is None:
             request.done(errors.UNKNOWN_TOPIC, "the topic was deleted concurrently", None)
         else:
-            self._wait(_Waiting(request, present, version, len(self._host.groups)))
+            self._wait(_Waiting(request, present, version))
 
     def _wait(self, waiting: _Waiting) -> None:
         self._waiting.setdefault(waiting.topic.topic, []).append(waiting)
@@ -557,7 +601,7 @@ class Administration(Service):
         known = self._infos.get(topic.topic)
         if known is not None and known[0] is topic:
             return known[1]
-        groups = tuple([topic.group_of(partition) for partition in range(topic.partitions)])
+        groups = topic.partition_groups()
         is_open = all(
             not self._host.groups[group].held or (topic.topic, partition) in self._host.groups[group].machine.partitions
             for partition, group in enumerate(groups)

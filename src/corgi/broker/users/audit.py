@@ -164,6 +164,7 @@ AUDITED: dict[type, Callable[[Any, NameOf], Entry | None]] = {
         "cancel-drain" if one.stay else "drain-node", str(one.node), _detail(force=one.force or None)
     ),
     n.RemoveNode: lambda one, _: ("remove-node", str(one.node), ""),
+    n.SetGroups: lambda one, _: ("set-groups", "", _detail(groups=one.groups)),
     n.SetReplicas: lambda one, _: ("set-replicas", "", _detail(replicas=one.replicas)),
     n.ConfigureCluster: lambda one, _: (
         "configure-cluster", "", _detail(**{key: value or "" for key, value in one.changes.items()}),

@@ -419,6 +419,7 @@ TABLE: dict[type, Row] = {
     n.InviteNode: on_cluster(Operation.ALTER),
     n.DrainNode: on_cluster(Operation.ALTER),
     n.RemoveNode: on_cluster(Operation.ALTER),
+    n.SetGroups: on_cluster(Operation.ALTER),
     n.SetReplicas: on_cluster(Operation.ALTER),
     n.PauseMoves: on_cluster(Operation.ALTER),
     n.ConfigureCluster: on_cluster(Operation.ALTER_CONFIGS),

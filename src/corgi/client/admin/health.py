@@ -83,7 +83,7 @@ def survey(
         if group["differing"]
     ]
     warnings = [warning for reply in replies for warning in _queue_warnings(reply) + _tls_warnings(reply)]
-    warnings += _restore_warnings(replies) + _cpu_warnings(replies)
+    warnings += _restore_warnings(replies) + _cpu_warnings(replies) + _idle_warnings(replies, len(nodes))
     problems += map(Finding._make, clock_problems(replies) + memory_problems(reports))
     warnings += map(Finding._make, clock_warnings(replies) + memory_warnings(reports))
     return {
@@ -379,6 +379,16 @@ def _cpu_warnings(replies: Iterable[StatusReply]) -> list[Finding]:
         for reply in replies
         if (share := reply.counters.get("loop_late_share", 0.0)) >= LATE_SHARE_MAX
     ]
+
+
+def _idle_warnings(replies: Iterable[StatusReply], nodes: int) -> list[Finding]:
+    """Report nodes that cannot lead, because there are too few Paxos groups."""
+    idle = round(min((reply.counters.get("nodes_idle", 0) for reply in replies), default=0))
+    text = (
+        f"there are too few Paxos groups for {nodes} nodes, which leaves at least {plural(idle, 'node')} without one "
+        f"to lead. Add groups for new topics and partitions: corgi cluster groups {2 * nodes}"
+    )
+    return [Finding("nodes-idle", text)] if idle else []
 
 
 def _restore_warnings(replies: Iterable[StatusReply]) -> list[Finding]:

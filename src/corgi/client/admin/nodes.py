@@ -10,9 +10,10 @@ from collections.abc import Sequence
 
 import msgspec
 
+from corgi.base import levels
 from corgi.base.errors import CorgiError
 from corgi.base.ids import NodeId
-from corgi.base.limits import MOVED_VALUE_BYTES, NODES_MAX
+from corgi.base.limits import GROUPS_MAX, MOVED_VALUE_BYTES, NODES_MAX
 from corgi.base.replica_sets import REPLICAS_MAX
 from corgi.client.admin.stop_check import StopCheck, check_stop
 from corgi.client.admin.topics import Topics
@@ -31,12 +32,14 @@ from corgi.wire.node_messages import (
     NodesReply,
     PauseMoves,
     RemoveNode,
+    SetGroups,
     SetReplicas,
 )
 from corgi.wire.tls_messages import DescribeTls, DescribeTlsReply
 
 INVITE_S = 3600.0
 LINK_POLLS, LINK_POLL_S = 50, 0.02  # polling for a link to a node that a new client has only just discovered
+START_POLLS, START_POLL_S = 100, 0.1  # polling for added Paxos groups to start
 
 
 class ClusterNode(msgspec.Struct, frozen=True):
@@ -197,6 +200,37 @@ class Nodes:
         """
         await ask_for(self._shell, SetReplicas(between(replicas, "replicas", 1, REPLICAS_MAX - 1)), NodesReply)
 
+    async def groups(self) -> int:
+        """Return the number of Paxos groups that store ordinary topics.
+
+        Raises:
+            CorgiError: "unsupported-version" if the nodes run a release before 0.5.0.
+        """
+        await ask_for(self._shell, ListNodes(), ListNodesReply)  # one node at least is current afterwards
+        replies = await ask_each_node(self._shell, Status(), StatusReply)
+        if count := max((reply.counters.get("groups_ordinary", 0) for reply in replies), default=0):
+            return round(count)
+        raise levels.not_active("adding Paxos groups", levels.ADDED_GROUPS)
+
+    async def set_groups(self, groups: int) -> None:
+        """Add Paxos groups for new topics and partitions, and wait up to 10 s for them to start.
+
+        Existing partitions stay in their Paxos groups. This needs feature level 5, and cannot be undone.
+
+        Args:
+            groups: The new total, without memory groups and those of topics with their own replication factor.
+
+        Raises:
+            CorgiError: "invalid-argument" if the cluster has more already, or if all kinds together would exceed 1,024.
+                "no-quorum" if fewer nodes than the replication factor are reachable.
+        """
+        await ask_for(self._shell, SetGroups(between(groups, "groups", 1, GROUPS_MAX)), NodesReply)
+        for _ in range(START_POLLS):
+            replies = await ask_each_node(self._shell, Status(), StatusReply)
+            if all(_has_started(reply, groups) for reply in replies):
+                return
+            await asyncio.sleep(START_POLL_S)
+
     async def settings(self) -> dict[str, int]:
         """Return the cluster settings, including those that have their default. Nodes before 0.4.0 have none."""
         reply = await ask_for(self._shell, ListNodes(), ListNodesReply)
@@ -311,6 +345,12 @@ class Nodes:
 def digest_of(word: str) -> str:
     """Return the hash under which the cluster stores a join token."""
     return hashlib.sha256(word.encode()).hexdigest()
+
+
+def _has_started(reply: StatusReply, groups: int) -> bool:
+    """Return whether a node knows this many Paxos groups, and that all have reached the cluster's feature level."""
+    known = reply.counters.get("groups_ordinary", 0)
+    return known >= groups and reply.counters.get("feature_level", 0) >= levels.ADDED_GROUPS
 
 
 def _node(number: int) -> NodeId:

@@ -217,6 +217,12 @@ class Nodes:
     def set_replicas(self, replicas: int) -> None:
         self._thread.call(lambda: self._nodes.set_replicas(replicas))
 
+    def groups(self) -> int:
+        return self._thread.call(self._nodes.groups)
+
+    def set_groups(self, groups: int) -> None:
+        self._thread.call(lambda: self._nodes.set_groups(groups))
+
     def settings(self) -> dict[str, int]:
         return self._thread.call(self._nodes.settings)
 
