@@ -13,7 +13,7 @@ from corgi.client.admin.groups import (
 from corgi.client.admin.jobs import Cancellation, Job
 from corgi.client.admin.lateness import Lateness
 from corgi.client.admin.mirrors import MirroredGroup, MirroredTopic
-from corgi.client.admin.nodes import ClusterNode, Move, Placement, Plan
+from corgi.client.admin.nodes import ClusterNode, LeaderTransfer, Move, NodeLoad, Placement, Plan
 from corgi.client.admin.queue_controls import QueueControls, QueueStats
 from corgi.client.admin.queues import QueueDescription, QueueList, QueueRate, QueueRates
 from corgi.client.admin.schedules import Missed, Schedule
@@ -76,6 +76,7 @@ __all__ = [
     "Identity",
     "Job",
     "Lateness",
+    "LeaderTransfer",
     "Leased",
     "Message",
     "MessageTrace",
@@ -84,6 +85,7 @@ __all__ = [
     "Missed",
     "Move",
     "NodeDescription",
+    "NodeLoad",
     "OldestMessage",
     "OpenTransaction",
     "Outcomes",

@@ -67,6 +67,11 @@ def test_processes_are_started_again_replaced_and_stopped(tmp_path: Path, capsys
             assert [(n["node"], n["label"]) for n in command("node", "ls")] == [(1, "rack"), (2, "rack")]
             assert command("cluster", "replicas", "2") == {"replicas": 2}
             assert command("cluster", "plan", "--drain", "2")["groups"][0]["goal"] == [1]
+            eventually_sync(lambda: command("cluster", "plan")["nodes"][1]["groups"])
+            assert main(["cluster", "plan", "--drain", "2", "--cluster", first]) == 0
+            shown = capsys.readouterr().out
+            assert "peak traffic" in shown.lower()
+            assert "node 2 is being drained" in shown
 
             word = command("node", "replace", "2")["token"]
             with server(log, "--join", first, "--token", word, "--listen", third, "--data", str(tmp_path / "b")) as new:

@@ -31,7 +31,8 @@ class Moves(FullScene):
         self.until(lambda: self.node(1).levels.gauges()["feature_level"] > 1)
         assert self.create(1, "busy", anchor=BUSY)[0] == errors.OK
         records = {n: NodeRecord(*address_of(n), address_of(n), bytes([n]) * 16) for n in range(1, nodes + 1)}
-        self.record(*(node_change(*one) for one in records.items()))
+        if records:
+            self.record(*(node_change(*one) for one in records.items()))
         for n in range(4, nodes + 1):
             self.cluster.join(n, records[n].incarnation)
         self.run(1.0)

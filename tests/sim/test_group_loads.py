@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import pytest
 from move_scene import Moves
-from storage_scene import BUSY, KIB
+from storage_scene import BUSY, KIB, WALL_MS
 
 from corgi.base import levels
+from corgi.base.command import CommandKind, encode_data
+from corgi.base.records import encode_batch
 from corgi.broker.membership import loads
 from corgi.broker.membership.loads import NO_LOAD, GroupLoads
 from corgi.paxos.messages import GroupLoad
@@ -72,3 +74,28 @@ def test_nothing_is_reported_below_the_feature_level(monkeypatch: pytest.MonkeyP
     scene = Moves(3, **SMALL)
     write_for(scene, 1.5)
     assert figures(scene) == NO_LOAD
+
+
+def test_configured_cluster_separates_two_busy_leaders_once() -> None:
+    scene = Moves(0, **SMALL | {"imbalance_traffic_min": 4 * KIB})  # no node is recorded
+    _, _, other = scene.create(1, "other", anchor=0)
+    batch = encode_batch([(None, bytes(2 * KIB), (), WALL_MS)])
+
+    def write_both() -> None:
+        for _ in range(80):
+            scene.write(1, 1, trim=False)
+            scene.submit(1, 0, CommandKind.DATA, encode_data([(other.topic, 0, batch)]))
+            scene.run(0.05)
+
+    def leaders() -> list[int]:
+        return [group.replica.leader for group in scene.node(1).groups]
+
+    assert scene.node(1).roster.preferred(scene.node(1).groups[BUSY]) == 1 == leaders()[0]
+    write_both()
+    balanced, view = leaders(), scene.cluster.recorded()
+    assert balanced[0] != balanced[BUSY]
+    scene.run(6.0)
+    write_both()
+    assert leaders() == balanced
+    assert scene.cluster.recorded().version == view.version
+    assert not view.nodes

@@ -141,16 +141,18 @@ def plan(
     cluster: ClusterOption = None,
     output: OutputOption = "table",
 ) -> int:
-    """Show the planned replica moves, with their reason, size and duration.
+    """Show each node's load, and the planned moves with their reason, size and duration.
 
-    This command changes nothing. The reason is missing, drain, surplus, label or
-    balance.
+    This command changes nothing. The reason for moving a replica is missing, drain,
+    surplus, label or balance. For a leader it is drain, traffic, move or balance.
 
     Example: corgi cluster plan --drain 2
 
     JSON: {"replicas", "paused", "bytes", "bytes_per_s", "seconds", "moves":
-    [{"group", "source", "target", "reason", "begun", "bytes"}], "groups":
-    [{"group", "nodes", "goal", "replicas"}]}
+    [{"group", "source", "target", "reason", "begun", "bytes", "why"}], "groups":
+    [{"group", "nodes", "goal", "replicas", "traffic", "bytes"}], "transfers":
+    [{"group", "source", "target", "reason", "why"}], "nodes": [{"node", "groups",
+    "leads", "traffic", "bytes", "peak_traffic", "peak_bytes"}]}
 
     Parameters
     ----------
@@ -168,6 +170,7 @@ def plan(
     if output == "json":
         print_json(msgspec.to_builtins(found))
         return Exit.OK
+    _print_loads(found)
     if found.moves:
         rows = [
             (
@@ -177,16 +180,38 @@ def plan(
                 m.reason,
                 format_bytes(m.bytes),
                 "moving" if m.begun else "waiting",
+                m.why,
             )
             for m in found.moves
         ]
-        print_table((">group", ">from", ">to", "reason", ">to copy", "state"), rows)
+        print()
+        print_table((">group", ">from", ">to", "reason", ">to copy", "state", "why"), rows)
+    if found.transfers:
+        print()
+        transfers = [(one.group, one.source, one.target, one.reason, one.why) for one in found.transfers]
+        print_table((">group", ">leader", ">next leader", "reason", "why"), transfers)
     say(_summary(found))
     if short := sum(len(group.goal) < group.replicas for group in found.groups):
         say(f"there are too few nodes to fully replicate {plural(short, 'Paxos group')}")
     if stuck := sum(bool({*drain} & {*group.goal}) for group in found.groups):
         say(f"{plural(stuck, 'Paxos group')} cannot be moved: the other nodes are unreachable or full")
     return Exit.OK
+
+
+def _print_loads(found: Plan) -> None:
+    rows = [
+        (
+            one.node,
+            one.groups,
+            one.leads,
+            f"{format_bytes(one.traffic)}/s",
+            f"{format_bytes(one.peak_traffic)}/s",
+            format_bytes(one.bytes),
+            format_bytes(one.peak_bytes),
+        )
+        for one in found.nodes
+    ]
+    print_table((">node", ">groups", ">leads", ">traffic", ">peak traffic", ">data", ">peak data"), rows)
 
 
 def _summary(found: Plan) -> str:

@@ -40,6 +40,10 @@ class GroupPlace(WireMessage, frozen=True, array_like=True, gc=False):
     present: tuple[NodeId, ...]
     wanted: tuple[NodeId, ...]
     replicas: int
+    traffic: int = 0
+    bytes: int = 0
+    peak_traffic: int = 0
+    peak_bytes: int = 0
 
 
 class ReplicaMove(WireMessage, frozen=True, array_like=True, gc=False):
@@ -50,6 +54,7 @@ class ReplicaMove(WireMessage, frozen=True, array_like=True, gc=False):
     target: NodeId
     reason: str
     begun: bool
+    why: str = ""
 
 
 class ListNodesReply(WireMessage, frozen=True, array_like=True, gc=False):
@@ -63,6 +68,7 @@ class ListNodesReply(WireMessage, frozen=True, array_like=True, gc=False):
     paused: bool = False
     move_bytes_per_s: int = 0
     settings: dict[str, str] = msgspec.field(default_factory=dict)
+    transfers: tuple[ReplicaMove, ...] = ()
 
 
 class InviteNode(WireMessage, frozen=True, array_like=True, gc=False):

@@ -14,7 +14,8 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from corgi.base.ids import GroupId, NodeId
-from corgi.broker.membership.placement import Placement, Requirement, alike, placing
+from corgi.broker.membership.balance import Placement, Weights
+from corgi.broker.membership.placement import UNWEIGHTED, Requirement, alike, placing
 from corgi.state.nodes import GroupPlacement
 from corgi.wire.node_messages import ReplicaMove
 
@@ -39,7 +40,7 @@ class GroupFacts(NamedTuple):
 @dataclass(frozen=True, slots=True)
 class Facts:
     """The input of a plan. ``labels`` covers all nodes. ``away`` ones are unreachable; ``lost`` ones are to be
-    replaced.
+    replaced. ``traffic`` and ``size`` weigh the groups.
     """
 
     groups: Mapping[GroupId, GroupFacts]
@@ -48,6 +49,8 @@ class Facts:
     full: frozenset[NodeId] = frozenset()
     away: frozenset[NodeId] = frozenset()
     lost: frozenset[NodeId] = frozenset()
+    traffic: Weights = UNWEIGHTED
+    size: Weights = UNWEIGHTED
 
 
 class Plan:
@@ -113,14 +116,14 @@ class Plan:
             number: Requirement(goals[number], group.replicas, group.memory) for number, group in groups.items()
         }
         places: Placement = {}
-        yield from placing(places, requirements, self._able, self._closed)
+        yield from placing(places, requirements, self._able, self._closed, self.facts.traffic, self.facts.size)
         return goals if places == goals else None
 
     def _new_goals(self) -> Generator[None, None, Placement]:
         groups = self.facts.groups
         requirements = {n: Requirement(self._start(g), g.replicas, g.memory, g.present) for n, g in groups.items()}
         places: Placement = {}
-        yield from placing(places, requirements, self._able, self._closed)
+        yield from placing(places, requirements, self._able, self._closed, self.facts.traffic, self.facts.size)
         return {n: self._padded(groups[n], nodes) for n, nodes in places.items()}
 
     def _start(self, group: GroupFacts) -> tuple[NodeId, ...]:

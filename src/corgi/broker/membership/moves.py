@@ -2,7 +2,7 @@
 
 The leader of the `__meta` group watches the nodes and records the next steps (``move_plan``). Each leader compares its
 group with the recorded placement. It adds a node once that node has caught up, and then removes another. Nothing moves
-while the members come only from the configuration.
+while the members come only from the configuration, except for leaders.
 
 Invariant: a live replica is not removed while one that is meant to stay is unreachable.
 """
@@ -17,6 +17,7 @@ from corgi.base.command import CommandKind, encode_data
 from corgi.base.errors import CorgiError
 from corgi.base.ids import META, GroupId, NodeId
 from corgi.base.replica_sets import REPLICAS_MAX
+from corgi.broker.membership.balance import Weights
 from corgi.broker.membership.loads import GroupLoads
 from corgi.broker.membership.move_plan import REASONS, Facts, GroupFacts, Plan
 from corgi.broker.service.fence import Fence, Unfenced
@@ -99,15 +100,24 @@ class ReplicaMover(Service):
         self, records: Mapping[NodeId, NodeRecord], then: Callable[[Plan], None], drain: Collection[NodeId] = ()
     ) -> None:
         """Compute a plan from this node's view of the nodes, treating those in ``drain`` as leaving."""
+        leaving = frozenset(node for node, record in records.items() if record.leaving or node in drain)
+        self._make_plan({node: record.label for node, record in records.items()}, leaving, then)
+
+    def _make_plan(
+        self, labels: Mapping[NodeId, str], leaving: frozenset[NodeId], then: Callable[[Plan], None]
+    ) -> None:
         now, options = self._host.clock.now(), self._host.options
-        absent_s = {node: now - self._seen_at.get(node, now) for node in records if not self.is_reachable(node)}
+        sizes = {group.id: self.loads.of(group.id).peak_bytes for group in self._host.groups}
+        absent_s = {node: now - self._seen_at.get(node, now) for node in labels if not self.is_reachable(node)}
         facts = Facts(
             {group.id: self._facts_of(group) for group in self._host.groups},
-            {node: record.label for node, record in records.items()},
-            leaving=frozenset(node for node, record in records.items() if record.leaving or node in drain),
-            full=frozenset(filter(self._full, records)),
+            labels,
+            leaving=leaving,
+            full=frozenset(filter(self._full, labels)),
             away=frozenset(node for node, s in absent_s.items() if s > min(AWAY_S, options.replace_after_s)),
             lost=frozenset(node for node, s in absent_s.items() if s > options.replace_after_s),
+            traffic=self._traffic(),
+            size=Weights(sizes, options.imbalance_bytes_min).significant(),
         )
 
         def making(plan: Plan) -> Iterator[None]:
@@ -144,6 +154,8 @@ class ReplicaMover(Service):
         self._check_at, self._checked_view = now + CHECK_S, self._view
         self.loads.advance(now)
         if not self._view.nodes:
+            if self._host.groups[META_GROUP].replica.leading and not self._deciding:
+                self._decide_leaders(now)
             return
         self._notice(now)
         own = self._host.options.node
@@ -167,6 +179,10 @@ class ReplicaMover(Service):
         known = group.held or group.newest_set.nodes  # otherwise no leader has announced it yet
         present = replicas_of(group) if known else place.nodes
         return GroupFacts(present, place, self.replicas_of(group.id), self._host.options.is_memory(group.id))
+
+    def _traffic(self) -> Weights:
+        peaks = {group.id: self.loads.of(group.id).peak_traffic for group in self._host.groups}
+        return Weights(peaks, self._host.options.imbalance_traffic_min).significant()
 
     def _notice(self, now: float) -> None:
         """Track which nodes are reachable and which groups have a leader. A node that is cut off concludes nothing."""
@@ -194,8 +210,26 @@ class ReplicaMover(Service):
         ready = set(filter(self.is_reachable, view.nodes))
         if view.places and len(ready) < len(view.nodes) and now - self._watching_since <= AWAY_S:
             return  # too early to tell whether the others are down or only briefly unreachable
+        if view.places and len(ready) == len(view.nodes) and self.loads.is_warming_up(now):
+            return  # a plan without the loads would undo the balance
         self._deciding = True
         self.plan(view.nodes, partial(self._planned, view, ready))
+
+    def _decide_leaders(self, now: float) -> None:
+        """Balance the leaders of a cluster whose members come only from the configuration."""
+        view, options = self._view, self._host.options
+        if not (view.places or self._traffic().of) or self.loads.is_warming_up(now):
+            return
+        if all(map(self.is_reachable, options.members)):
+            self._deciding = True
+            labels = {node: options.labels.get(node, "") for node in sorted(options.members)}
+            self._make_plan(labels, frozenset(), partial(self._leaders_planned, view))
+
+    def _leaders_planned(self, view: View, plan: Plan) -> None:
+        self._deciding = False
+        if view is self._view and not plan.moves:
+            changed = {n: goal for n, goal in plan.goals.items() if goal[0] != plan.facts.groups[n].place.nodes[0]}
+            self._record([placement_change(group, GroupPlacement(goal)) for group, goal in changed.items()])
 
     def _planned(self, view: View, ready: set[NodeId], plan: Plan) -> None:
         self._deciding = False

@@ -4,11 +4,12 @@ The criteria, in order of priority:
 
 1. Enough replicas.
 2. Different labels.
-3. Equal load on all nodes, separately for durable groups and memory groups.
-4. Few moves.
-5. Few pairs of nodes that share a group, because only those exchange heartbeats and values.
+3. No node far above the mean in bytes, and then in the traffic that it leads (``balance``).
+4. Equal numbers of replicas, and of preferred leaders, on all nodes.
+5. Few moves.
+6. Few pairs of nodes that share a group, because only those exchange heartbeats and values.
 
-The last two are optimised greedily.
+Durable groups and memory groups are balanced separately. Loads, moves and pairs are optimised greedily.
 
 Invariants: the same input gives the same placement on every node. Placing a result again does not change it.
 """
@@ -16,16 +17,19 @@ Invariants: the same input gives the same placement on every node. Placing a res
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Generator, Iterable, Iterator, Mapping
+from collections.abc import Collection, Generator, Iterable, Iterator, Mapping, Sequence
+from functools import partial
 from itertools import groupby, islice
 from typing import NamedTuple
 
 from corgi.base.ids import GroupId, NodeId
+from corgi.broker.membership.balance import Balance, Placement, Scale, Weights
 
 CHOICES = 200  # candidate moves from which the best is taken
 STEP = 200  # node evaluations between two pauses
+ROUNDS_MAX = 30  # of balancing counts and loads in turn; a few are enough
+UNWEIGHTED = Weights()
 
-Placement = dict[GroupId, tuple[NodeId, ...]]  # the preferred leader comes first
 _Move = tuple[GroupId, NodeId, NodeId]  # group, source, target
 
 
@@ -39,7 +43,11 @@ class Requirement(NamedTuple):
 
 
 def place(
-    requirements: Mapping[GroupId, Requirement], labels: Mapping[NodeId, str], closed: Collection[NodeId] = ()
+    requirements: Mapping[GroupId, Requirement],
+    labels: Mapping[NodeId, str],
+    closed: Collection[NodeId] = (),
+    traffic: Weights = UNWEIGHTED,
+    size: Weights = UNWEIGHTED,
 ) -> Placement:
     """Return the placement of all groups.
 
@@ -47,7 +55,7 @@ def place(
     group gets fewer replicas than required.
     """
     places: Placement = {}
-    for _ in placing(places, requirements, labels, closed):
+    for _ in placing(places, requirements, labels, closed, traffic, size):
         pass
     return places
 
@@ -57,21 +65,56 @@ def placing(
     requirements: Mapping[GroupId, Requirement],
     labels: Mapping[NodeId, str],
     closed: Collection[NodeId],
+    traffic: Weights = UNWEIGHTED,
+    size: Weights = UNWEIGHTED,
 ) -> Iterator[None]:
     """Fill ``places`` with the result of ``place``, in short steps."""
+    for _ in range(ROUNDS_MAX if traffic.of or size.of else 1):
+        yield from _round(places, requirements, labels, closed, traffic, size)
+        if all(places[group] == requirement.nodes for group, requirement in requirements.items()):
+            return
+        requirements = {
+            group: old._replace(nodes=places[group], also=tuple({*old.nodes, *old.also}))
+            for group, old in requirements.items()
+        }
+
+
+def _round(
+    places: Placement,
+    requirements: Mapping[GroupId, Requirement],
+    labels: Mapping[NodeId, str],
+    closed: Collection[NodeId],
+    traffic: Weights,
+    size: Weights,
+) -> Iterator[None]:
+    """Apply the rules, even out the counts, and relieve overloaded nodes, which may leave the counts uneven."""
     pairs: dict[NodeId, Counter[NodeId]] = {node: Counter() for node in labels}
     for memory in (False, True):
         kind = {
             group: requirement for group, requirement in sorted(requirements.items()) if requirement.memory == memory
         }
-        sets = yield from _Layout(kind, labels, closed, pairs).make()
-        yield from _choose_leaders(places, sets, kind)
+        copies = {group: min(requirement.replicas, len(labels)) for group, requirement in kind.items()}
+        balance = Balance(
+            Scale(traffic, dict.fromkeys(kind, 1), labels),
+            Scale(size, copies, labels),
+            [node for node in labels if node not in closed],
+            partial(_may_replace, labels),
+        )
+        sets = yield from _Layout(kind, labels, closed, pairs, balance).make()
+        yield from _choose_leaders(places, sets, kind, balance)
+        yield from balance.relieve(places)
 
 
 def alike(node: NodeId, nodes: Iterable[NodeId], labels: Mapping[NodeId, str]) -> int:
     """Return how many other nodes in ``nodes`` have this node's label. A node without a label matches none."""
     label = labels.get(node)
     return sum(other != node and labels.get(other) == label for other in nodes) if label else 0
+
+
+def _may_replace(labels: Mapping[NodeId, str], nodes: Sequence[NodeId], source: NodeId, target: NodeId) -> bool:
+    """Return whether a replica may move without more replicas sharing a label."""
+    rest = [node for node in nodes if node != source]
+    return target not in rest and alike(target, rest, labels) <= alike(source, rest, labels)
 
 
 class _Layout:
@@ -86,7 +129,9 @@ class _Layout:
         labels: Mapping[NodeId, str],
         closed: Collection[NodeId],
         pairs: Mapping[NodeId, Counter[NodeId]],
+        balance: Balance,
     ) -> None:
+        self._balance = balance
         self._requirements = requirements
         self._labels = labels
         self._open = {node for node in labels if node not in closed}
@@ -102,10 +147,16 @@ class _Layout:
             self._fill(group)
             if done * len(self._on) % STEP < len(self._on):
                 yield
+        for group, nodes in self._sets.items():
+            if nodes:
+                staying = (node for node in self._requirements[group].nodes if node in nodes)
+                self._balance.lead(group, next(staying, nodes[0]))
         while moves := self._evening_moves():
             group, source, target = min(moves, key=self._cost)
             self._take(group, source)
             self._put(group, target)
+            if self._balance.leaders.get(group) == source:
+                self._balance.lead(group, target)
             yield
         return self._sets
 
@@ -127,11 +178,11 @@ class _Layout:
         requirement, nodes = self._requirements[group], self._sets[group]
         everywhere = self._has[group] >= self._open
 
-        def cost(node: NodeId) -> tuple[int, ...]:
+        def cost(node: NodeId) -> tuple[float, ...]:
             moved = (node not in requirement.nodes, node not in self._has[group], node not in self._open)
             strangers = sum(not self._pairs[node][other] for other in nodes)
             even = () if everywhere else (len(self._on[node]), strangers, self._pairs[node][node])
-            return alike(node, nodes, self._labels), *moved, *even, node
+            return alike(node, nodes, self._labels), *moved, self._balance.size.excess(group, node), *even, node
 
         while len(nodes) < requirement.replicas:
             able = [
@@ -159,9 +210,10 @@ class _Layout:
         able, labels = [node for node in targets if node in self._open], self._labels
         for source in sources if able else ():
             for group in reversed(self._on[source]):
-                rest = [node for node in self._sets[group] if node != source]
                 for target in able:
-                    if target not in rest and alike(target, rest, labels) <= alike(source, rest, labels):
+                    if _may_replace(labels, self._sets[group], source, target) and self._balance.allows(
+                        group, source, target
+                    ):
                         yield group, source, target
 
     def _cost(self, move: _Move) -> tuple[int, int, int]:
@@ -175,10 +227,12 @@ class _Layout:
         self._share(group, node, 1)
         self._sets[group].append(node)
         self._on[node][group] = None
+        self._balance.size.add(group, node)
 
     def _take(self, group: GroupId, node: NodeId) -> None:
         self._sets[group].remove(node)
         del self._on[node][group]
+        self._balance.size.remove(group, node)
         self._share(group, node, -1)
 
     def _share(self, group: GroupId, node: NodeId, more: int) -> None:
@@ -189,24 +243,29 @@ class _Layout:
 
 
 def _choose_leaders(
-    places: Placement, sets: Mapping[GroupId, list[NodeId]], requirements: Mapping[GroupId, Requirement]
+    places: Placement,
+    sets: Mapping[GroupId, list[NodeId]],
+    requirements: Mapping[GroupId, Requirement],
+    balance: Balance,
 ) -> Iterator[None]:
     """Spread the preferred leaders evenly over the nodes, keeping the current ones where possible."""
     leads: dict[NodeId, list[GroupId]] = {node: [] for nodes in sets.values() for node in nodes}
     for group, nodes in sets.items():
-        before = [node for node in requirements[group].nodes if node in nodes]
+        before = [node for node in (balance.leaders.get(group), *requirements[group].nodes) if node and node in nodes]
         places[group] = tuple(dict.fromkeys((*before, *nodes)))
         if nodes:
             leads[places[group][0]].append(group)
     while leads:
         lowest = min(map(len, leads.values()))
         busiest = sorted((-len(groups), node) for node, groups in leads.items() if len(groups) >= lowest + 2)
-        if not any(_shift_leaderships(node, leads, places) for _, node in busiest):
+        if not any(_shift_leaderships(node, leads, places, balance) for _, node in busiest):
             return
         yield
 
 
-def _shift_leaderships(first: NodeId, leads: Mapping[NodeId, list[GroupId]], places: Placement) -> bool:
+def _shift_leaderships(
+    first: NodeId, leads: Mapping[NodeId, list[GroupId]], places: Placement, balance: Balance
+) -> bool:
     """Shift leaderships along the shortest chain from ``first`` to a node with two fewer. Return whether one exists."""
     chains: dict[NodeId, list[_Move]] = {first: []}
     reached = [first]
@@ -215,11 +274,12 @@ def _shift_leaderships(first: NodeId, leads: Mapping[NodeId, list[GroupId]], pla
             for group, source, target in chains[node]:
                 leads[source].remove(group)
                 leads[target].append(group)
+                balance.lead(group, target)
                 places[group] = tuple(dict.fromkeys((target, *places[group])))
             return True
         for group in reversed(leads[node]):
             for other in places[group]:
-                if other not in chains:
+                if other not in chains and balance.traffic.allows(group, node, other):
                     chains[other] = [*chains[node], (group, node, other)]
                     reached.append(other)
     return False

@@ -30,6 +30,7 @@ from corgi.base.levels import Level
 from corgi.base.limits import GROUPS_MAX
 from corgi.base.node_names import NAME_MAX
 from corgi.base.ports import ClientSession
+from corgi.broker.membership.explanations import explained
 from corgi.broker.membership.move_plan import Plan
 from corgi.broker.membership.moves import REPLICAS, SUBMIT_S, ReplicaMover
 from corgi.broker.membership.node_names import NodeNames
@@ -162,7 +163,8 @@ class MembershipRequests(Service):
 
         def planned(view: View, plan: Plan) -> None:
             if not client.closed:
-                client.reply(correlation, replace(self._listed(view, plan), settings=effective(view.settings)))
+                listed = explained(self._listed(view, plan), plan, self._movers.loads.of)
+                client.reply(correlation, replace(listed, settings=effective(view.settings)))
 
         self._barriers.confirm(client, (META_GROUP,), timeout_s(message.timeout_ms), confirmed)
 

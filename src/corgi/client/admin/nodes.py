@@ -74,6 +74,7 @@ class Move(msgspec.Struct, frozen=True):
         reason: "missing", "drain", "surplus", "label" or "balance".
         begun: Whether the move has started.
         bytes: The data still to be copied.
+        why: The reason as a sentence, for display.
     """
 
     group: int
@@ -82,15 +83,57 @@ class Move(msgspec.Struct, frozen=True):
     reason: str
     begun: bool
     bytes: int
+    why: str = ""
+
+
+class LeaderTransfer(msgspec.Struct, frozen=True):
+    """A planned change of a Paxos group's leader, from node ``source`` to node ``target``.
+
+    Attributes:
+        reason: "drain", "traffic", "move" or "balance".
+        why: The reason as a sentence, for display.
+    """
+
+    group: int
+    source: int
+    target: int
+    reason: str
+    why: str
+
+
+class NodeLoad(msgspec.Struct, frozen=True):
+    """The load of a node. Traffic and bytes are 0 below feature level 5.
+
+    Attributes:
+        groups: The number of Paxos groups that it hosts.
+        leads: The number of those that it leads.
+        traffic: The bytes per second that are written to the groups that it leads, averaged over five minutes.
+        bytes: The live data of the groups that it hosts.
+        peak_traffic: The sum of those groups' highest traffic in the last one to two days. Leaders are balanced by it.
+        peak_bytes: The same for their data. Replicas are balanced by it.
+    """
+
+    node: int
+    groups: int
+    leads: int
+    traffic: int
+    bytes: int
+    peak_traffic: int
+    peak_bytes: int
 
 
 class Placement(msgspec.Struct, frozen=True):
-    """The placement of a Paxos group: its current ``nodes``, its ``goal``, and the desired number of ``replicas``."""
+    """The placement of a Paxos group: its current ``nodes``, its ``goal``, and the desired number of ``replicas``.
+
+    ``traffic`` is in bytes written per second, and ``bytes`` is the live data of one replica.
+    """
 
     group: int
     nodes: tuple[int, ...]
     goal: tuple[int, ...]
     replicas: int
+    traffic: int = 0
+    bytes: int = 0
 
 
 class Plan(msgspec.Struct, frozen=True):
@@ -104,6 +147,8 @@ class Plan(msgspec.Struct, frozen=True):
         seconds: The minimum duration at that rate.
         moves: The moves, most urgent first.
         groups: The placement of each Paxos group.
+        transfers: The changes of leader.
+        nodes: The present load of each node.
     """
 
     replicas: int
@@ -113,6 +158,8 @@ class Plan(msgspec.Struct, frozen=True):
     seconds: float
     moves: tuple[Move, ...]
     groups: tuple[Placement, ...]
+    transfers: tuple[LeaderTransfer, ...] = ()
+    nodes: tuple[NodeLoad, ...] = ()
 
 
 class Nodes:
@@ -366,10 +413,31 @@ def _plan(reply: ListNodesReply, statuses: Sequence[StatusReply]) -> Plan:
     for move in reply.moves:
         come = held.get((move.target, move.group), (0, 0)) if move.target else whole[move.group]
         size, values = (max(0, wanted - has) for wanted, has in zip(whole[move.group], come, strict=True))
-        moves.append(Move(move.group, move.source or None, move.target or None, move.reason, move.begun, size))
+        moves.append(
+            Move(move.group, move.source or None, move.target or None, move.reason, move.begun, size, move.why)
+        )
         cost = size + values * MOVED_VALUE_BYTES
         lines.update({("node", move.target): cost, ("group", move.group): cost})
     rate = reply.move_bytes_per_s
     took_s = round(max(lines.values(), default=0) / rate, 1) if rate else 0.0
-    groups = tuple(Placement(one.group, one.present, one.wanted, one.replicas) for one in reply.groups)
-    return Plan(reply.replicas, reply.paused, sum(move.bytes for move in moves), rate, took_s, tuple(moves), groups)
+    groups = tuple(
+        Placement(one.group, one.present, one.wanted, one.replicas, one.traffic, one.bytes) for one in reply.groups
+    )
+    transfers = tuple(LeaderTransfer(one.group, one.source, one.target, one.reason, one.why) for one in reply.transfers)
+    nodes = tuple(_load(one.node, reply) for one in reply.nodes)
+    total = sum(move.bytes for move in moves)
+    return Plan(reply.replicas, reply.paused, total, rate, took_s, tuple(moves), groups, transfers, nodes)
+
+
+def _load(node: NodeId, reply: ListNodesReply) -> NodeLoad:
+    hosted = [group for group in reply.groups if node in group.present]
+    led = [group for group in reply.groups if node == group.leader]
+    return NodeLoad(
+        node,
+        len(hosted),
+        len(led),
+        traffic=sum(group.traffic for group in led),
+        bytes=sum(group.bytes for group in hosted),
+        peak_traffic=sum(group.peak_traffic for group in led),
+        peak_bytes=sum(group.peak_bytes for group in hosted),
+    )
