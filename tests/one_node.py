@@ -15,6 +15,7 @@ from corgi.base.limits import SUSPICION_S
 from corgi.base.ports import Message
 from corgi.base.records import Record, decode_batch, encode_batch
 from corgi.broker.membership.feature_levels import FeatureLevels
+from corgi.broker.membership.loads import GroupLoads
 from corgi.broker.node.requests import Requests
 from corgi.broker.node.services import Services
 from corgi.broker.node.status import status_reply
@@ -223,6 +224,8 @@ class OneNode:
         self.incarnations: dict[NodeId, bytes] = {}
         self.set_changes: list[tuple[GroupId, tuple[NodeId, ...]]] = []
         self.replica_sets = SimpleNamespace(change=lambda *change: self.set_changes.append(change))
+        self.loads = GroupLoads(self, bool)  # type: ignore[arg-type]
+        self.roster = SimpleNamespace(preferred=lambda group: Members(self.options.members).preferred(group.id))
         self.repairs = SimpleNamespace(wanted=0, lost=[], lost_ranges=list)
         self.disk_space = SimpleNamespace(is_full=lambda _: False, full=False)
         self.recorded_level = self.options.level

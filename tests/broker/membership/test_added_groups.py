@@ -14,6 +14,7 @@ from corgi.base.limits import GROUPS_MAX
 from corgi.broker.membership.moves import QUIET_S
 from corgi.client.admin.health import survey
 from corgi.client.messages import NodeDescription
+from corgi.paxos.messages import GroupLoad, LoadReport
 from corgi.state.fingerprint import fingerprint
 from corgi.wire.messages import AlterTopic, CreateTopic, DeleteTopic
 from corgi.wire.node_messages import DrainNode, ListNodes, SetGroups, SetReplicas
@@ -88,6 +89,19 @@ def test_burst_of_topics_is_spread_over_the_added_groups() -> None:
     do(cluster, SetGroups(4))
     replies = at_once(cluster, *[(1, CreateTopic(f"topic-{number}", 1, {})) for number in range(11)])
     assert Counter(reply.topic.groups[0] for reply in replies) == {2: 5, 3: 6}
+
+
+@pytest.mark.parametrize("load", [GroupLoad(traffic=10**7, peak_traffic=10**7), GroupLoad(bytes=10**10)])
+def test_busy_or_large_group_is_avoided_despite_few_partitions(load: GroupLoad) -> None:
+    cluster = started()
+    do(cluster, CreateTopic("old", 10, {}))
+    do(cluster, SetGroups(3))
+    cluster.run(0.5, STEP_S)
+    cluster.nodes[NodeId(1)].peer_message(NodeId(2), LoadReport({2: load}), memoryview(b""))
+    cluster.nodes[NodeId(3)].peer_message(NodeId(2), LoadReport({2: load}), memoryview(b""))
+    follower = 3 if cluster.leader(2) == 1 else 1
+    (reply,) = at_once(cluster, (follower, CreateTopic("new", 2, {})))
+    assert sorted(reply.topic.groups) == [0, 1]
 
 
 @pytest.mark.parametrize("created_before_growth", [True, False])

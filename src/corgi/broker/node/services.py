@@ -229,6 +229,7 @@ class Services:
         membership = MembershipRequests(node, self.barriers, self.movers, node.incarnations, lambda: node.levels.noted)
         self.administration.check_memory = self.memory.check
         self.administration.groups_for = membership.groups_for
+        self.administration.load_of = node.loads.of
         self.administration.preferred_leader = lambda group: node.roster.preferred(node.groups[group])
         self.traces = Traces(
             node, self.router, self.barriers, self.producer_names, node.values.read, node.values.in_memory,

@@ -27,8 +27,9 @@ from corgi.broker.service.fence import Unfenced
 from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.service.queries import Queries, QueryResults
 from corgi.broker.service.service import Service
-from corgi.broker.topics.assignment import Candidate, assign
+from corgi.broker.topics.assignment import Candidate, assign, combined_loads
 from corgi.broker.topics.reconciler import PartitionReconciler
+from corgi.paxos.messages import GroupLoad
 from corgi.state.cluster_settings import topic_defaults
 from corgi.state.commands import guard_topic_absent, guard_topic_at
 from corgi.state.outcomes import Outcome
@@ -163,6 +164,7 @@ class Administration(Service):
         self.when_opened: Callable[[Collection[str]], None] = _nothing  # called when these topics' partitions change
         self.groups_for: Callable[[int], tuple[int, bytes]] = lambda _: (0, b"")  # see ``Membership.groups_for``
         self.preferred_leader: Callable[[GroupId], NodeId] = lambda _: NodeId(0)
+        self.load_of: Callable[[GroupId], GroupLoad] = lambda _: GroupLoad()
         self._proposed: Counter[GroupId] = Counter()  # new partitions whose records are not decided yet
         self.check_memory: Callable[[], None] = lambda: None  # raises CorgiError if no partitions may be added
         self._reconciler = PartitionReconciler(host)
@@ -353,16 +355,16 @@ class Administration(Service):
         added = () if record.first else self._host.meta.nodes.view.added
         groups += [GroupId(self._groups + self._memory_groups + index) for index in added]
         start = record.anchor % len(groups)
-        candidates = [
-            Candidate(
-                group,
-                self.preferred_leader(group) if balance else NodeId(0),
-                self._topics.partitions_by_group[group] + self._proposed[group] if balance and added else 0,
-            )
-            for group in groups[start:] + groups[:start]
-        ]
+        groups = groups[start:] + groups[:start]
+        loads = combined_loads([self._figures(group) if balance and added else () for group in groups])
+        leaders = [self.preferred_leader(group) if balance else NodeId(0) for group in groups]
+        candidates = list(map(Candidate, groups, leaders, loads))
         existing = self._topics.groups_of_family((record.anchor, record.groups, record.first))
         return replace(record, placed=assign(existing, record.partitions, candidates))
+
+    def _figures(self, group: GroupId) -> tuple[int, int, int]:
+        load = self.load_of(group)
+        return self._topics.partitions_by_group[group] + self._proposed[group], load.peak_traffic, load.bytes
 
     def _first_group_with_replicas(self, request: _Request, replicas: int) -> int | None:
         """Return the first Paxos group with this replica count.

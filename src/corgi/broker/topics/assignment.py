@@ -23,7 +23,16 @@ class Candidate(NamedTuple):
 
     group: GroupId
     leader: NodeId
-    load: int
+    load: float
+
+
+def combined_loads(figures: Sequence[Sequence[int]]) -> list[float]:
+    """Return one load for each Paxos group: the sum of its shares of each figure, such as partitions and traffic.
+
+    Traffic and size follow a new partition only after minutes. Its count keeps a burst of topics out of one group.
+    """
+    totals = [sum(column) or 1 for column in zip(*figures, strict=True)]
+    return [sum(figure / total for figure, total in zip(own, totals, strict=True)) for own in figures]
 
 
 def assign(existing: Sequence[GroupId], partitions: int, candidates: Sequence[Candidate]) -> tuple[GroupId, ...]:
@@ -45,7 +54,7 @@ def assign(existing: Sequence[GroupId], partitions: int, candidates: Sequence[Ca
 
 def _best(candidates: Sequence[Candidate], count: int, on_leader: Counter[NodeId]) -> list[Candidate]:
     """Return ``count`` candidates in their given order. ``on_leader`` counts the topic's partitions so far."""
-    by_leader: defaultdict[NodeId, list[tuple[int, int]]] = defaultdict(list)
+    by_leader: defaultdict[NodeId, list[tuple[float, int]]] = defaultdict(list)
     for position, one in enumerate(candidates):
         by_leader[one.leader].append((one.load, position))
     ranked = [
