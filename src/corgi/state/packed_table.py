@@ -99,6 +99,18 @@ class PackedTable:
         buckets = self._by_length.get(len(id_))
         return None if buckets is None else buckets.pop(id_)
 
+    def starting_with(self, prefix: bytes, hashed: int) -> list[bytes]:
+        """Return the records that start with ``prefix`` in the buckets for ids with this CRC-32."""
+        return [record for one in self._by_length.values() for record in one.starting_with(prefix, hashed)]
+
+    def scan(self) -> Iterator[list[bytes]]:
+        """Yield current records, a few buckets at a time. The table may change in between.
+
+        A record that is in the table all the time is yielded at least once.
+        """
+        for one in list(self._by_length.values()):
+            yield from one.scan()
+
     def trim_bucket(self, id_bytes: int, number: int, below: bytes) -> int:
         """Remove the records of one bucket that sort before ``below``. Return the number of the next bucket."""
         buckets = self._by_length.get(id_bytes)
@@ -165,6 +177,19 @@ class _Buckets:
         self._removed(1)
         return bucket[at:after]
 
+    def starting_with(self, prefix: bytes, hashed: int) -> Iterator[bytes]:
+        bucket, size, at = self.buckets[self._number_of_hash(hashed)], self._size, 0
+        while (at := find_field(bucket, prefix, 0, size, at)) >= 0:
+            yield bucket[at : at + size]
+            at += size
+
+    def scan(self) -> Iterator[list[bytes]]:
+        """Yield the records by the low bits of their hashes, which stay the same when buckets are split or joined."""
+        classes = self._mask + 1
+        for low_bits in range(classes):
+            first = low_bits if len(self.buckets) >= classes else self._number_of_hash(low_bits)
+            yield _split(b"".join(self.buckets[first::classes]), self._size)
+
     def trim(self, number: int, below: bytes) -> int:
         bucket, size, at = self.buckets[number], self._size, 0
         while at < len(bucket) and bucket[at : at + size] < below:
@@ -185,7 +210,11 @@ class _Buckets:
             self._shrink()
 
     def _number(self, id_: bytes) -> int:
-        hashed = crc32(id_)
+        hashed = crc32(id_)  # the rest is ``_number_of_hash``, without the cost of a call
+        number = hashed & self._mask
+        return number if number >= self._next_split else hashed & (2 * self._mask + 1)
+
+    def _number_of_hash(self, hashed: int) -> int:
         number = hashed & self._mask
         return number if number >= self._next_split else hashed & (2 * self._mask + 1)
 

@@ -1,21 +1,25 @@
 """The pending timers of a Paxos group, by id and in the order in which they fire.
 
 A timer takes 17 bytes plus its id in a ``PackedTable``. Its record starts with the due time and the offset in
-`__delay`, so each bucket is sorted in firing order. Merging the buckets yields the next timers without a second index,
-at a cost of one step per bucket rather than per timer.
+`__delay`, so each bucket is sorted in firing order. Merging the buckets yields the next timers of all topics,
+at a cost of one step per bucket rather than per timer. Pages of one topic come from its ``TimerOrder`` instead.
 """
 
 from __future__ import annotations
 
 from bisect import bisect_right
+from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator
 from heapq import heappop, heappush, heapreplace
+from itertools import groupby, repeat
 from struct import Struct
 from typing import NamedTuple
+from zlib import crc32
 
 from corgi.base.ids import Offset, TopicId
 from corgi.base.tuples import new
 from corgi.state.packed_table import BucketRun, FrozenTable, PackedTable, find_field
+from corgi.state.timer_order import ENTRY_BYTES, TIME_BYTES, TimerOrder
 
 # The due time has 6 bytes and the offset 5, each split in two because struct has no such sizes. Then topic, partition.
 _HEAD = Struct(">HIBIIH")
@@ -25,6 +29,8 @@ _DUE_MS_MAX, _OFFSET_MAX, _PARTITION_MAX = 2**48 - 1, 2**40 - 1, 2**16 - 1
 _LOW = 2**32 - 1
 _SEARCHED_TOPICS_MAX = 8  # for more topics than this, testing each record is faster than one search per topic
 _BUCKETS_PER_PAUSE = 8
+_ORDERED_PER_PAUSE = 2  # timers
+ORDERED_PER_PAGE = 50_000  # timers from a snapshot that one page adds to the orders
 
 
 class Timer(NamedTuple):
@@ -100,14 +106,19 @@ class FrozenTimers(NamedTuple):
 
 
 class TimerTable:
-    """A mapping from ids to pending timers. ``counts`` has the number of timers of each topic that has any."""
+    """A mapping from ids to pending timers. ``counts`` has the number of timers of each topic that has any.
 
-    __slots__ = ("_oversized", "_table", "counts")
+    Loading a snapshot does no work per timer. The first pages that are listed afterwards complete the orders.
+    """
+
+    __slots__ = ("_orders", "_oversized", "_table", "_unordered", "counts")
 
     def __init__(self) -> None:
         self._table = PackedTable(_HEAD_BYTES)
         self._oversized: dict[bytes, Timer] = {}  # the exact fields of timers that do not fit a record
         self.counts: dict[TopicId, int] = {}
+        self._orders: defaultdict[TopicId, TimerOrder] = defaultdict(TimerOrder)
+        self._unordered: Iterator[list[bytes]] | None = None  # yields the records that the orders may lack
 
     def __len__(self) -> int:
         return len(self._table)
@@ -127,7 +138,9 @@ class TimerTable:
         offset, due_ms, topic, partition = timer
         if offset > _OFFSET_MAX or due_ms > _DUE_MS_MAX or partition > _PARTITION_MAX:
             self._oversized[id_] = timer
-        self._table.add(_head(timer), id_)
+        head = _head(timer)
+        self._table.add(head, id_)
+        self._orders[topic].add(_entry(head, id_))
         self.counts[topic] = self.counts.get(topic, 0) + 1
 
     def pop(self, id_: bytes) -> Timer | None:
@@ -137,10 +150,50 @@ class TimerTable:
             return None
         timer = _timer(record, self._oversized)
         self._oversized.pop(id_, None)
+        self._orders[timer.topic].discard(_entry(record, id_))
         self.counts[timer.topic] -= 1
         if not self.counts[timer.topic]:
-            del self.counts[timer.topic]
+            del self.counts[timer.topic], self._orders[timer.topic]
         return timer
+
+    def page(self, topics: Collection[TopicId], after: bytes = b"") -> Iterator[tuple[bytes, Timer] | None]:
+        """Yield the firing keys above ``after`` with their timers, in order, or None to pause.
+
+        For one topic, the work depends only on how many the caller takes. Timers that start or end during a pause may
+        or may not be included.
+        """
+        if len(topics) == 1:
+            yield from self._complete_orders()
+        if len(topics) == 1 and self._unordered is None:
+            yield from self._page_of(*topics, after=after)
+            return
+        frozen = self.freeze()
+        for key in frozen.in_order(topics, after):
+            yield None if key is None else (key, _timer(key, frozen.oversized))
+
+    def _page_of(self, topic: TopicId, *, after: bytes) -> Iterator[tuple[bytes, Timer] | None]:
+        time, field = after[:TIME_BYTES], topic.to_bytes(_TOPIC_BYTES, "big")
+        while topic in self._orders and (entries := self._orders[topic].starting_at(time)):
+            for time, same in groupby(entries, lambda entry: entry[:TIME_BYTES]):
+                hashes = [int.from_bytes(entry[TIME_BYTES:], "big") for entry in same]
+                keys = {key for hashed in hashes for key in self._table.starting_with(time + field, hashed)}
+                yield from [(key, _timer(key, self._oversized)) for key in sorted(keys) if key > after]
+            time += b"\xff" * (ENTRY_BYTES - TIME_BYTES + 1)  # above all entries of that time
+
+    def _complete_orders(self) -> Iterator[None]:
+        """Add about ORDERED_PER_PAGE timers from a snapshot. Pause only between buckets, which may change meanwhile."""
+        added = 0
+        while self._unordered is not None and added < ORDERED_PER_PAGE:
+            records = next(self._unordered, None)
+            if records is None:
+                self._unordered = None
+                return
+            for record in records:
+                order, entry = self._orders[_timer(record, {}).topic], _entry(record, id_of(record))
+                if entry not in order:
+                    order.add(entry)
+            added += len(records)
+            yield from repeat(None, 1 + len(records) // _ORDERED_PER_PAUSE)
 
     def items(self) -> Iterator[NamedTimer]:
         return self.freeze().items()
@@ -155,6 +208,7 @@ class TimerTable:
         """Add parts of a ``FrozenTimers`` that were read from a snapshot. Raises ValueError."""
         for run in runs:
             self._table.load(run)
+            self._unordered = self._table.scan()
         self._oversized.update(oversized)
         self.counts.update(counts)
 
@@ -164,6 +218,10 @@ def _head(timer: Timer) -> bytes:
     if offset > _OFFSET_MAX or due_ms > _DUE_MS_MAX or partition > _PARTITION_MAX:
         return _head(Timer(min(offset, Offset(_OFFSET_MAX)), min(due_ms, _DUE_MS_MAX), topic, 0))
     return _HEAD.pack(due_ms >> 32, due_ms & _LOW, offset >> 32, offset & _LOW, topic, partition)
+
+
+def _entry(head: bytes, id_: bytes) -> bytes:
+    return head[:TIME_BYTES] + crc32(id_).to_bytes(4, "big")
 
 
 def _timer(record: bytes, oversized: dict[bytes, Timer]) -> Timer:

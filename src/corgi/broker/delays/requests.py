@@ -33,6 +33,7 @@ from corgi.state.commands import guard_timers_at
 from corgi.state.data_records import data_record
 from corgi.state.dedup import ID_BYTES, TOKEN_BYTES, Claim
 from corgi.state.outcomes import Outcome
+from corgi.state.timer_table import id_of
 from corgi.state.timers import encode_ended, encode_timer
 from corgi.wire import delay_messages as d
 
@@ -227,20 +228,21 @@ class TimerPage(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 def _timers(group: PaxosGroup, asked: TimerQuery) -> Iterator[TimerPage | None]:
     machine = group.machine
-    timers = machine.timers.by_id.freeze()
+    timers = machine.timers.by_id
     topics = timers.counts.keys() & machine.held.keys()  # the timers of deleted topics stay until they are due
     if asked.topics is not None:
         topics &= set(asked.topics)
     first: list[d.TimerInfo] = []
-    for key in timers.in_order(topics, asked.after or b""):
-        if key is not None:
-            id_, timer = timers.decode(key)
+    total = sum(timers.counts[topic] for topic in topics)
+    for found in timers.page(topics, asked.after or b"") if topics else ():
+        if found is not None:
+            key, timer = found
             position = b"" if asked.after is None else key
-            first.append(d.TimerInfo(id_, timer.topic, timer.partition, timer.due_ms, position))
+            first.append(d.TimerInfo(id_of(key), timer.topic, timer.partition, timer.due_ms, position))
             if len(first) >= asked.limit:
                 break
         yield None
-    yield TimerPage(sum(timers.counts[topic] for topic in topics), tuple(first))
+    yield TimerPage(total, tuple(first))
 
 
 def _order(one: d.TimerInfo) -> tuple[bytes, int]:
