@@ -177,6 +177,34 @@ async def test_reader_postpones_after_a_failure(mq, name):
         assert (await anext(reader)).attempt == 2
 
 
+async def test_receiver_postpones_its_last_attempt(mq, name):
+    await topic_with(mq, name, ("a", b"first"), ("a", b"next"))
+    async with mq.receiver(name, attempts=1, **G) as receiver:
+        [received] = await receiver.receive()
+        with pytest.raises(corgi.CorgiError, match="at most 30 days"):
+            received.postpone("31d")
+        await received.postpone("60s")
+        with pytest.raises(corgi.CorgiError) as raised:
+            received.ack()
+        assert raised.value.code == "not-delivered"
+        assert await receiver.receive(timeout="55s") == []
+        [again] = await receiver.receive(timeout="10s")
+        assert (again.offset, again.attempt) == (0, 1)
+        await again.ack()
+    assert await kinds_of(mq, name, 0) == ["postponed", "done"]
+
+
+async def test_receiver_cannot_postpone_a_timed_lease(mq, name):
+    await topic_with(mq, name, ("a", b"job"))
+    async with mq.receiver(name, **G) as receiver:
+        [received] = await receiver.receive()
+        await mq.leases.extend(name, received.receipt, "1h")
+        await asyncio.sleep(1)
+        with pytest.raises(corgi.CorgiError, match="extended"):
+            received.postpone("60s")
+        await received.ack()
+
+
 async def test_plain_topic_cannot_postpone(mq, name):
     await mq.topics.create(name, partitions=1)
     await mq.publish(name, b"job")

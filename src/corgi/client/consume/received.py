@@ -113,7 +113,7 @@ class Received(Message[V], Generic[V]):
 
     @property
     def settled(self) -> bool:
-        """Whether `ack`, `retry`, `reject` or `release` has been called."""
+        """Whether `ack`, `retry`, `postpone`, `reject` or `release` has been called."""
         return self._lease is not None and bool(self._lease.settled)
 
     @property
@@ -163,6 +163,18 @@ class Received(Message[V], Generic[V]):
         """
         request = retry_request(after, DELAY_MS_MAX / 1000)
         return self._settle("retry", request, reason_text(reason or request))
+
+    def postpone(self, delay: Duration) -> Settlement:
+        """Redeliver the message later, without counting an attempt. The later messages of its key wait.
+
+        Args:
+            delay: The delay, at most 30 days.
+
+        Raises:
+            CorgiError: `invalid-argument` for an invalid delay or after `mq.leases.extend`, `not-delivered` if the
+                message is already settled, or `unsupported-version` below feature level 5.
+        """
+        return self._settle("postpone", self._held().postponement(delay), "")
 
     def reject(self, reason: str | BaseException = "") -> Settlement:
         """Move the message to the dead-letter topic without further attempts.

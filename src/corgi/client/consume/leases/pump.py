@@ -19,7 +19,7 @@ from functools import partial
 from typing import Any, cast
 
 from corgi.base.errors import CorgiError
-from corgi.client.arguments import between
+from corgi.client.arguments import Duration, between
 from corgi.client.consume.delivered import Delivered, not_delivered
 from corgi.client.consume.failures import FailureHandler
 from corgi.client.consume.handlers.runner import Decode, decoded_value
@@ -29,7 +29,7 @@ from corgi.client.consume.leases.queue_source import QueueSource
 from corgi.client.consume.leases.receipts import Verdict, receipt_of, settle
 from corgi.client.consume.options import check_queues
 from corgi.client.consume.received import Received, Settlement
-from corgi.client.consume.retry_policy import Rejected, RetryRequested
+from corgi.client.consume.retry_policy import Postponed, Rejected, RetryRequested
 from corgi.client.core.routing import TopicRoute
 from corgi.client.transport.requests import route_of
 from corgi.client.transport.shell import Shell
@@ -67,6 +67,12 @@ class Lease:
         if self._start is None:
             self._start = self.pump.start(self.message)
         return self._start
+
+    def postponement(self, delay: Duration) -> Postponed:
+        if self.message.handed_over:
+            text = "a message cannot be postponed after its lease was extended, or settled by its receipt"
+            raise CorgiError("invalid-argument", text, hint="use retry(), which counts an attempt")
+        return self.pump.postponement(delay)
 
     def settle(self, verdict: str, request: Exception | None, reason: str) -> Settlement:
         if not self._once.acquire(blocking=False):
@@ -112,6 +118,7 @@ class Pump:
         self._requests: set[asyncio.Task[None]] = set()
         self.inbox: Inbox[Received[Any]] = Inbox()
         self.closing = False
+        self.postponement = failures.postponement
         self._failures = failures
         self._decode = decode
         self._reserve = reserve
