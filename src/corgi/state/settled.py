@@ -491,17 +491,32 @@ def _deleted_locks(tries: RetryTable, settlement: Settlement, start: Offset, ela
 def _with_cancelled_leases(before: RetryTable, after: Settled, settlement: Settlement, elapsed_ms: int) -> RetryTable:
     """Return the new retry table, in which a cancelled message keeps its timed lease, so that its key stays blocked.
 
-    Any later settlement or retry of the message ends that lease. One that merely expires is dropped below the floor.
+    That lease is renewed like any other, and any later settlement or retry of the message ends it. One that merely
+    expires is dropped below the floor.
     """
     table = after.tries
     if settled_by.is_cancellation(settlement.by):
         runs = [run for first, end in settlement.done for run in before.runs_in(first, end)]
         return table.with_runs([run for run in runs if run[2].holder and run[2].not_before_ms > elapsed_ms])
+    if settlement.leased and (renewed := _renewed_after_cancellation(after, settlement)):
+        table = table.with_runs(renewed)
     ended = [at for at, _, _ in settlement.tries if after.has(at)]
     if table.start < after.floor:
         below = table.runs_in(0, after.floor)
         ended += [at for first, end, lease in below if lease.not_before_ms <= elapsed_ms for at in range(first, end)]
     return table.without(ranges_of(ended)) if ended else table
+
+
+def _renewed_after_cancellation(after: Settled, settlement: Settlement) -> list[Run]:
+    """Return the leases in a settlement whose messages are settled, but still in the retry table."""
+    open_from = after.open_from()
+    renewed: list[Run] = []
+    for first, end, until_ms, attempt in settlement.leased:
+        if first < open_from:
+            lease = Try(until_ms, attempt, settlement.holder)
+            stale = [run for run in after.tries.runs_in(first, end) if run[2] != lease]
+            renewed += [(start, stop, lease) for start, stop, _ in stale if after.has(start)]
+    return renewed
 
 
 def _check_locked(settled: Settled, settlement: Settlement, end: Offset) -> None:

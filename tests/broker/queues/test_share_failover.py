@@ -7,7 +7,7 @@ from share_world import GROUP, TOPIC, Member, World
 
 from corgi.base import levels, settled_by
 from corgi.base.ids import Offset, TopicId
-from corgi.broker.queues.shares.sessions import ACCEPT, RELEASE, REPEATS_MAX
+from corgi.broker.queues.shares.sessions import ACCEPT, RELEASE, RENEW, REPEATS_MAX
 from corgi.broker.service.group_settings import ATTEMPTS
 from corgi.wire.messages import DeleteRecords
 from corgi.wire.queue_messages import PurgeQueues, SettleMessages
@@ -229,6 +229,18 @@ def test_cancelled_message_keeps_its_lock_and_is_not_delivered_again(end: str) -
         one.has[0] = 1
         assert one.ask({0: ACCEPT if end == "accepted" else RELEASE}, fetch=False) == ""
     assert (two.ask(), 0 in two.has, two.has[1]) == ("", False, 1)
+
+
+def test_renewed_lock_of_a_cancelled_message_survives_a_failover() -> None:
+    world, one, two = holding()
+    world.ask(CancelJob(TOPIC, 0, "app", Offset(0), b"token"))
+    world.run(20.0, 0.5)
+    assert one.ask({0: RENEW, 2: ACCEPT}, fetch=False) == ""
+    world.run(15.0, 0.5)
+    world.hand_over()
+    assert (two.ask(wait_s=1.0), two.has) == ("", {3: 1})
+    world.run(16.0, 0.5)
+    assert (two.ask(), two.has) == ("", {1: 1, 3: 1})
 
 
 def test_a_lock_that_outlasts_a_clock_step_does_not_stall_retention_and_delivery(monkeypatch) -> None:

@@ -24,6 +24,7 @@ from corgi.base.errors import CONSUMER_FENCED, NOT_LEADER, OK, CorgiError
 from corgi.base.letter_topics import cleanup_groups
 from corgi.base.ports import ClientSession
 from corgi.broker.key_index.index import KeyIndex
+from corgi.broker.queues.cancellation_marks import is_marked
 from corgi.broker.queues.heartbeat_barriers import HeartbeatBarriers, Tenure
 from corgi.broker.queues.led_partitions import BEGIN_S, CHECK_S, REQUEST_WEIGHT, LedPartitions
 from corgi.broker.queues.partition import GroupConsumers, Partition
@@ -107,7 +108,7 @@ class WorkerSessions(Service):
         delegated = message.held if message.delegated else ()
         attachment = Attachment(
             client, message.number, message.room, message.session_ms, session, message.unordered, delegated,
-            message.sleeps, message.withdrawn is not None,
+            message.sleeps, message.withdrawn is not None, message.delegated,
         )  # fmt: skip
         work = self._led.consumers_of(part, message.group)
         worker = self._welcome(work, message, queue, attachment)
@@ -390,11 +391,16 @@ class WorkerSessions(Service):
             self._expire(worker)
 
     def _report_settlements(self, worker: Worker) -> None:
-        """Notify a worker of what others have settled for it. It misses a settlement while it is not attached."""
-        cancelled = worker.to_cancel()  # these keep their queues until their consumers settle them
-        held = [offset for offset in worker.attachment.delegated if offset not in cancelled]
-        if held and worker.ready and not (worker.ended or worker.client.closed):
+        """Notify a worker of what others have settled for it. It misses a settlement while it is not attached.
+
+        A cancelled job keeps its queue until its consumer settles it.
+        """
+        if worker.attachment.delegated and worker.ready and not (worker.ended or worker.client.closed):
             settled = self._led.settled(worker.at.part, worker.at.name)
+            occupying = {*worker.out, *worker.at.dispatch.unnamed(worker)}
+            cancelled = {offset for offset in occupying if settled.has(offset) and is_marked(worker, offset)}
+            cancelled.update(worker.to_cancel())
+            held = [offset for offset in worker.attachment.delegated if offset not in cancelled]
             log = worker.at.part.log
             first = 0 if cleanup_groups(log.config) else log.start  # what retention has deleted may still be running
             done = tuple([offset for offset in held if offset >= first and settled.has(offset)])

@@ -40,6 +40,7 @@ class Attachment(NamedTuple):
     delegated: tuple[Offset, ...] = ()  # the messages that it holds, if other connections settle them
     sleeps: bool = False  # it does not renew its lease while it holds nothing
     revocable: bool = False  # it returns its prefetched messages on request
+    lends: bool = False  # other connections settle its messages
 
 
 class Worker:

@@ -18,7 +18,7 @@ from __future__ import annotations
 
 from collections.abc import Generator, Iterator
 from itertools import pairwise
-from typing import NamedTuple, TypeAlias
+from typing import Any, NamedTuple, TypeAlias, TypeVar
 
 from corgi.base.chunks import chunk_at
 from corgi.base.command import DATA_HEADER, Buffer, CommandKind, iter_commands
@@ -27,6 +27,7 @@ from corgi.base.ids import CHECKPOINTS, Offset, Slot
 from corgi.base.limits import KIB
 from corgi.base.records import OpenBatch
 from corgi.broker.service.host import PaxosGroup
+from corgi.broker.service.steps import STEP
 from corgi.state.chunk_rewrites import ChunkRewrite
 from corgi.state.compaction import CHANGES_MAX, COMMAND_BYTES, ENTRIES_MAX
 from corgi.state.index import Entry, PartitionLog
@@ -39,6 +40,8 @@ SPARSE = 4  # a value or a range of offsets is sparse if less than one part in t
 WASTE_BYTES_MIN = 4 * KIB  # a move must free at least this much
 CHECKPOINTS_PER_PASS = 4_096  # index entries of `__checkpoints`, so that they do not delay the topics
 _BYTES_PER_WORK = 256  # decoding this much takes about as long as visiting one index entry
+
+T = TypeVar("T")
 
 
 class Read(NamedTuple):
@@ -78,16 +81,23 @@ class ReclaimPass:
     """
 
     def __init__(
-        self, group: PaxosGroup, log: PartitionLog, progress: Progress, young: Offset, *, drop_only: bool = False
+        self,
+        group: PaxosGroup,
+        log: PartitionLog,
+        progress: Progress,
+        young: Offset,
+        *,
+        elapsed_ms: int = 0,
+        drop_only: bool = False,
     ) -> None:
         self._group = group
         self._log = log
         self._progress = progress
+        self._elapsed_ms = elapsed_ms
         self._drop_only = drop_only
         self._version = log.cleaned.commands
         self._end = min(young, decided_end(log), log.entry(log.count - 1).base_offset) if log.count else log.start
-        if self._end < log.end:  # a chunk is handled as a whole
-            self._end = min(self._end, log.entry(log.find(self._end)).base_offset)
+        self._end_before(self._end)
         self._rewrites: list[Rewrite] = []
         self._size = 0
         self._value: tuple[Slot, Buffer | None] = (Slot(0), None)
@@ -98,10 +108,19 @@ class ReclaimPass:
         """Yield the requests of the whole pass."""
         return self._move_checkpoints() if self._log.topic == CHECKPOINTS else self._reclaim()
 
+    def _end_before(self, offset: Offset) -> None:
+        """Leave the batches from the one with this offset on. A chunk is handled as a whole."""
+        self._end = min(self._end, offset)
+        if (i := self._log.find(offset)) < self._log.count:
+            self._end = min(self._end, self._log.entry(i).base_offset)
+
     def _reclaim(self) -> Requests:
         sets = declared_sets(self._group.machine, self._log)
         if not sets:
             return
+        cancelled = yield from first_cancelled(self._group, self._log, self._end, self._elapsed_ms, STEP)
+        if waits := cancelled < self._end:  # its lease may end without any command
+            self._end_before(cancelled)
         settled, progress = SettledByAll(sets), self._progress
         handled: dict[int, int] = {}
         changed: set[int] = set()
@@ -120,7 +139,7 @@ class ReclaimPass:
         if not self._drop_only:
             yield from self._pack(settled, sorted(progress.unpacked - changed))
             progress.unpacked &= changed
-        self.unfinished |= bool(progress.unpacked)
+        self.unfinished |= bool(progress.unpacked) or waits
 
     def _reclaim_piece(
         self, settled: SettledByAll, base: int, new_bits: int, position: Offset
@@ -280,6 +299,27 @@ class ReclaimPass:
             body = encode_reclaim(self._log.topic, self._log.partition, self._version, rewrites)
             yield Propose(body, sum(len(one.batch) for one in rewrites))
             self._version += 1
+
+
+def first_cancelled(
+    group: PaxosGroup, log: PartitionLog, end: Offset, elapsed_ms: int, pause: T
+) -> Generator[T, Any, Offset]:
+    """Return the first cancelled message that has a timed lease, or ``end``. Yield ``pause`` after each STEP leases.
+
+    It must stay stored, because a new leader needs it to know which key must wait. This examines the settled sets as
+    they are at its first step.
+    """
+    count = 0
+    for settled in list(group.machine.settled.by_partition.get((log.topic, log.partition), {}).values()):
+        for first, _, _ in settled.tries.leases(elapsed_ms):
+            if first >= end:
+                break
+            if first >= log.start and settled.has(first):
+                end = Offset(first)
+            count += 1
+            if not count % STEP:
+                yield pause
+    return end
 
 
 def without_settled(batch: Buffer, settled_bits: int, kept_share: float) -> Buffer | None:

@@ -13,7 +13,6 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Iterator
 from functools import partial
-from itertools import islice
 from typing import NamedTuple
 
 from corgi.base import errors, levels
@@ -25,7 +24,7 @@ from corgi.broker.service.faults import report_rebuild
 from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.service.service import Service
 from corgi.broker.service.steps import STEP
-from corgi.broker.topics.reclaim_pass import Progress, Propose, Read, ReclaimPass, Requests
+from corgi.broker.topics.reclaim_pass import Progress, Propose, Read, ReclaimPass, Requests, first_cancelled
 from corgi.delivery.ports import ReadValue
 from corgi.state.commands import PARTITIONS_PER_COMMAND, encode_log_start
 from corgi.state.index import PartitionLog
@@ -34,7 +33,6 @@ from corgi.state.reclaim import settled_start
 from corgi.state.settings import min_compaction_lag_ms
 from corgi.state.settled import is_standby
 
-LEASES_CHECKED_MAX = 1_000  # runs of one consumer group in one partition
 SUBMIT_TIMEOUT_S = 10.0
 READ_TIMEOUT_S = 60.0  # a damaged value has to be fetched from a peer
 BURST_S = 0.25  # how much unused byte budget is saved up
@@ -137,6 +135,10 @@ class Reclaiming(Service):
                 young = self._first_young(term, log)
                 term.stale |= young < log.end  # it ages without any command being applied
                 if (start := min(young, settled_start(machine, log))) > log.start:
+                    wanted, elapsed_ms = start, self._host.elapsed_ms(term.group.id)
+                    start = yield from first_cancelled(term.group, log, wanted, elapsed_ms, None)
+                    term.stale |= start < wanted
+                if start > log.start:
                     starts.append((*key, start))
             if not count % STEP:
                 yield
@@ -155,30 +157,16 @@ class Reclaiming(Service):
     def _first_young(self, term: _Term, log: PartitionLog) -> Offset:
         """Return the first offset that ``min_compaction_lag_ms`` still protects, or the end.
 
-        A standby keeps every message that its primary could still reopen. A cancelled message stays while it has a
-        timed lease, because a new leader needs it to know which key must wait.
+        A standby keeps every message that its primary could still reopen.
         """
         if log.mirror is not None and is_standby(log, term.group.level):
             return Offset(min(log.mirror.jobs.reclaimed, log.end))
-        end = self._first_cancelled(term, log)
         lag_ms = min_compaction_lag_ms(log.config)
         if not lag_ms:
-            return end
+            return log.end
         now_ms = self._host.timekeeper.confirmed_ms()
         first = log.find_since(now_ms - lag_ms + 1, now_ms, term.group.machine.timeline)
-        return min(log.entry(first).base_offset, end) if first < log.count else end
-
-    def _first_cancelled(self, term: _Term, log: PartitionLog) -> Offset:
-        """Return the first settled message among the oldest timed leases, or the end."""
-        sets = term.group.machine.settled.by_partition.get((log.topic, log.partition), {})
-        now_ms = self._host.elapsed_ms(term.group.id)
-        cancelled = [
-            Offset(first)
-            for settled in sets.values()
-            for first, _, _ in islice(settled.tries.leases(now_ms), LEASES_CHECKED_MAX)
-            if first >= log.start and settled.has(first)
-        ]
-        return min(cancelled, default=log.end)
+        return log.entry(first).base_offset if first < log.count else log.end
 
     def _trim(self, term: _Term, starts: list[tuple[TopicId, int, Offset]]) -> None:
         """Propose the new log starts, one command after the other."""
@@ -215,9 +203,8 @@ class Reclaiming(Service):
                 ended.term.disk_full = False
         if self._waiting:
             term, log = self._waiting.popleft()
-            plan = ReclaimPass(
-                term.group, log, term.progress[log], self._first_young(term, log), drop_only=term.disk_full
-            )
+            young, now_ms = self._first_young(term, log), self._host.elapsed_ms(term.group.id)
+            plan = ReclaimPass(term.group, log, term.progress[log], young, elapsed_ms=now_ms, drop_only=term.disk_full)
             self._running = _Running(term, log, plan, plan.run())
         return self._running is not None
 

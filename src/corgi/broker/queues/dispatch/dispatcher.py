@@ -196,6 +196,9 @@ class Dispatcher:
     def is_withheld(self, offset: Offset) -> bool:
         return offset in self._withheld
 
+    def is_settling(self, offset: Offset) -> bool:
+        return offset in self._withheld.settling
+
     def nothing_waits_for(self, taker: Taker, offsets: Collection[Offset]) -> bool:
         """Return whether these are all of a taker's messages, and no stored message could follow their settlement."""
         queues = self._queues

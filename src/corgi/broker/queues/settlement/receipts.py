@@ -18,6 +18,7 @@ from corgi.base import settled_by
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset
 from corgi.base.incarnation import foreign_receipt, history_id
+from corgi.base.letter_topics import cleanup_groups
 from corgi.broker.queues.dispatch.timed_leases import TimedLease, holder_number
 from corgi.broker.queues.led_partitions import Answer
 from corgi.broker.queues.partition import GroupConsumers
@@ -164,9 +165,19 @@ class _Receipts:
         return lease is not None and (lease.holder, lease.attempt) == (self._number, self.attempts.get(offset))
 
     def is_cancelled(self, offset: Offset) -> bool:
-        """Return whether the message was cancelled under a timed lease, which lasts but cannot be extended."""
-        settled = self._work.dispatch.settled
-        return offset in settled.tries and settled.has(offset)
+        """Return whether the lease lasts but cannot be extended, because an operator has settled a message in it.
+
+        The log stores no new lease on a settled message, so a session lease must not become a timed one. Raises
+        CorgiError while that settlement is being written.
+        """
+        dispatch, log = self._work.dispatch, self._work.part.log
+        if not isinstance(dispatch.taker_of(offset), Worker):
+            return offset in dispatch.settled.tries and dispatch.settled.has(offset)
+        run = dispatch.in_flight_with(offset)
+        if any(map(dispatch.is_settling, run)):
+            raise CorgiError("unsettled", "the message is being cancelled or purged")
+        first = 0 if cleanup_groups(log.config) else log.start  # what retention has deleted counts as settled
+        return any(at >= first and dispatch.settled.has(at) for at in run)
 
     def is_held(self, offset: Offset) -> bool:
         """Return whether the holder has a lease of either kind on the message, for any attempt."""

@@ -5,8 +5,9 @@
 3. If a worker still holds the job, a second revocation names it as cancelled. The reply follows that handshake, so a
    client whose leader dies before it repeats the handshake with the next leader.
 
-The job stays in flight until its consumer releases it or its lease lapses, and so its key stays blocked. A timed lease
-also stays in the retry table (``state/settled``).
+The job stays in flight until its consumer releases it or its lease lapses, and so its key stays blocked. For a new
+leader, a timed lease stays in the retry table (``state/settled``), and a lender's job is marked
+(``cancellation_marks``).
 
 Invariant: a job that is reported as not running never starts afterwards.
 """
@@ -23,6 +24,7 @@ from corgi.base.command import CommandKind, encode_data
 from corgi.base.errors import CHECKPOINT_MOVED, OK, CorgiError
 from corgi.base.ids import CHECKPOINTS, Offset
 from corgi.base.ports import ClientSession
+from corgi.broker.queues.cancellation_marks import write_mark
 from corgi.broker.queues.led_partitions import LedPartitions, Reply, replier
 from corgi.broker.queues.partition import GroupConsumers, Partition
 from corgi.broker.queues.revocations import Revocations
@@ -120,8 +122,10 @@ class Cancellations(Service):
         )
         key = SettledKey(work.name, message.topic, message.partition)
         append = CHECKPOINTS, int(part.group), settlement_batch(self._host, part.group, key, settlement)
-        has_space = len(self._host.groups[part.group].machine.dedup_ids) < dedup.IDS_MAX
+        has_space = len(self._host.groups[part.group].machine.dedup_ids) < dedup.IDS_MAX - 1  # and for a mark
         records = [data_record(_claim(message, progress))] if has_space else []
+        if isinstance(worker := work.dispatch.taker_of(offset), Worker) and worker.attachment.lends:
+            write_mark(worker, offset)
         body = encode_data([append], [guard_producer_at(0, 0)], records)
         self._host.submit(part.group, CommandKind.DATA, body, applied, timeout_s=SUBMIT_S, fence=part.ballot)
 
@@ -133,12 +137,15 @@ class Cancellations(Service):
         if worker is None:
             dispatch.done([offset], work.part.client)
             work.schedule()
-        if isinstance(worker, Worker):
-            worker.cancelled.add(offset)
-            answer = partial(reply, OK, "", *progress)
-            self._revocations.revoke(work, (offset,), lambda _: self._resume(work, answer, reply))
+        answer = partial(reply, OK, "", *progress)
+        if not isinstance(worker, Worker):
+            answer()
+            return
+        worker.cancelled.add(offset)
+        if worker.attachment.lends and offset in worker.started:
+            answer()  # a lender cannot stop its consumer, and one with a token would lose the job by attaching again
         else:
-            reply(OK, "", *progress)
+            self._revocations.revoke(work, (offset,), lambda _: self._resume(work, answer, reply))
 
     def _resume(self, work: GroupConsumers, then: Callable[[], None], reply: Reply) -> None:
         """Call ``then`` if this node has led the partition without interruption."""

@@ -1,0 +1,41 @@
+"""Marks in the log for the cancelled jobs that a lender holds, such as an HTTP stream.
+
+A new leader releases a lender's settled messages, because their consumer has acknowledged them through another
+connection. A cancelled job is settled too, but may still run. Its mark tells the two apart.
+
+A mark is a deduplication ID that is claimed just before the cancellation. So it outlives the message, and expires
+without a write. A mark that no cancellation follows can only make the key wait until the lender's lease lapses.
+"""
+
+from __future__ import annotations
+
+from hashlib import blake2b
+
+from corgi.base.command import CommandKind, encode_data
+from corgi.base.ids import Offset
+from corgi.broker.queues.settlement.settlements import SUBMIT_S
+from corgi.broker.queues.workers import Worker
+from corgi.state import dedup
+from corgi.state.data_records import data_record
+from corgi.state.dedup import Claim
+from corgi.wire.queue_bounds import LEASE_MS_MAX
+
+
+def write_mark(worker: Worker, offset: Offset) -> None:
+    """Submit the mark for a job of this worker. It is refused if it exists, or if the table of IDs is full."""
+    part = worker.at.part
+    body = encode_data([], (), [data_record(_mark(worker, offset))])
+    part.shared.host.submit(part.group, CommandKind.DATA, body, lambda _: None, timeout_s=SUBMIT_S, fence=part.ballot)
+
+
+def is_marked(worker: Worker, offset: Offset) -> bool:
+    part = worker.at.part
+    return part.shared.host.groups[part.group].machine.dedup_ids.find(_mark(worker, offset).id) is not None
+
+
+def _mark(worker: Worker, offset: Offset) -> Claim:
+    """Return a claim that lasts as long as the longest lease of a stream."""
+    log = worker.at.part.log
+    job = b"cancelled job/%d/%d/%d/%b" % (log.topic, log.partition, offset, worker.name.encode())
+    id_ = blake2b(job, digest_size=dedup.ID_BYTES).digest()
+    return Claim(id_, id_[: dedup.TOKEN_BYTES], window_ms=LEASE_MS_MAX)
