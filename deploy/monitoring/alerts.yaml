@@ -90,6 +90,21 @@ groups:
         annotations:
           summary: "The node is near its memory limit."
           description: "corgi status shows what its memory is used for."
+      - alert: CorgiUploadsLagging
+        expr: corgi_upload_lag_seconds > 300 or corgi_object_store_failing == 1
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Old messages are not moving to object storage."
+          description: "They stay on the disks, which may fill up. The node's log has the store's error."
+      - alert: CorgiObjectsLost
+        expr: corgi_objects_lost > 0
+        labels:
+          severity: critical
+        annotations:
+          summary: "Objects with old messages are missing or damaged."
+          description: "The node's log names them. Put them back from a copy of the store, or restore a backup."
       - alert: CorgiSlowDisk
         expr: corgi_log_sync_seconds{quantile="0.99"} > 0.1
         for: 10m

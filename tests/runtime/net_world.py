@@ -78,7 +78,9 @@ class FakeIdentity:
 class FakeNode(Witness):
     """A stand-in for ``broker.node.node.Node`` that records its events and the order of its calls."""
 
-    def __init__(self, node_options: NodeOptions, clock: Any, chance: Any, wal: Any, network: Any, snaps: Any) -> None:
+    def __init__(
+        self, node_options: NodeOptions, clock: Any, chance: Any, wal: Any, network: Any, snaps: Any, _store: Any
+    ) -> None:
         super().__init__()
         self.snapshots = SimpleNamespace(restore=lambda *_: 1, port=snaps)
         self.options = node_options

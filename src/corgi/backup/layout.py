@@ -184,7 +184,7 @@ def decode_state(content: bytes, group: GroupId, slot: Slot, first_groups: int) 
 
 
 def live_slots(machine: Machine) -> set[Slot]:
-    """Return the slots whose values hold the batches of the group's partitions."""
+    """Return the slots whose values or objects hold the batches of the group's partitions."""
     return {
         Slot(block.slot + relative)
         for log in machine.partitions.values()

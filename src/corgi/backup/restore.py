@@ -23,11 +23,13 @@ from pathlib import Path
 from corgi.backup.archive import Archive
 from corgi.backup.layout import Manifest, live_slots
 from corgi.backup.old_clients import fence_old_clients
+from corgi.backup.stores import Store
 from corgi.base.command import Buffer
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Ballot, GroupId, NodeId, Slot
 from corgi.base.incarnation import FoundingState, Start
 from corgi.base.limits import FOUNDERS_MAX, SEGMENT_BYTES
+from corgi.base.objects import FIRST_OBJECT, folder_of, is_object, name_of
 from corgi.base.ports import LogRecord, RecordKind, SnapshotName
 from corgi.base.replica_sets import ReplicaSet
 from corgi.broker.groups.values import checksum_of
@@ -43,6 +45,7 @@ from corgi.runtime.snapshots import SUFFIX
 from corgi.state.machine import Machine
 from corgi.state.nodes import GroupPlacement, Nodes
 from corgi.state.snapshot import Capture
+from corgi.state.stored_objects import Prefix
 
 STAGING = RESTORING  # the subfolder in which the node is built
 REPLACING = "replacing"  # the subfolder into which the old data is being moved
@@ -95,10 +98,12 @@ def restore(
     founders: Sequence[NodeId],
     start: Start = "bootstrap",
     segment_bytes: int = SEGMENT_BYTES,
+    object_store: Store | None = None,
 ) -> Path | None:
     """Make ``path`` a node of a new cluster that has the backup's data. Call it within ``restoring(path)``.
 
-    The restored nodes found their incarnation like empty ones that were started in the mode ``start``.
+    The restored nodes found their incarnation like empty ones that were started in the mode ``start``. Messages
+    that were in object storage are copied from the backup to ``object_store``, under names of the new cluster.
 
     Returns:
         The subfolder to which the folder's old contents were moved, if it had any.
@@ -124,7 +129,8 @@ def restore(
         segment_bytes=segment_bytes,
         founding=FoundingState(start=start, founders=tuple(founders), origin=manifest.id),
     ) as folder:
-        write_groups(folder, _groups_of(archive, manifest, founders), segment_bytes)
+        objects = _ObjectWriter(object_store, f"{cluster.hex()}/restored-{manifest.id}")
+        write_groups(folder, _groups_of(archive, manifest, founders, objects), segment_bytes)
     return install(path)
 
 
@@ -209,7 +215,9 @@ def _move_aside(path: Path) -> Path | None:
     return aside
 
 
-def _groups_of(archive: Archive, manifest: Manifest, founders: list[NodeId]) -> Iterator[GroupData]:
+def _groups_of(
+    archive: Archive, manifest: Manifest, founders: list[NodeId], objects: _ObjectWriter
+) -> Iterator[GroupData]:
     """Yield the backup's groups as the new cluster starts with them. Memory groups are empty."""
     first_groups = manifest.groups + manifest.memory_groups
     added: dict[int, int] = {}
@@ -217,7 +225,9 @@ def _groups_of(archive: Archive, manifest: Manifest, founders: list[NodeId]) -> 
         machine = archive.state(manifest, part)
         added |= {first_groups + n: len(place.nodes) for n, place in enumerate(machine.nodes.view.further)}
         prepare_state(machine, founders, added.get(part.group, 0))
-        yield machine, archive.values(part, live_slots(machine))
+        live = live_slots(machine)
+        objects.adopt(machine, live)
+        yield machine, objects.without_objects(part.group, archive.values(part, live))
     for number in range(manifest.groups, first_groups):
         yield Machine(GroupId(number), first_groups), ()
 
@@ -234,6 +244,34 @@ def _write_snapshot(path: Path, machine: Machine, table: SlotTable) -> SnapshotN
 
 def _snapshot_path(path: Path, name: SnapshotName) -> Path:
     return path / SNAPSHOTS / f"{stem(name)}{SUFFIX}"
+
+
+class _ObjectWriter:
+    """Copies a backup's objects to the new cluster's store. The founders may all do that at the same time."""
+
+    def __init__(self, store: Store | None, prefix: str) -> None:
+        self._store = store
+        self._prefix = prefix
+
+    def adopt(self, machine: Machine, live: set[Slot]) -> None:
+        """Make a group's state refer to the copies. Raises CorgiError "invalid-configuration" without a store."""
+        has_objects = any(map(is_object, live))
+        if has_objects and self._store is None:
+            what = "the backup has messages from object storage, and this node has no place for them"
+            raise CorgiError("invalid-configuration", what, hint="set object_store in the configuration of all nodes")
+        prefixes = (Prefix(FIRST_OBJECT, self._prefix, adopted=True),) if has_objects else ()
+        machine.objects = machine.objects._replace(prefixes=prefixes)
+
+    def without_objects(self, group: GroupId, values: Iterable[tuple[Slot, Buffer]]) -> Iterator[tuple[Slot, Buffer]]:
+        """Store the objects among these values, unless another founder has, and yield the other values."""
+        stored: dict[str, int] | None = None
+        for slot, value in values:
+            if not is_object(slot) or self._store is None:
+                yield slot, value
+                continue
+            stored = self._store.sizes(folder_of(self._prefix, group)) if stored is None else stored
+            if stored.get(name := name_of(self._prefix, group, slot)) != len(value):
+                self._store.put(name, bytes(value))
 
 
 class _LogWriter:

@@ -14,6 +14,7 @@ from __future__ import annotations
 import os
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from itertools import filterfalse
 from pathlib import Path
 
 from corgi.backup.layout import live_slots
@@ -25,6 +26,7 @@ from corgi.base.command import Buffer, CommandKind, encode_command, encode_value
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Ballot, GroupId, NodeId, Slot, make_origin
 from corgi.base.incarnation import REPLACED_MAX, FoundingState, Incarnation, same_history
+from corgi.base.objects import is_object
 from corgi.base.replica_sets import REPLICAS_MAX, ReplicaSet
 from corgi.broker.groups.group import Group
 from corgi.broker.membership.moves import REPLICAS
@@ -65,7 +67,7 @@ class SalvagedGroup:
     def values(self) -> Iterator[tuple[Slot, Buffer]]:
         """Yield the values that the partitions refer to, and record those that are lost."""
         self.lost = []
-        for slot in sorted(live_slots(self.machine)):
+        for slot in sorted(filterfalse(is_object, live_slots(self.machine))):
             if (value := self.value(slot)) is None:
                 self.lost.append(slot)
             else:
@@ -106,6 +108,7 @@ class Salvage:
         meta.nodes.commit(self._view(meta.nodes.view, node, members))
         for group in self.groups:
             fence_old_clients(group.machine)
+            group.machine.objects = group.machine.objects.disowned()
             _make_sole_replica(group.machine, node, added=group.machine.group >= options.first_groups)
         with Folder.bootstrap(
             staging,

@@ -1,4 +1,6 @@
-"""The locations that hold backups: a folder, or a prefix in an S3 bucket. All methods block and are thread-safe.
+"""The locations that hold backups or old messages: a folder, or a prefix in an S3 bucket.
+
+All methods block and are thread-safe.
 
 Invariant: an object is either absent or complete, and it is durable when ``put`` returns.
 """
@@ -7,15 +9,18 @@ from __future__ import annotations
 
 import contextlib
 import os
+import secrets
 from collections.abc import Iterator
 from datetime import timedelta
 from pathlib import Path
 from typing import Any, Protocol
 
 from corgi.base.errors import CorgiError
+from corgi.base.limits import MIB
 from corgi.runtime.durable import UNFINISHED, make_folder, replace_file
 
 S3_RETRIES = 5
+SINGLE_REQUEST_BYTES = 64 * MIB  # a larger object is uploaded in parts
 S3_TIMEOUT = timedelta(minutes=5)  # per request
 ENDPOINT_VARIABLES = ("AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT")  # the first that is set applies
 
@@ -39,6 +44,10 @@ class Store(Protocol):
         """Return the size of each object below ``folder``, by name."""
         ...
 
+    def names(self, folder: str) -> list[str]:
+        """Return the names of the objects below ``folder``, and of what interrupted writes have left there."""
+        ...
+
     def delete(self, name: str) -> None: ...
 
 
@@ -47,7 +56,7 @@ def open_store(location: str, *, endpoint: str = "") -> Store:
     if location.startswith("s3://"):
         return BucketStore(location, endpoint)
     if "://" in location or not location:
-        raise CorgiError("invalid-argument", f"a backup location is a folder or s3://BUCKET/PREFIX, not {location!r}")
+        raise CorgiError("invalid-argument", f"a location is a folder or s3://BUCKET/PREFIX, not {location!r}")
     if endpoint:
         raise CorgiError("invalid-argument", "--endpoint applies only to s3:// locations")
     return FolderStore(location)
@@ -70,7 +79,11 @@ class FolderStore:
             for folder in (self._root, path.parent):
                 if not folder.is_dir():
                     make_folder(folder)
-            replace_file(path, content)
+            beside = path.with_name(f"{path.name}.{secrets.token_hex(4)}{UNFINISHED}")  # machines may share the folder
+            try:
+                replace_file(path, content, beside)
+            finally:
+                beside.unlink(missing_ok=True)
 
     def get(self, name: str) -> bytes:
         with self._errors():
@@ -80,14 +93,18 @@ class FolderStore:
                 raise CorgiError("backup-damaged", f"{name} is missing from {self.location}") from None
 
     def sizes(self, folder: str) -> dict[str, int]:
+        with self._errors():
+            whole = [name for name in self.names(folder) if not name.endswith(UNFINISHED)]
+            return {name: (self._root / name).stat().st_size for name in whole}
+
+    def names(self, folder: str) -> list[str]:
         def refuse(error: OSError) -> None:
             if not isinstance(error, FileNotFoundError):
                 raise error
 
         with self._errors():
             paths = [Path(at, name) for at, _, names in os.walk(self._root / folder, onerror=refuse) for name in names]
-            whole = [path for path in paths if not path.name.endswith(UNFINISHED)]
-            return {path.relative_to(self._root).as_posix(): path.stat().st_size for path in whole}
+            return [path.relative_to(self._root).as_posix() for path in paths]
 
     def delete(self, name: str) -> None:
         with self._errors():
@@ -134,7 +151,7 @@ class BucketStore:
 
     def put(self, name: str, content: bytes) -> None:
         with self._errors():
-            self._store.put(name, content)
+            self._store.put(name, content, use_multipart=len(content) > SINGLE_REQUEST_BYTES)
 
     def get(self, name: str) -> bytes:
         with self._errors():
@@ -146,6 +163,9 @@ class BucketStore:
     def sizes(self, folder: str) -> dict[str, int]:
         with self._errors():
             return {found["path"]: found["size"] for page in self._store.list(folder) for found in page}
+
+    def names(self, folder: str) -> list[str]:
+        return [*self.sizes(folder)]
 
     def delete(self, name: str) -> None:
         with self._errors():

@@ -82,6 +82,7 @@ class CommandKind(IntEnum):
     COORDINATOR = 26  # records a coordinator's term, which fences the claims of earlier ones (feature level 5)
     CHUNKED = 30  # replaces consecutive batches of a partition with one chunk (feature level 5)
     COPIED_JOBS = 31  # the job state that mirrored partitions have in their primary (feature level 5)
+    OFFLOADED = 32  # replaces consecutive batches of a partition with an object in object storage (feature level 5)
 
 
 class Command(NamedTuple):
@@ -175,6 +176,15 @@ def encode_value(timestamp_ms: int, commands: Sequence[Buffer], passed_ms: int =
     for command in commands:
         crc = crc32c.crc32c(command, crc)
     return b"".join((start, _VALUE_CRC.pack(crc), passed, *commands))
+
+
+def encode_value_in_parts(parts: Sequence[Buffer]) -> bytes:
+    """Return a value without a time whose only command consists of these parts, which are copied only once."""
+    start, passed = _VALUE_START.pack(FORMAT_VERSION, 0, NO_WRITER, 1, 0), _VALUE_PASSED.pack(0)
+    crc = 0
+    for part in (start, passed, *parts):
+        crc = crc32c.crc32c(part, crc)
+    return b"".join((start, _VALUE_CRC.pack(crc), passed, *parts))
 
 
 def check_value(value: Buffer) -> None:

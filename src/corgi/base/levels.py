@@ -67,6 +67,7 @@ VALUE_CHECKSUMS = Level(5)  # a snapshot keeps the checksum of each retained val
 FENCED_CLAIMS = Level(5)  # a Paxos group refuses the claims of a deposed coordinator
 HISTORY_CURSORS = Level(5)  # the cursors of the HTTP API name their history, which gateways of 0.4.0 cannot parse
 CHUNKS = Level(5)  # small batches are merged into chunks, and snapshots have sparse slot tables
+OBJECT_STORAGE = Level(5)  # old batches move to objects, and topics have a local retention
 STANDBY_JOBS = Level(5)  # a standby copies job state, and deduplication IDs name their partition
 COPIED_USERS = Level(5)  # a standby copies users, and records where each came from
 MIRROR_STATUS = Level(5)  # a copy records open transactions, skipped offsets and its mirror's report

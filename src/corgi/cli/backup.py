@@ -206,6 +206,7 @@ def restore(
     """
     from corgi.backup.restore import restore as restore_folder
     from corgi.backup.restore import restoring
+    from corgi.backup.stores import open_store
     from corgi.base.ids import NodeId
     from corgi.base.incarnation import Start
     from corgi.runtime.folder import holds_node
@@ -236,6 +237,7 @@ def restore(
                 node=node,
                 founders=founders,
                 start=start,
+                object_store=open_store(settings.object_store) if settings.object_store else None,
             )
     _warn_of_lost(manifest)
     if output == "json":

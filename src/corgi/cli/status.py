@@ -28,7 +28,8 @@ def status(*, cluster: ClusterOption = None, output: OutputOption = "table") -> 
     "nodes": [{"node", "address", "label", "reachable", "voting", "software", "uptime_s", "pid",
     "holds", "leads", "lag", "disk_bytes", "live_bytes", "disk_full",
     "memory": null or {"resident_bytes", "used_bytes", "limit_bytes", "low",
-    "full", "uses": {use: bytes}},
+    "full", "uses": {use: bytes}}, "object_storage": null or {"local_bytes",
+    "remote_bytes", "lag_bytes", "lag_s", "objects_lost", "failing"},
     "values_to_come", "groups_recovering", "memory_groups_in_doubt",
     "memory_log_bytes_held", "peers": [{"node", "connected", "silent_s",
     "clock_offset_ms"}], "spool": {"messages", "bytes", "full",
@@ -67,6 +68,7 @@ def _show(document: dict[str, Any]) -> None:
     print_table(columns, rows)
     print()
     _show_memory([node for node in document["nodes"] if node["memory"]])
+    _show_object_storage([node for node in document["nodes"] if node["object_storage"]])
     groups = [
         (
             *(g["group"], g["leader"] or "?", g["chosen"], g["open_slots"], g["pending"], g["leadership_changes"]),
@@ -111,6 +113,18 @@ def _show_memory(nodes: list[dict[str, Any]]) -> None:
         rows.append((node["node"], *sizes, ", ".join(largest)))
     if rows:
         print_table((">node", ">memory", ">limit", ">free", "used for"), rows)
+        print()
+
+
+def _show_object_storage(nodes: list[dict[str, Any]]) -> None:
+    """Print one row for each node, about the partitions that it leads."""
+    rows = []
+    for node in nodes:
+        report = node["object_storage"]
+        sizes = [format_bytes(report[name]) for name in ("local_bytes", "remote_bytes", "lag_bytes")]
+        rows.append((node["node"], *sizes, format_duration(report["lag_s"]) if report["lag_s"] else "-"))
+    if rows:
+        print_table((">leader", ">on disk", ">in object storage", ">to upload", ">late by"), rows)
         print()
 
 

@@ -79,8 +79,11 @@ def gather_for_reader(
             value, slot = found, entry.slot
         if not entry.chunk:
             read.add_batch(entry, value)
-        elif not read.add_chunk(entry, value, bytes_max - read.size, batches_max - read.cost):
-            break
+        else:
+            passed = read.add_chunk(entry, value, bytes_max - read.size, batches_max - read.cost)
+            values.read_in_order(group, entry.slot, slots_after(log, i, entry.slot), passed=passed)
+            if not passed:
+                break
         i += 1
     read.finish_value(value)
     return read.result(i)

@@ -14,6 +14,7 @@ from typing import NamedTuple
 from corgi.base.command import Buffer
 from corgi.base.errors import OFFSET_OUT_OF_RANGE, CorgiError
 from corgi.base.ids import GroupId, Offset, TopicId
+from corgi.base.objects import is_object
 from corgi.base.ports import ClientSession
 from corgi.delivery.committed import gather_for_reader, readable_end
 from corgi.delivery.limits import FRAME_BATCHES, POLL_BATCHES_MAX, POLLS_MAX
@@ -182,13 +183,16 @@ class Poll:
         self._polls.values.forget(self)
 
     def run(self, turn: Turn) -> bool:
-        """Send the response, unless the poll must keep waiting for a disk read."""
+        """Send the response, unless the poll must keep waiting for a read.
+
+        The parts after one that waits for the object store are still read, because that wait may be long.
+        """
         if self.done:
             return False
         answers: list[PartAnswer] = []
         buffers: list[Buffer] = []
         bytes_left, batches_left = self.bytes_max, POLL_BATCHES_MAX
-        pending = False
+        pending = remote = False
         for part in self.parts:
             lengths: list[int] = []
             if not part.check() and part.log is not None and bytes_left > 0 and batches_left > 0 and not pending:
@@ -198,12 +202,15 @@ class Poll:
                 buffers += got.buffers
                 bytes_left -= got.size
                 batches_left -= got.cost if lengths else 0
-                pending = got.pending
+                in_object = got.pending and is_object(part.log.entry(part.log.find(got.next_offset)).slot)
+                pending, remote = got.pending and not in_object, remote or in_object
                 if got.error is not None and not lengths:
                     part.error = got.error.kind.number
             answers.append(part.answer(lengths))
         turn.spend(POLL_BATCHES_MAX - batches_left + FRAME_BATCHES, self.bytes_max - bytes_left)
-        if pending and not buffers and not any(part.error for part in self.parts):
+        if (pending or remote) and not buffers and not any(part.error for part in self.parts):
+            if remote:
+                self._polls.watch(self)
             return False
         self._polls.finish(self)
         self.answer(answers, buffers)
@@ -250,15 +257,19 @@ class Polls:
             self._schedule.wake(poll)
             return
         poll.waited = True
-        for part in parts:
-            if part.log is not None:
-                key = (part.log.topic, part.log.partition)
-                self._by_partition.setdefault(key, {})[poll] = None
+        self.watch(poll)
         self._number += 1
         heappush(self._heap, (deadline, self._number, poll))
         if len(self._heap) > _HEAP_SLACK + 2 * self._count:
             self._heap = [item for item in self._heap if not item[2].done]
             heapify(self._heap)
+
+    def watch(self, poll: Poll) -> None:
+        """Wake a poll when one of its partitions grows."""
+        for part in poll.parts:
+            if part.log is not None:
+                key = (part.log.topic, part.log.partition)
+                self._by_partition.setdefault(key, {})[poll] = None
 
     def __len__(self) -> int:
         return self._count

@@ -5,7 +5,7 @@ The state machine and the node implement them, so delivery depends on neither co
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Protocol
 
 from corgi.base.command import Buffer
@@ -81,3 +81,15 @@ ReadCachedValue = Callable[[GroupId, Slot], Buffer | None]
 
 ValueLength = Callable[[GroupId, Slot], int]
 """Returns the length of a value without reading it, or 0 if unknown."""
+
+
+class ObjectHints(Protocol):
+    """What sequential readers tell the cache of objects."""
+
+    def ahead(self, group: GroupId, slots: Iterable[Slot]) -> None:
+        """Start downloading the first few of these slots that are objects."""
+        ...
+
+    def passed(self, group: GroupId, slot: Slot) -> None:
+        """Note that a reader has reached the end of an object."""
+        ...

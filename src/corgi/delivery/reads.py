@@ -14,6 +14,7 @@ from corgi.base.batch import PREFIX_BYTES, patched_prefix
 from corgi.base.command import Buffer
 from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId, Offset, Slot
+from corgi.base.objects import FIRST_OBJECT
 from corgi.delivery.chunk_slices import slice_of
 from corgi.delivery.limits import AHEAD_VALUES, JOIN_BATCH_BYTES, JOIN_PINNED_RATIO
 from corgi.delivery.ports import AppliedLog
@@ -80,6 +81,7 @@ def gather(
             return Gathered(lengths, buffers, size, offset, i, error=with_lost_range(value, log, i, slot), cost=cost)
         if entry.chunk:
             part = slice_of(entry, value, offset, bytes_max - size, batches_max - cost)
+            values.read_in_order(group, slot, slots_after(log, i, slot), passed=part.last)
             buffers.append(part.data)
             lengths += part.lengths
             size, offset, cost = size + len(part.data), part.next_offset, cost + part.cost
@@ -115,6 +117,10 @@ def with_lost_range(error: CorgiError, log: AppliedLog, i: int, slot: Slot) -> C
         return error
     entry = log.entry(i)
     first = entry.base_offset
+    if slot >= FIRST_OBJECT:
+        end = first + entry.records
+        what = f"offsets {first} to {end - 1} of partition {log.partition} cannot be read: {error.message}"
+        return CorgiError("record-lost", f"{what}; resume at {end}")
     while i + 1 < log.count and log.entry(i + 1).slot == slot:
         i += 1
     entry = log.entry(i)

@@ -5,7 +5,7 @@ Up to CACHED_TURN_BYTES per iteration are read from the page cache at once, so a
 Concurrent requests for a value share one disk read. COLD_BYTES_MAX bounds the values that are being read or have not
 yet been taken by their readers; further readers wait in FIFO order. Values then stay in a small cache for the next
 reader, or for the same reader with new credit. For a reader in a backlog of small values, up to AHEAD_BYTES are read
-ahead into that cache.
+ahead into that cache. Objects have a cache and limits of their own, so a slow store delays no other read.
 
 Invariant: memory use is at most COLD_BYTES_MAX, plus one value per tail reader, plus COLD_CACHE_BYTES.
 """
@@ -15,11 +15,13 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import Iterable
 from functools import partial
+from itertools import chain
 from typing import Protocol
 
 from corgi.base.command import Buffer
 from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId, Slot
+from corgi.base.objects import FIRST_OBJECT
 from corgi.delivery.limits import (
     AHEAD_BYTES,
     AHEAD_TOTAL_BYTES,
@@ -29,7 +31,7 @@ from corgi.delivery.limits import (
     COLD_CACHE_BYTES,
     COLD_CACHE_VALUES,
 )
-from corgi.delivery.ports import ReadCachedValue, ReadValue, ValueLength
+from corgi.delivery.ports import ObjectHints, ReadCachedValue, ReadValue, ValueLength
 
 _Key = tuple[GroupId, Slot]
 
@@ -59,6 +61,8 @@ class Values:
         "_cache_bytes",
         "_cached_allowance",
         "_length",
+        "_object_waiters",
+        "_objects",
         "_queue",
         "_read",
         "_read_cached",
@@ -69,8 +73,14 @@ class Values:
     )
 
     def __init__(
-        self, read: ReadValue, length: ValueLength, read_cached: ReadCachedValue = lambda _group, _slot: None
+        self,
+        read: ReadValue,
+        length: ValueLength,
+        read_cached: ReadCachedValue = lambda _group, _slot: None,
+        objects: ObjectHints | None = None,
     ) -> None:
+        self._objects = objects
+        self._object_waiters: dict[_Key, dict[Waiter, None]] = {}
         self._read = read
         self._read_cached = read_cached
         self._cached_allowance = CACHED_TURN_BYTES
@@ -93,6 +103,8 @@ class Values:
         False, and usually finds the value in the cache.
         """
         key = (group, slot)
+        if slot >= FIRST_OBJECT:
+            return self._get_object(key, waiter)
         if self._reads or self._cache:
             read = self._reads.get(key)
             if read is not None:
@@ -118,7 +130,12 @@ class Values:
     def ahead(self, group: GroupId, slots: Iterable[Slot]) -> None:
         """Read these values ahead into the cache, within the limits, once the previous read-ahead is consumed."""
         room = min(AHEAD_BYTES, AHEAD_TOTAL_BYTES - self._reading_bytes)
-        for slot in slots:
+        remaining = iter(slots)
+        for slot in remaining:
+            if slot >= FIRST_OBJECT:
+                if self._objects is not None:
+                    self._objects.ahead(group, chain([slot], remaining))
+                return
             key = (group, slot)
             room -= self._length(group, slot)
             if room < 0 or key in self._reads or key in self._cache:
@@ -126,6 +143,25 @@ class Values:
             if self._read(group, slot, partial(self._arrived, key)) is not None:
                 return  # this and all later values are in memory
             self._started(key)
+
+    def read_in_order(self, group: GroupId, slot: Slot, following: Iterable[Slot], *, passed: bool) -> None:
+        """Report a sequential read of a chunk, which may have ``passed`` its end. Objects are downloaded ahead."""
+        if slot >= FIRST_OBJECT and self._objects is not None:
+            if passed:
+                self._objects.passed(group, slot)
+            self._objects.ahead(group, following)
+
+    def _get_object(self, key: _Key, waiter: Waiter) -> Buffer | CorgiError | None:
+        if key not in self._object_waiters:
+            value = self._read(*key, partial(self._object_arrived, key))
+            if value is not None:
+                return value
+        self._object_waiters.setdefault(key, {})[waiter] = None
+        return None
+
+    def _object_arrived(self, key: _Key, _result: bytes | CorgiError) -> None:
+        for waiter in self._object_waiters.pop(key):
+            waiter.value_ready()
 
     def admit(self) -> None:
         """Renew the page cache allowance and wake a queued reader.
@@ -146,6 +182,8 @@ class Values:
     def forget(self, waiter: Waiter) -> None:
         """Release everything held for a waiter that has ended or been parked."""
         self._queue.pop(waiter, None)
+        for waiters in self._object_waiters.values():
+            waiters.pop(waiter, None)
         for key, read in list(self._reads.items()):
             if waiter in read.waiters:
                 del read.waiters[waiter]

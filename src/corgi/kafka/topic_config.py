@@ -26,16 +26,22 @@ from corgi.kafka.topic_keys import (
     TIMESTAMP_TYPE,
     Kind,
     Treatment,
+    is_whole,
 )
 from corgi.state.settings import (
     APPEND_TIME,
     CREATE_TIME,
     KAFKA_HINTS,
+    KAFKA_LOCAL_RETENTION,
+    KAFKA_REMOTE,
+    LOCAL_RETENTION,
     TIME_SETTINGS,
     UNLIMITED,
     check_settings,
     has_queues,
     in_memory,
+    local_retention,
+    offloads,
 )
 
 
@@ -99,7 +105,7 @@ class TopicKeys:
 
     def entries_for(self, config: Mapping[str, str]) -> list[ConfigEntry]:
         """Return all keys of a topic with these settings, sorted by name."""
-        found = []
+        found, config = [], _with_kafka_tiering(config)
         for key, applied in APPLIED.items():
             value = config.get(applied.setting)
             found.append(
@@ -141,7 +147,12 @@ class TopicKeys:
         found: dict[str, str | None] = {}
         for key, value in wanted.items():
             applied = APPLIED.get(key)
-            if applied is not None:
+            if key == KAFKA_REMOTE and (value or "false").lower() == "false":
+                found |= dict.fromkeys((KAFKA_REMOTE, *LOCAL_RETENTION) if level >= levels.OBJECT_STORAGE else ())
+            elif key in KAFKA_HINTS and applied is not None:  # earlier releases stored it without any effect
+                _check_tiering_hint(key, value, applied.kind)
+                found |= {key: value} if value is None or level > levels.FIRST else {}
+            elif applied is not None:
                 text = None if value is None else _normalised(key, value)
                 if text == applied.default and (key == CLEANUP_GROUPS or applied.setting in TIME_SETTINGS):
                     text = None  # tools send back the default that they were shown, at every feature level
@@ -162,6 +173,24 @@ class TopicKeys:
         if value is not None and not fixed.takes(value):
             text = f"{key} is {fixed.default} here ({fixed.what}), and cannot be {value!r}"
             raise CorgiError("invalid-argument", text)
+
+
+def _with_kafka_tiering(config: Mapping[str, str]) -> Mapping[str, str]:
+    """Return settings in which Corgi's own local retention appears under Kafka's keys."""
+    if not offloads(config):
+        return config
+    limits = zip(KAFKA_LOCAL_RETENTION, local_retention(config), strict=True)
+    own = {key: str(limit) for key, limit in limits if limit != UNLIMITED}
+    if KAFKA_REMOTE in config:
+        return {**config, **own}
+    others = {key: value for key, value in config.items() if key not in KAFKA_LOCAL_RETENTION}
+    return others | own | {KAFKA_REMOTE: "true"}
+
+
+def _check_tiering_hint(key: str, text: str | None, kind: Kind) -> None:
+    if text is not None and not (text.lower() in ("true", "false") if kind is Kind.BOOLEAN else is_whole(text)):
+        form = "true or false" if kind is Kind.BOOLEAN else "a whole number"
+        raise CorgiError("invalid-argument", f"{key} must be {form}, not {text!r}")
 
 
 def _checked(key: str, setting: str, text: str | None) -> dict[str, str | None]:
@@ -192,6 +221,8 @@ def _normalised(key: str, text: str) -> str:
     """Rewrite a value that Kafka accepts in the form of Corgi's setting. Return an invalid value unchanged."""
     if key == CLEANUP:
         return _cleanup(text)
+    if key == KAFKA_REMOTE:
+        return text.lower()
     if key == TIMESTAMP_TYPE:
         return _TIMESTAMP_TYPES.get(text.lower(), text)
     if key == DIRTY_RATIO:

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from enum import IntEnum, StrEnum
 
 from corgi.base.limits import BATCH_BYTES_DEFAULT, LARGE_BATCH_BYTES_MAX, MIB, SEGMENT_BYTES
-from corgi.state.settings import DELETE_RETENTION_MS_DEFAULT, DIRTY_RATIO_DEFAULT, UNLIMITED
+from corgi.state.settings import DELETE_RETENTION_MS_DEFAULT, DIRTY_RATIO_DEFAULT, KAFKA_REMOTE, UNLIMITED
 
 
 class Treatment(StrEnum):
@@ -34,7 +34,7 @@ class Kind(IntEnum):
     LIST = 7
 
 
-def _whole(text: str) -> bool:
+def is_whole(text: str) -> bool:
     digits = text.removeprefix("-")
     return digits.isascii() and digits.isdigit() and len(digits) <= len(INT64)
 
@@ -58,7 +58,7 @@ class Fixed:
     default: str
     kind: Kind
     what: str
-    takes: Callable[[str], bool] = _whole
+    takes: Callable[[str], bool] = is_whole
     treatment: Treatment = Treatment.HARMLESS
 
 
@@ -71,7 +71,7 @@ INT64 = str(2**63 - 1)
 _NO_LIMIT = str(UNLIMITED)
 _AS_PRODUCED = "batches are stored as produced"
 _LAYOUT = "Corgi has its own file layout"
-_ONE_TIER = "there is no tiered storage"
+_WHEN_DUE = "batches are uploaded when they exceed the local retention"
 _SYNCED = "every write is synced before it is acknowledged"
 _THROTTLE = "the node's move_bytes_per_s limits all replica moves"
 
@@ -98,6 +98,10 @@ KAFKA_KEYS: dict[str, Applied | Fixed] = {
     "delete.retention.ms": Applied(
         "delete_retention_ms", str(DELETE_RETENTION_MS_DEFAULT), Kind.LONG, "log.cleaner.delete.retention.ms",
         "how long tombstones are retained"),
+    "local.retention.bytes": Applied(
+        "local.retention.bytes", "-2", Kind.LONG, "", "with remote.storage.enable, how many bytes stay on the disks"),
+    "local.retention.ms": Applied(
+        "local.retention.ms", "-2", Kind.LONG, "", "with remote.storage.enable, how long records stay on the disks"),
     "max.compaction.lag.ms": Applied(
         "max_compaction_lag_ms", INT64, Kind.LONG, "log.cleaner.max.compaction.lag.ms",
         "the age of an uncompacted record at which compaction starts, whatever the dirty ratio"),
@@ -119,6 +123,10 @@ KAFKA_KEYS: dict[str, Applied | Fixed] = {
     "min.compaction.lag.ms": Applied(
         "min_compaction_lag_ms", "0", Kind.LONG, "log.cleaner.min.compaction.lag.ms",
         "the minimum age of a compacted record"),
+    "remote.log.copy.disable": Applied(
+        "remote.log.copy.disable", "false", Kind.BOOLEAN, "", "whether uploads to object storage are stopped"),
+    KAFKA_REMOTE: Applied(
+        KAFKA_REMOTE, "false", Kind.BOOLEAN, "", "whether old records move to the nodes' object_store"),
     "retention.bytes": Applied(
         "retention_bytes", _NO_LIMIT, Kind.LONG, "log.retention.bytes", "how many bytes of a partition are retained"),
     "retention.ms": Applied("retention_ms", _NO_LIMIT, Kind.LONG, "log.retention.ms", "how long records are retained"),
@@ -136,13 +144,11 @@ KAFKA_KEYS: dict[str, Applied | Fixed] = {
     "index.interval.bytes": Fixed("4096", Kind.LONG, _LAYOUT),
     "internal.segment.bytes": Fixed(str(SEGMENT_BYTES), Kind.INT, _LAYOUT),
     "leader.replication.throttled.replicas": Fixed("", Kind.LIST, _THROTTLE, _any),
-    "local.retention.bytes": Fixed("-2", Kind.LONG, _ONE_TIER),
-    "local.retention.ms": Fixed("-2", Kind.LONG, _ONE_TIER),
     "preallocate": Fixed("true", Kind.BOOLEAN, _LAYOUT, _boolean),
-    "remote.copy.lag.bytes": Fixed("-1", Kind.LONG, _ONE_TIER),
-    "remote.copy.lag.ms": Fixed("0", Kind.LONG, _ONE_TIER),
-    "remote.log.copy.disable": Fixed("false", Kind.BOOLEAN, _ONE_TIER, _boolean),
-    "remote.log.delete.on.disable": Fixed("false", Kind.BOOLEAN, _ONE_TIER, _boolean),
+    "remote.copy.lag.bytes": Fixed("-1", Kind.LONG, _WHEN_DUE),
+    "remote.copy.lag.ms": Fixed("0", Kind.LONG, _WHEN_DUE),
+    "remote.log.delete.on.disable": Fixed(
+        "false", Kind.BOOLEAN, "turning object storage off deletes nothing", _boolean),
     "segment.bytes": Fixed(str(SEGMENT_BYTES), Kind.LONG, _LAYOUT),
     "segment.index.bytes": Fixed("10485760", Kind.LONG, _LAYOUT),
     "segment.jitter.ms": Fixed("0", Kind.LONG, _LAYOUT),
@@ -153,7 +159,6 @@ KAFKA_KEYS: dict[str, Applied | Fixed] = {
     MIN_ISR: Fixed(
         "a majority", Kind.INT, "every acknowledged write is on a majority of the replicas; lower values hold too",
         treatment=Treatment.REFUSED),
-    "remote.storage.enable": _only("false", Kind.BOOLEAN, _ONE_TIER),
     "unclean.leader.election.enable": _only("false", Kind.BOOLEAN, "acknowledged records are never discarded"),
 }
 

@@ -8,6 +8,7 @@ and nothing more is sent.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 import os
 import secrets
@@ -38,6 +39,7 @@ from corgi.runtime.kafka import KafkaStatistics
 from corgi.runtime.kafka_frontend import KafkaFrontend
 from corgi.runtime.net import Listener, ListenerStatistics
 from corgi.runtime.node_timer import NodeTimer
+from corgi.runtime.object_store import BlockingStore, ThreadedObjectStore
 from corgi.runtime.peers import LinkStatistics, Peers
 from corgi.runtime.snapshots import SnapshotFiles
 from corgi.runtime.spool import SpoolFolder
@@ -116,6 +118,7 @@ class Driver:
         kafka_listen: The (host, port) of each Kafka listener, by name.
         tls: The certificates and the TLS mode of all ports. By default, TLS is off.
         founding: The node's incarnation, or its part in founding one. By default, that of an earlier release.
+        object_store: Where old messages are kept.
     """
 
     def __init__(
@@ -136,7 +139,9 @@ class Driver:
         kafka_listen: Mapping[str, tuple[str, int]] | None = None,
         tls: NodeTls | None = None,
         founding: Founding | None = None,
+        object_store: BlockingStore | None = None,
     ) -> None:
+        self._objects = None if object_store is None else ThreadedObjectStore(object_store, self._from_thread)
         self._founding = founding
         self.must_rejoin = asyncio.Event()  # the caller must stop the node, and start over with a new disk
         self.tls = tls or NodeTls()
@@ -385,7 +390,7 @@ class Driver:
         wal: Wal = NodeWal(self.disk, self._own)
         self.node = self._make_node(
             options, self._clock, self._random, wal, self.peers,
-            NodeSnapshots(self.snapshots, self._own),
+            NodeSnapshots(self.snapshots, self._own), self._objects,
         )  # fmt: skip
         self._timer = NodeTimer(self.node, self._clock, self._own)
         self.node.identity.recovered = self._recovered
@@ -505,6 +510,8 @@ class Driver:
     async def _close_all(self, listener: Listener) -> None:
         if self._stopped is not None:
             self._stopped.set()
+        if self._objects is not None:
+            self._objects.close()
         self.tls.stop()
         self.kafka.abort()
         await listener.close()
@@ -570,6 +577,10 @@ class Driver:
             self._deliver(call, *arguments, **named)
         except CorgiError as error:
             self._fail(error)
+
+    def _from_thread(self, call: Callable[[], None]) -> None:
+        with contextlib.suppress(RuntimeError):  # the loop has been closed
+            self._loop.call_soon_threadsafe(self._own, call)
 
     def _work(self) -> None:
         """Flush the node, after the iteration's events and before the sockets are written."""

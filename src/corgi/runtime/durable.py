@@ -35,9 +35,9 @@ def make_folder(folder: Path) -> None:
             sync_folder(at)
 
 
-def replace_file(path: Path, content: bytes) -> None:
-    """Atomically and durably replace the contents of a small file. Raises OSError."""
-    beside = path.with_name(path.name + UNFINISHED)
+def replace_file(path: Path, content: bytes, beside: Path | None = None) -> None:
+    """Atomically and durably replace the contents of a file, by writing ``beside`` first. Raises OSError."""
+    beside = beside or path.with_name(path.name + UNFINISHED)
     fd = os.open(beside, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
     try:
         with open(fd, "wb", closefd=False) as file:

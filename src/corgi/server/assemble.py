@@ -9,6 +9,7 @@ from enum import Enum
 from pathlib import Path
 from typing import Literal
 
+from corgi.backup.stores import open_store
 from corgi.base.errors import CorgiError
 from corgi.base.ids import NodeId
 from corgi.base.incarnation import FoundingState, Start
@@ -166,6 +167,7 @@ def assemble(
             config.kafka_partitions,
         ),
         security=config.security,
+        object_store=open_store(config.object_store) if config.object_store else None,
         kafka_listen=config.kafka_listeners,
         tls=NodeTls(config.tls, certificate_name(config, folder.cluster), advertised_hosts(config)),
         founding=Founding(

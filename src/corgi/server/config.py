@@ -110,6 +110,8 @@ class ServerConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_o
         stop_timeout_ms: How long a stopping node waits to hand over leadership and finish pending writes.
         memory_limit_bytes: The memory that this node's process may use. Near it, new data is refused. With 0, the
             limit is that of the container, or else the machine's memory.
+        object_store: Where topics with a local retention keep their old messages: a folder that all nodes share, or
+            s3://BUCKET/PREFIX. The endpoint, region and credentials come from the AWS_* environment variables.
         tail_bytes: The size of the cache of recent messages, which serves consumers that keep up.
         scrub_bytes_per_s: The read rate of the scrubber, which checks the log for corruption; 0 disables it. It
             pauses for ten minutes between passes.
@@ -172,6 +174,7 @@ class ServerConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_o
     suspicion_ms: Annotated[int, Meta(ge=20, le=600_000)] = round(SUSPICION_S * 1000)
     stop_timeout_ms: Annotated[int, Meta(ge=0, le=600_000)] = 5_000
     memory_limit_bytes: Annotated[int, Meta(ge=0, le=2**50)] = 0
+    object_store: Annotated[str, Meta(pattern="^(s3://[^/]+.*|/.*)?$")] = ""
     tail_bytes: Annotated[int, Meta(ge=MIB, le=1024 * MIB)] = TAIL_BYTES_MAX
     scrub_bytes_per_s: Annotated[int, Meta(ge=0, le=1024 * MIB)] = SCRUB_BYTES_S
     snapshot_segments: Annotated[int, Meta(ge=1, le=1024)] = 2

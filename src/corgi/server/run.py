@@ -42,6 +42,8 @@ WARNING_EVENTS = frozenset(
         "retry-table-full",
         "queue-state-rebuilt",
         "key-index-damaged",
+        "object-lost",
+        "object-store-failed",
         "memory-low",
         "memory-full",
         "denied",

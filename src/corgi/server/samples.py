@@ -35,6 +35,7 @@ def samples(driver: Driver) -> Iterator[Sample]:
         services.deduplication,
         services.scheduler,
         services.chunking,
+        services.offloading,
     ):
         for name, value in service.gauges().items():
             yield Sample(name, value)

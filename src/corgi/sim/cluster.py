@@ -25,6 +25,7 @@ from corgi.sim.checks.ledger import Ledger
 from corgi.sim.checks.log_starts import LogStarts
 from corgi.sim.disk import SimDisk
 from corgi.sim.network import NetworkOptions, SimNetwork
+from corgi.sim.object_store import Bucket
 from corgi.sim.process import Computer, Process
 from corgi.sim.world import SimClock, World
 from corgi.state.fingerprint import fingerprint
@@ -85,6 +86,7 @@ class ClusterOptions:
     chunking_bytes: int = 0  # no chunks
     chunking_batches_min: int = 64
     chunking_after_s: float = 0.5
+    object_bytes: int = 0  # no object store
     network: NetworkOptions = field(default_factory=NetworkOptions)
     clock_skew: bool = True
 
@@ -134,6 +136,7 @@ class Cluster:
         self.findings = Findings(world)
         self.ledger = Ledger(self.findings, options.founders or options.nodes, options.groups, options.memory_groups)
         self.chunks = Chunks(self.findings)
+        self.bucket = Bucket(world, self.chunks.remember) if options.object_bytes else None
         self.log_starts = LogStarts(self.findings, self.chunks)
         self.elapsed_time = ElapsedTimeCheck(self.findings)
         self.network = SimNetwork(world, options.network, self.ledger.messages.sent)
@@ -274,6 +277,7 @@ class Cluster:
             chunking_bytes=self.options.chunking_bytes,
             chunking_batches_min=self.options.chunking_batches_min,
             chunking_after_s=self.options.chunking_after_s,
+            object_bytes=self.options.object_bytes,
             scrub_bytes_s=self.options.scrub_bytes_s,
             scrub_pause_s=SCRUB_PAUSE_S,
             tail_bytes_max=self.options.tail_bytes_max,

@@ -35,6 +35,7 @@ from corgi.sim.checks.log_starts import Apply
 from corgi.sim.checks.observed import ObservedCluster
 from corgi.sim.derived_files import SimDerivedFiles
 from corgi.sim.disk import SimDisk, SimWal
+from corgi.sim.object_store import Bucket, SimObjectStore
 from corgi.sim.snapshots import SimSnapshots
 from corgi.sim.spool import SimSpool
 from corgi.sim.world import SimClock, World
@@ -107,6 +108,7 @@ class Surroundings(ObservedCluster, Protocol):
     findings: Findings
     ledger: Ledger
     elapsed_time: ElapsedTimeCheck
+    bucket: Bucket | None
     computers: dict[NodeId, Computer]
     on_apply: list[Callable[[Machine, Slot, Buffer], None]]
     on_batches: Callable[[NodeId, Produce | Spool, memoryview], None]
@@ -158,7 +160,8 @@ class Process:
         self.snapshots = SimSnapshots(self.world, computer.disk, self)
         self.spool = SimSpool(self, computer.disk)
         self.derived = SimDerivedFiles(self, computer.disk, self.world.stream(f"derived/{self.id}/{computer.starts}"))
-        self.node = Node(options, self.clock, chance, self.wal, _Port(self), self.snapshots)
+        store = None if cluster.bucket is None else SimObjectStore(self, cluster.bucket)
+        self.node = Node(options, self.clock, chance, self.wal, _Port(self), self.snapshots, store)
         self.seen: list[int] = []  # chosen prefixes that the ledger has checked
         self.remote_until: list[int] = []  # by Paxos group: the last turn that began without a usable replica
         for group in self.node.groups:

@@ -14,6 +14,7 @@ from itertools import pairwise
 from typing import NamedTuple
 
 from corgi.base.ids import Offset, Slot
+from corgi.base.objects import FIRST_OBJECT
 
 BLOCK_BATCHES = 1 << 11
 ENTRY_BYTES = 24  # offset 4, slot 4, position 4, length 4, time 8; plus 4 with holes, and 16 more with chunks
@@ -149,6 +150,15 @@ class Replaced(Dropped):
     """Dropped batches that have a new copy."""
 
     __slots__ = ()
+
+
+def objects_in(part: Dropped) -> list[tuple[Slot, int]]:
+    """Return the slot number and the position in the block of those entries that are objects."""
+    block, start, stop = part
+    lowest = FIRST_OBJECT - block.slot
+    if block.chunks is None or max(block.slots[start:stop], default=lowest - 1) < lowest:
+        return []
+    return [(Slot(block.slot + block.slots[j]), j) for j in range(start, stop) if block.slots[j] >= lowest]
 
 
 class Assembly:

@@ -27,7 +27,7 @@ from corgi.state.timer_table import TimerTable
 _PROCESS_LOCAL = frozenset(
     {"_moved", "_opened", "_topic_changes", "_undo", "_watches"}
     | {"added", "before_change", "changed", "dropped", "why_ended", "moved", "renewed", "stored", "timeline", "work"}
-    | {"_longest", "append_time_topics", "time_bounds"}
+    | {"_longest", "append_time_topics", "remote_end", "tiered_topics", "time_bounds"}
     | {"_families", "partitions_by_group"}
 )
 _COMPARED_SEPARATELY = frozenset({"digest"})  # covers everything applied, including rejected commands

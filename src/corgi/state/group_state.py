@@ -52,8 +52,9 @@ from corgi.state.producer_names import ProducerNames
 from corgi.state.producers import Producer, judge
 from corgi.state.retry_horizon import RetryHorizon
 from corgi.state.schedules import Schedules
-from corgi.state.settings import uses_append_time
+from corgi.state.settings import offloads, uses_append_time
 from corgi.state.settled import SettledKey, SettledSets, is_standby
+from corgi.state.stored_objects import NO_OBJECTS
 from corgi.state.timeline import Timeline
 from corgi.state.timers import Timers
 from corgi.state.topics import Topics
@@ -108,11 +109,13 @@ class GroupState:
         self.leader_ballot = 0
         self.replica_set = ReplicaSet()
         self.backups = NO_BACKUPS
+        self.objects = NO_OBJECTS
         self.closed_version = 0  # the highest version of `__meta/0` at which a partition was closed here
         self.producers_expired_below = 0
         self.partitions: dict[tuple[TopicId, int], PartitionLog] = {}
         self.held: dict[TopicId, list[int]] = {}  # the partitions of user topics that are open here
         self.append_time_topics: set[TopicId] = set()  # those that have LogAppendTime or are about to; not replicated
+        self.tiered_topics: set[TopicId] = set()  # those that have a local retention; not replicated
         self.topics = Topics(groups) if group == 0 else None
         self.nodes = Nodes()
         self.directory = EMPTY  # users, rules and tokens; only in group 0
@@ -304,7 +307,7 @@ class GroupState:
         self.leader_node, self.leader_ballot = other.leader_node, other.leader_ballot
         self.timed_writer, self.date_shift_ms = other.timed_writer, other.date_shift_ms
         self.replica_set = other.replica_set
-        self.backups = other.backups
+        self.backups, self.objects = other.backups, other.objects
         self.closed_version = other.closed_version
         self.producers_expired_below = other.producers_expired_below
         self.windows = other.windows
@@ -325,7 +328,7 @@ class GroupState:
             log = self.partitions.pop(key)
             log.close()
             self.moved(log)
-        self.held, self.append_time_topics = {}, set()
+        self.held, self.append_time_topics, self.tiered_topics = {}, set(), set()
         for key, frozen in partitions.items():
             log = self.partitions.setdefault(key, PartitionLog(*key))
             log.become(frozen)
@@ -382,6 +385,10 @@ class GroupState:
             self.append_time_topics.add(topic)
         else:
             self.append_time_topics.discard(topic)
+        if log is not None and offloads(log.config):
+            self.tiered_topics.add(topic)
+        else:
+            self.tiered_topics.discard(topic)
 
     def recording(self) -> None:
         """Start recording an undo log for appends."""

@@ -5,7 +5,7 @@ index takes 24 bytes per batch, in columns that are divided into blocks (``state
 copies much, and old blocks can be dropped.
 
 An entry is one batch, or a chunk of several (``base.chunks``). A reader finds the entry, reads its value, and then asks
-the entry for the batch that it needs.
+the entry for the batch that it needs. The value of a chunk may be an object in object storage (``base.objects``).
 
 Invariant: batches are in offset order, from the one that contains ``start`` to the newest, which ends at ``end``. The
 only gaps are those left by compaction and by ``cleanup=settled``, and those that a mirror has copied.
@@ -24,8 +24,9 @@ from corgi.base.command import Buffer
 from corgi.base.errors import NOT_LEADER, UNKNOWN_TOPIC
 from corgi.base.ids import LeaderEpoch, Offset, Slot, TopicId
 from corgi.base.limits import BATCH_BYTES_DEFAULT
+from corgi.base.objects import is_object
 from corgi.base.tuples import new
-from corgi.state.blocks import BLOCK_BATCHES, Assembly, Block, ChunkFacts, Dropped, Replaced
+from corgi.state.blocks import BLOCK_BATCHES, Assembly, Block, ChunkFacts, Dropped, Replaced, objects_in
 from corgi.state.mirror_state import MirrorState
 from corgi.state.partition_transactions import PartitionTransactions
 from corgi.state.producers import Producer
@@ -97,10 +98,18 @@ class Mark(NamedTuple):
     epochs: int
 
 
+class ChunkSummary(NamedTuple):
+    """What the index needs of a chunk whose directory is not at hand."""
+
+    span: int
+    last_time: int
+    facts: ChunkFacts
+
+
 class Change(NamedTuple):
     """The replacement for ``entries`` entries from ``base_offset`` on. A length of 0 deletes them.
 
-    It is the chunk with this ``directory``, or else one batch with the offsets of the old one.
+    It is the chunk with this ``directory`` or ``summary``, or else one batch with the offsets of the old one.
     """
 
     base_offset: Offset
@@ -108,6 +117,7 @@ class Change(NamedTuple):
     length: int
     directory: Directory | None = None
     entries: int = 1
+    summary: ChunkSummary | None = None
 
 
 def chunk_change(base_offset: Offset, at: int, directory: Directory) -> Change:
@@ -174,6 +184,8 @@ class PartitionLog:
         version: The version of `__meta` from which the partition's settings come.
         time_bounds: What lookups by time have learned in this process. It is not replicated.
         mirror: Set for as long as only a mirror may append.
+        remote_bytes: How many of ``bytes`` are in objects.
+        remote_end: No object has a message at or after this offset. Replicas may have different bounds.
         moved: Used by the state machine to notify readers once per change.
     """
 
@@ -196,6 +208,8 @@ class PartitionLog:
         "open",
         "partition",
         "producers",
+        "remote_bytes",
+        "remote_end",
         "start",
         "time_bounds",
         "topic",
@@ -217,6 +231,8 @@ class PartitionLog:
         self.batch_bytes_max = BATCH_BYTES_DEFAULT
         self.count = 0
         self.moved = False
+        self.remote_bytes = 0
+        self.remote_end = Offset(0)
         self.cleaned = Cleaned()
         self.mirror: MirrorState | None = None
         self.producers: dict[int, Producer] = {}
@@ -470,6 +486,8 @@ class PartitionLog:
         if epochs > 0:
             del self._epochs[:epochs]
             del self._epoch_starts[:epochs]
+        if self.remote_bytes:
+            self._count_objects(dropped, -1)
         return dropped
 
     def replace(self, slot: Slot, changes: Sequence[Change]) -> list[Dropped]:
@@ -509,18 +527,34 @@ class PartitionLog:
         self._sealed_bytes += sum(sum(block.lengths) for block in (new[:-1] if reaches_tail else new))
         self._blocks[first : last + 1] = new
         self._number(0 if first == 0 else self._starts[0])
+        if self.remote_bytes:
+            self._count_objects(dropped, -1)
+        if is_object(slot):
+            self.remote_bytes += changes[0].length
+            self.remote_end = max(self.remote_end, self.entry(numbers[0]).end_offset)
         return dropped
+
+    def _count_objects(self, parts: Sequence[Dropped], sign: int) -> None:
+        for part in parts:
+            block = part.block
+            if found := objects_in(part):
+                self.remote_bytes += sign * sum([block.lengths[j] for _, j in found])
+                last = found[-1][1]
+                end = block.offset + block.offsets[last] + block.spans_until(self.end)[last]
+                self.remote_end = Offset(max(self.remote_end, end))
 
     def _put(self, assembly: Assembly, slot: Slot, i: int, change: Change) -> None:
         """Add the replacement for entry ``i``."""
-        directory = change.directory
-        if directory is None:
+        directory, summary = change.directory, change.summary
+        if directory is not None:
+            facts = ChunkFacts(Slot(max(1, *directory.slots)), directory.times[0])
+            summary = ChunkSummary(directory.offset_ends[-1], directory.times[-1], facts)
+        if summary is None:
             old = self.entry(i)
             assembly.put(old.base_offset, slot, change.at, change.length, old.max_timestamp, old.records)
             return
-        facts = ChunkFacts(Slot(max(1, *directory.slots)), directory.times[0])
-        span = directory.offset_ends[-1]
-        assembly.put(directory.first, slot, change.at, change.length, directory.times[-1], span, facts)
+        first = change.base_offset if directory is None else directory.first
+        assembly.put(first, slot, change.at, change.length, summary.last_time, summary.span, summary.facts)
 
     def close(self) -> list[Dropped]:
         """Close the partition for appends and reads, and return all its batches."""
@@ -528,7 +562,7 @@ class PartitionLog:
         self.open = False
         self._number(0)
         self.roll_back(Mark(0, self.end, self.epoch, 0))
-        self._sealed_bytes = 0
+        self._sealed_bytes = self.remote_bytes = 0
         self.producers = {}
         self.transactions = None
         return dropped
@@ -588,6 +622,8 @@ class PartitionLog:
         self._sealed_bytes = sum(sum(block.lengths) for block in self._blocks[:-1])
         if self._blocks:
             self._sealed_bytes -= sum(self._blocks[0].lengths[: frozen.skip])
+        self.remote_bytes, self.remote_end = 0, Offset(0)
+        self._count_objects(self.held(), +1)
 
     def _locate(self, i: int) -> tuple[Block, int]:
         """Return the block of entry ``i``, and the entry's index in it."""

@@ -27,7 +27,8 @@ from corgi.base.replica_sets import REPLICAS_MAX
 UNLIMITED = -1
 _INT64_MAX = 2**63 - 1
 _NAME_CHARACTERS = frozenset("ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789._-")
-# Kafka's settings for file layout and compression. They are stored and reported, but have no effect.
+# Kafka's settings for file layout and compression. They are stored and reported, but have no effect,
+# except for those that ``local_retention`` reads.
 KAFKA_HINTS = frozenset(
     (
         "compression.type", "compression.gzip.level", "compression.lz4.level", "compression.zstd.level",
@@ -51,6 +52,13 @@ DIRTY_RATIO_DEFAULT = 0.5
 _RATIO_DIGITS_MAX = 6
 LABEL = "label."  # the prefix of settings that only clients interpret
 LABELS_MAX = 128
+LOCAL_RETENTION = ("local_retention_ms", "local_retention_bytes")  # either one turns object storage on
+KAFKA_LOCAL_RETENTION = ("local.retention.ms", "local.retention.bytes")  # they apply only with KAFKA_REMOTE
+KAFKA_REMOTE = "remote.storage.enable"
+_FEATURES = (
+    ("object storage", levels.OBJECT_STORAGE, (*LOCAL_RETENTION, KAFKA_REMOTE)),
+    ("mirrored topics", levels.MIRRORS, (mirrors.STATE, *mirrors.LINK)),
+)
 _REDRIVE = ("redrive_topic", "redrive_attempts")
 
 
@@ -85,7 +93,7 @@ def check_settings(config: Mapping[str, str] | Mapping[str, str | None]) -> None
             continue
         check_setting = _KEYS.get(key)
         if check_setting is None:
-            known = ", ".join(sorted(_KEYS.keys() - KAFKA_HINTS - {mirrors.STATE, *mirrors.LINK}))
+            known = ", ".join(sorted(_KEYS.keys() - KAFKA_HINTS - {KAFKA_REMOTE, mirrors.STATE, *mirrors.LINK}))
             raise CorgiError("invalid-argument", f"a topic has no setting {key!r}; the settings are {known}")
         if value is not None:
             check_setting(key, value)
@@ -98,6 +106,9 @@ def check_compatible(config: Mapping[str, str]) -> None:
             "invalid-argument", "a topic with queues cannot be compacted; use cleanup=settled to free space"
         )
     _check_settled_cleanup(config)
+    if uses_object_storage(config) and (removes_records(config) or in_memory(config)):
+        text = "a topic with compaction, cleanup=settled or durability=memory cannot use object storage"
+        raise CorgiError("invalid-argument", f"{text}; remove its local retention")
     if max_compaction_lag_ms(config) < min_compaction_lag_ms(config):
         raise CorgiError("invalid-argument", "max_compaction_lag_ms must not be below min_compaction_lag_ms")
     if len(config) > LABELS_MAX and sum(key.startswith(LABEL) for key in config) > LABELS_MAX:
@@ -149,15 +160,13 @@ def check_level(config: Mapping[str, str] | Mapping[str, str | None], level: Lev
         raise CorgiError("unsupported-version", text, hint="see: corgi cluster level")
     if level < levels.POLLS and any(key.startswith(LABEL) or key in _REDRIVE for key in config):
         raise levels.not_active("labels and redrives, which SQS queues need", levels.POLLS)
-    if level < levels.MIRRORS and any(config.get(key) is not None for key in (mirrors.STATE, *mirrors.LINK)):
-        raise levels.not_active("mirrored topics", levels.MIRRORS)
-    if level == levels.FIRST:
-        for key, value in config.items():
-            if (key in KAFKA_HINTS or key in _SECOND_LEVEL or key == "replicas") and value is not None:
-                hint = "see: corgi cluster level"
-                raise CorgiError(
-                    "unsupported-version", f"{key!r} cannot be set until the cluster is upgraded", hint=hint
-                )
+    for feature, needed, keys in _FEATURES:
+        if level < needed and any(config.get(key) is not None for key in keys):
+            raise levels.not_active(feature, needed)
+    for key, value in config.items() if level == levels.FIRST else ():
+        if (key in KAFKA_HINTS or key in _SECOND_LEVEL or key == "replicas") and value is not None:
+            hint = "see: corgi cluster level"
+            raise CorgiError("unsupported-version", f"{key!r} cannot be set until the cluster is upgraded", hint=hint)
 
 
 def check_mirror_change(name: str, before: Mapping[str, str], after: Mapping[str, str]) -> None:
@@ -199,6 +208,34 @@ def retention(config: Mapping[str, str]) -> tuple[int, int]:
     limits = [_integer(config[key]) if key in config else None for key in ("retention_ms", "retention_bytes")]
     age, size = (UNLIMITED if limit is None or limit < 1 else limit for limit in limits)
     return age, size
+
+
+def local_retention(config: Mapping[str, str]) -> tuple[int, int]:
+    """Return the age in ms and the size in bytes beyond which batches move to object storage. Each may be UNLIMITED."""
+    if config.get("remote.log.copy.disable", "").lower() == "true":
+        return UNLIMITED, UNLIMITED
+    limits = []
+    for own, kafka in zip(LOCAL_RETENTION, KAFKA_LOCAL_RETENTION, strict=True):
+        text = config[kafka] if kafka in config and KAFKA_REMOTE in config else config.get(own, "")
+        limit = _integer(text)
+        limits.append(UNLIMITED if limit is None or limit < 0 else limit)
+    return limits[0], limits[1]
+
+
+def offloads(config: Mapping[str, str]) -> bool:
+    """Return whether old batches of the topic move to object storage."""
+    is_set = KAFKA_REMOTE in config or not config.keys().isdisjoint(LOCAL_RETENTION)
+    return is_set and local_retention(config) != (UNLIMITED, UNLIMITED)
+
+
+def uses_object_storage(config: Mapping[str, str]) -> bool:
+    """Return whether object storage is turned on. For a Kafka client, it is even without a local retention."""
+    return KAFKA_REMOTE in config or offloads(config)
+
+
+def removes_records(config: Mapping[str, str]) -> bool:
+    """Return whether messages are deleted from the middle of the topic's partitions."""
+    return config.get("cleanup", "delete") != "delete"
 
 
 def compacted(config: Mapping[str, str]) -> bool:
@@ -346,6 +383,11 @@ def _one_of(*words: str) -> Callable[[str, str], None]:
     return check_setting
 
 
+def _check_remote(key: str, text: str) -> None:
+    if text != "true":
+        raise CorgiError("invalid-argument", f"{key} must be true or unset, not {text!r}")
+
+
 def _any_text(key: str, text: str) -> None:
     if len(text) > _HINT_CHARACTERS_MAX:
         raise CorgiError("invalid-argument", f"{key} must have at most {_HINT_CHARACTERS_MAX} characters")
@@ -358,6 +400,8 @@ _KEYS: dict[str, Callable[[str, str], None]] = {
     "max_batch_bytes": _check_batch_bytes,
     "retention_ms": _within(1, _INT64_MAX, unlimited=True),
     "retention_bytes": _within(1, _INT64_MAX, unlimited=True),
+    **dict.fromkeys(LOCAL_RETENTION, _within(0, _INT64_MAX, unlimited=True)),
+    KAFKA_REMOTE: _check_remote,
     "cleanup": _one_of(*_CLEANUPS),
     "cleanup_groups": _check_group_names,
     "durability": _one_of("fsync", "memory"),

@@ -44,6 +44,7 @@ from corgi.state.producers import Producer
 from corgi.state.retry_horizon import RetryHorizon
 from corgi.state.schedules import Schedule
 from corgi.state.settled import FULL, Settled, SettledKey, Try
+from corgi.state.stored_objects import NO_OBJECTS, StoredObjects
 from corgi.state.timeline import Timeline
 from corgi.state.timer_snapshot import CapturedTimers, TimerSection
 from corgi.state.topics import Topic
@@ -81,6 +82,7 @@ class SectionKind(IntEnum):
     SCHEDULES = 26  # msgpack: recurring schedules; since levels.DATA_RECORDS
     ELAPSED_TIME = 27  # msgpack: elapsed time and its companions (ADR 12); since levels.ELAPSED_TIME
     COORDINATORS = 28  # msgpack: the latest coordinator terms; since levels.FENCED_CLAIMS, omitted if empty
+    OBJECTS = 30  # msgpack: the numbers and folders of objects; since levels.OBJECT_STORAGE, omitted if empty
     DIRECTORY = 20  # msgpack: a piece of the user directory; since levels.USERS
     BLOCK = 6  # index columns of the preceding partition, little-endian
 
@@ -181,6 +183,7 @@ class Scalars(NamedTuple):
     elapsed: tuple[int, int, int, int]
     replica_set: ReplicaSet
     backups: BackupState
+    objects: StoredObjects
     nodes: View
     windows: list[tuple[int, int, list[Outcome]]]
     topics: list[Topic]
@@ -224,6 +227,7 @@ class Capture:
             (machine.elapsed_ms, machine.dedup_until_ms, machine.timed_writer, machine.date_shift_ms),
             machine.replica_set,
             machine.backups,
+            machine.objects,
             machine.nodes.view,
             [(window.origin, window.settled, list(window.outcomes.values())) for window in machine.windows.values()],
             list(topics.by_name.values()) if topics else [],
@@ -309,6 +313,8 @@ def _level_sections(scalars: Scalars) -> Iterator[Section]:
         yield SectionKind.COORDINATORS, [_encode(scalars.coordinators)]
     if scalars.backups != NO_BACKUPS:
         yield SectionKind.BACKUPS, [_encode(scalars.backups)]
+    if scalars.objects != NO_OBJECTS:
+        yield SectionKind.OBJECTS, [_encode(scalars.objects)]
     if scalars.replica_set.slot or scalars.nodes != Nodes().view:
         yield SectionKind.CLUSTER, [_encode((scalars.replica_set, scalars.nodes.encodable()))]
 
@@ -473,6 +479,9 @@ class Restorer:
     def _take_backups(self, section: BackupState) -> None:
         self.state.backups = section
 
+    def _take_objects(self, section: StoredObjects) -> None:
+        self.state.objects = section
+
     def _take_directory(self, piece: Directory) -> None:
         self.state.directory = directory.merged(self.state.directory, piece)
 
@@ -596,6 +605,7 @@ _TAKERS: dict[SectionKind, tuple[Any, Callable[[Restorer, Any], None]]] = {
     SectionKind.LOG_TIME: (_LogTime, Restorer._take_log_time),
     SectionKind.ELAPSED_TIME: (tuple[Elapsed, int, int, int], Restorer._take_elapsed_time),
     SectionKind.BACKUPS: (BackupState, Restorer._take_backups),
+    SectionKind.OBJECTS: (StoredObjects, Restorer._take_objects),
     SectionKind.CLUSTER: (tuple[ReplicaSet, View], Restorer._take_cluster),
     SectionKind.DIRECTORY: (Directory, Restorer._take_directory),
     SectionKind.WINDOW: (_Window, Restorer._take_window),

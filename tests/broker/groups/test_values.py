@@ -61,7 +61,7 @@ class Story:
     def __init__(self) -> None:
         self.disk = Disk()
         self.wanted: list[Slot] = []
-        self.values = Values(1, self.disk, 0, lambda group, slot, done: self.wanted.append(slot))
+        self.values = Values(1, self.disk, 0, lambda group, slot, done: self.wanted.append(slot), None)
         self._position = 100
 
     def placed(self, value: bytes, kind: RecordKind = RecordKind.ACCEPT) -> None:

@@ -10,11 +10,13 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Callable, Iterator, Sequence
+from itertools import takewhile
 
 from corgi.base.command import Buffer
 from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId, Slot
 from corgi.base.limits import MIB
+from corgi.base.objects import is_object
 from corgi.broker.groups.context import NodeContext
 from corgi.broker.groups.group import Group
 from corgi.broker.groups.values import Values
@@ -113,9 +115,12 @@ class Exports:
     def read_values(self, export: Export, slots: Sequence[Slot], done: Callable[[Found | CorgiError], None]) -> None:
         """Read the values of the first ``slots``, up to READ_BYTES. Raises CorgiError "invalid-argument"."""
         values, table = self._values, self._values.tables[export.group]
+        if is_object(slots[0]):
+            self._read_object(self._ctx.groups[export.group], slots, done)
+            return
         wanted: list[Slot] = []
         size = 0
-        for slot in slots:
+        for slot in takewhile(lambda slot: not is_object(slot), slots):
             if slot > export.slot or not (table.count(slot) or values.counting):
                 raise CorgiError("invalid-argument", f"the snapshot of Paxos group {export.group} has no slot {slot}")
             size += values.length(export.group, slot)
@@ -141,6 +146,25 @@ class Exports:
                 repaired(first)
 
         values.read_many(export.group, wanted, read)
+
+    def _read_object(self, group: Group, slots: Sequence[Slot], done: Callable[[Found | CorgiError], None]) -> None:
+        """Read the first of these objects. The pin keeps it only while this node leads, because leaders delete."""
+        objects, slot = self._values.objects, slots[0]
+        if slot > group.machine.objects.last:
+            raise CorgiError("invalid-argument", f"the snapshot of Paxos group {group.id} has no object {slot}")
+
+        def arrived(content: Buffer | CorgiError) -> None:
+            if not isinstance(content, CorgiError):
+                objects.passed(group.id, slot)
+                done([content])
+            elif content.code != "record-lost":
+                done(content)
+            else:
+                done([b""] if group.replica.leading else self.gone(group.id))
+
+        if (content := objects.read(group.id, slot, arrived)) is not None:
+            arrived(content)
+        objects.ahead(group.id, slots[1:])
 
     def release(self, cut: int) -> None:
         """End the exports of a cut."""

@@ -16,7 +16,9 @@ from typing import NamedTuple
 from corgi.base.command import Buffer, check_value, same_bytes, value_crc
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Ballot, GroupId, Position, Slot
+from corgi.base.objects import FIRST_OBJECT
 from corgi.base.ports import FaultyRecord, LogRecord, RecordKind, Wal
+from corgi.broker.groups.object_cache import ObjectCache
 from corgi.log.slots import NO_CHECKSUM, SlotTable
 from corgi.log.space import Space
 from corgi.log.tail import TailCache
@@ -73,9 +75,16 @@ class Values:
     """
 
     def __init__(
-        self, groups: int, wal: Wal, tail_bytes_max: int, mend: Callable[[GroupId, Slot, Done | None], None]
+        self,
+        groups: int,
+        wal: Wal,
+        tail_bytes_max: int,
+        mend: Callable[[GroupId, Slot, Done | None], None],
+        objects: ObjectCache,
     ) -> None:
         """``mend`` starts the repair of a faulty value. Its last argument later receives the value or an error."""
+        self.objects = objects
+        self.dropped_objects: list[tuple[GroupId, Slot]] = []  # no longer referred to; the caller empties it
         self.space = Space(wal.segment_bytes)
         self.tables = [SlotTable(self.space) for _ in range(groups)]
         self.covered = [Slot(0)] * groups  # the slot of each group's durable snapshot
@@ -234,8 +243,14 @@ class Values:
     def unpin(self, group: GroupId) -> None:
         self._uncounted.extend((group, part, -1) for part in self._pinned.pop(group, ()))
 
+    def withheld(self, group: GroupId) -> list[Dropped]:
+        """Return the batches that have left the group's index, and that a pin keeps."""
+        if group not in self._pinned:
+            return []
+        return self._pinned[group] + [part for one, _, parts in self._replaced if one == group for part in parts]
+
     def withholds(self, group: GroupId) -> bool:
-        """Return whether a pin keeps batches that have left the group's index."""
+        """Return whether a pin keeps batches that could otherwise be freed."""
         return bool(self._pinned.get(group))
 
     def begin_from(
@@ -304,7 +319,11 @@ class Values:
             table, faulty = self.tables[group], self.faulty[group]
             for at, count in Counter(block.slots[start:until]).items():
                 slot = Slot(block.slot + at)
-                if sign > 0:
+                if slot >= FIRST_OBJECT:
+                    if sign < 0:
+                        self.objects.dropped(group, slot)
+                        self.dropped_objects.append((group, slot))
+                elif sign > 0:
                     table.hold(slot, count)
                 else:
                     table.release(slot, count)
@@ -349,8 +368,10 @@ class Values:
         """Return the value if it is in memory, or an error if it has been freed. Else return None and call ``done``
         later.
 
-        A damaged value is first fetched from a peer.
+        A damaged value is first fetched from a peer, and an object from the object store.
         """
+        if slot >= FIRST_OBJECT:
+            return self.objects.read(group, slot, done)
 
         def mended(found: bytes | CorgiError) -> None:
             if isinstance(found, CorgiError) and found.code != "closed":

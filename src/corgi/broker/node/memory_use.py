@@ -45,7 +45,7 @@ def no_sizes() -> Sizes:
 def estimate(node: Node, sizes: Sizes) -> Iterator[None]:
     """Add the bytes of each use to ``sizes``, in short steps. The node may run between them."""
     services = node.services
-    sizes["value_caches"] += node.values.tail.bytes_held
+    sizes["value_caches"] += node.values.tail.bytes_held + node.values.objects.size
     sizes["value_caches"] += services.delivering.values.bytes_held + services.led_partitions.cached_bytes
     postings = sum(index.postings + len(index.live.segment.postings) for index in services.traces.indexes)
     sizes["trace_indexes"] += postings * TRACE_POSTING_BYTES

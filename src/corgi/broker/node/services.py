@@ -6,6 +6,7 @@ from typing import Any, Protocol
 
 from corgi.base.command import Buffer
 from corgi.base.ids import NodeId, TopicId
+from corgi.base.objects import ObjectStore
 from corgi.broker.consumers import queries as consumers
 from corgi.broker.consumers.classic.commits import ClassicCommits
 from corgi.broker.consumers.classic.groups import ClassicGroups
@@ -85,6 +86,7 @@ from corgi.broker.topics.chunking import Chunking
 from corgi.broker.topics.compaction import Compaction
 from corgi.broker.topics.deletions import Deletions
 from corgi.broker.topics.metadata import MetadataQueries
+from corgi.broker.topics.offloading import Offloading
 from corgi.broker.topics.offsets import PLACES, OffsetQueries
 from corgi.broker.topics.reclaiming import Reclaiming
 from corgi.broker.topics.requests import TopicRequests
@@ -122,6 +124,7 @@ class NodeParts(ServiceHost, Protocol):
     detector: FailureDetector
     disk_space: DiskSpace
     values: Values
+    object_store: ObjectStore | None
     levels: FeatureLevels
     loads: GroupLoads
     replica_sets: ReplicaSets
@@ -160,8 +163,9 @@ class Services:
             lambda group: not any(map(node.disk_space.is_full, group.replica.replicas)),
         )
         self.compaction.is_chunked = self.chunking.is_copying
+        self.offloading = Offloading(node, node.object_store, node.values, provenances, self.chunking.is_copying)
         self.liveness = LivenessChecks(node, node.detector, node.heartbeat_soon)
-        self.delivering = DeliveryService(node, node.values.read, node.values.read_cached)
+        self.delivering = DeliveryService(node, node.values.read, node.values.read_cached, node.values.objects)
         self.produces = Produces(node, self.router)
         self.spools = Spools(node, self.router)
         self.fetches = Fetches(node, self.router, self.barriers, self.delivering.polls)
@@ -262,6 +266,7 @@ class Services:
             TopicRequests(self.administration),
             self.reclaiming,
             self.chunking,
+            self.offloading,
             ProducerExpiry(node),
             self.transactions,
             self.terms,

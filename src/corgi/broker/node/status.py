@@ -70,12 +70,13 @@ def status_reply(node: StatusSource, uptime_s: float, counters: dict[str, float]
             **damage,
             **memory,
             **node.services.memory.counters(),
+            **node.services.offloading.gauges(),
             **placement_gauges(node),
             **disk,
             **process,
             "loop_late_share": node.detector.stalls.own_share,
         },
-        tuple(node.repairs.lost_ranges()),
+        tuple(node.repairs.lost_ranges(node.values.objects.lost)),
     )
 
 

@@ -25,7 +25,7 @@ header. Anything else is a guess (``storage.guesses``), which the operator must 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import partial
 
 from corgi.base.command import Buffer, check_value
@@ -160,10 +160,10 @@ class Repairs:
             for key, want in self._wants.items()
         )
 
-    def lost_ranges(self) -> list[tuple[TopicId, int, Offset, Offset]]:
-        """Return the lost messages as (topic, partition, first offset, last offset)."""
+    def lost_ranges(self, objects: Iterable[tuple[GroupId, Slot]] = ()) -> list[tuple[TopicId, int, Offset, Offset]]:
+        """Return the messages in lost values and in these objects as (topic, partition, first offset, last offset)."""
         slots: dict[GroupId, set[Slot]] = {}
-        for group, slot in self.lost[:RANGES_MAX]:
+        for group, slot in [*self.lost, *objects][:RANGES_MAX]:
             slots.setdefault(group, set()).add(slot)
         return [
             (topic, partition, first, last)

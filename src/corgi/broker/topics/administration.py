@@ -22,6 +22,7 @@ from corgi.base.dead_letters import source_of
 from corgi.base.errors import BY_NUMBER, CorgiError
 from corgi.base.ids import AUDIT, AUDIT_NAME, META, SYSTEM_TOPIC_NAMES, GroupId, NodeId, TopicId
 from corgi.base.levels import Level
+from corgi.base.mirrors import is_following
 from corgi.broker.service.answers import QueryKind
 from corgi.broker.service.fence import Unfenced
 from corgi.broker.service.host import PaxosGroup, ServiceHost
@@ -46,6 +47,7 @@ from corgi.state.settings import (
     in_memory,
     own_replicas,
     priorities,
+    uses_object_storage,
 )
 from corgi.state.topics import (
     Topic,
@@ -189,6 +191,7 @@ class Administration(Service):
             check_partition_count(message.partitions)
             check_settings(message.config)
             check_compatible(message.config)
+            self._check_object_store({}, message.config)
             check_letter_limit(message.name, message.config)
             self._check_level(message.config)
             if self._topics.get(message.name) is None and not source_of(message.name, self._topics.by_name):
@@ -301,6 +304,13 @@ class Administration(Service):
         except CorgiError:
             check_level(config, self._rising_to())
             raise CorgiError("unsettled", "the cluster is being raised to the feature level that this needs") from None
+
+    def _check_object_store(self, before: Mapping[str, str], after: Mapping[str, str]) -> None:
+        """Refuse to turn object storage on without a store. A mirror's copy has its source's settings in any case."""
+        turns_on = uses_object_storage(after) and not uses_object_storage(before)
+        if turns_on and not self._host.options.has_object_store and not is_following(after):
+            text = "object storage needs the setting object_store in the configuration of every node"
+            raise CorgiError("invalid-argument", f"{text}, and node {self._host.options.node} does not have it")
 
     def _defaults(self, name: str, config: Mapping[str, str]) -> dict[str, str]:
         return topic_defaults(self._host.meta.nodes.view.settings, name, config)
@@ -442,6 +452,7 @@ class Administration(Service):
                 what = f"the priorities of {topic.name!r} cannot be changed after its creation"
                 raise CorgiError("invalid-argument", what)
             check_compatible(config)
+            self._check_object_store(topic.config, config)
             check_letter_limit(topic.name, config)
             check_mirror_change(topic.name, topic.config, config)
             if has_queues(config) and partitions != topic.partitions:

@@ -68,7 +68,7 @@ class Progress:
 
     def pending(self, log: PartitionLog) -> int:
         """Return the number of entries that may still become part of a chunk."""
-        return max(0, chunkable_count(log) - log.find(self.position))
+        return max(0, chunkable_count(log) - log.find(max(self.position, log.remote_end)))
 
     def is_final(self, log: PartitionLog, options: NodeOptions) -> bool:
         """Return whether no run can become due, unless the partition changes."""
@@ -79,7 +79,7 @@ class Progress:
 def next_run(log: PartitionLog, progress: Progress, options: NodeOptions) -> Run | bool:
     """Return the next run that is due. Without one, return whether another call may find one."""
     stop = chunkable_count(log)
-    i = log.find(progress.position)
+    i = log.find(max(progress.position, log.remote_end))
     for _ in range(SKIPPED_MAX):
         if stop - i < _closed_min(options):
             return False

@@ -23,6 +23,7 @@ from corgi.base import levels, mirrors
 from corgi.base.command import CommandKind
 from corgi.base.ids import CHECKPOINTS, DELAY, EVENTS, FIRST_USER_TOPIC, META, GroupId, Offset, TopicId
 from corgi.base.limits import MIB
+from corgi.base.objects import is_object
 from corgi.broker.service.boundaries import Boundaries
 from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.state.commands import PARTITIONS_PER_COMMAND, encode_log_start
@@ -120,7 +121,7 @@ class Retention:
 
     def _within_chunk(self, group: PaxosGroup, log: PartitionLog, start: Offset, now_ms: int) -> Offset:
         i = log.find(start)
-        if i == log.count or not log.entry(i).chunk:
+        if i == log.count or not log.entry(i).chunk or is_object(log.entry(i).slot):  # an object is deleted whole
             return start
         retention_ms, retention_bytes = retention(log.config)
         if retention_ms != UNLIMITED:

@@ -152,7 +152,7 @@ def read_some(group: PaxosGroup, log: PartitionLog, entries: Sequence[Entry]) ->
     size = count = 0
     for entry in entries[:READ_BATCHES_MAX]:
         if entry.slot not in slots:
-            size += group.slots.length(entry.slot)
+            size += max(group.slots.length(entry.slot), entry.length)  # the slot table has no objects
             if slots and size > READ_BYTES_MAX:
                 break
             slots[entry.slot] = None

@@ -18,6 +18,7 @@ from corgi.base.limits import CERTIFICATE_WARNING_S
 from corgi.base.stop_check import LAG_SLOTS_MAX
 from corgi.client.admin.clock_findings import clock_problems, clock_warnings
 from corgi.client.admin.memory_findings import memory_problems, memory_report, memory_warnings
+from corgi.client.admin.object_findings import object_problems, object_report, object_warnings
 
 if TYPE_CHECKING:
     from corgi.base.ids import NodeId
@@ -84,8 +85,8 @@ def survey(
     ]
     warnings = [warning for reply in replies for warning in _queue_warnings(reply) + _tls_warnings(reply)]
     warnings += _restore_warnings(replies) + _cpu_warnings(replies) + _idle_warnings(replies, len(nodes))
-    problems += map(Finding._make, clock_problems(replies) + memory_problems(reports))
-    warnings += map(Finding._make, clock_warnings(replies) + memory_warnings(reports))
+    problems += map(Finding._make, clock_problems(replies) + memory_problems(reports) + object_problems(reports))
+    warnings += map(Finding._make, clock_warnings(replies) + memory_warnings(reports) + object_warnings(reports))
     return {
         "cluster": cluster,
         "healthy": not problems,
@@ -212,6 +213,7 @@ def _node(node: NodeDescription, reply: StatusReply | None, groups: list[dict[st
         "live_bytes": round(reply.counters.get("log_live_bytes", 0)) if reply else None,
         "disk_full": bool(reply and reply.counters.get("disk_full")),
         "memory": memory_report(reply.counters) if reply else None,
+        "object_storage": object_report(reply.counters) if reply else None,
         "values_to_come": _count_without_moves(reply.counters, "values_to_come") if reply else 0,
         "peers": [
             {"node": peer, "connected": up, "silent_s": round(silent_s, 3), "clock_offset_ms": round(offset_ms, 1)}

@@ -51,6 +51,8 @@ class TopicSettings(TypedDict, total=False):
         max_batch_bytes: The maximum size of a record batch.
         retention_ms: The age at which messages are deleted. The default, -1, is no limit.
         retention_bytes: The maximum size of a partition. The default, -1, is no limit.
+        local_retention_ms: Messages older than this move to the nodes' `object_store`. The default, -1, is never.
+        local_retention_bytes: Messages move there when a partition has more than this on each replica's disk.
         cleanup: "delete", "compact", "compact,delete", or "settled" to delete queue messages once they are settled.
         cleanup_groups: With "settled", the consumer groups that must settle a message before it is deleted.
         queues: Whether each key is a queue; see ``mq.queue``. Fixed at creation.
@@ -77,6 +79,8 @@ class TopicSettings(TypedDict, total=False):
     max_batch_bytes: int | str | None
     retention_ms: int | str | None
     retention_bytes: int | str | None
+    local_retention_ms: int | str | None
+    local_retention_bytes: int | str | None
     cleanup: str | None
     cleanup_groups: Sequence[str] | str | None
     queues: bool | str | None

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, TypeAlias
 from corgi.base.batch import PREFIX_BYTES
 from corgi.base.command import Buffer, CommandKind, iter_commands
 from corgi.base.ids import FIRST_USER_TOPIC, GroupId, Slot
+from corgi.base.objects import is_object
 from corgi.sim.checks.findings import Findings
 
 if TYPE_CHECKING:
@@ -17,13 +18,14 @@ if TYPE_CHECKING:
     from corgi.state.machine import Machine, Outcome
 
 NAME = "chunk-changed"
+MERGING = frozenset({CommandKind.CHUNKED, CommandKind.OFFLOADED})
 REWRITING = frozenset({CommandKind.COMPACTED, CommandKind.RECLAIM})
 
 Apply: TypeAlias = "Callable[[Slot, Buffer], list[Outcome]]"
 
 
 class Chunks:
-    """Keeps the values of one run, and compares a partition's batches before and after each CHUNKED command."""
+    """Keeps the values of one run, and compares a partition's batches before and after they are merged."""
 
     def __init__(self, findings: Findings) -> None:
         self._violate = findings.violate
@@ -38,7 +40,7 @@ class Chunks:
                 return apply(slot, value)
             self._values[machine.group, slot] = bytes(value)
             kinds = {command.kind for command in iter_commands(value)}
-            if CommandKind.CHUNKED not in kinds:
+            if not kinds & MERGING:
                 return apply(slot, value)
             logs = [log for log in machine.partitions.values() if log.topic >= FIRST_USER_TOPIC]
             before = {log: log.freeze() for log in logs}
@@ -52,8 +54,11 @@ class Chunks:
         return watching
 
     def remember(self, group: GroupId, slot: Slot, value: Buffer) -> None:
-        """Record a value that was applied before this cluster was recovered."""
+        """Record an object, or a value that was applied before this cluster was recovered."""
         self._values[group, slot] = bytes(value)
+
+    def value(self, group: GroupId, slot: Slot) -> bytes:
+        return self._values[group, slot]
 
     def inherit(self, old: Chunks) -> None:
         self._values.update(old._values)
@@ -68,7 +73,9 @@ class Chunks:
             yield batch._replace(slot=Slot(slot))
 
     def _compare(self, group: GroupId, old: PartitionLog, new: PartitionLog, slot: Slot, *, rewritten: bool) -> None:
-        for chunk in [entry for entry in map(new.entry, range(new.count)) if entry.chunk and entry.slot == slot]:
+        chunks = [entry for entry in map(new.entry, range(new.count)) if entry.chunk]
+        known = {entry.slot for entry in map(old.entry, range(old.count))}
+        for chunk in [one for one in chunks if one.slot == slot or (is_object(one.slot) and one.slot not in known)]:
             replaced = map(old.entry, range(old.find(chunk.base_offset), old.find(chunk.end_offset)))
             expected = [one for entry in replaced for one in self._contents(group, entry)]
             differs = self._contents(group, chunk) != expected

@@ -10,7 +10,9 @@ import math
 
 from corgi.backup.layout import decode_state, live_slots
 from corgi.base import errors
+from corgi.base.command import Buffer
 from corgi.base.ids import Slot
+from corgi.base.objects import is_object
 from corgi.sim.clients.client import Client
 from corgi.sim.clients.context import RunContext
 from corgi.sim.clients.sessions import SimSession
@@ -110,10 +112,17 @@ class _PartReader:
         at = 0
         for slot, length in zip(self._slots, lengths, strict=False):
             self._context.tally.judge("backup-incomplete", bool(length))
-            if length and payload[at : at + length] != self._cluster.ledger.votes.slots[self._part.group, slot].value:
+            if is_object(slot) and not length:
+                self._context.violate("backup-incomplete", f"object {slot:x} of a cut was deleted")
+            if length and payload[at : at + length] != self._expected(slot):
                 self._context.violate("backup-incomplete", f"slot {slot} of group {self._part.group} has another value")
             at += length
         del self._slots[: len(lengths)]
+
+    def _expected(self, slot: Slot) -> Buffer | None:
+        if is_object(slot):
+            return self._cluster.chunks.value(self._part.group, slot)
+        return self._cluster.ledger.votes.slots[self._part.group, slot].value
 
     def pushed(self, session: SimSession, message: WireMessage, payload: bytes) -> None: ...
 

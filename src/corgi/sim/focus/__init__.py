@@ -12,6 +12,7 @@ from corgi.sim.focus.idle import Idle
 from corgi.sim.focus.leases import LeaseRules
 from corgi.sim.focus.majority_damage import MajorityDamage
 from corgi.sim.focus.mirror import Mirroring
+from corgi.sim.focus.objects import Objects
 from corgi.sim.focus.queues import Failovers
 from corgi.sim.focus.recovery import Recovery
 from corgi.sim.focus.scenario import Scenario
@@ -44,4 +45,5 @@ FOCUSES: dict[str, type[Scenario]] = {
     "clocks": Clocks,
     "durations": Durations,
     "standby": Standby,
+    "objects": Objects,
 }
