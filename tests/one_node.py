@@ -14,6 +14,7 @@ from corgi.base.levels import Level, require
 from corgi.base.limits import SUSPICION_S
 from corgi.base.ports import Message
 from corgi.base.records import Record, decode_batch, encode_batch
+from corgi.broker.groups.object_cache import ObjectCache
 from corgi.broker.membership.feature_levels import FeatureLevels
 from corgi.broker.membership.loads import GroupLoads
 from corgi.broker.node.requests import Requests
@@ -193,7 +194,10 @@ class OneNode:
         self.timekeeper = RightDates(self)
         self.origin = make_origin(self.options.node, 1)
         self.slots: dict[tuple[int, int], bytes] = {}
+        self.object_store = None
         self.values = SimpleNamespace(
+            objects=ObjectCache(None, self.clock, str, print),
+            dropped_objects=[],
             counting=False,
             read=self.read_value,
             read_many=None,

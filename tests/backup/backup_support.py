@@ -17,7 +17,13 @@ from corgi.server.ports import reserve_free
 from process_cluster import ProcessCluster
 from waiting import eventually_sync
 
-S3_CREDENTIALS = {"AWS_ACCESS_KEY_ID": "corgi", "AWS_SECRET_ACCESS_KEY": "corgi-secret", "AWS_REGION": "us-east-1"}
+S3_CREDENTIALS = {
+    "AWS_ACCESS_KEY_ID": "corgi",
+    "AWS_SECRET_ACCESS_KEY": "corgi-secret",
+    "AWS_REGION": "us-east-1",
+    "AWS_EC2_METADATA_DISABLED": "true",
+    "AWS_METADATA_ENDPOINT": "http://127.0.0.1:1",  # for obstore, which ignores the previous variable
+}
 
 
 def command(*words: object) -> tuple[int, Any, str]:

@@ -15,15 +15,16 @@ from corgi.base.errors import CorgiError
 from corgi.base.levels import Level
 from corgi.kafka.topic_config import TopicKeys
 from corgi.kafka.topic_keys import APPLIED, INT64, KAFKA_KEYS, Treatment
-from corgi.state.settings import KAFKA_HINTS, check_compatible, check_level, check_settings
+from corgi.state.settings import KAFKA_HINTS, check_compatible, check_level, check_settings, local_retention
 
 DEFAULTS = json.loads((Path(__file__).parent / "kafka_4_4_topic_defaults.json").read_text(encoding="utf-8"))
 KEYS = TopicKeys(3)
+TIERING = {"local.retention.ms", "local.retention.bytes", "remote.log.copy.disable"}
 
 
 def test_the_table_has_exactly_the_keys_of_kafka() -> None:
     assert KAFKA_KEYS.keys() == DEFAULTS.keys()
-    assert {KAFKA_KEYS[key].treatment for key in KAFKA_HINTS} == {Treatment.HARMLESS}
+    assert {KAFKA_KEYS[key].treatment for key in KAFKA_HINTS - TIERING} == {Treatment.HARMLESS}
 
 
 @pytest.mark.parametrize("key", DEFAULTS)
@@ -69,7 +70,8 @@ def test_honoured_values_become_settings(key: str, value: str, stored: str | Non
         ("min.cleanable.dirty.ratio", "nan"),
         ("min.cleanable.dirty.ratio", "10"),
         ("min.insync.replicas", "3"),
-        ("remote.storage.enable", "true"),
+        ("remote.storage.enable", "perhaps"),
+        ("local.retention.ms", "soon"),
         ("unclean.leader.election.enable", "true"),
         ("confluent.value.schema.validation", "true"),
     ],
@@ -105,3 +107,20 @@ def test_the_maximum_compaction_lag_is_not_below_the_minimum() -> None:
     check_compatible({"min_compaction_lag_ms": "5", "max_compaction_lag_ms": "5"})
     with pytest.raises(CorgiError, match="must not be below"):
         check_compatible({"min_compaction_lag_ms": "6", "max_compaction_lag_ms": "5"})
+
+
+def test_local_retention_applies_only_with_remote_storage() -> None:
+    def limits(wanted: dict[str, str], **own: str) -> tuple[int, int]:
+        changed = own | KEYS.settings(wanted, levels.NEWEST)
+        return local_retention({key: value for key, value in changed.items() if value is not None})
+
+    enabled = {"remote.storage.enable": "True", "local.retention.ms": "5", "local.retention.bytes": "-2"}
+    assert limits(enabled) == (5, -1)
+    assert limits({"local.retention.ms": "5"}) == (-1, -1)
+    assert limits(enabled | {"remote.log.copy.disable": "true"}) == (-1, -1)
+    assert limits({"remote.storage.enable": "false"}, local_retention_ms="5") == (-1, -1)
+
+
+def test_own_local_retention_is_reported_with_the_keys_of_kafka() -> None:
+    reported = {entry.key: entry.value for entry in KEYS.entries_for({"local_retention_bytes": "7"})}
+    assert (reported["remote.storage.enable"], reported["local.retention.bytes"]) == ("true", "7")

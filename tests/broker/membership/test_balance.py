@@ -178,9 +178,7 @@ def described(places: Placement, nodes: int, traffic=(), size=(), **more) -> sdk
 
 def test_plan_explains_a_transfer_for_traffic() -> None:
     plan = described(founded(6), 3, traffic=[10, 0, 0, 10, 0, 0], size=[2] * 6)
-    assert ("traffic", "node 1 leads up to 20 MiB/s, 3.0 times the mean") in [
-        (t.reason, t.why) for t in plan.transfers
-    ]
+    assert ("traffic", "node 1 leads up to 20 MiB/s, 3.0 times the mean") in [(t.reason, t.why) for t in plan.transfers]
     assert plan.nodes[0] == sdk.NodeLoad(1, 6, 2, 10 * MIB, 6 * MIB, 20 * MIB, 12 * MIB)
     assert not plan.moves
 

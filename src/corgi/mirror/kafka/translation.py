@@ -13,7 +13,7 @@ from corgi.kafka.topic_config import Source as ConfigSource
 from corgi.kafka.topic_config import TopicKeys
 from corgi.kafka.topic_keys import APPLIED, KEYS, Treatment
 from corgi.mirror.source import Acl, Settings
-from corgi.state.settings import KAFKA_HINTS
+from corgi.state.settings import KAFKA_HINTS, KAFKA_REMOTE
 
 
 def translate_settings(configs: Iterable[Config], overrides: Mapping[str, str], replicas: int) -> Settings:
@@ -31,6 +31,9 @@ def translate_settings(configs: Iterable[Config], overrides: Mapping[str, str], 
     for key, value in sorted(wanted.items()):
         inherited = key not in explicit
         if overrides.get(key) == "" or (inherited and (key in KAFKA_HINTS or key.startswith("corgi."))):
+            continue
+        if key == KAFKA_REMOTE and key not in overrides and value.lower() == "true":
+            dropped.append(f"{key}={value}: with an object_store on the nodes, keep it with --set {key}=true")
             continue
         verdict = keys.classify(key, value)
         values.update({name: text for name, text in verdict.settings.items() if text is not None})

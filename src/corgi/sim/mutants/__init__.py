@@ -18,6 +18,7 @@ from corgi.sim.mutants.jobs import JOB_MUTANTS
 from corgi.sim.mutants.leases import LEASE_MUTANTS
 from corgi.sim.mutants.mirror import MIRROR_MUTANTS
 from corgi.sim.mutants.mutant import Mutant
+from corgi.sim.mutants.objects import OBJECT_MUTANTS
 from corgi.sim.mutants.once import ONCE_MUTANTS
 from corgi.sim.mutants.overload import OVERLOAD_MUTANTS
 from corgi.sim.mutants.queue_features import QUEUE_FEATURE_MUTANTS
@@ -54,6 +55,7 @@ MUTANTS: dict[str, Mutant] = {
     **FOUNDING_MUTANTS,
     **COMPACTION_MUTANTS,
     **CHUNK_MUTANTS,
+    **OBJECT_MUTANTS,
     **USER_MUTANTS,
     **OVERLOAD_MUTANTS,
     **MIRROR_MUTANTS,
