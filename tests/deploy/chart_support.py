@@ -48,15 +48,20 @@ def render(values: Mapping[str, Any], chart: Path = CHART, kubeconfig: Path | No
 
 
 @contextlib.contextmanager
-def api_server(folder: Path, secrets: Sequence[str]) -> Iterator[Path]:
-    """Serve the names of these Secrets as Kubernetes would, and yield a kubeconfig for that."""
+def api_server(folder: Path, secrets: Sequence[str] = (), stateful_set: Manifest | None = None) -> Iterator[Path]:
+    """Serve the names of these Secrets and a StatefulSet as Kubernetes would, and yield a kubeconfig for that."""
+    apps = {"groupVersion": "apps/v1", "version": "v1"}
+    sets = {"name": "statefulsets", "namespaced": True, "kind": "StatefulSet", "verbs": ["get"]}
     resource = {"name": "secrets", "namespaced": True, "kind": "Secret", "verbs": ["get"]}
     documents: dict[str, Manifest] = {
         "/version": {"major": "1", "minor": "31", "gitVersion": "v1.31.0"},
         "/api": {"kind": "APIVersions", "versions": ["v1"]},
-        "/apis": {"kind": "APIGroupList", "groups": []},
+        "/apis": {"kind": "APIGroupList", "groups": [{"name": "apps", "versions": [apps], "preferredVersion": apps}]},
+        "/apis/apps/v1": {"kind": "APIResourceList", "groupVersion": "apps/v1", "resources": [sets]},
         "/api/v1": {"kind": "APIResourceList", "groupVersion": "v1", "resources": [resource]},
     }
+    if stateful_set is not None:
+        documents[f"/apis/apps/v1/namespaces/{NAMESPACE}/statefulsets/{RELEASE}"] = stateful_set
     for name in secrets:
         secret = {"apiVersion": "v1", "kind": "Secret", "metadata": {"name": name}}
         documents[f"/api/v1/namespaces/{NAMESPACE}/secrets/{name}"] = secret

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import re
 import shutil
@@ -72,6 +73,15 @@ def node_environment(manifests: Manifests) -> dict[str, str]:
     return found | {"CORGI_NODE": "1", "CORGI_MEMBERS": members}
 
 
+def chart_with_only(name: str, folder: Path) -> Path:
+    """Return a copy of the chart with one template, because ``api_server`` knows few kinds."""
+    chart = shutil.copytree(CHART, folder / "chart")
+    for template in chart.glob("templates/*.yaml"):
+        if template.name != name:
+            template.unlink()
+    return chart
+
+
 def test_lint_passes(tmp_path: Path) -> None:
     (tmp_path / "values.json").write_text(json.dumps(full_values()))
     tool("helm", "lint", "--strict", CHART, "--kube-version=1.31.0", "--values", tmp_path / "values.json")
@@ -88,9 +98,18 @@ def test_lint_passes(tmp_path: Path) -> None:
         (SECURE | {"backup": {"schedule": "@daily", "location": "s3://b/p"}}, "admin.secretName"),
         (INSECURE | {"backup": {"schedule": "@daily", "location": "/backups"}}, "claimName"),
         (INSECURE | {"restore": {"location": "s3://b/p"}}, "restore.id"),
+        (INSECURE | {"objectStore": {"location": "/objects"}}, "objectStore.claimName"),
+        (INSECURE | {"objectStore": {"location": "/var/lib/corgi", "claimName": "shared"}}, "below /objects"),
+        (INSECURE | {"objectStore": {"endpoint": "minio:9000"}}, "endpoint"),
+        (INSECURE | {"node": 5}, "'node' not allowed"),
+        (INSECURE | {"storage": {"classname": "fast"}}, "'classname' not allowed"),
+        (INSECURE | {"storage": {"size": "50GB"}}, "size"),
+        (INSECURE | {"resources": {"limit": {"cpu": 1}}}, "'limit' not allowed"),
+        (INSECURE | {"gateway": {"ingress": {"hosts": ["a"]}}}, "'hosts' not allowed"),
+        (SECURE | {"insecure": "false"}, "insecure"),
     ],
 )
-def test_incomplete_values_are_refused(values: dict[str, Any], message: str) -> None:
+def test_incomplete_or_misspelled_values_are_refused(values: dict[str, Any], message: str) -> None:
     with pytest.raises(AssertionError, match=message):
         render(values)
 
@@ -113,6 +132,78 @@ def test_every_pod_advertises_its_kafka_listeners(values: dict[str, Any], ports:
     expected = {name: {n: (f"mq-{n}.{SERVICE}", port) for n in (1, 2, 3)} for name, port in ports.items()}
     assert (config.kafka_advertised, warnings) == (expected, [])
     assert {one["port"] for one in manifests["Service", "mq"]["spec"]["ports"]} == {7450, 9450, *ports.values()}
+
+
+def test_schema_closes_every_group_of_values() -> None:
+    schema = json.loads((CHART / "values.schema.json").read_text())
+
+    def check(values: dict[str, Any], rule: dict[str, Any]) -> None:
+        assert rule["additionalProperties"] is False
+        for name, value in values.items():
+            if isinstance(value, dict) and value and name != "resources":
+                check(value, rule["properties"][name])
+        assert rule["properties"].keys() - values.keys() <= {"global", "enabled"}
+
+    check(yaml.safe_load((CHART / "values.yaml").read_text()), schema)
+    assert render(INSECURE | {"global": {"team": "a"}, "enabled": True, "nodes": "3", "nodeSelector": None})
+
+
+@pytest.mark.parametrize(
+    ("stored", "storage", "refusal"),
+    [
+        (None, {"size": "50Gi"}, ""),
+        ("20Gi", {}, ""),
+        ("1Ti", {"size": "1024Gi"}, ""),
+        ("1536Mi", {"size": "1.5Gi"}, ""),
+        ("20G", {"size": 20_000_000_000}, ""),
+        ("1181116006400m", {"size": "1.1Gi"}, ""),
+        ("20Gi", {"size": "50Gi"}, "from 20Gi to 50Gi.*--namespace prod delete statefulset mq --cascade=orphan"),
+        ("20Gi", {"size": "20G"}, "from 20Gi to 20G"),
+        ("20Gi", {"className": "fast"}, 'className cannot change from "" to "fast"'),
+    ],
+)
+def test_changed_storage_is_refused_before_anything_is_applied(
+    tmp_path: Path, stored: str | None, storage: dict[str, Any], refusal: str
+) -> None:
+    existing = None
+    if stored is not None:
+        existing = render(INSECURE)["StatefulSet", "mq"]
+        existing["spec"]["volumeClaimTemplates"][0]["spec"]["resources"]["requests"]["storage"] = stored
+    chart = chart_with_only("storage-check.yaml", tmp_path)
+    outcome = pytest.raises(AssertionError, match=refusal) if refusal else contextlib.nullcontext()
+    with api_server(tmp_path, stateful_set=existing) as kubeconfig, outcome:
+        assert render(INSECURE | {"storage": storage}, chart, kubeconfig) == {}
+
+
+def test_object_store_reaches_only_the_nodes() -> None:
+    store = {"location": "s3://b/p", "endpoint": "http://s3:9000", "region": "eu-west-1", "secretName": "s3-keys"}
+    manifests = render(full_values() | {"objectStore": store})
+    environment, pods = node_environment(manifests), templates(manifests)
+    config, warnings = load(None, environment)
+    assert (config.object_store, warnings) == ("s3://b/p", [])
+    assert (environment["AWS_ENDPOINT_URL"], environment["AWS_REGION"]) == ("http://s3:9000", "eu-west-1")
+    assert pods["mq"]["spec"]["containers"][0]["envFrom"] == [{"secretRef": {"name": "s3-keys"}}]
+    assert [name for name, pod in pods.items() if "s3-keys" in json.dumps(pod)] == ["mq"]
+
+
+def test_object_store_can_be_a_shared_volume() -> None:
+    manifests = render(INSECURE | {"objectStore": {"location": "/objects/mq", "claimName": "shared"}})
+    spec = templates(manifests)["mq"]["spec"]
+    assert node_environment(manifests)["CORGI_OBJECT_STORE"] == "/objects/mq"
+    assert {"name": "objects", "mountPath": "/objects"} in spec["containers"][0]["volumeMounts"]
+    assert spec["volumes"] == [{"name": "objects", "persistentVolumeClaim": {"claimName": "shared"}}]
+
+
+@pytest.mark.parametrize(
+    ("account", "name", "created"),
+    [({}, None, False), ({"name": "own"}, "own", False), ({"annotations": {"role": "corgi"}}, "mq", True)],
+)
+def test_nodes_and_backups_use_the_service_account(account: dict[str, Any], name: str | None, created: bool) -> None:
+    manifests = render(full_values() | {"serviceAccount": account})
+    used = {pod: one["spec"].get("serviceAccountName") for pod, one in templates(manifests).items()}
+    assert (used.pop("mq"), used.pop("mq-backup"), set(used.values())) == (name, name, {None})
+    accounts = {key[1]: one["metadata"]["annotations"] for key, one in manifests.items() if key[0] == "ServiceAccount"}
+    assert accounts == ({name: account["annotations"]} if created else {})
 
 
 def test_only_the_nodes_match_their_selectors(full: Manifests) -> None:
@@ -174,10 +265,7 @@ def test_the_chart_creates_a_gateway_key(full: Manifests, tmp_path: Path) -> Non
 @pytest.mark.parametrize("exists", [False, True])
 def test_an_existing_gateway_key_is_never_replaced(tmp_path: Path, exists: bool) -> None:
     secrets = ["mq-gateway-keys"] if exists else []
-    chart = shutil.copytree(CHART, tmp_path / "chart")
-    for template in chart.glob("templates/*.yaml"):
-        if template.name != "gateway-keys.yaml":  # the server knows no other kinds
-            template.unlink()
+    chart = chart_with_only("gateway-keys.yaml", tmp_path)
     with api_server(tmp_path, secrets) as kubeconfig:
         manifests = render(SECURE | {"gateway": GATEWAY}, chart, kubeconfig)
     assert list(manifests) == ([] if exists else [("Secret", "mq-gateway-keys")])

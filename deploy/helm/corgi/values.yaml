@@ -35,6 +35,7 @@ config: {}
 extraEnv: []
 
 storage:
+  # Kubernetes cannot change these two in place. To grow the disks, follow "Grow the disks" in the Kubernetes guide.
   size: 20Gi
   className: ""
   # Declares that this class encrypts its volumes. SQS queues then accept SqsManagedSseEnabled.
@@ -43,6 +44,21 @@ resources:
   requests:
     cpu: "1"
     memory: 512Mi
+
+# Where the nodes keep the old messages of topics that use object storage.
+objectStore:
+  location: ""  # s3://BUCKET/PREFIX, or a folder below /objects
+  endpoint: ""  # the URL of a server other than AWS
+  region: ""
+  secretName: ""  # a Secret with AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY
+  claimName: ""  # a PersistentVolumeClaim that all nodes mount at /objects
+
+# The identity of the nodes and the backups, for cloud credentials without a Secret.
+serviceAccount:
+  # An existing ServiceAccount.
+  name: ""
+  # If set, the chart creates the ServiceAccount, by default with the name of the release.
+  annotations: {}
 
 # Never schedule two nodes on one machine.
 requireSeparateMachines: true

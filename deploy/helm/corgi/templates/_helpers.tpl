@@ -54,6 +54,21 @@ app.kubernetes.io/instance: {{ (first .).Release.Name }}
 {{- end }}
 {{- end }}
 
+{{/* The ServiceAccount of the nodes and the backups, or nothing. The hooks run before the chart can create it. */}}
+{{- define "corgi.serviceAccount" -}}
+{{- with .Values.serviceAccount }}{{ if or .name .annotations }}{{ .name | default $.Release.Name }}{{ end }}{{ end }}
+{{- end }}
+
+{{/* The bytes in a Kubernetes quantity. The API server rewrites quantities, such as 1024Gi to 1Ti. */}}
+{{- define "corgi.bytes" -}}
+{{- $unit := regexFind "[A-Za-z]*$" (toString .) }}
+{{- $bytes := trimSuffix $unit (toString .) | float64 }}
+{{- range until (dict "k" 1 "K" 1 "M" 2 "G" 3 "T" 4 "P" 5 "E" 6 | dig (trunc 1 $unit) 0) }}
+{{- $bytes = mulf $bytes (ternary 1024 1000 (hasSuffix "i" $unit)) }}
+{{- end }}
+{{- ternary (divf $bytes 1000) $bytes (eq $unit "m") | printf "%.0f" }}
+{{- end }}
+
 {{/* Not empty if `config` lists the members or names the certificates. The size of such a cluster is fixed. */}}
 {{- define "corgi.fixed" -}}
 {{- if pick .Values.config "members" "tls_cert" }}true{{ end }}
@@ -183,6 +198,7 @@ changes, and no pod restarts.
 {{- $_ = set $keys "listen" (printf "%s:7450" $wildcard) }}
 {{- $_ = set $keys "metrics_listen" (printf "%s:9450" $wildcard) }}
 {{- with include "corgi.kafkaListen" . }}{{ $_ = set $keys "kafka_listen" . }}{{ end }}
+{{- with (.Values.objectStore).location }}{{ $_ = set $keys "object_store" . }}{{ end }}
 {{- if .Values.insecure }}
 {{- $_ = set $keys "listen_without_authentication" "allow anyone to read and write" }}
 {{- else }}

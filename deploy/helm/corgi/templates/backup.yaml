@@ -29,6 +29,9 @@ spec:
         spec:
           {{- $placement := merge (deepCopy $jobs) (pick $.Values "nodeSelector" "tolerations") }}
           {{- include "corgi.pod" (list $ $placement $selector) | nindent 10 }}
+          {{- with include "corgi.serviceAccount" $ }}
+          serviceAccountName: {{ quote . }}
+          {{- end }}
           restartPolicy: Never
           {{- if int .keep }}
           {{- /* An init container comes first, so old backups are deleted only after a new one has succeeded. */}}

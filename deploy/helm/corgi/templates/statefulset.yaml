@@ -1,6 +1,12 @@
 {{- if or (lt (int .Values.nodes) 1) (gt (int .Values.nodes) 9) }}{{ fail "nodes must be 1 to 9" }}{{ end }}
 {{- $scheme := ternary "HTTP" "HTTPS" .Values.insecure }}
 {{- $restore := .Values.restore }}
+{{- $objects := .Values.objectStore | default dict }}
+{{- with $objects.location }}
+{{- if not (or (hasPrefix "s3://" .) (and $objects.claimName (regexMatch "^/objects(/|$)" .))) }}
+{{- fail "objectStore.location must be s3://BUCKET/PREFIX, or a folder below /objects with objectStore.claimName" }}
+{{- end }}
+{{- end }}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -26,6 +32,9 @@ spec:
       {{- end }}
     spec:
       {{- include "corgi.pod" (list . .Values (include "corgi.selector" .)) | nindent 6 }}
+      {{- with include "corgi.serviceAccount" . }}
+      serviceAccountName: {{ quote . }}
+      {{- end }}
       terminationGracePeriodSeconds: 30
       {{- if .Values.requireSeparateMachines }}
       affinity:
@@ -63,12 +72,25 @@ spec:
           args: [kubernetes, run, --service, {{ include "corgi.service" . }}]
           {{- end }}
           {{- include "corgi.container" (list . .Values) | nindent 10 }}
+          {{- with $objects.secretName }}
+          envFrom:
+            - secretRef: {name: {{ quote . }}}
+          {{- end }}
           env:
             {{- include "corgi.nodeEnv" . | nindent 12 }}
+            {{- with $objects.endpoint }}
+            - {name: AWS_ENDPOINT_URL, value: {{ quote . }}}
+            {{- end }}
+            {{- with $objects.region }}
+            - {name: AWS_REGION, value: {{ quote . }}}
+            {{- end }}
             {{- include "corgi.clientEnv" . | nindent 12 }}
             {{- include "corgi.adminEnv" . | nindent 12 }}
           volumeMounts:
             - {name: data, mountPath: /var/lib/corgi}
+            {{- if $objects.claimName }}
+            - {name: objects, mountPath: /objects}
+            {{- end }}
             {{- include "corgi.adminMounts" . | nindent 12 }}
           ports:
             {{- range $name, $port := include "corgi.ports" . | fromJson }}
@@ -96,6 +118,10 @@ spec:
         {{- if and $restore.location $restore.claimName }}
         - name: backups
           persistentVolumeClaim: {claimName: {{ quote $restore.claimName }}, readOnly: true}
+        {{- end }}
+        {{- with $objects.claimName }}
+        - name: objects
+          persistentVolumeClaim: {claimName: {{ quote . }}}
         {{- end }}
   volumeClaimTemplates:
     - metadata:
