@@ -55,7 +55,7 @@ class RestoredCluster(ProcessCluster):
 
 
 @contextlib.contextmanager
-def s3_server(folder: Path) -> Iterator[str]:
+def s3_server(folder: Path, volume_megabytes: int = 64) -> Iterator[str]:
     """Run SeaweedFS on the loopback, and yield its endpoint. The caller has set S3_CREDENTIALS in the environment."""
     folder.mkdir()
     keys = {"accessKey": S3_CREDENTIALS["AWS_ACCESS_KEY_ID"], "secretKey": S3_CREDENTIALS["AWS_SECRET_ACCESS_KEY"]}
@@ -67,7 +67,7 @@ def s3_server(folder: Path) -> Iterator[str]:
     reserved.release()
     arguments = [
         "weed", "server", f"-dir={folder}", "-ip=127.0.0.1", "-ip.bind=127.0.0.1", "-master.telemetry=false", "-s3",
-        f"-s3.config={folder / 's3.json'}", "-s3.port.iceberg=0", "-master.volumeSizeLimitMB=64",
+        f"-s3.config={folder / 's3.json'}", "-s3.port.iceberg=0", f"-master.volumeSizeLimitMB={volume_megabytes}",
         "-filer.localSocket=filer.sock", "-s3.localSocket=s3.sock",
         *(f"-{name}={port}" for name, port in ports.items()),
     ]  # fmt: skip
