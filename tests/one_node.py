@@ -218,8 +218,12 @@ class OneNode:
                 machine=Machine(GroupId(number), groups),
                 replica=Replica(self.options.node, Members(self.options.members).order(GroupId(number))),
                 proposals=(),
+                written_bytes=0,
                 slots=SimpleNamespace(
-                    live_bytes=0, live_values=0, length=lambda slot, number=number: len(self.slots[number, slot])
+                    missing=0,
+                    live_bytes=0,
+                    live_values=0,
+                    length=lambda slot, number=number: len(self.slots[number, slot]),
                 ),
             )
             for number in range(groups)

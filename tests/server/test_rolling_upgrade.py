@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from release_sources import RELEASES, source_of
 
 import corgi
 from corgi.base import levels
@@ -28,19 +29,10 @@ from waiting import PATIENCE_S, eventually
 
 pytestmark = [pytest.mark.long, pytest.mark.integration("git-history")]
 
-# The commit and the feature level of each release.
-RELEASES = {"0.1.0": ("dd68ce7", 1), "0.2.0": ("4f92b05", 2), "0.3.0": ("f55f736c", 3), "0.4.0": ("7e9e8d43", 4)}
 INCARNATIONS_LEVEL = 4
 HERE = Path(__file__).resolve().parent.parent
 KEYS = 16
 ROUND_S = 0.04  # pause between rounds of one message per key
-
-
-def source_of(commit: str, folder: Path) -> Path:
-    """Unpack the source of a release from the repository's history into ``folder``."""
-    packed = subprocess.run(["git", "archive", commit, "src"], cwd=HERE.parent, capture_output=True, check=True)
-    subprocess.run(["tar", "-x", "-C", str(folder)], input=packed.stdout, check=True)
-    return folder / "src"
 
 
 class MixedCluster(ProcessCluster):

@@ -119,7 +119,7 @@ class PartitionReconciler:
             del self.work[group.id]
 
     def _awaits_level(self, group: PaxosGroup) -> bool:
-        """Return whether an added Paxos group is so new that it would apply commands by the rules of level 1."""
+        """Return whether an added Paxos group is so new that it would apply commands by the rules of level 2."""
         if group.machine.level >= levels.ADDED_GROUPS:
             return False
         added = self._host.meta.nodes.view.added

@@ -1,0 +1,15 @@
+"""The source of earlier releases, from the repository's history."""
+
+import subprocess
+from pathlib import Path
+
+# The commit and the feature level of each release.
+RELEASES = {"0.1.0": ("dd68ce7", 1), "0.2.0": ("4f92b05", 2), "0.3.0": ("f55f736c", 3), "0.4.0": ("7e9e8d43", 4)}
+ROOT = Path(__file__).resolve().parents[2]
+
+
+def source_of(commit: str, folder: Path) -> Path:
+    """Unpack the source of a release from the repository's history into ``folder``."""
+    packed = subprocess.run(["git", "archive", commit, "src"], cwd=ROOT, capture_output=True, check=True)
+    subprocess.run(["tar", "-x", "-C", str(folder)], input=packed.stdout, check=True)
+    return folder / "src"
