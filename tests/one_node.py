@@ -233,7 +233,7 @@ class OneNode:
         self.set_changes: list[tuple[GroupId, tuple[NodeId, ...]]] = []
         self.replica_sets = SimpleNamespace(change=lambda *change: self.set_changes.append(change))
         self.loads = GroupLoads(self, bool)  # type: ignore[arg-type]
-        self.roster = SimpleNamespace(preferred=lambda group: Members(self.options.members).preferred(group.id))
+        self.roster = SimpleNamespace(preferred_of=Members(self.options.members).preferred)
         self.repairs = SimpleNamespace(wanted=0, lost=[], lost_ranges=list)
         self.disk_space = SimpleNamespace(is_full=lambda _: False, full=False)
         self.recorded_level = self.options.level

@@ -70,6 +70,9 @@ class Roster:
         wanted = NodeId(place.nodes[0]) if place is not None else NodeId(0)
         return wanted if wanted in members.bit else members.preferred(group.id)
 
+    def preferred_of(self, number: GroupId) -> NodeId:
+        return self.preferred(self._ctx.groups[number])
+
     def set_founders(self, founders: tuple[NodeId, ...]) -> None:
         """Adopt the founding nodes that a peer reports.
 

@@ -234,7 +234,7 @@ class Services:
         self.administration.check_memory = self.memory.check
         self.administration.groups_for = membership.groups_for
         self.administration.load_of = node.loads.of
-        self.administration.preferred_leader = lambda group: node.roster.preferred(node.groups[group])
+        self.administration.preferred_leader = node.roster.preferred_of
         self.traces = Traces(
             node, self.router, self.barriers, self.producer_names, node.values.read, node.values.in_memory,
             self._holders,
