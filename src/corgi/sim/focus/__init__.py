@@ -8,6 +8,7 @@ from corgi.sim.focus.compaction import Compaction
 from corgi.sim.focus.coordinators import Coordinators
 from corgi.sim.focus.durations import Durations
 from corgi.sim.focus.founding import EmptyDisks
+from corgi.sim.focus.growth import Growth
 from corgi.sim.focus.idle import Idle
 from corgi.sim.focus.leases import LeaseRules
 from corgi.sim.focus.majority_damage import MajorityDamage
@@ -46,4 +47,5 @@ FOCUSES: dict[str, type[Scenario]] = {
     "durations": Durations,
     "standby": Standby,
     "objects": Objects,
+    "growth": Growth,
 }

@@ -8,6 +8,7 @@ from typing import Any
 
 from corgi.base.command import Buffer
 from corgi.base.ids import NodeId, Slot
+from corgi.broker.membership.balance import Weights
 from corgi.broker.membership.replica_sets import ReplicaSets
 from corgi.paxos.leader import Tenure
 from corgi.paxos.proposer import Proposer
@@ -75,11 +76,16 @@ def add_without_a_promise() -> tuple[object, str, Callable[..., Any]]:
     return ReplicaSets, "_request_promise", lambda *_: True
 
 
+def ignore_loads() -> tuple[object, str, Callable[..., Any]]:
+    return Weights, "significant", lambda _: Weights()
+
+
 OUT_OF_TURN = ("change-out-of-turn", *SAFETY)
 SETS = replace(
     PLAIN, sets=True, operator=False, rough=True, faults=("kill", "kill-in-flight", "isolate", "split", "mumble")
 )
 VOTERS = Options(focus="voters", faults=("cut",))
+GROWTH = Options(focus="growth", faults=("hand-over",))
 
 REPLICA_SET_MUTANTS: dict[str, Mutant] = {
     "change-before-epoch": Mutant(
@@ -98,4 +104,5 @@ REPLICA_SET_MUTANTS: dict[str, Mutant] = {
     "voter-without-promise": Mutant(
         "a learner is added only after its promise", (add_without_a_promise,), ("voter-without-copy",), 0.4, VOTERS
     ),
+    "balance-by-count": Mutant("groups are weighed by their load", (ignore_loads,), ("unbalanced",), 0.3, GROWTH),
 }
