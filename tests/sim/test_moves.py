@@ -382,3 +382,10 @@ def test_healthy_replica_stays_while_another_cannot_vote() -> None:
     assert 4 in scene.holders(BUSY)
     del scene.node(wiped).identity._request_rejoins
     scene.until(lambda: 4 not in scene.holders(BUSY))
+
+
+def test_new_preferred_leader_does_not_wait_for_an_earlier_handover() -> None:
+    scene = Moves(3)
+    for nodes in ((2, 1, 3), (1, 2, 3), (3, 1, 2)):
+        scene.record(placement_change(BUSY, GroupPlacement(nodes)))
+        scene.until(lambda first=nodes[0]: scene.node(first).groups[BUSY].replica.leading, limit=10.0)

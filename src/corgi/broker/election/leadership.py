@@ -7,7 +7,7 @@ Invariants, which ensure that a flapping node never receives a group:
 - A group returns to its preferred leader only if that node has been connected for RETURN_AFTER_S without a break, is
   willing to lead, responds and is nearly caught up, and only while voting rounds are fast and nodes do not stall.
 - At most one group is returned per RETURN_PAUSE_S.
-- If a handover does not help, the group stays for RETURN_RETRY_S.
+- If a handover does not help, the group stays for RETURN_RETRY_S, unless its placement or replica set changes.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ class Leadership:
         self._lacking_since: float | None = None  # since when it lags in the topic metadata
         self._stop_until = 0.0
         self._return_at = 0.0
-        self._return_again: dict[GroupId, float] = {}
+        self._return_again: dict[GroupId, tuple[float, object]] = {}  # when, and the situation of the last attempt
 
     @property
     def barred(self) -> bool:
@@ -147,9 +147,11 @@ class Leadership:
             preferred = self._roster.preferred(group)
             if preferred == self._ctx.options.node or not (replica.leading and replica.proposing):
                 continue
-            if now >= self._return_again.get(group.id, 0.0) and self._ready(preferred, group, now):
+            situation = self._roster.places.get(group.id), group.machine.replica_set.slot
+            again_at, attempted_in = self._return_again.get(group.id, (0.0, None))
+            if (now >= again_at or situation != attempted_in) and self._ready(preferred, group, now):
                 self._return_at = now + RETURN_PAUSE_S
-                self._return_again[group.id] = now + RETURN_RETRY_S
+                self._return_again[group.id] = now + RETURN_RETRY_S, situation
                 self._ctx.count("sent_home")
                 replica.handover(preferred)
                 return
