@@ -96,6 +96,21 @@ def test_backup_is_complete_and_its_cluster_leaves_the_original_objects_alone(tm
     assert "set object_store" in messages
 
 
+def test_recovered_cluster_reads_the_old_objects_and_deletes_only_its_own(tmp_path):
+    store = tmp_path / "objects"
+    with cluster_with(store, tmp_path / "nodes", nodes=1) as cluster:
+        fill(cluster)
+        cluster.kill(1)
+        original = objects(store)
+        assert main(["cluster", "recover", "--config", str(cluster.node(1).config), "--accept-loss"]) == 0
+        cluster.start_nodes([cluster.node(1)])
+        call(cluster, lambda mq: mq.topics.alter("log", local_retention_ms=0))
+        eventually_sync(lambda: len(objects(store)) > len(original))
+        assert contents(cluster) == VALUES
+        delete_topic(cluster)
+        eventually_sync(lambda: objects(store) == original)
+
+
 @pytest.mark.integration("seaweedfs")
 def test_history_in_s3_survives_a_lost_disk_and_a_failover(tmp_path, monkeypatch):
     for name, value in S3_CREDENTIALS.items():
