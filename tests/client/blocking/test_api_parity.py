@@ -75,6 +75,8 @@ def differences(asynchronous: Any, synchronous: Any) -> set[str]:
 @pytest.mark.parametrize(("asynchronous", "synchronous"), PAIRS, ids=[pair[0].__name__ for pair in PAIRS])
 def test_classes_have_the_same_methods_and_signatures(asynchronous: type, synchronous: type) -> None:
     ours, theirs = methods(asynchronous), methods(synchronous)
+    fields = getattr(asynchronous, "__struct_fields__", ())  # a property may stand for a field that changes
+    theirs = {name: member for name, member in theirs.items() if name not in fields}
     assert ours
     assert ours.keys() == theirs.keys()
     found = {name: differences(ours[name], theirs[name]) for name in ours}
