@@ -55,3 +55,9 @@ def pytest_collection_finish() -> None:
     gc.freeze()
     gc.set_threshold(YOUNG_OBJECTS)
     gc.enable()
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_logreport(report: pytest.TestReport) -> None:
+    """Escape surrogates in captured logs, which a parallel worker could not send."""
+    report.sections = [(name, text.encode(errors="backslashreplace").decode()) for name, text in report.sections]

@@ -524,8 +524,7 @@ class UnprintableError(Exception):
     [ValueError("\udc80" * 300), ValueError("🐕" * 100_000), UnprintableError()],
     ids=["surrogates", "long", "str"],
 )
-async def test_any_error_text_can_be_dead_lettered(consumer: Consumer, error: Exception, caplog) -> None:
-    caplog.set_level("CRITICAL", "corgi")  # a parallel worker of pytest cannot report a log that has surrogates
+async def test_any_error_text_can_be_dead_lettered(consumer: Consumer, error: Exception) -> None:
     letter = await fail_first(consumer, b"bad", error)
     assert letter.header("corgi-error").decode().startswith(type(error).__name__)
 
