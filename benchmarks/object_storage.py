@@ -103,8 +103,9 @@ async def write(mq: corgi.Corgi, topic: str, megabytes: float, rate: float) -> i
 
 
 async def uploaded(mq: corgi.Corgi) -> None:
+    """Wait until no full object is left to upload."""
     await asyncio.sleep(2)
-    while (await counters(mq, "upload_lag_bytes"))[0] > PARTITIONS * LOCAL_BYTES:  # noqa: ASYNC110 - no event
+    while (await counters(mq, "upload_lag_seconds"))[0]:  # noqa: ASYNC110 - no event
         await asyncio.sleep(0.2)
 
 

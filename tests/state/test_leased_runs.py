@@ -53,12 +53,15 @@ def by_message(done, tries, settlement, capacity):
 
 
 def random_settlement(chance):
+    """Return a settlement that postpones no job, because level 4 cannot store that."""
     firsts = [chance.randrange(END + 5) for _ in range(chance.randrange(3))]
+    holder = chance.choice((0, MEMBER, RECEIPT))
+    retries = [(when, count) for when in (0, 1, 9) for count in range(3) if count or when < 9]
     return Settlement(
         ranges_of(chance.sample(range(END), chance.choice((0, 0, 0, 1, 3)))),
-        tuple((chance.randrange(END + 5), chance.choice((0, 1, 9)), chance.randrange(3)) for _ in range(len(firsts))),
-        leased=tuple((at, at + chance.randrange(1, 15), 50, chance.choice((0, 1, 1, 2))) for at in firsts),
-        holder=chance.choice((0, MEMBER, RECEIPT)),
+        tuple((chance.randrange(END + 5), *chance.choice(retries)) for _ in range(len(firsts))),
+        leased=tuple((at, at + chance.randrange(1, 15), 50, chance.choice((0 if holder else 1, 1, 2))) for at in firsts),
+        holder=holder,
     )
 
 

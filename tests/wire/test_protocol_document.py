@@ -177,6 +177,8 @@ def test_the_settings_of_a_topic_are_those_of_the_code() -> None:
         "max_batch_bytes": "61",
         "retention_ms": "-1",
         "retention_bytes": "1",
+        "local_retention_ms": "0",
+        "local_retention_bytes": "-1",
         "cleanup": "compact",
         "cleanup_groups": "billing,audit",
         "durability": "memory",
