@@ -210,11 +210,11 @@ def chart(document: Document) -> str:
 def headline(document: Document) -> list[str]:
     """Return the README's table: Corgi's own figures, and its ratios to the other brokers."""
     figures = {figure.title: figure for figure in FIGURES if figure.headline}
-    runs = next((peer["runs"] for peer in document["peers"] if peer["name"] == CORGI), {})
+    ours = [peer["runs"] for peer in document["peers"] if peer["name"].startswith(CORGI)]
     pairs = _peer_pairs(document)
     rows = [["", CORGI, "Better", *(f"÷ {name}" for name in pairs)]]
     for title, *cells in _ratio_rows(document, pairs, list(figures.values())):
-        value = _value(figures[title], runs)
+        value = next(filter(None, [_value(figures[title], runs) for runs in ours]), None)  # the SDK's, if it has one
         absolute = NOTHING if value is None else f"{shown(value)} {figures[title].unit}"
         without_ranges = [cell.partition(" (")[0] for cell in cells]
         rows.append([title, absolute, *without_ranges])

@@ -17,6 +17,7 @@ from corgi.base.memory import MemoryReading
 from corgi.base.mirrors import Finding, MirrorEntry, MirrorOverview, MirrorReport
 from corgi.broker.peers.failure_detector import FailureDetector
 from corgi.broker.peers.memory_limit import MemoryLimit
+from corgi.broker.topics.offloading import Offloading
 from corgi.client.trace import search
 from corgi.gateway.console.formats import url
 from corgi.mirror.target import Target, Write
@@ -56,6 +57,15 @@ async def test_node_page_shows_memory_by_use(monkeypatch: pytest.MonkeyPatch) ->
     async with embedded_site() as site:
         for text in ("512 MiB, of which 90 MiB", 'deduplication IDs</td><td class="num">30 MiB', "40 MiB"):
             await page_with(site.http, "/node?id=1", text)
+
+
+async def test_node_page_shows_object_storage(monkeypatch: pytest.MonkeyPatch) -> None:
+    gauges = {"tiered_remote_bytes": 700 * MIB, "upload_lag_bytes": 9 * MIB, "upload_lag_seconds": 400}
+    monkeypatch.setattr(Offloading, "gauges", lambda _: gauges)
+    async with embedded_site() as site:
+        for text in ("In object storage</dt><dd>700 MiB", "400 s late"):
+            await page_with(site.http, "/node?id=1", text)
+        await page_with(site.http, "/", "behind with uploads")
 
 
 async def test_a_form_needs_its_csrf_token_and_a_deletion_the_typed_name(site: Site) -> None:

@@ -60,7 +60,9 @@ def random_settlement(chance):
     return Settlement(
         ranges_of(chance.sample(range(END), chance.choice((0, 0, 0, 1, 3)))),
         tuple((chance.randrange(END + 5), *chance.choice(retries)) for _ in range(len(firsts))),
-        leased=tuple((at, at + chance.randrange(1, 15), 50, chance.choice((0 if holder else 1, 1, 2))) for at in firsts),
+        leased=tuple(
+            (at, at + chance.randrange(1, 15), 50, chance.choice((0 if holder else 1, 1, 2))) for at in firsts
+        ),
         holder=holder,
     )
 
