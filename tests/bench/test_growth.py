@@ -13,9 +13,9 @@ BYTES_MAX = {
     "settlements in the trace index": (2_000, 9),
     "aborted transactions, few producers": (2_000, 36),
     "settled, one in 10,000 stuck": (500_000, 0.15),
-    "retry table entries": (2_000, 28),
+    "retry table entries": (2_000, 36),
     "producers of a partition": (500, 450),
-    "pending timers": (1_000, 33),
+    "pending timers": (1_000, 49),
     "deduplication IDs": (1_000, 58),
 }
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextvars
 import threading
 from collections.abc import Iterator
 
@@ -69,7 +70,7 @@ def test_a_batch_has_one_span_with_a_link_to_each_message(
     for topic in ("orders", second_topic):
         with otel.sending(topic):
             messages.append(corgi.Message(topic, headers=tuple(trace_headers().items())))
-    assert traced(len)(messages) == 3
+    assert contextvars.copy_context().run(traced(len), messages) == 3  # the span stays the current trace
     *sent, batch = spans.get_finished_spans()
     assert (batch.name, batch.parent, batch.attributes["messaging.batch.message_count"]) == (name, None, 3)
     assert [link.context.span_id for link in batch.links] == [span.context.span_id for span in sent]
