@@ -76,6 +76,9 @@ class Chunks:
         chunks = [entry for entry in map(new.entry, range(new.count)) if entry.chunk]
         known = {entry.slot for entry in map(old.entry, range(old.count))}
         for chunk in [one for one in chunks if one.slot == slot or (is_object(one.slot) and one.slot not in known)]:
+            if (group, chunk.slot) not in self._values:
+                self._violate("object-missing", f"{new}: the object {chunk.slot:x} is committed, but was never stored")
+                continue
             replaced = map(old.entry, range(old.find(chunk.base_offset), old.find(chunk.end_offset)))
             expected = [one for entry in replaced for one in self._contents(group, entry)]
             differs = self._contents(group, chunk) != expected
