@@ -173,20 +173,25 @@ def a_fetch(version: int, compact: bool) -> bytes:
     """Encode a Fetch request.
 
     The compact form has two partitions. One has a stale leader epoch, so the response names the current leader.
+    It also asks for a session, and has a forgotten partition and a rack.
     """
     out = bytearray(struct.pack(">i", -1) if version < 15 else b"")
     out += struct.pack(">iiib", 500, 1, 1 << 20, 1)
-    out += struct.pack(">ii", 0, -1) if version >= 7 else b""
+    out += struct.pack(">ii", 0, 0) if version >= 7 else b""
     put_count(out, 1, compact=compact)
+    key = bytearray()
     if version >= 13:
         world = KafkaNode()
-        out += world.context.uuid_of(world.node.create(TOPIC, 2))
+        key += world.context.uuid_of(world.node.create(TOPIC, 2))
     else:
-        put_text(out, TOPIC, compact=compact)
+        put_text(key, TOPIC, compact=compact)
+    out += key
     if not compact:
         put_count(out, 1, compact=compact)
         return bytes(out) + struct.pack(">iqi", 1, 0, 1 << 20)
     put_count(out, 2, compact=compact)
     for partition, epoch in ((0, 0), (1, -1)):
         out += struct.pack(">iiqiqi", partition, epoch, 0, -1, -1, 1 << 20) + b"\0"
-    return bytes(out) + b"\0\1\1\0"
+    out += b"\0\2" + key + b"\2" + struct.pack(">i", 1) + b"\0"
+    put_text(out, "host-2", compact=compact)
+    return bytes(out) + b"\0"

@@ -329,18 +329,6 @@ def test_fetch_errors_are_returned_at_once(
     assert answer.responses[0].partitions[0].error_code == code
 
 
-def test_fetch_sessions_are_not_created(client: KafkaClient, world: KafkaNode) -> None:
-    world.node.create("a")
-    ask = fetch(11, "a", {0: 0})
-    assert client.call(type(ask)(**{**vars_of(ask), "session_id": 7})).error_code == 70
-    answer = client.call(type(ask)(**{**vars_of(ask), "session_epoch": 0}))
-    assert (answer.error_code, answer.session_id) == (0, 0)
-
-
-def vars_of(one: Any) -> dict[str, Any]:
-    return {name: getattr(one, name) for name in type(one).__dataclass_fields__ if not name.startswith("__")}
-
-
 def a_control_batch() -> bytes:
     fields = list(parse_header(batch_of(b"x")))
     fields[5] |= ATTRIBUTE_CONTROL

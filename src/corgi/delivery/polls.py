@@ -3,130 +3,30 @@
 Waiting polls are indexed by partition and share one heap of deadlines. A poll is answered when enough bytes are
 available, when its deadline passes, or immediately if a partition has an error. The response is built when the schedule
 runs. It waits for a disk read only if it has nothing else to return.
+
+A poll with a watchlist is not indexed itself. Its watchlist is, and adds partitions to it as they change.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from heapq import heapify, heappop, heappush
-from typing import NamedTuple
+from typing import Any
 
 from corgi.base.command import Buffer
-from corgi.base.errors import OFFSET_OUT_OF_RANGE, CorgiError
-from corgi.base.ids import GroupId, Offset, TopicId
+from corgi.base.errors import CorgiError
+from corgi.base.ids import TopicId
 from corgi.base.objects import is_object
 from corgi.base.ports import ClientSession
-from corgi.delivery.committed import gather_for_reader, readable_end
 from corgi.delivery.limits import FRAME_BATCHES, POLL_BATCHES_MAX, POLLS_MAX
+from corgi.delivery.parts import Part, PartAnswer
 from corgi.delivery.ports import AppliedLog
-from corgi.delivery.reads import Gathered
 from corgi.delivery.turns import Schedule, Turn
 from corgi.delivery.values import Values
+from corgi.delivery.watchlists import Watchlist, Watchlists
 
 STORE_WAIT_S = 0.25  # for the object store, even if the poll does not wait for new messages
 _HEAP_SLACK = 64
-
-
-class PartAnswer(NamedTuple):
-    """One partition's part of a response.
-
-    Offsets are -1 if this node does not host the partition. ``onward`` is the next offset to fetch, and ``stable`` the
-    last stable offset.
-    """
-
-    error: int
-    end: Offset
-    start: Offset
-    lengths: tuple[int, ...]
-    onward: Offset
-    stable: Offset
-
-
-class Part:
-    """One partition of a poll: at most ``wanted`` bytes from ``offset``. ``log`` is None only with an error.
-
-    ``committed`` stops at the last stable offset. ``raw`` includes control and aborted batches, for clients that filter
-    them. ``awaits_store`` means that the next batch exists, but has not arrived from the object store.
-    """
-
-    __slots__ = (
-        "available", "awaits_store", "committed", "counted", "error", "group", "log", "offset", "onward", "raw",
-        "wanted",
-    )  # fmt: skip
-
-    def __init__(
-        self,
-        offset: Offset,
-        wanted: int,
-        log: AppliedLog | None,
-        group: GroupId,
-        error: int = 0,
-        *,
-        committed: bool = True,
-        raw: bool = False,
-    ) -> None:
-        self.offset = self.onward = offset
-        self.committed = committed
-        self.raw = raw
-        self.wanted = wanted
-        self.log = log
-        self.group = group
-        self.error = error
-        self.counted = offset
-        self.available = 0
-        self.awaits_store = False
-
-    def count(self, enough: int) -> int:
-        """Return the bytes available from ``offset`` on. Counting stops at ``enough``."""
-        log = self.log
-        if log is None or self.available >= enough:
-            return self.available
-        end = readable_end(log, committed=self.committed)
-        if self.counted >= end:
-            return self.available
-        i, last = log.find(self.counted), log.count
-        while i < last and self.available < enough:
-            entry = log.entry(i)
-            if entry.base_offset >= end:
-                break
-            self.available += entry.length
-            self.counted = Offset(entry.base_offset + entry.records)
-            i += 1
-        return self.available
-
-    def check(self) -> int:
-        """Return the error number for this partition, or 0."""
-        if self.error == 0 and self.log is not None:
-            if not self.log.open:
-                self.error = self.log.why_ended[0]
-            elif self.offset < self.log.start:
-                self.error = OFFSET_OUT_OF_RANGE
-        return self.error
-
-    def answer(self, lengths: Sequence[int]) -> PartAnswer:
-        if self.log is None:
-            return PartAnswer(self.error, Offset(-1), Offset(-1), (), self.onward, Offset(-1))
-        stable = readable_end(self.log, committed=True)
-        return PartAnswer(self.error, self.log.end, self.log.start, tuple(lengths), self.onward, stable)
-
-    def gather(self, bytes_max: int, batches_max: int, values: Values, waiter: Poll) -> Gathered:
-        """Collect batches from ``offset`` on."""
-        log = self.log
-        assert log is not None
-        bytes_max = min(self.wanted, bytes_max)
-        return gather_for_reader(
-            log,
-            self.group,
-            self.offset,
-            bytes_max=bytes_max,
-            batches_max=batches_max,
-            values=values,
-            waiter=waiter,
-            urgent=waiter.waited,
-            committed=self.committed,
-            raw=self.raw,
-        )
-
 
 Answer = Callable[[list[PartAnswer], list[Buffer]], None]
 
@@ -146,6 +46,7 @@ class Poll:
         "parts",
         "queued",
         "waited",
+        "watchlist",
     )
 
     def __init__(
@@ -156,6 +57,7 @@ class Poll:
         bytes_max: int,
         answer: Answer,
         polls: Polls,
+        watchlist: Watchlist[Any] | None,
     ) -> None:
         self.client = client
         self.parts = parts
@@ -167,6 +69,7 @@ class Poll:
         self.waited = False
         self.overdue = False
         self.deadline: float | None = None  # of a poll that had data at once, and so has no timer yet
+        self.watchlist = watchlist
         self._polls = polls
 
     @property
@@ -183,6 +86,10 @@ class Poll:
             if there >= self.bytes_min:
                 return True
         return False
+
+    def wake_if_due(self) -> None:
+        if not self.queued and self.due():
+            self._polls.wake(self)
 
     def value_ready(self) -> None:
         if not self.done:
@@ -206,7 +113,7 @@ class Poll:
         for part in self.parts:
             lengths: list[int] = []
             if not part.check() and part.log is not None and bytes_left > 0 and batches_left > 0 and not pending:
-                got = part.gather(bytes_left, batches_left, self._polls.values, self)
+                got = part.gather(bytes_left, batches_left, self._polls.values, self, urgent=self.waited)
                 lengths = got.lengths
                 part.onward = got.next_offset
                 buffers += got.buffers
@@ -233,11 +140,12 @@ class Poll:
 class Polls:
     """All pending polls of a node."""
 
-    __slots__ = ("_by_client", "_by_partition", "_count", "_heap", "_number", "_schedule", "values")
+    __slots__ = ("_by_client", "_by_partition", "_count", "_heap", "_number", "_schedule", "values", "watchlists")
 
     def __init__(self, schedule: Schedule, values: Values) -> None:
         self._schedule = schedule
         self.values = values
+        self.watchlists = Watchlists()
         self._by_client: dict[ClientSession, dict[Poll, None]] = {}
         self._by_partition: dict[tuple[TopicId, int], dict[Poll, None]] = {}
         self._heap: list[tuple[float, int, Poll]] = []
@@ -258,12 +166,13 @@ class Polls:
         deadline: float,
         now: float,
         answer: Answer,
+        watchlist: Watchlist[Any] | None = None,
     ) -> None:
-        """Register a poll.
+        """Register a poll. With a ``watchlist``, ``parts`` must be its own.
 
         It is answered once ``bytes_min`` are available, possibly in this iteration, or at ``deadline``.
         """
-        poll = Poll(client, parts, bytes_min, bytes_max, answer, self)
+        poll = Poll(client, parts, bytes_min, bytes_max, answer, self, watchlist)
         self._by_client.setdefault(client, {})[poll] = None
         self._count += 1
         if deadline <= now or poll.due():
@@ -285,6 +194,9 @@ class Polls:
 
     def watch(self, poll: Poll) -> None:
         """Wake a poll when one of its partitions grows."""
+        if poll.watchlist is not None:
+            poll.watchlist.on_news = poll.wake_if_due
+            return
         for part in poll.parts:
             if part.log is not None:
                 key = (part.log.topic, part.log.partition)
@@ -301,8 +213,9 @@ class Polls:
         polls = self._by_partition.get((log.topic, log.partition))
         if polls:
             for poll in polls:
-                if not poll.queued and poll.due():
-                    self._schedule.wake(poll)
+                poll.wake_if_due()
+        if log in self.watchlists.by_log:
+            self.watchlists.changed(log)
 
     def answer_all(self) -> None:
         """Answer all polls with the available data, because the node is stopping."""
@@ -331,12 +244,13 @@ class Polls:
         return heap[0][0] if heap else None
 
     def clients(self) -> list[ClientSession]:
-        """Return the clients that have a waiting poll."""
-        return list(self._by_client)
+        """Return the clients that have a waiting poll or a watchlist."""
+        return list(dict.fromkeys([*self._by_client, *self.watchlists.by_client]))
 
     def client_closed(self, client: ClientSession) -> None:
         for poll in list(self._by_client.get(client, ())):
             self.finish(poll)
+        self.watchlists.client_closed(client)
 
     def finish(self, poll: Poll) -> None:
         """Unregister a poll that was answered or whose client disconnected."""
@@ -347,6 +261,9 @@ class Polls:
         del by_client[poll]
         if not by_client:
             del self._by_client[poll.client]
+        if poll.watchlist is not None:
+            poll.watchlist.on_news = None
+            return
         for part in poll.parts:
             if part.log is None:
                 continue

@@ -16,6 +16,8 @@ from corgi.base.limits import LARGE_BATCH_BYTES_MAX, MIB
 from corgi.broker.service.host import replicas_of
 from corgi.broker.topics.metadata import META_GROUP
 from corgi.kafka.errors import Code
+from corgi.kafka.fetch_sessions import FetchSessions
+from corgi.kafka.read_replicas import ReadReplicas
 from corgi.kafka.response_cache import ResponseCache
 from corgi.kafka.topic_config import TopicKeys
 from corgi.state.settings import own_replicas
@@ -77,6 +79,8 @@ class KafkaContext:
         # Keyed by (user, listener, version, request) and by (version, topic, topic version, operations).
         self.metadata: ResponseCache[tuple[str, str, int, bytes]] = ResponseCache()
         self.topics: ResponseCache[tuple[int, TopicId, int, int]] = ResponseCache()
+        self.fetch_sessions = FetchSessions(node, node.services.fetches.watchlists)
+        self.read_replicas = ReadReplicas(node)
         self._topic_keys = cache(TopicKeys)
         supervisor = node.services.supervisor
         self.connection_scope = supervisor.request_scope("of a Kafka client")  # until the request is decoded

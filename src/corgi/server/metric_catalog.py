@@ -65,6 +65,8 @@ SECTIONS: dict[str, dict[str, MetricInfo]] = {
         "kafka_connections_accepted": MetricInfo("Kafka connections that were accepted.", _LISTENER, True),
         "kafka_connections_refused": MetricInfo("Kafka connections that were refused.", _LISTENER, True),
         "kafka_connections_cut_off": MetricInfo("Kafka connections closed for reading too slowly.", _LISTENER, True),
+        "fetch_sessions": MetricInfo("Fetch sessions of Kafka consumers, including those of clients without KIP-227."),
+        "fetch_session_partitions": MetricInfo("The partitions that these sessions watch."),
     },
     "Consumer groups": {
         "consumer_lag": MetricInfo(

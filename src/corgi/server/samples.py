@@ -30,6 +30,7 @@ def samples(driver: Driver) -> Iterator[Sample]:
         yield Sample(name, value)
     services = driver.node.services
     for service in (
+        services.fetches,
         services.spools,
         services.queues,
         services.polls,

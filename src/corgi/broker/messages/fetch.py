@@ -7,6 +7,7 @@ starts, and only an offset beyond the confirmed end is out of range.
 from __future__ import annotations
 
 from collections.abc import Mapping
+from typing import Any
 
 from corgi.base.command import Buffer
 from corgi.base.errors import NOT_LEADER, OFFSET_OUT_OF_RANGE, TIMEOUT, CorgiError
@@ -19,7 +20,9 @@ from corgi.broker.service.permissions import check_readable
 from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.service import Handler, Service, plain
 from corgi.delivery.limits import POLL_BYTES_MAX
-from corgi.delivery.polls import Answer, Part, PartAnswer, Polls
+from corgi.delivery.parts import Part, PartAnswer
+from corgi.delivery.polls import Answer, Polls
+from corgi.delivery.watchlists import Watchlist
 from corgi.wire.messages import Fetch, FetchReply
 
 WAIT_S_MAX = 300.0
@@ -31,13 +34,14 @@ BYTES_MAX = 2**31 - 1  # the largest that a client may send; a reply has at most
 class Fetches(Service):
     """Starts long polls, which ``delivery`` then serves."""
 
-    __slots__ = ("_barriers", "_host", "_polls", "_router")
+    __slots__ = ("_barriers", "_host", "_polls", "_router", "watchlists")
 
     def __init__(self, host: ServiceHost, router: PartitionRouter, barriers: Barriers, polls: Polls) -> None:
         self._host = host
         self._router = router
         self._barriers = barriers
         self._polls = polls
+        self.watchlists = polls.watchlists
 
     def handlers(self) -> Mapping[type, Handler]:
         return {Fetch: plain(self.received)}
@@ -66,6 +70,10 @@ class Fetches(Service):
 
         self.begin(client, parts, message.wait_ms, message.bytes_min, message.bytes_max, answer)
 
+    def gauges(self) -> dict[str, float]:
+        sizes = self.watchlists.sizes()
+        return {"fetch_sessions": len(sizes), "fetch_session_partitions": sum(sizes)}
+
     def answer_now(self, client: ClientSession) -> None:
         """End the client's long polls."""
         self._polls.answer_now(client)
@@ -81,13 +89,21 @@ class Fetches(Service):
         return Part(offset, wanted, log, group, committed=committed, raw=raw)
 
     def begin(
-        self, client: ClientSession, parts: list[Part], wait_ms: int, bytes_min: int, bytes_max: int, answer: Answer
+        self,
+        client: ClientSession,
+        parts: list[Part],
+        wait_ms: int,
+        bytes_min: int,
+        bytes_max: int,
+        answer: Answer,
+        watchlist: Watchlist[Any] | None = None,
     ) -> None:
         """Reply once ``bytes_min`` are available, a partition has an error, or the wait ends. Raises "overloaded"."""
         self._polls.admit(client)
         ahead = [part for part in parts if part.log is not None and part.offset > part.log.end]
         deadline = self._host.clock.now() + min(wait_ms / 1000, WAIT_S_MAX)
         bytes_max = min(bytes_max, POLL_BYTES_MAX)
+        bytes_min = min(bytes_min, bytes_max)
 
         def confirmed(errors: dict[GroupId, int]) -> None:
             for part in ahead:
@@ -95,7 +111,7 @@ class Fetches(Service):
                     held = self._host.groups[part.group].held
                     part.error = errors.get(part.group, OFFSET_OUT_OF_RANGE if held else NOT_LEADER)
             now = self._host.clock.now()
-            self._polls.start(client, parts, min(bytes_min, bytes_max), bytes_max, deadline, now, answer)
+            self._polls.start(client, parts, bytes_min, bytes_max, deadline, now, answer, watchlist)
 
         patience_s = min(max(wait_ms / 1000, CONFIRM_S_MIN), CONFIRM_S_MAX)
         self._barriers.confirm(client, dict.fromkeys(part.group for part in ahead), patience_s, confirmed)

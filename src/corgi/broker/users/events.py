@@ -22,7 +22,8 @@ from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.service import Handler, Service, plain
 from corgi.broker.users.authority import Authority
 from corgi.broker.users.guard import Guard
-from corgi.delivery.polls import Part, PartAnswer, Polls
+from corgi.delivery.parts import Part, PartAnswer
+from corgi.delivery.polls import Polls
 from corgi.state.cursors import inspect_checkpoint
 from corgi.state.index import PartitionLog
 from corgi.wire.trace_messages import EventRecord, ReadEvents, ReadEventsReply

@@ -1,19 +1,17 @@
 """Fetch (1), versions 4 to 16: a long poll that returns stored batches unchanged.
 
-The messages are decoded and encoded without the generic codec. A response has whole batches, starting with the one that
-contains the offset. Any replica serves its applied state. A client with an older leader epoch gets FENCED_LEADER_EPOCH,
-and finds the leader through Metadata or, from version 16 on, through a hint (KIP-951). From version 13 on, topics are
-named by id (KIP-516); an unknown id, such as a deleted topic's, gives UNKNOWN_TOPIC_ID for its partitions.
+A response has whole batches, starting with the one that contains the offset. Any replica serves its applied state. A
+client with an older leader epoch gets FENCED_LEADER_EPOCH, and finds the leader through Metadata or, from version 16
+on, through a hint (KIP-951). From version 13 on, topics are named by id (KIP-516); an unknown id, such as a deleted
+topic's, gives UNKNOWN_TOPIC_ID for its partitions.
 
-Fetch sessions (KIP-227) are declined: the session id is always 0, so every fetch is a full one. A read_committed client
+Only the active partitions of the consumer's session are checked and read (``fetch_sessions``). A read_committed client
 gets all batches up to the last stable offset and the list of aborted transactions, and filters them itself.
 """
 
 from __future__ import annotations
 
-import struct
 from collections.abc import Iterator, Sequence
-from typing import NamedTuple
 
 from corgi.auth.access import Kind, Operation
 from corgi.base.batch import ATTRIBUTE_CODEC, parse_header
@@ -22,213 +20,242 @@ from corgi.base.compression import CODECS
 from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId, Offset
 from corgi.broker.service.bounds import INT64_MAX
+from corgi.delivery.committed import readable_end
 from corgi.delivery.limits import POLL_BYTES_MAX
-from corgi.delivery.polls import Part, PartAnswer
+from corgi.delivery.parts import Part, PartAnswer
+from corgi.delivery.ports import AppliedLog
+from corgi.kafka import fetch_codec
 from corgi.kafka.api import Api, Call
-from corgi.kafka.context import UUID_BYTES
 from corgi.kafka.errors import Code, reading_code_of
+from corgi.kafka.fetch_codec import BY_ID, FINAL_EPOCH, FIRST_EPOCH, FLEXIBLE, NO_REPLICA, NO_SESSION, Request
+from corgi.kafka.fetch_sessions import Entry, FetchSession
 from corgi.kafka.hints import Hints
-from corgi.kafka.primitives import Reader, put_count, put_text
+from corgi.kafka.read_replicas import HERE, ROUTE_VALID_S, TO_LEADER, UNTIL_END
 from corgi.state.index import PartitionLog
 from corgi.state.topics import Topic
 
 PARTITIONS_MAX = 10_000
-NO_SESSION = 0
 _NOWHERE = GroupId(0)
-READ_COMMITTED = 1
 _ZSTD = CODECS["zstd"]
-_FULL_EPOCHS = (0, -1)
-_FLEXIBLE = 12
-_BY_ID = 13
-_NO_REPLICA_ID = 15  # it became a tagged field, which only Kafka's brokers send
+_EPOCHS = 9
 _HINTS = 16
 _CURRENT_LEADER = 1  # the tag of a partition's leader
-_INT16, _INT32 = struct.Struct(">h"), struct.Struct(">i")
-_HEAD = struct.Struct(">iiib")  # wait ms, bytes min, bytes max, isolation
-_SESSION = struct.Struct(">ii")
-_OFFSETS = struct.Struct(">ihqqq")  # partition, error, high watermark, last stable offset, log start offset
-_ABORTED = struct.Struct(">qq")
-_FORGOTTEN = struct.Struct(">i")
-_FORMS = {4: struct.Struct(">iqi"), 5: struct.Struct(">iqqi"), 9: struct.Struct(">iiqqi"), 12: struct.Struct(">iiqiqi")}
-
-
-class Wanted(NamedTuple):
-    """One requested partition. An ``epoch`` of -1 is not checked."""
-
-    partition: int
-    epoch: int
-    offset: int
-    bytes: int
-
-
-class Named(NamedTuple):
-    """One requested topic: by id from version 13 on, and by name before."""
-
-    name: str
-    uuid: bytes
-    partitions: list[Wanted]
-
-
-class Request(NamedTuple):
-    wait_ms: int
-    bytes_min: int
-    bytes_max: int
-    committed: bool
-    session: int
-    session_epoch: int
-    topics: list[Named]
-
-
-def read(reader: Reader, version: int) -> Request:
-    """Decode a request, ignoring the fields after the partitions."""
-    compact = version >= _FLEXIBLE
-    if version < _NO_REPLICA_ID:
-        reader.take(_INT32.size)
-    wait_ms, bytes_min, bytes_max, isolation = _HEAD.unpack(reader.take(_HEAD.size))
-    session, epoch = _SESSION.unpack(reader.take(_SESSION.size)) if version >= 7 else (NO_SESSION, -1)
-    form = next(_FORMS[since] for since in (12, 9, 5, 4) if version >= since)
-    topics = []
-    for _ in range(reader.count(compact=compact, bytes_each=2)):
-        uuid = bytes(reader.take(UUID_BYTES)) if version >= _BY_ID else b""
-        name = "" if version >= _BY_ID else reader.text(compact=compact)
-        partitions = []
-        for _ in range(reader.count(compact=compact, bytes_each=form.size)):
-            fields = form.unpack(reader.take(form.size))
-            client_epoch = fields[1] if version >= 9 else -1
-            partitions.append(Wanted(fields[0], client_epoch, fields[2] if version >= 9 else fields[1], fields[-1]))
-            if compact:
-                reader.skip_tags()
-        topics.append(Named(name, uuid, partitions))
-        if compact:
-            reader.skip_tags()
-    return Request(wait_ms, bytes_min, bytes_max, isolation == READ_COMMITTED, session, epoch, topics)
 
 
 def handle(call: Call[Request]) -> None:
-    """Start a long poll, which sends the response."""
-    request = call.request
-    if request.session != NO_SESSION or request.session_epoch not in _FULL_EPOCHS:
-        code = Code.FETCH_SESSION_ID_NOT_FOUND if request.session else Code.INVALID_FETCH_SESSION_EPOCH
-        body = _encode(call, code, [], [], [])
-        call.answer_bytes(body, sum(map(len, body)))
-        return
-    parts = [part for named in request.topics for part in _parts(call, named)]
-    if len(parts) > PARTITIONS_MAX:
-        call.close(
-            CorgiError("invalid-argument", f"a fetch names at most {PARTITIONS_MAX} partitions, not {len(parts)}")
-        )
-        return
-
-    def answer(answers: list[PartAnswer], buffers: list[Buffer]) -> None:
-        if call.session.closed:
+    """Update the consumer's session, and start a long poll, which sends the response."""
+    request, sessions = call.request, call.session.context.fetch_sessions
+    pieces = None
+    if request.session_epoch in (FIRST_EPOCH, FINAL_EPOCH):
+        session = sessions.for_full(call.session, request, call.version)
+        pieces = session.replace(request.topics)
+    else:
+        found = sessions.for_incremental(call.session, request, call.version)
+        if isinstance(found, Code):
+            body = fetch_codec.response_head(call.version, found, NO_SESSION, 0)
+            if call.flexible:
+                body.append(0)
+            call.answer_bytes((body,), len(body))
             return
-        out = _encode(call, Code.NONE, parts, answers, buffers)
-        call.answer_bytes(out, sum(map(len, out)))
-
-    wait_ms, bytes_min = max(0, request.wait_ms), max(0, request.bytes_min)
-    call.context.services.fetches.begin(call.session, parts, wait_ms, bytes_min, max(1, request.bytes_max), answer)
+        session = found
+        session.update(request)
+    count = len(session.entries)
+    if count > PARTITIONS_MAX:
+        session.watchlist.close()
+        call.close(CorgiError("invalid-argument", f"a fetch names at most {PARTITIONS_MAX} partitions, not {count}"))
+        return
+    sessions.begin(session)
+    _Fetch(call, session, pieces).start()
 
 
 class _Refused(Part):
-    """A partition that failed with a Kafka-specific error code."""
+    """A partition that is answered at once without records: with a Kafka error code, or with another replica."""
 
-    __slots__ = ("code",)
+    __slots__ = ("code", "replica")
 
-    def __init__(self, offset: Offset, code: Code, group: GroupId = _NOWHERE) -> None:
+    def __init__(self, offset: Offset, code: Code, group: GroupId = _NOWHERE, replica: int = NO_REPLICA) -> None:
         super().__init__(offset, 0, None, group, -1)
         self.code = code
+        self.replica = replica
 
 
-def _parts(call: Call[Request], named: Named) -> list[Part]:
-    context = call.context
-    topic = context.topic_of(named.uuid) if named.uuid else context.topic(named.name)
-    unknown = Code.UNKNOWN_TOPIC_ID if named.uuid and topic is None else Code.UNKNOWN_TOPIC_OR_PARTITION
-    name = named.name if topic is None else topic.name
-    refused = call.refusal(Operation.READ, Kind.TOPIC, name) if name else Code.NONE
-    if refused:
-        return [_Refused(Offset(wanted.offset), refused) for wanted in named.partitions]
-    return [_part(call, topic, wanted, unknown) for wanted in named.partitions]
+class _Fetch:
+    """One request. ``pieces`` are those of a full response (``FetchSession.replace``), or None."""
 
+    __slots__ = ("_call", "_context", "_hints", "_pieces", "_session", "_to_redirect", "_topics")
 
-def _part(call: Call[Request], topic: Topic | None, wanted: Wanted, unknown: Code) -> Part:
-    context, offset = call.context, Offset(wanted.offset)
-    if topic is None or not 0 <= wanted.partition < topic.partitions:
-        return _Refused(offset, unknown)
-    if not 0 <= offset <= INT64_MAX:
-        return _Refused(offset, Code.OFFSET_OUT_OF_RANGE)
-    group = topic.group_of(wanted.partition)
-    fault = context.epoch_fault(group, wanted.epoch)
-    if fault:
-        return _Refused(offset, fault, group)
-    return context.services.fetches.part(
-        topic.topic, wanted.partition, offset, max(1, wanted.bytes), committed=call.request.committed, raw=True
-    )
+    def __init__(self, call: Call[Request], session: FetchSession, pieces: list[Buffer] | None) -> None:
+        self._call = call
+        self._context = call.session.context
+        self._session = session
+        self._pieces = pieces
+        self._hints = Hints(call.session, _CURRENT_LEADER)
+        self._topics: dict[bytes, Topic | Code] = {}
+        self._to_redirect: set[Entry] = set()  # they stay active until they can be redirected
 
+    def start(self) -> None:
+        call, session, node = self._call, self._session, self._context.node
+        request, caller, watchlist = call.request, call.session.caller, session.watchlist
+        stamp = (caller.generation, caller.principal, node.meta.topics.end, request.committed, request.rack)
+        session.revalidate(stamp, node.groups)
+        if request.rack and session.used_at - session.routed_at >= ROUTE_VALID_S:
+            self._renew_routes()
+        if self._pieces is not None and len(watchlist.active) > 1:
+            session.follow_request_order()
+        watchlist.prepare(self._part)
+        wait_ms = max(0, request.wait_ms) if session.entries else 0  # a request that only ends a session has none
+        bytes_min, bytes_max = max(0, request.bytes_min), max(1, request.bytes_max)
+        fetches = self._context.services.fetches
+        fetches.begin(call.session, watchlist.parts, wait_ms, bytes_min, bytes_max, self._respond, watchlist)
 
-def _encode(
-    call: Call[Request], code: Code, parts: list[Part], answers: list[PartAnswer], buffers: list[Buffer]
-) -> list[Buffer]:
-    """Encode the response as a list of buffers, without copying the stored batches."""
-    version, request = call.version, call.request
-    hints = Hints(call.session, _CURRENT_LEADER)
-    compact = version >= _FLEXIBLE
-    out: list[Buffer] = []
-    head = bytearray(_INT32.pack(0))
-    if version >= 7:
-        head += _INT16.pack(code) + _INT32.pack(NO_SESSION)
-    topics = request.topics if not code else []
-    put_count(head, len(topics), compact=compact)
-    each = zip(parts, answers, _cut(answers, buffers), strict=True)
-    for name, uuid, partitions in topics:
-        if version >= _BY_ID:
-            head += uuid
+    # -- checking the active partitions --------------------------------------------------------------------------------
+
+    def _part(self, entry: Entry) -> Part:
+        call, context, wanted = self._call, self._context, entry.wanted
+        partition, offset = wanted[0], Offset(wanted[-2])
+        topic = self._topics.get(entry.key)
+        if topic is None:
+            topic = self._topics[entry.key] = self._readable_topic(entry.key)
+        if isinstance(topic, Code):
+            return _Refused(offset, topic)
+        if not 0 <= partition < topic.partitions:
+            return _Refused(offset, Code.UNKNOWN_TOPIC_OR_PARTITION)
+        if not 0 <= offset <= INT64_MAX:
+            return _Refused(offset, Code.OFFSET_OUT_OF_RANGE)
+        group = topic.group_of(partition)
+        fault = context.epoch_fault(group, wanted[1] if call.version >= _EPOCHS else -1)
+        if fault:
+            return _Refused(offset, fault, group)
+        machine = context.node.groups[group].machine
+        self._session.groups[group] = (machine, machine.epoch)
+        part = context.services.fetches.part(
+            topic.topic, partition, offset, max(1, wanted[-1]), committed=call.request.committed, raw=True
+        )
+        if call.request.rack and part.log is not None:
+            return self._routed(entry, part, part.log)
+        return part
+
+    def _readable_topic(self, key: bytes) -> Topic | Code:
+        call = self._call
+        if call.version >= BY_ID:
+            topic = self._context.topic_of(key)
+            if topic is None:
+                return Code.UNKNOWN_TOPIC_ID
+            name = topic.name
         else:
-            put_text(head, name, compact=compact)
-        put_count(head, len(partitions), compact=compact)
-        for wanted in partitions:
-            part, part_answer, records = next(each)
-            size = sum(map(len, records))
-            error = _code(part, part_answer, records, version)
-            if error:
-                records, size = [], 0
-            _put_partition(head, call, wanted, part, part_answer, error)
-            put_count(head, size, compact=compact)
-            if records:
-                out.append(bytes(head))
-                out += records
-                head = bytearray()
-            if version >= _HINTS:
-                hints.put_leader(head, error, part.group)
-            elif compact:
-                head.append(0)
-        if compact:
-            head.append(0)
-    if version >= _HINTS:
-        hints.put_nodes(head)
-    elif compact:
-        head.append(0)
-    out.append(bytes(head))
-    return out
+            name = fetch_codec.name_in(key, call.version)
+            topic = self._context.topic(name)
+        refused = call.refusal(Operation.READ, Kind.TOPIC, name) if name else Code.NONE
+        return refused or topic or Code.UNKNOWN_TOPIC_OR_PARTITION
+
+    def _routed(self, entry: Entry, part: Part, log: AppliedLog) -> Part:
+        """Return the part, or one that sends a consumer with a rack to another replica."""
+        call, routes = self._call, self._session.routes
+        if part.group not in routes:
+            routes[part.group] = self._route(part.group)
+        route = routes[part.group]
+        if route == HERE:
+            return part
+        if route in (TO_LEADER, UNTIL_END):
+            if route == UNTIL_END and part.offset < readable_end(log, committed=part.committed):
+                return part
+            self._context.node.count("fetches_sent_to_leader")
+            return _Refused(part.offset, Code.OFFSET_NOT_AVAILABLE)
+        reader = (call.session.remote, log.topic, log.partition)
+        if not log.start <= part.offset <= log.end or not self._context.read_replicas.may_redirect(reader):
+            self._to_redirect.add(entry)
+            return part
+        redirect = _Refused(part.offset, Code.NONE, part.group, route)
+        redirect.log = log  # for the offsets in the answer
+        return redirect
+
+    def _route(self, group: GroupId) -> int:
+        context = self._context
+        return context.read_replicas.route(group, self._call.request.rack, context.brokers(self._call.session.listener))
+
+    def _renew_routes(self) -> None:
+        session = self._session
+        session.routed_at = session.used_at
+        for group, route in list(session.routes.items()):
+            if self._route(group) != route:
+                session.activate(group)
+
+    # -- the response --------------------------------------------------------------------------------------------------
+
+    def _respond(self, answers: list[PartAnswer], buffers: list[Buffer]) -> None:
+        call, version = self._call, self._call.version
+        if call.session.closed:
+            return
+        news = self._encode_active(answers, buffers)
+        pieces, topics = self._pieces, len(call.request.topics)
+        if pieces is None:
+            pieces, topics = _incremental_pieces(news, version)
+        else:
+            for entry in self._session.watchlist.active:
+                pieces[entry.position] = entry.encoded
+        self._retire_quiet(answers, news)
+        number = self._context.fetch_sessions.end(self._session)
+        pieces[0] = fetch_codec.response_head(version, Code.NONE, number, topics)
+        tags = bytearray()
+        if version >= _HINTS:
+            self._hints.put_nodes(tags)
+        elif version >= FLEXIBLE:
+            tags.append(0)
+        pieces.append(tags)
+        records = {entry.position: batches for entry, batches in news.items() if batches}
+        out = fetch_codec.joined(pieces, records, version)
+        call.answer_bytes(out, sum(map(len, out)))
+
+    def _encode_active(self, answers: list[PartAnswer], buffers: list[Buffer]) -> dict[Entry, list[Buffer]]:
+        """Encode each active partition's answer. Return those that are new to the client, with their records."""
+        version, committed = self._call.version, self._call.request.committed
+        news = {}
+        for entry, answer, records in zip(self._session.watchlist.active, answers, _cut(answers, buffers), strict=True):
+            part = entry.part
+            code = _code(part, answer, records, version)
+            batches = [] if code else records
+            aborted = _aborted(part, answer) if committed and not code else None
+            replica = part.replica if isinstance(part, _Refused) else NO_REPLICA
+            size = sum(map(len, batches))
+            encoded = fetch_codec.partition_head(version, entry.wanted[0], code, answer, aborted, replica, size)
+            if version >= _HINTS and code:
+                self._hints.put_leader(encoded, code, part.group)
+            elif version >= FLEXIBLE and not batches:
+                encoded.append(0)
+            entry.encoded = encoded
+            offsets = None if code or part.error else (answer.end, answer.stable, answer.start)
+            if batches or offsets is None or offsets != entry.reported:
+                news[entry] = batches
+            entry.reported = offsets
+        return news
+
+    def _retire_quiet(self, answers: list[PartAnswer], news: dict[Entry, list[Buffer]]) -> None:
+        """Drop the quiet partitions from the active ones, and move those that were served behind the others."""
+        active, committed = self._session.watchlist.active, self._call.request.committed
+        for entry, answer in zip(list(active), answers, strict=True):
+            if news.get(entry):
+                del active[entry]
+                active[entry] = None
+            elif entry.reported is not None and entry not in self._to_redirect:
+                readable = answer.stable if committed else answer.end
+                if readable <= entry.part.offset <= answer.end:
+                    del active[entry]
 
 
-def _put_partition(
-    head: bytearray, call: Call[Request], wanted: Wanted, part: Part, part_answer: PartAnswer, error: int
-) -> None:
-    version = call.version
-    compact = version >= _FLEXIBLE
-    offsets = _OFFSETS.pack(wanted.partition, error, part_answer.end, part_answer.stable, part_answer.start)
-    head += offsets if version >= 5 else offsets[:-8]
-    if not call.request.committed or error:
-        put_count(head, -1, compact=compact)
-    else:
-        aborted = _aborted(part, part_answer)
-        put_count(head, len(aborted), compact=compact)
-        for producer_id, first in aborted:
-            head += _ABORTED.pack(producer_id, first)
-            if compact:
-                head.append(0)
-    if version >= 11:
-        head += _INT32.pack(-1)  # no preferred read replica: any serves, and the leader is earliest
+def _incremental_pieces(news: dict[Entry, list[Buffer]], version: int) -> tuple[list[Buffer], int]:
+    """Return the pieces of a response with only these partitions, and its number of topics."""
+    topics: dict[bytes, list[Entry]] = {}
+    for entry in news:
+        topics.setdefault(entry.key, []).append(entry)
+    pieces: list[Buffer] = [b""]
+    for key, entries in topics.items():
+        pieces.append(fetch_codec.topic_head(key, len(entries), version))
+        for entry in entries:
+            entry.position = len(pieces)
+            pieces.append(entry.encoded)
+        if version >= FLEXIBLE:
+            pieces.append(b"\0")
+    return pieces, len(topics)
 
 
 def _aborted(part: Part, part_answer: PartAnswer) -> list[tuple[int, int]]:
@@ -256,9 +283,10 @@ def _codecs(batches: bytes, lengths: Sequence[int]) -> Iterator[int]:
         at += length
 
 
-def _cut(answers: list[PartAnswer], buffers: list[Buffer]) -> Iterator[list[Buffer]]:
-    """Yield the buffers of each partition. No buffer spans two partitions."""
+def _cut(answers: list[PartAnswer], buffers: list[Buffer]) -> list[list[Buffer]]:
+    """Return the buffers of each partition. No buffer spans two partitions."""
     rest = iter(buffers)
+    result = []
     for part_answer in answers:
         left = sum(part_answer.lengths)
         mine: list[Buffer] = []
@@ -266,11 +294,12 @@ def _cut(answers: list[PartAnswer], buffers: list[Buffer]) -> Iterator[list[Buff
             buffer = next(rest)
             left -= len(buffer)
             mine.append(buffer)
-        yield mine
+        result.append(mine)
+    return result
 
 
 def _cost(request: Request) -> int:
     return min(max(0, request.bytes_max), POLL_BYTES_MAX)
 
 
-API = Api(1, "Fetch", (4, 16), _FLEXIBLE, read, handle, cost=_cost)
+API = Api(1, "Fetch", (4, 16), FLEXIBLE, fetch_codec.read, handle, cost=_cost)

@@ -1,0 +1,110 @@
+"""The replica from which a consumer with ``client.rack`` reads (KIP-392, ADR 53).
+
+The leader sends the consumer to a replica whose node has that label, is healthy, and has caught up. That replica sends
+it back once it can no longer tell that it is current. Every replica serves only applied, and therefore chosen, data,
+so these decisions affect latency and cost but not correctness.
+
+The two nodes may disagree, so the leader does not send a consumer away twice within REDIRECT_APART_S.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Collection, Hashable
+from typing import TYPE_CHECKING
+
+from corgi.base.ids import GroupId, NodeId
+
+if TYPE_CHECKING:
+    from corgi.broker.node.node import Node
+
+# A route is a node id, or one of these.
+HERE = 0
+UNTIL_END = -1  # this follower may be out of date: it serves what it has, and then sends the consumer to the leader
+TO_LEADER = -2  # this follower is impaired
+
+ROUTE_VALID_S = 0.25
+LAG_MAX_S = 2.0
+REDIRECT_APART_S = 10.0
+REDIRECTS_MAX = 100_000  # within that time; further consumers stay with the leader for now
+
+
+class _Lag:
+    """How long a replica takes to reach a slot that was seen to be chosen.
+
+    Attributes:
+        current_at: The latest time whose chosen slots the replica is known to have.
+        waiting_since: When the slot that it has not reached yet was seen.
+    """
+
+    __slots__ = ("_target", "current_at", "waiting_since")
+
+    def __init__(self) -> None:
+        self._target = 0
+        self.current_at = self.waiting_since = float("-inf")
+
+    def observe(self, reached: int, chosen: int, now: float) -> None:
+        if reached >= self._target:
+            self.current_at = now if reached >= chosen else self.waiting_since
+            self._target = chosen
+            self.waiting_since = now
+
+
+class ReadReplicas:
+    """This node's decisions, as a leader and as a follower."""
+
+    def __init__(self, node: Node) -> None:
+        self._node = node
+        self._lags: dict[tuple[GroupId, NodeId], _Lag] = {}
+        self._redirected: OrderedDict[Hashable, float] = OrderedDict()
+
+    def route(self, group: GroupId, rack: str, reachable: Collection[NodeId]) -> int:
+        """Return where a consumer in ``rack`` should read a hosted Paxos group. It has addresses for ``reachable``."""
+        options, replica = self._node.options, self._node.groups[group].replica
+        if options.labels.get(options.node) == rack:
+            return HERE if replica.leading else self._route_as_follower(group)
+        if not replica.leading:
+            return HERE
+        near = [peer for peer in replica.replicas if options.labels.get(peer) == rack and peer in reachable]
+        able = [peer for peer in near if self._can_serve(peer, group)]
+        return able[group % len(able)] if able else HERE
+
+    def may_redirect(self, reader: Hashable) -> bool:
+        """Return whether the reader of a partition may be sent to another replica now. If so, record that it was."""
+        now, redirected = self._node.clock.now(), self._redirected
+        while redirected and next(iter(redirected.values())) <= now - REDIRECT_APART_S:
+            redirected.popitem(last=False)
+        if reader in redirected or len(redirected) >= REDIRECTS_MAX:
+            return False
+        redirected[reader] = now
+        self._node.count("fetches_sent_to_follower")
+        return True
+
+    def _can_serve(self, peer: NodeId, group: GroupId) -> bool:
+        node, detector = self._node, self._node.detector
+        if not detector.linked(peer) or not node.progress.is_fit(peer):
+            return False
+        view = detector.peers[peer]
+        lead = view.leads.get(group)
+        if lead is None or not detector.fresh(lead.quorum_age_ms) or view.unfit or group in view.lacking:
+            return False
+        lag = self._observe(group, peer, lead.prefix, node.groups[group].replica.prefix)
+        return node.clock.now() - lag.current_at <= LAG_MAX_S
+
+    def _route_as_follower(self, group: GroupId) -> int:
+        node, detector = self._node, self._node.detector
+        hosted = node.groups[group]
+        if not detector.fresh(detector.leader_age_of(hosted.replica)):
+            return UNTIL_END
+        if node.progress.is_impaired:
+            return TO_LEADER
+        leader = detector.peers.get(hosted.replica.leader)
+        lead = None if leader is None else leader.leads.get(group)
+        chosen = max(hosted.replica.prefix, 0 if lead is None else lead.prefix)
+        lag = self._observe(group, node.options.node, hosted.machine.applied, chosen)
+        return UNTIL_END if node.clock.now() - lag.waiting_since > LAG_MAX_S else HERE
+
+    def _observe(self, group: GroupId, replica: NodeId, reached: int, chosen: int) -> _Lag:
+        lag = self._lags.setdefault((group, replica), _Lag())
+        lag.observe(reached, chosen, self._node.clock.now())
+        return lag
