@@ -8,7 +8,7 @@ from kafka_world import KafkaNode
 from tests.test_call_counts import Work
 
 PARTITIONS = 6
-CALLS_MAX = 170
+CALLS_MAX = 155
 
 
 def calls_per_fetch(topics: int, *, sessions: bool) -> int:

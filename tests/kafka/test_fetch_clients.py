@@ -49,6 +49,7 @@ def test_librdkafka_reads_from_its_rack_until_that_node_dies(tmp_path: Path) -> 
             assert sources[-1] == follower
             cluster.kill(follower)
             pass_through(b"far")
+            assert producer.flush(PATIENCE_S) == 0
         finally:
             consumer.close()
         assert values == [b"near", b"far"]

@@ -21,6 +21,8 @@ from corgi.sim.limping import Limp
 pytestmark = pytest.mark.virtual_cluster(nodes=3, groups=1)
 
 LARGE = bytes(3000)
+NO_LEADER = (Code.OFFSET_NOT_AVAILABLE, -1)
+TO_LEADER = (Code.NONE, 1)
 
 
 class Reader:
@@ -35,11 +37,12 @@ class Reader:
 
     async def fetch(self, offset: int, **fields: Any) -> Any:
         self.consumer.send({(self.consumer.key("orders"), 0): Position(offset)}, rack_id=self.rack, **fields)
-        async with asyncio.timeout(20):
-            while (response := self.consumer.receive()) is None:
-                await asyncio.sleep(ROUTE_VALID_S)
-        (partition,) = partitions_of(response).values()
-        return partition
+        for _ in range(80):
+            await asyncio.sleep(ROUTE_VALID_S)
+            if (response := self.consumer.receive()) is not None:
+                (partition,) = partitions_of(response).values()
+                return partition
+        raise AssertionError("the fetch was not answered")
 
 
 async def connect(cluster) -> corgi.Corgi:
@@ -68,9 +71,9 @@ async def test_consumer_is_sent_to_a_follower_under_load(virtual_cluster) -> Non
     mq = await connect(virtual_cluster)
 
     async def publish() -> None:
-        for _ in range(300):
+        for _ in range(160):
             await mq.publish("orders", b"x")
-            await asyncio.sleep(0.01)
+            await asyncio.sleep(0.02)
 
     publishing = asyncio.ensure_future(publish())
     await asyncio.sleep(LAG_MAX_S + 0.1)
@@ -98,8 +101,11 @@ async def test_waiting_consumer_moves_once_its_follower_is_back(virtual_cluster)
     assert (await reader.fetch(1)).preferred_read_replica == 2
 
 
-@pytest.mark.parametrize("fault", ["cut-off", "stalled-data", "hung-disk", "crawling-disk"])
-async def test_consumer_leaves_an_unwell_follower(virtual_cluster, fault: str) -> None:
+@pytest.mark.parametrize(
+    ("fault", "answer"),
+    [("cut-off", NO_LEADER), ("stalled-data", NO_LEADER), ("hung-disk", TO_LEADER), ("crawling-disk", TO_LEADER)],
+)
+async def test_consumer_leaves_an_unwell_follower(virtual_cluster, fault: str, answer: tuple[int, int]) -> None:
     mq = await connect(virtual_cluster)
     reader = Reader(virtual_cluster, 2)
     assert (await reader.fetch(1)).error_code == Code.NONE
@@ -111,10 +117,10 @@ async def test_consumer_leaves_an_unwell_follower(virtual_cluster, fault: str) -
     for _ in range(40):
         await mq.publish("orders", LARGE)
         found = await reader.fetch(offset, isolation_level=1)
-        if found.error_code:
+        if found.error_code or found.preferred_read_replica >= 0:
             break
         offset = found.last_stable_offset
-    assert found.error_code == Code.OFFSET_NOT_AVAILABLE
+    assert (found.error_code, found.preferred_read_replica) == answer
     await asyncio.sleep(1)
     served = await Reader(virtual_cluster, 1).fetch(offset)
     assert served.preferred_read_replica == -1
@@ -125,7 +131,10 @@ async def test_cut_off_follower_still_serves_what_it_has(virtual_cluster) -> Non
     await connect(virtual_cluster)
     virtual_cluster.cut_off(2)
     await asyncio.sleep(2)
-    assert b"first" in (await Reader(virtual_cluster, 2).fetch(0)).records
+    reader = Reader(virtual_cluster, 2)
+    assert b"first" in (await reader.fetch(0)).records
+    codes = [(await reader.fetch(1)).error_code for _ in range(2)]
+    assert codes == [Code.OFFSET_NOT_AVAILABLE, Code.NONE], "a client that stays must not spin"
 
 
 @pytest.mark.parametrize("heals", [False, True])

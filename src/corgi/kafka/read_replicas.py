@@ -4,7 +4,7 @@ The leader sends the consumer to a replica whose node has that label, is healthy
 it back once it can no longer tell that it is current. Every replica serves only applied, and therefore chosen, data,
 so these decisions affect latency and cost but not correctness.
 
-The two nodes may disagree, so the leader does not send a consumer away twice within REDIRECT_APART_S.
+The two nodes may disagree, and a client may ignore them, so no node sends a consumer away twice in REDIRECT_APART_S.
 """
 
 from __future__ import annotations
@@ -20,13 +20,12 @@ if TYPE_CHECKING:
 
 # A route is a node id, or one of these.
 HERE = 0
-UNTIL_END = -1  # this follower may be out of date: it serves what it has, and then sends the consumer to the leader
-TO_LEADER = -2  # this follower is impaired
+LEADERLESS = -1  # this follower has no leader to name: it serves what it has, and then answers with an error
 
 ROUTE_VALID_S = 0.25
 LAG_MAX_S = 2.0
 REDIRECT_APART_S = 10.0
-REDIRECTS_MAX = 100_000  # within that time; further consumers stay with the leader for now
+REDIRECTS_MAX = 100_000  # within that time; further consumers stay where they are for now
 
 
 class _Lag:
@@ -77,7 +76,7 @@ class ReadReplicas:
         if reader in redirected or len(redirected) >= REDIRECTS_MAX:
             return False
         redirected[reader] = now
-        self._node.count("fetches_sent_to_follower")
+        self._node.count("fetch_redirects")
         return True
 
     def _can_serve(self, peer: NodeId, group: GroupId) -> bool:
@@ -94,15 +93,16 @@ class ReadReplicas:
     def _route_as_follower(self, group: GroupId) -> int:
         node, detector = self._node, self._node.detector
         hosted = node.groups[group]
+        leader = hosted.replica.leader
         if not detector.fresh(detector.leader_age_of(hosted.replica)):
-            return UNTIL_END
-        if node.progress.is_impaired:
-            return TO_LEADER
-        leader = detector.peers.get(hosted.replica.leader)
-        lead = None if leader is None else leader.leads.get(group)
+            return LEADERLESS
+        if leader not in detector.peers:  # this node is taking over
+            return HERE
+        lead = detector.peers[leader].leads.get(group)
         chosen = max(hosted.replica.prefix, 0 if lead is None else lead.prefix)
         lag = self._observe(group, node.options.node, hosted.machine.applied, chosen)
-        return UNTIL_END if node.clock.now() - lag.waiting_since > LAG_MAX_S else HERE
+        is_behind = node.clock.now() - lag.waiting_since > LAG_MAX_S
+        return leader if is_behind or node.progress.is_impaired else HERE
 
     def _observe(self, group: GroupId, replica: NodeId, reached: int, chosen: int) -> _Lag:
         lag = self._lags.setdefault((group, replica), _Lag())

@@ -30,7 +30,7 @@ from corgi.kafka.errors import Code, reading_code_of
 from corgi.kafka.fetch_codec import BY_ID, FINAL_EPOCH, FIRST_EPOCH, FLEXIBLE, NO_REPLICA, NO_SESSION, Request
 from corgi.kafka.fetch_sessions import Entry, FetchSession
 from corgi.kafka.hints import Hints
-from corgi.kafka.read_replicas import HERE, ROUTE_VALID_S, TO_LEADER, UNTIL_END
+from corgi.kafka.read_replicas import HERE, LEADERLESS, ROUTE_VALID_S
 from corgi.state.index import PartitionLog
 from corgi.state.topics import Topic
 
@@ -154,19 +154,16 @@ class _Fetch:
         if part.group not in routes:
             routes[part.group] = self._route(part.group)
         route = routes[part.group]
-        if route == HERE:
+        if route == HERE or (route == LEADERLESS and part.offset < readable_end(log, committed=part.committed)):
             return part
-        if route in (TO_LEADER, UNTIL_END):
-            if route == UNTIL_END and part.offset < readable_end(log, committed=part.committed):
-                return part
-            self._context.node.count("fetches_sent_to_leader")
-            return _Refused(part.offset, Code.OFFSET_NOT_AVAILABLE)
-        reader = (call.session.remote, log.topic, log.partition)
-        if not log.start <= part.offset <= log.end or not self._context.read_replicas.may_redirect(reader):
+        if not self._context.read_replicas.may_redirect((call.session.remote, log.topic, log.partition)):
             self._to_redirect.add(entry)
             return part
+        if route == LEADERLESS:
+            return _Refused(part.offset, Code.OFFSET_NOT_AVAILABLE)
         redirect = _Refused(part.offset, Code.NONE, part.group, route)
-        redirect.log = log  # for the offsets in the answer
+        if part.offset <= log.end:  # beyond it, the poll would wait for this node to catch up
+            redirect.log = log  # for the offsets in the answer
         return redirect
 
     def _route(self, group: GroupId) -> int:
