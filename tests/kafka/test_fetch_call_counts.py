@@ -2,11 +2,16 @@
 
 from __future__ import annotations
 
+import cProfile
+from pathlib import Path
+
 import pytest
 from fetch_world import FETCH, Consumer, Position, partitions_of
 from kafka_world import KafkaNode
-from tests.test_call_counts import Work
 
+import corgi
+
+SOURCE = str(Path(corgi.__file__).parent)
 PARTITIONS = 6
 CALLS_MAX = 155
 
@@ -24,12 +29,11 @@ def calls_per_fetch(topics: int, *, sessions: bool) -> int:
     positions[names[0]] = Position(1)  # which also rotates the request, as librdkafka does
     world.node.produce(ids[0], 1, b"second")
     body = consumer.body(positions, wait_ms=500, isolation_level=0)
-    work = Work()
-    with work.counted():
+    with cProfile.Profile(builtins=False) as profile:
         consumer.client.send(FETCH, consumer.version, body)
         world.node.services.delivering.schedule.run(world.node.time)
     assert b"second" in partitions_of(consumer.receive())[names[1]].records
-    return work.calls
+    return sum(row.callcount for row in profile.getstats() if row.code.co_filename.startswith(SOURCE))
 
 
 @pytest.mark.parametrize("sessions", [False, True])

@@ -12,7 +12,7 @@ from access_world import come
 from fetch_world import Consumer, Name, Position, partitions_of
 from kafka_world import KafkaNode
 from sasl_world import user
-from test_transaction_apis import Producer
+from transactional_producer import Producer
 
 from corgi.auth.access import Access, Kind, Operation, Rule
 from corgi.auth.security import Security

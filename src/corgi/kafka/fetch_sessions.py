@@ -146,6 +146,11 @@ class FetchSession:
             if not group.held or group.machine is not machine or machine.epoch != epoch:
                 self.activate(number)
 
+    def note_checked(self, group: PaxosGroup) -> None:
+        """Record the state of a hosted Paxos group, against which one of its partitions was just checked."""
+        assert group.held
+        self.groups[group.id] = (group.machine, group.epoch)
+
     def activate(self, group: GroupId) -> None:
         """Have the partitions of a Paxos group checked again."""
         self.groups.pop(group, None)

@@ -1,4 +1,4 @@
-"""The replica from which a consumer with ``client.rack`` reads (KIP-392, ADR 53).
+"""The replica from which a consumer with a rack reads (KIP-392, ADR 53).
 
 The leader sends the consumer to a replica whose node has that label, is healthy, and has caught up. That replica sends
 it back once it can no longer tell that it is current. Every replica serves only applied, and therefore chosen, data,
@@ -94,7 +94,7 @@ class ReadReplicas:
         node, detector = self._node, self._node.detector
         hosted = node.groups[group]
         leader = hosted.replica.leader
-        if not detector.fresh(detector.leader_age_of(hosted.replica)):
+        if not hosted.held or not detector.fresh(detector.leader_age_of(hosted.replica)):
             return LEADERLESS
         if leader not in detector.peers:  # this node is taking over
             return HERE

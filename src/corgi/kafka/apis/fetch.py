@@ -126,8 +126,7 @@ class _Fetch:
         fault = context.epoch_fault(group, wanted[1] if call.version >= _EPOCHS else -1)
         if fault:
             return _Refused(offset, fault, group)
-        machine = context.node.groups[group].machine
-        self._session.groups[group] = (machine, machine.epoch)
+        self._session.note_checked(context.node.groups[group])
         part = context.services.fetches.part(
             topic.topic, partition, offset, max(1, wanted[-1]), committed=call.request.committed, raw=True
         )
