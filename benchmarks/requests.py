@@ -105,7 +105,7 @@ def tail_cost(subscribers: int, per_turn: int) -> float:
             node.apply(group, [node.command(CommandKind.DATA, body) for _ in range(per_turn)])
             start = time.perf_counter()
             node.requests.applied(group)
-            node.requests.flush()
+            node.requests.agenda.flush()
             spent += time.perf_counter() - start
         work.spent = spent  # type: ignore[attr-defined]
         return sum(client.pushed for client in clients) - before
@@ -135,7 +135,7 @@ def backlog_cost(record_bytes: int, count: int) -> tuple[float, float]:
         node.requests.received(client, 1, m.Subscribe(1, topic, 0, Offset(0), 2**30), memoryview(b""))  # type: ignore[arg-type]
         while client.pushed < count:
             start = time.perf_counter()
-            node.requests.flush()
+            node.requests.agenda.flush()
             longest = max(longest, time.perf_counter() - start)
         node.requests.session_closed(client)  # type: ignore[arg-type]
         return count

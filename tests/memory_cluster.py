@@ -123,8 +123,6 @@ class Link:
     def send(self, peer: NodeId, message: Any, payload: Buffer = b"") -> None:
         self.cluster.post(self.me, peer, message, bytes(payload))
 
-    send_unhurried = send
-
     def watch_output(self, peer: NodeId) -> Any:
         return lambda: False
 

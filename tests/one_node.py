@@ -374,15 +374,17 @@ class OneNode:
         calls, self.calls = self.calls, []
         for call in calls:
             call()
+        forgotten = self.requests.agenda.forgotten()
+        assert not forgotten, f"not woken: {forgotten}"
+        self.requests.agenda.patrol_at = self.time
         self.requests.advance(self.time)
-        self.requests.flush()
+        self.requests.agenda.flush()
 
     def turns(self, most: int = 200) -> None:
         """Run event loop iterations until the node is idle."""
         for _ in range(most):
             self.turn()
-            deadline = self.requests.next_deadline()
-            if not self.submitted and not self.calls and (deadline is None or deadline > self.time):
+            if self.requests.agenda.next_deadline() > self.time and not self.submitted and not self.calls:
                 return
         raise AssertionError("the node does not come to rest")
 

@@ -102,8 +102,6 @@ class Nowhere:
 
     def send(self, peer: NodeId, message: Any, payload: Buffer = b"") -> None: ...
 
-    send_unhurried = send
-
     def watch_output(self, peer: NodeId) -> Any:
         return lambda: False
 

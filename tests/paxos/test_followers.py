@@ -8,7 +8,7 @@ import pytest
 
 from corgi.base.command import Buffer
 from corgi.base.ids import Ballot, GroupId, NodeId, Slot
-from corgi.base.limits import RETRANSMIT_S
+from corgi.base.limits import HEDGE_S, RETRANSMIT_S
 from corgi.paxos.followers import Followers
 from corgi.paxos.leader import Tenure
 from corgi.paxos.messages import Accept, Commit
@@ -27,6 +27,9 @@ class World:
         self.commits: list[tuple[NodeId, int]] = []
         self.unlinked: set[NodeId] = set()
         self.spares: set[NodeId] = set()
+        self.active: set[GroupId] = set()
+        self.hedges: dict[GroupId, float] = {}
+        self.spared_bytes = 1000
         self.unhurried: list[tuple[NodeId, int]] = []
         self.tenure = Tenure(Ballot(7), MEMBERS, Slot(1))
         self.followers = Followers(GroupId(0), ME, MEMBERS, self)  # type: ignore[arg-type]
@@ -41,14 +44,13 @@ class World:
 
     def count(self, name: str) -> None: ...
 
-    def send_unhurried(self, peer: NodeId, message: Any, payload: Buffer = b"") -> None:
-        self.unhurried.append((peer, message.slot))
-        self.send(peer, message, payload)
+    def send_accept(self, peer: NodeId, accept: Accept, value: Buffer) -> None:
+        self.sent[peer].append(accept.slot)
+        if accept.commit >= accept.slot:
+            self.unhurried.append((peer, accept.slot))
 
     def send(self, peer: NodeId, message: Any, payload: Buffer = b"") -> None:
-        if isinstance(message, Accept):
-            self.sent[peer].append(message.slot)
-        elif isinstance(message, Commit):
+        if isinstance(message, Commit):
             self.commits.append((peer, message.commit))
 
     def propose(self, count: int, size: int = 40) -> None:
@@ -146,19 +148,49 @@ def test_commit_is_sent_once_unless_an_accept_carries_it(world: World) -> None:
     assert world.commits == [(FAST, 3), (SLOW, 3)]
 
 
-def test_a_follower_whose_vote_was_not_needed_gets_unhurried_accepts_until_it_is(world: World) -> None:
-    world.propose(1, size=1)
+def test_spare_gets_a_small_value_once_it_is_chosen(world: World) -> None:
     world.followers.chosen(MEMBERS.bit[ME] | MEMBERS.bit[FAST])
     world.propose(1, size=1)
+    assert world.sent == {FAST: [1], SLOW: []}
+    assert world.hedges == {0: world.time + HEDGE_S}
+    world.followers.decided(Slot(1), b"\0")
+    assert world.unhurried == [(SLOW, 1)]
+    assert world.hedges == {}
+
+
+def test_spare_gets_a_large_value_at_once(world: World) -> None:
+    world.spares.add(SLOW)
+    world.propose(1, size=world.spared_bytes)
+    assert world.sent == {FAST: [1], SLOW: [1]}
+
+
+def test_spare_is_asked_to_vote_after_a_delay_and_then_replaces_the_slow_follower(world: World) -> None:
+    world.spares.add(SLOW)
+    world.propose(2, size=1)
+    world.followers.hedge(Slot(0))
+    assert (world.sent[SLOW], world.unhurried, world.hedges) == ([1, 2], [], {})
     world.followers.chosen(MEMBERS.bit[ME] | MEMBERS.bit[SLOW])
+    world.followers.decided(Slot(1), b"\0")
     world.propose(1, size=1)
-    world.followers.chosen(MEMBERS.bit[FAST] | MEMBERS.bit[SLOW])
-    world.propose(1, size=1)
-    assert world.unhurried == [(SLOW, 2), (FAST, 3)]
-    assert world.sent == {FAST: [1, 2, 3, 4], SLOW: [1, 2, 3, 4]}
+    assert world.sent == {FAST: [1, 2], SLOW: [1, 2, 3]}
 
 
-def test_a_majority_gets_its_accepts_at_once_even_if_other_groups_found_all_followers_spare(world: World) -> None:
+def test_withheld_value_is_not_sent_after_the_tenure(world: World) -> None:
+    world.spares.add(SLOW)
+    world.propose(1, size=1)
+    world.followers.end()
+    world.followers.hedge(Slot(5))
+    assert (world.sent[SLOW], world.hedges) == ([], {})
+
+
+def test_accept_that_skips_a_spare_does_not_count_as_a_commit(world: World) -> None:
+    world.spares.add(SLOW)
+    world.followers.proposed(world.tenure.open(b"x"), b"x", Slot(3))
+    world.followers.broadcast_commit(Slot(3))
+    assert world.commits == [(FAST, 3), (SLOW, 3)]
+
+
+def test_majority_gets_a_value_although_other_groups_found_all_followers_spare(world: World) -> None:
     world.spares |= {FAST, SLOW}
     world.propose(1, size=1)
-    assert len(world.unhurried) == 1
+    assert sorted(world.sent.values()) == [[], [1]]

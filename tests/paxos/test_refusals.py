@@ -32,6 +32,9 @@ class Host:
     def __init__(self) -> None:
         self.time = 100.0
         self.spares: set[NodeId] = set()
+        self.active: set[GroupId] = set()
+        self.hedges: dict[GroupId, float] = {}
+        self.spared_bytes = 1000
         self.sent: list[tuple[NodeId, Any]] = []
         self.unsynced: list[LogRecord] = []
         self.values: dict[Slot, bytes] = {}
@@ -58,7 +61,7 @@ class Host:
     def send(self, peer: NodeId, message: Any, _: Buffer = b"") -> None:
         self.sent.append((peer, message))
 
-    send_unhurried = send
+    send_accept = send
 
     def watch_output(self, _: NodeId) -> Callable[[], bool]:
         return lambda: self.link_is_busy

@@ -15,7 +15,7 @@ async def test_stall_while_the_node_advances_counts_as_lateness(advance_s: float
     node.next_deadline.return_value = 1000.0
     timer = NodeTimer(node, clock, lambda call: call())
     clock.now.return_value = 0.0
-    timer._timed()
+    timer._timed(0.0, 0.0)
     clock.now.return_value = advance_s
     timer.arm()
     timer.cancel()

@@ -16,7 +16,6 @@ from corgi.base.limits import MIB, NODES_MAX
 from corgi.broker.options import NodeOptions
 from corgi.paxos.messages import PEER_VERSION, Accept, Commit, Gossip, Heartbeat, HeartbeatReply, PeerHello, PeerMessage
 from corgi.runtime import peers as peers_module
-from corgi.runtime.gathering import GATHER_BYTES
 from corgi.runtime.handshake import BEAT, DATA, check_hello, make_hello
 from corgi.runtime.net import Listener
 from corgi.runtime.peers import SILENT_WATCHES, PeerEnd, Peers
@@ -104,25 +103,6 @@ async def test_every_pair_has_data_and_beat_links_and_messages_keep_their_order(
         assert machines[3].events.beats == [(1, BEATS)]
 
 
-@pytest.mark.long
-async def test_unhurried_messages_wait_for_each_other_and_keep_their_order(monkeypatch: pytest.MonkeyPatch) -> None:
-    async with cluster(options(1, (1, 2)), options(2, (1, 2))) as machines:
-        await eventually(lambda: machines[1].up(2) and machines[2].up(1))
-        sender, received = machines[1].peers, machines[2].events.messages
-        monkeypatch.setattr("corgi.runtime.gathering.QUIET_S", 3600.0)
-        sender.send_unhurried(NodeId(2), accept(1), b"isolated")
-        await eventually(lambda: len(received) == 1)
-        sender.send_unhurried(NodeId(2), accept(2), b"waits")
-        sender.beat(NodeId(2), BEATS)
-        await eventually(lambda: machines[2].events.beats)
-        assert sender.statistics()[0].output_bytes > 0
-        sender.send(NodeId(2), COMMIT)
-        await eventually(lambda: len(received) == 3)
-        sender.send_unhurried(NodeId(2), accept(3), bytes(GATHER_BYTES))
-        await eventually(lambda: len(received) == 4)
-        assert [message for _, message, _ in received] == [accept(1), accept(2), COMMIT, accept(3)]
-
-
 @pytest.mark.parametrize("end", ["read", "killed"])
 async def test_watched_output_is_queued_until_the_peer_reads_it_or_the_link_breaks(end: str) -> None:
     async with cluster(options(1, (1, 2)), options(2, (1, 2))) as machines:
@@ -137,16 +117,6 @@ async def test_watched_output_is_queued_until_the_peer_reads_it_or_the_link_brea
         await eventually(lambda: len(machines[2].events.messages) == 8 or not sender.statistics()[0].data)
         sender.send(NodeId(2), COMMIT)
         assert (queued(), sender.watch_output(NodeId(2))()) == (False, end == "read")
-
-
-async def test_an_unhurried_message_is_sent_although_no_other_follows() -> None:
-    async with cluster(options(1, (1, 2)), options(2, (1, 2))) as machines:
-        await eventually(lambda: machines[1].up(2) and machines[2].up(1))
-        sender, received = machines[1].peers, machines[2].events.messages
-        sender.send_unhurried(NodeId(2), accept(1), b"isolated")
-        await asyncio.sleep(0)
-        sender.send_unhurried(NodeId(2), accept(2), b"waits")
-        await eventually(lambda: len(received) == 2)
 
 
 async def test_a_node_keeps_its_links_to_the_most_nodes_that_a_cluster_has() -> None:

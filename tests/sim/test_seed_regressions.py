@@ -55,6 +55,9 @@ class Host:
         self.records: list[LogRecord] = []
         self.sent: list[Any] = []
         self.spares: set[NodeId] = set()
+        self.active: set[GroupId] = set()
+        self.hedges: dict[GroupId, float] = {}
+        self.spared_bytes = 1000
         self.values: dict[Slot, Buffer] = {}
 
     def now(self) -> float:
@@ -65,6 +68,8 @@ class Host:
 
     def send(self, peer: NodeId, message: Any, payload: Buffer = b"") -> None:
         self.sent.append(message)
+
+    send_accept = send
 
     def chosen(self, group: GroupId, slot: Slot, value: Buffer) -> None:
         self.values[slot] = value

@@ -27,14 +27,18 @@ class RecordKind(IntEnum):
     CLOSE = 7  # written when the log is idle, to state that everything before it is synced
 
 
+NO_POSITION = Position(-1)
+
+
 class LogRecord:
     """A WAL record, with the message (``release``) to send once it is durable.
 
     ``position`` is the start of the payload, not of the record header; the log sets it when it places the record. A
-    ``lazy`` record, a vote in a memory group, counts as soon as it is written and is synced shortly after.
+    ``lazy`` record, a vote in a memory group, counts as soon as it is written and is synced shortly after. Nobody
+    waits for an ``unhurried`` record, so it may wait a little for others to share its write.
     """
 
-    __slots__ = ("ballot", "commit", "group", "kind", "lazy", "payload", "position", "release", "slot")
+    __slots__ = ("ballot", "commit", "group", "kind", "lazy", "payload", "position", "release", "slot", "unhurried")
 
     def __init__(
         self,
@@ -47,6 +51,7 @@ class LogRecord:
         release: tuple[NodeId, Message] | None = None,
         *,
         lazy: bool = False,
+        unhurried: bool = False,
     ) -> None:
         self.kind = kind
         self.group = group
@@ -56,7 +61,8 @@ class LogRecord:
         self.payload = payload
         self.release = release
         self.lazy = lazy
-        self.position = Position(-1)
+        self.unhurried = unhurried
+        self.position = NO_POSITION
 
     def __repr__(self) -> str:
         return (
@@ -285,10 +291,6 @@ class Network(Protocol):
     """Links to the other nodes. Each link preserves order. Messages to a disconnected peer are dropped."""
 
     def send(self, peer: NodeId, message: Message, payload: Buffer = b"") -> None: ...
-
-    def send_unhurried(self, peer: NodeId, message: Message, payload: Buffer = b"") -> None:
-        """Like ``send``, but the message may wait a few milliseconds for others to share a write."""
-        ...
 
     def watch_output(self, peer: NodeId) -> Callable[[], bool]:
         """Return a function that tells whether anything sent to the peer before this call is still queued."""

@@ -188,6 +188,7 @@ class Polls:
         poll.deadline = None
         self._number += 1
         heappush(self._heap, (deadline, self._number, poll))
+        self._schedule.on_work()
         if len(self._heap) > _HEAP_SLACK + 2 * self._count:
             self._heap = [item for item in self._heap if not item[2].done]
             heapify(self._heap)

@@ -33,7 +33,7 @@ class PushStatistics(NamedTuple):
 class Pushes:
     """Delivery sessions, indexed by client and by partition. A session is in both indexes or in neither."""
 
-    __slots__ = ("_by_client", "_by_partition", "_context", "_make_ended", "_schedule")
+    __slots__ = ("_by_client", "_context", "_make_ended", "_schedule", "by_partition")
 
     def __init__(
         self,
@@ -46,7 +46,7 @@ class Pushes:
         self._make_ended = make_ended
         self._context = SessionContext(values, DeliveryCounters(), make_deliver, schedule.wake, self.end)
         self._by_client: dict[ClientSession, dict[int, DeliverySession]] = {}
-        self._by_partition: dict[tuple[TopicId, int], dict[DeliverySession, None]] = {}
+        self.by_partition: dict[tuple[TopicId, int], dict[DeliverySession, None]] = {}
 
     def subscribe(
         self,
@@ -69,7 +69,7 @@ class Pushes:
         self._context.counters.begun += 1
         session = DeliverySession(client, subscription, log, group, offset, credit, self._context, committed=committed)
         sessions[subscription] = session
-        self._by_partition.setdefault((log.topic, log.partition), {})[session] = None
+        self.by_partition.setdefault((log.topic, log.partition), {})[session] = None
         self._schedule.wake(session)
         return session
 
@@ -97,7 +97,7 @@ class Pushes:
 
     def appended(self, log: AppliedLog) -> None:
         """Wake the subscribers of ``log``, which has grown or closed."""
-        sessions = self._by_partition.get((log.topic, log.partition))
+        sessions = self.by_partition.get((log.topic, log.partition))
         if sessions is not None:
             wake = self._schedule.wake
             for session in sessions:
@@ -150,7 +150,7 @@ class Pushes:
         if not by_client:
             del self._by_client[session.client]
         key = (session.log.topic, session.log.partition)
-        by_partition = self._by_partition[key]
+        by_partition = self.by_partition[key]
         del by_partition[session]
         if not by_partition:
-            del self._by_partition[key]
+            del self.by_partition[key]

@@ -16,6 +16,7 @@ from typing import Protocol
 
 from corgi.base.limits import CLIENT_OUTPUT_LOW
 from corgi.base.ports import ClientSession
+from corgi.base.wake import NO_WAKE
 from corgi.delivery.limits import (
     BACKLOG_TURN_BATCHES,
     BACKLOG_TURN_BYTES,
@@ -103,7 +104,7 @@ def _reraise(_job: Job, error: Exception) -> None:
 class Schedule:
     """All runnable delivery jobs of a node. ``parkings`` counts how often a slow client was parked."""
 
-    __slots__ = ("_backlog", "_failed", "_parked", "_parked_check", "_tail", "parkings")
+    __slots__ = ("_backlog", "_failed", "_parked", "_parked_check", "_tail", "on_work", "parkings")
 
     def __init__(self, failed: Callable[[Job, Exception], None] = _reraise) -> None:
         """``failed`` receives a job that has raised an exception. The other jobs continue."""
@@ -113,12 +114,14 @@ class Schedule:
         self._parked: dict[ClientSession, list[Job]] = {}
         self._parked_check: float | None = None
         self.parkings = 0
+        self.on_work = NO_WAKE  # ``run`` must be called, or a deadline has changed
 
     def wake(self, job: Job) -> None:
         """Queue the job for the next ``run``."""
         if not job.queued:
             job.queued = True
             (self._tail if job.urgent else self._backlog).add(job)
+            self.on_work()
 
     def run(self, now: float) -> None:
         """Serve jobs until the lanes are empty or their budgets are spent."""

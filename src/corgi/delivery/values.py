@@ -21,6 +21,7 @@ from corgi.base.command import Buffer
 from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId, Offset, Slot
 from corgi.base.objects import FIRST_OBJECT
+from corgi.base.wake import NO_WAKE
 from corgi.delivery.limits import (
     AHEAD_BYTES,
     AHEAD_TOTAL_BYTES,
@@ -69,6 +70,7 @@ class Values:
         "_reads",
         "cold_hits",
         "cold_reads",
+        "on_work",
     )
 
     def __init__(
@@ -91,6 +93,7 @@ class Values:
         self._cache_bytes = 0
         self.cold_reads = 0
         self.cold_hits = 0
+        self.on_work = NO_WAKE  # ``admit`` must be called
 
     def get(
         self, group: GroupId, slot: Slot, waiter: Waiter, *, urgent: bool, held: bool = True
@@ -118,6 +121,7 @@ class Values:
                 return None
         if not urgent and self._cached_allowance > 0 and (found := self._read_cached(group, slot)) is not None:
             self._cached_allowance -= len(found) + CACHED_READ_BYTES
+            self.on_work()
             self.cold_reads += 1
             self._keep(key, found)
             return found
@@ -163,17 +167,20 @@ class Values:
             waiter.value_ready()
 
     def admit(self) -> None:
-        """Renew the page cache allowance and wake a queued reader.
-
-        Called in every iteration, because a woken reader may never retry.
-        """
+        """Renew the page cache allowance and wake a queued reader, at the end of an iteration."""
         self._cached_allowance = CACHED_TURN_BYTES
         if self._queue:
             self._wake_next()
 
+    @property
+    def can_admit(self) -> bool:
+        """Whether a reader is queued although there is capacity. The reader before it may never retry."""
+        return bool(self._queue) and self._reading_bytes < COLD_BYTES_MAX
+
     def _wake_next(self) -> None:
         """Wake the longest-queued reader if there is capacity."""
-        if self._queue and self._reading_bytes < COLD_BYTES_MAX:
+        if self.can_admit:
+            self.on_work()
             waiter = next(iter(self._queue))
             del self._queue[waiter]
             waiter.value_ready()

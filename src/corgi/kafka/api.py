@@ -198,7 +198,7 @@ class Call(Generic[R]):
             return
         self.done = True
         if not self.quiet:
-            if self.flexible and not self.api.plain_header:
+            if self.version >= self.api.flexible and not self.api.plain_header:
                 head = HEAD.pack(SIZE_BYTES + 1 + size, self._correlation) + b"\0"
             else:
                 head = HEAD.pack(SIZE_BYTES + size, self._correlation)

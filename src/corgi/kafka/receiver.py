@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from corgi.base.errors import CorgiError
 from corgi.base.limits import KIB
+from corgi.base.tuples import new
 from corgi.wire.frame import Frame
 from corgi.wire.receiver import Receiving, Scratch
 
@@ -43,7 +44,8 @@ class KafkaReceiver(Receiving):
             frames.append(self._whole(memoryview(bytes(scratch[at : at + need]))))
             at += need
             need = 0
-        self._remember(at, end, need)
+        if at < end or self._rest:
+            self._remember(at, end, need)
         return frames
 
     def _buffer_limit(self, arrived: int) -> int:
@@ -51,7 +53,7 @@ class KafkaReceiver(Receiving):
         return room if arrived >= MODEST_BYTES else min(room, MODEST_BYTES)
 
     def _whole(self, view: memoryview) -> Frame:
-        return Frame(0, 0, _NO_HEADER, view[SIZE_BYTES:])
+        return new(Frame, (0, 0, _NO_HEADER, view[SIZE_BYTES:]))
 
     def _fail(self, size: int) -> None:
         self._rest = b""

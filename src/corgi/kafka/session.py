@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import struct
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Protocol, cast
 
 from corgi.auth.sasl import SaslRuntime
@@ -30,6 +30,7 @@ from corgi.kafka.continuations import Continuations
 PENDING_REQUESTS_MAX = 256  # clients usually have about five in flight
 PENDING_BYTES_MAX = 64 * 1024 * 1024  # of requests and their possible responses
 CLIENT_ID_MAX = 249  # longer client ids are truncated
+_INT16 = struct.Struct(">h")
 _SHORT_HEADER = struct.Struct(">hhi")
 
 
@@ -70,6 +71,7 @@ class KafkaSession:
     """One connection on ``listener``. ``login`` is set until the client has authenticated."""
 
     __slots__ = (
+        "_apis",
         "_asked",
         "_held",
         "_next",
@@ -89,6 +91,7 @@ class KafkaSession:
 
     def __init__(self, context: KafkaContext, transport: Transport, listener: str) -> None:
         self.context = context
+        self._apis = cast("Mapping[int, AnyApi]", context.apis)
         self.listener = listener
         self.closed = False
         self.continuations = Continuations(context.node)
@@ -256,7 +259,7 @@ class KafkaSession:
         key, version, correlation = _SHORT_HEADER.unpack_from(request)
         if self.refusal is not None and key != API_VERSIONS:
             raise self.refusal  # only ApiVersions has an error field that every client reads
-        api = cast("AnyApi | None", self.context.apis.get(key))
+        api = self._apis.get(key)
         if self.login is not None and key not in ALLOWED:
             name = f"API {key}" if api is None else api.name
             raise CorgiError("authentication-failed", f"{name} was requested before authentication")
@@ -277,7 +280,7 @@ class KafkaSession:
 
     @staticmethod
     def _client_id(reader: Reader) -> str:
-        length = int.from_bytes(reader.take(2), signed=True)
+        length: int = reader.fixed(_INT16)
         if length <= 0:
             return ""
         return str(reader.take(length), "utf-8", "replace")[:CLIENT_ID_MAX]

@@ -37,7 +37,7 @@ _CRC = struct.Struct(">I")
 _RECORD_START = struct.Struct(">IIBBH")
 _RECORD_REST = struct.Struct(">QQQ")
 _SEED = struct.Struct(">QQ")
-_PADDING = tuple(bytes(-length % ALIGNMENT) for length in range(ALIGNMENT))
+PADDING = tuple(bytes(-length % ALIGNMENT) for length in range(ALIGNMENT))
 _KINDS = {int(kind): kind for kind in RecordKind}
 
 assert SEGMENT_HEADER_BYTES == 64
@@ -134,7 +134,7 @@ def padded(length: int) -> int:
 
 def padding(length: int) -> bytes:
     """Return the zero padding that follows a record of ``length`` bytes."""
-    return _PADDING[length % ALIGNMENT]
+    return PADDING[length % ALIGNMENT]
 
 
 def encode_batch_header(header: BatchHeader, seed: int) -> bytes:

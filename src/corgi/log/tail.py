@@ -28,7 +28,8 @@ class TailCache:
 
     def put(self, group: GroupId, slot: Slot, value: Buffer) -> None:
         """Insert ``value`` as the newest entry, replacing any for that slot. Oversized values are not cached."""
-        self.discard(group, slot)
+        if (group, slot) in self._values:
+            self.discard(group, slot)
         size = len(value) + ENTRY_BYTES
         if size > self._bytes_max:
             return

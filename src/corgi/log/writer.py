@@ -18,18 +18,21 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from typing import NamedTuple
 
 from corgi.base.command import Buffer
 from corgi.base.errors import InvariantError, check
 from corgi.base.ids import Ballot, GroupId, Position, Slot
 from corgi.base.limits import COMMAND_BYTES_MAX, MIB, SEGMENT_BYTES
 from corgi.base.ports import LogRecord, RecordKind
+from corgi.base.tuples import new
 from corgi.log.record import (
     ALIGNMENT,
     BATCH_HEADER_BYTES,
     DATA_FROM,
     FLAG_SEALS,
     NO_GROUP,
+    PADDING,
     RECORD_HEADER_BYTES,
     BatchHeader,
     encode_batch_header,
@@ -79,8 +82,7 @@ class LogEnd:
     stated_max: Position | None = None
 
 
-@dataclass(frozen=True, slots=True)
-class WriteBatch:
+class WriteBatch(NamedTuple):
     """One write. The driver writes ``buffers`` at ``offset`` of ``segment``, syncs if ``sync``, and reports back.
 
     ``records`` are the appended records in order, with their positions set, excluding the journal's own. ``early`` are
@@ -100,7 +102,13 @@ class WriteBatch:
 
 
 class Journal:
-    """Queues records and lays them out in batches and segments."""
+    """Queues records and lays them out in batches and segments.
+
+    Attributes:
+        record_bytes_max: The maximum payload size of a record.
+        outstanding: The batch that was issued and is not yet complete.
+        urgent: Whether a queued record must be written as soon as possible. Others may wait for the next heartbeat.
+    """
 
     def __init__(
         self,
@@ -116,6 +124,9 @@ class Journal:
         The states may be newer than queued records, but never older.
         """
         at = end or LogEnd()
+        space = segment_bytes - segment_bytes // STATES_SHARE - DATA_FROM
+        headers = 3 * BATCH_HEADER_BYTES + RECORD_HEADER_BYTES  # of the states, the record and the seal
+        self.record_bytes_max = space - headers - ALIGNMENT
         self._group_states = group_states
         self._segment_bytes = segment_bytes
         self._batch_bytes_max = batch_bytes_max
@@ -132,18 +143,14 @@ class Journal:
         self._own: deque[LogRecord] = deque()  # STATE and CLOSE records, placed before appended ones
         self._pending: deque[LogRecord] = deque()
         self._pending_bytes = 0
-        self._outstanding: WriteBatch | None = None
+        self._is_usual = True  # no queued record is lazy or large
+        self.urgent = False
+        self.outstanding: WriteBatch | None = None
         self._closed = at.segment == 0  # nothing was written since the last CLOSE
         self._quiet_since: float | None = None
         self._lazy_since: float | None = None  # when the oldest unsynced lazy batch was issued
         self._lazy_bytes = 0  # total size of the unsynced lazy batches
         self._now = 0.0
-
-    @property
-    def record_bytes_max(self) -> int:
-        """The maximum payload size of a record."""
-        room = self._segment_bytes - self._segment_bytes // STATES_SHARE - DATA_FROM
-        return room - 3 * BATCH_HEADER_BYTES - RECORD_HEADER_BYTES - ALIGNMENT  # headers: states, record, seal
 
     @property
     def pending(self) -> int:
@@ -158,18 +165,13 @@ class Journal:
     @property
     def at_rest(self) -> bool:
         """Whether all appended records are durable."""
-        waits = self._pending or self._own or self._outstanding is not None
+        waits = self._pending or self._own or self.outstanding is not None
         return not waits and not self.lazy_waits
 
     @property
     def lazy_waits(self) -> bool:
         """Whether written batches await a sync. If so, the next sync makes progress even if its own batch is empty."""
         return self._lazy_since is not None
-
-    @property
-    def outstanding(self) -> WriteBatch | None:
-        """The batch that was issued and is not yet complete."""
-        return self._outstanding
 
     @property
     def segment(self) -> int:
@@ -210,7 +212,7 @@ class Journal:
     @property
     def blocked(self) -> bool:
         """Whether queued records need a segment that is not prepared."""
-        return bool(self._pending) and self._outstanding is None and not self._fits()
+        return bool(self._pending) and self.outstanding is None and not self._fits()
 
     def prepared(self, number: int, salt: int) -> None:
         """Record that segment ``number`` is durable under its name, holding its header and zeros."""
@@ -219,21 +221,28 @@ class Journal:
 
     def append(self, record: LogRecord) -> None:
         """Queue a record. Its position is set when it is placed in a batch."""
-        if len(record.payload) > self.record_bytes_max:
-            raise InvariantError(f"a record of {len(record.payload)} bytes does not fit a log segment")
+        length = len(record.payload)
+        if length > self.record_bytes_max:
+            raise InvariantError(f"a record of {length} bytes does not fit a log segment")
         self._pending.append(record)
-        self._pending_bytes += _size(record)
+        self._pending_bytes += RECORD_HEADER_BYTES + length + -length % ALIGNMENT
+        if record.lazy or length >= COPY_BELOW:
+            self._is_usual = False
+        if not record.unhurried:
+            self.urgent = True
 
     def take(self, now: float, *, close: bool = False) -> WriteBatch | None:
         """Return the next batch to write, or None if idle, a batch is outstanding, or no segment is prepared.
 
         ``now`` is in monotonic seconds. ``close`` requests the CLOSE batch without waiting for the idle time.
         """
-        if self._outstanding is not None:
+        if self.outstanding is not None:
             return None
         self._now = now
         if self._pending or self._own:
             self._quiet_since = None
+            if self._is_usual and self._begun and not self._own and (batch := self._place_usual()) is not None:
+                return batch
             return self._place() if self._begun or self._begin() else None
         if self._closed or not self._begun:
             return None
@@ -246,14 +255,15 @@ class Journal:
 
     def close_at(self) -> float | None:
         """Return when ``take`` should be called to write the CLOSE batch, if nothing is appended before."""
-        if self._closed or self._pending or self._outstanding is not None or self._quiet_since is None:
+        if self._closed or self._pending or self.outstanding is not None or self._quiet_since is None:
             return None
         return self._quiet_since + self._close_after_s
 
     def synced(self, batch: WriteBatch) -> None:
         """Record that ``batch`` was written and successfully synced."""
-        check(batch is self._outstanding, f"batch {batch.number} was reported as synced, but is not outstanding")
-        self._outstanding = None
+        if batch is not self.outstanding:
+            raise InvariantError(f"batch {batch.number} was reported as synced, but is not outstanding")
+        self.outstanding = None
         self._synced = Position(batch.segment * self._segment_bytes + batch.offset + batch.length)
         self._stated_max = None
         self._synced_segment = batch.segment
@@ -262,9 +272,9 @@ class Journal:
 
     def written(self, batch: WriteBatch) -> None:
         """Record that ``batch``, which needs no sync, was written and is visible to readers of the file."""
-        check(batch is self._outstanding, f"batch {batch.number} was reported as written, but is not outstanding")
+        check(batch is self.outstanding, f"batch {batch.number} was reported as written, but is not outstanding")
         check(not batch.sync, f"batch {batch.number} required a sync")
-        self._outstanding = None
+        self.outstanding = None
 
     def _fits(self) -> bool:
         """Return whether the next record fits in this segment or the next one is prepared."""
@@ -289,6 +299,32 @@ class Journal:
         size = sum(map(_size, self._own))
         check(size <= self._segment_bytes // STATES_SHARE, f"state records take {size} bytes of a segment")
         return True
+
+    def _place_usual(self) -> WriteBatch | None:
+        """Do what ``_place`` would, for small records that need a sync. Return None unless all fit in one batch."""
+        size, count = self._pending_bytes, len(self._pending)
+        if size > min(self._batch_bytes_max, self._free_in_segment()) or count > BATCH_RECORDS_MAX:
+            return None
+        records = list(self._pending)
+        self._pending.clear()
+        self._pending_bytes = 0
+        self._number += 1
+        synced = self._synced if self._stated_max is None else self._stated_max
+        header = new(BatchHeader, (0, self._segment, self._number, synced, size, count))
+        parts: list[Buffer] = [encode_batch_header(header, self._seed)]
+        offset = self._offset
+        position = self._segment * self._segment_bytes + offset + BATCH_HEADER_BYTES
+        for record in records:
+            length = len(record.payload)
+            parts += (encode_record_header(record, self._seed), record.payload, PADDING[length % ALIGNMENT])
+            record.position = Position(position + RECORD_HEADER_BYTES)
+            position = record.position + length + -length % ALIGNMENT
+        length = BATCH_HEADER_BYTES + size
+        place = (self._segment, offset, length, self._number)
+        self.outstanding = new(WriteBatch, (*place, [b"".join(parts)], records, True, (), records))
+        self._offset += length
+        self._closed = self.urgent = False
+        return self.outstanding
 
     def _place(self) -> WriteBatch | None:
         """Fill one batch from the queue. Seal the segment if the next record does not fit in it."""
@@ -331,7 +367,10 @@ class Journal:
         batch = WriteBatch(self._segment, self._offset, length, self._number, buffers, *contents)
         self._offset += length
         self._begun = not seals
-        self._outstanding = batch
+        self.outstanding = batch
+        if not self._pending:
+            self.urgent = False
+            self._is_usual = True
         self._closed = layout.closes and self._lazy_since is None  # else another batch must declare this one's sync
         if not sync:
             self._lazy_since = self._now if self._lazy_since is None else self._lazy_since

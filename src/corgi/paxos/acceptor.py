@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 
 from corgi.base.command import Buffer
-from corgi.base.errors import check
+from corgi.base.errors import InvariantError, check
 from corgi.base.ids import Ballot, GroupId, NodeId, Slot, ballot_node
 from corgi.base.limits import LINK_BYTES_S, PROMISE_CHUNK_BYTES
 from corgi.base.ports import FaultyRecord, LogRecord, RecordKind
@@ -84,13 +84,14 @@ class Acceptor:
         self.promised = ballot
         self.host.persist(LogRecord(RecordKind.PROMISE, self.group, ballot, Slot(0), prefix))
 
-    def accept(self, ballot: Ballot, slot: Slot, value: Buffer, prefix: Slot) -> None:
+    def accept(self, ballot: Ballot, slot: Slot, value: Buffer, prefix: Slot, *, unhurried: bool = False) -> None:
         """Vote for ``value``. The caller has checked that ``ballot`` is not below the promise.
 
         A vote in an already chosen slot is stored too: a new leader that does not know the slot is chosen proposes the
-        same value again.
+        same value again. Nobody waits for an ``unhurried`` vote.
         """
-        check(ballot >= self.promised, "a vote must not be below the promise")
+        if ballot < self.promised:
+            raise InvariantError("a vote must not be below the promise")
         self.promised = ballot
         leader = ballot_node(ballot)
         old = self.votes.get(slot)
@@ -107,7 +108,9 @@ class Acceptor:
         release = None if leader == self.me else (leader, Accepted(self.group, ballot, slot))
         kind = RecordKind.ACCEPT
         lazy = self.lazy and not may_change_set(value)  # sync set changes: power loss must not revive an old set
-        self.host.persist(LogRecord(kind, self.group, ballot, slot, prefix, value, release, lazy=lazy))
+        self.host.persist(
+            LogRecord(kind, self.group, ballot, slot, prefix, value, release, lazy=lazy, unhurried=unhurried)
+        )
 
     def durable(self, record: LogRecord) -> None:
         """Handle a record of this group becoming durable. Its release message has already been sent."""

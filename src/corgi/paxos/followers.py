@@ -5,9 +5,9 @@ bytes ahead of its acknowledgements. Sending then resumes where it stopped, and 
 chosen without it (``paxos.learner``). Invariant: per group and follower, at most ``window_bytes`` plus one value are in
 flight.
 
-A majority does not need every follower. Those whose votes came too late last time are spares, and their Accepts may
-wait a few milliseconds so that several share a write and a sync. If a spare's vote is needed after all, because another
-replica is slow, it stops being a spare.
+A majority does not need every follower. Those whose votes came too late last time are spares. They get a small value
+only once it is chosen, so that it can share a frame and a sync with others. If it is not chosen within HEDGE_S, because
+another replica is slow, they are asked to vote after all, and a spare whose vote is needed stops being one.
 
 A slot is retransmitted only after a slow disk could have written everything in flight, with exponential backoff. A link
 loses nothing while it is up, so a missing acknowledgement is usually just late.
@@ -20,7 +20,8 @@ from typing import NamedTuple
 
 from corgi.base.command import Buffer
 from corgi.base.ids import Ballot, GroupId, NodeId, Slot
-from corgi.base.limits import FLIGHT_BYTES_MAX, RETRANSMIT_MAX_S, RETRANSMIT_S, SLOW_BYTES_S
+from corgi.base.limits import FLIGHT_BYTES_MAX, HEDGE_S, RETRANSMIT_MAX_S, RETRANSMIT_S, SLOW_BYTES_S
+from corgi.base.tuples import new
 from corgi.paxos.host import Host
 from corgi.paxos.leader import Flight, Tenure
 from corgi.paxos.messages import Accept, Commit
@@ -79,6 +80,7 @@ class Followers:
         """``observers`` receive everything that members do, but their votes do not count."""
         self.window_bytes = FLIGHT_BYTES_MAX
         self._commit_sent = Slot(0)  # highest commit index sent to all followers
+        self._withheld: dict[Slot, list[NodeId]] = {}  # open slots, and the spares that count as having been sent them
         self._group = group
         self._me = me
         self._host = host
@@ -100,18 +102,26 @@ class Followers:
         """Start a tenure, with nothing sent to any follower."""
         self._tenure = tenure
         self._commit_sent = Slot(0)
+        self.end()
         self.hold((*self._followers, *tenure.members.nodes))
         for peer, follower in self._followers.items():
             follower.begin()
             follower.bit = tenure.members.bit.get(peer, 0)
 
+    def end(self) -> None:
+        """End the tenure. Withheld Accepts are lost, like those on a broken link."""
+        self._withheld.clear()
+        self._host.hedges.pop(self._group, None)
+
     def proposed(self, slot: Slot, value: Buffer, commit: Slot) -> None:
         """Send a new slot to every follower that has been sent all earlier slots."""
-        message = Accept(self._group, self._tenure.ballot, slot, commit)
-        sent = _Sent(len(value), self._host.now(), 0)
-        everybody = True
         host, members = self._host, self._tenure.members
-        unneeded = len(members.nodes) - members.majority
+        message = Accept(self._group, self._tenure.ballot, slot, commit)
+        size, now = len(value), host.now()
+        sent = new(_Sent, (size, now, 0))
+        everybody = True
+        spared: list[NodeId] = []
+        spared_max = len(members.nodes) - members.majority if host.spares and size < host.spared_bytes else 0
         for peer, follower in self._followers.items():
             if follower.next < slot:
                 self._send(peer, follower, commit, slot)
@@ -119,14 +129,50 @@ class Followers:
                 everybody = False
                 continue
             follower.next = Slot(slot + 1)
-            follower.sent(slot, sent)
-            if peer in host.spares and unneeded and follower.bit:
-                unneeded -= 1
-                host.send_unhurried(peer, message, value)
+            follower.unanswered[slot] = sent
+            follower.bytes += size
+            if peer in host.spares and len(spared) < spared_max and follower.bit:
+                spared.append(peer)
             else:
-                host.send(peer, message, value)
-        if everybody:
+                host.send_accept(peer, message, value)
+        if spared:
+            self._withheld[slot] = spared
+            host.hedges.setdefault(self._group, now + HEDGE_S)
+        elif everybody:
             self._commit_sent = commit
+
+    def decided(self, slot: Slot, value: Buffer) -> None:
+        """Send a slot to the spares. It is chosen in this ballot, and all earlier slots are chosen."""
+        spared = self._withheld.pop(slot, None)
+        if spared is None:
+            return
+        host = self._host
+        message = Accept(self._group, self._tenure.ballot, slot, slot)
+        for peer in spared:
+            host.send_accept(peer, message, value)
+        if self._withheld:
+            host.hedges[self._group] = host.now() + HEDGE_S
+        else:
+            del host.hedges[self._group]
+
+    def hedge(self, commit: Slot) -> None:
+        """Ask the spares to vote in the open slots."""
+        withheld = list(self._withheld.items())
+        self.end()
+        for slot, spared in withheld:
+            flight = self._tenure.flights.get(slot)
+            if flight is None:  # it was learned from a peer
+                continue
+            self._host.count("hedged_slots")
+            for peer in spared:
+                self._host.send_accept(peer, Accept(self._group, self._tenure.ballot, slot, commit), flight.value)
+
+    def are_idle(self) -> bool:
+        """Return whether every follower has answered all slots, so that ``tick`` has nothing to do."""
+        for follower in self._followers.values():
+            if follower.unanswered or follower.next < self._tenure.next_slot:
+                return False
+        return True
 
     def chosen(self, voters: int) -> None:
         """Note which followers were needed, given the mask of the members that have chosen a slot."""
@@ -160,6 +206,7 @@ class Followers:
         if follower is None:
             return
         follower.begin()
+        self._host.active.add(self._group)
         self._send(peer, follower, commit, self._tenure.next_slot)
         self._host.send(peer, Commit(self._group, self._tenure.ballot, commit))
 
@@ -167,7 +214,9 @@ class Followers:
         """Retransmit slots that have timed out, and fill each follower's window."""
         for peer, follower in self._followers.items():
             behind = follower.next < self._tenure.next_slot
-            if not (behind or follower.unanswered) or not self._host.linked(peer):
+            oldest = next(iter(follower.unanswered.values()), None)  # they are in the order of sending
+            is_overdue = oldest is not None and now - oldest.at > RETRANSMIT_S
+            if not (behind or is_overdue) or not self._host.linked(peer):
                 continue
             for slot, sent in list(follower.unanswered.items()):
                 flight = self._tenure.flights.get(slot)
@@ -198,4 +247,4 @@ class Followers:
         self, peer: NodeId, follower: _Follower, slot: Slot, flight: Flight, commit: Slot, repeats: int
     ) -> None:
         follower.sent(slot, _Sent(len(flight.value), self._host.now(), repeats))
-        self._host.send(peer, Accept(self._group, self._tenure.ballot, slot, commit), flight.value)
+        self._host.send_accept(peer, Accept(self._group, self._tenure.ballot, slot, commit), flight.value)

@@ -8,13 +8,20 @@ from typing import Protocol
 from corgi.base.command import Buffer
 from corgi.base.ids import Ballot, GroupId, NodeId, Slot
 from corgi.base.ports import LogRecord
-from corgi.paxos.messages import PeerMessage
+from corgi.paxos.messages import Accept, PeerMessage
 
 
 class Host(Protocol):
     """Implemented by the node. Only ``chosen`` may call back into the replica before it returns."""
 
     spares: set[NodeId]  # the followers whose votes were not needed last time, shared by all groups
+    hedges: dict[GroupId, float]  # when each group needs ``Proposer.hedge``
+    active: set[GroupId]  # a group adds itself whenever its ballot, prefix or timers change. Only these are ticked
+
+    @property
+    def spared_bytes(self) -> int:
+        """A spare follower gets a value below this size only once it is chosen."""
+        ...
 
     def now(self) -> float: ...
 
@@ -28,8 +35,8 @@ class Host(Protocol):
 
     def send(self, peer: NodeId, message: PeerMessage, payload: Buffer = b"") -> None: ...
 
-    def send_unhurried(self, peer: NodeId, message: PeerMessage, payload: Buffer = b"") -> None:
-        """Like ``send``, and in order with it, but the message may wait a few milliseconds."""
+    def send_accept(self, peer: NodeId, accept: Accept, value: Buffer) -> None:
+        """Like ``send``, and in order with it. An Accept for a chosen slot may wait for the next heartbeat."""
         ...
 
     def watch_output(self, peer: NodeId) -> Callable[[], bool]:

@@ -33,6 +33,7 @@ class LeaderView:
         if leader != self.leader or ballot != self.ballot:
             self.changes += 1
             self.heard_at = UNHEARD
+        self._host.active.add(self._group)
         self.leader = leader
         self.ballot = ballot
         self.relay = NodeId(0)

@@ -51,7 +51,8 @@ class Learner:
         if slot != self.prefix + 1:
             raise InvariantError(f"group {self.group}: slot {slot} chosen after {self.prefix}")
         self.prefix = slot
-        self.acceptor.forget_chosen(slot)
+        self.host.active.add(self.group)
+        self.acceptor.votes.pop(slot, None)
         if may_change_set(value):
             self.set_may_change(slot)
         self.host.chosen(self.group, slot, value)
@@ -59,12 +60,14 @@ class Learner:
     def choose_unread(self, slot: Slot) -> None:
         """Mark slot ``prefix + 1`` as chosen although its local value is corrupt."""
         self.prefix = slot
+        self.host.active.add(self.group)
         self.acceptor.forget_chosen(slot)
         self.host.chosen_unread(self.group, slot)
 
     def begin_from(self, slot: Slot) -> None:
         """Advance to a snapshot taken at ``slot``. All slots up to it are chosen, regardless of the local votes."""
         self.prefix = max(self.prefix, slot)
+        self.host.active.add(self.group)
         for old in [old for old in self.acceptor.votes if old <= slot]:
             self.acceptor.forget_chosen(old)
         self._asked = None
@@ -73,6 +76,7 @@ class Learner:
         """Move the prefix back to ``slot`` after the loss of later values was accepted. Readable votes are kept."""
         self.prefix = self.known = min(self.prefix, slot)
         self.claimed = min(self.claimed, slot)
+        self.host.active.add(self.group)
         self._committed = (Ballot(0), Slot(0))
         self.damaged = True
         self.acceptor.forget_faulty()
@@ -84,7 +88,8 @@ class Learner:
         """
         if index > self._committed[1]:
             self._committed = (ballot, index)
-        self._choose_voted(ballot, index)
+        if self.prefix < index:
+            self._choose_voted(ballot, index)
         if self.prefix < index:
             if ahead:
                 self.note_chosen(source, index)
@@ -110,6 +115,7 @@ class Learner:
         if self.known <= self.prefix or state != self._waits_in:
             self._waits_in, self._waits_since = state, now
         self.known = max(self.known, index)
+        self.host.active.add(self.group)
         if now - self._waits_since >= COMING_S:
             self.request(source, index)
 
@@ -122,6 +128,7 @@ class Learner:
         many learned values are still unwritten.
         """
         self.known = max(self.known, index)
+        self.host.active.add(self.group)
         now = self.host.now()
         if (self._asked is not None and now < self._ask_again_at) or self.host.writes_copies():
             return

@@ -82,7 +82,10 @@ class LeaderLives(PeerMessage, frozen=True, array_like=True, gc=False):
 
 
 class Accept(PeerMessage, frozen=True, array_like=True, gc=False):
-    """Phase 2a. The payload is the value. Slots up to ``commit`` that were accepted in this ballot are chosen."""
+    """Phase 2a. The payload is the value. Slots up to ``commit`` that were accepted in this ballot are chosen.
+
+    Since feature level 6, that may include ``slot`` itself. Nobody then waits for the vote.
+    """
 
     TYPE: ClassVar[int] = 68
     group: GroupId
@@ -98,6 +101,15 @@ class Accepted(PeerMessage, frozen=True, array_like=True, gc=False):
     group: GroupId
     ballot: Ballot
     slot: Slot
+
+
+class Round(PeerMessage, frozen=True, array_like=True, gc=False):
+    """Votes and Accepts of any groups. ``lengths`` splits the payload into the values. Since feature level 6."""
+
+    TYPE: ClassVar[int] = 120
+    votes: tuple[Accepted, ...]
+    accepts: tuple[Accept, ...]
+    lengths: tuple[Annotated[int, msgspec.Meta(ge=0)], ...]
 
 
 class Commit(PeerMessage, frozen=True, array_like=True, gc=False):
@@ -437,6 +449,7 @@ class Lead(msgspec.Struct, frozen=True, array_like=True, gc=False):
         ballot: The ballot that the sender leads or follows.
         prefix: The sender's chosen prefix.
         quorum_age_ms: Time since that ballot's leader last had a majority, or -1 if the sender sees no live leader.
+            Less than the suspicion time may be reported as 0.
         learner: The sender is not in the replica set.
     """
 
@@ -517,6 +530,10 @@ class Heartbeat(PeerMessage, frozen=True, array_like=True, gc=False):
     store_reach: int = 0  # a ``Reach``: whether it can use the object store. Older releases ignore this
     vitals: Vitals | None = None  # older releases ignore this and ``received``
     received: int | None = None  # bytes that have arrived on the receiver's data link; None while it is not being read
+    version: int = 0  # of the sender's entries. Older releases ignore this and the next two, so they get all entries
+    since: int = 0  # ``leads`` has only the changes after this version; 0 if it is complete
+    known: int = 0  # the version of the receiver's entries that the sender has
+    slack_ms: int = 0  # like ``pause_ms``, but the sender is busy and gets no more patience. Since feature level 6
 
 
 class HeartbeatReply(Heartbeat, frozen=True, array_like=True, gc=False):
@@ -641,7 +658,7 @@ PEER_TYPES: dict[int, type[PeerMessage]] = {
         Prepare, Promise, Refuse, LeaderLives, Accept, Accepted, Commit, Forward, ForwardRefused, Learn, Learned,
         Handover, Recall, Remembered, Rejoin, Rejoined, ReadSlot, SlotRead, SnapshotOffer, AskSnapshot, SnapshotPart,
         ReadSlots, SlotsRead, FeatureLevel, Question, Answer, Outcomes, Announce, AskMeta, MetaUpdate, WantLeader,
-        CutRequest, CutReply, KeepCopy, CopyKept, LoadReport, LinkProbe,
+        CutRequest, CutReply, KeepCopy, CopyKept, LoadReport, LinkProbe, Round,
         Heartbeat, PeerHello,
         DirectorySync,
     )

@@ -66,7 +66,9 @@ class Proposer:
 
     def step_down(self, why: str) -> None:
         """Abandon the current ballot, in either phase."""
+        self._host.active.add(self._group)
         if self.tenure is not None:
+            self.followers.end()
             self._host.note("stepped-down", self._group, why)
             self._host.count("step_downs")
             self.tenure = None
@@ -161,6 +163,7 @@ class Proposer:
 
     def _propose(self, tenure: Tenure, value: Buffer, on_own_disk: Callable[[], None] | None = None) -> Slot:
         slot = tenure.open(value, on_own_disk)
+        self._host.active.add(self._group)
         tenure.opened_at = self._host.now()
         self._acceptor.accept(tenure.ballot, slot, value, self._learner.prefix)
         self.followers.proposed(slot, value, self._learner.prefix)
@@ -174,6 +177,7 @@ class Proposer:
         tenure = self.tenure
         if tenure is None or not tenure.proposes or not 0 < tenure.epoch_slot <= self._learner.prefix:
             return False
+        self._host.active.add(self._group)
         tenure.change, tenure.change_until = value, self._host.now() + CHANGE_TIMEOUT_S
         self._propose_change(tenure)
         return True
@@ -191,23 +195,28 @@ class Proposer:
         if flight is not None and flight.on_own_disk is not None:
             flight.on_own_disk()
             flight.on_own_disk = None
-        self._count_vote(self._me, slot)
+        if flight is not None and self.tenure.vote(self._me, slot):
+            self._won_slot(self.tenure, slot)
 
     def on_accepted(self, sender: NodeId, message: Accepted) -> None:
-        if self.tenure is not None and message.ballot == self.tenure.ballot:
-            self._count_vote(sender, message.slot)
-            self.followers.answered(sender, message.slot, self._learner.prefix)
+        tenure = self.tenure
+        if tenure is None or message.ballot != tenure.ballot:
+            return
+        if message.slot in tenure.flights and tenure.vote(sender, message.slot):
+            self._won_slot(tenure, message.slot)
+        self.followers.answered(sender, message.slot, self._learner.prefix)
 
-    def _count_vote(self, node: NodeId, slot: Slot) -> None:
-        if self.tenure is not None and self.tenure.vote(node, slot):
-            self.followers.chosen(self.tenure.flights[slot].mask)
-            self._choose_in_order(self.tenure)
+    def _won_slot(self, tenure: Tenure, slot: Slot) -> None:
+        self.followers.chosen(tenure.flights[slot].mask)
+        self._choose_in_order(tenure)
 
     def _choose_in_order(self, tenure: Tenure) -> None:
         learner = self._learner
         while (flight := tenure.flights.get(Slot(learner.prefix + 1))) is not None and flight.chosen:
             slot = Slot(learner.prefix + 1)
             del tenure.flights[slot]
+            if tenure is self.tenure:
+                self.followers.decided(slot, flight.value)
             if may_change_set(flight.value):
                 self.followers.broadcast_commit(slot)  # this value ends the ballot
             learner.choose(slot, flight.value)
@@ -215,7 +224,8 @@ class Proposer:
                 self._host.note("leading", self._group, f"ballot {ballot_round(tenure.ballot)}.{self._me}")
         if tenure.handing_to and not tenure.flights:
             self._hand_over(tenure)
-        self._propose_change(tenure)
+        if tenure.change is not None:
+            self._propose_change(tenure)
 
     def learned(self, lost: Ballot) -> None:
         """Handle slots learned from a peer. ``lost`` is the ballot in which this node voted for a different value.
@@ -240,6 +250,7 @@ class Proposer:
         tenure = self.tenure
         if tenure is None or not tenure.proposes:
             return
+        self._host.active.add(self._group)
         tenure.handing_to = to
         tenure.handing_until = self._host.now() + HANDOVER_TIMEOUT_S
         if not tenure.flights:
@@ -262,6 +273,15 @@ class Proposer:
         """Cancel a handover to ``peer`` and resume proposing."""
         if self.tenure is not None and self.tenure.handing_to == peer:
             self.tenure.handing_to = NodeId(0)
+
+    def hedge(self) -> None:
+        """Ask the spare followers to vote, at the time in ``Host.hedges``."""
+        self.followers.hedge(self._learner.prefix)
+
+    def is_idle(self) -> bool:
+        """Return whether this node leads, and ``tick`` has nothing to do."""
+        tenure = self.tenure
+        return tenure is not None and not tenure.flights and tenure.proposes and self.followers.are_idle()
 
     def tick(self, now: float) -> None:
         """Retransmit unanswered messages and expire stalled attempts."""

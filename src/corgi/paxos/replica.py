@@ -138,6 +138,7 @@ class Replica:
 
     def set_decided(self, members: Members, slot: Slot) -> None:
         """Install ``members``, the replica set after applying everything up to ``slot``."""
+        self.host.active.add(self.group)
         if members.nodes != self.members.nodes:
             self._end_ballot()  # needed after a snapshot, which shows only the result of a change
         self.members = self.takeover.members = self.proposer.members = members
@@ -204,7 +205,7 @@ class Replica:
         self.acceptor.durable(record)
         if record.kind is RecordKind.PROMISE:
             self._promise_durable(record.ballot)
-        elif record.kind is RecordKind.ACCEPT:
+        elif record.kind is RecordKind.ACCEPT and self.proposer.tenure is not None:
             self.proposer.own_vote_durable(record.ballot, record.slot)
 
     def _promise_durable(self, ballot: Ballot) -> None:
@@ -322,7 +323,7 @@ class Replica:
             return
         check_value(value)
         self._follow(message.ballot)
-        self.learner.commit(message.ballot, message.commit, sender)
+        self.learner.commit(message.ballot, min(message.commit, Slot(message.slot - 1)), sender)
         if not self.acceptor.takes(message.ballot):
             self.learner.known = max(self.learner.known, message.commit)
             return
@@ -332,7 +333,31 @@ class Replica:
             # excluded this node. Do not vote. The next heartbeat shows the leader how far the others are.
             self.host.count("stale_accepts")
             return
-        self.acceptor.accept(message.ballot, message.slot, value, self.prefix)
+        self._vote(sender, message, value)
+
+    def on_next_accept(self, sender: NodeId, message: Accept, value: Buffer) -> bool:
+        """Handle the usual Accept like ``on_accept``: a new slot in the ballot that is followed and promised.
+
+        Return False for any other, which must then be passed to ``on_accept``.
+        """
+        view, learner, ballot = self.view, self.learner, message.ballot
+        is_following = view.leader == sender and view.heard_at > UNHEARD and self.proposer.candidate is None
+        if not (is_following and ballot == view.ballot == self.acceptor.promised):
+            return False
+        check_value(value)
+        earlier = min(message.commit, Slot(message.slot - 1))
+        if earlier > learner.prefix:
+            learner.commit(ballot, earlier, sender)
+        if message.slot <= learner.prefix or not self.acceptor.voting:
+            return False
+        self._vote(sender, message, value)
+        return True
+
+    def _vote(self, sender: NodeId, message: Accept, value: Buffer) -> None:
+        is_chosen = message.commit >= message.slot
+        self.acceptor.accept(message.ballot, message.slot, value, self.learner.prefix, unhurried=is_chosen)
+        if is_chosen:
+            self.learner.commit(message.ballot, message.commit, sender)
 
     def on_commit(self, sender: NodeId, message: Commit) -> None:
         if message.ballot < self.acceptor.promised:
@@ -352,7 +377,7 @@ class Replica:
     # -- leadership -----------------------------------------------------------------------------------------------
 
     def on_heartbeat_entry(self, sender: NodeId, ballot: Ballot, prefix: Slot, *, lives: bool) -> bool:
-        """Process a heartbeat's entry for this group. Return False if it contained nothing new.
+        """Process a heartbeat's entry for this group. Return False if nothing but the chosen prefix may have changed.
 
         ``lives`` means that the sender leads in ``ballot`` or hears its leader.
         """
@@ -363,6 +388,10 @@ class Replica:
             follows = view.heard_at > UNHEARD and proposer.candidate is None
             if follows and (not lives or sender == view.leader or view.relay or self.host.linked(view.leader)):
                 return False
+        is_settled = ballot == view.ballot == self.acceptor.promised and proposer.candidate is None
+        if is_settled and lives and sender == view.leader and view.heard_at > UNHEARD and sender in self.members.bit:
+            self.learner.commit(ballot, prefix, sender, ahead=True)  # the next most common case: a new prefix
+            return False
         if ballot_node(ballot) in self.members.bit or not ballot:
             return self._on_leader_heartbeat(sender, ballot, prefix, lives=lives)
         if prefix > self.prefix:
@@ -434,7 +463,7 @@ class Replica:
             self.proposer.prepare(forced=True, renews=True)
 
     def tick(self, now: float) -> None:
-        """Run due timers. Called on every heartbeat and at the times requested through ``Host.wake_at``."""
+        """Run due timers. Called with every heartbeat while in ``Host.active``, and after ``Host.wake_at``."""
         if self.takeover.at is not None and self.takeover.due(now):
             self._takeover()
         proposer, view = self.proposer, self.view
@@ -464,6 +493,7 @@ class Replica:
 
     def _leader_lost(self) -> None:
         """Handle the loss of the leader. The first successor prepares at once; the others wait, or act on a write."""
+        self.host.active.add(self.group)
         declined, self.view.declined = self.view.declined, None
         if declined is not None:
             self.on_prepare(*declined)

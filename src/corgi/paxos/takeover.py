@@ -34,6 +34,7 @@ class Takeover:
         """Schedule an attempt after ``delay`` seconds, keeping an earlier one. Return True if it is due now."""
         if delay > 0:
             delay += self._host.jitter() * self.turn_s
+        self._host.active.add(self._group)
         now = self._host.now()
         when = max(now + delay, self._not_before)
         if self.at is None or when < self.at:

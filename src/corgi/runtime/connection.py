@@ -137,11 +137,14 @@ class FrameConnection(asyncio.BufferedProtocol):
         return certificate_times(self._transport if self.certificate else None)
 
     def get_buffer(self, sizehint: int) -> memoryview:
-        return self._scratch.view if self._discards() else self.receiver.get_buffer(sizehint)
+        """Input is dropped after the end. The TLS layer delivers all that it has read, also after a failure."""
+        is_dropped = self._ending or self.receiver.failure is not None
+        return self._scratch.view if is_dropped else self.receiver.get_buffer(sizehint)
 
     def buffer_updated(self, nbytes: int) -> None:
         self.bytes_received += nbytes
-        if self._discards():
+        is_dropped = self._ending or self.receiver.failure is not None
+        if is_dropped:
             return
         if self._turn_number != self._turn.number:
             self._turn_number = self._turn.number
@@ -160,6 +163,8 @@ class FrameConnection(asyncio.BufferedProtocol):
                 self._waiting.extend(frames)
                 self.hold(Hold.FAIRNESS)
                 self._turn_frames = 0
+            elif len(frames) == 1 and not self.closed:
+                self.owner.frame_received(frames[0])
             else:
                 self._take(frames)
         if self.receiver.failure is not None:
@@ -284,10 +289,6 @@ class FrameConnection(asyncio.BufferedProtocol):
     def ending(self) -> bool:
         """Whether ``close`` was called."""
         return self._ending
-
-    def _discards(self) -> bool:
-        """Return whether input is dropped. The TLS layer delivers all that it has read, also after a failure."""
-        return self._ending or self.receiver.failure is not None
 
     def _take(self, frames: list[Frame]) -> None:
         """Pass frames to the owner. If a hold is set, queue the rest."""

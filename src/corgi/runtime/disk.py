@@ -108,8 +108,9 @@ class DiskLog:
         """``folder`` is the node's data folder, locked by this process. All callbacks run on ``loop``.
 
         Lazy records may be reported to ``on_written``. The next ``on_synced`` call, even without records, means that
-        they are durable too. ``request_flush`` must cause a call of ``flush`` at the end of the loop iteration; by
-        default, the log schedules that itself.
+        they are durable too. ``request_flush`` must cause a call of ``flush`` at the end of the loop iteration. A
+        driver that passes it must also call ``flush`` with each heartbeat, for unhurried records and the CLOSE batch.
+        By default, the log schedules both itself.
         """
         self._folder = folder / "wal"
         self._identity = LogIdentity(cluster, node)
@@ -119,6 +120,7 @@ class DiskLog:
         self._on_full = on_full
         self._on_written = on_written or on_synced
         self._schedule = request_flush or self._schedule_flush
+        self._has_driver = request_flush is not None
         self._group_states = group_states
         self._options = options or DiskOptions()
         self._end: LogEnd | None = None
@@ -141,6 +143,7 @@ class DiskLog:
         )
         self._fd = -1
         self._fd_segment = 0
+        self._prepared_in = 0
         self._scheduled = False
         self._timer: asyncio.TimerHandle | None = None
         self._failure: CorgiError | None = None
@@ -254,10 +257,13 @@ class DiskLog:
             raise RuntimeError("the log is not started")
         if self._failure is not None or self._closed:
             return
-        if not journal.pending:
-            self._pending_since = time.monotonic()
+        was_urgent = journal.urgent
         journal.append(record)
-        self._schedule()
+        if journal.urgent and not was_urgent:
+            self._pending_since = time.monotonic()
+            self._schedule()
+        elif not self._has_driver:
+            self._schedule()
 
     def flush(self) -> None:
         """Start writing the queued records, unless a batch is in flight."""
@@ -279,7 +285,7 @@ class DiskLog:
             return
         now = time.monotonic()
         self._written_since = self._pending_since or now
-        self._pending_since = now if journal.pending else 0.0
+        self._pending_since = now if journal.urgent else 0.0
         self._write(batch)
 
     def read(self, position: Position, length: int, done: Done) -> None:
@@ -325,7 +331,7 @@ class DiskLog:
             return 0.0
         if journal.outstanding is not None or self._checking:
             return time.monotonic() - self._written_since
-        return time.monotonic() - self._pending_since if journal.pending else 0.0
+        return time.monotonic() - self._pending_since if self._pending_since else 0.0
 
     def check_if_idle(self) -> None:
         """Test an idle disk, so that a hang shows in ``unsynced_age`` before a record needs it.
@@ -423,7 +429,7 @@ class DiskLog:
         if self._closing is not None:
             self._finish_closing()
             return
-        at = journal.close_at()
+        at = None if self._has_driver else journal.close_at()
         if at is not None and self._timer is None:
             self._timer = self._loop.call_at(at, self._idle)
 
@@ -436,12 +442,11 @@ class DiskLog:
         if self._failure is not None:
             return
         end = batch.offset + batch.length
-        self._preparer.wrote(batch.segment, end)
-        if self._preparer.covers(batch.segment, batch.offset, end):
+        if not self._preparer.admit(batch.segment, batch.offset, end):
             self._preparer.wait(lambda: self._write(batch))
             return
         try:
-            fd = self._descriptor(batch.segment)
+            fd = self._fd if batch.segment == self._fd_segment else self._open(batch.segment)
         except OSError as error:
             if error.errno in NO_FILES:
                 self._loop.call_later(FILES_RETRY_S, self._write, batch)
@@ -486,8 +491,11 @@ class DiskLog:
             self._on_synced(batch.late)
         if batch.length >= RUN_BYTES_MIN:
             self._evictor.synced(batch.records)
-        self._prepare()
-        self._schedule()
+        if batch.segment != self._prepared_in:  # the log has entered the segment that was ahead
+            self._prepared_in = batch.segment
+            self._prepare()
+        if self._journal.urgent or self._closing is not None or not self._has_driver:
+            self._schedule()
 
     def _fail(self, error: CorgiError) -> None:
         self._failure = error
@@ -498,13 +506,13 @@ class DiskLog:
         if self._closing is not None and not self._closing.done():
             self._closing.set_result(None)
 
-    def _descriptor(self, segment: int) -> int:
-        if segment != self._fd_segment:
-            if self._fd >= 0:
-                os.close(self._fd)
-                self._fd = -1
-            self._fd = os.open(segment_path(self._folder, segment), os.O_RDWR)
-            self._fd_segment = segment
+    def _open(self, segment: int) -> int:
+        """Replace the descriptor of the current segment. Raises OSError."""
+        if self._fd >= 0:
+            os.close(self._fd)
+            self._fd, self._fd_segment = -1, 0
+        self._fd = os.open(segment_path(self._folder, segment), os.O_RDWR)
+        self._fd_segment = segment
         return self._fd
 
     def _repair(self, end: LogEnd) -> None:

@@ -177,6 +177,7 @@ class Driver:
         self._loop: asyncio.AbstractEventLoop
         self._ended: asyncio.Future[None]
         self._opened = False
+        self._is_disk_due = False
         self._started = False
         self._stopped: asyncio.Event | None = None
         self._timer: NodeTimer
@@ -374,7 +375,7 @@ class Driver:
             self._disk_options,
             on_full=self._log_full,
             on_written=self._log_written,
-            request_flush=self._turn.will_finish,
+            request_flush=self._flush_disk,
         )
         self._opened = True
         self.snapshots = SnapshotFiles(self._data, self._loop)
@@ -386,7 +387,7 @@ class Driver:
             NodeSnapshots(self.snapshots, self._own), self._objects and self._objects.open,
         )  # fmt: skip
         survive_bugs(self.node.scopes)
-        self._timer = NodeTimer(self.node, self._clock, self._own)
+        self._timer = NodeTimer(self.node, self._clock, self._timed)
         self.node.identity.recovered = self._recovered
         self.node.levels.note = self._level_noted
         self.node.levels.acquired = self.peers.gate.acquire
@@ -579,6 +580,15 @@ class Driver:
         with contextlib.suppress(RuntimeError):  # the loop has been closed
             self._loop.call_soon_threadsafe(self._own, call)
 
+    def _timed(self, call: Callable[..., None], *arguments: object) -> None:
+        """Deliver an event of the timer. The log has no timer of its own."""
+        self._is_disk_due = True
+        self._own(call, *arguments)
+
+    def _flush_disk(self) -> None:
+        self._is_disk_due = True
+        self._turn.will_finish()
+
     def _work(self) -> None:
         """Flush the node, after the iteration's events and before the sockets are written."""
         if not self._started or self.failure is not None:
@@ -598,6 +608,8 @@ class Driver:
     def _finish(self, flushed: bool) -> None:
         """End the iteration: write the appended records, and set the timer if the node was flushed."""
         if self._started and self.failure is None:
-            self.disk.flush()
+            if self._is_disk_due:
+                self._is_disk_due = False
+                self.disk.flush()
             if flushed:
                 self._timer.arm()

@@ -23,7 +23,7 @@ from corgi.wire.receiver import Scratch
 class DeliverEvent(Protocol):
     """Delivers an event to the node. Raises the CorgiError with which the node rejects it."""
 
-    def __call__(self, callback: Callable[[], None], /) -> None: ...
+    def __call__(self, callback: Callable[..., None], /, *arguments: object) -> None: ...
 
 
 class KafkaFrontend:
@@ -87,7 +87,7 @@ class KafkaFrontend:
 
     def kafka_request(self, session: KafkaSession, request: memoryview) -> None:
         try:
-            self._deliver(lambda: session.received(request))
+            self._deliver(session.received, request)
         except CorgiError as error:
             session.fail(error)
 

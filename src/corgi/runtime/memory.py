@@ -41,12 +41,13 @@ class MemoryFiles:
 
     def __init__(self, limit_bytes: int = 0, proc: Path = PROC) -> None:
         self._limit_bytes = limit_bytes
-        self._proc = proc
-        self._cgroups = list(_cgroups(proc))
+        self._status = str(proc / "self/status")
+        self._meminfo = str(proc / "meminfo")
+        self._cgroups = [(str(folder), version) for folder, version in _cgroups(proc)]
 
     def read(self) -> MemoryReading | None:
         """Return the limit with the least free memory, or None if the system does not have these files."""
-        status = _numbers(self._proc / "self/status")
+        status = _numbers(self._status)
         if "VmRSS" not in status:
             return None
         resident = (status["VmRSS"] - status.get("RssFile", 0)) * KIB
@@ -57,16 +58,16 @@ class MemoryFiles:
 
     def _limits(self, resident: int) -> Iterator[tuple[int, int]]:
         """Yield the used bytes and the limit of the machine and of each cgroup. Limits may change at any time."""
-        machine = _numbers(self._proc / "meminfo")
+        machine = _numbers(self._meminfo)
         if "MemAvailable" not in machine:
             return
         total = machine["MemTotal"] * KIB
         matters = resident >= MACHINE_SHARE_MIN * total
         yield total - machine["MemAvailable"] * KIB if matters else resident, total
         for folder, version in self._cgroups:
-            texts = [_text(folder / name).strip() for name in version.limits]
+            texts = [_text(f"{folder}/{name}").strip() for name in version.limits]
             limit = min([int(text) for text in texts if text.isdigit()], default=total)
-            if limit < total and (stat := _numbers(folder / "memory.stat")):
+            if limit < total and (stat := _numbers(f"{folder}/memory.stat")):
                 yield sum(stat.get(name, 0) for name in version.used), limit
 
 
@@ -96,12 +97,13 @@ def _unescape(field: str) -> str:
     return re.sub(r"\\([0-7]{3})", lambda match: chr(int(match[1], 8)), field)
 
 
-def _numbers(path: Path) -> dict[str, int]:
+def _numbers(path: str) -> dict[str, int]:
     return {name: int(number) for name, number in _NUMBER.findall(_text(path))}
 
 
-def _text(path: Path) -> str:
+def _text(path: Path | str) -> str:
     try:
-        return path.read_text(errors="surrogateescape")
+        with open(path, "rb", buffering=0) as file:
+            return file.read().decode(errors="surrogateescape")
     except OSError:
         return ""

@@ -9,11 +9,14 @@ from collections.abc import Callable
 from corgi.base.ports import Clock
 from corgi.broker.node.node import Node
 
+RESOLUTION_S = 0.001  # of the event loop's timers
 LATE_S = 0.020  # a timer this late indicates a stall, so pending input is read first
 
 
 class NodeTimer:
-    """One event loop timer for all deadlines of a node. It calls the node's methods through ``deliver``.
+    """The event loop timer for the next deadline of a node. It calls the node's methods through ``deliver``.
+
+    Most short deadlines are withdrawn. The timer of the later one stays set meanwhile, which saves setting it again.
 
     Attributes:
         lag_s: How late the last timer fired.
@@ -28,38 +31,39 @@ class NodeTimer:
         self._clock = clock
         self._deliver = deliver
         self._loop = asyncio.get_running_loop()
-        self._handle: asyncio.TimerHandle | None = None
-        self._due = math.inf  # the deadline for which the timer is set
-        self._fires_at = math.inf
+        self._timers: list[tuple[float, asyncio.TimerHandle]] = []  # with their deadlines, the earliest last
+        self._is_cancelled = False
         self._fired_at = math.inf  # while the timer is not set again
         self._catching_up = False
 
     def cancel(self) -> None:
         """Stop the timer permanently."""
-        if self._handle is not None:
-            self._handle.cancel()
-        self._due = -math.inf
+        self._is_cancelled = True
+        while self._timers:
+            self._timers.pop()[1].cancel()
 
     def arm(self) -> None:
         """Set the timer to the node's next deadline. A timer that fires early is set again."""
-        if self._catching_up:
+        if self._catching_up or self._is_cancelled:
             return
         deadline = self._node.next_deadline()
-        if deadline is None or deadline >= self._due:
+        if deadline is None:
             return
-        if self._handle is not None:
-            self._handle.cancel()
-        self._due = deadline
-        # Event loop timers have ms resolution. Round up, or they fire early and spin.
+        timers = self._timers
+        while timers and timers[-1][0] < deadline - RESOLUTION_S:
+            timers.pop()[1].cancel()
+        is_set = bool(timers) and timers[-1][0] <= deadline
+        if is_set and self._fired_at == math.inf:
+            return
         now = self._clock.now()
         if now - self._fired_at > LATE_S:
             self._node.detector.stalls.untimed(now - self._fired_at)
         self._fired_at = math.inf
-        delay_s = max(1, math.ceil((deadline - now) * 1000)) / 1000
-        self._fires_at = now + delay_s
-        self._handle = self._loop.call_later(delay_s, self._timed)
+        if not is_set:
+            delay_s = max(1, math.ceil((deadline - now) / RESOLUTION_S)) * RESOLUTION_S  # an early timer would spin
+            timers.append((deadline, self._loop.call_later(delay_s, self._timed, deadline, now + delay_s)))
 
-    def _timed(self) -> None:
+    def _timed(self, deadline: float, fires_at: float) -> None:
         """Handle the timer. After a stall, the peers' heartbeats are still unread in the sockets, so:
 
         1. The timer fires late.
@@ -67,10 +71,10 @@ class NodeTimer:
         3. The loop runs once to read the pending input.
         4. Only then does the node check its timeouts.
         """
-        self._due = math.inf
-        self._handle = None
         self._fired_at = self._clock.now()
-        self.lag_s = max(0.0, self._fired_at - self._fires_at)
+        while self._timers and self._timers[-1][0] <= max(deadline, self._fired_at):  # one call serves them all
+            self._timers.pop()[1].cancel()
+        self.lag_s = max(0.0, self._fired_at - fires_at)
         if self.lag_s > self.lag_max_s:
             self.lag_max_s = self.lag_s
             self._node.counters["loop_lag_max_ms"] = round(self.lag_s * 1000, 1)

@@ -50,10 +50,9 @@ from corgi.broker.membership.node_names import NodeNames
 from corgi.broker.options import NodeOptions
 from corgi.client.transport.dialing import Connector, hand_to_loop
 from corgi.paxos.founding import Founding
-from corgi.paxos.messages import PEER_TYPES, Gossip, Heartbeat, Knock, PeerHello, PeerMessage
+from corgi.paxos.messages import PEER_TYPES, Accept, Accepted, Gossip, Heartbeat, Knock, PeerHello, PeerMessage, Round
 from corgi.runtime.connection import FrameConnection
 from corgi.runtime.founding import FoundingDriver
-from corgi.runtime.gathering import Gatherer
 from corgi.runtime.handshake import DATA, FOUND, KNOCK, PURPOSES, check_hello, make_hello, same_process
 from corgi.runtime.tls import NodeTls
 from corgi.runtime.turn import Turn
@@ -77,6 +76,7 @@ LOGGED_MAX = 1000
 
 logger = logging.getLogger("corgi.peers")
 _CODEC: Codec[msgspec.Struct] = Codec({**PEER_TYPES, ErrorReply.TYPE: ErrorReply, Ping.TYPE: Ping, Pong.TYPE: Pong})
+_USUAL = frozenset({Accept, Accepted, Round})
 
 
 class PeerEvents(Protocol):
@@ -115,7 +115,6 @@ class PeerEnd:
         "_stuck",
         "asked",
         "connection",
-        "gatherer",
         "greeted",
         "hello",
         "lost",
@@ -137,7 +136,6 @@ class PeerEnd:
         self.silent = 0  # checks since then
         self._sent = 0  # bytes sent as of the last check
         self._stuck = 0
-        self.gatherer = Gatherer(connection)
         self._rivals: deque[PeerEnd] = deque()  # competing connections, each waiting for a Pong on this link
         loop = asyncio.get_running_loop()
         self.greeted: asyncio.Future[CorgiError | None] = loop.create_future()
@@ -153,7 +151,10 @@ class PeerEnd:
     def frame_received(self, frame: Frame) -> None:
         try:
             message = _CODEC.decode(frame)
-            if type(message) is ErrorReply:
+            if type(message) in _USUAL and self.up and self.peer is not None:
+                self.asked, self.silent = False, 0
+                self._peers.events.peer_message(self.peer, message, frame.payload)  # type: ignore[arg-type]
+            elif type(message) is ErrorReply:
                 self._on_refusal(message)
             elif self.up:
                 self._message(message, frame.payload)
@@ -427,14 +428,6 @@ class Peers:
         else:
             end.put(message, payload)
 
-    def send_unhurried(self, peer: NodeId, message: Message, payload: Buffer = b"") -> None:
-        """Like ``send``, but the message may wait for others (``gathering``)."""
-        end = self._data.get(peer)
-        if end is None:
-            self.send(peer, message, payload)
-        else:
-            end.gatherer.put(encode_frame(message.TYPE, message, 0, len(payload)), payload)  # type: ignore[arg-type]
-
     def watch_output(self, peer: NodeId) -> Callable[[], bool]:
         """Return a function that tells whether anything sent to the peer before this call is still queued."""
         if (end := self._data.get(peer)) is None:
@@ -554,8 +547,6 @@ class Peers:
             if end.purpose == DATA:
                 logger.info("lost node %d", end.peer)
                 self.events.peer_lost(end.peer)
-                for other in self._data.values():
-                    other.connection.written()  # the gathered Accepts are urgent now
 
     def refused(self, end: PeerEnd, error: CorgiError, *, by_other: bool = False) -> None:
         """Log a refusal. Refused nodes retry quickly, so each reason is logged once per LOG_AGAIN_S."""

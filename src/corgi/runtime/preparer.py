@@ -4,7 +4,7 @@ A segment is preallocated, so writing to it cannot hit a full disk. Syncing spac
 file system metadata; syncing zero-filled space does not (ADR 2). A background filler therefore keeps some space ahead
 of the writer filled, and pauses while the log is busy, since they share the disk. It must never overwrite log data:
 each chunk starts after everything given to the writer, and a write that would overlap the chunk in progress waits for
-it (``covers`` and ``wait``).
+it (``admit`` and ``wait``).
 """
 
 from __future__ import annotations
@@ -114,19 +114,22 @@ class Preparer:
         if not self._closed:
             self._thread.submit(delete_segments, self._folder, list(numbers))
 
-    def wrote(self, segment: int, end: int) -> None:
-        """Record that everything up to ``end`` of ``segment`` was given to the writer."""
+    def admit(self, segment: int, start: int, end: int) -> bool:
+        """Record that [start, end) of ``segment`` is given to the writer.
+
+        Return False if the chunk in progress overlaps it, so that the write must ``wait``.
+        """
         self._recent_bytes += end - self._offset if segment == self._segment else end
         if segment != self._segment:
             self._filled = {number: to for number, to in self._filled.items() if number >= segment}
+        is_further = segment != self._segment or end // _PAGE != self._offset // _PAGE
         self._segment, self._offset = segment, end
-        if self._fill is None and self._chunk is None:
-            self._schedule(self._options.pause_s)
-
-    def covers(self, segment: int, start: int, end: int) -> bool:
-        """Return whether the chunk in progress overlaps [start, end) of ``segment``."""
         chunk = self._chunk
-        return chunk is not None and chunk[0] == segment and chunk[1] < end and start < chunk[2]
+        if chunk is not None:
+            return not (chunk[0] == segment and chunk[1] < end and start < chunk[2])
+        if is_further:
+            self._schedule(self._options.pause_s)
+        return True
 
     def wait(self, then: Callable[[], None]) -> None:
         """Call ``then`` when the chunk in progress is complete. Only one waiter is supported."""

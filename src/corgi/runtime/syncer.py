@@ -18,6 +18,7 @@ from collections.abc import Callable, Sequence
 from typing import NamedTuple, Protocol
 
 from corgi.base.command import Buffer
+from corgi.base.tuples import new
 from corgi.runtime import platform
 from corgi.runtime.io_vector import IoVector
 from corgi.runtime.segments import write_fully
@@ -55,7 +56,7 @@ class _Request(NamedTuple):
     """The arguments of ``Syncer.write``. ``data`` is what remains to be written, if anything."""
 
     fd: int
-    data: IoVector | None
+    data: IoVector | bytes | None
     offset: int
     done: Done
     sync: bool
@@ -71,20 +72,23 @@ class UringSyncer:
         """Raises OSError if io_uring is unavailable."""
         if not platform.has_io_uring():
             raise OSError(errno.ENOSYS, "this platform does not have it")
-        from corgi.runtime.uring import SyncRing
+        from corgi.runtime.uring import SMALL_WRITE_BYTES, SyncRing
 
         self._loop = loop
         self._ring = SyncRing()
+        self._small_bytes = SMALL_WRITE_BYTES
         self._request: _Request | None = None  # in flight
-        loop.add_reader(self._ring.eventfd, self._completed)
+        loop.add_reader(self._ring.fd, self._completed)
 
     def write(
         self, fd: int, buffers: Sequence[Buffer], offset: int, done: Done, *, sync: bool = True, written: Written = None
     ) -> None:
-        self._submit(_Request(fd, IoVector(buffers), offset, done, sync, written))
+        is_small = len(buffers) == 1 and len(buffers[0]) <= self._small_bytes
+        data = bytes(buffers[0]) if is_small else IoVector(buffers)
+        self._submit(new(_Request, (fd, data, offset, done, sync, written)))
 
     def close(self) -> None:
-        self._loop.remove_reader(self._ring.eventfd)
+        self._loop.remove_reader(self._ring.fd)
         if self._request is not None:
             self._ring.wait()
         self._ring.close()
@@ -118,7 +122,8 @@ class UringSyncer:
     def _wrote(self, request: _Request, length: int) -> None:
         """Take the step that follows a write, which may have been short."""
         assert request.data is not None
-        if length == request.data.length:
+        data = IoVector([request.data]) if isinstance(request.data, bytes) else request.data
+        if length == data.length:
             if request.sync:
                 self._submit(request._replace(data=None))
             if request.written is not None:
@@ -126,7 +131,7 @@ class UringSyncer:
             if not request.sync:
                 request.done(None, None)
         elif length:
-            self._submit(request._replace(data=request.data.after(length), offset=request.offset + length))
+            self._submit(request._replace(data=data.after(length), offset=request.offset + length))
         else:
             request.done(OSError(errno.EIO, "the write made no progress"), None)
 

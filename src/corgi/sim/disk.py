@@ -233,10 +233,10 @@ class SimWal:
 
     def append(self, record: LogRecord) -> None:
         journal = self._opened()
-        if not journal.pending:
+        if not (journal.urgent or record.unhurried):
             self._queued_since = self.world.now
         journal.append(record)
-        self._appended = True
+        self._appended |= journal.urgent
 
     def read(self, position: Position, length: int, done: Callable[[bytes | CorgiError], None]) -> None:
         segment, offset = divmod(position, self.disk.segment_bytes)
@@ -278,7 +278,7 @@ class SimWal:
         journal = self._opened()
         if journal.outstanding is not None:
             return self.world.now - self._batch_since
-        return self.world.now - self._queued_since if journal.pending else 0.0
+        return self.world.now - self._queued_since if self._queued_since else 0.0
 
     def sync_totals(self) -> tuple[int, float]:
         return self.syncs, self._sync_total_s
@@ -328,9 +328,9 @@ class SimWal:
         self._prepare_ahead()
         return records
 
-    def turn_ended(self) -> None:
-        """Write the records that this iteration appended."""
-        if self._appended:
+    def turn_ended(self, *, timed: bool) -> None:
+        """Write the urgent records that this iteration appended. After the node's timer, write the others too."""
+        if self._appended or (timed and self.journal is not None and self.journal.pending):
             self._appended = False
             self._pump(False)
 
@@ -364,7 +364,7 @@ class SimWal:
                 self.world.at(when, self._close, when)
             return
         self._batch_since = self._queued_since or self.world.now  # a closing batch has no record that waited
-        self._queued_since = self.world.now if journal.pending else 0.0
+        self._queued_since = self.world.now if journal.urgent else 0.0
         disk = self.disk
         disk.write(batch.segment, batch.offset, b"".join(batch.buffers))
         self._written_at = self.world.now
@@ -396,7 +396,8 @@ class SimWal:
         journal.synced(batch)
         if news:
             self.process.synced(batch.late)
-        self._pump(False)
+        if journal.urgent or not journal.pending:
+            self._pump(False)
 
     def _written(self, journal: Journal, batch: WriteBatch) -> None:
         if self.journal is not journal:

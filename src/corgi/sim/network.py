@@ -22,6 +22,7 @@ from corgi.base.command import Buffer
 from corgi.base.ids import NodeId
 from corgi.paxos.messages import Gossip, Heartbeat, PeerMessage
 from corgi.sim.process import Process
+from corgi.sim.rounds import messages_in
 from corgi.sim.world import World
 
 BEATS_HELD = 64  # heartbeats that a blocked direction buffers
@@ -139,7 +140,8 @@ class SimNetwork:
 
     def send(self, process: Process, peer: NodeId, message: PeerMessage, payload: Buffer) -> None:
         """Send a message. It is dropped unless the sender's end of the connection is open."""
-        self.watch(process, peer, message, payload)
+        for part, content in messages_in(message, payload):
+            self.watch(process, peer, part, content)
         source = process.id
         connection = self._open_connection(process, peer)
         if connection is None:
@@ -184,6 +186,8 @@ class SimNetwork:
         source = process.id
         if isinstance(message, Heartbeat) and process.beaten != message.number:
             process.beaten = message.number
+            process.check_resting_groups()
+        if isinstance(message, Heartbeat):
             process.cluster.ledger.messages.beaten(process, message)
         target = self.processes.get(peer)
         if target is None or _pair(source, peer) not in self._connections:

@@ -37,6 +37,7 @@ from corgi.sim.derived_files import SimDerivedFiles
 from corgi.sim.disk import SimDisk, SimWal
 from corgi.sim.injected import admit_injected
 from corgi.sim.object_store import Bucket, SimObjectStore
+from corgi.sim.rounds import messages_in
 from corgi.sim.snapshots import SimSnapshots
 from corgi.sim.spool import SimSpool
 from corgi.sim.world import SimClock, World
@@ -52,6 +53,7 @@ WAKE_AFTER_S = 0.000_07  # timers fire a little late, as real ones do
 
 RESTLESS_TURNS = 100  # consecutive turns that end with an expired deadline; in 60 seeds the most was 2
 WORKING_TURNS = 3_000  # the same with work left for the next turn, which is common with shrunken steps
+POLLED_TURNS = 16  # all services are polled once in this many turns
 NOT_ARMED = float("inf")
 
 _KIND_NAMES = {kind: kind.name for kind in RecordKind}
@@ -344,6 +346,8 @@ class Process:
                 self._flush_idle()
             deadline = self._deadline = node.next_deadline()
             self._armed_at = now
+            if not self.turns % POLLED_TURNS:
+                self._check_services()
         except Exception:  # noqa: BLE001 - whatever a node raises is a finding
             self._failed()
             return
@@ -354,7 +358,7 @@ class Process:
             self._hurried = 0
         else:
             self._check_spinning(deadline)
-        self._end_turn()
+        self._end_turn(timed=late >= 0.0)
         if node.stopped:
             self.cluster.exited(self)
         elif deadline is not None:
@@ -367,11 +371,12 @@ class Process:
         note = self.world.note
         if call == "peer_message":
             sender, message, payload = arguments
-            note(self.name, (sender, message.TYPE, message, len(payload)))
-            if isinstance(message, Accepted):
-                self.cluster.ledger.votes.heard(sender, message)
-            elif isinstance(message, Rejoined) and self.node.identity.recovers(message.group):
-                self.cluster.ledger.granted(self.id, message)
+            for part, content in messages_in(message, payload):
+                note(self.name, (sender, part.TYPE, part, len(content)))
+                if isinstance(part, Accepted):
+                    self.cluster.ledger.votes.heard(sender, part)
+                elif isinstance(part, Rejoined) and self.node.identity.recovers(part.group):
+                    self.cluster.ledger.granted(self.id, part)
             return self.node.peer_message(sender, message, payload)
         if call == "log_synced":  # it was recorded when it happened
             return self.node.log_synced(*arguments)
@@ -392,16 +397,23 @@ class Process:
         return True
 
     def _flush_idle(self) -> None:
-        """Flush a node that reported no need for it, so that ``check_flushed`` sees any work that it has left.
-
-        Its deferred values are hidden meanwhile. They may wait, and must stay deferred as on a real node.
-        """
-        queue = self.node.apply_queue
+        """Flush a node that reported no need for it, so that ``check_flushed`` sees any work that it has left."""
         self.cluster.findings.tally.judged["left-waiting"] += 1
-        waiting, deferred = queue.waiting, queue.deferred
-        queue.waiting, queue.deferred, self._idle = {}, 0, True
+        self._idle = True
         self.node.flush()
-        queue.waiting, queue.deferred, self._idle = waiting, deferred, False
+        self._idle = False
+
+    def _check_services(self) -> None:
+        """Poll all services, which the node does not, and report one whose work or deadline it does not know."""
+        self.cluster.findings.tally.judged["forgotten-work"] += 1
+        for name in self.node.agenda.forgotten():
+            self.cluster.findings.violate("forgotten-work", f"node {self.id}: {name} was not woken", Focus(self.id))
+
+    def check_resting_groups(self) -> None:
+        """Report a Paxos group that a heartbeat has skipped, although it has changed or has timers."""
+        for group in self.node.lead_table.forgotten():
+            text = f"node {self.id}: group {group} rests, but has changed"
+            self.cluster.findings.violate("forgotten-work", text, Focus(self.id, group))
 
     def check_flushed(self) -> None:
         """Check that the node sends or writes only in a turn that a real node would have flushed."""
@@ -415,14 +427,14 @@ class Process:
         """Report a deadline that stays in the past, or endless work, which would make a real node spin."""
         self._hurried += 1
         if self._hurried >= (WORKING_TURNS if deadline == self._armed_at else RESTLESS_TURNS):
-            owner, ago_s = self.node.requests.owner_of(deadline), self._armed_at - deadline
+            owner, ago_s = self.node.agenda.owner_of(deadline), self._armed_at - deadline
             text = f"node {self.id}: {self._hurried} turns with an expired deadline of {owner}, {ago_s:.3f} s ago"
             self.cluster.findings.violate("restless", text, Focus(self.id))
 
-    def _end_turn(self) -> None:
+    def _end_turn(self, *, timed: bool) -> None:
         """End a turn: run the checks, start the disk write, and call the faults' trap."""
         self.cluster.ledger.turn_ended(self)
-        self.wal.turn_ended()
+        self.wal.turn_ended(timed=timed)
         if self.cluster.on_turn is not None:
             self.cluster.on_turn(self)
 
@@ -494,8 +506,6 @@ class _Port:
         assert isinstance(message, PeerMessage)
         self._process.check_flushed()
         self._network.send(self._process, peer, message, payload)
-
-    send_unhurried = send  # any message may be delayed here
 
     def watch_output(self, peer: NodeId) -> Callable[[], bool]:
         return self._network.watch_output(self._process.id, peer)

@@ -136,6 +136,7 @@ class GroupState:
         self._moved: list[PartitionLog] = []
         self._opened: dict[TopicId, None] = {}
         self.before_change: Callable[[PartitionLog], None] | None = None
+        self.eventful = True  # more has changed than the ends of topics without queues; the broker resets it
         self.stored = 0  # batches of the current value that were added to an index
         self.work = 0  # cost of the current value: commands, batches, and partitions opened, closed or trimmed
         self.dropped: list[Dropped] = []  # data no longer referenced by any index, until the broker collects it
@@ -180,11 +181,13 @@ class GroupState:
                 if answer is not None:
                     return answer
         if topic < FIRST_USER_TOPIC or self._undo is not None or attributes > _CODEC_MAX:
+            self.eventful = True
             refused = self._prepare(log, value, at, length, producer_id, attributes)
             if refused is not None:
                 return refused
         if not log.moved:
             self.moved(log)
+            self.eventful |= "queues" in log.config
         time_ms = newest_ms if newest_ms >= 0 else self.index_time(newest_ms)
         base_offset = log.append(self.applied, at, length, count, time_ms, self.epoch)
         if producer is not None:
@@ -272,7 +275,8 @@ class GroupState:
 
     def moved(self, log: PartitionLog) -> None:
         """Mark the partition as changed, so that its readers are notified. Call this before changing it."""
-        self.touch(log)
+        if self.before_change is not None:
+            self.before_change(log)
         if not log.moved:
             log.moved = True
             self._moved.append(log)
@@ -304,6 +308,7 @@ class GroupState:
         """
         self.applied, self.log_time_ms, self.epoch = other.applied, other.log_time_ms, other.epoch
         self.level = other.level
+        self.eventful = True
         self.elapsed_ms, self.dedup_until_ms = other.elapsed_ms, other.dedup_until_ms
         self.log_time_was_ms, self.timeline = other.log_time_was_ms, other.timeline
         self.retry_horizon = other.retry_horizon

@@ -30,7 +30,7 @@ from corgi.base.command import (
     Buffer,
     CommandKind,
 )
-from corgi.base.errors import check
+from corgi.base.errors import InvariantError
 from corgi.base.ids import Elapsed, GroupId, Origin, Slot, TopicId
 from corgi.base.limits import CLOCK_SKEW_MS_MAX, CLOCK_STEP_MS
 from corgi.base.replica_sets import changed, may_change_set
@@ -78,6 +78,7 @@ class Machine(GroupState):
         super().__init__(group, groups)
         self._topic_changes = self.topics.watch() if self.topics else {}
         self.digest = _DIGEST_START
+        self.was_change = False  # the last applied value was a replica set change, valid or not
 
     def take_appended(self) -> list[PartitionLog]:
         """Return the partitions that changed or were closed since the previous call."""
@@ -113,7 +114,8 @@ class Machine(GroupState):
         If the lengths in a value are inconsistent, the rest of it is skipped. That can only be the proposer's fault,
         because the CRC is checked when a value enters the node. Raises InvariantError if ``slot`` is not the next.
         """
-        check(slot == self.applied + 1, f"slot {slot} is applied after {self.applied}")
+        if slot != self.applied + 1:
+            raise InvariantError(f"slot {slot} is applied after {self.applied}")
         self.applied = slot
         self.stored = self.work = 0
         outcomes: list[Outcome] = []
@@ -125,7 +127,8 @@ class Machine(GroupState):
             self._pass_time(timestamp_ms, passed_ms, writer)
         else:
             count = 0
-        if may_change_set(value) and self.level >= levels.REPLICA_SETS:
+        self.was_change = may_change_set(value)
+        if self.was_change and self.level >= levels.REPLICA_SETS:
             self.replica_set = changed(self.replica_set, slot, value)
         at = VALUE_HEADER_BYTES
         digest = ((self.digest ^ slot) * _DIGEST_FACTOR ^ crc) * _DIGEST_FACTOR & _DIGEST_MASK
@@ -159,7 +162,7 @@ class Machine(GroupState):
             self.elapsed_ms = Elapsed(self.elapsed_ms + passed_ms)
         elif writer != NO_WRITER:  # it may be newer than the leader's next values, whose time would cut its deadlines
             self.timed_writer = NO_WRITER
-        if date_ms > 0 and abs(date_ms - self.date_of(self.elapsed_ms)) > _DATE_SLACK_MS:
+        if date_ms > 0 and abs(date_ms - self.elapsed_ms - self.date_shift_ms) > _DATE_SLACK_MS:
             self.date_shift_ms = date_ms - self.elapsed_ms
         if 0 < date_ms < self.log_time_ms - CLOCK_SKEW_MS_MAX:
             self.log_time_was_ms, self.log_time_ms = self.log_time_max_ms, date_ms
@@ -196,6 +199,7 @@ class Machine(GroupState):
         if flags & FLAG_FENCED and self.level >= levels.FENCED_WRITES and end - at >= FENCE.size:
             flags, end = flags ^ FLAG_FENCED, end - FENCE.size
             deposed = self.leader_ballot > FENCE.unpack_from(value, end)[0]
+        self.eventful |= kind != _DATA
         if version != FORMAT_VERSION or flags & ~FLAG_ATOMIC:
             outcome = self._refused(origin, counter, rules.UNSUPPORTED, f"command format {version}, flags {flags:#x}")
         elif deposed:
@@ -240,6 +244,7 @@ class Machine(GroupState):
             return self._refused(origin, counter, rules.MALFORMED, "a data command is too short")
         guards, records, count = DATA_HEADER.unpack_from(value, at)
         if guards or records or flags:
+            self.eventful = True
             (error, detail), results = rules.apply_atomic(self, value, at, end)
             return new(Outcome, (origin, counter, error, results, self.log_time_ms, detail))
         return self._independent(value, at + DATA_HEADER.size, count, end, origin, counter)

@@ -72,12 +72,12 @@ def test_a_poll_is_answered_empty_when_its_time_is_up() -> None:
     client = node.client()
     correlation = client.ask(fetch(topic, 0, wait_ms=500))
     node.turns()
-    assert node.requests.next_deadline() == pytest.approx(node.time + 0.5)
+    assert node.requests.agenda.next_deadline() == pytest.approx(node.time + 0.5)
     node.wait(0.49)
     assert not client.replies
     node.wait(0.02)
     assert client.answer(correlation).partitions == ((0, 0, 0, ()),)
-    assert node.requests.next_deadline() is None
+    assert node.requests.agenda.next_deadline() == float("inf")
 
 
 def test_poll_waits_for_its_minimum_bytes() -> None:
@@ -205,7 +205,7 @@ def test_closed_clients_poll_is_dropped_during_a_disk_read() -> None:
     reading.ask(fetch(topic, 0))
     confirming = node.client()
     confirming.ask(fetch(topic, 50))
-    node.requests.flush()
+    node.requests.agenda.flush()
     for client in (waiting, reading, confirming):
         client.close()
     node.thaw()

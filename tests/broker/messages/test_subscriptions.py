@@ -178,11 +178,11 @@ def test_unreported_drain_is_detected_by_polling() -> None:
     client.backlog = limits.CLIENT_BUFFER_HIGH
     node.produce(topic, 0, b"v")
     client.backlog = 0
-    deadline = node.requests.next_deadline()
+    deadline = node.requests.agenda.next_deadline()
     assert deadline == pytest.approx(node.time + limits.PARKED_CHECK_S)
     node.wait(limits.PARKED_CHECK_S + 0.001)
     assert len(client.delivered(1)) == 1
-    assert node.requests.next_deadline() is None
+    assert node.requests.agenda.next_deadline() == float("inf")
 
 
 def test_backlog_is_pushed_incrementally_without_delaying_the_tail(monkeypatch) -> None:
@@ -200,7 +200,7 @@ def test_backlog_is_pushed_incrementally_without_delaying_the_tail(monkeypatch) 
     node.turn()
     assert len(tail.delivered(1)) == 1
     assert (len(behind.delivered(1)), len(also_behind.delivered(1))) == (4, 4), "they take turns"
-    assert node.requests.next_deadline() == node.time, "the rest follows without delay"
+    assert node.requests.agenda.next_deadline() == node.time, "the rest follows without delay"
     node.turns()
     assert len(behind.delivered(1)) == len(also_behind.delivered(1)) == 100
 
@@ -364,14 +364,14 @@ def test_closed_client_leaks_no_subscriptions() -> None:
     parked.call(m.Subscribe(1, topic, 0, 3, CREDIT))
     parked.backlog = limits.CLIENT_BUFFER_HIGH
     node.produce(topic, 0, b"w")
-    node.requests.flush()
+    node.requests.agenda.flush()
     for gone in (client, parked):
         gone.close()
     node.thaw(len(node.reads))
     node.wait(1.0)
     pushes, schedule = node.services.delivering.pushes, node.services.delivering.schedule
     assert not pushes._by_client
-    assert not pushes._by_partition
+    assert not pushes.by_partition
     assert not schedule._parked
     assert not schedule._backlog.order
     assert not node.services.subscriptions._starting

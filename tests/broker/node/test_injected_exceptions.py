@@ -92,6 +92,7 @@ def broken(*hooks: Hook) -> Iterator[None]:
 
 def hooks_by_service(node):
     hooks = [(name, hook) for name, hooks in node.requests.hooks.items() for hook in hooks]
+    hooks += [(name, hook) for name, by_rank in node.agenda.hooks.items() for hook in by_rank.values()]
     hooks += [("periodic", hook) for hook in node.maintenance.periodic]
     hooks.append(("flush", node.maintenance.step))
     by_service = {}
@@ -104,8 +105,11 @@ def trigger(node, name):
     """Cause the node to call the hooks of this name."""
     requests = node.requests
     match name:
-        case "applied" | "leader_changed":
-            getattr(requests, name)(node.groups[GROUP])
+        case "applied" | "values_applied":
+            node.groups[GROUP].machine.eventful = True
+            requests.applied(node.groups[GROUP])
+        case "leader_changed":
+            requests.leader_changed(node.groups[GROUP])
         case "topics_changed" | "stopping":
             requests._notify(name, *([["plain"]] if name == "topics_changed" else []))
         case "client_closed" | "client_drained":
@@ -116,6 +120,9 @@ def trigger(node, name):
             node.maintenance._check_at = 0.0
             node.advance()
         case _:
+            node.agenda.patrol_at = 0.0
+            node.agenda.ready.update(node.agenda.hooks["next_deadline"])
+            node.services.compaction.has_steps = True
             getattr(node, name)()
 
 

@@ -44,6 +44,7 @@ def test_two_timers_that_start_with_the_same_past_deadline_are_not_reported(monk
     for _ in range(2):
         cluster.run(0.5)
         due.append(0.0)
+        cluster.nodes[ONE].services.classic.wake()
         assert cluster.nodes[ONE].next_deadline() == 0.0
     assert turns(cluster, 0.5) == ([], 0)
 
@@ -67,13 +68,13 @@ def test_a_node_does_not_wake_up_for_its_scrubber_while_that_waits_for_the_disk(
     snapshots: Any = SimpleNamespace()
     repairs: Any = SimpleNamespace(recoverable=0)
     scrubber = Scrubber(ctx, snapshots, repairs, lambda: None)
-    clock.time = scrubber.next_deadline()
+    clock.time = scrubber.next_at
     scrubber.advance(clock.time)
     assert len(reads) == 1
     clock.time += 3600.0
     scrubber.advance(clock.time)
-    assert scrubber.next_deadline() == float("inf")
+    assert scrubber.reading
     reads.pop()(CorgiError("disk-failed", "not now"))
-    assert scrubber.next_deadline() <= clock.time
+    assert scrubber.next_at <= clock.time
     scrubber.advance(clock.time)
-    assert scrubber.next_deadline() > clock.time
+    assert scrubber.next_at > clock.time

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from corgi.base.command import CommandKind, encode_value
 from corgi.base.ids import GroupId, Slot
-from corgi.base.limits import HEARTBEAT_S
+from corgi.base.limits import BUSY_SLACK_S, HEARTBEAT_S
 from corgi.paxos.messages import Accept
 from memory_cluster import Cluster
 
@@ -39,7 +39,10 @@ def test_votes_need_no_flush_and_the_next_heartbeat_applies_the_values() -> None
     follower = Follower(1)
     assert [follower.accept() for _ in range(5)] == [False] * 5
     assert follower.unapplied == 5
-    assert follower.node.next_deadline() <= follower.cluster.clock.time + HEARTBEAT_S
+    assert follower.node.next_deadline() <= follower.cluster.clock.time + HEARTBEAT_S + BUSY_SLACK_S
+    follower.node.flush()
+    assert follower.unapplied == 5, "the node's own clients do not wait for them"
+    follower.node.advance()
     follower.node.flush()
     assert follower.unapplied == 0
     assert not follower.node.unflushed

@@ -113,7 +113,7 @@ def test_producer_ids_wait_for_the_next_millisecond_when_this_one_is_used_up() -
     asked = [client.ask(m.InitProducer()) for _ in range(IDS_PER_MS + 3)]
     node.turn()
     assert len(client.replies) == IDS_PER_MS
-    assert node.requests.next_deadline() == node.time + 0.001
+    assert node.requests.agenda.next_deadline() == node.time + 0.001
     node.wait(0.0015)
     numbers = [client.answer(correlation).producer_id for correlation in asked]
     assert len(set(numbers)) == len(asked)

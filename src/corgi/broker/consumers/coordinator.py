@@ -98,7 +98,7 @@ class Coordinator(Service):
         term, name = self._terms.begun(group.name), group.name
         temporary = name not in term.groups
         term.groups[name] = group
-        term.dirty[name] = None
+        self._mark(term, name)
 
         def release() -> None:
             self.touch(name)
@@ -147,7 +147,11 @@ class Coordinator(Service):
         """Schedule the group to be driven, after a change made elsewhere."""
         term = self._terms.known(name)
         if term is not None and name in term.groups:
-            term.dirty[name] = None
+            self._mark(term, name)
+
+    def _mark(self, term: Term, name: str) -> None:
+        term.dirty[name] = None
+        self.wake()
 
     # -- events --------------------------------------------------------------------------------------------------------
 
@@ -158,7 +162,7 @@ class Coordinator(Service):
             for name, group in term.groups.items():
                 if group.wants(changed):
                     group.forget_units()
-                    term.dirty[name] = None
+                    self._mark(term, name)
 
     def client_closed(self, client: ClientSession) -> None:
         now = self._host.clock.now()
@@ -187,15 +191,18 @@ class Coordinator(Service):
                 if now >= group.units_again_at:
                     group.forget_units()
                 if group.busy:
-                    term.dirty[group.name] = None
+                    self._mark(term, group.name)
         del self._unchecked[-GROUPS_PER_CHECK:]
 
     def next_deadline(self) -> float | None:
         """Return when ``advance`` and ``flush`` are next due, or None if this node coordinates nothing."""
-        for term in self._terms.current.values():  # hot path: avoid calls while idle
+        deadline = None
+        for term in self._terms.current.values():
             if term.begun and term.dirty:
                 return self._host.clock.now()
-        return self._check_at if self._terms.current else None
+            if term.begun:
+                deadline = self._check_at
+        return deadline
 
     def gauges(self) -> dict[str, float]:
         return {"group_turn_max_s": self.turn_max_s}
@@ -228,10 +235,11 @@ class Coordinator(Service):
                 _refuse(client, correlation, error)
 
     def _load(self, term: Term, records: Records) -> None:
+        self.wake()
         for name, stored in records.items():
             if isinstance(stored, StoredGroup):
                 term.groups[name] = self._new(term, name, stored)
-                term.dirty[name] = None
+                self._mark(term, name)
 
     def _group(self, term: Term, name: str) -> ConsumerGroup | None:
         group = term.groups.get(name)
@@ -254,7 +262,7 @@ class Coordinator(Service):
         group = self._group(term, name)
         if message.leave:
             if group is not None and group.remove(message.member):
-                term.dirty[name] = None
+                self._mark(term, name)
             client.reply(correlation, GroupHeartbeatReply(OK, ""))
             return
         known = group is not None and message.member in group.members
@@ -283,7 +291,7 @@ class Coordinator(Service):
         term.classic.pop(name, None)  # an empty group may change its protocol
         self._clients.setdefault(client, {})[name] = None
         if group.busy:
-            term.dirty[name] = None
+            self._mark(term, name)
         if changed:
             term.joining.setdefault(name, []).append((client, correlation, message.member))
         else:
@@ -395,7 +403,7 @@ class Coordinator(Service):
             if member.session is not None and not member.session.closed:
                 member.session.push(GroupChanged(name, member.stored.member), ())
         if group.checks_left:
-            term.dirty[name] = None
+            self._mark(term, name)
         if group.seen_through:
             self._answer_waiting(term, group)
 
@@ -417,7 +425,7 @@ class Coordinator(Service):
             return False
         while group.plan_step() and self._host.clock.now() <= until:
             pass
-        term.dirty[group.name] = None
+        self._mark(term, group.name)
         return True
 
     def _begin_plan(self, term: Term, group: ConsumerGroup) -> None:
@@ -463,7 +471,7 @@ class Coordinator(Service):
             group.set_units([(*place, number) for place in there for number in slices])
             if len(there) < len(known) + sum(map(len, asked.values())):
                 group.units_again_at = self._host.clock.now() + UNITS_AGAIN_S
-            term.dirty[group.name] = None
+            self._mark(term, group.name)
 
         group.units_asked = key
         queries = {number: Partitions(tuple(some)) for number, some in asked.items()}
@@ -474,7 +482,7 @@ class Coordinator(Service):
             known = error in (OK, errors.CONSUMER_FENCED)
             group.claimed(claim.unit, known=known)
             if known:
-                term.dirty[group.name] = None
+                self._mark(term, group.name)
 
         number = self._topics.group_of(claim.unit[0], claim.unit[1])
         owner = Owner(group.name, *claim.unit, claim.owner_epoch, claim.member)
@@ -500,10 +508,10 @@ class Coordinator(Service):
             if outcome.error:
                 term.joining.setdefault(name, [])[:0] = joining
                 if outcome.error == errors.UNSETTLED:
-                    term.dirty[name] = None  # the record has changed in the meantime
+                    self._mark(term, name)  # the record has changed in the meantime
                 return  # otherwise advance() retries
             group.saved(roster, members, epoch)
-            term.dirty[name] = None
+            self._mark(term, name)
             for client, correlation, member in joining:
                 self._answer(term, group, client, correlation, member, 0)
 

@@ -125,6 +125,7 @@ class GroupConfigs(Service):
         def ended(error: int, text: str) -> None:
             if error == UNSETTLED and self._host.clock.now() < deadline:
                 self._retries.append(attempt)
+                self.wake()
             else:
                 done(error, text)
 

@@ -141,6 +141,7 @@ class ShareGroups(Service):
             if len(self._groups) >= GROUPS_MAX:
                 raise CorgiError("overloaded", f"a node coordinates at most {GROUPS_MAX} share groups with members")
             group = self._groups[name] = ShareGroup(name, term)
+            self.wake()
         if request.member not in group.members and len(group.members) >= MEMBERS_MAX:
             raise CorgiError("overloaded", f"a share group may have at most {MEMBERS_MAX} members")
         member = group.members[request.member] = ShareMember(request.member)

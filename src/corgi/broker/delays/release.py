@@ -20,6 +20,7 @@ from corgi.base.errors import BY_NUMBER, TOPIC_FROZEN, UNSETTLED, CorgiError
 from corgi.base.ids import DELAY, GroupId, TopicId
 from corgi.base.limits import MIB
 from corgi.base.origin_headers import is_named
+from corgi.base.wake import Wake
 from corgi.broker.delays.batches import Batches
 from corgi.broker.delays.schedule import Schedule
 from corgi.broker.delays.scheduler import Scheduler
@@ -71,6 +72,9 @@ class Release(Service):
         self._set_aside: set[TopicId] = set()  # all timers of such a topic wait, which keeps their order
         self._released = self._late_ms = 0
 
+    def attach(self, wake: Wake) -> None:
+        self.wake = self._scheduler.wake = wake
+
     # -- events -------------------------------------------------------------------------------------------------------
 
     def applied(self, group: PaxosGroup) -> None:
@@ -78,10 +82,12 @@ class Release(Service):
             self._scheduler.changed(group)
         if group.id in self._paused and not group.machine.backups.paused:
             self._paused.remove(group.id)
+            self.wake()
             self.leader_changed(group)
         timers = group.machine.timers
         if not timers.added and not timers.renewed:
             return
+        self.wake()
         added, timers.added = timers.added, []
         renewed, timers.renewed = timers.renewed, False
         term = self._terms.get(group.id)
@@ -107,6 +113,7 @@ class Release(Service):
         for term in self._terms.values():
             if term.reading:
                 term.reading, term.not_before = False, 0.0
+                self.wake()
 
     # -- time ---------------------------------------------------------------------------------------------------------
 

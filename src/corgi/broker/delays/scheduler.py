@@ -117,6 +117,7 @@ class Scheduler(Service):
         if self._due.get(key) != at_ms:
             self._due[key] = at_ms
             heappush(self.heap, (at_ms, key))
+            self.wake()
         if len(self.heap) > 2 * len(self._due) + 100 or len(self._due) > 2 * self.gauges()["schedules"] + 100:
             self._due = {one: time_ms for one, time_ms in self._due.items() if self._led(one) is not None}
             self.heap = [(time_ms, one) for one, time_ms in self._due.items()]

@@ -1,4 +1,7 @@
-"""The interval between a node's heartbeats: normal, urgent during a failure, or long while the cluster is idle.
+"""The interval between a node's heartbeats: normal, urgent during a failure, or longer while all is well.
+
+Every Accept and vote shows that its sender is alive. So a busy node that is healthy, and hears all its neighbours on
+time, adds some slack to the interval. Its peers are no more patient for that.
 
 A node is idle when it has had no replication traffic for a while, and nothing is wrong with it or its groups. Its
 heartbeats say so. Once all their receivers are idle too, it announces a pause with each one. Work ends this:
@@ -12,12 +15,11 @@ A failure under load is therefore detected within the suspicion time, and one in
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection
 
 from corgi.base import levels
-from corgi.base.limits import HEARTBEAT_S, IDLE_PAUSE_S, URGENT_HEARTBEAT_S
+from corgi.base.limits import BUSY_SLACK_S, HEARTBEAT_S, IDLE_PAUSE_S, URGENT_HEARTBEAT_S
 from corgi.broker.groups.context import NodeContext
-from corgi.broker.groups.group import Group
 from corgi.broker.peers.failure_detector import FailureDetector, PeerView
 from corgi.gossip.probes import PROBE_S
 
@@ -28,24 +30,25 @@ assert HEARTBEAT_S + IDLE_PAUSE_S < PROBE_S  # gossip runs on the heartbeat time
 
 
 class HeartbeatPace:
-    """Set ``active`` for any work. ``pause_s`` is the pause that the last heartbeat announced."""
+    """Set ``active`` for any work. ``pause_s`` and ``slack_s`` are what the last heartbeat announced."""
 
-    __slots__ = ("_ctx", "_detector", "_idle_at", "active", "pause_s")
+    __slots__ = ("_ctx", "_detector", "_idle_at", "active", "pause_s", "slack_s")
 
     def __init__(self, ctx: NodeContext, detector: FailureDetector) -> None:
         self._ctx = ctx
         self._detector = detector
         self._idle_at = 0.0
         self.active = True
-        self.pause_s = 0.0
+        self.pause_s = self.slack_s = 0.0
 
-    def decide(self, now: float, receivers: Collection[PeerView], groups: Sequence[Group], *, healthy: bool) -> float:
+    def decide(self, now: float, receivers: Collection[PeerView], *, healthy: bool) -> float:
         """Decide whether the node is idle and pauses, before it sends a heartbeat. Return the time to the next one."""
         options, detector = self._ctx.options, self._detector
+        is_busy = self.active and not detector.idle
         if self.active or not healthy:
             self.active = False
             self._idle_at = now + options.idle_after_s
-        self.pause_s = 0.0
+        self.pause_s = self.slack_s = 0.0
         interval_s = min(HEARTBEAT_S, options.suspicion_s / 5)
         if now >= self._idle_at and self._may_idle():
             detector.idle = True
@@ -54,7 +57,21 @@ class HeartbeatPace:
             return interval_s + self.pause_s
         if detector.idle:
             detector.end_idle()
-        return min(interval_s, URGENT_HEARTBEAT_S) if self._urgent(now, groups) else interval_s
+        if is_busy and healthy and self._are_all_on_time(now):
+            self.slack_s = min(BUSY_SLACK_S, interval_s)
+            return interval_s + self.slack_s
+        return min(interval_s, URGENT_HEARTBEAT_S) if self._urgent(now) else interval_s
+
+    def _are_all_on_time(self, now: float) -> bool:
+        """Return whether no neighbour can become suspect before a later heartbeat, and none has doubts of its own."""
+        if self._ctx.recorded_level < levels.SHARED_ROUNDS:
+            return False
+        suspicion_s = self._detector.suspicion_s
+        for view in self._detector.neighbours.values():
+            is_on_time = now - view.heard_at < suspicion_s / 2 and now - view.acknowledged_at < suspicion_s
+            if not (is_on_time and view.connected) or view.avoided or view.unfit:
+                return False
+        return True
 
     def _may_idle(self) -> bool:
         detector = self._detector
@@ -62,13 +79,14 @@ class HeartbeatPace:
             detector.linked(peer) for peer, view in detector.neighbours.items() if view.connected
         )
 
-    def _urgent(self, now: float, groups: Sequence[Group]) -> bool:
+    def _urgent(self, now: float) -> bool:
         """Return whether writes are waiting while a neighbour is gone or about to be suspected."""
         neighbours = self._detector.neighbours
         if self._ctx.spread and len(neighbours) > URGENT_NEIGHBOURS_MAX:
             return False
         since = now - OVERDUE * self._detector.suspicion_s
         for view in neighbours.values():
-            if view.acknowledged_at < since or not view.connected:
-                return any(group.busy for group in groups)
+            if min(view.heard_at, view.acknowledged_at + view.slack_s) < since or not view.connected:
+                groups = [self._ctx.groups[number] for number in self._ctx.active | self._ctx.sending]
+                return any(group.busy for group in groups if not group.absent)
         return False

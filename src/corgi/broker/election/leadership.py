@@ -30,6 +30,7 @@ LACK_PATIENCE_S = 1.0  # how long a node with a full disk may lag in the group t
 CATCH_UP_S = 2.0
 RETURN_AFTER_S = 5.0
 RETURN_PAUSE_S = 0.1
+RETURN_CHECK_S = 0.5  # while no group can be returned
 RETURN_RETRY_S = 30.0
 RETURN_ROUND_S = 0.25  # a handover blocks writes for about three rounds, so it is skipped if rounds are slower
 RETURN_LAG_SLOTS = 256  # the prefixes in heartbeats are a few milliseconds old
@@ -72,11 +73,6 @@ class Leadership:
             bool(self._disk_space.restricted) and self._disk_space.any and not self._lacks(ctx.clock.now())
         )
         return ctx.stopping or not has_space or not self._identity.voting
-
-    @property
-    def memory_barred(self) -> bool:
-        """``barred`` for memory groups, which also holds while they are in doubt."""
-        return self.barred or self._identity.unsynced_votes.bars
 
     def successors_of(self, group: Group) -> list[NodeId]:
         """Implement ``Host.successors``. A node that has just reconnected comes last, because it must catch up."""
@@ -172,6 +168,7 @@ class Leadership:
 
     def _return_to_preferred(self, now: float) -> None:
         """Hand over the first group whose preferred leader is ready."""
+        self._return_at = now + RETURN_CHECK_S
         for group in self._local_groups.here:
             replica = group.replica
             if replica.proposer.tenure is None:

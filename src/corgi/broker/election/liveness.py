@@ -78,6 +78,7 @@ class LivenessChecks(Service):
         if not self._waiters:
             self._check_at = now + CHECK_S
         self._waiters.append(waiter)
+        self.wake()
 
     def client_closed(self, client: ClientSession) -> None:
         if self._waiters:

@@ -41,6 +41,8 @@ class NodeContext:
         self.network = network
         self.meta = meta
         self.groups: list[Group] = []
+        self.active: set[GroupId] = set()  # the groups that are not at rest (``election/lead_table``)
+        self.sending: set[GroupId] = set()  # the groups that may have commands, or owe outcomes to other nodes
         self.origin = make_origin(options.node, options.boot)  # identifies this process in command ids
         self.incarnations: dict[NodeId, bytes] = {}  # the disk id that each peer gave when it connected
         self.durable_to = 0  # position of the last synced record of a group; NODE records do not count

@@ -118,6 +118,7 @@ class Group:
 
     def update_held(self) -> None:
         self.held = not self.absent and self.replica.votes and not self.left_out and not self.stopped_at
+        self.replica.host.active.add(self.id)
 
     @property
     def busy(self) -> bool:

@@ -86,8 +86,8 @@ class LocalGroups:
         """Return the groups whose local copy must not become a member, because it may diverge or be dropped at any
         time.
         """
-        copies = [group for group in self.here if not group.replica.votes]
-        return [group.id for group in copies if self.is_unfit(group)]
+        groups = self._ctx.groups  # a copy that does not vote is never at rest
+        return [number for number in sorted(self._ctx.active) if self.is_unfit(groups[number])]
 
     def is_unfit(self, group: Group) -> bool:
         if group.absent or group.replica.votes:

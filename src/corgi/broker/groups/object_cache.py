@@ -21,6 +21,7 @@ from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId, Slot
 from corgi.base.objects import ObjectStore, is_object
 from corgi.base.ports import Clock
+from corgi.base.wake import NO_WAKE
 from corgi.broker.groups.object_downloads import Arrival, Download, Fault, Harm
 from corgi.broker.groups.object_parts import Head, PartKey, block_number, head_size, object_of
 
@@ -92,6 +93,7 @@ class ObjectCache:
         self._catalog = catalog
         self._clock = clock
         self._object_bytes = object_bytes
+        self.wake = NO_WAKE
         self._cached: dict[PartKey, _Cached] = {}
         self._heads: OrderedDict[PartKey, Head] = OrderedDict()
         self._used_bytes = 0  # of the cached parts and the running downloads
@@ -118,6 +120,7 @@ class ObjectCache:
         """
         key = group, part
         now = self._clock.now()
+        self.wake()
         if (cached := self._cached.get(key)) is not None:
             cached.evictable_at = min(now + IDLE_S, cached.held_until)
             return cached.content
@@ -167,6 +170,7 @@ class ObjectCache:
 
     def passed(self, group: GroupId, part: Slot) -> None:
         """Note that a reader has reached the end of a part."""
+        self.wake()
         if (cached := self._cached.get((group, part))) is not None:
             now = self._clock.now()
             cached.evictable_at = now - UNWANTED_S
@@ -175,6 +179,7 @@ class ObjectCache:
     def dropped(self, group: GroupId, slot: Slot) -> None:
         """Note that no index refers to an object any more."""
         self.troubles.pop((group, slot), None)
+        self.wake()
         for download in (*self.queued, *self._running, *self._slow):
             download.obsolete |= (download.group, download.slot) == (group, slot)
         self.passed(group, slot)
@@ -263,6 +268,7 @@ class ObjectCache:
         self.downloads += download.start(store, name, partial(self._arrived, download))
 
     def _arrived(self, download: Download, arrival: Arrival) -> None:
+        self.wake()
         if download in self._running:
             self._release(download)
         else:

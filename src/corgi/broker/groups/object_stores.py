@@ -15,6 +15,7 @@ from corgi.base.errors import CorgiError
 from corgi.base.limits import MIB
 from corgi.base.objects import Listed, ObjectStore, OpenStore, Span
 from corgi.base.ports import Clock
+from corgi.base.wake import NO_WAKE
 from corgi.broker.service.scopes import Bind, unbound
 from corgi.state.cluster_settings import STORE_LOCATION, STORE_TARGET
 
@@ -50,6 +51,7 @@ class ObjectStores:
         self._clock = clock
         self._own = own
         self._settings = settings
+        self.wake = NO_WAKE
         self._numbers = count()
         self.pending: dict[int, tuple[float, str, _Done]] = {}  # with the deadline, and the error after it
 
@@ -80,6 +82,7 @@ class ObjectStores:
         return min([deadline for deadline, _, _ in self.pending.values()]) if self.pending else None
 
     def request(self, location: str, limit_s: float, send: Callable[[ObjectStore, _Done], None], done: _Done) -> None:
+        self.wake()
         done = self._bind(done)
         number = next(self._numbers)
         now = self._clock.now()

@@ -17,6 +17,7 @@ How order survives a takeover:
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from operator import attrgetter
 
 from corgi.base import errors
 from corgi.base.batch import HEADER_BYTES, parse_header
@@ -143,7 +144,8 @@ class Proposals:
 
     def open_shared(self, timeout_s: float, deadline: float, scopes: Scopes) -> SharedCommand:
         """Open a shared command for small batches. ``close`` must be called before the iteration ends."""
-        self.close()
+        if self.shared is not None:
+            self.close()
         self.shared = SharedCommand(timeout_s, deadline, scopes)
         return self.shared
 
@@ -222,6 +224,11 @@ class Proposals:
         """
         pending = self._unsettled.get(outcome.counter)
         if pending is None:
+            return
+        appends = outcome.appends
+        if len(appends) == 1 and not (appends[0].error or late or pending.partial):  # the usual case
+            self._drop(pending)
+            pending.done(outcome)
             return
         if late:
             self._settled_early_to = self._counter
@@ -346,7 +353,7 @@ class Proposals:
     def _make_queue(self, queued: Iterable[Pending]) -> CommandQueue[Pending]:
         """Build a queue of the unsettled commands, in their original submission order."""
         waiting = sorted((pending for pending in queued if not pending.settled), key=lambda pending: pending.order)
-        return CommandQueue(_encoded, self.large_bytes, waiting)
+        return CommandQueue(attrgetter("encoded"), self.large_bytes, waiting)
 
     def refuse(self, which: Callable[[Buffer], bool], reason: int) -> list[tuple[Pending, Outcome]]:
         """Drop the queued commands for which ``which`` returns True. Return them with the outcomes to report."""
@@ -370,10 +377,6 @@ class Proposals:
         for pending in late:
             error = reason if pending.ballot == 0 and pending.partial is None else errors.TIMEOUT
             pending.done(Outcome(self.origin, pending.counter, error, (), -1))
-
-
-def _encoded(pending: Pending) -> bytes:
-    return pending.encoded
 
 
 def _patience_s(pending: Pending) -> float:

@@ -13,7 +13,7 @@ from collections import Counter, deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
-from corgi.base.command import Buffer, check_value, same_bytes, value_crc
+from corgi.base.command import VALUE_HEADER, Buffer, check_value, same_bytes
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Ballot, GroupId, Position, Slot
 from corgi.base.objects import FIRST_OBJECT
@@ -31,7 +31,8 @@ NOWHERE = Position(-1)
 
 def checksum_of(value: Buffer) -> int:
     """Return the checksum by which a slot table identifies an intact value. It is never NO_CHECKSUM."""
-    return value_crc(value) or 1
+    checksum: int = VALUE_HEADER.unpack_from(value)[5]
+    return checksum or 1
 
 
 class Faulty(NamedTuple):
@@ -101,10 +102,8 @@ class Values:
         self._chosen = [Slot(0)] * groups
         self._placed: dict[tuple[GroupId, Slot], LogRecord] = {}  # on disk but not yet chosen; the latest write
         self._unplaced = _Unplaced()  # chosen, not yet on disk
-        self._uncounted: deque[tuple[GroupId, Dropped, int]] = deque()  # index references to add (+1) or drop (-1)
-        self._replaced: list[
-            tuple[GroupId, Slot, Sequence[Dropped]]
-        ] = []  # kept until the value of that slot is synced
+        self.uncounted: deque[tuple[GroupId, Dropped, int]] = deque()  # index references to add (+1) or drop (-1)
+        self.replaced: list[tuple[GroupId, Slot, Sequence[Dropped]]] = []  # kept until the value of that slot is synced
         self._pinned: dict[GroupId, list[Dropped]] = {}  # references that are kept for a backup
         self._unheld = 0  # the number of +1 entries in _uncounted
 
@@ -129,7 +128,7 @@ class Values:
         self._chosen[group] = slot
         placed = self._placed.pop((group, slot), None)
         on_disk = None if placed is None or isinstance(placed, FaultyRecord) else placed.payload
-        if on_disk is None or not same_bytes(on_disk, value):
+        if on_disk is not value and (on_disk is None or not same_bytes(on_disk, value)):
             self._unplaced[group, slot] = value
 
     def chosen_unread(self, group: GroupId, slot: Slot) -> None:
@@ -218,27 +217,27 @@ class Values:
             self.faulty[group].pop(slot, None)
             table.put(slot, record.position, len(record.payload))
 
-    def applied(self, group: GroupId, slot: Slot, value: Buffer, batches: int, dropped: list[Dropped]) -> None:
+    def applied(self, group: GroupId, slot: Slot, value: Buffer, batches: int, dropped: Sequence[Dropped]) -> None:
         """Count references after applying ``slot``: ``batches`` of it entered an index, and ``dropped`` left one."""
         if batches:
             self.tables[group].hold(slot, batches, checksum_of(value))
         if dropped:
             self._release(group, [part for part in dropped if not isinstance(part, Replaced)])
             if replaced := [part for part in dropped if isinstance(part, Replaced)]:
-                self._replaced.append((group, slot, replaced))
+                self.replaced.append((group, slot, replaced))
 
     def _release(self, group: GroupId, dropped: Sequence[Dropped]) -> None:
         if group in self._pinned:
             self._pinned[group] += dropped
         else:
-            self._uncounted.extend((group, part, -1) for part in dropped)
+            self.uncounted.extend((group, part, -1) for part in dropped)
 
     def _release_replaced(self) -> None:
         """Release the batches whose new copies are durable here. Until then, a power loss may undo the replacement."""
-        replaced, self._replaced = self._replaced, []
+        replaced, self.replaced = self.replaced, []
         for group, slot, dropped in replaced:
             if (group, slot) in self._unplaced or self.tables[group].position(slot) >= self._wal.synced_position:
-                self._replaced.append((group, slot, dropped))
+                self.replaced.append((group, slot, dropped))
             else:
                 self._release(group, dropped)
 
@@ -247,13 +246,13 @@ class Values:
         self._pinned.setdefault(group, [])
 
     def unpin(self, group: GroupId) -> None:
-        self._uncounted.extend((group, part, -1) for part in self._pinned.pop(group, ()))
+        self.uncounted.extend((group, part, -1) for part in self._pinned.pop(group, ()))
 
     def withheld(self, group: GroupId) -> list[Dropped]:
         """Return the batches that have left the group's index, and that a pin keeps."""
         if group not in self._pinned:
             return []
-        return self._pinned[group] + [part for one, _, parts in self._replaced if one == group for part in parts]
+        return self._pinned[group] + [part for one, _, parts in self.replaced if one == group for part in parts]
 
     def withholds(self, group: GroupId) -> bool:
         """Return whether a pin keeps batches that could otherwise be freed."""
@@ -281,10 +280,10 @@ class Values:
         for gone in [gone for gone in self.faulty[group] if gone <= slot]:
             del self.faulty[group][gone]
         self._pinned.pop(group, None)
-        self._replaced = [one for one in self._replaced if one[0] != group]
-        self._uncounted = deque(part for part in self._uncounted if part[0] != group)
-        self._uncounted.extend((group, part, 1) for part in index)
-        self._unheld = sum(1 for _, _, sign in self._uncounted if sign > 0)
+        self.replaced = [one for one in self.replaced if one[0] != group]
+        self.uncounted = deque(part for part in self.uncounted if part[0] != group)
+        self.uncounted.extend((group, part, 1) for part in index)
+        self._unheld = sum(1 for _, _, sign in self.uncounted if sign > 0)
         self.tables[group].release_all()
         for voted, vote in (votes or {}).items():
             self._voted(group, voted, vote)
@@ -312,13 +311,13 @@ class Values:
 
         Return whether more remain.
         """
-        if self._replaced:
+        if self.replaced:
             self._release_replaced()
-        while self._uncounted and batches_max > 0:
-            group, (block, start, stop), sign = self._uncounted.popleft()
+        while self.uncounted and batches_max > 0:
+            group, (block, start, stop), sign = self.uncounted.popleft()
             until = min(stop, start + batches_max)
             if until < stop:
-                self._uncounted.appendleft((group, Dropped(block, until, stop), sign))
+                self.uncounted.appendleft((group, Dropped(block, until, stop), sign))
             elif sign > 0:
                 self._unheld -= 1
             batches_max -= until - start
@@ -335,7 +334,7 @@ class Values:
                     table.release(slot, count)
                     if slot in faulty:
                         self.forget_unneeded(group, slot)
-        return bool(self._uncounted)
+        return bool(self.uncounted)
 
     def unplaced(self, group: GroupId, last: Slot) -> bool:
         """Return whether a chosen value up to slot ``last`` is not on disk yet."""

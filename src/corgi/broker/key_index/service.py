@@ -134,6 +134,7 @@ class KeyIndexes(Service):
         )
         index = KeyIndex(log, self.files, self._seed, runs, start)
         indexer = self.indexers[log] = Indexer(index, group, self._environment, partial(self.failed, index))
+        self.wake()
         return indexer
 
     def _drop(self, indexer: Indexer, deleted: Sequence[Run]) -> None:
@@ -217,6 +218,7 @@ class KeyIndexes(Service):
         """Wake a task that is waiting for an index to catch up."""
         self._sleeping[task] = None
         self._due_at = min(self._due_at, self._host.clock.now() + SOON_S)
+        self.wake()
 
     # -- time ---------------------------------------------------------------------------------------------------------
 
@@ -265,7 +267,7 @@ class KeyIndexes(Service):
         return True
 
     def next_deadline(self) -> float | None:
-        """The ticks run with the heartbeats, so that they do not wake an idle node."""
+        """The ticks run with the patrols, so that they do not wake an idle node."""
         return self._due_at if self._sleeping or (self._due_at != self._tick_at and self.indexers) else None
 
     def gauges(self) -> dict[str, float]:

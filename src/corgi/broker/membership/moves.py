@@ -73,6 +73,7 @@ class ReplicaMover(Service):
         self.loads = loads
         self._check_at = 0.0
         self._checked_view = self._view
+        self._is_moving = False
         self._deciding = False
         self._plan = Plan(Facts({}, {}))
         self._watching_since = math.inf
@@ -150,10 +151,21 @@ class ReplicaMover(Service):
     def discard(self) -> None:
         self._deciding = False
 
+    def applied(self, group: PaxosGroup) -> None:
+        if group.id == META_GROUP:
+            self.wake()
+
+    def next_deadline(self) -> float | None:
+        """Without a move, the patrols are often enough."""
+        if self._view is not self._checked_view:
+            return self._host.clock.now()
+        return self._check_at if self._is_moving else None
+
     def advance(self, now: float) -> None:
-        """Plan and step. Called with the heartbeats, which is often enough."""
+        """Plan and step."""
         if now < self._check_at and self._view is self._checked_view:
             return
+        self._is_moving = False
         self._check_at, self._checked_view = now + CHECK_S, self._view
         self.loads.advance(now)
         if not self._view.nodes:
@@ -170,6 +182,7 @@ class ReplicaMover(Service):
             place = self._view.places.get(group.id)
             if place is not None and {*place.nodes} != {*replicas_of(group)}:
                 self._check_at = now + MOVING_CHECK_S
+                self._is_moving = True
                 if group.replica.leading:
                     self._step(group, place.nodes)
 

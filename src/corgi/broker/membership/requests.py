@@ -377,10 +377,13 @@ class MembershipRequests(Service):
     def _has_required_level(self) -> bool:
         return self._host.meta.level >= levels.REPLICA_SETS
 
+    def next_deadline(self) -> float | None:
+        return self._check_at if self._rising else None
+
     def advance(self, now: float) -> None:
         """Register this node, and resume the requests that wait for a new cluster to reach its feature level.
 
-        That takes about a second. This method is called with the heartbeats, which is often enough.
+        That takes about a second.
         """
         if self._own is not None and now >= self._check_at and self._host.options.node in self._view.nodes:
             self._register(self._own)

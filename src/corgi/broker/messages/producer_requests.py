@@ -38,6 +38,7 @@ class ProducerRequests(Service):
         number = self._producers.next()
         if number is None:
             self._waiting.append((client, correlation, message))
+            self.wake()
         else:
             client.reply(correlation, InitProducerReply(number, 0))
             self._names.note(number, 0, message.name)

@@ -39,6 +39,7 @@ class Forwarding:
         group = self._ctx.groups[message.group]
         tenure = group.replica.proposer.tenure
         if tenure is not None and tenure.ballot == message.ballot:
+            self._ctx.sending.add(group.id)
             for command in split_commands(payload):
                 if message.tell:
                     group.remote.expect(group.machine, *peek_command(command)[1:])

@@ -12,7 +12,7 @@ from corgi.base.ids import Position
 from corgi.base.ports import LogRecord
 from corgi.broker.groups.context import NodeContext
 from corgi.broker.groups.values import Values
-from corgi.broker.node.requests import Hook, run_timers
+from corgi.broker.node.hooks import Hook, run_timers
 from corgi.broker.recovery.backfill import Backfill
 from corgi.broker.recovery.snapshot_install import SnapshotInstaller
 from corgi.broker.recovery.stopped_groups import StoppedGroups
@@ -21,6 +21,7 @@ from corgi.broker.storage.segment_rewriting import SegmentRewriter
 from corgi.broker.storage.snapshots import Snapshotter
 
 INTERVAL_S = 0.050
+REVIEW_S = 0.5  # between checks of all Paxos groups' storage, while nothing but appends happens
 COUNTED_PER_TURN = 4096  # batches whose slot references are counted in one iteration
 
 
@@ -30,11 +31,15 @@ class Periodic(Protocol):
     def advance(self, now: float, /) -> None: ...
 
 
+class Stepped(Protocol):
+    has_steps: bool
+
+
 class Maintenance:
     """Runs each kind of background work in a fixed order.
 
     ``clocks`` keep the node's time. ``periodic`` are the timers of services that may make values obsolete. ``step``
-    does a slice of that work and returns whether more is left.
+    does a slice of that work and returns whether more is left. It is called while ``compaction`` has steps.
     """
 
     def __init__(
@@ -49,6 +54,7 @@ class Maintenance:
         clocks: Sequence[Periodic],
         periodic: Sequence[Hook],
         step: Hook,
+        compaction: Stepped,
     ) -> None:
         self._ctx = ctx
         self._values = values
@@ -60,21 +66,29 @@ class Maintenance:
         self._clocks = clocks
         self.periodic = periodic
         self.step = step
+        self._compaction = compaction
         self._check_at = 0.0
+        self._review_at = 0.0
+        self._activity = (0, 0)
         self._forgotten_to = 0
         self._counted = False  # all values that were live at startup have been counted
 
     def flush(self) -> bool:
         """Do one iteration's share of the work. Return whether more is left."""
-        more = self._values.recount(COUNTED_PER_TURN)
+        values = self._values
+        more = False
+        if values.uncounted or values.replaced:
+            self._review_at = 0.0
+            more = values.recount(COUNTED_PER_TURN)
         if not self._counted and not self._values.counting:
             self._counted = True
             self._mark_lost_missing()
             self._backfill.counted()
         if self._snapshots.due or self._snapshots.taking is not None:
+            self._review_at = 0.0
             self._snapshots.flush()
         step = self.step
-        if step.scope.paused:
+        if step.scope.paused or not self._compaction.has_steps:
             return more
         scopes = self._ctx.scopes
         scopes.current = step.owner
@@ -99,9 +113,16 @@ class Maintenance:
         if not self._snapshots.possible:
             return
         self._installs.tick(now)
-        self._backfill.advance(now)
-        self._free(now)
-        self._snapshots.schedule(now)
+        activity = (self._ctx.wal.segment, self._snapshots.work.steps)
+        if activity != self._activity or now >= self._review_at or self._has_work():
+            self._activity = activity
+            self._review_at = now + REVIEW_S
+            self._backfill.advance(now)
+            self._free(now)
+            self._snapshots.schedule(now)
+
+    def _has_work(self) -> bool:
+        return self._snapshots.has_work or self._rewriter.has_work or bool(self._backfill.unasked)
 
     def _mark_lost_missing(self) -> None:
         """Mark the values in lost segments as missing, even if the startup scan did not need those segments."""
@@ -138,6 +159,7 @@ class Maintenance:
 
     def stored(self, record: LogRecord) -> None:
         """Record that a moved value is durable at its new position."""
+        self._review_at = 0.0
         self._values.stored(record)
         self._snapshots.moved(record.group)
         self._rewriter.stored(record.group, record.slot)

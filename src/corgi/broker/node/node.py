@@ -16,8 +16,10 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import replace
+from math import inf
+from typing import Any
 
-from corgi.base import errors, levels
+from corgi.base import levels
 from corgi.base.command import Buffer
 from corgi.base.errors import CorgiError, check
 from corgi.base.ids import GroupId, NodeId, TopicId
@@ -60,13 +62,15 @@ from corgi.broker.membership.promised_copies import OF_COPIES, PromisedCopies
 from corgi.broker.membership.replica_sets import ReplicaSets
 from corgi.broker.membership.roster import Roster
 from corgi.broker.node.forwarding import Forwarding
+from corgi.broker.node.hooks import Hook
 from corgi.broker.node.maintenance import Maintenance
 from corgi.broker.node.overdue import OverdueDeadlines
 from corgi.broker.node.paxos_host import PaxosHost
 from corgi.broker.node.paxos_messages import PaxosMessages
 from corgi.broker.node.peer_dispatch import PeerDispatch
-from corgi.broker.node.requests import Hook, Requests
+from corgi.broker.node.requests import Requests
 from corgi.broker.node.services import Services
+from corgi.broker.node.short_path import ShortPath
 from corgi.broker.node.status import status_reply
 from corgi.broker.node.supervised_peers import SupervisedPeers
 from corgi.broker.options import NodeOptions
@@ -82,6 +86,7 @@ from corgi.broker.recovery.witness import Witness
 from corgi.broker.replication.applier import Applier
 from corgi.broker.replication.apply_queue import ApplyQueue
 from corgi.broker.replication.outgoing import Outgoing
+from corgi.broker.replication.rounds import Rounds
 from corgi.broker.replication.submitter import Submitter
 from corgi.broker.service.peer_handlers import PeerReceiver
 from corgi.broker.service.scopes import NODE
@@ -98,12 +103,14 @@ from corgi.broker.time.elapsed import ElapsedTime
 from corgi.broker.time.legacy_log_time import LogTimeCorrector
 from corgi.broker.time.ticks import Ticks
 from corgi.broker.time.timekeeper import Timekeeper
-from corgi.paxos.messages import PEER_VERSION, Accept, Accepted, Gossip, PeerMessage
+from corgi.paxos.messages import PEER_VERSION, Accept, Accepted, Gossip, Heartbeat, PeerMessage, Round
 from corgi.paxos.quorum import NOBODY, Members
 from corgi.paxos.replica import Replica
 from corgi.state.catalog import Catalog
 from corgi.state.machine import Machine
 from corgi.wire.messages import StatusReply
+
+RACE_S = 1.0  # all followers get a value at once this often
 
 
 class Node(NodeContext):
@@ -137,6 +144,8 @@ class Node(NodeContext):
         self._deadline = float("inf")  # the last result of ``next_deadline``
         self._written_to = 0  # position of the last record written for a memory group
         self._maintenance_left = False
+        self._race_at = 0.0
+        self._flushed_options = options
         self._build_write_path()
         self._build_storage(snapshots)
         self._build_recovery()
@@ -177,7 +186,8 @@ class Node(NodeContext):
             lambda: self.meta_sync.applied(),
         )
         self.apply_queue = ApplyQueue(self, self.applier)
-        self.outgoing = Outgoing(self, self.detector, self.disk_space, self.apply_queue, self._elapsed)
+        self.rounds = Rounds(self)
+        self.outgoing = Outgoing(self, self.detector, self.disk_space, self.apply_queue, self._elapsed, self.rounds)
 
     def _build_storage(self, port: Snapshots | None) -> None:
         self.snapshots = Snapshotter(
@@ -288,6 +298,7 @@ class Node(NodeContext):
             self.identity,
             self.leadership,
             self._elapsed,
+            self.rounds,
         )
         for number in map(GroupId, range(options.all_groups)):
             machine = meta_state if number == META_GROUP else Machine(number, options.first_groups)
@@ -303,6 +314,8 @@ class Node(NodeContext):
         services = self.services = Services(self)
         supervisor = services.supervisor
         self.requests: Requests = Requests((*services.registered, self.backups), supervisor, self, self.counters)
+        self.agenda = self.requests.agenda
+        self.timekeeper.on_moved = services.release.wake
         self._backups_scope = supervisor.service_scope(self.backups)
         self._users_scope = supervisor.service_scope(services.users)
         services.users.dispatch = self.requests.received
@@ -319,6 +332,7 @@ class Node(NodeContext):
             (self.timekeeper, corrector, ticks),
             [Hook(supervisor.service_scope(service), service.advance) for service in services.periodic],
             Hook(supervisor.service_scope(services.compaction), services.compaction.step),
+            services.compaction,
         )
         self._heartbeats = Heartbeats(
             self,
@@ -333,8 +347,8 @@ class Node(NodeContext):
             self.leadership,
             services.liveness,
         )
-        self.heartbeat = self._heartbeats.received
-        self._overdue = OverdueDeadlines(self, self.requests.owner_of)
+        self.lead_table = self._heartbeats.table
+        self._overdue = OverdueDeadlines(self, self.agenda.owner_of)
 
     def _build_dispatch(self) -> None:
         receivers: tuple[PeerReceiver, ...] = (
@@ -356,6 +370,12 @@ class Node(NodeContext):
             *self.services.peer_receivers,
         )
         self.dispatch = PeerDispatch(self, self.local_groups, self.identity.unsynced_votes, receivers)
+        short = ShortPath(self, self.dispatch, self.detector, self.disk_space, self.peer_disks, self.apply_queue)
+        self._short_paths: dict[type, Callable[[NodeId, Any, memoryview], bool]] = {
+            Accept: short.accept,
+            Accepted: short.vote,
+            Round: short.round,
+        }
 
     def _new_group(self, number: GroupId, machine: Machine, founders: tuple[NodeId, ...]) -> Group:
         options = self.options
@@ -464,6 +484,7 @@ class Node(NodeContext):
         self.loads.peer_connected(peer)
         self._users_scope.run(self.services.users.copy.peer_connected, peer)
         for group in self.groups:
+            self.active.add(group.id)
             group.replica.peer_connected(peer)
         self.heartbeat_soon()
 
@@ -476,9 +497,13 @@ class Node(NodeContext):
         self.heartbeat_soon(URGENT_HEARTBEAT_S)
         self.detector.lost(peer)
         self.timekeeper.forget(peer)
+        self.apply_queue.hurry()
+        self.rounds.peer_lost(peer)
         self._paxos_host.spares.clear()  # their votes are needed now
+        self._hedge(inf)
         self.levels.peer_lost(peer)
         for group in self.groups:
+            self.active.add(group.id)
             group.proposals.peer_lost(peer)
             group.replica.peer_lost(peer)
         self.services.supervisor.service_scope(self.services.queries).run(self.services.queries.peer_lost, peer)
@@ -490,23 +515,28 @@ class Node(NodeContext):
         """
         if peer not in self.detector.peers:
             return False
-        kind = type(message)
-        if kind is not Gossip:
+        if type(message) is not Gossip:
             self._heartbeats.active()
         news = self.detector.heard(peer)
-        routine = self.apply_queue.deferring = type(message) is Accept and self._only_votes(message)
-        try:
+        short_path = self._short_paths.get(type(message))
+        if short_path is None:
+            self.apply_queue.hurry()
             self.dispatch.received(peer, message, payload)
-        finally:
-            self.apply_queue.deferring = False
-        return news or not (routine or kind is Accepted) or self._vote_needs_flush()
+            return True
+        is_routine = short_path(peer, message, payload)
+        return news or not is_routine or self._vote_needs_flush()
 
-    def _only_votes(self, accept: Accept) -> bool:
-        """Return whether this node merely follows the group's known leader, and has no command of its own in it."""
-        if not META_GROUP < accept.group < len(self.groups):
-            return False
-        group = self.groups[accept.group]
-        return accept.ballot == group.replica.view.ballot and not len(group.proposals)
+    def heartbeat(self, peer: NodeId, message: Heartbeat) -> bool:
+        """Handle a heartbeat. Return whether ``flush`` is needed; usually not."""
+        queue = self.apply_queue
+        queue.deferring = True
+        try:
+            news = self._heartbeats.received(peer, message)
+        finally:
+            queue.deferring = False
+        if queue.waiting and (news or self.services.delivering.has_readers):
+            return queue.hurry()
+        return news or self._vote_needs_flush()
 
     def log_synced(self, records: Sequence[LogRecord]) -> bool:
         """Send the replies and count the votes of these records, which are durable along with all earlier ones.
@@ -515,6 +545,8 @@ class Node(NodeContext):
         """
         self.durable_to = max(self.durable_to, self._written_to)
         news = not records
+        if len(records) > 1:
+            self.rounds.open()
         for record in records:
             news = news or record.kind is not RecordKind.ACCEPT
             if record.kind is RecordKind.NODE:
@@ -526,19 +558,29 @@ class Node(NodeContext):
                 self.maintenance.stored(record)
                 continue
             self._record_written(record)
+        if len(records) > 1:
+            self.rounds.close()
         return news or self._vote_needs_flush()
 
     def _vote_needs_flush(self) -> bool:
         """Return whether counting a vote has left any work. Most votes do not complete a majority, and leave none."""
         waiting = self.applier.changed or self._later or self.apply_queue.urgent or self.flush_again
         watching = self.backups.busy or self.snapshots.taking is not None or self.snapshots.due
-        return bool(waiting or watching) or self._wake < self._deadline or self._heartbeats.at < self._deadline
+        if self._paxos_host.hedges and min(self._paxos_host.hedges.values()) < self._deadline:
+            return True
+        return (
+            bool(waiting or watching or self.agenda.ready)
+            or self._wake < self._deadline
+            or self._heartbeats.at < self._deadline
+        )
 
     def log_written(self, records: Sequence[LogRecord]) -> None:
         """Count these lazy records, which are written but not synced. That is enough for votes in memory groups."""
+        self.rounds.open()
         for record in records:
             self._written_to = record.position
             self._record_written(record)
+        self.rounds.close()
 
     def _record_written(self, record: LogRecord) -> None:
         if record.group in self.snapshots.unmarked:
@@ -547,8 +589,9 @@ class Node(NodeContext):
         if self.values.placed(record):
             self.snapshots.moved(record.group)
         if record.release is not None:
-            peer, message = record.release
-            self.network.send(peer, message)
+            leader, vote = record.release
+            assert type(vote) is Accepted
+            self.rounds.send_vote(leader, vote, is_urgent=not record.unhurried)
         self.groups[record.group].replica.durable(record)
 
     def log_full(self, full: bool) -> None:
@@ -575,12 +618,15 @@ class Node(NodeContext):
 
     def next_deadline(self) -> float | None:
         """Return the latest time at which ``advance`` must be called (monotonic seconds)."""
-        request_deadline = self.requests.next_deadline()
         deadline = min(
-            self._wake, self._heartbeats.at, self.scrubber.next_deadline(), self.outgoing.due, self.backfill.due
+            self._wake,
+            self._heartbeats.at,
+            self.agenda.next_deadline(),
+            inf if self.scrubber.reading else self.scrubber.next_at,
+            self.outgoing.due,
+            self.backfill.due,
+            *self._paxos_host.hedges.values(),
         )
-        if request_deadline is not None and request_deadline < deadline:
-            deadline = request_deadline
         if deadline < self._advanced_at:
             self._overdue.check(deadline, self._deadline, self._advanced_at)
         self._deadline = deadline
@@ -590,32 +636,22 @@ class Node(NodeContext):
         """Run the timers that are due."""
         now = self._advanced_at = self.clock.now()
         self.detector.own_disk(self.wal.unsynced_age())
+        if self.apply_queue.waiting:
+            self.apply_queue.hurry()
+        if self._paxos_host.hedges:
+            self._hedge(now)
         if now >= self._heartbeats.at:
-            users = self.services.users
-            if users.authority.timers:  # they run with the heartbeats
-                self._heartbeats.active()
-            self.gossip.advance(now)
-            self._heartbeats.send(now)
-            self._wake = now
-            self.outgoing.retry_forwards(now)
-            self.leadership.check(now)
-            self.levels.advance(now)
-            if users.authority.callers or users.authority.timers or users.copy.awaited:
-                self._users_scope.run(users.tick, now)  # also during a backoff, so that tokens expire
-            if self.spread:
-                self.announcements.advance(now)
-                self.migration.advance(now)
+            self._beat(now)
         if now >= self.backfill.due:
             self.backfill.advance(now)
             self.repairs.tick(now)
         if now >= self._wake:
             self._wake = float("inf")
-            for group in self.groups:
-                if not group.absent:
-                    group.replica.tick(now)
-                if len(group.proposals):
-                    reason = errors.NO_QUORUM if group.replica.route() == 0 else errors.TIMEOUT
-                    group.proposals.expire(now, reason)
+            for number in sorted(self.active):
+                if not self.groups[number].absent:
+                    self.groups[number].replica.tick(now)
+            if self.sending:
+                self.outgoing.expire(now)
             self.identity.tick(now)
             self.repairs.tick(now)
             self.replay.tick(now)
@@ -623,7 +659,37 @@ class Node(NodeContext):
         if self.backups.busy:
             self._backups_scope.run(self.backups.expire, now)
         self.maintenance.advance(now)
-        self.scrubber.advance(now)
+        if now >= self.scrubber.next_at:
+            self.scrubber.advance(now)
+
+    def _beat(self, now: float) -> None:
+        """Send a heartbeat, and run the checks that have no timers of their own."""
+        users = self.services.users
+        if users.authority.timers:
+            self._heartbeats.active()
+        for peer in list(self.rounds.waiting):
+            self.rounds.send_waiting(peer)
+        if now >= self._race_at:  # a spare may have become the faster follower
+            self._race_at = now + RACE_S
+            self._paxos_host.spares.clear()
+        self.gossip.advance(now)
+        self._heartbeats.send(now)
+        self._wake = now
+        if self.sending:
+            self.outgoing.retry_forwards(now)
+        self.leadership.check(now)
+        self.levels.advance(now)
+        if users.authority.callers or users.authority.timers or users.copy.awaited:
+            self._users_scope.run(users.tick, now)  # also during a backoff, so that tokens expire
+        if self.spread:
+            self.announcements.advance(now)
+            self.migration.advance(now)
+
+    def _hedge(self, now: float) -> None:
+        """Ask the spare followers to vote on the values that are overdue."""
+        for number, due_at in list(self._paxos_host.hedges.items()):
+            if due_at <= now:
+                self.groups[number].replica.proposer.hedge()
 
     def heartbeat_soon(self, apart_s: float = 0.0) -> None:
         """Send the next heartbeat as soon as possible, but at least ``apart_s`` after the last one."""
@@ -635,22 +701,18 @@ class Node(NodeContext):
         """Propose or forward the waiting commands, apply chosen values, and send replies and deliveries."""
         self.turns_ended += 1
         self.flush_again = False
-        if self.apply_queue.deferred:
+        if self.apply_queue.urgent and self.apply_queue.deferred:
             self.apply_queue.resume()
         if self.submitter.shared:
             self.submitter.close()
-        for group in self.outgoing.in_turn(self.groups):
-            if group.proposals.queue.waiting or group.forwarded.queue.waiting:
-                self._heartbeats.active()
-                self.outgoing.move(group)
-            if group.awaited_to:
-                self.outgoing.notify_origins(group)
-        if self.apply_queue.waiting:
+        if self.sending and self.outgoing.flush():
+            self._heartbeats.active()
+        if self.apply_queue.urgent:
             self.flush_again = True  # commands held back by the apply queue go out in the next iteration
         self.apply_queue.flush()
         if self.backups.busy:
             self._backups_scope.run(self.backups.proceed)
-        if self.spread:
+        if self.spread and self.sending:
             self._send_remote_outcomes()
         later, self._later = self._later, []
         for owner, call in later:
@@ -660,7 +722,11 @@ class Node(NodeContext):
                 self.scopes.call_as(owner, call)
         if self.applier.changed:
             self._report_applied()
-        self.requests.flush()
+        if self.options is not self._flushed_options:
+            self._flushed_options = self.options
+            self.services.metadata.wake()
+        if self.agenda.ready or self.agenda.deadline < inf:
+            self.agenda.flush()
         self._maintenance_left = self.maintenance.flush()
 
     def _report_applied(self) -> None:
@@ -672,8 +738,9 @@ class Node(NodeContext):
 
     def _send_remote_outcomes(self) -> None:
         """Send outcomes to the origins that do not host the group."""
-        for group in self.local_groups.here:
-            if group.remote:
+        for number in sorted(self.sending):
+            group = self.groups[number]
+            if group.remote and not group.absent:
                 for peer, message in group.remote.take(group.id, group.machine):
                     self.network.send(peer, message)
 

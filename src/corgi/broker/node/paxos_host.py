@@ -6,12 +6,10 @@ from collections.abc import Callable
 
 import msgspec
 
+from corgi.base import levels
 from corgi.base.command import Buffer, CommandKind, encode_command, encode_value
 from corgi.base.ids import Ballot, GroupId, NodeId, Slot
-from corgi.base.limits import UNWRITTEN_BYTES_MAX
-from corgi.base.ports import (
-    LogRecord,
-)
+from corgi.base.limits import SMALL_ACCEPT_BYTES, UNWRITTEN_BYTES_MAX
 from corgi.broker.election.leadership import Leadership
 from corgi.broker.groups.context import NodeContext
 from corgi.broker.groups.values import Values
@@ -19,9 +17,9 @@ from corgi.broker.peers.failure_detector import FailureDetector
 from corgi.broker.recovery.identity import Identity
 from corgi.broker.recovery.replay import Replay
 from corgi.broker.replication.apply_queue import ApplyQueue
+from corgi.broker.replication.rounds import Rounds
 from corgi.broker.storage.disk_space import DiskSpace
 from corgi.broker.time.elapsed import ElapsedTime
-from corgi.paxos.messages import PeerMessage
 
 
 class PaxosHost:
@@ -38,6 +36,7 @@ class PaxosHost:
         identity: Identity,
         leadership: Leadership,
         elapsed: ElapsedTime,
+        rounds: Rounds,
     ) -> None:
         self._ctx = ctx
         self._detector = detector
@@ -53,13 +52,16 @@ class PaxosHost:
         self.wake_at = ctx.wake_at
         self.now = ctx.clock.now
         self.linked = detector.linked
+        self.persist = ctx.wal.append
+        self.send = rounds.send
+        self.send_accept = rounds.send_accept
+        self.active = ctx.active
         self.spares: set[NodeId] = set()
+        self.hedges: dict[GroupId, float] = {}
 
-    def send(self, peer: NodeId, message: PeerMessage, payload: Buffer = b"") -> None:
-        self._ctx.network.send(peer, message, payload)
-
-    def send_unhurried(self, peer: NodeId, message: PeerMessage, payload: Buffer = b"") -> None:
-        self._ctx.network.send_unhurried(peer, message, payload)
+    @property
+    def spared_bytes(self) -> int:
+        return SMALL_ACCEPT_BYTES if self._ctx.recorded_level >= levels.SHARED_ROUNDS else 0
 
     def watch_output(self, peer: NodeId) -> Callable[[], bool]:
         return self._ctx.network.watch_output(peer)
@@ -72,9 +74,6 @@ class PaxosHost:
 
     def round_s(self) -> float:
         return self._detector.round_s()
-
-    def persist(self, record: LogRecord) -> None:
-        self._ctx.wal.append(record)
 
     def chosen(self, group: GroupId, slot: Slot, value: Buffer) -> None:
         self._values.chosen(group, slot, value)

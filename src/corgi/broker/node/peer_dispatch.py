@@ -66,6 +66,7 @@ class PeerDispatch:
         group = getattr(message, "group", META_GROUP)
         if not 0 <= group < len(self._ctx.groups):
             raise CorgiError("malformed-frame", f"Paxos group {group} does not exist on this node")
+        self._ctx.active.add(group)
         handler(sender, message, payload)
 
     def _concerns(self, message: PeerMessage) -> bool:

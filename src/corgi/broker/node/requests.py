@@ -1,52 +1,35 @@
-"""Dispatch of client requests, events and timers to the services of a node, each in its scope (``service/scopes``).
+"""Dispatch of client requests and events to the services of a node, each in its scope (``service/scopes``).
 
 A request that is refused as a whole gets an ErrorReply, and the connection stays open. Messages applied in an event
-loop iteration are delivered in that iteration: ``applied`` wakes the waiting readers, and ``flush`` serves them.
+loop iteration are delivered in that iteration: ``applied`` wakes the waiting readers, and ``agenda`` serves them.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
-from typing import Any, cast
+from collections.abc import Sequence
+from typing import cast
 
 from corgi.base.errors import CorgiError
 from corgi.base.ports import ClientSession, Message
+from corgi.broker.node.agenda import Agenda
+from corgi.broker.node.hooks import Hook, overrides
 from corgi.broker.node.supervisor import Supervisor
 from corgi.broker.service.host import PaxosGroup, ServiceHost
-from corgi.broker.service.scopes import Kind, Owner, Scope, Scopes, Subject, is_refusal
+from corgi.broker.service.scopes import Kind, Scope, Subject, is_refusal
 from corgi.broker.service.service import Service
 from corgi.broker.users.guard import Guard
 from corgi.wire import messages as m
 
-COUNT_INTERVAL_S = 0.25  # how far the node's counters may lag behind requests; this sets no timer
-
-EVENTS = ("applied", "topics_changed", "leader_changed", "client_closed", "client_drained", "stopping")
-TIMERS = ("advance", "next_deadline", "flush")  # not called during a backoff
+EVENTS = (
+    "values_applied",
+    "applied",
+    "topics_changed",
+    "leader_changed",
+    "client_closed",
+    "client_drained",
+    "stopping",
+)
 READINGS = ("sums", "gauges")  # they change nothing, so their failure does not affect the service
-
-
-class Hook:
-    """A method of a service, and the scope in which it runs."""
-
-    __slots__ = ("call", "owner", "scope")
-
-    def __init__(self, scope: Scope, call: Callable[..., Any]) -> None:
-        self.scope = scope
-        self.owner: Owner = (scope, None)
-        self.call = call
-
-
-def run_timers(scopes: Scopes, hooks: Iterable[Hook], *arguments: object) -> None:
-    """Call the hooks of the services that are not in a backoff."""
-    outer = scopes.current
-    for hook in hooks:
-        if not hook.scope.paused:
-            scopes.current = hook.owner
-            try:
-                hook.call(*arguments)
-            except Exception as error:  # noqa: BLE001 - ``Scopes.call_as``, inlined
-                hook.scope.fail(error)
-    scopes.current = outer
 
 
 class Requests:
@@ -60,16 +43,12 @@ class Requests:
     def __init__(
         self, services: Sequence[Service], supervisor: Supervisor, host: ServiceHost, counters: dict[str, float]
     ) -> None:
-        """``services`` lists each service before those that build on it.
-
-        ``flush`` runs in reverse order, so that work passed down is served in the same iteration. ``counters`` are the
-        node's.
-        """
+        """``services`` lists each service before those that build on it. ``counters`` are the node's."""
         self._host = host
         self._scopes = host.scopes
         self._supervisor = supervisor
         self._counters = counters
-        self._counted_next = 0.0
+        self.agenda = Agenda(services, supervisor.service_scope, host.scopes, host.clock)
         self._counts: dict[type, int] = {}
         self.handlers = {
             kind: Hook(supervisor.request_scope(kind.__name__, service), handler)
@@ -77,11 +56,11 @@ class Requests:
             for kind, handler in service.handlers().items()
         }
         self._unknown = Hook(supervisor.request_scope("of an unknown type"), _refuse_unknown)
-        self.hooks = {name: self._hooks(services, name) for name in (*EVENTS, *TIMERS, *READINGS)}
-        self.hooks["flush"].reverse()
+        self.hooks = {name: self._hooks(services, name) for name in (*EVENTS, *READINGS)}
+        self._hooks_of_any_value = [*self.hooks["values_applied"], *self.hooks["applied"]]
 
     def _hooks(self, services: Sequence[Service], name: str) -> list[Hook]:
-        overriding = [service for service in services if getattr(type(service), name) is not getattr(Service, name)]
+        overriding = [service for service in services if overrides(service, name)]
         return [Hook(self._scope(service, name), getattr(service, name)) for service in overriding]
 
     def _scope(self, service: Service, hook_name: str) -> Scope:
@@ -105,6 +84,7 @@ class Requests:
                     return
                 message, payload = permitted
             self._counts[kind] = self._counts.get(kind, 0) + 1
+            handler.scope.wake()
             handler.call(session, correlation, message, payload)
         except Exception as error:  # noqa: BLE001 - ``Scopes.call_as``, inlined
             if is_refusal(error):
@@ -124,13 +104,16 @@ class Requests:
 
     def applied(self, group: PaxosGroup) -> None:
         """Notify the services that values were applied in ``group`` during this iteration."""
+        machine = group.machine
+        hooks = self._hooks_of_any_value if machine.eventful or group.id == 0 else self.hooks["values_applied"]
+        machine.eventful = False
         if group.id == 0:
             names = self._host.meta.take_topic_changes()
             if names:
                 self._notify("topics_changed", names)
         scopes = self._scopes
         outer = scopes.current
-        for hook in self.hooks["applied"]:
+        for hook in hooks:
             scopes.current = hook.owner
             try:
                 hook.call(group)
@@ -149,53 +132,10 @@ class Requests:
         for hook in self.hooks[name]:
             self._scopes.call_as(hook.owner, hook.call, *arguments)
 
-    # -- timers --------------------------------------------------------------------------------------------------------
-
-    def flush(self) -> None:
-        """Finish an iteration: serve the waiting readers within its limits, and notify metadata watchers."""
-        scopes = self._scopes
-        outer = scopes.current
-        for hook in self.hooks["flush"]:
-            if not hook.scope.paused:
-                scopes.current = hook.owner
-                try:
-                    hook.call()
-                except Exception as error:  # noqa: BLE001 - ``run_timers``, inlined
-                    hook.scope.fail(error)
-        scopes.current = outer
-
     def advance(self, now: float) -> None:
-        """Run the timers that are due."""
-        if now >= self._scopes.due:
-            self._scopes.advance(now)
-        run_timers(self._scopes, self.hooks["advance"], now)
-        if now >= self._counted_next:
-            self._counted_next = now + COUNT_INTERVAL_S
+        """Run the services' timers. The node's counters follow the services' with each patrol."""
+        if self.agenda.advance(now):
             self._counters.update(self.sums())
-
-    def next_deadline(self) -> float | None:
-        """Return the latest time at which ``advance`` and ``flush`` must be called (monotonic seconds)."""
-        soonest = None
-        for hook in self.hooks["next_deadline"]:
-            if hook.scope.paused:
-                continue
-            try:
-                deadline = hook.call()
-            except Exception as error:  # noqa: BLE001 - ``Scopes.call_as``, inlined
-                hook.scope.fail(error)
-                deadline = self._host.clock.now()  # discarding may have left work for a flush
-            if deadline is not None and (soonest is None or deadline < soonest):
-                soonest = deadline
-        if self._scopes.failures and (soonest is None or self._scopes.due < soonest):
-            return self._scopes.due
-        return soonest
-
-    def owner_of(self, deadline: float) -> str:
-        """Return the name of the service that has this deadline, for diagnostics."""
-        for hook in self.hooks["next_deadline"]:
-            if not hook.scope.paused and hook.call() == deadline:
-                return hook.scope.subject.name
-        return "the node"
 
     # -- counters -----------------------------------------------------------------------------------------------------
 

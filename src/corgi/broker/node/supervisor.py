@@ -36,6 +36,7 @@ class Supervisor:
                 affected.update(services)
                 for each in services:
                     each.discard()
+                    each.wake()
 
             subject = Subject(Kind.SERVICE, type(service).__name__)
             restart = partial(self._restart, affected)
@@ -57,6 +58,8 @@ class Supervisor:
 
             subject = Subject(Kind.REQUEST, name)
             self._requests[name] = Scope(self._host.scopes, subject, discard=remember, restart=restart)
+            if handler is not None:
+                self._requests[name].wake = self.service_scope(handler).wake
         return self._requests[name]
 
     def _affected(self, service: Service | None, error: Exception) -> dict[Service, None]:
@@ -83,4 +86,5 @@ class Supervisor:
         for group in self._host.groups:
             service.leader_changed(group)
             if group.held:
+                service.values_applied(group)
                 service.applied(group)

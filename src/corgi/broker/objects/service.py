@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from corgi.base import levels
 from corgi.base.ids import GroupId, LeaderEpoch, Slot
+from corgi.base.wake import Wake
 from corgi.broker.groups.object_downloads import Harm
 from corgi.broker.groups.object_stores import ObjectStores
 from corgi.broker.groups.values import Values
@@ -22,7 +23,7 @@ MOVES_MAX = 2  # Paxos groups of one node at a time
 
 
 class ObjectStorage(Service):
-    """An idle node relies on its heartbeats for the checks."""
+    """The checks run with the patrols."""
 
     def __init__(self, host: ServiceHost, stores: ObjectStores, values: Values, reach: StoreReach) -> None:
         self.stores = stores
@@ -70,6 +71,9 @@ class ObjectStorage(Service):
     def declared_lost(self) -> list[tuple[GroupId, Slot]]:
         led = [group for group in self._host.groups if group.replica.leading]
         return [(group.id, slot) for group in led for slot in sorted(group.machine.store.lost)]
+
+    def attach(self, wake: Wake) -> None:
+        self.wake = self.stores.wake = self.cache.wake = wake
 
     def next_deadline(self) -> float | None:
         if not self.cache.queued and not self.stores.pending:

@@ -16,10 +16,11 @@ unreachable too (``progress``). Repeated stalls of this node or of its peers mak
 from __future__ import annotations
 
 from collections import deque
+from math import inf
 
 from corgi.base.ids import Ballot, GroupId, NodeId, ballot_node
 from corgi.base.impairments import Cause
-from corgi.base.limits import HEARTBEAT_S, IDLE_PAUSE_S
+from corgi.base.limits import BUSY_SLACK_S, HEARTBEAT_S, IDLE_PAUSE_S
 from corgi.base.ports import Clock
 from corgi.broker.peers.data_link import DataLink
 from corgi.broker.peers.stalls import Stalls
@@ -58,6 +59,7 @@ class PeerView:
         "heard_at",
         "heartbeat_at",
         "idle",
+        "known",
         "lacking",
         "leads",
         "link",
@@ -66,9 +68,11 @@ class PeerView:
         "number",
         "patience_s",
         "pause_s",
+        "slack_s",
         "steady_since",
         "trip_s",
         "unfit",
+        "version",
         "vitals",
         "wants_until",
         "watched",
@@ -94,10 +98,13 @@ class PeerView:
         self.acknowledged_at = NEVER  # when communication last worked in both directions; pauses put it in the future
         self.idle = False  # it allows this node to pause
         self.pause_s = 0.0  # the pause that it has announced, which ``patience_s`` includes
+        self.slack_s = 0.0  # the slack that it has announced, which ``patience_s`` does not include
         self.trip_s = 0.0  # the usual round-trip time of a heartbeat's echo
         self.disk_age_ms = 0
         self.gap_s = 0.0  # the longest recent pause between its heartbeats, decaying
         self.leads: dict[GroupId, Lead] = {}
+        self.version = 0  # of ``leads``, or 0 if they cannot be amended
+        self.known = 0  # the version of this node's entries that it has
         self.unfit = self.barred = self.memory_unfit = self.memory_barred = False
         self.full = False
         self.lacking: tuple[GroupId, ...] = ()  # groups for which it is still missing values
@@ -183,6 +190,7 @@ class FailureDetector:
             if not view.watched and now >= view.wants_until:
                 del self._temporary[peer]
                 view.has_heartbeat, view.leads, view.lacking, view.disk_age_ms = False, {}, (), 0
+                view.version = view.known = 0
         return self.neighbours | self._temporary
 
     def on_gossip(self, peer: NodeId, message: Gossip) -> None:
@@ -212,6 +220,7 @@ class FailureDetector:
         view = self.peers[peer]
         view.connected = True
         view.has_heartbeat = view.idle = False
+        view.version = view.known = 0
         view.link.reset()
         view.number = 0  # a restarted peer counts from zero; echoing its old numbers would be false proof
         view.heard_at = view.connected_at = view.steady_since = self.clock.now()
@@ -224,6 +233,7 @@ class FailureDetector:
         view = self.peers[peer]
         view.connected = False
         view.leads = {}
+        view.version = view.known = 0
 
     def heard(self, peer: NodeId) -> bool:
         """Record a message from the peer. Return whether it ends a suspicious silence."""
@@ -238,24 +248,29 @@ class FailureDetector:
             view.steady_since = now
         return True
 
-    def on_heartbeat(self, peer: NodeId, message: Heartbeat) -> None:
-        """Record a heartbeat, unless a newer one has overtaken it."""
+    def on_heartbeat(self, peer: NodeId, message: Heartbeat) -> bool:
+        """Record a heartbeat. Return False if a newer one has overtaken it, or it amends entries that are not here."""
         view = self.peers[peer]
         self.heard(peer)
         now = view.heard_at
         if message.number <= view.number and view.has_heartbeat:
-            return
+            return False
         if type(message) is Heartbeat:
             view.wants_until = now + WATCH_S
         if not view.watched:
             self._temporary[peer] = view
+        view.known = message.known
+        if message.since and not message.since <= view.version <= message.version:
+            view.version = 0
+            return False
         view.number = message.number
-        gap = now - view.heartbeat_at - view.pause_s if view.has_heartbeat else 0.0
+        gap = now - view.heartbeat_at - view.pause_s - view.slack_s if view.has_heartbeat else 0.0
+        view.slack_s = min(message.slack_ms / 1000, BUSY_SLACK_S) if message.slack_ms > 0 else 0.0
         view.gap_s = max(gap, view.gap_s * GAP_DECAY)
         view.idle = message.idle
-        view.pause_s = min(max(message.pause_ms, 0) / 1000, IDLE_PAUSE_S)
-        if not self.idle:
-            view.pause_s = min(view.pause_s, view.trip_s)
+        view.pause_s = 0.0
+        if message.pause_ms > 0:
+            view.pause_s = min(message.pause_ms / 1000, IDLE_PAUSE_S, inf if self.idle else view.trip_s)
         view.patience_s = self._patience_s(view.gap_s) + view.pause_s
         self._take_echo(view, message.echo, now)
         view.acknowledged_at = max(view.acknowledged_at, view.echoed_at + view.pause_s)
@@ -274,9 +289,14 @@ class FailureDetector:
         view.barred = message.barred
         view.memory_unfit = message.memory_unfit
         view.memory_barred = message.barred or message.memory_barred
-        view.leads = {lead.group: lead for lead in message.leads}
+        if not message.since:
+            view.leads = {}
+        for lead in message.leads:
+            view.leads[lead.group] = lead
+        view.version = message.version
         view.lacking = message.lacking
         view.vitals = message.vitals
+        return True
 
     def _take_echo(self, view: PeerView, echo: int, now: float) -> None:
         """Record that the peer has received our heartbeat number ``echo``.
@@ -348,7 +368,7 @@ class FailureDetector:
 
         The time that an echo waits for the peer's next heartbeat is subtracted.
         """
-        trip_s = max((view.trip_s for view in self.neighbours.values() if view.connected), default=0.0)
+        trip_s = max((view.trip_s - view.slack_s for view in self.neighbours.values() if view.connected), default=0.0)
         return min(max(trip_s - HEARTBEAT_S, 0.0) + self.own_sync_s, ROUND_MAX_S)
 
     def loop_lagged(self, seconds: float) -> None:
@@ -376,6 +396,16 @@ class FailureDetector:
         if self.clock.now() - view.heard_at > view.patience_s:
             return not (view.watched or view.dead)
         return view.avoided is None
+
+    def prompt_peers(self, now: float) -> dict[NodeId, PeerView]:
+        """Return the linked neighbours that have sent a heartbeat, and answered one, within the suspicion time."""
+        since = now - self.suspicion_s
+        prompt = {}
+        for peer, view in self.neighbours.items():
+            is_linked = view.connected and view.avoided is None and now - view.heard_at <= view.patience_s
+            if is_linked and view.has_heartbeat and min(view.heartbeat_at + view.pause_s, view.acknowledged_at) > since:
+                prompt[peer] = view
+        return prompt
 
     def serves_clients(self, peer: NodeId) -> bool:
         """Return whether the peer is linked, or works with a majority although its link to this node is stalled."""

@@ -168,7 +168,8 @@ class Progress:
             causes.append(Cause.OUT_OF_FILES)
         elif detector.own_disk_age_s > self._patience_s:  # the log also waits if it cannot open a segment
             causes.append(Cause.DISK_HUNG)
-        if self._stuck.longest_s(self._hosted(), elapsed_s, self._others_could_vote) > self._patience_s:
+        active = [self._ctx.groups[number] for number in sorted(self._ctx.active)]
+        if self._stuck.longest_s(active, elapsed_s, self._others_could_vote) > self._patience_s:
             causes.append(Cause.PROPOSALS_STUCK)
         views = detector.neighbours.values()
         speeds = [view.vitals.speed for view in views if view.vitals and view.connected and not view.avoided]

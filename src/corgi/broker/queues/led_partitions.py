@@ -66,6 +66,8 @@ def replier(client: ClientSession, correlation: int, kind: Callable[..., Message
 class LedPartitions(Service):
     """Other services register callbacks in the ``when_`` lists. ``when_ticked`` is called about every CHECK_S."""
 
+    checks_with_heartbeats = True
+
     def __init__(
         self,
         host: ServiceHost,

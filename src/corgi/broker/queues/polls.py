@@ -123,6 +123,7 @@ class Polls(Service):
 
     def end_after(self, poll: _Poll, wait_s: float) -> None:
         heappush(self._deadlines, (self.host.clock.now() + wait_s, next(self._serial), poll))
+        self.wake()
 
     def client_closed(self, client: ClientSession) -> None:
         for poll in list(self._by_client.get(client, {}).values()):

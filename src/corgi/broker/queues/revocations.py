@@ -62,6 +62,7 @@ class Revocations(Service):
                 revocation.asked[worker] = None
                 _notify(worker)
         self._pending.append(revocation)
+        self.wake()
         self._finish_answered()
 
     def attached(self, worker: Worker, *, withdrawn: bool) -> None:
@@ -75,6 +76,7 @@ class Revocations(Service):
             else:  # it attached again before the notification arrived
                 _notify(worker)
         self._check_at = 0.0
+        self.wake()
 
     def inherited(self, worker: Worker) -> None:
         """Repeat a pause for a worker that is new to this leader. The previous one may have died before it did."""

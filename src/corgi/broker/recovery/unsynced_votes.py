@@ -123,8 +123,10 @@ class MemoryDoubt:
     def bars(self) -> bool:
         """Whether a recovery keeps this node from leading a memory group, since it does not even answer Prepare
         in it."""
+        if not self._active:
+            return False
         groups = (self._ctx.groups[group] for group in self._groups)
-        return self._active and not all(group.absent or group.replica.acceptor.answers for group in groups)
+        return not all(group.absent or group.replica.acceptor.answers for group in groups)
 
     @property
     def reserved(self) -> bool:

@@ -10,7 +10,6 @@ from corgi.base import levels
 from corgi.base.command import Buffer, CommandKind, iter_commands
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Ballot, GroupId, Slot
-from corgi.base.replica_sets import may_change_set
 from corgi.broker.groups.context import META_GROUP, NodeContext
 from corgi.broker.groups.group import Group
 from corgi.broker.groups.stopwatch import Stopwatch
@@ -59,13 +58,13 @@ class Applier:
                 raise
             self.on_failed(found, slot, error)
             return
-        leading = found.replica.leading
+        leading = found.replica.proposer.tenure is not None and found.replica.leading
         if leading:
             found.written_bytes += len(value)
         found.stopwatch.applied(value, int(self._ctx.clock.now() * 1000), leading=leading)
-        self._values.applied(group, slot, value, machine.stored, machine.take_dropped())
+        self._values.applied(group, slot, value, machine.stored, machine.take_dropped() if machine.dropped else ())
         self._work.applied(group, len(outcomes))
-        if may_change_set(value):
+        if machine.was_change:
             found.update_replica_set()
             self._ctx.spread = True
         if machine.level > levels.NEWEST:
@@ -86,7 +85,7 @@ class Applier:
         for outcome in outcomes:
             if outcome.origin == origin:
                 settle(outcome)
-            elif found.forwarded:
+            elif found.forwarded.held:
                 found.forwarded.applied(outcome.origin, outcome.counter)
         if machine.epoch != epoch:
             self._epoch_applied(found, value)

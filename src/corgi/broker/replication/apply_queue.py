@@ -5,8 +5,9 @@ command, such as a deletion or a checkpoint of thousands of partitions, therefor
 iteration takes one value from each waiting group in turn. A leader proposes nothing in a group that has a backlog,
 which bounds its queue. On followers, APPLY_WAITING_BYTES bounds it.
 
-A follower also defers the values that nobody waits for, until its next flush. That comes with the next heartbeat at the
-latest. Its vote then does not wait for the previous value to be applied, and several applies share one flush.
+A follower also defers the values that nobody waits for, until it sends its next heartbeat, or receives one while it has
+readers. Its votes and its own clients then do not wait for those values, and several applies share one flush. It defers
+nothing in a group in which it has a command, nor in the group of `__meta`, nor a change of the replica set.
 
 Invariant: the values of a group are applied in slot order, each exactly once.
 """
@@ -19,7 +20,7 @@ from corgi.base.command import Buffer
 from corgi.base.ids import GroupId, Slot
 from corgi.base.limits import APPLY_DEFERRED_MAX, APPLY_WAITING_BYTES
 from corgi.base.replica_sets import may_change_set
-from corgi.broker.groups.context import NodeContext
+from corgi.broker.groups.context import META_GROUP, NodeContext
 from corgi.broker.replication.applier import Applier
 
 
@@ -28,7 +29,7 @@ class ApplyQueue:
 
     Attributes:
         deferring: Set by the node while the values that become chosen may be deferred.
-        deferred: The number of values deferred since the last flush.
+        deferred: The number of values deferred since the queue was last served.
         urgent: Whether the waiting values need a flush in this iteration.
     """
 
@@ -42,12 +43,11 @@ class ApplyQueue:
         self._bytes = 0
         self._budget = float("inf")  # unlimited during the startup scan
 
-    def behind(self, group: GroupId) -> bool:
-        return group in self.waiting
-
     def chosen(self, group: GroupId, slot: Slot, value: Buffer) -> None:
         """Apply a group's next value now or soon. Values after an unreadable one are left to ``Replay``."""
-        defer = self.deferring and self.deferred < APPLY_DEFERRED_MAX and not may_change_set(value)
+        defer = self.deferring and self.deferred < APPLY_DEFERRED_MAX
+        if defer and (group == META_GROUP or self._ctx.groups[group].proposals.bytes_held or may_change_set(value)):
+            defer = False
         waiting = self.waiting.get(group)
         if waiting is None:
             if self._ctx.groups[group].machine.applied + 1 != slot:
@@ -68,8 +68,13 @@ class ApplyQueue:
     def flush(self) -> None:
         """Renew the budget and apply queued values, at the end of an iteration or of the startup scan."""
         self._budget = self._ctx.options.apply_per_turn
-        if self.waiting or self.urgent:
+        if self.urgent:
             self.resume()
+
+    def hurry(self) -> bool:
+        """Make the next flush apply the deferred values. Return whether there are any."""
+        self.urgent = bool(self.waiting)
+        return self.urgent
 
     def resume(self) -> None:
         """Apply queued values with what is left of the budget."""

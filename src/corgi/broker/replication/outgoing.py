@@ -6,11 +6,12 @@ The commands from one iteration, and those that waited for the group's window, b
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Callable, Sequence
 from functools import partial
 
 from corgi.base.command import Buffer
-from corgi.base.errors import DISK_FULL
+from corgi.base.errors import DISK_FULL, NO_QUORUM, TIMEOUT
 from corgi.base.ids import Slot
 from corgi.base.limits import SLOT_APART_S, SLOTS_MAX, VALUE_COMMANDS_MAX
 from corgi.broker.groups.context import NodeContext
@@ -19,6 +20,7 @@ from corgi.broker.groups.proposals import NO_FENCE, Pending
 from corgi.broker.peers.failure_detector import FailureDetector
 from corgi.broker.replication.append_time import with_append_time
 from corgi.broker.replication.apply_queue import ApplyQueue
+from corgi.broker.replication.rounds import Rounds
 from corgi.broker.storage.disk_space import DiskSpace, is_message
 from corgi.broker.time.elapsed import ElapsedTime
 from corgi.paxos.leader import Tenure
@@ -35,7 +37,9 @@ class Outgoing:
         disk_space: DiskSpace,
         apply_queue: ApplyQueue,
         elapsed: ElapsedTime,
+        rounds: Rounds,
     ) -> None:
+        self._rounds = rounds
         self._ctx = ctx
         self._detector = detector
         self._disk_space = disk_space
@@ -43,6 +47,40 @@ class Outgoing:
         self._elapsed = elapsed
         self.due = float("inf")  # when a slot that was refused in this iteration may be opened
         self._first = -1  # the first group that hit the in-flight limit, if any
+
+    def flush(self) -> bool:
+        """Send the waiting commands of all groups, in one round. Return whether there were any.
+
+        The group that last hit the in-flight limit goes first.
+        """
+        ctx = self._ctx
+        self.due = float("inf")
+        numbers = sorted(ctx.sending)
+        if self._first >= 0:
+            first, self._first = bisect_left(numbers, self._first), -1
+            numbers = numbers[first:] + numbers[:first]
+        if len(numbers) > 1:
+            self._rounds.open()
+        has_commands = False
+        for number in numbers:
+            group = ctx.groups[number]
+            if group.proposals.queue.waiting or group.forwarded.queue.waiting:
+                has_commands = True
+                self.move(group)
+            elif not (group.proposals.bytes_held or group.awaited_to or (ctx.spread and group.remote)):
+                ctx.sending.discard(number)
+            if group.awaited_to:
+                self.notify_origins(group)
+        if len(numbers) > 1:
+            self._rounds.close()
+        return has_commands
+
+    def expire(self, now: float) -> None:
+        """Fail the commands that are past their deadline."""
+        for number in sorted(self._ctx.sending):
+            group = self._ctx.groups[number]
+            if group.proposals.bytes_held:
+                group.proposals.expire(now, NO_QUORUM if group.replica.route() == 0 else TIMEOUT)
 
     def move(self, group: Group) -> None:
         """Send the group's waiting commands, as far as flow control allows."""
@@ -78,8 +116,9 @@ class Outgoing:
 
     def retry_forwards(self, now: float) -> None:
         """Resend overdue forwards, and ask the replicas of leaderless remote groups to elect a leader."""
-        for group in self._ctx.groups:
-            if len(group.proposals) and group.replica.proposer.tenure is None:
+        for number in sorted(self._ctx.sending):
+            group = self._ctx.groups[number]
+            if group.proposals.bytes_held and group.replica.proposer.tenure is None:
                 linked = group.replica.route() != 0
                 group.proposals.retry_forwards(group.replica.ballot, now, linked=linked)
                 if not linked and not group.held:
@@ -119,9 +158,10 @@ class Outgoing:
         if (due_at := group.proposals.due_at) and not group.forwarded.waiting and ctx.clock.now() < due_at:
             self.due = min(self.due, due_at)
             return
-        if self._apply_queue.behind(group.id):
+        if group.id in self._apply_queue.waiting:
+            self._apply_queue.urgent = True
             return  # the value would only wait in the apply queue
-        while (group.forwarded.waiting or group.proposals.queued) and self._may_open(group, tenure):
+        while (group.forwarded.queue.waiting or group.proposals.queue.waiting) and self._may_open(group, tenure):
             commands, own = self._merge(group, tenure, large=False)
             waiting = not commands and (group.forwarded.waiting or group.proposals.queued)
             if waiting and self._may_send_large(group, self._in_flight()):
@@ -154,7 +194,9 @@ class Outgoing:
     def _merge(self, group: Group, tenure: Tenure, *, large: bool) -> tuple[list[Buffer], list[Pending]]:
         """Collect the commands for one value. Forwarded ones go first, because they have waited longer."""
         bytes_max = self._ctx.options.value_bytes_max
-        commands = group.forwarded.take(bytes_max, VALUE_COMMANDS_MAX, large=large)
+        commands: list[Buffer] = []
+        if group.forwarded.queue.waiting:
+            commands = group.forwarded.take(bytes_max, VALUE_COMMANDS_MAX, large=large)
         size = sum(map(len, commands))
         own: list[Pending] = []
         if size < bytes_max and len(commands) < VALUE_COMMANDS_MAX:
@@ -164,12 +206,6 @@ class Outgoing:
         return commands, own
 
     # -- flow control --------------------------------------------------------------------------------------------------
-
-    def in_turn(self, groups: Sequence[Group]) -> Sequence[Group]:
-        """Return all groups, starting with the one that last hit the in-flight limit."""
-        self.due = float("inf")
-        first, self._first = self._first, -1
-        return (*groups[first:], *groups[:first]) if first > 0 else groups
 
     def _may_send_large(self, group: Group, under_way: int) -> bool:
         """Return whether a large command may be sent while ``under_way`` bytes of large commands are in flight."""

@@ -71,6 +71,7 @@ class Submitter:
         if error:
             self._ctx.later(lambda: done(Outcome(self._ctx.origin, 0, error, (), -1)))
             return
+        self._ctx.sending.add(group)
         scopes = self._ctx.scopes
         done = partial(scopes.call_as, scopes.current, done)
         if leader_ack is not None:
@@ -101,6 +102,7 @@ class Submitter:
             self._ctx.flush_again = True
             shared = proposals.open_shared(timeout_s, self._ctx.clock.now() + timeout_s, self._ctx.scopes)
             self.shared.append(proposals)
+            self._ctx.sending.add(group)
         shared.add(topic, partition, bytes(batch), receiver)
 
     def close(self) -> None:

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from corgi.base.errors import InvariantError
 from corgi.base.ids import GroupId
 from corgi.base.ports import ClientSession
+from corgi.base.wake import Wake
 from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.service.scopes import Kind, Scope, Subject
 from corgi.broker.service.service import Service
@@ -32,7 +33,14 @@ class DeliveryService(Service):
         self.polls = Polls(self.schedule, self.values)
         self.when_appended: Callable[[GroupId, PartitionLog], None] = lambda _group, _log: None
 
-    def applied(self, group: PaxosGroup) -> None:
+    @property
+    def has_readers(self) -> bool:
+        return bool(self.pushes.by_partition or len(self.polls))
+
+    def attach(self, wake: Wake) -> None:
+        self.wake = self.schedule.on_work = self.values.on_work = wake
+
+    def values_applied(self, group: PaxosGroup) -> None:
         pushes, polls = self.pushes, self.polls
         for log in group.machine.take_appended():
             pushes.appended(log)
@@ -63,6 +71,8 @@ class DeliveryService(Service):
         self.schedule.advance(now)
 
     def next_deadline(self) -> float | None:
+        if self.values.can_admit:
+            return self._host.clock.now()
         polls, schedule = self.polls.next_deadline(), self.schedule.next_deadline(self._host.clock.now())
         if polls is None or schedule is None:
             return schedule if polls is None else polls

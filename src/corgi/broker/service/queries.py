@@ -324,6 +324,7 @@ class Queries(Service):
             one.deadline = min(one.deadline, now + NOBODY_S)
         self._check_at = min(self._check_at, now + CHECK_S) if self._sent else now + CHECK_S
         self._sent[one.number] = one
+        self.wake()
 
     def _was_read(self, one: _Sent, rows: list[object], error: int) -> None:
         if error == NOT_LEADER and not self._host.groups[one.group].held:  # it has moved away meanwhile
@@ -341,6 +342,7 @@ class Queries(Service):
         if not self._sent:
             self._check_at = now + CHECK_S
         self._sent[one.number] = one
+        self.wake()
         self._host.count("questions_sent")
         patience_ms = max(int((one.deadline - now) * 1000), 1)
         message = Question(one.number, one.group, one.kind.number, patience_ms, one.current)

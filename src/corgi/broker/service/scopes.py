@@ -24,6 +24,7 @@ from typing import Any, Concatenate, NamedTuple, ParamSpec, Protocol, TypeAlias,
 from corgi.base.errors import CorgiError, InvariantError
 from corgi.base.ids import GroupId
 from corgi.base.ports import ClientSession, Clock
+from corgi.base.wake import NO_WAKE
 
 BACKOFF_MIN_S = 1.0
 BACKOFF_MAX_S = 30.0
@@ -137,9 +138,10 @@ class Scope:
     Attributes:
         broken: Whether it has ever failed.
         paused: Whether it has failed, and waits for its restart.
+        wake: Called when code runs in this scope. It puts the scope's service on the node's ready list.
     """
 
-    __slots__ = ("broken", "discard", "expected", "paused", "restart", "scopes", "subject")
+    __slots__ = ("broken", "discard", "expected", "paused", "restart", "scopes", "subject", "wake")
 
     def __init__(
         self,
@@ -161,6 +163,7 @@ class Scope:
         self.expected = expected
         self.broken = False
         self.paused = False
+        self.wake = NO_WAKE
 
     def fail(self, error: Exception) -> None:
         """Report an exception, discard the scope's state, and schedule its restart."""
@@ -213,6 +216,8 @@ class Scopes:
 
     def call_as(self, owner: Owner, call: Callable[..., object], *arguments: object) -> None:
         outer, self.current = self.current, owner
+        if (scope := owner[0]) is not None:
+            scope.wake()
         try:
             call(*arguments)
         except Exception as error:  # noqa: BLE001 - see the module

@@ -113,6 +113,10 @@ class GroupSpool:
         self.unwritten += _bytes(entries)
         self._write()
 
+    @property
+    def has_work(self) -> bool:
+        return bool(self._files or self._waiting or self._held)
+
     def advance(self) -> None:
         """Make progress. Draining comes first, because constant writes would never release the only file."""
         self._drain()

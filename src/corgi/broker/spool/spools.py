@@ -31,6 +31,7 @@ from corgi.wire.messages import ErrorReply
 from corgi.wire.spool_messages import Spool, SpoolReply
 
 UNWRITTEN_BYTES_MAX = 32 * MIB  # waiting for the disk
+CHECK_S = 0.03  # between checks of a spool that holds messages
 FULL_S = 5.0  # how long the spool is reported as full after a rejection
 
 
@@ -43,6 +44,7 @@ class Spools(Service):
         self._disk: SpoolFiles | None = None
         self._groups: dict[GroupId, GroupSpool] = {}
         self._full_until = float("-inf")
+        self._check_at = 0.0
 
     def open(self, disk: SpoolFiles, sizes: Mapping[SpoolName, int]) -> None:
         """Open the spools at startup. ``sizes`` describes the files found."""
@@ -82,7 +84,11 @@ class Spools(Service):
             self._check_capacity(spool, len(payload))
             spool.take(entries, answer)
 
+    def next_deadline(self) -> float | None:
+        return self._check_at if any(spool.has_work for spool in self._groups.values()) else None
+
     def advance(self, now: float) -> None:
+        self._check_at = now + CHECK_S
         for spool in self._groups.values():
             spool.advance()
 

@@ -216,6 +216,8 @@ class Repairs:
 
     def tick(self, now: float) -> None:
         """Move timed-out requests to the next peer, and send queued ones."""
+        if not (self._asking or self._resting or self._queue):
+            return
         for key, want in list(self._asking.items()):
             busy = now < self._answered[want.asked] + ASK_RETRY_S
             if now >= want.at + (BUSY_RETRY_S if busy else ASK_RETRY_S):

@@ -14,6 +14,7 @@ from collections.abc import Sequence
 from corgi.base.ids import GroupId
 
 VALUE_WORK = 2  # reading, indexing and applying a value costs as much as two commands
+STEPS = 32  # within the limit
 READ_SHARE = 4  # values covered by a snapshot are only read, which costs a quarter
 
 
@@ -23,6 +24,7 @@ class RestartWork:
     def __init__(self, groups: int, limit: int) -> None:
         self._limit = limit
         self._done = [0] * groups
+        self._total = 0
         self._held = [0] * groups  # the part of _done that the durable snapshot covers
         self._begun = {0: 0}  # total work done when each segment was first seen as the current one
 
@@ -33,6 +35,12 @@ class RestartWork:
     def applied(self, group: GroupId, commands: int) -> None:
         """Count an applied value with this many commands."""
         self._done[group] += VALUE_WORK + commands
+        self._total += VALUE_WORK + commands
+
+    @property
+    def steps(self) -> int:
+        """A number that rises whenever enough work has been done to ask ``due`` again."""
+        return self._total * STEPS // self._limit
 
     def done(self, group: GroupId) -> int:
         """Return the work that a snapshot started now would cover."""

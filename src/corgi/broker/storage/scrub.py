@@ -39,18 +39,14 @@ class Scrubber:
         self._reaffirm_identity = reaffirm_identity
         self._rate = ctx.options.scrub_bytes_s
         self._scrub: Scrub | None = None
-        self._reading = False
+        self.reading = False
         self._known: set[tuple[int, int]] = set()  # holes already reported
         self.segment = 0
         self.passed_at: float | None = None
         self.next_at = ctx.clock.now() + ctx.options.scrub_pause_s if self._rate else float("inf")
 
-    def next_deadline(self) -> float:
-        """Return when ``advance`` has work. An outstanding read needs no timer, however long it takes."""
-        return float("inf") if self._reading else self.next_at
-
     def advance(self, now: float) -> None:
-        if now < self.next_at or self._reading:
+        if now < self.next_at or self.reading:
             return
         if self._repairs.recoverable > REPAIRS_MAX:
             self.next_at = now + PAUSE_S
@@ -88,14 +84,14 @@ class Scrubber:
 
     def _read(self, wanted: Wanted) -> None:
         offset, length = wanted
-        self._reading = True
+        self.reading = True
         self._ctx.count("scrubbed_bytes", length)
         self.next_at = max(self.next_at, self._ctx.clock.now()) + length / self._rate
         position = Position(self.segment * self._ctx.wal.segment_bytes + offset)
         self._ctx.wal.read_disk(position, length, self._arrived)
 
     def _arrived(self, data: bytes | CorgiError) -> None:
-        self._reading = False
+        self.reading = False
         if isinstance(data, CorgiError):
             if self.segment in self._ctx.wal.segments():
                 self._hole(Hole(self.segment, 0, self._ctx.wal.segment_bytes, data.message))

@@ -48,6 +48,10 @@ class SegmentRewriter:
         self._since = ctx.clock.now()
         self._tried: dict[int, float] = {}  # when each segment was last processed
 
+    @property
+    def has_work(self) -> bool:
+        return bool(self._segment or self._in_flight)
+
     def advance(self, now: float, needed: int) -> None:
         """Move some values. ``needed`` is the first segment that a startup scan needs."""
         options = self._ctx.options

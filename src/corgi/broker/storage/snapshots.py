@@ -121,6 +121,11 @@ class Snapshotter:
         self.on_reset: Callable[[Group], None] = lambda _: None  # called when a group starts again from an empty state
 
     @property
+    def has_work(self) -> bool:
+        """Whether a snapshot is demanded or is being stored, or a full disk needs segments to be freed."""
+        return bool(self._demanded or self.due or self.taking or self._anchoring or self._disk_space.full)
+
+    @property
     def possible(self) -> bool:
         return self._port is not None
 

@@ -17,6 +17,8 @@ from math import inf
 from corgi.base import levels
 from corgi.base.ids import GroupId, NodeId
 from corgi.base.limits import CLOCK_SKEW_MS_MAX
+from corgi.base.tuples import new
+from corgi.base.wake import NO_WAKE
 from corgi.broker.groups.context import NodeContext
 from corgi.broker.time.readings import Reading, agree, bounds, latest_confirmed, latest_date
 from corgi.broker.time.steady_clock import SteadyClock
@@ -53,6 +55,7 @@ class Timekeeper:
         self._check_at = now
         self._reported = {"clock": False, "date": False}
         self.steps = 0
+        self.on_moved = NO_WAKE  # the confirmed date has moved against the monotonic clock
         self.confirmed_from_ms = 0
         self._update()
 
@@ -112,7 +115,7 @@ class Timekeeper:
         latest = message.wall_ms - read_after * 1000 + JITTER_MS if read_after > self._stepped_at else inf
         before = self._readings.get(peer)
         expires_at = now_ms / 1000 + valid_s
-        self._readings[peer] = Reading(earliest, latest, expires_at, message.date_shift, message.confirmed_shift)
+        self._readings[peer] = new(Reading, (earliest, latest, expires_at, message.date_shift, message.confirmed_shift))
         if before is None or not self._known or abs(earliest - before.earliest) > MOVED_MS:
             self._update()
 
@@ -217,7 +220,10 @@ class Timekeeper:
             self._timers = SteadyClock(self._ctx.options.clock_hold_s, by_peers)
         elif by_peers is not None:
             self._timers.confirm(min(by_peers, date))
-        self._confirmed = self._timers.judge(date, int(now * 1000))
+        confirmed = self._timers.judge(date, int(now * 1000))
+        if confirmed != self._confirmed:
+            self._confirmed = confirmed
+            self.on_moved()
 
     def _stamp_origin(self) -> int:
         """Return the origin of ``now_ms``.

@@ -23,6 +23,7 @@ from corgi.base.errors import BY_NUMBER, CorgiError
 from corgi.base.ids import AUDIT, AUDIT_NAME, META, SYSTEM_TOPIC_NAMES, GroupId, NodeId, TopicId
 from corgi.base.levels import Level
 from corgi.base.mirrors import is_following
+from corgi.base.wake import Wake
 from corgi.broker.service.answers import QueryKind
 from corgi.broker.service.fence import Unfenced
 from corgi.broker.service.host import PaxosGroup, ServiceHost
@@ -209,6 +210,7 @@ class Administration(Service):
         except CorgiError as error:
             if error.code == "unsettled" and message.timeout_ms > LEVEL_CHECK_S * 1000:
                 self._rising.append((self._host.clock.now(), message, done))
+                self.wake()
             else:
                 done(error.kind.number, error.message, None)
             return
@@ -239,6 +241,9 @@ class Administration(Service):
 
     # -- facts ----------------------------------------------------------------------------------------------------
 
+    def attach(self, wake: Wake) -> None:
+        self.wake = self._reconciler.wake = wake
+
     def applied(self, group: PaxosGroup) -> None:
         if group.id == _META_GROUP and self._changed:
             changed = list(self._changed)
@@ -248,6 +253,7 @@ class Administration(Service):
                 self._infos.pop(topic, None)
                 self._check_existence(topic)
             self._reconciler.drive_all(self._host.clock.now())
+            self.wake()
         opened = group.machine.take_opened()
         if opened:
             by_id = self._topics.by_id
@@ -257,6 +263,7 @@ class Administration(Service):
                 self._check_group(topic, group)
         if self._reconciler.work:
             self._reconciler.drive(group, self._host.clock.now())
+            self.wake()
 
     def leader_changed(self, group: PaxosGroup) -> None:
         self._reconciler.leader_changed(group)
@@ -558,6 +565,7 @@ class Administration(Service):
 
     def _wait(self, waiting: _Waiting) -> None:
         self._waiting.setdefault(waiting.topic.topic, []).append(waiting)
+        self.wake()
         self._ask(waiting)
 
     def _ask(self, waiting: _Waiting) -> None:
@@ -582,6 +590,7 @@ class Administration(Service):
             if not self._asking:
                 self._ask_at = self._host.clock.now() + ASK_AGAIN_S
             self._asking.append(waiting)
+            self.wake()
 
         left_s = min(self._left_s(waiting.request), ASKED_S)
         self._queries.ask(None, OPENED, dict.fromkeys(asked, topic), left_s, answered, current=False)

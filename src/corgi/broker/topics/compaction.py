@@ -127,6 +127,7 @@ class Compaction(Service):
         self._read = read
         self.is_chunked: Callable[[PartitionLog], bool] = lambda _log: False
         self._pass: _Pass | None = None
+        self.has_steps = False  # ``step`` may have something to do
         self._round: Iterator[tuple[PaxosGroup, PartitionLog]] = iter(())  # partitions still to be checked
         self._retired: NewestOffsets | None = None
         self._budget = 0.0
@@ -158,6 +159,7 @@ class Compaction(Service):
         if self._retired is not None and not self._retired.free():
             self._retired = None
         found = self._pass
+        self.has_steps = found is not None or self._retired is not None
         size = batches = 0
         while found is not None and found is self._pass and not (found.waiting or found.submitted):
             if self._budget <= 0:
@@ -184,6 +186,7 @@ class Compaction(Service):
             if group.replica.leading and not self.is_chunked(log):
                 try:
                     self._pass = self._plan(group, log, now_ms)
+                    self.has_steps = True
                 except Exception as error:  # noqa: BLE001 - passed to the scope
                     self._host.scopes.work_failed(COMPACTION, log, error)
                 if self._pass is not None:
@@ -358,6 +361,7 @@ class Compaction(Service):
     def _end(self) -> None:
         if self._pass is not None:
             self._retired = self._pass.newest
+            self.has_steps = True
         self._pass = None
 
 

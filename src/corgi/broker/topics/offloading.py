@@ -105,7 +105,7 @@ class Offloading(Service):
         self._sizes = (0, 0)  # the local and remote bytes of the led partitions that use object storage
 
     def next_deadline(self) -> float | None:
-        """An idle node relies on its heartbeats for the checks."""
+        """The checks run with the patrols."""
         if not (self._backlogs or self._uploads):
             return None
         times = [upload.resume_at for upload in self._uploads.values() if upload.resume is not None]

@@ -91,9 +91,12 @@ class Reclaiming(Service):
             return
         term = self._terms.get(group.id)
         if term is not None and term.current:
-            term.stale = True
+            if not term.stale:
+                term.stale = True
+                self.wake()
         elif group.level >= levels.SETTLED_CLEANUP:
             self._terms[group.id] = _Term(group)
+            self.wake()
 
     def leader_changed(self, group: PaxosGroup) -> None:
         self._terms.pop(group.id, None)

@@ -16,6 +16,7 @@ from corgi.base import levels
 from corgi.base.command import CommandKind
 from corgi.base.errors import check
 from corgi.base.ids import GroupId, TopicId
+from corgi.base.wake import NO_WAKE
 from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.service.scopes import Kind, Scope, Subject
 from corgi.state.commands import PARTITIONS_PER_COMMAND, encode_partition_close, encode_partition_open
@@ -47,6 +48,7 @@ class PartitionReconciler:
 
     def __init__(self, host: ServiceHost) -> None:
         self._host = host
+        self.wake = NO_WAKE
         self.work: dict[GroupId, _Work] = {}  # only groups with pending work
 
     def topics_changed(self, topics: Iterable[TopicId]) -> None:
@@ -159,6 +161,7 @@ class PartitionReconciler:
         def done(outcome: Outcome) -> None:
             work.busy.discard(topic)
             work.to_check[topic] = None
+            self.wake()
             if outcome.error:
                 work.not_before = self._host.clock.now() + RETRY_S
 

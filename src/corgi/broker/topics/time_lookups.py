@@ -68,6 +68,7 @@ class TimeLookups(Service):
     ) -> None:
         """Look up a time, or NEWEST. ``done`` is called once, possibly at once, unless the client disconnects."""
         running = self._by_client.setdefault(client, {})
+        self.wake()
         if len(running) >= SEARCHES_MAX:
             done(Found(OVERLOADED))
             return

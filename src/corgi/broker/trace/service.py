@@ -82,7 +82,7 @@ class Traces(Service):
         self._changed[group.id] = group
 
     def advance(self, now: float) -> None:
-        """Index the new history records. This runs with the heartbeats, so that no reply waits for it."""
+        """Index the new history records. This runs with the patrols, so that no reply waits for it."""
         while self._changed:
             self._index(self._changed.popitem()[1], INLINE_POSTINGS_MAX)
 

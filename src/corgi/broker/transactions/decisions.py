@@ -25,6 +25,7 @@ from corgi.base.errors import BY_CODE, OK, UNSETTLED
 from corgi.base.ids import GroupId
 from corgi.base.limits import TRANSACTION_IDLE_S
 from corgi.base.ports import ClientSession
+from corgi.base.wake import NO_WAKE
 from corgi.broker.service.all_of import AllOf
 from corgi.broker.service.fence import Unfenced
 from corgi.broker.service.host import PaxosGroup, ServiceHost
@@ -61,6 +62,7 @@ class Decisions:
         self._aborting: set[bytes] = set()
         self._began: dict[bytes, tuple[tuple[int, int], int]] = {}  # the last transaction seen, and its elapsed time
         self._phase_since: dict[bytes, tuple[tuple[int, int, int], float]] = {}  # the last phase seen, and since when
+        self.wake = NO_WAKE
         self._scan_at = host.clock.now()
         self._idle: dict[GroupId, Iterator[tuple[bytes, StoredRecord]]] = {}
         self._in_doubt = InDoubt(host, queries, self)
@@ -145,6 +147,7 @@ class Decisions:
         def marked(error: int, text: str) -> None:
             if not error and self.get(name) == found:
                 self._marked[key] = found, self._host.clock.now()
+                self.wake()
             _complete(self._marking, key, callers, error, text)
 
         self.mark(found.groups, found, found.state != Phase.ABORT, remaining_s, marked)

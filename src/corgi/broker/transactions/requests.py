@@ -8,6 +8,7 @@ from typing import cast
 from corgi.base.errors import BY_NUMBER, OK
 from corgi.base.ids import GroupId
 from corgi.base.ports import ClientSession
+from corgi.base.wake import Wake
 from corgi.broker.service.bounds import timeout_s
 from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.service.new_producers import NewProducers
@@ -65,11 +66,13 @@ class TransactionRequests(Service):
     def applied(self, group: PaxosGroup) -> None:
         if group.machine.transactions.running:
             self.decisions.opened(group.id)
+            self.wake()
         records = group.machine.transaction_records
         if records.changed:
             self.decisions.applied(group)
             self.prepared.applied(group)
             records.changed.clear()
+            self.wake()
 
     def client_closed(self, client: ClientSession) -> None:
         self.prepared.client_closed(client)
@@ -80,6 +83,9 @@ class TransactionRequests(Service):
         for group in self._host.groups:
             records = group.machine.transaction_records
             records.changed.update(dict.fromkeys(records.by_key))
+
+    def attach(self, wake: Wake) -> None:
+        self.wake = self.decisions.wake = wake
 
     def advance(self, now: float) -> None:
         self.decisions.advance(now)

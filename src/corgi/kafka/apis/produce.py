@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Sequence
+from functools import lru_cache
 from typing import NamedTuple
 
 from corgi.auth.access import Kind, Operation
@@ -32,6 +33,7 @@ from corgi.base.ids import GroupId, TopicId
 from corgi.base.job_headers import are_valid
 from corgi.base.ports import Message
 from corgi.base.records import read_batch
+from corgi.base.tuples import new
 from corgi.broker.service.bounds import REQUEST_BATCHES_MAX
 from corgi.broker.service.delay_headers import is_sound
 from corgi.broker.service.validation import untimely
@@ -53,11 +55,18 @@ _FLEXIBLE = 9
 _HINTS = 10
 _CURRENT_LEADER = 0  # the tag of a partition's leader
 _ACKS = (-1, 0, 1)
+_ANSWERED = (-1, 1)
 _MAGIC_AT = 16
 _HEAD = struct.Struct(">hi")  # acks, timeout ms
 _INT32 = struct.Struct(">i")
 _RESULT = struct.Struct(">ihqqq")  # partition, error, base offset, log append time, log start offset
 _PARTITION_BYTES_MIN = 5
+_SINGLE_HEAD = struct.Struct(">BhiBB")  # transactional ID, acks, timeout ms, topics, length of the name
+_SINGLE_PART = struct.Struct(">Bi")  # partitions, partition
+_SINGLE_BYTES_MIN = _SINGLE_HEAD.size + _SINGLE_PART.size
+_ONE = 2  # as a compact count
+_NO_TAGS = bytes(2)  # of the partition and of the topic
+_SINGLE_END = b"\1\0\0\0" + bytes(4) + b"\0"  # no bad records, no message, no tags; throttle time, no tags
 
 
 class Part(NamedTuple):
@@ -77,6 +86,8 @@ class Request(NamedTuple):
 def read(reader: Reader, version: int) -> Request:
     """Decode a request. The batches remain views of its buffer."""
     compact = version >= _FLEXIBLE
+    if compact and (request := _read_single(reader)) is not None:
+        return request
     transactional_id = reader.text(compact=compact)  # for authorization only; the batches name their producer
     acks, timeout_ms = _HEAD.unpack(reader.take(_HEAD.size))
     topics = []
@@ -93,6 +104,32 @@ def read(reader: Reader, version: int) -> Request:
         if compact:
             reader.skip_tags()
     return Request(transactional_id, acks, timeout_ms, topics)
+
+
+def _read_single(reader: Reader) -> Request | None:
+    """Decode the usual flexible request: no transactional ID, one short topic name, one batch and no tagged fields.
+
+    For any other, return None and leave the reader unchanged.
+    """
+    view, start = reader.view, reader.at
+    if reader.end - start < _SINGLE_BYTES_MIN:
+        return None
+    no_id, acks, timeout_ms, topics, name_length = _SINGLE_HEAD.unpack_from(view, start)
+    name_end = start + _SINGLE_HEAD.size + name_length - 1
+    if no_id or topics != _ONE or not 0 < name_length < 0x80 or name_end + _SINGLE_PART.size > reader.end:
+        return None
+    partitions, partition = _SINGLE_PART.unpack_from(view, name_end)
+    if partitions != _ONE:
+        return None
+    reader.at = name_end + _SINGLE_PART.size
+    batch_end = reader.uvarint() - 1 + reader.at
+    if batch_end < reader.at or view[batch_end : batch_end + len(_NO_TAGS)] != _NO_TAGS:
+        reader.at = start
+        return None
+    name = str(view[start + _SINGLE_HEAD.size : name_end], "utf-8", "replace")
+    part = new(Part, (partition, view[reader.at : batch_end]))
+    reader.at = batch_end + len(_NO_TAGS)
+    return new(Request, ("", acks, timeout_ms, [(name, [part])]))
 
 
 class _Result:
@@ -138,12 +175,12 @@ class _Pending:
         named = tuple([(one.topic, one.partition, len(one.data)) for one in batches])
 
         def answered(reply: Message, _payload: Sequence[Buffer]) -> None:
-            self._take(batches, reply)
+            self.take(batches, reply)
             self.done()
 
         self._call.ask(Produce(QUORUM, timeout_ms, named), answered, payload)
 
-    def _take(self, batches: Sequence[_Batch], reply: Message) -> None:
+    def take(self, batches: Sequence[_Batch], reply: Message) -> None:
         if not isinstance(reply, ProduceReply):
             failure = error_of(reply)
             for batch in batches:
@@ -183,7 +220,9 @@ class _Pending:
 
 def handle(call: Call[Request]) -> None:
     """Submit the valid batches, and respond once each is chosen or refused."""
-    request, context, version = call.request, call.context, call.version
+    request, context, version = call.request, call.session.context, call.version
+    if len(request.topics) == 1 and len(request.topics[0][1]) == 1 and _handle_single(call):
+        return
     refused = Code.NONE if request.acks in _ACKS else Code.INVALID_REQUIRED_ACKS
     caller = call.session.caller
     topics: list[tuple[str, list[_Result]]] = []
@@ -208,6 +247,56 @@ def handle(call: Call[Request]) -> None:
     for at in range(0, len(batches), REQUEST_BATCHES_MAX):
         pending.give(batches[at : at + REQUEST_BATCHES_MAX])
     pending.done()
+
+
+def _handle_single(call: Call[Request]) -> bool:
+    """Do what ``handle`` would for one valid batch of a hosted partition. Return False for any other request."""
+    request, session = call.request, call.session
+    name, ((partition, data),) = request.topics[0]
+    topic = session.context.node.meta.topics.by_name.get(name)
+    if topic is None or data is None or not 0 <= partition < topic.partitions or request.acks not in _ANSWERED:
+        return False
+    group = topic.group_of(partition)
+    if call.version < _FLEXIBLE or not session.context.node.groups[group].held or _fault(data, call.version):
+        return False
+    if not session.caller.unchecked and not _is_plainly_permitted(call, name, data):
+        return False
+
+    def answered(reply: Message, _payload: Sequence[Buffer]) -> None:
+        append_time = uses_append_time(topic.config)
+        if type(reply) is not ProduceReply or reply.results[0][0]:
+            result = _Result(partition, group, Code.NONE)
+            pending = _Pending(call, [(name, [result])])
+            pending.take([_Batch(name, topic.topic, partition, data, result, append_time)], reply)
+            pending.done()
+            return
+        _, offset, time_ms = reply.results[0]
+        session.continuations.stored((name, partition), topic.topic, data)
+        hosted = session.context.node.groups[group]
+        log = hosted.machine.partitions.get((topic.topic, partition)) if hosted.held else None
+        start = log.start if log is not None and log.open else -1
+        body = _single_start(name) + _RESULT.pack(partition, 0, offset, time_ms if append_time else -1, start)
+        call.answer_bytes((body, _SINGLE_END), len(body) + len(_SINGLE_END))
+
+    timeout_ms = min(max(request.timeout_ms, TIMEOUT_MS_MIN), TIMEOUT_MS_MAX)
+    session.ask(Produce(QUORUM, timeout_ms, ((topic.topic, partition, len(data)),)), data, answered)
+    return True
+
+
+def _is_plainly_permitted(call: Call[Request], name: str, batch: memoryview) -> bool:
+    """Return whether the caller may write the batch as it is, without a further permission."""
+    caller = call.session.caller
+    is_transactional = parse_header(batch).attributes & ATTRIBUTE_TRANSACTIONAL
+    return not (is_transactional or caller.writes_as_consumer(name)) and caller.has(Operation.WRITE, Kind.TOPIC, name)
+
+
+@lru_cache(maxsize=1024)
+def _single_start(name: str) -> bytes:
+    """Encode a flexible response for one partition, up to its result."""
+    out = bytearray((_ONE,))
+    put_text(out, name, compact=True)
+    out.append(_ONE)
+    return bytes(out)
 
 
 def _authorized(call: Call[Request], topic: Topic, batch: memoryview) -> tuple[Code, memoryview]:

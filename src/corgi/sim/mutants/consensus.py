@@ -27,8 +27,8 @@ from corgi.state.producers import Producer
 def vote_before_durable() -> tuple[object, str, Callable[..., Any]]:
     accept = Acceptor.accept
 
-    def at_once(self: Acceptor, ballot: Ballot, slot: Slot, value: Buffer, prefix: Slot) -> None:
-        accept(self, ballot, slot, value, prefix)
+    def at_once(self: Acceptor, ballot: Ballot, slot: Slot, value: Buffer, prefix: Slot, **named: bool) -> None:
+        accept(self, ballot, slot, value, prefix, **named)
         if ballot_node(ballot) != self.me:
             self.host.send(ballot_node(ballot), Accepted(self.group, ballot, slot))
 
@@ -70,7 +70,7 @@ def take_every_copy() -> tuple[object, str, Callable[..., Any]]:
     put = ForwardedCommands.put
 
     def forgetful(self: ForwardedCommands, command: Buffer, ballot: Ballot) -> bool:
-        self._held.clear()
+        self.held.clear()
         return put(self, command, ballot)
 
     return ForwardedCommands, "put", forgetful

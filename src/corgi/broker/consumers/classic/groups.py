@@ -228,6 +228,7 @@ class ClassicGroups(Service):
 
     def _mark(self, coordinated: CoordinatedGroup) -> None:
         self._dirty[coordinated] = None
+        self.wake()
 
     def _drive(self, coordinated: CoordinatedGroup) -> None:
         now = self._host.clock.now()
@@ -268,6 +269,7 @@ class ClassicGroups(Service):
             coordinated.armed_at = when
             self._timer += 1
             heappush(self._timers, (when, self._timer, coordinated))
+            self.wake()
 
     def _assigned(self, group: ClassicGroup) -> list[tuple[Unit, str]]:
         """Return the assigned units with their members, as far as the assignments can be decoded."""

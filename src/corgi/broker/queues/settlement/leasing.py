@@ -266,6 +266,7 @@ class Leasing(Service):
             if error and BY_NUMBER[error].retryable and self._host.clock.now() < deadline and not work.part.ended:
                 self._retries.append(write)
                 self._retry_at = self._host.clock.now() + RETRY_MS / 1000
+                self.wake()
                 return
             if not work.part.ended:
                 dispatch.settled = self._led.settled(work.part, work.name)

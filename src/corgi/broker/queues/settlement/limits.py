@@ -177,6 +177,7 @@ class Limits(Service):
                 continue
             work = self._led.consumers_of(part, name)
             checks = self._checks.setdefault(work, _Checks())
+            self.wake()
             if checks.busy or work.absent or work.dispatch.blocked:
                 continue
             if not checks.letters:
@@ -306,6 +307,7 @@ class Limits(Service):
             elif error == _MOVED or BY_NUMBER[error].retryable:
                 letters.extendleft(reversed(some))
                 self._check_at = min(self._check_at, self._host.clock.now() + CHECK_S / 10)
+                self.wake()
             else:
                 self._host.note("dead-letters-refused", work.part.group, BY_NUMBER[error].meaning)
                 self._settle(work, ranges_of(some), len(some))
@@ -317,6 +319,7 @@ class Limits(Service):
 
     def _check_soon(self) -> None:
         self._check_at = min(self._check_at, self._host.clock.now() + LETTERS_APART_S)
+        self.wake()
 
     # -- settling -----------------------------------------------------------------------------------------------------
 

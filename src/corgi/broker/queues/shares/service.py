@@ -151,6 +151,7 @@ class Shares(Service):
             if len(self._sessions) >= SESSIONS_MAX:
                 raise CorgiError("too-many-subscriptions", f"a node serves at most {SESSIONS_MAX} share sessions")
             session = self._sessions[name] = ShareSession(request, client)
+            self.wake()
         elif session is None:
             raise CorgiError("unknown-member", f"{request.member!r} has no share session on this node")
         elif 0 < request.epoch != session.epoch + 1:
@@ -339,6 +340,7 @@ class Shares(Service):
             exchange.timed = True
             self._sequence += 1
             heappush(self._deadlines, (exchange.deadline, self._sequence, exchange))
+            self.wake()
         return exchange.size - before
 
     def _write(self, exchange: Exchange) -> None:

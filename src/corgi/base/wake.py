@@ -1,0 +1,10 @@
+"""The callback with which a part of a node reports that it has work, or an earlier deadline."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TypeAlias
+
+Wake: TypeAlias = Callable[[], object]
+
+NO_WAKE: Wake = tuple  # does nothing, and costs less than a Python function
