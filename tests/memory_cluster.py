@@ -17,8 +17,9 @@ from corgi.base.ports import Hole, LogRecord, RecordKind, SnapshotName
 from corgi.broker.node.node import Node
 from corgi.broker.options import NodeOptions
 from corgi.broker.service.fence import Unfenced
-from corgi.paxos.messages import PEER_VERSION
+from corgi.paxos.messages import PEER_VERSION, Heartbeat
 from corgi.sim.disk import read_each
+from corgi.sim.rounds import messages_in
 from corgi.state.outcomes import Outcome
 
 
@@ -295,15 +296,8 @@ class Cluster:
             while self.posted:
                 sender, to, message, payload = self.posted.popleft()
                 moved = True
-                if to not in self.nodes or not self.filter(sender, to, message):
-                    continue
-                self.log.append((sender, to, message))
-                node = self.nodes[to]
-                if type(message).__name__.startswith("Heartbeat"):
-                    node.heartbeat(sender, message)
-                else:
-                    node.peer_message(sender, message, memoryview(payload))
-                node.flush()
+                if to in self.nodes:
+                    self._deliver(sender, to, message, payload)
             for member, wal in list(self.wals.items()):
                 if member not in self.nodes:
                     continue
@@ -316,6 +310,19 @@ class Cluster:
             if not moved:
                 return
         raise AssertionError("the cluster does not come to rest")
+
+    def _deliver(self, sender: NodeId, to: NodeId, message: Any, payload: bytes) -> None:
+        """Deliver a frame. ``filter`` and ``log`` see each message of a round on its own."""
+        parts = messages_in(message, payload)
+        passed = [(part, content) for part, content in parts if self.filter(sender, to, part)]
+        self.log += [(sender, to, part) for part, _ in passed]
+        node = self.nodes[to]
+        for part, content in [(message, payload)] if len(passed) == len(parts) else passed:
+            if isinstance(part, Heartbeat):
+                node.heartbeat(sender, part)
+            else:
+                node.peer_message(sender, part, memoryview(content))
+            node.flush()
 
     def run(self, seconds: float, step: float = 0.005) -> None:
         end = self.clock.time + seconds

@@ -319,10 +319,10 @@ class OneNode:
         fence: object = None,
     ) -> None:
         assert 0 < timeout_s <= 600
-        self.submitted.append((group, int(kind), bytes(body), done, leader_ack))
+        self.submitted.append((group, int(kind), bytes(body), self.scopes.bind(done), leader_ack))
 
     def later(self, call: Callable[[], None]) -> None:
-        self.calls.append(call)
+        self.calls.append(self.scopes.bind(call))
 
     def group_of(self, topic: TopicId, partition: int) -> GroupId:
         topics = self.groups[0].machine.topics
@@ -374,6 +374,7 @@ class OneNode:
         calls, self.calls = self.calls, []
         for call in calls:
             call()
+        self.services.metadata.wake()  # tests change the options and the feature level directly
         forgotten = self.requests.agenda.forgotten()
         assert not forgotten, f"not woken: {forgotten}"
         self.requests.agenda.patrol_at = self.time

@@ -27,6 +27,8 @@ class Host:
     """A stub node around one replica, which records the replica's requests."""
 
     def __init__(self) -> None:
+        self.active: set[int] = set()
+        self.hedges: dict[int, float] = {}
         self.records: list[LogRecord] = []
         self.sent: list[tuple[Any, bytes]] = []
         self.values: dict[Slot, Buffer | None] = {}

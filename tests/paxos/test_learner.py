@@ -25,6 +25,7 @@ class World:
         self.asked: list[tuple[NodeId, int, int]] = []
         self.writes = False
         self.room = True
+        self.active: set[int] = set()
         self.acceptor = Acceptor(G, ME, self)  # type: ignore[arg-type]
         self.learner = Learner(G, self.acceptor, self)  # type: ignore[arg-type]
 

@@ -12,6 +12,7 @@ from corgi.base.errors import CorgiError
 from corgi.base.ids import FIRST_USER_TOPIC, GroupId, NodeId, Slot, make_ballot, make_origin
 from corgi.base.records import encode_batch
 from corgi.base.replica_sets import ReplicaSet, changed, encode_change, may_change_set
+from corgi.broker.node.paxos_host import PaxosHost
 from corgi.paxos.messages import Accept, Accepted, Learned, ReadSlot, ReadSlots
 from corgi.paxos.quorum import Members
 from corgi.state.commands import encode_partition_open
@@ -142,7 +143,7 @@ def test_an_observer_chooses_nothing() -> None:
     assert stored([out]) == [True]
 
 
-def test_a_takeover_does_not_pass_over_a_change() -> None:
+def test_a_takeover_does_not_pass_over_a_change(monkeypatch: pytest.MonkeyPatch) -> None:
     """A new leader must stop re-proposing at a replica set change.
 
     1. Node 4 is added by the votes of 1 and 3. Node 1 receives nothing after that.
@@ -152,6 +153,7 @@ def test_a_takeover_does_not_pass_over_a_change() -> None:
     Nodes 1 and 2, which were a majority before step 1, are now isolated. A leader that re-proposed all their votes and
     then continued would decide the message's slot a second time.
     """
+    monkeypatch.setattr(PaxosHost, "spared_bytes", 0)  # the filters choose which followers vote
     cluster = cluster_of(4, 3)
     cluster.nodes[cluster.leader()].groups[0].replica.handover(NodeId(3))
     cluster.run(0.02)

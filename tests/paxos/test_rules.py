@@ -444,7 +444,7 @@ def test_without_a_majority_writes_are_refused_clearly() -> None:
         cluster.kill(member)
     survivor = cluster.nodes[leader]
     out: list[Any] = []
-    survivor.groups[0].proposals.submit(CommandKind.BARRIER, b"", out.append, cluster.clock.now() + 2.0)
+    survivor.submit(survivor.groups[0].id, CommandKind.BARRIER, b"", out.append, timeout_s=2.0)
     cluster.run(3.0)
     assert out[0].error in (errors.TIMEOUT, errors.NO_QUORUM)
 

@@ -14,6 +14,7 @@ class Host:
     def __init__(self, round_s: float = 0.0) -> None:
         self._round_s = round_s
         self.wake_ups: list[float] = []
+        self.active: set[int] = set()
 
     def round_s(self) -> float:
         return self._round_s

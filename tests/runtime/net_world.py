@@ -95,6 +95,8 @@ class FakeNode(Witness):
         opens = SimpleNamespace(open=lambda *_: None)
         self.services = SimpleNamespace(spools=opens, key_indexes=opens, node_requests=SimpleNamespace(), users=Mock())
         self.services.supervisor = Mock()
+        self.services.fetches = Mock()
+        self.count = Mock()
         self.services.users.authority.policy.files.native = "off"
         self.counters: dict[str, float] = {}
         self.stopped = False

@@ -206,18 +206,18 @@ async def test_timer_fires_at_the_deadline(driver: Driver) -> None:
         assert node.clock.now() >= due - 0.001
 
 
-async def test_an_earlier_deadline_moves_the_timer_and_a_later_one_does_not(driver: Driver) -> None:
+async def test_withdrawn_deadline_wakes_nothing_and_the_later_timer_stays(driver: Driver) -> None:
     node = fake(driver)
     now = node.clock.now()
     node.deadline = now + 3600
     driver._turn.wake()
     await asyncio.sleep(0)
     await asyncio.sleep(0)
-    far = driver._timer._handle
-    node.deadline = now + 7200
-    driver._turn.wake()
-    await asyncio.sleep(0.002)
-    assert driver._timer._handle is far
+    [far] = driver._timer._timers
+    for deadline in (now + 1800, now + 3600):
+        node.deadline = deadline
+        driver._timer.arm()
+    assert driver._timer._timers == [far]
     node.deadline = now + 0.01
     driver._turn.wake()
     await eventually(lambda: "advance" in node.calls)

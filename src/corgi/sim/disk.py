@@ -328,7 +328,7 @@ class SimWal:
         self._prepare_ahead()
         return records
 
-    def turn_ended(self, *, timed: bool) -> None:
+    def turn_ended(self, *, timed: bool = False) -> None:
         """Write the urgent records that this iteration appended. After the node's timer, write the others too."""
         if self._appended or (timed and self.journal is not None and self.journal.pending):
             self._appended = False

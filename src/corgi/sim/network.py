@@ -186,9 +186,7 @@ class SimNetwork:
         source = process.id
         if isinstance(message, Heartbeat) and process.beaten != message.number:
             process.beaten = message.number
-            process.check_resting_groups()
-        if isinstance(message, Heartbeat):
-            process.cluster.ledger.messages.beaten(process, message)
+            process.check_heartbeat()
         target = self.processes.get(peer)
         if target is None or _pair(source, peer) not in self._connections:
             return

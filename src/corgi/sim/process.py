@@ -409,8 +409,9 @@ class Process:
         for name in self.node.agenda.forgotten():
             self.cluster.findings.violate("forgotten-work", f"node {self.id}: {name} was not woken", Focus(self.id))
 
-    def check_resting_groups(self) -> None:
-        """Report a Paxos group that a heartbeat has skipped, although it has changed or has timers."""
+    def check_heartbeat(self) -> None:
+        """Check all entries, and report a Paxos group that was skipped although it has changed or has timers."""
+        self.cluster.ledger.messages.beaten(self, self.node.lead_table.changes(0)[1])
         for group in self.node.lead_table.forgotten():
             text = f"node {self.id}: group {group} rests, but has changed"
             self.cluster.findings.violate("forgotten-work", text, Focus(self.id, group))

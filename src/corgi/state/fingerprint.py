@@ -28,7 +28,7 @@ _PROCESS_LOCAL = frozenset(
     {"_moved", "_opened", "_topic_changes", "_undo", "_watches"}
     | {"added", "before_change", "changed", "dropped", "why_ended", "moved", "renewed", "stored", "timeline", "work"}
     | {"_longest", "append_time_topics", "remote_end", "tiered_topics", "time_bounds"}
-    | {"_families", "partitions_by_group"}
+    | {"_families", "eventful", "partitions_by_group", "was_change"}
 )
 _COMPARED_SEPARATELY = frozenset({"digest"})  # covers everything applied, including rejected commands
 _IN_ORDER = frozenset({"by_producer", "open"})  # dictionaries whose order is significant

@@ -6,7 +6,7 @@ import pytest
 
 from corgi.base.command import CommandKind
 from corgi.base.ids import NodeId
-from corgi.base.limits import HEARTBEAT_S, IDLE_AFTER_S, IDLE_PAUSE_S, SUSPICION_S
+from corgi.base.limits import BUSY_SLACK_S, HEARTBEAT_S, IDLE_AFTER_S, IDLE_PAUSE_S, SUSPICION_S
 from corgi.paxos.messages import Heartbeat
 from memory_cluster import Cluster
 
@@ -60,7 +60,7 @@ def test_idle_nodes_pause_without_suspecting_each_other() -> None:
 def test_a_write_on_one_node_ends_the_pauses_of_all() -> None:
     cluster = idle_cluster()
     write(cluster, ONE)
-    heartbeats = heartbeats_during(cluster, 4 * HEARTBEAT_S)
+    heartbeats = heartbeats_during(cluster, 4 * HEARTBEAT_S + BUSY_SLACK_S)
     assert len(heartbeats) >= 4
     assert not any(heartbeat.pause_ms for heartbeat in heartbeats)
     assert heartbeats_during(cluster, IDLE_AFTER_S + IDLE_S)[-1].pause_ms

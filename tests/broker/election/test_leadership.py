@@ -129,8 +129,8 @@ def test_leader_that_regains_quorum_receives_waiting_commands_at_once() -> None:
     last = next(message for message in reversed(beats) if isinstance(message, Heartbeat))
 
     def beat(number: int, quorum_age_ms: int) -> bool:
-        leads = tuple(replace(lead, quorum_age_ms=quorum_age_ms) for lead in last.leads)
-        return node.heartbeat(leader, replace(last, number=last.number + number, leads=leads))
+        lead = replace(node.detector.peers[leader].leads[0], quorum_age_ms=quorum_age_ms)
+        return node.heartbeat(leader, replace(last, number=last.number + number, leads=(lead,)))
 
     beat(1, 10_000)
     node.flush()

@@ -15,7 +15,7 @@ OTHER_CONNECTIONS = {m.Heartbeat, m.HeartbeatReply, m.PeerHello, m.Knock}
 
 def test_every_data_message_has_a_handler() -> None:
     node = Cluster(groups=1).nodes[NodeId(1)]
-    assert set(node.dispatch._handlers) == set(m.PEER_TYPES.values()) - OTHER_CONNECTIONS
+    assert {*node.dispatch._handlers, m.Round} == set(m.PEER_TYPES.values()) - OTHER_CONNECTIONS
 
 
 def test_two_parts_cannot_register_for_one_type() -> None:

@@ -20,7 +20,8 @@ class Host:
 
     def __init__(self) -> None:
         self.options = SimpleNamespace(apply_per_turn=ROOM)
-        self.groups = [SimpleNamespace(machine=SimpleNamespace(applied=0, work=4)) for _ in range(2)]
+        proposals = SimpleNamespace(bytes_held=0)
+        self.groups = [SimpleNamespace(machine=SimpleNamespace(applied=0, work=4), proposals=proposals) for _ in "ab"]
         self.done: list[tuple[int, int]] = []
         self.applying = ApplyQueue(self, self)  # type: ignore[arg-type]
         self.applying.flush()
@@ -46,7 +47,7 @@ def test_applies_per_iteration_are_bounded() -> None:
     host = Host()
     host.chosen(0, *range(1, 11))
     assert host.done == [(0, 1), (0, 2), (0, 3)], "the third starts while some budget is left"
-    assert host.applying.behind(GroupId(0))
+    assert 0 in host.applying.waiting
     assert host.turn() == [(0, 4), (0, 5), (0, 6)]
     assert host.turn() == [(0, 7), (0, 8), (0, 9)]
     assert host.turn() == [(0, 10)]
@@ -95,34 +96,36 @@ def test_apply_stops_at_an_unreadable_value() -> None:
     assert not host.applying.waiting
 
 
-def test_deferred_values_wait_for_the_next_flush_without_requesting_one() -> None:
+def test_deferred_values_wait_until_they_are_hurried() -> None:
     host = Host()
     host.applying.deferring = True
-    host.chosen(0, 1, 2)
+    host.chosen(1, 1, 2)
     assert (host.done, host.applying.urgent) == ([], False)
-    assert host.turn() == [(0, 1), (0, 2)]
+    assert host.turn() == []
+    assert host.applying.hurry()
+    assert host.turn() == [(1, 1), (1, 2)]
     assert (host.applying.deferred, host.applying.urgent) == (0, False)
 
 
 def test_a_value_that_is_not_deferred_follows_the_deferred_ones_and_requests_a_flush() -> None:
     host = Host()
     host.applying.deferring = True
-    host.chosen(0, 1)
+    host.chosen(1, 1)
     host.applying.deferring = False
-    host.chosen(0, 2)
+    host.chosen(1, 2)
     assert (host.done, host.applying.urgent) == ([], True)
-    assert host.turn() == [(0, 1), (0, 2)]
+    assert host.turn() == [(1, 1), (1, 2)]
 
 
 def test_too_many_deferred_values_request_flushes_until_all_are_applied() -> None:
     host = Host()
     host.applying.deferring = True
-    host.chosen(0, *range(1, applying.APPLY_DEFERRED_MAX + 1))
+    host.chosen(1, *range(1, applying.APPLY_DEFERRED_MAX + 1))
     assert not host.applying.urgent
-    host.chosen(0, applying.APPLY_DEFERRED_MAX + 1)
+    host.chosen(1, applying.APPLY_DEFERRED_MAX + 1)
     while host.applying.urgent:
         assert host.turn()
-    assert host.groups[0].machine.applied == applying.APPLY_DEFERRED_MAX + 1
+    assert host.groups[1].machine.applied == applying.APPLY_DEFERRED_MAX + 1
 
 
 def test_a_replica_set_change_is_never_deferred() -> None:

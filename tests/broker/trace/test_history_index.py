@@ -10,6 +10,7 @@ from hypothesis import strategies as st
 from trace_world import TraceWorld
 
 from corgi.base import errors, offset_ranges
+from corgi.base.command import CommandKind
 from corgi.base.ids import Offset
 from corgi.broker.trace import index, search, service
 from corgi.broker.trace.index import Builder
@@ -94,7 +95,7 @@ def test_history_that_is_deleted_during_a_trace_is_unknown(monkeypatch: pytest.M
     while world.node.reads:
         world.node.thaw()
     assert client.answer(correlation).traces[0].events[1].kind == "unknown"
-    world.publish(b"more")
+    world.apply(CommandKind.BARRIER, b"")
     assert not any(one.postings for one in world.node.services.traces.indexes)
 
 

@@ -32,6 +32,7 @@ class TraceWorld:
         [outcome] = self.node.apply(self.group, [self.node.command(kind, body)])
         assert not outcome.error, outcome
         self.node.requests.applied(self.group)
+        self.node.requests.agenda.patrol_at = self.node.time
         self.node.requests.advance(self.node.time)
 
     def publish(self, *keys: bytes) -> None:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 from corgi.base.command import Buffer, iter_commands, peek_command, split_commands
 from corgi.base.ids import Ballot, GroupId, NodeId, Origin, Slot, ballot_node, origin_node
 from corgi.base.ports import FaultyRecord, LogRecord, RecordKind
@@ -11,7 +13,7 @@ from corgi.paxos.messages import (
     Accepted,
     Commit,
     Forward,
-    Heartbeat,
+    Lead,
     PeerMessage,
     Prepare,
     Promise,
@@ -72,9 +74,9 @@ class MessageChecks:
             key = (*process.peer_losses(peer, message.group), message.group)
             self.granted[key] = min(message.ballot, self.granted.get(key, message.ballot))
 
-    def beaten(self, process: ObservedProcess, message: Heartbeat) -> None:
+    def beaten(self, process: ObservedProcess, leads: Iterable[Lead]) -> None:
         """Check the commit indexes in a leader's heartbeat."""
-        for lead in message.leads:
+        for lead in leads:
             if lead.quorum_age_ms >= 0 and ballot_node(lead.ballot) == process.id:
                 self._check_commit(process, lead.group, lead.ballot, lead.prefix)
 
