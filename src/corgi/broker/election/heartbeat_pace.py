@@ -23,6 +23,7 @@ from corgi.broker.groups.context import NodeContext
 from corgi.broker.peers.failure_detector import FailureDetector, PeerView
 from corgi.gossip.probes import PROBE_S
 
+PUNCTUAL_S = 1.0  # how long after a stall a node takes no slack
 URGENT_NEIGHBOURS_MAX = 2  # with more neighbours, urgent heartbeats cost as much as a light load
 OVERDUE = 2 / 3  # the share of the suspicion time after which a peer's missing answer is urgent
 
@@ -63,8 +64,11 @@ class HeartbeatPace:
         return min(interval_s, URGENT_HEARTBEAT_S) if self._urgent(now) else interval_s
 
     def _are_all_on_time(self, now: float) -> bool:
-        """Return whether no neighbour can become suspect before a later heartbeat, and none has doubts of its own."""
-        if self._ctx.recorded_level < levels.SHARED_ROUNDS:
+        """Return whether this node's timers are punctual, and no neighbour can become suspect during the slack.
+
+        Rarer timers would hide a part of this node's lateness (``peers/speed``).
+        """
+        if self._ctx.recorded_level < levels.SHARED_ROUNDS or now < self._detector.stalls.own_at + PUNCTUAL_S:
             return False
         suspicion_s = self._detector.suspicion_s
         for view in self._detector.neighbours.values():

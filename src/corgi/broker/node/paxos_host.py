@@ -10,6 +10,7 @@ from corgi.base import levels
 from corgi.base.command import Buffer, CommandKind, encode_command, encode_value
 from corgi.base.ids import Ballot, GroupId, NodeId, Slot
 from corgi.base.limits import SMALL_ACCEPT_BYTES, UNWRITTEN_BYTES_MAX
+from corgi.base.ports import LogRecord
 from corgi.broker.election.leadership import Leadership
 from corgi.broker.groups.context import NodeContext
 from corgi.broker.groups.values import Values
@@ -52,7 +53,6 @@ class PaxosHost:
         self.wake_at = ctx.wake_at
         self.now = ctx.clock.now
         self.linked = detector.linked
-        self.persist = ctx.wal.append
         self.send = rounds.send
         self.send_accept = rounds.send_accept
         self.active = ctx.active
@@ -74,6 +74,9 @@ class PaxosHost:
 
     def round_s(self) -> float:
         return self._detector.round_s()
+
+    def persist(self, record: LogRecord) -> None:
+        self._ctx.wal.append(record)
 
     def chosen(self, group: GroupId, slot: Slot, value: Buffer) -> None:
         self._values.chosen(group, slot, value)

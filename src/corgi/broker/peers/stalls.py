@@ -16,11 +16,12 @@ MARGIN_MAX = 8.0  # in suspicion times
 class Stalls:
     """``margin_s`` is the silence to tolerate in addition to the usual one."""
 
-    __slots__ = ("_longest", "_own", "_suspicion_s", "margin_s", "own_total_s")
+    __slots__ = ("_longest", "_own", "_suspicion_s", "margin_s", "own_at", "own_total_s")
 
     def __init__(self, suspicion_s: float) -> None:
         self.margin_s = 0.0
         self.own_total_s = 0.0
+        self.own_at = float("-inf")  # when this node's event loop was last late
         self._suspicion_s = suspicion_s
         self._longest: dict[int, float] = {}  # the longest stall that ended in each second
         self._own: dict[int, float] = {}  # the total of this node's stalls that ended in each second
@@ -38,6 +39,7 @@ class Stalls:
     def own(self, now: float, seconds: float) -> None:
         """Record that this node's event loop was late."""
         self.own_total_s += seconds
+        self.own_at = now
         self._own[int(now)] = self._own.get(int(now), 0.0) + seconds
         self._record(now, seconds)
 

@@ -171,6 +171,7 @@ class LedPartitions(Service):
             if self._host.scopes.is_set_aside(DISPATCHER, log) or (index is None and has_queues(log.config)):
                 raise CorgiError("unsettled", "the partition's dispatcher is being rebuilt")
             part = self.partitions[topic, partition] = Partition(number, log, group.replica.ballot, index, self._shared)
+            self.wake()
             if index is not None:
                 index.grown, index.shrunk = part.grown, part.shrunk
             else:
