@@ -24,6 +24,7 @@ from corgi.broker.node.status import status_reply
 from corgi.broker.options import NodeOptions
 from corgi.broker.peers.failure_detector import FailureDetector
 from corgi.broker.peers.progress import Progress
+from corgi.broker.service.changes import GroupChanges
 from corgi.broker.service.host import AppendReceiver
 from corgi.broker.service.scopes import Scopes
 from corgi.broker.service.steps import Steps
@@ -232,6 +233,7 @@ class OneNode:
             )
             for number in range(groups)
         ]
+        self.changes = GroupChanges(self.groups)
         self.meta: Any = self.groups[0].machine
         self.incarnations: dict[NodeId, bytes] = {}
         self.set_changes: list[tuple[GroupId, tuple[NodeId, ...]]] = []
@@ -352,6 +354,7 @@ class OneNode:
         slot = Slot(group.machine.applied + 1)
         self.slots[group.id, slot] = value
         group.replica.prefix = slot
+        self.changes.recent.add(group.id)
         return group.machine.apply(slot, value)
 
     def turn(self) -> None:

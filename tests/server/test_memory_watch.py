@@ -2,11 +2,13 @@
 
 import itertools
 from types import SimpleNamespace
+from typing import Any
 
 import pytest
 
 from corgi.base.limits import MIB
 from corgi.base.memory import MemoryReading
+from corgi.broker.service.changes import GroupChanges
 from corgi.server import memory_watch
 from waiting import eventually
 
@@ -19,6 +21,7 @@ async def test_readings_continue_during_an_endless_estimate(monkeypatch: pytest.
     files = SimpleNamespace(read=lambda: MemoryReading(size := next(resident), size, 1000 * MIB))
     readings = []
     memory = SimpleNamespace(full=False, low=True, update=lambda reading, _: readings.append(reading))
-    async with memory_watch.watching_memory(SimpleNamespace(services=SimpleNamespace(memory=memory)), files):
+    node: Any = SimpleNamespace(services=SimpleNamespace(memory=memory), changes=GroupChanges([]))
+    async with memory_watch.watching_memory(node, files):
         await eventually(lambda: len(readings) > 3)
     assert readings[3].resident_bytes == 400 * MIB

@@ -12,7 +12,7 @@ import itertools
 from collections.abc import AsyncIterator
 
 from corgi.base.limits import MIB
-from corgi.broker.node.memory_use import Sizes, estimate, no_sizes
+from corgi.broker.node.memory_use import Sizes, StateSizes, estimate, no_sizes
 from corgi.broker.node.node import Node
 from corgi.runtime.memory import MemoryFiles, release_free_memory
 from corgi.server import logs
@@ -32,16 +32,17 @@ async def watching_memory(node: Node, files: MemoryFiles) -> AsyncIterator[None]
         logs.info("memory-unknown", node=node.options.node, message=what)
         yield
         return
-    sizes = await _estimate(node)
+    states = StateSizes(node.changes.watch().take)
+    sizes = await _estimate(node, states)
     node.services.memory.update(reading, sizes)
-    task = asyncio.create_task(_watch(node, files, sizes))
+    task = asyncio.create_task(_watch(node, files, sizes, states))
     try:
         yield
     finally:
         task.cancel()
 
 
-async def _watch(node: Node, files: MemoryFiles, sizes: Sizes) -> None:
+async def _watch(node: Node, files: MemoryFiles, sizes: Sizes, states: StateSizes) -> None:
     memory = node.services.memory
     resident_bytes = 0  # at the last estimate
     estimating: asyncio.Task[Sizes] | None = None
@@ -59,7 +60,7 @@ async def _watch(node: Node, files: MemoryFiles, sizes: Sizes) -> None:
             if reading is None:
                 continue
             if estimating is None and (due or reading.resident_bytes > resident_bytes + GROWTH_BYTES):
-                estimating = tasks.create_task(_estimate(node))
+                estimating = tasks.create_task(_estimate(node, states))
                 resident_bytes = reading.resident_bytes
             if estimating is not None and (await asyncio.wait([estimating], timeout=ESTIMATE_WAIT_S))[0]:
                 sizes = estimating.result()
@@ -67,8 +68,8 @@ async def _watch(node: Node, files: MemoryFiles, sizes: Sizes) -> None:
             memory.update(reading, sizes)
 
 
-async def _estimate(node: Node) -> Sizes:
+async def _estimate(node: Node, states: StateSizes) -> Sizes:
     sizes = no_sizes()
-    for _ in estimate(node, sizes):
+    for _ in estimate(node, sizes, states):
         await asyncio.sleep(0)
     return sizes

@@ -82,6 +82,11 @@ def encode_offloaded(command: Offloaded) -> bytes:
     return msgspec.msgpack.encode(fields if command.table_bytes or command.location else fields[:-2])
 
 
+def may_use_objects(state: GroupState) -> bool:
+    """Return whether a Paxos group has ever stored an object, or has a topic that asks for them."""
+    return bool(state.objects.last or state.tiered_topics)
+
+
 def uses_objects(state: GroupState) -> bool:
     """Return whether a Paxos group has objects, or a topic that asks for them."""
     if state.tiered_topics:

@@ -33,14 +33,15 @@ class Replanning(Service):
         self._host = host
         self._reviewed: dict[GroupId, tuple[Ballot, float]] = {}  # the term and the time of the last review
         self._running: set[GroupId] = set()
+        self._watch = host.changes.watch()
         self._check_at = 0.0
 
     def advance(self, now: float) -> None:
         if now < self._check_at:
             return
         self._check_at = now + CHECK_S
-        for group in self._host.groups:
-            if group.replica.leading and group.machine.schedules.by_key and self._is_due(group, now):
+        for group in self._watch.select(lambda group: group.machine.schedules.by_key and group.replica.leading):
+            if self._is_due(group, now):
                 self._reviewed[group.id] = group.replica.ballot, now
                 self._running.add(group.id)
                 self._host.steps.run(self._review(group))

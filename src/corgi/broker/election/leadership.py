@@ -59,6 +59,8 @@ class Leadership:
         self._lacking_since: float | None = None  # since when it lags in the topic metadata
         self._stop_until = 0.0
         self._return_at = 0.0
+        self._watch = ctx.changes.watch()
+        self._checked_placement: object = None
         self._return_again: dict[GroupId, tuple[float, object]] = {}  # when, and the situation of the last attempt
 
     @property
@@ -166,15 +168,20 @@ class Leadership:
         with_space = [successor for successor in successors if not detector.peers[successor].full]
         return with_space if with_space or not to_full else successors
 
+    def _leads_for_another(self, group: Group) -> bool:
+        return group.replica.proposer.tenure is not None and self._roster.preferred(group) != self._ctx.options.node
+
     def _return_to_preferred(self, now: float) -> None:
         """Hand over the first group whose preferred leader is ready."""
         self._return_at = now + RETURN_CHECK_S
-        for group in self._local_groups.here:
+        placement = (self._roster.places, self._ctx.options)
+        if placement != self._checked_placement:
+            self._checked_placement = placement
+            self._watch.reset()
+        for group in self._watch.select(self._leads_for_another):
             replica = group.replica
-            if replica.proposer.tenure is None:
-                continue
             preferred = self._roster.preferred(group)
-            if preferred == self._ctx.options.node or not (replica.leading and replica.proposing):
+            if not (replica.leading and replica.proposing):
                 continue
             situation = self._roster.places.get(group.id), group.machine.replica_set.slot
             again_at, attempted_in = self._return_again.get(group.id, (0.0, None))

@@ -19,6 +19,7 @@ from corgi.base.ports import (
 )
 from corgi.broker.groups.group import Group
 from corgi.broker.options import NodeOptions
+from corgi.broker.service.changes import GroupChanges
 from corgi.broker.service.scopes import Owner, Scopes
 from corgi.state.catalog import Catalog
 
@@ -41,6 +42,7 @@ class NodeContext:
         self.network = network
         self.meta = meta
         self.groups: list[Group] = []
+        self.changes = GroupChanges(self.groups)
         self.active: set[GroupId] = set()  # the groups that are not at rest (``election/lead_table``)
         self.sending: set[GroupId] = set()  # the groups that may have commands, or owe outcomes to other nodes
         self.origin = make_origin(options.node, options.boot)  # identifies this process in command ids

@@ -26,6 +26,7 @@ from corgi.base.ids import META, GroupId, NodeId
 from corgi.base.incarnation import UPGRADED
 from corgi.base.levels import Level
 from corgi.broker.groups.context import META_GROUP, NodeContext
+from corgi.broker.groups.group import Group
 from corgi.broker.membership.roster import Roster
 from corgi.broker.replication.submitter import Submitter
 from corgi.broker.service.peer_handlers import PeerHandlers
@@ -55,6 +56,7 @@ class FeatureLevels:
         self._complete_since = ctx.clock.now()  # since when all members support the newest level
         self._check_at = 0.0
         self._resend_at = 0.0
+        self._watch = ctx.changes.watch()
         self._proposed: set[GroupId] = set()
         self.note: Callable[[Level, frozenset[NodeId]], None] = lambda level, gone: None  # writes the folder durably
         self.acquired: Callable[[str], None] = lambda _: None  # stores the incarnation id of an upgraded cluster
@@ -66,8 +68,12 @@ class FeatureLevels:
     @property
     def founding(self) -> bool:
         """Whether this node belongs to a new cluster whose groups have not all reached the newest level yet."""
-        ctx = self._ctx
-        return ctx.options.level == levels.NEWEST and any(group.level == levels.FIRST for group in ctx.groups)
+        is_new = self._ctx.options.level == levels.NEWEST
+        return is_new and any(group.level == levels.FIRST for group in self._older_groups())
+
+    def _older_groups(self) -> list[Group]:
+        """Return the groups whose state on this node is below the newest level."""
+        return self._watch.select(lambda group: group.machine.level < levels.NEWEST)
 
     def peer_connected(self, peer: NodeId, version: int) -> None:
         self._knows[peer] = levels.of_peer(version)
@@ -104,7 +110,7 @@ class FeatureLevels:
                 self._want(levels.NEWEST, ())
         if self._all_reported_level():
             self._propose()
-        if now >= self._resend_at and any(group.level < self.noted for group in self._ctx.groups):
+        if now >= self._resend_at and any(group.level < self.noted for group in self._older_groups()):
             self._broadcast()  # a peer may have missed it
         if self._ctx.options.cluster_incarnation == "" and self._ctx.meta.level >= levels.CLUSTER_INCARNATIONS:
             self._acquire_incarnation()
@@ -200,7 +206,7 @@ class FeatureLevels:
 
     def _propose(self) -> None:
         """Submit the level's record in each group that this node leads."""
-        for group in self._ctx.groups:
+        for group in self._older_groups():
             if group.machine.level < self.noted and group.replica.leading and group.id not in self._proposed:
                 self._proposed.add(group.id)
                 self._submitter.submit(

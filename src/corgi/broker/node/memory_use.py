@@ -6,15 +6,18 @@ The constants are approximations for 64-bit CPython. ``benchmarks/growth.py`` me
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 
+from corgi.base.ids import GroupId
 from corgi.base.memory import OTHER, USES
+from corgi.broker.groups.group import Group
 from corgi.broker.key_index.index import KeyIndex
 from corgi.broker.node.node import Node
 from corgi.broker.service.steps import in_steps
 from corgi.state.blocks import BLOCK_BATCHES, ENTRY_BYTES
 from corgi.state.index import PartitionLog
+from corgi.state.machine import Machine
 from corgi.state.settled import FULL, PIECE, Settled
 
 PARTITION_BYTES = 700
@@ -42,24 +45,54 @@ def no_sizes() -> Sizes:
     return {use: 0 for use in USES if use != OTHER}
 
 
-def estimate(node: Node, sizes: Sizes) -> Iterator[None]:
-    """Add the bytes of each use to ``sizes``, in short steps. The node may run between them."""
+class StateSizes:
+    """The sizes of the Paxos groups' states. ``changed`` returns the groups that must be measured again."""
+
+    def __init__(self, changed: Callable[[], Sequence[Group]]) -> None:
+        self._changed = changed
+        self._by_group: dict[GroupId, Sizes] = {}
+        self._total = no_sizes()
+
+    def add_to(self, sizes: Sizes) -> Iterator[None]:
+        """Add the bytes of all states, in short steps."""
+        for group in self._changed():
+            measured = no_sizes()
+            yield from _add_state(measured, group.machine)
+            before = self._by_group.get(group.id, {})
+            self._by_group[group.id] = measured
+            for use, size in measured.items():
+                self._total[use] += size - before.get(use, 0)
+            yield
+        for use, size in self._total.items():
+            sizes[use] += size
+
+
+def estimate(node: Node, sizes: Sizes, states: StateSizes | None = None) -> Iterator[None]:
+    """Add the bytes of each use to ``sizes``, in short steps. The node may run between them.
+
+    Without ``states`` from an earlier estimate, all Paxos groups are measured.
+    """
     services = node.services
     sizes["value_caches"] += node.values.tail.bytes_held + node.values.objects.size
     sizes["value_caches"] += services.delivering.values.bytes_held + services.led_partitions.cached_bytes
     postings = sum(index.postings + len(index.live.segment.postings) for index in services.traces.indexes)
     sizes["trace_indexes"] += postings * TRACE_POSTING_BYTES
-    for group in list(node.groups):
-        machine = group.machine
-        sizes["slot_tables"] += group.slots.memory_bytes
-        sizes["timers"] += len(machine.timers.by_id) * TIMER_BYTES + len(machine.timers.history) * ENDED_TIMER_BYTES
-        sizes["dedup_ids"] += len(machine.dedup_ids) * DEDUP_ID_BYTES
-        yield from in_steps(list(machine.partitions.values()), partial(_add_partition, sizes))
-        sets = (one for by_group in list(machine.settled.by_partition.values()) for one in list(by_group.values()))
-        yield from in_steps(sets, partial(_add_settled, sizes))
-        yield
+    yield from (states or StateSizes(node.groups.copy)).add_to(sizes)
+    yield from in_steps(list(node.groups), partial(_add_slots, sizes))
     indexes = (indexer.index for indexer in list(services.key_indexes.indexers.values()))
     yield from in_steps(indexes, partial(_add_key_index, sizes))
+
+
+def _add_slots(sizes: Sizes, group: Group) -> None:
+    sizes["slot_tables"] += group.slots.memory_bytes
+
+
+def _add_state(sizes: Sizes, machine: Machine) -> Iterator[None]:
+    sizes["timers"] += len(machine.timers.by_id) * TIMER_BYTES + len(machine.timers.history) * ENDED_TIMER_BYTES
+    sizes["dedup_ids"] += len(machine.dedup_ids) * DEDUP_ID_BYTES
+    yield from in_steps(list(machine.partitions.values()), partial(_add_partition, sizes))
+    sets = (one for by_group in list(machine.settled.by_partition.values()) for one in list(by_group.values()))
+    yield from in_steps(sets, partial(_add_settled, sizes))
 
 
 def _add_partition(sizes: Sizes, log: PartitionLog) -> None:

@@ -731,6 +731,7 @@ class Node(NodeContext):
 
     def _report_applied(self) -> None:
         applied, self.applier.changed = self.applier.changed, set()
+        self.changes.recent |= applied
         if META_GROUP in applied:
             self.roster.refresh()
         for number in sorted(applied):

@@ -18,7 +18,7 @@ from corgi.broker.objects.jobs import Job, Jobs, Requests
 from corgi.broker.peers.store_reach import StoreReach
 from corgi.broker.service.host import ServiceHost
 from corgi.state.machine import Machine
-from corgi.state.offloading import uses_objects
+from corgi.state.offloading import may_use_objects, uses_objects
 
 PROBE_S = 600.0
 UNPROVEN_PROBE_S = 10.0  # before the first upload, when the marker may have gone into an unmounted folder
@@ -35,6 +35,7 @@ class Probe:
         self._stores = stores
         self._reach = reach
         self._jobs = Jobs(host.later, lambda: True)
+        self._watch = host.changes.watch()
         self._probe_at = 0.0
         self._probed: dict[str, bool] = {}  # whether each location had evidence
         self._running = False
@@ -71,7 +72,8 @@ class Probe:
         stores = self._stores
         target = stores.resolve(stores.target)
         places: dict[str, list[Machine]] = {}
-        for group in self._host.groups:
+        groups = self._host.groups if target else self._watch.select(lambda group: may_use_objects(group.machine))
+        for group in groups:
             if group.held and not self._host.options.is_memory(group.id):
                 location = stores.resolve(group.machine.store.ownership.location)
                 if (location and location == target) or uses_objects(group.machine):

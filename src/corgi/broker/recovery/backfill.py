@@ -86,7 +86,8 @@ class Backfill:
         per_s = self._ctx.options.move_bytes_per_s
         self._credit_bytes = min(self._credit_bytes + (now - self._credit_at) * per_s, per_s * BURST_S)
         self._credit_at, self.due = now, math.inf
-        for group in self._local_groups.here:
+        searched = self.unasked | self._searches.keys()
+        for group in [group for group in self._local_groups.here if group.slots.missing or group.id in searched]:
             if not group.slots.missing or self._ask(group):
                 self.forget(group.id)
                 continue

@@ -11,6 +11,7 @@ from corgi.base.levels import Level
 from corgi.base.ports import Clock, Random
 from corgi.base.replica_sets import ReplicaSet
 from corgi.broker.options import NodeOptions
+from corgi.broker.service.changes import GroupChanges
 from corgi.broker.service.fence import Fence
 from corgi.broker.service.scopes import Scopes
 from corgi.broker.service.steps import Steps
@@ -148,6 +149,9 @@ class ServiceHost(Protocol):
 
     @property
     def groups(self) -> Sequence[PaxosGroup]: ...
+
+    @property
+    def changes(self) -> GroupChanges[PaxosGroup]: ...
 
     @property
     def meta(self) -> Catalog: ...

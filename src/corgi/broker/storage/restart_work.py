@@ -42,6 +42,11 @@ class RestartWork:
         """A number that rises whenever enough work has been done to ask ``due`` again."""
         return self._total * STEPS // self._limit
 
+    @property
+    def total(self) -> int:
+        """The work of all groups since this process started."""
+        return self._total
+
     def done(self, group: GroupId) -> int:
         """Return the work that a snapshot started now would cover."""
         return self._done[group]

@@ -117,6 +117,7 @@ class Snapshotter:
         self._copied: dict[tuple[GroupId, Slot], tuple[Ballot, int]] = {}  # rewritten votes, with their new segment
         self.due: list[Group] = []  # groups to snapshot, the most urgent first
         self._retry_at = 0.0
+        self._nothing_due_in: object = None  # the situation in which ``schedule`` last found nothing due
         self._content: Callable[[SnapshotName], memoryview] | None = None  # reads snapshots during the startup scan
         self.on_reset: Callable[[Group], None] = lambda _: None  # called when a group starts again from an empty state
 
@@ -278,6 +279,10 @@ class Snapshotter:
         if self.taking is not None or self._anchoring or now < self._retry_at:
             return
         latest = self._ctx.wal.segment - self._distance()
+        segments = (self._ctx.wal.segment, latest, self._values.space.oldest, dict(self._unknown_from))
+        situation = (segments, list(self.durable), self.work.total, now >= self._spares_until)
+        if situation == self._nothing_due_in and not (self._demanded or self.due):
+            return
         due = [group for group in self._ctx.groups if self.first_segment(group.id) <= latest]
         self.due = sorted(due, key=lambda group: self.first_segment(group.id))
         if not due and now >= self._spares_until:
@@ -285,6 +290,7 @@ class Snapshotter:
             self.due = [self._ctx.groups[group] for group in self.work.due(self._ctx.wal.segment, first_segments)]
         if self._demanded:
             self.due[:0] = [self._ctx.groups[number] for number in sorted(self._demanded)]
+        self._nothing_due_in = None if self.due else situation
 
     def gauges(self) -> dict[str, float]:
         """Return gauges for the log's size, its live part and the snapshots. Sizes are in bytes."""

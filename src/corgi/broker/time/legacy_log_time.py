@@ -34,13 +34,14 @@ class LogTimeCorrector:
         self._timekeeper = timekeeper
         self._submit = submit
         self._ahead_since: dict[GroupId, float] = {}
+        self._watch = ctx.changes.watch()
         self._check_at = 0.0
 
     def advance(self, now: float) -> None:
         if now < self._check_at:
             return
         self._check_at = now + CHECK_S
-        groups = [group for group in self._ctx.groups if group.machine.level < levels.ELAPSED_TIME]
+        groups = self._watch.select(lambda group: group.machine.level < levels.ELAPSED_TIME)
         if self._timekeeper.confirmed_from_ms:
             self._catch_up(groups, self._timekeeper.confirmed_from_ms)
             self._timekeeper.confirmed_from_ms = 0

@@ -12,11 +12,13 @@ from corgi.base import levels
 from corgi.base.command import CommandKind
 from corgi.base.ids import GroupId
 from corgi.broker.groups.context import NodeContext
+from corgi.broker.groups.group import Group
 from corgi.state.machine import Machine
 
 TICK_S = 5.0  # while a lease, a backoff, a deduplication window or a transaction is pending
 SLOW_TICK_S = 600.0  # otherwise; for the expiry of producers and tombstones, which takes days
 CHECK_S = 1.0
+SLOW_CHECK_S = 30.0  # the slow ticks of this period are sent together, early, and share a round
 
 
 class Ticks:
@@ -28,29 +30,41 @@ class Ticks:
         self._ctx = ctx
         self._submit = submit
         self._has_transactions = has_transactions
+        self._watch = ctx.changes.watch()
         self._check_at = 0.0
+        self._slow_check_at = 0.0
         self._tried_at: dict[GroupId, float] = {}
-        self._quiet_at: dict[GroupId, int] = {}  # the slot at which no deadline was pending
 
     def advance(self, now: float) -> None:
         if now < self._check_at:
             return
         self._check_at = now + CHECK_S
-        for group in self._ctx.groups:
-            idle_s = now - max(group.stopwatch.proposed_at / 1000, self._tried_at.get(group.id, 0.0))
-            if idle_s < TICK_S or group.machine.level < levels.ELAPSED_TIME or not group.replica.leading:
-                continue
-            if idle_s >= SLOW_TICK_S or self._is_pending(group.machine):
-                self._tried_at[group.id] = now
-                self._submit(group.id, CommandKind.TICK, b"", lambda _outcome: None, timeout_s=TICK_S)
+        if now >= self._slow_check_at:
+            self._slow_check_at = now + SLOW_CHECK_S
+            for group in self._ctx.groups:
+                if self._idle_s(group, now) >= SLOW_TICK_S - SLOW_CHECK_S and _can_tick(group):
+                    self._tick(group, now)
+        for group in self._watch.select(lambda group: self._may_need_tick(group, now)):
+            if self._idle_s(group, now) >= TICK_S:
+                self._tick(group, now)
+
+    def _idle_s(self, group: Group, now: float) -> float:
+        return now - max(group.stopwatch.proposed_at / 1000, self._tried_at.get(group.id, 0.0))
+
+    def _may_need_tick(self, group: Group, now: float) -> bool:
+        """Return False once the group needs only slow ticks. A busy group is not searched for deadlines."""
+        return _can_tick(group) and (self._idle_s(group, now) < TICK_S or self._is_pending(group.machine))
+
+    def _tick(self, group: Group, now: float) -> None:
+        self._tried_at[group.id] = now
+        self._submit(group.id, CommandKind.TICK, b"", lambda _outcome: None, timeout_s=TICK_S)
 
     def _is_pending(self, machine: Machine) -> bool:
-        if self._quiet_at.get(machine.group) == machine.applied:
-            return False
         now_ms = machine.elapsed_ms
         if machine.dedup_until_ms > now_ms or self._has_transactions(machine.group):
             return True
-        if any(settled.tries.waits_after(now_ms) for _, settled in machine.settled.items()):
-            return True
-        self._quiet_at[machine.group] = machine.applied
-        return False
+        return any(settled.tries.waits_after(now_ms) for _, settled in machine.settled.items())
+
+
+def _can_tick(group: Group) -> bool:
+    return group.machine.level >= levels.ELAPSED_TIME and group.replica.leading

@@ -47,14 +47,16 @@ class Progress:
         version: The partition's ``Cleaned.commands`` for which that holds.
         old_end: The batches before this offset have waited long enough.
         quiet: Whether nothing was appended between the last two checks.
+        final: The partition's revision in which no run can become due, if any, and its ``pending`` entries then.
     """
 
-    __slots__ = ("_checked_end", "_marked_at", "_marked_end", "old_end", "position", "quiet", "version")
+    __slots__ = ("_checked_end", "_marked_at", "_marked_end", "final", "old_end", "position", "quiet", "version")
 
     def __init__(self, log: PartitionLog, now: float) -> None:
         self.position = self.old_end = Offset(0)
         self.version = log.cleaned.commands
         self.quiet = False
+        self.final: tuple[object, int] = (None, 0)
         self._checked_end = self._marked_end = log.end
         self._marked_at = now
 

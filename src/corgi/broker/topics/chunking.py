@@ -12,7 +12,7 @@ Invariant: one pass runs at a time, with one read or command outstanding, and wi
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterator, Sequence
 from functools import partial
 from typing import NamedTuple, TypeAlias
 
@@ -20,6 +20,7 @@ from corgi.base import levels
 from corgi.base.command import Buffer, CommandKind
 from corgi.base.errors import CorgiError
 from corgi.base.ids import FIRST_USER_TOPIC, Ballot, GroupId, Slot
+from corgi.broker.service.changes import revision_of
 from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.service.service import Service
 from corgi.broker.service.steps import STEP, STEPS_PER_TURN
@@ -96,6 +97,7 @@ class Chunking(Service):
         self._is_rewritten = is_rewritten
         self._has_space = has_space
         self._terms: dict[GroupId, _Term] = {}
+        self._watch = host.changes.watch()
         self._due: dict[PartitionLog, _Due] = {}
         self._copies: list[Copy] = []  # of the running pass
         self._copying: _Term | None = None  # the term of the latest pass
@@ -119,8 +121,7 @@ class Chunking(Service):
     def advance(self, now: float) -> None:
         if now >= self._check_at and not self._checking:
             self._check_at = now + self._host.options.compaction_interval_s
-            self._terms = {group.id: self._term_of(group) for group in self._host.groups if self._is_active(group)}
-            stale = [term for term in self._terms.values() if term.stale or term.slot != term.group.machine.applied]
+            stale = self._stale_terms()
             if stale:
                 self._checking = True
                 self._host.steps.run(self._check(stale, now))
@@ -138,6 +139,7 @@ class Chunking(Service):
         for term in filter(None, [*self._terms.values(), self._copying]):
             term.discarded = True
         self._terms = {}
+        self._watch.reset()
         self._due.clear()
         self._copies = []
         self._work = None
@@ -148,8 +150,23 @@ class Chunking(Service):
 
     # -- planning -----------------------------------------------------------------------------------------------------
 
-    def _is_active(self, group: PaxosGroup) -> bool:
-        return group.replica.leading and group.level >= levels.CHUNKS and self._host.options.chunking_bytes > 0
+    def _stale_terms(self) -> list[_Term]:
+        """Begin and end terms, and return those that need a check."""
+        if self._host.options.chunking_bytes <= 0:
+            self._terms = {}
+            self._watch.reset()
+            return []
+        groups = {number: term.group for number, term in self._terms.items() if term.stale or term.backlog}
+        groups.update({group.id: group for group in self._watch.take()})
+        stale = []
+        for number, group in sorted(groups.items()):
+            if group.replica.leading and group.level >= levels.CHUNKS:
+                term = self._terms[number] = self._term_of(group)
+                if term.stale or term.slot != group.machine.applied:
+                    stale.append(term)
+            else:
+                self._terms.pop(number, None)
+        return stale
 
     def _term_of(self, group: PaxosGroup) -> _Term:
         term = self._terms.get(group.id)
@@ -162,14 +179,10 @@ class Chunking(Service):
             known, term.progress, backlog = term.progress, dict(term.progress), 0
             for count, log in enumerate(logs, 1):
                 progress = term.progress.get(log)
-                if progress is None:
-                    progress = term.progress[log] = Progress(log, now)
+                if progress is not None and progress.final[0] == revision_of(log):
+                    backlog += progress.final[1]
                 else:
-                    progress.check(log, now, self._host.options.chunking_after_s)
-                while self._plan(term, log):
-                    yield
-                backlog += progress.pending(log)
-                term.stale |= log in self._due or not progress.is_final(log, self._host.options)
+                    backlog += yield from self._check_partition(term, log, now)
                 if not count % (STEP // 4):
                     yield
             for log in known.keys() - logs:
@@ -177,6 +190,22 @@ class Chunking(Service):
             term.backlog = backlog
             term.allowed = backlog if term.allowed is None else min(term.allowed, backlog)
         self._checking = False
+
+    def _check_partition(self, term: _Term, log: PartitionLog, now: float) -> Generator[None, None, int]:
+        """Plan a partition's next run. Return its backlog."""
+        progress = term.progress.get(log)
+        if progress is None:
+            progress = term.progress[log] = Progress(log, now)
+        else:
+            progress.check(log, now, self._host.options.chunking_after_s)
+        while self._plan(term, log):
+            yield
+        pending = progress.pending(log)
+        if log in self._due or not progress.is_final(log, self._host.options):
+            term.stale = True
+        elif term.current and not (self.is_copying(log) or self._host.scopes.is_set_aside(CHUNKING, log)):
+            progress.final = (revision_of(log), pending)
+        return pending
 
     def _plan(self, term: _Term, log: PartitionLog) -> bool:
         """Note the partition's next due run. Return whether the search for one is unfinished."""

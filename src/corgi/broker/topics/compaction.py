@@ -129,6 +129,7 @@ class Compaction(Service):
         self._pass: _Pass | None = None
         self.has_steps = False  # ``step`` may have something to do
         self._round: Iterator[tuple[PaxosGroup, PartitionLog]] = iter(())  # partitions still to be checked
+        self._watch = host.changes.watch()
         self._retired: NewestOffsets | None = None
         self._budget = 0.0
         self._since = host.clock.now()
@@ -207,9 +208,9 @@ class Compaction(Service):
         return None if work is None else _Pass(group, log, work, host.options.compaction_keys_bytes_max)
 
     def _partitions(self) -> Iterator[tuple[PaxosGroup, PartitionLog]]:
-        for group in self._host.groups:
-            if group.replica.leading and not group.machine.backups.paused:
-                for log in list(group.machine.partitions.values()):
+        for group in self._watch.select(lambda group: group.replica.leading and _compactable(group)):
+            if not group.machine.backups.paused:
+                for log in _compactable(group):
                     yield group, log
 
     def _one_batch(self, found: _Pass) -> int:
@@ -363,6 +364,12 @@ class Compaction(Service):
             self._retired = self._pass.newest
             self.has_steps = True
         self._pass = None
+
+
+def _compactable(group: PaxosGroup) -> list[PartitionLog]:
+    """Return the partitions for which a pass can become due without a further command."""
+    logs = group.machine.partitions.values()
+    return [log for log in logs if log.count > 1 and "cleanup" in log.config and compacted(log.config)]
 
 
 def due(

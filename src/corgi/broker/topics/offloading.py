@@ -31,7 +31,7 @@ from corgi.broker.topics import chunking
 from corgi.broker.topics.chunk_pass import Copy, Provenances, Steps, copy_runs
 from corgi.broker.topics.offload_plan import Due, due_batches, patience_s
 from corgi.state.index import PartitionLog
-from corgi.state.offloading import OUTDATED, Offloaded, encode_offloaded
+from corgi.state.offloading import OUTDATED, Offloaded, encode_offloaded, may_use_objects
 from corgi.state.outcomes import Outcome
 from corgi.state.settings import offloads
 
@@ -96,6 +96,7 @@ class Offloading(Service):
         self._provenances = provenances
         self._is_chunked = is_chunked
         self._backlogs: dict[PartitionLog, _Backlog] = {}
+        self._watch = host.changes.watch()
         self._uploads: dict[GroupId, _Upload] = {}
         self._serial = 0  # of the latest upload
         self._check_at = 0.0
@@ -148,7 +149,8 @@ class Offloading(Service):
 
     def _check(self, now: float) -> Iterator[None]:
         options = self._host.options
-        led = [group for group in self._host.groups if not options.is_memory(group.id) and self._leads(group)]
+        tiered = self._watch.select(lambda group: may_use_objects(group.machine))
+        led = [group for group in tiered if not options.is_memory(group.id) and self._leads(group)]
         seen: set[PartitionLog] = set()
         local = remote = 0
         for group in led:
@@ -316,7 +318,7 @@ def _tiered_logs(group: PaxosGroup) -> list[PartitionLog]:
     """Return the partitions that have objects, or whose topic asks for them."""
     machine = group.machine
     found: list[PartitionLog] = []
-    for topic, partitions in machine.held.items() if machine.objects.last or machine.tiered_topics else ():
+    for topic, partitions in machine.held.items() if may_use_objects(machine) else ():
         logs = [machine.partitions[topic, partition] for partition in partitions]
         found += logs if topic in machine.tiered_topics else [log for log in logs if log.remote_bytes]
     return found

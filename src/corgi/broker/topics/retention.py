@@ -11,6 +11,8 @@ out of range, a Kafka consumer would by default skip to the end of the partition
 Only a later value dates the slots after the timeline's last mark. An idle group has none, so its leader proposes one
 TICK if a batch is aged by its slot. The compaction lag and the age limit of queues rely on that too.
 
+A partition with nothing to delete is *quiet*. It is not checked again until it changes or its oldest batch expires.
+
 Invariant: this node has one such command in flight per group at most, and a step checks a bounded number of partitions.
 """
 
@@ -18,6 +20,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from functools import partial
+from math import inf
+from typing import NamedTuple
 
 from corgi.base import levels, mirrors
 from corgi.base.command import CommandKind
@@ -25,6 +29,7 @@ from corgi.base.ids import CHECKPOINTS, DELAY, EVENTS, FIRST_USER_TOPIC, META, G
 from corgi.base.limits import MIB
 from corgi.base.objects import is_object
 from corgi.broker.service.boundaries import Boundaries
+from corgi.broker.service.changes import revision_of
 from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.service.service import Service
 from corgi.state.commands import PARTITIONS_PER_COMMAND, encode_log_start
@@ -38,6 +43,13 @@ PARTITIONS_PER_LOOK = 500
 SUBMIT_TIMEOUT_S = 5.0
 SYSTEM_BYTES = 4 * MIB  # bytes retained per partition of an internal topic (group members, transactions, ...)
 RETENTION = "retention"  # the name of a partition's scope
+
+
+class _Quiet(NamedTuple):
+    """Nothing of this revision of a partition is due until after ``until_ms``."""
+
+    revision: object
+    until_ms: float
 
 
 class Retention(Service):
@@ -58,15 +70,17 @@ class Retention(Service):
         self._rounds: dict[GroupId, Iterator[PartitionLog]] = {}  # partitions not yet checked in this round
         self._busy: set[GroupId] = set()
         self._next_at = 0.0
+        self._watch = host.changes.watch()
+        self._quiet: dict[GroupId, dict[PartitionLog, _Quiet]] = {}
+        self._due_ms: dict[GroupId, float] = {}  # when each group needs a round, if it does not change before
+        self._round_ms = 0  # the agreed time of the last round
 
     def advance(self, now: float) -> None:
         """Check the next partitions, and start a new round when one is due."""
         self._boundaries.advance(now)
         if now >= self._next_at:
             self._next_at = now + self._host.options.retention_interval_s
-            for group in self._host.groups:
-                if group.id not in self._rounds and group.id not in self._busy:
-                    self._rounds[group.id] = iter(list(group.machine.partitions.values()))
+            self._start_rounds()
         allowance = PARTITIONS_PER_LOOK
         for number in list(self._rounds):
             group = self._host.groups[number]
@@ -83,6 +97,39 @@ class Retention(Service):
     def discard(self) -> None:
         self._rounds.clear()
         self._busy.clear()
+        self._watch.reset()
+
+    def _start_rounds(self) -> None:
+        now_ms = self._settled_ms()
+        if now_ms < self._round_ms:  # some timestamps may be in the future now
+            self._quiet.clear()
+            self._watch.reset()
+        self._round_ms = now_ms
+        for group in self._watch.take():
+            self._due_ms[group.id] = -inf
+        for number in sorted([number for number, due_ms in self._due_ms.items() if due_ms < now_ms]):
+            group = self._host.groups[number]
+            if not group.replica.leading:
+                del self._due_ms[number]
+                self._quiet.pop(number, None)
+            elif number not in self._rounds and number not in self._busy:
+                self._start_round(group, now_ms)
+
+    def _start_round(self, group: PaxosGroup, now_ms: int) -> None:
+        """Queue the partitions that are not quiet. If there are none, note when the first will be due."""
+        known = self._quiet.get(group.id, {})
+        quiet = self._quiet[group.id] = {}
+        logs = []
+        for log in group.machine.partitions.values():
+            entry = known.get(log)
+            if entry is not None and now_ms <= entry.until_ms and entry.revision == revision_of(log):
+                quiet[log] = entry
+            else:
+                logs.append(log)
+        if logs:
+            self._rounds[group.id] = iter(logs)
+        else:
+            self._due_ms[group.id] = min([entry.until_ms for entry in quiet.values()], default=inf)
 
     def _check(self, group: PaxosGroup, logs: Iterator[PartitionLog], allowance: int) -> int:
         """Propose the log starts that are due among the next ``allowance`` partitions. Return the unused budget."""
@@ -93,6 +140,7 @@ class Retention(Service):
         )
         tick = False
         scopes = self._host.scopes
+        quiet = self._quiet.setdefault(group.id, {})
         for log in logs:
             allowance -= 1
             if log.topic == META and group.machine.level < levels.TRIMMED_META:
@@ -102,6 +150,8 @@ class Retention(Service):
             try:
                 tick = tick or (undated and aged_by_slot(log, now_ms))
                 start = self._hold(group, log, self._due(group, log, now_ms))
+                if start <= log.start:
+                    quiet[log] = _Quiet(revision_of(log), quiet_until_ms(log, now_ms))
             except Exception as error:  # noqa: BLE001 - passed to the scope
                 scopes.work_failed(RETENTION, log, error)
                 continue
@@ -165,6 +215,20 @@ def aged_by_slot(log: PartitionLog, now_ms: int) -> bool:
     if log.topic < FIRST_USER_TOPIC or not log.count:
         return False
     return log.entry(log.count - 1).max_timestamp > now_ms or log.first_timestamp(0) < 0
+
+
+def quiet_until_ms(log: PartitionLog, now_ms: int) -> float:
+    """Return until when a partition whose start stays where it is needs no check, unless it changes.
+
+    The time is in the past if a deletion may be waiting for something else, or if ages depend on the timeline.
+    """
+    if log.topic < FIRST_USER_TOPIC or not log.count:
+        return inf
+    retention_ms, retention_bytes = retention(log.config)
+    is_too_large = retention_bytes != UNLIMITED and log.bytes > retention_bytes
+    if is_too_large or aged_by_slot(log, now_ms) or log.first_timestamp(0) > now_ms:
+        return -inf
+    return inf if retention_ms == UNLIMITED else log.first_timestamp(0) + retention_ms
 
 
 def system_bytes(topic: TopicId, trace_bytes: int = SYSTEM_BYTES) -> int:

@@ -65,6 +65,7 @@ class Decisions:
         self.wake = NO_WAKE
         self._scan_at = host.clock.now()
         self._idle: dict[GroupId, Iterator[tuple[bytes, StoredRecord]]] = {}
+        self._watch = host.changes.watch()
         self._in_doubt = InDoubt(host, queries, self)
         self._running: set[GroupId] = set()  # groups in which transactions may be open
 
@@ -244,7 +245,7 @@ class Decisions:
         if now < self._scan_at:
             return
         self._scan_at = now + SCAN_S
-        for group in self._host.groups:
+        for group in self._watch.select(self._has_records):
             if group.replica.leading:
                 now_ms = self._host.elapsed_ms(group.id)
                 for key, decided in list(self.live[group.id].items()):
@@ -260,6 +261,10 @@ class Decisions:
                 self._in_doubt.find_strays(group, known, now)
                 if not group.machine.transactions.running:
                     self._running.discard(running)
+
+    def _has_records(self, group: PaxosGroup) -> bool:
+        """Return whether this node leads a group with transaction records, or has an unfinished scan of it."""
+        return group.id in self._idle or (bool(group.machine.transaction_records.by_key) and group.replica.leading)
 
     def _close(self, now: float) -> None:
         """Mark records as done if no further transaction followed within ``NEXT_S``."""

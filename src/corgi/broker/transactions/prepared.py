@@ -249,6 +249,8 @@ class Prepared:
         if now < self._scan_at:
             return
         self._scan_at = now + SCAN_S
+        if not (self._watchers or self._remote or any(self._settled.values())):
+            return
         for group in self._host.groups:
             if not (self._watchers or self._settled[group.id] or group.id in self._remote):
                 continue
