@@ -83,6 +83,11 @@ class GroupLoads:
         """Return a group's load, wherever it is hosted. Figures that are tiny or not known yet are 0."""
         return self._loads.get(group, NO_LOAD)
 
+    @property
+    def is_known(self) -> bool:
+        """Whether any group has had a load that is worth reporting."""
+        return bool(self._loads)
+
     def is_warming_up(self, now: float) -> bool:
         """Return whether this node has started so recently that figures which matter may be missing."""
         if now - self._started_at >= WARM_UP_SAMPLES * self._sample_s:
@@ -150,6 +155,8 @@ class GroupLoads:
         """Return whether a load must be reported. A new leader repeats it, for nodes that missed the last report."""
         if group not in self._led and load != NO_LOAD:
             return True
+        if load == self.of(group):
+            return False
         pairs = zip(astuple(self.of(group)), astuple(load), strict=True)
         return any(abs(new - old) > CHANGE * old for old, new in pairs)
 

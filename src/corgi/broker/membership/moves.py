@@ -197,6 +197,8 @@ class ReplicaMover(Service):
         return GroupFacts(present, place, self.replicas_of(group.id), self._host.options.is_memory(group.id))
 
     def _traffic(self) -> Weights:
+        if not self.loads.is_known:
+            return Weights()
         peaks = {group.id: self.loads.of(group.id).peak_traffic for group in self._host.groups}
         return Weights(peaks, self._host.options.imbalance_traffic_min).significant()
 

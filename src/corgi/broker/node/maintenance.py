@@ -156,6 +156,7 @@ class Maintenance:
                 if name is not None:
                     below = Position(needed * space.segment_bytes)
                     self._ctx.groups[name.group].slots.forget(below, name.slot)
+                    self._ctx.changes.recent.add(name.group)
 
     def stored(self, record: LogRecord) -> None:
         """Record that a moved value is durable at its new position."""

@@ -17,7 +17,6 @@ from corgi.broker.node.node import Node
 from corgi.broker.service.steps import in_steps
 from corgi.state.blocks import BLOCK_BATCHES, ENTRY_BYTES
 from corgi.state.index import PartitionLog
-from corgi.state.machine import Machine
 from corgi.state.settled import FULL, PIECE, Settled
 
 PARTITION_BYTES = 700
@@ -57,7 +56,7 @@ class StateSizes:
         """Add the bytes of all states, in short steps."""
         for group in self._changed():
             measured = no_sizes()
-            yield from _add_state(measured, group.machine)
+            yield from _add_state(measured, group)
             before = self._by_group.get(group.id, {})
             self._by_group[group.id] = measured
             for use, size in measured.items():
@@ -78,16 +77,13 @@ def estimate(node: Node, sizes: Sizes, states: StateSizes | None = None) -> Iter
     postings = sum(index.postings + len(index.live.segment.postings) for index in services.traces.indexes)
     sizes["trace_indexes"] += postings * TRACE_POSTING_BYTES
     yield from (states or StateSizes(node.groups.copy)).add_to(sizes)
-    yield from in_steps(list(node.groups), partial(_add_slots, sizes))
     indexes = (indexer.index for indexer in list(services.key_indexes.indexers.values()))
     yield from in_steps(indexes, partial(_add_key_index, sizes))
 
 
-def _add_slots(sizes: Sizes, group: Group) -> None:
+def _add_state(sizes: Sizes, group: Group) -> Iterator[None]:
+    machine = group.machine
     sizes["slot_tables"] += group.slots.memory_bytes
-
-
-def _add_state(sizes: Sizes, machine: Machine) -> Iterator[None]:
     sizes["timers"] += len(machine.timers.by_id) * TIMER_BYTES + len(machine.timers.history) * ENDED_TIMER_BYTES
     sizes["dedup_ids"] += len(machine.dedup_ids) * DEDUP_ID_BYTES
     yield from in_steps(list(machine.partitions.values()), partial(_add_partition, sizes))

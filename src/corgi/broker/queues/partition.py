@@ -131,6 +131,11 @@ class GroupConsumers:
             return ""
         return lease.member if lease is not None and lease.member else taker.name
 
+    @property
+    def is_drained(self) -> bool:
+        """Whether a consumer of all queues would find nothing, and the next message will wake an idle one."""
+        return self in self.part.following and self.dispatch.is_drained
+
     def wake_consumers(self) -> None:
         """Wake as many consumers as there is work for."""
         dispatch = self.dispatch
@@ -143,7 +148,8 @@ class GroupConsumers:
         if dispatch.rotates:
             self._wake_idle()
         for taker in woken:
-            self.part.wake(cast("Consumer", taker))
+            if taker.out or taker not in self.idle or not self.is_drained:
+                self.part.wake(cast("Consumer", taker))
         if self.idle and not dispatch.rotates:
             self._wake_idle()
 

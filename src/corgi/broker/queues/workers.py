@@ -124,14 +124,15 @@ class Worker:
         self.cancelled = {at for at in self.cancelled if at in self.out and self.at.dispatch.settled.has(at)}
         return tuple(sorted(self.cancelled))
 
-    def refill(self, acknowledged: Sequence[Offset]) -> None:
+    def refill(self, acknowledged: Sequence[Offset], *, is_last: bool) -> None:
         """Replace these messages now, so that the worker has work while their acknowledgement is written.
 
-        They stay in flight until then, and with them their queues.
+        They stay in flight until then, and with them their queues. ``is_last``: no stored message can replace them.
         """
         if self.queue is None and min(self.attachment.credit, len(self.out)) <= REFILLED_CREDIT_MAX and not self.ended:
             self.acknowledging = frozenset(self.out.keys() & acknowledged)
-            self.at.part.wake(self)
+            if not (is_last and self in self.at.idle):
+                self.at.part.wake(self)
 
     def end(self, error: int, text: str, *, timed_out: bool = False) -> None:
         """Deliver nothing more, and notify the client."""
@@ -177,10 +178,15 @@ class Worker:
         if not self._taken:
             self._take()
             turn.spend(1, len(self._taken) * MESSAGE_COST + self.at.dispatch.take_cost())
-        if self._taken:
-            self._send(turn)
-            return bool(self._taken) or self._credit() > 0
-        return False
+        if not self._taken:
+            return False
+        self._send(turn)
+        if self._taken or self._credit() <= 0:
+            return bool(self._taken)
+        if self.queue is None and not (self.acknowledging or self.ended) and self.at.is_drained:
+            self.at.idle[self] = None
+            return False
+        return True
 
     def _pass_on_wakeup(self) -> None:
         """Wake an idle worker, because this one may have been woken in its place and cannot take anything."""

@@ -1,7 +1,8 @@
 """Which Paxos groups have changed, so that periodic scans skip the others (ADR 52).
 
-A group *changes* when a value is applied to it, or when its state is replaced. A new leader applies the first value of
-its term, so gaining the lead is a change. Losing it is not: a scan must check the role of each group that it visits.
+A group *changes* when a value is applied to it, its state is replaced, or its slot table shrinks. A new leader applies
+the first value of its term, so gaining the lead is a change. Losing it is not: a scan must check the role of each group
+that it visits.
 
 Invariant: a watch returns a group at least once after each change that the node has reported.
 """

@@ -108,6 +108,14 @@ class Dispatcher:
         return self._queues.ready_count
 
     @property
+    def is_drained(self) -> bool:
+        """Whether every message has been scanned, no queue is ready, and no limit or claim could change that."""
+        queues = self._queues
+        is_plain = self._throttle.controls is self._backlog.settled.controls is NO_CONTROLS
+        has_work = queues.ready_count or self._handover.claims or self._scanner.scans_owed
+        return is_plain and not has_work and queues.scanned_to >= self._backlog.source.log.end
+
+    @property
     def unpacked_count(self) -> int:
         return len(self._queues.unpacked)
 

@@ -58,7 +58,7 @@ from corgi.wire.queue_bounds import DELAY_MS_MAX, REASON_MAX
 from corgi.wire.queue_messages import SettleMessages, SettleMessagesReply, Taken
 
 WARNING_INTERVAL_S = 60.0
-SHARE_ROUND_S = 0.05  # an acknowledgement that nothing waits for may wait this long for the next write
+SHARE_ROUND_S = 0.1  # an acknowledgement that nothing waits for may wait this long for the next write
 DUPLICATE = BY_CODE["duplicate"].number
 
 Appends = list[tuple[TopicId, int, Buffer]]
@@ -297,9 +297,10 @@ class Settling(Service):
             )
         wait_s = 0.0
         if worker is not None:
-            worker.refill(message.done)
+            is_last = worker.at.dispatch.nothing_waits_for(worker, message.done)
+            worker.refill(message.done, is_last=is_last)
             quiet = message.patient and not self._host.groups[part.group].replica.open_slots
-            wait_s = SHARE_ROUND_S if quiet and worker.at.dispatch.nothing_waits_for(worker, message.done) else 0.0
+            wait_s = SHARE_ROUND_S if quiet and is_last else 0.0
         part.retrying.update(retrying)
         self._host.submit(
             part.group,
