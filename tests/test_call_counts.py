@@ -17,15 +17,21 @@ from typing import Any
 from benchmarks.client_encode import connected
 
 import corgi
-from corgi.base.ids import Offset
+from corgi.base import levels
+from corgi.base.ids import NodeId, Offset
 from corgi.base.records import encode_batch
+from corgi.broker.node.node import Node
 from corgi.client.consume.subscription import messages_of
 from corgi.client.core.subscriber import Delivery
+from corgi.paxos.messages import Heartbeat
 from corgi.wire import messages as m
+from corgi.wire import queue_messages as q
 from memory_cluster import Cluster
 from one_node import a_batch
 
 MANY = 200
+LINKS = 6  # between three nodes, in both directions
+REST_S = 7.0  # until a cluster has finished the work that follows its last write
 SOURCE = str(Path(corgi.__file__).parent)
 
 
@@ -68,14 +74,46 @@ class Session:
         return 0
 
 
-def three_nodes() -> tuple[Cluster, Any, int, Any]:
-    """Return an idle cluster, its leader, a topic with one partition on that leader, and a client."""
-    cluster = Cluster(groups=1)
-    cluster.run(1.0)
+class DrivenCluster(Cluster):
+    """A cluster whose nodes are asked for their deadline after each flush, as in a server."""
+
+    def start(self, member: NodeId, **options: Any) -> Node:
+        node = super().start(member, **options)
+        flush = node.flush
+
+        def flush_and_arm() -> None:
+            flush()
+            node.next_deadline()
+
+        node.flush = flush_and_arm  # type: ignore[method-assign]
+        return node
+
+
+def three_nodes(groups: int = 1, partitions: int = 1, **config: str) -> tuple[Cluster, Any, int, Any]:
+    """Return an idle cluster, the leader of a new topic's first partition, that topic, and a client."""
+    cluster = DrivenCluster(groups=groups, rise_after_s=0.0)
+    run_timers(cluster, 3.0)
     node, session = cluster.nodes[cluster.leader()], Session()
-    node.client_request(session, 1, m.CreateTopic("t", 1), memoryview(b""))  # type: ignore[arg-type]
+    node.client_request(session, 1, m.CreateTopic("t", partitions, config), memoryview(b""))  # type: ignore[arg-type]
     cluster.run(0.2)
-    return cluster, node, session.told.pop().topic.topic, session
+    assert node.meta.level == levels.NEWEST
+    topic = session.told.pop().topic.topic
+    return cluster, cluster.nodes[cluster.leader(node.group_of(topic, 0))], topic, session
+
+
+def run_timers(cluster: Cluster, seconds: float) -> None:
+    """Let time pass. Unlike ``Cluster.run``, this wakes a node only at its deadlines."""
+    clock = cluster.clock
+    end = clock.time + seconds
+    cluster.settle()
+    while clock.time < end:
+        deadlines = {node: node.next_deadline() or end for node in cluster.nodes.values()}
+        clock.time = max(clock.time + 0.001, min(end, *deadlines.values()))
+        for node, deadline in deadlines.items():
+            if deadline <= clock.time:
+                node.advance()
+                node.flush()
+                cluster.settle()
 
 
 def test_calls_per_small_request() -> None:
@@ -90,7 +128,7 @@ def test_calls_per_small_request() -> None:
             node.flush()
             cluster.settle()
     assert [reply.results[0][0] for reply in session.told] == [0] * MANY
-    assert work.calls / MANY < 560
+    assert work.calls / MANY < 360
 
 
 def test_calls_per_batched_request() -> None:
@@ -106,7 +144,7 @@ def test_calls_per_batched_request() -> None:
             node.flush()
             cluster.settle()
     assert len(session.told) == 10 * MANY
-    assert work.calls / MANY / 10 < 34
+    assert work.calls / MANY / 10 < 32.5
 
 
 def test_calls_per_delivered_message() -> None:
@@ -129,17 +167,110 @@ def test_calls_per_delivered_message() -> None:
     node.client_request(session, 1, m.Unsubscribe(1), memoryview(b""))
     cluster.run(0.1)
     publish(alone)
-    assert (both.calls - alone.calls) / MANY < 27
+    assert (both.calls - alone.calls) / MANY < 33
+
+
+def test_calls_per_job() -> None:
+    """Count the calls for one job of a trickle: its publish, its delivery, and its acknowledgement."""
+    cluster, node, topic, session = three_nodes(queues="true")
+    work_request = q.Work(1, topic, 0, "app", "worker", 100, session_ms=3_600_000, unordered=True)  # type: ignore[arg-type]
+    node.client_request(session, 1, work_request, memoryview(b""))
+    cluster.run(0.1)
+    session.told.clear()
+    first_slot = node.groups[0].machine.applied
+    batches = [encode_batch([(b"%d" % number, b"x" * 100, (), cluster.clock.wall_ms())]) for number in range(MANY)]
+    work = Work()
+    with work.counted():
+        for number, batch in enumerate(batches):
+            node.client_request(session, 1, m.Produce(2, 1000, ((topic, 0, len(batch)),)), memoryview(batch))  # type: ignore[arg-type]
+            node.flush()
+            cluster.settle()
+            done = q.SettleMessages(topic, 0, "app", (Offset(number),), patient=True)  # type: ignore[arg-type]
+            node.client_request(session, 2, done, memoryview(b""))
+            node.flush()
+    assert session.pushed == MANY
+    assert node.groups[0].machine.applied - first_slot == MANY, "each acknowledgement shares the next job's round"
+    assert work.calls / MANY < 920
+
+
+def idle_calls(cluster: Cluster, seconds: float) -> float:
+    """Return the calls per second of a cluster without clients, once it has come to rest."""
+    run_timers(cluster, REST_S)
+    work = Work()
+    with work.counted():
+        run_timers(cluster, seconds)
+    return work.calls / seconds
 
 
 def test_calls_per_idle_second() -> None:
-    """Count the calls of three idle nodes: heartbeats and deadline checks."""
-    cluster, *_ = three_nodes()
-    cluster.run(1.0)
+    """Count the calls of three idle nodes: heartbeats and routine checks."""
+    assert idle_calls(three_nodes()[0], 2.0) < 3_650
+
+
+def test_idle_groups_cost_next_to_nothing() -> None:
+    few, many = (idle_calls(three_nodes(groups)[0], 2.0) for groups in (8, 256))
+    assert many / few < 1.25
+
+
+def test_quiet_partitions_cost_next_to_nothing() -> None:
+    """One partition gets a message every second, while the others of its Paxos group have one old message each."""
+
+    def calls(partitions: int) -> int:
+        cluster, node, topic, session = three_nodes(partitions=partitions)
+        batch = encode_batch([(None, b"x", (), cluster.clock.wall_ms())])
+
+        def publish(partition: int) -> None:
+            request = m.Produce(2, 1000, ((topic, partition, len(batch)),))  # type: ignore[arg-type]
+            node.client_request(session, 1, request, memoryview(batch))
+            node.flush()
+
+        for partition in range(partitions):
+            publish(partition)
+        run_timers(cluster, 3.0)
+        work = Work()
+        with work.counted():
+            for _ in range(3):
+                publish(0)
+                run_timers(cluster, 1.0)
+        assert [reply.results[0][0] for reply in session.told] == [0] * (partitions + 3)
+        return work.calls
+
+    assert calls(200) / calls(1) < 1.05
+
+
+def heartbeat_calls(*, is_busy: bool) -> float:
+    """Return the calls of the timers of three nodes with eight Paxos groups, per heartbeat of each node."""
+    cluster, node, topic, session = three_nodes(groups=8)
+    run_timers(cluster, REST_S)
+    batch = a_batch(b"x" * 100)
+    cluster.log.clear()
+    work = Work()
+    for _ in range(100):
+        if is_busy:
+            node.client_request(session, 1, m.Produce(2, 1000, ((topic, 0, len(batch)),)), memoryview(batch))  # type: ignore[arg-type]
+            node.flush()
+            cluster.settle()
+        with work.counted():
+            run_timers(cluster, 0.02)
+    heartbeats = sum(isinstance(message, Heartbeat) for *_, message in cluster.log)
+    return work.calls / (heartbeats / LINKS)
+
+
+def test_calls_per_idle_heartbeat_round() -> None:
+    assert heartbeat_calls(is_busy=False) < 865
+
+
+def test_calls_per_busy_heartbeat_round() -> None:
+    assert heartbeat_calls(is_busy=True) < 895
+
+
+def test_calls_per_deadline() -> None:
+    """Count the calls with which a node finds its next deadline, which it does after every flush."""
+    _, node, *_ = three_nodes(groups=8)
     work = Work()
     with work.counted():
-        cluster.run(1.0)
-    assert work.calls < 49_800
+        node.next_deadline()
+    assert work.calls <= 2
 
 
 def of_the_client(publish: Callable[[Any, list[bytes]], Any]) -> float:
