@@ -72,8 +72,8 @@ class FeatureLevels:
         return is_new and any(group.level == levels.FIRST for group in self._older_groups())
 
     def _older_groups(self) -> list[Group]:
-        """Return the groups whose state on this node is below the newest level."""
-        return self._watch.select(lambda group: group.machine.level < levels.NEWEST)
+        """Return the groups whose state on this node is below the recorded level."""
+        return self._watch.select(lambda group: group.machine.level < self.noted)
 
     def peer_connected(self, peer: NodeId, version: int) -> None:
         self._knows[peer] = levels.of_peer(version)
@@ -191,6 +191,7 @@ class FeatureLevels:
             self._ctx.note("feature-level-not-noted", GroupId(0), error.message)
             return
         self._ctx.recorded_level, self.gone = self._wanted, self._wanted_gone
+        self._watch.reset()
         self._ctx.note("feature-level-noted", GroupId(0), str(self.noted))
         self._broadcast()
 
@@ -207,7 +208,7 @@ class FeatureLevels:
     def _propose(self) -> None:
         """Submit the level's record in each group that this node leads."""
         for group in self._older_groups():
-            if group.machine.level < self.noted and group.replica.leading and group.id not in self._proposed:
+            if group.replica.leading and group.id not in self._proposed:
                 self._proposed.add(group.id)
                 self._submitter.submit(
                     group.id,
