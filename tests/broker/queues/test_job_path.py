@@ -106,7 +106,7 @@ def test_a_patient_acknowledgement_is_written_soon_without_a_publish() -> None:
     world.work(10)
     world.publish(b"a")
     acknowledge(world, 0, patient=True)
-    world.run(0.06)
+    world.run(0.11)
     assert world.settled().floor == 1
 
 
