@@ -1,21 +1,26 @@
-"""Compares Corgi with Kafka, NATS, Redis and RabbitMQ, using three nodes of each on this machine.
+"""Compares Corgi with Kafka, NATS, Redis or RabbitMQ, using three nodes of each on this machine.
 
-    python benchmarks/peers.py --install                         install missing packages and measure all
-    python benchmarks/peers.py --peers kafka,nats --rounds 1 --seconds 2 --tests throughput,latency
-    python benchmarks/peers.py --install --write                 also update the README and the performance page
+    python benchmarks/peers.py --install             one run against Kafka, in under ten minutes
+    python benchmarks/peers.py --install --write     also record it, and update the README and the performance page
+    python benchmarks/peers.py --install --peers nats,redis --tests throughput,small,latency,jobs,gap
 
-All clusters run at once and the clients take turns, and ratios are taken within a round. A broker that is not installed
-is skipped, with a note on how to get it. Data goes to a temporary folder. On exit, including Ctrl-C, all started
-processes are stopped and the folder is removed.
+Only Corgi and one peer run at a time. For each workload, both warm up until their rounds agree, and then take turns.
+The peer "options" compares Corgi's TLS, queues and acks="leader" with its defaults. A broker that is not installed is
+skipped, with a note on how to get it. Data goes to a temporary folder. On exit, including Ctrl-C, all started processes
+are stopped and the folder is removed.
 
-throughput  publish for --seconds with one acknowledged call per message, then read it all, at 100 B and 1 KiB
-latency     time from a publish to its acknowledgement, one at a time
-delivery    the same until a consumer has the message too (Corgi and Kafka)
+throughput  publish messages of 1 KiB for --seconds with one acknowledged call each, then read them all
+small       the same with 100 B
+shares      work off a backlog with three share consumers (Kafka)
+awaited     200 publishes a second, each of which is awaited (Kafka)
+steady      2,000 keyed messages a second from eight producers to one consumer (Kafka)
+latency     time from a publish to its acknowledgement, one at a time without a pause
+delivery    the same until a consumer has the message too (Kafka)
 jobs        publish jobs of 100 B, then let three competing workers acknowledge each of them individually;
             Corgi also runs with ordered keys, and with a batch handler
-shares      work off backlogs with the same share consumers, also of single messages (Corgi and Kafka)
-history     replay messages that were published one at a time, from the disk and the page cache (Corgi and Kafka)
-steady      end-to-end latency of 2,000 keyed messages a second from eight producers (Corgi and Kafka)
+retries     share consumers with failing jobs, and with a backlog of single messages (Kafka)
+history     replay messages that were published one at a time, from the disk and the page cache (Kafka)
+quiet       100 topics and 20 consumer groups, idle and with 100 messages a second (Kafka)
 gap         the write outage when the leader is killed with SIGKILL, and whether anything is lost
 """
 
@@ -38,68 +43,91 @@ from typing import Any
 
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
-from benchmarks.brokers import bounds, report
-from benchmarks.brokers.cluster import TESTS, Cluster, PeerError
+from benchmarks.brokers import bounds, comparison, report, results
+from benchmarks.brokers.cluster import TESTS, Cluster, PeerError, Way
 from benchmarks.brokers.packages import Packages
-from benchmarks.brokers.servers.corgi import Corgi, CorgiTls
-from benchmarks.brokers.servers.kafka import Kafka
+from benchmarks.brokers.servers.corgi import KAFKA, LEADER, QUEUES, SDK, Corgi, CorgiTls
+from benchmarks.brokers.servers.kafka import TunedKafka
 from benchmarks.brokers.servers.nats import Nats
 from benchmarks.brokers.servers.rabbitmq import RabbitMQ
 from benchmarks.brokers.servers.redis import Redis
-from benchmarks.brokers.turns import ROOT, Plan, Runs, Turns
+from benchmarks.brokers.turns import ROOT, Client, Plan, Turns
 
 from corgi.bench.target import file_system
 
-PEERS: Mapping[str, type[Cluster]] = {"kafka": Kafka, "nats": Nats, "redis": Redis, "rabbitmq": RabbitMQ}
-OURS: Mapping[str, type[Cluster]] = {"corgi-tls": CorgiTls, "corgi": Corgi}
+PEERS: Mapping[str, type[Cluster]] = {
+    "kafka": TunedKafka,
+    "nats": Nats,
+    "redis": Redis,
+    "rabbitmq": RabbitMQ,
+    "options": CorgiTls,
+}
+DEFAULT_TESTS = ("throughput", "shares", "awaited", "steady")
 PACKAGES = ROOT / "build" / "peers"
 PAGE = Path("docs/reference/performance.md")
+RESULTS = Path("benchmarks/results.json")
 
 
 def main() -> None:
-    options = arguments().parse_args()
+    parser = arguments()
+    options = parser.parse_args()
+    if options.keep and (len(options.peers) != 1 or "gap" in options.tests):
+        parser.error("--keep needs exactly one peer, and no gap test, which kills a node")
+    if options.render:
+        write(options.write or ROOT, load(options.write or ROOT))
+        return
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
+    packages = Packages(options.packages.resolve())
     try:
-        document = json.loads(options.figures.read_text(encoding="utf-8")) if options.figures else measure(options)
-    except (PeerError, subprocess.CalledProcessError) as error:
+        if options.install:
+            packages.install(options.peers)
+        measured = [compare(peer, options, packages) for peer in options.peers]
+    except subprocess.CalledProcessError as error:
         sys.exit(f"error: {error}")
     except KeyboardInterrupt:
         sys.exit("interrupted; all started processes have been stopped")
-    if options.json:
-        options.json.write_text(json.dumps(document, indent=1) + "\n", encoding="utf-8")
-    tables = (report.figures_table, report.peers_table, report.options_table, report.method)
-    print(*filter(None, (table(document) for table in tables)), sep="\n\n")
-    if options.write:
-        write(options.write, document)
+    if not any(measured):
+        sys.exit("error: nothing was measured")
 
 
-def write(root: Path, document: report.Document) -> None:
-    """Replace the generated parts of the README and of the performance page under ``root``, and the chart."""
-    picture = (root / PAGE).with_suffix(".svg")
-    picture.parent.mkdir(parents=True, exist_ok=True)
-    picture.write_text(report.chart(document), encoding="utf-8")
-    blocks = {root / "README.md": report.headline(document), root / PAGE: report.comparison(document, picture.name)}
+def load(root: Path) -> results.Results:
+    return json.loads((root / RESULTS).read_text(encoding="utf-8"))
+
+
+def write(root: Path, recorded: results.Results) -> None:
+    """Replace the results file under ``root``, and the generated parts of the README and the performance page."""
+    (root / RESULTS).write_text(results.dumps(recorded), encoding="utf-8")
+    blocks = {root / "README.md": comparison.headline(recorded), root / PAGE: comparison.page(recorded)}
     for path, paragraphs in blocks.items():
-        text = path.read_text(encoding="utf-8") if path.exists() else ""
-        path.write_text(report.with_block(text, paragraphs), encoding="utf-8")
+        path.write_text(report.with_block(path.read_text(encoding="utf-8"), paragraphs), encoding="utf-8")
 
 
 def arguments() -> argparse.ArgumentParser:
     """Build the argument parser."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--peers", type=names_of(PEERS), default=list(PEERS), help="of " + ",".join(PEERS))
-    parser.add_argument("--tests", type=names_of(TESTS), default=list(TESTS), help="of " + ",".join(TESTS))
-    parser.add_argument("--rounds", type=int, default=5)
-    parser.add_argument("--seconds", type=float, default=2.0, help="publishing time per run")
-    parser.add_argument("--minutes", type=float, default=15.0, help="time limit; no round starts that would exceed it")
+    parser.add_argument("--peers", type=names_of(PEERS), default=["kafka"], help="of " + ",".join(PEERS))
+    parser.add_argument("--tests", type=names_of(TESTS), default=list(DEFAULT_TESTS), help="of " + ",".join(TESTS))
+    parser.add_argument("--rounds", type=int, default=3, help="recorded rounds of each workload")
+    parser.add_argument("--seconds", type=float, default=3.0, help="publishing time per turn")
+    parser.add_argument("--minutes", type=float, default=9.5, help="time limit per peer, with start and warm-up")
     parser.add_argument("--synced", action="store_true", help="make every broker sync to disk before it acknowledges")
     parser.add_argument("--install", action="store_true", help="install the clients, NATS and Kafka first")
     parser.add_argument("--packages", type=Path, default=PACKAGES, help="folder for installed packages")
-    parser.add_argument("--json", type=Path, help="write every run's figures to this file")
     parser.add_argument(
-        "--write", type=Path, nargs="?", const=ROOT, metavar="CHECKOUT", help="update the README, page and chart"
+        "--write",
+        type=Path,
+        nargs="?",
+        const=ROOT,
+        metavar="CHECKOUT",
+        help=f"after each workload, update {RESULTS}, the README and the performance page",
     )
-    parser.add_argument("--figures", type=Path, help="report the --json file of an earlier run instead of measuring")
+    parser.add_argument("--render", action="store_true", help=f"only update the documents from {RESULTS}")
+    parser.add_argument(
+        "--keep",
+        type=Path,
+        metavar="FILE",
+        help="at the end, write PEER=ADDRESSES=PIDS to FILE, and keep the warm peer running until SIGTERM or Ctrl-C",
+    )
     return parser
 
 
@@ -115,72 +143,95 @@ def names_of(known: Sequence[str] | Mapping[str, object]) -> Any:
     return names
 
 
-def measure(options: argparse.Namespace) -> dict[str, Any]:
-    """Start the clusters, measure, stop them, and return the results document."""
-    packages = Packages(options.packages.resolve())
-    if options.install:
-        packages.install(options.peers)
-    load, began = os.getloadavg()[0], time.monotonic()
-    with clusters_of(options, packages) as (clusters, left_out):
-        plan = Plan(options.tests, options.rounds, options.seconds, options.minutes, packages.python, began)
-        runs = Turns(clusters, plan, tell).take()
-        return {
-            "date": time.strftime("%Y-%m-%d"),
-            "machine": machine(load),
-            "options": {name: getattr(options, name) for name in ("tests", "rounds", "seconds", "synced")},
-            "peers": [entry for cluster in clusters for entry in entries(cluster, runs)],
-            "bound": runs.get(bounds.NAME, {}),
-            "left_out": left_out,
-        }
+def compare(peer: str, options: argparse.Namespace, packages: Packages) -> bool:
+    """Make one run of Corgi and a peer. Return False if either cannot start, or if they measured nothing."""
+    plan = Plan(options.tests, options.rounds, options.seconds, options.minutes, packages.python, time.monotonic())
+    run: dict[str, Any] = {
+        "began": time.strftime("%Y-%m-%d %H:%M:%S"),
+        "machine": machine(os.getloadavg()[0]),
+        "options": {name: getattr(options, name) for name in ("tests", "rounds", "seconds", "synced")},
+        "finished": False,
+    }
+    with contextlib.ExitStack() as stack:
+        folder = Path(tempfile.mkdtemp(prefix="corgi-peers-"))
+        stack.callback(shutil.rmtree, folder, ignore_errors=True)
+        try:
+            theirs = stack.enter_context(running(PEERS[peer](folder / peer, packages, synced=options.synced)))
+            ours = stack.enter_context(running(Corgi(folder / "corgi", packages, synced=options.synced)))
+        except PeerError as error:
+            tell(f"{peer} is left out: {error}")
+            return False
+        clients = [*((ours, way) for way in our_ways(peer)), (theirs, theirs.ways[0])]
+        turns = Turns(clients, plan, tell)
+        printed: set[str] = set()
+        for test in turns.take():
+            run["clients"] = {client[1].name: entry(client, turns) for client in clients}
+            run["bound"] = turns.runs.get(bounds.NAME, {})
+            lines = [line for line in comparison.summary(run) if line not in printed]
+            tell("\n  ".join([f"{test} is finished", *lines]))
+            printed.update(lines)
+            record(options.write, peer, run)
+        if not printed:
+            return False
+        run["finished"] = True
+        record(options.write, peer, run)
+        print(*comparison.tables([run]), sep="\n\n", flush=True)
+        if options.keep:
+            ours.stop()
+            keep(theirs, peer, options.keep)
+    return True
+
+
+def our_ways(peer: str) -> list[Way]:
+    """Return Corgi's clients for a comparison. Against Kafka, the SDK runs only where the documents quote it."""
+    if peer == "kafka":
+        return [SDK._replace(tests=("jobs", "gap")), KAFKA]
+    if peer == "options":
+        return [SDK._replace(tests=QUEUES.tests), QUEUES, LEADER]
+    return [SDK]
+
+
+def record(root: Path | None, peer: str, run: results.Run) -> None:
+    if root is not None:
+        write(root, results.with_run(load(root), peer, run))
 
 
 @contextlib.contextmanager
-def clusters_of(options: argparse.Namespace, packages: Packages) -> Iterator[tuple[list[Cluster], dict[str, str]]]:
-    """Start all available clusters. Yield them, and the reasons why others were skipped."""
-    folder = Path(tempfile.mkdtemp(prefix="corgi-peers-"))
-    clusters: list[Cluster] = []
-    left_out: dict[str, str] = {}
+def running(cluster: Cluster) -> Iterator[Cluster]:
+    """Start a cluster, and stop it at the end. Raises PeerError."""
     try:
-        for name in (*OURS, *options.peers):
-            kind = {**OURS, **PEERS}[name]
-            cluster = kind(folder / name, packages, synced=options.synced)
-            why = cluster.missing()
-            if not why:
-                tell(f"starting {name}")
-                clusters.append(cluster)
-                why = started(cluster)
-            if why:
-                tell(f"{name} is left out: {why}")
-                left_out[name] = why.splitlines()[0]
-        yield [cluster for cluster in clusters if cluster.folder.name not in left_out], left_out
-    finally:
-        for cluster in clusters:
-            cluster.stop()
-        shutil.rmtree(folder, ignore_errors=True)
-
-
-def started(cluster: Cluster) -> str:
-    """Start a cluster. Return "" on success, else the error."""
-    try:
+        if why := cluster.missing():
+            raise PeerError(why)
+        tell(f"starting {cluster.folder.name}")
         cluster.start()
-    except PeerError as error:
+        yield cluster
+    finally:
         cluster.stop()
-        return str(error)
-    return ""
 
 
-def entries(cluster: Cluster, runs: Mapping[str, Runs]) -> Iterator[dict[str, Any]]:
-    """Yield the report entry for each of a cluster's clients."""
-    for way in cluster.ways:
-        yield {
-            "name": way.name,
-            "version": cluster.version(),
-            "library": way.library,
-            "variant": way.variant,
-            "acknowledged": cluster.acknowledged(),
-            "settings": list(cluster.settings()),
-            "runs": runs.get(way.name, {}),
-        }
+def keep(cluster: Cluster, name: str, path: Path) -> None:
+    """Describe a cluster in a file for other load generators, and wait for a signal."""
+    nodes = cluster.nodes(cluster.ways[0])
+    path.write_text(f"{name}={','.join(nodes)}={','.join(map(str, nodes.values()))}\n", encoding="utf-8")
+    tell(f"{name} keeps running, as {path} describes; stop it with: kill {os.getpid()}")
+    try:
+        signal.pause()
+    finally:
+        path.unlink(missing_ok=True)
+
+
+def entry(client: Client, turns: Turns) -> dict[str, Any]:
+    """Return a client's part of a run."""
+    cluster, way = client
+    return {
+        "version": cluster.version(),
+        "library": way.library,
+        "variant": way.variant,
+        "acknowledged": cluster.acknowledged(),
+        "settings": list(cluster.settings()),
+        "rounds": turns.runs.get(way.name, {}),
+        "warm_ups": turns.warm_ups.get(way.name, {}),
+    }
 
 
 def machine(load: float) -> dict[str, Any]:

@@ -1,6 +1,7 @@
 """The cost of single messages and of idle nodes, alone or compared with an older release in the same run.
 
     python benchmarks/releases.py [corgi_mq-0.4.0-py3-none-any.whl]
+    python benchmarks/releases.py OLD --only stream awaited pause failover --rounds 3
 
 The argument is the old release's wheel, or the folder that contains its ``corgi`` package. Three nodes of each release
 run at once, and this release's SDK uses them in turns. Only the rows for jobs use each release's own SDK, because
@@ -13,6 +14,7 @@ from __future__ import annotations
 import argparse
 import asyncio
 import os
+import signal
 import statistics
 import sys
 import tempfile
@@ -25,11 +27,14 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
+from benchmarks.brokers.cluster import TESTS
 from benchmarks.brokers.report import aligned, shown
+from benchmarks.brokers.turns import TURN_S, run_worker, wait_until_calm
 from confluent_kafka import Producer
 
 import corgi
-from corgi.bench.failover import FailoverOptions, failover
+from corgi.bench.failover import FailoverOptions, Publishes, busiest_leader, failover, publish_load
+from corgi.bench.gaps import wait_for_preferred_leaders
 from corgi.bench.target import Target, fresh_topic
 from corgi.server.local import LocalCluster, LocalOptions
 
@@ -39,6 +44,23 @@ BULK = 100_000  # messages per round
 WARM_UP = 100  # publishes
 SETTLE_S = 1.5  # for background work to end before idle nodes are measured
 RETURN_S = 7.0  # for leadership to return to a node that has restarted, or was the last to start
+PAUSE_S = 1.5
+PARTS = (
+    "idle", "publish", "queue", "bulk", "stream", "awaited", "keyed", "keyless", "ordered", "trickle", "receiver",
+    "pause", "failover",
+)  # fmt: skip
+STREAM_ROWS = {
+    "published_1024": "stream: published/s",
+    "read_1024": "stream: read/s",
+    "published_cpu_1024": "stream: publish CPU, µs",
+    "read_cpu_1024": "stream: read CPU, µs",
+}
+AWAITED_ROWS = {
+    "awaited_p50_ms": "awaited: p50, ms",
+    "awaited_p99_ms": "awaited: p99, ms",
+    "awaited_p999_ms": "awaited: p99.9, ms",
+    "awaited_cpu": "awaited: CPU, µs",
+}
 
 WORKER = """
 import asyncio, sys, time, corgi
@@ -164,6 +186,37 @@ async def kill(cluster: LocalCluster) -> Figures:
     return {"write gap after kill -9, ms": result["gap_ms"]}
 
 
+async def pause(cluster: LocalCluster) -> Figures:
+    """Stop the busiest leader under load with SIGSTOP, and continue it after PAUSE_S."""
+    options = FailoverOptions(before_s=1.0, after_s=PAUSE_S + 0.5)
+    published = Publishes()
+    async with corgi.connect(cluster.native) as mq:
+        topic = fresh_topic()
+        await mq.topics.create(topic, partitions=options.partitions)
+        await wait_for_preferred_leaders(mq, topic)
+        load = asyncio.create_task(publish_load(mq, topic, options, published))
+        await asyncio.sleep(options.before_s)
+        victim, _ = busiest_leader(await mq.topics.describe(topic))
+        paused = time.monotonic()
+        os.kill(cluster.node(victim).pid, signal.SIGSTOP)
+        try:
+            await asyncio.sleep(PAUSE_S)
+        finally:
+            os.kill(cluster.node(victim).pid, signal.SIGCONT)
+        await load
+        await mq.topics.delete(topic)
+    return {"write gap after a pause, ms": 1000 * max(published.gaps_s(paused, float("inf")).values())}
+
+
+async def workload(cluster: LocalCluster, test: str, seconds: float, rows: dict[str, str]) -> Figures:
+    """Run a workload of the comparison with Kafka through librdkafka. ``rows`` names the figures to keep."""
+    nodes = {node.kafka: node.pid for node in cluster.nodes}
+    task = {"client": "rdkafka", "test": test, "addresses": list(nodes), "nodes": nodes, "seconds": seconds}
+    wait_until_calm(set(nodes.values()))
+    figures = run_worker({**task, "size": TESTS[test].size}, TURN_S + seconds)
+    return {title: figures[key] for key, title in rows.items()}
+
+
 def medians_table(cluster: LocalCluster, measures: Iterable[Measure], rounds: int) -> str:
     """Measure one cluster, and return a Markdown table with a row for each figure."""
     rows = [["", "Median"]]
@@ -203,11 +256,7 @@ def main() -> None:
     parser.add_argument("--messages", type=int, default=1000, help="publishes per round")
     parser.add_argument("--jobs", type=int, default=60_000, help="jobs per round")
     parser.add_argument("--idle-seconds", type=float, default=3.0)
-    parser.add_argument(
-        "--only",
-        nargs="+",
-        choices=["idle", "publish", "queue", "bulk", "keyed", "keyless", "ordered", "trickle", "receiver", "failover"],
-    )
+    parser.add_argument("--only", nargs="+", choices=PARTS)
     options = parser.parse_args()
     if options.old is not None and not options.old.exists():
         parser.error(f"{options.old} does not exist")
@@ -216,11 +265,14 @@ def main() -> None:
         "publish": partial(publish, count=options.messages, queues=False),
         "queue": partial(publish, count=options.messages, queues=True),
         "bulk": bulk,
+        "stream": partial(workload, test="throughput", seconds=2.0, rows=STREAM_ROWS),
+        "awaited": partial(workload, test="awaited", seconds=8.0, rows=AWAITED_ROWS),
         "keyed": partial(jobs, count=options.jobs, keys=10_000, way="run"),
         "keyless": partial(jobs, count=options.jobs, keys=0, way="run"),
         "ordered": partial(jobs, count=options.jobs // 6, keys=1, way="run"),
         "trickle": partial(trickle, seconds=options.idle_seconds),
         "receiver": partial(jobs, count=options.jobs, keys=10_000, way="receiver"),
+        "pause": pause,
         "failover": kill,
     }
     with ExitStack() as stack:

@@ -20,8 +20,34 @@ NODES = 3
 START_S = 240.0  # allows for a busy machine
 STOP_S = 15.0
 POLL_S = 0.1
-TESTS = ("throughput", "latency", "delivery", "jobs", "shares", "history", "steady", "gap")
-KAFKA_TESTS = ("shares", "history", "steady")  # need Kafka's protocol
+
+
+class Workload(NamedTuple):
+    """A test of ``worker``. A broker is warm when its rounds agree on the figure ``gauge``."""
+
+    gauge: str
+    size: int = 100
+    length: float = 1.0  # of a turn, as a multiple of --seconds
+    weight: float = 1.0  # its share of the time limit
+    paced: bool = False  # it has a fixed rate, which the warm-up exceeds
+
+
+# In the order of a run. Those that leave topics behind come late. A restarted node is cold, so "gap" is the last.
+TESTS = {
+    "throughput": Workload("published_1024", size=1024, weight=1.6),
+    "small": Workload("published_100"),
+    "shares": Workload("share_jobs", length=2 / 3, weight=1.2),
+    "awaited": Workload("awaited_cpu", size=200, length=5 / 3, weight=1.3, paced=True),
+    "steady": Workload("steady_cpu"),
+    "latency": Workload("p50_ms", length=0.5, weight=0.5),
+    "delivery": Workload("delivery_p50_ms", length=0.5, weight=0.5),
+    "jobs": Workload("jobs", length=0.5, weight=2),
+    "retries": Workload("single_jobs", length=1 / 3, weight=2),
+    "history": Workload("replay_cached", length=2 / 3, weight=2),
+    "quiet": Workload("quiet_busy", length=2, weight=3),
+    "gap": Workload("gap_ms", weight=2),
+}
+KAFKA_TESTS = ("shares", "awaited", "steady", "retries", "history", "quiet")  # need Kafka's protocol
 
 
 class PeerError(Exception):
@@ -37,7 +63,7 @@ class Way(NamedTuple):
     name: str
     client: str
     library: str
-    tests: Sequence[str] = ("throughput", "latency", "jobs", "gap")
+    tests: Sequence[str] = ("throughput", "small", "latency", "jobs", "gap")
     variant: bool = False
 
 
@@ -45,7 +71,7 @@ class Cluster(ABC):
     """A broker under test. ``synced`` forces a disk sync before each acknowledgement, even if not recommended."""
 
     ways: ClassVar[Sequence[Way]]
-    warm_ups: ClassVar[int] = 0  # unrecorded passes over the load tests, for a JIT compiler
+    compiles: ClassVar[bool] = False  # it has a JIT compiler that needs a long warm-up
 
     def __init__(self, folder: Path, packages: Packages, *, synced: bool) -> None:
         self.folder = folder

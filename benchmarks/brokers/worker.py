@@ -14,6 +14,7 @@ import json
 import os
 import secrets
 import signal
+import statistics
 import sys
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping, Sequence
@@ -25,7 +26,8 @@ from typing import Any, NamedTuple, cast
 
 import uvloop
 from benchmarks.brokers.client import Client
-from benchmarks.brokers.page_cache import evict
+from benchmarks.brokers.cpu import processor_s
+from benchmarks.brokers.page_cache import backed_free_memory, evict
 
 from corgi.bench.histogram import Histogram
 from corgi.bench.values import make_values
@@ -41,8 +43,11 @@ PACE_S = 0.005
 BEFORE_S, AFTER_S, CALM_S = 1.0, 2.0, 2.0  # load before and after the kill; pause-free time needed to finish
 HISTORY_PER_S = 72_000  # single messages for each second of ``Task.seconds``
 SINGLE_JOBS_PER_S = 30_000  # the same, for a backlog of jobs
-STEADY_SHARE = 1.5  # of ``Task.seconds``
-STEADY_WARM_UP_SHARE = 10  # a JVM needs a minute of small requests to compile their code
+SHARE_JOBS_PER_S = 250_000  # the same, for a backlog that is published in bulk
+JOINING_SHARE = 0.2  # of that backlog is not timed, because the consumers get their partitions one after another
+AWAITED_RATE = 200
+READ_PASSES_MAX = 4
+WRITTEN_PER_S = 500_000  # messages that all replicas together may write to the page cache
 PAUSE_S = 0.25  # a longer wait counts as a pause
 
 Figures = Mapping[str, float]
@@ -63,10 +68,27 @@ class Task:
 
 
 class Cost(NamedTuple):
-    """What one job takes: seconds, and µs of the brokers' CPU."""
+    """What one job takes: seconds, and µs of the brokers' CPU. ``client_cores`` shows whether the client limits it."""
 
     each_s: float
     cpu_us: float
+    client_cores: float = 0.0
+
+
+class Meter:
+    """Measures the time since its construction, and the CPU time of the nodes and of this process."""
+
+    def __init__(self, task: Task) -> None:
+        self._nodes = task.nodes.values()
+        self._nodes_s = processor_s(self._nodes)
+        self._client_s = time.process_time()
+        self._began = time.monotonic()
+
+    def cost(self, count: int) -> Cost:
+        """Return the cost of each of ``count`` messages."""
+        took_s = time.monotonic() - self._began
+        used_s = processor_s(self._nodes) - self._nodes_s
+        return Cost(took_s / count, used_s / count * 1e6, (time.process_time() - self._client_s) / took_s)
 
 
 class JobRun(NamedTuple):
@@ -78,41 +100,44 @@ async def throughput(client: Client, task: Task) -> Figures:
     """Publish for ``task.seconds``, then read everything back."""
     topic = await created(client, PARTITIONS)
     values = make_values(VALUES, task.size)
-    before, others = processor_s(task.nodes.values()), Others(task.nodes.values())
-    began = time.monotonic()
-    count = await client.publish(topic, values, began + task.seconds)
-    took_s = time.monotonic() - began
-    used_s = processor_s(task.nodes.values()) - before
-    read = await backlog(client, topic, count, task)
-    others_cores = others.cores()
+    with backed_free_memory(round(WRITTEN_PER_S * task.seconds * task.size), task.seconds):
+        others = Others(task.nodes.values())
+        meter = Meter(task)
+        count = await client.publish(topic, values, time.monotonic() + task.seconds)
+        published = meter.cost(count)
+    passes = [await backlog(client, topic, count, task)]
+    # One pass of librdkafka can take a fraction of a second. Only its adapter can read a topic again.
+    while task.client == "rdkafka" and len(passes) < READ_PASSES_MAX:
+        if count * sum(cost.each_s for cost in passes) > task.seconds / 2:
+            break
+        passes.append(await backlog(client, topic, count, task))
+    read = Cost(*map(statistics.mean, zip(*passes, strict=True)))
+    figures = {"others": others.cores()}
     await client.delete(topic)
-    return {
-        f"published_{task.size}": count / took_s,
-        f"published_cpu_{task.size}": used_s / count * 1e6,
-        **read,
-        "others": others_cores,
-    }
+    for name, cost in (("published", published), ("read", read)):
+        figures[f"{name}_{task.size}"] = 1 / cost.each_s
+        figures[f"{name}_cpu_{task.size}"] = cost.cpu_us
+        figures[f"{name}_client_{task.size}"] = cost.client_cores
+    return figures
 
 
-async def backlog(client: Client, topic: str, count: int, task: Task) -> Figures:
+async def backlog(client: Client, topic: str, count: int, task: Task) -> Cost:
     """Time reading from the end of the first batch, because joining a group takes some brokers seconds."""
     first = read = 0
-    began = before = 0.0
+    meter = Meter(task)
     deadline = time.monotonic() + READ_SHARE * task.seconds + PATIENCE_S
     async with contextlib.aclosing(client.batches(topic, count)) as batches:
         async for batch in batches:
             read += len(batch)
             if batch and not first:
-                first, began, before = read, time.monotonic(), processor_s(task.nodes.values())
-                deadline = began + READ_SHARE * task.seconds
+                first = read
+                meter = Meter(task)
+                deadline = time.monotonic() + READ_SHARE * task.seconds
             if read >= count or time.monotonic() > deadline:
                 break
-        took_s = time.monotonic() - began
-        used_s = processor_s(task.nodes.values()) - before
-    if read <= first:
-        raise RuntimeError(f"only {read} of {count} messages arrived")
-    rest = read - first
-    return {f"read_{task.size}": rest / took_s, f"read_cpu_{task.size}": used_s / rest * 1e6}
+        if read <= first:
+            raise RuntimeError(f"only {read} of {count} messages arrived")
+        return meter.cost(read - first)
 
 
 async def jobs(client: Client, task: Task) -> Figures:
@@ -131,7 +156,17 @@ async def jobs(client: Client, task: Task) -> Figures:
 
 
 async def shares(client: Client, task: Task) -> Figures:
-    """Work off backlogs with share consumers: published in bulk, the same with failures, and one at a time."""
+    """Work off a backlog of a fixed size with share consumers."""
+    topic = await created(client, partial(client.create_queue, keyed=False))
+    count = round(SHARE_JOBS_PER_S * task.seconds)
+    await cast("Any", client).fill(topic, bytes(task.size), count, PARTITIONS)
+    cost = await drain(task, topic, count, "work", untimed=round(JOINING_SHARE * count))
+    await client.delete(topic)
+    return {"share_jobs": 1 / cost.each_s, "share_job_cpu": cost.cpu_us, "share_client": cost.client_cores}
+
+
+async def retries(client: Client, task: Task) -> Figures:
+    """Work off harder backlogs with share consumers: one with failures, and one that was published one at a time."""
     from benchmarks.brokers import single_messages  # only the clients of Kafka have librdkafka
 
     bulk = (await job_run(client, task, keyed=False)).drain
@@ -140,8 +175,6 @@ async def shares(client: Client, task: Task) -> Figures:
     single_messages.write_history(",".join(task.addresses), count, single_messages.JOBS, PARTITIONS)
     single = await drain(task, single_messages.JOBS, count, "work", await cast("Any", client).new_share_group())
     return {
-        "share_jobs": 1 / bulk.each_s,
-        "share_job_cpu": bulk.cpu_us,
         "share_failing_jobs_share": bulk.each_s / failing.each_s,
         "single_jobs": 1 / single.each_s,
         "single_job_cpu": single.cpu_us,
@@ -151,26 +184,27 @@ async def shares(client: Client, task: Task) -> Figures:
 async def job_run(client: Client, task: Task, *, keyed: bool, work: str = "work") -> JobRun:
     """Publish jobs, then drain them. ``work`` names the method of the client that a worker runs."""
     topic = await created(client, partial(client.create_queue, keyed=keyed))
-    nodes, values = task.nodes.values(), make_values(VALUES, task.size)
-    before, began = processor_s(nodes), time.monotonic()
-    count = await client.publish(topic, values, began + task.seconds)
-    published = Cost((time.monotonic() - began) / count, (processor_s(nodes) - before) / count * 1e6)
+    values = make_values(VALUES, task.size)
+    meter = Meter(task)
+    count = await client.publish(topic, values, time.monotonic() + task.seconds)
+    published = meter.cost(count)
     drained = await drain(task, topic, count, work)
     await client.delete(topic)
     return JobRun(published, drained)
 
 
-async def drain(task: Task, topic: str, count: int, work: str, *arguments: str) -> Cost:
-    """Work off a backlog. It is timed from the first job, because joining a group takes some brokers seconds."""
-    nodes, finished = task.nodes.values(), asyncio.Event()
+async def drain(task: Task, topic: str, count: int, work: str, *arguments: str, untimed: int = 0) -> Cost:
+    """Work off a backlog. Timing starts after ``untimed`` jobs, because joining a group takes some brokers seconds."""
+    finished = asyncio.Event()
     done = first = 0
-    before = began = 0.0
+    meter = Meter(task)
 
     def handled(more: int) -> None:
-        nonlocal done, first, before, began
+        nonlocal done, first, meter
         done += more
-        if done and not first:
-            first, before, began = done, processor_s(nodes), time.monotonic()
+        if done > untimed and not first:
+            first = done
+            meter = Meter(task)
         if done >= count:
             finished.set()
 
@@ -178,7 +212,7 @@ async def drain(task: Task, topic: str, count: int, work: str, *arguments: str) 
     workers = [asyncio.create_task(getattr(one, work)(topic, handled, *arguments)) for one in clients]
     waiting = asyncio.create_task(finished.wait())
     ended, _ = await asyncio.wait([waiting, *workers], timeout=PATIENCE_S, return_when=asyncio.FIRST_COMPLETED)
-    took_s, used_s, rest = time.monotonic() - began, processor_s(nodes) - before, done - first
+    cost = meter.cost(max(1, done - first))
     for worker in (waiting, *workers):
         worker.cancel()
     await asyncio.wait(workers)
@@ -186,7 +220,30 @@ async def drain(task: Task, topic: str, count: int, work: str, *arguments: str) 
         await one.close()
     if ended != {waiting}:
         raise RuntimeError(f"only {done} of {count} jobs were handled: {[one.exception() for one in ended]}")
-    return Cost(took_s / rest, used_s / rest * 1e6)
+    return cost
+
+
+async def awaited(client: Client, task: Task) -> Figures:
+    """Publish AWAITED_RATE messages a second, and wait for each. A warm-up does not pause between them."""
+    topic = await created(client, PARTITIONS)
+    publish = partial(cast("Any", client).publish_one, topic, bytes(task.size))
+    for number in range(WARM_UP):
+        await publish(number % PARTITIONS)
+    taken = Histogram()
+    meter = Meter(task)
+    start = time.monotonic()
+    while time.monotonic() < start + task.seconds:
+        if not task.warming_up:
+            # The event loop's timers are too coarse.
+            time.sleep(max(0.0, start + taken.count / AWAITED_RATE - time.monotonic()))  # noqa: ASYNC251
+        began = time.monotonic()
+        await publish(taken.count % PARTITIONS)
+        taken.record(time.monotonic() - began)
+    figures = {"awaited_cpu": meter.cost(taken.count).cpu_us}
+    await client.delete(topic)
+    for name, share in (("p50", 0.5), ("p99", 0.99), ("p999", 0.999)):
+        figures[f"awaited_{name}_ms"] = taken.percentile(share) * 1000
+    return figures
 
 
 async def latency(client: Client, task: Task) -> Figures:
@@ -250,11 +307,22 @@ async def steady(client: Client, task: Task) -> Figures:
     from benchmarks.brokers import single_messages  # only the clients of Kafka have librdkafka
 
     topic = await created(client, single_messages.PARTITIONS)
-    seconds = task.seconds * (STEADY_WARM_UP_SHARE if task.warming_up else STEADY_SHARE)
     cpu_s = partial(processor_s, task.nodes.values())
-    latencies, cpu_us = single_messages.steady(",".join(task.addresses), topic, seconds, cpu_s)
+    latencies, cpu_us = single_messages.steady(",".join(task.addresses), topic, task.seconds, cpu_s)
     await client.delete(topic)
-    return {"steady_p99_ms": latencies[len(latencies) * 99 // 100] * 1000, "steady_cpu": cpu_us}
+    return {
+        "steady_p50_ms": statistics.median(latencies) * 1000,
+        "steady_p99_ms": latencies[len(latencies) * 99 // 100] * 1000,
+        "steady_cpu": cpu_us,
+    }
+
+
+async def quiet(_client: Client, task: Task) -> Figures:
+    """Measure the brokers' CPU use with many topics and consumer groups, and little or no traffic."""
+    from benchmarks.brokers import quiet_topics  # only the clients of Kafka have librdkafka
+
+    idle, busy = quiet_topics.measure(",".join(task.addresses), task.seconds, partial(processor_s, task.nodes.values()))
+    return {"quiet_idle": 100 * idle, "quiet_busy": 100 * busy}
 
 
 async def gap(client: Client, task: Task) -> Figures:
@@ -343,13 +411,12 @@ class Others:
         return busy - processor_s(self._nodes) - time.process_time()
 
 
-def processor_s(processes: Collection[int]) -> float:
-    """Return the total user plus system CPU seconds of these processes."""
-    return sum(time.clock_gettime(~process << 3 | 2) for process in processes)  # Linux's id of a process's CPU clock
-
-
 TESTS: Mapping[str, Callable[[Client, Task], Awaitable[Figures]]] = {
     "throughput": throughput,
+    "small": throughput,
+    "awaited": awaited,
+    "retries": retries,
+    "quiet": quiet,
     "latency": latency,
     "delivery": delivery,
     "jobs": jobs,

@@ -1,6 +1,8 @@
 """The hand-written pages agree with the program."""
 
+import json
 import re
+import statistics
 import tomllib
 from pathlib import Path
 
@@ -49,24 +51,14 @@ def test_the_table_of_pages_lists_every_page(name: str) -> None:
     assert not {*MANUAL[1:], DOCS / "adr/README.md"} - listed - {DOCS / "index.md"}
 
 
-def first_figures(page: Path) -> dict[str, list[str]]:
-    """Return the rows of a page's comparison with other brokers by their titles, without emphasis and ranges."""
-    block = (
-        page.read_text(encoding="utf-8").partition("<!-- figures of benchmarks/peers.py -->")[2].partition("<!--")[0]
-    )
-    rows: dict[str, list[str]] = {}
-    for line in re.findall(r"^\| (\w.*) \|$", block, re.MULTILINE):
-        title, *cells = line.split("|")
-        rows.setdefault(title.strip(), [cell.partition("(")[0].strip(" *") for cell in cells])
-    return rows
-
-
-def test_the_figures_of_the_readme_are_those_of_the_performance_page() -> None:
-    headline = first_figures(ROOT / "README.md")
-    full = first_figures(DOCS / "reference/performance.md")
-    for title, cells in headline.items():
-        assert cells == full[title][:3] + full[title.rpartition(" (")[0]], title
-    sdk, librdkafka = (round(float(cell)) for cell in headline["Write gap when the leader is killed (ms)"][:2])
+def test_the_write_gaps_of_the_readme_are_those_of_the_results() -> None:
+    results = json.loads((ROOT / "benchmarks/results.json").read_text(encoding="utf-8"))
+    gaps = results["earlier"]["medians"]["gap_ms"]
+    for name in gaps:
+        clients = [run["clients"].get(name) for run in results["runs"].get("kafka", ())]
+        rounds = [gap for client in clients if client for gap in client["rounds"].get("gap_ms", ()) if gap]
+        gaps[name] = statistics.median(rounds or [gaps[name]])
+    sdk, librdkafka = round(gaps["Corgi"]), round(gaps["Corgi, librdkafka"])
     assert f"in {sdk} ms with the SDK, or {librdkafka} ms with librdkafka" in prose(ROOT / "README.md")
 
 

@@ -15,6 +15,7 @@ from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, C
 
 WAIT_S = 60
 AT_ONCE = 10_000
+BACKLOG_BATCHES = {"linger.ms": 100, "batch.num.messages": 500}
 
 
 class Client:
@@ -33,6 +34,7 @@ class Client:
         durable = {**self._common, "acks": "all", "enable.idempotence": True}
         self._bulk = Producer({**durable, "linger.ms": 5, "delivery.report.only.error": True})
         self._prompt = Producer({**durable, "linger.ms": 0})
+        self._backlog = Producer({**durable, **BACKLOG_BATCHES, "delivery.report.only.error": True})
         self._failed: list[KafkaError] = []
 
     @classmethod
@@ -66,20 +68,36 @@ class Client:
             raise RuntimeError(f"not every message was acknowledged: {self._failed[:1]}")
         return count
 
+    async def fill(self, topic: str, value: bytes, count: int, partitions: int) -> None:
+        """Store the same backlog in every broker: ``count`` messages, spread evenly, in batches of one size.
+
+        A share consumer acquires whole batches, whose size would otherwise depend on how fast the broker took them.
+        """
+        for number in range(count):
+            while True:
+                try:
+                    self._backlog.produce(topic, value, partition=number % partitions)
+                    break
+                except BufferError:
+                    self._backlog.poll(0.01)
+        if self._backlog.flush(WAIT_S):
+            raise RuntimeError("not every message was acknowledged")
+
     def _note(self, error: KafkaError | None, _message: Message) -> None:
         if error is not None:
             self._failed.append(error)
 
-    async def publish_one(self, topic: str, value: bytes) -> None:
+    async def publish_one(self, topic: str, value: bytes, partition: int = -1) -> None:
         outcome: list[KafkaError | None] = []
-        self._prompt.produce(topic, value, on_delivery=lambda error, _: outcome.append(error))
+        self._prompt.produce(topic, value, partition=partition, on_delivery=lambda error, _: outcome.append(error))
         while not outcome:
             self._prompt.poll(1)
         if outcome[0] is not None:
             raise KafkaException(outcome[0])
 
     async def batches(self, topic: str, count: int) -> AsyncGenerator[list[bytes], None]:
-        settings = {"group.id": topic, "auto.offset.reset": "earliest", "fetch.queue.backoff.ms": 10}
+        group = f"{topic}-{secrets.token_hex(4)}"  # a new one, so that a topic can be read again
+        settings = {"group.id": group, "auto.offset.reset": "earliest", "fetch.queue.backoff.ms": 10}
         consumer = Consumer({**self._common, **settings})
         consumer.subscribe([topic])
         try:

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Mapping, Sequence
-from importlib.metadata import version
 from typing import ClassVar
 
 from benchmarks.brokers.cluster import KAFKA_TESTS, TESTS, Cluster, Way
 
+import corgi
 from corgi.bench.tls import TlsCluster
 from corgi.chaos.health import wait_healthy
 from corgi.client.corgi import connect
@@ -26,14 +26,13 @@ class Corgi(Cluster):
     """See ``Cluster``."""
 
     ways: ClassVar[Sequence[Way]] = (SDK, QUEUES, LEADER, KAFKA)
-    warm_ups = 1
     _local: LocalCluster | None = None
 
     def missing(self) -> str:
         return ""
 
     def version(self) -> str:
-        return version("corgi-mq")
+        return corgi.__version__
 
     def acknowledged(self) -> str:
         return "synced on the disks of 2 of 3"
@@ -64,7 +63,7 @@ class Corgi(Cluster):
             self._local.stop()
 
     def addresses(self, way: Way) -> Sequence[str]:
-        return [node.kafka if way is KAFKA else node.native for node in self._cluster.nodes]
+        return [node.kafka if way.name == KAFKA.name else node.native for node in self._cluster.nodes]
 
     def nodes(self, way: Way) -> Mapping[str, int]:
         return dict(zip(self.addresses(way), (node.pid for node in self._cluster.nodes), strict=True))
@@ -74,7 +73,6 @@ class CorgiTls(Corgi):
     """Corgi with TLS between the nodes and to the client."""
 
     ways = (TLS,)
-    warm_ups = 0
 
     def start(self) -> None:
         self._local = TlsCluster(LocalOptions(folder=self.folder))

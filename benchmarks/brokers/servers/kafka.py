@@ -33,8 +33,9 @@ MEMORY = ("-Xms1g", "-Xmx1g")  # the default of Kafka's start script
 class Kafka(Servers):
     """See ``Cluster``."""
 
-    ways = (Way("Kafka", "rdkafka", "confluent-kafka", TESTS),)
-    warm_ups = 3
+    ways = (Way("Kafka", "rdkafka", "confluent-kafka", tuple(TESTS)),)
+    compiles = True
+    flags: Sequence[str] = ()  # for the nodes' JVMs
 
     def missing(self) -> str:
         if shutil.which("java") is None:
@@ -77,4 +78,19 @@ class Kafka(Servers):
         return ["java", *MEMORY, "-XX:+UseG1GC", "-cp", f"{self.packages.kafka}/*"]
 
     def command(self, number: int) -> Sequence[str]:
-        return [*self._java(), "kafka.Kafka", f"{number}.properties"]
+        return [*self._java(), *self.flags, "kafka.Kafka", f"{number}.properties"]
+
+
+class TunedKafka(Kafka):
+    """Kafka with the JVM flags of its start script, and a heap whose page faults are over before it is measured."""
+
+    flags = (
+        "-XX:MaxGCPauseMillis=20",
+        "-XX:InitiatingHeapOccupancyPercent=35",
+        "-XX:+ExplicitGCInvokesConcurrent",
+        "-XX:MaxInlineLevel=15",
+        "-XX:+AlwaysPreTouch",
+    )
+
+    def settings(self) -> Sequence[str]:
+        return [*super().settings(), "the JVM flags of its start script", "AlwaysPreTouch"]
