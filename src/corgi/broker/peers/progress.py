@@ -74,7 +74,7 @@ class Progress:
         self._was_unwell = False
         self.machine = MachineReading()
         self.vitals = _NO_VITALS
-        self.is_waiting = False  # for a vote or a link, so the node is not idle
+        self.is_waiting = False  # for a late vote or a link, so heartbeats keep their normal interval
         self.due = self._checked_at  # of the next check, which runs before a heartbeat
 
     def peer_handlers(self) -> PeerHandlers:
@@ -133,7 +133,7 @@ class Progress:
         resting = self._rests(now, unwell=cut_off or self.is_impaired)
         if resting != self.vitals.resting:
             self.vitals = replace(self.vitals, resting=resting)
-        self.is_waiting = bool(stalls or self._stuck.waits) or self.vitals.congested
+        self.is_waiting = bool(stalls) or self._stuck.is_any_late or self.vitals.congested
         self.due = now if stalls else now + (IDLE_CHECK_S if detector.idle else CHECK_S)
 
     def _describe(self, impairments: tuple[Impairment, ...]) -> Vitals:

@@ -13,17 +13,20 @@ class StuckProposals:
 
     def __init__(self) -> None:
         self.waits: dict[GroupId, tuple[tuple[Ballot, Slot], float]] = {}
+        self.is_any_late = False  # a first open slot was already open at the check before
 
     def longest_s(self, groups: Iterable[Group], elapsed_s: float, could_vote: Callable[[Group], bool]) -> float:
         """Add ``elapsed_s`` to the waits of the groups in which the others ``could_vote``. Return the longest one."""
         waits = {}
         longest_s = 0.0
+        self.is_any_late = False
         for group in groups:
             tenure = group.replica.proposer.tenure
             if tenure is None or not tenure.flights:
                 continue
             position = (tenure.ballot, group.replica.learner.prefix)
             before, waited_s = self.waits.get(group.id, (None, 0.0))
+            self.is_any_late |= before == position
             if before != position:
                 waited_s = 0.0
             elif could_vote(group):

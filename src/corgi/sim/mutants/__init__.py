@@ -15,6 +15,7 @@ from corgi.sim.mutants.failover import FAILOVER_MUTANTS
 from corgi.sim.mutants.founding import FOUNDING_MUTANTS
 from corgi.sim.mutants.groups import GROUP_MUTANTS
 from corgi.sim.mutants.jobs import JOB_MUTANTS
+from corgi.sim.mutants.laziness import LAZINESS_MUTANTS
 from corgi.sim.mutants.leases import LEASE_MUTANTS
 from corgi.sim.mutants.mirror import MIRROR_MUTANTS
 from corgi.sim.mutants.mutant import Mutant
@@ -62,5 +63,6 @@ MUTANTS: dict[str, Mutant] = {
     **USER_MUTANTS,
     **OVERLOAD_MUTANTS,
     **SCOPE_MUTANTS,
+    **LAZINESS_MUTANTS,
     **MIRROR_MUTANTS,
 }
