@@ -6,6 +6,8 @@ which goes to each of them in turn, so that none starves.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from corgi.broker.key_index.names import priority_in
 from corgi.broker.queues.dispatch.rounds import Rounds
 
@@ -44,6 +46,11 @@ class PriorityRounds:
             limit, self._weight = min(limit, self._earned // _PRICE), -_PRICE
         self._selected = self._levels[level]
         return limit
+
+    def add_all(self, heads: Sequence[tuple[int, int]]) -> None:
+        """Call ``add`` for each name and head."""
+        for name, head in heads:
+            self.add(name, head)
 
     def pop(self) -> int:
         self.count -= 1

@@ -145,18 +145,22 @@ class ReadyQueues:
     def rest_all(self, queues: Iterable[Queue]) -> None:
         """Call ``rest`` for each of these queues, which have nothing in flight. The two usual cases are inlined."""
         simple = not (self._leases.busy or self._leases.rivals or self.due or self.packs())
-        unpacked, add = self.unpacked, self.rounds.add
+        heads: list[tuple[int, int]] = []  # of the queues that have yet to join the next round
         for queue in queues:
-            if not simple or queue.until_ms or queue.ready or queue.reader:
-                self.rest(queue)
-            elif not (queue.known or queue.more):
-                del unpacked[queue.name]
-            elif queue.known and not queue.single:
+            is_usual = simple and not (queue.until_ms or queue.ready or queue.reader)
+            if is_usual and queue.known and not queue.single:
                 queue.worker, queue.ready = None, True
-                add(queue.name, queue.known[0])
+                heads.append((queue.name, queue.known[0]))
+            elif is_usual and not (queue.known or queue.more):
+                del self.unpacked[queue.name]
             else:
+                if heads:
+                    self.rounds.add_all(heads)
+                    heads = []
                 self.rest(queue)
-                simple = not self.due
+                simple = simple and not self.due
+        if heads:
+            self.rounds.add_all(heads)
 
     def make_ready(self, queue: Queue, *, new: bool = False) -> None:
         if queue.single:

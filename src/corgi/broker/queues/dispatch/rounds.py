@@ -7,6 +7,7 @@ new queue waits for at most one round. The other queues go in log order, so that
 from __future__ import annotations
 
 from array import array
+from collections.abc import Sequence
 
 BUCKET_BITS = 10  # queues whose next messages are this close count as neighbours
 NEW = -1
@@ -41,6 +42,25 @@ class Rounds:
             bucket = self._next[head >> BUCKET_BITS] = array("q")
         bucket.append(name)
         self.count += 1
+
+    def add_all(self, heads: Sequence[tuple[int, int]]) -> None:
+        """Call ``add`` for each name and head."""
+        buckets = self._next
+        for name, head in heads:
+            bucket = buckets.get(head >> BUCKET_BITS)
+            if bucket is None:
+                bucket = buckets[head >> BUCKET_BITS] = array("q")
+            bucket.append(name)
+        self.count += len(heads)
+
+    def peek(self, limit: int) -> Sequence[int]:
+        """Return up to ``limit`` of the queues that ``pop`` would return next. They are neighbours."""
+        return self._current[self._at : self._at + limit]
+
+    def skip(self, count: int) -> None:
+        """Remove this many of the queues that ``peek`` has returned."""
+        self._at += count
+        self.count -= count
 
     def pop(self) -> int:
         """Return the queue whose turn it is. There must be one."""

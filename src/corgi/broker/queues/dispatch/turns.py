@@ -23,6 +23,7 @@ from corgi.broker.queues.dispatch.backlog import Backlog, DispatcherHost
 from corgi.broker.queues.dispatch.leases import Leases
 from corgi.broker.queues.dispatch.queue_state import Queue, Taker, single_name
 from corgi.broker.queues.dispatch.ready_queues import QUEUE_COST, STEP_QUEUES, ReadyQueues
+from corgi.broker.queues.dispatch.rounds import Rounds
 from corgi.broker.queues.dispatch.scanner import KNOWN_MAX, Scanner
 from corgi.broker.queues.dispatch.throttle import Throttle
 from corgi.broker.queues.dispatch.withheld import Withheld
@@ -100,13 +101,14 @@ class Turns:
 
         Return the first queue that was not served, and the turns that are left after it.
         """
-        if not self._unrestricted():
+        rounds = self._queues.rounds
+        if not (isinstance(rounds, Rounds) and self._unrestricted()):
             return name, turns
         settled, first = self._backlog.settled, max(self._backlog.source.log.start, self._withheld.too_old)
         open_from, tries, count = settled.open_from(), settled.tries, len(taken)
         tries_end, settling = tries.end, self._withheld.settling
-        get, pop, in_flight, out = self._queues.unpacked.get, self._queues.rounds.pop, self._leases.in_flight, taker.out
-        for _ in range(min(turns, limit - count - 1)):
+        get, in_flight, out = self._queues.unpacked.get, self._leases.in_flight, taker.out
+        for following in rounds.peek(min(turns, limit - count - 1)):
             queue = get(name)
             if queue is None or not queue.known or queue.out or queue.until_ms or queue.careful or queue.reader:
                 break
@@ -120,8 +122,9 @@ class Turns:
             queue.out.append(offset)
             out[offset] = in_flight[offset] = queue
             taken.append(offset)
-            name = pop()
+            name = following
         if served := len(taken) - count:
+            rounds.skip(served)
             self._backlog.cost += served * QUEUE_COST
             weight = min(served / len(self._queues.unpacked), 1)
             self._position += (sum(taken[count:]) / served - self._position) * weight
