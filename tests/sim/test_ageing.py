@@ -46,7 +46,7 @@ SMALL_LIMITS = {
     ("broker.queues.top", "KEPT"): 1,
     ("broker.trace.index", "SEGMENT_POSTINGS"): 8,
     ("broker.trace.index", "CURSORS_MAX"): 2,
-    ("delivery.limits", "COLD_CACHE_VALUES"): 4,
+    ("delivery.limits", "COLD_CACHE_VALUES"): 1,
     ("log.slots", "BLOCK_BITS"): 4,
     ("log.slots", "BLOCK_SLOTS"): 16,
     ("log.slots", "_MASK"): 15,
