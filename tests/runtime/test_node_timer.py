@@ -1,5 +1,6 @@
 """The node's timer, as the measure of how late the event loop is."""
 
+import asyncio
 from unittest import mock
 
 import pytest
@@ -20,3 +21,15 @@ async def test_stall_while_the_node_advances_counts_as_lateness(advance_s: float
     timer.arm()
     timer.cancel()
     assert node.detector.stalls.own_total_s == late_s
+
+
+async def test_timer_is_not_postponed_while_the_node_has_work_due() -> None:
+    node, clock = mock.Mock(), mock.Mock()
+    node.next_deadline = clock.now
+    with mock.patch.object(asyncio.get_running_loop(), "call_later") as call_later:
+        timer = NodeTimer(node, clock, lambda call: call())
+        for now in (1.0, 1.002, 1.004):  # busy iterations, each of which outlasts the timer's delay
+            clock.now.return_value = now
+            timer.arm()
+    assert call_later.call_count == 1
+    assert not call_later.return_value.cancel.called

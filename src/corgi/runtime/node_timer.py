@@ -50,8 +50,8 @@ class NodeTimer:
         if deadline is None:
             return
         timers = self._timers
-        while timers and timers[-1][0] < deadline - RESOLUTION_S:
-            timers.pop()[1].cancel()
+        while timers and timers[-1][0] < deadline - RESOLUTION_S and deadline > self._clock.now():
+            timers.pop()[1].cancel()  # not while work is due: each busy iteration would postpone it again
         is_set = bool(timers) and timers[-1][0] <= deadline
         if is_set and self._fired_at == math.inf:
             return
