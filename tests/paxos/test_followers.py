@@ -194,3 +194,11 @@ def test_majority_gets_a_value_although_other_groups_found_all_followers_spare(w
     world.spares |= {FAST, SLOW}
     world.propose(1, size=1)
     assert sorted(world.sent.values()) == [[], [1]]
+
+
+@pytest.mark.parametrize(("gone", "present"), [(FAST, SLOW), (SLOW, FAST)])
+def test_only_linked_follower_is_not_spared(world: World, gone: NodeId, present: NodeId) -> None:
+    world.spares |= {FAST, SLOW}  # another group did not need the linked one
+    world.unlinked.add(gone)
+    world.propose(1, size=1)
+    assert world.sent[present] == [1]

@@ -122,6 +122,8 @@ class Followers:
         everybody = True
         spared: list[NodeId] = []
         spared_max = len(members.nodes) - members.majority if host.spares and size < host.spared_bytes else 0
+        if 0 < spared_max < len(host.spares):  # other replica sets have added spares, which this group may need
+            spared_max -= sum(1 for peer in members.others(self._me) if not host.linked(peer))
         for peer, follower in self._followers.items():
             if follower.next < slot:
                 self._send(peer, follower, commit, slot)
