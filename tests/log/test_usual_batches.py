@@ -6,7 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from log_world import Log, accept, state
 
-from corgi.log.writer import COPY_BELOW
+from corgi.log.writer import COPY_BELOW, UNHURRIED_BYTES_MAX
 
 RECORDS = st.tuples(
     st.integers(0, 300) | st.sampled_from([3000, 4000, COPY_BELOW]), st.sampled_from([False] * 5 + [True])
@@ -46,3 +46,11 @@ def test_unhurried_record_asks_for_no_write_and_joins_the_next() -> None:
     assert log.journal.urgent
     assert list(log.write().records) == [first, second]
     assert not log.journal.urgent
+
+
+def test_many_unhurried_bytes_ask_for_a_write() -> None:
+    journal = Log(4 * UNHURRIED_BYTES_MAX).journal
+    record = accept(1, bytes(UNHURRIED_BYTES_MAX))
+    record.unhurried = True
+    journal.append(record)
+    assert journal.urgent

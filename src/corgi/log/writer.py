@@ -23,7 +23,7 @@ from typing import NamedTuple
 from corgi.base.command import Buffer
 from corgi.base.errors import InvariantError, check
 from corgi.base.ids import Ballot, GroupId, Position, Slot
-from corgi.base.limits import COMMAND_BYTES_MAX, MIB, SEGMENT_BYTES
+from corgi.base.limits import COMMAND_BYTES_MAX, KIB, MIB, SEGMENT_BYTES
 from corgi.base.ports import LogRecord, RecordKind
 from corgi.base.tuples import new
 from corgi.log.record import (
@@ -47,6 +47,7 @@ BATCH_RECORDS_MAX = 1024  # bounds how long planning one batch blocks the event 
 COPY_BELOW = 8192  # smaller payloads are joined, which is cheaper than an extra iovec entry
 BUFFERS_MAX = 512  # iovec entries per batch; the kernel accepts 1024
 CLOSE_AFTER_S = 0.1  # idle time before a CLOSE batch declares everything synced
+UNHURRIED_BYTES_MAX = 256 * KIB  # more would hold up the leader, which waits for their votes before it sends on
 LAZY_SYNC_S = 1.0  # maximum age of an unsynced lazy record before a sync is started
 LAZY_BYTES_MAX = MIB  # unsynced lazy batches; bounded because they slow down the next sync
 STATES_SHARE = 4  # state records may use at most 1/STATES_SHARE of a segment
@@ -228,7 +229,7 @@ class Journal:
         self._pending_bytes += RECORD_HEADER_BYTES + length + -length % ALIGNMENT
         if record.lazy or length >= COPY_BELOW:
             self._is_usual = False
-        if not record.unhurried:
+        if not record.unhurried or self._pending_bytes >= UNHURRIED_BYTES_MAX:
             self.urgent = True
 
     def take(self, now: float, *, close: bool = False) -> WriteBatch | None:

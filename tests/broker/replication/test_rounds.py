@@ -124,6 +124,7 @@ def test_waiting_values_are_bounded(cluster: Watched) -> None:
         waiting = cluster.nodes[LEADER].rounds.waiting.get(spare)
         assert waiting is None or waiting.bytes < ROUND_BYTES_MAX
     assert any(to == spare for _, to, _ in cluster.frames)
+    assert any(sender == spare for sender, _, _ in cluster.frames), "its votes keep the leader's window open"
 
 
 def test_earlier_release_gets_plain_accepts_at_once() -> None:

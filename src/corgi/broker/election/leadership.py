@@ -33,7 +33,7 @@ RETURN_PAUSE_S = 0.1
 RETURN_CHECK_S = 0.5  # while no group can be returned
 RETURN_RETRY_S = 30.0
 RETURN_ROUND_S = 0.25  # a handover blocks writes for about three rounds, so it is skipped if rounds are slower
-RETURN_LAG_SLOTS = 256  # the prefixes in heartbeats are a few milliseconds old
+RETURN_LAG_SLOTS = 1024  # the prefix in the heartbeat of a spare follower may be 120 ms old
 
 
 class Leadership:

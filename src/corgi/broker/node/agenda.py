@@ -35,6 +35,7 @@ class Agenda:
         self, services: Sequence[Service], scope_of: Callable[[Service], Scope], scopes: Scopes, clock: Clock
     ) -> None:
         """``services`` lists each service before those that build on it."""
+        self._services = services
         self._scopes = scopes
         self._clock = clock
         self.hooks: dict[str, dict[int, Hook]] = {"advance": {}, "next_deadline": {}, "flush": {}}
@@ -126,7 +127,7 @@ class Agenda:
         for rank, hook in self.hooks["next_deadline"].items():
             if rank in self.ready or hook.scope.paused:
                 continue
-            deadline = hook.call()
+            deadline = self._services[rank].next_deadline()
             recorded = self._deadlines.get(rank, inf)
             if deadline is not None and max(deadline, self._clock.now()) + ROUNDING_S < recorded:
                 names.append(hook.scope.subject.name)

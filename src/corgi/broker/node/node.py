@@ -591,7 +591,7 @@ class Node(NodeContext):
         if record.release is not None:
             leader, vote = record.release
             assert type(vote) is Accepted
-            self.rounds.send_vote(leader, vote, is_urgent=not record.unhurried)
+            self.rounds.send_vote(leader, vote, len(record.payload), is_urgent=not record.unhurried)
         self.groups[record.group].replica.durable(record)
 
     def log_full(self, full: bool) -> None:

@@ -80,7 +80,8 @@ class Rounds:
         elif is_urgent and self._due is not None:
             self._due[peer] = None
 
-    def send_vote(self, peer: NodeId, vote: Accepted, *, is_urgent: bool) -> None:
+    def send_vote(self, peer: NodeId, vote: Accepted, value_bytes: int, *, is_urgent: bool) -> None:
+        """Send a vote. It counts with the size of its value, which it frees in the leader's window."""
         waiting = self.waiting.get(peer)
         if waiting is None:
             if is_urgent and self._due is None:
@@ -88,7 +89,7 @@ class Rounds:
                 return
             waiting = self.waiting[peer] = _Waiting()
         waiting.votes.append(vote)
-        waiting.bytes += ENTRY_BYTES
+        waiting.bytes += ENTRY_BYTES + (0 if is_urgent else value_bytes)
         if waiting.bytes >= ROUND_BYTES_MAX or (is_urgent and self._due is None):
             self.send_waiting(peer)
         elif is_urgent and self._due is not None:
