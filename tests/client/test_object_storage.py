@@ -240,7 +240,9 @@ async def test_nothing_is_uploaded_while_a_replica_uses_another_store(mq, virtua
     await mq.topics.alter("log", local_retention_ms=0)
     await asyncio.sleep(10)
     assert in_store(bucket) == []
-    assert f"node {other} does not use the same object_store" in leader.services.object_storage.problem
+    for _ in range(40):  # no periodic check clears it
+        assert f"node {other} does not use the same object_store" in leader.services.object_storage.problem
+        await asyncio.sleep(0.25)
     bucket.objects[marker] = b""
     await eventually(lambda: in_store(bucket))
 

@@ -74,6 +74,7 @@ def test_a_surplus_message_is_withheld_while_its_expiry_is_written() -> None:
     world.publish(b"a")
     for wal in world.wals.values():
         wal.held = True
+        wal.unsynced_age = lambda: 0.5  # all are slow, so the leader stays
     world.run(3.0, 0.05)  # the backoff ends
     for wal in world.wals.values():
         wal.held = False

@@ -59,6 +59,7 @@ class Claim:
         self.jobs = Jobs(host.later, lambda: self.current)
         self.standing = Standing.UNKNOWN
         self.problem = ""
+        self._lacks_marker = False
         self.retry_at = self.check_at = 0.0
         self._host = host
         self._stores = stores
@@ -116,6 +117,12 @@ class Claim:
             raise CorgiError("store-unusable", self.problem)
         return record
 
+    def check(self) -> Job[None]:
+        """Run the periodic check, whose success clears ``problem``. So it also looks for a marker that was missing."""
+        yield from self.prove()
+        if self._lacks_marker:
+            yield from self.check_markers(self.ownership.location)
+
     def prove_for_change(self) -> Job[None]:
         """Like ``prove``, before objects are added or deleted. It renews the record if no round is open."""
         if self._in_round:
@@ -136,8 +143,10 @@ class Claim:
         """Return the replicas, all of which must have stored their marker in a location."""
         store = Requests(self._stores.at(location))
         replicas = self.group.replica.replicas
+        self._lacks_marker = False
         for node in replicas:
             if (yield from store.get(marker_of(cluster_prefix(self._host.options), node))) is None:
+                self._lacks_marker = location == self.ownership.location
                 what = f"node {node} does not use the same object_store, or has not reached it yet"
                 raise CorgiError("store-unusable", what)
         return set(replicas)

@@ -82,7 +82,7 @@ class Steward:
         if self.cleanup.queued:
             self._run("deletions", self._delete_all)
         elif now >= claim.check_at and not self._running and (claim.problem or has_evidence(claim.machine)):
-            self._run("check", claim.prove)
+            self._run("check", claim.check)
         if now >= self._recheck_at and self._values.objects.troubles:
             self._recheck_at = inf
             claim.jobs.start(Audit(claim, self._values.objects).recheck(), self._rechecked)
