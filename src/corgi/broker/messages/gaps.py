@@ -2,7 +2,8 @@
 
 A batch that is rejected temporarily (overloaded, no quorum, timeout) leaves a gap before the batches that the client
 sent after it. Applying those fails with "out of order", which would make the client give up. They are answered with
-"unsettled" instead, which the client retries in order.
+"unsettled" instead, which the client retries in order. A client that keeps repeating a later batch without the rejected
+one no longer has that one, for example because another node has spooled it. It is then told of the gap.
 
 For a producer id below the expiry mark, a partition without state for it accepts any sequence number, because the state
 may have expired. So the producer's first batch is submitted alone, and later ones get "unsettled" until it has an
@@ -19,6 +20,7 @@ from corgi.base.ids import TopicId
 from corgi.base.ports import ClientSession
 
 GAPS_MAX = 10_000  # beyond this, the oldest is forgotten
+REPEATS_MAX = 3  # of a later batch, without another attempt of the rejected one
 
 _Key = tuple[ClientSession, TopicId, int, int]
 
@@ -29,10 +31,11 @@ class SequenceGaps:
     ``first`` has the sequence numbers of first batches in flight, by partition and producer.
     """
 
-    __slots__ = ("_lowest", "first")
+    __slots__ = ("_lowest", "_repeated", "first")
 
     def __init__(self) -> None:
         self._lowest: dict[_Key, int] = {}
+        self._repeated: dict[_Key, tuple[int, int]] = {}  # the lowest sequence after the gap, and its repetitions
         self.first: dict[tuple[TopicId, int, int], int] = {}
 
     def __bool__(self) -> bool:
@@ -62,16 +65,32 @@ class SequenceGaps:
         lowest = self._lowest.get(key)
         if error == OK:
             if lowest is not None and header.base_sequence >= lowest:
-                del self._lowest[key]
+                self._forget(key)
             return error
         if error == OUT_OF_ORDER_SEQUENCE:
-            return UNSETTLED if lowest is not None and header.base_sequence > lowest else error
-        if BY_NUMBER[error].retryable and (lowest is None or header.base_sequence < lowest):
+            is_after_gap = lowest is not None and header.base_sequence > lowest
+            return UNSETTLED if is_after_gap and self._may_be_filled(key, header.base_sequence) else error
+        if BY_NUMBER[error].retryable and (lowest is None or header.base_sequence <= lowest):
             self._lowest[key] = header.base_sequence
+            self._repeated.pop(key, None)
             if len(self._lowest) > GAPS_MAX:
-                del self._lowest[next(iter(self._lowest))]
+                self._forget(next(iter(self._lowest)))
         return error
 
     def client_closed(self, client: ClientSession) -> None:
         for key in [key for key in self._lowest if key[0] is client]:
-            del self._lowest[key]
+            self._forget(key)
+
+    def _may_be_filled(self, key: _Key, sequence: int) -> bool:
+        """Count a batch after the gap. Return False, and forget the gap, once it has been repeated too often."""
+        first_after, repeats = self._repeated.get(key, (sequence, -1))
+        if sequence <= first_after:
+            repeats = repeats + 1 if sequence == first_after else 0
+            self._repeated[key] = (sequence, repeats)
+        if repeats >= REPEATS_MAX:
+            self._forget(key)
+        return repeats < REPEATS_MAX
+
+    def _forget(self, key: _Key) -> None:
+        del self._lowest[key]
+        self._repeated.pop(key, None)

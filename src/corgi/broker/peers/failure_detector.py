@@ -368,7 +368,7 @@ class FailureDetector:
 
         The time that an echo waits for the peer's next heartbeat is subtracted.
         """
-        trip_s = max((view.trip_s - view.slack_s for view in self.neighbours.values() if view.connected), default=0.0)
+        trip_s = max((view.trip_s for view in self.neighbours.values() if view.connected), default=0.0)
         return min(max(trip_s - HEARTBEAT_S, 0.0) + self.own_sync_s, ROUND_MAX_S)
 
     def loop_lagged(self, seconds: float) -> None:
