@@ -140,14 +140,14 @@ class Poll:
 class Polls:
     """All pending polls of a node."""
 
-    __slots__ = ("_by_client", "_by_partition", "_count", "_heap", "_number", "_schedule", "values", "watchlists")
+    __slots__ = ("_by_client", "_count", "_heap", "_number", "_schedule", "by_partition", "values", "watchlists")
 
     def __init__(self, schedule: Schedule, values: Values) -> None:
         self._schedule = schedule
         self.values = values
         self.watchlists = Watchlists()
         self._by_client: dict[ClientSession, dict[Poll, None]] = {}
-        self._by_partition: dict[tuple[TopicId, int], dict[Poll, None]] = {}
+        self.by_partition: dict[tuple[TopicId, int], dict[Poll, None]] = {}
         self._heap: list[tuple[float, int, Poll]] = []
         self._number = 0
         self._count = 0
@@ -201,7 +201,7 @@ class Polls:
         for part in poll.parts:
             if part.log is not None:
                 key = (part.log.topic, part.log.partition)
-                self._by_partition.setdefault(key, {})[poll] = None
+                self.by_partition.setdefault(key, {})[poll] = None
 
     def __len__(self) -> int:
         return self._count
@@ -211,7 +211,7 @@ class Polls:
 
     def appended(self, log: AppliedLog) -> None:
         """Wake the polls that can be answered now that ``log`` has grown or closed."""
-        polls = self._by_partition.get((log.topic, log.partition))
+        polls = self.by_partition.get((log.topic, log.partition))
         if polls:
             for poll in polls:
                 poll.wake_if_due()
@@ -269,8 +269,8 @@ class Polls:
             if part.log is None:
                 continue
             key = (part.log.topic, part.log.partition)
-            waiting = self._by_partition.get(key)
+            waiting = self.by_partition.get(key)
             if waiting is not None and poll in waiting:
                 del waiting[poll]
                 if not waiting:
-                    del self._by_partition[key]
+                    del self.by_partition[key]

@@ -217,7 +217,7 @@ class Proposer:
             del tenure.flights[slot]
             if tenure is self.tenure:
                 self.followers.decided(slot, flight.value)
-            if may_change_set(flight.value):
+            if tenure.changing and may_change_set(flight.value):
                 self.followers.broadcast_commit(slot)  # this value ends the ballot
             learner.choose(slot, flight.value)
             if slot == tenure.epoch_slot:

@@ -41,7 +41,7 @@ class Replica:
     ) -> None:
         self.group, self.me, self.host = group, me, host
         self.members = members
-        self._undecided = Slot(0)  # a chosen but unapplied slot that may change the replica set
+        self.undecided = Slot(0)  # a chosen but unapplied slot that may change the replica set
         self._resume_as_leader: bool | None = None  # role to resume after a set change: True leader, False candidate
         self._successor_until = 0.0  # grace period of the forced ballot that this node last promised
         self.acceptor = Acceptor(group, me, host)
@@ -125,7 +125,7 @@ class Replica:
 
         A leader or candidate prepares again with the new set (rule 25, one replica set a ballot).
         """
-        self._undecided = slot
+        self.undecided = slot
         self._end_ballot()
 
     def _end_ballot(self) -> None:
@@ -142,9 +142,9 @@ class Replica:
         if members.nodes != self.members.nodes:
             self._end_ballot()  # needed after a snapshot, which shows only the result of a change
         self.members = self.takeover.members = self.proposer.members = members
-        if slot < self._undecided:
+        if slot < self.undecided:
             return
-        self._undecided = Slot(0)
+        self.undecided = Slot(0)
         as_leader, self._resume_as_leader = self._resume_as_leader, None
         if as_leader is None:
             self._drop_removed_leader()
@@ -162,7 +162,7 @@ class Replica:
             self._leader_lost()
 
     def _may_lead(self) -> bool:
-        return self.votes and not self._undecided and self.host.may_lead(self.group)
+        return self.votes and not self.undecided and self.host.may_lead(self.group)
 
     def change_set(self, value: Buffer) -> bool:
         """See ``Proposer.change_set``."""
@@ -189,7 +189,7 @@ class Replica:
     def give_up(self) -> None:
         """Step down, because this node is about to drop the group and its chosen values."""
         self.proposer.step_down("the group moved to other nodes")
-        self._undecided, self._resume_as_leader = Slot(0), None
+        self.undecided, self._resume_as_leader = Slot(0), None
 
     def state_record(self) -> LogRecord:
         """Return the STATE record that precedes this group's other records in a new segment.

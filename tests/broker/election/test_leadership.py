@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from corgi.base.ids import NodeId
 from corgi.base.records import encode_batch
-from corgi.broker.election.leadership import RETURN_AFTER_S
+from corgi.broker.election.leadership import RETURN_AFTER_S, RETURN_LAG_SLOTS
 from corgi.broker.peers.progress import PATIENCE
 from corgi.paxos.messages import Accept, Handover, Heartbeat
 from memory_cluster import Cluster
@@ -110,7 +110,7 @@ def test_lagging_node_gets_no_leadership() -> None:
     cluster = cluster_without_one_at_home()
     cluster.filter = lambda sender, to, message: to != ONE or not isinstance(message, Accept)
     cluster.nodes[ONE].groups[0].replica.learner.request = lambda *_: None  # type: ignore[method-assign]
-    for number in range(400):
+    for number in range(RETURN_LAG_SLOTS + 100):
         cluster.submit(TWO, encode_batch([(b"k", str(number).encode(), (), 1)]))
         cluster.nodes[TWO].flush()
         cluster.settle()

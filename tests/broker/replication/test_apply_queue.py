@@ -20,8 +20,8 @@ class Host:
 
     def __init__(self) -> None:
         self.options = SimpleNamespace(apply_per_turn=ROOM)
-        proposals = SimpleNamespace(bytes_held=0)
-        self.groups = [SimpleNamespace(machine=SimpleNamespace(applied=0, work=4), proposals=proposals) for _ in "ab"]
+        parts = {"proposals": SimpleNamespace(bytes_held=0), "replica": SimpleNamespace(undecided=0)}
+        self.groups = [SimpleNamespace(machine=SimpleNamespace(applied=0, work=4), **parts) for _ in "ab"]
         self.done: list[tuple[int, int]] = []
         self.applying = ApplyQueue(self, self)  # type: ignore[arg-type]
         self.applying.flush()

@@ -226,7 +226,9 @@ async def test_running_worker_learns_that_the_level_was_raised(mq, name, virtual
     async with mq.queue(name, "a", **G) as reader:
         message = await anext(reader)
         mq._shell.core.routing.level = 4
-        virtual_cluster.nodes.process_of(1).node.services.metadata._level = 4
+        metadata = virtual_cluster.nodes.process_of(1).node.services.metadata
+        metadata._level = 4
+        metadata.wake()
         await asyncio.sleep(2)
         message.postpone("1s")
         assert (await anext(reader)).attempt == 1

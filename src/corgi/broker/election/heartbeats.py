@@ -57,13 +57,13 @@ class Heartbeats:
         self._backfill = backfill
         self._leadership = leadership
         self._liveness = liveness
-        self._pace = HeartbeatPace(ctx, detector)
+        self.pace = HeartbeatPace(ctx, detector)
         self.table = LeadTable(ctx, detector, local_groups, identity.unsynced_votes)
         self.at = ctx.clock.now()
 
     def active(self) -> None:
         """Record that the node has work, which ends the pauses of idle nodes."""
-        self._pace.active = True
+        self.pace.active = True
         if self._detector.idle:
             self._detector.end_idle()
             self._progress.due = self._ctx.clock.now()
@@ -90,8 +90,8 @@ class Heartbeats:
         lacking = tuple(self._backfill.lacking())
         targets = detector.heartbeat_targets()
         healthy = table.all_led and not (barred or lacking or self._progress.is_waiting)
-        self.at = now + self._pace.decide(now, targets.values(), healthy=healthy)
-        number = detector.next_heartbeat(self._pace.pause_s)
+        self.at = now + self.pace.decide(now, targets.values(), healthy=healthy)
+        number = detector.next_heartbeat(self.pace.pause_s)
         durable_to = ctx.durable_to if not barred or self._identity.voting else 0
         asks = len(self._liveness) > 0
         for peer, view in targets.items():
@@ -113,7 +113,7 @@ class Heartbeats:
                 memory_barred=memory_barred,
                 lacking=lacking,
                 idle=detector.idle,
-                pause_ms=round(self._pace.pause_s * 1000),
+                pause_ms=round(self.pace.pause_s * 1000),
                 date_shift=date_shift,
                 confirmed_shift=confirmed_shift,
                 memory_full=detector.me in detector.memory_full,
@@ -123,7 +123,7 @@ class Heartbeats:
                 version=table.version,
                 since=since,
                 known=view.version,
-                slack_ms=round(self._pace.slack_s * 1000),
+                slack_ms=round(self.pace.slack_s * 1000),
             )
             ctx.network.beat(peer, message)
 
@@ -149,7 +149,7 @@ class Heartbeats:
             news = True
         if self._peer_disks.on_heartbeat(peer, message.durable_to):
             news = True
-        if message.asks or (self._pace.pause_s and not message.idle):
+        if message.asks or (self.pace.pause_s and not message.idle):
             self.soon(ECHO_APART_S)
             news = True
         return news

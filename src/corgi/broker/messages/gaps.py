@@ -31,15 +31,15 @@ class SequenceGaps:
     ``first`` has the sequence numbers of first batches in flight, by partition and producer.
     """
 
-    __slots__ = ("_lowest", "_repeated", "first")
+    __slots__ = ("_repeated", "first", "lowest")
 
     def __init__(self) -> None:
-        self._lowest: dict[_Key, int] = {}
+        self.lowest: dict[_Key, int] = {}
         self._repeated: dict[_Key, tuple[int, int]] = {}  # the lowest sequence after the gap, and its repetitions
         self.first: dict[tuple[TopicId, int, int], int] = {}
 
     def __bool__(self) -> bool:
-        return bool(self._lowest)
+        return bool(self.lowest)
 
     def begin(self, client: ClientSession, topic: TopicId, partition: int, header: BatchHeader) -> None:
         """Register the first batch of a producer without state. Call ``ended`` when it has an outcome.
@@ -48,7 +48,7 @@ class SequenceGaps:
         """
         producer, sequence = header.producer_id, header.base_sequence
         first = self.first.get((topic, partition, producer), sequence)
-        lowest = self._lowest.get((client, topic, partition, producer), sequence)
+        lowest = self.lowest.get((client, topic, partition, producer), sequence)
         if first != sequence or lowest < sequence:
             raise CorgiError("unsettled", "the producer's previous batch is not stored yet")
         self.first[topic, partition, producer] = sequence
@@ -62,7 +62,7 @@ class SequenceGaps:
     def answer(self, client: ClientSession, topic: TopicId, partition: int, header: BatchHeader, error: int) -> int:
         """Record a batch's result, and return the error to report to the client."""
         key = (client, topic, partition, header.producer_id)
-        lowest = self._lowest.get(key)
+        lowest = self.lowest.get(key)
         if error == OK:
             if lowest is not None and header.base_sequence >= lowest:
                 self._forget(key)
@@ -71,14 +71,14 @@ class SequenceGaps:
             is_after_gap = lowest is not None and header.base_sequence > lowest
             return UNSETTLED if is_after_gap and self._may_be_filled(key, header.base_sequence) else error
         if BY_NUMBER[error].retryable and (lowest is None or header.base_sequence <= lowest):
-            self._lowest[key] = header.base_sequence
+            self.lowest[key] = header.base_sequence
             self._repeated.pop(key, None)
-            if len(self._lowest) > GAPS_MAX:
-                self._forget(next(iter(self._lowest)))
+            if len(self.lowest) > GAPS_MAX:
+                self._forget(next(iter(self.lowest)))
         return error
 
     def client_closed(self, client: ClientSession) -> None:
-        for key in [key for key in self._lowest if key[0] is client]:
+        for key in [key for key in self.lowest if key[0] is client]:
             self._forget(key)
 
     def _may_be_filled(self, key: _Key, sequence: int) -> bool:
@@ -92,5 +92,5 @@ class SequenceGaps:
         return repeats < REPEATS_MAX
 
     def _forget(self, key: _Key) -> None:
-        del self._lowest[key]
+        del self.lowest[key]
         self._repeated.pop(key, None)

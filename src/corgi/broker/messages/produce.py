@@ -215,7 +215,7 @@ class Produces(Service):
             if error:
                 self._refuse(request, i, error, outcome.detail)
                 continue
-            if self.gaps:
+            if self.gaps.lowest:
                 self._gap_error(request, i, OK)
             if with_offset:
                 results[i] = (OK, offset, outcome.timestamp_ms)

@@ -107,7 +107,7 @@ class Agenda:
                 else:
                     deadlines[rank] = deadline
             self.deadline = min(deadlines.values(), default=inf)
-        return min(self.deadline, self._scopes.due)
+        return self.deadline
 
     def _due(self, now: float) -> list[int]:
         return sorted([rank for rank, deadline in self._deadlines.items() if deadline <= now])

@@ -515,7 +515,7 @@ class Node(NodeContext):
         """
         if peer not in self.detector.peers:
             return False
-        if type(message) is not Gossip:
+        if type(message) is not Gossip and not self._heartbeats.pace.active:
             self._heartbeats.active()
         news = self.detector.heard(peer)
         short_path = self._short_paths.get(type(message))
@@ -621,7 +621,8 @@ class Node(NodeContext):
         deadline = min(
             self._wake,
             self._heartbeats.at,
-            self.agenda.next_deadline(),
+            self.agenda.next_deadline() if self.agenda.ready else self.agenda.deadline,
+            self.scopes.due,
             inf if self.scrubber.reading else self.scrubber.next_at,
             self.outgoing.due,
             self.backfill.due,
@@ -705,11 +706,12 @@ class Node(NodeContext):
             self.apply_queue.resume()
         if self.submitter.shared:
             self.submitter.close()
-        if self.sending and self.outgoing.flush():
+        if self.sending and self.outgoing.flush() and not self._heartbeats.pace.active:
             self._heartbeats.active()
         if self.apply_queue.urgent:
             self.flush_again = True  # commands held back by the apply queue go out in the next iteration
-        self.apply_queue.flush()
+        if self.apply_queue.has_worked or self.apply_queue.urgent:
+            self.apply_queue.flush()
         if self.backups.busy:
             self._backups_scope.run(self.backups.proceed)
         if self.spread and self.sending:

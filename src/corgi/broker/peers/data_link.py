@@ -86,6 +86,11 @@ class DataLink:
         if received == queued == self._received:
             self.congested = False
             return
+        if received == queued and not (self.stalled or self.proof_bytes):  # the usual case: nothing is left to judge
+            self.congested = False
+            self._received = self._start = self._target = received
+            self._waited_s = self._behind_s = self._frozen_s = 0.0
+            return
         elapsed_s = min(gap_s, self._suspicion_s)
         patience_s = max(STALL_PATIENCE * self._suspicion_s, STALL_TRIPS * trip_s)
         delivered = received >= self._target

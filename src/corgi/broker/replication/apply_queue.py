@@ -19,7 +19,6 @@ from collections import deque
 from corgi.base.command import Buffer
 from corgi.base.ids import GroupId, Slot
 from corgi.base.limits import APPLY_DEFERRED_MAX, APPLY_WAITING_BYTES
-from corgi.base.replica_sets import may_change_set
 from corgi.broker.groups.context import META_GROUP, NodeContext
 from corgi.broker.replication.applier import Applier
 
@@ -31,6 +30,7 @@ class ApplyQueue:
         deferring: Set by the node while the values that become chosen may be deferred.
         deferred: The number of values deferred since the queue was last served.
         urgent: Whether the waiting values need a flush in this iteration.
+        has_worked: Whether a value was applied since the budget was renewed.
     """
 
     def __init__(self, ctx: NodeContext, applier: Applier) -> None:
@@ -40,14 +40,16 @@ class ApplyQueue:
         self.deferring = False
         self.deferred = 0
         self.urgent = False
+        self.has_worked = True
         self._bytes = 0
         self._budget = float("inf")  # unlimited during the startup scan
 
     def chosen(self, group: GroupId, slot: Slot, value: Buffer) -> None:
         """Apply a group's next value now or soon. Values after an unreadable one are left to ``Replay``."""
         defer = self.deferring and self.deferred < APPLY_DEFERRED_MAX
-        if defer and (group == META_GROUP or self._ctx.groups[group].proposals.bytes_held or may_change_set(value)):
-            defer = False
+        if defer:
+            hosted = self._ctx.groups[group]
+            defer = not (group == META_GROUP or hosted.proposals.bytes_held or hosted.replica.undecided)
         waiting = self.waiting.get(group)
         if waiting is None:
             if self._ctx.groups[group].machine.applied + 1 != slot:
@@ -68,6 +70,7 @@ class ApplyQueue:
     def flush(self) -> None:
         """Renew the budget and apply queued values, at the end of an iteration or of the startup scan."""
         self._budget = self._ctx.options.apply_per_turn
+        self.has_worked = False
         if self.urgent:
             self.resume()
 
@@ -99,5 +102,6 @@ class ApplyQueue:
             self._apply(group, slot, value)
 
     def _apply(self, group: GroupId, slot: Slot, value: Buffer) -> None:
+        self.has_worked = True
         self._applier.apply(group, slot, value)
         self._budget -= self._ctx.groups[group].machine.work

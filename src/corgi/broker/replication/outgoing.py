@@ -9,6 +9,7 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections.abc import Callable, Sequence
 from functools import partial
+from operator import attrgetter
 
 from corgi.base.command import Buffer
 from corgi.base.errors import DISK_FULL, NO_QUORUM, TIMEOUT
@@ -25,6 +26,9 @@ from corgi.broker.storage.disk_space import DiskSpace, is_message
 from corgi.broker.time.elapsed import ElapsedTime
 from corgi.paxos.leader import Tenure
 from corgi.paxos.messages import Forward, WantLeader
+
+_ENCODED = attrgetter("encoded")
+_LEADER_ACK = attrgetter("leader_ack")
 
 
 class Outgoing:
@@ -91,7 +95,9 @@ class Outgoing:
             if not (group.proposals.queued or group.forwarded.waiting):
                 return
         disk_space = self._disk_space
-        if group.id in disk_space.restricted or (tenure is not None and not disk_space.for_messages):
+        if group.id in disk_space.restricted or (
+            disk_space.full and tenure is not None and not disk_space.for_messages
+        ):
             self._refuse_messages(group)
         if tenure is None:
             self._forward(group)
@@ -168,7 +174,7 @@ class Outgoing:
                 commands, own = self._merge(group, tenure, large=True)
             if not commands:
                 return
-            acks = [pending.leader_ack for pending in own if pending.leader_ack is not None]
+            acks = list(filter(None, map(_LEADER_ACK, own)))
             now_ms = ctx.log_ms()
             if group.machine.append_time_topics:
                 log_time_ms = group.machine.log_time_after(now_ms or ctx.wall_ms())
@@ -202,7 +208,7 @@ class Outgoing:
         if size < bytes_max and len(commands) < VALUE_COMMANDS_MAX:
             count_max = VALUE_COMMANDS_MAX - len(commands)
             own = group.proposals.take(bytes_max - size, count_max, tenure.ballot, self._ctx.clock.now(), large=large)
-            commands.extend([pending.encoded for pending in own])
+            commands.extend(map(_ENCODED, own))
         return commands, own
 
     # -- flow control --------------------------------------------------------------------------------------------------

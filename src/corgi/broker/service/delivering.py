@@ -35,7 +35,7 @@ class DeliveryService(Service):
 
     @property
     def has_readers(self) -> bool:
-        return bool(self.pushes.by_partition or len(self.polls))
+        return bool(self.pushes.by_partition or self.polls.by_partition or self.polls.watchlists.by_log)
 
     def attach(self, wake: Wake) -> None:
         self.wake = self.schedule.on_work = self.values.on_work = wake
@@ -43,8 +43,10 @@ class DeliveryService(Service):
     def values_applied(self, group: PaxosGroup) -> None:
         pushes, polls = self.pushes, self.polls
         for log in group.machine.take_appended():
-            pushes.appended(log)
-            polls.appended(log)
+            if pushes.by_partition:
+                pushes.appended(log)
+            if polls.by_partition or polls.watchlists.by_log:
+                polls.appended(log)
             if "queues" in log.config or "cleanup" in log.config:  # plain topics do not pay for the call
                 self.when_appended(group.id, log)
 
