@@ -211,7 +211,7 @@ def test_closed_clients_poll_is_dropped_during_a_disk_read() -> None:
     node.thaw()
     node.wait(2.0)
     assert len(node.services.delivering.polls) == 0
-    assert not node.services.delivering.polls._by_partition
+    assert not node.services.delivering.polls.by_partition
     assert not node.services.barriers._by_client
     for client in (waiting, reading, confirming):
         assert not client.replies

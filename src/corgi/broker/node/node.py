@@ -702,16 +702,16 @@ class Node(NodeContext):
         """Propose or forward the waiting commands, apply chosen values, and send replies and deliveries."""
         self.turns_ended += 1
         self.flush_again = False
-        if self.apply_queue.urgent and self.apply_queue.deferred:
-            self.apply_queue.resume()
+        applies = self.apply_queue
+        if applies.urgent and applies.deferred:
+            applies.resume()
         if self.submitter.shared:
             self.submitter.close()
         if self.sending and self.outgoing.flush() and not self._heartbeats.pace.active:
             self._heartbeats.active()
-        if self.apply_queue.urgent:
-            self.flush_again = True  # commands held back by the apply queue go out in the next iteration
-        if self.apply_queue.has_worked or self.apply_queue.urgent:
-            self.apply_queue.flush()
+        self.flush_again |= applies.urgent  # commands held back by the apply queue go out in the next iteration
+        if applies.has_worked or applies.urgent:
+            applies.flush()
         if self.backups.busy:
             self._backups_scope.run(self.backups.proceed)
         if self.spread and self.sending:
