@@ -41,7 +41,6 @@ def put(cluster: Cluster, ahead_ms: int = 0) -> Outcome:
     batch = encode_batch([(None, b"message", (), cluster.clock.wall_ms() + ahead_ms)])
     outcome = submit(cluster, CommandKind.DATA, encode_append(TOPIC, 0, batch))
     assert outcome.error == errors.OK
-    cluster.run(0.15, 0.03)  # until the followers have applied it
     return outcome
 
 

@@ -80,6 +80,7 @@ def test_future_timestamp_does_not_extend_retention(level: int) -> None:
     put(cluster)
     pass_time(cluster, 0.6 * WEEK_MS / 1000)
     put(cluster)
+    cluster.run(0.15, 0.03)  # until the spare follower has applied the last one
     assert held(cluster) == {(0, 3)}
     pass_time(cluster, 0.6 * WEEK_MS / 1000)
     assert held(cluster) == {(2, 3)}
