@@ -19,18 +19,21 @@ Job = Generator[Wait, Any, T]
 
 
 class Jobs:
-    """Runs jobs for as long as ``is_alive`` holds. After that, each is closed at its next step and reports nothing."""
+    """Runs jobs for as long as ``is_alive`` holds. After that, each is closed at its next step, without a result."""
 
     def __init__(self, later: Callable[[Callable[[], None]], None], is_alive: Callable[[], bool]) -> None:
         self._later = later
         self._is_alive = is_alive
 
-    def start(self, job: Job[T], done: Callable[[T | CorgiError], None]) -> None:
-        """``done`` receives the result of the job, or the CorgiError that it raised."""
+    def start(
+        self, job: Job[T], done: Callable[[T | CorgiError], None], closed: Callable[[], None] = lambda: None
+    ) -> None:
+        """``done`` receives the result of the job, or the CorgiError that it raised. Otherwise ``closed`` is called."""
 
         def resume(result: object) -> None:
             if not self._is_alive():
                 job.close()
+                closed()
                 return
             try:
                 wait = job.throw(result.copy()) if isinstance(result, CorgiError) else job.send(result)
@@ -59,7 +62,8 @@ class Jobs:
                     resume(None)
 
             for number, job in enumerate(listed):
-                self.start(job, partial(ended, number))
+                lost = CorgiError("not-leader", "the job was closed")
+                self.start(job, partial(ended, number), partial(ended, number, lost))
 
         if listed:
             yield wait

@@ -37,7 +37,7 @@ AUDITS_MAX = 4  # of one Paxos group; finished ones make way
 
 
 class StoreRequests(Service):
-    """A request whose node stops leading gets no answer. Its client sends it to the next leader."""
+    """A request whose node stops leading is answered with "not-leader", so its client sends it again."""
 
     def __init__(self, host: ServiceHost, storage: ObjectStorage) -> None:
         self._host = host
@@ -61,9 +61,7 @@ class StoreRequests(Service):
     def _describe(self, client: ClientSession, correlation: int, message: DescribeStore) -> None:
         steward = self._steward(message.group)
         audit = self._audit(steward, message) if message.ticket else None
-        steward.claim.jobs.start(
-            self._description(steward, audit), partial(_reply, client, correlation, DescribeStoreReply)
-        )
+        _answer(steward, self._description(steward, audit), partial(_reply, client, correlation, DescribeStoreReply))
 
     def _audit(self, steward: Steward, message: DescribeStore) -> Audit:
         audits = steward.audits
@@ -126,9 +124,7 @@ class StoreRequests(Service):
         self._host.require_level(steward.claim.group.level, levels.OWNED_STORE, "changes to the object store")
         if not cluster_prefix(self._host.options):
             raise CorgiError("store-unusable", "an embedded broker has no object store")
-        steward.claim.jobs.start(
-            self._changed(steward, message), partial(_reply, client, correlation, ChangeStoreReply)
-        )
+        _answer(steward, self._changed(steward, message), partial(_reply, client, correlation, ChangeStoreReply))
 
     def _changed(self, steward: Steward, message: ChangeStore) -> Job[ChangeStoreReply]:
         claim = steward.claim
@@ -181,6 +177,11 @@ class StoreRequests(Service):
         outcome: Outcome = yield partial(self._storage.location.move_to, target)
         if outcome.error:
             raise error_from_number(outcome.error)
+
+
+def _answer(steward: Steward, job: Job[WireMessage], reply: Callable[[WireMessage | CorgiError], None]) -> None:
+    deposed = CorgiError("not-leader", f"the leader of Paxos group {steward.claim.group.id} has changed")
+    steward.claim.jobs.start(job, reply, partial(reply, deposed))
 
 
 def _reply(
