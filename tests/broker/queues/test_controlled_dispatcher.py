@@ -73,7 +73,7 @@ class Model:
         while self.dispatch.scan():
             pass
         before, settled = self.in_flight(), self.dispatch.settled
-        taken, controls = self.dispatch.take(self.chance.choice(self.workers), 5), settled.controls
+        taken, controls = self.dispatch.delivery.take(self.chance.choice(self.workers), 5), settled.controls
         running = Counter(self.messages[offset][0] for offset in (*before, *taken))
         assert not taken or running.total() <= (controls.concurrency or running.total())
         for offset in taken:
@@ -90,16 +90,16 @@ class Model:
     def acknowledge(self) -> None:
         for offset in self.in_flight()[: self.chance.randrange(4)]:
             self.record(Settlement(((offset, offset + 1),)))
-            self.dispatch.done([offset])
+            self.dispatch.returns.done([offset])
 
     def retry(self) -> None:
         for offset in self.in_flight()[:1]:
             until_ms = self.now_ms + self.chance.choice((0, 300, 2_000))
             self.record(Settlement(tries=((offset, until_ms, 1),)))
-            self.dispatch.failed(offset, until_ms)
+            self.dispatch.returns.failed(offset, until_ms)
 
     def give_back(self) -> None:
-        self.dispatch.give_back(self.chance.choice(self.workers), locked=False)
+        self.dispatch.returns.give_back(self.chance.choice(self.workers), locked=False)
 
     def rescan(self) -> None:
         self.dispatch._queues.rescan(Offset(self.chance.randrange(self.log.end + 1)))

@@ -77,7 +77,7 @@ class Partition:
     def take(self, worker: Worker, most: int, scans: int = 10_000) -> list[int]:
         while scans and worker.queue is None and self.dispatch.scan():
             scans -= 1
-        taken = self.dispatch.take(worker, most)
+        taken = self.dispatch.delivery.take(worker, most)
         for offset in taken:
             assert offset not in self.hands, "another worker has it"
             assert not self.dispatch.settled.has(offset), "it is settled"
@@ -91,7 +91,7 @@ class Partition:
         for offset in offsets:
             told = Settlement(((offset, offset + 1),))
             self.dispatch.settled = settle(self.dispatch.settled, told, self.log.end)
-            self.dispatch.done([offset])
+            self.dispatch.returns.done([offset])
             self.hands.pop(offset, None)
 
     def drop(self, worker: Worker, key: int | None = None, since: int = 0) -> None:
@@ -109,9 +109,9 @@ def test_a_backlog_of_many_short_queues_needs_no_lookup(monkeypatch: pytest.Monk
     while partition.dispatch.scan():
         pass
     delivered = []
-    while taken := partition.dispatch.take(worker, 500):
+    while taken := partition.dispatch.delivery.take(worker, 500):
         delivered += taken
-        partition.dispatch.done(taken)
+        partition.dispatch.returns.done(taken)
     assert sorted(delivered, key=keys.__getitem__) == sorted(range(len(keys)), key=keys.__getitem__)
 
 
@@ -128,7 +128,7 @@ def test_a_failed_message_holds_back_only_its_queue() -> None:
     partition, worker = Partition(), Worker("one")
     partition.publish(1, 2, 1, 2)
     assert partition.take(worker, 10) == [0, 2, 1, 3]
-    partition.dispatch.failed(Offset(0), 5000)
+    partition.dispatch.returns.failed(Offset(0), 5000)
     partition.drop(worker, key=1)
     partition.done(1, 3)
     assert partition.take(worker, 10) == []
@@ -142,7 +142,7 @@ def test_settled_message_does_not_block_its_queue() -> None:
     partition, worker = Partition(), Worker("one")
     partition.publish(1, 1)
     partition.take(worker, 1)
-    partition.dispatch.failed(Offset(0), 5000)
+    partition.dispatch.returns.failed(Offset(0), 5000)
     partition.drop(worker)
     assert partition.take(worker, 10) == []
     partition.done(0)  # the queue was purged
@@ -153,7 +153,7 @@ def test_withheld_messages_are_delivered_if_they_stay_unsettled() -> None:
     partition, worker = Partition(), Worker("one")
     partition.publish(1, 1, 1, 2)
     assert partition.take(worker, 1) == [0]
-    assert partition.dispatch.withhold([Offset(0), Offset(1)], 5000) == [1]
+    assert partition.dispatch.withheld.add([Offset(0), Offset(1)], 5000) == [1]
     partition.done(0)
     assert partition.take(worker, 10) == [3]
     partition.advance(5000)
@@ -172,7 +172,7 @@ def test_reader_owns_its_queue_exclusively() -> None:
     newer = Worker("newer", queue=2)
     assert partition.dispatch._queues.read(newer) is reader
     assert partition.take(newer, 9) == []
-    partition.dispatch.give_back(reader)
+    partition.dispatch.returns.give_back(reader)
     partition.drop(reader)
     assert partition.take(newer, 9) == [2]
 
@@ -184,7 +184,7 @@ def test_reader_receives_more_before_settling_everything() -> None:
     assert partition.take(reader, 100) == list(range(0, 200, 2))
     assert partition.take(reader, 50) == list(range(200, 300, 2))
     assert partition.take(worker, 1) == [1]
-    partition.dispatch.failed(Offset(100), 5000)
+    partition.dispatch.returns.failed(Offset(100), 5000)
     partition.drop(reader, since=100)
     assert partition.take(reader, 50) == []
     partition.done(*range(0, 100, 2))
@@ -208,7 +208,7 @@ def test_reader_receives_nothing_after_a_retried_message() -> None:
 def test_message_claimed_after_failover_goes_to_no_other_worker() -> None:
     partition, old, new = Partition(), Worker("old"), Worker("new")
     partition.publish(1, 2, 1, 3)
-    partition.dispatch.keep(old, [Offset(0)])
+    partition.dispatch.handover.keep(old, [Offset(0)])
     partition.hands[0] = old
     assert partition.take(new, 9) == [1, 3]
     partition.done(0)
@@ -219,8 +219,8 @@ def test_failure_after_failover_ends_the_claim() -> None:
     """The worker reports the failure before the new leader has indexed the message."""
     partition, old, new = Partition(), Worker("old"), Worker("new")
     partition.publish(1, indexed=False)
-    partition.dispatch.keep(old, [Offset(0)])
-    partition.dispatch.failed(Offset(0), 5)
+    partition.dispatch.handover.keep(old, [Offset(0)])
+    partition.dispatch.returns.failed(Offset(0), 5)
     partition.catch_up()
     partition.advance(5)
     assert partition.take(new, 9) == [0]
@@ -232,9 +232,9 @@ def test_late_settlement_keeps_another_workers_queue() -> None:
     partition.publish(1, 1)
     assert partition.take(worker, 1) == [0]
     partition.dispatch.settled = settle(Settled(), Settlement(((0, 1),)), Offset(2))
-    partition.dispatch.done([0], late)
+    partition.dispatch.returns.done([0], late)
     assert partition.take(other, 9) == []
-    partition.dispatch.done([0], worker.client)
+    partition.dispatch.returns.done([0], worker.client)
     assert partition.take(other, 9) == [1]
 
 
@@ -252,8 +252,8 @@ def test_dead_workers_queue_is_delivered_one_at_a_time() -> None:
     partition, worker, other = Partition(), Worker("one"), Worker("other")
     partition.publish(1, 1, 1)
     assert partition.take(worker, 9) == [0, 1, 2]
-    partition.dispatch.suspect(worker)
-    partition.dispatch.give_back(worker)
+    partition.dispatch.returns.suspect(worker)
+    partition.dispatch.returns.give_back(worker)
     partition.drop(worker)
     for offset in range(3):
         assert partition.take(other, 9) == [offset]
@@ -281,7 +281,7 @@ def reopen_one(partition: Partition, chance: random.Random) -> None:
         offset = Offset(chance.choice(offsets))
         partition.dispatch.settled = settle(settled, Settlement(reopened=(offset,)), partition.log.end)
         if chance.random() < 0.5:
-            partition.dispatch.reopen([offset])
+            partition.dispatch.rechecks.reopen([offset])
         else:
             partition.dispatch._queues.rescan(offset)
 
@@ -312,10 +312,10 @@ def test_delivery_follows_queue_order(seed: int, monkeypatch: pytest.MonkeyPatch
             if act < 0.92:
                 partition.done(first)
             elif act < 0.97:
-                partition.dispatch.failed(Offset(first), now + chance.randrange(1, 20))
+                partition.dispatch.returns.failed(Offset(first), now + chance.randrange(1, 20))
                 partition.drop(worker, key, first)
             else:
-                partition.dispatch.give_back(worker)
+                partition.dispatch.returns.give_back(worker)
                 partition.drop(worker)
         partition.crowded, partition.packing = chance.random() < 0.3, chance.random() < 0.7
         if step % 20 == 0:
@@ -323,13 +323,13 @@ def test_delivery_follows_queue_order(seed: int, monkeypatch: pytest.MonkeyPatch
         if step == 50:
             partition.dispatch._queues.read(reader)
         if step == 300:
-            partition.dispatch.give_back(reader)
+            partition.dispatch.returns.give_back(reader)
             partition.drop(reader)
-            partition.dispatch.leave(reader)
+            partition.dispatch.delivery.leave(reader)
         now += 1
         partition.advance(now)
     for worker in (*workers, reader):
-        partition.dispatch.give_back(worker)
+        partition.dispatch.returns.give_back(worker)
     partition.hands.clear()
     for _ in range(10_000):
         partition.advance(now + 100)
@@ -346,12 +346,12 @@ def test_delivery_follows_queue_order(seed: int, monkeypatch: pytest.MonkeyPatch
 def test_reader_waits_for_a_claim_from_before_the_failover() -> None:
     partition, before, reader = Partition(), Worker("before"), Worker("reader", queue=1)
     partition.publish(1, 1, 1)
-    partition.dispatch.keep(before, [Offset(0)])
+    partition.dispatch.handover.keep(before, [Offset(0)])
     partition.dispatch._queues.read(reader)
-    assert partition.dispatch.take(reader, 10) == []
+    assert partition.dispatch.delivery.take(reader, 10) == []
     assert list(before.out) == [0]
     partition.done(0)
-    assert partition.dispatch.take(reader, 10) == [1, 2]
+    assert partition.dispatch.delivery.take(reader, 10) == [1, 2]
 
 
 def test_new_leader_keeps_the_backoff() -> None:
@@ -370,9 +370,9 @@ def test_new_leader_keeps_the_backoff() -> None:
 def test_failure_of_an_unindexed_message_makes_the_worker_reattach() -> None:
     partition, worker = Partition(), Worker("one")
     partition.publish(1, 1, indexed=False)
-    partition.dispatch.keep(worker, [Offset(0), Offset(1)])
-    assert partition.dispatch.failed(Offset(0), 50) is worker
-    partition.dispatch.give_back(worker)  # the worker no longer holds any message of the queue
+    partition.dispatch.handover.keep(worker, [Offset(0), Offset(1)])
+    assert partition.dispatch.returns.failed(Offset(0), 50) is worker
+    partition.dispatch.returns.give_back(worker)  # the worker no longer holds any message of the queue
     partition.catch_up()
     partition.advance(49)
     assert partition.take(worker, 10) == []
@@ -386,7 +386,7 @@ def drain(partition: Partition, worker: Worker, until: int, scans: int = 10_000)
         partition.dispatch.scan()
         while scans and partition.dispatch.scan():
             pass
-        taken = partition.dispatch.take(worker, 10)
+        taken = partition.dispatch.delivery.take(worker, 10)
         if until in [partition.keys[offset] for offset in taken]:
             return handled
         partition.done(*taken)
@@ -415,15 +415,15 @@ def test_queues_that_wait_for_a_retry_do_not_stop_the_scan_and_are_packed() -> N
     drain(partition, worker, count + 1)
     assert (partition.dispatch._queues.packed.waiting, len(partition.dispatch._queues.unpacked)) == (count, 1)
     partition.advance(600_000)
-    assert len(partition.dispatch.take(worker, 10)) == 10
+    assert len(partition.dispatch.delivery.take(worker, 10)) == 10
 
 
 def test_a_message_that_returns_after_a_rescan_is_delivered_once() -> None:
     part, worker = Partition(), Worker("worker")
     part.publish(1, 1)
     assert part.take(worker, 1) == [0]
-    part.dispatch.purged()
-    part.dispatch.give_back(worker, locked=False)
+    part.dispatch.rechecks.purged()
+    part.dispatch.returns.give_back(worker, locked=False)
     part.drop(worker)
     assert part.take(worker, 10) == [0, 1]
 
@@ -432,10 +432,10 @@ def test_a_queue_resumes_when_retention_deletes_the_message_it_waits_for() -> No
     partition, worker = Partition(), Worker("one")
     partition.publish(1, 2, 1)
     assert partition.take(worker, 2) == [0, 1]
-    partition.dispatch.failed(Offset(0), 10**9)
+    partition.dispatch.returns.failed(Offset(0), 10**9)
     partition.log.start = Offset(1)
-    partition.dispatch.recheck()
-    assert partition.dispatch.take(worker, 9) == [2]
+    partition.dispatch.rechecks.resume_waiting()
+    assert partition.dispatch.delivery.take(worker, 9) == [2]
 
 
 def test_offsets_without_a_message_are_handed_over_for_settlement() -> None:
@@ -444,8 +444,8 @@ def test_offsets_without_a_message_are_handed_over_for_settlement() -> None:
     partition.index.tail.add([7, 4_000], [1, 1])
     while partition.dispatch.scan():
         pass
-    assert partition.dispatch.take(worker, 9) == [7, 4_000]
-    assert partition.dispatch._scanner.skipped == [(0, 7), (8, 4_000), (4_001, 5_000)]
+    assert partition.dispatch.delivery.take(worker, 9) == [7, 4_000]
+    assert partition.dispatch.scanner.skipped == [(0, 7), (8, 4_000), (4_001, 5_000)]
 
 
 def test_a_reader_is_woken_when_the_claim_that_blocked_it_is_withdrawn() -> None:
@@ -453,11 +453,11 @@ def test_a_reader_is_woken_when_the_claim_that_blocked_it_is_withdrawn() -> None
     partition.publish(1)
     partition.publish(2, indexed=False)
     partition.dispatch._queues.read(reader)
-    partition.dispatch._leases.woken.clear()
-    partition.dispatch.keep(worker, [Offset(1)])
+    partition.dispatch.delivery._leases.woken.clear()
+    partition.dispatch.handover.keep(worker, [Offset(1)])
     assert partition.take(reader, 1) == []
-    partition.dispatch.give_back(worker)
-    assert reader in partition.dispatch._leases.woken
+    partition.dispatch.returns.give_back(worker)
+    assert reader in partition.dispatch.delivery._leases.woken
     assert partition.take(reader, 1) == [0]
 
 
@@ -471,11 +471,13 @@ def test_equally_busy_queues_stay_together_in_the_log(monkeypatch: pytest.Monkey
         pass
     last: dict[int, int] = {}
     while max(last.values(), default=0) < 40_000:
-        last |= {partition.keys[offset]: offset for offset in partition.dispatch.take(worker, 300 - len(worker.out))}
+        last |= {
+            partition.keys[offset]: offset for offset in partition.dispatch.delivery.take(worker, 300 - len(worker.out))
+        }
         finished = set(chance.sample(range(1, 101), 30))
         offsets = [offset for offset in worker.out if partition.keys[offset] in finished]
         partition.dispatch.settled = settle(
             partition.dispatch.settled, Settlement(ranges_of(offsets)), partition.log.end
         )
-        partition.dispatch.done(offsets)
+        partition.dispatch.returns.done(offsets)
     assert max(last.values()) - min(last.values()) < 6_000

@@ -42,23 +42,25 @@ def deliveries(seed: int) -> list[list[int]]:
     dispatch, names = Dispatcher(index, Settled(), host), [KEYLESS] * chance.choice((0, 20)) + list(range(1, 40))
     for now[0] in range(1, 150):
         act, taker = chance.random(), chance.choice(takers)
-        heads = sorted({dispatch.in_flight_with(offset)[0] for offset in taker.out})
+        heads = sorted({dispatch.in_flight.in_queue_with(offset)[0] for offset in taker.out})
         if act < 0.2:
             first, log.end = log.end, Offset(log.end + chance.randrange(60))
             index.tail.add(range(first, log.end), [chance.choice(names) for _ in range(first, log.end)])
             index.tail.end = log.end
         elif act < 0.55:
             dispatch.scan()
-            found.append(dispatch.take(taker, chance.randrange(1, 20)))
+            found.append(dispatch.delivery.take(taker, chance.randrange(1, 20)))
         elif act < 0.85:
             done = heads if act < 0.8 else chance.sample(range(log.end), min(log.end, 5))
             dispatch.settled = settle(dispatch.settled, Settlement(ranges_of(done)), log.end)
-            dispatch.done(done if act < 0.8 else [at for at in done if at not in dispatch._leases.in_flight])
+            dispatch.returns.done(
+                done if act < 0.8 else [at for at in done if at not in dispatch.delivery._leases.in_flight]
+            )
         elif act < 0.95 and heads:
             dispatch.settled = settle(dispatch.settled, Settlement(tries=((heads[0], now[0] + 5, 1),)), log.end)
-            dispatch.failed(heads[0], now[0] + 5)
+            dispatch.returns.failed(heads[0], now[0] + 5)
         else:
-            dispatch.give_back(taker)
+            dispatch.returns.give_back(taker)
         dispatch.step()
     return found
 

@@ -57,7 +57,9 @@ class Jobs:
 def count_unsettled(log: PartitionLog, settled: Settled, work: GroupConsumers | None, elapsed_ms: int) -> Unsettled:
     """Divide a partition's unsettled messages by state. ``work`` is None if nobody has consumed under this leader."""
     leased = (
-        [offset for offset, _ in settled.tries.locks(elapsed_ms)] if work is None else work.dispatch.in_flight(log.end)
+        [offset for offset, _ in settled.tries.locks(elapsed_ms)]
+        if work is None
+        else work.dispatch.in_flight.before(log.end)
     )
     running = [offset for offset in leased if offset >= log.start and not settled.has(offset)]
     waiting = settled.count_open(log.start, log.end) - len(running)

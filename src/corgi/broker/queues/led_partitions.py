@@ -257,7 +257,7 @@ class LedPartitions(Service):
         """Return how many jobs of a partition are with workers. A session that has yet to report counts as one."""
         part = self.partitions.get((topic, partition))
         works = () if part is None else part.works.values()
-        return sum([len(work.dispatch.in_flight(work.part.log.end)) + len(work.absent) for work in works])
+        return sum([len(work.dispatch.in_flight.before(work.part.log.end)) + len(work.absent) for work in works])
 
     def consumers_of(self, part: Partition, name: str) -> GroupConsumers:
         """Return the state of a consumer group, creating it on first use. Raises as ``check_own_group`` does."""
@@ -339,15 +339,15 @@ class LedPartitions(Service):
     def _update_dispatchers(self, changed: Changes) -> None:
         for key in changed.sets:
             work = self.find_consumers(key)
-            if work is not None and work.dispatch.settled.controls is not work.dispatch.controls:
+            if work is not None and work.dispatch.settled.controls is not work.dispatch.throttle.controls:
                 work.schedule()
         for work in filter(None, map(self.find_consumers, changed.reset)):
             for reset in self.when_reset:
                 reset(work)
-            work.dispatch.reset()
+            work.dispatch.rechecks.reset()
         for key, offsets in changed.reopened:
             if reopened := self.find_consumers(key):
-                reopened.dispatch.reopen(offsets)
+                reopened.dispatch.rechecks.reopen(offsets)
         for key, settlement in changed.unlocked:
             if work := self.find_consumers(key):
                 for unlocked in self.when_unlocked:
@@ -409,20 +409,22 @@ class LedPartitions(Service):
             if left := tuple([session for session in gone if session not in work.sessions]):  # the others have returned
                 work.leaving.update(left)
                 self.write_settlement(work.part, work.name, Settlement(left=left), partial(work.sessions_left, left))
-        if dispatch.skipped and not dispatch.unnamed(work.timed):  # settling would end a lease on a deleted message
-            ranges = _joined(dispatch.skipped[:RANGES_MAX])
-            del dispatch.skipped[:RANGES_MAX]
+        if dispatch.scanner.skipped and not dispatch.handover.unnamed(
+            work.timed
+        ):  # settling would end a lease on a deleted message
+            ranges = _joined(dispatch.scanner.skipped[:RANGES_MAX])
+            del dispatch.scanner.skipped[:RANGES_MAX]
 
             def written(error: int, _text: str) -> None:
                 if error:
-                    dispatch.skipped.extend(ranges)
+                    dispatch.scanner.skipped.extend(ranges)
                     work.part.timed[work] = None
 
             self.write_settlement(work.part, work.name, Settlement(tuple(ranges), by=settled_by.SKIPPED), written)
         due_ms = dispatch.next_ms
         if gone or (due_ms is not None and due_ms <= self.steady_ms()):
             work.schedule()
-        elif due_ms is None and not (work.absent or dispatch.skipped):
+        elif due_ms is None and not (work.absent or dispatch.scanner.skipped):
             del work.part.timed[work]
 
     def next_deadline(self) -> float | None:

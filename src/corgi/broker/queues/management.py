@@ -128,7 +128,7 @@ class Management(Service):
 
     def _revoke_and_purge(self, work: GroupConsumers, message: q.PurgeQueues, done: _Purged, answer: Answer) -> None:
         def revoked(_unconfirmed: set[int]) -> None:
-            work.dispatch.purging -= 1
+            work.dispatch.delivery.purging -= 1
             if work.part.ended:
                 answer(NOT_LEADER, "")
                 return
@@ -136,7 +136,7 @@ class Management(Service):
             work.schedule()
 
         work.require_reports()
-        work.dispatch.purging += 1
+        work.dispatch.delivery.purging += 1
         self._revocations.revoke(work, None, revoked)
 
     def _purge_messages(self, work: GroupConsumers, message: q.PurgeQueues, done: _Purged, answer: Answer) -> None:
@@ -145,7 +145,7 @@ class Management(Service):
         before = min(message.before, log.end)
         first, ranges = dispatch.settled.next_open(log.start), []
         timed = {*work.timed.leases, *work.timed.out} if message.leased else set()
-        staying = [offset for offset in dispatch.in_flight(before) if offset not in timed]
+        staying = [offset for offset in dispatch.in_flight.before(before) if offset not in timed]
         for offset in (*staying, before):
             if first < offset:
                 ranges.append((first, offset))
@@ -158,13 +158,13 @@ class Management(Service):
         end = ranges[-1][1]
         running = [offset for offset in staying if log.start <= offset < end]
         count = dispatch.settled.count_open(log.start, end) - len(running) + sum(map(dispatch.settled.has, running))
-        dispatch.purging += 1
+        dispatch.delivery.purging += 1
 
         def written(error: int, text: str) -> None:
-            dispatch.purging -= 1
+            dispatch.delivery.purging -= 1
             if not work.part.ended:
                 Leasing.drop(work, list(filter(dispatch.settled.has, timed)))
-                dispatch.purged()
+                dispatch.rechecks.purged()
             if error:
                 answer(error, text)
             else:

@@ -96,7 +96,7 @@ class GroupConsumers:
         self.idle: OrderedDict[Consumer, None] = OrderedDict()  # a plain dict is slow to pop from the front
         self.timed = TimedLeases(settled.tries, self.elapsed_ms(), self.steady_ms())
         if self.timed.leases:
-            self.dispatch.keep(self.timed, sorted(self.timed.leases))
+            self.dispatch.handover.keep(self.timed, sorted(self.timed.leases))
             part.leasing[self] = None
 
     def sessions_left(self, sessions: Iterable[str], error: int, _text: str) -> None:
@@ -122,11 +122,11 @@ class GroupConsumers:
 
     def worker_of(self, queue: int) -> str:
         """Return the name of the consumer that has messages of this queue in flight, or ""."""
-        offset = self.dispatch.first_in_flight(queue)
+        offset = self.dispatch.in_flight.first_of(queue)
         return "" if offset is None else self._name_at(offset)
 
     def _name_at(self, offset: Offset) -> str:
-        taker, lease = self.dispatch.taker_of(offset), self.timed.leases.get(offset)
+        taker, lease = self.dispatch.in_flight.taker_of(offset), self.timed.leases.get(offset)
         if taker is None:
             return ""
         return lease.member if lease is not None and lease.member else taker.name
@@ -142,25 +142,25 @@ class GroupConsumers:
         if self.absent or dispatch.blocked:
             self.part.following[self] = None
             return
-        dispatch.refresh()
-        woken = dispatch.pop_woken()
+        dispatch.delivery.refresh()
+        woken = dispatch.delivery.pop_woken()
         woken.pop(self.timed, None)
-        if dispatch.rotates:
+        if dispatch.throttle.rotates:
             self._wake_idle()
         for taker in woken:
             if taker.out or taker not in self.idle or not self.is_drained:
                 self.part.wake(cast("Consumer", taker))
-        if self.idle and not dispatch.rotates:
+        if self.idle and not dispatch.throttle.rotates:
             self._wake_idle()
 
     def _wake_idle(self) -> None:
         ready = self.dispatch.ready_count
-        for _ in range(min(len(self.idle), ready and ready + self.dispatch.spare)):
+        for _ in range(min(len(self.idle), ready and ready + self.dispatch.delivery.spare)):
             self.part.wake(self.idle.popitem(last=False)[0])
 
     def expire(self, offsets: Sequence[Offset]) -> None:
         """Have these messages settled instead of delivered, because they are past their expiry time."""
-        self.dispatch.expire(offsets)
+        self.dispatch.expired.add(offsets)
         self.schedule()
         for expired in self.part.shared.when_expired:
             self.part.shared.host.later(partial(expired, self))
@@ -278,7 +278,7 @@ class Partition:
         for work in list(self.works.values()):
             dispatch, at = work.dispatch, first
             while at < min(end, dispatch.scanned_to) and not self.ended and self.works.get(work.name) is work:
-                at = dispatch.skip_removed(at, end, set(dispatch.in_flight(end)))
+                at = dispatch.scanner.skip_removed(at, end, set(dispatch.in_flight.before(end)))
                 yield dispatch.take_cost()
 
     def add_reader(self, name: int, work: GroupConsumers) -> None:
@@ -312,7 +312,7 @@ class Partition:
             work.dispatch.step()
             work.scan()
             work.wake_consumers()
-            if work.absent or work.dispatch.skipped or work.dispatch.next_ms is not None:
+            if work.absent or work.dispatch.scanner.skipped or work.dispatch.next_ms is not None:
                 self.timed[work] = None
             turn.spend(1, work.dispatch.take_cost())
         return more or bool(self.due)
@@ -330,6 +330,6 @@ class Partition:
             names = list(self.readers)
         for name in dict.fromkeys(filter(self.readers.__contains__, names)):
             for work in self.readers[name]:
-                work.dispatch.arrived(name)
+                work.dispatch.delivery.arrived(name)
                 work.wake_consumers()
         return self._announced_to < index.tail.end

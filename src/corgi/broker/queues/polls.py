@@ -242,7 +242,7 @@ class _Poll:
         if not dispatch.blocked and (held := self._held()):
             return held
         if work.absent or dispatch.blocked:
-            dispatch.wake_later(self)
+            dispatch.delivery.wake_later(self)
             return []
         if self._confirmed:
             dispatch.step()
@@ -253,7 +253,7 @@ class _Poll:
         taken: list[Offset] = []
         fewest_queues = not dispatch.keys_unordered  # a lease blocks its key for all other consumers
         leasing, attempts_max = self._polls.leasing, self._attempts_max()
-        while len(taken) < limit and (more := dispatch.take(self, limit - len(taken), fewest_queues)):
+        while len(taken) < limit and (more := dispatch.delivery.take(self, limit - len(taken), fewest_queues)):
             taken += leasing.without_exhausted(work, self, sorted(more), attempts_max, settled_by.LEASE_EXPIRED)
             if not (taken and dispatch.ready_count):
                 break
@@ -272,7 +272,7 @@ class _Poll:
                 continue
             if work.dispatch.is_gone(offset):
                 leasing.drop(work, [offset])
-            elif not work.dispatch.may_redeliver(offset):
+            elif not work.dispatch.delivery.may_redeliver(offset):
                 continue
             elif is_exhausted(lease.attempt, self._attempts_max()):
                 leasing.bury_leased(work, {offset: settled_by.LEASE_EXPIRED})
@@ -295,7 +295,7 @@ class _Poll:
         timed, dispatch = self.at.timed, self.at.dispatch
         leased = [at for at in timed.of_holder(self._holder) if at in timed.out]
         first_held = [at for at in leased if timed.leases[timed.run_of(at)[0]].holder == self._holder]
-        return [at for at in first_held if not dispatch.skips_earlier(at)]
+        return [at for at in first_held if not dispatch.delivery.skips_earlier(at)]
 
     def _wait(self) -> None:
         work, dispatch = self.at, self.at.dispatch
@@ -329,7 +329,7 @@ class _Poll:
         held += [at for at, lease in self._heads.items() if timed.leases.get(at) is lease and at in timed.out]
         read = [at for one in picked for at in one.offsets if (at in self.out or at in held) and not settled.has(at)]
         if self.out.keys() - read:
-            work.dispatch.give_back(self, read, locked=False)
+            work.dispatch.returns.give_back(self, read, locked=False)
 
         def written(error: int, text: str) -> None:
             if error:
@@ -355,8 +355,8 @@ class _Poll:
         work.idle.pop(self, None)
         if not work.part.ended:
             if self.out:
-                work.dispatch.give_back(self, locked=False)
-            work.dispatch.leave(self)
+                work.dispatch.returns.give_back(self, locked=False)
+            work.dispatch.delivery.leave(self)
             work.wake_consumers()  # another consumer may have been passed over for this one
 
 

@@ -71,8 +71,8 @@ class RateShares:
         for part in self._led.partitions.values():
             for work in part.timed | part.following:
                 dispatch = work.dispatch
-                busy = dispatch.ready_count or dispatch.in_flight_count or work in part.timed
-                if dispatch.controls.rate and dispatch.controls.partitions > 1 and busy:
+                busy = dispatch.ready_count or dispatch.in_flight.count or work in part.timed
+                if dispatch.throttle.controls.rate and dispatch.throttle.controls.partitions > 1 and busy:
                     sharing.setdefault((part.log.topic, work.name), []).append(work)
         for key, works in sharing.items():
             if key not in self._asking:
@@ -93,9 +93,9 @@ class RateShares:
         self, key: tuple[TopicId, str], works: list[GroupConsumers], found: QueryResults[tuple[int, int]]
     ) -> None:
         self._asking.discard(key)
-        controls = works[0].dispatch.controls
+        controls = works[0].dispatch.throttle.controls
         if controls.rate:
             backlogs = {} if found.errors else dict(found.all())
             shares = shares_of(backlogs, controls.partitions, 1000 / interval_ms(controls.rate))
             for work in works:
-                work.dispatch.share_rate(shares[work.part.log.partition])
+                work.dispatch.throttle.share_rate(shares[work.part.log.partition])

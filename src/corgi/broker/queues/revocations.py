@@ -109,12 +109,12 @@ def _notify(worker: Worker) -> None:
 
 def _unconfirmed(revocation: _Revocation) -> set[int]:
     dispatch = revocation.work.dispatch
-    in_flight = set[int](dispatch.in_flight(revocation.work.part.log.end))
+    in_flight = set[int](dispatch.in_flight.before(revocation.work.part.log.end))
     if revocation.offsets is not None:
         in_flight.intersection_update(revocation.offsets)
 
     def has_started(offset: int) -> bool:
-        taker = dispatch.taker_of(offset)
+        taker = dispatch.in_flight.taker_of(offset)
         return isinstance(taker, Worker) and (taker in revocation.confirmed or offset in taker.started)
 
     return {offset for offset in in_flight if not has_started(offset)}

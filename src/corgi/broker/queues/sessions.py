@@ -114,7 +114,7 @@ class WorkerSessions(Service):
         worker = self._welcome(work, message, queue, attachment)
         if message.named:
             names = {at: None if key is None else index.name_of(key, priority) for at, key, priority in message.named}
-            work.dispatch.named(worker, names)
+            work.dispatch.handover.named(worker, names)
             self._host.count("queue_keys_reported", len(names))
         self._workers.setdefault(client, {})[message.number] = worker
         now = self._host.clock.now()
@@ -123,7 +123,7 @@ class WorkerSessions(Service):
         if message.held:
             self._reconfirm_at[worker] = now + RECONFIRM_S
         if queue is not None:
-            before = cast("Worker | None", work.dispatch.add_reader(worker))
+            before = cast("Worker | None", work.dispatch.delivery.add_reader(worker))
             part.add_reader(queue, work)
             if before is not None and before is not worker:
                 before.end(CONSUMER_FENCED, "another reader has taken over the queue")
@@ -200,7 +200,7 @@ class WorkerSessions(Service):
             worker = work.workers[message.worker, queue] = Worker(work, message.worker, queue, attachment)
             work.sessions[attachment.session] += 1
             work.pooled += queue is None
-            work.dispatch.keep(worker, message.held)
+            work.dispatch.handover.keep(worker, message.held)
             if message.held and not message.withdrawn:
                 self._revocations.inherited(worker)
             return worker
@@ -213,9 +213,9 @@ class WorkerSessions(Service):
         self._lost.pop(worker, None)
         self._workers.get(worker.client, {}).pop(worker.attachment.number, None)
         worker.reattach(attachment)
-        work.dispatch.give_back(worker, frozenset(message.held), locked=False)
+        work.dispatch.returns.give_back(worker, frozenset(message.held), locked=False)
         if attachment.session in work.absent:  # its first request may have been delayed, and it has more by now
-            work.dispatch.keep(worker, message.held)
+            work.dispatch.handover.keep(worker, message.held)
         self._revocations.attached(worker, withdrawn=bool(message.withdrawn))
         return worker
 
@@ -287,7 +287,7 @@ class WorkerSessions(Service):
             return
         tries = work.dispatch.settled.tries
         started = worker.started.keys() & worker.out.keys()
-        work.dispatch.suspect(worker)
+        work.dispatch.returns.suspect(worker)
         again = []
         for offset in sorted(worker.out):
             tried, state = tries.get(offset), State.STARTED if offset in started else State.RESERVED
@@ -316,8 +316,8 @@ class WorkerSessions(Service):
         worker.ended = True
         if work.part.ended:
             return
-        work.dispatch.give_back(worker, locked=False)
-        if work.dispatch.leave(worker) and worker.queue is not None:
+        work.dispatch.returns.give_back(worker, locked=False)
+        if work.dispatch.delivery.leave(worker) and worker.queue is not None:
             work.part.remove_reader(worker.queue, work)
         work.idle.pop(worker, None)
         if work.workers.get((worker.name, worker.queue)) is worker:
@@ -382,7 +382,9 @@ class WorkerSessions(Service):
         for client in [client for client in self._checks_soon if now >= self._expiry_check_at[client]]:
             self._check_client(client, now)
         for worker in [worker for worker, at in self._reconfirm_at.items() if now >= at]:
-            if worker.ended or (worker.ready and not worker.at.dispatch.awaits_index):  # else its claims are still open
+            if worker.ended or (
+                worker.ready and not worker.at.dispatch.handover.awaits_index
+            ):  # else its claims are still open
                 del self._reconfirm_at[worker]
                 self._report_settlements(worker)
                 self._reconfirm(worker)
@@ -397,7 +399,7 @@ class WorkerSessions(Service):
         """
         if worker.attachment.delegated and worker.ready and not (worker.ended or worker.client.closed):
             settled = self._led.settled(worker.at.part, worker.at.name)
-            occupying = {*worker.out, *worker.at.dispatch.unnamed(worker)}
+            occupying = {*worker.out, *worker.at.dispatch.handover.unnamed(worker)}
             cancelled = {offset for offset in occupying if settled.has(offset) and is_marked(worker, offset)}
             cancelled.update(worker.to_cancel())
             held = [offset for offset in worker.attachment.delegated if offset not in cancelled]
@@ -417,7 +419,7 @@ class WorkerSessions(Service):
         for the message's key.
         """
         dispatch = worker.at.dispatch
-        if worker.ready and (dispatch.unnamed(worker) or any(map(dispatch.settled.has, worker.out))):
+        if worker.ready and (dispatch.handover.unnamed(worker) or any(map(dispatch.settled.has, worker.out))):
             worker.request_reattach()
 
     def _check_client(self, client: ClientSession, now: float) -> None:

@@ -149,7 +149,7 @@ class Worker:
     ) -> None:
         """Ask the client to attach again, and report its messages in flight and the keys of deleted ones."""
         if not self.ended and not self.client.closed:
-            unnamed = self.at.dispatch.unnamed(self)
+            unnamed = self.at.dispatch.handover.unnamed(self)
             ended = WorkEnded(self.attachment.number, error, text, unnamed, revoked=revoked, cancelled=self.to_cancel())
             self.client.push(ended, ())
 
@@ -172,7 +172,7 @@ class Worker:
             self._pass_on_wakeup()
             return False
         if self.at.absent:
-            self.at.dispatch.wake_later(self)
+            self.at.dispatch.delivery.wake_later(self)
             return False
         self._taken = [offset for offset in self._taken if offset in self.out]  # the rest returned with a failed one
         if not self._taken:
@@ -210,22 +210,22 @@ class Worker:
         if self.queue is None and at.dispatch.ready_count < credit:
             at.scan()
         was_empty = not self.out
-        self._taken = sorted(at.dispatch.take(self, credit))
+        self._taken = sorted(at.dispatch.delivery.take(self, credit))
         if self.acknowledging and not self._taken:
-            self._taken = at.dispatch.take_more(self, self.acknowledging, credit)
+            self._taken = at.dispatch.delivery.take_more(self, self.acknowledging, credit)
         if was_empty and self._taken and self.attachment.sleeps:
             self.woken_at = at.part.shared.host.clock.now()
-        if not self.attachment.unordered and any(map(at.dispatch.is_unordered, self._taken)):
+        if not self.attachment.unordered and any(map(at.dispatch.in_flight.is_unordered, self._taken)):
             self._end_outdated()
         elif not self._taken and self.queue is None:
             at.idle[self] = None
-        elif at.dispatch.spare:
+        elif at.dispatch.delivery.spare:
             self._pass_on_wakeup()
 
     def _end_outdated(self) -> None:
         """End a worker whose client would hold unordered messages without ever handling or returning them."""
         taken, self._taken = self._taken, []
-        self.at.dispatch.put_back(self, taken, locked=False)
+        self.at.dispatch.returns.put_back(self, taken, locked=False)
         self.end(OUTDATED, OUTDATED_TEXT)
         self.at.wake_consumers()
 
@@ -246,6 +246,6 @@ class Worker:
             self._given += len(sent)
             self._size += (picked.size / len(sent) - self._size) / 2
             turn.spend(len(picked.lengths) + FRAME_BATCHES, picked.size)
-            unordered = self.at.dispatch.unordered_keys_of(sent)
+            unordered = self.at.dispatch.in_flight.unordered_keys_of(sent)
             taken = Taken(self.attachment.number, tuple(picked.lengths), attempts, orphans, (), unordered)
             self.client.push(taken, picked.buffers)

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 
-from corgi.broker.queues.dispatch.dispatcher import Dispatcher
+from corgi.broker.queues.dispatch.rechecks import Rechecks
 from corgi.broker.queues.steering import backoffs
 from corgi.broker.queues.steering.cancellation import Cancellations
 from corgi.broker.queues.transitions import Fate, State, Transition, Verdict
@@ -34,7 +34,7 @@ def postpone_only_in_memory() -> Patch:
 
 
 def end_backoffs_only_in_the_log() -> Patch:
-    return Dispatcher, "end_backoffs", lambda *_: None
+    return Rechecks, "end_backoffs", lambda *_: None
 
 
 def forget_the_attempts() -> Patch:

@@ -16,14 +16,16 @@ from corgi.broker.queues.dispatch.backlog import Backlog
 from corgi.broker.queues.dispatch.leases import Claim, Leases
 from corgi.broker.queues.dispatch.queue_state import NO_OFFSET, PARKED, Taker
 from corgi.broker.queues.dispatch.ready_queues import ReadyQueues
+from corgi.broker.service.scopes import Scope, scoped
 
 
 class Handover:
     """Turns claims into leases. ``claims`` has those whose queue is still unknown."""
 
-    __slots__ = ("_backlog", "_leases", "_queues", "claims")
+    __slots__ = ("_backlog", "_leases", "_queues", "claims", "scope")
 
-    def __init__(self, backlog: Backlog, leases: Leases, queues: ReadyQueues) -> None:
+    def __init__(self, backlog: Backlog, leases: Leases, queues: ReadyQueues, scope: Scope) -> None:
+        self.scope = scope
         self.claims: list[Claim] = []
         self._backlog = backlog
         self._leases = leases
@@ -36,35 +38,39 @@ class Handover:
 
     def unnamed(self, taker: Taker) -> tuple[Offset, ...]:
         """Return the messages of a taker whose queues only that taker can name, because they were deleted."""
-        return tuple([offset for one, offset in self.claims if one is taker and self._is_deleted(offset)])
+        return tuple([offset for holder, offset in self.claims if holder is taker and self._is_deleted(offset)])
 
+    @scoped()
     def keep(self, taker: Taker, offsets: Iterable[Offset]) -> None:
         """Record that a taker still has these messages."""
-        claimed = {offset for one, offset in self.claims if one is taker}
-        self.claims += [(taker, offset) for offset in offsets if offset not in taker.out and offset not in claimed]
+        claimed = {claim.offset for claim in self.claims if claim.taker is taker}
+        self.claims += [Claim(taker, offset) for offset in offsets if offset not in taker.out and offset not in claimed]
         self.resolve()
 
+    @scoped()
     def named(self, taker: Taker, names: Mapping[Offset, int | None]) -> None:
         """Accept the queues that a taker names for its deleted messages. None: no message has to wait for it."""
         named = {offset: names[offset] for offset in self.unnamed(taker) if offset in names}
-        self.claims = [(one, offset) for one, offset in self.claims if one is not taker or offset not in named]
+        self.claims = [claim for claim in self.claims if claim.taker is not taker or claim.offset not in named]
         for offset, name in named.items():
             self._occupy(taker, offset, None if name is None or self._backlog.is_unordered(name) else name)
 
     def resolve(self) -> None:
         """Lease the claimed messages whose queue the index can name by now."""
-        backlog, source = self._backlog, self._backlog.source
-        claims, self.claims = self.claims, []
+        backlog = self._backlog
+        source = backlog.source
+        claims = self.claims
+        self.claims = []
         for taker, offset in claims:
             if not 0 <= offset < source.log.end:
                 continue
             if source.covered_to(offset) <= offset and not backlog.is_gone(offset):
                 source.wanted = min(source.wanted, offset)
-                self.claims.append((taker, offset))
+                self.claims.append(Claim(taker, offset))
             elif (name := backlog.name_at(offset)) or not self._is_deleted(offset):
                 self._occupy(taker, offset, name)
             elif taker.queue is None:
-                self.claims.append((taker, offset))
+                self.claims.append(Claim(taker, offset))
             elif not backlog.is_unordered(taker.queue):
                 self._occupy(taker, offset, taker.queue)
         if claims and not self.claims:
@@ -79,7 +85,7 @@ class Handover:
             return
         queue = self._queues.load_or_create(name)
         if queue.worker is not None and queue.worker is not taker:
-            self._leases.rivals.setdefault(name, []).append((taker, offset))
+            self._leases.rivals.setdefault(name, []).append(Claim(taker, offset))
         elif offset not in self._leases.in_flight:
             lock = self._backlog.settled.tries.get(offset)
             if lock is not None and lock.holder and queue.until_ms != PARKED:  # it waited for this lock to expire

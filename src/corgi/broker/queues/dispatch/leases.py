@@ -7,13 +7,19 @@ in its queue's ``out``.
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from typing import NamedTuple
 
 from corgi.base.ids import Offset
 from corgi.broker.key_index.names import is_keyless
 from corgi.broker.queues.dispatch.backlog import Backlog
 from corgi.broker.queues.dispatch.queue_state import Flight, Queue, Run, Taker, offset_of_single, single_name
 
-Claim = tuple[Taker, Offset]
+
+class Claim(NamedTuple):
+    """A message that a taker holds from an earlier leader."""
+
+    taker: Taker
+    offset: Offset
 
 
 class Leases:
@@ -128,10 +134,10 @@ class Leases:
     def hand_to_rival(self, queue: Queue) -> None:
         """Give a queue that has become free to the first taker that still claims one of its messages."""
         settled = self._backlog.settled
-        if claims := [(taker, offset) for taker, offset in self.rivals.pop(queue.name) if not settled.has(offset)]:
-            first = claims[0][0]
+        if claims := [claim for claim in self.rivals.pop(queue.name) if not settled.has(claim.offset)]:
+            first = claims[0].taker
             self.lease(queue, first, sorted({offset for taker, offset in claims if taker is first}))
-            if others := [claim for claim in claims if claim[0] is not first]:
+            if others := [claim for claim in claims if claim.taker is not first]:
                 self.rivals[queue.name] = others
 
     def count_keys(self, queues: Iterable[Queue]) -> None:

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 from corgi.base.ids import Offset
 from corgi.broker.queues.dispatch.backlog import Backlog, DispatcherHost
+from corgi.broker.queues.dispatch.in_flight import InFlight
 from corgi.broker.queues.dispatch.queue_state import Queue
 
 SETTLING_MS = 100  # between checks of a message whose settlement is being written
@@ -19,17 +22,36 @@ class Withheld:
             later leader might otherwise deliver them after their successors.
     """
 
-    __slots__ = ("_backlog", "_host", "pauses", "settling", "too_old")
+    __slots__ = ("_backlog", "_host", "_in_flight", "pauses", "settling", "too_old")
 
-    def __init__(self, backlog: Backlog, host: DispatcherHost) -> None:
+    def __init__(self, backlog: Backlog, in_flight: InFlight, host: DispatcherHost) -> None:
         self.settling: set[Offset] = set()
         self.pauses: dict[Offset, int] = {}
         self.too_old = Offset(0)
         self._backlog = backlog
+        self._in_flight = in_flight
         self._host = host
 
     def __contains__(self, offset: Offset) -> bool:
         return offset < self.too_old or offset in self.settling or offset in self.pauses
+
+    def add(self, offsets: Iterable[Offset], until_ms: int) -> list[Offset]:
+        """Deliver these messages to nobody before ``until_ms``. Return those that were not in flight already."""
+        claimed = self._in_flight.held_elsewhere()
+        free = [offset for offset in offsets if offset not in self._in_flight.leased and offset not in claimed]
+        for offset in free:
+            self.pauses[offset] = max(until_ms, self.pauses.get(offset, 0))
+        return free
+
+    def is_settling(self, offset: Offset) -> bool:
+        return offset in self.settling
+
+    def begin_settling(self, offsets: Iterable[Offset]) -> None:
+        """Deliver neither these messages nor their successors until ``end_settling``."""
+        self.settling.update(offsets)
+
+    def end_settling(self, offsets: Iterable[Offset]) -> None:
+        self.settling.difference_update(offsets)
 
     def until_ms(self, queue: Queue, offset: Offset) -> int:
         """Return the time before which a message must not be delivered, or 0."""

@@ -26,7 +26,7 @@ REASON = b"expired: no worker received it before its expiry time"
 
 
 class Expiry:
-    """Empties ``Dispatcher.expired``."""
+    """Empties ``Expired.offsets``."""
 
     def __init__(self, host: ServiceHost, led: LedPartitions, letters: DeadLetters) -> None:
         self._host = host
@@ -38,7 +38,7 @@ class Expiry:
         led.when_ticked.append(self._tick)
 
     def _write(self, work: GroupConsumers) -> None:
-        expired = work.dispatch.expired
+        expired = work.dispatch.expired.offsets
         if work in self._writing or work.part.ended or not expired:
             return
         self._writing.add(work)
@@ -69,7 +69,7 @@ class Expiry:
             self._writing.discard(work)
             self._host.count("queue_messages_expired", len(offsets))
             work.dispatch.settled = self._led.settled(work.part, work.name)
-            work.dispatch.expiry_recorded(len(offsets))
+            work.dispatch.expired.recorded(len(offsets))
             work.wake_consumers()
             self._host.later(partial(self._write, work))
 

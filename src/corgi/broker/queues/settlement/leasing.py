@@ -108,7 +108,7 @@ class Leasing(Service):
             else:
                 by_attempt.setdefault((_next_attempt(old.attempt), None, now_ms), []).extend(some)
         if taker is not None and taken:
-            dispatch.hand_over(taker, timed)
+            dispatch.returns.hand_over(taker, timed)
         holder, duration_ms, attempts_max, reason, member = terms
         until_ms, logged_ms = now_ms + duration_ms, work.elapsed_ms() + duration_ms
         runs: list[Leased] = []
@@ -134,11 +134,11 @@ class Leasing(Service):
 
     @staticmethod
     def cancel(work: GroupConsumers, grant: Grant, *, locked: bool) -> None:
-        """Take back the new leases of a grant, unless they have been renewed since. See ``Dispatcher.put_back``."""
+        """Take back the new leases of a grant, unless they have been renewed since. See ``Returns.put_back``."""
         if not work.part.ended:
             offsets = sorted([at for lease in grant.leases for at in lease.offsets - grant.renewed])
             work.timed.end(offsets)
-            work.dispatch.put_back(work.timed, offsets, locked=locked)
+            work.dispatch.returns.put_back(work.timed, offsets, locked=locked)
             work.wake_consumers()
 
     # -- ending --------------------------------------------------------------------------------------------------------
@@ -165,7 +165,7 @@ class Leasing(Service):
             if not work.part.ended:
                 for head in () if error else heads:
                     delay_ms = 0 if work.dispatch.settled.has(head) else endings[head].delay_ms
-                    work.dispatch.failed(head, work.steady_ms() + delay_ms, timed.client)
+                    work.dispatch.returns.failed(head, work.steady_ms() + delay_ms, timed.client)
                 _restore(work, ended if error else {})
             then(error, text)
 
@@ -210,7 +210,7 @@ class Leasing(Service):
     def drop(work: GroupConsumers, offsets: Sequence[Offset]) -> None:
         """End the leases of messages that are settled or deleted."""
         work.timed.end(offsets)
-        work.dispatch.done(offsets, work.timed.client)
+        work.dispatch.returns.done(offsets, work.timed.client)
 
     # -- dead letters --------------------------------------------------------------------------------------------------
 
@@ -224,10 +224,10 @@ class Leasing(Service):
         if not exhausted:
             return offsets
         # One that follows an unsettled message of its key waits for its turn, because a key has only one taker.
-        heads = [at for at in exhausted if dispatch.in_flight_with(at)[0] == at]
-        dispatch.put_back(taker, set(exhausted).difference(heads), locked=False)
+        heads = [at for at in exhausted if dispatch.in_flight.in_queue_with(at)[0] == at]
+        dispatch.returns.put_back(taker, set(exhausted).difference(heads), locked=False)
         for head in heads:
-            dispatch.transfer(head, work.timed)
+            dispatch.returns.transfer(head, work.timed)
             # If the dead letter cannot be stored, this lease expires, and the next consumer finds the message again.
             work.timed.put([head], TimedLease(NO_HOLDER, failed[head].attempts, work.steady_ms()))
         if heads:
@@ -341,18 +341,20 @@ def _give_up_deleted(work: GroupConsumers) -> None:
         lease = timed.leases.get(offset)
         return lease is not None and is_member(lease.holder) and lease.until_ms > now_ms
 
-    work.dispatch.named(timed, {at: None for at in work.dispatch.unnamed(timed) if not is_awaited(at)})
+    work.dispatch.handover.named(
+        timed, {at: None for at in work.dispatch.handover.unnamed(timed) if not is_awaited(at)}
+    )
     work.schedule()
 
 
 def _release_buried(work: GroupConsumers, offsets: Iterable[Offset], leased: Collection[Offset], holder: str) -> None:
     """Release dead-lettered messages, unless another consumer has received them since."""
     for offset in offsets:
-        taker = work.dispatch.taker_of(offset)
+        taker = work.dispatch.in_flight.taker_of(offset)
         if taker is None:
-            work.dispatch.done([offset], work.timed.client if offset in leased else None)
+            work.dispatch.returns.done([offset], work.timed.client if offset in leased else None)
         elif offset in leased or taker.name == holder:
-            work.dispatch.done([offset], taker.client)
+            work.dispatch.returns.done([offset], taker.client)
             if isinstance(taker, Worker) and offset not in leased:
                 taker.notify_released([offset])
 
@@ -369,7 +371,7 @@ def _restore(work: GroupConsumers, leases: Mapping[Offset, TimedLease]) -> None:
 
 def _reset(work: GroupConsumers) -> None:
     work.timed.end(list(work.timed.leases))
-    work.dispatch.give_back(work.timed, locked=False)
+    work.dispatch.returns.give_back(work.timed, locked=False)
 
 
 def _unlocked(work: GroupConsumers, settlement: Settlement) -> None:

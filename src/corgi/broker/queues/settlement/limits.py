@@ -198,10 +198,10 @@ class Limits(Service):
     def _expire_before(self, work: GroupConsumers, end: Offset) -> None:
         dispatch = work.dispatch
         first = Offset(max(dispatch.settled.floor, work.part.log.start))
-        dispatch.too_old = end
+        dispatch.withheld.too_old = end
         if dispatch.settled.next_open(first) >= end:
             return
-        held = dispatch.in_flight(end)
+        held = dispatch.in_flight.before(end)
         if keeps_expired(work.part.log.config):
             busy = frozenset(held)
             old = (Offset(at) for at in dispatch.settled.open_in(first, end) if at not in busy)
@@ -223,7 +223,7 @@ class Limits(Service):
     def _count(self, work: GroupConsumers, checks: _Checks, length_max: int) -> Iterator[None]:
         """Count the messages of each queue, and expire the oldest of the queues that have too many."""
         log, dispatch, index = work.part.log, work.dispatch, index_of(work.part)
-        first, end = Offset(max(dispatch.settled.floor, dispatch.too_old, log.start)), index.tail.end
+        first, end = Offset(max(dispatch.settled.floor, dispatch.withheld.too_old, log.start)), index.tail.end
         waiting = dispatch.settled.count_open(first, end)
         keep = keeps_expired(log.config)
         budget = LETTERS_MAX if keep else COMMAND_MESSAGES_MAX * COMMANDS_MAX
@@ -274,10 +274,12 @@ class Limits(Service):
             length += len(offsets)
             yield
         waiting = [
-            Offset(offset) for offset in oldest if not (dispatch.taker_of(offset) or dispatch.settled.has(offset))
+            Offset(offset)
+            for offset in oldest
+            if not (dispatch.in_flight.taker_of(offset) or dispatch.settled.has(offset))
         ]
         surplus = min(length - (len(oldest) - len(waiting)) - length_max, limit)
-        return dispatch.withhold(waiting[: max(surplus, 0)], self._until_ms())
+        return dispatch.withheld.add(waiting[: max(surplus, 0)], self._until_ms())
 
     def _until_ms(self) -> int:
         return self._led.steady_ms() + int(SUBMIT_S * 1000)
@@ -288,7 +290,7 @@ class Limits(Service):
         """Move the next messages to the dead letters. ``young`` is the first message within ``queue_age_ms``."""
         letters, dispatch = checks.letters, work.dispatch
         some = [letters.popleft() for _ in range(portion(work.part.log, letters))]
-        some = dispatch.withhold([offset for offset in some if not dispatch.settled.has(offset)], self._until_ms())
+        some = dispatch.withheld.add([offset for offset in some if not dispatch.settled.has(offset)], self._until_ms())
         if not some:
             self._check_soon()
             return
@@ -301,7 +303,7 @@ class Limits(Service):
             if not error:
                 dispatch.settled = self._led.settled(work.part, work.name)
                 self._host.count("queue_messages_expired", len(some))
-                dispatch.done(some)
+                dispatch.returns.done(some)
                 work.wake_consumers()
                 self._check_soon()
             elif error == _MOVED or BY_NUMBER[error].retryable:
@@ -330,7 +332,7 @@ class Limits(Service):
     def _settled(self, work: GroupConsumers, count: int, error: int, _text: str) -> None:
         if not error:  # otherwise the messages are delivered, or counted again
             self._host.count("queue_messages_expired", count)
-            work.dispatch.recheck()
+            work.dispatch.rechecks.resume_waiting()
             work.wake_consumers()
 
 

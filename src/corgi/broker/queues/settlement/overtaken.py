@@ -65,8 +65,8 @@ class OvertakenGroups(Service):
 
     def _settled(self, key: SettledKey, had_retries: bool, _outcome: Outcome) -> None:
         work = self._led.find_consumers(key)
-        if work is not None and (had_retries or work.dispatch.withholds):
-            work.dispatch.recheck()
+        if work is not None and (had_retries or work.dispatch.withheld.pauses):
+            work.dispatch.rechecks.resume_waiting()
             work.schedule()
 
     def _warn(self, group: PaxosGroup, key: SettledKey, what: str) -> None:

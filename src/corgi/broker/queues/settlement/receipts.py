@@ -104,11 +104,11 @@ class Receipts:
 
     def _extend(self, work: GroupConsumers, times: Mapping[Offset, int], message: SettleMessages, then: Answer) -> None:
         timed, holder = work.timed, holder_number(message.holder)
-        late = [at for at in times if at not in timed.leases and work.dispatch.taker_of(at) is None]
+        late = [at for at in times if at not in timed.leases and work.dispatch.in_flight.taker_of(at) is None]
         for offset in late:
             timed.put([offset], TimedLease(holder, work.dispatch.settled.tries[offset].attempts, 0))
         if late:
-            work.dispatch.keep(timed, late)
+            work.dispatch.handover.keep(timed, late)
         new = _take_from_worker(work, times, holder).union(late)
         durations: dict[Offset, int] = {}
         for offset, duration_ms in times.items():
@@ -181,10 +181,10 @@ class _Receipts:
         CorgiError while that settlement is being written.
         """
         dispatch, log = self._work.dispatch, self._work.part.log
-        if not isinstance(dispatch.taker_of(offset), Worker):
+        if not isinstance(dispatch.in_flight.taker_of(offset), Worker):
             return offset in dispatch.settled.tries and dispatch.settled.has(offset)
-        run = dispatch.in_flight_with(offset)
-        if any(map(dispatch.is_settling, run)):
+        run = dispatch.in_flight.in_queue_with(offset)
+        if any(map(dispatch.withheld.is_settling, run)):
             raise CorgiError("unsettled", "the message is being cancelled or purged")
         first = 0 if cleanup_groups(log.config) else log.start  # what retention has deleted counts as settled
         return any(at >= first and dispatch.settled.has(at) for at in run)
@@ -193,7 +193,7 @@ class _Receipts:
         """Return whether the holder has a lease of either kind on the message, for any attempt."""
         if (lease := self._work.timed.leases.get(offset)) is not None:
             return lease.holder == self._number
-        taker = self._work.dispatch.taker_of(offset)
+        taker = self._work.dispatch.in_flight.taker_of(offset)
         return isinstance(taker, Worker) and taker.name == self._holder
 
     def was_delivered(self, offset: Offset) -> bool:
@@ -207,7 +207,7 @@ class _Receipts:
     def is_current(self, offset: Offset) -> bool:
         """Return whether the delivery has a lease of either kind."""
         dispatch = self._work.dispatch
-        taker = dispatch.taker_of(offset)
+        taker = dispatch.in_flight.taker_of(offset)
         if offset in self._work.timed.leases or not isinstance(taker, Worker) or taker.name != self._holder:
             return self.is_timed(offset)
         if taker.ended or (self._work.name, offset) in self._work.part.retrying:
@@ -222,18 +222,18 @@ class _Receipts:
         work, dispatch = self._work, self._work.dispatch
         if not self._may_be_late or offset in work.timed.leases or dispatch.is_gone(offset):
             return False
-        taker, tried = dispatch.taker_of(offset), dispatch.settled.tries.get(offset)
+        taker, tried = dispatch.in_flight.taker_of(offset), dispatch.settled.tries.get(offset)
         if work.absent or dispatch.blocked or taker is work.timed:
             raise CorgiError("unsettled", "the message's lease is being ended or restored")
-        if taker is not None or tried is None or dispatch.is_withheld(offset):
+        if taker is not None or tried is None or offset in dispatch.withheld:
             return False
         expired = tried.attempts == self.attempts.get(offset) and tried.not_before_ms <= work.elapsed_ms()
-        return expired and dispatch.is_unordered(offset)
+        return expired and dispatch.in_flight.is_unordered(offset)
 
     def is_superseded(self, offset: Offset) -> bool:
         """Return whether the message is unsettled, and another delivery of it has started."""
         work = self._work
-        taker = work.dispatch.taker_of(offset)
+        taker = work.dispatch.in_flight.taker_of(offset)
         if taker is None or work.dispatch.settled.has(offset) or self.is_current(offset):
             return False
         if isinstance(taker, Worker):
@@ -247,12 +247,12 @@ def _take_from_worker(work: GroupConsumers, offsets: Iterable[Offset], holder: i
     taken: set[Offset] = set()
     released: dict[Worker, list[Offset]] = {}
     for offset in sorted(wanted):
-        worker = dispatch.taker_of(offset)
+        worker = dispatch.in_flight.taker_of(offset)
         if isinstance(worker, Worker) and offset not in work.timed.leases:
-            in_flight = dispatch.in_flight_with(offset)
+            in_flight = dispatch.in_flight.in_queue_with(offset)
             released.setdefault(worker, []).extend(in_flight)
-            dispatch.transfer(max([at for at in in_flight if at in wanted or at in worker.started]), work.timed)
-            for one in dispatch.in_flight_with(offset):
+            dispatch.returns.transfer(max([at for at in in_flight if at in wanted or at in worker.started]), work.timed)
+            for one in dispatch.in_flight.in_queue_with(offset):
                 tried = dispatch.settled.tries.get(one)
                 attempt = transition(State.STARTED, Verdict.EXTEND, tried.attempts if tried else 0).attempts
                 started_ms = worker.started.get(one, work.steady_ms())

@@ -200,7 +200,7 @@ class Settling(Service):
         stale: set[int] = set()
 
         def ended(error: int, text: str = "", *_: object, **__: object) -> None:
-            work.dispatch.end_settling(message.done)
+            work.dispatch.withheld.end_settling(message.done)
             reply(error, text, stale=tuple(sorted(stale)))
 
         def revoked(unconfirmed: set[int]) -> None:
@@ -213,7 +213,7 @@ class Settling(Service):
                 self._led.with_partition(message.topic, message.partition, write, ended)
 
         work.require_reports()
-        work.dispatch.begin_settling(message.done)
+        work.dispatch.withheld.begin_settling(message.done)
         self._revocations.revoke(work, frozenset(message.done), revoked)
 
     def _results(self, part: Partition, message: SettleMessages, payload: memoryview) -> Appends:
@@ -297,7 +297,7 @@ class Settling(Service):
             )
         wait_s = 0.0
         if worker is not None:
-            is_last = worker.at.dispatch.nothing_waits_for(worker, message.done)
+            is_last = worker.at.dispatch.delivery.nothing_waits_for(worker, message.done)
             worker.refill(message.done, is_last=is_last)
             quiet = message.patient and not self._host.groups[part.group].replica.open_slots
             wait_s = SHARE_ROUND_S if quiet and is_last else 0.0
@@ -347,7 +347,7 @@ class Settling(Service):
         """
         self._host.count("queue_retries_repeated", len(repeated))
         tries = work.dispatch.settled.tries
-        for worker in dict.fromkeys(map(work.dispatch.taker_of, repeated)):
+        for worker in dict.fromkeys(map(work.dispatch.in_flight.taker_of, repeated)):
             if not isinstance(worker, Worker) or worker.ended or worker.client.closed:
                 continue
             if worker.name == holder:
@@ -359,7 +359,9 @@ class Settling(Service):
     def _release_for_holder(self, work: GroupConsumers, message: SettleMessages, *, applied: bool) -> None:
         """Release as if the named worker had sent the request, and notify it. Other workers keep their messages."""
         offsets = (*message.done, *[offset for offset, _ in message.again])
-        takers = {offset: taker for offset in offsets if (taker := work.dispatch.taker_of(offset)) is not None}
+        takers = {
+            offset: taker for offset in offsets if (taker := work.dispatch.in_flight.taker_of(offset)) is not None
+        }
         others = {offset for offset, taker in takers.items() if taker.name != message.holder or taker is work.timed}
         own = msgspec.structs.replace(
             message,
@@ -381,14 +383,14 @@ class Settling(Service):
         dispatch = work.dispatch
         dispatch.settled = self._led.settled(work.part, work.name)
         done = message.done if applied else list(filter(dispatch.settled.has, message.done))
-        dispatch.done(done, client)
+        dispatch.returns.done(done, client)
         if work.timed.leases:
             self._receipts.acknowledged(work, done, message.holder, client)
         now_ms = self._led.steady_ms()
         for offset, delay_ms in message.again if applied else ():
             if dispatch.settled.has(offset):  # it was purged, or it expired, while it was in flight
-                dispatch.failed(offset, 0, client)
-            elif unsure := dispatch.failed(offset, now_ms + delay_ms, client):
+                dispatch.returns.failed(offset, 0, client)
+            elif unsure := dispatch.returns.failed(offset, now_ms + delay_ms, client):
                 cast("Worker", unsure).request_reattach()
         work.wake_consumers()
 
@@ -408,7 +410,7 @@ def _acknowledging(part: Partition, client: ClientSession, message: SettleMessag
     work = part.works.get(message.group)
     if work is None or not message.done or message.again or message.results or message.holder:
         return None
-    taker = work.dispatch.taker_of(message.done[0])
+    taker = work.dispatch.in_flight.taker_of(message.done[0])
     return taker if isinstance(taker, Worker) and taker.client is client else None
 
 

@@ -57,7 +57,7 @@ class Acquisition:
             taken, limit = _fitting(share, offered, count, limit, settings.attempts, exchange.request.records_max)
             count += len(taken)
             if len(taken) < len(offered):
-                share.at.dispatch.put_back(share, offered[len(taken) :])
+                share.at.dispatch.returns.put_back(share, offered[len(taken) :])
             if taken:
                 exchange.part(share).taken = taken
             else:
@@ -76,7 +76,7 @@ class Acquisition:
             if not _read_partition(exchange, part, share):
                 return False
             if part.taken:
-                share.at.dispatch.put_back(share, part.taken)
+                share.at.dispatch.returns.put_back(share, part.taken)
                 part.taken = []
         return True
 
@@ -94,7 +94,7 @@ class Acquisition:
     def _offered(self, share: Share, settings: ShareSettings, wanted: int) -> list[Offset]:
         """Take up to ``wanted`` messages from the dispatcher, and dead-letter those that have no delivery left."""
         work, dispatch = share.at, share.at.dispatch
-        dispatch.read_committed = settings.read_committed
+        dispatch.scanner.read_committed = settings.read_committed
         if settings.locks_max is None:
             wanted = min(wanted, MEMBER_LOCKS_DEFAULT - share.leased_count)
         else:
@@ -104,14 +104,14 @@ class Acquisition:
             return []
         if dispatch.ready_count < wanted and work.scan():
             work.part.wake(work.part)
-        offered = sorted(dispatch.take(share, wanted))
-        if offered and dispatch.spare:
+        offered = sorted(dispatch.delivery.take(share, wanted))
+        if offered and dispatch.delivery.spare:
             work.wake_consumers()
         if offered and offered[0] < work.part.deleting_to:
             # Retention waits for a lease that has not expired in elapsed time, which may lag.
             locked = dict(dispatch.settled.tries.locks(work.elapsed_ms()))
             for offset in [offset for offset in offered if offset < work.part.deleting_to and offset not in locked]:
-                dispatch.failed(offset, work.steady_ms() + DELETION_WAIT_MS)
+                dispatch.returns.failed(offset, work.steady_ms() + DELETION_WAIT_MS)
             offered = [offset for offset in offered if offset in share.out]
             work.schedule()
         return self._leasing.without_exhausted(work, share, offered, settings.attempts, NEVER_ACKNOWLEDGED)

@@ -212,7 +212,7 @@ class Shares(Service):
     def _attach(self, session: ShareSession, partition: Partition) -> Share:
         work = self._led.consumers_of(partition, session.group)
         settings = self.settings(session.group)
-        work.dispatch.read_committed = settings.read_committed
+        work.dispatch.scanner.read_committed = settings.read_committed
         share: Share | None = work.shares.get(session.member)
         if share is not None and share.session is session and not share.ended:
             return share  # an earlier request has attached it in the meantime
@@ -231,8 +231,8 @@ class Shares(Service):
             return
         share.ended = True
         work = share.at
-        work.dispatch.give_back(share)
-        work.dispatch.leave(share)
+        work.dispatch.returns.give_back(share)
+        work.dispatch.delivery.leave(share)
         work.idle.pop(share, None)
         if work.shares.get(share.name) is share:
             del work.shares[share.name]
@@ -255,7 +255,7 @@ class Shares(Service):
         for part in exchange.parts.values():
             if part.share is not None and not part.share.ended:
                 unsent = part.taken + part.read if exchange.client.closed else part.taken
-                part.share.at.dispatch.put_back(part.share, unsent)
+                part.share.at.dispatch.returns.put_back(part.share, unsent)
             part.taken = []
             if exchange.client.closed:
                 part.read = []
@@ -314,7 +314,7 @@ class Shares(Service):
                 else:
                     _release(work, part, some, result, int(settings.pause_s * 1000))
         # Their successors may join the response, because their leases are written in the same command.
-        work.dispatch.begin_settling(part.accepted)
+        work.dispatch.withheld.begin_settling(part.accepted)
         self._leasing.drop(work, part.accepted)
         work.dispatch.advance(work.steady_ms())  # messages released without a pause are available at once
 
@@ -390,13 +390,13 @@ class Shares(Service):
     ) -> None:
         work, dispatch = share.at, share.at.dispatch
         replica = self._host.groups[work.part.group].replica
-        dispatch.end_settling(part.accepted)
+        dispatch.withheld.end_settling(part.accepted)
         if error:  # the write may or may not be in the log, so the dispatcher checks the messages again
             part.ack_error = error if part.acknowledgements else OK
             part.error, part.text = error, text
             self._withdraw(part, share, delivery)
             if not work.part.ended:
-                dispatch.reopen([*part.accepted, *[offset for offset, _, _ in part.released]])
+                dispatch.rechecks.reopen([*part.accepted, *[offset for offset, _, _ in part.released]])
         elif not replica.leading or replica.ballot != work.part.ballot:
             part.error = NOT_LEADER  # the new leader may have delivered the messages before this was logged
             self._withdraw(part, share, delivery)
@@ -517,7 +517,7 @@ def _release(work: GroupConsumers, part: SharePart, offsets: list[Offset], resul
     retry_at_ms = work.elapsed_ms() + pause_ms if pause_ms else NO_WAIT
     for offset in offsets:
         part.released.append(result.entry(offset, retry_at_ms))
-        work.dispatch.failed(offset, work.steady_ms() + pause_ms)
+        work.dispatch.returns.failed(offset, work.steady_ms() + pause_ms)
 
 
 def _has_results(exchange: Exchange) -> bool:

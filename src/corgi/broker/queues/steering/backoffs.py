@@ -60,9 +60,9 @@ class Backoffs(Service):
 
         def written(error: int, text: str) -> None:
             if not (error or part.ended):
-                dispatch.end_backoffs(attempts)
+                dispatch.rechecks.end_backoffs(attempts)
                 if message.onward and resume < 0:
-                    dispatch.recheck()  # it drops the timers of the ended backoffs
+                    dispatch.rechecks.resume_waiting()  # it drops the timers of the ended backoffs
                 work.schedule()
             reply(error, text, len(attempts), resume)
 
@@ -79,7 +79,7 @@ def _waiting(work: GroupConsumers, first: int, end: int) -> tuple[dict[Offset, i
     """Return the attempts of the next jobs that are in a backoff, and the offset at which to continue, or -1."""
     runs = work.dispatch.settled.tries.runs_in(first, end)
     entries = ((Offset(offset), tried) for low, high, tried in runs for offset in range(low, high))
-    now_ms, leased, retrying = work.elapsed_ms(), work.dispatch.leased, work.part.retrying
+    now_ms, leased, retrying = work.elapsed_ms(), work.dispatch.in_flight.leased, work.part.retrying
     attempts = {
         offset: tried.attempts
         for offset, tried in islice(entries, EXPEDITED_MAX)

@@ -92,19 +92,21 @@ class Cancellations(Service):
 
         def end(error: int, text: str, *progress: object) -> None:
             self._withheld.discard((work, offset))
-            work.dispatch.end_settling([offset])
+            work.dispatch.withheld.end_settling([offset])
             reply(error, text, *progress)
 
         self._withheld.add((work, offset))
-        work.dispatch.begin_settling([offset])
-        worker = work.dispatch.taker_of(offset)
+        work.dispatch.withheld.begin_settling([offset])
+        worker = work.dispatch.in_flight.taker_of(offset)
         reported = isinstance(worker, Worker) and offset in worker.started
         settle = partial(self._settle, work, message, end, reported=reported)
         self._revocations.revoke(work, () if reported else (offset,), lambda _: self._resume(work, settle, end))
 
     def _settle(self, work: GroupConsumers, message: CancelJob, reply: Reply, *, reported: bool) -> None:
         part, offset = work.part, message.offset
-        progress = _RUNNING if reported and offset in work.dispatch.leased else _progress_of(work, offset, reported)
+        progress = (
+            _RUNNING if reported and offset in work.dispatch.in_flight.leased else _progress_of(work, offset, reported)
+        )
 
         def applied(outcome: Outcome) -> None:
             if outcome.error == CHECKPOINT_MOVED:  # its consumer has settled it first
@@ -124,7 +126,7 @@ class Cancellations(Service):
         append = CHECKPOINTS, int(part.group), settlement_batch(self._host, part.group, key, settlement)
         has_space = len(self._host.groups[part.group].machine.dedup_ids) < dedup.IDS_MAX - 1  # and for a mark
         records = [data_record(_claim(message, progress))] if has_space else []
-        if isinstance(worker := work.dispatch.taker_of(offset), Worker) and worker.attachment.lends:
+        if isinstance(worker := work.dispatch.in_flight.taker_of(offset), Worker) and worker.attachment.lends:
             write_mark(worker, offset)
         body = encode_data([append], [guard_producer_at(0, 0)], records)
         self._host.submit(part.group, CommandKind.DATA, body, applied, timeout_s=SUBMIT_S, fence=part.ballot)
@@ -133,9 +135,9 @@ class Cancellations(Service):
         """Let the key of a settled job continue, or notify the worker that holds the job. Then reply."""
         dispatch = work.dispatch
         dispatch.settled = self._led.settled(work.part, work.name)
-        worker = dispatch.taker_of(offset)
+        worker = dispatch.in_flight.taker_of(offset)
         if worker is None:
-            dispatch.done([offset], work.part.client)
+            dispatch.returns.done([offset], work.part.client)
             work.schedule()
         answer = partial(reply, OK, "", *progress)
         if not isinstance(worker, Worker):
@@ -159,7 +161,7 @@ def job_over(offset: int) -> CorgiError:
 
 def _progress_of(work: GroupConsumers, offset: Offset, reported: bool) -> _Progress:
     """Judge a job after the revocation. Raises CorgiError "unsettled" while a timed lease begins or ends."""
-    taker = work.dispatch.taker_of(offset)
+    taker = work.dispatch.in_flight.taker_of(offset)
     if taker is None:
         return _TRIED if reported or offset in work.dispatch.settled.tries else _NEW
     if isinstance(taker, Worker) or offset in work.timed.leases:

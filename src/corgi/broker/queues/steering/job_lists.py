@@ -62,7 +62,7 @@ class JobLists(Service):
         return tuple(jobs), -1
 
     def _describe(self, work: GroupConsumers, offset: Offset) -> JobInfo:
-        settled, taker = work.dispatch.settled, work.dispatch.taker_of(offset)
+        settled, taker = work.dispatch.settled, work.dispatch.in_flight.taker_of(offset)
         tried, lease = settled.tries.get(offset) or _UNTRIED, work.timed.leases.get(offset)
         if lease is not None:
             attempts, wait_ms = max(lease.attempt - 1, 0), lease.until_ms - work.steady_ms()
@@ -79,8 +79,8 @@ def _candidates(work: GroupConsumers, state: str, first: int) -> Iterator[int]:
     """Yield ascending offsets that include all jobs in this state."""
     dispatch, log = work.dispatch, work.part.log
     first = max(first, log.start)
-    if state == "running" and dispatch.in_flight_count <= EXAMINED_MAX:
-        yield from sorted([offset for offset in dispatch.leased if offset >= first])
+    if state == "running" and dispatch.in_flight.count <= EXAMINED_MAX:
+        yield from sorted([offset for offset in dispatch.in_flight.leased if offset >= first])
         return
     spans = dispatch.settled.tries.runs_in if state == "retrying" else dispatch.settled.open_ranges
     for span in spans(first, log.end):
@@ -88,7 +88,7 @@ def _candidates(work: GroupConsumers, state: str, first: int) -> Iterator[int]:
 
 
 def _state_of(work: GroupConsumers, offset: Offset) -> str:
-    settled, taker = work.dispatch.settled, work.dispatch.taker_of(offset)
+    settled, taker = work.dispatch.settled, work.dispatch.in_flight.taker_of(offset)
     if taker is work.timed or (isinstance(taker, Worker) and offset in taker.started):
         return "running"
     if settled.has(offset):

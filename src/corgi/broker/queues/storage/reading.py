@@ -85,7 +85,7 @@ def pick(
         while taken and picked.size < bytes_max and not picked.waiting and reader.expired_bytes < EXPIRED_BYTES_MAX:
             reader.next_batch(queue)
         if reader.expired_bytes:
-            taken[:] = filter(at.dispatch.taker_of, taken)
+            taken[:] = filter(at.dispatch.in_flight.taker_of, taken)
     except CorgiError as error:
         picked.error = CorgiError(error.code, f"message {taken[0]} cannot be read: {error.message}")
     except Exception as error:  # noqa: BLE001 - passed to the scope
@@ -127,7 +127,7 @@ class _Reader:
 
     def _discard(self, count: int) -> None:
         self.picked.gone += [offset for offset in self._taken[:count] if offset in self._held]
-        self._at.dispatch.discard([offset for offset in self._taken[:count] if offset not in self._held])
+        self._at.dispatch.returns.discard([offset for offset in self._taken[:count] if offset not in self._held])
         del self._taken[:count]
 
     def _send(self, batch: StoredBatch) -> bool:
@@ -150,7 +150,7 @@ class _Reader:
         if expired := batch.expired(offsets, self._part.shared.host.timekeeper.confirmed_ms()):
             self._at.expire(expired)
             self.expired_bytes += batch.size
-        return list(filter(self._at.dispatch.taker_of, offsets)) if self.expired_bytes else offsets
+        return list(filter(self._at.dispatch.in_flight.taker_of, offsets)) if self.expired_bytes else offsets
 
     def _from_memory(self, queue: int, entry: Entry) -> bool:
         part = self._part
@@ -213,15 +213,15 @@ class _Reader:
     def _set_aside(self, unreadable: Entry) -> None:
         """Return the taken messages instead of waiting for an object, so that other queues are served meanwhile."""
         dispatch = self._at.dispatch
-        taker = dispatch.taker_of(self._taken[0])
-        if taker is None or taker is not cast("object", self._waiter) or dispatch.withheld_count >= SET_ASIDE_MAX:
+        taker = dispatch.in_flight.taker_of(self._taken[0])
+        if taker is None or taker is not cast("object", self._waiter) or len(dispatch.withheld.pauses) >= SET_ASIDE_MAX:
             return
         returned = [offset for offset in self._taken if offset in taker.out]
         self._taken[:] = [offset for offset in self._taken if offset not in taker.out]
-        dispatch.put_back(taker, returned, locked=False)
+        dispatch.returns.put_back(taker, returned, locked=False)
         inside = [offset for offset in returned if offset < unreadable.end_offset]
-        pause_ms = SET_ASIDE_MS + dispatch.withheld_count // SET_ASIDE_PER_MS
-        dispatch.withhold(inside, self._at.steady_ms() + pause_ms)
+        pause_ms = SET_ASIDE_MS + len(dispatch.withheld.pauses) // SET_ASIDE_PER_MS
+        dispatch.withheld.add(inside, self._at.steady_ms() + pause_ms)
         self.picked.waiting = False
 
     def _send_slice(self, batches: memoryview, directory: Directory, first: int) -> bool:
@@ -270,7 +270,7 @@ class _Reader:
         header, transactions = parse_header(data), self._part.log.transactions
         if header.attributes & ATTRIBUTE_CONTROL:
             return True
-        checked = self._at.dispatch.read_committed and bool(header.attributes & ATTRIBUTE_TRANSACTIONAL)
+        checked = self._at.dispatch.scanner.read_committed and bool(header.attributes & ATTRIBUTE_TRANSACTIONAL)
         return checked and transactions is not None and transactions.hides(header.producer_id, entry.base_offset)
 
     def _cache_for_readers(self, queue: int, entry: Entry, batch: StoredBatch) -> StoredBatch:

@@ -1,0 +1,129 @@
+"""Taking messages back from takers: because they are settled, have failed, or were not handled."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Sequence
+from typing import cast
+
+from corgi.base.ids import Offset
+from corgi.broker.queues.dispatch.backlog import Backlog, DispatcherHost
+from corgi.broker.queues.dispatch.handover import Handover
+from corgi.broker.queues.dispatch.leases import Claim, Leases
+from corgi.broker.queues.dispatch.queue_state import NO_OFFSET, Queue, Taker
+from corgi.broker.queues.dispatch.ready_queues import ReadyQueues
+from corgi.broker.queues.dispatch.scanner import Scanner
+from corgi.broker.queues.dispatch.withheld import Withheld
+from corgi.broker.service.scopes import scoped
+
+
+class Returns:
+    """Ends leases and claims, or moves them to another taker, and files the queues that become free."""
+
+    def __init__(
+        self,
+        backlog: Backlog,
+        leases: Leases,
+        queues: ReadyQueues,
+        scanner: Scanner,
+        handover: Handover,
+        withheld: Withheld,
+        host: DispatcherHost,
+        run_max: int,
+    ) -> None:
+        """``run_max`` is the largest number of messages of one queue that a worker receives at once."""
+        self.scope = host.scope
+        self.hand_over = leases.hand_over
+        self._backlog = backlog
+        self._leases = leases
+        self._queues = queues
+        self._scanner = scanner
+        self._handover = handover
+        self._withheld = withheld
+        self._host = host
+        self._run_max = run_max
+
+    @scoped()
+    def done(self, offsets: Iterable[int], client: object = None) -> None:
+        """Release settled messages. One that another client than ``client`` has in flight stays with that client."""
+        queues = self._queues
+        handover = self._handover
+        if handover.claims:
+            offsets = dict.fromkeys(offsets)
+            handover.claims = [
+                claim for claim in handover.claims if claim.taker.client is not client or claim.offset not in offsets
+            ]
+        emptied, others = self._leases.release_all(cast("Iterable[Offset]", offsets), client)
+        queues.rest_all(emptied)
+        for offset in others:
+            self._withheld.pauses.pop(offset, None)
+            if queues.timers and offset >= self._backlog.source.log.start and (name := self._backlog.name_at(offset)):
+                queues.resume_if_settled(name)
+
+    def discard(self, offsets: Sequence[Offset]) -> None:
+        """Release messages that turned out to hold nothing to deliver, and have them settled."""
+        for offset in offsets:
+            self._scanner.skip(offset, offset + 1)
+        self.done(offsets)
+        self._host.schedule()
+
+    @scoped()
+    def failed(self, offset: Offset, until_ms: int, client: object = None) -> Taker | None:
+        """Schedule a redelivery, not before ``until_ms``. The later messages of its queue that are in flight return.
+
+        If the index cannot name the queue yet, those are unknown: the worker is returned, and must attach again.
+        A message that another client than ``client`` has in flight stays with that client.
+        """
+        queue = self._queues.in_flight(offset)
+        if queue is None:
+            taker = next((claim.taker for claim in self._handover.claims if claim.offset == offset), None)
+            if taker is not None:
+                self._handover.claims.remove(Claim(taker, offset))
+                self._withheld.pauses[offset] = until_ms
+            return taker
+        if claims := self._leases.rivals.get(queue.name):
+            claims[:] = [claim for claim in claims if claim.taker.client is not client or claim.offset < offset]
+        if client is not None and queue.worker is not None and queue.worker.client is not client:
+            return None
+        self._return(queue, queue.out[queue.out.index(offset) :])
+        queue.cleared = offset
+        self._queues.wait(queue, until_ms)
+        self._queues.rest(queue)
+        return None
+
+    def suspect(self, taker: Taker) -> None:
+        """Deliver the queues of a worker that has died one message at a time, for a while."""
+        for queue in taker.out.values():
+            if isinstance(queue, Queue):
+                queue.careful = self._run_max
+
+    @scoped()
+    def give_back(self, taker: Taker, kept: Collection[Offset] = (), *, locked: bool = True) -> None:
+        """Like ``put_back``, for all messages and claims of a taker except ``kept``."""
+        for claims in (self._handover.claims, *self._leases.rivals.values()):
+            claims[:] = [claim for claim in claims if claim.taker is not taker or claim.offset in kept]
+        self.put_back(taker, [offset for offset in taker.out if offset not in kept], locked=locked)
+
+    @scoped()
+    def put_back(self, taker: Taker, offsets: Collection[Offset], *, locked: bool = True) -> None:
+        """Take back those of these messages that a taker has. This does not count as an attempt.
+
+        ``locked``: their times in the retry table are the taker's leases, which end now. Otherwise they are backoffs,
+        which may have been recorded without this dispatcher hearing of the failure, and still apply.
+        """
+        returned = dict.fromkeys(filter(taker.out.__contains__, offsets))
+        for queue in dict.fromkeys(filter(None, map(self._queues.in_flight, returned))):
+            of_queue = [offset for offset in queue.out if offset in returned]
+            self._return(queue, of_queue)
+            queue.cleared = of_queue[0] if locked else NO_OFFSET
+            self._queues.rest(queue)
+
+    @scoped()
+    def transfer(self, last: Offset, taker: Taker) -> None:
+        """Give a message in flight and the earlier ones of its queue to another taker. The later ones return."""
+        if (queue := self._queues.in_flight(last)) is not None:
+            self._leases.transfer(queue, last, taker)
+
+    def _return(self, queue: Queue, offsets: Sequence[Offset]) -> None:
+        self._leases.put_back(queue, offsets)
+        for offset in filter(self._backlog.is_removed, offsets):  # no lookup finds them again
+            self._scanner.skip(offset, offset + 1)
