@@ -9,8 +9,8 @@ from aiokafka import AIOKafkaProducer
 from gateway_support import gateway_for, problem
 
 import corgi
+from corgi.broker.access import authority
 from corgi.broker.time.timekeeper import Timekeeper
-from corgi.broker.users import authority
 from corgi.gateway import pool
 from corgi.testing.embedded import Broker
 from waiting import PATIENCE_S, eventually

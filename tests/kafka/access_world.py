@@ -14,7 +14,7 @@ from sasl_world import user
 from corgi.auth.access import Access, Kind, Operation, Rule
 from corgi.auth.security import Security
 from corgi.base.records import encode_batch
-from corgi.broker.users.authority import Principal
+from corgi.broker.access.authority import Principal
 from corgi.kafka.codec import Body, read_body, write_body
 from corgi.kafka.primitives import Reader
 from one_node import START_MS

@@ -9,7 +9,6 @@ import corgi
 from corgi.broker.node_requests import NodeRequests
 from corgi.client.admin.health import check_health
 from corgi.testing.embedded import Broker
-from corgi.wire.messages import RaiseLevel
 from suites.contained_errors import CONTAINED
 
 pytestmark = [pytest.mark.long, pytest.mark.injects_errors]
@@ -21,8 +20,7 @@ async def test_failed_request_is_logged_once_and_reported(
     def fail(*_: object) -> None:
         raise KeyError("a bug")
 
-    handlers = NodeRequests.handlers
-    monkeypatch.setattr(NodeRequests, "handlers", lambda self: {**handlers(self), RaiseLevel: fail})
+    monkeypatch.setattr(NodeRequests, "_raise", fail)
     async with Broker(tmp_path) as broker:
         async with corgi.connect(broker.servers, request_timeout=0.5) as mq:
             for _ in range(2):

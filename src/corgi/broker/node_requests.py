@@ -2,13 +2,24 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 
+from corgi.auth.access import Operation
 from corgi.base.ids import NodeId
 from corgi.base.ports import ClientSession
-from corgi.broker.service.service import Handler, Service, plain
+from corgi.broker.access.declarations import handles
+from corgi.broker.access.entries import Entry, NameOf, detail
+from corgi.broker.access.permissions import (
+    logged_in,
+    on_cluster,
+)
+from corgi.broker.service.service import Service
 from corgi.wire.messages import Ping, Pong, RaiseLevel, RaiseLevelReply, Status, StatusReply
 from corgi.wire.tls_messages import DescribeTls, DescribeTlsReply
+
+
+def _audit_raise(request: RaiseLevel, _: NameOf) -> Entry:
+    return "raise-level", "", detail(gone=" ".join(map(str, request.gone)) or None)
 
 
 class NodeRequests(Service):
@@ -19,22 +30,18 @@ class NodeRequests(Service):
         self._raise_level = raise_level
         self.describe_tls: Callable[[], DescribeTlsReply] = lambda: DescribeTlsReply(status().node)  # set by the driver
 
-    def handlers(self) -> Mapping[type, Handler]:
-        return {
-            Status: plain(self._send_status),
-            RaiseLevel: plain(self._raise),
-            Ping: plain(self._ping),
-            DescribeTls: plain(self._describe_tls),
-        }
-
+    @handles(Status, permission=on_cluster(Operation.DESCRIBE))
     def _send_status(self, client: ClientSession, correlation: int, _: Status) -> None:
         client.reply(correlation, self._status())
 
+    @handles(DescribeTls, permission=on_cluster(Operation.DESCRIBE))
     def _describe_tls(self, client: ClientSession, correlation: int, _: DescribeTls) -> None:
         client.reply(correlation, self.describe_tls())
 
+    @handles(RaiseLevel, permission=on_cluster(Operation.ALTER), audit=_audit_raise)
     def _raise(self, client: ClientSession, correlation: int, message: RaiseLevel) -> None:
         client.reply(correlation, RaiseLevelReply(self._raise_level(message.gone)))
 
+    @handles(Ping, permission=logged_in, messaging=True, before_login=True)
     def _ping(self, client: ClientSession, correlation: int, _: Ping) -> None:
         client.reply(correlation, Pong())

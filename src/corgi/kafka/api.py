@@ -15,8 +15,8 @@ from corgi.auth.access import CLUSTER_NAME, OPERATIONS, Kind, Operation
 from corgi.base.command import Buffer
 from corgi.base.errors import CorgiError, InvariantError, error_from_number
 from corgi.base.ports import ClientSession, Message
+from corgi.broker.access.authority import Caller
 from corgi.broker.service.steps import for_client
-from corgi.broker.users.authority import Caller
 from corgi.kafka.acls import REFUSALS
 from corgi.kafka.codec import Body, read_body, write_body
 from corgi.kafka.context import KafkaContext

@@ -14,7 +14,7 @@ from typing import Protocol
 from corgi.auth.sasl import Authenticated, Challenge, Exchange, Outcome, Refused, SaslRuntime, begin
 from corgi.base.errors import CorgiError
 from corgi.base.limits import KIB
-from corgi.broker.users.authority import Authority, Caller
+from corgi.broker.access.authority import Authority, Caller
 from corgi.kafka.errors import Code
 
 API_VERSIONS, HANDSHAKE, AUTHENTICATE = 18, 17, 36

@@ -17,8 +17,8 @@ from corgi.base.certificate_times import CertificateTimes
 from corgi.base.command import Buffer
 from corgi.base.errors import CorgiError
 from corgi.base.ports import Message
+from corgi.broker.access.authority import REQUEST_BYTES, Principal
 from corgi.broker.service.scopes import is_refusal
-from corgi.broker.users.authority import REQUEST_BYTES, Principal
 from corgi.kafka.api import AnyApi, AnyCall, Call, Then
 from corgi.kafka.login import ALLOWED, API_VERSIONS, Login
 from corgi.kafka.primitives import Reader

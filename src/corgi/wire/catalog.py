@@ -70,3 +70,8 @@ REPLIES: dict[int, type[m.WireMessage]] = {
         u.ReadUsersReply, u.Throttled,
     )
 }  # fmt: skip
+
+
+def reply_of(request: type[m.WireMessage]) -> type[m.WireMessage]:
+    """Return the class of a request's reply."""
+    return REPLIES[request.TYPE + 128]

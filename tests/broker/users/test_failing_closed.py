@@ -5,8 +5,8 @@ from users_support import Client, started, token
 
 from corgi.auth.tokens import RECOVERY_PREFIX, digest_of
 from corgi.base.directory import Edit
+from corgi.broker.access.authority import Authority
 from corgi.broker.service.scopes import BACKOFF_MIN_S
-from corgi.broker.users.authority import Authority
 from corgi.sim.injected import admit_injected
 from corgi.wire import user_messages as u
 from injection import raise_injected
@@ -28,7 +28,7 @@ def test_removed_user_is_locked_out_when_the_policy_cannot_be_built(cluster):
     operator = Client(cluster, 1)
     operator.ask(u.Login(u.TOKEN, RECOVERY_TOKEN))
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("corgi.broker.users.authority.Policy", raise_injected)
+        patch.setattr("corgi.broker.access.authority.Policy", raise_injected)
         assert not operator.change(Edit("remove-user", "app"))
         assert app.closed
         assert Client(cluster, 1, "app").error.retryable

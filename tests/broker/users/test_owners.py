@@ -19,7 +19,7 @@ from corgi.base.ids import AUDIT, NodeId, Offset, TopicId
 from corgi.base.limits import BATCH_BYTES_MAX
 from corgi.base.queue_controls import ControlChange
 from corgi.base.records import decode_batch, encode_batch, restamped
-from corgi.broker.users import letters
+from corgi.broker.access import letters
 from corgi.kafka.errors import Code
 from corgi.kafka.share import AcknowledgedPartition, AcknowledgedTopic, requested_partitions
 from corgi.state.machine import Machine

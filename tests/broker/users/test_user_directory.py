@@ -20,8 +20,7 @@ from corgi.base.directory import EMPTY, Edit
 from corgi.base.errors import BY_NUMBER, CorgiError
 from corgi.base.ids import NodeId, Offset, TopicId
 from corgi.base.trace_records import FailedAttempt
-from corgi.broker.users.attempts import FAILURE_S, FAILURES_FREE, Attempts
-from corgi.broker.users.table import TABLE
+from corgi.broker.access.attempts import FAILURE_S, FAILURES_FREE, Attempts
 from corgi.server.config import check
 from corgi.state.directory import Change, changed
 from corgi.state.fingerprint import fingerprint
@@ -29,17 +28,10 @@ from corgi.state.machine import Machine
 from corgi.state.snapshot import Capture, Restorer
 from corgi.wire import messages as m
 from corgi.wire import user_messages as u
-from corgi.wire.catalog import REQUESTS
 from corgi.wire.trace_messages import ReadEvents, RecordTrace
 from corgi.wire.transaction_messages import Watch, WatchReply
 
 pytestmark = pytest.mark.long
-
-
-def test_every_request_type_has_a_row_and_one_without_is_denied(monkeypatch: pytest.MonkeyPatch) -> None:
-    assert set(TABLE) == set(REQUESTS.values()) - {m.Hello}
-    monkeypatch.delitem(TABLE, m.Status)
-    assert BY_NUMBER[Client(started(1), 1, "admin").ask(m.Status()).error].code == "permission-denied"
 
 
 def test_a_node_without_group_0_enforces_a_change_as_soon_as_it_is_reported() -> None:

@@ -7,7 +7,7 @@ because the heartbeats make ``expire`` frequent enough.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from functools import partial
 
 from corgi.base import levels
@@ -15,6 +15,10 @@ from corgi.base.command import CommandKind
 from corgi.base.errors import CorgiError
 from corgi.base.ids import NodeId
 from corgi.base.ports import ClientSession
+from corgi.broker.access.declarations import Feature, handles
+from corgi.broker.access.permissions import (
+    admin_only,
+)
 from corgi.broker.backup.barriers import CutBarriers
 from corgi.broker.backup.coordinator import CutCoordinator
 from corgi.broker.backup.exports import Export, Exports, Found
@@ -24,7 +28,7 @@ from corgi.broker.service.all_of import AllOf
 from corgi.broker.service.bounds import timeout_s
 from corgi.broker.service.fence import Unfenced
 from corgi.broker.service.peer_handlers import PeerHandlers
-from corgi.broker.service.service import Handler, Service, plain
+from corgi.broker.service.service import Service
 from corgi.paxos.messages import CutReply, CutRequest
 from corgi.wire.backup_messages import (
     CutAccess,
@@ -57,9 +61,6 @@ class Backups(Service):
         self._local: deque[CutRequest | CutReply] = deque()  # messages from this node to itself
         self._reads = 0
         self.busy = False
-
-    def handlers(self) -> Mapping[type, Handler]:
-        return {TakeCut: plain(self._take), ReadCut: plain(self._read), ResumeRestored: plain(self._resume)}
 
     def discard(self) -> None:
         self._reads = 0
@@ -108,6 +109,12 @@ class Backups(Service):
 
     # -- requests ------------------------------------------------------------------------------------------------------
 
+    @handles(
+        TakeCut,
+        permission=admin_only,
+        feature=Feature(levels.BACKUPS, "backups"),
+        audit=lambda *_: ("create-backup", "", ""),
+    )
     def _take(self, client: ClientSession, correlation: int, message: TakeCut) -> None:
         def done(result: TakeCutReply | CorgiError) -> None:
             failed = isinstance(result, CorgiError)
@@ -116,10 +123,10 @@ class Backups(Service):
             if not client.closed:
                 client.reply(correlation, reply)
 
-        self._require_level()
         self._coordinator.take(client, message, done)
         self.busy = True
 
+    @handles(ReadCut, permission=admin_only)  # a backup contains all messages and credentials
     def _read(self, client: ClientSession, correlation: int, message: ReadCut) -> None:
         if message.access == CutAccess.RELEASE:
             self._exports.release(message.cut)
@@ -158,12 +165,17 @@ class Backups(Service):
         else:
             client.reply(correlation, ReadCutReply(0, size=export.size), [b"".join(found)])
 
+    @handles(
+        ResumeRestored,
+        permission=admin_only,
+        feature=Feature(levels.BACKUPS, "backups"),
+        audit=lambda *_: ("resume-restored", "", ""),
+    )
     def _resume(self, client: ClientSession, correlation: int, message: ResumeRestored) -> None:
         def done(error: int, text: str) -> None:
             if not client.closed:
                 client.reply(correlation, ResumeRestoredReply(error, text))
 
-        self._require_level()
         groups = self._ctx.options.durable
         outcomes, patience_s = AllOf(len(groups), done), timeout_s(message.timeout_ms)
         for group in groups:
@@ -176,6 +188,3 @@ class Backups(Service):
                 frees_space=True,
                 fence=Unfenced.REQUEST,
             )
-
-    def _require_level(self) -> None:
-        self._ctx.require_level(self._ctx.meta.level, levels.BACKUPS, "backups")

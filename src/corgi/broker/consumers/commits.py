@@ -7,8 +7,7 @@ they must all be in one Paxos group. Any node accepts a Commit; ownership is che
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
-from typing import cast
+from collections.abc import Iterator, Sequence
 
 from corgi.base import levels
 from corgi.base.batch import check_batch
@@ -17,11 +16,13 @@ from corgi.base.errors import BY_NUMBER, OK, CorgiError
 from corgi.base.ids import CHECKPOINTS, GroupId, Offset, TopicId
 from corgi.base.limits import COMMAND_BYTES_MAX
 from corgi.base.ports import ClientSession
+from corgi.broker.access.declarations import handles
+from corgi.broker.consumers import rules
 from corgi.broker.service.bounds import timeout_s
 from corgi.broker.service.fence import Unfenced
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.router import PartitionRouter
-from corgi.broker.service.service import Handler, Service
+from corgi.broker.service.service import Service
 from corgi.broker.service.steps import in_parts
 from corgi.broker.service.validation import check_writable
 from corgi.state.commands import CursorGuard, guard_cursor_at
@@ -65,9 +66,7 @@ class Commits(Service):
         self._host = host
         self._router = router
 
-    def handlers(self) -> Mapping[type, Handler]:
-        return {Commit: cast("Handler", self.received)}
-
+    @handles(Commit, permission=rules.may_commit, messaging=True)
     def received(self, client: ClientSession, correlation: int, message: Commit, payload: memoryview) -> None:
         """Raises CorgiError if the request is refused before anything is submitted."""
         answer = _Answer(client, correlation, message)

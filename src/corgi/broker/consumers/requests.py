@@ -7,13 +7,20 @@ distinguish it from a malformed request.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable
 
 from msgspec.structs import replace
 
+from corgi.auth.access import Operation
 from corgi.base.errors import BY_NUMBER, OK, CorgiError
 from corgi.base.ids import GroupId
 from corgi.base.ports import ClientSession
+from corgi.broker.access.declarations import handles
+from corgi.broker.access.permissions import (
+    logged_in,
+    on_group,
+)
+from corgi.broker.consumers import rules
 from corgi.broker.consumers.changes import GroupChanges
 from corgi.broker.consumers.classic.group import State
 from corgi.broker.consumers.classic.groups import ClassicGroups
@@ -37,7 +44,7 @@ from corgi.broker.service.bounds import timeout_s
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.queries import Queries, QueryResults
 from corgi.broker.service.router import PartitionRouter
-from corgi.broker.service.service import Handler, Service, plain
+from corgi.broker.service.service import Service
 from corgi.broker.service.steps import for_client
 from corgi.delivery.pushes import Pushes
 from corgi.delivery.session import DeliverySession
@@ -70,24 +77,15 @@ class GroupRequests(Service):
         self._classic = classic
         self.changes = GroupChanges(host, router, terms, coordinator, classic)
 
-    def handlers(self) -> Mapping[type, Handler]:
-        return {
-            g.GroupHeartbeat: plain(self.heartbeat),
-            KafkaHeartbeat: plain(self.heartbeat),
-            g.Cursors: plain(self.cursors),
-            g.ListGroups: plain(self.list_groups),
-            g.DescribeGroup: plain(self.describe),
-            g.DeleteGroup: plain(self.delete),
-            g.ResetGroup: plain(self.reset),
-            g.Sessions: plain(self.sessions),
-        }
-
+    @handles(g.GroupHeartbeat, permission=rules.may_join, messaging=True)
+    @handles(KafkaHeartbeat)  # sent only by this node's Kafka API, which has checked the client
     def heartbeat(self, client: ClientSession, correlation: int, message: g.GroupHeartbeat) -> None:
         try:
             self._coordinator.heartbeat(client, correlation, message)
         except CorgiError as error:
             client.reply(correlation, g.GroupHeartbeatReply(error.kind.number, error.message))
 
+    @handles(g.Cursors, permission=rules.may_read_cursors, reply_filter=rules.visible_cursors)
     def cursors(self, client: ClientSession, correlation: int, message: g.Cursors) -> None:
         """Raises CorgiError "overloaded"."""
         patience_s = timeout_s(message.timeout_ms)
@@ -117,6 +115,7 @@ class GroupRequests(Service):
             found.setdefault(self._router.to_write(topic, partition).group, {})[topic, partition] = None
         return found
 
+    @handles(g.ListGroups, permission=logged_in, reply_filter=rules.visible_groups)
     def list_groups(self, client: ClientSession, correlation: int, message: g.ListGroups) -> None:
         """Raises CorgiError "overloaded"."""
 
@@ -129,6 +128,7 @@ class GroupRequests(Service):
         names = NamesOf(self._host.options.groups)
         self._queries.ask_all(client, NAMES, names, timeout_s(message.timeout_ms), on_result)
 
+    @handles(g.DescribeGroup, permission=on_group(Operation.DESCRIBE), reply_filter=rules.visible_description)
     def describe(self, client: ClientSession, correlation: int, message: g.DescribeGroup) -> None:
         """Describe a group from the leaders' applied state, without waiting for stalled Paxos groups."""
         name = message.group
@@ -198,6 +198,7 @@ class GroupRequests(Service):
         state = "empty" if not group.members else "stable" if group.state is State.STABLE else "rebalancing"
         return g.DescribeGroupReply(OK, "", state, group.generation, 1, tuple(members), kind="classic")
 
+    @handles(g.DeleteGroup, permission=on_group(Operation.DELETE), audit=rules.audit_delete)
     def delete(self, client: ClientSession, correlation: int, message: g.DeleteGroup) -> None:
         def done(error: int, text: str) -> None:
             if not client.closed:
@@ -208,6 +209,7 @@ class GroupRequests(Service):
         except CorgiError as error:
             done(error.kind.number, error.message)
 
+    @handles(g.ResetGroup, permission=rules.may_reset, audit=rules.audit_reset)
     def reset(self, client: ClientSession, correlation: int, message: g.ResetGroup) -> None:
         def done(error: int, text: str) -> None:
             if not client.closed:
@@ -220,6 +222,7 @@ class GroupRequests(Service):
         except CorgiError as error:
             done(error.kind.number, error.message)
 
+    @handles(g.Sessions, permission=logged_in, reply_filter=rules.visible_sessions)
     def sessions(self, client: ClientSession, correlation: int, message: g.Sessions) -> None:
         """List this node's delivery sessions."""
         found: list[g.SessionInfo] = []

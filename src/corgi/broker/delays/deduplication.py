@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from hashlib import blake2b
-from typing import cast
 
+from corgi.auth.access import Operation
 from corgi.base import levels
 from corgi.base.command import CommandKind, encode_data
 from corgi.base.errors import BY_CODE, OK, UNSETTLED
 from corgi.base.ids import DELAY
 from corgi.base.origin_headers import named_timer_id
 from corgi.base.ports import ClientSession
+from corgi.broker.access.declarations import Feature, handles
+from corgi.broker.access.permissions import (
+    on_topic,
+)
 from corgi.broker.delays.requests import TIMER, TimerStatus, check_repeatable, meaning, reply
 from corgi.broker.service.answers import QueryKind
 from corgi.broker.service.bounds import timeout_s
@@ -20,7 +24,7 @@ from corgi.broker.service.fence import Unfenced
 from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.service.queries import Queries
 from corgi.broker.service.router import PartitionRouter
-from corgi.broker.service.service import Handler, Service
+from corgi.broker.service.service import Service
 from corgi.broker.service.validation import check_plain_batch, check_writable
 from corgi.state.data_records import data_record
 from corgi.state.dedup import ID_BYTES, Claim, Published, portable_key
@@ -39,12 +43,14 @@ class Deduplication(Service):
         self._router = router
         self._queries = queries
 
-    def handlers(self) -> Mapping[type, Handler]:
-        return {PublishOnce: cast("Handler", self.publish)}
-
+    @handles(
+        PublishOnce,
+        permission=on_topic(Operation.WRITE),
+        feature=Feature(levels.DATA_RECORDS, "deduplication"),
+        messaging=True,
+    )
     def publish(self, client: ClientSession, correlation: int, message: PublishOnce, payload: memoryview) -> None:
         route, now_ms = self._router.to_publish(message.topic, message.partition), self._host.wall_ms()
-        self._host.require_level(self._host.groups[route.group].level, levels.DATA_RECORDS, "deduplication")
         due_ms = message.due_ms
         if due_ms < 0 <= message.delay_ms:
             due_ms = required(self._host.timekeeper.date_ms()) + message.delay_ms

@@ -9,9 +9,10 @@ Invariant: a request has one command in flight, with the timers that are due fir
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from functools import partial
 
+from corgi.auth.access import Operation
 from corgi.base.batch import parse_header
 from corgi.base.command import Buffer, CommandKind, encode_data
 from corgi.base.errors import OK, UNSETTLED, CorgiError, error_from_number
@@ -19,6 +20,11 @@ from corgi.base.ids import DELAY, Offset
 from corgi.base.origin_headers import is_named
 from corgi.base.ports import ClientSession
 from corgi.base.records import encode_batch, read_batch
+from corgi.broker.access.declarations import handles
+from corgi.broker.access.permissions import (
+    on_topic,
+)
+from corgi.broker.delays import rules
 from corgi.broker.delays.batches import Batches
 from corgi.broker.delays.release import COMMAND_BYTES, SUBMIT_TIMEOUT_S, TIMERS_PER_COMMAND, WHOLE
 from corgi.broker.delays.requests import reply
@@ -26,7 +32,7 @@ from corgi.broker.service.delivering import DeliveryService
 from corgi.broker.service.fence import Unfenced
 from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.service.router import PartitionRouter
-from corgi.broker.service.service import Handler, Service, plain
+from corgi.broker.service.service import Service
 from corgi.broker.service.tasks import WAIT, Steps, Task
 from corgi.broker.service.timer_messages import TimerMessages
 from corgi.broker.service.validation import check_not_mirrored
@@ -48,9 +54,7 @@ class EarlyRelease(Service):
         self._router = router
         self._delivering = delivering
 
-    def handlers(self) -> Mapping[type, Handler]:
-        return {FireTimers: plain(self.fire)}
-
+    @handles(FireTimers, permission=on_topic(Operation.WRITE), audit=rules.audit_fire)
     def fire(self, client: ClientSession, correlation: int, message: FireTimers) -> None:
         """Raises CorgiError if the request is refused before anything is proposed."""
         place = self._router.to_write(message.topic, message.partition)

@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from functools import partial
 from hashlib import blake2b
 from heapq import merge
 from itertools import islice
-from typing import cast
 
 import msgspec
 
+from corgi.auth.access import Operation
 from corgi.base import levels, mirrors
 from corgi.base.command import CommandKind, encode_append, encode_data
 from corgi.base.errors import BY_CODE, BY_NUMBER, OK, UNSETTLED, CorgiError
@@ -19,6 +19,11 @@ from corgi.base.levels import Level
 from corgi.base.limits import CLOCK_SKEW_MS_MAX
 from corgi.base.origin_headers import is_named, named_timer_id, timer_name
 from corgi.base.ports import ClientSession, Message
+from corgi.broker.access.declarations import handles
+from corgi.broker.access.permissions import (
+    on_topic,
+)
+from corgi.broker.delays import rules
 from corgi.broker.service.answers import QueryKind
 from corgi.broker.service.bounds import GATHERED_BYTES_MAX, timeout_s
 from corgi.broker.service.dates import required
@@ -27,7 +32,7 @@ from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.service.permissions import is_restricted
 from corgi.broker.service.queries import Queries, QueryResults
 from corgi.broker.service.router import PartitionRouter
-from corgi.broker.service.service import Handler, Service, plain
+from corgi.broker.service.service import Service
 from corgi.broker.service.validation import check_not_mirrored, check_plain_batch, check_writable
 from corgi.state.commands import guard_timers_at
 from corgi.state.data_records import data_record
@@ -66,13 +71,7 @@ class DelayRequests(Service):
         self._router = router
         self._queries = queries
 
-    def handlers(self) -> Mapping[type, Handler]:
-        return {
-            d.PublishLater: cast("Handler", self.publish_later),
-            d.CancelTimer: plain(self.cancel),
-            d.ListTimers: plain(self.list_timers),
-        }
-
+    @handles(d.PublishLater, permission=on_topic(Operation.WRITE), messaging=True)
     def publish_later(
         self, client: ClientSession, correlation: int, message: d.PublishLater, payload: memoryview
     ) -> None:
@@ -107,6 +106,7 @@ class DelayRequests(Service):
         batch = encode_timer(message.id, due_ms, message.topic, message.partition, payload, now_ms, after)
         self._write(place.group, batch, applied, message.timeout_ms)
 
+    @handles(d.CancelTimer, permission=on_topic(Operation.WRITE), audit=rules.audit_cancel, messaging=True)
     def cancel(self, client: ClientSession, correlation: int, message: d.CancelTimer) -> None:
         """Cancel a timer. Raises CorgiError if the request is refused before anything is proposed."""
         place = self._router.to_write(message.topic, message.partition)
@@ -196,6 +196,7 @@ class DelayRequests(Service):
             done = partial(waiting.appended, at=0)
             self._host.submit(group, CommandKind.DATA, body, done, timeout_s=wait_s, fence=Unfenced.REQUEST)
 
+    @handles(d.ListTimers, permission=rules.may_list)
     def list_timers(self, client: ClientSession, correlation: int, message: d.ListTimers) -> None:
         """List the next timers of all Paxos groups. Raises CorgiError "overloaded"."""
 

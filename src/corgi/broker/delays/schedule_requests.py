@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from heapq import nsmallest
 from typing import cast
 
 import msgspec
 
+from corgi.auth.access import Operation
 from corgi.base import levels
 from corgi.base.command import CommandKind, encode_data
 from corgi.base.cron import first_time_ms
@@ -15,6 +16,11 @@ from corgi.base.errors import OK, CorgiError
 from corgi.base.ids import TopicId
 from corgi.base.ports import ClientSession
 from corgi.base.records import read_batch
+from corgi.broker.access.declarations import Feature, handles
+from corgi.broker.access.permissions import (
+    on_topic,
+)
+from corgi.broker.delays import rules
 from corgi.broker.delays.requests import meaning, reply
 from corgi.broker.delays.scheduler import Owners, scheduled_batch
 from corgi.broker.service.answers import QueryKind
@@ -24,7 +30,7 @@ from corgi.broker.service.fence import Unfenced
 from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.service.queries import Queries, QueryResults
 from corgi.broker.service.router import PartitionRouter
-from corgi.broker.service.service import Handler, Service, plain
+from corgi.broker.service.service import Service
 from corgi.broker.service.validation import check_not_mirrored, check_plain_batch, check_writable
 from corgi.state.data_records import data_record
 from corgi.state.outcomes import Outcome
@@ -41,15 +47,17 @@ class ScheduleRequests(Service):
         self._router = router
         self._queries = queries
 
-    def handlers(self) -> Mapping[type, Handler]:
-        return {s.ChangeSchedule: cast("Handler", self.change), s.ListSchedules: plain(self.list_schedules)}
-
+    @handles(
+        s.ChangeSchedule,
+        permission=on_topic(Operation.WRITE),
+        feature=Feature(levels.DATA_RECORDS, "schedules"),
+        audit=rules.audit_schedule,
+    )
     def change(self, client: ClientSession, correlation: int, message: s.ChangeSchedule, payload: memoryview) -> None:
         find_route = self._router.to_publish if payload else self._router.to_write
         route = find_route(message.topic, message.partition)
         check_not_mirrored(route)
         level = self._host.groups[route.group].level
-        self._host.require_level(level, levels.DATA_RECORDS, "schedules")
         record: Schedule | Deleted = Deleted(message.topic, message.name)
         if payload:
             header = check_plain_batch(payload)
@@ -79,6 +87,7 @@ class ScheduleRequests(Service):
             fence=Unfenced.REQUEST,
         )
 
+    @handles(s.ListSchedules, permission=rules.may_list, reply_filter=rules.visible_schedules)
     def list_schedules(self, client: ClientSession, correlation: int, message: s.ListSchedules) -> None:
         def answered(found: QueryResults[s.ScheduleInfo]) -> None:
             first = () if found.errors else tuple(map(self._judged, nsmallest(message.limit, found.all(), key=_order)))

@@ -6,17 +6,21 @@ message costs one dictionary lookup however many requests wait.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from functools import partial
 from heapq import heapify, heappop, heappush
 from itertools import count
 
 import msgspec
 
+from corgi.auth.access import Operation
 from corgi.base.command import CommandKind
 from corgi.base.errors import BY_NUMBER, OK, CorgiError, error_from_number
 from corgi.base.ids import GroupId, Offset
 from corgi.base.ports import ClientSession
+from corgi.broker.access.declarations import handles
+from corgi.broker.access.permissions import (
+    on_topic,
+)
 from corgi.broker.key_index.index import KeyIndex
 from corgi.broker.key_index.indexer import RECORD_COST
 from corgi.broker.key_index.key_search import KeySearch, LastBatch
@@ -26,7 +30,7 @@ from corgi.broker.service.bounds import timeout_s
 from corgi.broker.service.delivering import DeliveryService
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.router import PartitionRouter
-from corgi.broker.service.service import Handler, Service, plain
+from corgi.broker.service.service import Service
 from corgi.broker.service.tasks import WAIT, Steps, Task
 from corgi.delivery.committed import readable_end
 from corgi.state.index import PartitionLog
@@ -96,9 +100,7 @@ class KeyLookups(Service):
         indexes.when_appended.append(self._appended)
         indexes.when_dropped.append(lambda index: self._appended(index.log))
 
-    def handlers(self) -> Mapping[type, Handler]:
-        return {LookUpKey: plain(self.look_up)}
-
+    @handles(LookUpKey, permission=on_topic(Operation.READ), messaging=True)
     def look_up(self, client: ClientSession, correlation: int, message: LookUpKey) -> None:
         group, log = self._router.to_read(message.topic, message.partition)
         if not (has_queues(log.config) or compacted(log.config)):

@@ -22,6 +22,7 @@ from typing import Protocol, runtime_checkable
 
 from msgspec.structs import replace
 
+from corgi.auth.access import Operation
 from corgi.base import errors, levels
 from corgi.base.command import CommandKind, encode_data
 from corgi.base.errors import BY_NUMBER, CorgiError
@@ -30,6 +31,12 @@ from corgi.base.levels import Level
 from corgi.base.limits import GROUPS_MAX
 from corgi.base.node_names import NAME_MAX
 from corgi.base.ports import ClientSession
+from corgi.broker.access.declarations import handles
+from corgi.broker.access.permissions import (
+    logged_in,
+    on_cluster,
+)
+from corgi.broker.membership import rules
 from corgi.broker.membership.explanations import explained
 from corgi.broker.membership.move_plan import Plan
 from corgi.broker.membership.moves import REPLICAS, SUBMIT_S, ReplicaMover
@@ -40,7 +47,7 @@ from corgi.broker.service.bounds import timeout_s
 from corgi.broker.service.dates import required
 from corgi.broker.service.fence import Unfenced
 from corgi.broker.service.host import ServiceHost, replicas_of
-from corgi.broker.service.service import Handler, Service, plain
+from corgi.broker.service.service import Service
 from corgi.state.cluster_settings import check_cluster_settings, effective
 from corgi.state.nodes import (
     Change,
@@ -132,25 +139,13 @@ class MembershipRequests(Service):
         # None once it is known to be recorded
         self._own = self._configured(own) if own in host.options.reached else None
 
-    def handlers(self) -> Mapping[type, Handler]:
-        return {
-            ListNodes: plain(self._list),
-            InviteNode: plain(self._invite),
-            JoinCluster: plain(self._join),
-            DrainNode: plain(self._drain),
-            RemoveNode: plain(self._remove),
-            SetReplicas: plain(self._set_replicas),
-            SetGroups: plain(self._set_groups),
-            PauseMoves: plain(self._pause),
-            ConfigureCluster: plain(self._configure),
-        }
-
     @property
     def _view(self) -> View:
         return self._host.meta.nodes.view
 
     # -- requests -------------------------------------------------------------------------------------------------
 
+    @handles(ListNodes, permission=on_cluster(Operation.DESCRIBE))
     def _list(self, client: ClientSession, correlation: int, message: ListNodes) -> None:
         def confirmed(failed: dict[GroupId, int]) -> None:
             if failed:
@@ -168,6 +163,7 @@ class MembershipRequests(Service):
 
         self._barriers.confirm(client, (META_GROUP,), timeout_s(message.timeout_ms), confirmed)
 
+    @handles(InviteNode, permission=on_cluster(Operation.ALTER), audit=rules.audit_invite)
     def _invite(self, client: ClientSession, correlation: int, message: InviteNode) -> None:
         until_ms = self._date_ms() + message.valid_ms
 
@@ -180,6 +176,7 @@ class MembershipRequests(Service):
 
         self._change(client, message.timeout_ms, make, _answer(client, correlation))
 
+    @handles(JoinCluster, permission=logged_in, before_login=True)  # its join token authenticates it
     def _join(self, client: ClientSession, correlation: int, message: JoinCluster) -> None:
         digest = hashlib.sha256(message.word.encode()).hexdigest()
         record = NodeRecord(*message.place, message.advertised, message.incarnation, message.label, message.kafka)
@@ -239,6 +236,7 @@ class MembershipRequests(Service):
     def _date_ms(self) -> int:
         return required(self._host.timekeeper.date_ms())
 
+    @handles(DrainNode, permission=on_cluster(Operation.ALTER), audit=rules.audit_drain)
     def _drain(self, client: ClientSession, correlation: int, message: DrainNode) -> None:
         def make(view: View) -> list[Change]:
             known = self._recorded(view)
@@ -254,6 +252,7 @@ class MembershipRequests(Service):
 
         self._change(client, message.timeout_ms, make, _answer(client, correlation))
 
+    @handles(RemoveNode, permission=on_cluster(Operation.ALTER), audit=rules.audit_remove)
     def _remove(self, client: ClientSession, correlation: int, message: RemoveNode) -> None:
         def make(view: View) -> list[Change]:
             if view.is_removed(message.node):
@@ -270,12 +269,14 @@ class MembershipRequests(Service):
 
         self._change(client, message.timeout_ms, make, _answer(client, correlation))
 
+    @handles(SetReplicas, permission=on_cluster(Operation.ALTER), audit=rules.audit_set_replicas)
     def _set_replicas(self, client: ClientSession, correlation: int, message: SetReplicas) -> None:
         def make(view: View) -> list[Change]:
             return [*self._founders(view), policy_change(replace(view.policy, replicas=message.replicas))]
 
         self._change(client, message.timeout_ms, make, _answer(client, correlation))
 
+    @handles(SetGroups, permission=on_cluster(Operation.ALTER), audit=rules.audit_set_groups)
     def _set_groups(self, client: ClientSession, correlation: int, message: SetGroups) -> None:
         def make(view: View) -> list[Change]:
             levels.require(self._host.meta.level, self._rising_to(), levels.ADDED_GROUPS, "adding Paxos groups")
@@ -294,12 +295,14 @@ class MembershipRequests(Service):
 
         self._change(client, message.timeout_ms, make, _answer(client, correlation))
 
+    @handles(PauseMoves, permission=on_cluster(Operation.ALTER), audit=rules.audit_pause)
     def _pause(self, client: ClientSession, correlation: int, message: PauseMoves) -> None:
         def make(view: View) -> list[Change]:
             return [policy_change(replace(view.policy, paused=message.paused))]
 
         self._change(client, message.timeout_ms, make, _answer(client, correlation))
 
+    @handles(ConfigureCluster, permission=on_cluster(Operation.ALTER_CONFIGS), audit=rules.audit_configure)
     def _configure(self, client: ClientSession, correlation: int, message: ConfigureCluster) -> None:
         def make(view: View) -> list[Change]:
             levels.require(self._host.meta.level, self._rising_to(), levels.CLUSTER_SETTINGS, "cluster settings")

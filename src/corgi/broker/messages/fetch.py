@@ -6,19 +6,23 @@ starts, and only an offset beyond the confirmed end is out of range.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from typing import Any
 
+from corgi.auth.access import Operation
 from corgi.base.command import Buffer
 from corgi.base.errors import NOT_LEADER, OFFSET_OUT_OF_RANGE, TIMEOUT, CorgiError
 from corgi.base.ids import GroupId, Offset, TopicId
 from corgi.base.ports import ClientSession
+from corgi.broker.access.declarations import handles
+from corgi.broker.access.permissions import (
+    on_partitions,
+)
 from corgi.broker.service.barriers import Barriers
 from corgi.broker.service.bounds import INT64_MAX, REQUEST_PARTITIONS_MAX, TIMEOUT_MS_MAX, check_count, check_range
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.permissions import check_readable
 from corgi.broker.service.router import PartitionRouter
-from corgi.broker.service.service import Handler, Service, plain
+from corgi.broker.service.service import Service
 from corgi.delivery.limits import POLL_BYTES_MAX
 from corgi.delivery.parts import Part, PartAnswer
 from corgi.delivery.polls import Answer, Polls
@@ -43,9 +47,7 @@ class Fetches(Service):
         self._polls = polls
         self.watchlists = polls.watchlists
 
-    def handlers(self) -> Mapping[type, Handler]:
-        return {Fetch: plain(self.received)}
-
+    @handles(Fetch, permission=on_partitions(Operation.READ), messaging=True)
     def received(self, client: ClientSession, correlation: int, message: Fetch) -> None:
         """Start a poll. Raises CorgiError "invalid-argument", "permission-denied" or "overloaded"."""
         check_range("wait_ms", message.wait_ms, 0, TIMEOUT_MS_MAX)

@@ -10,7 +10,7 @@ Invariant: a node keeps at most FEEDS_MAX feeds, and none beyond its connection.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from functools import cache, partial
 from itertools import chain
 
@@ -22,11 +22,13 @@ from corgi.base.ids import GroupId, TopicId
 from corgi.base.job_state import Change, CopiedSchedule
 from corgi.base.limits import KIB
 from corgi.base.ports import ClientSession
+from corgi.broker.access.declarations import handles
+from corgi.broker.messages import rules
 from corgi.broker.service.barriers import Barriers
 from corgi.broker.service.bounds import timeout_s
 from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.service.permissions import is_restricted, permits
-from corgi.broker.service.service import Handler, Service, plain
+from corgi.broker.service.service import Service
 from corgi.broker.service.steps import STEP
 from corgi.broker.service.timer_messages import TimerMessages
 from corgi.delivery.values import Values
@@ -95,13 +97,11 @@ class JobReads(Service):
         self._feeds: dict[int, _Feed] = {}  # by token, least recently used first
         self._token = 0
 
-    def handlers(self) -> Mapping[type, Handler]:
-        return {ReadJobState: plain(self.read)}
-
     def client_closed(self, client: ClientSession) -> None:
         if self._feeds:
             self._feeds = {token: feed for token, feed in self._feeds.items() if feed.client is not client}
 
+    @handles(ReadJobState, permission=rules.may_read_job_state, messaging=True)
     def read(self, client: ClientSession, correlation: int, request: ReadJobState) -> None:
         """Raises CorgiError if the request is refused."""
         if request.group >= len(self._host.groups):

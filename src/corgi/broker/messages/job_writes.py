@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import Protocol, cast
+from typing import Protocol
 
 import msgspec
 from msgspec.structs import replace
@@ -20,12 +19,14 @@ from corgi.base.origin_headers import TIMER_NAME_BYTES_MAX, is_named, named_time
 from corgi.base.ports import ClientSession
 from corgi.base.queue_controls import check_controls
 from corgi.base.records import encode_batch, read_batch
+from corgi.broker.access.declarations import handles
+from corgi.broker.messages import rules
 from corgi.broker.service.bounds import timeout_s
 from corgi.broker.service.fence import Unfenced
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.permissions import is_restricted, permits
 from corgi.broker.service.router import PartitionRouter
-from corgi.broker.service.service import Handler, Service
+from corgi.broker.service.service import Service
 from corgi.broker.service.validation import check_plain_batch
 from corgi.state.copied_jobs import encode_copied_jobs
 from corgi.state.outcomes import Outcome
@@ -52,9 +53,7 @@ class JobWrites(Service):
         self._router = router
         self._owners = owners
 
-    def handlers(self) -> Mapping[type, Handler]:
-        return {WriteJobState: cast("Handler", self.write)}
-
+    @handles(WriteJobState, permission=rules.may_write_job_state, messaging=True)
     def write(self, client: ClientSession, correlation: int, message: WriteJobState, payload: memoryview) -> None:
         """Raises CorgiError if the request as a whole is refused."""
         entries = _decoded(message, payload)

@@ -8,7 +8,6 @@ delays do not apply: the source has accepted the messages.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
-from typing import cast
 
 import crc32c
 import msgspec
@@ -22,13 +21,15 @@ from corgi.base.ids import GroupId, TopicId
 from corgi.base.limits import COMMAND_BYTES_MAX, HEADER_BYTES_MAX
 from corgi.base.mirrors import BATCHES_MAX, OFFSET_MAX, REPORT_BYTES_MAX, CopiedCursor, Finding, MirrorReport
 from corgi.base.ports import ClientSession
+from corgi.broker.access.declarations import handles
+from corgi.broker.messages import rules
 from corgi.broker.service.barriers import Barriers
 from corgi.broker.service.bounds import timeout_s
 from corgi.broker.service.fence import Unfenced
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.permissions import is_restricted, permits
 from corgi.broker.service.router import PartitionRouter
-from corgi.broker.service.service import Handler, Service, plain
+from corgi.broker.service.service import Service
 from corgi.state.group_state import GroupState
 from corgi.state.index import MirrorState, PartitionLog
 from corgi.state.mirrored import cursor_name, encode_mirrored, place_batches
@@ -68,9 +69,7 @@ class Mirrors(Service):
         self._router = router
         self._barriers = barriers
 
-    def handlers(self) -> Mapping[type, Handler]:
-        return {WriteMirror: cast("Handler", self.write), DescribeMirror: plain(self.describe)}
-
+    @handles(WriteMirror, permission=rules.may_write_mirror, messaging=True)
     def write(self, client: ClientSession, correlation: int, message: WriteMirror, payload: memoryview) -> None:
         """Raises CorgiError if the request as a whole is refused."""
         group = self._group_of((TopicId(entry.topic), entry.partition) for entry in message.entries)
@@ -94,6 +93,7 @@ class Mirrors(Service):
             fence=Unfenced.GUARDED,
         )
 
+    @handles(DescribeMirror, permission=rules.may_describe_mirror)
     def describe(self, client: ClientSession, correlation: int, message: DescribeMirror) -> None:
         """Raises CorgiError if the request as a whole is refused."""
         group = self._group_of(message.partitions)

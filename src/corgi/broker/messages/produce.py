@@ -14,9 +14,8 @@ with ``pause`` and ``resume``, if the session supports them.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from math import inf
-from typing import Protocol, cast, runtime_checkable
+from typing import Protocol, runtime_checkable
 
 from corgi.base import levels
 from corgi.base.batch import HEADER_BYTES, BatchHeader, check_batch, parse_header
@@ -24,6 +23,8 @@ from corgi.base.command import CommandKind, encode_append, encode_data
 from corgi.base.errors import BY_NUMBER, OK, OVERLOADED, CorgiError
 from corgi.base.ids import GroupId, Offset, TopicId
 from corgi.base.ports import ClientSession
+from corgi.broker.access.appends import may_produce
+from corgi.broker.access.declarations import handles
 from corgi.broker.messages.gaps import SequenceGaps
 from corgi.broker.service.bounds import (
     COMMAND_FILL_MAX,
@@ -43,7 +44,7 @@ from corgi.broker.service.expiring_cache import ExpiringCache
 from corgi.broker.service.fence import Unfenced
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.router import PartitionRouter
-from corgi.broker.service.service import Handler, Service
+from corgi.broker.service.service import Service
 from corgi.broker.service.validation import check_writable
 from corgi.state.commands import guard_producer_at
 from corgi.state.outcomes import AppendResult, Outcome
@@ -176,14 +177,12 @@ class Produces(Service):
         self.bytes_in_flight = 0
         self.counters = ProduceCounters()
 
-    def handlers(self) -> Mapping[type, Handler]:
-        return {Produce: cast("Handler", self.received)}
-
     @property
     def busy(self) -> bool:
         """Whether the node is rejecting further produce requests for now."""
         return self.bytes_in_flight >= NODE_PRODUCE_BYTES_MAX
 
+    @handles(Produce, permission=may_produce, messaging=True)
     def received(self, client: ClientSession, correlation: int, message: Produce, payload: memoryview) -> None:
         """Handle a Produce. Raises CorgiError "invalid-argument" if the request as a whole is invalid."""
         patience_s = _check(message, payload)

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-
 from corgi.base.ports import ClientSession
+from corgi.broker.access.declarations import handles
+from corgi.broker.access.permissions import (
+    logged_in,
+)
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.new_producers import NewProducers
 from corgi.broker.service.producer_names import ProducerNameLog
-from corgi.broker.service.service import Handler, Service, plain
+from corgi.broker.service.service import Service
 from corgi.wire.messages import InitProducer, InitProducerReply
 
 NEXT_MILLISECOND_S = 0.001
@@ -23,9 +25,7 @@ class ProducerRequests(Service):
         self._names = names
         self._waiting: list[tuple[ClientSession, int, InitProducer]] = []
 
-    def handlers(self) -> Mapping[type, Handler]:
-        return {InitProducer: plain(self.received)}
-
+    @handles(InitProducer, permission=logged_in)
     def received(self, client: ClientSession, correlation: int, message: InitProducer) -> None:
         if self._producers.ready:
             self._give(client, correlation, message)

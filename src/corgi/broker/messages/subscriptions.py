@@ -6,17 +6,20 @@ offset beyond the applied end before the subscription starts. Credit that arrive
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-
 from corgi.base.errors import BY_NUMBER, NOT_LEADER, OFFSET_OUT_OF_RANGE, OK, UNSETTLED, CorgiError
 from corgi.base.ids import GroupId, Offset
 from corgi.base.ports import ClientSession
+from corgi.broker.access.declarations import handles
+from corgi.broker.access.permissions import (
+    logged_in,
+)
+from corgi.broker.messages import rules
 from corgi.broker.service.barriers import Barrier, Barriers
 from corgi.broker.service.bounds import INT64_MAX, UINT32_MAX, check_range
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.permissions import check_readable
 from corgi.broker.service.router import PartitionRouter
-from corgi.broker.service.service import Handler, Service, plain
+from corgi.broker.service.service import Service
 from corgi.delivery.limits import CREDIT_MAX, SUBSCRIPTIONS_MAX
 from corgi.delivery.pushes import Pushes
 from corgi.state.index import PartitionLog
@@ -49,9 +52,7 @@ class Subscriptions(Service):
         self._pushes = pushes
         self._starting: dict[ClientSession, dict[int, _Starting]] = {}
 
-    def handlers(self) -> Mapping[type, Handler]:
-        return {Subscribe: plain(self.subscribe), Credit: plain(self.credit), Unsubscribe: plain(self.unsubscribe)}
-
+    @handles(Subscribe, permission=rules.may_subscribe, messaging=True)
     def subscribe(self, client: ClientSession, correlation: int, message: Subscribe) -> None:
         """Start a subscription.
 
@@ -79,6 +80,7 @@ class Subscriptions(Service):
         else:
             self._confirm(client, correlation, message, group, log)
 
+    @handles(Credit, permission=logged_in, messaging=True)
     def credit(self, client: ClientSession, correlation: int, message: Credit) -> None:
         """Add credit, without a reply. An invalid grant ends its subscription; too many grants close the connection."""
         if len(message.grants) > SUBSCRIPTIONS_MAX:
@@ -91,6 +93,7 @@ class Subscriptions(Service):
             else:
                 self._pushes.grant(client, number, credit)
 
+    @handles(Unsubscribe, permission=logged_in, messaging=True)
     def unsubscribe(self, client: ClientSession, correlation: int, message: Unsubscribe) -> None:
         """End a subscription. An unknown one is acknowledged too, because it may just have ended."""
         starting = self._starting.get(client, {}).get(message.subscription)

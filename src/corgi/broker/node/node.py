@@ -318,6 +318,7 @@ class Node(NodeContext):
         self.timekeeper.on_moved = services.release.wake
         self._backups_scope = supervisor.service_scope(self.backups)
         self._users_scope = supervisor.service_scope(services.users)
+        services.users.declarations = self.requests.declarations
         services.users.dispatch = self.requests.received
         corrector = LogTimeCorrector(self, self.timekeeper, self.submit)
         ticks = Ticks(self, self.submit, services.transactions.has_pending)

@@ -11,7 +11,9 @@ from typing import cast
 
 from corgi.base.errors import CorgiError
 from corgi.base.ports import ClientSession, Message
+from corgi.broker.access.declarations import Declarations
 from corgi.broker.node.agenda import Agenda
+from corgi.broker.node.handlers import handlers_of
 from corgi.broker.node.hooks import Hook, overrides
 from corgi.broker.node.supervisor import Supervisor
 from corgi.broker.service.host import PaxosGroup, ServiceHost
@@ -37,6 +39,7 @@ class Requests:
 
     Attributes:
         handlers: By request type.
+        declarations: What the services have declared about those requests.
         hooks: By the name of the method of ``Service``.
     """
 
@@ -50,11 +53,14 @@ class Requests:
         self._counters = counters
         self.agenda = Agenda(services, supervisor.service_scope, host.scopes, host.clock)
         self._counts: dict[type, int] = {}
-        self.handlers = {
-            kind: Hook(supervisor.request_scope(kind.__name__, service), handler)
-            for service in services
-            for kind, handler in service.handlers().items()
-        }
+        self.handlers: dict[type, Hook] = {}
+        declarations = []
+        for service in services:
+            for declaration, handler in handlers_of(service, host):
+                scope = supervisor.request_scope(declaration.request.__name__, service)
+                self.handlers[declaration.request] = Hook(scope, handler)
+                declarations.append(declaration)
+        self.declarations = Declarations(declarations)
         self._unknown = Hook(supervisor.request_scope("of an unknown type"), _refuse_unknown)
         self.hooks = {name: self._hooks(services, name) for name in (*EVENTS, *READINGS)}
         self._hooks_of_any_value = [*self.hooks["values_applied"], *self.hooks["applied"]]

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from functools import partial
 from itertools import islice
 
@@ -11,8 +11,12 @@ from corgi.base.errors import OK, CorgiError, error_from_number
 from corgi.base.ids import GroupId, Slot
 from corgi.base.objects import marker_of
 from corgi.base.ports import ClientSession
+from corgi.broker.access.declarations import handles
+from corgi.broker.access.permissions import (
+    admin_only,
+)
 from corgi.broker.groups.object_downloads import Harm
-from corgi.broker.objects import inventory
+from corgi.broker.objects import inventory, rules
 from corgi.broker.objects.audit import Audit
 from corgi.broker.objects.evidence import cluster_prefix, name_in
 from corgi.broker.objects.jobs import Job, Requests
@@ -20,7 +24,7 @@ from corgi.broker.objects.move import check_distinct
 from corgi.broker.objects.service import ObjectStorage
 from corgi.broker.objects.steward import Steward
 from corgi.broker.service.host import ServiceHost
-from corgi.broker.service.service import Handler, Service, plain
+from corgi.broker.service.service import Service
 from corgi.state.outcomes import Outcome
 from corgi.wire.messages import WireMessage
 from corgi.wire.store_messages import (
@@ -43,9 +47,6 @@ class StoreRequests(Service):
         self._host = host
         self._storage = storage
 
-    def handlers(self) -> Mapping[type, Handler]:
-        return {DescribeStore: plain(self._describe), ChangeStore: plain(self._change)}
-
     def _steward(self, number: GroupId) -> Steward:
         """Raises CorgiError "invalid-argument", "unsupported-version" or "not-leader"."""
         if number not in self._host.options.durable:
@@ -58,6 +59,7 @@ class StoreRequests(Service):
 
     # -- describing ---------------------------------------------------------------------------------------------------
 
+    @handles(DescribeStore, permission=admin_only)  # the store has the old messages of all topics
     def _describe(self, client: ClientSession, correlation: int, message: DescribeStore) -> None:
         steward = self._steward(message.group)
         audit = self._audit(steward, message) if message.ticket else None
@@ -119,6 +121,7 @@ class StoreRequests(Service):
 
     # -- changing -----------------------------------------------------------------------------------------------------
 
+    @handles(ChangeStore, permission=admin_only, audit=rules.audit_change)
     def _change(self, client: ClientSession, correlation: int, message: ChangeStore) -> None:
         steward = self._steward(message.group)
         self._host.require_level(steward.claim.group.level, levels.OWNED_STORE, "changes to the object store")

@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from functools import partial
 from hashlib import blake2b
 
 from corgi.base.errors import BY_NUMBER, NOT_LEADER, OK, TIMEOUT
 from corgi.base.limits import MIB
 from corgi.base.ports import ClientSession
+from corgi.broker.access.declarations import handles
+from corgi.broker.access.permissions import (
+    consumes,
+)
 from corgi.broker.key_index.service import KeyIndexes
 from corgi.broker.queues.led_partitions import LedPartitions
 from corgi.broker.queues.listing import Lister, Listing
@@ -17,7 +21,7 @@ from corgi.broker.queues.partition import Partition
 from corgi.broker.queues.sessions import index_of
 from corgi.broker.service.bounds import timeout_s
 from corgi.broker.service.host import ServiceHost
-from corgi.broker.service.service import Handler, Service, plain
+from corgi.broker.service.service import Service
 from corgi.broker.service.tasks import WAIT, Steps, Task
 from corgi.wire.queue_messages import FindQueues, FindQueuesReply
 
@@ -33,9 +37,7 @@ class Inspection(Service):
         self._led = led
         self._indexes = indexes
 
-    def handlers(self) -> Mapping[type, Handler]:
-        return {FindQueues: plain(self.find)}
-
+    @handles(FindQueues, permission=consumes)
     def find(self, client: ClientSession, correlation: int, message: FindQueues) -> None:
         """Reply once the key index covers everything that was published before the request."""
         began = self._host.clock.now()

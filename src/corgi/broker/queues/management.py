@@ -6,7 +6,7 @@ work before the group has had a worker. A purge or a control then creates its se
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from functools import partial
 from itertools import islice
 
@@ -19,6 +19,11 @@ from corgi.base.ids import DELAY, Offset
 from corgi.base.origin_headers import is_named
 from corgi.base.ports import ClientSession
 from corgi.base.queue_controls import check_change
+from corgi.broker.access.declarations import Feature, handles
+from corgi.broker.access.permissions import (
+    consumes,
+)
+from corgi.broker.queues import rules
 from corgi.broker.queues.job_counts import count_delayed, count_unsettled
 from corgi.broker.queues.led_partitions import Answer, LedPartitions, replier
 from corgi.broker.queues.partition import GroupConsumers, Partition
@@ -27,7 +32,7 @@ from corgi.broker.queues.sessions import index_of
 from corgi.broker.queues.settlement.leasing import Leasing
 from corgi.broker.queues.settlement.settlements import SUBMIT_S
 from corgi.broker.service.host import ServiceHost
-from corgi.broker.service.service import Handler, Service, plain
+from corgi.broker.service.service import Service
 from corgi.state.commands import guard_timers_at
 from corgi.state.outcomes import Outcome
 from corgi.state.settled import Settlement
@@ -49,13 +54,7 @@ class Management(Service):
         self._led = led
         self._revocations = revocations
 
-    def handlers(self) -> Mapping[type, Handler]:
-        return {
-            q.CountQueues: plain(self.count),
-            q.PurgeQueues: plain(self.purge),
-            q.ControlQueues: plain(self.control),
-        }
-
+    @handles(q.CountQueues, permission=rules.may_count)
     def count(self, client: ClientSession, correlation: int, message: q.CountQueues) -> None:
         answer = replier(client, correlation, q.CountQueuesReply)
 
@@ -76,13 +75,18 @@ class Management(Service):
 
         self._led.with_partition(message.topic, message.partition, go, answer)
 
+    @handles(
+        q.ControlQueues,
+        permission=consumes,
+        feature=Feature(levels.JOB_QUEUES, "queue controls"),
+        audit=rules.audit_control,
+    )
     def control(self, client: ClientSession, correlation: int, message: q.ControlQueues) -> None:
         """Reply once the change is in force. After a pause, workers first return what they have not started."""
         answer = replier(client, correlation, q.ControlQueuesReply)
 
         def go(part: Partition) -> None:
             index_of(part)
-            self._host.require_level(self._host.groups[part.group].level, levels.JOB_QUEUES, "queue controls")
             topic = self._host.meta.topics.by_id.get(message.topic)
             if topic is None:
                 answer(UNSETTLED, "this node does not know the topic yet")
@@ -103,6 +107,7 @@ class Management(Service):
 
     # -- purging ------------------------------------------------------------------------------------------------------
 
+    @handles(q.PurgeQueues, permission=rules.may_purge, audit=rules.audit_purge)
     def purge(self, client: ClientSession, correlation: int, message: q.PurgeQueues) -> None:
         answer = replier(client, correlation, q.PurgeQueuesReply)
 

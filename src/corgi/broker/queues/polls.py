@@ -10,7 +10,7 @@ Invariant: a message is sent only after its lease is in the log.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from functools import partial
 from heapq import heappop, heappush
 from itertools import count, islice
@@ -22,6 +22,10 @@ from corgi.base.ids import Offset
 from corgi.base.limits import MIB
 from corgi.base.ports import ClientSession
 from corgi.base.queue_controls import CONCURRENCY_MAX, ControlChange
+from corgi.broker.access.declarations import Feature, handles
+from corgi.broker.access.permissions import (
+    consumes,
+)
 from corgi.broker.queues.dispatch.dispatcher import RUN_MAX
 from corgi.broker.queues.dispatch.queue_state import Flight
 from corgi.broker.queues.dispatch.timed_leases import TimedLease, holder_number
@@ -34,7 +38,7 @@ from corgi.broker.queues.transitions import is_exhausted
 from corgi.broker.queues.workers import MESSAGE_COST
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.scopes import scoped
-from corgi.broker.service.service import Handler, Service, plain
+from corgi.broker.service.service import Service
 from corgi.delivery.limits import FRAME_BATCHES
 from corgi.delivery.turns import Turn
 from corgi.state.outcomes import Outcome
@@ -60,15 +64,12 @@ class Polls(Service):
         led.when_ended.append(self._ended)
         leasing.when_head_expired.append(self._wake_for_heads)
 
-    def handlers(self) -> Mapping[type, Handler]:
-        return {Poll: plain(self.poll), EndPoll: plain(self.end_poll)}
-
+    @handles(Poll, permission=consumes, feature=Feature(levels.POLLS, "the SQS API"), messaging=True)
     def poll(self, client: ClientSession, correlation: int, message: Poll) -> None:
         answer = partial(_reply, client, correlation, PollReply)
 
         def begin(part: Partition) -> None:
             index_of(part)
-            self.host.require_level(self.host.groups[part.group].level, levels.POLLS, "the SQS API")
             if message.unordered and self._led.settled(part, message.group).controls.key_concurrency == 1:
                 change = Settlement(controls=ControlChange(key_concurrency=CONCURRENCY_MAX))
                 self._led.write_settlement(part, message.group, change, prepared)
@@ -85,6 +86,7 @@ class Polls(Service):
 
         self._led.with_partition(message.topic, message.partition, begin, answer)
 
+    @handles(EndPoll, permission=consumes, messaging=True)
     def end_poll(self, client: ClientSession, correlation: int, message: EndPoll) -> None:
         answer = partial(_reply, client, correlation, EndPollReply)
 

@@ -23,6 +23,11 @@ from corgi.base.command import CommandKind
 from corgi.base.errors import CONSUMER_FENCED, NOT_LEADER, OK, CorgiError
 from corgi.base.letter_topics import cleanup_groups
 from corgi.base.ports import ClientSession
+from corgi.broker.access.declarations import handles
+from corgi.broker.access.permissions import (
+    consumes,
+    logged_in,
+)
 from corgi.broker.key_index.index import KeyIndex
 from corgi.broker.queues.cancellation_marks import is_marked
 from corgi.broker.queues.heartbeat_barriers import HeartbeatBarriers, Tenure
@@ -32,7 +37,7 @@ from corgi.broker.queues.revocations import Revocations
 from corgi.broker.queues.transitions import State, Verdict, transition
 from corgi.broker.queues.workers import Attachment, Worker
 from corgi.broker.service.host import ServiceHost
-from corgi.broker.service.service import Handler, Service, plain
+from corgi.broker.service.service import Service
 from corgi.broker.service.steps import STEP, in_steps
 from corgi.state.outcomes import Outcome
 from corgi.state.settled import Settlement
@@ -73,11 +78,9 @@ class WorkerSessions(Service):
         led.when_ended.append(self._ended)
         led.when_reset.append(self._reset)
 
-    def handlers(self) -> Mapping[type, Handler]:
-        return {q.Work: plain(self.work), q.StopWork: plain(self.stop), q.StillWorking: plain(self.still_working)}
-
     # -- attaching ----------------------------------------------------------------------------------------------------
 
+    @handles(q.Work, permission=consumes, messaging=True)
     def work(self, client: ClientSession, correlation: int, message: q.Work) -> None:
         """Attach a worker, and reply once it may receive messages."""
         self.heard(client)
@@ -221,6 +224,7 @@ class WorkerSessions(Service):
 
     # -- heartbeats and leaving ---------------------------------------------------------------------------------------
 
+    @handles(q.StopWork, permission=logged_in, messaging=True)
     def stop(self, client: ClientSession, correlation: int, message: q.StopWork) -> None:
         self.heard(client)
         for number in message.numbers:
@@ -228,6 +232,7 @@ class WorkerSessions(Service):
                 self._remove(worker)
         client.reply(correlation, q.StopWorkReply())
 
+    @handles(q.StillWorking, permission=logged_in, messaging=True)
     def still_working(self, client: ClientSession, correlation: int, message: q.StillWorking) -> None:
         """Answer a heartbeat once barriers have shown that this node leads, or has led very recently."""
         workers = self._workers.get(client, {})

@@ -10,12 +10,17 @@ Invariant: nothing is kept per queue, and the cost of a check hardly grows with 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable
 from heapq import nlargest
 
+from corgi.auth.access import Operation
 from corgi.base.errors import BY_NUMBER, OK
 from corgi.base.ids import Offset
 from corgi.base.ports import ClientSession
+from corgi.broker.access.declarations import handles
+from corgi.broker.access.permissions import (
+    on_topic,
+)
 from corgi.broker.key_index.index import UNREADABLE, KeyIndex
 from corgi.broker.key_index.names import is_keyless
 from corgi.broker.queues.led_partitions import LedPartitions
@@ -23,7 +28,7 @@ from corgi.broker.queues.lookup import Found, Lookup
 from corgi.broker.queues.partition import Partition
 from corgi.broker.queues.sessions import index_of
 from corgi.broker.service.host import ServiceHost
-from corgi.broker.service.service import Handler, Service, plain
+from corgi.broker.service.service import Service
 from corgi.wire.queue_messages import FindHotQueues, FindHotQueuesReply, HotQueue
 
 CHECK_S = 0.5
@@ -115,9 +120,6 @@ class HotQueues(Service):
         led.when_ended.append(self._ended)
         led.when_ticked.append(self._tick)
 
-    def handlers(self) -> Mapping[type, Handler]:
-        return {FindHotQueues: plain(self.find)}
-
     def _tick(self, now: float) -> None:
         if now >= self._check_at:
             self._check_at = now + CHECK_S
@@ -138,6 +140,7 @@ class HotQueues(Service):
         heat.update(now, self._host.random.random)
         return heat
 
+    @handles(FindHotQueues, permission=on_topic(Operation.READ))
     def find(self, client: ClientSession, correlation: int, message: FindHotQueues) -> None:
         """Reply with the busiest queues, and with those that have a queue file."""
 

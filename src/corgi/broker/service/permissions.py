@@ -1,4 +1,4 @@
-"""Permission checks that need stored state, or apply without authentication. All others are in ``users.table``."""
+"""Permission checks that need stored state, or apply without authentication. All others are declared."""
 
 from __future__ import annotations
 

@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Collection, Sequence
 
-from corgi.base.ports import ClientSession, Message
+from corgi.base.ports import ClientSession
 from corgi.base.wake import NO_WAKE, Wake
 from corgi.broker.service.host import PaxosGroup
-
-Handler = Callable[[ClientSession, int, Message, memoryview], None]
 
 
 class Service:
@@ -28,9 +26,9 @@ class Service:
         """Receive the function that puts this service on the ready list. Override it to pass that on to its parts."""
         self.wake = wake
 
-    def handlers(self) -> Mapping[type, Handler]:
-        """Return the handler of each request type."""
-        return {}
+    def handler_parts(self) -> Sequence[object]:
+        """Return the parts of this service that declare requests (``access/declarations``), besides itself."""
+        return ()
 
     def values_applied(self, group: PaxosGroup) -> None:
         """Handle any values that were applied in a Paxos group during this iteration."""
@@ -76,8 +74,3 @@ class Service:
     def gauges(self) -> dict[str, float]:
         """Return the service's current gauges."""
         return {}
-
-
-def plain(handler: Callable[..., None]) -> Handler:
-    """Adapt the handler of a request without a payload."""
-    return lambda client, correlation, message, _: handler(client, correlation, message)

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from itertools import groupby
-from typing import cast
 
 from corgi.base.batch import check_batch
 from corgi.base.errors import CorgiError
@@ -18,10 +17,12 @@ from corgi.base.handover import is_frozen
 from corgi.base.ids import GroupId, Offset, TopicId
 from corgi.base.limits import MIB
 from corgi.base.ports import ClientSession, SpoolFiles, SpoolName
+from corgi.broker.access.appends import may_produce
+from corgi.broker.access.declarations import handles
 from corgi.broker.service.bounds import REQUEST_BATCHES_MAX, check_count
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.router import PartitionRouter
-from corgi.broker.service.service import Handler, Service
+from corgi.broker.service.service import Service
 from corgi.broker.service.validation import check_writable
 from corgi.broker.spool.group_spool import GroupSpool, Result
 from corgi.log.spool import Entry
@@ -52,9 +53,7 @@ class Spools(Service):
         for group, found in groupby(sorted(sizes.items()), key=lambda one: one[0].group):
             self._of(group).recover(list(found))
 
-    def handlers(self) -> Mapping[type, Handler]:
-        return {Spool: cast("Handler", self.received)}
-
+    @handles(Spool, permission=may_produce, messaging=True)
     def received(self, client: ClientSession, correlation: int, message: Spool, payload: memoryview) -> None:
         """Handle a Spool request.
 

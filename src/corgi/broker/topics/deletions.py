@@ -8,15 +8,21 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
+from corgi.auth.access import Operation
 from corgi.base.command import CommandKind
 from corgi.base.errors import OFFSET_OUT_OF_RANGE, OK, UNKNOWN_TOPIC, CorgiError
 from corgi.base.ids import FIRST_USER_TOPIC, GroupId, Offset, TopicId
 from corgi.base.ports import ClientSession
+from corgi.broker.access.declarations import handles
+from corgi.broker.access.permissions import (
+    on_partitions,
+)
 from corgi.broker.service.bounds import INT64_MAX, REQUEST_PARTITIONS_MAX, check_count, check_range, timeout_s
 from corgi.broker.service.fence import Unfenced
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.router import PartitionRouter
-from corgi.broker.service.service import Handler, Service, plain
+from corgi.broker.service.service import Service
+from corgi.broker.topics import rules
 from corgi.broker.topics.offsets import END, START, Answer, OffsetQueries, Wanted
 from corgi.state.commands import PARTITIONS_PER_COMMAND, encode_log_start
 from corgi.state.outcomes import Outcome
@@ -35,9 +41,7 @@ class Deletions(Service):
         self._router = router
         self._offsets = offsets
 
-    def handlers(self) -> Mapping[type, Handler]:
-        return {DeleteRecords: plain(self.received)}
-
+    @handles(DeleteRecords, permission=on_partitions(Operation.DELETE), audit=rules.audit_delete_records)
     def received(self, client: ClientSession, correlation: int, message: DeleteRecords) -> None:
         """Start a deletion. Raises CorgiError "invalid-argument" or "overloaded"."""
         wait_s = timeout_s(message.timeout_ms)

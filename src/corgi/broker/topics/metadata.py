@@ -8,17 +8,19 @@ deleted; a client that needs certainty sets ``confirm``. Changes of nodes and re
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterator
 from functools import partial
 
 from corgi.base.errors import BY_NUMBER, UNKNOWN_TOPIC
 from corgi.base.ids import META, SYSTEM_TOPIC_NAMES, GroupId, TopicId
 from corgi.base.ports import ClientSession
+from corgi.broker.access.declarations import handles
 from corgi.broker.service.barriers import Barriers
 from corgi.broker.service.bounds import REQUEST_PARTITIONS_MAX, check_count
 from corgi.broker.service.host import PaxosGroup, ServiceHost, awaits_topics, replicas_of
-from corgi.broker.service.service import Handler, Service, plain
+from corgi.broker.service.service import Service
 from corgi.broker.service.steps import in_steps
+from corgi.broker.topics import rules
 from corgi.broker.topics.administration import Administration
 from corgi.delivery.limits import CLIENT_BUFFER_HIGH
 from corgi.wire.messages import (
@@ -77,9 +79,12 @@ class MetadataQueries(Service):
         self._replicas = {group.id: replicas_of(group) for group in host.groups}  # likewise
         self._level = 0  # likewise
 
-    def handlers(self) -> Mapping[type, Handler]:
-        return {Metadata: plain(self.received)}
-
+    @handles(
+        Metadata,
+        permission=rules.may_describe,
+        reply_filter=rules.visible_topics,
+        push_filters={TopicsChanged: rules.visible_changes},
+    )
     def received(self, client: ClientSession, correlation: int, message: Metadata) -> None:
         """Answer a Metadata request. Raises CorgiError "invalid-argument" or "overloaded"."""
         if message.topics:

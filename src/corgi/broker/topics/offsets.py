@@ -14,16 +14,21 @@ from functools import partial
 
 import msgspec
 
+from corgi.auth.access import Operation
 from corgi.base.errors import NOT_LEADER, OK, PARTITION_NOT_OPEN, CorgiError
 from corgi.base.ids import GroupId, Offset, TopicId
 from corgi.base.ports import ClientSession
+from corgi.broker.access.declarations import handles
+from corgi.broker.access.permissions import (
+    on_partitions,
+)
 from corgi.broker.service.answers import QueryKind
 from corgi.broker.service.barriers import Barriers
 from corgi.broker.service.bounds import INT64_MAX, REQUEST_PARTITIONS_MAX, check_count, check_range, timeout_s
 from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.service.queries import Queries, QueryResults
 from corgi.broker.service.router import PartitionRouter
-from corgi.broker.service.service import Handler, Service, plain
+from corgi.broker.service.service import Service
 from corgi.broker.service.steps import for_client
 from corgi.broker.topics.compaction import dirty_ratio
 from corgi.broker.topics.time_lookups import TimeLookups
@@ -99,9 +104,7 @@ class OffsetQueries(Service):
         self._router = router
         self._queries = queries
 
-    def handlers(self) -> Mapping[type, Handler]:
-        return {ListOffsets: plain(self.received)}
-
+    @handles(ListOffsets, permission=on_partitions(Operation.DESCRIBE))
     def received(self, client: ClientSession, correlation: int, message: ListOffsets) -> None:
         """Answer a ListOffsets request. Raises CorgiError "invalid-argument" or "overloaded"."""
         wait_s = timeout_s(message.timeout_ms)

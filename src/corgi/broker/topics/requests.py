@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 
 from corgi.base.limits import PARTITIONS_MAX
 from corgi.base.ports import ClientSession
+from corgi.broker.access.declarations import handles
 from corgi.broker.service.bounds import check_range, timeout_s
-from corgi.broker.service.service import Handler, Service, plain
+from corgi.broker.service.service import Service
+from corgi.broker.topics import rules
 from corgi.broker.topics.administration import Administration
 from corgi.wire.messages import AlterTopic, CreateTopic, DeleteTopic, TopicInfo, TopicReply
 
@@ -20,19 +22,19 @@ class TopicRequests(Service):
     def __init__(self, administration: Administration) -> None:
         self._administration = administration
 
-    def handlers(self) -> Mapping[type, Handler]:
-        return {CreateTopic: plain(self.create), AlterTopic: plain(self.alter), DeleteTopic: plain(self.delete)}
-
+    @handles(CreateTopic, permission=rules.may_create, audit=rules.audit_create)
     def create(self, client: ClientSession, correlation: int, message: CreateTopic) -> None:
         timeout_s(message.timeout_ms)
         check_range("partitions", message.partitions, 1, PARTITIONS_MAX)
         self._administration.create(message, _answer(client, correlation))
 
+    @handles(AlterTopic, permission=rules.may_alter, audit=rules.audit_alter)
     def alter(self, client: ClientSession, correlation: int, message: AlterTopic) -> None:
         timeout_s(message.timeout_ms)
         check_range("partitions", message.partitions, 0, PARTITIONS_MAX)
         self._administration.alter(message, _answer(client, correlation))
 
+    @handles(DeleteTopic, permission=rules.may_delete, audit=rules.audit_delete)
     def delete(self, client: ClientSession, correlation: int, message: DeleteTopic) -> None:
         timeout_s(message.timeout_ms)
         self._administration.delete(message, _answer(client, correlation))

@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-
+from corgi.auth.access import Operation
 from corgi.base.batch import parse_header
 from corgi.base.errors import BY_NUMBER, OK, CorgiError
 from corgi.base.ids import CHECKPOINTS, Offset, Slot, TopicId
 from corgi.base.ports import ClientSession
+from corgi.broker.access.declarations import handles
+from corgi.broker.access.permissions import (
+    on_topic,
+)
 from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.service.producer_names import ProducerNameLog
 from corgi.broker.service.router import PartitionRouter
-from corgi.broker.service.service import Handler, Service, plain
+from corgi.broker.service.service import Service
+from corgi.broker.trace import rules
 from corgi.broker.trace.assembly import Producer, producer_of
 from corgi.broker.trace.jobs import Job, Runner, StoredBatch, read_one
 from corgi.broker.trace.links import appends_with
@@ -34,9 +38,7 @@ class FindTogetherService(Service):
         self._names = names
         self._read = read
 
-    def handlers(self) -> Mapping[type, Handler]:
-        return {FindTogether: plain(self.find)}
-
+    @handles(FindTogether, permission=on_topic(Operation.READ), reply_filter=rules.visible_together)
     def find(self, client: ClientSession, correlation: int, message: FindTogether) -> None:
         """Raises CorgiError "unknown-topic", "unknown-partition", "offset-out-of-range"."""
         number, log = self._router.to_read(message.topic, message.partition)

@@ -3,17 +3,23 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from functools import partial
 from typing import TypeVar
 
 from msgspec.structs import replace
 
+from corgi.auth.access import Operation
 from corgi.base import levels
 from corgi.base.command import CommandKind, encode_append
 from corgi.base.errors import BY_NUMBER, OK, CorgiError
 from corgi.base.ids import CHECKPOINTS, GroupId, Offset
 from corgi.base.ports import ClientSession, Message
+from corgi.broker.access.declarations import Feature, handles
+from corgi.broker.access.permissions import (
+    consumes,
+    on_topic,
+)
 from corgi.broker.service.barriers import Barriers
 from corgi.broker.service.bounds import timeout_s
 from corgi.broker.service.fence import Unfenced
@@ -21,7 +27,8 @@ from corgi.broker.service.host import PaxosGroup, ServiceHost, log_in
 from corgi.broker.service.permissions import check_readable
 from corgi.broker.service.producer_names import ProducerNameLog
 from corgi.broker.service.router import PartitionRouter
-from corgi.broker.service.service import Handler, Service, plain
+from corgi.broker.service.service import Service
+from corgi.broker.trace import rules
 from corgi.broker.trace.assembly import Assembled, Assembly, InFlight, Producer
 from corgi.broker.trace.index import FOLLOW_POSTINGS_MAX, INLINE_POSTINGS_MAX, HistoryIndexes, InMemory
 from corgi.broker.trace.jobs import Job, Runner
@@ -71,13 +78,6 @@ class Traces(Service):
         self._running = 0
         self._waiting: deque[Callable[[], None]] = deque()
 
-    def handlers(self) -> Mapping[type, Handler]:
-        return {
-            t.FindMessages: plain(self.find),
-            t.TraceMessages: plain(self.trace),
-            t.RecordTrace: plain(self.record),
-        }
-
     def applied(self, group: PaxosGroup) -> None:
         self._changed[group.id] = group
 
@@ -109,6 +109,7 @@ class Traces(Service):
         if not group.held:
             self.indexes.drop(group.id)
 
+    @handles(t.FindMessages, permission=on_topic(Operation.READ), reply_filter=rules.visible_timers)
     def find(self, client: ClientSession, correlation: int, request: t.FindMessages) -> None:
         def plan(group: PaxosGroup, log: PartitionLog, run: Callable[[Job[t.FindMessagesReply]], None]) -> None:
             limit = request.limit if request.header is None and request.until_ms < 0 else FOUND_MAX
@@ -130,6 +131,7 @@ class Traces(Service):
 
         self._start(client, request, plan, done)
 
+    @handles(t.TraceMessages, permission=on_topic(Operation.READ), reply_filter=rules.visible_traces)
     def trace(self, client: ClientSession, correlation: int, request: t.TraceMessages) -> None:
         def plan(group: PaxosGroup, log: PartitionLog, run: Callable[[Job[list[Assembled]]], None]) -> None:
             run(Assembly(self._host, self.indexes, self._in_flight, group, log).run(request.offsets))
@@ -142,9 +144,14 @@ class Traces(Service):
 
         self._start(client, request, plan, done)
 
+    @handles(
+        t.RecordTrace,
+        permission=consumes,
+        feature=Feature(levels.TRACE_NOTES, "recording failed attempts"),
+        messaging=True,
+    )
     def record(self, client: ClientSession, correlation: int, request: t.RecordTrace) -> None:
         group = self._router.to_write(request.topic, request.partition).group
-        self._host.require_level(self._host.groups[group].level, levels.TRACE_NOTES, "recording failed attempts")
 
         def applied(outcome: Outcome) -> None:
             _reply(client, correlation, t.RecordTraceReply(outcome.error, outcome.detail))

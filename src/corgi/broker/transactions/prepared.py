@@ -26,6 +26,10 @@ from corgi.base.ids import TRANSACTIONS, GroupId, Offset, TopicId
 from corgi.base.limits import REMEMBERED_MS
 from corgi.base.ports import ClientSession, Message
 from corgi.base.records import encode_batch
+from corgi.broker.access.declarations import handles
+from corgi.broker.access.permissions import (
+    on_topic,
+)
 from corgi.broker.service.bounds import timeout_s
 from corgi.broker.service.fence import Unfenced
 from corgi.broker.service.host import PaxosGroup, ServiceHost, log_in
@@ -33,6 +37,7 @@ from corgi.broker.service.permissions import permits
 from corgi.broker.service.queries import Queries, QueryResults
 from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.validation import check_writable
+from corgi.broker.transactions import rules
 from corgi.broker.transactions.queries import RECORD, WAITING, PreparedMessage, Unfinished
 from corgi.state.commands import guard_record_at
 from corgi.state.outcomes import Outcome
@@ -85,6 +90,7 @@ class Prepared:
 
     # -- requests -----------------------------------------------------------------------------------------------------
 
+    @handles(t.Prepare, permission=rules.may_prepare, messaging=True)
     def prepare(self, client: ClientSession, correlation: int, message: t.Prepare, payload: memoryview) -> None:
         """Store a prepared message. If this raises CorgiError, nothing was written."""
         if check_batch(payload).attributes & ~7:
@@ -138,6 +144,9 @@ class Prepared:
         found = known or self._router.topics.by_id.get(message.topic)
         return found is not None and FREEZE in found.config
 
+    @handles(
+        t.Settle, permission=on_topic(Operation.WRITE), messaging=True
+    )  # the handler checks the stored producer name
     def settle(self, client: ClientSession, correlation: int, message: t.Settle) -> None:
         """Commit or roll back a prepared message. If this raises CorgiError, nothing was written."""
         place = self._router.to_write(message.topic, message.partition)
@@ -186,6 +195,7 @@ class Prepared:
 
         read(current=False)
 
+    @handles(t.Watch, permission=rules.may_watch, push_filters={t.CheckBack: rules.visible_check_back})
     def watch(self, client: ClientSession, correlation: int, message: t.Watch) -> None:
         self.client_closed(client)
         for name in message.producers:

@@ -2,20 +2,24 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import cast
+from collections.abc import Sequence
 
 from corgi.base.errors import BY_NUMBER, OK
 from corgi.base.ids import GroupId
 from corgi.base.ports import ClientSession
 from corgi.base.wake import Wake
+from corgi.broker.access.declarations import handles
+from corgi.broker.access.permissions import (
+    logged_in,
+)
 from corgi.broker.service.bounds import timeout_s
 from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.service.new_producers import NewProducers
 from corgi.broker.service.producer_names import ProducerNameLog
 from corgi.broker.service.queries import Queries, QueryResults
 from corgi.broker.service.router import PartitionRouter
-from corgi.broker.service.service import Handler, Service, plain
+from corgi.broker.service.service import Service
+from corgi.broker.transactions import rules
 from corgi.broker.transactions.decisions import Decisions
 from corgi.broker.transactions.fencing import Fencing
 from corgi.broker.transactions.prepared import Prepared
@@ -50,18 +54,8 @@ class TransactionRequests(Service):
         """Return whether a Paxos group stores an unfinished transaction or a prepared message."""
         return bool(self.decisions.live[group]) or self.prepared.has_waiting(group)
 
-    def handlers(self) -> Mapping[type, Handler]:
-        return {
-            t.InitTransactions: plain(self.transactions.init),
-            t.OpenTransaction: plain(self.transactions.open),
-            t.EndTransaction: plain(self.transactions.end),
-            t.Atomic: cast("Handler", self.transactions.atomic),
-            t.Transact: cast("Handler", self.staged.transact),
-            t.Prepare: cast("Handler", self.prepared.prepare),
-            t.Settle: plain(self.prepared.settle),
-            t.Watch: plain(self.prepared.watch),
-            t.ListTransactions: plain(self._list),
-        }
+    def handler_parts(self) -> Sequence[object]:
+        return self.transactions, self.staged, self.prepared
 
     def applied(self, group: PaxosGroup) -> None:
         if group.machine.transactions.running:
@@ -97,6 +91,7 @@ class TransactionRequests(Service):
             return prepared if decisions is None else decisions
         return min(decisions, prepared)
 
+    @handles(t.ListTransactions, permission=logged_in, reply_filter=rules.visible_transactions)
     def _list(self, client: ClientSession, correlation: int, message: t.ListTransactions) -> None:
         """List open transactions and prepared messages. Raises "overloaded"."""
 

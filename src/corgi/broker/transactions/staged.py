@@ -29,11 +29,13 @@ from corgi.base.errors import (
 )
 from corgi.base.ids import GroupId, Offset, TopicId
 from corgi.base.ports import ClientSession
+from corgi.broker.access.declarations import handles
 from corgi.broker.service.fence import Unfenced
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.queries import Queries, QueryResults
 from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.validation import check_writable
+from corgi.broker.transactions import rules
 from corgi.broker.transactions.decisions import Decisions
 from corgi.broker.transactions.queries import STORED, SentBatch
 from corgi.broker.transactions.record_format import Phase, TransactionState
@@ -70,6 +72,7 @@ class StagedTransactions:
         self._decisions = decisions
         self._transactions = transactions
 
+    @handles(t.Transact, permission=rules.may_transact, messaging=True)
     def transact(self, client: ClientSession, correlation: int, message: t.Transact, payload: memoryview) -> None:
         """Coordinate one transaction. If this raises CorgiError, nothing was written."""
         batches: list[_Batch] = []

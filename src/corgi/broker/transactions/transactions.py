@@ -22,6 +22,7 @@ from corgi.base.errors import BY_NUMBER, OK, TIMEOUT, TRANSACTION_ENDED, UNSETTL
 from corgi.base.ids import CHECKPOINTS, GroupId, TopicId
 from corgi.base.limits import COMMAND_BYTES_MAX
 from corgi.base.ports import ClientSession, Message
+from corgi.broker.access.declarations import handles
 from corgi.broker.service.all_of import AllOf
 from corgi.broker.service.bounds import timeout_s
 from corgi.broker.service.fence import Unfenced
@@ -30,6 +31,7 @@ from corgi.broker.service.new_producers import NewProducers
 from corgi.broker.service.producer_names import ProducerNameLog
 from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.validation import check_writable
+from corgi.broker.transactions import rules
 from corgi.broker.transactions.decisions import Decisions
 from corgi.broker.transactions.fencing import Fencing
 from corgi.broker.transactions.queries import Unfinished
@@ -150,6 +152,7 @@ class Transactions:
 
     # -- init ---------------------------------------------------------------------------------------------------------
 
+    @handles(t.InitTransactions, permission=rules.may_use_name)
     def init(self, client: ClientSession, correlation: int, message: t.InitTransactions) -> None:
         def answer(error: int, text: str, found: TransactionState | None) -> None:
             if found is None:
@@ -247,6 +250,7 @@ class Transactions:
 
     # -- open ---------------------------------------------------------------------------------------------------------
 
+    @handles(t.OpenTransaction, permission=rules.may_transact, messaging=True)
     def open(self, client: ClientSession, correlation: int, message: t.OpenTransaction) -> None:
         def answer(error: int, text: str) -> None:
             _reply(client, correlation, t.OpenTransactionReply(error, text))
@@ -350,6 +354,7 @@ class Transactions:
 
     # -- end ----------------------------------------------------------------------------------------------------------
 
+    @handles(t.EndTransaction, permission=rules.may_use_name, messaging=True)
     def end(self, client: ClientSession, correlation: int, message: t.EndTransaction) -> None:
         def answer(error: int, text: str) -> None:
             _reply(client, correlation, t.EndTransactionReply(error, text))
@@ -426,6 +431,7 @@ class Transactions:
 
     # -- one command --------------------------------------------------------------------------------------------------
 
+    @handles(t.Atomic, permission=rules.may_transact, messaging=True)
     def atomic(self, client: ClientSession, correlation: int, message: t.Atomic, payload: memoryview) -> None:
         """Commit a transaction in one Paxos group as one command. If this raises CorgiError, nothing was written."""
         remaining_s = timeout_s(message.timeout_ms)

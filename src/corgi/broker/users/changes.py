@@ -23,12 +23,13 @@ from corgi.base.command import CommandKind
 from corgi.base.directory import UNCHANGED, Edit, Owner, RuleRecord, TokenRecord, UserCopy, mechanism_of
 from corgi.base.errors import BY_NUMBER, OK, CorgiError
 from corgi.base.ids import GroupId
+from corgi.broker.access.authority import Authority, Caller
+from corgi.broker.access.entries import Entry
 from corgi.broker.service.bounds import check_range
 from corgi.broker.service.dates import required
 from corgi.broker.service.fence import Unfenced
 from corgi.broker.service.host import ServiceHost
-from corgi.broker.users.audit import Entry, audit_batch, entry_of
-from corgi.broker.users.authority import Authority, Caller
+from corgi.broker.users.audit import audit_batch, entry_of
 from corgi.broker.users.copy import DirectoryCopy
 from corgi.state.directory import Change, encode_change
 from corgi.state.outcomes import Outcome

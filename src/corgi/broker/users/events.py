@@ -6,7 +6,7 @@ continues over other users' records until the reply is full, so the number of re
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 
 from corgi.auth import cursors
 from corgi.auth.access import Kind, Operation
@@ -16,11 +16,13 @@ from corgi.base.ids import CHECKPOINTS, GroupId, Offset, TopicId
 from corgi.base.limits import KIB
 from corgi.base.ports import ClientSession
 from corgi.base.records import read_batch
+from corgi.broker.access.authority import Authority
+from corgi.broker.access.check import Check
+from corgi.broker.access.declarations import handles
 from corgi.broker.service.barriers import Barriers
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.router import PartitionRouter
-from corgi.broker.service.service import Handler, Service, plain
-from corgi.broker.users.authority import Authority
+from corgi.broker.service.service import Service
 from corgi.broker.users.guard import Guard
 from corgi.delivery.parts import Part, PartAnswer
 from corgi.delivery.polls import Polls
@@ -35,6 +37,12 @@ BARRIER_S = 5.0
 NO_END = -1
 
 
+def _may_read(check: Check, _message: ReadEvents, _: memoryview) -> None:
+    """The handler filters the records."""
+    if not check.reads_events():
+        check.topic_id(Operation.READ, CHECKPOINTS)
+
+
 class OwnEvents(Service):
     """Answers ReadEvents from the local replica."""
 
@@ -47,9 +55,7 @@ class OwnEvents(Service):
         self._router = router
         self._barriers = barriers
 
-    def handlers(self) -> Mapping[type, Handler]:
-        return {ReadEvents: plain(self._read)}
-
+    @handles(ReadEvents, permission=_may_read, messaging=True)
     def _read(self, client: ClientSession, correlation: int, request: ReadEvents) -> None:
         group, log = self._router.to_read(CHECKPOINTS, request.partition)
         key = self.authority.policy.key(b"events %d" % request.partition)

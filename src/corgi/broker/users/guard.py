@@ -13,14 +13,13 @@ from corgi.base.certificate_times import CertificateTimes
 from corgi.base.command import Buffer
 from corgi.base.errors import CorgiError
 from corgi.base.ports import ClientSession, Message
+from corgi.broker.access.authority import REQUEST_BYTES, Authority, Caller
+from corgi.broker.access.check import Check, Filtered
+from corgi.broker.access.declarations import Declarations, Permission
+from corgi.broker.access.entries import Entry
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.users import queue_tokens
-from corgi.broker.users.audit import AUDITED, Entry
-from corgi.broker.users.authority import REQUEST_BYTES, Authority, Caller
-from corgi.broker.users.check import Check, Filtered
-from corgi.broker.users.filters import FILTERS
 from corgi.broker.users.login import NativeLogin
-from corgi.broker.users.table import BEFORE_LOGIN, MESSAGING, TABLE, Row
 from corgi.wire import messages as m
 from corgi.wire.queue_messages import SettleMessages
 from corgi.wire.user_messages import Login, LoginReply, Throttled
@@ -67,13 +66,23 @@ class Guard:
     """A ``ClientSession`` that enforces its caller's permissions. ``stranger`` is set until a required login."""
 
     __slots__ = (
-        "_audit", "_check", "_cleared", "_dispatch", "_host", "_login", "_port", "_requests",
-        "_restore", "caller", "closed", "stranger",
+        "_audit", "_check", "_cleared", "_declarations", "_dispatch", "_filters", "_host", "_login", "_port",
+        "_requests", "_restore", "caller", "closed", "stranger",
     )  # fmt: skip
 
-    def __init__(self, host: ServiceHost, authority: Authority, port: Port, dispatch: Dispatch, audit: Audit) -> None:
+    def __init__(
+        self,
+        host: ServiceHost,
+        authority: Authority,
+        port: Port,
+        declarations: Declarations,
+        dispatch: Dispatch,
+        audit: Audit,
+    ) -> None:
         self._host = host
         self._port = port
+        self._declarations = declarations.requests
+        self._filters = declarations.filters
         self._dispatch = dispatch
         self._audit = audit
         self.closed = False
@@ -89,30 +98,34 @@ class Guard:
 
     def authorize(self, correlation: int, message: Message, payload: memoryview) -> tuple[Message, memoryview] | None:
         """Return the request to handle, or None if it is dealt with here. Raises CorgiError to deny it."""
-        kind, caller = type(message), self.caller
+        caller = self.caller
         if self._login is not None and not self._before_login(self._login, correlation, message):
             return None
         if message is self._cleared:
             return message, payload
+        declaration = self._declarations.get(type(message))
         if caller.bytes_per_s:
-            caller.charge((REQUEST_BYTES if kind in MESSAGING else caller.query_bytes) + len(payload))
-        row = TABLE.get(kind)
-        if row is None:
-            raise CorgiError("permission-denied", f"no permission covers the request {kind.__name__}")
-        permitted = (message, payload) if caller.unchecked else self._apply(row, correlation, message, payload)
-        if permitted is not None and kind in AUDITED:
-            self._restore_later(correlation, message)
+            is_messaging = declaration is not None and declaration.messaging
+            caller.charge((REQUEST_BYTES if is_messaging else caller.query_bytes) + len(payload))
+        if declaration is None or declaration.permission is None:
+            raise CorgiError("permission-denied", f"no permission covers the request {type(message).__name__}")
+        permitted: tuple[Message, memoryview] | None = (message, payload)
+        if not caller.unchecked:
+            permitted = self._apply(declaration.permission, correlation, message, payload)
+        if permitted is not None and declaration.audit is not None:
+            self._audit_on_success(correlation, declaration.audit(message, self._check.name_of))
         return permitted
 
     def _apply(
-        self, row: Row, correlation: int, message: Message, payload: memoryview
+        self, permission: Permission[Any], correlation: int, message: Message, payload: memoryview
     ) -> tuple[Message, memoryview] | None:
-        caller, check = self.caller, self._check
+        caller = self.caller
+        check = self._check
         check.request = type(message)
         try:
             if caller.queue is not None:
                 message = queue_tokens.narrow(check, caller.queue, message)
-            narrowed = row(check, message, payload)
+            narrowed = permission(check, message, payload)
         except CorgiError as error:
             if correlation:
                 raise
@@ -134,11 +147,12 @@ class Guard:
     def _before_login(self, login: NativeLogin, correlation: int, message: Message) -> bool:
         """Handle a request of a connection that may still log in. Return whether it goes on to its check."""
         self._requests += 1
+        declaration = self._declarations.get(type(message))
         if login.busy or (self.stranger and self._requests > STRANGER_REQUESTS_MAX):
             self.fail(CorgiError("authentication-failed", "too many requests arrived before the login was complete"))
         elif isinstance(message, Login):
             login.step(message, lambda reply: self._answer_login(correlation, reply))
-        elif type(message) in BEFORE_LOGIN:
+        elif declaration is not None and declaration.before_login:
             return True
         elif self.stranger:
             name = self._port.certificate
@@ -156,10 +170,7 @@ class Guard:
             self._port.admit()
         self._port.reply(correlation, reply)
 
-    def _restore_later(self, correlation: int, request: Message) -> None:
-        """Write an audit record if the request succeeds."""
-        entry = AUDITED[type(request)](request, self._check.name_of)
-
+    def _audit_on_success(self, correlation: int, entry: Entry | None) -> None:
         def audited(reply: Any, payload: Sequence[Buffer]) -> Filtered:
             if entry is not None and not getattr(reply, "error", 0):
                 self._audit(self.caller, entry)
@@ -182,7 +193,7 @@ class Guard:
 
     def reply(self, correlation: int, response: Any, payload: Sequence[Buffer] = ()) -> None:
         caller = self.caller
-        if not caller.unfiltered and (keep := FILTERS.get(type(response))) is not None:
+        if not caller.unfiltered and (keep := self._filters.get(type(response))) is not None:
             response = keep(self._check, response)
         if self._restore and (restore := self._restore.pop(correlation, None)) and type(response) is not m.ErrorReply:
             response, payload = restore(response, payload)
@@ -192,7 +203,7 @@ class Guard:
 
     def push(self, message: Any, payload: Sequence[Buffer]) -> None:
         caller = self.caller
-        if not caller.unfiltered and (keep := FILTERS.get(type(message))) is not None:
+        if not caller.unfiltered and (keep := self._filters.get(type(message))) is not None:
             message = keep(self._check, message)
         if message is not None:
             if payload and caller.bytes_per_s:

@@ -11,7 +11,7 @@ from corgi.auth.access import ANONYMOUS
 from corgi.auth.sasl import ANY_HASH, Authenticated, Challenge, Outcome, Scram
 from corgi.base.certificate_times import CertificateTimes
 from corgi.base.errors import CorgiError
-from corgi.broker.users.authority import Authority, Caller, Principal
+from corgi.broker.access.authority import Authority, Caller, Principal
 from corgi.wire.user_messages import CERTIFICATE, SCRAM, TOKEN, Login, LoginReply
 
 FAILURE_DELAY_S = 0.1

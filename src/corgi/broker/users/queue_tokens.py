@@ -1,4 +1,4 @@
-"""The extra checks for a token that is restricted to one queue. They apply in addition to the authorization table.
+"""The extra checks for a token that is restricted to one queue. They apply in addition to a request's permission.
 
 Such a token may attach a reader to its queue, and settle that queue's messages. An acknowledgement may arrive on any
 connection, so its offsets are checked against the key index, not against the connection's leases.
@@ -15,8 +15,8 @@ from corgi.base.directory import TokenRecord
 from corgi.base.errors import BY_CODE, CorgiError
 from corgi.base.ids import Offset
 from corgi.base.ports import Message
+from corgi.broker.access.check import Check
 from corgi.broker.service.tasks import NoClient
-from corgi.broker.users.check import Check
 from corgi.wire import messages as m
 from corgi.wire import queue_messages as q
 from corgi.wire.queue_bounds import FOUND_MAX

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from contextlib import suppress
 
 from msgspec.structs import replace
@@ -14,10 +14,16 @@ from corgi.base.directory import Directory, Owner, TokenRecord, UserRecord
 from corgi.base.errors import CorgiError
 from corgi.base.ids import TopicId
 from corgi.base.ports import ClientSession
+from corgi.broker.access.authority import Authority, Caller, Principal
+from corgi.broker.access.declarations import Declarations, handles
+from corgi.broker.access.permissions import (
+    admin_only,
+    logged_in,
+    on_cluster,
+)
 from corgi.broker.service.bounds import timeout_s
 from corgi.broker.service.host import PaxosGroup, ServiceHost
-from corgi.broker.service.service import Handler, Service, plain
-from corgi.broker.users.authority import Authority, Caller, Principal
+from corgi.broker.service.service import Service
 from corgi.broker.users.changes import META_GROUP, Changes
 from corgi.broker.users.copy import DirectoryCopy, Send
 from corgi.broker.users.guard import Dispatch, Guard, Port
@@ -28,6 +34,7 @@ class Users(Service):
     """The entry point for listeners, peers and the runtime.
 
     Attributes:
+        declarations: The node's requests, which guards authorize.
         dispatch: The node's entry for client requests, which guards use for requests of their own.
         store: Writes the directory to the data folder, in the background.
     """
@@ -37,12 +44,13 @@ class Users(Service):
         self.authority = Authority(host)
         self.copy = DirectoryCopy(host, send, self._changed)
         self.changes = Changes(host, self.authority, self.copy)
+        self.declarations: Declarations
         self.dispatch: Dispatch
         self.store: Callable[[Directory], None] = lambda _: None
 
     def guard(self, port: Port) -> Guard:
         """Return the guard of a native connection. The port passes it to the node in place of itself."""
-        return Guard(self._host, self.authority, port, self.dispatch, self.changes.audit)
+        return Guard(self._host, self.authority, port, self.declarations, self.dispatch, self.changes.audit)
 
     def check_administrator(self) -> None:
         """Raise CorgiError "invalid-configuration" if this node would lock everybody out.
@@ -101,18 +109,6 @@ class Users(Service):
             return ""
         return "its owner may no longer publish to the topic"
 
-    def handlers(self) -> Mapping[type, Handler]:
-        return {
-            u.Login: plain(self._late_login),
-            u.WhoAmI: plain(self._who_am_i),
-            u.ChangeUsers: plain(self._change),
-            u.ListUsers: plain(self._list_users),
-            u.ReadUsers: plain(self._read_users),
-            u.CopyUsers: plain(self._copy_users),
-            u.ListTokens: plain(self._list_tokens),
-            u.ListDenials: plain(self._list_denials),
-        }
-
     def applied(self, group: PaxosGroup) -> None:
         if group.id == META_GROUP and (group.machine.directory is not self.copy.directory):
             self.copy.follow(group)
@@ -140,9 +136,11 @@ class Users(Service):
 
     # -- requests ------------------------------------------------------------------------------------------------------
 
+    @handles(u.Login, permission=logged_in, before_login=True)
     def _late_login(self, _client: ClientSession, _correlation: int, _message: u.Login) -> None:
         raise CorgiError("invalid-argument", "a connection can log in only once, before its other requests")
 
+    @handles(u.WhoAmI, permission=logged_in)
     def _who_am_i(self, client: ClientSession, correlation: int, _: u.WhoAmI) -> None:
         caller, access = self._caller(client), self.authority.policy.access
         user, method, token = caller.principal
@@ -150,6 +148,7 @@ class Users(Service):
         reply = u.WhoAmIReply(user, method, caller.admin, caller.mode == "required", rules, token and _public(token))
         client.reply(correlation, reply)
 
+    @handles(u.ChangeUsers, permission=logged_in)  # the handler decides: everybody may manage their own tokens
     def _change(self, client: ClientSession, correlation: int, message: u.ChangeUsers) -> None:
         caller, wait_s = self._caller(client), timeout_s(message.timeout_ms)
         tokens: list[TokenRecord] = []
@@ -166,6 +165,7 @@ class Users(Service):
         edits = self.changes.submit(caller, "ChangeUsers", message.edits, wait_s, done)
         tokens += [_public(edit.token) for edit in edits if edit.token is not None and edit.action == "create-token"]
 
+    @handles(u.ListUsers, permission=on_cluster(Operation.DESCRIBE))
     def _list_users(self, client: ClientSession, correlation: int, message: u.ListUsers) -> None:
         policy = self.authority.policy
         users = [
@@ -184,6 +184,7 @@ class Users(Service):
         reply = u.ListUsersReply(self.copy.directory.version, tuple(users), tuple(map(record_of, rules)))
         client.reply(correlation, reply)
 
+    @handles(u.ReadUsers, permission=admin_only)
     def _read_users(self, client: ClientSession, correlation: int, message: u.ReadUsers) -> None:
         policy, directory = self.authority.policy, self.copy.directory
         if message.known == directory.version:
@@ -208,6 +209,7 @@ class Users(Service):
         )
         client.reply(correlation, reply)
 
+    @handles(u.CopyUsers, permission=admin_only)
     def _copy_users(self, client: ClientSession, correlation: int, message: u.CopyUsers) -> None:
         def done(error: int, text: str) -> None:
             if not client.closed:
@@ -215,6 +217,7 @@ class Users(Service):
 
         self.changes.copy(self._caller(client), message.copy, timeout_s(message.timeout_ms), done)
 
+    @handles(u.ListTokens, permission=logged_in)  # the handler decides: everybody may list their own tokens
     def _list_tokens(self, client: ClientSession, correlation: int, message: u.ListTokens) -> None:
         caller, user, now_ms = self._caller(client), message.user, self._host.timekeeper.bounds_ms()[0]
         if user not in ("", caller.principal.user):
@@ -226,6 +229,7 @@ class Users(Service):
         ]
         client.reply(correlation, u.ListTokensReply(tuple(map(_public, tokens))))
 
+    @handles(u.ListDenials, permission=on_cluster(Operation.ALTER))  # denials name everybody's topics and groups
     def _list_denials(self, client: ClientSession, correlation: int, _: u.ListDenials) -> None:
         client.reply(correlation, u.ListDenialsReply(self._host.options.node, self.authority.denials.recent()))
 

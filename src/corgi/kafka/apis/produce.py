@@ -34,10 +34,10 @@ from corgi.base.job_headers import are_valid
 from corgi.base.ports import Message
 from corgi.base.records import read_batch
 from corgi.base.tuples import new
+from corgi.broker.access.letters import marked
 from corgi.broker.service.bounds import REQUEST_BATCHES_MAX
 from corgi.broker.service.delay_headers import is_sound
 from corgi.broker.service.validation import untimely
-from corgi.broker.users.letters import marked
 from corgi.kafka.api import Api, Call, error_of
 from corgi.kafka.context import KafkaContext
 from corgi.kafka.errors import Code, code_of

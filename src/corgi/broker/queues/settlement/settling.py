@@ -10,7 +10,7 @@ carries results, which are stored with all of its entries or not at all.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from functools import partial
 from hashlib import blake2b
 from typing import Protocol, cast
@@ -25,6 +25,8 @@ from corgi.base.ids import CHECKPOINTS, Offset, TopicId
 from corgi.base.limits import COMMAND_BYTES_MAX
 from corgi.base.ports import ClientSession
 from corgi.base.settled_by import worker_label
+from corgi.broker.access.declarations import handles
+from corgi.broker.queues import rules
 from corgi.broker.queues.led_partitions import LedPartitions
 from corgi.broker.queues.partition import GroupConsumers, Partition
 from corgi.broker.queues.revocations import Revocations
@@ -36,7 +38,7 @@ from corgi.broker.queues.workers import Worker
 from corgi.broker.service.bounds import timeout_s
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.router import PartitionRouter
-from corgi.broker.service.service import Handler, Service
+from corgi.broker.service.service import Service
 from corgi.broker.service.tasks import NoClient
 from corgi.broker.service.validation import check_writable
 from corgi.state import dedup
@@ -96,9 +98,6 @@ class Settling(Service):
         self._heard = heard
         self._warn_at = 0.0
 
-    def handlers(self) -> Mapping[type, Handler]:
-        return {SettleMessages: cast("Handler", self.settle)}
-
     def gauges(self) -> dict[str, float]:
         sizes = [
             (len(work.dispatch.settled.tries), tries_max(self._host.groups[part.group].level))
@@ -110,6 +109,7 @@ class Settling(Service):
             "queue_retry_tables_full": sum(size >= capacity for size, capacity in sizes),
         }
 
+    @handles(SettleMessages, permission=rules.may_settle, messaging=True)
     def settle(self, client: ClientSession, correlation: int, message: SettleMessages, payload: memoryview) -> None:
         """Reply once the settlement has been applied."""
         self._heard(client)

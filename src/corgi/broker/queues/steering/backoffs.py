@@ -6,7 +6,6 @@ later, so no attempt and no lease is overwritten.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from functools import partial
 from itertools import islice
 
@@ -14,12 +13,17 @@ from corgi.base import levels, settled_by
 from corgi.base.errors import OK
 from corgi.base.ids import Offset
 from corgi.base.ports import ClientSession
+from corgi.broker.access.declarations import Feature, handles
+from corgi.broker.access.permissions import (
+    consumes,
+)
+from corgi.broker.queues import rules
 from corgi.broker.queues.led_partitions import LedPartitions, Reply, replier
 from corgi.broker.queues.partition import GroupConsumers, Partition
 from corgi.broker.queues.sessions import index_of
 from corgi.broker.queues.steering.cancellation import job_over
 from corgi.broker.service.host import ServiceHost
-from corgi.broker.service.service import Handler, Service, plain
+from corgi.broker.service.service import Service
 from corgi.state.settled import NO_WAIT, Settlement
 from corgi.wire.steering_messages import ExpediteJobs, ExpediteJobsReply
 
@@ -33,15 +37,17 @@ class Backoffs(Service):
         self._host = host
         self._led = led
 
-    def handlers(self) -> Mapping[type, Handler]:
-        return {ExpediteJobs: plain(self.expedite)}
-
+    @handles(
+        ExpediteJobs,
+        permission=consumes,
+        feature=Feature(levels.STEERED_JOBS, "running a job now"),
+        audit=rules.audit_expedite,
+    )
     def expedite(self, client: ClientSession, correlation: int, message: ExpediteJobs) -> None:
         reply = replier(client, correlation, ExpediteJobsReply)
 
         def go(part: Partition) -> None:
             index_of(part)
-            self._host.require_level(self._host.groups[part.group].level, levels.STEERED_JOBS, "running a job now")
             self._led.after_barrier(part, partial(self._expedite, part, message, reply), reply)
 
         self._led.with_partition(message.topic, message.partition, go, reply)

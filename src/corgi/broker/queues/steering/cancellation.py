@@ -14,7 +14,7 @@ Invariant: a job that is reported as not running never starts afterwards.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from functools import partial
 from hashlib import blake2b
 from typing import NamedTuple
@@ -24,6 +24,11 @@ from corgi.base.command import CommandKind, encode_data
 from corgi.base.errors import CHECKPOINT_MOVED, OK, CorgiError
 from corgi.base.ids import CHECKPOINTS, Offset
 from corgi.base.ports import ClientSession
+from corgi.broker.access.declarations import Feature, handles
+from corgi.broker.access.permissions import (
+    consumes,
+)
+from corgi.broker.queues import rules
 from corgi.broker.queues.cancellation_marks import write_mark
 from corgi.broker.queues.led_partitions import LedPartitions, Reply, replier
 from corgi.broker.queues.partition import GroupConsumers, Partition
@@ -32,7 +37,7 @@ from corgi.broker.queues.sessions import index_of
 from corgi.broker.queues.settlement.settlements import SUBMIT_S, settlement_batch
 from corgi.broker.queues.workers import Worker
 from corgi.broker.service.host import ServiceHost
-from corgi.broker.service.service import Handler, Service, plain
+from corgi.broker.service.service import Service
 from corgi.state import dedup
 from corgi.state.commands import guard_producer_at
 from corgi.state.data_records import data_record
@@ -61,9 +66,12 @@ class Cancellations(Service):
         self._revocations = revocations
         self._withheld: set[tuple[GroupConsumers, Offset]] = set()
 
-    def handlers(self) -> Mapping[type, Handler]:
-        return {CancelJob: plain(self.cancel)}
-
+    @handles(
+        CancelJob,
+        permission=consumes,
+        feature=Feature(levels.STEERED_JOBS, "cancelling a job"),
+        audit=rules.audit_cancel,
+    )
     def cancel(self, client: ClientSession, correlation: int, message: CancelJob) -> None:
         reply = replier(client, correlation, CancelJobReply)
 

@@ -8,18 +8,22 @@ Invariant: a request examines at most EXAMINED_MAX jobs, whatever the backlog.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from functools import partial
 
 from corgi.base.errors import OK
 from corgi.base.ids import Offset
 from corgi.base.ports import ClientSession
+from corgi.broker.access.declarations import handles
+from corgi.broker.access.permissions import (
+    consumes,
+)
 from corgi.broker.queues.led_partitions import LedPartitions, replier
 from corgi.broker.queues.partition import GroupConsumers, Partition
 from corgi.broker.queues.sessions import index_of
 from corgi.broker.queues.workers import Worker
 from corgi.broker.service.host import ServiceHost
-from corgi.broker.service.service import Handler, Service, plain
+from corgi.broker.service.service import Service
 from corgi.state.settled import NO_WAIT, Try
 from corgi.wire.steering_messages import JobInfo, ListJobs, ListJobsReply
 
@@ -34,9 +38,7 @@ class JobLists(Service):
         self._host = host
         self._led = led
 
-    def handlers(self) -> Mapping[type, Handler]:
-        return {ListJobs: plain(self.list_jobs)}
-
+    @handles(ListJobs, permission=consumes)
     def list_jobs(self, client: ClientSession, correlation: int, message: ListJobs) -> None:
         reply = replier(client, correlation, ListJobsReply)
 

@@ -21,11 +21,11 @@ from corgi.auth.tokens import RECOVERY_PREFIX, digest_of
 from corgi.base.certificate_times import CertificateTimes
 from corgi.base.directory import EMPTY, TOKEN_ID_BYTES, Directory, TokenRecord
 from corgi.base.errors import CorgiError
+from corgi.broker.access.attempts import Attempts
+from corgi.broker.access.denials import LOGIN, Denial, Denials, RateLimitedLog
+from corgi.broker.access.letters import LetterTopics
 from corgi.broker.service.dates import date_unknown
 from corgi.broker.service.host import ServiceHost
-from corgi.broker.users.attempts import Attempts
-from corgi.broker.users.denials import LOGIN, Denial, Denials, RateLimitedLog
-from corgi.broker.users.letters import LetterTopics
 
 BURST_S = 1.0  # a user may save up this many seconds of its byte quota
 REQUEST_BYTES = 1_024  # what each request counts beside its payload, so that a quota also limits small requests

@@ -1,4 +1,4 @@
-"""The checks from which the rows of the authorization table are built.
+"""The checks from which the permissions and filters of requests are built.
 
 A denial names the missing permission, but never a topic that the caller may not describe.
 """
@@ -14,9 +14,9 @@ from corgi.base.command import Buffer
 from corgi.base.errors import CorgiError
 from corgi.base.ids import AUDIT, AUDIT_NAME, CHECKPOINTS, FIRST_USER_TOPIC, SYSTEM_TOPIC_NAMES, TopicId
 from corgi.base.ports import Message
+from corgi.broker.access.authority import Authority, Caller
+from corgi.broker.access.letters import LETTER_TOPICS_MAX
 from corgi.broker.service.host import ServiceHost
-from corgi.broker.users.authority import Authority, Caller
-from corgi.broker.users.letters import LETTER_TOPICS_MAX
 
 CACHED_MAX = 4_096  # permitted (operation, topic id) pairs per connection
 _SYSTEM_NAMES = {**SYSTEM_TOPIC_NAMES, AUDIT: AUDIT_NAME}

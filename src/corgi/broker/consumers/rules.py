@@ -1,0 +1,82 @@
+"""The permissions, filters and audit entries of the requests about consumer groups."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+from msgspec.structs import replace
+
+from corgi.auth.access import Operation
+from corgi.broker.access.appends import may_append_all
+from corgi.broker.access.check import Check, Narrowed
+from corgi.broker.access.entries import Entry, NameOf, positions
+from corgi.wire import group_messages as g
+
+
+def may_join(check: Check, message: g.GroupHeartbeat, _: memoryview) -> None:
+    check.group(Operation.READ, message.group)
+    for name in message.topics:
+        check.topic(Operation.READ, name)
+
+
+def may_commit(check: Check, message: g.Commit, payload: memoryview) -> Narrowed | None:
+    check.group(Operation.READ, message.group)
+    for entry in message.entries:
+        check.topic_id(Operation.READ, entry.topic)
+    return may_append_all(check, message, "results", payload)
+
+
+def may_read_cursors(check: Check, message: g.Cursors, _: memoryview) -> None:
+    check.group(Operation.DESCRIBE, message.group)
+    check.topic_ids(Operation.DESCRIBE, message.units or ())
+
+
+def may_reset(check: Check, message: g.ResetGroup, _: memoryview) -> None:
+    check.group(Operation.READ, message.group)
+    check.topic_ids(Operation.READ, message.offsets)
+
+
+def visible_cursors(check: Check, reply: g.CursorsReply) -> g.CursorsReply:
+    return replace(reply, cursors=_of_visible_topics(check, reply.cursors))
+
+
+def visible_groups(check: Check, reply: g.ListGroupsReply) -> g.ListGroupsReply:
+    groups = [
+        replace(group, topics=_visible_names(check, group.topics))
+        for group in reply.groups
+        if check.sees_group(group.name)
+    ]
+    return replace(reply, groups=tuple(groups))
+
+
+def visible_description(check: Check, reply: g.DescribeGroupReply) -> g.DescribeGroupReply:
+    members = tuple([replace(member, topics=_visible_names(check, member.topics)) for member in reply.members])
+    cursors = _of_visible_topics(check, reply.cursors)
+    settled = _of_visible_topics(check, reply.settled)
+    return replace(reply, members=members, cursors=cursors, settled=settled)
+
+
+def visible_sessions(check: Check, reply: g.SessionsReply) -> g.SessionsReply:
+    sessions = [
+        session
+        for session in _of_visible_topics(check, reply.sessions)
+        if not session.group or check.sees_group(session.group)
+    ]
+    return replace(reply, sessions=tuple(sessions))
+
+
+def audit_delete(request: g.DeleteGroup, _: NameOf) -> Entry:
+    return "delete-group", request.group, ""
+
+
+def audit_reset(request: g.ResetGroup, name_of: NameOf) -> Entry:
+    return "reset-group", request.group, positions(request.offsets, name_of)
+
+
+def _visible_names(check: Check, names: Sequence[str]) -> tuple[str, ...]:
+    return tuple(filter(check.sees_topic, names))
+
+
+def _of_visible_topics(check: Check, items: Sequence[Any]) -> tuple[Any, ...]:
+    return tuple([item for item in items if check.sees(item.topic)])

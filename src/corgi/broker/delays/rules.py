@@ -1,0 +1,64 @@
+"""The permissions, filters and audit entries of the requests about timers and schedules."""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from corgi.auth.access import CLUSTER_NAME, Kind, Operation
+from corgi.base.ids import TopicId
+from corgi.broker.access.check import Check, Narrowed
+from corgi.broker.access.entries import Entry, NameOf, detail
+from corgi.wire.delay_messages import CancelTimer, ListTimers
+from corgi.wire.schedule_messages import ChangeSchedule, ListSchedules, ListSchedulesReply
+from corgi.wire.steering_messages import FireTimers
+
+
+def may_list(check: Check, message: ListTimers | ListSchedules, _: memoryview) -> Narrowed | None:
+    """Restrict the request, because a total or a limited list could not be filtered afterwards.
+
+    A publisher may look up a schedule by its name, which the SDK does to put or delete it.
+    """
+
+    def publishes(topic: TopicId) -> bool:
+        return isinstance(message, ListSchedules) and bool(message.name) and check.sees(topic, Operation.WRITE)
+
+    for topic in message.topics or ():
+        if not publishes(topic):
+            check.topic_id(Operation.READ, topic)
+    if message.topics is not None or check.caller.unfiltered:
+        return None
+    topics = [topic for topic in check.topics.by_id if check.sees(topic, Operation.READ) or publishes(topic)]
+    return Narrowed(replace(message, topics=tuple(topics)))
+
+
+def visible_schedules(check: Check, reply: ListSchedulesReply) -> ListSchedulesReply:
+    """Of other users' schedules, show the owner only with Describe on the cluster, and the message only with Read."""
+    lists_users = check.caller.may(Operation.DESCRIBE, Kind.CLUSTER, CLUSTER_NAME)
+    schedules = []
+    for schedule in reply.schedules:
+        own = schedule.owner is not None and schedule.owner.user == check.caller.principal.user
+        shown = schedule if own or lists_users else replace(schedule, owner=None)
+        if not own and not check.sees(schedule.topic, Operation.READ):
+            shown = replace(shown, key=None, value=None, headers=(), truncated=False)
+        schedules.append(shown)
+    return replace(reply, schedules=tuple(schedules))
+
+
+def audit_cancel(request: CancelTimer, name_of: NameOf) -> Entry | None:
+    if request.find or not request.audited:
+        return None
+    return "cancel-timer", name_of(request.topic), detail(partition=request.partition, timer=request.id.hex())
+
+
+def audit_fire(request: FireTimers, name_of: NameOf) -> Entry | None:
+    if request.before < 0:
+        return None  # it only asks which timers exist
+    if request.id is None:
+        return "fire-timers", name_of(request.topic), detail(partition=request.partition)
+    return "fire-timer", name_of(request.topic), detail(partition=request.partition, timer=request.id.hex())
+
+
+def audit_schedule(request: ChangeSchedule, name_of: NameOf) -> Entry:
+    if not request.length:
+        return "delete-schedule", request.name, detail(topic=name_of(request.topic))
+    return "put-schedule", request.name, detail(topic=name_of(request.topic), cron=request.cron, zone=request.zone)

@@ -1,0 +1,52 @@
+"""The handlers of native requests, made from the methods that services declare (``access/declarations``)."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from typing import Any
+
+from corgi.base.levels import Level
+from corgi.base.ports import ClientSession, Message
+from corgi.broker.access.declarations import Declaration, DeclaredMethod, Feature, declared_methods
+from corgi.broker.service.host import ServiceHost
+from corgi.broker.service.service import Service
+
+Handler = Callable[[ClientSession, int, Message, memoryview], None]
+
+
+def handlers_of(service: Service, host: ServiceHost) -> Iterator[tuple[Declaration, Handler]]:
+    """Yield each request that the service or one of its parts declares, with its handler."""
+    for owner in (service, *service.handler_parts()):
+        for declared in declared_methods(owner):
+            handler = _as_handler(getattr(owner, declared.name), declared)
+            feature = declared.declaration.feature
+            if feature is not None:
+                handler = _requiring(feature, handler, host)
+            yield declared.declaration, handler
+
+
+def _as_handler(method: Callable[..., None], declared: DeclaredMethod) -> Handler:
+    """Adapt a declared method to the arguments with which the node calls every handler."""
+    if declared.takes_payload:
+        return method
+    return lambda client, correlation, message, _: method(client, correlation, message)
+
+
+def _requiring(feature: Feature, handler: Handler, host: ServiceHost) -> Handler:
+    """Refuse the request below the feature's level. Levels only rise, so the check holds across the handler's waits."""
+
+    def checked(client: ClientSession, correlation: int, message: Message, payload: memoryview) -> None:
+        host.require_level(_level_for(message, host), feature.level, feature.name)
+        handler(client, correlation, message, payload)
+
+    return checked
+
+
+def _level_for(message: Any, host: ServiceHost) -> Level:
+    """Return the level of the Paxos group of the request's partition, or the metadata's if it names no partition."""
+    if not (hasattr(message, "topic") and hasattr(message, "partition")):
+        return host.meta.level
+    topic = host.meta.topics.by_id.get(message.topic)
+    if topic is not None and (number := topic.group_of(message.partition)) < len(host.groups):
+        return host.groups[number].level
+    return min([group.level for group in host.groups])  # the partition may open before this node knows its topic

@@ -1,0 +1,66 @@
+"""The permissions and audit entries of the requests about queues and their jobs."""
+
+from __future__ import annotations
+
+from corgi.auth.access import Operation
+from corgi.base.dead_letters import dead_topic
+from corgi.broker.access.appends import may_append_all
+from corgi.broker.access.check import Check, Narrowed
+from corgi.broker.access.entries import Entry, NameOf, detail
+from corgi.broker.access.permissions import consumes
+from corgi.wire import queue_messages as q
+from corgi.wire import steering_messages as s
+
+
+def may_settle(check: Check, message: q.SettleMessages, payload: memoryview) -> Narrowed | None:
+    consumes(check, message, payload)
+    if (message.dead or message.attempts_max) and check.caller.queue is None:  # the broker may create the topic
+        check.letter_topic(dead_topic(check.name_of(message.topic), message.group), reserve=bool(message.dead))
+    return may_append_all(check, message, "results", payload)
+
+
+def may_count(check: Check, message: q.CountQueues, _: memoryview) -> None:
+    check.topic_id(Operation.READ if message.paused_keys else Operation.DESCRIBE, message.topic)
+    check.group(Operation.DESCRIBE, message.group)
+
+
+def may_purge(check: Check, message: q.PurgeQueues, payload: memoryview) -> None:
+    consumes(check, message, payload)
+    if message.timers:  # they belong to all consumer groups
+        check.topic_id(Operation.WRITE, message.topic)
+
+
+def audit_purge(request: q.PurgeQueues, name_of: NameOf) -> Entry | None:
+    if request.before < 0:
+        return None  # it only asks where the purge will end
+    action = "purge-timers" if request.timers else "purge-queues"
+    return action, request.group, detail(topic=name_of(request.topic), partition=request.partition)
+
+
+def audit_control(request: q.ControlQueues, name_of: NameOf) -> Entry:
+    change = request.change
+    if change.paused is None:
+        action = "limit-queues"
+    elif change.paused:
+        action = "pause-queues"
+    else:
+        action = "resume-queues"
+    key = None if change.key is None else change.key.decode(errors="replace")
+    where = detail(topic=name_of(request.topic), partition=request.partition, key=key, **change.limits)
+    return action, request.group, where
+
+
+def audit_cancel(request: s.CancelJob, name_of: NameOf) -> Entry:
+    where = detail(topic=name_of(request.topic), partition=request.partition, offset=request.offset)
+    return "cancel-job", request.group, where
+
+
+def audit_expedite(request: s.ExpediteJobs, name_of: NameOf) -> Entry:
+    topic = name_of(request.topic)
+    if request.onward:
+        return (
+            "run-jobs-now",
+            request.group,
+            detail(topic=topic, partition=request.partition, from_offset=request.first),
+        )
+    return "run-job-now", request.group, detail(topic=topic, partition=request.partition, offset=request.first)
