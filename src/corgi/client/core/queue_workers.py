@@ -25,6 +25,7 @@ from typing import NamedTuple, Protocol, TypeAlias
 from corgi.base.errors import CorgiError, error_from_number
 from corgi.base.ids import NodeId, Offset, TopicId
 from corgi.base.limits import HEADER_BYTES_MAX
+from corgi.client.core.attachment_states import Event, State, next_state
 from corgi.client.core.backoff import Backoff
 from corgi.client.core.isolation import Isolation
 from corgi.client.core.links import Answer, Chance, Clock, Link
@@ -136,7 +137,10 @@ class WorkerSet:
 class Attachment:
     """One worker's attachment to a leader.
 
+    ``has_started`` and ``kept`` are signals from other threads, so they cannot be part of ``state``.
+
     Attributes:
+        state: See ``attachment_states``.
         node: The leader that it is attached to, in ``term``.
         confirmed_at: The time of the last heartbeat that a leader confirmed.
         held_s: How long after that it keeps its in-flight messages.
@@ -150,20 +154,19 @@ class Attachment:
         kept: Another thread has taken it over, because the event loop was blocked; see ``QueueWorkers.reclaim``.
         unanswered: Its attach and stop requests without a reply.
         may_sleep: Its leader allows it to sleep.
-        used: It has received messages since its last heartbeat.
-        asleep: It holds nothing, and its lease is not renewed.
         early: The deliveries that have arrived while it sleeps.
     """
 
     __slots__ = (
-        "asleep", "backoff", "confirmed_at", "early", "ended", "has_started", "held_s", "history", "kept", "known_as",
-        "listener", "may_sleep", "node", "number", "on_stopped", "resets", "retry_at", "revoked", "spec",
-        "started_at", "term", "unanswered", "unnamed", "used", "worker_set",
+        "backoff", "confirmed_at", "early", "has_started", "held_s", "history", "kept", "known_as", "listener",
+        "may_sleep", "node", "number", "on_stopped", "resets", "retry_at", "revoked", "spec", "started_at", "state",
+        "term", "unanswered", "unnamed", "worker_set",
     )  # fmt: skip
 
     def __init__(
         self, spec: WorkerSpec, listener: Listener, worker_set: WorkerSet, backoff: Backoff, now: float
     ) -> None:
+        self.state = State.DUE
         self.spec = spec
         self.listener = listener
         self.worker_set = worker_set
@@ -178,17 +181,26 @@ class Attachment:
         self.unnamed: tuple[Offset, ...] = ()
         self.resets = UNKNOWN_RESETS
         self.history = ""
-        self.has_started = self.kept = self.ended = self.revoked = False
-        self.may_sleep = self.used = self.asleep = False
+        self.has_started = False
+        self.kept = False
+        self.revoked = False
+        self.may_sleep = False
         self.early: list[tuple[Taken, bytes]] = []
         self.started_at: dict[Offset, float] = {}
         self.unanswered = 0
         self.on_stopped: Callable[[], None] | None = None
 
+    def note(self, event: Event) -> None:
+        self.state = next_state(self.state, event)
+
+    @property
+    def ended(self) -> bool:
+        return self.state is State.ENDED
+
     @property
     def attach_due(self) -> bool:
         """Whether it must attach, and has not sent the request yet."""
-        return self.number == NO_NUMBER
+        return self.state is State.DUE
 
     @property
     def has_outdated_leader(self) -> bool:
@@ -302,7 +314,7 @@ class QueueWorkers:
             self.on_kept()
             return False
         now = self._clock.now()
-        if now - work.confirmed_at <= work.held_s or work.asleep:
+        if now - work.confirmed_at <= work.held_s or work.state is State.ASLEEP:
             return True
         self._lose(work, now)
         return False
@@ -317,14 +329,18 @@ class QueueWorkers:
             self.on_kept()
             return
         if isinstance(message, Taken):
-            if work.asleep:
+            if work.state is State.ASLEEP:
                 work.early.append((message, bytes(payload)))
                 if len(work.early) == 1:
                     self._heartbeat(work.node, self._clock.now())
             else:
-                work.used = True
+                if work.state is State.QUIET:
+                    work.note(Event.DELIVERED)
                 self._deliver(work, message, payload)
-            return
+        else:
+            self._ended_by_leader(work, message)
+
+    def _ended_by_leader(self, work: Attachment, message: WorkEnded) -> None:
         error = error_from_number(message.error, message.message)
         if message.timed_out:
             self._lose(work, self._clock.now())
@@ -373,7 +389,7 @@ class QueueWorkers:
         self.advanced_at = now
         if now >= self._check_at:
             for work in [one for one in self._all if one.has_started or not one.trusted_at(now)]:
-                if self.holds(work) and not work.asleep:
+                if self.holds(work) and work.state is not State.ASLEEP:
                     self.report_starts(work)
             self._check_at = max(now + LEASE_CHECK_S, min(map(_needs_check_at, self._all), default=now))
         for node, at in list(self._heartbeat_at.items()):
@@ -430,7 +446,9 @@ class QueueWorkers:
 
     def _attach(self, work: Attachment) -> None:
         self._number += 1
-        number = work.number = self._number
+        number = self._number
+        work.number = number
+        work.note(Event.ATTACH_SENT)
         self._by_number[number] = work
         spec = work.spec
         message = Work(
@@ -464,17 +482,23 @@ class QueueWorkers:
                     work.listener.failed(error)
                 return
             work.backoff.reset()
-            work.unnamed, work.revoked = (), False
+            work.note(Event.ATTACH_ACCEPTED)
+            work.unnamed = ()
+            work.revoked = False
             assert isinstance(answer, WorkReply), "any other response is an error"
             work.confirmed_at = ask.sent_at - answer.led_before_ms / 1000
-            work.node, work.term, work.known_as = ask.node, answer.term, (ask.node, number)
-            work.may_sleep, self._spoke_at[ask.node] = answer.sleeps, ask.sent_at
+            work.node = ask.node
+            work.term = answer.term
+            work.known_as = (ask.node, number)
+            work.may_sleep = answer.sleeps
+            self._spoke_at[ask.node] = ask.sent_at
             self._learn_term(work, work.term)
             work.worker_set.attached += 1
             work.worker_set.awaited |= answer.awaited
             both = answer.resets, work.resets
             was_reset = answer.resets != work.resets and UNKNOWN_RESETS not in both and message.held
-            work.resets, work.history = answer.resets, work.history or self._routing.history
+            work.resets = answer.resets
+            work.history = work.history or self._routing.history
             if was_reset:
                 work.listener.lost()
             if was_reset or ask.node not in self._routing.links:
@@ -526,8 +550,10 @@ class QueueWorkers:
     def _reattach(self, work: Attachment) -> None:
         self._by_number.pop(work.number, None)
         self._detached(work)
-        if work.asleep:  # it has no lease that could lapse; the leader takes back the deliveries that wait here
-            work.asleep, work.early, work.confirmed_at = False, [], self._clock.now()
+        if work.state is State.ASLEEP:  # it has no lease that could lapse
+            work.early = []  # the leader takes these deliveries back
+            work.confirmed_at = self._clock.now()
+        work.note(Event.DETACHED)
         self._check_soon()
         work.number = NO_NUMBER
         work.retry_at = self._clock.now()
@@ -551,7 +577,7 @@ class QueueWorkers:
     def _drop(self, work: Attachment) -> None:
         if work.ended:
             return
-        work.ended = True
+        work.note(Event.STOPPED)
         self._all.pop(work, None)
         self._detached(work)
         work.worker_set.count -= 1
@@ -568,9 +594,9 @@ class QueueWorkers:
         if not here or link is None:
             self._heartbeat_at.pop(node, None)
             return
-        busy = any(work.used or work.early or work.kept or not work.may_sleep or work.listener.held() for work in here)
+        busy = any(map(_needs_lease, here))
         for work in here:
-            work.used, work.asleep = False, work.asleep or not busy
+            work.note(Event.HEARTBEAT_BUSY if busy else Event.HEARTBEAT_IDLE)
         session_s = min([work.spec.session_ms for work in here]) / 1000
         renewed = {work: work.number for work in here} if busy else {}
         if not renewed and now < (due := self._sleep_until(self._spoke_at[node], session_s)):
@@ -590,7 +616,7 @@ class QueueWorkers:
                     work.confirmed_at = max(work.confirmed_at, now - answer.led_before_ms / 1000)
                 if work.number in answer.ended:
                     self._reattach(work)
-                elif work.asleep and renewed.get(work) == work.number:
+                elif work.state is State.ASLEEP and renewed.get(work) == work.number:
                     self._wake_up(work, link)
 
         asleep = tuple([work.number for work in here if work not in renewed])
@@ -604,7 +630,10 @@ class QueueWorkers:
 
     def _wake_up(self, work: Attachment, link: Link) -> None:
         """Pass on the deliveries that have waited for the lease."""
-        early, work.early, work.asleep, number = work.early, [], False, work.number
+        early = work.early
+        number = work.number
+        work.early = []
+        work.note(Event.WOKEN)
         try:
             for message, payload in early:
                 if work.number == number and not work.ended:
@@ -613,9 +642,16 @@ class QueueWorkers:
             link.close()  # a malformed batch
 
 
+def _needs_lease(work: Attachment) -> bool:
+    """Return whether a worker must stay awake, or wake up."""
+    if work.state is State.BUSY or work.kept or not work.may_sleep:
+        return True
+    return bool(work.early or work.listener.held())
+
+
 def _needs_check_at(work: Attachment) -> float:
     """Return the time until which a worker has no start to report and no lease that could be in danger."""
-    if work.asleep:
+    if work.state is State.ASLEEP:
         return inf
     if not work.may_sleep or work.listener.held():
         return -inf
