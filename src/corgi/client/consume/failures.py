@@ -12,7 +12,7 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Coroutine
 from math import inf
-from typing import Any
+from typing import Any, cast
 
 from corgi.base import levels
 from corgi.base.dead_letters import fits
@@ -22,9 +22,10 @@ from corgi.base.records import RecordFields
 from corgi.client.arguments import Duration, seconds
 from corgi.client.consume.dead_letters import DeadLetterWriter
 from corgi.client.consume.delivered import Delivered, Result, cannot_postpone, location
-from corgi.client.consume.retry_policy import Postponed, RetryPolicy, error_text
+from corgi.client.consume.retry_policy import Postponed, Rejected, RetryPolicy, error_text, retry_request
 from corgi.client.consume.source import Leases
 from corgi.client.consume.tracebacks import Reason, traceback_in, traceback_of
+from corgi.client.consume.verdicts import Action, Verdict
 from corgi.client.core.backoff import Backoff
 from corgi.client.trace.attempts import FailureReporter, final_failure
 from corgi.client.transport.shell import Shell
@@ -86,17 +87,19 @@ class FailureHandler:
                 return
         self.redeliver(leases, message, delay_s, reason)
 
-    def postponement(self, delay: Duration) -> Postponed:
-        """Validate a call of ``message.postpone()``, and return its verdict. Any thread may call this."""
-        if self.postpone_at_leader is None:
-            raise cannot_postpone()
-        if self._shell.core.routing.level < levels.STEERED_JOBS:
-            raise levels.not_active("postponing a job", levels.STEERED_JOBS)
-        delay_s = seconds(delay, "delay")
-        if delay_s * 1000 > DELAY_MS_MAX:
-            text = f"a job can be postponed by at most {DELAY_MS_MAX // 86_400_000} days, not {delay!r}"
-            raise CorgiError("invalid-argument", text, hint="for a longer wait, publish it again with delay=")
-        return Postponed(delay_s)
+    def failure_for(self, verdict: Verdict, delay_max_s: float) -> Exception:
+        """Validate a verdict that ends an attempt without success, and return the exception for ``fail``.
+
+        Any thread may call this. ``delay_max_s`` is the longest delay of a retry.
+        """
+        if verdict.action is Action.RETRY:
+            return retry_request(verdict.delay, delay_max_s)
+        if verdict.action is Action.POSTPONE:
+            return self._postponement(cast("Duration", verdict.delay))
+        if verdict.action is Action.REJECT:
+            return Rejected(verdict.reason or "rejected")
+        assert verdict.error is not None, verdict
+        return verdict.error
 
     def redeliver(self, leases: Leases, message: Delivered[Any], delay_s: float, reason: str) -> None:
         """Schedule another attempt in place, regardless of the number of attempts."""
@@ -161,6 +164,17 @@ class FailureHandler:
             for task in self._moves:
                 task.cancel()
         await self._reporter.close()
+
+    def _postponement(self, delay: Duration) -> Postponed:
+        if self.postpone_at_leader is None:
+            raise cannot_postpone()
+        if self._shell.core.routing.level < levels.STEERED_JOBS:
+            raise levels.not_active("postponing a job", levels.STEERED_JOBS)
+        delay_s = seconds(delay, "delay")
+        if delay_s * 1000 > DELAY_MS_MAX:
+            text = f"a job can be postponed by at most {DELAY_MS_MAX // 86_400_000} days, not {delay!r}"
+            raise CorgiError("invalid-argument", text, hint="for a longer wait, publish it again with delay=")
+        return Postponed(delay_s)
 
     def _log_exception(self, message: Delivered[Any], error: BaseException, *, last: bool) -> None:
         """Log a traceback. The first and last attempts use the level at which error trackers report it."""

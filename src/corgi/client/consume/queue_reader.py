@@ -22,8 +22,8 @@ from corgi.client.consume.retry_policy import (
     Rejected,
     RetryPolicy,
     error_text,
-    retry_request,
 )
+from corgi.client.consume.verdicts import ACKNOWLEDGE, Action, Verdict
 from corgi.client.publish.publishing import Key, as_bytes
 from corgi.client.transport.requests import route_of
 from corgi.client.transport.shell import Shell
@@ -82,7 +82,7 @@ class QueueReader(Generic[V]):
                     if self._decode is not None:
                         message.value = decoded_value(self._decode, message)
                 except Rejected as error:
-                    self._settler.failed(message, error)
+                    self._settler.settle(message, Verdict(Action.FAIL, error=error))
                     continue
                 self._last = message
                 return message
@@ -152,35 +152,23 @@ class _ReaderSettler:
     def cancelled(self, messages: Sequence[Delivered[Any]]) -> None:
         """Do nothing: the application can ask ``Delivered.cancelled``."""
 
-    def ack(self, message: Delivered[Any]) -> None:
+    def settle(self, message: Delivered[Any], verdict: Verdict) -> None:
+        if verdict.error is not None and message.verdict is not None:
+            logger.warning("%s raised after it was settled: %s", location(message), error_text(verdict.error))
+            return
         self._check(message)
-        message.verdict = "acknowledged"
-        self.source.ack(message)
-        self._changed.set()
-
-    def retry(self, message: Delivered[Any], after: Duration | None) -> None:
-        self._check(message)
-        self.failed(message, retry_request(after, self.source.delay_max_s))
-
-    def postpone(self, message: Delivered[Any], delay: Duration) -> None:
-        self._check(message)
-        self.failed(message, self._failures.postponement(delay))
-
-    def reject(self, message: Delivered[Any], reason: str) -> None:
-        self._check(message)
-        self.failed(message, Rejected(reason or "rejected"))
+        if verdict is ACKNOWLEDGE:
+            message.verdict = "acknowledged"
+            self.source.ack(message)
+            self._changed.set()
+        else:
+            failure = self._failures.failure_for(verdict, self.source.delay_max_s)
+            message.verdict = "failed"
+            self._failures.fail(self.source, message, failure)
 
     def extend(self, message: Delivered[Any], by: Duration | None) -> None:
         """Check the lease only: it lasts as long as the reader's session."""
         self._check(message)
-
-    def failed(self, message: Delivered[Any], error: Exception) -> None:
-        if message.verdict is not None:
-            logger.warning("%s raised after it was settled: %s", location(message), error_text(error))
-            return
-        self._check(message)
-        message.verdict = "failed"
-        self._failures.fail(self.source, message, error)
 
     def _check(self, message: Delivered[Any]) -> None:
         if message.verdict is not None or not self.source.holds(message):

@@ -12,9 +12,9 @@ from typing import Any, Generic, Self, TypeVar
 from corgi.base.errors import CorgiError
 from corgi.client.arguments import Duration, seconds
 from corgi.client.consume.delivered import message_fields, not_delivered
-from corgi.client.consume.retry_policy import reason_text, retry_request
+from corgi.client.consume.retry_policy import reason_text
+from corgi.client.consume.verdicts import ACKNOWLEDGE, RELEASE, Action, Verdict
 from corgi.client.messages import Message
-from corgi.wire.queue_bounds import DELAY_MS_MAX
 
 V = TypeVar("V")
 
@@ -149,7 +149,7 @@ class Received(Message[V], Generic[V]):
         Raises:
             CorgiError: `not-delivered` if the message is already settled.
         """
-        return self._settle("ack", None, "")
+        return self._settle(ACKNOWLEDGE)
 
     def retry(self, after: Duration | None = None, *, reason: str | BaseException = "") -> Settlement:
         """Count a failed attempt, and redeliver the message later. After the last attempt it is dead-lettered.
@@ -161,8 +161,7 @@ class Received(Message[V], Generic[V]):
         Raises:
             CorgiError: `invalid-argument` for an invalid delay, or `not-delivered` if the message is already settled.
         """
-        request = retry_request(after, DELAY_MS_MAX / 1000)
-        return self._settle("retry", request, reason_text(reason or request))
+        return self._settle(Verdict(Action.RETRY, after, reason_text(reason or "")))
 
     def postpone(self, delay: Duration) -> Settlement:
         """Redeliver the message later, without counting an attempt. The later messages of its key wait.
@@ -174,7 +173,7 @@ class Received(Message[V], Generic[V]):
             CorgiError: `invalid-argument` for an invalid delay or after `mq.leases.extend`, `not-delivered` if the
                 message is already settled, or `unsupported-version` below feature level 5.
         """
-        return self._settle("postpone", self._held().postponement(delay), "")
+        return self._settle(Verdict(Action.POSTPONE, delay))
 
     def reject(self, reason: str | BaseException = "") -> Settlement:
         """Move the message to the dead-letter topic without further attempts.
@@ -185,7 +184,7 @@ class Received(Message[V], Generic[V]):
         Raises:
             CorgiError: `not-delivered` if the message is already settled.
         """
-        return self._settle("reject", None, reason_text(reason or "rejected"))
+        return self._settle(Verdict(Action.REJECT, reason=reason_text(reason or "rejected")))
 
     def release(self) -> Settlement:
         """Return the message for immediate redelivery, without counting an attempt.
@@ -193,7 +192,7 @@ class Received(Message[V], Generic[V]):
         Raises:
             CorgiError: `not-delivered` if the message is already settled.
         """
-        return self._settle("release", None, "")
+        return self._settle(RELEASE)
 
     def record_failure(self, reason: str | BaseException, *, dead_letter: bool = False) -> Settlement:
         """Add a failure to the message's trace, without settling it. This also works after `ack`.
@@ -232,8 +231,8 @@ class Received(Message[V], Generic[V]):
     ) -> bool:
         return self.__exit__(kind, error, trace)
 
-    def _settle(self, verdict: str, request: Exception | None, reason: str) -> Settlement:
-        settlement: Settlement = self._held().settle(verdict, request, reason)
+    def _settle(self, verdict: Verdict) -> Settlement:
+        settlement: Settlement = self._held().settle(verdict)
         return settlement
 
     def _held(self) -> Any:

@@ -3,19 +3,20 @@
 A handler receives a copy of the message that is valid for one attempt. It can therefore change neither the bytes of a
 dead letter nor, from an abandoned thread, the outcome of a later attempt.
 
-``ack``, ``retry``, ``postpone`` and ``reject`` only record a verdict, which the runner applies when the handler ends.
+``settle`` only records a verdict, which the runner applies when the handler ends.
 That keeps the next message of the key waiting until then, and makes the calls safe from any thread.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import Any, Final, NamedTuple
 
 from corgi.client.arguments import Duration, seconds
 from corgi.client.consume.delivered import Delivered, not_delivered
-from corgi.client.consume.retry_policy import Postponed, Rejected, retry_request
+from corgi.client.consume.failures import FailureHandler
+from corgi.client.consume.verdicts import ACKNOWLEDGE, Action, Verdict
 
 ACKNOWLEDGED: Final = "acknowledged"
 SETTLED: Final = "settled"  # replaces the verdict once the runner has read it
@@ -43,7 +44,7 @@ class Attempt:
     """
 
     __slots__ = (
-        "_at_most_once", "_delay_max_s", "_loop", "_postponement", "_timeout_s", "batch", "checked_at", "copies",
+        "_at_most_once", "_delay_max_s", "_failures", "_loop", "_timeout_s", "batch", "checked_at", "copies",
         "copy", "keeper", "lease", "message", "revoked", "timeout",
     )  # fmt: skip
 
@@ -52,7 +53,7 @@ class Attempt:
         loop: asyncio.AbstractEventLoop,
         timeout_s: float,
         delay_max_s: float,
-        postponement: Callable[[Duration], Postponed],
+        failures: FailureHandler,
         *,
         at_most_once: bool,
     ) -> None:
@@ -68,7 +69,7 @@ class Attempt:
         self._loop: asyncio.AbstractEventLoop | None = loop
         self._timeout_s = timeout_s
         self._delay_max_s = delay_max_s
-        self._postponement = postponement
+        self._failures = failures
         self._at_most_once = at_most_once
 
     @property
@@ -80,28 +81,19 @@ class Attempt:
         """Drop the event loop, which may lead back to a copy. The garbage collector does not traverse messages."""
         self._loop = None
 
-    def ack(self, message: Delivered[Any]) -> None:
-        if not self._at_most_once:
+    def settle(self, message: Delivered[Any], verdict: Verdict) -> None:
+        if verdict is ACKNOWLEDGE:
+            if not self._at_most_once:
+                self._check(message)
+            if message.verdict is None:
+                message.verdict = ACKNOWLEDGED
+        elif verdict.action is Action.FAIL:
             self._check(message)
-        if message.verdict is None:
-            message.verdict = ACKNOWLEDGED
-
-    def retry(self, message: Delivered[Any], after: Duration | None) -> None:
-        self._check_unsettled(message)
-        message.verdict = retry_request(after, self._delay_max_s)
-
-    def postpone(self, message: Delivered[Any], delay: Duration) -> None:
-        self._check_unsettled(message)
-        message.verdict = self._postponement(delay)
-
-    def reject(self, message: Delivered[Any], reason: str) -> None:
-        self._check_unsettled(message)
-        message.verdict = Rejected(reason or "rejected")
-
-    def failed(self, message: Delivered[Any], error: Exception) -> None:
-        self._check(message)
-        if message.verdict is None:
-            message.verdict = error
+            if message.verdict is None:
+                message.verdict = verdict.error
+        else:
+            self._check_unsettled(message)
+            message.verdict = self._failures.failure_for(verdict, self._delay_max_s)
 
     def extend(self, message: Delivered[Any], by: Duration | None) -> None:
         if not self._at_most_once:

@@ -189,7 +189,7 @@ class HandlerRunner:
                 self._loop,
                 options.handler_timeout_s,
                 source.delay_max_s,
-                self._failures.postponement,
+                self._failures,
                 at_most_once=self._at_most_once,
             )
             self._workers[attempt] = self._loop.create_task(self._worker(attempt))

@@ -19,24 +19,32 @@ from functools import partial
 from typing import Any, cast
 
 from corgi.base.errors import CorgiError
-from corgi.client.arguments import Duration, between
+from corgi.client.arguments import between
 from corgi.client.consume.delivered import Delivered, not_delivered
 from corgi.client.consume.failures import FailureHandler
 from corgi.client.consume.handlers.runner import Decode, decoded_value
+from corgi.client.consume.leases import receipts
 from corgi.client.consume.leases.held_messages import REPORTED, QueueMessage
 from corgi.client.consume.leases.inbox import Inbox
 from corgi.client.consume.leases.queue_source import QueueSource
-from corgi.client.consume.leases.receipts import Verdict, receipt_of, settle
 from corgi.client.consume.options import check_queues
 from corgi.client.consume.received import Received, Settlement
-from corgi.client.consume.retry_policy import Postponed, Rejected, RetryRequested
+from corgi.client.consume.retry_policy import Rejected, RetryRequested, reason_text
+from corgi.client.consume.verdicts import ACKNOWLEDGE, RELEASE, Action, Verdict
 from corgi.client.core.routing import TopicRoute
 from corgi.client.transport.requests import route_of
 from corgi.client.transport.shell import Shell
-from corgi.wire.queue_bounds import ROOM_MAX
+from corgi.wire.queue_bounds import DELAY_MS_MAX, ROOM_MAX
 
 logger = logging.getLogger("corgi.client")
 OnRevoked = Callable[[list[Received[Any]]], object]
+_RECEIPT_ACTIONS = {
+    Action.ACKNOWLEDGE: "ack",
+    Action.RETRY: "retry",
+    Action.POSTPONE: "postpone",  # refused; it gets here only if the lease was extended in the meantime
+    Action.REJECT: "reject",
+    Action.RELEASE: "retry",
+}
 
 
 class Lease:
@@ -61,31 +69,38 @@ class Lease:
 
     @property
     def receipt(self) -> str:
-        return str(receipt_of(self.message, self.pump.attempts, self._resets))
+        return str(receipts.receipt_of(self.message, self.pump.attempts, self._resets))
 
     def start(self) -> Settlement:
         if self._start is None:
             self._start = self.pump.start(self.message)
         return self._start
 
-    def postponement(self, delay: Duration) -> Postponed:
-        if self.message.handed_over:
-            text = "a message cannot be postponed after its lease was extended, or settled by its receipt"
-            raise CorgiError("invalid-argument", text, hint="use retry(), which counts an attempt")
-        return self.pump.postponement(delay)
-
-    def settle(self, verdict: str, request: Exception | None, reason: str) -> Settlement:
+    def settle(self, verdict: Verdict) -> Settlement:
+        """Validate the verdict in the caller's thread, and pass it to the event loop."""
+        failure = None
+        if verdict is not ACKNOWLEDGE and verdict is not RELEASE:
+            failure = self._failure_for(verdict)
+            if verdict.action is Action.RETRY and not verdict.reason:
+                verdict = verdict._replace(reason=reason_text(failure))
         if not self._once.acquire(blocking=False):
             raise not_delivered(self.message)
-        return self.pump.submit(partial(self._settle, verdict, request, reason))
+        return self.pump.submit(partial(self._settle, verdict, failure))
 
-    def _settle(self, verdict: str, request: Exception | None, reason: str, settlement: Settlement) -> None:
+    def _failure_for(self, verdict: Verdict) -> Exception:
+        if verdict.action is Action.POSTPONE and self.message.handed_over:
+            text = "a message cannot be postponed after its lease was extended, or settled by its receipt"
+            raise CorgiError("invalid-argument", text, hint="use retry(), which counts an attempt")
+        return self.pump.failure_for(verdict, DELAY_MS_MAX / 1000)
+
+    def _settle(self, verdict: Verdict, failure: Exception | None, settlement: Settlement) -> None:
         if self.message.handed_over:
-            after = request.after_s if isinstance(request, RetryRequested) else 0
-            action = cast("Any", "retry" if verdict == "release" else verdict)
-            self.pump.settle_by_receipt(self.message.topic, Verdict(self.receipt, action, after, reason), settlement)
+            after = failure.after_s if isinstance(failure, RetryRequested) else 0
+            action = cast("Any", _RECEIPT_ACTIONS[verdict.action])
+            by_receipt = receipts.Verdict(self.receipt, action, after, verdict.reason)
+            self.pump.settle_by_receipt(self.message.topic, by_receipt, settlement)
         else:
-            self.pump.settle(self.message, verdict, request, reason, settlement)
+            self.pump.settle(self.message, verdict, failure, settlement)
 
     def record_failure(self, reason: str, dead_letter: bool) -> Settlement:
         return self.pump.submit(partial(self.pump.record_failure, self.message, reason, dead_letter))
@@ -118,7 +133,7 @@ class Pump:
         self._requests: set[asyncio.Task[None]] = set()
         self.inbox: Inbox[Received[Any]] = Inbox()
         self.closing = False
-        self.postponement = failures.postponement
+        self.failure_for = failures.failure_for
         self._failures = failures
         self._decode = decode
         self._reserve = reserve
@@ -157,7 +172,7 @@ class Pump:
             if message.held.is_leased(message) if self._reserve else message.held.start(message):
                 taken.append(received)
             else:
-                _ = self.submit(partial(self.settle, message, "release", None, ""))
+                _ = self.submit(partial(self.settle, message, RELEASE, None))
         return taken
 
     def start(self, message: QueueMessage) -> Settlement:
@@ -165,7 +180,7 @@ class Pump:
             return self.submit(partial(self._start_suspect, message))
         if message.held.start(message):
             return self._started
-        _ = self.submit(partial(self.settle, message, "release", None, ""))
+        _ = self.submit(partial(self.settle, message, RELEASE, None))
         refused = Settlement(self.shell.loop)
         refused.resolve(not_delivered(message))
         return refused
@@ -222,26 +237,26 @@ class Pump:
             self.notify()
 
     def settle(
-        self, message: QueueMessage, verdict: str, request: Exception | None, reason: str, settlement: Settlement
+        self, message: QueueMessage, verdict: Verdict, failure: Exception | None, settlement: Settlement
     ) -> None:
         source = self._source
         self._unsettled.pop(id(message), None)
         if not source.holds(message):
             settlement.resolve(not_delivered(message))
-        elif verdict == "release":
+        elif verdict is RELEASE:
             message.held.release(message, settlement.resolve)
         else:
             message.held.watchers[message.offset] = settlement.resolve
             message.state = message.state or REPORTED  # so that it is not withdrawn while its dead letter is written
-            if verdict == "ack":
+            if failure is None:
                 source.ack(message)
             else:
-                self._failures.fail(source, message, request or Rejected(), reason)
+                self._failures.fail(source, message, failure, verdict.reason)
 
-    def settle_by_receipt(self, topic: str, verdict: Verdict, settlement: Settlement) -> None:
+    def settle_by_receipt(self, topic: str, verdict: receipts.Verdict, settlement: Settlement) -> None:
         async def send() -> None:
             try:
-                settlement.resolve((await settle(self.shell, topic, [verdict]))[0])
+                settlement.resolve((await receipts.settle(self.shell, topic, [verdict]))[0])
             except CorgiError as error:
                 settlement.resolve(error)
 
@@ -355,4 +370,4 @@ class Pump:
     def _give_back(self, choose: Callable[[deque[Received[Any]]], list[Received[Any]]]) -> None:
         """Release messages that the application has not received yet."""
         for received in self.inbox.remove(choose):
-            self.settle(received._lease.message, "release", None, "", Settlement(self.shell.loop))
+            self.settle(received._lease.message, RELEASE, None, Settlement(self.shell.loop))

@@ -302,16 +302,9 @@ class QueuePartition(HeldMessages):
         self.advance(held.values())
         self._flush_soon()
 
-    def retry(self, message: Any, delay_s: float, reason: str) -> None:
-        """Return a leased message, and the rest of its queue, with the next request."""
-        self._return_later(message, _Retry(message.attempt, int(delay_s * 1000), reason[:REASON_MAX]))
-
-    def postpone(self, message: Any, delay_s: float) -> None:
-        """Like ``retry``, without counting the attempt."""
-        self._return_later(message, _Retry(message.attempt, int(delay_s * 1000), "", postponed=True))
-
-    def _return_later(self, message: Any, retry: _Retry) -> None:
-        self._retries[message.offset] = retry
+    def retry(self, message: Any, delay_s: float, reason: str, *, postponed: bool = False) -> None:
+        """Return a leased message, and the rest of its queue, with the next request. ``postponed`` costs no attempt."""
+        self._retries[message.offset] = _Retry(message.attempt, int(delay_s * 1000), reason[:REASON_MAX], postponed)
         self.forget(message.with_followers())
         self._failed_queues[message.lane] = message.offset
         self._flush_soon()
@@ -393,7 +386,7 @@ class QueuePartition(HeldMessages):
         self._flush_due = False
         if self._in_flight or not (self._acks or self._retries) or (gather and self._gathers()):
             return
-        if self.work.attach_due and not self.work.ended:
+        if self.work.attach_due:
             self._flush_soon()  # after the attach request of this iteration, which would otherwise have to be repeated
             return
         acks = cast("tuple[Offset, ...]", tuple(self._acks)[: self._entries_max])

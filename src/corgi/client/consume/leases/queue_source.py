@@ -83,7 +83,7 @@ class QueueSource:
         self._suspects = Suspects(shell.core.queue_workers, failures.policy, self._offer_suspect)
         self._rejections = Rejections(shell, failures.policy.attempts)
         failures.reject_at_leader = self._reject
-        failures.postpone_at_leader = lambda message, delay_s: message.held.postpone(message, delay_s)
+        failures.postpone_at_leader = lambda message, delay_s: message.held.retry(message, delay_s, "", postponed=True)
         self._survivors = survivors
         self._rotation: deque[QueuePartition] = deque()  # partitions that may have ready messages
         self._in_rotation: set[QueuePartition] = set()

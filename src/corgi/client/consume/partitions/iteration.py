@@ -38,7 +38,8 @@ from corgi.client.consume.handlers.runner import Decode, decoded_value
 from corgi.client.consume.options import ConsumeOptions
 from corgi.client.consume.partitions.group_member import GroupMember
 from corgi.client.consume.partitions.streams import OPEN_MAX
-from corgi.client.consume.retry_policy import Rejected, error_text, retry_request
+from corgi.client.consume.retry_policy import Rejected, RetryRequested, error_text
+from corgi.client.consume.verdicts import ACKNOWLEDGE, Action, Verdict
 from corgi.client.transport.shell import Shell
 
 logger = logging.getLogger("corgi.client")
@@ -86,7 +87,7 @@ class GroupIteration:
             try:
                 message.value = decoded_value(self._decode, message)
             except Rejected as error:
-                self.failed(message, error)
+                self._fail(message, error)
                 return False
         return True
 
@@ -171,7 +172,10 @@ class GroupIteration:
 
     # UnitSettler
 
-    def ack(self, message: Delivered[Any]) -> None:
+    def settle(self, message: Delivered[Any], verdict: Verdict) -> None:
+        if verdict is not ACKNOWLEDGE:
+            self._settle_unsuccessful(message, verdict)
+            return
         if self.at_most_once:
             return
         unit = check_held(message)
@@ -187,35 +191,10 @@ class GroupIteration:
         self._changed.set()
         self._close_if_abandoned()
 
-    def retry(self, message: Delivered[Any], after: Duration | None) -> None:
-        """Redeliver the message. An explicit retry is not limited by ``attempts`` here."""
-        self._check_unsettled(message)
-        request = retry_request(after, self.delay_max_s)
-        delay_s = request.after_s or self._failures.policy.delay_s(message.attempt)
-        self._failures.redeliver(self, message, delay_s, error_text(request))
-
-    def postpone(self, message: Delivered[Any], delay: Duration) -> None:
-        raise cannot_postpone()
-
-    def reject(self, message: Delivered[Any], reason: str) -> None:
-        self._check_unsettled(message)
-        self.failed(message, Rejected(reason or "rejected"))
-
     def extend(self, message: Delivered[Any], by: Duration | None) -> None:
         """Check the lease only: it lasts as long as the partition is assigned."""
         if not self.at_most_once:
             check_held(message)
-
-    def failed(self, message: Delivered[Any], error: Exception) -> None:
-        if self.at_most_once:
-            self._failures.discard(message, error)
-        elif message.verdict is not None:
-            logger.warning("%s raised after it was settled: %s", location(message), error_text(error))
-        else:
-            check_held(message)
-            self._settles = True
-            message.verdict = FAILED
-            self._failures.fail(self, message, error)
 
     # Leases
 
@@ -238,6 +217,29 @@ class GroupIteration:
             self._close_if_abandoned()
 
     # Internals
+
+    def _settle_unsuccessful(self, message: Delivered[Any], verdict: Verdict) -> None:
+        if verdict.action is Action.POSTPONE:
+            raise cannot_postpone()
+        if verdict.action is not Action.FAIL:
+            self._check_unsettled(message)
+        failure = self._failures.failure_for(verdict, self.delay_max_s)
+        if isinstance(failure, RetryRequested):  # an explicit retry is not limited by ``attempts`` here
+            delay_s = failure.after_s or self._failures.policy.delay_s(message.attempt)
+            self._failures.redeliver(self, message, delay_s, error_text(failure))
+        else:
+            self._fail(message, failure)
+
+    def _fail(self, message: Delivered[Any], error: Exception) -> None:
+        if self.at_most_once:
+            self._failures.discard(message, error)
+        elif message.verdict is not None:
+            logger.warning("%s raised after it was settled: %s", location(message), error_text(error))
+        else:
+            check_held(message)
+            self._settles = True
+            message.verdict = FAILED
+            self._failures.fail(self, message, error)
 
     def _check_unsettled(self, message: Delivered[Any]) -> None:
         if message.verdict is not None or not is_held(message):
