@@ -4,6 +4,7 @@ import argparse
 import sys
 from pathlib import Path
 
+from tools import forwarders
 from tools.manual.pages import write
 from tools.manual.site import ROOT, run_generator, stage
 
@@ -12,11 +13,11 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tools.manual", description=__doc__)
     parser.add_argument("--out", type=Path, default=ROOT / "build" / "manual", help="the site is written to OUT/site")
     parser.add_argument("--serve", action="store_true", help="serve the site on the loopback after building it")
-    parser.add_argument("--write", action="store_true", help="only update the generated references in docs/")
+    parser.add_argument("--write", action="store_true", help="only update the generated references and source files")
     arguments = parser.parse_args()
     if arguments.write:
-        for page in write(ROOT / "docs"):
-            print(f"Updated {page.relative_to(ROOT)}")
+        for path in forwarders.write() + write(ROOT / "docs"):
+            print(f"Updated {path.relative_to(ROOT)}")
         return 0
     stage(arguments.out)
     if status := run_generator(arguments.out, "build", "--strict", "--clean"):

@@ -6,6 +6,7 @@ import inspect
 from typing import Any, Unpack, get_args, get_origin, get_overloads
 
 import pytest
+from tools.forwarders import OMITTED
 from tools.manual.references import client_attributes
 
 import corgi
@@ -25,8 +26,6 @@ PAIRS = [
     (corgi.Timer, views.Timer),
     *[(kind, getattr(corgi.sync, kind.__name__)) for kind in client_attributes().values()],
 ]
-INTERNAL = {"topic_known", "next_batch", "Nodes.join", "Timers.start"}  # also every name that starts with open_
-ASYNC_ONLY = {"Corgi.run_in"}  # its store is asynchronous
 # A synchronous run always uses threads, and fewer by default, and has no decode. A synchronous topic needs its type.
 RELEASED_DIFFERENCES = {
     "run": {"threads", "decode", "concurrency"},
@@ -39,7 +38,7 @@ ANY_DEFAULT = object()
 def methods(cls: type) -> dict[str, Any]:
     found = {}
     for name, member in inspect.getmembers(cls):
-        hidden = name.startswith(("_", "open_")) or {name, f"{cls.__name__}.{name}"} & (INTERNAL | ASYNC_ONLY)
+        hidden = OMITTED.fullmatch(f"{cls.__name__}.{name}")
         if not hidden and (inspect.isfunction(member) or isinstance(member, property)):
             found[name] = member.fget if isinstance(member, property) else member
     return found

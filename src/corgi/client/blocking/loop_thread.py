@@ -11,7 +11,7 @@ import concurrent.futures
 import os
 import threading
 import weakref
-from collections.abc import Callable, Coroutine
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from typing import Any, TypeVar
 
 from corgi.base.errors import CorgiError
@@ -59,6 +59,20 @@ class LoopThread:
     def call_sync(self, function: Callable[[], T]) -> T:
         """Call a plain function in the loop's thread and return its result."""
         return self.call(lambda: _called(function))
+
+    def iterate(self, items: AsyncIterator[T], chunk_size: int) -> Iterator[T]:
+        """Iterate over an asynchronous iterator, with one thread switch per chunk."""
+
+        async def next_chunk() -> list[T]:
+            chunk: list[T] = []
+            async for item in items:
+                chunk.append(item)
+                if len(chunk) == chunk_size:
+                    break
+            return chunk
+
+        while chunk := self.call(next_chunk):
+            yield from chunk
 
     def close(self) -> None:
         """Stop the loop and cancel its tasks."""

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from contextlib import suppress
 from types import TracebackType
-from typing import Generic, Self, TypeVar
+from typing import Self, TypeVar
 
 from corgi.base.errors import CorgiError
 from corgi.client.arguments import Duration
+from corgi.client.blocking.generated.receiver import ReceiverForwarders
 from corgi.client.blocking.loop_thread import LoopThread
 from corgi.client.consume.received import Received
 from corgi.client.consume.receiver import Receiver as AsyncReceiver
@@ -18,22 +19,13 @@ from corgi.client.consume.receiver import receive_timeout
 V = TypeVar("V")
 
 
-class Receiver(Generic[V]):
+class Receiver(ReceiverForwarders[V]):
     """The synchronous form of `corgi.Receiver`. Any thread may call it. Use it with `with`, or call `close()`."""
 
     def __init__(self, thread: LoopThread, receiver: AsyncReceiver[V]) -> None:
-        self._thread = thread
-        self._receiver = receiver
+        super().__init__(thread, receiver)
         self._pump = receiver._pump
         thread.call(receiver.__aenter__)
-
-    @property
-    def topics(self) -> tuple[str, ...]:
-        return self._receiver.topics
-
-    @property
-    def prefetch(self) -> int:
-        return self._receiver.prefetch
 
     def receive(self, limit: int = 1, timeout: Duration | None = None) -> list[Received[V]]:
         """Return up to `limit` messages as soon as there is one, or an empty list after `timeout`."""
@@ -48,18 +40,6 @@ class Receiver(Generic[V]):
     def fileno(self) -> int:
         """Return a descriptor that is readable while `receive` would not wait. Do not read it."""
         return self._receiver.fileno()
-
-    def set_prefetch(self, prefetch: int) -> None:
-        self._thread.call_sync(lambda: self._receiver.set_prefetch(prefetch))
-
-    def drain(self) -> None:
-        self._thread.call_sync(self._receiver.drain)
-
-    def set_topics(self, topics: str | Iterable[str]) -> None:
-        self._thread.call(lambda: self._receiver.set_topics(topics))
-
-    def ready(self) -> None:
-        self._thread.call(self._receiver.ready)
 
     def close(self) -> None:
         """Store the pending settlements, and return all unsettled messages without counting an attempt."""

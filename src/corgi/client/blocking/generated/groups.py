@@ -1,0 +1,93 @@
+"""Generated from ``corgi.client.admin.groups``. Do not edit; run ``make docs ARGS=--write``."""
+
+from __future__ import annotations
+
+import builtins
+from collections.abc import Iterable
+
+from corgi.client.admin.groups import OLDEST_MAX, GroupDescription, GroupSummary, OldestMessage, ResetTo
+from corgi.client.admin.groups import Groups as AsyncGroups
+from corgi.client.arguments import Duration
+from corgi.client.blocking.loop_thread import LoopThread
+
+
+class Groups:
+    """The synchronous form of `Groups`."""
+
+    def __init__(self, thread: LoopThread, groups: AsyncGroups) -> None:
+        self._thread = thread
+        self._groups = groups
+
+    def list(self, *, timeout: Duration = "10s") -> list[GroupSummary]:
+        """Return all consumer groups, sorted by name.
+
+        Args:
+            timeout: How long to wait for the cluster's answer.
+        """
+        return self._thread.call(lambda: self._groups.list(timeout=timeout))
+
+    def describe(self, name: str, *, timeout: Duration = "10s") -> GroupDescription:
+        """Return a group's members, committed offsets, lag and delivery sessions.
+
+        Args:
+            name: The consumer group.
+            timeout: How long to wait for the cluster.
+
+        Raises:
+            CorgiError: "unknown-group".
+        """
+        return self._thread.call(lambda: self._groups.describe(name, timeout=timeout))
+
+    def oldest(
+        self, group: str | GroupDescription, *, limit: int = OLDEST_MAX, known: Iterable[OldestMessage] = ()
+    ) -> builtins.list[OldestMessage]:
+        """Return the first uncompleted message of each partition that lags, oldest first.
+
+        Partitions that the user may not read, or that an open transaction blocks, are left out.
+
+        Args:
+            group: The group's name, or its description.
+            limit: Examine only this many partitions, those with the highest lag. At most 100.
+            known: An earlier result. Messages that are in it are not read again.
+
+        Raises:
+            CorgiError: "unknown-group".
+        """
+        return self._thread.call(lambda: self._groups.oldest(group, limit=limit, known=known))
+
+    def reset(
+        self, name: str, topic: str, to: ResetTo, *, partitions: Iterable[int] | None = None, timeout: Duration = "10s"
+    ) -> dict[int, int]:
+        """Reset a group's committed offsets in a topic.
+
+        This works while members are consuming: they lose their partitions and get them back after the reset. A classic
+        group must be empty, because Kafka clients would not notice the reset.
+
+        Args:
+            name: The consumer group.
+            topic: The topic.
+            to: "earliest", "latest", an aware datetime, an offset, or {partition: offset}. An offset must be between 0
+                and the partition's end.
+            partitions: The partitions to reset. Defaults to all, or to the keys of ``to``.
+            timeout: How long to wait for the cluster.
+
+        Returns:
+            The new offset of each partition.
+
+        Raises:
+            CorgiError: "unknown-group", "unknown-topic", "unknown-partition", "offset-out-of-range" or
+                "group-not-empty".
+        """
+        return self._thread.call(lambda: self._groups.reset(name, topic, to, partitions=partitions, timeout=timeout))
+
+    def delete(self, name: str, *, timeout: Duration = "10s") -> None:
+        """Delete a group that has no members, along with its committed offsets.
+
+        Args:
+            name: The consumer group.
+            timeout: How long to wait for the cluster.
+
+        Raises:
+            CorgiError: "unknown-group" or "group-not-empty".
+        """
+        self._thread.call(lambda: self._groups.delete(name, timeout=timeout))

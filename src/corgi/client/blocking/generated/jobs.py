@@ -1,0 +1,71 @@
+"""Generated from ``corgi.client.admin.jobs``. Do not edit; run ``make docs ARGS=--write``."""
+
+from __future__ import annotations
+
+from corgi.client.admin.jobs import Cancellation, Job, JobState, WaitingState
+from corgi.client.admin.jobs import Jobs as AsyncJobs
+from corgi.client.blocking.loop_thread import LoopThread
+from corgi.client.pages import Page
+
+
+class Jobs:
+    """The synchronous form of `Jobs`."""
+
+    def __init__(self, thread: LoopThread, jobs: AsyncJobs) -> None:
+        self._thread = thread
+        self._jobs = jobs
+
+    def list(self, topic: str, *, group: str, state: JobState, after: str | None = None, limit: int = 100) -> Page[Job]:
+        """Return a page of the jobs in one state, by partition and offset. Delayed jobs are sorted by due time.
+
+        A page examines a bounded number of jobs, so it may be short or empty although `next` is set.
+
+        Args:
+            topic: The topic.
+            group: The consumer group.
+            state: "ready", "running", "retrying" or "delayed". A prefetched job is not running yet.
+            after: The `next` of the previous page.
+            limit: The maximum number of jobs, up to 1,000.
+        """
+        return self._thread.call(lambda: self._jobs.list(topic, group=group, state=state, after=after, limit=limit))
+
+    def cancel(self, id: str, *, group: str) -> Cancellation:
+        """Cancel a job, so that it is not delivered again.
+
+        A running coroutine is cancelled, and a thread sees `message.cancelled`. The next job of its key starts when
+        the handler has ended or its lease has lapsed. This call does not wait for that.
+
+        Args:
+            id: The job's ID, `topic/partition@offset`, or the ID of a timer.
+            group: The consumer group. A delayed job is cancelled for all groups.
+
+        Raises:
+            CorgiError: "job-over" if the job is already settled, "timer-over" if a delayed job has been published, or
+                "unsupported-version" below feature level 5.
+        """
+        return self._thread.call(lambda: self._jobs.cancel(id, group=group))
+
+    def run_now(self, id: str, *, group: str) -> None:
+        """End a job's delay or backoff. It keeps its attempts, and still waits for its key, pauses and limits.
+
+        Args:
+            id: The job's ID. Nothing happens to a job that is ready or running.
+            group: The consumer group. A delayed job is published for all groups.
+
+        Raises:
+            CorgiError: As for `cancel`.
+        """
+        self._thread.call(lambda: self._jobs.run_now(id, group=group))
+
+    def run_all_now(self, topic: str, *, group: str, state: WaitingState | None = None) -> int:
+        """Like `run_now`, for all jobs of a topic that are delayed or wait for a retry.
+
+        Args:
+            topic: The topic.
+            group: The consumer group. Delayed jobs are published for all groups.
+            state: Only the "retrying" or only the "delayed" jobs. By default, both.
+
+        Returns:
+            The number of jobs whose wait has ended. It may be too low if a leader changed meanwhile.
+        """
+        return self._thread.call(lambda: self._jobs.run_all_now(topic, group=group, state=state))

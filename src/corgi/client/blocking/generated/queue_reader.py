@@ -1,0 +1,29 @@
+"""Generated from ``corgi.client.consume.queue_reader``. Do not edit; run ``make docs ARGS=--write``."""
+
+from __future__ import annotations
+
+from typing import Generic
+
+from corgi.client.blocking.loop_thread import LoopThread
+from corgi.client.consume.queue_reader import QueueReader as AsyncQueueReader
+from corgi.client.consume.queue_reader import V
+
+
+class QueueReaderForwarders(Generic[V]):
+    """The generated part of the synchronous `QueueReader`."""
+
+    def __init__(self, thread: LoopThread, reader: AsyncQueueReader[V]) -> None:
+        self._thread = thread
+        self._reader = reader
+
+    def ready(self) -> None:
+        """Wait until the cluster has registered this reader as the owner of the queue.
+
+        Raises:
+            CorgiError: `unknown-topic`, or `invalid-argument` if the topic has no queues.
+        """
+        self._thread.call(self._reader.ready)
+
+    def close(self) -> None:
+        """Flush the acknowledgements and release the queue to other consumers."""
+        self._thread.call(self._reader.close)

@@ -1,0 +1,26 @@
+"""Generated from ``corgi.client.publish.timers``. Do not edit; run ``make docs ARGS=--write``."""
+
+from __future__ import annotations
+
+from corgi.client.blocking.loop_thread import LoopThread
+from corgi.client.publish.timers import Timers as AsyncTimers
+
+
+class TimersForwarders:
+    """The generated part of the synchronous `Timers`."""
+
+    def __init__(self, thread: LoopThread, timers: AsyncTimers) -> None:
+        self._thread = thread
+        self._timers = timers
+
+    def cancel(self, id: str, *, topic: str | None = None) -> None:
+        """Cancel a delayed message. The call may be repeated for a minute, unless the message has a `timer_id`.
+
+        Args:
+            id: The `id` of the message's timer or, with `topic`, the `timer_id` that it was published with.
+            topic: The topic of a message that was published with a `timer_id`.
+
+        Raises:
+            CorgiError: "timer-over" if the message was published, or was cancelled more than a minute ago.
+        """
+        self._thread.call(lambda: self._timers.cancel(id, topic=topic))

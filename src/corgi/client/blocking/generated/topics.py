@@ -1,0 +1,182 @@
+"""Generated from ``corgi.client.admin.topics``. Do not edit; run ``make docs ARGS=--write``."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Unpack
+
+from corgi.client.admin.topics import Fetched, TopicSettings, _Messages
+from corgi.client.admin.topics import Topics as AsyncTopics
+from corgi.client.arguments import Duration, Time
+from corgi.client.blocking.loop_thread import LoopThread
+from corgi.client.messages import NodeDescription, TopicDescription
+
+
+class Topics:
+    """The synchronous form of `Topics`."""
+
+    def __init__(self, thread: LoopThread, topics: AsyncTopics) -> None:
+        self._thread = thread
+        self._topics = topics
+
+    def create(
+        self,
+        name: str,
+        *,
+        partitions: int = 1,
+        colocate_with: str = "",
+        exist_ok: bool = False,
+        timeout: Duration = "10s",
+        **config: Unpack[TopicSettings],
+    ) -> TopicDescription:
+        """Create a topic. It accepts writes as soon as this returns.
+
+        Args:
+            name: The topic's name.
+            partitions: The number of partitions.
+            colocate_with: A topic with the same partition count. Partitions with the same number then share a Paxos
+                group.
+            exist_ok: If the topic exists, return it as it is, whatever its settings.
+            timeout: How long to wait for the cluster.
+            **config: The topic's settings; see ``TopicSettings``.
+
+        Returns:
+            The topic.
+
+        Raises:
+            CorgiError: "topic-exists", "invalid-topic-name" or "invalid-argument".
+        """
+        return self._thread.call(
+            lambda: self._topics.create(
+                name, partitions=partitions, colocate_with=colocate_with, exist_ok=exist_ok, timeout=timeout, **config
+            )
+        )
+
+    def list(self, *, system: bool = False) -> list[TopicDescription]:
+        """Return all topics, sorted by name, without offsets.
+
+        Args:
+            system: Include Corgi's internal topics.
+        """
+        return self._thread.call(lambda: self._topics.list(system=system))
+
+    def describe(self, name: str) -> TopicDescription:
+        """Return a topic with the start and end offsets of its partitions.
+
+        Args:
+            name: The topic's name.
+
+        Raises:
+            CorgiError: "unknown-topic".
+        """
+        return self._thread.call(lambda: self._topics.describe(name))
+
+    def offsets(self, name: str, at: Time | str = "latest") -> dict[int, int]:
+        """Look up an offset in each partition of a topic.
+
+        Args:
+            name: The topic.
+            at: "earliest", "latest", or a time. A time selects the first message that is not older, or else the end
+                offset.
+
+        Returns:
+            The offset of each partition.
+
+        Raises:
+            CorgiError: "unknown-topic".
+        """
+        return self._thread.call(lambda: self._topics.offsets(name, at))
+
+    def offset_totals(self, topics: Sequence[TopicDescription]) -> dict[int, tuple[int, int]]:
+        """Look up the offsets of many topics, with few requests.
+
+        Args:
+            topics: Topics from `list` or `describe`.
+
+        Returns:
+            By topic id, the sums of the start offsets and of the end offsets of its partitions. A topic is left out if
+            one of its partitions reports an error, for example because it was just deleted.
+        """
+        return self._thread.call(lambda: self._topics.offset_totals(topics))
+
+    def fetch(self, topic: str | TopicDescription, partition: int, offset: int, *, bytes_max: int = 1) -> Fetched:
+        """Read committed messages of one partition with a single request. It does not wait, and affects no consumer.
+
+        Args:
+            topic: The topic's name, or its description. A description saves a lookup, and does not match a topic that
+                was deleted and created again.
+            partition: The partition.
+            offset: The first offset to read.
+            bytes_max: The size limit. The batch that contains `offset` is always read.
+
+        Raises:
+            CorgiError: "unknown-topic", "unknown-partition" or "offset-out-of-range".
+        """
+        return self._thread.call(lambda: self._topics.fetch(topic, partition, offset, bytes_max=bytes_max))
+
+    def read(self, topic: str | TopicDescription, places: Iterable[tuple[int, int]]) -> _Messages:
+        """Read particular messages, each batch once.
+
+        Args:
+            topic: As for `fetch`.
+            places: The partition and offset of each message.
+
+        Returns:
+            The messages in the order of `places`, without those that are deleted or not committed.
+
+        Raises:
+            CorgiError: "unknown-topic" or "unknown-partition".
+        """
+        return self._thread.call(lambda: self._topics.read(topic, places))
+
+    def alter(
+        self, name: str, *, partitions: int = 0, timeout: Duration = "10s", **config: Unpack[TopicSettings]
+    ) -> TopicDescription:
+        """Add partitions to a topic or change its settings.
+
+        Args:
+            name: The topic.
+            partitions: The new partition count, which cannot shrink. 0 keeps the current count.
+            timeout: How long to wait for the cluster.
+            **config: The settings to change, as in ``create``. None restores a default.
+
+        Returns:
+            The altered topic.
+
+        Raises:
+            CorgiError: "unknown-topic" or "invalid-argument".
+        """
+        return self._thread.call(lambda: self._topics.alter(name, partitions=partitions, timeout=timeout, **config))
+
+    def delete(self, name: str, *, timeout: Duration = "10s") -> None:
+        """Delete a topic and all its messages.
+
+        Args:
+            name: The topic's name.
+            timeout: How long to wait for the deletion.
+
+        Raises:
+            CorgiError: "unknown-topic".
+        """
+        self._thread.call(lambda: self._topics.delete(name, timeout=timeout))
+
+    def trim(self, name: str, before: Mapping[int, int] | str, *, timeout: Duration = "10s") -> dict[int, int]:
+        """Permanently delete the records before an offset.
+
+        Args:
+            name: The topic.
+            before: {partition: offset}, or "latest" for all current records. An offset below the log start has no
+                effect.
+            timeout: How long to wait for the cluster.
+
+        Returns:
+            The new start offset of each partition.
+
+        Raises:
+            CorgiError: "unknown-topic", "unknown-partition", or "offset-out-of-range" for an offset past the end.
+        """
+        return self._thread.call(lambda: self._topics.trim(name, before, timeout=timeout))
+
+    def nodes(self) -> Sequence[NodeDescription]:
+        """Return the nodes of the cluster, sorted by id."""
+        return self._thread.call(self._topics.nodes)
