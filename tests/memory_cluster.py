@@ -1,4 +1,4 @@
-"""A small in-memory cluster for protocol tests: FIFO links, virtual time, and disks that sync at once or on demand."""
+"""The cluster harness of the broker's tests: FIFO links, virtual time, and disks that sync at once or on demand."""
 
 from __future__ import annotations
 
@@ -10,10 +10,11 @@ from typing import Any
 from corgi.base import levels
 from corgi.base.command import Buffer, CommandKind, encode_data
 from corgi.base.errors import CorgiError
-from corgi.base.ids import GroupId, NodeId, Position
+from corgi.base.ids import GroupId, NodeId, Position, Slot, TopicId
 from corgi.base.levels import Level
 from corgi.base.limits import CLOCK_HOLD_S, RISE_AFTER_S
 from corgi.base.ports import Hole, LogRecord, RecordKind, SnapshotName
+from corgi.base.records import Record, read_batch
 from corgi.broker.node.node import Node
 from corgi.broker.options import NodeOptions
 from corgi.broker.service.fence import Unfenced
@@ -21,6 +22,10 @@ from corgi.paxos.messages import PEER_VERSION, Heartbeat
 from corgi.sim.disk import read_each
 from corgi.sim.rounds import messages_in
 from corgi.state.outcomes import Outcome
+from corgi.wire.messages import CreateTopic
+from fake_connection import Connection
+
+REPLY_WAIT_S = 5.0
 
 
 class TestClock:
@@ -349,6 +354,111 @@ class Cluster:
             GroupId(group), CommandKind.DATA, body, out.append, timeout_s=30.0, fence=Unfenced.REQUEST
         )
         return out
+
+    def elect_leaders(self) -> None:
+        """Submit a barrier to every Paxos group, so that each has a leader."""
+        node = self.nodes[min(self.nodes)]
+        for group in range(self.group_count):
+            node.submit(GroupId(group), CommandKind.BARRIER, b"", lambda _: None, timeout_s=5.0)
+        self.run(0.3)
+
+    def raise_level(self) -> None:
+        """Activate the newest feature level without the usual wait."""
+        self.nodes[min(self.nodes)].levels.raise_now(())
+        self.run(3.0)
+        assert all(group.level == levels.NEWEST for node in self.nodes.values() for group in node.groups)
+
+    def request(
+        self,
+        message: Any,
+        payload: bytes = b"",
+        client: Connection | None = None,
+        *,
+        member: NodeId | None = None,
+        run_s: float = 0.1,
+        step: float = 0.005,
+    ) -> Any:
+        """Send a request, run for ``run_s``, and return the client's first reply in that time, or None.
+
+        The request goes to ``member``, or to the leader of Paxos group 0. The client forgets its earlier ``replies``.
+        """
+        client = client or Connection()
+        client.replies.clear()
+        self.nodes[member or self.leader()].client_request(client, 1, message, memoryview(payload))
+        self.run(run_s, step)
+        return client.replies[0] if client.replies else None
+
+    def ask(self, message: Any, payload: bytes = b"", client: Connection | None = None) -> Any:
+        """Like ``request``, but assert that the request is not refused."""
+        reply = self.request(message, payload, client)
+        assert not getattr(reply, "error", 0), reply
+        return reply
+
+    def call(
+        self,
+        message: Any,
+        payload: bytes = b"",
+        client: Connection | None = None,
+        *,
+        member: NodeId | None = None,
+        wait_s: float = REPLY_WAIT_S,
+        step: float = 0.01,
+    ) -> Any:
+        """Send a request, and run until its reply comes. Return None if the node dies or ``wait_s`` passes first."""
+        client = client or Connection()
+        member = member or self.leader()
+        correlation = client.next_correlation()
+        self.nodes[member].client_request(client, correlation, message, memoryview(payload))
+        self.nodes[member].flush()
+        for _ in range(round(wait_s / step)):
+            self.run(step)
+            if correlation in client.answers or member not in self.nodes:
+                break
+        return client.answers.get(correlation)
+
+    def disconnect(self, member: NodeId, client: Connection) -> None:
+        client.closed = True
+        self.nodes[member].client_closed(client)
+
+    def create_topic(
+        self,
+        name: str,
+        partitions: int = 1,
+        config: Mapping[str, str] | None = None,
+        *,
+        run_s: float = 0.1,
+        **fields: Any,
+    ) -> TopicId:
+        """Create a topic, which must succeed within ``run_s``. ``fields`` are those of ``CreateTopic``."""
+        message = CreateTopic(name, partitions, dict(config or {}), **fields)
+        reply = self.request(message, member=min(self.nodes), run_s=run_s)
+        assert reply is not None
+        assert not reply.error, reply
+        return TopicId(reply.topic.topic)
+
+    def stored_records(self, name: str) -> list[Record]:
+        """Return the records of all partitions of a topic, as the leader of Paxos group 0 has them."""
+        node = self.nodes[self.leader()]
+        topic = node.meta.topics.by_name[name]
+        records: list[Record] = []
+        for partition in range(topic.partitions):
+            group = topic.group_of(partition)
+            log = node.groups[group].machine.partitions[topic.topic, partition]
+            for entry in map(log.entry, range(log.count)):
+                value = self.read_value(node, group, entry.slot)
+                for batch in entry.batches(value):
+                    records += read_batch(batch.data(value), checked=True)
+        return records
+
+    def read_value(self, node: Node, group: GroupId, slot: Slot) -> Any:
+        """Return a chosen value, from the node's memory or its disk."""
+        arrived: list[Any] = []
+        value = node.values.read(group, slot, arrived.append)
+        if value is None:
+            self.settle()
+            [value] = arrived
+        assert not isinstance(value, CorgiError)
+        return value
 
     def prefixes(self, group: int = 0) -> set[tuple[int, int]]:
         return {(n.groups[group].replica.prefix, n.groups[group].machine.digest) for n in self.nodes.values()}

@@ -19,7 +19,7 @@ from typing import Any
 
 import pytest
 from confluent_kafka import Consumer, KafkaError, KafkaException, Producer, TopicPartition, admin
-from mirror_world import Copying, false_on_error
+from mirror_fixture import Copying, false_on_error
 
 import corgi
 from corgi.mirror.opening import open_source

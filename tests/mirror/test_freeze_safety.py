@@ -4,7 +4,7 @@ import asyncio
 from functools import partial
 
 import pytest
-from mirror_world import false_on_error, rows, two_clusters
+from mirror_fixture import false_on_error, rows, two_clusters
 
 from corgi import CorgiError
 from corgi.client.admin.mirrors import frozen_topics

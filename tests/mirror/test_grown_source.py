@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from mirror_world import two_clusters
+from mirror_fixture import two_clusters
 
 from corgi.client.transport.requests import info_of
 

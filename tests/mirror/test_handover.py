@@ -9,7 +9,7 @@ from functools import partial
 import pytest
 from aiokafka import AIOKafkaProducer
 from aiokafka.errors import PolicyViolationError
-from mirror_world import World, false_on_error, rows, two_clusters
+from mirror_fixture import MirrorFixture, false_on_error, rows, two_clusters
 
 import corgi
 from corgi import CorgiError
@@ -221,7 +221,7 @@ async def test_former_primary_is_frozen_compared_and_made_the_standby(world, cap
 
     for topic in ("jobs", "late"):
         await east.topics.delete(topic)
-    back = World([world.target_broker, world.source_broker], [west, east], native=True)
+    back = MirrorFixture([world.target_broker, world.source_broker], [west, east], native=True)
     await back.copy("jobs")
     assert (await back.promote()).frozen == ["jobs"]
     assert await values(east) == [b"first", b"in the west"]
@@ -250,7 +250,7 @@ async def secured():
     async with AsyncExitStack() as stack:
         brokers = [await stack.enter_async_context(Broker(groups=1, admin_password=PASSWORD)) for _ in range(2)]
         connecting = [corgi.connect(broker.servers, user="admin", password=PASSWORD) for broker in brokers]
-        found = World(brokers, [await stack.enter_async_context(one) for one in connecting], native=True)
+        found = MirrorFixture(brokers, [await stack.enter_async_context(one) for one in connecting], native=True)
         found.login = Login(None, "SCRAM-SHA-512", "admin", PASSWORD)
         for topic in "ab":
             await found.source.topics.create(topic, partitions=1)

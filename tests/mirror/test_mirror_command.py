@@ -12,7 +12,7 @@ from pathlib import Path
 
 import httpx
 import pytest
-from mirror_world import false_on_error, two_clusters
+from mirror_fixture import false_on_error, two_clusters
 
 from corgi import CorgiError, MirroredTopic, connect
 from corgi.cli.mirror import SourceOptions, _overrides, _progress_bars, _rate, run_

@@ -6,7 +6,7 @@ import pytest
 from aiokafka.admin import AIOKafkaAdminClient, NewPartitions
 from aiokafka.admin.config_resource import ConfigResource, ConfigResourceType
 from aiokafka.errors import PolicyViolationError
-from mirror_world import two_clusters
+from mirror_fixture import two_clusters
 
 import corgi
 from corgi import CorgiError

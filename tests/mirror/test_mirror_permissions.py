@@ -6,7 +6,7 @@ from contextlib import AsyncExitStack
 from functools import partial
 
 import pytest
-from mirror_world import World, false_on_error
+from mirror_fixture import MirrorFixture, false_on_error
 
 import corgi
 from corgi.auth.access import Kind, Operation, Rule
@@ -172,7 +172,7 @@ async def standby():
         await allow(target, Operation.CREATE, Operation.WRITE, Operation.ALTER, Operation.ALTER_CONFIGS)
         await source.topics.create("t", partitions=1, queues=True, keyless=True)
         await source.publish("t", b"job")
-        world = World(brokers, [source, await connect(brokers[1], "mirror")], native=True)
+        world = MirrorFixture(brokers, [source, await connect(brokers[1], "mirror")], native=True)
         world.login = Login(None, "SCRAM-SHA-512", "mirror", PASSWORD)
         yield world, target
 

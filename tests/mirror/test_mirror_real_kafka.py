@@ -17,7 +17,7 @@ from benchmarks.brokers.packages import Packages
 from benchmarks.brokers.servers.kafka import Kafka
 from confluent_kafka import Consumer, KafkaError, admin
 from confluent_kafka import TopicPartition as Place
-from mirror_world import Copying, false_on_error, kafka_rows, rows, transact
+from mirror_fixture import Copying, false_on_error, kafka_rows, rows, transact
 from random_history import compare_after_promotion, seeds
 
 import corgi

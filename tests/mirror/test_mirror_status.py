@@ -12,7 +12,7 @@ from functools import partial
 import msgspec
 import pytest
 from aiokafka import AIOKafkaProducer
-from mirror_world import World, false_on_error, two_clusters
+from mirror_fixture import MirrorFixture, false_on_error, two_clusters
 
 from corgi import CorgiError, MirroredTopic
 from corgi.base.ids import Offset, TopicId
@@ -127,13 +127,13 @@ def test_metrics_show_the_same_status() -> None:
 
 
 @pytest.fixture
-async def world() -> AsyncIterator[World]:
+async def world() -> AsyncIterator[MirrorFixture]:
     async with two_clusters(native=True) as found:
         await found.source.topics.create("t", partitions=1)
         yield found
 
 
-async def shown(world: World, name: str, condition: Callable[[MirroredTopic], object]) -> MirroredTopic:
+async def shown(world: MirrorFixture, name: str, condition: Callable[[MirroredTopic], object]) -> MirroredTopic:
     async def check() -> MirroredTopic | None:
         topic = await world.state(name)
         return topic if condition(topic) else None
@@ -141,7 +141,7 @@ async def shown(world: World, name: str, condition: Callable[[MirroredTopic], ob
     return await eventually(partial(false_on_error, check))
 
 
-async def command(world: World, *words: str) -> subprocess.CompletedProcess[str]:
+async def command(world: MirrorFixture, *words: str) -> subprocess.CompletedProcess[str]:
     line = [sys.executable, "-m", "corgi", "mirror", "status", *words, "--cluster", world.target_broker.servers]
     return await asyncio.to_thread(subprocess.run, line, capture_output=True, text=True, timeout=PATIENCE_S)
 
@@ -166,7 +166,7 @@ async def test_messages_behind_an_open_transaction_are_lag(native: bool) -> None
 
 
 @pytest.mark.long
-async def test_skipped_topic_is_shown_with_or_without_other_copies(world: World) -> None:
+async def test_skipped_topic_is_shown_with_or_without_other_copies(world: MirrorFixture) -> None:
     await world.target.topics.create("t")
     async with world.mirror():
         assert "not a copy" in (await shown(world, "t", lambda one: one.state == "missing")).problem
@@ -181,12 +181,12 @@ async def test_skipped_topic_is_shown_with_or_without_other_copies(world: World)
     assert (done.returncode, [one["protected"] for one in json.loads(done.stdout)["topics"]]) == (0, [True, True])
 
 
-async def _has_topics(world: World, names: set[str]) -> bool:
+async def _has_topics(world: MirrorFixture, names: set[str]) -> bool:
     return (await Target(world.target._shell).topics()).keys() == names
 
 
 @pytest.mark.long
-async def test_topic_deleted_in_the_source_is_shown_after_a_restart(world: World) -> None:
+async def test_topic_deleted_in_the_source_is_shown_after_a_restart(world: MirrorFixture) -> None:
     await world.copy("t")
     await world.source.topics.delete("t")
     async with world.mirror():
@@ -194,7 +194,7 @@ async def test_topic_deleted_in_the_source_is_shown_after_a_restart(world: World
 
 
 @pytest.mark.long
-async def test_settings_that_are_not_copied_are_shown(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_settings_that_are_not_copied_are_shown(world: MirrorFixture, monkeypatch: pytest.MonkeyPatch) -> None:
     settings = Settings({}, ("tier=hot: no such setting",))
 
     async def read(_self: CorgiSource, names: list[str], _replicas: int) -> dict[str, Settings]:
@@ -213,7 +213,7 @@ async def test_settings_that_are_not_copied_are_shown(world: World, monkeypatch:
 
 
 @pytest.mark.long
-async def test_every_selected_group_is_shown(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_every_selected_group_is_shown(world: MirrorFixture, monkeypatch: pytest.MonkeyPatch) -> None:
     cursors, groups = CorgiSource.cursors, CorgiSource.groups
 
     async def some(self: CorgiSource, name: str, *, stable: bool) -> object:
@@ -243,7 +243,7 @@ async def test_every_selected_group_is_shown(world: World, monkeypatch: pytest.M
 
 @pytest.mark.long
 @pytest.mark.parametrize("copied", [0, 2])
-async def test_offsets_deleted_before_their_copy_are_recorded(world: World, copied: int) -> None:
+async def test_offsets_deleted_before_their_copy_are_recorded(world: MirrorFixture, copied: int) -> None:
     await world.fill("t", copied)
     async with world.mirror():
         await shown(world, "t", lambda one: one.protected and one.copied == copied)

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import AsyncIterator
 
 import pytest
-from mirror_world import World, rows, two_clusters
+from mirror_fixture import MirrorFixture, rows, two_clusters
 
 from corgi.mirror import tombstones
 from waiting import eventually
@@ -15,7 +15,7 @@ pytestmark = pytest.mark.long
 
 
 @pytest.fixture(params=["kafka", "native"])
-async def world(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[World]:
+async def world(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[MirrorFixture]:
     """A copy of six keys, whose mirror has stopped."""
     monkeypatch.setattr(tombstones, "KEYS_MAX", 2)
     async with two_clusters(native=request.param == "native") as found:
@@ -26,7 +26,7 @@ async def world(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch)
         yield found
 
 
-async def compacted_to(world: World, count: int) -> None:
+async def compacted_to(world: MirrorFixture, count: int) -> None:
     async def check() -> bool:
         return len(await rows(world.source, "t")) == count
 
@@ -34,7 +34,7 @@ async def compacted_to(world: World, count: int) -> None:
     await asyncio.sleep(0.01)
 
 
-async def test_copy_continues_if_no_tombstone_was_missed(world: World) -> None:
+async def test_copy_continues_if_no_tombstone_was_missed(world: MirrorFixture) -> None:
     for key in ("key 1", "key 1", "last"):
         await world.source.publish("t", "newer", key=key)
     await compacted_to(world, 7)
@@ -42,7 +42,7 @@ async def test_copy_continues_if_no_tombstone_was_missed(world: World) -> None:
     assert set(await rows(world.source, "t")) <= set(await rows(world.target, "t"))
 
 
-async def test_copy_stops_if_a_tombstone_was_missed(world: World) -> None:
+async def test_copy_stops_if_a_tombstone_was_missed(world: MirrorFixture) -> None:
     await world.source.publish("t", None, key="key 3")
     await world.source.publish("t", "newer", key="last")
     await compacted_to(world, 6)

@@ -15,7 +15,7 @@ import pytest
 from aiokafka import AIOKafkaConsumer, AIOKafkaProducer, TopicPartition
 from aiokafka.errors import PolicyViolationError
 from aiokafka.structs import OffsetAndMetadata
-from mirror_world import Copying, World, committed, false_on_error, kafka_rows, rows, transact, two_clusters
+from mirror_fixture import Copying, MirrorFixture, committed, false_on_error, kafka_rows, rows, transact, two_clusters
 
 import corgi
 from corgi import CorgiError
@@ -55,20 +55,20 @@ def group() -> str:
 
 
 @pytest.fixture(params=["kafka", "native"])
-async def world(request: pytest.FixtureRequest, brokers: list[Broker]) -> AsyncIterator[World]:
+async def world(request: pytest.FixtureRequest, brokers: list[Broker]) -> AsyncIterator[MirrorFixture]:
     async with two_clusters(native=request.param == "native", brokers=brokers) as found:
         await found.source.topics.create("t", partitions=2)
         yield found
 
 
 @pytest.fixture
-async def standby(brokers: list[Broker]) -> AsyncIterator[World]:
+async def standby(brokers: list[Broker]) -> AsyncIterator[MirrorFixture]:
     async with two_clusters(native=True, brokers=brokers) as found:
         await found.source.topics.create("t", partitions=2)
         yield found
 
 
-async def test_messages_keep_everything_and_are_followed(world: World) -> None:
+async def test_messages_keep_everything_and_are_followed(world: MirrorFixture) -> None:
     await world.source.publish("t", None, key="gone", partition=1, headers={"a": b"1"}, timestamp=1234)
     async with corgi.connect(world.source_broker.servers, compression="zstd") as packing:
         await packing.publish_many("t", [(f"k{n}", "x" * 100) for n in range(200)])
@@ -81,7 +81,7 @@ async def test_messages_keep_everything_and_are_followed(world: World) -> None:
     assert (state.copied, state.lag, state.source) == (204, 0, world.address)
 
 
-async def test_aborted_messages_stay_invisible_and_markers_keep_their_offsets(world: World, group: str) -> None:
+async def test_aborted_messages_stay_invisible_and_markers_keep_their_offsets(world: MirrorFixture, group: str) -> None:
     await transact(world.source_broker.kafka_servers, "t", False, True, False, False, True, False)
     await world.commit(group, 15)
     async with world.mirror():
@@ -123,7 +123,7 @@ async def test_chunks_on_both_sides_keep_offsets_and_gaps(native: bool) -> None:
         assert (await world.target.publish("t", "next")).offset == 53
 
 
-async def test_an_open_transaction_holds_back_the_copy_and_the_promotion(world: World) -> None:
+async def test_an_open_transaction_holds_back_the_copy_and_the_promotion(world: MirrorFixture) -> None:
     await world.fill("t", 1)
     async with AIOKafkaProducer(bootstrap_servers=world.source_broker.kafka_servers, transactional_id="x") as producer:
         await producer.begin_transaction()
@@ -138,7 +138,7 @@ async def test_an_open_transaction_holds_back_the_copy_and_the_promotion(world: 
     await world.assert_same("t")
 
 
-async def test_the_log_start_is_followed_even_inside_a_batch(world: World) -> None:
+async def test_the_log_start_is_followed_even_inside_a_batch(world: MirrorFixture) -> None:
     await asyncio.gather(*(world.source.publish("t", "v", partition=0) for _ in range(10)))
     await world.fill("t", 4, partition=1)
     await world.source.topics.trim("t", {0: 3, 1: 4})
@@ -151,7 +151,7 @@ async def test_the_log_start_is_followed_even_inside_a_batch(world: World) -> No
     assert [row[:2] for row in await rows(world.target, "t")] == [(0, 7), (0, 8), (0, 9), (1, 4)]
 
 
-async def test_new_topics_partitions_and_settings_are_picked_up(world: World) -> None:
+async def test_new_topics_partitions_and_settings_are_picked_up(world: MirrorFixture) -> None:
     async with world.mirror("t|later"):
         await world.caught_up("t")
         await world.source.topics.create("other")
@@ -170,7 +170,7 @@ async def test_new_topics_partitions_and_settings_are_picked_up(world: World) ->
     assert (configs["later"]["cleanup"], configs["later"]["delete_retention_ms"]) == ("compact", "77000000")
 
 
-async def test_two_mirrors_that_are_killed_again_and_again_copy_each_message_once(world: World) -> None:
+async def test_two_mirrors_that_are_killed_again_and_again_copy_each_message_once(world: MirrorFixture) -> None:
     for _ in range(4):
         async with world.mirror(), world.mirror():
             await eventually(partial(false_on_error, lambda: world.state("t")))
@@ -179,7 +179,7 @@ async def test_two_mirrors_that_are_killed_again_and_again_copy_each_message_onc
     await world.assert_same("t")
 
 
-async def test_a_mirrored_topic_refuses_every_other_writer(standby: World) -> None:
+async def test_a_mirrored_topic_refuses_every_other_writer(standby: MirrorFixture) -> None:
     await standby.copy("t")
     mq = standby.target
 
@@ -205,7 +205,7 @@ async def test_a_mirrored_topic_refuses_every_other_writer(standby: World) -> No
     assert await mq.topics.offsets("t") == {0: 0, 1: 0}
 
 
-async def test_a_recreated_topic_is_stopped(world: World) -> None:
+async def test_a_recreated_topic_is_stopped(world: MirrorFixture) -> None:
     await world.fill("t", 2)
     await world.copy("t")
     before = await rows(world.target, "t")
@@ -223,7 +223,7 @@ async def test_a_recreated_topic_is_stopped(world: World) -> None:
 
 
 @pytest.mark.parametrize("start", [4, 5])
-async def test_copy_continues_where_the_source_has_deleted_ahead_of_it(world: World, start: int) -> None:
+async def test_copy_continues_where_the_source_has_deleted_ahead_of_it(world: MirrorFixture, start: int) -> None:
     await world.fill("t", 2)
     await world.copy("t")
     await world.fill("t", 3)
@@ -236,7 +236,7 @@ async def test_copy_continues_where_the_source_has_deleted_ahead_of_it(world: Wo
     assert (await world.promote()).problems == []
 
 
-async def test_a_topic_that_is_not_a_copy_is_left_alone(standby: World) -> None:
+async def test_a_topic_that_is_not_a_copy_is_left_alone(standby: MirrorFixture) -> None:
     await standby.target.topics.create("t")
     await standby.source.topics.create("u")
     await standby.fill("t", 1)
@@ -249,7 +249,7 @@ async def test_a_topic_that_is_not_a_copy_is_left_alone(standby: World) -> None:
     assert (await standby.promote("u")).topics == ["u"]
 
 
-async def test_a_consumer_continues_where_it_was(world: World, group: str) -> None:
+async def test_a_consumer_continues_where_it_was(world: MirrorFixture, group: str) -> None:
     await world.fill("t", 6)
     place = TopicPartition("t", 0)
     async with AIOKafkaConsumer(
@@ -268,7 +268,7 @@ async def test_a_consumer_continues_where_it_was(world: World, group: str) -> No
         assert (await consumer.getone()).offset == 4
 
 
-async def test_only_selected_groups_are_copied(standby: World) -> None:
+async def test_only_selected_groups_are_copied(standby: MirrorFixture) -> None:
     await standby.fill("t", 2)
     for group in ("wanted", "other"):
         await standby.commit(group, 1)
@@ -279,7 +279,7 @@ async def test_only_selected_groups_are_copied(standby: World) -> None:
 
 
 async def test_an_unreadable_group_blocks_only_the_promotion(
-    standby: World, group: str, monkeypatch: pytest.MonkeyPatch
+    standby: MirrorFixture, group: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     cursors = CorgiSource.cursors
 
@@ -297,7 +297,7 @@ async def test_an_unreadable_group_blocks_only_the_promotion(
             await standby.promote()
 
 
-async def test_a_group_that_has_moved_is_never_set_back(standby: World, group: str) -> None:
+async def test_a_group_that_has_moved_is_never_set_back(standby: MirrorFixture, group: str) -> None:
     await standby.fill("t", 5)
     await standby.commit(group, 2)
     async with standby.mirror():
@@ -316,7 +316,7 @@ async def test_a_group_that_has_moved_is_never_set_back(standby: World, group: s
     assert (await committed(standby.target, group))[0] == 5
 
 
-async def test_a_group_with_members_is_left_alone_until_they_leave(standby: World, group: str) -> None:
+async def test_a_group_with_members_is_left_alone_until_they_leave(standby: MirrorFixture, group: str) -> None:
     await standby.fill("t", 5)
     await standby.commit(group, 1)
     async with standby.mirror():
@@ -331,7 +331,7 @@ async def test_a_group_with_members_is_left_alone_until_they_leave(standby: Worl
     assert (await committed(standby.target, group))[0] == 4
 
 
-async def test_promotion_is_refused_until_the_source_is_quiet_and_copied(world: World, group: str) -> None:
+async def test_promotion_is_refused_until_the_source_is_quiet_and_copied(world: MirrorFixture, group: str) -> None:
     await world.copy("t")
     await world.commit(group, 0)
     with pytest.raises(CorgiError, match="the source's t still grows"):
@@ -353,7 +353,7 @@ async def test_promotion_is_refused_until_the_source_is_quiet_and_copied(world: 
         await world.target.topics.alter("t", mirror="following")  # type: ignore[arg-type]
 
 
-async def test_a_forced_promotion_reports_what_is_missing(world: World, group: str) -> None:
+async def test_a_forced_promotion_reports_what_is_missing(world: MirrorFixture, group: str) -> None:
     await world.fill("t", 2)
     await world.copy("t")
     await world.fill("t", 3)
@@ -377,7 +377,7 @@ async def test_a_lost_source_needs_force(native: bool) -> None:
         assert (await world.target.publish("t", "new", partition=0)).offset == 2
 
 
-async def test_a_standby_serves_its_queues_after_the_promotion(standby: World) -> None:
+async def test_a_standby_serves_its_queues_after_the_promotion(standby: MirrorFixture) -> None:
     source = standby.source
     await source.topics.create("jobs", partitions=2, queues=True, priorities=3, keyless=True)
     await source.topics.create("results", partitions=2, colocate_with="jobs")
@@ -424,7 +424,7 @@ async def test_a_source_with_sasl() -> None:
             await eventually(partial(false_on_error, lambda: rows(target, "t")))
 
 
-async def test_append_times_are_kept_and_the_targets_default_retention_is_not_added(standby: World) -> None:
+async def test_append_times_are_kept_and_the_targets_default_retention_is_not_added(standby: MirrorFixture) -> None:
     await standby.source.topics.create("stamped", timestamp_type="LogAppendTime")
     await standby.fill("stamped", 2)
     await standby.target.nodes.configure(retention_ms=1000)
@@ -450,7 +450,7 @@ async def test_the_rate_limit_delays_writes(monkeypatch: pytest.MonkeyPatch) -> 
     assert waits == [0, 0.5, 2.5]
 
 
-async def test_written_batches_are_freed_without_the_garbage_collector(standby: World) -> None:
+async def test_written_batches_are_freed_without_the_garbage_collector(standby: MirrorFixture) -> None:
     class Batches(bytearray):
         """Can be referenced weakly."""
 

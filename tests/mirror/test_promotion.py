@@ -9,7 +9,7 @@ from functools import partial
 from typing import Any
 
 import pytest
-from mirror_world import FAST, Copying, World, committed, false_on_error, rows, two_clusters
+from mirror_fixture import FAST, Copying, MirrorFixture, committed, false_on_error, rows, two_clusters
 from random_history import DAY_MS, compare_after_promotion, finish_retention, seeds
 
 from corgi import CorgiError
@@ -33,7 +33,7 @@ pytestmark = pytest.mark.long
 
 
 @pytest.fixture(params=["kafka", "native"])
-async def world(request: pytest.FixtureRequest) -> AsyncIterator[World]:
+async def world(request: pytest.FixtureRequest) -> AsyncIterator[MirrorFixture]:
     async with two_clusters(native=request.param == "native") as found:
         await found.source.topics.create("t", partitions=2)
         yield found
@@ -43,7 +43,7 @@ over_kafka = pytest.mark.parametrize("world", ["kafka"], indirect=True)
 natively = pytest.mark.parametrize("world", ["native"], indirect=True)
 
 
-async def copy_with(world: World, overrides: dict[str, str]) -> None:
+async def copy_with(world: MirrorFixture, overrides: dict[str, str]) -> None:
     async with open_source(world.address, world.login, overrides) as source, asyncio.TaskGroup() as tasks:
         task = tasks.create_task(
             Mirror(source, Target(world.target._shell), Selection(), world.said.append, FAST).run()
@@ -65,12 +65,12 @@ def hold_back(monkeypatch: pytest.MonkeyPatch, topic: str) -> set[str]:
 
 @pytest.mark.extended
 @pytest.mark.parametrize("seed", seeds())
-async def test_groups_get_what_the_source_gives_them(world: World, seed: int) -> None:
+async def test_groups_get_what_the_source_gives_them(world: MirrorFixture, seed: int) -> None:
     source = world.source_broker
     await compare_after_promotion(seed, source.kafka_servers, world, world.target_broker, source)
 
 
-async def test_late_settings_are_copied(world: World) -> None:
+async def test_late_settings_are_copied(world: MirrorFixture) -> None:
     await world.source.topics.alter("t", retention_ms=DAY_MS, retention_bytes=10**9)
     await world.copy("t")
     await world.source.topics.alter("t", retention_ms=7 * DAY_MS, retention_bytes=None)
@@ -81,7 +81,7 @@ async def test_late_settings_are_copied(world: World) -> None:
 
 
 @over_kafka
-async def test_overrides_survive_the_promotion(world: World) -> None:
+async def test_overrides_survive_the_promotion(world: MirrorFixture) -> None:
     await copy_with(world, {"retention.ms": str(DAY_MS)})
     await world.source.topics.alter("t", retention_ms=7 * DAY_MS, retention_bytes=10**9)
     await world.promote()
@@ -106,7 +106,7 @@ def test_refused_setting_needs_its_override(keys: str, refused: bool) -> None:
 @pytest.mark.parametrize("override", [{"retention.ms": str(DAY_MS)}, {"retention.bytes": "400"}])
 @pytest.mark.parametrize("sample_bytes", [1, unread.SAMPLE_BYTES])
 async def test_unread_messages_beyond_retention_need_force(
-    world: World, override: dict[str, str], sample_bytes: int, monkeypatch: pytest.MonkeyPatch
+    world: MirrorFixture, override: dict[str, str], sample_bytes: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(unread, "SAMPLE_BYTES", sample_bytes)
     monkeypatch.setattr(unread, "FETCH_BYTES", 1)
@@ -125,7 +125,7 @@ async def test_unread_messages_beyond_retention_need_force(
     assert [row[1] for row in await rows(world.target, "t")][-3:] == [6, 7, 8]
 
 
-async def test_offsets_wait_for_their_results(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_offsets_wait_for_their_results(world: MirrorFixture, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(results, "STALL_S", 0.1)
     await world.source.topics.create("results", partitions=1)
     await world.fill("t", 2)
@@ -142,7 +142,7 @@ async def test_offsets_wait_for_their_results(world: World, monkeypatch: pytest.
 
 
 @natively
-async def test_promoted_topic_ends_the_wait_for_results(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_promoted_topic_ends_the_wait_for_results(world: MirrorFixture, monkeypatch: pytest.MonkeyPatch) -> None:
     await world.copy("t")
     await world.fill("t", 1)
     target, lags = Target(world.target._shell), results._lags
@@ -158,7 +158,7 @@ async def test_promoted_topic_ends_the_wait_for_results(world: World, monkeypatc
 
 
 @natively
-async def test_stopped_and_skipped_topics_do_not_hold_offsets(world: World) -> None:
+async def test_stopped_and_skipped_topics_do_not_hold_offsets(world: MirrorFixture) -> None:
     await world.target.topics.create("skipped")
     for name in ("skipped", "stopped"):
         await world.source.topics.create(name, partitions=2)
@@ -173,7 +173,7 @@ async def test_stopped_and_skipped_topics_do_not_hold_offsets(world: World) -> N
         await world.has_offsets("g", {0: 1})
 
 
-async def test_forced_promotion_withholds_offsets_without_results(world: World) -> None:
+async def test_forced_promotion_withholds_offsets_without_results(world: MirrorFixture) -> None:
     await world.fill("t", 2)
     await world.commit("g", 1)
     async with world.mirror():
@@ -187,7 +187,7 @@ async def test_forced_promotion_withholds_offsets_without_results(world: World) 
     assert PARTIAL_TRANSACTIONS in done.warnings
 
 
-async def test_forced_promotion_completes_a_transaction(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_forced_promotion_completes_a_transaction(world: MirrorFixture, monkeypatch: pytest.MonkeyPatch) -> None:
     await world.source.topics.create("u", partitions=2, colocate_with="t")
     async with world.source.atomic() as transaction:
         for name in "tu":
@@ -202,7 +202,7 @@ async def test_forced_promotion_completes_a_transaction(world: World, monkeypatc
     await world.assert_same("u")
 
 
-async def test_deleted_groups_and_topics_are_reported(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_deleted_groups_and_topics_are_reported(world: MirrorFixture, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(groups, "HANDOVERS", levels.NEWEST + 1)  # a target that cannot delete offsets
     await world.source.topics.create("u")
     for group in ("deleted", "kept"):
@@ -220,7 +220,7 @@ async def test_deleted_groups_and_topics_are_reported(world: World, monkeypatch:
     assert "group deleted keeps offsets that were deleted or have expired in the source, for t/0" in warning
 
 
-async def test_unreachable_bootstrap_broker_does_not_suggest_force(world: World) -> None:
+async def test_unreachable_bootstrap_broker_does_not_suggest_force(world: MirrorFixture) -> None:
     reserved = reserve_free(1)
     address = f"{'corgi://' if '://' in world.address else ''}127.0.0.1:{reserved.ports[0]}"
     try:

@@ -3,7 +3,7 @@
 from functools import partial
 
 import pytest
-from mirror_world import committed, false_on_error, rows, two_clusters
+from mirror_fixture import committed, false_on_error, rows, two_clusters
 from standby_support import NEVER, job_state_of, same, take
 
 from corgi import CorgiError

@@ -6,7 +6,7 @@ from functools import partial
 
 import pytest
 from aiokafka import AIOKafkaProducer
-from mirror_world import FAST, false_on_error, rows, two_clusters
+from mirror_fixture import FAST, false_on_error, rows, two_clusters
 from standby_support import NEVER, job_state_of, machine_of, same, take
 
 import corgi

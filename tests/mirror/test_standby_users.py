@@ -9,7 +9,7 @@ import msgspec
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from mirror_world import FAST
+from mirror_fixture import FAST
 from msgspec.structs import replace
 
 import corgi

@@ -1,7 +1,7 @@
 """Mirroring a topic whose history is in object storage."""
 
 import pytest
-from mirror_world import Copying, false_on_error, rows
+from mirror_fixture import Copying, false_on_error, rows
 
 import corgi
 from corgi.testing.embedded import Broker

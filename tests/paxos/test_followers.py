@@ -18,7 +18,7 @@ ME, FAST, SLOW = NodeId(1), NodeId(2), NodeId(3)
 MEMBERS = Members((ME, FAST, SLOW))
 
 
-class World:
+class FollowersFixture:
     """A leader without a node. ``sent`` records the slots of the Accepts sent to each peer."""
 
     def __init__(self) -> None:
@@ -73,11 +73,11 @@ class World:
 
 
 @pytest.fixture
-def world() -> World:
-    return World()
+def world() -> FollowersFixture:
+    return FollowersFixture()
 
 
-def test_follower_window_is_bounded_and_resumes(world: World) -> None:
+def test_follower_window_is_bounded_and_resumes(world: FollowersFixture) -> None:
     world.propose(6)
     assert world.sent == {FAST: [1, 2, 3], SLOW: [1, 2, 3]}, "one window, including the value that crosses its limit"
     world.answer(FAST, 1, 2, 3)
@@ -86,7 +86,7 @@ def test_follower_window_is_bounded_and_resumes(world: World) -> None:
     assert world.sent[SLOW] == [1, 2, 3, 4]
 
 
-def test_slots_chosen_without_a_follower_are_not_streamed_later(world: World) -> None:
+def test_slots_chosen_without_a_follower_are_not_streamed_later(world: FollowersFixture) -> None:
     world.propose(6)
     world.answer(FAST, 1, 2, 3, 4, 5, 6)
     world.choose(1, 2, 3, 4, 5)
@@ -96,7 +96,7 @@ def test_slots_chosen_without_a_follower_are_not_streamed_later(world: World) ->
     assert world.sent[SLOW] == [1, 2, 3, 6, 7]
 
 
-def test_new_link_gets_the_open_slots_within_the_window(world: World) -> None:
+def test_new_link_gets_the_open_slots_within_the_window(world: FollowersFixture) -> None:
     world.propose(6)
     world.answer(SLOW, 1)
     world.sent[SLOW].clear()
@@ -105,7 +105,7 @@ def test_new_link_gets_the_open_slots_within_the_window(world: World) -> None:
     assert world.commits == [(SLOW, 0)]
 
 
-def test_unanswered_accept_is_repeated_with_backoff(world: World) -> None:
+def test_unanswered_accept_is_repeated_with_backoff(world: FollowersFixture) -> None:
     world.propose(1)
     times = []
     for _ in range(100):
@@ -116,7 +116,7 @@ def test_unanswered_accept_is_repeated_with_backoff(world: World) -> None:
     assert times == pytest.approx([1, 3, 7], abs=0.4)
 
 
-def test_resend_timeout_grows_with_the_bytes_in_flight(world: World) -> None:
+def test_resend_timeout_grows_with_the_bytes_in_flight(world: FollowersFixture) -> None:
     world.followers.window_bytes = 2**30
     world.propose(1, size=16 * 2**20)
     world.tick(RETRANSMIT_S * 2)
@@ -125,7 +125,7 @@ def test_resend_timeout_grows_with_the_bytes_in_flight(world: World) -> None:
     assert world.sent[SLOW] == [1, 1]
 
 
-def test_silent_follower_does_not_stall_its_stream_permanently(world: World) -> None:
+def test_silent_follower_does_not_stall_its_stream_permanently(world: FollowersFixture) -> None:
     """The follower does not vote, or has refused. After a long silence, slots chosen without it leave its window."""
     world.propose(5)
     world.answer(FAST, 1, 2, 3, 4, 5)
@@ -135,20 +135,20 @@ def test_silent_follower_does_not_stall_its_stream_permanently(world: World) -> 
     assert world.sent[SLOW] == [1, 2, 3, 5]
 
 
-def test_nothing_is_repeated_to_a_node_that_is_not_heard(world: World) -> None:
+def test_nothing_is_repeated_to_a_node_that_is_not_heard(world: FollowersFixture) -> None:
     world.propose(1)
     world.unlinked.add(SLOW)
     world.tick(10.0)
     assert world.sent == {FAST: [1, 1], SLOW: [1]}
 
 
-def test_commit_is_sent_once_unless_an_accept_carries_it(world: World) -> None:
+def test_commit_is_sent_once_unless_an_accept_carries_it(world: FollowersFixture) -> None:
     world.followers.broadcast_commit(Slot(3))
     world.followers.broadcast_commit(Slot(3))
     assert world.commits == [(FAST, 3), (SLOW, 3)]
 
 
-def test_spare_gets_a_small_value_once_it_is_chosen(world: World) -> None:
+def test_spare_gets_a_small_value_once_it_is_chosen(world: FollowersFixture) -> None:
     world.followers.chosen(MEMBERS.bit[ME] | MEMBERS.bit[FAST])
     world.propose(1, size=1)
     assert world.sent == {FAST: [1], SLOW: []}
@@ -158,13 +158,13 @@ def test_spare_gets_a_small_value_once_it_is_chosen(world: World) -> None:
     assert world.hedges == {}
 
 
-def test_spare_gets_a_large_value_at_once(world: World) -> None:
+def test_spare_gets_a_large_value_at_once(world: FollowersFixture) -> None:
     world.spares.add(SLOW)
     world.propose(1, size=world.spared_bytes)
     assert world.sent == {FAST: [1], SLOW: [1]}
 
 
-def test_spare_is_asked_to_vote_after_a_delay_and_then_replaces_the_slow_follower(world: World) -> None:
+def test_spare_is_asked_to_vote_after_a_delay_and_then_replaces_the_slow_follower(world: FollowersFixture) -> None:
     world.spares.add(SLOW)
     world.propose(2, size=1)
     world.followers.hedge(Slot(0))
@@ -175,7 +175,7 @@ def test_spare_is_asked_to_vote_after_a_delay_and_then_replaces_the_slow_followe
     assert world.sent == {FAST: [1, 2], SLOW: [1, 2, 3]}
 
 
-def test_withheld_value_is_not_sent_after_the_tenure(world: World) -> None:
+def test_withheld_value_is_not_sent_after_the_tenure(world: FollowersFixture) -> None:
     world.spares.add(SLOW)
     world.propose(1, size=1)
     world.followers.end()
@@ -183,21 +183,21 @@ def test_withheld_value_is_not_sent_after_the_tenure(world: World) -> None:
     assert (world.sent[SLOW], world.hedges) == ([], {})
 
 
-def test_accept_that_skips_a_spare_does_not_count_as_a_commit(world: World) -> None:
+def test_accept_that_skips_a_spare_does_not_count_as_a_commit(world: FollowersFixture) -> None:
     world.spares.add(SLOW)
     world.followers.proposed(world.tenure.open(b"x"), b"x", Slot(3))
     world.followers.broadcast_commit(Slot(3))
     assert world.commits == [(FAST, 3), (SLOW, 3)]
 
 
-def test_majority_gets_a_value_although_other_groups_found_all_followers_spare(world: World) -> None:
+def test_majority_gets_a_value_although_other_groups_found_all_followers_spare(world: FollowersFixture) -> None:
     world.spares |= {FAST, SLOW}
     world.propose(1, size=1)
     assert sorted(world.sent.values()) == [[], [1]]
 
 
 @pytest.mark.parametrize(("gone", "present"), [(FAST, SLOW), (SLOW, FAST)])
-def test_only_linked_follower_is_not_spared(world: World, gone: NodeId, present: NodeId) -> None:
+def test_only_linked_follower_is_not_spared(world: FollowersFixture, gone: NodeId, present: NodeId) -> None:
     world.spares |= {FAST, SLOW}  # another group did not need the linked one
     world.unlinked.add(gone)
     world.propose(1, size=1)

@@ -17,7 +17,7 @@ BALLOT = make_ballot(1, LEADER)
 VALUES = {slot: encode_value(slot, []) for slot in range(1, 20)}
 
 
-class World:
+class LearnerFixture:
     """A learner without a node. ``asked`` records the requests that it sent."""
 
     def __init__(self) -> None:
@@ -59,11 +59,11 @@ class World:
 
 
 @pytest.fixture
-def world() -> World:
-    return World()
+def world() -> LearnerFixture:
+    return LearnerFixture()
 
 
-def test_heartbeat_that_overtakes_values_requests_none(world: World) -> None:
+def test_heartbeat_that_overtakes_values_requests_none(world: LearnerFixture) -> None:
     for slot in range(1, 10):
         world.learner.commit(BALLOT, Slot(slot), LEADER, ahead=True)
         world.time += COMING_S * 0.9
@@ -74,14 +74,14 @@ def test_heartbeat_that_overtakes_values_requests_none(world: World) -> None:
     assert world.asked == []
 
 
-def test_missing_values_are_requested(world: World) -> None:
+def test_missing_values_are_requested(world: LearnerFixture) -> None:
     world.learner.commit(BALLOT, Slot(3), LEADER, ahead=True)
     world.time += COMING_S * 1.1
     world.learner.note_chosen(OTHER, Slot(3))
     assert world.asked == [(OTHER, 1, 3)]
 
 
-def test_gap_on_the_data_link_requests_only_missing_slots(world: World) -> None:
+def test_gap_on_the_data_link_requests_only_missing_slots(world: LearnerFixture) -> None:
     world.vote(1, 4, 5, 8)
     world.learner.commit(BALLOT, Slot(8), LEADER)
     assert world.asked == [(LEADER, 2, 3)]
@@ -93,7 +93,7 @@ def test_gap_on_the_data_link_requests_only_missing_slots(world: World) -> None:
     assert len(world.asked) == 2
 
 
-def test_request_is_repeated_with_backoff(world: World) -> None:
+def test_request_is_repeated_with_backoff(world: LearnerFixture) -> None:
     world.learner.request(LEADER, Slot(3))
     times = []
     for _ in range(100):
@@ -105,7 +105,7 @@ def test_request_is_repeated_with_backoff(world: World) -> None:
     assert times == [1, 3, 7]
 
 
-def test_duplicate_reply_triggers_no_request(world: World) -> None:
+def test_duplicate_reply_triggers_no_request(world: LearnerFixture) -> None:
     """On a slow link, a repeated request is answered twice, part by part.
 
     Regression: each part triggered a request for the next, so every retry doubled the number of requests until the node
@@ -122,7 +122,7 @@ def test_duplicate_reply_triggers_no_request(world: World) -> None:
     assert world.asked[2:] == [(LEADER, slot, 9) for slot in range(2, 10)]
 
 
-def test_full_disk_causes_no_request_loop(world: World) -> None:
+def test_full_disk_causes_no_request_loop(world: LearnerFixture) -> None:
     """There is space for copies, but not for this value. An immediate retry would spin at the speed of the link."""
     world.learner.request(LEADER, Slot(3))
     world.room = False
@@ -135,7 +135,7 @@ def test_full_disk_causes_no_request_loop(world: World) -> None:
     assert len(world.asked) == 2
 
 
-def test_requests_are_paced_by_the_disk(world: World) -> None:
+def test_requests_are_paced_by_the_disk(world: LearnerFixture) -> None:
     world.writes = True
     world.learner.request(LEADER, Slot(3))
     assert world.asked == []
@@ -144,7 +144,7 @@ def test_requests_are_paced_by_the_disk(world: World) -> None:
     assert world.asked == [(LEADER, 1, 3)]
 
 
-def test_accepted_loss_discards_the_commit_index(world: World) -> None:
+def test_accepted_loss_discards_the_commit_index(world: LearnerFixture) -> None:
     world.vote(2)
     world.learner.commit(BALLOT, Slot(2), LEADER)
     world.learner.cut(Slot(0))

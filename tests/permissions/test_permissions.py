@@ -43,7 +43,8 @@ from waiting import PATIENCE_S
 pytestmark = pytest.mark.long
 
 DENIED = "permission-denied"
-# The requests that store nothing. The handlers of the last two authorize them, so ``World.state`` covers those.
+# The requests that store nothing. The handlers of the last two authorize them, so
+# ``PermissionFixture.state`` covers those.
 # InitTransactions is the exception that the security page names.
 HARMLESS = re.compile(
     r"(List|Find|Describe|Count|Read|LookUp)\w+|Ping|Metadata|Fetch|Cursors|Sessions|Status|TraceMessages|WhoAmI"
@@ -52,7 +53,7 @@ HARMLESS = re.compile(
 CONSUMING = re.compile(r"/stream\b")  # GET requests that open a subscription
 
 
-class World:
+class PermissionFixture:
     """A node with the resources of the cases, its gateway, and one user for each set of permissions."""
 
     def __init__(self) -> None:
@@ -173,8 +174,8 @@ def _code_in(text: str) -> str:
 
 
 @pytest.fixture(scope="module")
-def shared() -> Iterator[tuple[LoopThread, World]]:
-    thread, world, authorize = LoopThread(), World(), Guard.authorize
+def shared() -> Iterator[tuple[LoopThread, PermissionFixture]]:
+    thread, world, authorize = LoopThread(), PermissionFixture(), Guard.authorize
     running = world.running()
 
     def recorded(guard: Guard, correlation: int, message: Any, payload: memoryview) -> Any:
@@ -195,7 +196,7 @@ def shared() -> Iterator[tuple[LoopThread, World]]:
 
 @pytest.mark.parametrize("case", CASES, ids=lambda case: f"{case.name} ({', '.join(case.needs)})")
 def test_an_operation_needs_exactly_its_permissions(
-    shared: tuple[LoopThread, World],
+    shared: tuple[LoopThread, PermissionFixture],
     case: Case,
     tmp_path: Path,
     capsys: pytest.CaptureFixture[str],
@@ -233,7 +234,7 @@ def test_an_operation_needs_exactly_its_permissions(
         assert [kind for name, kind in list(world.passed) if name == user and not HARMLESS.fullmatch(kind)] == []
 
 
-def test_every_sdk_call_has_a_case(shared: tuple[LoopThread, World]) -> None:
+def test_every_sdk_call_has_a_case(shared: tuple[LoopThread, PermissionFixture]) -> None:
     mq = shared[1].admin
     parts = {f"{name}.": getattr(mq, name) for name in dir(mq) if not name.startswith("_") and name != "endpoint"}
     parts = {name: part for name, part in parts.items() if type(part).__module__.startswith("corgi.client")}

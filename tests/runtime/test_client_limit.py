@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from disk_world import NO_FILL, SEGMENT_BYTES, running
+from disk_fixture import NO_FILL, SEGMENT_BYTES, running
 from net_world import CLUSTER, HOST, Probe, Witness
 from peer_witness import PeerWitness
 

@@ -15,12 +15,12 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from disk_world import (
+from disk_fixture import (
     CLUSTER,
     SEGMENT_BYTES,
     SMALL,
+    DiskLogFixture,
     NoSync,
-    World,
     accept,
     in_hand,
     running,
@@ -62,7 +62,7 @@ async def test_appended_records_are_released_in_order_and_recovered(tmp_path: Pa
         record = world.released[123]
         assert await world.read(record, len(record.payload)) == record.payload
         assert world.log.statistics().segments_made > 3
-    again = World(tmp_path, options)
+    again = DiskLogFixture(tmp_path, options)
     assert again.recover() == list(range(1, 301))
     await again.log.close()
 
@@ -72,7 +72,7 @@ async def test_log_continues_after_each_restart(tmp_path: Path, options: DiskOpt
         async with running(tmp_path, options) as world:
             world.append(*range(life * 50, life * 50 + 50), size=700)
             await world.until_released(50)
-    last = World(tmp_path, options)
+    last = DiskLogFixture(tmp_path, options)
     assert last.recover() == list(range(200))
     await last.log.close()
 
@@ -293,7 +293,7 @@ async def test_a_fault_in_the_states_of_the_groups_stops_the_log(
     def broken() -> list[LogRecord]:
         raise error
 
-    monkeypatch.setattr("disk_world.states", broken)
+    monkeypatch.setattr("disk_fixture.states", broken)
     async with running(tmp_path) as world:
         world.append(1)
         await eventually(lambda: bool(world.failures))
@@ -334,7 +334,7 @@ async def test_full_disk_is_reported_and_loses_nothing(tmp_path: Path, monkeypat
         assert world.slots() == list(range(100))
         assert world.fullness == [True, False]
         assert not world.failures
-    again = World(tmp_path)
+    again = DiskLogFixture(tmp_path)
     assert again.recover() == list(range(100))
     await again.log.close()
 
@@ -346,14 +346,14 @@ async def test_a_node_can_stop_while_the_disk_is_full(tmp_path: Path, monkeypatc
         world.append(*range(100), size=2000)
         await eventually(lambda: world.log.full and len(world.released) > 20)
     released = world.slots()
-    again = World(tmp_path)
+    again = DiskLogFixture(tmp_path)
     assert again.recover()[: len(released)] == released
     await again.log.close()
 
 
 async def test_full_disk_at_startup_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     FullDisk(monkeypatch).full = True
-    world = World(tmp_path)
+    world = DiskLogFixture(tmp_path)
     world.recover()
     with pytest.raises(CorgiError) as caught:
         world.log.start()
@@ -376,7 +376,7 @@ async def test_a_segment_that_was_not_finished_is_cleared_away(tmp_path: Path) -
         world.append(1)
         await world.until_released(1)
     (tmp_path / "wal" / "0000000000000003.wal.new").write_bytes(b"half")
-    again = World(tmp_path)
+    again = DiskLogFixture(tmp_path)
     assert again.recover() == [1]
     await again.log.close()
     assert not list((tmp_path / "wal").glob("*.new"))
@@ -480,7 +480,7 @@ async def test_zeros_ahead_of_the_writer_never_touch_what_was_written(tmp_path: 
                 if rng.random() < 0.5:
                     await world.until_released(slot + 1)
             await world.until_released(150)
-    again = World(tmp_path, options)
+    again = DiskLogFixture(tmp_path, options)
     found = [record for record in again.log.recover() if record.kind == accept(1).kind]
     await again.log.close()
     assert [record.slot for record in found] == list(range(450))
@@ -514,7 +514,7 @@ async def test_a_write_waits_for_the_zeros_that_it_would_overtake(
         await eventually(lambda: len(syncer.writes) == 2)
         syncer.finish()
         assert world.slots() == [1, 2]
-    again = World(tmp_path)
+    again = DiskLogFixture(tmp_path)
     assert again.recover() == [1, 2]
     await again.log.close()
 
@@ -554,7 +554,7 @@ RELEASING = """
 
 async def test_a_process_killed_in_the_middle_lost_nothing_that_it_released(tmp_path: Path) -> None:
     released = await told_by_killed(tmp_path, RELEASING, 60)
-    world = World(tmp_path)
+    world = DiskLogFixture(tmp_path)
     found = world.recover()
     assert released == list(range(1, len(released) + 1))
     assert found == list(range(1, len(found) + 1))
@@ -580,6 +580,6 @@ async def test_idle_check_shows_a_hung_disk_and_loses_nothing(tmp_path: Path, mo
         works.set()
         await world.until_released(2)
         world.log.check_if_idle()  # the log is closed while this one is in flight
-    again = World(tmp_path, options)
+    again = DiskLogFixture(tmp_path, options)
     assert again.recover() == [1, 2]
     await again.log.close()

@@ -10,7 +10,7 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from disk_world import SEGMENT_BYTES, SMALL, World, in_hand, running, turns, unwritten_pages
+from disk_fixture import SEGMENT_BYTES, SMALL, DiskLogFixture, in_hand, running, turns, unwritten_pages
 
 from corgi.base.errors import CorgiError
 from corgi.base.ids import NodeId
@@ -33,22 +33,22 @@ async def written(folder: Path, settings: DiskOptions = SMALL, *, size: int = 20
 
 
 async def failing_scan(folder: Path) -> CorgiError:
-    world = World(folder)
+    world = DiskLogFixture(folder)
     with pytest.raises(CorgiError) as caught:
         world.recover()
     await world.log.close()
     return caught.value
 
 
-async def damaged_scan(folder: Path) -> tuple[list[int], World]:
-    """Recover a damaged log and check that it accepts new writes. Return the intact slots and the World."""
-    world = World(folder)
+async def damaged_scan(folder: Path) -> tuple[list[int], DiskLogFixture]:
+    """Recover a damaged log and check that it accepts new writes. Return the intact slots and the DiskLogFixture."""
+    world = DiskLogFixture(folder)
     found = world.recover()
     world.log.start()
     world.append(1000)
     await world.until_released(1)
     await world.log.close()
-    again = World(folder)
+    again = DiskLogFixture(folder)
     assert again.recover() == [*found, 1000]
     assert (again.holes, again.faulty) == (world.holes, world.faulty)
     await again.log.close()
@@ -78,7 +78,7 @@ async def test_repair_restores_the_segment(tmp_path: Path) -> None:
     path = segment_path(tmp_path / "wal", record.position // SEGMENT_BYTES)
     before = path.read_bytes()
     flip(tmp_path, record.position + 17)
-    world = World(tmp_path)
+    world = DiskLogFixture(tmp_path)
     world.recover()
     world.log.start()
     payload = bytes(record.payload)
@@ -148,7 +148,7 @@ async def test_log_continues_after_a_lost_segment(tmp_path: Path) -> None:
     for path in sorted(wal.iterdir())[last - 1 :]:
         path.unlink()
     before = {path: path.read_bytes() for path in wal.iterdir()}
-    world = World(tmp_path)
+    world = DiskLogFixture(tmp_path)
     assert world.recover(last) == []
     assert [hole.segment for hole in world.holes] == [last]
     world.log.start()
@@ -193,7 +193,7 @@ async def test_a_torn_tail_is_cut_and_cleared(tmp_path: Path) -> None:
         assert not any(content[offset + 200 :])
         world.append(3)
         await world.until_released(1)
-    again = World(tmp_path)
+    again = DiskLogFixture(tmp_path)
     assert again.recover() == [1, 3]
     await again.log.close()
 

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from disk_world import running
+from disk_fixture import running
 
 from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId, NodeId, Slot

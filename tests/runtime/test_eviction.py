@@ -8,7 +8,7 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from disk_world import SMALL, World, accept, in_hand, running
+from disk_fixture import SMALL, DiskLogFixture, accept, in_hand, running
 
 from corgi.base.ids import NodeId, Position
 from corgi.base.limits import KIB, MIB
@@ -144,6 +144,6 @@ async def test_evicted_values_can_be_read_and_recovered(tmp_path: Path, evicted:
         await eventually(lambda: sum(length for _, length in evicted) >= JOB_BYTES)
         for record in records:
             assert await world.read(record, len(record.payload)) == record.payload
-    again = World(tmp_path, options)
+    again = DiskLogFixture(tmp_path, options)
     assert again.recover() == list(range(24))
     await again.log.close()

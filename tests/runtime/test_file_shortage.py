@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from disk_world import running
+from disk_fixture import running
 
 from corgi.base.ids import GroupId, NodeId, Slot
 from corgi.base.ports import SnapshotName, SpoolName

@@ -9,7 +9,7 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from disk_world import SMALL, World, in_hand, running, told_by_killed, turns
+from disk_fixture import SMALL, DiskLogFixture, in_hand, running, told_by_killed, turns
 
 from corgi.runtime.disk import DiskOptions
 from corgi.runtime.syncer import Syncer, ThreadSyncer, UringSyncer
@@ -84,7 +84,7 @@ async def test_both_syncers_report_the_write_and_then_the_sync(tmp_path: Path, o
         assert world.slots() == list(range(1, 61, 2))
         await eventually(lambda: world.log.at_rest)
         assert world.log.synced_position > world.written[-1].position, "an idle log is synced"
-    again = World(tmp_path)
+    again = DiskLogFixture(tmp_path)
     assert sorted(again.recover()) == [*range(1, 61), 100]
 
 
@@ -137,7 +137,7 @@ TELLING = """
 
 async def test_a_killed_process_lost_nothing_that_it_had_written(tmp_path: Path) -> None:
     told = (await told_by_killed(tmp_path, TELLING, 200))[-1]
-    world = World(tmp_path)
+    world = DiskLogFixture(tmp_path)
     found = world.recover()
     assert found == list(range(1, len(found) + 1))
     assert len(found) >= told >= 200

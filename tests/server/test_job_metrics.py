@@ -8,7 +8,7 @@ from datetime import UTC, datetime
 from typing import Any
 
 import pytest
-from tests.broker.queues.share_world import Member, World
+from tests.broker.queues.share_cluster import Member, ShareCluster
 
 import corgi
 from corgi.broker.queues.job_counts import STATES
@@ -199,7 +199,7 @@ def jobs_of(*nodes: Any) -> dict[str, float]:
 
 
 def test_a_share_group_of_a_plain_topic_is_counted() -> None:
-    world = World()
+    world = ShareCluster()
     world.publish(b"before the group started")
     member = Member(world, "one")
     member.ask()

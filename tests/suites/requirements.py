@@ -100,7 +100,7 @@ def _bind_ipv6() -> None:
 
 
 def _counts_dirty_pages() -> bool:
-    from runtime.disk_world import kernel_counts_pages
+    from runtime.disk_fixture import kernel_counts_pages
 
     with tempfile.TemporaryDirectory() as folder:
         return kernel_counts_pages(Path(folder))

@@ -47,7 +47,7 @@ class Log:
         return BY_NUMBER[self.answer.error].code if self.answer.error else ""
 
 
-class World:
+class ClassicGroupFixture:
     """A group with its stored record and a clock. ``crash`` replaces the coordinator."""
 
     def __init__(self, delay_s: float = 0.0) -> None:
@@ -142,7 +142,7 @@ class World:
 
 def test_stable_group_has_no_assignment_deadline() -> None:
     """Regression test: the leader's deadline for sending assignments was kept, and eventually expired."""
-    world = World()
+    world = ClassicGroupFixture()
     (name,) = world.stable(1)
     for _ in range(int(2 * REBALANCE_S / SESSION_S) + 1):
         world.wait(SESSION_S / 2)
@@ -152,7 +152,7 @@ def test_stable_group_has_no_assignment_deadline() -> None:
 
 
 def test_single_member_leads_its_group() -> None:
-    world = World()
+    world = ClassicGroupFixture()
     joined = world.join().answer
     assert (joined.generation, joined.protocol, joined.leader) == (1, "range", joined.member)
     assert joined.members == ((joined.member, "", b"m"),)
@@ -162,14 +162,14 @@ def test_single_member_leads_its_group() -> None:
 
 
 def test_client_rejoins_with_its_assigned_member_id() -> None:
-    world = World()
+    world = ClassicGroupFixture()
     first = world.join(takes_ids=True)
     assert first.error == "member-id-required"
     assert world.join(first.answer.member, takes_ids=True).answer.generation == 1
 
 
 def test_unused_member_id_expires() -> None:
-    world = World()
+    world = ClassicGroupFixture()
     given_id = world.join(takes_ids=True).answer.member
     other = world.join()
     assert not other.answers, "the group waits for the member that was given an ID"
@@ -179,7 +179,7 @@ def test_unused_member_id_expires() -> None:
 
 
 def test_members_that_start_together_make_one_generation() -> None:
-    world = World(delay_s=DELAY_S)
+    world = ClassicGroupFixture(delay_s=DELAY_S)
     logs = []
     for _ in range(5):
         logs.append(world.join())
@@ -190,7 +190,7 @@ def test_members_that_start_together_make_one_generation() -> None:
 
 
 def test_new_member_triggers_a_rejoin() -> None:
-    world = World()
+    world = ClassicGroupFixture()
     leader = world.stable(1)[0]
     late = world.join()
     assert not late.answers
@@ -203,7 +203,7 @@ def test_new_member_triggers_a_rejoin() -> None:
 
 
 def test_followers_wait_for_the_assignment_of_the_leader() -> None:
-    world = World()
+    world = ClassicGroupFixture()
     leader, follower = world.stable(2)
     world.join(leader)
     assert world.join(follower).answer.generation == 3
@@ -214,7 +214,7 @@ def test_followers_wait_for_the_assignment_of_the_leader() -> None:
 
 
 def test_a_member_that_the_leader_left_out_gets_an_empty_assignment_that_decodes() -> None:
-    world = World()
+    world = ClassicGroupFixture()
     leader, follower = world.stable(2)
     world.join(leader)
     world.join(follower)
@@ -224,7 +224,7 @@ def test_a_member_that_the_leader_left_out_gets_an_empty_assignment_that_decodes
 
 
 def test_generation_is_announced_only_after_it_is_stored() -> None:
-    world = World()
+    world = ClassicGroupFixture()
     log = world.join(drive=False)
     world.group.release(world.now)
     assert not log.answers
@@ -243,7 +243,7 @@ def test_generation_is_announced_only_after_it_is_stored() -> None:
 
 
 def test_member_that_misses_the_rejoin_deadline_is_removed() -> None:
-    world = World()
+    world = ClassicGroupFixture()
     leader, follower = world.stable(2)
     again = world.join(leader)
     for _ in range(int(REBALANCE_S)):  # the follower sends heartbeats but does not rejoin
@@ -254,7 +254,7 @@ def test_member_that_misses_the_rejoin_deadline_is_removed() -> None:
 
 
 def test_silent_member_is_removed() -> None:
-    world = World()
+    world = ClassicGroupFixture()
     leader, follower = world.stable(2)
     for _ in range(12):
         world.wait(1.0)
@@ -264,7 +264,7 @@ def test_silent_member_is_removed() -> None:
 
 
 def test_rebalance_does_not_wait_for_a_leaving_member() -> None:
-    world = World()
+    world = ClassicGroupFixture()
     leader, follower = world.stable(2)
     assert world.leave(leader) == ""
     joined = world.join(follower)
@@ -276,7 +276,7 @@ def test_rebalance_does_not_wait_for_a_leaving_member() -> None:
 
 
 def test_a_leader_that_never_assigns_loses_its_membership() -> None:
-    world = World()
+    world = ClassicGroupFixture()
     leader, follower = world.stable(2)
     world.join(leader)
     world.join(follower)
@@ -289,7 +289,7 @@ def test_a_leader_that_never_assigns_loses_its_membership() -> None:
 
 
 def test_the_record_of_members_with_long_names_stays_within_its_bound() -> None:
-    world = World()
+    world = ClassicGroupFixture()
     client = "c" * 249
     for number in range(800):
         log = Log()
@@ -307,7 +307,7 @@ def test_the_record_of_members_with_long_names_stays_within_its_bound() -> None:
 
 
 def test_returning_static_member_keeps_its_assignment() -> None:
-    world = World()
+    world = ClassicGroupFixture()
     leader, follower = world.stable(2, instances=True)
     generation = world.group.generation
     back = world.join("", "i1")
@@ -319,7 +319,7 @@ def test_returning_static_member_keeps_its_assignment() -> None:
 
 
 def test_returning_static_leader_skips_assignment() -> None:
-    world = World()
+    world = ClassicGroupFixture()
     leader, _ = world.stable(2, instances=True)
     old_client = world.join("", "i0").answer
     assert (old_client.leader, old_client.members) == (leader, ())
@@ -329,7 +329,7 @@ def test_returning_static_leader_skips_assignment() -> None:
 
 
 def test_an_instance_leaves_by_its_own_id() -> None:
-    world = World()
+    world = ClassicGroupFixture()
     world.stable(2, instances=True)
     assert world.leave("", "i1") == ""
     assert world.leave("", "i1") == "unknown-member"
@@ -337,7 +337,7 @@ def test_an_instance_leaves_by_its_own_id() -> None:
 
 
 def test_common_protocol_is_chosen_by_vote() -> None:
-    world = World()
+    world = ClassicGroupFixture()
     first = world.join("", "", "range", "sticky").answer.member
     late = world.join("", "", "sticky", "range")
     third = world.join("", "", "sticky", "range", "other")
@@ -347,13 +347,13 @@ def test_common_protocol_is_chosen_by_vote() -> None:
 
 
 def test_a_leader_that_joins_again_always_makes_a_new_generation() -> None:
-    world = World()
+    world = ClassicGroupFixture()
     leader = world.stable(1)[0]
     assert world.join(leader).answer.generation == 2
 
 
 def test_unchanged_follower_gets_the_current_generation() -> None:
-    world = World()
+    world = ClassicGroupFixture()
     _, follower = world.stable(2)
     assert world.join(follower).answer.generation == 2
     assert not world.join(follower, metadata=b"news").answers
@@ -361,7 +361,7 @@ def test_unchanged_follower_gets_the_current_generation() -> None:
 
 @pytest.mark.parametrize("state", ["stable", "assigning"])
 def test_new_coordinator_resumes_from_the_record(state: str) -> None:
-    world = World()
+    world = ClassicGroupFixture()
     leader, follower = world.stable(2)
     generation = world.group.generation
     if state == "assigning":
@@ -377,7 +377,7 @@ def test_new_coordinator_resumes_from_the_record(state: str) -> None:
 
 
 def test_commits_need_a_current_member_or_an_empty_group() -> None:
-    world = World()
+    world = ClassicGroupFixture()
     assert world.group.may_commit("", "", -1, world.now) == 0
     member = world.stable(1)[0]
     assert world.group.may_commit(member, "", 1, world.now) == 0
@@ -407,7 +407,7 @@ def test_malformed_consumer_metadata_is_tolerated() -> None:
 class Clients:
     """Members that follow a generated list of steps, valid or not."""
 
-    def __init__(self, world: World) -> None:
+    def __init__(self, world: ClassicGroupFixture) -> None:
         self.world = world
         self.names: list[str] = [""]
         self.joins: list[Log] = []
@@ -475,7 +475,7 @@ REJOINED_WITHOUT_INSTANCE = [
 def test_members_agree_on_the_leader_and_all_get_replies(
     steps: list[tuple[str, int, int]],
 ) -> None:
-    world = World(delay_s=DELAY_S)
+    world = ClassicGroupFixture(delay_s=DELAY_S)
     clients = Clients(world)
     for step in steps:
         clients.step(*step)

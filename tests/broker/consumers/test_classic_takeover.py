@@ -31,40 +31,27 @@ def code(error: int) -> str:
     return BY_NUMBER[error].code if error else ""
 
 
-class World:
+class ClassicFixture:
     def __init__(self) -> None:
         self.cluster = Cluster(groups=4)
         self.cluster.run(0.5)
         self.client: Any = Connection()
-        self.count = 0
         self.topic = TopicId(self.call(m.CreateTopic("t", PARTITIONS)).topic.topic)
-        self.take_turns()
+        self.cluster.elect_leaders()
         for partition in range(PARTITIONS):
             batch = encode_batch([(None, b"x", (), 0)] * 10)
             assert parse_header(batch).record_count == 10
             self.call(m.Produce(1, 5_000, ((self.topic, partition, len(batch)),)), batch)
-
-    def take_turns(self) -> None:
-        for group in range(4):
-            self.cluster.nodes[min(self.cluster.nodes)].submit(
-                GroupId(group), CommandKind.BARRIER, b"", lambda _: None, timeout_s=5.0
-            )
-        self.cluster.run(0.3)
 
     @property
     def home(self) -> NodeId:
         return self.cluster.leader(kept_in(GROUP, 4))
 
     def call(self, message: Any, payload: bytes = b"") -> Any:
-        self.count += 1
-        node = self.cluster.nodes[self.home]
-        node.client_request(self.client, self.count, message, memoryview(payload))
-        node.flush()
-        for _ in range(300):
-            self.cluster.run(0.01)
-            if self.count in self.client.answers:
-                return self.client.answers[self.count]
-        raise AssertionError(f"no answer to {message}")
+        """Send a request to the coordinator, and return its reply."""
+        reply = self.cluster.call(message, payload, self.client, member=self.home)
+        assert reply is not None, f"no answer to {message}"
+        return reply
 
     def wait(self, answers: list[Any]) -> Any:
         self.cluster.nodes[self.home].flush()
@@ -144,18 +131,18 @@ class World:
 
 
 @pytest.fixture
-def world() -> World:
-    return World()
+def world() -> ClassicFixture:
+    return ClassicFixture()
 
 
-def test_partitions_are_claimed_for_their_assignees(world: World) -> None:
+def test_partitions_are_claimed_for_their_assignees(world: ClassicFixture) -> None:
     leader, other, generation = world.stable()
     assert world.owners() == {
         0: (leader, generation), 1: (leader, generation), 2: (other, generation), 3: (other, generation),
     }  # fmt: skip
 
 
-def test_commit_keeps_its_metadata_and_may_move_backwards(world: World) -> None:
+def test_commit_keeps_its_metadata_and_may_move_backwards(world: ClassicFixture) -> None:
     leader, _, generation = world.stable()
     assert world.commit(leader, generation, 0, 7, "here", 3) == ""
     assert world.fetch() == {0: Found(7, 3, "here", False)}
@@ -165,14 +152,14 @@ def test_commit_keeps_its_metadata_and_may_move_backwards(world: World) -> None:
     assert world.commit(leader, generation, 0, 2, "x" * 5_000) == "metadata-too-large"
 
 
-def test_member_may_commit_another_members_partition(world: World) -> None:
+def test_member_may_commit_another_members_partition(world: ClassicFixture) -> None:
     leader, other, generation = world.stable()
     assert world.commit(other, generation, 0, 4) == ""
     assert world.commit(leader, generation, 0, 5) == ""
     assert world.fetch()[0].offset == 5
 
 
-def test_commits_of_old_generations_and_unknown_members_are_refused(world: World) -> None:
+def test_commits_of_old_generations_and_unknown_members_are_refused(world: ClassicFixture) -> None:
     leader, _, generation = world.stable()
     assert world.commit(leader, generation - 1, 0, 1) == "generation-over"
     assert world.commit("nobody", generation, 0, 1) == "unknown-member"
@@ -180,7 +167,7 @@ def test_commits_of_old_generations_and_unknown_members_are_refused(world: World
     assert world.fetch() == {}
 
 
-def test_empty_group_accepts_commits_resets_and_deletion(world: World) -> None:
+def test_empty_group_accepts_commits_resets_and_deletion(world: ClassicFixture) -> None:
     assert world.commit("", -1, 0, 6, "m") == ""
     assert world.fetch() == {0: Found(6, -1, "m", False)}
     leader, other, generation = world.stable()
@@ -203,7 +190,7 @@ def test_empty_group_accepts_commits_resets_and_deletion(world: World) -> None:
     assert world.call(g.ListGroups()).groups == ()
 
 
-def test_a_name_belongs_to_one_kind_of_group_while_it_has_members(world: World) -> None:
+def test_a_name_belongs_to_one_kind_of_group_while_it_has_members(world: ClassicFixture) -> None:
     world.stable()
     native = g.GroupHeartbeat(GROUP, "n", 0, ("t",), session_ms=2_000)
     assert code(world.call(native).error) == "inconsistent-protocol"
@@ -220,10 +207,10 @@ def test_a_name_belongs_to_one_kind_of_group_while_it_has_members(world: World) 
     assert all(one == generation for _, one in world.owners().values())
 
 
-def test_topic_deleted_during_a_commit_is_reported(world: World) -> None:
+def test_topic_deleted_during_a_commit_is_reported(world: ClassicFixture) -> None:
     leader, _, generation = world.stable()
     other = TopicId(world.call(m.CreateTopic("other", 4)).topic.topic)
-    world.take_turns()
+    world.cluster.elect_leaders()
     node = world.cluster.nodes[world.home]
     answers: list[list[int]] = []
     held = Entry(world.topic, 0, 1, -1, "")
@@ -235,7 +222,7 @@ def test_topic_deleted_during_a_commit_is_reported(world: World) -> None:
     assert [code(error) for error in world.wait(answers)] == ["unknown-topic", "", "", "", ""]
 
 
-def test_group_changes_kind_only_after_all_replies(world: World) -> None:
+def test_group_changes_kind_only_after_all_replies(world: ClassicFixture) -> None:
     node = world.cluster.nodes[world.home]
     joined = world.ask_join()
     node.flush()
@@ -253,7 +240,7 @@ def test_group_changes_kind_only_after_all_replies(world: World) -> None:
     assert world.call(native).error == 0
 
 
-def test_empty_group_does_not_count_against_the_limit(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_empty_group_does_not_count_against_the_limit(world: ClassicFixture, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("corgi.broker.consumers.classic.groups.GROUPS_MAX", 2)
     names = [name for name in map(str, range(100)) if kept_in(name, 4) == kept_in(GROUP, 4)]
     for name in names[:2]:
@@ -265,12 +252,12 @@ def test_empty_group_does_not_count_against_the_limit(world: World, monkeypatch:
     assert code(world.wait(world.ask_join(group=names[4])).error) == "overloaded"
 
 
-def test_members_continue_with_a_new_coordinator(world: World) -> None:
+def test_members_continue_with_a_new_coordinator(world: ClassicFixture) -> None:
     leader, other, generation = world.stable()
     assert world.commit(leader, generation, 0, 4) == ""
     world.cluster.kill(world.home)
     world.cluster.run(1.0)
-    world.take_turns()
+    world.cluster.elect_leaders()
     assert world.beat(leader, generation) == world.beat(other, generation) == ""
     assert world.commit(other, generation, 2, 5) == ""
     assert {number: one.offset for number, one in world.fetch().items()} == {0: 4, 2: 5}
@@ -280,7 +267,7 @@ def test_members_continue_with_a_new_coordinator(world: World) -> None:
     assert {world.wait(one).generation for one in (late, *again)} == {generation + 1}
 
 
-def test_deposed_coordinator_commits_nothing(world: World) -> None:
+def test_deposed_coordinator_commits_nothing(world: ClassicFixture) -> None:
     leader, _, generation = world.stable()
     assert world.commit(leader, generation, 0, 4) == ""
     old = world.home

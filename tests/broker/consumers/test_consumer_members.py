@@ -10,7 +10,7 @@ import random
 from typing import Any
 
 import pytest
-from consumer_world import GROUP, PARTITIONS, Member, World
+from consumer_fixture import GROUP, PARTITIONS, ConsumerFixture, Member
 
 from corgi.base.command import CommandKind, encode_data
 from corgi.base.errors import BY_NUMBER
@@ -44,7 +44,7 @@ def code(error: int) -> str:
 class Asking(Connection):
     """A Kafka-protocol connection, which sends requests to the node like any other client."""
 
-    def __init__(self, world: World, node: NodeId) -> None:
+    def __init__(self, world: ConsumerFixture, node: NodeId) -> None:
         super().__init__()
         self.world = world
         self.node = node
@@ -64,7 +64,7 @@ class Asking(Connection):
 class KafkaMember:
     """A Kafka consumer. ``held`` maps each partition to its next offset. While ``busy``, it releases nothing."""
 
-    def __init__(self, world: World, name: str, instance: str | None = None) -> None:
+    def __init__(self, world: ConsumerFixture, name: str, instance: str | None = None) -> None:
         self.world = world
         self.name = name
         self.instance = instance
@@ -196,9 +196,9 @@ def even(*members: KafkaMember | Member) -> bool:
     return held == list(range(PARTITIONS)) and len({len(member.held) for member in members}) == 1
 
 
-def a_world() -> World:
+def a_world() -> ConsumerFixture:
     """Return a world with records in every partition, because a checkpoint must be within the log."""
-    world = World()
+    world = ConsumerFixture()
     batch = encode_batch([(None, b"x", (), 0)] * 100)
     for partition in range(PARTITIONS):
         answered: list[Any] = []
@@ -211,11 +211,11 @@ def a_world() -> World:
 
 
 @pytest.fixture
-def world() -> World:
+def world() -> ConsumerFixture:
     return a_world()
 
 
-def test_partitions_move_after_their_owner_releases_them(world: World) -> None:
+def test_partitions_move_after_their_owner_releases_them(world: ConsumerFixture) -> None:
     one, two = KafkaMember(world, "one"), KafkaMember(world, "two")
     rounds(2, one)
     assert len(one.held) == PARTITIONS
@@ -232,7 +232,7 @@ def test_partitions_move_after_their_owner_releases_them(world: World) -> None:
     assert {one.commit(partition) for partition in two.held} == {"unknown-member"}
 
 
-def test_unchanged_heartbeat_names_no_partition(world: World) -> None:
+def test_unchanged_heartbeat_names_no_partition(world: ConsumerFixture) -> None:
     """The cost of such a heartbeat is therefore independent of the group's size."""
     one = KafkaMember(world, "one")
     rounds(4, one)
@@ -241,7 +241,7 @@ def test_unchanged_heartbeat_names_no_partition(world: World) -> None:
     assert one.target is None
 
 
-def test_members_of_both_protocols_share_a_group(world: World) -> None:
+def test_members_of_both_protocols_share_a_group(world: ConsumerFixture) -> None:
     kafka, native = KafkaMember(world, "kafka"), Member(world, "native")
     rounds(5, kafka, native)
     assert even(kafka, native)
@@ -249,7 +249,7 @@ def test_members_of_both_protocols_share_a_group(world: World) -> None:
     assert not [partition for partition in native.held if native.commit(partition)]
 
 
-def test_coordinator_failover_moves_nothing(world: World) -> None:
+def test_coordinator_failover_moves_nothing(world: ConsumerFixture) -> None:
     one, two = KafkaMember(world, "one"), KafkaMember(world, "two")
     rounds(5, one, two)
     before, held = world.owners(), (set(one.held), set(two.held))
@@ -261,7 +261,7 @@ def test_coordinator_failover_moves_nothing(world: World) -> None:
     assert (world.owners(), (set(one.held), set(two.held))) == (before, held)
 
 
-def test_reset_reaches_active_members(world: World) -> None:
+def test_reset_reaches_active_members(world: ConsumerFixture) -> None:
     one = KafkaMember(world, "one")
     rounds(3, one)
     one.held = dict.fromkeys(one.held, 0)
@@ -275,7 +275,7 @@ def test_reset_reaches_active_members(world: World) -> None:
     assert one.commit(2) == ""
 
 
-def test_static_member_continues_after_a_restart(world: World) -> None:
+def test_static_member_continues_after_a_restart(world: ConsumerFixture) -> None:
     old, other = KafkaMember(world, "old", "i"), KafkaMember(world, "other")
     rounds(5, old, other)
     held = set(old.held)
@@ -290,7 +290,7 @@ def test_static_member_continues_after_a_restart(world: World) -> None:
     assert set(heir.held) == held
 
 
-def test_kinds_do_not_mix_but_an_empty_group_may_change_its_kind(world: World) -> None:
+def test_kinds_do_not_mix_but_an_empty_group_may_change_its_kind(world: ConsumerFixture) -> None:
     new = KafkaMember(world, "new")
     rounds(2, new)
     classic = new._at_coordinator(lambda node, done: _join(world, node, done))
@@ -304,7 +304,7 @@ def test_kinds_do_not_mix_but_an_empty_group_may_change_its_kind(world: World) -
     assert late.error == "inconsistent-protocol"
 
 
-def _join(world: World, node: NodeId, done: Any) -> None:
+def _join(world: ConsumerFixture, node: NodeId, done: Any) -> None:
     request = Join("", "", "client", "host", 6_000, 6_000, "consumer", (("range", b""),), takes_ids=False)
 
     def told(joined: Joined) -> None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from consumer_world import GROUP, PARTITIONS, SESSION_MS, Member, World, even, rounds
+from consumer_fixture import GROUP, PARTITIONS, SESSION_MS, ConsumerFixture, Member, even, rounds
 
 from corgi.state.cursors import Cursors
 from corgi.wire import group_messages as g
@@ -11,11 +11,11 @@ from fake_connection import Connection
 
 
 @pytest.fixture
-def world() -> World:
-    return World()
+def world() -> ConsumerFixture:
+    return ConsumerFixture()
 
 
-def test_a_coordinator_that_dies_loses_no_member_and_moves_nothing(world: World) -> None:
+def test_a_coordinator_that_dies_loses_no_member_and_moves_nothing(world: ConsumerFixture) -> None:
     one, two = Member(world, "one"), Member(world, "two")
     rounds(4, one, two)
     assert even(one, two)
@@ -31,7 +31,7 @@ def test_a_coordinator_that_dies_loses_no_member_and_moves_nothing(world: World)
     assert all(not member.commit(p) for member in (one, two) for p in member.held)
 
 
-def test_coordinator_needs_no_replica_of_other_groups(world: World) -> None:
+def test_coordinator_needs_no_replica_of_other_groups(world: ConsumerFixture) -> None:
     one, two = Member(world, "one"), Member(world, "two")
     rounds(4, one, two)
     taken = list(one.taken), list(two.taken)
@@ -50,7 +50,7 @@ def test_coordinator_needs_no_replica_of_other_groups(world: World) -> None:
     assert {p: held.offset for member in (one, two) for p, held in member.held.items()} == dict.fromkeys(range(6), -1)
 
 
-def test_move_completes_after_a_coordinator_failover(world: World) -> None:
+def test_move_completes_after_a_coordinator_failover(world: ConsumerFixture) -> None:
     one = Member(world, "one", busy=True)
     rounds(2, one)
     assert len(one.held) == PARTITIONS
@@ -69,7 +69,7 @@ def test_move_completes_after_a_coordinator_failover(world: World) -> None:
     assert not [p for p in two.held if two.commit(p)]
 
 
-def test_claims_in_flight_during_failover_give_no_unit_two_owners(world: World) -> None:
+def test_claims_in_flight_during_failover_give_no_unit_two_owners(world: ConsumerFixture) -> None:
     one = Member(world, "one")
     rounds(2, one)
     two, three = Member(world, "two"), Member(world, "three")
@@ -86,7 +86,7 @@ def test_claims_in_flight_during_failover_give_no_unit_two_owners(world: World) 
         assert all(owners[p] == (member.name, held.owner_epoch) for p, held in member.held.items())
 
 
-def test_a_member_that_dies_is_replaced_by_the_others_and_is_fenced(world: World) -> None:
+def test_a_member_that_dies_is_replaced_by_the_others_and_is_fenced(world: ConsumerFixture) -> None:
     one, two = Member(world, "one"), Member(world, "two")
     rounds(4, one, two)
     lost = dict(two.held)
@@ -100,7 +100,7 @@ def test_a_member_that_dies_is_replaced_by_the_others_and_is_fenced(world: World
     assert two.error == "unknown-member"
 
 
-def test_transient_member_disturbs_only_its_own_units(world: World) -> None:
+def test_transient_member_disturbs_only_its_own_units(world: ConsumerFixture) -> None:
     one, two = Member(world, "one"), Member(world, "two")
     rounds(4, one, two)
     for turn in range(3):
@@ -115,7 +115,7 @@ def test_transient_member_disturbs_only_its_own_units(world: World) -> None:
     assert len(one.taken) + len(two.taken) <= PARTITIONS + PARTITIONS // 2 + 3 * 2 + 3
 
 
-def test_isolated_coordinator_reassigns_nothing(world: World) -> None:
+def test_isolated_coordinator_reassigns_nothing(world: ConsumerFixture) -> None:
     one, two = Member(world, "one"), Member(world, "two")
     rounds(4, one, two)
     home = world.cluster.leader(world.home)
@@ -137,7 +137,7 @@ def test_isolated_coordinator_reassigns_nothing(world: World) -> None:
     assert {name for name, _ in owners.values()} == {"one", "two"}
 
 
-def test_isolated_coordinator_takes_nothing_from_a_member_that_it_no_longer_hears(world: World) -> None:
+def test_isolated_coordinator_takes_nothing_from_a_member_that_it_no_longer_hears(world: ConsumerFixture) -> None:
     one, two = Member(world, "one"), Member(world, "two")
     rounds(4, one, two)
     before, home = world.owners(), world.cluster.leader(world.home)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from consumer_world import GROUP, PARTITIONS, SESSION_MS, Member, World, even, rounds
+from consumer_fixture import GROUP, PARTITIONS, SESSION_MS, ConsumerFixture, Member, even, rounds
 
 from corgi.base import levels
 from corgi.base.ids import NodeId
@@ -13,7 +13,7 @@ from corgi.wire import group_messages as g
 from fake_connection import Connection
 
 
-def late_claims(world: World, one: Member) -> None:
+def late_claims(world: ConsumerFixture, one: Member) -> None:
     """Deliver claims for a member that has left, after the next coordinator has returned their units to ``one``."""
     cluster, two = world.cluster, Member(world, "two")
     rounds(2, one)
@@ -36,12 +36,12 @@ def late_claims(world: World, one: Member) -> None:
     cluster.run(0.3)
 
 
-def term_of(world: World, node: NodeId | None = None) -> Term:
+def term_of(world: ConsumerFixture, node: NodeId | None = None) -> Term:
     return world.cluster.nodes[node or world.cluster.leader(world.home)].services.terms.current[world.home]
 
 
 def test_claims_of_a_deposed_coordinator_are_refused() -> None:
-    world = World(newest_level=True)
+    world = ConsumerFixture(newest_level=True)
     one = Member(world, "one")
     late_claims(world, one)
     assert set(world.owners().values()) == {("one", 1)}
@@ -50,7 +50,7 @@ def test_claims_of_a_deposed_coordinator_are_refused() -> None:
 
 @pytest.mark.parametrize("newest_level", [False, True])
 def test_late_claim_never_gives_a_unit_to_two_members(newest_level: bool) -> None:
-    world = World(newest_level=newest_level)
+    world = ConsumerFixture(newest_level=newest_level)
     one, three = Member(world, "one"), Member(world, "three")
     late_claims(world, one)
     one.busy = True
@@ -64,7 +64,7 @@ def test_late_claim_never_gives_a_unit_to_two_members(newest_level: bool) -> Non
 
 
 def test_term_is_recorded_once_the_level_allows_it() -> None:
-    world = World()
+    world = ConsumerFixture()
     one = Member(world, "one")
     rounds(2, one)
     groups = world.cluster.nodes[world.any()].groups
@@ -79,7 +79,7 @@ def test_term_is_recorded_once_the_level_allows_it() -> None:
 
 
 def test_paxos_group_below_the_level_is_fenced_later() -> None:
-    world = World(newest_level=True)
+    world = ConsumerFixture(newest_level=True)
     behind = [node.groups[(world.home + 1) % 4].machine for node in world.cluster.nodes.values()]
     for machine in behind:
         machine.level = levels.Level(levels.FENCED_CLAIMS - 1)
@@ -98,7 +98,7 @@ def test_paxos_group_below_the_level_is_fenced_later() -> None:
 
 
 def test_refused_coordinator_does_not_disturb_its_successor() -> None:
-    world = World(newest_level=True)
+    world = ConsumerFixture(newest_level=True)
     one = Member(world, "one")
     late_claims(world, one)
     successor = term_of(world)
@@ -110,7 +110,7 @@ def test_refused_coordinator_does_not_disturb_its_successor() -> None:
 @pytest.mark.parametrize("lost_ballots", [1, 4])
 def test_coordinator_overtakes_the_terms_of_lost_ballots(lost_ballots: int) -> None:
     """The only node loses the end of the coordinating Paxos group's log, but the other groups keep its terms."""
-    world = World(newest_level=True, nodes=1)
+    world = ConsumerFixture(newest_level=True, nodes=1)
     cluster, node = world.cluster, world.any()
     kept = len(cluster.wals[node].durable)
 

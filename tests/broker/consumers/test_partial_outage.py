@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from consumer_world import GROUP, PARTITIONS, Member, World, even, rounds
+from consumer_fixture import GROUP, PARTITIONS, ConsumerFixture, Member, even, rounds
 
 from corgi.base.errors import BY_NUMBER
 from corgi.state.coordinators import kept_in
@@ -15,7 +15,7 @@ from memory_cluster import Cluster
 pytestmark = pytest.mark.long
 
 
-class Halves(World):
+class Halves(ConsumerFixture):
     """Six nodes with two disjoint Paxos groups.
 
     ``living`` lists the partitions in the Paxos group that stores the consumer group. ``others`` lists the nodes of the

@@ -19,7 +19,7 @@ from one_node import OneNode, produce_of
 HOUR_MS = 3_600_000
 
 
-class World:
+class DelayedTopic:
     """A topic with delays enabled, and an idempotent producer."""
 
     def __init__(self, **config: str) -> None:
@@ -67,7 +67,7 @@ class World:
 
 
 def test_overdue_message_does_not_overtake_waiting_ones() -> None:
-    world = World()
+    world = DelayedTopic()
     due_ms = world.node.wall_ms() + 1_000
 
     def send(value: bytes, when_ms: int) -> int:
@@ -83,7 +83,7 @@ def test_overdue_message_does_not_overtake_waiting_ones() -> None:
 
 @pytest.mark.parametrize("codec", ["none", "zstd"])
 def test_mixed_batch_stores_due_messages_and_delays_the_rest(codec: str) -> None:
-    world = World()
+    world = DelayedTopic()
     batch = world.batch(None, HOUR_MS, 0, 2 * HOUR_MS, HOUR_MS, sequence=0, codec=codec)
     assert world.send(batch) == (0, -1), "a split batch has no single base offset"
     assert world.stored == (2, 2)
@@ -98,7 +98,7 @@ def test_mixed_batch_stores_due_messages_and_delays_the_rest(codec: str) -> None
 
 
 def test_resent_batch_duplicates_neither_messages_nor_timers() -> None:
-    world = World()
+    world = DelayedTopic()
     mixed, later = world.batch(None, HOUR_MS, sequence=0), world.batch(HOUR_MS, HOUR_MS, sequence=2)
     for batch in (mixed, mixed, later, later, mixed):
         assert world.send(batch) == (0, -1)
@@ -110,7 +110,7 @@ def test_resent_batch_duplicates_neither_messages_nor_timers() -> None:
 
 
 def test_fully_delayed_batch_advances_the_producer_sequence() -> None:
-    world = World()
+    world = DelayedTopic()
     assert world.send(world.batch(HOUR_MS, HOUR_MS, HOUR_MS, sequence=0)) == (0, -1)
     assert world.send(world.batch(None, sequence=2))[0] == errors.OUT_OF_ORDER_SEQUENCE
     assert world.send(world.batch(HOUR_MS, sequence=4))[0] == errors.OUT_OF_ORDER_SEQUENCE
@@ -119,7 +119,7 @@ def test_fully_delayed_batch_advances_the_producer_sequence() -> None:
 
 
 def test_delayed_batch_resent_after_its_due_time_is_a_duplicate() -> None:
-    world = World()
+    world = DelayedTopic()
     due = b"%d" % (world.node.wall_ms() + HOUR_MS)
     records: list[tuple[bytes, bytes, list[Header], int]] = [(b"k", b"v", [("corgi-deliver-at", due)], 5)]
     batch = encode_batch(records, producer_id=7, producer_epoch=0, base_sequence=0)
@@ -130,20 +130,20 @@ def test_delayed_batch_resent_after_its_due_time_is_a_duplicate() -> None:
 
 
 def test_non_idempotent_producers_can_delay() -> None:
-    world = World(queues="true")
+    world = DelayedTopic(queues="true")
     assert world.send(world.batch(None, HOUR_MS)) == (0, -1)
     assert world.send(world.batch(HOUR_MS)) == (0, -1)
     assert world.stored == (1, 2)
 
 
 def test_a_topic_without_delays_does_not_look_at_headers() -> None:
-    world = World(delays="false")
+    world = DelayedTopic(delays="false")
     assert world.send(world.batch(None, HOUR_MS)) == (0, 0)
     assert world.stored == (2, 0)
 
 
 def test_transactional_messages_are_not_delayed() -> None:
-    world = World()
+    world = DelayedTopic()
     batch = restamped(world.batch(HOUR_MS, sequence=0), 7, 0, 0, transactional=True)
     assert batch[22] & ATTRIBUTE_TRANSACTIONAL
     assert world.send(bytes(batch))[0] == errors.INVALID_RECORD
@@ -154,7 +154,7 @@ def test_transactional_messages_are_not_delayed() -> None:
 
 
 def test_due_times_per_batch_are_limited() -> None:
-    world = World()
+    world = DelayedTopic()
     assert world.send(world.batch(*range(1, TIMES_MAX + 1)))[0] == 0
     assert world.send(world.batch(*range(1, TIMES_MAX + 2)))[0] == errors.RECORD_TOO_LARGE
     world.node.wait(TIMES_MAX / 1000 + 1)

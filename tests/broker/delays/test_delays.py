@@ -14,7 +14,7 @@ from corgi.broker.delays import schedule
 from corgi.broker.topics import compaction
 from corgi.wire import delay_messages as d
 from corgi.wire.dedup_messages import PublishOnce
-from corgi.wire.messages import AlterTopic, CreateTopic, Metadata
+from corgi.wire.messages import AlterTopic, Metadata
 from fake_connection import Connection
 from memory_cluster import Cluster
 
@@ -23,28 +23,24 @@ GROUP = GroupId(0)
 ONE = NodeId(1)
 
 
-class World(Cluster):
+class DelayCluster(Cluster):
     def __init__(self) -> None:
         super().__init__(nodes=3, groups=1, rise_after_s=0.5)
         self.run(2.0)
-        assert self.ask(CreateTopic("t", 1, {}, "", -1, 5000)).error == 0
+        self.create_topic("t", run_s=0.3)
 
-    def ask(self, message: Any, payload: bytes = b"", *, member: NodeId = ONE) -> Any:
-        session = Connection()
-        self.nodes[member].client_request(session, 1, message, memoryview(payload))
-        self.run(0.3)
-        (answer,) = session.replies
-        return answer
+    def reply_to(self, message: Any, payload: bytes = b"", *, member: NodeId = ONE) -> Any:
+        return self.request(message, payload, member=member, run_s=0.3)
 
     def later(self, id_: bytes, after_ms: int, value: bytes = b"x", *, member: NodeId = ONE) -> int:
         """Publish a delayed message and return its due time."""
         batch = encode_batch([(b"key", value, (), 5)])
-        answer = self.ask(d.PublishLater(id_, TOPIC, 0, len(batch), delay_ms=after_ms), batch, member=member)
+        answer = self.reply_to(d.PublishLater(id_, TOPIC, 0, len(batch), delay_ms=after_ms), batch, member=member)
         assert not answer.error, answer
         return answer.due_ms
 
     def cancel(self, id_: bytes, *, member: NodeId = ONE) -> str:
-        error = self.ask(d.CancelTimer(id_, TOPIC, 0), member=member).error
+        error = self.reply_to(d.CancelTimer(id_, TOPIC, 0), member=member).error
         return BY_NUMBER[error].code if error else ""
 
     def published(self) -> dict[NodeId, int]:
@@ -52,20 +48,14 @@ class World(Cluster):
 
     def values(self) -> list[bytes | None]:
         """Return the published values in offset order."""
-        node = self.nodes[self.leader()]
-        log, values = node.groups[GROUP].machine.partitions[TOPIC, 0], []
-        for entry in map(log.entry, range(log.count)):
-            value = node.values.in_memory(GROUP, entry.slot)
-            assert value is not None
-            values += [record.value for batch in entry.batches(value) for record in read_batch(batch.data(value))]
-        return values
+        return [record.value for record in self.stored_records("t")]
 
     def run_to(self, wall_ms: int) -> None:
         self.run((wall_ms - self.clock.wall_ms()) / 1000)
 
 
 def test_a_message_is_published_when_it_is_due() -> None:
-    world = World()
+    world = DelayCluster()
     due_ms = world.later(b"a", 2_000, member=NodeId(2))
     world.run_to(due_ms - 20)
     assert set(world.published().values()) == {0}
@@ -77,7 +67,7 @@ def test_a_message_is_published_when_it_is_due() -> None:
 
 def test_the_schedule_is_refilled_when_its_window_is_empty(monkeypatch: Any) -> None:
     monkeypatch.setattr(schedule, "WINDOW_TIMERS", 1)
-    world = World()
+    world = DelayCluster()
     due_ms = [world.later(b"%d" % number, 2_000 * (3 - number)) for number in range(3)]
     for number, when_ms in enumerate(reversed(due_ms)):
         world.run_to(when_ms - 20)
@@ -87,7 +77,7 @@ def test_the_schedule_is_refilled_when_its_window_is_empty(monkeypatch: Any) -> 
 
 
 def test_the_next_leader_publishes_what_the_last_one_did_not() -> None:
-    world = World()
+    world = DelayCluster()
     due_ms = max(world.later(b"%d" % number, 3_000) for number in range(5))
     world.kill(world.leader())
     world.run_to(due_ms + 3_000)
@@ -98,7 +88,7 @@ def test_the_next_leader_publishes_what_the_last_one_did_not() -> None:
 @pytest.mark.parametrize("failover", [False, True])
 def test_equal_due_times_keep_their_order(monkeypatch: Any, window: int, failover: bool) -> None:
     monkeypatch.setattr(schedule, "WINDOW_TIMERS", window)
-    world, chance = World(), random.Random(1)
+    world, chance = DelayCluster(), random.Random(1)
     due_ms = world.clock.wall_ms() + 1_000
     timers = [(chance.randbytes(chance.choice((4, 12))), due_ms + chance.randrange(2)) for _ in range(900)]
     for number, (id_, when_ms) in enumerate(timers):
@@ -107,7 +97,7 @@ def test_equal_due_times_keep_their_order(monkeypatch: Any, window: int, failove
         world.nodes[ONE].client_request(Connection(), 1, request, memoryview(batch))
     assert world.cancel(timers[3][0]) == ""
     expected = sorted(set(range(900)) - {3}, key=lambda number: (timers[number][1], number))
-    listed = world.ask(d.ListTimers(most=500))
+    listed = world.reply_to(d.ListTimers(most=500))
     assert (listed.total, [one.id for one in listed.timers]) == (899, [timers[n][0] for n in expected[:500]])
     if failover:
         world.kill(world.leader())
@@ -116,43 +106,43 @@ def test_equal_due_times_keep_their_order(monkeypatch: Any, window: int, failove
 
 
 def test_a_slower_clock_does_not_put_a_message_before_its_predecessor() -> None:
-    world = World()
+    world = DelayCluster()
     batch = encode_batch([(b"key", b"x", (), 5)])
 
     def due_ms(id_: bytes, ahead_ms: int) -> int:
         expected_ms = world.clock.wall_ms() + 9_000
         request = d.PublishLater(id_, TOPIC, 0, len(batch), delay_ms=9_000, not_before_ms=expected_ms + ahead_ms)
-        return int(world.ask(request, batch).due_ms - expected_ms)
+        return int(world.reply_to(request, batch).due_ms - expected_ms)
 
     assert [due_ms(b"a", -10), due_ms(b"b", 800), due_ms(b"c", 3_600_000)] == [0, 800, 0]
 
 
 @pytest.mark.parametrize("kind", [d.PublishLater, PublishOnce])
 def test_a_late_retry_is_refused_after_the_clocks_have_passed_its_limit(kind, monkeypatch) -> None:
-    world = World()
+    world = DelayCluster()
     batch = encode_batch([(b"key", b"x", (), 5)])
     request = kind(bytes(12), TOPIC, 0, len(batch), delay_ms=600_000, repeat_until_ms=world.clock.wall_ms() + 655_000)
-    assert world.ask(request, batch).error == 0
+    assert world.reply_to(request, batch).error == 0
     later_ms = world.clock.wall_ms() + 3_600_000
     for node in world.nodes.values():
         monkeypatch.setattr(node, "wall_ms", lambda: later_ms)
-    assert world.ask(Metadata(())).time_ms == later_ms
-    assert BY_NUMBER[world.ask(request, batch).error].code == "timer-over"
+    assert world.reply_to(Metadata(())).time_ms == later_ms
+    assert BY_NUMBER[world.reply_to(request, batch).error].code == "timer-over"
 
 
 def test_refused_timer_message_blocks_no_others() -> None:
-    world = World()
+    world = DelayCluster()
     world.later(b"large", 3_000, value=b"x" * 5_000)
     due_ms = max(world.later(b"%d" % number, 3_000) for number in range(3))
-    assert world.ask(AlterTopic("t", 0, {"max_batch_bytes": "2048"})).error == 0
+    assert world.reply_to(AlterTopic("t", 0, {"max_batch_bytes": "2048"})).error == 0
     world.run_to(due_ms + 500)
     assert set(world.published().values()) == {3}
-    assert world.ask(d.ListTimers()).total == 0
+    assert world.reply_to(d.ListTimers()).total == 0
     assert sum(node.counters.get("timers_lost", 0) for node in world.nodes.values()) == 1
 
 
 def test_first_of_cancel_and_release_wins() -> None:
-    world = World()
+    world = DelayCluster()
     due_ms = world.later(b"a", 1_000)
     world.later(b"b", 600_000)
     assert world.cancel(b"b", member=NodeId(2)) == ""
@@ -162,11 +152,11 @@ def test_first_of_cancel_and_release_wins() -> None:
     world.later(b"a", 1_000)  # the reply was lost, and the client retries
     world.run(2.0)
     assert set(world.published().values()) == {1}
-    assert world.ask(d.ListTimers()).total == 0
+    assert world.reply_to(d.ListTimers()).total == 0
 
 
 def test_long_timers_are_compacted_out_of_their_batches(monkeypatch: Any) -> None:
-    world = World()
+    world = DelayCluster()
     for number in range(20):
         world.later(b"%d" % number, 3_600_000, value=b"%d" % number)
     for number in range(0, 20, 2):
@@ -183,17 +173,17 @@ def test_long_timers_are_compacted_out_of_their_batches(monkeypatch: Any) -> Non
 
 
 def test_list_shows_the_next_timers() -> None:
-    world = World()
+    world = DelayCluster()
     world.later(b"b", 90_000)
     world.later(b"a", 60_000)
-    reply = world.ask(d.ListTimers((TOPIC,), most=1))
+    reply = world.reply_to(d.ListTimers((TOPIC,), most=1))
     assert (reply.total, [timer.id for timer in reply.timers]) == (2, [b"a"])
-    assert world.ask(d.ListTimers((TopicId(99),))).total == 0
+    assert world.reply_to(d.ListTimers((TopicId(99),))).total == 0
 
 
 def test_the_batch_keeps_what_its_producer_set() -> None:
     (record,) = read_batch(encode_batch([(b"key", b"x", (), 5)]))
-    world = World()
+    world = DelayCluster()
     world.later(b"a", 0)
     log = world.nodes[ONE].groups[GROUP].machine.partitions[TOPIC, 0]
     entry = log.entry(0)

@@ -3,7 +3,7 @@
 import os
 
 import pytest
-from tests.broker.queues.queue_world import TOPIC, World
+from tests.broker.queues.queue_cluster import TOPIC, QueueCluster
 
 from corgi.base.errors import BY_NUMBER
 from corgi.base.records import encode_batch
@@ -42,7 +42,7 @@ def every_second(missed="once"):
 @pytest.mark.parametrize("wrong_ms", [-YEAR_MS, YEAR_MS])
 @pytest.mark.parametrize("wrong", [1, 3])
 def test_delay_keeps_its_time_with_one_wrong_clock_and_one_node_down(wrong_ms, wrong):
-    world = World()
+    world = QueueCluster()
     restart(world, {1: 0, 2: 0, 3: 0} | {wrong: wrong_ms})
     world.kill(2)
     world.run(2.0, 0.01)
@@ -55,7 +55,7 @@ def test_delay_keeps_its_time_with_one_wrong_clock_and_one_node_down(wrong_ms, w
 
 
 def test_without_a_date_delays_are_refused_and_timers_wait():
-    world = World(delays="true")
+    world = QueueCluster(delays="true")
     world.ask(later(1_000), BATCH)
     restart(world, {1: 0, 2: HOUR_MS})
     once = PublishOnce(os.urandom(12), TOPIC, 0, len(BATCH), delay_ms=1_000)
@@ -72,7 +72,7 @@ def test_without_a_date_delays_are_refused_and_timers_wait():
 
 
 def test_brief_step_of_all_clocks_fires_no_timer():
-    world = World()
+    world = QueueCluster()
     world.ask(later(HOUR_MS), BATCH)
     for offset_ms in (YEAR_MS, 0):
         world.clock.offset_ms = offset_ms
@@ -81,7 +81,7 @@ def test_brief_step_of_all_clocks_fires_no_timer():
 
 
 def test_schedule_from_a_future_date_is_planned_again():
-    world = World()
+    world = QueueCluster()
     world.ask(every_second(), BATCH)
     restart(world, dict.fromkeys(world.members, YEAR_MS))
     world.clock_hold_s = 8.0
@@ -96,7 +96,7 @@ def test_schedule_from_a_future_date_is_planned_again():
 
 
 def test_brief_step_back_repeats_no_time_of_a_schedule():
-    world = World()
+    world = QueueCluster()
     world.clock_hold_s = 6.0
     restart(world, dict.fromkeys(world.members, 0))
     world.ask(every_second("all"), BATCH)

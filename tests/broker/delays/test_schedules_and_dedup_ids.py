@@ -6,7 +6,7 @@ import os
 from typing import Any
 
 import pytest
-from tests.broker.queues.queue_world import GROUP, TOPIC, World
+from tests.broker.queues.queue_cluster import GROUP, TOPIC, QueueCluster
 
 from corgi.base.errors import BY_CODE
 from corgi.base.queue_controls import ControlChange
@@ -42,7 +42,7 @@ def hourly(missed: str = "once") -> ChangeSchedule:
     ],
 )
 def test_runs_missed_in_an_outage_follow_the_policy(missed: str, late_ms: int, hours: list[int]) -> None:
-    world = World()
+    world = QueueCluster()
     world.ask(hourly(missed), BATCH)
     first_ms = world.ask(ListSchedules()).schedules[0].next_ms
     for member in world.members:
@@ -57,7 +57,7 @@ def test_runs_missed_in_an_outage_follow_the_policy(missed: str, late_ms: int, h
 
 
 def test_a_purge_cancels_named_timers_and_keeps_schedules_and_dedup_ids() -> None:
-    world = World()
+    world = QueueCluster()
     world.ask(hourly(), BATCH)
     world.ask(once(timer_name=b"remind", delay_ms=HOUR_MS), BATCH)
     world.ask(once(dedup_id=b"a", window_ms=HOUR_MS), BATCH)
@@ -72,7 +72,7 @@ def test_a_replica_restores_both_tables_from_a_snapshot_and_uses_them(monkeypatc
     monkeypatch.setattr("memory_cluster.Node", node_with_snapshots)
     monkeypatch.setattr("corgi.state.packed_table.BUCKET_RECORDS", 4)
     monkeypatch.setattr("corgi.state.packed_table.RUN_BUCKETS", 2)
-    world = World()
+    world = QueueCluster()
     first = world.leader()
     behind, third = [member for member in world.members if member != first]
     for member in (first, third):
@@ -104,7 +104,7 @@ def test_a_replica_restores_both_tables_from_a_snapshot_and_uses_them(monkeypatc
 
 def test_job_features_are_refused_at_feature_level_2(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("corgi.base.levels.NEWEST", 2)
-    world = World()
+    world = QueueCluster()
     keyless = encode_batch([(None, b"v", (), 0)])
     errors = [
         world.request(once(dedup_id=b"a"), BATCH).error,
@@ -119,7 +119,7 @@ def test_job_features_are_refused_at_feature_level_2(monkeypatch: pytest.MonkeyP
 
 
 def test_schedules_are_not_listed_as_absent_while_the_level_is_activated() -> None:
-    world = World()
+    world = QueueCluster()
     for node in world.nodes.values():
         node.groups[0].machine.level = 2
     assert world.request(ListSchedules()).error == BY_CODE["unsettled"].number

@@ -17,7 +17,7 @@ ME, OTHER, THIRD = NodeId(1), NodeId(2), NodeId(3)
 
 
 @dataclass
-class World:
+class LivenessFixture:
     """A stub node with only a clock and a failure detector."""
 
     time: float = 100.0
@@ -54,11 +54,11 @@ class World:
 
 
 @pytest.fixture
-def world() -> World:
-    return World()
+def world() -> LivenessFixture:
+    return LivenessFixture()
 
 
-def test_only_an_echo_of_a_later_heartbeat_proves_liveness(world: World) -> None:
+def test_only_an_echo_of_a_later_heartbeat_proves_liveness(world: LivenessFixture) -> None:
     before = world.detector.next_heartbeat()
     world.ask(OTHER)
     world.echo(OTHER, before)
@@ -69,13 +69,13 @@ def test_only_an_echo_of_a_later_heartbeat_proves_liveness(world: World) -> None
     assert world.liveness.next_deadline() is None
 
 
-def test_stalled_loop_proves_no_liveness(world: World) -> None:
+def test_stalled_loop_proves_no_liveness(world: LivenessFixture) -> None:
     world.ask(OTHER)
     world.detector.loop_lagged(0.1)
     assert world.look() == []
 
 
-def test_check_waits_until_each_node_is_alive_or_lost(world: World) -> None:
+def test_check_waits_until_each_node_is_alive_or_lost(world: LivenessFixture) -> None:
     world.ask(OTHER, THIRD)
     world.echo(OTHER, world.detector.next_heartbeat())
     assert world.look() == []
@@ -83,7 +83,7 @@ def test_check_waits_until_each_node_is_alive_or_lost(world: World) -> None:
     assert world.look() == ["client"]
 
 
-def test_check_without_live_peers_is_answered_at_once(world: World) -> None:
+def test_check_without_live_peers_is_answered_at_once(world: LivenessFixture) -> None:
     world.ask(ME)
     assert world.answered == ["client"]
     world.detector.lost(OTHER)
@@ -91,7 +91,7 @@ def test_check_without_live_peers_is_answered_at_once(world: World) -> None:
     assert world.answered == ["client", "another"], "a disconnected node is not waited for"
 
 
-def test_check_ends_on_suspicion_or_timeout(world: World) -> None:
+def test_check_ends_on_suspicion_or_timeout(world: LivenessFixture) -> None:
     world.ask(OTHER)
     for _ in range(round(SUSPICION_S / CHECK_S) + 2):
         found = world.look()
@@ -108,7 +108,7 @@ def test_check_ends_on_suspicion_or_timeout(world: World) -> None:
     assert world.time >= began + WAIT_S
 
 
-def test_closed_client_leaves_no_checks(world: World) -> None:
+def test_closed_client_leaves_no_checks(world: LivenessFixture) -> None:
     world.ask(OTHER)
     world.ask(OTHER, client="another")
     world.liveness.client_closed("client")  # type: ignore[arg-type]

@@ -14,15 +14,13 @@ from memory_cluster import Cluster
 from one_node import a_batch
 
 
-class World:
+class BatchingFixture:
     def __init__(self) -> None:
         self.cluster = Cluster(groups=1)
         self.cluster.run(1.0)
         self.node = self.cluster.nodes[self.cluster.leader()]
         self.client = Connection()
-        self.ask(0, m.CreateTopic("t", 2))
-        self.cluster.run(0.2)
-        self.topic = self.client.answers.pop(0).topic.topic
+        self.topic = self.cluster.create_topic("t", 2, run_s=0.2)
         assert not len(self.proposals)
 
     @property
@@ -46,7 +44,7 @@ class World:
 
 
 def test_requests_of_one_iteration_share_a_command() -> None:
-    world = World()
+    world = BatchingFixture()
     for number in range(5):
         world.publish(number, a_batch(b"%d" % number), partition=number % 2)
     assert world.end_turn() == 1
@@ -57,7 +55,7 @@ def test_requests_of_one_iteration_share_a_command() -> None:
 
 
 def test_a_batch_that_is_refused_leaves_the_others_alone() -> None:
-    world = World()
+    world = BatchingFixture()
     known = {"producer_id": 7, "producer_epoch": 0}
     world.publish(0, a_batch(b"0", **known, base_sequence=0))
     world.publish(1, a_batch(b"too far", **known, base_sequence=9))
@@ -68,7 +66,7 @@ def test_a_batch_that_is_refused_leaves_the_others_alone() -> None:
 
 
 def test_later_commands_do_not_overtake_gathered_requests() -> None:
-    world = World()
+    world = BatchingFixture()
     world.publish(0, a_batch(b"small"))
     world.publish(1, a_batch(b"x" * GATHERED_BYTES_MAX))
     world.publish(2, a_batch(b"behind the large one"))
@@ -80,7 +78,7 @@ def test_later_commands_do_not_overtake_gathered_requests() -> None:
 
 
 def test_each_request_keeps_its_own_timeout() -> None:
-    world = World()
+    world = BatchingFixture()
     world.cluster.cut = {(one, other) for one in world.cluster.members for other in world.cluster.members}
     world.publish(0, a_batch(b"short"), timeout_ms=100)
     world.publish(1, a_batch(b"long"), timeout_ms=400)
@@ -94,7 +92,7 @@ def test_each_request_keeps_its_own_timeout() -> None:
 
 
 def test_batches_per_command_are_limited() -> None:
-    world = World()
+    world = BatchingFixture()
     for number in range(BATCHES_MAX + 1):
         world.publish(number, a_batch(b"x"))
     assert world.end_turn() == 2
@@ -102,7 +100,7 @@ def test_batches_per_command_are_limited() -> None:
 
 
 def test_refusal_is_reported_to_every_request() -> None:
-    world = World()
+    world = BatchingFixture()
     world.proposals.bytes_held += 2**40
     world.publish(0, a_batch(b"0"))
     world.publish(1, a_batch(b"1"))

@@ -25,7 +25,7 @@ def content_of(slot):
     return encode_object(0, slot, 100, 0, b"chunk")
 
 
-class World:
+class ObjectCacheFixture:
     """The store and the catalog of a cache."""
 
     def __init__(self):
@@ -66,7 +66,7 @@ class World:
 
 @pytest.fixture
 def world():
-    return World()
+    return ObjectCacheFixture()
 
 
 @pytest.fixture

@@ -6,7 +6,7 @@ import random
 from typing import Any
 
 import pytest
-from tests.broker.queues.share_world import Member, World
+from tests.broker.queues.share_cluster import Member, ShareCluster
 
 from corgi.base import dead_letters as d
 from corgi.base import settled_by
@@ -23,7 +23,7 @@ pytestmark = pytest.mark.long
 DEAD = "inbox.dead.app"
 
 
-def reject_all(world: World, group: str = "app") -> list[Record]:
+def reject_all(world: ShareCluster, group: str = "app") -> list[Record]:
     """Fetch and reject every message; return the dead letters."""
     member = Member(world, "one", group)
     member.records_max, member.bytes_max = 1_000, 32 * MIB
@@ -36,16 +36,16 @@ def reject_all(world: World, group: str = "app") -> list[Record]:
     assert member.taken() == ""
     assert world.left(group) == []
     member.ask(fetch=False, epoch=-1)
-    return world.stored(d.dead_topic("inbox", group))
+    return world.stored_records(d.dead_topic("inbox", group))
 
 
-def publish(world: World, value: bytes, codec: str = "none") -> None:
+def publish(world: ShareCluster, value: bytes, codec: str = "none") -> None:
     world.publish_batch(encode_batch([(b"k", value, [("mine", b"1")], 5)], codec=codec))
 
 
 @pytest.mark.parametrize("limit", [BATCH_BYTES_DEFAULT, BATCH_BYTES_MAX])
 def test_a_message_at_the_limit_of_its_topic_is_stored_whole(limit: int) -> None:
-    world = World(queues="true", max_batch_bytes=str(limit))
+    world = ShareCluster(queues="true", max_batch_bytes=str(limit))
     value = random.Random(1).randbytes(limit - 100)
     publish(world, value)
     [letter] = reject_all(world)
@@ -56,20 +56,20 @@ def test_a_message_at_the_limit_of_its_topic_is_stored_whole(limit: int) -> None
 
 
 def test_a_compressed_message_beyond_every_limit_is_stored_whole() -> None:
-    world = World(queues="true")
+    world = ShareCluster(queues="true")
     publish(world, b"x" * 12 * MIB, "zstd")
     assert [letter.value for letter in reject_all(world)] == [b"x" * 12 * MIB]
 
 
 def test_dead_letters_are_split_over_several_commands() -> None:
-    world = World(queues="true")
+    world = ShareCluster(queues="true")
     world.publish_batch(encode_batch([(b"%d" % i, bytes(120_000), (), 5) for i in range(300)], codec="zstd"))
     assert [letter.key for letter in reject_all(world)] == [b"%d" % i for i in range(300)]
 
 
 @pytest.mark.parametrize("group", ["billing: eu/\N{DOG}", "g" * 249], ids=["odd", "long"])
 def test_any_group_name_gets_a_dead_letter_topic(group: str) -> None:
-    world = World(queues="true")
+    world = ShareCluster(queues="true")
     publish(world, b"v")
     assert [letter.value for letter in reject_all(world, group)] == [b"v"]
 
@@ -80,7 +80,7 @@ def test_any_group_name_gets_a_dead_letter_topic(group: str) -> None:
     ids=["default limit", "tiny limit", "other Paxos group", "queues"],
 )
 def test_existing_dead_letter_topic_is_used(partitions: int, config: dict[str, str], anchor: int) -> None:
-    world = World(groups=2, queues="true", max_batch_bytes="4000000")
+    world = ShareCluster(groups=2, queues="true", max_batch_bytes="4000000")
     world.ask(CreateTopic(DEAD, partitions, config, "", anchor, 5000))
     value = random.Random(1).randbytes(2_000_000)
     publish(world, value)
@@ -88,7 +88,7 @@ def test_existing_dead_letter_topic_is_used(partitions: int, config: dict[str, s
 
 
 def test_dead_letters_survive_lowered_limits_and_a_deleted_topic() -> None:
-    world = World(queues="true")
+    world = ShareCluster(queues="true")
     publish(world, b"first")
     reject_all(world)
     publish(world, bytes(5_000))
@@ -101,7 +101,7 @@ def test_dead_letters_survive_lowered_limits_and_a_deleted_topic() -> None:
 
 
 def test_the_dead_letter_topic_grows_with_its_source() -> None:
-    world = World()
+    world = ShareCluster()
     world.ask(CreateTopic(DEAD, 1, {}, "inbox", -1, 5000))
     world.ask(AlterTopic("inbox", 3))
     services = world.nodes[world.leader()].services
@@ -114,7 +114,7 @@ def test_the_dead_letter_topic_grows_with_its_source() -> None:
 
 
 def test_a_message_that_cannot_be_read_is_not_settled_without_its_copy(monkeypatch: pytest.MonkeyPatch) -> None:
-    world = World(queues="true")
+    world = ShareCluster(queues="true")
     publish(world, b"v")
     world.read_keys()
     member = Member(world, "one")
@@ -128,11 +128,11 @@ def test_a_message_that_cannot_be_read_is_not_settled_without_its_copy(monkeypat
         member.ask({0: REJECT}, fetch=False)
         assert world.left() == world.left() == [0]
     assert world.left() == []
-    assert [letter.value for letter in world.stored(DEAD)] == [b"v"]
+    assert [letter.value for letter in world.stored_records(DEAD)] == [b"v"]
 
 
 def test_a_batch_whose_records_are_malformed_is_kept_as_it_is() -> None:
-    world = World()
+    world = ShareCluster()
     world.read_keys()
     batch = bytearray(encode_batch([(b"k", b"value", (), 5)]))
     batch[HEADER_BYTES] = 0x7E  # the record claims to be longer than the batch
@@ -144,11 +144,11 @@ def test_a_batch_whose_records_are_malformed_is_kept_as_it_is() -> None:
         shares.exchange(member.client, request, member.answered.append)  # type: ignore[arg-type]
         world.run(0.5)
     assert world.left() == []
-    assert [letter.value for letter in world.stored(DEAD)] == [batch]
+    assert [letter.value for letter in world.stored_records(DEAD)] == [batch]
 
 
 def test_a_deleted_message_is_not_recorded_as_a_dead_letter(monkeypatch: pytest.MonkeyPatch) -> None:
-    world = World(queues="true")
+    world = ShareCluster(queues="true")
     for value in (b"first", b"deleted", b"third"):
         world.publish_batch(encode_batch([(value, value, (), 5)]))
     entry_of, encode, written = dead_letters._entry_of, dead_letters.encode_settlement, []

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 import pytest
-from share_world import GROUP, TOPIC, Member, World
+from share_cluster import GROUP, TOPIC, Member, ShareCluster
 
 from corgi.base.records import encode_batch
 from corgi.broker.queues.shares.sessions import ACCEPT, RELEASE
@@ -27,7 +27,7 @@ def merge(world):
 
 @pytest.fixture(params=[{}, {"queues": "true", "keyless": "true"}], ids=["plain", "keyless"])
 def world(request):
-    world = World(**request.param)
+    world = ShareCluster(**request.param)
     assert world.configure({"share.auto.offset.reset": "earliest"}) == ""
     for _ in range(JOBS):
         world.publish(None)
@@ -57,7 +57,7 @@ def test_slices_keep_the_byte_limit_and_skip_what_others_hold(world, bytes_max):
 
 def test_removed_jobs_are_not_part_of_a_slice(monkeypatch):
     monkeypatch.setattr("corgi.broker.topics.reclaim_pass.WASTE_BYTES_MIN", 1)
-    world = World(queues="true", keyless="true", cleanup="settled", cleanup_groups="other")
+    world = ShareCluster(queues="true", keyless="true", cleanup="settled", cleanup_groups="other")
     for _ in range(JOBS):
         world.publish(None)
     merge(world)

@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import replace
 
 import pytest
-import share_world
-from queue_world import TOPIC, Client, World
+import share_cluster
+from queue_cluster import TOPIC, Client, QueueCluster
 
 from corgi.base import levels
 from corgi.broker.queues.shares.sessions import RENEW
@@ -21,7 +21,7 @@ def _without_elapsed_time(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(levels, "ELAPSED_TIME", levels.NEWEST + 1)
 
 
-def withhold(world: World, key: bytes, offset: int, ms: int, entry: str) -> None:
+def withhold(world: QueueCluster, key: bytes, offset: int, ms: int, entry: str) -> None:
     """Receive a message, and retry it or lease it for some time."""
     client = Client()
     world.ask(Work(1, TOPIC, 0, "app", key.decode(), 1, key, unordered=True), client=client)
@@ -33,7 +33,7 @@ def withhold(world: World, key: bytes, offset: int, ms: int, entry: str) -> None
 @pytest.mark.parametrize("entry", ["again", "extended"])
 @pytest.mark.parametrize("new_leader", [False, True])
 def test_only_deadlines_from_the_wrong_clock_move(entry: str, new_leader: bool, monkeypatch: pytest.MonkeyPatch):
-    world = World()
+    world = QueueCluster()
     for node in world.nodes.values():
         node.options = replace(node.options, clock_hold_s=4.0)
     world.publish(b"right", b"wrong and long", b"wrong and short", b"in flight")
@@ -65,7 +65,7 @@ def run_ahead(world, monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.parametrize("entry", ["again", "extended"])
 @pytest.mark.parametrize("new_leader", [False, True])
 def test_deadlines_hold_while_log_time_is_ahead(entry: str, new_leader: bool, monkeypatch: pytest.MonkeyPatch):
-    world = World()
+    world = QueueCluster()
     run_ahead(world, monkeypatch)
     withhold(world, b"a", 0, 1_500, entry)
     if new_leader:
@@ -79,15 +79,15 @@ def test_deadlines_hold_while_log_time_is_ahead(entry: str, new_leader: bool, mo
 
 @pytest.mark.parametrize("renewed", [False, True])
 def test_share_lock_survives_a_failover_while_log_time_is_ahead(renewed: bool, monkeypatch: pytest.MonkeyPatch):
-    world = share_world.World(queues="true")
+    world = share_cluster.ShareCluster(queues="true")
     assert world.configure({"share.record.lock.duration.ms": "3000"}) == ""
     run_ahead(world, monkeypatch)
-    one = share_world.Member(world, "one")
+    one = share_cluster.Member(world, "one")
     assert (one.ask(wait_s=1.0), one.has) == ("", {0: 1})
     if renewed:
         assert one.ask({0: RENEW}, fetch=False) == ""
     world.hand_over()
-    two = share_world.Member(world, "two")
+    two = share_cluster.Member(world, "two")
     assert (two.ask(), two.has) == ("", {})
     world.run(3.5, 0.05)
     assert (two.ask(), two.has) == ("", {0: 2})

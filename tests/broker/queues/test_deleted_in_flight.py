@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from queue_world import TOPIC, Client, World
+from queue_cluster import TOPIC, Client, QueueCluster
 
 from corgi.base.ids import Offset
 from corgi.base.job_headers import PRIORITY
@@ -12,7 +12,7 @@ from corgi.wire.messages import DeleteRecords, Produce
 from corgi.wire.queue_messages import SettleMessages, StopWork, Taken, Work, WorkEnded
 
 
-def restart_without_the_first_message(world: World) -> None:
+def restart_without_the_first_message(world: QueueCluster) -> None:
     """A worker holds offset 0, which is deleted. All nodes then restart, and index only what is left."""
     assert world.attach("A").taken[0] == 0
     world.ask(DeleteRecords(((TOPIC, 0, 1),)))
@@ -24,15 +24,15 @@ def restart_without_the_first_message(world: World) -> None:
 
 
 @pytest.fixture
-def world() -> World:
-    world = World()
+def world() -> QueueCluster:
+    world = QueueCluster()
     world.publish(b"anna")
     restart_without_the_first_message(world)
     world.publish(b"anna", b"ben")
     return world
 
 
-def claim(world: World, number: int, *named: tuple[int, bytes | None, int]) -> Client:
+def claim(world: QueueCluster, number: int, *named: tuple[int, bytes | None, int]) -> Client:
     """Attach the worker of offset 0 without credit."""
     client = world.attach("A", number, held=(0,))
     if named:
@@ -40,7 +40,7 @@ def claim(world: World, number: int, *named: tuple[int, bytes | None, int]) -> C
     return client
 
 
-def test_the_leader_asks_for_the_key_and_holds_back_only_that_queue(world: World) -> None:
+def test_the_leader_asks_for_the_key_and_holds_back_only_that_queue(world: QueueCluster) -> None:
     first = claim(world, 2)
     other = world.attach("B")
     world.run(0.6, 0.05)
@@ -52,7 +52,7 @@ def test_the_leader_asks_for_the_key_and_holds_back_only_that_queue(world: World
     assert other.taken == [2, 1]
 
 
-def test_an_older_client_holds_back_all_queues_until_it_has_finished(world: World) -> None:
+def test_an_older_client_holds_back_all_queues_until_it_has_finished(world: QueueCluster) -> None:
     world.client = claim(world, 2)
     other = world.attach("B")
     world.run(2.0, 0.05)
@@ -61,12 +61,12 @@ def test_an_older_client_holds_back_all_queues_until_it_has_finished(world: Worl
     assert sorted(world.client.taken + other.taken) == [1, 2]
 
 
-def test_deleted_keyless_message_blocks_no_queue(world: World) -> None:
+def test_deleted_keyless_message_blocks_no_queue(world: QueueCluster) -> None:
     claim(world, 2, (0, None, 0))
     assert world.attach("B").taken == [1, 2]
 
 
-def test_reader_need_not_report_its_queue(world: World) -> None:
+def test_reader_need_not_report_its_queue(world: QueueCluster) -> None:
     world.attach("A", 2)
     reader = Client()
     world.ask(Work(1, TOPIC, 0, "other", "reader", 9, b"anna", (Offset(0),), 60_000), client=reader)
@@ -75,14 +75,14 @@ def test_reader_need_not_report_its_queue(world: World) -> None:
     assert pooled.taken == [2]
 
 
-def test_deleted_message_is_not_reported_to_a_gateway_as_settled(world: World) -> None:
+def test_deleted_message_is_not_reported_to_a_gateway_as_settled(world: QueueCluster) -> None:
     gateway = world.attach("A", 2, held=(0,), delegated=True)
     world.run(0.6, 0.05)
     assert not any(isinstance(push, Taken) for push in gateway.pushes)
 
 
 def test_the_priority_selects_the_queue() -> None:
-    world = World(priorities="3")
+    world = QueueCluster(priorities="3")
     batch = encode_batch([(b"anna", b"v", [(PRIORITY, b"2")], world.clock.wall_ms())])
     world.ask(Produce(2, 5000, ((TOPIC, 0, len(batch)),)), batch)
     restart_without_the_first_message(world)
@@ -99,7 +99,7 @@ def test_running_message_that_cleanup_removes_keeps_its_key_and_is_settled(monke
     """Another consumer group decides about cleanup, so the message is unsettled although the index has forgotten it."""
     monkeypatch.setattr("corgi.broker.topics.reclaim_pass.WASTE_BYTES_MIN", 1)
     monkeypatch.setattr("corgi.broker.key_index.memtable.MEMTABLE_POSTINGS", 20)
-    world = World(cleanup="settled", cleanup_groups="other")
+    world = QueueCluster(cleanup="settled", cleanup_groups="other")
     world.publish(b"a")
     world.publish(b"b")
     world.done(0)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from queue_world import GROUP, TOPIC, Client, World
+from queue_cluster import GROUP, TOPIC, Client, QueueCluster
 
 from corgi.base.errors import NOT_LEADER
 from corgi.base.queue_controls import ControlChange
@@ -19,7 +19,7 @@ HOUR_MS = 3_600_000
 
 
 def test_a_stale_departure_keeps_the_session() -> None:
-    world = World()
+    world = QueueCluster()
     first = world.attach("A")
     old = world.isolate_leader()
     world.disconnect(old, first)
@@ -33,7 +33,7 @@ def test_a_stale_departure_keeps_the_session() -> None:
 
 
 def test_a_stale_retry_keeps_attempts_and_backoff() -> None:
-    world = World()
+    world = QueueCluster()
     world.publish(b"k")
     first = world.attach("A")
     old = world.isolate_leader()
@@ -48,7 +48,7 @@ def test_a_stale_retry_keeps_attempts_and_backoff() -> None:
 
 
 def test_a_deposed_leader_does_not_call_its_successors_message_missing() -> None:
-    world = World()
+    world = QueueCluster()
     first = world.attach("A")
     old = world.isolate_leader()
     world.publish(b"k")
@@ -59,7 +59,7 @@ def test_a_deposed_leader_does_not_call_its_successors_message_missing() -> None
 
 
 def test_a_stale_death_charges_no_attempt() -> None:
-    world = World()
+    world = QueueCluster()
     world.publish(b"k")
     first = world.attach("A")
     old = world.isolate_leader()
@@ -71,7 +71,7 @@ def test_a_stale_death_charges_no_attempt() -> None:
 
 
 def test_a_stale_purge_spares_messages_in_flight() -> None:
-    world = World()
+    world = QueueCluster()
     world.publish(b"k")
     before = world.ask(PurgeQueues(TOPIC, 0, "app")).before
     old = world.isolate_leader()
@@ -82,7 +82,7 @@ def test_a_stale_purge_spares_messages_in_flight() -> None:
 
 
 def test_a_stale_limit_spares_messages_in_flight() -> None:
-    world = World(queue_age_ms="2000")
+    world = QueueCluster(queue_age_ms="2000")
     world.ask(ControlQueues(TOPIC, 0, "app", ControlChange(paused=False)))
     world.publish(b"k")
     old = world.isolate_leader()
@@ -94,7 +94,7 @@ def test_a_stale_limit_spares_messages_in_flight() -> None:
 
 
 def test_a_stale_dead_letter_spares_messages_in_flight() -> None:
-    world = World(queue_age_ms="2000", queue_dead_letters="true")
+    world = QueueCluster(queue_age_ms="2000", queue_dead_letters="true")
     world.ask(ControlQueues(TOPIC, 0, "app", ControlChange(paused=False)))
     world.publish(b"k")
     world.run(3.5, 0.05)
@@ -109,7 +109,7 @@ def test_a_stale_dead_letter_spares_messages_in_flight() -> None:
 
 
 def test_a_stale_pause_does_not_undo_a_resume() -> None:
-    world = World()
+    world = QueueCluster()
     world.ask(ControlQueues(TOPIC, 0, "app", ControlChange(paused=False)))
     old = world.isolate_leader()
     world.send(old, Client(), ControlQueues(TOPIC, 0, "app", ControlChange(paused=True)))
@@ -119,7 +119,7 @@ def test_a_stale_pause_does_not_undo_a_resume() -> None:
 
 
 def test_a_successor_does_not_confirm_the_heartbeats_of_a_deposed_leader() -> None:
-    world = World()
+    world = QueueCluster()
     worker = world.attach("A")
     old = world.isolate_leader()
     worker.replies.clear()

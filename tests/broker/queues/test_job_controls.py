@@ -6,7 +6,7 @@ from collections import Counter
 from typing import Any
 
 import pytest
-from queue_world import TOPIC, Client, World
+from queue_cluster import TOPIC, Client, QueueCluster
 
 from corgi.base.errors import BY_CODE
 from corgi.base.job_headers import EXPIRES_AT, PRIORITY
@@ -28,7 +28,7 @@ from corgi.wire.queue_messages import (
 pytestmark = pytest.mark.long
 
 
-class Jobs(World):
+class Jobs(QueueCluster):
     def __init__(self, **config: str) -> None:
         super().__init__(keyless="true", **config)
 
@@ -342,7 +342,7 @@ def test_a_new_leader_keeps_the_controls_and_the_messages_in_flight() -> None:
 
 
 def test_acknowledged_messages_are_replaced_before_the_write_but_their_queues_wait_for_it() -> None:
-    world = World()
+    world = QueueCluster()
     world.publish(b"a", b"b", b"c", b"d", b"e", b"a")
     world.work(2)
     assert world.client.taken == [0, 1]
@@ -356,7 +356,7 @@ def test_acknowledged_messages_are_replaced_before_the_write_but_their_queues_wa
 
 
 def test_followers_index_single_messages_in_groups() -> None:
-    world = World()
+    world = QueueCluster()
     world.work(1)
 
     def lags() -> list[float]:

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from queue_world import GROUP, TOPIC, Client, World
+from queue_cluster import GROUP, TOPIC, Client, QueueCluster
 
 from corgi.base.ids import Offset, TopicId
 from corgi.base.records import encode_batch
@@ -75,7 +75,7 @@ def test_inlined_dispatching_equals_the_general_rules(seed: int, monkeypatch: py
     assert sum(map(len, inlined)) > 100
 
 
-def send(world: World, message: Any, payload: bytes = b"") -> None:
+def send(world: QueueCluster, message: Any, payload: bytes = b"") -> None:
     """Pass a request to the leader, and let it finish without any time passing."""
     leader = world.nodes[world.leader()]
     leader.client_request(world.client, 1, message, memoryview(payload))
@@ -83,16 +83,16 @@ def send(world: World, message: Any, payload: bytes = b"") -> None:
     world.settle()
 
 
-def acknowledge(world: World, *offsets: int, patient: bool = False) -> None:
+def acknowledge(world: QueueCluster, *offsets: int, patient: bool = False) -> None:
     send(world, SettleMessages(TOPIC, 0, "app", tuple(map(Offset, offsets)), patient=patient))
 
 
-def slot(world: World) -> int:
+def slot(world: QueueCluster) -> int:
     return world.nodes[world.leader()].groups[GROUP].replica.prefix
 
 
 def test_a_patient_acknowledgement_shares_the_round_of_the_next_publish() -> None:
-    world = World()
+    world = QueueCluster()
     world.work(10)
     world.publish(b"a")
     before = slot(world)
@@ -104,7 +104,7 @@ def test_a_patient_acknowledgement_shares_the_round_of_the_next_publish() -> Non
 
 
 def test_a_patient_acknowledgement_is_written_soon_without_a_publish() -> None:
-    world = World()
+    world = QueueCluster()
     world.work(10)
     world.publish(b"a")
     acknowledge(world, 0, patient=True)
@@ -118,20 +118,20 @@ def test_a_patient_acknowledgement_is_written_soon_without_a_publish() -> None:
     ids=["awaited", "its key has more", "another key waits", "the worker has more"],
 )
 def test_an_acknowledgement_that_matters_is_written_at_once(keys: tuple[bytes], credit: int, patient: bool) -> None:
-    world = World()
+    world = QueueCluster()
     world.work(credit)
     world.publish(*keys)
     acknowledge(world, 0, patient=patient)
     assert world.settled().floor == 1
 
 
-def hold_disks(world: World, *, held: bool) -> None:
+def hold_disks(world: QueueCluster, *, held: bool) -> None:
     for wal in world.wals.values():
         wal.held = held
 
 
 def test_one_key_gets_more_while_its_acknowledgement_is_written() -> None:
-    world = World()
+    world = QueueCluster()
     world.work(500)
     world.publish(*[b"a"] * 200)
     assert world.client.taken == list(range(RUN_MAX))
@@ -142,7 +142,7 @@ def test_one_key_gets_more_while_its_acknowledgement_is_written() -> None:
 
 
 def test_runs_grow_for_a_worker_that_finishes_them_at_once() -> None:
-    world = World()
+    world = QueueCluster()
     world.work(500)
     world.publish(*[b"a"] * 1_000)
     runs = []
@@ -154,7 +154,7 @@ def test_runs_grow_for_a_worker_that_finishes_them_at_once() -> None:
 
 
 def test_a_continued_run_returns_in_order_after_a_failure() -> None:
-    world = World()
+    world = QueueCluster()
     world.work(500)
     world.publish(*[b"a"] * 200)
     acknowledge(world, *range(10))
@@ -164,7 +164,7 @@ def test_a_continued_run_returns_in_order_after_a_failure() -> None:
 
 
 def test_a_continued_run_stays_with_its_worker_after_a_failover() -> None:
-    world = World()
+    world = QueueCluster()
     world.publish(*[b"a"] * 200)
     first = world.attach("first")
     hold_disks(world, held=True)
@@ -179,7 +179,7 @@ def test_a_continued_run_stays_with_its_worker_after_a_failover() -> None:
 
 
 def test_a_run_is_not_continued_while_another_key_waits() -> None:
-    world = World()
+    world = QueueCluster()
     world.work(5)
     world.publish(*[b"a"] * 20)
     world.publish(b"b")
@@ -188,7 +188,7 @@ def test_a_run_is_not_continued_while_another_key_waits() -> None:
 
 
 def test_a_fleet_learns_of_an_ended_partition_in_steps() -> None:
-    world, clients = World(), [Client() for _ in range(1_000)]
+    world, clients = QueueCluster(), [Client() for _ in range(1_000)]
     node = world.nodes[world.leader()]
     for number, client in enumerate(clients):
         node.client_request(client, 1, Work(1, TOPIC, 0, "app", f"w{number}", 1, session_ms=60_000), memoryview(b""))

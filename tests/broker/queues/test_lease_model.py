@@ -6,7 +6,7 @@ import random
 from dataclasses import dataclass
 
 import pytest
-from share_world import TOPIC, Member, World
+from share_cluster import TOPIC, Member, ShareCluster
 
 from corgi.base.incarnation import history_id
 from corgi.broker.election.leadership import Leadership
@@ -96,8 +96,8 @@ class PollDriver:
         """A poll has no session."""
 
     def receive(self, limit):
-        self._world.ask(Poll(TOPIC, 0, "app", 1, self._name, limit, int(LEASE_S * 1000), 50, attempts=ATTEMPTS))
-        return dict(self._world.client.replies[0].leased)
+        reply = self._world.ask(Poll(TOPIC, 0, "app", 1, self._name, limit, int(LEASE_S * 1000), 50, attempts=ATTEMPTS))
+        return dict(reply.leased)
 
     def settle(self, kinds, attempts):
         def those(*wanted):
@@ -113,8 +113,7 @@ class PollDriver:
             holder=self._name, attempts=tuple(attempts.items()), attempts_max=ATTEMPTS,
             history=history_id(options.cluster.hex(), options.cluster_incarnation or ""),
         )  # fmt: skip
-        self._world.ask(request)
-        assert self._world.client.replies[0].stale == ()
+        assert self._world.ask(request).stale == ()
 
 
 def rejoin(drivers, model):
@@ -130,7 +129,7 @@ def rejoin(drivers, model):
 def test_leases_follow_the_model(driver, seed, monkeypatch):
     monkeypatch.setattr(Leadership, "_return_to_preferred", lambda *_: None)
     chance = random.Random(seed)
-    world = World(queues="true", keyless="true")
+    world = ShareCluster(queues="true", keyless="true")
     world.create_dead_letter_topic()
     settings = {"share.record.lock.duration.ms": str(int(LEASE_S * 1000)), "share.delivery.count.limit": str(ATTEMPTS)}
     assert world.configure(settings) == ""
@@ -160,7 +159,7 @@ def test_leases_follow_the_model(driver, seed, monkeypatch):
             for offset in model.held_by("one") + model.held_by("two"):
                 model.settled(offset, RELEASE)
     assert world.left() == [offset for offset, record in enumerate(model.records) if not record.end]
-    assert len(world.stored("inbox.dead.app")) == sum(record.end == "dead" for record in model.records)
+    assert len(world.stored_records("inbox.dead.app")) == sum(record.end == "dead" for record in model.records)
 
 
 @pytest.mark.parametrize("seed", range(cases(30)))

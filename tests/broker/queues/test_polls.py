@@ -6,7 +6,7 @@ import random
 from typing import Any
 
 import pytest
-from queue_world import GROUP, TOPIC, Client, World
+from queue_cluster import GROUP, TOPIC, Client, QueueCluster
 
 from corgi.base.errors import BY_NUMBER, CorgiError
 from corgi.base.incarnation import history_id
@@ -30,7 +30,7 @@ HOUR_MS = 3_600_000
 REDRIVEN = {"cleanup": "settled", "cleanup_groups": "app", "redrive_topic": "failed", "redrive_attempts": "2"}
 
 
-def final(world: World, message: Any) -> Any:
+def final(world: QueueCluster, message: Any) -> Any:
     """Send a request on a connection of its own, until its outcome is final."""
     for _ in range(20):
         client = Client()
@@ -44,21 +44,26 @@ def final(world: World, message: Any) -> Any:
     return reply
 
 
-def poll(world: World, holder: str, limit: int = 10, ms: int = HOUR_MS, **fields: Any) -> list[tuple[int, int]]:
+def poll(world: QueueCluster, holder: str, limit: int = 10, ms: int = HOUR_MS, **fields: Any) -> list[tuple[int, int]]:
     """Return the offset and attempt of each leased message."""
     reply = final(world, Poll(TOPIC, 0, "app", 1, holder, limit, ms, **fields))
     assert not reply.error, reply
     return list(reply.leased)
 
 
-def waiting(world: World, holder: str, wait_ms: int = 60_000) -> Client:
+def waiting(world: QueueCluster, holder: str, wait_ms: int = 60_000) -> Client:
     client = Client()
     assert world.request(Poll(TOPIC, 0, "app", 1, holder, 10, HOUR_MS, wait_ms), client=client) is None
     return client
 
 
 def settle(
-    world: World, holder: str, attempt: int = 1, done: tuple = (), extended: tuple = (), with_history: bool = True
+    world: QueueCluster,
+    holder: str,
+    attempt: int = 1,
+    done: tuple = (),
+    extended: tuple = (),
+    with_history: bool = True,
 ) -> tuple[int, ...]:
     """Return the stale offsets."""
     attempts = tuple([(at, attempt) for at in (*done, *dict(extended))])
@@ -70,7 +75,7 @@ def settle(
     return reply.stale
 
 
-def length_of(world: World, name: str) -> int:
+def length_of(world: QueueCluster, name: str) -> int:
     node = world.nodes[world.leader()]
     topic = node.groups[GROUP].machine.topics.by_name[name]
     return node.groups[topic.group_of(0)].machine.partitions[topic.topic, 0].end
@@ -78,7 +83,7 @@ def length_of(world: World, name: str) -> int:
 
 @pytest.fixture(params=["same leader", "new leader"])
 def maybe_fail_over(request: pytest.FixtureRequest):
-    def fail_over(world: World) -> None:
+    def fail_over(world: QueueCluster) -> None:
         if request.param == "new leader":
             world.kill(world.leader())
             world.run(2.0)
@@ -87,7 +92,7 @@ def maybe_fail_over(request: pytest.FixtureRequest):
 
 
 def test_a_key_has_one_holder(maybe_fail_over) -> None:
-    world = World()
+    world = QueueCluster()
     world.publish(b"a", b"a", b"a")
     assert poll(world, "first", 2) == [(0, 1), (1, 1)]
     maybe_fail_over(world)
@@ -101,21 +106,21 @@ def test_a_key_has_one_holder(maybe_fail_over) -> None:
 
 @pytest.mark.parametrize("keys", [4, 12])
 def test_a_poll_is_filled_from_one_key(keys: int) -> None:
-    world = World()
+    world = QueueCluster()
     world.publish(*[b"%d" % key for key in range(keys)] * 10)
     batches = [sorted(dict(poll(world, f"holder {number}"))) for number in range(keys)]
     assert sorted(batches) == [list(range(key, 10 * keys, keys)) for key in range(keys)]
 
 
 def test_a_poll_adds_keys_until_it_is_full() -> None:
-    world = World()
+    world = QueueCluster()
     world.publish(*[b"a", b"b", b"c"] * 3)
     assert list(dict(poll(world, "first", 5))) == [0, 1, 3, 4, 6]
     assert list(dict(poll(world, "second", 5))) == [2, 5, 8]
 
 
 def test_a_repeated_poll_renews_its_leases(maybe_fail_over) -> None:
-    world = World()
+    world = QueueCluster()
     world.publish(b"a", b"b", b"c")
     first = poll(world, "same", 2, 4_000)
     maybe_fail_over(world)
@@ -125,7 +130,7 @@ def test_a_repeated_poll_renews_its_leases(maybe_fail_over) -> None:
 
 
 def test_a_repeated_poll_skips_no_message_of_a_key(maybe_fail_over) -> None:
-    world = World()
+    world = QueueCluster()
     world.publish(b"a", b"a")
     first = poll(world, "same")
     settle(world, "same", extended=((0, 0),))
@@ -134,7 +139,7 @@ def test_a_repeated_poll_skips_no_message_of_a_key(maybe_fail_over) -> None:
 
 
 def test_a_lease_lasts_until_its_deadline(maybe_fail_over) -> None:
-    world = World()
+    world = QueueCluster()
     world.publish(b"a")
     poll(world, "first", ms=5_000)
     maybe_fail_over(world)
@@ -148,7 +153,7 @@ def test_a_lease_lasts_until_its_deadline(maybe_fail_over) -> None:
 
 @pytest.mark.parametrize("end", ["deleted", "expired"])
 def test_a_released_message_waits_for_earlier_ones_of_its_key(maybe_fail_over, end: str) -> None:
-    world = World()
+    world = QueueCluster()
     world.publish(b"a", b"a")
     poll(world, "first")
     assert settle(world, "first", extended=((1, 0),)) == ()
@@ -158,9 +163,9 @@ def test_a_released_message_waits_for_earlier_ones_of_its_key(maybe_fail_over, e
     assert poll(world, "second")[0] == (1 if end == "deleted" else 0, 2)
 
 
-def released_head(**config: str) -> World:
+def released_head(**config: str) -> QueueCluster:
     """Return a world in which "first" has leased 0 to 2 and released 0. Message 3 has the same key."""
-    world = World(**config)
+    world = QueueCluster(**config)
     world.publish(*[b"a"] * 4)
     poll(world, "first", 3)
     assert settle(world, "first", extended=((0, 0),)) == ()
@@ -184,7 +189,7 @@ def test_a_released_head_is_redelivered_alone(maybe_fail_over) -> None:
     assert poll(world, "fourth") == [(3, 1)]
 
 
-def restarted(world: World) -> World:
+def restarted(world: QueueCluster) -> QueueCluster:
     for node in {1, 2, 3}.difference(world.nodes):
         world.start(node)
         world.run(1.0)
@@ -192,7 +197,7 @@ def restarted(world: World) -> World:
 
 
 def test_a_released_head_wakes_one_poll() -> None:
-    world = World()
+    world = QueueCluster()
     world.publish(b"a", b"a")
     poll(world, "first")
     clients = [waiting(world, name) for name in "bc"]
@@ -250,7 +255,7 @@ def test_a_released_head_that_is_gone_does_not_block_its_key(how: str) -> None:
 
 
 def test_extending_a_message_that_is_gone_frees_its_key() -> None:
-    world = World()
+    world = QueueCluster()
     world.publish(b"a", b"a")
     poll(world, "first", 1)
     world.done(0)
@@ -260,7 +265,7 @@ def test_extending_a_message_that_is_gone_frees_its_key() -> None:
 
 @pytest.mark.parametrize("end", ["deleted", "expired"])
 def test_a_late_extension_leases_an_unordered_message_again(maybe_fail_over, end: str) -> None:
-    world = World()
+    world = QueueCluster()
     world.publish(b"a")
     poll(world, "first", ms=500, unordered=True)
     world.run(1.0)
@@ -276,7 +281,7 @@ def test_a_late_extension_leases_an_unordered_message_again(maybe_fail_over, end
 
 @pytest.mark.parametrize("why", ["ordered", "no history", "deleted", "leased", "leased and expired", "with a worker"])
 def test_a_late_extension_is_stale(why: str) -> None:
-    world = World()
+    world = QueueCluster()
     world.publish(b"a")
     poll(world, "first", ms=0, unordered=why != "ordered")
     if why == "deleted":
@@ -292,7 +297,7 @@ def test_a_late_extension_is_stale(why: str) -> None:
 
 
 def test_a_purge_can_include_leased_messages(maybe_fail_over) -> None:
-    world = World()
+    world = QueueCluster()
     world.publish(b"a", b"a", b"b")
     poll(world, "first", 2)
     maybe_fail_over(world)
@@ -302,7 +307,7 @@ def test_a_purge_can_include_leased_messages(maybe_fail_over) -> None:
 
 
 def test_one_message_wakes_one_poll() -> None:
-    world = World()
+    world = QueueCluster()
     clients = [waiting(world, name, 2_000) for name in "abc"]
     world.publish(b"a")
     assert [reply.leased for client in clients for reply in client.replies] == [((0, 1),)]
@@ -313,7 +318,7 @@ def test_one_message_wakes_one_poll() -> None:
 
 @pytest.mark.parametrize("how", ["ended", "disconnected"])
 def test_an_abandoned_poll_takes_nothing(how: str) -> None:
-    world = World()
+    world = QueueCluster()
     client = waiting(world, "gone")
     if how == "ended":
         world.ask(EndPoll(TOPIC, 0, "app", 1), client=client)
@@ -324,7 +329,7 @@ def test_an_abandoned_poll_takes_nothing(how: str) -> None:
 
 
 def test_ending_a_poll_refunds_its_attempts(maybe_fail_over) -> None:
-    world = World()
+    world = QueueCluster()
     world.publish(b"a", b"a", b"b")
     poll(world, "gone")
     maybe_fail_over(world)
@@ -333,7 +338,7 @@ def test_ending_a_poll_refunds_its_attempts(maybe_fail_over) -> None:
 
 
 def test_a_leader_without_a_majority_reports_no_messages_and_no_empty_queue() -> None:
-    world = World()
+    world = QueueCluster()
     world.publish(b"a")
     poll(world, "warm", 0)
     leader, clients = world.leader(), [Client(), Client()]
@@ -346,7 +351,7 @@ def test_a_leader_without_a_majority_reports_no_messages_and_no_empty_queue() ->
 
 
 def test_unordered_keys_share_turns(maybe_fail_over) -> None:
-    world = World()
+    world = QueueCluster()
     world.publish(*[b"noisy"] * 50, b"quiet")
     assert (50, 1) in poll(world, "first", 4, unordered=True)
     maybe_fail_over(world)
@@ -355,7 +360,7 @@ def test_unordered_keys_share_turns(maybe_fail_over) -> None:
 
 
 def test_an_operators_limits_apply() -> None:
-    world = World()
+    world = QueueCluster()
     world.publish(*[b"a"] * 5)
     world.ask(ControlQueues(TOPIC, 0, "app", ControlChange(key_concurrency=2, paused=True)))
     assert poll(world, "first", unordered=True) == []
@@ -364,7 +369,7 @@ def test_an_operators_limits_apply() -> None:
 
 
 def test_a_poll_and_a_worker_share_the_messages() -> None:
-    world = World()
+    world = QueueCluster()
     world.publish(b"a", b"a", b"b")
     assert poll(world, "first", 1) == [(0, 1)]
     worker = world.attach("worker")
@@ -373,7 +378,7 @@ def test_a_poll_and_a_worker_share_the_messages() -> None:
 
 
 def test_an_exhausted_message_moves_and_frees_its_key(maybe_fail_over) -> None:
-    world = World(**REDRIVEN)
+    world = QueueCluster(**REDRIVEN)
     world.ask(CreateTopic("failed", 1, {"queues": "true"}))
     world.publish(b"a", b"a")
     assert poll(world, "first", ms=0) == [(0, 1), (1, 1)]
@@ -384,14 +389,14 @@ def test_an_exhausted_message_moves_and_frees_its_key(maybe_fail_over) -> None:
 
 
 def test_without_its_target_an_exhausted_message_is_delivered() -> None:
-    world = World(**REDRIVEN)
+    world = QueueCluster(**REDRIVEN)
     world.ask(CreateTopic("failed", 1, {"queues": "true"}))
     world.ask(DeleteTopic("failed"))
     world.publish(b"a")
     assert [poll(world, name, ms=0) for name in "abc"] == [[(0, 1)], [(0, 2)], [(0, 3)]]
 
 
-class TwoGroups(World):
+class TwoGroups(QueueCluster):
     """The topics "inbox" and "failed" in different Paxos groups."""
 
     def __init__(self) -> None:
@@ -419,7 +424,7 @@ def test_a_move_to_another_paxos_group_is_not_repeated(monkeypatch: pytest.Monke
 
 @pytest.mark.parametrize("how", ["expired", "deleted"])
 def test_a_repeated_poll_omits_a_message_that_is_gone(how: str) -> None:
-    world = World()
+    world = QueueCluster()
     headers = [(EXPIRES_AT, b"%d" % (world.clock.wall_ms() + 2_000))] * (how == "expired")
     batch = encode_batch([(b"a", b"v", headers, 0)])
     world.ask(Produce(2, 5000, ((TOPIC, 0, len(batch)),)), batch)
@@ -434,7 +439,7 @@ def test_a_repeated_poll_omits_a_message_that_is_gone(how: str) -> None:
 
 @pytest.mark.parametrize("meanwhile", ["nothing", "its wait ends", "it is abandoned", "the read fails"])
 def test_a_poll_waits_for_the_disk(monkeypatch: pytest.MonkeyPatch, meanwhile: str) -> None:
-    world, get, waiters = World(), Values.get, []
+    world, get, waiters = QueueCluster(), Values.get, []
     client = waiting(world, "slow", 1_000)
     with monkeypatch.context() as patch:
 
@@ -462,7 +467,7 @@ def test_a_poll_waits_for_the_disk(monkeypatch: pytest.MonkeyPatch, meanwhile: s
 
 
 def test_a_waiting_poll_is_sent_to_the_next_leader() -> None:
-    world = World()
+    world = QueueCluster()
     client = waiting(world, "a")
     world.hand_over()
     assert BY_NUMBER[client.replies[0].error].code == "not-leader"
@@ -470,7 +475,7 @@ def test_a_waiting_poll_is_sent_to_the_next_leader() -> None:
 
 def test_a_reply_has_a_size_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(polls, "REPLY_BYTES", 1_500)
-    world, batch = World(), encode_batch([(b"a", bytes(1_000), (), 0)])
+    world, batch = QueueCluster(), encode_batch([(b"a", bytes(1_000), (), 0)])
     for _ in range(3):
         world.ask(Produce(2, 5000, ((TOPIC, 0, len(batch)),)), batch)
     assert poll(world, "first") == [(0, 1), (1, 1)]
@@ -480,7 +485,7 @@ def test_a_reply_has_a_size_limit(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def test_a_full_retry_table_refuses_polls_and_loses_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(settled, "TRIES_MAX", 1)
-    world = World()
+    world = QueueCluster()
     world.publish(b"a", b"b", b"c")
     first = poll(world, "first", 2)
     assert BY_NUMBER[final(world, Poll(TOPIC, 0, "app", 1, "second", 1, HOUR_MS)).error].code == "overloaded"
@@ -491,7 +496,7 @@ def test_a_full_retry_table_refuses_polls_and_loses_nothing(monkeypatch: pytest.
 def test_poll_shrinks_to_the_room_in_the_retry_table(monkeypatch: pytest.MonkeyPatch, maybe_fail_over) -> None:
     """A poll that is refused as a whole never redelivers the messages that would free the table."""
     monkeypatch.setattr(settled, "TRIES_MAX", 1)
-    world = World()
+    world = QueueCluster()
     world.publish(b"a", b"b", b"c", b"d")
     assert poll(world, "first", ms=100) == [(0, 1), (1, 1)]
     maybe_fail_over(world)
@@ -504,7 +509,7 @@ def test_poll_shrinks_to_the_room_in_the_retry_table(monkeypatch: pytest.MonkeyP
 
 def test_a_connection_has_a_limit_of_polls(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(polls, "WORKERS_MAX", 1)
-    world = World()
+    world = QueueCluster()
     reply = world.request(Poll(TOPIC, 0, "app", 2, "b", 1, HOUR_MS, 1_000), client=waiting(world, "a"))
     assert BY_NUMBER[reply.error].code == "too-many-subscriptions"
 
@@ -524,7 +529,7 @@ def test_random_polls_keep_leases_and_order_through_failovers() -> None:
 
 def poll_at_random(seed: int) -> None:
     """A holder's messages stay its own until their deadlines, each key stays in order, and nothing is left over."""
-    world, chance, ordered = World(), random.Random(seed), seed % 2 == 0
+    world, chance, ordered = QueueCluster(), random.Random(seed), seed % 2 == 0
     keys: list[bytes] = []
     deleted: set[int] = set()
     held: dict[int, tuple[str, int, float]] = {}  # the holder, the attempt, and the earliest time at which it ends
@@ -578,4 +583,4 @@ def poll_at_random(seed: int) -> None:
     ids=["no attempts", "bad name", "labels"],
 )
 def test_invalid_settings_are_refused(config: dict[str, str]) -> None:
-    assert BY_NUMBER[World().request(AlterTopic("inbox", config=config)).error].code.startswith("invalid-")
+    assert BY_NUMBER[QueueCluster().request(AlterTopic("inbox", config=config)).error].code.startswith("invalid-")

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from tests.broker.queues.queue_world import GROUP, TOPIC, World
+from tests.broker.queues.queue_cluster import GROUP, TOPIC, QueueCluster
 
 from corgi.base.errors import CorgiError
 from corgi.base.ids import NodeId, Offset
@@ -16,7 +16,7 @@ pytestmark = pytest.mark.long
 
 
 def test_oldest_messages_expire_over_the_queue_limit() -> None:
-    world = World(queue_messages_max="2")
+    world = QueueCluster(queue_messages_max="2")
     world.publish(b"done", b"a", b"b", b"a", b"a", b"b", b"a")
     world.done(0)  # no worker is attached
     world.run(2.0)
@@ -27,7 +27,7 @@ def test_oldest_messages_expire_over_the_queue_limit() -> None:
 
 
 def test_in_flight_messages_do_not_expire() -> None:
-    world = World(queue_messages_max="1")
+    world = QueueCluster(queue_messages_max="1")
     world.work(1)
     world.publish(b"a", b"a", b"a")
     assert world.client.taken == [0]
@@ -38,7 +38,7 @@ def test_in_flight_messages_do_not_expire() -> None:
 
 
 def test_old_messages_expire_undelivered() -> None:
-    world = World(queue_age_ms="5000")
+    world = QueueCluster(queue_age_ms="5000")
     world.work(1)
     world.publish(b"a", b"a", b"b")
     world.run(3.0)
@@ -53,7 +53,7 @@ def test_old_messages_expire_undelivered() -> None:
 
 def test_a_queue_waits_until_the_expiry_of_its_first_message_is_recorded() -> None:
     """If it skipped the message, a new leader could deliver that one after its successor."""
-    world = World(queue_age_ms="5000")
+    world = QueueCluster(queue_age_ms="5000")
     world.work(1)
     world.publish(b"a")
     world.run(4.0)
@@ -67,7 +67,7 @@ def test_a_queue_waits_until_the_expiry_of_its_first_message_is_recorded() -> No
 
 
 def test_a_surplus_message_is_withheld_while_its_expiry_is_written() -> None:
-    world = World(queue_messages_max="1")
+    world = QueueCluster(queue_messages_max="1")
     world.work(1)
     world.publish(b"a")
     world.ask(world.retry(0, 2_500))
@@ -82,7 +82,7 @@ def test_a_surplus_message_is_withheld_while_its_expiry_is_written() -> None:
 
 
 def test_new_leader_enforces_the_limits() -> None:
-    world = World(queue_messages_max="1", queue_age_ms="60000")
+    world = QueueCluster(queue_messages_max="1", queue_age_ms="60000")
     world.publish(b"done", b"a")
     world.done(0)
     world.kill(world.leader())
@@ -93,7 +93,7 @@ def test_new_leader_enforces_the_limits() -> None:
 
 
 def test_removed_limit_blocks_nothing() -> None:
-    world = World(queue_age_ms="2000")
+    world = QueueCluster(queue_age_ms="2000")
     world.work(2)
     world.publish(b"a", b"b")
     world.run(4.0)
@@ -109,7 +109,7 @@ def test_many_queues_are_counted_incrementally(monkeypatch: pytest.MonkeyPatch) 
     monkeypatch.setattr("corgi.broker.key_index.census.STEP_POSTINGS", 5)
     monkeypatch.setattr(limits, "COMMAND_MESSAGES_MAX", 3)
     monkeypatch.setattr(limits, "COMMANDS_MAX", 2)
-    world = World(queue_messages_max="1")
+    world = QueueCluster(queue_messages_max="1")
     world.publish(b"done", *[b"%d" % (i % 10) for i in range(40)])
     world.done(0)
     world.run(40.0)
@@ -118,7 +118,7 @@ def test_many_queues_are_counted_incrementally(monkeypatch: pytest.MonkeyPatch) 
 
 
 def test_expired_messages_can_be_dead_lettered() -> None:
-    world = World(queue_messages_max="2", queue_age_ms="20000", queue_dead_letters="true")
+    world = QueueCluster(queue_messages_max="2", queue_age_ms="20000", queue_dead_letters="true")
     world.publish(b"done", *[b"a"] * 5)
     world.done(0)
     world.run(3.0)
@@ -135,7 +135,7 @@ def test_expired_messages_can_be_dead_lettered() -> None:
 
 
 def test_a_dead_letter_topic_with_a_small_limit_still_gets_the_expired_message() -> None:
-    world = World(queue_messages_max="1", queue_dead_letters="true")
+    world = QueueCluster(queue_messages_max="1", queue_dead_letters="true")
     world.ask(CreateTopic("inbox.dead.app", 1, {"max_batch_bytes": "100"}, "", -1, 5000))
     world.publish(b"done", b"a", b"a")
     world.done(0)
@@ -144,7 +144,7 @@ def test_a_dead_letter_topic_with_a_small_limit_still_gets_the_expired_message()
 
 
 def test_a_portion_of_dead_letters_is_bounded_by_its_bytes(monkeypatch: pytest.MonkeyPatch) -> None:
-    world = World()
+    world = QueueCluster()
     for _ in range(4):
         world.publish(b"k")
     log = world.nodes[world.leader()].groups[GROUP].machine.partitions[TOPIC, 0]
@@ -162,7 +162,7 @@ def test_limits_require_a_queue_topic() -> None:
 
 
 def test_limits_survive_a_snapshot() -> None:
-    world = World(queue_age_ms="1000")
+    world = QueueCluster(queue_age_ms="1000")
     node = world.nodes[NodeId(1)]
     fresh = limits.Limits(
         node,
@@ -179,6 +179,6 @@ def test_limits_survive_a_snapshot() -> None:
 
 
 def test_a_cluster_without_limits_is_not_woken_for_them() -> None:
-    world = World()
+    world = QueueCluster()
     assert [node.services.limits.next_deadline() for node in world.nodes.values()] == [None] * 3
     assert world.nodes[NodeId(1)].services.limits

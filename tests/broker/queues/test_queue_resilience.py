@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from tests.broker.queues.queue_world import GROUP, TOPIC, Client, World
+from tests.broker.queues.queue_cluster import GROUP, TOPIC, Client, QueueCluster
 
 from corgi.base import errors, levels
 from corgi.base.batch import MAGIC
@@ -25,7 +25,7 @@ pytestmark = pytest.mark.long
 HOUR_MS = 3_600_000
 
 
-def fail(world: World, *offsets: int) -> None:
+def fail(world: QueueCluster, *offsets: int) -> None:
     world.ask(SettleMessages(TOPIC, 0, "app", (), tuple([(offset, HOUR_MS) for offset in offsets])))
 
 
@@ -35,7 +35,7 @@ def small_runs(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(merging, "FAN_IN", 3)
 
 
-def publish_mixed(world: World, batches: int) -> list[int]:
+def publish_mixed(world: QueueCluster, batches: int) -> list[int]:
     """Publish batches of 20 with two messages for "star" each, and return the offsets of those."""
     for batch in range(batches):
         world.publish(b"star", *[b"other-%d-%d" % (batch, n) for n in range(18)], b"star")
@@ -47,7 +47,7 @@ def publish_mixed(world: World, batches: int) -> list[int]:
 
 @pytest.mark.usefixtures("small_runs")
 def test_retention_that_overtakes_a_worker_is_reported_and_forgotten() -> None:
-    world = World(retention_ms="3000")
+    world = QueueCluster(retention_ms="3000")
     publish_mixed(world, 3)
     world.work(2)
     fail(world, world.client.taken[0])
@@ -65,7 +65,7 @@ def test_retention_that_overtakes_a_worker_is_reported_and_forgotten() -> None:
 
 
 def test_a_new_leader_reports_the_deletion_that_its_predecessor_did_not(monkeypatch: pytest.MonkeyPatch) -> None:
-    world = World()
+    world = QueueCluster()
     world.publish(b"anna", b"ben", b"carl")
     world.work(1)
     world.done(0)
@@ -79,7 +79,7 @@ def test_a_new_leader_reports_the_deletion_that_its_predecessor_did_not(monkeypa
 
 
 def test_a_queue_does_not_wait_for_the_retry_of_a_deleted_message() -> None:
-    world = World()
+    world = QueueCluster()
     world.publish(b"anna")
     world.work(5)
     fail(world, 0)
@@ -89,7 +89,7 @@ def test_a_queue_does_not_wait_for_the_retry_of_a_deleted_message() -> None:
 
 
 def test_retention_waits_for_dead_letters_if_the_topic_asks_for_them() -> None:
-    world = World(retention_ms="2000", queue_dead_letters="true")
+    world = QueueCluster(retention_ms="2000", queue_dead_letters="true")
     world.publish(b"anna", b"anna", b"ben")
     world.work(1)
     world.done(0)
@@ -105,7 +105,7 @@ def test_retention_waits_for_dead_letters_if_the_topic_asks_for_them() -> None:
 
 
 def test_invalid_entries_do_not_affect_their_neighbours() -> None:
-    world = World()
+    world = QueueCluster()
     world.publish(b"anna", b"ben", b"carl")
     world.work(5)
     again = ((1, 40 * 86_400_000), (2, -5), (77, 1))
@@ -119,7 +119,7 @@ def test_invalid_entries_do_not_affect_their_neighbours() -> None:
 
 def test_a_full_retry_table_is_reported_and_delays_nobody_else(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(settled, "TRIES_MAX", 2)
-    world = World()
+    world = QueueCluster()
     world.publish(b"a", b"b", b"c", b"d")
     world.work(9)
     world.ask(SettleMessages(TOPIC, 0, "app", (3,), ((0, HOUR_MS), (1, HOUR_MS), (2, HOUR_MS))))
@@ -131,7 +131,7 @@ def test_a_full_retry_table_is_reported_and_delays_nobody_else(monkeypatch: pyte
 
 
 def test_a_batch_whose_records_claim_other_offsets_is_refused() -> None:
-    world, builder = World(), encoder(MAGIC, 0, 0, -1, -1, -1, 1000)
+    world, builder = QueueCluster(), encoder(MAGIC, 0, 0, -1, -1, -1, 1000)
     for delta in (1, 1):
         builder.append(delta, 1, b"anna", b"v", [])
     batch = bytes(builder.build())
@@ -143,14 +143,14 @@ def test_a_batch_whose_records_claim_other_offsets_is_refused() -> None:
 # -- resets
 
 
-def reset(world: World, offset: int) -> None:
+def reset(world: QueueCluster, offset: int) -> None:
     request = ResetGroup("app", ((TOPIC, 0, offset),))
     if world.request(request).error == errors.NOT_LEADER:  # the first request starts the coordinator
         world.ask(request)
 
 
 def test_a_reset_skips_or_replays_and_fences_the_workers() -> None:
-    world = World()
+    world = QueueCluster()
     world.publish(b"anna", b"anna", b"ben")
     world.work(1)
     fail(world, 0)
@@ -166,7 +166,7 @@ def test_a_reset_skips_or_replays_and_fences_the_workers() -> None:
 
 
 def test_reset_keeps_a_queue_with_its_worker_until_it_is_notified() -> None:
-    world, other = World(), Client()
+    world, other = QueueCluster(), Client()
     world.publish(b"anna", b"anna")
     world.work(1)
     world.done(0)
@@ -180,7 +180,7 @@ def test_reset_keeps_a_queue_with_its_worker_until_it_is_notified() -> None:
 # -- derived state
 
 
-def survive_bugs_on(world: World) -> None:
+def survive_bugs_on(world: QueueCluster) -> None:
     for node in world.nodes.values():
         node.scopes.admit = lambda _error: None
 
@@ -188,7 +188,7 @@ def survive_bugs_on(world: World) -> None:
 def test_an_error_in_the_dispatcher_rebuilds_it_and_no_message_gets_two_workers(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    world, other = World(), Client()
+    world, other = QueueCluster(), Client()
     survive_bugs_on(world)
     world.publish(b"anna", b"anna")
     world.work(1)
@@ -206,7 +206,7 @@ def test_an_error_in_the_dispatcher_rebuilds_it_and_no_message_gets_two_workers(
 
 
 def test_an_error_in_the_key_index_stops_no_node(monkeypatch: pytest.MonkeyPatch) -> None:
-    world = World()
+    world = QueueCluster()
     survive_bugs_on(world)
     with monkeypatch.context() as broken:
         broken.setattr(Indexer, "_add", lambda *_: 1 / 0)
@@ -218,7 +218,7 @@ def test_an_error_in_the_key_index_stops_no_node(monkeypatch: pytest.MonkeyPatch
 
 @pytest.mark.usefixtures("small_runs")
 def test_every_replica_has_an_index_so_a_new_leader_reads_no_backlog() -> None:
-    world = World()
+    world = QueueCluster()
     star = publish_mixed(world, 10)
     assert world.counted("key_index_merges") >= 3
     world.kill(world.leader())
@@ -230,7 +230,7 @@ def test_every_replica_has_an_index_so_a_new_leader_reads_no_backlog() -> None:
 @pytest.mark.usefixtures("small_runs")
 @pytest.mark.parametrize("damage", ["deleted", "overwritten"])
 def test_a_lost_run_is_rebuilt_and_its_messages_are_not_skipped(damage: str) -> None:
-    world = World()
+    world = QueueCluster()
     star = publish_mixed(world, 5)
     files = world.services.key_indexes.files.files
     name = min(files)
@@ -246,7 +246,7 @@ def test_a_lost_run_is_rebuilt_and_its_messages_are_not_skipped(damage: str) -> 
 
 @pytest.mark.usefixtures("small_runs")
 def test_a_restart_keeps_sound_runs_and_deletes_other_files() -> None:
-    world = World()
+    world = QueueCluster()
     star = publish_mixed(world, 2)
     indexes = world.services.key_indexes
     files = type(indexes.files)(world.nodes[world.leader()].later)
@@ -261,7 +261,7 @@ def test_a_restart_keeps_sound_runs_and_deletes_other_files() -> None:
 
 @pytest.mark.usefixtures("small_runs")
 def test_deleting_a_topic_deletes_its_derived_files() -> None:
-    world = World()
+    world = QueueCluster()
     publish_mixed(world, 2)
     world.ask(DeleteTopic("inbox"))
     world.run(2.0)
@@ -271,7 +271,7 @@ def test_deleting_a_topic_deletes_its_derived_files() -> None:
 @pytest.mark.usefixtures("small_runs")
 def test_the_index_shrinks_with_the_log_when_one_message_is_stuck(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("corgi.broker.topics.reclaim_pass.WASTE_BYTES_MIN", 1)
-    world = World(cleanup="settled", cleanup_groups="app")
+    world = QueueCluster(cleanup="settled", cleanup_groups="app")
     publish_mixed(world, 10)
     world.done(*range(1, 200))
     world.run(30.0)
@@ -286,7 +286,7 @@ def test_the_index_shrinks_with_the_log_when_one_message_is_stuck(monkeypatch: p
 @pytest.mark.usefixtures("small_runs")
 def test_removed_messages_are_skipped_if_the_index_drops_them_after_the_scan(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("corgi.broker.topics.reclaim_pass.WASTE_BYTES_MIN", 1)
-    world = World(cleanup="settled", cleanup_groups="app")
+    world = QueueCluster(cleanup="settled", cleanup_groups="app")
     for _ in range(10):
         world.publish(*[b"star"] * 20)  # more than the dispatcher looks up in advance
     world.done(*range(1, 200))
@@ -306,16 +306,16 @@ def test_removed_messages_are_skipped_if_the_index_drops_them_after_the_scan(mon
 # -- hot queues
 
 
-def tiers(world: World) -> dict[bytes, str]:
+def tiers(world: QueueCluster) -> dict[bytes, str]:
     return {one.key: one.tier for one in world.ask(FindHotQueues(TOPIC, 0, 1)).found if one.tier != "log"}
 
 
 @pytest.fixture
-def long_queue(monkeypatch: pytest.MonkeyPatch) -> tuple[World, list[int]]:
+def long_queue(monkeypatch: pytest.MonkeyPatch) -> tuple[QueueCluster, list[int]]:
     monkeypatch.setattr(memtable, "MEMTABLE_POSTINGS", 100)
     for name, value in {"LONG_MESSAGES": 15, "SHORT_MESSAGES": 3, "CHUNK_BYTES": 150, "LINGER_S": 2.0}.items():
         monkeypatch.setattr(queue_files, name, value)
-    world = World()
+    world = QueueCluster()
     star = publish_mixed(world, 15)
     world.run(1.0)
     return world, star
@@ -348,7 +348,7 @@ def test_a_damaged_queue_file_is_dropped_and_the_queue_is_read_from_the_log(long
 
 
 def test_a_queue_with_many_readers_moves_to_memory_and_back() -> None:
-    world = World()
+    world = QueueCluster()
     readers = [world.read(b"news", group=f"group-{n}") for n in range(4)]
     world.run(0.6)
     world.publish(b"news", b"other", b"news")
@@ -360,7 +360,7 @@ def test_a_queue_with_many_readers_moves_to_memory_and_back() -> None:
 
 
 def test_the_readers_of_one_client_share_the_command_that_attaches_them() -> None:
-    world = World()
+    world = QueueCluster()
     leader = world.nodes[world.leader()]
     checkpoints = [log for log in leader.groups[GROUP].machine.partitions.values() if log.topic != TOPIC]
     before = sum(log.end for log in checkpoints)
@@ -376,7 +376,7 @@ def test_the_readers_of_one_client_share_the_command_that_attaches_them() -> Non
 
 def test_a_backoff_holds_when_the_worker_still_claimed_the_message_at_a_new_leader() -> None:
     """The retry was recorded, but the reply had not reached the worker when the leader died."""
-    world = World()
+    world = QueueCluster()
     world.publish(b"anna")
     world.work(5)
     fail(world, 0)
@@ -391,7 +391,7 @@ def test_a_backoff_holds_when_the_worker_still_claimed_the_message_at_a_new_lead
 
 @pytest.mark.parametrize("new_leader", [False, True])
 def test_a_message_that_is_deleted_in_flight_keeps_its_queue_until_its_worker_is_done(new_leader: bool) -> None:
-    world, other = World(), Client()
+    world, other = QueueCluster(), Client()
     world.publish(b"anna")
     world.work(1)
     world.publish(b"anna")
@@ -408,7 +408,7 @@ def test_a_message_that_is_deleted_in_flight_keeps_its_queue_until_its_worker_is
 
 
 def test_a_claim_that_its_own_acknowledgement_overtook_does_not_block_the_queue() -> None:
-    world = World()
+    world = QueueCluster()
     world.publish(b"anna", b"anna")
     world.done(0)
     world.work(1, held=(0,))
@@ -421,13 +421,13 @@ def test_a_claim_that_its_own_acknowledgement_overtook_does_not_block_the_queue(
 # -- late requests and slow takeovers
 
 
-def new_leader(world: World) -> None:
+def new_leader(world: QueueCluster) -> None:
     world.kill(world.leader())
     world.run(2.0)
 
 
 def test_a_late_retry_from_an_expired_worker_does_not_take_the_queue_from_its_successor() -> None:
-    world, second, third = World(), Client(), Client()
+    world, second, third = QueueCluster(), Client(), Client()
     world.publish(b"anna", b"anna")
     world.ask(Work(1, TOPIC, 0, "app", "first", 9, session_ms=500))
     world.run(1.0)
@@ -442,7 +442,7 @@ def test_a_late_retry_from_an_expired_worker_does_not_take_the_queue_from_its_su
 
 def test_a_session_that_returns_just_before_its_timeout_stays_in_the_log() -> None:
     """Otherwise the next leader would not wait for it, and would deliver its messages to a second worker."""
-    world, other = World(), Client()
+    world, other = QueueCluster(), Client()
     world.publish(b"anna")
     world.ask(Work(1, TOPIC, 0, "app", "worker", 9, session_ms=2_000))
     new_leader(world)
@@ -454,7 +454,7 @@ def test_a_session_that_returns_just_before_its_timeout_stays_in_the_log() -> No
 
 
 def test_a_session_stays_in_the_log_while_some_of_its_workers_have_not_returned() -> None:
-    world = World()
+    world = QueueCluster()
     world.publish(b"anna")
     world.ask(Work(1, TOPIC, 0, "app", "busy", 9, b"anna", session_ms=2_000, session="s"))
     new_leader(world)
@@ -468,7 +468,7 @@ def test_a_session_stays_in_the_log_while_some_of_its_workers_have_not_returned(
 def test_a_claim_that_is_acknowledged_while_the_index_is_behind_does_not_block_the_queue(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    world = World()
+    world = QueueCluster()
     with monkeypatch.context() as behind:
         behind.setattr(Indexer, "_read", lambda *_: (0, False))
         world.publish(b"anna", b"anna")
@@ -481,7 +481,7 @@ def test_a_claim_that_is_acknowledged_while_the_index_is_behind_does_not_block_t
 
 @pytest.mark.parametrize("how", ["purged", "deleted"])
 def test_a_queue_does_not_wait_for_a_removed_message_that_failed_after_a_takeover(how: str) -> None:
-    world = World()
+    world = QueueCluster()
     world.publish(b"ben", b"anna", b"anna")
     world.work(0, held=(1,))
     fail(world, 1)
@@ -494,7 +494,7 @@ def test_a_queue_does_not_wait_for_a_removed_message_that_failed_after_a_takeove
 
 
 def test_disconnected_workers_do_not_keep_a_message_from_an_idle_one() -> None:
-    world, gone, other = World(), Client(), Client()
+    world, gone, other = QueueCluster(), Client(), Client()
     for number in range(5):
         world.ask(Work(number, TOPIC, 0, "app", f"gone-{number}", 9), client=gone)
     world.ask(Work(1, TOPIC, 0, "app", "other", 9), client=other)
@@ -507,7 +507,7 @@ def test_disconnected_workers_do_not_keep_a_message_from_an_idle_one() -> None:
 def test_a_full_retry_table_at_level_2_does_not_keep_the_queues_of_a_dead_worker(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    world, other = World(), Client()
+    world, other = QueueCluster(), Client()
     monkeypatch.setattr(levels, "LARGE_RETRY_TABLES", levels.NEWEST + 1)
     monkeypatch.setattr(settled, "LEVEL_2_TRIES_MAX", 1)
     world.publish(b"anna", b"ben")
@@ -519,7 +519,7 @@ def test_a_full_retry_table_at_level_2_does_not_keep_the_queues_of_a_dead_worker
 
 
 def test_a_group_whose_workers_died_with_the_leader_can_be_deleted() -> None:
-    world = World()
+    world = QueueCluster()
     world.ask(Work(1, TOPIC, 0, "app", "worker", 9, session_ms=1_000))
     new_leader(world)
     for _ in range(3):
@@ -534,7 +534,7 @@ def test_a_group_whose_workers_died_with_the_leader_can_be_deleted() -> None:
 
 
 def test_an_error_while_sealing_a_memtable_stops_no_node(monkeypatch: pytest.MonkeyPatch) -> None:
-    world = World()
+    world = QueueCluster()
     survive_bugs_on(world)
     with monkeypatch.context() as broken:
         broken.setattr("corgi.broker.key_index.service.MEMTABLES_POSTINGS_MAX", 1)
@@ -547,7 +547,7 @@ def test_an_error_while_sealing_a_memtable_stops_no_node(monkeypatch: pytest.Mon
 
 
 def test_an_error_in_a_reset_of_the_dispatcher_stops_no_node(monkeypatch: pytest.MonkeyPatch) -> None:
-    world = World()
+    world = QueueCluster()
     survive_bugs_on(world)
     world.work(1)
     monkeypatch.setattr(ready_queues.ReadyQueues, "rescan", lambda *_: 1 / 0)
@@ -556,7 +556,7 @@ def test_an_error_in_a_reset_of_the_dispatcher_stops_no_node(monkeypatch: pytest
 
 
 def test_an_error_in_a_cleanup_pass_stops_no_node(monkeypatch: pytest.MonkeyPatch) -> None:
-    world = World(cleanup="settled", cleanup_groups="app")
+    world = QueueCluster(cleanup="settled", cleanup_groups="app")
     survive_bugs_on(world)
     publish_mixed(world, 3)
     log = world.nodes[world.leader()].groups[GROUP].machine.partitions[TOPIC, 0]
@@ -574,7 +574,7 @@ def test_messages_of_a_lost_batch_are_delivered_once_it_can_be_read_again(
     monkeypatch: pytest.MonkeyPatch, postings: int
 ) -> None:
     monkeypatch.setattr(memtable, "MEMTABLE_POSTINGS", postings)
-    world = World()
+    world = QueueCluster()
     with monkeypatch.context() as lost:
         lost.setattr("corgi.delivery.values.Values.get", lambda *_, **__: errors.CorgiError("record-lost"))
         world.publish(b"anna", b"ben")

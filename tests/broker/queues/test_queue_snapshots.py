@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from tests.broker.queues.queue_world import GROUP, TOPIC, World
+from tests.broker.queues.queue_cluster import GROUP, TOPIC, QueueCluster
 
 from corgi.base.queue_controls import ControlChange, Controls
 from corgi.broker.key_index import memtable
@@ -15,7 +15,7 @@ from memory_snapshots import node_with_snapshots
 def test_a_replica_that_installed_a_snapshot_delivers_what_cleanup_has_left(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("memory_cluster.Node", node_with_snapshots)
     monkeypatch.setattr(memtable, "MEMTABLE_POSTINGS", 20)
-    world = World(cleanup="settled", cleanup_groups="app")
+    world = QueueCluster(cleanup="settled", cleanup_groups="app")
     first = world.leader()
     behind, third = [member for member in world.members if member != first]
     keys = [b"star", *[b"other-%d" % n for n in range(9)]]
@@ -54,7 +54,7 @@ def test_a_replica_that_installed_a_snapshot_delivers_what_cleanup_has_left(monk
 def test_controls_survive_a_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("memory_cluster.Node", node_with_snapshots)
     monkeypatch.setattr("corgi.state.snapshot.PAUSED_KEYS", 3)
-    world = World()
+    world = QueueCluster()
     first = world.leader()
     behind, third = [member for member in world.members if member != first]
     for member in (first, third):

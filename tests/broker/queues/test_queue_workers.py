@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 from corgi.base import levels
 from corgi.base.ids import NodeId, TopicId
 from corgi.wire.messages import CreateTopic
@@ -15,24 +13,18 @@ TOPIC = TopicId(16)
 SESSION_MS = 3_000
 
 
-class World(Cluster):
+class WorkerCluster(Cluster):
     def __init__(self) -> None:
         super().__init__(nodes=3, groups=1, rise_after_s=0.5)
         self.run(2.0)
-        client = Connection()
-        self.ask(client, NodeId(1), CreateTopic("inbox", 1, {"queues": "true"}, "", -1, 5000))
-        assert client.received[0].error == 0
-
-    def ask(self, client: Any, node: NodeId, message: Any) -> None:
-        self.nodes[node].client_request(client, 1, message, memoryview(b""))
-        self.run(0.1)
+        self.create_topic("inbox", 1, {"queues": "true"})
 
     def attach(self, client: Connection, number: int) -> None:
-        self.ask(client, self.leader(), Work(number, TOPIC, 0, "app", "worker", 10, session_ms=SESSION_MS))
+        self.request(Work(number, TOPIC, 0, "app", "worker", 10, session_ms=SESSION_MS), client=client)
 
 
 def test_reattaching_worker_learns_how_long_the_leader_has_led() -> None:
-    world, client = World(), Connection()
+    world, client = WorkerCluster(), Connection()
     world.attach(client, 1)
     world.run(0.5)
     world.attach(client, 2)
@@ -43,14 +35,14 @@ def test_reattaching_worker_learns_how_long_the_leader_has_led() -> None:
 
 
 def test_isolated_leader_attaches_no_worker() -> None:
-    world, client = World(), Connection()
+    world, client = WorkerCluster(), Connection()
     world.attach(client, 1)
     leader = world.leader()
     for member in world.members:
         if member != leader:
             world.partition(leader, member)
     world.run(SESSION_MS / 3000 + 0.1)
-    world.ask(client, leader, Work(2, TOPIC, 0, "app", "worker", 10, session_ms=SESSION_MS))
+    world.request(Work(2, TOPIC, 0, "app", "worker", 10, session_ms=SESSION_MS), client=client, member=leader)
     world.run(1.0)
     assert [one for one in client.received[1:] if isinstance(one, WorkReply) and not one.error] == []
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from queue_world import TOPIC, Client, World
+from queue_cluster import TOPIC, Client, QueueCluster
 
 from corgi.base.errors import NOT_LEADER, UNSETTLED
 from corgi.base.queue_controls import ControlChange
@@ -16,7 +16,7 @@ PAUSE = ControlQueues(TOPIC, 0, "app", ControlChange(paused=True))
 
 @pytest.fixture
 def world():
-    world = World()
+    world = QueueCluster()
     world.publish(b"a", b"a", b"a")
     return world
 

@@ -1,7 +1,7 @@
 """Settlements that one connection sends on behalf of a worker on another, as HTTP gateways do."""
 
 import pytest
-from queue_world import TOPIC, Client, World
+from queue_cluster import TOPIC, Client, QueueCluster
 
 from corgi.broker.queues.sessions import RECONFIRM_S
 from corgi.wire.queue_messages import SettleMessages, StillWorking, Taken, Work
@@ -9,7 +9,7 @@ from corgi.wire.queue_messages import SettleMessages, StillWorking, Taken, Work
 FAULTS = ("a failover, then the settlement", "the settlement, then a failover", "a lost connection")
 
 
-def settle_elsewhere(world: World, holder: str, done: tuple = (), again: tuple = ()) -> None:
+def settle_elsewhere(world: QueueCluster, holder: str, done: tuple = (), again: tuple = ()) -> None:
     world.ask(SettleMessages(TOPIC, 0, "app", done, again, holder=holder), client=Client())
 
 
@@ -18,7 +18,7 @@ def released(client: Client) -> list[int]:
 
 
 def test_the_holder_is_notified_and_its_queue_continues() -> None:
-    world = World()
+    world = QueueCluster()
     world.publish(b"a", b"a", b"a")
     world.work(1)
     settle_elsewhere(world, "worker", done=(0,))
@@ -30,7 +30,7 @@ def test_the_holder_is_notified_and_its_queue_continues() -> None:
 
 
 def test_a_retry_also_releases_the_later_messages_of_the_queue() -> None:
-    world = World()
+    world = QueueCluster()
     world.publish(b"a", b"a", b"a")
     reader = world.read(b"a")
     settle_elsewhere(world, "reader of b'a'", done=(0,), again=((1, 0),))
@@ -38,12 +38,12 @@ def test_a_retry_also_releases_the_later_messages_of_the_queue() -> None:
     assert reader.taken == [0, 1, 2, 1]
 
 
-def fail_over(world: World) -> None:
+def fail_over(world: QueueCluster) -> None:
     world.kill(world.leader())
     world.run(2.0)
 
 
-def reattach(world: World, *held: int, client: Client | None = None, number: int = 2) -> Client:
+def reattach(world: QueueCluster, *held: int, client: Client | None = None, number: int = 2) -> Client:
     """Attach the worker again, as a gateway does."""
     client = client or Client()
     work = Work(number, TOPIC, 0, "app", "worker", 1, held=held, session_ms=3_600_000, unordered=True, delegated=True)
@@ -54,7 +54,7 @@ def reattach(world: World, *held: int, client: Client | None = None, number: int
 
 
 def test_a_receipt_stays_valid_on_the_next_leader() -> None:
-    world = World()
+    world = QueueCluster()
     world.publish(b"a", b"a")
     world.work(1)
     fail_over(world)
@@ -64,7 +64,7 @@ def test_a_receipt_stays_valid_on_the_next_leader() -> None:
     assert (released(worker), worker.taken, world.left()) == ([0], [1], [1])
 
 
-def detach_and_settle(world: World, fault: str, **outcome: tuple) -> None:
+def detach_and_settle(world: QueueCluster, fault: str, **outcome: tuple) -> None:
     """Settle for the worker in such a way that it is not notified."""
     if fault == "a failover, then the settlement":
         fail_over(world)
@@ -78,7 +78,7 @@ def detach_and_settle(world: World, fault: str, **outcome: tuple) -> None:
 
 @pytest.mark.parametrize("fault", FAULTS)
 def test_a_holder_learns_of_an_acknowledgement_that_it_missed(fault: str) -> None:
-    world = World()
+    world = QueueCluster()
     world.publish(b"a", b"a")
     world.work(1)
     detach_and_settle(world, fault, done=(0,))
@@ -90,7 +90,7 @@ def test_a_holder_learns_of_an_acknowledgement_that_it_missed(fault: str) -> Non
 
 @pytest.mark.parametrize("fault", FAULTS)
 def test_a_holder_learns_of_a_retry_that_it_missed(fault: str) -> None:
-    world = World()
+    world = QueueCluster()
     world.publish(b"a", b"a")
     world.work(1)
     detach_and_settle(world, fault, again=((0, 0),))
@@ -101,7 +101,7 @@ def test_a_holder_learns_of_a_retry_that_it_missed(fault: str) -> None:
 
 
 def test_a_deposed_leader_confirms_no_settlement() -> None:
-    world, elsewhere = World(), Client()
+    world, elsewhere = QueueCluster(), Client()
     world.publish(b"a", b"a")
     world.work(1)
     old = world.leader()

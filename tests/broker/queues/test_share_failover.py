@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from share_world import GROUP, TOPIC, Member, World
+from share_cluster import GROUP, TOPIC, Member, ShareCluster
 
 from corgi.base import levels, settled_by
 from corgi.base.ids import Offset, TopicId
@@ -14,16 +14,16 @@ from corgi.wire.queue_messages import PurgeQueues, SettleMessages
 from corgi.wire.steering_messages import CancelJob
 
 
-def holding(**config: str) -> tuple[World, Member, Member]:
+def holding(**config: str) -> tuple[ShareCluster, Member, Member]:
     """The first member holds offsets 0 and 2, of the keys a and b. Offsets 1 and 3 wait behind them."""
-    world = World(queues="true", **config)
+    world = ShareCluster(queues="true", **config)
     world.publish(b"a", b"a", b"b", b"b")
     one = Member(world, "one")
     assert (one.ask(wait_s=1.0), one.has) == ("", {0: 1, 2: 1})
     return world, one, Member(world, "two")
 
 
-def returning(world: World) -> Member:
+def returning(world: ShareCluster) -> Member:
     """Return the first member as it opens a session on another node."""
     return Member(world, "one")
 
@@ -160,7 +160,7 @@ def test_a_lock_that_was_taken_over_expires() -> None:
 
 def test_below_level_4_a_lock_has_no_holder_and_lasts(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(levels, "FENCED_WRITES", levels.NEWEST + 1)
-    world = World(queues="true")
+    world = ShareCluster(queues="true")
     world.publish(b"a")
     one = Member(world, "one")
     assert (one.ask(wait_s=1.0), one.has) == ("", {0: 1})
@@ -184,7 +184,7 @@ def test_retention_waits_for_locks_and_delivers_nothing_that_it_will_delete() ->
 
 
 def test_retention_waits_for_a_lock_that_is_still_being_written() -> None:
-    world = World(queues="true", retention_ms="1000")
+    world = ShareCluster(queues="true", retention_ms="1000")
     one = Member(world, "one")
     one.ask()
     world.publish(b"a")
@@ -262,7 +262,7 @@ def test_renewed_lock_of_a_cancelled_message_survives_a_failover() -> None:
 
 def test_a_lock_that_outlasts_a_clock_step_does_not_stall_retention_and_delivery(monkeypatch) -> None:
     monkeypatch.setattr(levels, "ELAPSED_TIME", levels.NEWEST + 1)
-    world = World(queues="true", retention_bytes="1")
+    world = ShareCluster(queues="true", retention_bytes="1")
     assert world.configure({"share.record.lock.duration.ms": "3000"}) == ""
     one, two = Member(world, "one"), Member(world, "two")
     one.ask()

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from tests.broker.queues.share_world import TOPIC, Member, World
+from tests.broker.queues.share_cluster import TOPIC, Member, ShareCluster
 
 from corgi.base import dead_letters as d
 from corgi.base.levels import Level
@@ -16,9 +16,9 @@ from corgi.broker.queues.storage.reading import Picked
 from corgi.broker.service.group_settings import ATTEMPTS, LOCKS_MAX, RENEW_ENABLED, START
 
 
-def world_with(count: int, **settings: str) -> World:
+def world_with(count: int, **settings: str) -> ShareCluster:
     """Return a world whose group has ``count`` messages to consume, each in a queue of its own."""
-    world = World(queues="true")
+    world = ShareCluster(queues="true")
     assert world.configure(dict(settings)) == ""
     world.publish(*[b"%d" % i for i in range(count)])
     world.read_keys()
@@ -38,7 +38,7 @@ def test_a_message_that_closes_its_consumers_is_dead_lettered_without_its_neighb
         member.ask({} if poison in member.has else dict.fromkeys(member.has, ACCEPT), fetch=False, epoch=-1)
     assert deliveries == [1, 2, 3, 4, 5]
     assert world.left() == []
-    assert [dict(letter.headers)[d.OFFSET] for letter in world.stored("inbox.dead.app")] == [b"3"]
+    assert [dict(letter.headers)[d.OFFSET] for letter in world.stored_records("inbox.dead.app")] == [b"3"]
 
 
 def test_the_last_close_writes_the_dead_letter_without_waiting_for_another_consumer() -> None:
@@ -47,7 +47,7 @@ def test_the_last_close_writes_the_dead_letter_without_waiting_for_another_consu
     member.ask()
     member.ask(fetch=False, epoch=-1)
     assert world.left() == []
-    assert len(world.stored("inbox.dead.app")) == 1
+    assert len(world.stored_records("inbox.dead.app")) == 1
 
 
 def test_a_close_ends_the_locks_for_the_next_leader_too() -> None:
@@ -70,7 +70,7 @@ def test_responses_shrink_as_a_message_nears_its_delivery_limit(limit: int, size
 
 @pytest.mark.parametrize(("bytes_max", "rounds"), [(25_000, [[0, 1], [2, 3], [4]]), (1, [[0], [1], [2], [3], [4]])])
 def test_only_the_first_batch_may_exceed_the_byte_limit(bytes_max: int, rounds: list[list[int]]) -> None:
-    world = World(queues="true")
+    world = ShareCluster(queues="true")
     for i in range(5):
         world.publish_batch(encode_batch([(b"%d" % i, bytes(10_000), (), 5)]))
     world.read_keys()
@@ -106,7 +106,7 @@ def test_renewal_can_be_disabled() -> None:
 
 @pytest.mark.parametrize(("start", "offsets"), [("PT1H", [1, 2]), ("P1D", [0, 1, 2]), ("PT0.5S", [])])
 def test_a_group_can_start_some_time_ago(start: str, offsets: list[int]) -> None:
-    world = World()
+    world = ShareCluster()
     for age_ms in (7_200_000, 1_800_000, 10_000):
         world.publish_batch(encode_batch([(None, b"v", (), world.clock.wall_ms() - age_ms)]))
     assert world.configure({START: f"by_duration:{start}"}) == ""
@@ -117,7 +117,7 @@ def test_a_group_can_start_some_time_ago(start: str, offsets: list[int]) -> None
 
 
 def test_a_start_by_duration_is_exact_within_a_batch() -> None:
-    world = World()
+    world = ShareCluster()
     world.publish_batch(encode_batch([(None, b"v", (), world.clock.wall_ms() - age) for age in (7_200_000, 10_000)]))
     assert world.configure({START: "by_duration:PT1H"}) == ""
     world.read_keys()
@@ -150,7 +150,7 @@ def test_malformed_acknowledgements_are_refused(ranges: list[tuple[int, int]]) -
 
 
 def test_a_change_waits_for_a_new_cluster_to_reach_its_feature_level(monkeypatch: pytest.MonkeyPatch) -> None:
-    world = World()
+    world = ShareCluster()
     node, errors = world.nodes[world.leader()], list[int]()
     with monkeypatch.context() as patched:
         patched.setattr(node.groups[0].machine, "level", Level(2))
@@ -172,7 +172,7 @@ def test_an_internal_error_while_reading_does_not_stall_the_fetch(monkeypatch: p
 
 def test_a_topic_without_queues_does_not_import_numpy_on_the_event_loop(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(census, "np", None)
-    world = World()
+    world = ShareCluster()
     world.read_keys()
     world.publish(None, None)
     member = Member(world, "one")

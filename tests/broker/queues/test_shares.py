@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 import pytest
-from tests.broker.queues.share_world import GROUP, TOPIC, Member, World
+from tests.broker.queues.share_cluster import GROUP, TOPIC, Member, ShareCluster
 
 from corgi.base.errors import NOT_LEADER, OK, CorgiError
 from corgi.base.ids import TopicId
@@ -28,14 +28,14 @@ from fake_connection import Connection
 
 
 @pytest.fixture
-def inbox() -> World:
-    world = World(queues="true")
+def inbox() -> ShareCluster:
+    world = ShareCluster(queues="true")
     world.publish(b"a", b"a", b"b", b"a", b"c", b"b")
     world.read_keys()
     return world
 
 
-def test_members_get_one_message_per_queue_until_they_acknowledge(inbox: World) -> None:
+def test_members_get_one_message_per_queue_until_they_acknowledge(inbox: ShareCluster) -> None:
     one, two = Member(inbox, "one"), Member(inbox, "two")
     assert (one.ask(), one.has) == ("", {0: 1, 2: 1, 4: 1})
     assert (two.ask(), two.has) == ("", {})
@@ -44,7 +44,7 @@ def test_members_get_one_message_per_queue_until_they_acknowledge(inbox: World) 
     assert inbox.left() == [1, 3, 5]
 
 
-def test_only_members_without_messages_wait_in_a_fetch(inbox: World) -> None:
+def test_only_members_without_messages_wait_in_a_fetch(inbox: ShareCluster) -> None:
     one, two = Member(inbox, "one"), Member(inbox, "two")
     one.ask()
     assert two.ask(wait_s=5.0) == "nothing yet"
@@ -53,7 +53,7 @@ def test_only_members_without_messages_wait_in_a_fetch(inbox: World) -> None:
     assert (two.taken(), two.has) == ("", {6: 1})
 
 
-def test_release_redelivers_and_reject_dead_letters(inbox: World) -> None:
+def test_release_redelivers_and_reject_dead_letters(inbox: ShareCluster) -> None:
     one = Member(inbox, "one")
     one.ask()
     one.ask({0: RELEASE, 2: REJECT, 4: GAP})  # answered once the dead-letter topic exists
@@ -68,7 +68,7 @@ def test_release_redelivers_and_reject_dead_letters(inbox: World) -> None:
 
 
 def test_a_message_that_is_never_acknowledged_is_dead_lettered_when_its_last_lock_expires() -> None:
-    world = World(queues="true")
+    world = ShareCluster(queues="true")
     world.publish(b"a", b"a")
     world.read_keys()
     world.configure({LOCK: "1000"})
@@ -78,10 +78,10 @@ def test_a_message_that_is_never_acknowledged_is_dead_lettered_when_its_last_loc
         assert one.has == {0: attempt}
         world.run(1.2, step=0.05)
     assert world.left() == [1]
-    assert len(world.stored("inbox.dead.app")) == 1
+    assert len(world.stored_records("inbox.dead.app")) == 1
 
 
-def test_a_lock_can_be_renewed(inbox: World) -> None:
+def test_a_lock_can_be_renewed(inbox: ShareCluster) -> None:
     one, two = Member(inbox, "one"), Member(inbox, "two")
     one.ask()
     inbox.run(20.0, step=0.1)
@@ -93,7 +93,7 @@ def test_a_lock_can_be_renewed(inbox: World) -> None:
     assert one.ask({2: ACCEPT}, fetch=False) == "not-delivered"
 
 
-def test_new_leader_does_not_deliver_locked_messages(inbox: World) -> None:
+def test_new_leader_does_not_deliver_locked_messages(inbox: ShareCluster) -> None:
     one, two = Member(inbox, "one"), Member(inbox, "two")
     one.ask()
     inbox.kill(inbox.leader())
@@ -105,7 +105,7 @@ def test_new_leader_does_not_deliver_locked_messages(inbox: World) -> None:
 
 
 @pytest.mark.parametrize("late", ["close", "release", "renew"])
-def test_a_replaced_leader_cannot_shorten_the_locks_of_its_successor(inbox: World, late: str) -> None:
+def test_a_replaced_leader_cannot_shorten_the_locks_of_its_successor(inbox: ShareCluster, late: str) -> None:
     one, two, three = (Member(inbox, name) for name in ("one", "two", "three"))
     assert inbox.configure({LOCK: "15000"}) == ""
     one.ask()
@@ -130,14 +130,14 @@ def test_a_replaced_leader_cannot_shorten_the_locks_of_its_successor(inbox: Worl
     assert (three.ask(wait_s=1.0), three.has) == ("", {6: 1})
 
 
-def test_acknowledgements_are_atomic(inbox: World) -> None:
+def test_acknowledgements_are_atomic(inbox: ShareCluster) -> None:
     one = Member(inbox, "one")
     one.ask()
     assert one.ask({0: ACCEPT, 1: ACCEPT}, fetch=False) == "not-delivered"
     assert inbox.left() == [0, 1, 2, 3, 4, 5]
 
 
-def test_closing_a_session_releases_its_messages_and_their_deliveries_count(inbox: World) -> None:
+def test_closing_a_session_releases_its_messages_and_their_deliveries_count(inbox: ShareCluster) -> None:
     one, two = Member(inbox, "one"), Member(inbox, "two")
     one.ask()
     one.ask({0: ACCEPT}, fetch=False, epoch=-1)
@@ -145,7 +145,7 @@ def test_closing_a_session_releases_its_messages_and_their_deliveries_count(inbo
     assert two.has == {1: 1, 2: 2, 4: 2}
 
 
-def test_member_can_reconnect_on_another_connection(inbox: World) -> None:
+def test_member_can_reconnect_on_another_connection(inbox: ShareCluster) -> None:
     one, two = Member(inbox, "one"), Member(inbox, "two")
     one.ask()
     one.client.closed = True
@@ -159,7 +159,7 @@ def test_member_can_reconnect_on_another_connection(inbox: World) -> None:
     assert two.has == {1: 2, 2: 2, 4: 2}
 
 
-def test_acknowledgement_from_another_history_settles_nothing(inbox: World) -> None:
+def test_acknowledgement_from_another_history_settles_nothing(inbox: ShareCluster) -> None:
     """The member has received offset 5 before a recovery, and acknowledges it in its old session and in a new one."""
     member = Member(inbox, "old")
     with pytest.raises(CorgiError, match="no share session"):
@@ -169,7 +169,7 @@ def test_acknowledgement_from_another_history_settles_nothing(inbox: World) -> N
     assert inbox.left() == [0, 1, 2, 3, 4, 5]
 
 
-def test_session_epochs_are_checked(inbox: World) -> None:
+def test_session_epochs_are_checked(inbox: ShareCluster) -> None:
     one = Member(inbox, "one")
     with pytest.raises(CorgiError, match="no share session"):
         one.ask(epoch=3)
@@ -180,7 +180,7 @@ def test_session_epochs_are_checked(inbox: World) -> None:
 
 
 def test_plain_topic_delivers_messages_independently() -> None:
-    world = World()
+    world = ShareCluster()
     world.publish(None, b"a", b"a")
     one, two = Member(world, "one"), Member(world, "two")
     assert (one.ask(), one.has) == ("", {}), "a new group starts at the end of the log"
@@ -190,7 +190,7 @@ def test_plain_topic_delivers_messages_independently() -> None:
     assert (one.ask({4: ACCEPT, 3: RELEASE}), one.has) == ("", {3: 2, 5: 1}), "redelivered at once"
 
 
-def test_new_session_keeps_the_members_locks(inbox: World) -> None:
+def test_new_session_keeps_the_members_locks(inbox: ShareCluster) -> None:
     one, two = Member(inbox, "one"), Member(inbox, "two")
     one.ask()
     one.epoch = 0
@@ -199,7 +199,7 @@ def test_new_session_keeps_the_members_locks(inbox: World) -> None:
     assert (one.ask({0: ACCEPT}), one.has) == ("", {1: 1, 2: 1, 4: 1})
 
 
-def test_isolated_leader_delivers_nothing_after_a_late_write(inbox: World) -> None:
+def test_isolated_leader_delivers_nothing_after_a_late_write(inbox: ShareCluster) -> None:
     old = inbox.leader()
     one, two = Member(inbox, "one"), Member(inbox, "two")
     others = [node for node in inbox.members if node != old]
@@ -219,7 +219,7 @@ def test_isolated_leader_delivers_nothing_after_a_late_write(inbox: World) -> No
 
 
 @pytest.mark.parametrize("second", [1, -1], ids=["asks again", "leaves"])
-def test_request_that_overtakes_a_join_leaks_no_locks(inbox: World, second: int) -> None:
+def test_request_that_overtakes_a_join_leaks_no_locks(inbox: ShareCluster, second: int) -> None:
     """A new group must first be recorded in the log. Until then, the member is not registered at the partition."""
     told: list[Sequence[SharePart]] = []
     shares = inbox.nodes[inbox.leader()].services.shares
@@ -243,7 +243,7 @@ def test_request_that_overtakes_a_join_leaks_no_locks(inbox: World, second: int)
 
 @pytest.mark.parametrize(("kind", "error"), [(ACCEPT, OK), (REJECT, NOT_LEADER)])
 def test_a_stopping_leader_confirms_only_the_acknowledgements_that_it_logs(
-    inbox: World, monkeypatch: pytest.MonkeyPatch, kind: int, error: int
+    inbox: ShareCluster, monkeypatch: pytest.MonkeyPatch, kind: int, error: int
 ) -> None:
     member = Member(inbox, "one")
     member.ask()
@@ -259,7 +259,7 @@ def test_a_stopping_leader_confirms_only_the_acknowledgements_that_it_logs(
 
 
 def test_a_fetch_that_the_next_one_ends_still_logs_its_acknowledgements(
-    inbox: World, monkeypatch: pytest.MonkeyPatch
+    inbox: ShareCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     member = Member(inbox, "one")
     member.ask()
@@ -273,7 +273,7 @@ def test_a_fetch_that_the_next_one_ends_still_logs_its_acknowledgements(
 
 
 def test_members_observe_priorities_expiry_and_pauses() -> None:
-    world = World(queues="true", priorities="2")
+    world = ShareCluster(queues="true", priorities="2")
     headers = [[], [(PRIORITY, b"1")], [(PRIORITY, b"1"), (EXPIRES_AT, b"1")], [(PRIORITY, b"1")], []]
     world.publish_batch(encode_batch([(None, b"v", some, 0) for some in headers]))
     world.read_keys()
@@ -287,7 +287,7 @@ def test_members_observe_priorities_expiry_and_pauses() -> None:
 
 
 def test_key_concurrency_gives_a_member_several_messages_of_a_key_and_their_locks_survive_a_failover() -> None:
-    world = World(queues="true")
+    world = ShareCluster(queues="true")
     world.publish(*[b"a"] * 8)
     world.read_keys()
     world.ask(ControlQueues(TOPIC, 0, "app", ControlChange(key_concurrency=3)))

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 import pytest
-from queue_world import TOPIC, Client, World
+from queue_cluster import TOPIC, Client, QueueCluster
 
 from corgi.base.errors import BY_NUMBER
 from corgi.base.incarnation import history_id
@@ -21,7 +21,12 @@ HOUR_MS = 3_600_000
 
 
 def by_receipt(
-    world: World, holder: str = "poll", attempt: int = 1, limit: int = 5, history: str | None = None, **entries: tuple
+    world: QueueCluster,
+    holder: str = "poll",
+    attempt: int = 1,
+    limit: int = 5,
+    history: str | None = None,
+    **entries: tuple,
 ):
     """Send a request with receipts on a connection of its own, until the outcome is final."""
     own = history_id(world.nodes[world.leader()].options.cluster.hex(), "")
@@ -36,7 +41,7 @@ def by_receipt(
     return reply
 
 
-def lend(world: World, *offsets: int, ms: int = HOUR_MS, key: bytes | None = None, limit: int = 5) -> None:
+def lend(world: QueueCluster, *offsets: int, ms: int = HOUR_MS, key: bytes | None = None, limit: int = 5) -> None:
     """Receive messages as a long poll does: attach, extend, and stop."""
     client = Client()
     world.ask(Work(1, TOPIC, 0, "app", "poll", 10, key, unordered=True), client=client)
@@ -53,7 +58,7 @@ def deliveries(client: Client) -> list[tuple[int, int]]:
 
 @pytest.fixture(params=["same leader", "new leader"])
 def maybe_fail_over(request: pytest.FixtureRequest):
-    def fail_over(world: World) -> None:
+    def fail_over(world: QueueCluster) -> None:
         if request.param == "new leader":
             world.kill(world.leader())
             world.run(2.0)
@@ -62,7 +67,7 @@ def maybe_fail_over(request: pytest.FixtureRequest):
 
 
 def test_a_lease_outlasts_its_worker_and_blocks_only_its_queue(maybe_fail_over) -> None:
-    world = World()
+    world = QueueCluster()
     world.publish(b"a", b"a", b"b")
     lend(world, 0)
     maybe_fail_over(world)
@@ -74,7 +79,7 @@ def test_a_lease_outlasts_its_worker_and_blocks_only_its_queue(maybe_fail_over) 
 
 
 def test_expiry_costs_one_attempt(maybe_fail_over) -> None:
-    world = World()
+    world = QueueCluster()
     world.publish(b"a")
     lend(world, 0, ms=4_000)
     maybe_fail_over(world)
@@ -87,7 +92,7 @@ def test_expiry_costs_one_attempt(maybe_fail_over) -> None:
 
 @pytest.mark.parametrize(("first_ms", "second_ms", "delivered"), [(3_500, HOUR_MS, []), (HOUR_MS, 0, [(0, 2)])])
 def test_a_lease_can_be_extended_and_shortened(maybe_fail_over, first_ms, second_ms, delivered) -> None:
-    world = World()
+    world = QueueCluster()
     world.publish(b"a")
     lend(world, 0, ms=first_ms)
     maybe_fail_over(world)
@@ -98,7 +103,7 @@ def test_a_lease_can_be_extended_and_shortened(maybe_fail_over, first_ms, second
 
 
 def test_a_retry_counts_once_and_refunds_the_rest_of_the_queue(maybe_fail_over) -> None:
-    world = World()
+    world = QueueCluster()
     world.publish(b"a", b"a", b"a")
     lend(world, 0, 1, 2, key=b"a")
     maybe_fail_over(world)
@@ -115,7 +120,7 @@ def test_a_retry_counts_once_and_refunds_the_rest_of_the_queue(maybe_fail_over) 
 @pytest.mark.parametrize("entries", [{"done": (0,)}, {"dead": ((0, "bad"),)}, {"extended": ((0, 1),)}], ids=str)
 @pytest.mark.parametrize("later", ["started", "timed"])
 def test_a_stale_receipt_cannot_touch_a_later_delivery(entries, later) -> None:
-    world = World()
+    world = QueueCluster()
     world.publish(b"a")
     lend(world, 0, ms=100)
     world.run(0.3)
@@ -130,7 +135,7 @@ def test_a_stale_receipt_cannot_touch_a_later_delivery(entries, later) -> None:
 
 
 def test_a_late_acknowledgement_counts_if_nobody_has_started_the_message() -> None:
-    world = World()
+    world = QueueCluster()
     world.publish(b"a")
     lend(world, 0, ms=100)
     world.run(0.3)
@@ -139,7 +144,7 @@ def test_a_late_acknowledgement_counts_if_nobody_has_started_the_message() -> No
 
 
 def test_receipt_of_another_history_is_refused() -> None:
-    world = World()
+    world = QueueCluster()
     world.publish(b"a")
     lend(world, 0)
     assert (BY_NUMBER[by_receipt(world, history="f" * 16, done=(0,)).error].code, world.left()) == (
@@ -148,8 +153,8 @@ def test_receipt_of_another_history_is_refused() -> None:
     )
 
 
-def recovered_world() -> World:
-    world = World()
+def recovered_world() -> QueueCluster:
+    world = QueueCluster()
     for node in world.nodes.values():
         node.options = replace(node.options, original_history=False)
     return world
@@ -157,7 +162,7 @@ def recovered_world() -> World:
 
 @pytest.mark.parametrize("verdict", [{"done": (0,)}, {"dead": ((0, "bad"),)}], ids=["ack", "reject"])
 def test_late_receipt_without_history_counts(maybe_fail_over, verdict) -> None:
-    world = World()
+    world = QueueCluster()
     world.publish(b"a")
     lend(world, 0, ms=1_000)
     maybe_fail_over(world)
@@ -168,7 +173,9 @@ def test_late_receipt_without_history_counts(maybe_fail_over, verdict) -> None:
 
 @pytest.mark.parametrize(("source_topic", "left"), [(TOPIC, [0]), (TOPIC + 1, [])])
 def test_promoted_copy_refuses_receipts_that_its_source_may_have_issued(source_topic: int, left: list[int]) -> None:
-    world = World(mirror="promoted", mirror_source="corgi://primary:1", mirror_origin=f"primary/{source_topic}.a")
+    world = QueueCluster(
+        mirror="promoted", mirror_source="corgi://primary:1", mirror_origin=f"primary/{source_topic}.a"
+    )
     world.publish(b"a")
     lend(world, 0, ms=1_000)
     world.run(2.0)
@@ -177,7 +184,7 @@ def test_promoted_copy_refuses_receipts_that_its_source_may_have_issued(source_t
 
 
 def test_receipt_without_history_leaves_a_message_that_was_never_delivered() -> None:
-    world = World()
+    world = QueueCluster()
     world.publish(b"a", b"b", b"c")
     reply = by_receipt(world, history="", done=(0,), dead=((1, "bad"),), again=((2, HOUR_MS),))
     assert reply.stale == (0, 1)
@@ -221,7 +228,7 @@ def test_deposed_leader_does_not_call_a_receipt_without_history_stale() -> None:
 
 @pytest.mark.parametrize("ending", ["expires", "rejected"])
 def test_the_leader_writes_the_dead_letter_and_the_queue_continues(ending) -> None:
-    world = World()
+    world = QueueCluster()
     world.publish(b"a", b"a")
     lend(world, 0, 1, key=b"a", ms=1_000, limit=1)
     if ending == "rejected":
@@ -235,7 +242,7 @@ def test_the_leader_writes_the_dead_letter_and_the_queue_continues(ending) -> No
 
 
 def test_extending_takes_the_started_messages_of_a_queue_from_their_worker() -> None:
-    world = World()
+    world = QueueCluster()
     world.publish(b"a", b"a", b"a")
     worker = world.attach("poll")
     world.ask(StillWorking((), started=((1, (0, 1)),)), client=worker)
@@ -246,7 +253,7 @@ def test_extending_takes_the_started_messages_of_a_queue_from_their_worker() -> 
 
 
 def test_a_workers_own_acknowledgement_ends_its_extended_lease() -> None:
-    world = World()
+    world = QueueCluster()
     world.publish(b"a")
     worker = world.attach("poll")
     assert by_receipt(world, extended=((0, HOUR_MS),)).error == 0
@@ -256,7 +263,7 @@ def test_a_workers_own_acknowledgement_ends_its_extended_lease() -> None:
 
 
 def test_timed_leases_count_against_the_concurrency_limit(maybe_fail_over) -> None:
-    world = World()
+    world = QueueCluster()
     world.publish(b"a", b"b")
     world.ask(ControlQueues(TOPIC, 0, "app", ControlChange(concurrency=1)))
     lend(world, 0)
@@ -268,7 +275,7 @@ def test_timed_leases_count_against_the_concurrency_limit(maybe_fail_over) -> No
 
 
 def test_a_purge_leaves_a_leased_message_alone(maybe_fail_over) -> None:
-    world = World()
+    world = QueueCluster()
     world.publish(b"a", b"b")
     lend(world, 0)
     maybe_fail_over(world)
@@ -277,7 +284,7 @@ def test_a_purge_leaves_a_leased_message_alone(maybe_fail_over) -> None:
 
 
 def test_nothing_settles_a_message_that_was_delivered_before_a_reset() -> None:
-    world = World()
+    world = QueueCluster()
     world.publish(b"a")
     lend(world, 0)
     led = world.services.led_partitions
@@ -290,7 +297,7 @@ def test_nothing_settles_a_message_that_was_delivered_before_a_reset() -> None:
 
 def test_more_leases_expire_than_one_tick_takes(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(leasing, "EXPIRIES_AT_ONCE", 3)
-    world = World()
+    world = QueueCluster()
     world.publish(*[b"%d" % number for number in range(10)])
     lend(world, *range(10), ms=500)
     other = world.attach("other")
@@ -300,7 +307,7 @@ def test_more_leases_expire_than_one_tick_takes(monkeypatch: pytest.MonkeyPatch)
 
 def test_a_full_retry_table_has_room_for_leases_and_refuses_those_beyond(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(settled, "TRIES_MAX", 1)
-    world = World()
+    world = QueueCluster()
     world.publish(b"a", b"b", b"c")
     worker = world.attach("poll")
     world.ask(world.retry(0, HOUR_MS), client=worker)
@@ -311,7 +318,7 @@ def test_a_full_retry_table_has_room_for_leases_and_refuses_those_beyond(monkeyp
 
 
 def test_a_workers_retry_does_not_overwrite_an_extension_that_is_being_written() -> None:
-    world = World()
+    world = QueueCluster()
     world.publish(b"a")
     worker, leader = world.attach("poll"), world.nodes[world.leader()]
     receipt = {"holder": "poll", "attempts": ((0, 1),)}

@@ -8,8 +8,6 @@ from corgi.base.command import CommandKind, encode_append, encode_command, encod
 from corgi.base.records import encode_batch
 from corgi.broker.groups.values import NOWHERE, Faulty
 from corgi.log.slots import NO_CHECKSUM
-from corgi.wire.messages import CreateTopic
-from fake_connection import Connection
 from memory_cluster import Cluster
 
 GROUP, TOPIC = 0, 16
@@ -24,12 +22,11 @@ def rival(text: bytes, timestamp_ms: int) -> bytes:
     return encode_value(1, [encode_command(CommandKind.DATA, 1, 1, 0, body)])
 
 
-class World(Cluster):
+class DamagedCluster(Cluster):
     def __init__(self) -> None:
         super().__init__(groups=1)
         self.run(0.3)
-        self.nodes[1].client_request(Connection(), 1, CreateTopic("t", 1), memoryview(b""))
-        self.run(0.3)
+        self.create_topic("t", run_s=0.3)
         for timestamp_ms in (2**50, 2**50 + 10):
             self.submit(1, batch(b"right", timestamp_ms), topic=TOPIC)
             self.run(0.3)
@@ -69,14 +66,14 @@ LOOKALIKE = rival(b"wrong", 2**50 + 10)  # the same length, offsets and timestam
 @pytest.mark.parametrize("reader", [1, 2, 3])
 @pytest.mark.parametrize("rival_ballot", [0, 6, 8])
 def test_vote_with_the_checksum_is_restored(reader: int, rival_ballot: int) -> None:
-    world = World()
+    world = DamagedCluster()
     world.keep_only({2: (7, world.chosen)} | ({1: (rival_ballot, LOOKALIKE)} if rival_ballot else {}))
     assert [world.read(number) for number in (reader, 1, 2, 3)] == [world.chosen] * 4
 
 
 @pytest.mark.parametrize("reader", [1, 2])
 def test_vote_with_the_checksum_needs_no_other_member(reader: int) -> None:
-    world = World()
+    world = DamagedCluster()
     world.keep_only({2: (7, world.chosen)})
     world.kill(3)
     assert world.read(reader) == world.chosen
@@ -85,7 +82,7 @@ def test_vote_with_the_checksum_needs_no_other_member(reader: int) -> None:
 @pytest.mark.parametrize("reader", [1, 2])
 @pytest.mark.parametrize("guess", [False, True])
 def test_losing_vote_is_never_served(reader: int, guess: bool) -> None:
-    world = World()
+    world = DamagedCluster()
     world.keep_only({1: (6, LOOKALIKE)})
     for node in world.nodes.values():
         node.options = replace(node.options, accept_lost_values=guess)
@@ -93,7 +90,7 @@ def test_losing_vote_is_never_served(reader: int, guess: bool) -> None:
 
 
 def test_wrong_guess_of_a_peer_is_refused() -> None:
-    world = World()
+    world = DamagedCluster()
     world.keep_only({})
     world.nodes[1].values.tail.put(GROUP, world.slot, LOOKALIKE)
     assert world.read(2) == "record-lost"
@@ -101,7 +98,7 @@ def test_wrong_guess_of_a_peer_is_refused() -> None:
 
 @pytest.mark.parametrize("reader", [1, 2])
 def test_vote_without_a_checksum_waits_for_the_operator(reader: int) -> None:
-    world = World()
+    world = DamagedCluster()
     world.keep_only({2: (7, world.chosen)})
     world.forget_checksums(guess=False)
     assert world.read(reader) == "record-lost"
@@ -109,7 +106,7 @@ def test_vote_without_a_checksum_waits_for_the_operator(reader: int) -> None:
 
 
 def test_unconfirmed_vote_is_given_up_on_a_full_disk() -> None:
-    world = World()
+    world = DamagedCluster()
     world.keep_only({2: (7, world.chosen)})
     world.forget_checksums(guess=False)
     world.wals[2].unused_bytes = world.wals[2].segment_bytes
@@ -120,7 +117,7 @@ def test_unconfirmed_vote_is_given_up_on_a_full_disk() -> None:
 
 @pytest.mark.parametrize("reader", [1, 2, 3])
 def test_guess_takes_the_highest_vote(reader: int) -> None:
-    world = World()
+    world = DamagedCluster()
     world.keep_only({1: (6, LOOKALIKE), 2: (7, world.chosen)})
     world.forget_checksums(guess=True)
     assert [world.read(number) for number in (reader, 1, 2, 3)] == [world.chosen] * 4
@@ -128,7 +125,7 @@ def test_guess_takes_the_highest_vote(reader: int) -> None:
 
 
 def test_guess_waits_for_every_member() -> None:
-    world = World()
+    world = DamagedCluster()
     world.keep_only({1: (6, LOOKALIKE), 2: (7, world.chosen)})
     world.forget_checksums(guess=True)
     world.partition(1, 2)

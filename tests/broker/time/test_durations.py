@@ -6,7 +6,7 @@ from dataclasses import replace
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from tests.broker.queues.queue_world import TOPIC, Client, World
+from tests.broker.queues.queue_cluster import TOPIC, Client, QueueCluster
 
 from corgi.base import levels
 from corgi.base.command import VALUE_HEADER
@@ -82,7 +82,7 @@ def is_duplicate(world, window_ms):
 @ENTRIES
 @pytest.mark.parametrize("step_ms", [-YEAR_MS, -30_000, 30_000, YEAR_MS])
 def test_deadline_holds_through_steps_of_all_clocks_and_failovers(entry, step_ms):
-    world = World()
+    world = QueueCluster()
     world.clock.offset_ms = step_ms
     ends_at = withhold(world, 8_000, entry)
     for offset_ms in (0, step_ms, 0):
@@ -94,7 +94,7 @@ def test_deadline_holds_through_steps_of_all_clocks_and_failovers(entry, step_ms
 
 @ENTRIES
 def test_restart_of_all_nodes_adds_at_most_one_tick(entry):
-    world = World()
+    world = QueueCluster()
     ends_at = withhold(world, 25_000, entry)
     world.run(21.0, 0.05)
     world.clock.offset_ms = YEAR_MS
@@ -103,7 +103,7 @@ def test_restart_of_all_nodes_adds_at_most_one_tick(entry):
 
 
 def test_deduplication_window_ignores_the_date():
-    world = World()
+    world = QueueCluster()
     assert not is_duplicate(world, 15_000)
     world.clock.offset_ms = YEAR_MS
     world.run(13.0, 0.05)
@@ -116,7 +116,7 @@ def test_deduplication_window_ignores_the_date():
 
 @pytest.mark.parametrize("start", [lambda world: withhold(world, 12_000), lambda world: is_duplicate(world, 12_000)])
 def test_idle_leader_ticks_only_while_a_deadline_is_pending(start):
-    world = World()
+    world = QueueCluster()
     start(world)
     world.run(1.0, 0.05)
     slots = [machine(world).applied]
@@ -131,7 +131,7 @@ def test_idle_leader_ticks_only_while_a_deadline_is_pending(start):
 
 
 def test_clients_see_deadlines_as_dates():
-    world = World()
+    world = QueueCluster()
     world.clock.offset_ms = YEAR_MS
     world.run(1.0, 0.05)
     withhold(world, HOUR_MS)
@@ -149,7 +149,7 @@ def test_deadline_from_the_earlier_level_is_kept(entry, monkeypatch):
     with monkeypatch.context() as patch:
         patch.setattr(levels, "NEWEST", levels.MOVED_DEADLINES)
         patch.delitem(levels.PEER_VERSIONS, levels.ELAPSED_TIME)
-        world = World()
+        world = QueueCluster()
         ends_at = withhold(world, 10_000, entry)
         values = [one.payload for one in world.wals[1].durable if one.kind is RecordKind.ACCEPT]
         assert {VALUE_HEADER.unpack_from(value)[2::4] for value in values} == {(0, 0)}, "release 0.4.0 wrote the same"
@@ -165,7 +165,7 @@ def test_deadline_from_the_earlier_level_is_kept(entry, monkeypatch):
 def test_step_of_the_date_expires_no_producer(has_elapsed_time, monkeypatch):
     if not has_elapsed_time:
         monkeypatch.setattr(levels, "ELAPSED_TIME", levels.NEWEST + 1)
-    world = World()
+    world = QueueCluster()
     world.clock_hold_s = 0.0
     restart_all(world)
     for node in world.nodes.values():
@@ -195,7 +195,7 @@ EVENTS = {
 @settings(max_examples=cases(12), deadline=None)
 @given(st.lists(st.sampled_from(sorted(EVENTS)), max_size=8))
 def test_elapsed_time_never_runs_ahead_of_true_time(events):
-    world = World()
+    world = QueueCluster()
     lag_ms = None
     for event in events:
         EVENTS[event](world)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from administration_world import GROUPS, Answers, World, ask
+from administration_fixture import GROUPS, AdministrationFixture, Answers, ask
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -19,11 +19,13 @@ CLOSE = CommandKind.PARTITION_CLOSE
 
 
 @pytest.fixture
-def world() -> World:
-    return World()
+def world() -> AdministrationFixture:
+    return AdministrationFixture()
 
 
-def create(world: World, name: str = "orders", partitions: int = 6, node: int = 0, **more: object) -> Answers:
+def create(
+    world: AdministrationFixture, name: str = "orders", partitions: int = 6, node: int = 0, **more: object
+) -> Answers:
     answers = ask(world.nodes[node], CreateTopic(name, partitions, **more))  # type: ignore[arg-type]
     world.settle()
     return answers
@@ -32,7 +34,7 @@ def create(world: World, name: str = "orders", partitions: int = 6, node: int = 
 # -- create ---------------------------------------------------------------------------------------------------------
 
 
-def test_a_created_topic_is_open_everywhere(world: World) -> None:
+def test_a_created_topic_is_open_everywhere(world: AdministrationFixture) -> None:
     answers = create(world, anchor=2, config={"max_batch_bytes": "5000"})
     assert (answers.error, answers.message) == (0, "")
     topic = answers.topic
@@ -48,7 +50,7 @@ def test_a_created_topic_is_open_everywhere(world: World) -> None:
     assert len(world.sent(OPEN)) == GROUPS, "one command per group, from its leader"
 
 
-def test_the_answer_waits_for_every_group_here(world: World) -> None:
+def test_the_answer_waits_for_every_group_here(world: AdministrationFixture) -> None:
     node = world.nodes[0]
     node.frozen = {3}
     answers = ask(node, CreateTopic("orders", 6))
@@ -62,7 +64,7 @@ def test_the_answer_waits_for_every_group_here(world: World) -> None:
     assert node.administration.topic_info("orders").open
 
 
-def test_groups_without_a_partition_are_not_waited_for(world: World) -> None:
+def test_groups_without_a_partition_are_not_waited_for(world: AdministrationFixture) -> None:
     world.held = {0, 1, 3}
     answers = ask(world.nodes[0], CreateTopic("orders", 1, anchor=2))
     world.held.discard(0)
@@ -70,7 +72,7 @@ def test_groups_without_a_partition_are_not_waited_for(world: World) -> None:
     assert answers.error == 0
 
 
-def test_the_second_of_a_name_is_refused(world: World) -> None:
+def test_the_second_of_a_name_is_refused(world: AdministrationFixture) -> None:
     assert create(world).error == 0
     again = create(world, partitions=1)
     assert again.error == errors.TOPIC_EXISTS
@@ -78,7 +80,7 @@ def test_the_second_of_a_name_is_refused(world: World) -> None:
     assert len(world.nodes[0].administration.topic_infos()) == 1
 
 
-def test_one_of_two_concurrent_creates_succeeds(world: World) -> None:
+def test_one_of_two_concurrent_creates_succeeds(world: AdministrationFixture) -> None:
     both = [ask(node, CreateTopic("orders", 2)) for node in world.nodes]
     world.settle()
     assert [answers.error for answers in both] == [0, errors.TOPIC_EXISTS]
@@ -99,7 +101,7 @@ def test_one_of_two_concurrent_creates_succeeds(world: World) -> None:
         (CreateTopic("a", 1, colocate_with="b", anchor=1), errors.INVALID_ARGUMENT),
     ],
 )
-def test_bad_requests_are_refused_at_once(world: World, message: CreateTopic, error: int) -> None:
+def test_bad_requests_are_refused_at_once(world: AdministrationFixture, message: CreateTopic, error: int) -> None:
     answers = ask(world.nodes[0], message)
     assert answers.error == error
     assert answers.message
@@ -107,21 +109,21 @@ def test_bad_requests_are_refused_at_once(world: World, message: CreateTopic, er
 
 
 @pytest.mark.parametrize("timeout_ms", [-(2**63), -1, 0, 2**31, 2**63])
-def test_odd_timeouts_are_harmless(world: World, timeout_ms: int) -> None:
+def test_odd_timeouts_are_harmless(world: AdministrationFixture, timeout_ms: int) -> None:
     assert create(world, timeout_ms=timeout_ms).error == 0
 
 
-def test_large_anchor_wraps_around_the_groups(world: World) -> None:
+def test_large_anchor_wraps_around_the_groups(world: AdministrationFixture) -> None:
     assert create(world, partitions=2, anchor=2**31 - 1).topic.groups == (3, 0)
 
 
-def test_colocated_topics_share_groups(world: World) -> None:
+def test_colocated_topics_share_groups(world: AdministrationFixture) -> None:
     first = create(world, "orders", 5)
     second = create(world, "bills", 5, colocate_with="orders", node=1)
     assert second.topic.groups == first.topic.groups
 
 
-def test_colocation_needs_as_many_partitions(world: World) -> None:
+def test_colocation_needs_as_many_partitions(world: AdministrationFixture) -> None:
     create(world, "orders", 5)
     answers = create(world, "bills", 4, colocate_with="orders")
     assert answers.error == errors.INVALID_ARGUMENT
@@ -129,7 +131,7 @@ def test_colocation_needs_as_many_partitions(world: World) -> None:
     assert create(world, "bills", 4, colocate_with="absent").error == errors.UNKNOWN_TOPIC
 
 
-def test_lagging_node_rechecks_before_reporting_an_unknown_topic(world: World) -> None:
+def test_lagging_node_rechecks_before_reporting_an_unknown_topic(world: AdministrationFixture) -> None:
     behind = world.nodes[1]
     behind.frozen = {0}
     create(world, "orders", 5)
@@ -144,7 +146,7 @@ def test_lagging_node_rechecks_before_reporting_an_unknown_topic(world: World) -
     assert [one.error for one in (beside, change, unknown)] == [0, 0, errors.UNKNOWN_TOPIC]
 
 
-def test_colocation_is_recomputed_after_a_concurrent_change(world: World) -> None:
+def test_colocation_is_recomputed_after_a_concurrent_change(world: AdministrationFixture) -> None:
     create(world, "orders", 5)
     answers = [
         ask(world.nodes[0], AlterTopic("orders", partitions=7)),
@@ -157,7 +159,7 @@ def test_colocation_is_recomputed_after_a_concurrent_change(world: World) -> Non
 # -- alter and delete -----------------------------------------------------------------------------------------------
 
 
-def test_settings_reach_open_partitions(world: World) -> None:
+def test_settings_reach_open_partitions(world: AdministrationFixture) -> None:
     create(world, config={"max_batch_bytes": "5000", "retention_ms": "60000"})
     answers = ask(world.nodes[1], AlterTopic("orders", config={"max_batch_bytes": "7000", "retention_ms": None}))
     world.settle()
@@ -168,7 +170,7 @@ def test_settings_reach_open_partitions(world: World) -> None:
     assert log.batch_bytes_max == 7000
 
 
-def test_a_change_is_answered_when_every_group_knows_it_here(world: World) -> None:
+def test_a_change_is_answered_when_every_group_knows_it_here(world: AdministrationFixture) -> None:
     create(world)
     world.held = {3}
     answers = ask(world.nodes[0], AlterTopic("orders", config={"max_batch_bytes": "7000"}))
@@ -180,7 +182,7 @@ def test_a_change_is_answered_when_every_group_knows_it_here(world: World) -> No
     world.check_partitions()
 
 
-def test_partitions_are_added(world: World) -> None:
+def test_partitions_are_added(world: AdministrationFixture) -> None:
     before = create(world, partitions=2).topic
     answers = ask(world.nodes[0], AlterTopic("orders", partitions=9))
     world.settle()
@@ -201,14 +203,14 @@ def test_partitions_are_added(world: World) -> None:
         (AlterTopic("orders", config={"colour": None}), errors.INVALID_ARGUMENT),
     ],
 )
-def test_bad_changes_are_refused(world: World, message: AlterTopic, error: int) -> None:
+def test_bad_changes_are_refused(world: AdministrationFixture, message: AlterTopic, error: int) -> None:
     create(world)
     answers = ask(world.nodes[0], message)
     world.settle()
     assert answers.error == error
 
 
-def test_concurrent_changes_are_both_applied(world: World) -> None:
+def test_concurrent_changes_are_both_applied(world: AdministrationFixture) -> None:
     create(world)
     both = [
         ask(world.nodes[0], AlterTopic("orders", config={"cleanup": "compact"})),
@@ -220,7 +222,7 @@ def test_concurrent_changes_are_both_applied(world: World) -> None:
     world.check_partitions()
 
 
-def test_a_deleted_topic_is_gone_everywhere(world: World) -> None:
+def test_a_deleted_topic_is_gone_everywhere(world: AdministrationFixture) -> None:
     create(world)
     log = next(log for key, log in world.nodes[0].groups[0].machine.partitions.items() if key[0] == 16)
     answers = ask(world.nodes[1], DeleteTopic("orders"))
@@ -238,7 +240,7 @@ def test_a_deleted_topic_is_gone_everywhere(world: World) -> None:
     world.check_partitions()
 
 
-def test_nothing_is_kept_of_deleted_topics(world: World) -> None:
+def test_nothing_is_kept_of_deleted_topics(world: AdministrationFixture) -> None:
     for i in range(20):
         assert create(world, f"topic-{i}").error == 0
         ask(world.nodes[0], DeleteTopic(f"topic-{i}"))
@@ -249,7 +251,7 @@ def test_nothing_is_kept_of_deleted_topics(world: World) -> None:
         assert not any(group.machine.held for group in node.groups)
 
 
-def test_topic_can_be_deleted_before_it_opens(world: World) -> None:
+def test_topic_can_be_deleted_before_it_opens(world: AdministrationFixture) -> None:
     world.held = {3}
     created = ask(world.nodes[0], CreateTopic("orders", 6))
     world.settle()
@@ -262,7 +264,7 @@ def test_topic_can_be_deleted_before_it_opens(world: World) -> None:
     world.check_partitions()
 
 
-def test_system_topics_can_be_looked_up(world: World) -> None:
+def test_system_topics_can_be_looked_up(world: AdministrationFixture) -> None:
     administration = world.nodes[0].administration
     assert administration.topic_info("__events").groups == (0, 1, 2, 3)
     assert administration.topic_info("__meta").groups == (0,)
@@ -272,7 +274,7 @@ def test_system_topics_can_be_looked_up(world: World) -> None:
 # -- timeouts and failures ------------------------------------------------------------------------------------------
 
 
-def test_request_times_out_when_a_group_stalls(world: World) -> None:
+def test_request_times_out_when_a_group_stalls(world: AdministrationFixture) -> None:
     world.held = {3}
     answers = ask(world.nodes[0], CreateTopic("orders", 6, timeout_ms=500))
     world.settle(0.4)
@@ -285,7 +287,7 @@ def test_request_times_out_when_a_group_stalls(world: World) -> None:
     world.check_partitions()
 
 
-def test_request_times_out_when_group_0_stalls(world: World) -> None:
+def test_request_times_out_when_group_0_stalls(world: AdministrationFixture) -> None:
     world.held = {0}
     answers = [
         ask(world.nodes[0], CreateTopic("orders", 6, timeout_ms=500)),
@@ -297,7 +299,7 @@ def test_request_times_out_when_group_0_stalls(world: World) -> None:
     assert 0.5 <= world.clock.seconds < 0.7
 
 
-def test_a_failed_opening_is_tried_again_after_a_while(world: World) -> None:
+def test_a_failed_opening_is_tried_again_after_a_while(world: AdministrationFixture) -> None:
     world.held = {3}
     answers = ask(world.nodes[0], CreateTopic("orders", 6))
     world.settle()
@@ -315,7 +317,7 @@ def test_a_failed_opening_is_tried_again_after_a_while(world: World) -> None:
     assert world.clock.seconds >= failed_at + RETRY_S
 
 
-def test_new_leader_finishes_opening_partitions(world: World) -> None:
+def test_new_leader_finishes_opening_partitions(world: AdministrationFixture) -> None:
     world.held = {3}
     answers = ask(world.nodes[0], CreateTopic("orders", 6))
     world.settle()
@@ -329,7 +331,7 @@ def test_new_leader_finishes_opening_partitions(world: World) -> None:
     world.check_partitions()
 
 
-def test_new_leader_finishes_closing_partitions(world: World) -> None:
+def test_new_leader_finishes_closing_partitions(world: AdministrationFixture) -> None:
     create(world)
     world.held = {3}
     answers = ask(world.nodes[0], DeleteTopic("orders"))
@@ -343,7 +345,7 @@ def test_new_leader_finishes_closing_partitions(world: World) -> None:
     world.check_partitions()
 
 
-def test_reelected_leader_does_not_resend_pending_commands(world: World) -> None:
+def test_reelected_leader_does_not_resend_pending_commands(world: AdministrationFixture) -> None:
     world.held = {3}
     ask(world.nodes[0], CreateTopic("orders", 6))
     world.settle()
@@ -356,7 +358,7 @@ def test_reelected_leader_does_not_resend_pending_commands(world: World) -> None
     world.check_partitions()
 
 
-def test_an_opening_that_arrives_after_the_deletion_is_closed_again(world: World) -> None:
+def test_an_opening_that_arrives_after_the_deletion_is_closed_again(world: AdministrationFixture) -> None:
     """The group never opened the topic, so no close command raised its mark, and the late open command succeeds."""
     world.held = {3}
     create(world)
@@ -374,7 +376,7 @@ def test_an_opening_that_arrives_after_the_deletion_is_closed_again(world: World
     world.check_partitions()
 
 
-def test_leader_with_stale_metadata_closes_nothing(world: World) -> None:
+def test_leader_with_stale_metadata_closes_nothing(world: AdministrationFixture) -> None:
     """Another node opens the partitions before this leader has learned of the topic."""
     behind = world.nodes[1]
     behind.frozen = {0}
@@ -388,7 +390,7 @@ def test_leader_with_stale_metadata_closes_nothing(world: World) -> None:
     assert world.sent(CLOSE) == []
 
 
-def test_a_large_topic_is_opened_in_pieces(world: World) -> None:
+def test_a_large_topic_is_opened_in_pieces(world: AdministrationFixture) -> None:
     answers = ask(world.nodes[0], CreateTopic("orders", 10_000))
     world.settle()
     assert answers.error == 0
@@ -403,7 +405,7 @@ def test_a_large_topic_is_opened_in_pieces(world: World) -> None:
     assert not any(group.machine.held for node in world.nodes for group in node.groups)
 
 
-def test_many_topics_are_opened_a_few_at_a_time(world: World) -> None:
+def test_many_topics_are_opened_a_few_at_a_time(world: AdministrationFixture) -> None:
     topics = 40
     answers = [ask(world.nodes[0], CreateTopic(f"topic-{i}", GROUPS)) for i in range(topics)]
     most = 0
@@ -416,7 +418,7 @@ def test_many_topics_are_opened_a_few_at_a_time(world: World) -> None:
     assert len(world.sent(OPEN)) == topics * GROUPS
 
 
-def test_new_leader_reconciles_incrementally(world: World) -> None:
+def test_new_leader_reconciles_incrementally(world: AdministrationFixture) -> None:
     partitions = 100
     for i in range(2 + PARTITIONS_PER_TURN * GROUPS // partitions):
         ask(world.nodes[0], CreateTopic(f"topic-{i}", partitions))
@@ -453,7 +455,7 @@ STEP = st.one_of(
 @given(st.lists(STEP, max_size=60))
 def test_all_requests_are_answered_and_groups_converge_under_faults(steps: list[tuple[str, int, str, int]]) -> None:
     """Mix requests at both nodes, leader changes, stalled groups, lagging nodes and lost commands."""
-    world, answers = World(), []
+    world, answers = AdministrationFixture(), []
     for what, number, name, amount in steps:
         node = world.nodes[number]
         match what:

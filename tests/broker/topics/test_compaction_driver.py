@@ -20,8 +20,6 @@ from corgi.state.compaction import Compacted, NewestOffsets, encode_compacted
 from corgi.state.fingerprint import fingerprint
 from corgi.state.index import Cleaned, PartitionLog
 from corgi.state.outcomes import Outcome
-from corgi.wire.messages import CreateTopic, TopicReply
-from fake_connection import Connection
 from memory_cluster import Cluster
 
 TOPIC = TopicId(16)
@@ -29,7 +27,7 @@ GROUP = GroupId(0)
 CONFIG = {"cleanup": "compact", "min_cleanable_dirty_ratio": "0", "delete_retention_ms": "20000"}
 
 
-class World(Cluster):
+class CompactingCluster(Cluster):
     """A cluster with ``compaction_bytes_min=1``, so that everything is compacted at once."""
 
     def __init__(self, **options: Any) -> None:
@@ -37,11 +35,7 @@ class World(Cluster):
         for node in self.nodes.values():
             node.options = replace(node.options, compaction_bytes_min=1, **options)
         self.run(1.0)
-        session = Connection()
-        self.nodes[NodeId(1)].client_request(session, 1, CreateTopic("t", 1, CONFIG, "", -1, 5000), memoryview(b""))
-        self.run(0.5)
-        assert isinstance(session.replies[0], TopicReply), session.replies
-        assert session.replies[0].error == errors.OK
+        self.create_topic("t", 1, CONFIG, run_s=0.5)
 
     def put(self, *pairs: tuple[bytes, bytes | None], member: int = 0) -> Outcome:
         node = self.nodes[NodeId(member)] if member else self.nodes[self.leader()]
@@ -61,11 +55,7 @@ class World(Cluster):
         node, found = self.nodes[member], []
         for i in range(self.partition_log(member).count):
             entry = self.partition_log(member).entry(i)
-            got: list[Any] = []
-            value = node.values.read(GROUP, entry.slot, got.append)
-            if value is None:
-                self.settle()
-                (value,) = got
+            value = self.read_value(node, GROUP, entry.slot)
             batch = bytes(memoryview(value)[entry.at : entry.at + entry.length])
             shift = entry.base_offset - parse_header(batch).base_offset
             found += [(record.offset + shift, record.key, record.value) for record in decode_batch(batch)]
@@ -81,7 +71,7 @@ def counted(node: Node, name: str) -> float:
 
 
 def test_superseded_records_are_removed_on_all_nodes() -> None:
-    world = World()
+    world = CompactingCluster()
     for number in range(30):
         world.put((b"a", b"%d" % number), (b"b%d" % (number % 3), b"%d" % number))
     world.put((b"head", b"x"))
@@ -104,7 +94,7 @@ def test_superseded_records_are_removed_on_all_nodes() -> None:
 
 
 def test_a_deleted_key_is_forgotten_after_a_while() -> None:
-    world = World()
+    world = CompactingCluster()
     world.put((b"a", b"1"))
     world.put((b"a", None))
     world.put((b"head", b"x"))
@@ -119,7 +109,7 @@ def test_a_deleted_key_is_forgotten_after_a_while() -> None:
 
 
 def test_next_leader_finishes_an_interrupted_pass() -> None:
-    world = World()
+    world = CompactingCluster()
     for number in range(10):
         world.put((b"a", b"%d" % number))
     first = world.leader()
@@ -147,7 +137,7 @@ def test_next_leader_finishes_an_interrupted_pass() -> None:
 
 
 def test_a_pass_goes_as_far_as_the_memory_for_keys_allows() -> None:
-    world = World(compaction_keys_bytes_max=1000)
+    world = CompactingCluster(compaction_keys_bytes_max=1000)
     for turn in range(2):
         for number in range(20):
             world.put((b"%d" % number, b"%d" % turn))
@@ -161,7 +151,7 @@ def test_a_pass_goes_as_far_as_the_memory_for_keys_allows() -> None:
 
 
 def test_log_start_may_move_during_a_pass() -> None:
-    world = World(compaction_bytes_per_s=2000)
+    world = CompactingCluster(compaction_bytes_per_s=2000)
     for number in range(40):
         world.put((b"%d" % (number % 7), b"x" * 100))
     for offset in (3, 9, 20):

@@ -27,9 +27,8 @@ from corgi.state.settings import check_compatible, check_level, check_settings
 from corgi.state.settled import PIECE, SettledKey, Settlement, encode_settlement, ranges_of
 from corgi.state.snapshot import Capture, Restorer
 from corgi.state.transaction_rules import encode_marker, encode_transaction_open
-from corgi.wire.messages import AlterTopic, CreateTopic
+from corgi.wire.messages import AlterTopic
 from effort import cases
-from fake_connection import Connection
 from memory_cluster import Cluster
 
 TOPIC = TopicId(16)
@@ -38,20 +37,17 @@ SETTLED = {"queues": "true", "cleanup": "settled", "cleanup_groups": "a"}
 ROUNDS_S = 3.5  # enough for a pass, and for the one that moves batches afterwards
 
 
-class World(Cluster):
+class ReclaimingCluster(Cluster):
     def __init__(self, **config: str) -> None:
         super().__init__(nodes=3, groups=1, rise_after_s=0.5)
         self.wait(2.0)
-        assert self.ask(CreateTopic("t", 1, SETTLED | config, "", -1, 5000)).error == errors.OK
+        self.create_topic("t", 1, SETTLED | config, run_s=0.3)
 
     def wait(self, seconds: float = ROUNDS_S) -> None:
         self.run(seconds, step=0.025)
 
-    def ask(self, message: Any) -> Any:
-        session = Connection()
-        self.nodes[self.leader()].client_request(session, 1, message, memoryview(b""))
-        self.wait(0.3)
-        return session.replies[0]
+    def reply_to(self, message: Any) -> Any:
+        return self.request(message, run_s=0.3, step=0.025)
 
     def command(self, kind: CommandKind, body: bytes) -> str:
         outcomes: list[Outcome] = []
@@ -92,10 +88,8 @@ class World(Cluster):
         assert len({fingerprint(self.machine(member)) for member in self.nodes}) == 1
         log, offsets = self.partition_log(), []
         for entry in map(log.entry, range(log.count)):
-            read: list[Any] = []
-            value = self.nodes[self.leader()].values.read(GROUP, entry.slot, read.append)
-            self.settle()
-            batch = bytes((value or read[0])[entry.at : entry.at + entry.length])
+            value = self.read_value(self.nodes[self.leader()], GROUP, entry.slot)
+            batch = bytes(value[entry.at : entry.at + entry.length])
             for record in decode_batch(batch):
                 offset = entry.base_offset + record.offset
                 assert parse_header(batch).attributes & ATTRIBUTE_CONTROL or record.key == b"%d" % offset
@@ -117,7 +111,7 @@ def all_but(end: int, *stuck: int) -> list[int]:
 
 
 def test_a_settled_message_stays_until_it_reaches_the_minimum_age() -> None:
-    world = World(min_compaction_lag_ms="8000")
+    world = ReclaimingCluster(min_compaction_lag_ms="8000")
     world.publish(10, 10)
     world.wait(4.0)
     world.publish(10, 10)
@@ -131,7 +125,7 @@ def test_a_settled_message_stays_until_it_reaches_the_minimum_age() -> None:
 
 
 def test_a_message_is_deleted_when_every_declared_group_has_settled_it() -> None:
-    world = World(cleanup_groups="a, b")
+    world = ReclaimingCluster(cleanup_groups="a, b")
     world.publish(10, 10)
     world.ack("a", range(20))
     world.ack("undeclared", range(3))
@@ -149,7 +143,7 @@ def test_a_message_is_deleted_when_every_declared_group_has_settled_it() -> None
 
 @pytest.mark.parametrize("codec", ["none", "zstd"])
 def test_stuck_messages_keep_their_offsets_and_nothing_else(codec: str) -> None:
-    world = World()
+    world = ReclaimingCluster()
     world.publish(100, 100, 100, 100, 1, size=50, codec=codec)
     world.ack("a", all_but(401, 7, 250, 251, 299))
     world.wait()
@@ -166,7 +160,7 @@ def test_stuck_messages_keep_their_offsets_and_nothing_else(codec: str) -> None:
 
 
 def test_a_batch_is_rewritten_only_when_that_frees_enough() -> None:
-    world = World()
+    world = ReclaimingCluster()
     world.publish(10, 1)
     world.ack("a", range(1, 5))
     world.wait()
@@ -181,7 +175,7 @@ def test_a_batch_is_rewritten_only_when_that_frees_enough() -> None:
 
 @pytest.mark.long
 def test_batches_may_cross_the_pieces_of_a_settled_set() -> None:
-    world = World()
+    world = ReclaimingCluster()
     world.publish(*[20_000] * 7, 1)
     stuck = (3, PIECE - 1, PIECE, 2 * PIECE + 5)
     world.ack("a", all_but(140_000, *stuck))
@@ -190,7 +184,7 @@ def test_batches_may_cross_the_pieces_of_a_settled_set() -> None:
 
 
 def test_small_batches_and_trace_history_do_not_pin_large_values() -> None:
-    world = World()
+    world = ReclaimingCluster()
     for number in range(10):
         first = 20 * number
         appends = [(TOPIC, 0, world.batch(1, first + n, size=2_000)) for n in range(20)]
@@ -206,7 +200,7 @@ def test_small_batches_and_trace_history_do_not_pin_large_values() -> None:
 
 @pytest.mark.parametrize("first", ["reopen", "declare", "other-policy"])
 def test_a_change_that_is_applied_first_keeps_the_messages(first: str) -> None:
-    world = World()
+    world = ReclaimingCluster()
     for node in world.nodes.values():
         node.options = replace(node.options, compaction_interval_s=1e6)
     world.publish(2, 2, 2, 2)
@@ -218,14 +212,14 @@ def test_a_change_that_is_applied_first_keeps_the_messages(first: str) -> None:
         assert not world.ack("a", reopened=(1, 5))
     else:
         config = {"cleanup_groups": "a,b"} if first == "declare" else {"cleanup": None, "cleanup_groups": None}
-        assert not world.ask(AlterTopic("t", 0, config)).error  # type: ignore[arg-type]
+        assert not world.reply_to(AlterTopic("t", 0, config)).error  # type: ignore[arg-type]
     assert world.command(CommandKind.RECLAIM, drop) == "unsettled"
     assert world.command(CommandKind.TRIM_SETTLED, encode_log_start([(TOPIC, 0, Offset(2))])) == ""
     assert world.stored() == list(range(1, 8))
 
 
 def test_invalid_commands_change_nothing() -> None:
-    world = World(min_cleanable_dirty_ratio="1")
+    world = ReclaimingCluster(min_cleanable_dirty_ratio="1")
     world.publish(2, 2, 2)
     world.ack("a", [3, 4, 5])
 
@@ -247,7 +241,7 @@ def test_invalid_commands_change_nothing() -> None:
 
 
 def test_open_transactions_and_abort_markers_stay() -> None:
-    world = World()
+    world = ReclaimingCluster()
     world.publish(1)
 
     def transaction(number: int, commit: bool | None) -> None:
@@ -270,7 +264,7 @@ def test_open_transactions_and_abort_markers_stay() -> None:
 
 
 def test_retention_still_deletes_a_stuck_message() -> None:
-    world = World(retention_ms="6000")
+    world = ReclaimingCluster(retention_ms="6000")
     world.publish(10, 10)
     world.ack("a", all_but(10, 3))
     world.wait()
@@ -280,7 +274,7 @@ def test_retention_still_deletes_a_stuck_message() -> None:
 
 
 def test_a_full_disk_still_drops_whole_batches(monkeypatch: pytest.MonkeyPatch) -> None:
-    world = World()
+    world = ReclaimingCluster()
     world.publish(10, 10, 1)
     node = world.nodes[world.leader()]
     submit = node.submit
@@ -303,7 +297,7 @@ def test_a_full_disk_still_drops_whole_batches(monkeypatch: pytest.MonkeyPatch) 
 @pytest.mark.parametrize("seed", range(cases(3)))
 def test_random_settlements_with_restarts_lose_nothing_and_leave_nothing(seed: int) -> None:
     chance = random.Random(seed)
-    world = World(cleanup_groups="a,b", min_cleanable_dirty_ratio="0")
+    world = ReclaimingCluster(cleanup_groups="a,b", min_cleanable_dirty_ratio="0")
     unsettled: dict[str, set[int]] = {"a": set(), "b": set()}
     for step in range(12):
         first = world.partition_log().end

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import pytest
-from staged_world import RisenWorld
-from transaction_world import ALL, Caller, code, end_of, opened
+from staged_fixture import StagedFixture
+from transaction_fixture import ALL, Caller, code, end_of, opened
 
 from corgi.base.errors import NOT_LEADER, OK, UNSETTLED
 from corgi.base.ids import GroupId, NodeId, Offset
@@ -22,7 +22,7 @@ from one_node import a_batch, produce_of
 OUTSIDE = NodeId(4)
 
 
-class DrainedWorld(RisenWorld):
+class DrainedFixture(StagedFixture):
     """A cluster whose node 4 was drained before the topic was created. ``outside`` is a client of that node."""
 
     def __init__(self) -> None:
@@ -46,11 +46,11 @@ class DrainedWorld(RisenWorld):
 
 
 @pytest.fixture
-def world() -> DrainedWorld:
-    return DrainedWorld()
+def world() -> DrainedFixture:
+    return DrainedFixture()
 
 
-def test_readers_are_redirected_to_replicas(world: DrainedWorld) -> None:
+def test_readers_are_redirected_to_replicas(world: DrainedFixture) -> None:
     reply = world.outside.call(m.Fetch(0, 0, ALL, ((world.topic, 0, Offset(0), ALL),)))
     assert reply.partitions[0][0] == NOT_LEADER
     by_time = world.outside.call(m.ListOffsets(((world.topic, 0, 1000), (world.topic, 0, -1))))
@@ -66,7 +66,7 @@ def test_readers_are_redirected_to_replicas(world: DrainedWorld) -> None:
         assert kafka.hosted_elsewhere(group)
 
 
-def test_replica_answers_for_an_unreachable_leader(world: DrainedWorld) -> None:
+def test_replica_answers_for_an_unreachable_leader(world: DrainedFixture) -> None:
     leader = world.cluster.leader(0)
     world.cluster.partition(OUTSIDE, leader)
     ends = world.outside.call(m.ListOffsets(((world.topic, 0, -1), (world.topic, 1, -1))))
@@ -76,7 +76,7 @@ def test_replica_answers_for_an_unreachable_leader(world: DrainedWorld) -> None:
     assert world.outside.call(m.InitProducer(), seconds=1.0).producer_id > 0
 
 
-def test_a_producers_first_batch_goes_alone(world: DrainedWorld) -> None:
+def test_a_producers_first_batch_goes_alone(world: DrainedFixture) -> None:
     def together(*sequences: int) -> list[int]:
         batches = [a_batch(b"x", producer_id=7, producer_epoch=0, base_sequence=one) for one in sequences]
         reply = world.outside.call(*produce_of(2, *[(world.topic, 0, batch) for batch in batches]))
@@ -86,7 +86,7 @@ def test_a_producers_first_batch_goes_alone(world: DrainedWorld) -> None:
     assert together(1, 2) == [OK, OK]
 
 
-def test_transaction_continues_on_another_node(world: DrainedWorld) -> None:
+def test_transaction_continues_on_another_node(world: DrainedFixture) -> None:
     caller, who = opened(world, OUTSIDE)
     assert code(Caller(world.cluster, 1).call(end_of(who, commit=True))) == "ok"
     assert code(caller.call(end_of(who, commit=False))) == "transaction-ended"
@@ -97,7 +97,7 @@ def test_transaction_continues_on_another_node(world: DrainedWorld) -> None:
     assert world.decisions(1).get("p").state == Phase.DONE
 
 
-def test_staged_transaction_is_decided_and_can_be_repeated(world: DrainedWorld) -> None:
+def test_staged_transaction_is_decided_and_can_be_repeated(world: DrainedFixture) -> None:
     sender = world.begin(OUTSIDE)
     assert sender.send(b"a") == "ok"
     message = sender.message(b"b")
@@ -107,7 +107,7 @@ def test_staged_transaction_is_decided_and_can_be_repeated(world: DrainedWorld) 
     assert "transactions_in_doubt" not in world.node.counters
 
 
-def test_prepared_message_is_checked_back_and_settled_once(world: DrainedWorld) -> None:
+def test_prepared_message_is_checked_back_and_settled_once(world: DrainedFixture) -> None:
     outside, batch = world.outside, a_batch(b"x")
     prepare = t.Prepare("one", "shop", world.topic, 0, len(batch), check_ms=500, check_limit=1)
     assert [code(outside.call(prepare, batch)) for _ in range(2)] == ["ok", "ok"]
@@ -120,7 +120,7 @@ def test_prepared_message_is_checked_back_and_settled_once(world: DrainedWorld) 
     assert world.stored() == [[b"x"], []]
 
 
-def test_setting_and_cancelling_a_timer_may_be_repeated(world: DrainedWorld) -> None:
+def test_setting_and_cancelling_a_timer_may_be_repeated(world: DrainedFixture) -> None:
     batch, id_ = a_batch(b"x"), b"t" * 12
     later = d.PublishLater(id_, world.topic, 0, len(batch), delay_ms=60_000)
     first, again = (world.outside.call(later, batch) for _ in range(2))
@@ -128,7 +128,7 @@ def test_setting_and_cancelling_a_timer_may_be_repeated(world: DrainedWorld) -> 
     assert [code(world.outside.call(d.CancelTimer(id_, world.topic, 0))) for _ in range(2)] == ["ok", "ok"]
 
 
-def test_settings_of_a_share_group_are_followed(world: DrainedWorld) -> None:
+def test_settings_of_a_share_group_are_followed(world: DrainedFixture) -> None:
     groups = world.node.services.group_configs
     for attempts in (7, 9):
         groups.configure("app", {ATTEMPTS: str(attempts)}, lambda *_: None)

@@ -6,8 +6,8 @@ from random import Random
 from typing import Any
 
 import pytest
-from staged_world import LIFE_MS, RisenWorld, Sender
-from transaction_world import Caller, code
+from staged_fixture import LIFE_MS, Sender, StagedFixture
+from transaction_fixture import Caller, code
 
 from corgi.base.ids import NodeId, Offset
 from corgi.broker.transactions.in_doubt import STRAY_S
@@ -21,7 +21,7 @@ pytestmark = pytest.mark.long
 
 
 def test_all_parts_are_visible_when_the_commit_is_acknowledged() -> None:
-    world = RisenWorld()
+    world = StagedFixture()
     sender = world.begin(2)
     assert [sender.send(b"%d" % number) for number in range(3)] == ["ok"] * 3
     world.cluster.run(0.1)
@@ -30,7 +30,7 @@ def test_all_parts_are_visible_when_the_commit_is_acknowledged() -> None:
 
 
 def test_repeated_commit_gets_the_same_reply_and_stores_nothing() -> None:
-    world = RisenWorld()
+    world = StagedFixture()
     sender = world.begin(1)
     message = sender.message(b"x")
     first = sender.caller.call(*message)
@@ -48,7 +48,7 @@ def test_lagging_node_does_not_abort_a_committed_transaction(monkeypatch: pytest
     2. The coordinator dies.
     3. A lagging node queries the groups.
     """
-    world = RisenWorld()
+    world = StagedFixture()
     sender = world.begin(2)
     coordinator, other = world.decisions(2), world.decisions(3)
     mark = coordinator.mark
@@ -65,7 +65,7 @@ def test_lagging_node_does_not_abort_a_committed_transaction(monkeypatch: pytest
 
 
 def test_refused_part_aborts_the_others_and_reports_why() -> None:
-    world = RisenWorld()
+    world = StagedFixture()
     sender = world.begin(1)
     moved = t.Checkpoint("g", world.topic, 0, 0, 0, "", 7, Offset(0))
     reply = sender.caller.call(*sender.message(b"x", checkpoints=(moved,)))
@@ -80,7 +80,7 @@ def test_refused_part_aborts_the_others_and_reports_why() -> None:
 @pytest.mark.parametrize("again", [False, True])
 def test_transaction_is_atomic_wherever_its_coordinator_dies(again: bool) -> None:
     """Some of the coordinator's messages are lost, and then it dies. With ``again``, the client retries elsewhere."""
-    world = RisenWorld()
+    world = StagedFixture()
     cluster, outcomes, chance = world.cluster, set(), Random(1)
     for count in range(12 if again else 36):
         coordinator, other = 1 + count % 3, 1 + (count + 1) % 3
@@ -124,7 +124,7 @@ def test_transaction_is_atomic_wherever_its_coordinator_dies(again: bool) -> Non
 
 
 def test_a_producer_is_fenced_in_groups_that_are_made_after_its_successor_began() -> None:
-    world = RisenWorld(nodes=4)
+    world = StagedFixture(nodes=4)
     zombie, successor = Sender(world, 1, "p"), Sender(world, 2, "p")
     made = zombie.caller.call(m.CreateTopic("further", 2, {"replicas": "3"})).topic
     assert min(made.groups) >= world.cluster.group_count

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from transaction_world import Caller, World, code, end_of, opened
+from transaction_fixture import Caller, TransactionFixture, code, end_of, opened
 
 from corgi.base.ids import NodeId
 from corgi.broker.transactions.record_format import Phase
@@ -14,7 +14,7 @@ from corgi.wire import transaction_messages as t
 from one_node import a_batch
 
 
-def mute(world: World, *nodes: int) -> None:
+def mute(world: TransactionFixture, *nodes: int) -> None:
     """Stop these nodes from proposing markers until they restart."""
     for node in nodes:
         decisions = world.cluster.nodes[NodeId(node)].services.transactions.decisions
@@ -23,7 +23,7 @@ def mute(world: World, *nodes: int) -> None:
 
 @pytest.mark.parametrize("commit", [True, False])
 def test_decision_survives_a_crash_before_any_marker(commit: bool) -> None:
-    world = World()
+    world = TransactionFixture()
     caller, who = opened(world, 2)
     home = world.cluster.nodes[NodeId(1)].services.transactions.decisions.home("p")
 
@@ -47,7 +47,7 @@ def test_decision_survives_a_crash_before_any_marker(commit: bool) -> None:
 
 
 def test_decision_survives_the_death_of_its_leader_too() -> None:
-    world = World()
+    world = TransactionFixture()
     caller, who = opened(world, 2)
     home = world.cluster.nodes[NodeId(1)].services.transactions.decisions.home("p")
     mute(world, 1, 2, 3)
@@ -61,7 +61,7 @@ def test_decision_survives_the_death_of_its_leader_too() -> None:
 
 
 def test_dead_producers_transaction_is_aborted_under_any_leader() -> None:
-    world = World()
+    world = TransactionFixture()
     opened(world, 2, life_ms=3_000)
     home = world.cluster.nodes[NodeId(1)].services.transactions.decisions.home("p")
     world.cluster.kill(world.cluster.leader(home))
@@ -76,7 +76,7 @@ def test_dead_producers_transaction_is_aborted_under_any_leader() -> None:
 
 
 def test_concurrent_inits_of_one_name_get_different_epochs() -> None:
-    world = World()
+    world = TransactionFixture()
     callers = [Caller(world.cluster, node) for node in (1, 2, 3)]
     asked = [caller.ask(t.InitTransactions("p")) for caller in callers]
     world.cluster.run(2.0)
@@ -87,7 +87,7 @@ def test_concurrent_inits_of_one_name_get_different_epochs() -> None:
 
 
 def test_a_zombie_behind_a_partition_does_not_write() -> None:
-    world = World()
+    world = TransactionFixture()
     zombie, who = opened(world, 2)
     newer = Caller(world.cluster, 3)
     mine = newer.call(t.InitTransactions("p"))
@@ -98,7 +98,7 @@ def test_a_zombie_behind_a_partition_does_not_write() -> None:
 
 def test_lagging_node_ends_the_currently_open_transaction() -> None:
     """Kafka producers do not identify the transaction, and may switch to another node after a leader change."""
-    world = World()
+    world = TransactionFixture()
     caller, who = opened(world, 1)
     home = world.cluster.nodes[NodeId(1)].services.transactions.decisions.home("p")
     late = world.cluster.nodes[NodeId(3)].services.transactions

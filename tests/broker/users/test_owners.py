@@ -41,7 +41,7 @@ DEAD = "news.dead.reader"
 DENIED = "permission-denied"
 
 
-class World:
+class OwnershipFixture:
     """A cluster with the topic "news", and the user "reader", who may only consume it."""
 
     def __init__(self, nodes: int = 1) -> None:
@@ -69,7 +69,7 @@ def beside(name: str, source: str = "news", **config: str) -> m.CreateTopic:
 
 
 def test_a_consumer_creates_letter_topics_only_in_the_shape_of_their_source() -> None:
-    world, largest = World(), str(BATCH_BYTES_MAX)
+    world, largest = OwnershipFixture(), str(BATCH_BYTES_MAX)
     world.create("wide")
     for request in (
         m.CreateTopic(DEAD, 1),
@@ -92,7 +92,7 @@ def test_a_consumer_creates_letter_topics_only_in_the_shape_of_their_source() ->
 
 def test_a_consumer_causes_a_limited_number_of_letter_topics(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(letters, "LETTER_TOPICS_MAX", 2)
-    world = World()
+    world = OwnershipFixture()
     reader = world.reader
     for number in range(5):  # all before the first one exists
         reader.node.client_request(reader.guard, number + 2, beside(f"{DEAD}.{number}"), memoryview(b""))
@@ -111,7 +111,7 @@ def test_a_consumer_causes_a_limited_number_of_letter_topics(monkeypatch: pytest
 
 
 def test_a_topic_that_only_looks_like_a_dead_letter_topic_stays_closed() -> None:
-    world = World()
+    world = OwnershipFixture()
     ordinary = world.create("pay.retry.reader")
     world.create("pay")
     assert not world.admin.code(m.AlterTopic("pay.retry.reader", 2))
@@ -122,7 +122,7 @@ def test_a_topic_that_only_looks_like_a_dead_letter_topic_stays_closed() -> None
 
 
 def test_every_way_of_writing_a_letter_is_marked_or_denied() -> None:
-    world = World()
+    world = OwnershipFixture()
     dead, size = world.create(DEAD, availability="available"), len(BATCH)
     batches = ((dead, 0, size),)
     producer = world.reader.ask(t.InitTransactions("reader"))
@@ -159,7 +159,7 @@ def test_marking_keeps_the_producer_the_size_limit_and_wrapped_letters(codec: st
 
 
 def test_a_schedule_publishes_only_while_its_owner_may() -> None:
-    world = World(3)
+    world = OwnershipFixture(3)
     admin, put = world.admin, ChangeSchedule(world.news, 0, "tick", len(BATCH), "* * * * * *")
     rules = tuple(map(record_of, expand("ann", publish=["news"])))
 
@@ -185,7 +185,7 @@ def test_a_schedule_publishes_only_while_its_owner_may() -> None:
 
 
 def test_a_publisher_finds_a_schedule_by_name_but_reads_only_its_own() -> None:
-    world = World()
+    world = OwnershipFixture()
     world.admin.add("ann", publish=["news"])
     ann = Client(world.cluster, 1, "ann")
     for name, owner in (("own", ann), ("other", world.admin)):
@@ -216,7 +216,7 @@ def test_owners_reach_every_node_and_survive_a_snapshot() -> None:
 
 
 def test_a_certificate_must_be_newer_than_the_removal_of_its_name() -> None:
-    world = World()
+    world = OwnershipFixture()
     assert not world.admin.change(Edit("remove-user", "reader"), Edit("add-user", "reader", admin=True))
     since = copies(world.cluster)[0].users["reader"].since
     assert world.reader.closed
@@ -228,7 +228,7 @@ def test_a_certificate_must_be_newer_than_the_removal_of_its_name() -> None:
 
 
 def test_a_new_namespace_and_ended_sessions_close_connections_on_every_node() -> None:
-    world = World(3)
+    world = OwnershipFixture(3)
     readers = [Client(world.cluster, node, "reader") for node in (1, 2, 3)]
     world.admin.add("readers")
     assert not any(one.closed for one in readers)
@@ -243,7 +243,7 @@ def test_a_new_namespace_and_ended_sessions_close_connections_on_every_node() ->
 
 
 def test_audit_entries_have_one_style_and_no_internals() -> None:
-    world = World()
+    world = OwnershipFixture()
     jobs, news = world.create("jobs", queues="true"), world.news
     for request in (
         m.AlterTopic("news", 0, {"retention_ms": None}),

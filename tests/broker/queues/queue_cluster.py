@@ -7,7 +7,7 @@ from typing import Any
 from corgi.base.ids import GroupId, NodeId, Offset, TopicId
 from corgi.base.records import encode_batch, read_batch
 from corgi.state.settled import Settled, SettledKey
-from corgi.wire.messages import CreateTopic, Produce
+from corgi.wire.messages import Produce
 from corgi.wire.queue_messages import PurgeQueues, SettleMessages, StillWorking, Taken, Work
 from fake_connection import Connection
 from memory_cluster import Cluster
@@ -36,27 +36,18 @@ class Client(Connection):
                 data = data[length:]
 
 
-class World(Cluster):
+class QueueCluster(Cluster):
     """The topic "inbox", whose consumer group "app" has settled nothing."""
 
     def __init__(self, **config: str) -> None:
         super().__init__(nodes=3, groups=1, rise_after_s=0.5)
         self.run(2.0)
         self.client = Client()
-        self.ask(CreateTopic("inbox", 1, {"queues": "true", **config}, "", -1, 5000))
+        self.create_topic("inbox", 1, {"queues": "true", **config})
 
-    def request(self, message: Any, payload: bytes = b"", client: Client | None = None) -> Any:
-        """Send a request to the leader, and return its reply if one comes soon."""
-        client = client or self.client
-        client.replies.clear()
-        self.nodes[self.leader()].client_request(client, 1, message, memoryview(payload))
-        self.run(0.1)
-        return client.replies[0] if client.replies else None
-
-    def ask(self, message: Any, payload: bytes = b"", client: Client | None = None) -> Any:
-        reply = self.request(message, payload, client)
-        assert not getattr(reply, "error", 0), reply
-        return reply
+    def request(self, message: Any, payload: bytes = b"", client: Connection | None = None, **options: Any) -> Any:
+        """Send a request on the worker's connection, unless ``client`` is another."""
+        return super().request(message, payload, client or self.client, **options)
 
     def publish(self, *keys: bytes) -> None:
         batch = encode_batch([(key, b"v", (), self.clock.wall_ms()) for key in keys])
@@ -81,13 +72,9 @@ class World(Cluster):
         return client
 
     def send(self, node: NodeId, client: Client, message: Any) -> None:
-        """Send a request to any node."""
+        """Send a request to any node. The client keeps its earlier replies."""
         self.nodes[node].client_request(client, 1, message, memoryview(b""))
         self.run(0.05, 0.025)
-
-    def disconnect(self, node: NodeId, client: Client) -> None:
-        client.closed = True
-        self.nodes[node].client_closed(client)
 
     @staticmethod
     def retry(offset: int, delay_ms: int, **fields: Any) -> SettleMessages:
@@ -117,16 +104,7 @@ class World(Cluster):
 
     def dead(self) -> list[Any]:
         """Return the group's dead letters."""
-        node = self.nodes[self.leader()]
-        topics = node.groups[GROUP].machine.topics
-        assert topics is not None
-        log = node.groups[GROUP].machine.partitions[topics.by_name["inbox.dead.app"].topic, 0]
-        found: list[Any] = []
-        for entry in map(log.entry, range(log.count)):
-            value = node.values.in_memory(GROUP, entry.slot)
-            assert value is not None
-            found += read_batch(memoryview(value)[entry.at : entry.at + entry.length], checked=True)
-        return found
+        return self.stored_records("inbox.dead.app")
 
     def counted(self, name: str) -> float:
         return sum(node.counters.get(name, 0) for node in self.nodes.values())

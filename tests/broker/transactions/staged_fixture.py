@@ -4,11 +4,10 @@ from __future__ import annotations
 
 from typing import Any
 
-from transaction_world import Caller, World, code
+from transaction_fixture import Caller, TransactionFixture, code
 
-from corgi.base.ids import NodeId, TopicId
+from corgi.base.ids import NodeId
 from corgi.base.records import restamped
-from corgi.wire import messages as m
 from corgi.wire import transaction_messages as t
 from memory_cluster import Cluster
 from one_node import a_batch
@@ -16,16 +15,13 @@ from one_node import a_batch
 LIFE_MS = 2_000
 
 
-class RisenWorld(World):
-    """A ``World`` at the newest feature level."""
+class StagedFixture(TransactionFixture):
+    """A ``TransactionFixture`` at the newest feature level."""
 
     def __init__(self, nodes: int = 3) -> None:
         self.cluster = Cluster(nodes, 4, rise_after_s=0.0)
         self.cluster.run(4.0)
-        reply = Caller(self.cluster, 1).call(m.CreateTopic("t", 4))
-        assert reply.error == 0
-        self.topic: TopicId = reply.topic.topic
-        self.cluster.run(0.5)
+        self.topic = self.cluster.create_topic("t", 4, run_s=0.55)
         self.begun = 0
 
     def begin(self, node: int) -> Sender:
@@ -39,7 +35,7 @@ class RisenWorld(World):
 class Sender:
     """A producer that sends each transaction in one request, which writes ``value`` to partitions 0 and 1."""
 
-    def __init__(self, world: RisenWorld, node: int, name: str) -> None:
+    def __init__(self, world: StagedFixture, node: int, name: str) -> None:
         self.world = world
         self.name = name
         self.caller = Caller(world.cluster, node)

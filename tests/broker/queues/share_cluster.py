@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any
 
-from corgi.base.errors import BY_NUMBER, CorgiError
+from corgi.base.errors import BY_NUMBER
 from corgi.base.ids import GroupId, NodeId, TopicId
-from corgi.base.records import Record, decode_batch, encode_batch
+from corgi.base.records import decode_batch, encode_batch
 from corgi.broker.queues.shares.sessions import (
     RENEW,
     Acknowledgements,
@@ -27,7 +26,7 @@ GROUP = GroupId(0)
 class Member:
     """A share group member that talks to the leader. ``has`` maps its in-flight offsets to their delivery counts."""
 
-    def __init__(self, world: World, name: str, group: str = "app") -> None:
+    def __init__(self, world: ShareCluster, name: str, group: str = "app") -> None:
         self.group = group
         self.records_max, self.bytes_max = 10, 1 << 20
         self.world = world
@@ -91,18 +90,13 @@ def offsets_in(batches: bytes) -> list[int]:
     return found
 
 
-class World(Cluster):
+class ShareCluster(Cluster):
+    """The topic "inbox" in Paxos group 0, for the share group "app"."""
+
     def __init__(self, groups: int = 1, **config: str) -> None:
         super().__init__(nodes=3, groups=groups, rise_after_s=0.5)
         self.run(2.0)
-        self.client = Connection()
-        self.ask(CreateTopic("inbox", 1, config, "", 0, 5000))
-
-    def ask(self, message: Any, payload: bytes = b"") -> None:
-        self.client.replies.clear()
-        self.nodes[self.leader()].client_request(self.client, 1, message, memoryview(payload))
-        self.run(0.1)
-        assert [one.error for one in self.client.replies if hasattr(one, "error")] in ([], [0])
+        self.create_topic("inbox", 1, config, anchor=0)
 
     def create_dead_letter_topic(self) -> None:
         self.ask(CreateTopic("inbox.dead.app", 1, {}, "inbox", -1, 5000))
@@ -121,24 +115,6 @@ class World(Cluster):
 
     def publish_batch(self, batch: bytes) -> None:
         self.ask(Produce(2, 5000, ((TOPIC, 0, len(batch)),)), batch)
-
-    def stored(self, name: str) -> list[Record]:
-        """Return the records of all partitions of a topic."""
-        node = self.nodes[self.leader()]
-        topic = node.services.router.topics.by_name[name]
-        records: list[Record] = []
-        for partition in range(topic.partitions):
-            group = topic.group_of(partition)
-            log = node.groups[group].machine.partitions[topic.topic, partition]
-            for entry in map(log.entry, range(log.count)):
-                values: list[Any] = []
-                value = node.values.read(group, entry.slot, values.append)
-                if value is None:
-                    self.run(0.05)
-                    [value] = values
-                assert not isinstance(value, CorgiError)
-                records += decode_batch(memoryview(value)[entry.at : entry.at + entry.length])
-        return records
 
     def read_keys(self) -> None:
         """Make the leader read the keys, which it does when the first member joins."""

@@ -4,13 +4,10 @@ from __future__ import annotations
 
 from typing import Any
 
-from corgi.base import levels
-from corgi.base.command import CommandKind
 from corgi.base.errors import BY_NUMBER
-from corgi.base.ids import GroupId, NodeId, TopicId
+from corgi.base.ids import NodeId
 from corgi.state.coordinators import kept_in
 from corgi.wire import group_messages as g
-from corgi.wire import messages as m
 from fake_connection import Connection
 from memory_cluster import Cluster
 
@@ -19,46 +16,24 @@ PARTITIONS = 6
 SESSION_MS = 2_000
 
 
-class World:
+class ConsumerFixture:
+    """A cluster with the topic "t". ``home`` is the Paxos group that stores the consumer group."""
+
     def __init__(self, *, newest_level: bool = False, nodes: int = 3) -> None:
         self.cluster = Cluster(nodes, groups=4)
         self.cluster.run(0.5)
         if newest_level:
-            self.raise_level()
+            self.cluster.raise_level()
         self.home = kept_in(GROUP, 4)
-        reply = self.call(self.any(), m.CreateTopic("t", PARTITIONS))
-        assert reply.error == 0
-        self.topic = TopicId(reply.topic.topic)
-        self.take_turns()
+        self.topic = self.cluster.create_topic("t", PARTITIONS, run_s=0.5)
+        self.cluster.elect_leaders()
 
     def any(self) -> NodeId:
         return min(self.cluster.nodes)
 
-    def raise_level(self) -> None:
-        self.cluster.nodes[self.any()].levels.raise_now(())
-        self.cluster.run(3.0)
-        assert all(group.level == levels.NEWEST for node in self.cluster.nodes.values() for group in node.groups)
-
-    def take_turns(self) -> None:
-        """Submit a barrier to every Paxos group, so that each has a leader."""
-        for group in range(4):
-            self.cluster.nodes[self.any()].submit(
-                GroupId(group), CommandKind.BARRIER, b"", lambda _: None, timeout_s=5.0
-            )
-        self.cluster.run(0.3)
-
     def call(self, node: NodeId, message: Any, connection: Connection | None = None) -> Any:
-        connection = connection or Connection()
-        correlation = connection.next_correlation()
-        self.cluster.nodes[node].client_request(connection, correlation, message, memoryview(b""))  # type: ignore[arg-type]
-        for _ in range(200):
-            self.cluster.nodes[node].flush()
-            self.cluster.run(0.01)
-            if correlation in connection.answers:
-                return connection.answers[correlation]
-            if node not in self.cluster.nodes:
-                break
-        return None
+        """Return the reply to a request, or None if there is none within a session timeout."""
+        return self.cluster.call(message, client=connection, member=node, wait_s=SESSION_MS / 1000)
 
     def owners(self) -> dict[int, tuple[str, int]]:
         """Return the (member, owner epoch) of each partition, asserting that all nodes agree."""
@@ -77,7 +52,7 @@ class World:
 class Member:
     """A member that sends heartbeats to the current coordinator. It releases revoked units at once unless ``busy``."""
 
-    def __init__(self, world: World, name: str, *, busy: bool = False) -> None:
+    def __init__(self, world: ConsumerFixture, name: str, *, busy: bool = False) -> None:
         self.world = world
         self.name = name
         self.busy = busy

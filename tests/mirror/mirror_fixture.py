@@ -140,7 +140,7 @@ class Copying:
         await eventually(partial(false_on_error, check))
 
 
-class World(Copying):
+class MirrorFixture(Copying):
     """Two single nodes. The mirror reads the source over the native protocol or over its Kafka listener."""
 
     def __init__(self, brokers: list[Broker], clients: list[corgi.Corgi], *, native: bool) -> None:
@@ -182,7 +182,7 @@ async def committed(mq: corgi.Corgi, group: str) -> dict[int, int]:
 
 
 @asynccontextmanager
-async def two_clusters(*, native: bool, brokers: list[Broker] | None = None) -> AsyncIterator[World]:
+async def two_clusters(*, native: bool, brokers: list[Broker] | None = None) -> AsyncIterator[MirrorFixture]:
     """Yield a world of new brokers, or of running ones, which are emptied first."""
     async with AsyncExitStack() as stack:
         brokers = brokers or [await stack.enter_async_context(Broker(groups=2, kafka=True)) for _ in range(2)]
@@ -190,4 +190,4 @@ async def two_clusters(*, native: bool, brokers: list[Broker] | None = None) -> 
         for mq in clients:
             for topic in await mq.topics.list():
                 await mq.topics.delete(topic.name)
-        yield World(brokers, clients, native=native)
+        yield MirrorFixture(brokers, clients, native=native)

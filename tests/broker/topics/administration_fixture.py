@@ -61,7 +61,7 @@ class Submitted:
 
 
 class Node:
-    def __init__(self, world: World, number: int) -> None:
+    def __init__(self, world: AdministrationFixture, number: int) -> None:
         self.world = world
         self.clock = world.clock
         self.wall_ms = world.clock.wall_ms
@@ -107,7 +107,7 @@ class Node:
         return True
 
 
-class World:
+class AdministrationFixture:
     """Two nodes with shared logs. ``lead`` makes node 0 or 1 a group's leader. ``held`` groups choose nothing."""
 
     def __init__(self) -> None:

@@ -7,7 +7,7 @@ from typing import Any
 
 from corgi.base.command import Buffer
 from corgi.base.errors import BY_NUMBER
-from corgi.base.ids import NodeId, TopicId
+from corgi.base.ids import NodeId
 from corgi.base.records import restamped
 from corgi.wire import messages as m
 from corgi.wire import transaction_messages as t
@@ -39,24 +39,18 @@ class Caller(Connection):
         return correlation
 
     def call(self, message: Any, payload: bytes = b"", seconds: float = 5.0) -> Any:
-        correlation = self.ask(message, payload)
-        for _ in range(int(seconds / 0.05)):
-            self.cluster.run(0.05)
-            if correlation in self.answers:
-                return self.answers[correlation]
-        raise AssertionError(f"no answer to {message}")
+        reply = self.cluster.call(message, payload, self, member=self.node, wait_s=seconds, step=0.05)
+        assert reply is not None, f"no answer to {message}"
+        return reply
 
 
-class World:
+class TransactionFixture:
     """Three nodes with four groups, and a topic with a partition in each."""
 
     def __init__(self) -> None:
         self.cluster = Cluster(3, 4)
         self.cluster.run(0.5)
-        reply = Caller(self.cluster, 1).call(m.CreateTopic("t", 4))
-        assert reply.error == 0
-        self.topic: TopicId = reply.topic.topic
-        self.cluster.run(0.5)
+        self.topic = self.cluster.create_topic("t", 4, run_s=0.55)
 
     def read(self, node: int, partition: int) -> list[bytes | None]:
         caller = Caller(self.cluster, node)
@@ -79,7 +73,7 @@ def code(reply: Any) -> str:
     return BY_NUMBER[reply.error].code if reply.error else "ok"
 
 
-def opened(world: World, node: int, name: str = "p", life_ms: int = 60_000) -> tuple[Caller, Any]:
+def opened(world: TransactionFixture, node: int, name: str = "p", life_ms: int = 60_000) -> tuple[Caller, Any]:
     """Open a transaction with a batch in partitions 0 and 1. Return the client and the producer's identity."""
     caller = Caller(world.cluster, node)
     who = caller.call(t.InitTransactions(name))

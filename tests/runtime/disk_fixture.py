@@ -42,7 +42,7 @@ def states() -> list[LogRecord]:
     return [LogRecord(RecordKind.STATE, GroupId(0), Ballot(5), Slot(9), Slot(0), b"state")]
 
 
-class World:
+class DiskLogFixture:
     """A DiskLog and a record of all its callbacks."""
 
     def __init__(self, folder: Path, options: DiskOptions = SMALL) -> None:
@@ -105,9 +105,9 @@ class World:
 
 
 @contextlib.asynccontextmanager
-async def running(folder: Path, options: DiskOptions = SMALL) -> AsyncIterator[World]:
+async def running(folder: Path, options: DiskOptions = SMALL) -> AsyncIterator[DiskLogFixture]:
     """Yield a recovered and started log, and close it on exit."""
-    world = World(folder, options)
+    world = DiskLogFixture(folder, options)
     try:
         world.recover()
         world.log.start()
@@ -119,7 +119,7 @@ async def running(folder: Path, options: DiskOptions = SMALL) -> AsyncIterator[W
 @contextlib.asynccontextmanager
 async def in_hand(
     folder: Path, *, fill: FillOptions = NO_FILL, recovered: Sequence[int] | None = None
-) -> AsyncIterator[tuple[World, ManualSyncer]]:
+) -> AsyncIterator[tuple[DiskLogFixture, ManualSyncer]]:
     """Yield a started log whose syncs the test completes manually. On exit it stops as if killed."""
     made: list[ManualSyncer] = []
 
@@ -127,7 +127,7 @@ async def in_hand(
         made.append(ManualSyncer(loop))
         return made[0]
 
-    world = World(folder, replace(SMALL, make_syncer=make, close_after_s=3600.0, fill=fill))
+    world = DiskLogFixture(folder, replace(SMALL, make_syncer=make, close_after_s=3600.0, fill=fill))
     try:
         found = world.recover()
         assert recovered is None or found == list(recovered)
@@ -236,11 +236,11 @@ def kernel_counts_pages(folder: Path) -> bool:
 async def told_by_killed(folder: Path, body: str, lines: int) -> list[int]:
     """Run ``body`` in a child process, kill it after ``lines`` lines of output, and return the numbers that it printed.
 
-    ``body`` is an endless program that uses ``world``, a recovered and started World in ``folder``.
+    ``body`` is an endless program that uses ``world``, a recovered and started DiskLogFixture in ``folder``.
     """
-    head = "import asyncio, sys\nfrom pathlib import Path\nsys.path[:0] = sys.argv[2:]\nfrom disk_world import World\n"
-    head += "from waiting import eventually\n"
-    begun = "    world = World(Path(sys.argv[1]))\n    world.recover()\n    world.log.start()\n"
+    head = "import asyncio, sys\nfrom pathlib import Path\nsys.path[:0] = sys.argv[2:]\n"
+    head += "from disk_fixture import DiskLogFixture\nfrom waiting import eventually\n"
+    begun = "    world = DiskLogFixture(Path(sys.argv[1]))\n    world.recover()\n    world.log.start()\n"
     program = f"{head}async def main():\n{begun}{textwrap.indent(textwrap.dedent(body), '    ')}\nasyncio.run(main())\n"
     process = await asyncio.create_subprocess_exec(
         sys.executable, "-c", program, str(folder), *Path(__file__).parents[:2], stdout=asyncio.subprocess.PIPE
