@@ -25,6 +25,7 @@ from corgi.broker.options import NodeOptions
 from corgi.broker.peers.failure_detector import FailureDetector
 from corgi.broker.peers.progress import Progress
 from corgi.broker.service.changes import GroupChanges
+from corgi.broker.service.driver import CoroutineDriver
 from corgi.broker.service.host import AppendReceiver
 from corgi.broker.service.scopes import Scopes
 from corgi.broker.service.steps import Steps
@@ -250,6 +251,7 @@ class OneNode:
         self.scopes = Scopes(self)
         self.stopped_groups = SimpleNamespace(causes={})
         self.steps = Steps(self.later, self.scopes)
+        self.driver = CoroutineDriver(self.later, self.scopes)
         self.services = Services(self)  # type: ignore[arg-type]
         self.requests = Requests(self.services.registered, self.services.supervisor, self, self.counters)
         for group in self.groups:

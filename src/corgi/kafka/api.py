@@ -1,13 +1,14 @@
 """The definition of an API, and the state of one request from its arrival to its response.
 
-A handler reads ``call.request``, uses ``call.ask`` or calls a broker service directly, and finishes with
-``call.answer`` or ``call.answer_bytes``, now or later. It never blocks.
+A handler reads ``call.request``, and sends native requests or calls a broker service directly. One that waits is a
+coroutine (``broker/service/driver``), which returns the response. A CorgiError from it closes the connection. Other
+handlers, and those of the hot paths, finish with ``call.answer`` or ``call.answer_bytes``, now or later.
 """
 
 from __future__ import annotations
 
 import struct
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any, Generic, Protocol, TypeVar
 
@@ -16,6 +17,8 @@ from corgi.base.command import Buffer
 from corgi.base.errors import CorgiError, InvariantError, error_from_number
 from corgi.base.ports import ClientSession, Message
 from corgi.broker.access.authority import Caller
+from corgi.broker.service.futures import Future
+from corgi.broker.service.scopes import is_refusal
 from corgi.broker.service.steps import for_client
 from corgi.kafka.acls import REFUSALS
 from corgi.kafka.codec import Body, read_body, write_body
@@ -90,7 +93,7 @@ class Api(Generic[R]):
     versions: tuple[int, int]
     flexible: int
     read: Callable[[Reader, int], R]
-    handle: Callable[[Call[R]], None]
+    handle: Callable[[Call[R]], Awaitable[Body] | None]
     floor: int | None = None
     plain_header: bool = False
     quiet: Callable[[R], bool] | None = None
@@ -185,6 +188,24 @@ class Call(Generic[R]):
     def ask(self, message: Message, then: Then, payload: memoryview = _NOTHING) -> None:
         """Send a native request to the node. ``then`` receives the reply, unless the client has disconnected."""
         self.session.ask(message, payload, then)
+
+    async def reply_to(self, message: Message) -> Message:
+        """Send a native request to the node, and return its reply. The coroutine stops if the client disconnects."""
+        reply: Future[Message] = Future()
+        with self.context.node.driver.while_connected(self.session):
+            self.ask(message, lambda response, _payload: reply.resolve(response))
+            return await reply
+
+    async def answer_from(self, handler: Awaitable[Body]) -> None:
+        """Respond with the result of a handler that is a coroutine."""
+        try:
+            response = await handler
+        except CorgiError as error:
+            if not is_refusal(error):
+                raise
+            self.close(error)
+        else:
+            self.answer(response)
 
     def answer(self, body: Body) -> None:
         """Respond, after the responses to earlier requests. Only the first call has an effect."""

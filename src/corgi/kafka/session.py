@@ -160,7 +160,9 @@ class KafkaSession:
             self._held = True
             self._transport.hold()
         self.context.node.scopes.current = (self.context.api_scope(call.api.name), self)
-        call.api.handle(call)
+        response = call.api.handle(call)
+        if response is not None:
+            self.context.node.driver.spawn(call.answer_from(response))
         if self.refusal is not None:
             self.fail(self.refusal)
 

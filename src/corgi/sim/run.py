@@ -20,6 +20,7 @@ from corgi.sim import limits
 from corgi.sim.checks.findings import NOWHERE, Focus
 from corgi.sim.checks.liveness import Liveness
 from corgi.sim.checks.true_time import HOLD_S
+from corgi.sim.checks.waits import WAIT_S, OpenWaits
 from corgi.sim.clients.available_topic import AvailableTopic
 from corgi.sim.clients.available_topic import wanted as available_wanted
 from corgi.sim.clients.backups import BackupClient
@@ -423,6 +424,7 @@ class _Run:
         """Read everything back from every node."""
         self.cluster.check_repairs()
         self.context.reading = False
+        waits = OpenWaits(self.cluster)
         members = self.cluster.members
         drainers: list[Client] = [Drainer(self.context, node) for node in members]
         drainers += [MemoryTopicReader(self.memory_topic, node) for node in members]
@@ -433,6 +435,9 @@ class _Run:
         if self._run_until(self.world.now + DRAIN_S, lambda: all(d.idle() for d in drainers) and equal()):
             return True
         self.history.unfinished.extend(drainer.describe() for drainer in drainers if not drainer.idle())
+        if self._run_until(self.world.now + WAIT_S, waits.have_ended):
+            return True
+        waits.report()
         return self._until(max(self.world.now, self.phases.seconds_min))
 
     def _run_until(self, limit: float, done: Callable[[], bool]) -> bool:

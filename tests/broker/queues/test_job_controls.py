@@ -12,7 +12,7 @@ from corgi.base.errors import BY_CODE
 from corgi.base.job_headers import EXPIRES_AT, PRIORITY
 from corgi.base.queue_controls import ControlChange
 from corgi.base.records import encode_batch
-from corgi.broker.queues import management
+from corgi.broker.queues import timer_purge
 from corgi.wire.delay_messages import PublishLater
 from corgi.wire.messages import AlterTopic, Produce
 from corgi.wire.queue_messages import (
@@ -298,7 +298,7 @@ def test_raising_a_rate_takes_effect_at_once() -> None:
 
 
 def test_counts_and_purge_work_before_any_worker_and_spare_messages_in_flight(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(management, "CANCELLED_MAX", 2)
+    monkeypatch.setattr(timer_purge, "CANCELLED_MAX", 2)
     world = Jobs()
     world.put(4)
     assert world.counts() == (4, 0, 0, 0)

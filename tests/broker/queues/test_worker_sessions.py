@@ -20,6 +20,7 @@ from corgi.broker.queues.settlement.leasing import Leasing
 from corgi.broker.queues.settlement.receipts import Receipts
 from corgi.broker.queues.settlement.settling import Settling
 from corgi.broker.queues.storage.queue_files import QueueFiles
+from corgi.broker.service.driver import CoroutineDriver
 from corgi.broker.service.scopes import Scopes
 from corgi.broker.service.steps import Steps
 from corgi.delivery.turns import Turn
@@ -59,6 +60,7 @@ class Host:
         self.counter = 0
         self.scopes = Scopes(self)
         self.steps = Steps(self.later, self.scopes)
+        self.driver = CoroutineDriver(self.later, self.scopes)
         self.alone = False  # if set, the node cannot reach a majority
         router = SimpleNamespace(to_read=lambda topic, partition: (GROUP, self.machine.partitions[topic, partition]))
         values = SimpleNamespace(get=lambda group, slot, job, urgent, held: self.values[slot])

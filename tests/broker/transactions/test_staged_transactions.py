@@ -10,6 +10,7 @@ from staged_fixture import LIFE_MS, Sender, StagedFixture
 from transaction_fixture import Caller, code
 
 from corgi.base.ids import NodeId, Offset
+from corgi.broker.service.futures import Future
 from corgi.broker.transactions.in_doubt import STRAY_S
 from corgi.broker.transactions.record_format import Phase
 from corgi.state.fingerprint import fingerprint
@@ -52,7 +53,12 @@ def test_lagging_node_does_not_abort_a_committed_transaction(monkeypatch: pytest
     sender = world.begin(2)
     coordinator, other = world.decisions(2), world.decisions(3)
     mark = coordinator.mark
-    coordinator.mark = lambda groups, *what: mark(groups[:1], *what[:-1], lambda *_: None)
+
+    def mark_first_group_and_hang(groups, *arguments):
+        mark(groups[:1], *arguments)
+        return Future()
+
+    coordinator.mark = mark_first_group_and_hang
     message = sender.message(b"x")
     sender.caller.ask(*message)
     world.cluster.run(0.1)

@@ -6,6 +6,7 @@ import pytest
 from transaction_fixture import Caller, TransactionFixture, code, end_of, opened
 
 from corgi.base.ids import NodeId
+from corgi.broker.service.futures import Future
 from corgi.broker.transactions.record_format import Phase
 from corgi.broker.transactions.transactions import LAST_ONE
 from corgi.state.fingerprint import fingerprint
@@ -18,7 +19,7 @@ def mute(world: TransactionFixture, *nodes: int) -> None:
     """Stop these nodes from proposing markers until they restart."""
     for node in nodes:
         decisions = world.cluster.nodes[NodeId(node)].services.transactions.decisions
-        decisions.mark = lambda *_args, **_more: None  # type: ignore[method-assign]
+        decisions.mark = lambda *_args, **_more: Future()  # type: ignore[method-assign]
 
 
 @pytest.mark.parametrize("commit", [True, False])

@@ -185,9 +185,9 @@ def test_empty_transaction_writes_each_phase_once(monkeypatch: pytest.MonkeyPatc
     write = Decisions.write
     written: list[int] = []
 
-    def spy(self: Decisions, name: str, before: Any, after: TransactionState, *more: Any) -> None:
+    def spy(self: Decisions, name: str, before: Any, after: TransactionState, *more: Any) -> Any:
         written.append(after.state)
-        write(self, name, before, after, *more)
+        return write(self, name, before, after, *more)
 
     monkeypatch.setattr(Decisions, "write", spy)
     assert producer.begin() == "ok"
@@ -203,9 +203,9 @@ def test_the_next_transaction_follows_without_a_record_of_the_end(monkeypatch: p
     written: list[int] = []
     write = Decisions.write
 
-    def spy(self: Decisions, name: str, before: Any, after: TransactionState, *more: Any) -> None:
+    def spy(self: Decisions, name: str, before: Any, after: TransactionState, *more: Any) -> Any:
         written.append(after.state)
-        write(self, name, before, after, *more)
+        return write(self, name, before, after, *more)
 
     monkeypatch.setattr(Decisions, "write", spy)
     for value in (b"a", b"b"):
@@ -303,7 +303,7 @@ def test_epochs_that_run_out_lead_to_a_new_producer_id() -> None:
     decisions = node.services.transactions.decisions
     found = decisions.get("payments")
     assert found is not None
-    decisions.write("payments", found, msgspec.structs.replace(found, epoch=32_766), 1.0, lambda *_: None)
+    node.driver.spawn(decisions.write("payments", found, msgspec.structs.replace(found, epoch=32_766), 1.0))
     node.turns()
     second = Producer(node)
     assert second.id != first.id

@@ -13,6 +13,7 @@ import corgi
 from corgi import Verdict
 from corgi._internal import LeaseTerms, Lender, open_lender, settler_of
 from corgi.broker.queues.steering.cancellation import Cancellations
+from corgi.broker.service.futures import Future
 from corgi.client.transport.requests import route_of
 from corgi.integration import PollTerms, poll_leases
 from waiting import PATIENCE_S, eventually
@@ -63,7 +64,12 @@ async def test_stream_blocks_its_key_until_its_lease_ends(mq, name, virtual_clus
 async def test_stream_blocks_its_key_if_leader_and_operator_die_after_the_write(mq, name, virtual_cluster, monkeypatch):
     await topic_with(mq, name, *JOBS)
     written = []
-    monkeypatch.setattr(Cancellations, "_stop_worker", lambda *_: written.append(True))
+
+    async def hang(*_):
+        written.append(True)
+        await Future()
+
+    monkeypatch.setattr(Cancellations, "_stop_worker", hang)
     async with stream_with_job(mq, name) as (lender, _):
         call = asyncio.create_task(mq.jobs.cancel(f"{name}/0@0", **G))
         await eventually(lambda: written)
@@ -92,11 +98,12 @@ async def extend_during_cancel(monkeypatch, mq, topic, receipt):
     """Return the error of an extension that the leader receives after it has submitted the job's cancellation."""
     settle, submitted = Cancellations._settle, []
 
-    def slow_settle(self, *arguments, **options):
+    async def slow_settle(self, *arguments):
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(self._host, "submit", partial(self._host.submit, wait_s=1.0))
-            settle(self, *arguments, **options)
+            settled = self._host.driver.start(settle(self, *arguments))
         submitted.append(True)
+        await settled
 
     monkeypatch.setattr(Cancellations, "_settle", slow_settle)
     cancel = asyncio.create_task(mq.jobs.cancel(f"{topic}/0@0", **G))

@@ -17,9 +17,9 @@ from corgi.base.levels import Level
 from corgi.broker.access.check import Check, Narrowed
 from corgi.broker.access.entries import Entry, NameOf
 from corgi.wire.catalog import reply_of
-from corgi.wire.messages import WireMessage, WireRequest
+from corgi.wire.messages import WireMessage
 
-M = TypeVar("M", bound=WireRequest)
+M = TypeVar("M", bound=WireMessage)
 Method = TypeVar("Method", bound=Callable[..., Any])
 
 Permission = Callable[[Check, M, memoryview], Narrowed | None]
@@ -42,7 +42,7 @@ class Feature(NamedTuple):
 class Declaration:
     """The arguments of ``handles``. ``filters`` has the filter of each type of reply or push."""
 
-    request: type[WireRequest]
+    request: type[WireMessage]
     permission: Permission[Any] | None
     feature: Feature | None
     audit: AuditRule[Any] | None
@@ -56,6 +56,7 @@ class DeclaredMethod(NamedTuple):
 
     name: str
     takes_payload: bool
+    returns_reply: bool
     declaration: Declaration
 
 
@@ -94,8 +95,12 @@ def handles(
 ) -> Callable[[Method], Method]:
     """Declare a method of a service as the handler of a request.
 
-    The method takes ``client``, ``correlation`` and the request, and ``payload`` if the request has one. It stays an
-    ordinary method: code that calls it directly gets none of the checks below.
+    The method takes ``client`` and the request, and ``payload`` if the request has one. It is a coroutine that returns
+    the reply (``service/replies``), or a function that checks the request and returns such a coroutine. A CorgiError
+    from the coroutine is sent in the reply, and one from the function as an ErrorReply: nothing has been written.
+    On a hot path, the method instead returns None, takes ``correlation`` after ``client``, and replies itself.
+
+    It stays an ordinary method: code that calls it directly gets none of the checks below.
 
     Args:
         request: The message class.
@@ -137,7 +142,9 @@ class _PendingMethod:
         self.declarations: list[Declaration] = []
 
     def __set_name__(self, owner: Any, name: str) -> None:
-        takes_payload = "payload" in inspect.signature(self._function).parameters
-        added = [DeclaredMethod(name, takes_payload, declaration) for declaration in self.declarations]
+        signature = inspect.signature(self._function)
+        takes_payload = "payload" in signature.parameters
+        returns_reply = signature.return_annotation not in (None, "None", signature.empty)
+        added = [DeclaredMethod(name, takes_payload, returns_reply, declaration) for declaration in self.declarations]
         owner._declared_methods = (*declared_methods(owner), *added)
         setattr(owner, name, self._function)

@@ -20,6 +20,7 @@ from corgi.base.ports import (
 from corgi.broker.groups.group import Group
 from corgi.broker.options import NodeOptions
 from corgi.broker.service.changes import GroupChanges
+from corgi.broker.service.driver import CoroutineDriver
 from corgi.broker.service.scopes import Owner, Scopes
 from corgi.state.catalog import Catalog
 
@@ -57,6 +58,7 @@ class NodeContext:
         self.counters: dict[str, float] = {}
         self.events: deque[tuple[float, str, int, str]] = deque(maxlen=EVENTS_MAX)
         self.scopes = Scopes(self, self._topic_name)
+        self.driver = CoroutineDriver(self.later, self.scopes)
         self._later: list[tuple[Owner, Callable[[], None]]] = []
         self._wake = clock.now()
 

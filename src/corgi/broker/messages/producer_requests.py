@@ -30,7 +30,7 @@ class ProducerRequests(Service):
         if self._producers.ready:
             self._give(client, correlation, message)
         else:
-            self._producers.prepare(lambda: self._give(client, correlation, message))
+            self._producers.prepare().when_done(lambda _: self._give(client, correlation, message))
 
     def _give(self, client: ClientSession, correlation: int, message: InitProducer) -> None:
         if client.closed:

@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from typing import Any
 
 from corgi.base.levels import Level
 from corgi.base.ports import ClientSession, Message
 from corgi.broker.access.declarations import Declaration, DeclaredMethod, Feature, declared_methods
 from corgi.broker.service.host import ServiceHost
+from corgi.broker.service.replies import answer, failure_reply
 from corgi.broker.service.service import Service
+from corgi.wire.catalog import reply_of
 
 Handler = Callable[[ClientSession, int, Message, memoryview], None]
 
@@ -18,18 +20,33 @@ def handlers_of(service: Service, host: ServiceHost) -> Iterator[tuple[Declarati
     """Yield each request that the service or one of its parts declares, with its handler."""
     for owner in (service, *service.handler_parts()):
         for declared in declared_methods(owner):
-            handler = _as_handler(getattr(owner, declared.name), declared)
+            handler = _as_handler(getattr(owner, declared.name), declared, host)
             feature = declared.declaration.feature
             if feature is not None:
                 handler = _requiring(feature, handler, host)
             yield declared.declaration, handler
 
 
-def _as_handler(method: Callable[..., None], declared: DeclaredMethod) -> Handler:
+def _as_handler(method: Callable[..., Any], declared: DeclaredMethod, host: ServiceHost) -> Handler:
     """Adapt a declared method to the arguments with which the node calls every handler."""
+    if declared.returns_reply:
+        return _driven(method, declared, host)
     if declared.takes_payload:
         return method
     return lambda client, correlation, message, _: method(client, correlation, message)
+
+
+def _driven(method: Callable[..., Awaitable[Any]], declared: DeclaredMethod, host: ServiceHost) -> Handler:
+    failed = failure_reply(reply_of(declared.declaration.request))
+
+    def start(client: ClientSession, correlation: int, message: Message, payload: memoryview) -> None:
+        if declared.takes_payload:
+            reply = method(client, message, payload)
+        else:
+            reply = method(client, message)
+        host.driver.spawn(answer(client, correlation, reply, failed))
+
+    return start
 
 
 def _requiring(feature: Feature, handler: Handler, host: ServiceHost) -> Handler:

@@ -103,6 +103,7 @@ class Requests:
     def session_closed(self, session: ClientSession) -> None:
         """Release everything that belongs to a client, except for writes in progress."""
         self._notify("client_closed", session)
+        self._host.driver.client_closed(session)
 
     def session_drained(self, session: ClientSession) -> None:
         """Resume sending to a client whose buffer has drained."""

@@ -201,7 +201,7 @@ class Services:
         self.key_indexes = KeyIndexes(node, self.delivering)
         self.queue_files = QueueFiles(node, self.key_indexes, self.delivering)
         self.led_partitions = LedPartitions(node, self.router, self.delivering, self.key_indexes, self.queue_files)
-        lookup = Lookup(node.steps, node.values.read)
+        lookup = Lookup(node, node.values.read)
         letters = DeadLetters(node, node.values.read, self.administration)
         boundaries = Boundaries(node, node.values.read)
         self.limits = Limits(

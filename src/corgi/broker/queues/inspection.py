@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from functools import partial
 from hashlib import blake2b
+from typing import cast
 
-from corgi.base.errors import BY_NUMBER, NOT_LEADER, OK, TIMEOUT
+from corgi.base.errors import OK, CorgiError
 from corgi.base.limits import MIB
 from corgi.base.ports import ClientSession
 from corgi.broker.access.declarations import handles
@@ -22,13 +22,10 @@ from corgi.broker.queues.sessions import index_of
 from corgi.broker.service.bounds import timeout_s
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.service import Service
-from corgi.broker.service.tasks import WAIT, Steps, Task
+from corgi.broker.service.tasks import WAIT, Steps, Task, run_task
 from corgi.wire.queue_messages import FindQueues, FindQueuesReply
 
 STEP_COST = MIB // 2
-_NOTHING = Listing(0, ())
-
-Reply = Callable[[int, str, Listing], None]
 
 
 class Inspection(Service):
@@ -38,29 +35,21 @@ class Inspection(Service):
         self._indexes = indexes
 
     @handles(FindQueues, permission=consumes)
-    def find(self, client: ClientSession, correlation: int, message: FindQueues) -> None:
+    async def find(self, client: ClientSession, message: FindQueues) -> FindQueuesReply:
         """Reply once the key index covers everything that was published before the request."""
         began = self._host.clock.now()
-
-        def reply(error: int, text: str, listing: Listing = _NOTHING) -> None:
-            if not client.closed:
-                text = text or (BY_NUMBER[error].meaning if error else "")
-                resume = None if message.after is None else _sealed(listing.resume, self._host.options.incarnation)
-                answer = FindQueuesReply(error, text, listing.total, listing.found, listing.exact, resume)
-                client.reply(correlation, answer)
-
-        def failed(part: Partition, error: Exception) -> None:
-            part.scope.fail(error)
-            reply(NOT_LEADER, "the partition's key index is being rebuilt")
-
-        def go(part: Partition) -> None:
+        async with self._led.leading(message.topic, message.partition) as part:
             index_of(part)
-            Task(partial(self._find, part, message, began, reply), part.wake, partial(failed, part))
+            listing = await run_task(partial(self._find, part, message, began), part.wake)
+        resume = None
+        if message.after is not None:
+            resume = _sealed(listing.resume, self._host.options.incarnation)
+        return FindQueuesReply(OK, "", listing.total, listing.found, listing.exact, resume)
 
-        self._led.with_partition(message.topic, message.partition, go, reply)
-
-    def _find(self, part: Partition, message: FindQueues, began: float, reply: Reply, task: Task) -> Steps[None]:
-        index, end, clock = index_of(part), part.log.end, self._host.clock
+    def _find(self, part: Partition, message: FindQueues, began: float, task: Task) -> Steps[Listing]:
+        index = index_of(part)
+        end = part.log.end
+        clock = self._host.clock
         deadline = began + timeout_s(message.timeout_ms)
         settled = self._led.settled(part, message.group)
         while index.awaits(settled.floor, end) and not part.ended and clock.now() < deadline:
@@ -68,14 +57,15 @@ class Inspection(Service):
             yield WAIT
 
         def worker_of(name: int) -> str:
-            work = part.works.get(message.group)
-            return "" if work is None else work.worker_of(name)
+            consumers = part.works.get(message.group)
+            return "" if consumers is None else consumers.worker_of(name)
 
         def out_of_time() -> bool:
             return message.budget_ms > 0 and (clock.now() - began) * 1000 >= message.budget_ms
 
         read = partial(part.shared.values.get, part.group, waiter=task, urgent=False, held=False)
-        removals, date_of = RemovalCheck(part.log, read), self._host.groups[part.group].machine.date_of
+        removals = RemovalCheck(part.log, read)
+        date_of = self._host.groups[part.group].machine.date_of
         lister = Lister(index, settled, end, worker_of, date_of, removals if message.stored else None)
         if message.queue is not None:
             steps = lister.one(message.queue, message.most)
@@ -87,10 +77,9 @@ class Inspection(Service):
             try:
                 next(steps)
             except StopIteration as finished:
-                reply(OK, "", finished.value)
-                return
+                return cast("Listing", finished.value)
             yield WAIT if removals.waiting else STEP_COST
-        reply(NOT_LEADER if part.ended else TIMEOUT, "", _NOTHING)
+        raise CorgiError("timeout")
 
 
 def _sealed(key_hash: int, secret: bytes) -> bytes:

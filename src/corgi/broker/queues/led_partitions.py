@@ -10,22 +10,23 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from functools import partial
-from typing import Any, Protocol
 
 from corgi.base import levels, settled_by
 from corgi.base.command import CommandKind
 from corgi.base.errors import BY_NUMBER, NOT_LEADER, CorgiError
 from corgi.base.ids import FIRST_USER_TOPIC, GroupId, Offset, TopicId
 from corgi.base.limits import MIB
-from corgi.base.ports import ClientSession, Message
 from corgi.broker.key_index.index import KeyIndex
 from corgi.broker.key_index.runs import DamagedRun
 from corgi.broker.key_index.service import KeyIndexes
+from corgi.broker.queues.leading import Leading
 from corgi.broker.queues.partition import DISPATCHER, Capacity, GroupConsumers, Partition, Shared
 from corgi.broker.queues.settlement.settlements import SUBMIT_S, submit_settlement
 from corgi.broker.queues.storage.batch_cache import BatchCache
 from corgi.broker.queues.storage.queue_files import QueueFiles
+from corgi.broker.service import waits
 from corgi.broker.service.delivering import DeliveryService
+from corgi.broker.service.futures import Future
 from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.scopes import is_refusal
@@ -46,21 +47,6 @@ MEMORY_BYTES = 16 * MIB  # recent messages of queues with many readers
 
 Answer = Callable[[int, str], None]  # error number, message
 Ended = Callable[[Partition, int, str], None]
-
-
-class Reply(Protocol):
-    def __call__(self, error: int, text: str, /, *fields: Any) -> None:
-        """Send a reply with these fields."""
-
-
-def replier(client: ClientSession, correlation: int, kind: Callable[..., Message]) -> Reply:
-    """Return the function that answers a request. An error without a text gets its standard meaning."""
-
-    def reply(error: int, text: str, /, *fields: Any) -> None:
-        if not client.closed:
-            client.reply(correlation, kind(error, text or (BY_NUMBER[error].meaning if error else ""), *fields))
-
-    return reply
 
 
 class LedPartitions(Service):
@@ -135,23 +121,20 @@ class LedPartitions(Service):
         else:
             part.waiting.append(proceed)
 
-    def resume(self, part: Partition, then: Callable[[], None], answer: Answer) -> None:
-        """Continue a request after a wait, as ``with_partition`` does, unless the partition has ended."""
-        if part.ended:
-            answer(NOT_LEADER, "")
-        else:
-            self.with_partition(part.log.topic, part.log.partition, lambda _: then(), answer)
+    def leading(self, topic: TopicId, partition: int) -> Leading:
+        """Return the block in which a coroutine works on a partition: ``async with led.leading(...) as part``.
 
-    def after_barrier(self, part: Partition, then: Callable[[], None], answer: Answer) -> None:
-        """Call ``then`` once every earlier write is applied here, if this node still leads."""
+        Entering it waits until the partition can be used. The block runs in the partition's scope, and is left with
+        CorgiError "not-leader" if the partition ends during a wait or its state fails.
 
-        def passed(outcome: Outcome) -> None:
-            if outcome.error:
-                answer(outcome.error, outcome.detail)
-            else:
-                self.resume(part, then, answer)
+        Raises:
+            CorgiError: This node cannot dispatch for the partition.
+        """
+        return Leading(self._host, self._partition(topic, partition))
 
-        self._host.submit(part.group, CommandKind.BARRIER, b"", passed, timeout_s=SUBMIT_S, fence=part.ballot)
+    def barrier(self, part: Partition) -> Future[Outcome]:
+        """Wait until every earlier write is applied here. It fails unless this node still leads."""
+        return waits.barrier(self._host, part.group, timeout_s=SUBMIT_S, fence=part.ballot)
 
     def _partition(self, topic: TopicId, partition: int) -> Partition:
         number, log = self._router.to_read(topic, partition)
@@ -308,6 +291,12 @@ class LedPartitions(Service):
 
         key = SettledKey(group, part.log.topic, part.log.partition)
         submit_settlement(self._host, part.group, key, settlement, applied, part.ballot)
+
+    def write(self, part: Partition, group: str, settlement: Settlement) -> Future[None]:
+        """Like ``write_settlement``, for a coroutine."""
+        written: Future[None] = Future()
+        self.write_settlement(part, group, settlement, written.finish)
+        return written
 
     def find_consumers(self, key: SettledKey) -> GroupConsumers | None:
         """Return the state of a group, with its newest settled set, if this node dispatches for it."""

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Generator, Iterable, Iterator
-from itertools import chain
 
 from corgi.base.batch import parse_header
 from corgi.base.command import Buffer
@@ -12,7 +11,9 @@ from corgi.base.compiled_codec import DecodedRecord
 from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId, Offset, Slot
 from corgi.base.records import iter_batch
-from corgi.broker.service.steps import Steps
+from corgi.broker.service.futures import Future
+from corgi.broker.service.host import ServiceHost
+from corgi.broker.service.waits import stepwise
 from corgi.delivery.ports import ReadValue
 from corgi.state.index import Entry, PartitionLog
 
@@ -22,31 +23,25 @@ Found = dict[Offset, DecodedRecord]
 class Lookup:
     """See the module."""
 
-    def __init__(self, steps: Steps, read: ReadValue) -> None:
-        self._steps = steps
+    def __init__(self, host: ServiceHost, read: ReadValue) -> None:
+        self._host = host
         self._read = read
 
-    def find(self, group: GroupId, log: PartitionLog, offsets: Iterable[Offset], then: Callable[[Found], None]) -> None:
-        """Call ``then`` with the records that are stored and readable."""
-        self._steps.run(self._go(group, log, deque(sorted(offsets)), {}, then))
-
-    def _go(
-        self, group: GroupId, log: PartitionLog, left: deque[Offset], found: Found, then: Callable[[Found], None]
-    ) -> Iterator[None]:
-        while left and (i := log.find(left[0])) < log.count:  # batches may move between two steps
+    async def find(self, group: GroupId, log: PartitionLog, offsets: Iterable[Offset]) -> Found:
+        """Return the records that are stored and readable."""
+        left = deque(sorted(offsets))
+        records: Found = {}
+        while left and (position := log.find(left[0])) < log.count:  # batches may move during a wait
             if left[0] < log.start:
                 left.popleft()
                 continue
-            entry = log.entry(i)
-
-            def arrived(value: Buffer | CorgiError, entry: Entry = entry) -> None:
-                self._steps.run(chain(_take(entry, value, left, found), self._go(group, log, left, found, then)))
-
-            value = self._read(group, entry.slot, arrived)
+            entry = log.entry(position)
+            arrival: Future[Buffer | CorgiError] = Future()
+            value = self._read(group, entry.slot, arrival.resolve)
             if value is None:
-                return
-            yield from _take(entry, value, left, found)
-        then(found)
+                value = await arrival
+            await stepwise(self._host, _take(entry, value, left, records))
+        return records
 
 
 class RemovalCheck:

@@ -12,19 +12,18 @@ holds is reported as unconfirmed, and may still start.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Collection, Iterable
 from typing import NamedTuple, cast
 
 from corgi.base.errors import NOT_LEADER
 from corgi.broker.queues.partition import GroupConsumers
 from corgi.broker.queues.workers import Worker
+from corgi.broker.service.futures import Future
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.service import Service
 
 ANSWER_S = 4.0  # longer than the grace period of a disconnected worker, after which its messages return anyway
 CHECK_S = 0.1
-
-Revoked = Callable[[set[int]], None]  # receives the messages that are still in flight and may not have started
 
 
 class _Revocation(NamedTuple):
@@ -35,7 +34,7 @@ class _Revocation(NamedTuple):
     asked: dict[Worker, None]
     confirmed: set[Worker]
     deadline: float
-    then: Revoked
+    unconfirmed: Future[set[int]]
 
     def concerns(self, worker: Worker) -> bool:
         if self.offsets is None:
@@ -51,12 +50,13 @@ class Revocations(Service):
         self._pending: list[_Revocation] = []
         self._check_at = 0.0
 
-    def revoke(self, work: GroupConsumers, offsets: Collection[int] | None, then: Revoked) -> None:
+    def revoke(self, work: GroupConsumers, offsets: Collection[int] | None) -> Future[set[int]]:
         """Take back these messages, or all if None, unless they have started. The caller withholds them meanwhile.
 
-        ``then`` is called once every worker has answered, after ANSWER_S, or when the partition has ended.
+        The wait ends once every worker has answered, after ANSWER_S, or when the partition has ended. Its result is
+        the messages that are still in flight and may not have started.
         """
-        revocation = _Revocation(work, offsets, {}, set(), self._host.clock.now() + ANSWER_S, then)
+        revocation = _Revocation(work, offsets, {}, set(), self._host.clock.now() + ANSWER_S, Future())
         for worker in cast("Iterable[Worker]", work.workers.values()):
             if worker.attachment.revocable and revocation.concerns(worker):
                 revocation.asked[worker] = None
@@ -64,6 +64,7 @@ class Revocations(Service):
         self._pending.append(revocation)
         self.wake()
         self._finish_answered()
+        return revocation.unconfirmed
 
     def attached(self, worker: Worker, *, withdrawn: bool) -> None:
         """Handle a worker's attach request, after the messages that it no longer lists have been taken back."""
@@ -94,13 +95,14 @@ class Revocations(Service):
 
     def _finish_answered(self) -> None:
         now = self._host.clock.now()
-        pending, self._pending = self._pending, []
+        pending = self._pending
+        self._pending = []
         for revocation in pending:
             waits = any(map(revocation.concerns, revocation.asked))
             if waits and now < revocation.deadline and not revocation.work.part.ended:
                 self._pending.append(revocation)
             else:
-                revocation.then(_unconfirmed(revocation))
+                revocation.unconfirmed.resolve(_unconfirmed(revocation))
 
 
 def _notify(worker: Worker) -> None:

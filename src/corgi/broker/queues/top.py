@@ -10,11 +10,11 @@ Invariant: nothing is kept per queue, and the cost of a check hardly grows with 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Container, Iterable
 from heapq import nlargest
 
 from corgi.auth.access import Operation
-from corgi.base.errors import BY_NUMBER, OK
+from corgi.base.errors import OK
 from corgi.base.ids import Offset
 from corgi.base.ports import ClientSession
 from corgi.broker.access.declarations import handles
@@ -24,7 +24,7 @@ from corgi.broker.access.permissions import (
 from corgi.broker.key_index.index import UNREADABLE, KeyIndex
 from corgi.broker.key_index.names import is_keyless
 from corgi.broker.queues.led_partitions import LedPartitions
-from corgi.broker.queues.lookup import Found, Lookup
+from corgi.broker.queues.lookup import Lookup
 from corgi.broker.queues.partition import Partition
 from corgi.broker.queues.sessions import index_of
 from corgi.broker.service.host import ServiceHost
@@ -141,33 +141,33 @@ class HotQueues(Service):
         return heat
 
     @handles(FindHotQueues, permission=on_topic(Operation.READ))
-    def find(self, client: ClientSession, correlation: int, message: FindHotQueues) -> None:
+    async def find(self, client: ClientSession, message: FindHotQueues) -> FindHotQueuesReply:
         """Reply with the busiest queues, and with those that have a queue file."""
-
-        def reply(error: int, text: str, over_ms: int = 0, total: int = 0, found: Iterable[HotQueue] = ()) -> None:
-            if not client.closed:
-                text = text or (BY_NUMBER[error].meaning if error else "")
-                client.reply(correlation, FindHotQueuesReply(error, text, over_ms, total, tuple(found)))
-
-        def go(part: Partition) -> None:
+        async with self._led.leading(message.topic, message.partition) as part:
             now = self._host.clock.now()
             heat = self._heat(part, now)
             files = {file.queue: file.key or b"" for file in part.shared.files.of(part.log)}
             counts = {**dict.fromkeys(files, 0), **dict(heat.hottest(message.most))}
-            over_ms, total = int(heat.over_s(now) * 1000), heat.total + heat.total_before
+            over_ms = int(heat.over_s(now) * 1000)
+            total = heat.total + heat.total_before
             heat.keys.update(files)
             unnamed = heat.newest([name for name in counts if name not in heat.keys])
+            records = await self._lookup.find(part.group, part.log, unnamed.values())
+            for name, offset in unnamed.items():
+                if offset in records:
+                    heat.keys[name] = records[offset].key or b""
+            hot = [
+                HotQueue(heat.keys[name], count, _tier_of(name, part, files))
+                for name, count in counts.items()
+                if name in heat.keys
+            ]
+            hot.sort(key=lambda queue: -queue.count)
+            return FindHotQueuesReply(OK, "", over_ms, total, tuple(hot))
 
-            def tier(name: int) -> str:
-                return "file" if name in files else "memory" if name in part.in_memory else "log"
 
-            def found(records: Found) -> None:
-                heat.keys.update({name: records[at].key or b"" for name, at in unnamed.items() if at in records})
-                hot = [
-                    HotQueue(heat.keys[name], count, tier(name)) for name, count in counts.items() if name in heat.keys
-                ]
-                reply(OK, "", over_ms, total, sorted(hot, key=lambda one: -one.count))
-
-            self._lookup.find(part.group, part.log, unnamed.values(), found)
-
-        self._led.with_partition(message.topic, message.partition, go, reply)
+def _tier_of(name: int, part: Partition, files: Container[int]) -> str:
+    if name in files:
+        return "file"
+    if name in part.in_memory:
+        return "memory"
+    return "log"

@@ -13,6 +13,7 @@ from corgi.base.command import CommandKind
 from corgi.base.errors import NOT_LEADER, CorgiError
 from corgi.base.ids import GroupId
 from corgi.base.ports import ClientSession
+from corgi.broker.service.futures import Future
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.service import Service
 from corgi.state.outcomes import Outcome
@@ -86,6 +87,13 @@ class Barriers(Service):
         for group in groups:
             self._submit(barrier, group, timeout_s)
         return barrier
+
+    async def passed(self, client: ClientSession, groups: Collection[GroupId], timeout_s: float) -> dict[GroupId, int]:
+        """Like ``confirm``, for a coroutine, which is stopped if the client disconnects. Return the groups' errors."""
+        errors: Future[dict[GroupId, int]] = Future()
+        with self._host.driver.while_connected(client):
+            self.confirm(client, groups, timeout_s, errors.resolve)
+            return await errors
 
     def client_closed(self, client: ClientSession) -> None:
         for barrier in list(self._by_client.get(client, ())):

@@ -12,6 +12,7 @@ from corgi.base.ports import Clock, Random
 from corgi.base.replica_sets import ReplicaSet
 from corgi.broker.options import NodeOptions
 from corgi.broker.service.changes import GroupChanges
+from corgi.broker.service.driver import CoroutineDriver
 from corgi.broker.service.fence import Fence
 from corgi.broker.service.scopes import Scopes
 from corgi.broker.service.steps import Steps
@@ -158,6 +159,9 @@ class ServiceHost(Protocol):
 
     @property
     def scopes(self) -> Scopes: ...
+
+    @property
+    def driver(self) -> CoroutineDriver: ...
 
     @property
     def steps(self) -> Steps: ...

@@ -6,12 +6,14 @@ before the first id. After that, the last issued id is enough.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 
 from corgi.broker.service.answers import QueryKind
+from corgi.broker.service.futures import Future
 from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.service.producer_ids import ProducerIds
-from corgi.broker.service.queries import Queries, QueryResults
+from corgi.broker.service.queries import Queries
+from corgi.broker.service.shared_operations import SharedOperations
 
 LEARN_S = 5.0
 
@@ -26,34 +28,28 @@ LOG_TIME = QueryKind(6, type(None), int, _log_time)
 class NewProducers:
     """Issues producer ids once the log times are known."""
 
-    __slots__ = ("_host", "_ids", "_log_time_ms", "_queries", "_waiting")
+    __slots__ = ("_host", "_ids", "_learning", "_log_time_ms", "_queries")
 
     def __init__(self, host: ServiceHost, queries: Queries) -> None:
         self._host = host
         self._queries = queries
         self._ids = ProducerIds(host.options.node, host.options.boot)
         self._log_time_ms: int | None = None  # the highest of all groups, read after startup
-        self._waiting: list[Callable[[], None]] = []
+        self._learning: SharedOperations[None, None] = SharedOperations(host.driver)
 
     @property
     def ready(self) -> bool:
         """Whether ``next`` may be called. If not, call ``prepare``."""
         return self._log_time_ms is not None
 
-    def prepare(self, then: Callable[[], None]) -> None:
-        """Fetch the log times, and call ``then`` when ready."""
+    def prepare(self) -> Future[None]:
+        """Fetch the log times. Afterwards, ``ready`` is true."""
+        return self._learning.join(None, self._learn)
 
-        def on_results(found: QueryResults[int]) -> None:
-            self._log_time_ms = max(found.all(), default=0)
-            waiting, self._waiting = self._waiting, []
-            for call in waiting:
-                call()
-
-        self._waiting.append(then)
-        if len(self._waiting) > 1:
-            return
+    async def _learn(self) -> None:
         everywhere = dict.fromkeys(self._queries.everywhere())
-        self._queries.ask(None, LOG_TIME, everywhere, LEARN_S, on_results, current=False)
+        log_times = await self._queries.query(None, LOG_TIME, everywhere, LEARN_S, current=False)
+        self._log_time_ms = max(log_times.all(), default=0)
 
     def next(self) -> int | None:
         """Return an id, or None if this millisecond's ids are used up; retry in the next."""

@@ -18,6 +18,7 @@ Invariant: ``done`` is called exactly once, by the deadline, unless the requesti
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
+from contextlib import nullcontext
 from functools import partial
 from typing import Any, Generic, TypeVar
 
@@ -34,9 +35,11 @@ from corgi.base.ids import GroupId, NodeId
 from corgi.base.ports import ClientSession
 from corgi.broker.service.answers import UNSUPPORTED, Answers, QueryKind, Send
 from corgi.broker.service.barriers import memory_in_use
+from corgi.broker.service.futures import Future
 from corgi.broker.service.host import PaxosGroup, ServiceHost, replicas_of
 from corgi.broker.service.peer_handlers import PeerHandlers
 from corgi.broker.service.service import Service
+from corgi.broker.service.waits import Deadline
 from corgi.paxos.messages import Answer, Question
 
 SINCE_VERSION = 4  # the first peer protocol version with queries
@@ -175,6 +178,44 @@ class Queries(Service):
         self._check_at = 0.0
 
     # -- sending -------------------------------------------------------------------------------------------------------
+
+    async def query(
+        self,
+        client: ClientSession | None,
+        kind: QueryKind[Q, R],
+        asked: Mapping[GroupId, Q],
+        timeout_s: float,
+        *,
+        current: bool = True,
+        topics: bool = False,
+    ) -> QueryResults[R]:
+        """Like ``ask``, for a coroutine. The coroutine is stopped if ``client`` disconnects."""
+        results: Future[QueryResults[R]] = Future()
+        with nullcontext() if client is None else self._host.driver.while_connected(client):
+            self.ask(client, kind, asked, timeout_s, results.resolve, current=current, topics=topics)
+            return await results
+
+    async def query_one(
+        self, kind: QueryKind[Q, R], group: GroupId, question: Q, timeout_s: float, *, current: bool = True
+    ) -> R | None:
+        """Query one group, and return its first row, if any. Raises CorgiError if the group fails."""
+        results = await self.query(None, kind, {group: question}, timeout_s, current=current)
+        results.check()
+        return next(iter(results.all()), None)
+
+    async def query_all(
+        self, client: ClientSession | None, kind: QueryKind[Q, R], question: Q, timeout_s: float
+    ) -> QueryResults[R]:
+        """Like ``query`` with ``topics``, for every group that may hold data."""
+        deadline = Deadline(self._host, timeout_s)
+        durable = list(self._host.options.durable)
+        results = await self.query(client, kind, dict.fromkeys(durable, question), timeout_s, topics=True)
+        others = [group for group in self.everywhere() if group not in durable]  # certain only now
+        if others and not results.errors:
+            more = await self.query(client, kind, dict.fromkeys(others, question), deadline.remaining_s)
+            results.rows.update(more.rows)
+            results.errors.update(more.errors)
+        return results
 
     def ask(
         self,

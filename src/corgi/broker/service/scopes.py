@@ -168,6 +168,7 @@ class Scope:
     def fail(self, error: Exception) -> None:
         """Report an exception, discard the scope's state, and schedule its restart."""
         self.broken = True
+        self.scopes.when_failed(self)
         if not isinstance(error, self.expected):
             self.scopes.record(self, error)
         if self.discard is None:
@@ -192,6 +193,7 @@ class Scopes:
         admit: Called first with every exception. If it raises, the node stops. By default it raises the exception
             again, so that no test can miss a bug. A server replaces it.
         log_traceback: Called once for each distinct cause, with a description of the subject.
+        when_failed: Called with each scope that fails, before its state is discarded.
     """
 
     def __init__(self, host: Reporting, topic_name: Callable[[int], str] = str) -> None:
@@ -201,6 +203,7 @@ class Scopes:
         self.due = inf
         self.admit: Callable[[Exception], None] = _reraise
         self.log_traceback: Callable[[str, Exception], None] = lambda _subject, _error: None
+        self.when_failed: Callable[[Scope], None] = lambda _scope: None
         self._host = host
         self._topic_name = topic_name
         self._paused: dict[Scope, float] = {}  # with the time of the restart

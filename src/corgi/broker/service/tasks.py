@@ -8,6 +8,7 @@ from typing import TypeAlias, TypeVar
 from corgi.base.command import Buffer
 from corgi.base.errors import CorgiError
 from corgi.base.ports import ClientSession, Message
+from corgi.broker.service.futures import Future
 from corgi.delivery.turns import Job, Turn
 
 T = TypeVar("T")
@@ -91,3 +92,14 @@ class Task:
             return False
         turn.spend(1, cost)
         return True
+
+
+def run_task(steps: Callable[[Task], Steps[T]], wake: Callable[[Job], None]) -> Future[T]:
+    """Start a task for a coroutine. The future has what ``steps`` returns or raises."""
+    future: Future[T] = Future()
+
+    def reporting(task: Task) -> Steps[None]:
+        future.resolve((yield from steps(task)))
+
+    Task(reporting, wake, future.fail)
+    return future

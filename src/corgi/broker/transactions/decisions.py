@@ -15,25 +15,25 @@ becomes done, or open again, only after its markers are applied.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from itertools import islice
+from typing import NamedTuple
 
 import msgspec
 
-from corgi.base.command import CommandKind
-from corgi.base.errors import BY_CODE, OK, UNSETTLED
+from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId
 from corgi.base.limits import TRANSACTION_IDLE_S
 from corgi.base.ports import ClientSession
 from corgi.base.wake import NO_WAKE
-from corgi.broker.service.all_of import AllOf
-from corgi.broker.service.fence import Unfenced
+from corgi.broker.service.futures import Future, all_done
 from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.service.queries import Queries, QueryResults
-from corgi.broker.transactions.in_doubt import InDoubt
+from corgi.broker.service.shared_operations import SharedOperations
+from corgi.broker.transactions.in_doubt import InDoubt, write_marker
 from corgi.broker.transactions.queries import DECIDED, NamedState, Names
 from corgi.broker.transactions.record_format import NEXT, Phase, TransactionState, decode, done, encode, key_of
-from corgi.broker.transactions.records import Records, Then
+from corgi.broker.transactions.records import Records, unless_overtaken
 from corgi.state.transaction_records import TRANSACTION, StoredRecord
 from corgi.state.transaction_rules import EPOCH_MAX, encode_marker
 
@@ -48,6 +48,20 @@ EXPIRED_PER_SCAN = 200
 _replace = msgspec.structs.replace
 
 
+class _Marked(NamedTuple):
+    """A record whose markers this node has applied, and when (monotonic seconds)."""
+
+    record: TransactionState
+    since: float
+
+
+class _Start(NamedTuple):
+    """The epoch and number of the last transaction seen under a name, and the elapsed time of its first record."""
+
+    transaction: tuple[int, int]
+    written_ms: int
+
+
 class Decisions:
     """``live`` has the records that are not done, by name, for each Paxos group on this node."""
 
@@ -56,11 +70,11 @@ class Decisions:
         self.live: dict[GroupId, dict[bytes, TransactionState]] = defaultdict(dict)
         self.records = Records(host, queries)
         self._queries = queries
-        self._marking: dict[bytes, list[Then]] = {}
-        self._marked: dict[bytes, tuple[TransactionState, float]] = {}  # markers that this node applied, and when
-        self._finishing: dict[bytes, list[Then]] = {}
-        self._aborting: set[bytes] = set()
-        self._began: dict[bytes, tuple[tuple[int, int], int]] = {}  # the last transaction seen, and its elapsed time
+        self._marking: SharedOperations[bytes, None] = SharedOperations(host.driver)
+        self._marked: dict[bytes, _Marked] = {}
+        self._finishing: SharedOperations[bytes, None] = SharedOperations(host.driver)
+        self._aborting: SharedOperations[bytes, None] = SharedOperations(host.driver)
+        self._began: dict[bytes, _Start] = {}
         self._phase_since: dict[bytes, tuple[tuple[int, int, int], float]] = {}  # the last phase seen, and since when
         self.wake = NO_WAKE
         self._scan_at = host.clock.now()
@@ -78,119 +92,73 @@ class Decisions:
         body = self.records.get(name).body
         return decode(body) if body else None
 
-    def query_for_display(
-        self,
-        client: ClientSession,
-        asked: Mapping[GroupId, Names],
-        remaining_s: float,
-        then: Callable[[QueryResults[NamedState]], None],
-    ) -> None:
+    async def query_for_display(
+        self, client: ClientSession, asked: Mapping[GroupId, Names], remaining_s: float
+    ) -> QueryResults[NamedState]:
         """Query records for display: a transaction whose markers are applied counts as done. Raises "overloaded"."""
+        results = await self._queries.query(client, DECIDED, asked, remaining_s)
+        for rows in results.rows.values():
+            for position, (name, record) in enumerate(rows):
+                if self.markers_applied(name, record):
+                    rows[position] = NamedState(name, done(record))
+        return results
 
-        def on_reply(found: QueryResults[NamedState]) -> None:
-            for rows in found.rows.values():
-                rows[:] = [
-                    NamedState(one.name, done(one.decided)) if self.markers_applied(*one) else one for one in rows
-                ]
-            then(found)
-
-        self._queries.ask(client, DECIDED, asked, remaining_s, on_reply)
-
-    def write(
-        self, name: str, before: TransactionState | None, after: TransactionState, remaining_s: float, then: Then
+    async def write(
+        self, name: str, before: TransactionState | None, after: TransactionState, remaining_s: float
     ) -> None:
-        """Replace the record ``before``. The result is "unsettled" if another write came first, which ``get`` then
-        sees.
-        """
-        group = self.home(name)
-        found = self.records.get(name)
-        if (decode(found.body) if found.body else None) != before:
-            self._host.later(lambda: then(UNSETTLED, "the transaction was changed concurrently"))
-            return
+        """Replace the record ``before``. Raises "unsettled" if another write came first, which ``get`` then sees."""
+        stored = self.records.get(name)
+        if (decode(stored.body) if stored.body else None) != before:
+            raise CorgiError("unsettled", "the transaction was changed concurrently")
         previous = Phase.DONE if before is None else before.state
         if (previous, after.state) not in NEXT:  # our bug, but it only needs to fail this request
             change = f"transaction {after.number} of {name!r}: {previous.name} becomes {after.state.name}"
-            self._host.note("transaction-wrong", group, change)
-            self._host.later(lambda: then(BY_CODE["invariant-failed"].number, change))
-            return
-        self.records.replace(name, found.version, encode(after), remaining_s, then)
+            self._host.note("transaction-wrong", self.home(name), change)
+            raise CorgiError("invariant-failed", change)
+        await self.records.replace(name, stored.version, encode(after), remaining_s)
 
-    def markers_applied(self, name: str, found: TransactionState) -> bool:
+    def markers_applied(self, name: str, record: TransactionState) -> bool:
         """Return whether the markers of this record are applied, so that it could become done."""
         marked = self._marked.get(key_of(name))
-        if marked is not None and marked[0] == found:
+        if marked is not None and marked.record == record:
             return True
-        return found.state == Phase.STAGED and self._in_doubt.ended(found)
+        return record.state == Phase.STAGED and self._in_doubt.ended(record)
 
-    def write_markers(self, name: str, remaining_s: float, then: Then) -> None:
-        """Write the markers of a decision, and call ``then`` when all are applied, or at once if there is none."""
+    async def write_markers(self, name: str, remaining_s: float) -> None:
+        """Write the markers of the record's decision, if it has one, and wait until all are applied."""
         key = key_of(name)
-        waiting = self._marking.get(key)
-        if waiting is not None:
-            waiting.append(then)
-            return
-        found = self.get(name)
-        if found is None or found.state in (Phase.DONE, Phase.OPEN) or self.markers_applied(name, found):
-            then(OK, "")
-            return
-        if found.state == Phase.STAGED and not self._in_doubt.committed(found):
+        while key not in self._marking:
+            record = self.get(name)
+            if record is None or record.state in (Phase.DONE, Phase.OPEN) or self.markers_applied(name, record):
+                return
+            if record.state != Phase.STAGED or self._in_doubt.committed(record):
+                await self._marking.join(key, self._mark_decided, name, record, remaining_s)
+                return
+            await unless_overtaken(self._in_doubt.settle(name, record, remaining_s))
+        await self._marking[key]
 
-            def settled(error: int, text: str) -> None:
-                if error and error != UNSETTLED:
-                    then(error, text)
-                else:
-                    self.write_markers(name, remaining_s, then)
+    async def _mark_decided(self, name: str, record: TransactionState, remaining_s: float) -> None:
+        await self.mark(record.groups, record, record.state != Phase.ABORT, remaining_s)
+        if self.get(name) == record:
+            self._marked[key_of(name)] = _Marked(record, self._host.clock.now())
+            self.wake()
 
-            self._in_doubt.settle(name, found, remaining_s, settled)
-            return
-        callers = self._marking[key] = [then]
-
-        def marked(error: int, text: str) -> None:
-            if not error and self.get(name) == found:
-                self._marked[key] = found, self._host.clock.now()
-                self.wake()
-            _complete(self._marking, key, callers, error, text)
-
-        self.mark(found.groups, found, found.state != Phase.ABORT, remaining_s, marked)
-
-    def finish(self, name: str, remaining_s: float, then: Then) -> None:
+    def finish(self, name: str, remaining_s: float) -> Future[None]:
         """Write the markers, then mark the record as done."""
-        key = key_of(name)
-        waiting = self._finishing.get(key)
-        if waiting is not None:
-            waiting.append(then)
-            return
-        callers = self._finishing[key] = [then]
+        return self._finishing.join(key_of(name), self._finish, name, remaining_s)
 
-        def marked(error: int, text: str) -> None:
-            found = self.get(name)  # a staged transaction may have been aborted meanwhile
-            if error or found is None or not self.markers_applied(name, found):
-                _complete(self._finishing, key, callers, error, text)
-            else:
-                self.write(name, found, done(found), remaining_s, written)
-
-        def written(error: int, text: str) -> None:
-            _complete(self._finishing, key, callers, OK if error == UNSETTLED else error, text)
-
-        self.write_markers(name, remaining_s, marked)
+    async def _finish(self, name: str, remaining_s: float) -> None:
+        await self.write_markers(name, remaining_s)
+        record = self.get(name)  # a staged transaction may have been aborted meanwhile
+        if record is not None and self.markers_applied(name, record):
+            await unless_overtaken(self.write(name, record, done(record), remaining_s))
 
     def mark(
-        self, groups: tuple[GroupId, ...], found: TransactionState, commit: bool, remaining_s: float, then: Then
-    ) -> None:
+        self, groups: tuple[GroupId, ...], record: TransactionState, commit: bool, remaining_s: float
+    ) -> Future[None]:
         """End the producer's open transaction in ``groups``, and fence its older epochs there."""
-        marks = AllOf(len(groups), then)
-        now_ms = self._host.wall_ms()
-        body = encode_marker(found.producer_id, found.epoch, found.number, now_ms, commit=commit)
-        for group in groups:
-            self._host.submit(
-                group,
-                CommandKind.MARKER,
-                body,
-                marks.ended,
-                timeout_s=remaining_s,
-                frees_space=True,
-                fence=Unfenced.GUARDED,
-            )
+        body = encode_marker(record.producer_id, record.epoch, record.number, self._host.wall_ms(), commit=commit)
+        return all_done([write_marker(self._host, group, body, remaining_s) for group in groups])
 
     # -- background work of the leader of a record's group ------------------------------------------------------------
 
@@ -200,26 +168,26 @@ class Decisions:
         live = self.live[group.id]
         for key in records.changed:
             if key[:1] == TRANSACTION:
-                found = records.by_key.get(key)
-                decided = None if found is None else decode(found.body)
-                if key in self._marked and self._marked[key][0] != decided:
+                stored = records.by_key.get(key)
+                decided = None if stored is None else decode(stored.body)
+                if key in self._marked and self._marked[key].record != decided:
                     del self._marked[key]
                 if decided is not None and decided.state != Phase.STAGED:
                     self._in_doubt.forget(decided.producer_id)
-                if found is None or decided is None or decided.state == Phase.DONE:
+                if stored is None or decided is None or decided.state == Phase.DONE:
                     live.pop(key, None)
                     self._began.pop(key, None)
                     self._phase_since.pop(key, None)
                 else:
                     live[key] = decided
-                    self._note_start(key, decided, found.log_time_ms)
+                    self._note_start(key, decided, stored.log_time_ms)
 
     def _note_start(self, key: bytes, decided: TransactionState, written_ms: int) -> None:
         """Keep the time of a transaction's first record. After a restart, only that of its last record is known."""
         transaction = decided.epoch, decided.number
-        seen, began_ms = self._began.get(key, (None, 0))
-        if seen != transaction or written_ms < began_ms:
-            self._began[key] = transaction, written_ms
+        start = self._began.get(key)
+        if start is None or start.transaction != transaction or written_ms < start.written_ms:
+            self._began[key] = _Start(transaction, written_ms)
 
     def discard(self) -> None:
         """Forget the operations in progress, so that none that has failed is waited for."""
@@ -235,7 +203,7 @@ class Decisions:
 
     def next_deadline(self) -> float | None:
         if self._marked:
-            return min(self._scan_at, next(iter(self._marked.values()))[1] + NEXT_S)
+            return min(self._scan_at, next(iter(self._marked.values())).since + NEXT_S)
         return self._scan_at if self._running or any(self.live.values()) else None
 
     def advance(self, now: float) -> None:
@@ -255,7 +223,7 @@ class Decisions:
                 self._idle.pop(group.id, None)
         if self._running:
             here = [live for number, live in self.live.items() if self._host.groups[number].held]
-            known = {found.producer_id for live in here for found in live.values()}
+            known = {record.producer_id for live in here for record in live.values()}
             for running in list(self._running):
                 group = self._host.groups[running]
                 self._in_doubt.find_strays(group, known, now)
@@ -268,16 +236,15 @@ class Decisions:
 
     def _close(self, now: float) -> None:
         """Mark records as done if no further transaction followed within ``NEXT_S``."""
-        for key, (found, since) in list(self._marked.items()):
+        for key, (record, since) in list(self._marked.items()):
             if now - since < NEXT_S:
                 return
             del self._marked[key]
             name = key[1:].decode()
-            if self.get(name) != found:
+            if self.get(name) != record:
                 continue  # a snapshot brought a newer record
-            self._marked[key] = found, now  # requeued until the record is written
-            if key not in self._finishing:
-                self.finish(name, SUBMIT_TIMEOUT_S, lambda error, text: None)
+            self._marked[key] = _Marked(record, now)  # requeued until the record is written
+            _ = self.finish(name, SUBMIT_TIMEOUT_S)
 
     def _waited_ms(self, key: bytes, decided: TransactionState, now: float) -> float:
         """Return how long this node, as leader, has seen the transaction in its current phase."""
@@ -297,24 +264,21 @@ class Decisions:
             # An incomplete staged transaction is aborted, so its coordinator gets the full transaction timeout.
             doubtful = decided.state == Phase.STAGED and self._in_doubt.committed(decided) is None
             if doubtful and waited_ms:
-                self._in_doubt.learn(decided, SCAN_S, lambda: None)
+                self._host.driver.spawn(self._in_doubt.learn(decided, SCAN_S))
             late = max(now_ms - stored.log_time_ms, waited_ms) >= (decided.life_ms if doubtful else ABANDONED_MS)
             if late and key not in self._finishing:
                 self._host.count("transactions_left_behind")
-                self.finish(name, SUBMIT_TIMEOUT_S, lambda error, text: None)
-        elif key not in self._aborting and max(now_ms - self._began[key][1], waited_ms) >= decided.life_ms:
+                _ = self.finish(name, SUBMIT_TIMEOUT_S)
+        elif key not in self._aborting and max(now_ms - self._began[key].written_ms, waited_ms) >= decided.life_ms:
             self._host.count("transactions_timed_out")
-            self._aborting.add(key)
+            _ = self._aborting.join(key, self._abort, name, decided)
 
-            def aborted(error: int, _text: str) -> None:
-                self._aborting.discard(key)
-                if not error:
-                    self.finish(name, SUBMIT_TIMEOUT_S, lambda error, text: None)
-
-            # A new epoch rejects the producer's late requests, which could otherwise start another transaction.
-            epoch = min(decided.epoch + 1, EPOCH_MAX)
-            over = _replace(decided, state=Phase.ABORT, epoch=epoch, timed_out=True)
-            self.write(name, decided, over, SUBMIT_TIMEOUT_S, aborted)
+    async def _abort(self, name: str, record: TransactionState) -> None:
+        # A new epoch rejects the producer's late requests, which could otherwise start another transaction.
+        epoch = min(record.epoch + 1, EPOCH_MAX)
+        aborted = _replace(record, state=Phase.ABORT, epoch=epoch, timed_out=True)
+        await self.write(name, record, aborted, SUBMIT_TIMEOUT_S)
+        await self.finish(name, SUBMIT_TIMEOUT_S)
 
     def _expire(self, group: PaxosGroup, now_ms: int) -> None:
         """Delete the records of names that have been idle for long, a few per call."""
@@ -326,14 +290,6 @@ class Decisions:
         for key, stored in islice(round_, EXPIRED_PER_SCAN):
             scanned += 1
             if key[:1] == TRANSACTION and now_ms - stored.log_time_ms > IDLE_MS and key not in self.live[group.id]:
-                self.records.replace(key[1:].decode(), stored.version, None, SUBMIT_TIMEOUT_S, lambda error, text: None)
+                self._host.driver.spawn(self.records.replace(key[1:].decode(), stored.version, None, SUBMIT_TIMEOUT_S))
         if scanned < EXPIRED_PER_SCAN:
             del self._idle[group.id]
-
-
-def _complete(operations: dict[bytes, list[Then]], key: bytes, callers: list[Then], error: int, text: str) -> None:
-    """Report an operation's result to its callers. After ``discard``, the key may belong to a later operation."""
-    if operations.get(key) is callers:
-        del operations[key]
-    for then in callers:
-        then(error, text)

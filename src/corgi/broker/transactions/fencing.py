@@ -18,19 +18,17 @@ from collections.abc import Iterable
 from math import inf
 
 from corgi.base import levels
-from corgi.base.command import CommandKind
-from corgi.base.errors import OK, TRANSACTION_FENCED
+from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId
-from corgi.broker.service.all_of import AllOf
 from corgi.broker.service.barriers import META_GROUP
 from corgi.broker.service.expiring_cache import ExpiringCache
+from corgi.broker.service.futures import all_done
 from corgi.broker.service.host import ServiceHost
-from corgi.broker.service.queries import Queries, QueryResults
+from corgi.broker.service.queries import Queries
+from corgi.broker.service.waits import barrier
 from corgi.broker.transactions.decisions import Decisions
-from corgi.broker.transactions.queries import NAMES, NamedState
+from corgi.broker.transactions.queries import NAMES
 from corgi.broker.transactions.record_format import TransactionState
-from corgi.broker.transactions.records import Then
-from corgi.state.outcomes import Outcome
 
 Producer = tuple[int, int]  # id and epoch
 
@@ -42,27 +40,20 @@ class Fencing:
         self._host = host
         self._queries = queries
         self._decisions = decisions
-        self._highest: ExpiringCache[Producer, int] = ExpiringCache(
-            host.clock, inf
-        )  # the last group that a successor would fence
+        # By producer: the last group in which a successor would fence it.
+        self._highest: ExpiringCache[Producer, int] = ExpiringCache(host.clock, inf)
 
-    def fence(self, name: str, written: TransactionState, remaining_s: float, then: Then) -> None:
+    async def fence(self, name: str, written: TransactionState, remaining_s: float) -> None:
         """Fence everything older than the record just written, in every Paxos group."""
         known = self._host.options.durable
-        may_grow = self._host.groups[self._decisions.home(name)].level >= levels.REPLICA_SETS
-        marks = AllOf(1 + may_grow, then)
+        operations = [self._decisions.mark(known, written, False, remaining_s)]
+        if self._host.groups[self._decisions.home(name)].level >= levels.REPLICA_SETS:
+            operations.append(self._host.driver.start(self._fence_new_groups(len(known), written, remaining_s)))
+        await all_done(operations)
 
-        def passed(outcome: Outcome) -> None:
-            if outcome.error:
-                marks.ended(outcome)
-            else:
-                self._decisions.mark(
-                    self._host.options.durable[len(known) :], written, False, remaining_s, marks.add_result
-                )
-
-        self._decisions.mark(known, written, False, remaining_s, marks.add_result)
-        if may_grow:
-            self._host.submit(META_GROUP, CommandKind.BARRIER, b"", passed, timeout_s=remaining_s, frees_space=True)
+    async def _fence_new_groups(self, first: int, written: TransactionState, remaining_s: float) -> None:
+        await barrier(self._host, META_GROUP, timeout_s=remaining_s, frees_space=True)
+        await self._decisions.mark(self._host.options.durable[first:], written, False, remaining_s)
 
     def covers(self, producer: Producer, groups: Iterable[GroupId]) -> bool:
         """Return whether a successor of the producer would fence it in all of ``groups``."""
@@ -72,21 +63,16 @@ class Fencing:
         """Note that the producer had no successor at a time when ``groups`` existed."""
         self._highest.put(producer, max(groups))
 
-    def admit(self, producer: Producer, group: GroupId, remaining_s: float, then: Then) -> None:
-        """Call ``then`` once ``group`` covers a producer whose name is unknown, or with the error that prevents it."""
-        if producer[0] < 0 or self.covers(producer, (group,)):
-            then(OK, "")
+    async def admit(self, producer: Producer, group: GroupId, remaining_s: float) -> None:
+        """Wait until ``group`` covers a producer whose name is unknown. Raises the error that prevents it."""
+        producer_id, epoch = producer
+        if producer_id < 0 or self.covers(producer, (group,)):
             return
-
-        def on_reply(found: QueryResults[NamedState]) -> None:
-            epochs = [one.decided.epoch for one in found.all()]
-            if epochs and epochs[0] > producer[1]:
-                then(TRANSACTION_FENCED, "a newer producer of this name has taken over")
-            elif found.errors and not epochs:
-                then(found.error, "")
-            else:
-                self.confirmed(producer, (group,))
-                then(OK, "")
-
         homes = map(GroupId, range(self._host.options.groups))
-        self._queries.ask(None, NAMES, dict.fromkeys(homes, producer[0]), remaining_s, on_reply)
+        results = await self._queries.query(None, NAMES, dict.fromkeys(homes, producer_id), remaining_s)
+        named = next(iter(results.all()), None)
+        if named is None:
+            results.check()
+        elif named.decided.epoch > epoch:
+            raise CorgiError("transaction-fenced", "a newer producer of this name has taken over")
+        self.confirmed(producer, (group,))

@@ -17,22 +17,23 @@ Invariant: while a record says staged, a group that closed the transaction under
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Iterable
-from functools import partial
+from collections.abc import Container, Iterable
 from typing import Protocol
 
 import msgspec
 
 from corgi.base.command import CommandKind
-from corgi.base.errors import OK, TRANSACTION_ENDED, UNSETTLED
 from corgi.base.ids import GroupId
 from corgi.broker.service.expiring_cache import ExpiringCache
 from corgi.broker.service.fence import Unfenced
+from corgi.broker.service.futures import Future, all_done
 from corgi.broker.service.host import PaxosGroup, ServiceHost
-from corgi.broker.service.queries import Queries, QueryResults
-from corgi.broker.transactions.queries import FENCE, NAMES, FenceInfo, NamedState
+from corgi.broker.service.queries import Queries
+from corgi.broker.service.shared_operations import SharedOperations
+from corgi.broker.service.waits import failure_of, write
+from corgi.broker.transactions.queries import FENCE, NAMES, FenceInfo
 from corgi.broker.transactions.record_format import Phase, TransactionState
-from corgi.broker.transactions.records import CACHE_S, Records, Then
+from corgi.broker.transactions.records import CACHE_S, Records
 from corgi.state.outcomes import Outcome
 from corgi.state.transaction_rules import EPOCH_MAX, encode_marker
 from corgi.state.transactions import Fence
@@ -41,7 +42,7 @@ STRAY_S = 3.0  # a part without a record is investigated after this time
 SUBMIT_TIMEOUT_S = 5.0
 _replace = msgspec.structs.replace
 
-_At = tuple[int, int]  # epoch and number of a transaction
+_Transaction = tuple[int, int]  # epoch and number
 
 
 class DecisionLog(Protocol):
@@ -51,15 +52,15 @@ class DecisionLog(Protocol):
 
     def get(self, name: str) -> TransactionState | None: ...
 
-    def write(
-        self, name: str, before: TransactionState | None, after: TransactionState, remaining_s: float, then: Then
+    async def write(
+        self, name: str, before: TransactionState | None, after: TransactionState, remaining_s: float
     ) -> None: ...
 
     def mark(
-        self, groups: tuple[GroupId, ...], found: TransactionState, commit: bool, remaining_s: float, then: Then
-    ) -> None: ...
+        self, groups: tuple[GroupId, ...], record: TransactionState, commit: bool, remaining_s: float
+    ) -> Future[None]: ...
 
-    def finish(self, name: str, remaining_s: float, then: Then) -> None: ...
+    def finish(self, name: str, remaining_s: float) -> Future[None]: ...
 
 
 class InDoubt:
@@ -70,34 +71,33 @@ class InDoubt:
         self._queries = queries
         self._decisions = decisions
         self._reported: ExpiringCache[int, dict[GroupId, FenceInfo]] = ExpiringCache(host.clock, CACHE_S)  # by producer
-        self._names: ExpiringCache[int, str] = ExpiringCache(
-            host.clock, CACHE_S
-        )  # of producers whose parts were investigated
-        self._asking: dict[str, list[Then]] = {}
-        self._open: dict[GroupId, dict[int, tuple[_At, float]]] = {}  # by producer: which transaction, since when
+        self._names: ExpiringCache[int, str] = ExpiringCache(host.clock, CACHE_S)  # of the producers of stray parts
+        self._resolving: SharedOperations[str, None] = SharedOperations(host.driver)
+        # By group and producer: the open transaction, and since when it has been seen.
+        self._open: dict[GroupId, dict[int, tuple[_Transaction, float]]] = {}
 
-    def committed(self, found: TransactionState) -> bool | None:
+    def committed(self, record: TransactionState) -> bool | None:
         """Return whether a staged transaction is committed, or None if its Paxos groups must be queried."""
         whole = True
-        for group in found.groups:
-            fence = self._fence(group, found.producer_id)
-            if fence is None or fence.number < found.number:
+        for group in record.groups:
+            fence = self._fence(group, record.producer_id)
+            if fence is None or fence.number < record.number:
                 whole = False
-            elif fence.epoch == found.epoch:
-                if fence.number > found.number or not fence.open:
+            elif fence.epoch == record.epoch:
+                if fence.number > record.number or not fence.open:
                     return True
                 whole = whole and fence.whole
-            elif fence.number == found.number:
+            elif fence.number == record.number:
                 return False
             else:
                 whole = False  # the record has changed, and this node has not applied that yet
         return True if whole else None
 
-    def ended(self, found: TransactionState) -> bool:
+    def ended(self, record: TransactionState) -> bool:
         """Return whether a staged transaction is known to have its commit marker in every one of its groups."""
-        for group in found.groups:
-            fence = self._fence(group, found.producer_id)
-            if fence is None or fence.open or (fence.epoch, fence.number) != (found.epoch, found.number):
+        for group in record.groups:
+            fence = self._fence(group, record.producer_id)
+            if fence is None or fence.open or (fence.epoch, fence.number) != (record.epoch, record.number):
                 return False
         return True
 
@@ -114,93 +114,55 @@ class InDoubt:
         """Drop the cached fences of a producer that has no transaction in doubt."""
         self._reported.forget(producer_id)
 
-    def learn(self, found: TransactionState, remaining_s: float, then: Callable[[], None]) -> None:
+    async def learn(self, record: TransactionState, remaining_s: float) -> None:
         """Query the transaction's groups that are hosted elsewhere, without ending anything."""
-        elsewhere = [group for group in found.groups if not self._host.groups[group].held]
-        self._ask(elsewhere, found.producer_id, remaining_s, then)
+        elsewhere = [group for group in record.groups if not self._host.groups[group].held]
+        await self._query_fences(elsewhere, record.producer_id, remaining_s)
 
-    def _ask(self, groups: Iterable[GroupId], producer_id: int, remaining_s: float, then: Callable[[], None]) -> None:
-        def on_reply(fences: QueryResults[FenceInfo]) -> None:
-            known = self._reported.get(producer_id) or {}
-            for group, rows in fences.rows.items():
-                for fence in rows:
-                    known[group] = max(fence, known.get(group, fence), key=_age)
-            self._reported.put(producer_id, known)
-            then()
+    async def _query_fences(self, groups: Iterable[GroupId], producer_id: int, remaining_s: float) -> None:
+        fences = await self._queries.query(None, FENCE, dict.fromkeys(groups, producer_id), remaining_s, current=False)
+        known = self._reported.get(producer_id) or {}
+        for group, rows in fences.rows.items():
+            for fence in rows:
+                known[group] = max(fence, known.get(group, fence), key=_age)
+        self._reported.put(producer_id, known)
 
-        self._queries.ask(None, FENCE, dict.fromkeys(groups, producer_id), remaining_s, on_reply, current=False)
-
-    def settle(self, name: str, found: TransactionState, remaining_s: float, then: Then) -> None:
+    async def settle(self, name: str, record: TransactionState, remaining_s: float) -> None:
         """Resolve a staged transaction, and record an abort.
 
-        On success, ``committed`` or the record has the outcome. "unsettled" means that another node changed the record.
+        Afterwards, ``committed`` or the record has the outcome. Raises "unsettled" if another node changed the record.
         """
-        if self.committed(found) is False:
+        if self.committed(record) is False:
             # A new epoch rejects the producer's late requests, which could otherwise start another transaction.
-            over = _replace(found, state=Phase.ABORT, epoch=min(found.epoch + 1, EPOCH_MAX), timed_out=True)
-            self._decisions.write(name, found, over, remaining_s, then)
-            return
-        waiting = self._asking.get(name)
-        if waiting is not None:
-            waiting.append(then)
-            return
-        self._asking[name] = [then]
-
-        def learned() -> None:
-            if self.committed(found) is None:
-                self._probe(name, found, remaining_s)
-            else:
-                self._settled(name, OK, "")
-
-        if all(self._host.groups[group].held for group in found.groups):
-            self._probe(name, found, remaining_s)
+            aborted = _replace(record, state=Phase.ABORT, epoch=min(record.epoch + 1, EPOCH_MAX), timed_out=True)
+            await self._decisions.write(name, record, aborted, remaining_s)
         else:
-            self.learn(found, remaining_s, learned)
+            await self._resolving.join(name, self._resolve, name, record, remaining_s)
 
     def discard(self) -> None:
-        """Forget the probes in progress. A late one may answer a newer caller, which then checks the state again."""
-        self._asking.clear()
+        """Forget the probes in progress."""
+        self._resolving.clear()
 
-    def _settled(self, name: str, error: int, text: str) -> None:
-        for call in self._asking.pop(name, ()):
-            call(error, text)
-
-    def _probe(self, name: str, found: TransactionState, remaining_s: float) -> None:
-        """Have each group end an incomplete part, then query its state."""
+    async def _resolve(self, name: str, record: TransactionState, remaining_s: float) -> None:
+        """Have each group end an incomplete part, unless their states decide the transaction already."""
+        if not all(self._host.groups[group].held for group in record.groups):
+            await self.learn(record, remaining_s)
+            if self.committed(record) is not None:
+                return
         self._host.count("transactions_in_doubt")
-        settled = partial(self._settled, name)
-        left, failure = len(found.groups), (OK, "")
-
-        def on_reply(outcome: Outcome) -> None:
-            nonlocal left, failure
-            left -= 1
-            if outcome.error not in (OK, TRANSACTION_ENDED):
-                failure = outcome.error, outcome.detail
-            if not left:
-                self._ask(found.groups, found.producer_id, remaining_s, known)
-
-        def known() -> None:
-            if self.committed(found) is not None:  # one group that rejects its part decides it
-                settled(OK, "")
-            elif failure[0]:
-                settled(*failure)
-            else:
-                self._decisions.records.confirm(name, remaining_s, settled)
-
-        epoch = min(found.epoch + 1, EPOCH_MAX)
-        body = encode_marker(
-            found.producer_id, epoch, found.number, self._host.wall_ms(), commit=False, unless_whole=True
-        )
-        for group in found.groups:
-            self._host.submit(
-                group,
-                CommandKind.MARKER,
-                body,
-                on_reply,
-                timeout_s=remaining_s,
-                frees_space=True,
-                fence=Unfenced.GUARDED,
-            )
+        epoch = min(record.epoch + 1, EPOCH_MAX)
+        now_ms = self._host.wall_ms()
+        body = encode_marker(record.producer_id, epoch, record.number, now_ms, commit=False, unless_whole=True)
+        markers = [write_marker(self._host, group, body, remaining_s) for group in record.groups]
+        await failure_of(all_done(markers))
+        await self._query_fences(record.groups, record.producer_id, remaining_s)
+        if self.committed(record) is not None:  # one group that rejects its part decides it
+            return
+        for marker in markers:
+            failure = await failure_of(marker)
+            if failure is not None and failure.code != "transaction-ended":
+                raise failure
+        await self._decisions.records.confirm(name, remaining_s)
 
     # -- parts without a record ---------------------------------------------------------------------------------------
 
@@ -217,63 +179,59 @@ class InDoubt:
         for producer_id, fence in running.items():
             if producer_id in known:
                 continue
-            at = fence.epoch, fence.number
-            seen, since = before.get(producer_id, (at, now))
-            strays[producer_id] = at, since if seen == at else now
-            if seen == at and now - since >= STRAY_S:
-                strays[producer_id] = at, now  # check again if it is still there
-                self._search(group, producer_id, at)
+            transaction = fence.epoch, fence.number
+            seen, since = before.get(producer_id, (transaction, now))
+            if seen != transaction:
+                since = now
+            elif now - since >= STRAY_S:
+                since = now  # check again if it is still there
+                self._host.driver.spawn(self._end_stray(group.id, producer_id, transaction))
+            strays[producer_id] = transaction, since
 
-    def _search(self, group: PaxosGroup, producer_id: int, at: _At) -> None:
-        """Look up the producer's name, which its parts do not carry, and end the parts."""
-
-        def named(name: str) -> None:
-            records = self._decisions.records
-            self._names.put(producer_id, name)
-            if records.held(name):
-                self._end_stray(group, name, producer_id, at)
-            else:  # usually there is a record, which this node cannot see
-                records.confirm(
-                    name, SUBMIT_TIMEOUT_S, lambda error, text: self._end_stray(group, name, producer_id, at)
-                )
-
-        def on_reply(names: QueryResults[NamedState]) -> None:
-            for one in names.all():
-                named(one.name)
-
-        if known := self._names.get(producer_id):
-            named(known)
-            return
-
-        homes = [home.id for home in self._host.groups[: self._host.options.groups]]
-        self._queries.ask(None, NAMES, dict.fromkeys(homes, producer_id), SUBMIT_TIMEOUT_S, on_reply, current=False)
-
-    def _end_stray(self, group: PaxosGroup, name: str, producer_id: int, at: _At) -> None:
+    async def _end_stray(self, group: GroupId, producer_id: int, transaction: _Transaction) -> None:
         """Abort parts without a record. The record first moves past the transaction, so it cannot be staged."""
-        found = self._decisions.get(name)
-        if found is None or found.state != Phase.DONE or found.producer_id != producer_id:
+        name = await self._name_of(producer_id)
+        if name is None:
+            return
+        records = self._decisions.records
+        if not records.held(name):  # usually there is a record, which this node cannot see
+            await failure_of(records.confirm(name, SUBMIT_TIMEOUT_S))
+        record = self._decisions.get(name)
+        if record is None or record.state != Phase.DONE or record.producer_id != producer_id:
             return
         self._host.count("transactions_without_record")
-        epoch, number = at
-        if found.number >= number:
-            stray = _replace(found, number=number)
-            self._decisions.mark((group.id,), stray, False, SUBMIT_TIMEOUT_S, lambda error, text: None)
+        epoch, number = transaction
+        if record.number >= number:
+            await self._decisions.mark((group,), _replace(record, number=number), False, SUBMIT_TIMEOUT_S)
             return
-        everywhere = self._host.options.durable
-        over = _replace(
-            found,
+        aborted = _replace(
+            record,
             state=Phase.ABORT,
-            epoch=min(max(epoch, found.epoch) + 1, EPOCH_MAX),
+            epoch=min(max(epoch, record.epoch) + 1, EPOCH_MAX),
             number=number,
             timed_out=True,
-            groups=everywhere,
+            groups=self._host.options.durable,
         )
+        failure = await failure_of(self._decisions.write(name, record, aborted, SUBMIT_TIMEOUT_S))
+        if failure is None or failure.code != "unsettled":
+            await self._decisions.finish(name, SUBMIT_TIMEOUT_S)
 
-        def written(error: int, _text: str) -> None:
-            if error != UNSETTLED:
-                self._decisions.finish(name, SUBMIT_TIMEOUT_S, lambda error, text: None)
+    async def _name_of(self, producer_id: int) -> str | None:
+        """Look up a producer's name, which its parts do not carry."""
+        name = self._names.get(producer_id)
+        if name is None:
+            homes = map(GroupId, range(self._host.options.groups))
+            asked = dict.fromkeys(homes, producer_id)
+            results = await self._queries.query(None, NAMES, asked, SUBMIT_TIMEOUT_S, current=False)
+            name = next((row.name for row in results.all()), None)
+        if name is not None:
+            self._names.put(producer_id, name)
+        return name
 
-        self._decisions.write(name, found, over, SUBMIT_TIMEOUT_S, written)
+
+def write_marker(host: ServiceHost, group: GroupId, body: bytes, timeout_s: float) -> Future[Outcome]:
+    """Submit a marker. It is accepted on a full disk too."""
+    return write(host, group, CommandKind.MARKER, body, timeout_s=timeout_s, frees_space=True, fence=Unfenced.GUARDED)
 
 
 def _age(fence: Fence | FenceInfo) -> tuple[int, int, bool, bool]:

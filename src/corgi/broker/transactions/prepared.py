@@ -11,8 +11,7 @@ Invariant: a prepared message is appended at most once, and only by a commit.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Iterator
-from functools import partial
+from collections.abc import Awaitable, Iterable, Iterator
 from itertools import islice
 
 import msgspec
@@ -20,25 +19,26 @@ import msgspec
 from corgi.auth.access import Kind, Operation
 from corgi.base.batch import check_batch
 from corgi.base.command import CommandKind, encode_data
-from corgi.base.errors import BY_CODE, BY_NUMBER, OK, TOPIC_FROZEN, UNSETTLED, CorgiError
+from corgi.base.errors import OK, CorgiError
 from corgi.base.handover import FREEZE
 from corgi.base.ids import TRANSACTIONS, GroupId, Offset, TopicId
 from corgi.base.limits import REMEMBERED_MS
-from corgi.base.ports import ClientSession, Message
+from corgi.base.ports import ClientSession
 from corgi.base.records import encode_batch
 from corgi.broker.access.declarations import handles
-from corgi.broker.access.permissions import (
-    on_topic,
-)
+from corgi.broker.access.permissions import on_topic
 from corgi.broker.service.bounds import timeout_s
 from corgi.broker.service.fence import Unfenced
+from corgi.broker.service.futures import Future
 from corgi.broker.service.host import PaxosGroup, ServiceHost, log_in
 from corgi.broker.service.permissions import permits
-from corgi.broker.service.queries import Queries, QueryResults
+from corgi.broker.service.queries import Queries
 from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.validation import check_writable
+from corgi.broker.service.waits import Deadline, write
 from corgi.broker.transactions import rules
 from corgi.broker.transactions.queries import RECORD, WAITING, PreparedMessage, Unfinished
+from corgi.broker.transactions.records import unless_overtaken
 from corgi.state.commands import guard_record_at
 from corgi.state.outcomes import Outcome
 from corgi.state.transaction_records import ABSENT, BODY_BYTES_MAX, PREPARED, StoredRecord, encode_record
@@ -50,7 +50,6 @@ DELETED_PER_SCAN = 500
 CHECKED_PER_SCAN = 1_000  # prepared messages of one group; the next scan continues with the rest
 SUBMIT_TIMEOUT_S = 5.0
 NAME_BYTES = 250 * 4 + 8_192  # the maximum size of a record without its batch
-_UNKNOWN = BY_CODE["unknown-transaction"].number
 
 
 class PreparedRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -66,7 +65,8 @@ class PreparedRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
     settled: int = 0
 
 
-COMMITTED, ROLLED_BACK = 1, 2
+COMMITTED = 1
+ROLLED_BACK = 2
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(PreparedRecord).decode
 
@@ -91,7 +91,7 @@ class Prepared:
     # -- requests -----------------------------------------------------------------------------------------------------
 
     @handles(t.Prepare, permission=rules.may_prepare, messaging=True)
-    def prepare(self, client: ClientSession, correlation: int, message: t.Prepare, payload: memoryview) -> None:
+    def prepare(self, client: ClientSession, message: t.Prepare, payload: memoryview) -> Awaitable[t.PrepareReply]:
         """Store a prepared message. If this raises CorgiError, nothing was written."""
         if check_batch(payload).attributes & ~7:
             raise CorgiError("invalid-argument", "a prepared batch must not be transactional")
@@ -108,35 +108,24 @@ class Prepared:
             message.producer, message.topic, message.partition, bytes(payload), message.check_ms, message.check_limit,
             now_ms,
         )  # fmt: skip
+        return self._store(place.group, message, kept)
+
+    async def _store(self, group: GroupId, message: t.Prepare, record: PreparedRecord) -> t.PrepareReply:
         key = PREPARED + message.id.encode()
+        batch = encode_record(key, _encode(record), self._host.wall_ms())
+        body = encode_data([(TRANSACTIONS, int(group), batch)], [guard_record_at(key, ABSENT)])
+        patience_s = timeout_s(message.timeout_ms)
+        if await unless_overtaken(self._write(group, body, patience_s)):
+            if self._is_handed_over(group, message):  # the freeze has overtaken it
+                raise CorgiError("topic-frozen")
+        else:  # the ID exists: a retry, or a different message
+            stored = await self._queries.query_one(RECORD, group, key, patience_s)
+            if stored is None or msgspec.structs.replace(_decode(stored.body), since_ms=record.since_ms) != record:
+                raise CorgiError("unknown-transaction", "another message was prepared under this id")
+        return t.PrepareReply(OK, "")
 
-        def applied(outcome: Outcome) -> None:
-            if outcome.error == UNSETTLED:  # the ID exists: a retry, or a different message
-                self._queries.ask_one(RECORD, place.group, key, timeout_s(message.timeout_ms), on_reply)
-            elif not outcome.error and self._is_handed_over(place.group, message):  # the freeze has overtaken it
-                answer(TOPIC_FROZEN)
-            else:
-                answer(outcome.error, outcome.detail)
-
-        def on_reply(error: int, found: StoredRecord | None) -> None:
-            if error or (found is not None and msgspec.structs.replace(_decode(found.body), since_ms=now_ms) == kept):
-                answer(error)
-            else:
-                answer(_UNKNOWN, "another message was prepared under this id")
-
-        def answer(error: int, text: str = "") -> None:
-            _reply(client, correlation, t.PrepareReply(error, text or _meaning(error)))
-
-        batch = encode_record(key, _encode(kept), self._host.wall_ms())
-        body = encode_data([(TRANSACTIONS, int(place.group), batch)], [guard_record_at(key, ABSENT)])
-        self._host.submit(
-            place.group,
-            CommandKind.DATA,
-            body,
-            applied,
-            timeout_s=timeout_s(message.timeout_ms),
-            fence=Unfenced.GUARDED,
-        )
+    def _write(self, group: GroupId, body: bytes, remaining_s: float) -> Future[Outcome]:
+        return write(self._host, group, CommandKind.DATA, body, timeout_s=remaining_s, fence=Unfenced.GUARDED)
 
     def _is_handed_over(self, group: GroupId, message: t.Prepare) -> bool:
         """Return whether the topic is draining or frozen, so that a commit could be refused later (ADR 51)."""
@@ -144,56 +133,40 @@ class Prepared:
         found = known or self._router.topics.by_id.get(message.topic)
         return found is not None and FREEZE in found.config
 
-    @handles(
-        t.Settle, permission=on_topic(Operation.WRITE), messaging=True
-    )  # the handler checks the stored producer name
-    def settle(self, client: ClientSession, correlation: int, message: t.Settle) -> None:
+    @handles(t.Settle, permission=on_topic(Operation.WRITE), messaging=True)  # and see ``_check_settling``
+    def settle(self, client: ClientSession, message: t.Settle) -> Awaitable[t.SettleReply]:
         """Commit or roll back a prepared message. If this raises CorgiError, nothing was written."""
         place = self._router.to_write(message.topic, message.partition)
-        deadline = self._host.clock.now() + timeout_s(message.timeout_ms)
+        return self._settle(client, message, place.group, Deadline(self._host, timeout_s(message.timeout_ms)))
+
+    async def _settle(
+        self, client: ClientSession, message: t.Settle, group: GroupId, deadline: Deadline
+    ) -> t.SettleReply:
         key = PREPARED + message.id.encode()
+        stored = await self._read_unconfirmed(group, key, deadline)
+        while True:
+            if stored is None:
+                stored = await self._queries.query_one(RECORD, group, key, deadline.remaining_s)
+            if stored is None:
+                raise CorgiError("unknown-transaction")
+            record = _decode(stored.body)
+            _check_settling(client, message, record)
+            if record.settled:
+                return t.SettleReply(OK, "", NO_OFFSET, -1)
+            body = _settling(group, key, record, stored.version, self._host.wall_ms(), commit=message.commit)
+            written = self._write(group, body, deadline.remaining_s)
+            if await unless_overtaken(written):
+                break
+            stored = None  # a concurrent request won, so read its outcome
+        if not message.commit:
+            return t.SettleReply(OK, "", NO_OFFSET, -1)
+        outcome = written.result()
+        return t.SettleReply(OK, "", outcome.appends[0].base_offset, outcome.timestamp_ms)
 
-        def answer(error: int, text: str = "", offset: Offset = NO_OFFSET, time_ms: int = -1) -> None:
-            _reply(client, correlation, t.SettleReply(error, text or _meaning(error), offset, time_ms))
-
-        def left_s() -> float:
-            return max(deadline - self._host.clock.now(), 0.001)
-
-        def read(*, current: bool) -> None:
-            self._queries.ask_one(RECORD, place.group, key, left_s(), partial(step, current), current=current)
-
-        def step(current: bool, error: int, stored: StoredRecord | None) -> None:
-            kept = None if stored is None else _decode(stored.body)
-            if kept is None and not current:
-                read(current=True)
-            elif (
-                error
-                or stored is None
-                or kept is None
-                or (kept.topic, kept.partition) != (message.topic, message.partition)
-            ):
-                answer(error or _UNKNOWN)
-            elif not permits(client, "Settle", Operation.WRITE, Kind.TRANSACTIONAL_ID, kept.producer):
-                answer(BY_CODE["permission-denied"].number, "the user lacks the permission write on the producer name")
-            elif kept.settled:
-                same = kept.settled == (COMMITTED if message.commit else ROLLED_BACK)
-                code = "transaction-aborted" if message.commit else "transaction-ended"
-                answer(OK if same else BY_CODE[code].number)
-            else:
-                body = _settling(place.group, key, kept, stored.version, self._host.wall_ms(), commit=message.commit)
-                self._host.submit(
-                    place.group, CommandKind.DATA, body, applied, timeout_s=left_s(), fence=Unfenced.GUARDED
-                )
-
-        def applied(outcome: Outcome) -> None:
-            if outcome.error == UNSETTLED:  # a concurrent request won, so read its outcome
-                read(current=True)
-            elif outcome.error or not message.commit:
-                answer(outcome.error, outcome.detail)
-            else:
-                answer(OK, "", outcome.appends[0].base_offset, outcome.timestamp_ms)
-
-        read(current=False)
+    async def _read_unconfirmed(self, group: GroupId, key: bytes, deadline: Deadline) -> StoredRecord | None:
+        """Return a record without waiting for a barrier, or None if that is not possible."""
+        results = await self._queries.query(None, RECORD, {group: key}, deadline.remaining_s, current=False)
+        return next(iter(results.all()), None)
 
     @handles(t.Watch, permission=rules.may_watch, push_filters={t.CheckBack: rules.visible_check_back})
     def watch(self, client: ClientSession, correlation: int, message: t.Watch) -> None:
@@ -233,7 +206,8 @@ class Prepared:
     def applied(self, group: PaxosGroup) -> None:
         """Update the view from the records that changed in ``group``."""
         records = group.machine.transaction_records
-        waiting, settled = self._waiting[group.id], self._settled[group.id]
+        waiting = self._waiting[group.id]
+        settled = self._settled[group.id]
         for key in records.changed:
             if key[:1] != PREPARED:
                 continue
@@ -265,7 +239,7 @@ class Prepared:
             if not (self._watchers or self._settled[group.id] or group.id in self._remote):
                 continue
             if self._watchers and not group.held:
-                self._learn(group.id, now)
+                self._learn_if_due(group.id, now)
             elif group.id in self._remote:
                 self._set_remote(group.id, [])
             if self._watchers:
@@ -278,18 +252,18 @@ class Prepared:
         now_ms = self._host.wall_ms()
         return group.machine.log_time_after(now_ms) if group.held else now_ms
 
-    def _learn(self, group: GroupId, now: float) -> None:
+    def _learn_if_due(self, group: GroupId, now: float) -> None:
         """Query a Paxos group on other nodes for its pending messages, at most once per ``QUERY_S``."""
-        if now < self._query_at.get(group, now):
-            return
+        if now >= self._query_at.get(group, now):
+            self._query_at[group] = now + SUBMIT_TIMEOUT_S
+            self._host.driver.spawn(self._learn(group))
 
-        def on_reply(found: QueryResults[PreparedMessage]) -> None:
-            self._query_at[group] = self._host.clock.now() + QUERY_S
-            if not found.errors:
-                self._set_remote(group, list(found.all()))
-
-        self._query_at[group] = now + SUBMIT_TIMEOUT_S
-        self._queries.ask(None, WAITING, {group: list(self._watchers)}, SUBMIT_TIMEOUT_S, on_reply, current=False)
+    async def _learn(self, group: GroupId) -> None:
+        asked = {group: list(self._watchers)}
+        results = await self._queries.query(None, WAITING, asked, SUBMIT_TIMEOUT_S, current=False)
+        self._query_at[group] = self._host.clock.now() + QUERY_S
+        if not results.errors:
+            self._set_remote(group, list(results.all()))
 
     def _set_remote(self, group: GroupId, messages: list[PreparedMessage]) -> None:
         waiting = {PREPARED + one.id.encode(): _as_record(one) for one in messages}
@@ -354,6 +328,18 @@ class Prepared:
 NO_OFFSET = Offset(-1)
 
 
+def _check_settling(client: ClientSession, message: t.Settle, record: PreparedRecord) -> None:
+    """Raise CorgiError unless the client may settle this record, or has settled it in the same way."""
+    if (record.topic, record.partition) != (message.topic, message.partition):
+        raise CorgiError("unknown-transaction")
+    if not permits(client, "Settle", Operation.WRITE, Kind.TRANSACTIONAL_ID, record.producer):
+        raise CorgiError("permission-denied", "the user lacks the permission write on the producer name")
+    if message.commit and record.settled == ROLLED_BACK:
+        raise CorgiError("transaction-aborted")
+    if not message.commit and record.settled == COMMITTED:
+        raise CorgiError("transaction-ended")
+
+
 def _settling(group: GroupId, key: bytes, kept: PreparedRecord, version: int, now_ms: int, *, commit: bool) -> bytes:
     """Return the command that settles a prepared message if its record still has ``version``."""
     settled = msgspec.structs.replace(kept, batch=b"", settled=COMMITTED if commit else ROLLED_BACK)
@@ -369,12 +355,3 @@ def _as_record(one: PreparedMessage) -> PreparedRecord:
 
 def _round(kept: PreparedRecord, age_ms: int) -> int:
     return min(age_ms // kept.check_ms, kept.check_limit)
-
-
-def _meaning(error: int) -> str:
-    return BY_NUMBER[error].meaning if error else ""
-
-
-def _reply(client: ClientSession, correlation: int, message: Message) -> None:
-    if not client.closed:
-        client.reply(correlation, message)

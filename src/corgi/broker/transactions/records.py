@@ -7,27 +7,25 @@ Invariant: after ``confirm``, and after a write that succeeded or lost to anothe
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Awaitable
 from zlib import crc32
 
 from corgi.base import levels
 from corgi.base.command import CommandKind, encode_data
-from corgi.base.errors import UNSETTLED
+from corgi.base.errors import CorgiError
 from corgi.base.ids import TRANSACTIONS, GroupId, Offset
 from corgi.broker.service.expiring_cache import ExpiringCache
 from corgi.broker.service.fence import Unfenced
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.queries import Queries
+from corgi.broker.service.waits import barrier, write
 from corgi.broker.transactions.queries import RECORD
 from corgi.broker.transactions.record_format import key_of
 from corgi.state.commands import guard_record_at
-from corgi.state.outcomes import Outcome
 from corgi.state.transaction_records import ABSENT, StoredRecord, encode_record
 
 CACHE_S = 30.0  # how long a reply from a leader is cached
 NO_RECORD = StoredRecord(Offset(ABSENT), 0, b"")
-
-Then = Callable[[int, str], None]  # the error number (0 for success) and its text
 
 
 class Records:
@@ -66,46 +64,51 @@ class Records:
             return self._host.wall_ms()
         return max(home.machine.log_time_ms if home.held else self.get(name).log_time_ms, self._host.wall_ms())
 
-    def confirm(self, name: str, remaining_s: float, then: Then) -> None:
-        """Call ``then`` once ``get`` reflects every write that completed before this call."""
-        before = self._reported.get(name)
-
-        def on_reply(error: int, found: StoredRecord | None) -> None:
-            if not error:
-                if self._reported.get(name) is before:  # otherwise a newer record may have overtaken this reply
-                    self._reported.forget(name)
-                self._cache(name, found or NO_RECORD)
-            then(error, "")
-
-        def passed(outcome: Outcome) -> None:
-            if outcome.error or self.held(name):
-                then(outcome.error, outcome.detail)
-            else:
-                self.confirm(name, remaining_s, then)
-
+    async def confirm(self, name: str, remaining_s: float) -> None:
+        """Wait until ``get`` reflects every write that completed before this call."""
         if self.held(name):
-            self._host.submit(self.home(name), CommandKind.BARRIER, b"", passed, timeout_s=remaining_s)
-        else:
-            self._queries.ask_one(RECORD, self.home(name), key_of(name), remaining_s, on_reply)
+            await barrier(self._host, self.home(name), timeout_s=remaining_s)
+        if self.held(name):  # the group may have moved away during the barrier
+            return
+        before = self._reported.get(name)
+        record = await self._queries.query_one(RECORD, self.home(name), key_of(name), remaining_s)
+        if self._reported.get(name) is before:  # otherwise a newer record may have overtaken this reply
+            self._reported.forget(name)
+        self._cache(name, record or NO_RECORD)
 
-    def replace(self, name: str, version: int, body: bytes | None, remaining_s: float, then: Then) -> None:
-        """Replace ``version`` with ``body`` (None deletes it). "unsettled" means another write came first."""
-
-        def written(outcome: Outcome) -> None:
-            if not self.held(name):
-                if outcome.error == UNSETTLED:
-                    self.confirm(name, remaining_s, lambda error, text: then(error or UNSETTLED, text))
-                    return
-                if not outcome.error and body is not None:
-                    self._cache(name, StoredRecord(outcome.appends[0].base_offset, outcome.timestamp_ms, body))
-            then(outcome.error, outcome.detail)
-
-        home, key = self.home(name), key_of(name)
+    async def replace(self, name: str, version: int, body: bytes | None, remaining_s: float) -> None:
+        """Replace ``version`` with ``body``, or delete it. Raises "unsettled" if another write came first."""
+        home = self.home(name)
+        key = key_of(name)
         batch = encode_record(key, body, self._host.wall_ms())
         command = encode_data([(TRANSACTIONS, int(home), batch)], [guard_record_at(key, version)])
-        self._host.submit(
-            home, CommandKind.DATA, command, written, timeout_s=remaining_s, frees_space=True, fence=Unfenced.GUARDED
-        )
+        try:
+            outcome = await write(
+                self._host,
+                home,
+                CommandKind.DATA,
+                command,
+                timeout_s=remaining_s,
+                frees_space=True,
+                fence=Unfenced.GUARDED,
+            )
+        except CorgiError as error:
+            if error.code == "unsettled" and not self.held(name):
+                await self.confirm(name, remaining_s)
+            raise
+        if body is not None and not self.held(name):
+            self._cache(name, StoredRecord(outcome.appends[0].base_offset, outcome.timestamp_ms, body))
 
-    def _cache(self, name: str, found: StoredRecord) -> None:
-        self._reported.put(name, max(found, self._reported.get(name) or NO_RECORD))
+    def _cache(self, name: str, record: StoredRecord) -> None:
+        self._reported.put(name, max(record, self._reported.get(name) or NO_RECORD))
+
+
+async def unless_overtaken(operation: Awaitable[object]) -> bool:
+    """Wait for an operation on a record. Return False if another write came first, and raise any other error."""
+    try:
+        await operation
+    except CorgiError as error:
+        if error.code != "unsettled":
+            raise
+        return False
+    return True

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from operator import attrgetter
 
-from corgi.base.errors import BY_NUMBER, OK
+from corgi.base.errors import OK
 from corgi.base.ids import GroupId
 from corgi.base.ports import ClientSession
 from corgi.base.wake import Wake
@@ -16,7 +17,7 @@ from corgi.broker.service.bounds import timeout_s
 from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.service.new_producers import NewProducers
 from corgi.broker.service.producer_names import ProducerNameLog
-from corgi.broker.service.queries import Queries, QueryResults
+from corgi.broker.service.queries import Queries
 from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.service import Service
 from corgi.broker.transactions import rules
@@ -92,17 +93,12 @@ class TransactionRequests(Service):
         return min(decisions, prepared)
 
     @handles(t.ListTransactions, permission=logged_in, reply_filter=rules.visible_transactions)
-    def _list(self, client: ClientSession, correlation: int, message: t.ListTransactions) -> None:
-        """List open transactions and prepared messages. Raises "overloaded"."""
-
-        def on_reply(found: QueryResults[Unfinished]) -> None:
-            if found.errors:
-                client.reply(correlation, t.ListTransactionsReply(found.error, BY_NUMBER[found.error].meaning))
-                return
-            unfinished = [
-                one for _, rows in sorted(found.rows.items()) for one in sorted(rows, key=lambda one: one.name)
-            ]
-            infos = (*self.transactions.infos(unfinished), *self.prepared.infos(unfinished))[:LISTED_MAX]
-            client.reply(correlation, t.ListTransactionsReply(OK, "", infos))
-
-        self._queries.ask_all(client, UNFINISHED, None, timeout_s(message.timeout_ms), on_reply)
+    async def _list(self, client: ClientSession, message: t.ListTransactions) -> t.ListTransactionsReply:
+        """List open transactions and prepared messages."""
+        results = await self._queries.query_all(client, UNFINISHED, None, timeout_s(message.timeout_ms))
+        results.check()
+        unfinished: list[Unfinished] = []
+        for _, rows in sorted(results.rows.items()):
+            unfinished += sorted(rows, key=attrgetter("name"))
+        infos = (*self.transactions.infos(unfinished), *self.prepared.infos(unfinished))
+        return t.ListTransactionsReply(OK, "", infos[:LISTED_MAX])

@@ -9,43 +9,46 @@ Invariant: parts are sent only for the transaction that follows the last ended o
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Awaitable
 from typing import NamedTuple
-
-import msgspec
 
 from corgi.base import levels
 from corgi.base.batch import ATTRIBUTE_CODEC, ATTRIBUTE_TRANSACTIONAL, HEADER_BYTES, check_batch
 from corgi.base.command import CommandKind, encode_append
 from corgi.base.errors import (
-    BY_NUMBER,
     OK,
-    TIMEOUT,
-    TRANSACTION_ABORTED,
-    TRANSACTION_ENDED,
-    TRANSACTION_FENCED,
-    UNSETTLED,
     CorgiError,
 )
 from corgi.base.ids import GroupId, Offset, TopicId
 from corgi.base.ports import ClientSession
 from corgi.broker.access.declarations import handles
 from corgi.broker.service.fence import Unfenced
+from corgi.broker.service.futures import Future, all_done
 from corgi.broker.service.host import ServiceHost
-from corgi.broker.service.queries import Queries, QueryResults
+from corgi.broker.service.queries import Queries
 from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.validation import check_writable
+from corgi.broker.service.waits import failure_of, write
 from corgi.broker.transactions import rules
+from corgi.broker.transactions.attempts import Attempts
 from corgi.broker.transactions.decisions import Decisions
 from corgi.broker.transactions.queries import STORED, SentBatch
 from corgi.broker.transactions.record_format import Phase, TransactionState
-from corgi.broker.transactions.transactions import IN_MEMORY, Call, Transactions
+from corgi.broker.transactions.records import unless_overtaken
+from corgi.broker.transactions.transactions import IN_MEMORY, Transactions, checkpoints_by_group
 from corgi.state.outcomes import Outcome
 from corgi.state.transaction_rules import StagedCheckpoint, encode_transaction_open
 from corgi.wire import transaction_messages as t
 
-_NOWHERE = (Offset(-1), -1)
-_UNSPECIFIC = (OK, TIMEOUT, TRANSACTION_ABORTED, TRANSACTION_ENDED, TRANSACTION_FENCED)  # the record is more specific
+_UNSPECIFIC = ("timeout", "transaction-aborted", "transaction-ended", "transaction-fenced")  # the record says more
+
+
+class _Stored(NamedTuple):
+    offset: Offset
+    timestamp_ms: int
+
+
+_NOWHERE = _Stored(Offset(-1), -1)
 
 
 class _Batch(NamedTuple):
@@ -73,13 +76,13 @@ class StagedTransactions:
         self._transactions = transactions
 
     @handles(t.Transact, permission=rules.may_transact, messaging=True)
-    def transact(self, client: ClientSession, correlation: int, message: t.Transact, payload: memoryview) -> None:
+    def transact(self, client: ClientSession, message: t.Transact, payload: memoryview) -> Awaitable[t.TransactReply]:
         """Coordinate one transaction. If this raises CorgiError, nothing was written."""
         batches: list[_Batch] = []
-        at = 0
+        position = 0
         for topic, partition, length in message.batches:
-            batch = payload[at : at + length]
-            at += length
+            batch = payload[position : position + length]
+            position += length
             header = check_batch(batch)
             if (header.attributes & ~ATTRIBUTE_CODEC, header.producer_id, header.producer_epoch) != (
                 ATTRIBUTE_TRANSACTIONAL,
@@ -90,10 +93,7 @@ class StagedTransactions:
             place = self._router.to_publish(topic, partition)
             check_writable(place, batch)
             batches.append(_Batch(place.group, topic, partition, bytes(batch)))
-        checkpoints: dict[GroupId, list[StagedCheckpoint]] = {}
-        for one in message.checkpoints:
-            group = self._router.to_write(one.topic, one.partition).group
-            checkpoints.setdefault(group, []).append(StagedCheckpoint(*msgspec.structs.astuple(one)))
+        checkpoints = checkpoints_by_group(self._router, message.checkpoints)
         groups = tuple(sorted({batch.group for batch in batches} | checkpoints.keys()))
         if any(map(self._host.options.is_memory, groups)):
             raise CorgiError("invalid-argument", IN_MEMORY)
@@ -101,19 +101,7 @@ class StagedTransactions:
             if self._host.groups[group].level < levels.STAGED_TRANSACTIONS:
                 raise CorgiError("unsupported-version", "single-request transactions need a higher feature level")
         request = _Request(self._host, self._decisions, self._transactions, message, batches, checkpoints, groups)
-
-        def reply(error: int = OK, text: str = "") -> None:
-            if not client.closed:
-                client.reply(correlation, request.reply(error, text))
-
-        def answer(error: int, text: str) -> None:
-            if error:
-                reply(error, text)
-            else:
-                request.find_offsets(self._queries, call.remaining_s, reply)
-
-        call = Call(self._host, self._decisions.records, message.name, message.timeout_ms, request.step, answer)
-        call.run()
+        return request.run(self._queries)
 
 
 class _Request:
@@ -136,88 +124,101 @@ class _Request:
         self._batches = batches
         self._checkpoints = checkpoints
         self._groups = groups
-        self._stored: list[tuple[Offset, int]] = [_NOWHERE] * len(batches)
+        self._stored = [_NOWHERE] * len(batches)
         self._sent = False
-        self._waiting = 0
-        self._record: tuple[int, str] = (OK, "")
-        self._cause: tuple[int, str] = (OK, "")
+        self._cause: CorgiError | None = None
+        self._attempts = Attempts(host, decisions, message.name, message.timeout_ms)
 
-    def step(self, call: Call) -> None:
-        """Take the next step that the record calls for. Raises CorgiError."""
-        message, decisions = self._message, self._decisions
-        found = self._transactions.known(message, call)
-        if found is None:
-            return
-        if found.state == Phase.OPEN:
-            raise CorgiError("transaction-in-progress", f"transaction {found.number} was opened, and has not ended")
-        over = found.state == Phase.DONE or decisions.markers_applied(message.name, found)
-        if found.number < message.number and over:
-            self._send(call, found)
-        elif over:
-            if found.state == Phase.DONE and not found.committed:
-                raise CorgiError("transaction-aborted", f"transaction {found.number} was aborted")
-            call.answer()
-        elif found.number == message.number and found.state == Phase.STAGED and not self._sent:
-            self._send(call, found)  # another node had this request, and may have died
-        else:
-            decisions.write_markers(message.name, call.remaining_s, call.written)
-
-    def reply(self, error: int, text: str) -> t.TransactReply:
-        if error == TRANSACTION_ABORTED:
-            if self._cause[0] not in _UNSPECIFIC:
-                error, text = self._cause
-            return t.TransactReply(error, text or BY_NUMBER[error].meaning, aborted=True)
-        if error:
-            return t.TransactReply(error, text or BY_NUMBER[error].meaning)
+    async def run(self, queries: Queries) -> t.TransactReply:
+        try:
+            await self._commit()
+        except CorgiError as error:
+            if error.code != "transaction-aborted":
+                raise
+            cause = self._cause
+            if cause is None or cause.code in _UNSPECIFIC:
+                cause = error
+            return t.TransactReply(cause.kind.number, cause.message, aborted=True)
+        await self._find_offsets(queries)
         return t.TransactReply(OK, "", tuple(self._stored))
 
-    def find_offsets(self, queries: Queries, remaining_s: float, then: Callable[[], None]) -> None:
+    async def _commit(self) -> None:
+        """Take the steps that the record calls for, until the transaction has ended."""
+        message = self._message
+        while True:
+            record = await self._transactions.record_for(message, self._attempts)
+            if record.state == Phase.OPEN:
+                text = f"transaction {record.number} was opened, and has not ended"
+                raise CorgiError("transaction-in-progress", text)
+            over = record.state == Phase.DONE or self._decisions.markers_applied(message.name, record)
+            if record.number < message.number and over:
+                await self._send(record)
+            elif over:
+                if record.state == Phase.DONE and not record.committed:
+                    raise CorgiError("transaction-aborted", f"transaction {record.number} was aborted")
+                return
+            elif record.number == message.number and record.state == Phase.STAGED and not self._sent:
+                await self._send(record)  # another node had this request, and may have died
+            else:
+                await self._write_markers()
+
+    async def _write_markers(self) -> None:
+        await unless_overtaken(self._decisions.write_markers(self._message.name, self._attempts.remaining_s))
+
+    async def _find_offsets(self, queries: Queries) -> None:
         """Look up the offsets of batches that an earlier attempt stored."""
         asked: dict[GroupId, list[SentBatch]] = {}
-        for at, one in enumerate(self._batches):
-            if self._stored[at][0] < 0:
-                asked.setdefault(one.group, []).append(
-                    SentBatch(at, one.topic, one.partition, one.bytes[:HEADER_BYTES])
-                )
-
-        def on_reply(found: QueryResults[tuple[int, Offset]]) -> None:
-            for at, offset in found.all():
-                self._stored[at] = offset, -1
-            then()
-
-        queries.ask(None, STORED, asked, remaining_s, on_reply, current=False)
+        for position, batch in enumerate(self._batches):
+            if self._stored[position].offset < 0:
+                sent = SentBatch(position, batch.topic, batch.partition, batch.bytes[:HEADER_BYTES])
+                asked.setdefault(batch.group, []).append(sent)
+        if not asked:
+            return
+        results = await queries.query(None, STORED, asked, self._attempts.remaining_s, current=False)
+        for position, offset in results.all():
+            self._stored[position] = _Stored(offset, -1)
 
     # -- sending ------------------------------------------------------------------------------------------------------
 
-    def _send(self, call: Call, found: TransactionState) -> None:
-        """Write the record and all parts concurrently."""
+    async def _send(self, record: TransactionState) -> None:
+        """Write the record and all parts concurrently, and then the markers."""
         message = self._message
-        fencing, producer = self._transactions.fencing, (message.producer_id, message.producer_epoch)
+        fencing = self._transactions.fencing
+        producer = (message.producer_id, message.producer_epoch)
         if not fencing.covers(producer, self._groups):
-            if not call.current:
-                call.refresh_and_retry()
+            if not self._attempts.current:
+                await self._attempts.refresh()
                 return
             fencing.confirmed(producer, self._groups)
-        self._sent = True
-        self._record = self._cause = (OK, "")
-        self._waiting = 1 + len(self._groups) + len(self._batches)
+        recording = self._host.driver.start(self._write_record(record))
+        await self._write_parts()
+        self._sent = await unless_overtaken(recording)
+        if self._sent:
+            await self._write_markers()
 
-        def recorded(error: int, text: str) -> None:
-            self._record = error, text
-            self._ended(call)
+    async def _write_record(self, record: TransactionState) -> None:
+        if record.number != self._message.number:
+            await self._decisions.write(self._message.name, record, self._staged(), self._attempts.remaining_s)
 
-        if found.number == message.number:
-            self._host.later(lambda: recorded(OK, ""))
-        else:
-            self._decisions.write(message.name, found, self._staged(), call.remaining_s, recorded)
+    async def _write_parts(self) -> None:
+        message = self._message
+        openings = []
         for group in self._groups:
-            places = [(batch.topic, batch.partition) for batch in self._batches if batch.group == group]
-            who = message.producer_id, message.producer_epoch, message.number
-            body = encode_transaction_open(*who, places, self._checkpoints.get(group, ()))
-            self._submit(call, group, CommandKind.TRANSACTION_OPEN, body)
-        for number, batch in enumerate(self._batches):
-            body = encode_append(batch.topic, batch.partition, batch.bytes)
-            self._submit(call, batch.group, CommandKind.DATA, body, number)
+            partitions = [(batch.topic, batch.partition) for batch in self._batches if batch.group == group]
+            checkpoints = self._checkpoints.get(group, ())
+            body = encode_transaction_open(
+                message.producer_id, message.producer_epoch, message.number, partitions, checkpoints
+            )
+            openings.append(self._submit(group, CommandKind.TRANSACTION_OPEN, body))
+        appends = [
+            self._submit(batch.group, CommandKind.DATA, encode_append(batch.topic, batch.partition, batch.bytes))
+            for batch in self._batches
+        ]
+        self._cause = await failure_of(all_done([*openings, *appends]))
+        for position, append in enumerate(appends):
+            if append.error is None:
+                outcome = append.result()
+                self._stored[position] = _Stored(outcome.appends[0].base_offset, outcome.timestamp_ms)
 
     def _staged(self) -> TransactionState:
         message = self._message
@@ -232,24 +233,5 @@ class _Request:
             started_ms=self._decisions.records.now_ms(message.name),
         )
 
-    def _submit(self, call: Call, group: GroupId, kind: CommandKind, body: bytes, number: int = -1) -> None:
-        def ended(outcome: Outcome) -> None:
-            if outcome.error:
-                self._cause = self._cause if self._cause[0] else (outcome.error, outcome.detail)
-            elif number >= 0:
-                self._stored[number] = outcome.appends[0].base_offset, outcome.timestamp_ms
-            self._ended(call)
-
-        self._host.submit(group, kind, body, ended, timeout_s=call.remaining_s, fence=Unfenced.REQUEST)
-
-    def _ended(self, call: Call) -> None:
-        self._waiting -= 1
-        if self._waiting:
-            return
-        if self._record[0] == UNSETTLED:
-            self._sent = False
-            call.run()
-        elif self._record[0]:
-            call.answer(*self._record)
-        else:
-            self._decisions.write_markers(self._message.name, call.remaining_s, call.written)
+    def _submit(self, group: GroupId, kind: CommandKind, body: bytes) -> Future[Outcome]:
+        return write(self._host, group, kind, body, timeout_s=self._attempts.remaining_s, fence=Unfenced.REQUEST)

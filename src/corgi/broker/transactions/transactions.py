@@ -11,39 +11,39 @@ on the record alone is sent only after a barrier.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Awaitable, Iterable
 
 import msgspec
 
 from corgi.base import levels
 from corgi.base.batch import check_batch
 from corgi.base.command import CommandKind, encode_data
-from corgi.base.errors import BY_NUMBER, OK, TIMEOUT, TRANSACTION_ENDED, UNSETTLED, Code, CorgiError
+from corgi.base.errors import OK, Code, CorgiError
 from corgi.base.ids import CHECKPOINTS, GroupId, TopicId
 from corgi.base.limits import COMMAND_BYTES_MAX
-from corgi.base.ports import ClientSession, Message
+from corgi.base.ports import ClientSession
 from corgi.broker.access.declarations import handles
-from corgi.broker.service.all_of import AllOf
 from corgi.broker.service.bounds import timeout_s
 from corgi.broker.service.fence import Unfenced
+from corgi.broker.service.futures import Future, all_done
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.new_producers import NewProducers
 from corgi.broker.service.producer_names import ProducerNameLog
 from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.validation import check_writable
+from corgi.broker.service.waits import write
 from corgi.broker.transactions import rules
+from corgi.broker.transactions.attempts import Attempts
 from corgi.broker.transactions.decisions import Decisions
 from corgi.broker.transactions.fencing import Fencing
 from corgi.broker.transactions.queries import Unfinished
 from corgi.broker.transactions.record_format import Phase, TransactionState
-from corgi.broker.transactions.records import Records
+from corgi.broker.transactions.records import unless_overtaken
 from corgi.state.commands import CursorGuard, guard_cursor_at, guard_producer_at
 from corgi.state.cursors import CheckpointRecord, CursorKey, encode_checkpoint
-from corgi.state.outcomes import Outcome
 from corgi.state.transaction_rules import EPOCH_MAX, StagedCheckpoint, encode_transaction_open
 from corgi.wire import transaction_messages as t
 
-ATTEMPTS_MAX = 50  # of one request that competes for a record
 LIFE_MS = 60_000  # the default transaction timeout
 OPEN_OR_NEXT = -1  # a transaction number that means the open transaction, or else the next
 OPEN_ONE = -2  # the open transaction
@@ -51,84 +51,7 @@ LAST_ONE = -3  # the open transaction, or else the one that ended last
 IN_MEMORY = "a transaction cannot include topics with durability memory: a power loss could lose a part of it"
 _replace = msgspec.structs.replace
 
-Answer = Callable[[int, str], None]
-Initialised = Callable[[int, str, TransactionState | None], None]
 Request = t.OpenTransaction | t.EndTransaction | t.Transact
-
-
-class Call:
-    """One request about the record of ``name``. ``step`` runs repeatedly until it answers."""
-
-    def __init__(
-        self,
-        host: ServiceHost,
-        records: Records,
-        name: str,
-        timeout_ms: int,
-        step: Callable[[Call], None],
-        answer: Answer,
-    ) -> None:
-        self._host = host
-        self._records = records
-        self._name = name
-        self._step = step
-        self._reported = False  # a remote leader has reported the record
-        self._answer = answer
-        self._deadline = host.clock.now() + timeout_s(timeout_ms)
-        self._attempts = 0
-        self.current = False  # a barrier has passed since the request arrived
-
-    @property
-    def remaining_s(self) -> float:
-        return max(self._deadline - self._host.clock.now(), 0.001)
-
-    def run(self) -> None:
-        self._attempts += 1
-        if self._host.clock.now() >= self._deadline:
-            self._answer(TIMEOUT, "")
-        elif self._attempts > ATTEMPTS_MAX:
-            self._answer(UNSETTLED, "too many concurrent writes to the same transaction")
-        elif not self._records.held(self._name) and not (self._reported and self._records.cached(self._name)):
-            self.refresh_and_retry()
-        else:
-            try:
-                self._step(self)
-            except CorgiError as error:
-                self._answer(error.kind.number, error.message)
-
-    def written(self, error: int, text: str) -> None:
-        """Continue after a write that succeeded or lost to another write. Any other error ends the request."""
-        if error and error != UNSETTLED:
-            self._answer(error, text)
-        else:
-            self.run()
-
-    def refuse(self, error: CorgiError) -> None:
-        """Fail with ``error``, once it is certain that this node's view is current."""
-        self.confirm(error.kind.number, error.message)
-
-    def confirm(self, error: int = OK, text: str = "") -> None:
-        """Answer if this node's view is current. Otherwise run the step again after a barrier."""
-        if self.current:
-            self._answer(error, text)
-        else:
-            self.refresh_and_retry()
-
-    def refresh_and_retry(self) -> None:
-        """Run the step again once this node has seen every earlier write."""
-
-        def passed(error: int, text: str) -> None:
-            self.current = True
-            self._reported = not self._records.held(self._name)
-            if error:
-                self._answer(error, text)
-            else:
-                self.run()
-
-        self._records.confirm(self._name, self.remaining_s, passed)
-
-    def answer(self, error: int = OK, text: str = "") -> None:
-        self._answer(error, text)
 
 
 class Transactions:
@@ -153,91 +76,56 @@ class Transactions:
     # -- init ---------------------------------------------------------------------------------------------------------
 
     @handles(t.InitTransactions, permission=rules.may_use_name)
-    def init(self, client: ClientSession, correlation: int, message: t.InitTransactions) -> None:
-        def answer(error: int, text: str, found: TransactionState | None) -> None:
-            if found is None:
-                _reply(client, correlation, t.InitTransactionsReply(error, text))
-            else:
-                reply = t.InitTransactionsReply(OK, "", found.producer_id, found.epoch, found.number)
-                _reply(client, correlation, reply)
+    async def init(self, client: ClientSession, message: t.InitTransactions) -> t.InitTransactionsReply:
+        record = await self.init_producer(message.name, message.client, message.timeout_ms)
+        return t.InitTransactionsReply(OK, "", record.producer_id, record.epoch, record.number)
 
-        self.init_producer(message.name, message.client, message.timeout_ms, answer)
-
-    def init_producer(
-        self,
-        name: str,
-        client: str,
-        timeout_ms: int,
-        answer: Initialised,
-        *,
-        life_ms: int = 0,
-        mine: tuple[int, int] | None = None,
-    ) -> None:
-        """Initialise a producer under the transactional ``name``.
+    async def init_producer(
+        self, name: str, client: str, timeout_ms: int, *, life_ms: int = 0, mine: tuple[int, int] | None = None
+    ) -> TransactionState:
+        """Initialise a producer under the transactional ``name``, and return its record.
 
         ``client`` is its name in traces, and ``life_ms`` the default timeout of its transactions. ``mine`` is the
-        producer ID and epoch to continue from; the result is "transaction-fenced" if another producer has taken the
-        name since.
+        producer ID and epoch to continue from. Raises "transaction-fenced" if another has taken the name since.
         """
-        became: list[TransactionState] = []
-
-        def answered(error: int, text: str) -> None:
-            found = became[-1] if became and not error else None
-            if found is not None:
-                self._names.note(found.producer_id, found.epoch, client)
-            answer(error, text or _meaning(error), found)
-
-        def step(call: Call) -> None:
-            nonlocal mine
-            found = self._decisions.get(name)
-            if mine is not None and not _still_owns_name(found, mine):
-                call.refuse(CorgiError("transaction-fenced", f"another producer has taken the name {name!r}"))
-            elif found is not None and found.state == Phase.OPEN:
-                aborted = _replace(found, state=Phase.ABORT, epoch=min(found.epoch + 1, EPOCH_MAX))
-
-                def written(error: int, text: str) -> None:
-                    nonlocal mine
-                    if mine is not None and not error:
-                        mine = aborted.producer_id, aborted.epoch
-                    call.written(error, text)
-
-                self._decisions.write(name, found, aborted, call.remaining_s, written)
-            elif found is not None and found.state != Phase.DONE:
-                self._decisions.finish(name, call.remaining_s, call.written)
+        decisions = self._decisions
+        attempts = Attempts(self._host, decisions, name, timeout_ms)
+        while True:
+            record = await attempts.read()
+            if mine is not None and not _still_owns_name(record, mine):
+                fenced = CorgiError("transaction-fenced", f"another producer has taken the name {name!r}")
+                await attempts.refuse_or_refresh(fenced)
+            elif record is not None and record.state == Phase.OPEN:
+                aborted = _replace(record, state=Phase.ABORT, epoch=min(record.epoch + 1, EPOCH_MAX))
+                written = await unless_overtaken(decisions.write(name, record, aborted, attempts.remaining_s))
+                if written and mine is not None:
+                    mine = aborted.producer_id, aborted.epoch
+            elif record is not None and record.state != Phase.DONE:
+                await unless_overtaken(decisions.finish(name, attempts.remaining_s))
             elif not self._producers.ready:
-                self._producers.prepare(call.run)
+                await self._producers.prepare()
             else:
-                self._write_epoch(name, found, call, became, life_ms)
+                successor, fence = self._next_epoch(name, record, life_ms)
+                if await unless_overtaken(decisions.write(name, record, successor, attempts.remaining_s)):
+                    if fence is not None:
+                        await self.fencing.fence(name, fence, attempts.remaining_s)
+                    self._names.note(successor.producer_id, successor.epoch, client)
+                    return successor
 
-        Call(self._host, self._decisions.records, name, timeout_ms, step, answered).run()
-
-    def _write_epoch(
-        self, name: str, found: TransactionState | None, call: Call, became: list[TransactionState], life_ms: int
-    ) -> None:
-        """Write the next epoch, or the first epoch of a new producer ID, and fence the previous one in every group."""
-        fences: list[TransactionState] = []
-        before = found
-        if found is not None and self._home_level(name) >= levels.STAGED_TRANSACTIONS:
+    def _next_epoch(
+        self, name: str, record: TransactionState | None, life_ms: int
+    ) -> tuple[TransactionState, TransactionState | None]:
+        """Return the record of the next epoch or of a new producer ID, and the one that fences its predecessor."""
+        if record is None:
+            return TransactionState(self._new_id(), 0, 0, life_ms=life_ms), None
+        if self._home_level(name) >= levels.STAGED_TRANSACTIONS:
             # Parts of the next transaction may be stored without a record, so that one is ended too.
-            found = _replace(found, number=found.number + 1)
-        if found is None or found.epoch >= EPOCH_MAX - 1:
-            mine = TransactionState(self._new_id(), 0, 0 if found is None else found.number, life_ms=life_ms)
-            fences += [] if found is None else [_replace(found, epoch=EPOCH_MAX)]
-        else:
-            mine = _replace(found, epoch=found.epoch + 1, timed_out=False, life_ms=life_ms)
-            fences += [mine]
-
-        def written(error: int, text: str) -> None:
-            if error:
-                call.written(error, text)
-                return
-            became.append(mine)
-            if fences:
-                self.fencing.fence(name, fences[0], call.remaining_s, call.answer)
-            else:
-                call.answer()
-
-        self._decisions.write(name, before, mine, call.remaining_s, written)
+            record = _replace(record, number=record.number + 1)
+        if record.epoch >= EPOCH_MAX - 1:
+            successor = TransactionState(self._new_id(), 0, record.number, life_ms=life_ms)
+            return successor, _replace(record, epoch=EPOCH_MAX)
+        successor = _replace(record, epoch=record.epoch + 1, timed_out=False, life_ms=life_ms)
+        return successor, successor
 
     def _home_level(self, name: str) -> levels.Level:
         return self._host.groups[self._decisions.home(name)].level
@@ -251,91 +139,72 @@ class Transactions:
     # -- open ---------------------------------------------------------------------------------------------------------
 
     @handles(t.OpenTransaction, permission=rules.may_transact, messaging=True)
-    def open(self, client: ClientSession, correlation: int, message: t.OpenTransaction) -> None:
-        def answer(error: int, text: str) -> None:
-            _reply(client, correlation, t.OpenTransactionReply(error, text))
+    async def open(self, client: ClientSession, message: t.OpenTransaction) -> t.OpenTransactionReply:
+        await self.begin(message)
+        return t.OpenTransactionReply(OK, "")
 
-        self.begin(message, answer)
-
-    def begin(self, message: t.OpenTransaction, answer: Answer) -> None:
+    async def begin(self, message: t.OpenTransaction) -> None:
         """Open a transaction, or add partitions to it.
 
         ``message.number`` may be OPEN_OR_NEXT or OPEN_ONE. A ``life_ms`` of 0 means the producer's default.
         """
-        opened = 0  # the number under which the record was written
-
-        def step(call: Call) -> None:
-            nonlocal opened
-            if opened:
-                self._open_in_groups(_replace(message, number=opened), call, in_groups)
+        attempts = Attempts(self._host, self._decisions, message.name, message.timeout_ms)
+        while True:
+            number = await self._open_in_record(message, attempts)
+            try:
+                await self._open_in_groups(_replace(message, number=number), attempts.remaining_s)
+            except CorgiError as error:
+                if error.code != "transaction-ended" or message.number >= 0:
+                    raise
+                await attempts.refuse_or_refresh(error)  # a different transaction may be open
+            else:
                 return
+
+    async def _open_in_record(self, message: t.OpenTransaction, attempts: Attempts) -> int:
+        """Have the record say that the transaction is open in its Paxos groups, and return its number."""
+        name = message.name
+        decisions = self._decisions
+        while True:
+            record = await self.record_for(message, attempts)
             groups = {self._router.to_write(topic, partition).group for topic, partition in _touched(message)}
             if any(map(self._host.options.is_memory, groups)):
                 raise CorgiError("invalid-argument", IN_MEMORY)
-            found = self.known(message, call)
-            if found is None:
-                return
-            number = _number_of(found, message)
-            after = self._opened(found, number, message, call)
-            if after is None:
-                return
-            after = _joined(after, groups, message.partitions)
-            opened = number
-            if after == found:
-                call.run()
-                return
-
-            def written(error: int, text: str) -> None:
-                nonlocal opened
-                opened = 0 if error else opened
-                call.written(error, text)
-
-            self._decisions.write(message.name, found, after, call.remaining_s, written)
-
-        def in_groups(call: Call, error: int, text: str) -> None:
-            nonlocal opened
-            if error == TRANSACTION_ENDED and message.number < 0 and not call.current:
-                opened = 0  # a different transaction is open
-                call.refresh_and_retry()
+            number = _number_of(record, message)
+            if record.number == number and record.state != Phase.OPEN:
+                code: Code = "transaction-aborted" if record.timed_out else "transaction-ended"
+                ended = CorgiError(code, f"transaction {number} of {name!r} has ended")
+                if message.number >= 0:
+                    raise ended
+                await attempts.refuse_or_refresh(ended)
+                continue
+            if record.number == number:
+                opened = record
+            elif record.state == Phase.OPEN:
+                raise CorgiError("transaction-in-progress", f"transaction {record.number} has not ended")
+            elif record.state == Phase.DONE or decisions.markers_applied(name, record):
+                opened = self._next_transaction(record, number, message)
             else:
-                call.answer(error, text)
+                await unless_overtaken(decisions.write_markers(name, attempts.remaining_s))
+                continue
+            opened = _joined(opened, groups, message.partitions)
+            if opened == record or await unless_overtaken(decisions.write(name, record, opened, attempts.remaining_s)):
+                return number
 
-        self._run(message.name, message.timeout_ms, step, answer)
-
-    def _opened(
-        self, found: TransactionState, number: int, message: t.OpenTransaction, call: Call
-    ) -> TransactionState | None:
-        """Return the record with the transaction open, or None if ``call`` will run again."""
-        if found.number == number and found.state != Phase.OPEN:
-            code: Code = "transaction-aborted" if found.timed_out else "transaction-ended"
-            error = CorgiError(code, f"transaction {number} of {message.name!r} has ended")
-            if message.number >= 0:
-                raise error
-            call.refuse(error)
-            return None
-        if found.number == number:
-            return found
-        if found.state == Phase.OPEN:
-            raise CorgiError("transaction-in-progress", f"transaction {found.number} has not ended")
-        if found.state != Phase.DONE and not self._decisions.markers_applied(message.name, found):
-            self._decisions.write_markers(message.name, call.remaining_s, call.written)
-            return None
+    def _next_transaction(self, record: TransactionState, number: int, message: t.OpenTransaction) -> TransactionState:
         now_ms = self._decisions.records.now_ms(message.name)
-        life_ms = message.life_ms or found.life_ms or LIFE_MS
-        return TransactionState(found.producer_id, found.epoch, number, Phase.OPEN, life_ms=life_ms, started_ms=now_ms)
+        life_ms = message.life_ms or record.life_ms or LIFE_MS
+        return TransactionState(
+            record.producer_id, record.epoch, number, Phase.OPEN, life_ms=life_ms, started_ms=now_ms
+        )
 
-    def _open_in_groups(self, message: t.OpenTransaction, call: Call, done: Callable[[Call, int, str], None]) -> None:
+    def _open_in_groups(self, message: t.OpenTransaction, remaining_s: float) -> Future[None]:
         """Open the transaction in its Paxos groups. The record must already list them."""
         partitions: dict[GroupId, list[tuple[TopicId, int]]] = {}
-        checkpoints: dict[GroupId, list[StagedCheckpoint]] = {}
         for topic, partition in message.partitions:
             partitions.setdefault(self._router.to_write(topic, partition).group, []).append((topic, partition))
-        for one in message.checkpoints:
-            group = self._router.to_write(one.topic, one.partition).group
-            checkpoints.setdefault(group, []).append(StagedCheckpoint(*msgspec.structs.astuple(one)))
-        groups = partitions.keys() | checkpoints.keys()
-        openings = AllOf(len(groups), lambda error, text: done(call, error, text))
-        for group in sorted(groups):
+        checkpoints = checkpoints_by_group(self._router, message.checkpoints)
+        openings = []
+        for group in sorted(partitions.keys() | checkpoints.keys()):
             body = encode_transaction_open(
                 message.producer_id,
                 message.producer_epoch,
@@ -343,104 +212,72 @@ class Transactions:
                 partitions.get(group, []),
                 checkpoints.get(group, []),
             )
-            self._host.submit(
-                group,
-                CommandKind.TRANSACTION_OPEN,
-                body,
-                openings.ended,
-                timeout_s=call.remaining_s,
-                fence=Unfenced.REQUEST,
-            )
+            kind = CommandKind.TRANSACTION_OPEN
+            openings.append(write(self._host, group, kind, body, timeout_s=remaining_s, fence=Unfenced.REQUEST))
+        return all_done(openings)
 
     # -- end ----------------------------------------------------------------------------------------------------------
 
     @handles(t.EndTransaction, permission=rules.may_use_name, messaging=True)
-    def end(self, client: ClientSession, correlation: int, message: t.EndTransaction) -> None:
-        def answer(error: int, text: str) -> None:
-            _reply(client, correlation, t.EndTransactionReply(error, text))
+    async def end(self, client: ClientSession, message: t.EndTransaction) -> t.EndTransactionReply:
+        await self.decide(message)
+        return t.EndTransactionReply(OK, "")
 
-        self.decide(message, answer)
-
-    def decide(self, message: t.EndTransaction, answer: Answer) -> None:
-        """Commit or abort. ``message.number`` may be LAST_ONE."""
-
-        def step(call: Call) -> None:
-            found = self.known(message, call)
-            if found is None:
-                return
-            number = _number_of(found, message)
-            if message.number < 0 and found.state != Phase.OPEN and not call.current:  # another may be open by now
-                call.refresh_and_retry()
-            elif found.number < number:  # it was never opened, or this node is stale
-                if found.state == Phase.DONE:
-                    call.confirm()
-                else:
-                    raise CorgiError("transaction-in-progress", f"transaction {found.number} has not ended")
-            elif found.state == Phase.OPEN:
-                decided = _replace(found, state=Phase.COMMIT if message.commit else Phase.ABORT)
-                self._decisions.write(message.name, found, decided, call.remaining_s, call.written)
-            elif found.state == Phase.STAGED and not self._decisions.markers_applied(message.name, found):
-                self._decisions.write_markers(message.name, call.remaining_s, call.written)
-            elif (found.committed if found.state == Phase.DONE else found.state != Phase.ABORT) != message.commit:
-                code: Code = "transaction-aborted" if message.commit else "transaction-ended"
-                raise CorgiError(code, f"transaction {number} has ended with the opposite outcome")
-            elif found.state == Phase.DONE or self._decisions.markers_applied(message.name, found):
-                call.answer()
+    async def decide(self, message: t.EndTransaction) -> None:
+        """Commit or abort, and wait for the markers. ``message.number`` may be LAST_ONE."""
+        name = message.name
+        decisions = self._decisions
+        attempts = Attempts(self._host, decisions, name, message.timeout_ms)
+        while True:
+            record = await self.record_for(message, attempts)
+            number = _number_of(record, message)
+            if message.number < 0 and record.state != Phase.OPEN and not attempts.current:  # another may be open by now
+                await attempts.refresh()
+            elif record.number < number:  # it was never opened, or this node is stale
+                if record.state != Phase.DONE:
+                    raise CorgiError("transaction-in-progress", f"transaction {record.number} has not ended")
+                if attempts.current:
+                    return
+                await attempts.refresh()
+            elif record.state == Phase.OPEN:
+                decided = _replace(record, state=Phase.COMMIT if message.commit else Phase.ABORT)
+                await unless_overtaken(decisions.write(name, record, decided, attempts.remaining_s))
             else:
-                self._decisions.write_markers(message.name, call.remaining_s, call.written)
+                marked = record.state == Phase.DONE or decisions.markers_applied(name, record)
+                if marked or record.state != Phase.STAGED:  # until then, a staged transaction may go either way
+                    _check_outcome(record, commit=message.commit)
+                if marked:
+                    return
+                await unless_overtaken(decisions.write_markers(name, attempts.remaining_s))
 
-        self._run(message.name, message.timeout_ms, step, answer)
-
-    def _run(self, name: str, timeout_ms: int, step: Callable[[Call], None], answer: Answer) -> None:
-        def explained(error: int, text: str) -> None:
-            answer(error, text or _meaning(error))
-
-        Call(self._host, self._decisions.records, name, timeout_ms, step, explained).run()
-
-    def known(self, message: Request, call: Call) -> TransactionState | None:
-        """Return the record if the request's producer and number are current, or None if ``call`` will run again.
+    async def record_for(self, message: Request, attempts: Attempts) -> TransactionState:
+        """Begin an attempt, and return the record if the request's producer and number are current.
 
         Raises:
-            CorgiError: "transaction-fenced", "transaction-aborted" or "transaction-ended".
+            CorgiError: For example "transaction-fenced", "transaction-aborted" or "transaction-ended".
         """
-        name = message.name
-        found = self._decisions.get(name)
-        if found is None:
-            call.refuse(CorgiError("unknown-transaction", f"no producer was initialised as {name!r}"))
-            return None
-        number = _number_of(found, message)
-        theirs, ours = (found.producer_id, found.epoch), (message.producer_id, message.producer_epoch)
-        if theirs != ours:
-            late = found.timed_out and found.number == number and theirs == (ours[0], ours[1] + 1)
-            if late and message.number >= 0:  # without a number, it looks the same as a later transaction
-                text = f"transaction {number} of {name!r} was open for too long"
-                call.refuse(CorgiError("transaction-aborted", text))  # the name may have been taken since
-                return None
-            text = f"a newer producer has taken the name {name!r}"
-            if theirs > ours:
-                raise CorgiError("transaction-fenced", text)
-            call.refuse(CorgiError("transaction-fenced", text))
-            return None
-        if number < found.number:
-            raise CorgiError("transaction-ended", f"transaction {number} of {name!r} has ended")
-        if number > found.number + 1:
-            text = f"the next transaction of {name!r} is {found.number + 1}, not {number}"
-            call.refuse(CorgiError("invalid-argument", text))
-            return None
-        return found
+        while True:
+            record = await attempts.read()
+            if record is None:
+                mismatch = CorgiError("unknown-transaction", f"no producer was initialised as {message.name!r}")
+            elif (error := _mismatch(record, message)) is not None:
+                mismatch = error
+            else:
+                return record
+            await attempts.refuse_or_refresh(mismatch)
 
     # -- one command --------------------------------------------------------------------------------------------------
 
     @handles(t.Atomic, permission=rules.may_transact, messaging=True)
-    def atomic(self, client: ClientSession, correlation: int, message: t.Atomic, payload: memoryview) -> None:
+    def atomic(self, client: ClientSession, message: t.Atomic, payload: memoryview) -> Awaitable[t.AtomicReply]:
         """Commit a transaction in one Paxos group as one command. If this raises CorgiError, nothing was written."""
         remaining_s = timeout_s(message.timeout_ms)
         groups: dict[GroupId, None] = {}
         appends: list[tuple[TopicId, int, memoryview | bytes]] = []
-        at = 0
+        position = 0
         for topic, partition, length in message.batches:
-            batch = payload[at : at + length]
-            at += length
+            batch = payload[position : position + length]
+            position += length
             if check_batch(batch).attributes & ~7:
                 raise CorgiError("invalid-argument", "an atomic batch must not be transactional")
             place = self._router.to_publish(topic, partition)
@@ -450,11 +287,11 @@ class Transactions:
         guards = []
         if message.producer_id >= 0:
             guards.append(guard_producer_at(message.producer_id, max(message.producer_epoch, 0)))
-        for one in message.checkpoints:
-            group = self._router.to_write(one.topic, one.partition).group
+        for checkpoint in message.checkpoints:
+            group = self._router.to_write(checkpoint.topic, checkpoint.partition).group
             groups[group] = None
-            guards.append(_cursor_guard(one))
-            appends.append((CHECKPOINTS, int(group), self._checkpoint(one)))
+            guards.append(_cursor_guard(checkpoint))
+            appends.append((CHECKPOINTS, int(group), self._checkpoint(checkpoint)))
         if len(groups) != 1:
             raise CorgiError("invalid-argument", "the request spans several Paxos groups: use a transaction")
         # A command is atomic only if it has a guard, so one that always passes is added.
@@ -462,31 +299,27 @@ class Transactions:
         if len(body) > COMMAND_BYTES_MAX:
             text = f"the transaction has {len(body)} bytes, and the limit is {COMMAND_BYTES_MAX}"
             raise CorgiError("record-too-large", text)
-        count = len(message.batches)
-
-        def applied(outcome: Outcome) -> None:
-            if outcome.error:
-                reply = t.AtomicReply(outcome.error, outcome.detail or _meaning(outcome.error))
-            else:
-                offsets = tuple(result.base_offset for result in outcome.appends[:count])
-                reply = t.AtomicReply(OK, "", offsets, outcome.timestamp_ms)
-            _reply(client, correlation, reply)
-
-        def admitted(error: int, text: str) -> None:
-            if error:
-                _reply(client, correlation, t.AtomicReply(error, text or _meaning(error)))
-            else:
-                self._host.submit(group, CommandKind.DATA, body, applied, timeout_s=remaining_s, fence=Unfenced.REQUEST)
-
         [group] = groups
-        self.fencing.admit((message.producer_id, max(message.producer_epoch, 0)), group, remaining_s, admitted)
+        return self._write_atomic(message, group, body, remaining_s)
 
-    def _checkpoint(self, one: t.Checkpoint) -> bytes:
-        if one.version < 0:
+    async def _write_atomic(self, message: t.Atomic, group: GroupId, body: bytes, remaining_s: float) -> t.AtomicReply:
+        await self.fencing.admit((message.producer_id, max(message.producer_epoch, 0)), group, remaining_s)
+        outcome = await write(self._host, group, CommandKind.DATA, body, timeout_s=remaining_s, fence=Unfenced.REQUEST)
+        offsets = tuple([result.base_offset for result in outcome.appends[: len(message.batches)]])
+        return t.AtomicReply(OK, "", offsets, outcome.timestamp_ms)
+
+    def _checkpoint(self, checkpoint: t.Checkpoint) -> bytes:
+        if checkpoint.version < 0:
             raise CorgiError("invalid-argument", "a checkpoint with results must name the version that it replaces")
-        key = CursorKey(one.group, one.topic, one.partition, one.slice)
+        key = CursorKey(checkpoint.group, checkpoint.topic, checkpoint.partition, checkpoint.slice)
         record = CheckpointRecord(
-            one.owner_epoch, one.member, one.offset, one.ranges, one.metadata, one.reset, one.leader_epoch
+            checkpoint.owner_epoch,
+            checkpoint.member,
+            checkpoint.offset,
+            checkpoint.ranges,
+            checkpoint.metadata,
+            checkpoint.reset,
+            checkpoint.leader_epoch,
         )
         return encode_checkpoint(key, record, self._host.wall_ms())
 
@@ -495,66 +328,109 @@ class Transactions:
     def infos(self, unfinished: Iterable[Unfinished]) -> Iterable[t.TransactionInfo]:
         """Describe the transactions among ``unfinished``, except those whose markers are known to be applied."""
         now_ms = self._host.wall_ms()
-        for one in unfinished:
-            found = one.decided
-            if found is None or self._decisions.markers_applied(one.name, found):
+        for entry in unfinished:
+            record = entry.decided
+            if record is None or self._decisions.markers_applied(entry.name, record):
                 continue
             yield t.TransactionInfo(
-                one.name,
-                found.state.shown,
-                max(0, now_ms - found.started_ms),
-                found.life_ms,
-                found.partitions,
-                found.producer_id,
-                found.epoch,
-                found.number,
+                entry.name,
+                record.state.shown,
+                max(0, now_ms - record.started_ms),
+                record.life_ms,
+                record.partitions,
+                record.producer_id,
+                record.epoch,
+                record.number,
             )
 
 
+def checkpoints_by_group(
+    router: PartitionRouter, checkpoints: Iterable[t.Checkpoint]
+) -> dict[GroupId, list[StagedCheckpoint]]:
+    """Sort a request's checkpoints by the Paxos groups of their partitions."""
+    by_group: dict[GroupId, list[StagedCheckpoint]] = {}
+    for checkpoint in checkpoints:
+        group = router.to_write(checkpoint.topic, checkpoint.partition).group
+        by_group.setdefault(group, []).append(StagedCheckpoint(*msgspec.structs.astuple(checkpoint)))
+    return by_group
+
+
+def _mismatch(record: TransactionState, message: Request) -> CorgiError | None:
+    """Compare a request's producer and number with the record.
+
+    Raises the error if no later record could remove it, and returns it if the record may only be stale.
+    """
+    name = message.name
+    number = _number_of(record, message)
+    recorded = (record.producer_id, record.epoch)
+    claimed = (message.producer_id, message.producer_epoch)
+    if recorded != claimed:
+        next_epoch = (message.producer_id, message.producer_epoch + 1)
+        late = record.timed_out and record.number == number and recorded == next_epoch
+        if late and message.number >= 0:  # without a number, it looks the same as a later transaction
+            # It is not raised, because the name may have been taken since.
+            return CorgiError("transaction-aborted", f"transaction {number} of {name!r} was open for too long")
+        fenced = CorgiError("transaction-fenced", f"a newer producer has taken the name {name!r}")
+        if recorded > claimed:
+            raise fenced
+        return fenced
+    if number < record.number:
+        raise CorgiError("transaction-ended", f"transaction {number} of {name!r} has ended")
+    if number > record.number + 1:
+        return CorgiError("invalid-argument", f"the next transaction of {name!r} is {record.number + 1}, not {number}")
+    return None
+
+
+def _check_outcome(record: TransactionState, *, commit: bool) -> None:
+    """Raise CorgiError if a decided transaction has the opposite outcome."""
+    committed = record.committed if record.state == Phase.DONE else record.state != Phase.ABORT
+    if committed != commit:
+        code: Code = "transaction-aborted" if commit else "transaction-ended"
+        raise CorgiError(code, f"transaction {record.number} has ended with the opposite outcome")
+
+
 def _touched(message: t.OpenTransaction) -> list[tuple[TopicId, int]]:
-    return [*message.partitions, *((one.topic, one.partition) for one in message.checkpoints)]
+    return [*message.partitions, *((checkpoint.topic, checkpoint.partition) for checkpoint in message.checkpoints)]
 
 
-def _number_of(found: TransactionState, message: Request) -> int:
+def _number_of(record: TransactionState, message: Request) -> int:
     """Return the number of the transaction that the request means, according to the record."""
     if message.number >= 0:
         return message.number
-    return found.number + (message.number == OPEN_OR_NEXT and found.state != Phase.OPEN)
+    return record.number + (message.number == OPEN_OR_NEXT and record.state != Phase.OPEN)
 
 
-def _still_owns_name(found: TransactionState | None, mine: tuple[int, int]) -> bool:
+def _still_owns_name(record: TransactionState | None, mine: tuple[int, int]) -> bool:
     """Return whether no other producer took the name after ``mine``. An epoch raised by a timeout does not count."""
-    if found is None:
+    if record is None:
         return False
-    return mine == (found.producer_id, found.epoch) or (
-        found.timed_out and mine == (found.producer_id, found.epoch - 1)
+    return mine == (record.producer_id, record.epoch) or (
+        record.timed_out and mine == (record.producer_id, record.epoch - 1)
     )
 
 
 def _joined(
-    found: TransactionState, groups: set[GroupId], partitions: Iterable[tuple[TopicId, int]]
+    record: TransactionState, groups: set[GroupId], partitions: Iterable[tuple[TopicId, int]]
 ) -> TransactionState:
     """Return the record with these groups and partitions added."""
     return _replace(
-        found,
-        groups=tuple(dict.fromkeys((*found.groups, *sorted(groups)))),
-        partitions=tuple(dict.fromkeys((*found.partitions, *partitions))),
+        record,
+        groups=tuple(dict.fromkeys((*record.groups, *sorted(groups)))),
+        partitions=tuple(dict.fromkeys((*record.partitions, *partitions))),
     )
 
 
-def _cursor_guard(one: t.Checkpoint) -> tuple[int, bytes]:
+def _cursor_guard(checkpoint: t.Checkpoint) -> tuple[int, bytes]:
     return guard_cursor_at(
         CursorGuard(
-            one.group, one.topic, one.partition, one.slice, one.owner_epoch, one.member,
-            max(one.version, 0), one.offset, one.ranges,
+            checkpoint.group,
+            checkpoint.topic,
+            checkpoint.partition,
+            checkpoint.slice,
+            checkpoint.owner_epoch,
+            checkpoint.member,
+            max(checkpoint.version, 0),
+            checkpoint.offset,
+            checkpoint.ranges,
         )
-    )  # fmt: skip
-
-
-def _meaning(error: int) -> str:
-    return BY_NUMBER[error].meaning if error else ""
-
-
-def _reply(client: ClientSession, correlation: int, message: Message) -> None:
-    if not client.closed:
-        client.reply(correlation, message)
+    )

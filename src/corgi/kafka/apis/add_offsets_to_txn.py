@@ -7,6 +7,7 @@ and extends the transaction to the Paxos groups that store them.
 from __future__ import annotations
 
 from corgi.auth.access import Kind, Operation
+from corgi.broker.service.waits import error_number_of
 from corgi.broker.transactions.transactions import OPEN_OR_NEXT
 from corgi.kafka.api import Api, Call, bodies
 from corgi.kafka.codec import Body, Int16, Int32, Int64
@@ -29,22 +30,18 @@ class Response(Body, frozen=True):
     error: Int16
 
 
-def handle(call: Call[Request]) -> None:
+async def handle(call: Call[Request]) -> Response:
     """Respond once the transaction is open."""
     request = call.request
     refused = call.refusal(Operation.WRITE, Kind.TRANSACTIONAL_ID, request.name)
     refused = refused or call.refusal(Operation.READ, Kind.GROUP, request.group)
     if refused:
-        call.answer(Response(0, refused))
-        return
+        return Response(0, refused)
     message = OpenTransaction(
         request.name, request.producer_id, request.producer_epoch, OPEN_OR_NEXT, (), (), 0, PATIENCE_MS
     )
-
-    def opened(error: int, _text: str) -> None:
-        call.answer(Response(0, code_in_transaction(error, call.version, _FENCED_SINCE)))
-
-    call.context.services.transactions.transactions.begin(message, opened)
+    error = await error_number_of(call.context.services.transactions.transactions.begin(message))
+    return Response(0, code_in_transaction(error, call.version, _FENCED_SINCE))
 
 
 API = Api(25, "AddOffsetsToTxn", (0, 3), _FLEXIBLE, bodies(Request, _FLEXIBLE), handle)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from corgi.auth.access import Kind, Operation
 from corgi.base.ids import TopicId
+from corgi.broker.service.waits import error_number_of
 from corgi.broker.transactions.transactions import OPEN_OR_NEXT
 from corgi.kafka.api import Api, Call, bodies
 from corgi.kafka.codec import Body, Int16, Int32, Int64
@@ -41,13 +42,12 @@ class Response(Body, frozen=True):
     topics: tuple[Results, ...]
 
 
-def handle(call: Call[Request]) -> None:
+async def handle(call: Call[Request]) -> Response:
     """Respond once the partitions are part of the transaction."""
     request = call.request
     refused = call.refusal(Operation.WRITE, Kind.TRANSACTIONAL_ID, request.name)
     if refused:
-        _answer(call, refused, {})
-        return
+        return _response(request, refused, {})
     wanted: list[tuple[TopicId, int]] = []
     not_taken: dict[tuple[str, int], Code] = {}
     for name, partition, topic in known(call.context, request.topics):
@@ -57,27 +57,20 @@ def handle(call: Call[Request]) -> None:
         else:
             wanted.append((topic, partition))
     if not_taken:
-        _answer(call, Code.OPERATION_NOT_ATTEMPTED, not_taken)
-        return
+        return _response(request, Code.OPERATION_NOT_ATTEMPTED, not_taken)
     message = OpenTransaction(
         request.name, request.producer_id, request.producer_epoch, OPEN_OR_NEXT, tuple(wanted), (), 0, PATIENCE_MS
     )
-
-    def opened(error: int, _text: str) -> None:
-        _answer(call, code_in_transaction(error, call.version, _FENCED_SINCE), {})
-
-    call.context.services.transactions.transactions.begin(message, opened)
+    error = await error_number_of(call.context.services.transactions.transactions.begin(message))
+    return _response(request, code_in_transaction(error, call.version, _FENCED_SINCE), {})
 
 
-def _answer(call: Call[Request], code: Code, others: dict[tuple[str, int], Code]) -> None:
-    def result(name: str, partition: int) -> Result:
-        return Result(partition, others.get((name, partition), code))
-
-    results = [
-        Results(topic.name, tuple([result(topic.name, partition) for partition in topic.partitions]))
-        for topic in call.request.topics
-    ]
-    call.answer(Response(0, tuple(results)))
+def _response(request: Request, code: Code, others: dict[tuple[str, int], Code]) -> Response:
+    topics = []
+    for topic in request.topics:
+        results = [Result(partition, others.get((topic.name, partition), code)) for partition in topic.partitions]
+        topics.append(Results(topic.name, tuple(results)))
+    return Response(0, tuple(topics))
 
 
 API = Api(24, "AddPartitionsToTxn", (0, 3), _FLEXIBLE, bodies(Request, _FLEXIBLE), handle)

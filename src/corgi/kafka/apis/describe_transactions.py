@@ -5,8 +5,7 @@ from __future__ import annotations
 from corgi.auth.access import Kind, Operation
 from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId
-from corgi.broker.service.queries import QueryResults
-from corgi.broker.transactions.queries import NamedState, Names
+from corgi.broker.transactions.queries import Names
 from corgi.broker.transactions.record_format import Phase, TransactionState
 from corgi.kafka.api import Api, Call, bodies
 from corgi.kafka.codec import Body, Int16, Int32, Int64
@@ -38,47 +37,47 @@ class Response(Body, frozen=True):
     states: tuple[State, ...]
 
 
-def handle(call: Call[Request]) -> None:
+async def handle(call: Call[Request]) -> Response:
     """Respond after a barrier in the Paxos groups of the records."""
     names = call.request.names
     if len(names) > NAMES_MAX:
-        call.close(CorgiError("invalid-argument", f"a request names at most {NAMES_MAX} transactional ids"))
-        return
+        raise CorgiError("invalid-argument", f"a request names at most {NAMES_MAX} transactional ids")
     decisions = call.context.services.transactions.decisions
-
-    def on_result(records: QueryResults[NamedState]) -> None:
-        shown = dict(records.all())
-        states = []
-        for name in names:
-            error = records.errors.get(decisions.home(name), 0)
-            states.append(State(transaction_code_of(error), name) if error else _describe(call, name, shown.get(name)))
-        call.answer(Response(0, tuple(states)))
-
     homes: dict[GroupId, list[str]] = {}
     for name in names:
         homes.setdefault(decisions.home(name), []).append(name)
-    decisions.query_for_display(call.session, {home: Names(some) for home, some in homes.items()}, CONFIRM_S, on_result)
+    asked = {home: Names(stored_there) for home, stored_there in homes.items()}
+    results = await decisions.query_for_display(call.session, asked, CONFIRM_S)
+    records = dict(results.all())
+    states = []
+    for name in names:
+        error = results.errors.get(decisions.home(name), 0)
+        if error:
+            states.append(State(transaction_code_of(error), name))
+        else:
+            states.append(_describe(call, name, records.get(name)))
+    return Response(0, tuple(states))
 
 
-def _describe(call: Call[Request], name: str, found: TransactionState | None) -> State:
+def _describe(call: Call[Request], name: str, record: TransactionState | None) -> State:
     refused = call.refusal(Operation.DESCRIBE, Kind.TRANSACTIONAL_ID, name)
     if refused:
         return State(refused, name)
-    if found is None:
+    if record is None:
         return State(Code.TRANSACTIONAL_ID_NOT_FOUND, name)
-    started_ms = found.started_ms if found.state in (Phase.OPEN, Phase.STAGED) else -1
+    started_ms = record.started_ms if record.state in (Phase.OPEN, Phase.STAGED) else -1
     return State(
         Code.NONE,
         name,
-        state_of(found),
-        found.life_ms,
+        state_of(record),
+        record.life_ms,
         started_ms,
-        found.producer_id,
-        found.epoch,
+        record.producer_id,
+        record.epoch,
         tuple(
             [
                 topic
-                for topic in by_topic(call.context, found.partitions)
+                for topic in by_topic(call.context, record.partitions)
                 if call.may(Operation.DESCRIBE, Kind.TOPIC, topic.name)
             ]
         ),

@@ -8,6 +8,7 @@ protocol does not have this gap.
 from __future__ import annotations
 
 from corgi.auth.access import Kind, Operation
+from corgi.broker.service.waits import error_number_of
 from corgi.broker.transactions.transactions import LAST_ONE
 from corgi.kafka.api import Api, Call, bodies
 from corgi.kafka.codec import Body, Int16, Int32, Int64
@@ -30,21 +31,17 @@ class Response(Body, frozen=True):
     error: Int16
 
 
-def handle(call: Call[Request]) -> None:
+async def handle(call: Call[Request]) -> Response:
     """Respond once the markers are written."""
     request = call.request
     refused = call.refusal(Operation.WRITE, Kind.TRANSACTIONAL_ID, request.name)
     if refused:
-        call.answer(Response(0, refused))
-        return
+        return Response(0, refused)
     message = EndTransaction(
         request.name, request.producer_id, request.producer_epoch, LAST_ONE, request.commit, PATIENCE_MS
     )
-
-    def ended(error: int, _text: str) -> None:
-        call.answer(Response(0, code_in_transaction(error, call.version, _FENCED_SINCE)))
-
-    call.context.services.transactions.transactions.decide(message, ended)
+    error = await error_number_of(call.context.services.transactions.transactions.decide(message))
+    return Response(0, code_in_transaction(error, call.version, _FENCED_SINCE))
 
 
 API = Api(26, "EndTxn", (0, 4), _FLEXIBLE, bodies(Request, _FLEXIBLE), handle)

@@ -8,13 +8,10 @@ id and epoch may continue only if no other producer has started since (KIP-360).
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from typing import Annotated
 
 from corgi.auth.access import CLUSTER_NAME, Kind, Operation
-from corgi.base.command import Buffer
-from corgi.base.ports import Message
-from corgi.broker.transactions.record_format import TransactionState
+from corgi.base.errors import CorgiError, InvariantError
 from corgi.kafka.api import Api, Call, bodies, error_of
 from corgi.kafka.codec import Body, Int16, Int32, Int64, Since
 from corgi.kafka.errors import Code, transaction_code_of
@@ -41,20 +38,19 @@ class Response(Body, frozen=True):
     producer_epoch: Int16 = -1
 
 
-def handle(call: Call[Request]) -> None:
+async def handle(call: Call[Request]) -> Response:
     """Respond with one of the node's own ids, or once the transactional id's record is written."""
     name = call.request.name
     refused = _refusal(call, name)
     if refused:
-        call.answer(Response(0, refused))
-    elif name is None:
-        _idempotent(call)
-    elif not 0 < len(name.encode()) <= NAME_BYTES_MAX:
-        call.answer(Response(0, Code.INVALID_REQUEST))
-    elif not 0 < call.request.timeout_ms <= transaction_timeout_max_ms(call.context.node.meta.nodes.view.settings):
-        call.answer(Response(0, Code.INVALID_TRANSACTION_TIMEOUT))
-    else:
-        _transactional(call, name)
+        return Response(0, refused)
+    if name is None:
+        return await _idempotent(call)
+    if not 0 < len(name.encode()) <= NAME_BYTES_MAX:
+        return Response(0, Code.INVALID_REQUEST)
+    if not 0 < call.request.timeout_ms <= transaction_timeout_max_ms(call.context.node.meta.nodes.view.settings):
+        return Response(0, Code.INVALID_TRANSACTION_TIMEOUT)
+    return await _transactional(call, name)
 
 
 def _refusal(call: Call[Request], name: str | None) -> Code:
@@ -66,29 +62,27 @@ def _refusal(call: Call[Request], name: str | None) -> Code:
     return call.refusal(Operation.IDEMPOTENT_WRITE, Kind.CLUSTER, CLUSTER_NAME)
 
 
-def _idempotent(call: Call[Request]) -> None:
-    def answered(reply: Message, _payload: Sequence[Buffer]) -> None:
-        if isinstance(reply, InitProducerReply):
-            call.answer(Response(0, Code.NONE, reply.producer_id, reply.producer_epoch))
-            return
-        failure = error_of(reply)
-        call.answer(Response(0, transaction_code_of(failure.kind.number if failure else -1)))
-
-    call.ask(InitProducer(call.client_id), answered)
+async def _idempotent(call: Call[Request]) -> Response:
+    reply = await call.reply_to(InitProducer(call.client_id))
+    if isinstance(reply, InitProducerReply):
+        return Response(0, Code.NONE, reply.producer_id, reply.producer_epoch)
+    failure = error_of(reply)
+    return Response(0, transaction_code_of(failure.kind.number if failure else -1))
 
 
-def _transactional(call: Call[Request], name: str) -> None:
+async def _transactional(call: Call[Request], name: str) -> Response:
     request = call.request
-
-    def began(error: int, _text: str, found: TransactionState | None) -> None:
-        if found is None:
-            call.answer(Response(0, code_in_transaction(error, call.version, _FENCED_SINCE)))
-        else:
-            call.answer(Response(0, Code.NONE, found.producer_id, found.epoch))
-
     mine = (request.producer_id, request.producer_epoch) if request.producer_id >= 0 else None
     transactions = call.context.services.transactions.transactions
-    transactions.init_producer(name, call.client_id, PATIENCE_MS, began, life_ms=request.timeout_ms, mine=mine)
+    try:
+        record = await transactions.init_producer(
+            name, call.client_id, PATIENCE_MS, life_ms=request.timeout_ms, mine=mine
+        )
+    except InvariantError:
+        raise
+    except CorgiError as error:
+        return Response(0, code_in_transaction(error.kind.number, call.version, _FENCED_SINCE))
+    return Response(0, Code.NONE, record.producer_id, record.epoch)
 
 
 API = Api(22, "InitProducerId", (0, 4), _FLEXIBLE, bodies(Request, _FLEXIBLE), handle)

@@ -42,43 +42,38 @@ class Response(Body, frozen=True):
     states: tuple[State, ...] = ()
 
 
-def handle(call: Call[Request]) -> None:
+async def handle(call: Call[Request]) -> Response:
     """Respond after a barrier in the Paxos groups that this node lists."""
     context = call.context
-    unknown = tuple([state for state in call.request.states if state not in STATES])
-
-    def on_result(records: QueryResults[NamedState]) -> None:
-        if records.errors:
-            call.answer(Response(0, transaction_code_of(records.error)))
-            return
-        found = tuple(islice(_matching(call, records), LISTED_MAX))
-        call.answer(Response(0, Code.NONE, unknown, found))
-
     alive = context.alive()
-    mine = context.node.options.node
+    this_node = context.node.options.node
     durable = context.node.groups[: context.node.options.groups]  # these store the transaction records
-    groups = {group.id: Names(None) for group in durable if context.lead(group.id, alive).leader == mine}
-    context.services.transactions.decisions.query_for_display(call.session, groups, CONFIRM_S, on_result)
+    groups = {group.id: Names(None) for group in durable if context.lead(group.id, alive).leader == this_node}
+    records = await context.services.transactions.decisions.query_for_display(call.session, groups, CONFIRM_S)
+    if records.errors:
+        return Response(0, transaction_code_of(records.error))
+    unknown = tuple([state for state in call.request.states if state not in STATES])
+    return Response(0, Code.NONE, unknown, tuple(islice(_matching(call, records), LISTED_MAX)))
 
 
 def _matching(call: Call[Request], records: QueryResults[NamedState]) -> Iterator[State]:
     request = call.request
     now_ms = call.context.node.wall_ms()
-    for name, found in records.all():
-        state = state_of(found)
+    for name, record in records.all():
+        state = state_of(record)
         if request.states and state not in request.states:
             continue
-        if request.producer_ids and found.producer_id not in request.producer_ids:
+        if request.producer_ids and record.producer_id not in request.producer_ids:
             continue
-        if request.age_ms >= 0 and not _older(found, now_ms - request.age_ms):
+        if request.age_ms >= 0 and not _older(record, now_ms - request.age_ms):
             continue
         if not call.may(Operation.DESCRIBE, Kind.TRANSACTIONAL_ID, name):
             continue
-        yield State(name, found.producer_id, state)
+        yield State(name, record.producer_id, state)
 
 
-def _older(found: TransactionState, than_ms: int) -> bool:
-    return found.state in (Phase.OPEN, Phase.STAGED) and found.started_ms < than_ms
+def _older(record: TransactionState, than_ms: int) -> bool:
+    return record.state in (Phase.OPEN, Phase.STAGED) and record.started_ms < than_ms
 
 
 API = Api(66, "ListTransactions", (0, 1), _FLEXIBLE, bodies(Request, _FLEXIBLE), handle)

@@ -12,10 +12,12 @@ from collections.abc import Mapping
 from typing import Annotated
 
 from corgi.auth.access import Kind, Operation
-from corgi.base.errors import BY_CODE, CONSUMER_FENCED, CorgiError
+from corgi.base.errors import BY_CODE, CONSUMER_FENCED, OK, CorgiError
 from corgi.base.ids import Offset, TopicId
 from corgi.broker.consumers.assignment import Unit
 from corgi.broker.consumers.classic.commits import MOVES_MAX, Committer, CursorOwnership
+from corgi.broker.service.futures import Future
+from corgi.broker.service.waits import error_number_of
 from corgi.broker.transactions.transactions import OPEN_ONE
 from corgi.kafka.api import NEVER, Api, Call, bodies
 from corgi.kafka.apis.offset_commit import DoneTopic, results_in_order
@@ -67,26 +69,26 @@ class Response(Body, frozen=True):
     topics: tuple[DoneTopic, ...]
 
 
-def handle(call: Call[Request]) -> None:
+async def handle(call: Call[Request]) -> Response:
     """Respond once the offsets are staged."""
-    places = [(topic.name, place) for topic in call.request.topics for place in topic.partitions]
-    if len(places) > CHECKPOINTS_MAX:
-        call.close(CorgiError("invalid-argument", f"a request names at most {CHECKPOINTS_MAX} partitions"))
-        return
+    request = call.request
+    if sum(len(topic.partitions) for topic in request.topics) > CHECKPOINTS_MAX:
+        raise CorgiError("invalid-argument", f"a request names at most {CHECKPOINTS_MAX} partitions")
     staging = _Staging(call)
-    for name, place in places:
-        staging.add(name, place)
-    staging.begin()
+    for topic in request.topics:
+        for place in topic.partitions:
+            staging.add(topic.name, place)
+    await staging.stage()
+    return Response(0, results_in_order(request.topics, staging.codes))
 
 
 class _Staging:
-    """One request. ``_codes`` collects the results by (topic, partition)."""
+    """One request. ``codes`` collects the results by (topic, partition)."""
 
     def __init__(self, call: Call[Request]) -> None:
+        self.codes: dict[tuple[str, int], int] = {}
         self._call = call
-        self._codes: dict[tuple[str, int], int] = {}
         self._wanted: dict[Unit, tuple[str, RequestPartition]] = {}
-        self._attempts = 0
         request = call.request
         self._refused = call.refusal(Operation.WRITE, Kind.TRANSACTIONAL_ID, request.name) or call.refusal(
             Operation.READ, Kind.GROUP, request.group
@@ -96,33 +98,55 @@ class _Staging:
         topic = self._call.context.topic_with(name, place.partition)
         refused = self._refused or self._call.refusal(Operation.READ, Kind.TOPIC, name)
         if refused:
-            self._codes[name, place.partition] = refused
+            self.codes[name, place.partition] = refused
         elif topic is None:
-            self._codes[name, place.partition] = Code.UNKNOWN_TOPIC_OR_PARTITION
+            self.codes[name, place.partition] = Code.UNKNOWN_TOPIC_OR_PARTITION
         elif len(place.metadata or "") > METADATA_MAX:
-            self._codes[name, place.partition] = Code.OFFSET_METADATA_TOO_LARGE
+            self.codes[name, place.partition] = Code.OFFSET_METADATA_TOO_LARGE
         elif place.offset < 0:
-            self._codes[name, place.partition] = Code.INVALID_REQUEST
+            self.codes[name, place.partition] = Code.INVALID_REQUEST
         else:
             self._wanted[TopicId(topic.topic), place.partition, 0] = (name, place)
 
-    def begin(self) -> None:
+    async def stage(self) -> None:
+        """Stage the offsets of all partitions that the member may commit, or none."""
         if not self._wanted:
-            self._answer()
             return
-        self._attempts += 1
         request = self._call.request
-        who = Committer(request.group, request.member, request.instance or "", request.generation, in_transaction=True)
-        commits = self._call.context.services.classic_commits
-        commits.ownerships(self._call.session, who, list(self._wanted), PATIENCE_S, self._stage)
+        services = self._call.context.services
+        error = OK
+        for attempt in range(1, MOVES_MAX + 1):
+            checkpoints = await self._checkpoints()
+            if not checkpoints:
+                return
+            message = OpenTransaction(
+                request.name, request.producer_id, request.producer_epoch, OPEN_ONE, (), checkpoints, 0, PATIENCE_MS
+            )
+            error = await error_number_of(services.transactions.transactions.begin(message))
+            if error != CONSUMER_FENCED or attempt >= MOVES_MAX:
+                break
+            refreshed: Future[None] = Future()  # the coordinator's view of the owner was stale
+            services.classic_commits.refresh_owners(request.group, list(self._wanted), refreshed.finish)
+            await refreshed
+        code = _code_of(error) if error in _OF_GROUPS else code_in_transaction(error, self._call.version, _FENCED_SINCE)
+        for name, place in self._wanted.values():
+            self.codes.setdefault((name, place.partition), code)
 
-    def _stage(self, ownerships: Mapping[Unit, CursorOwnership | int]) -> None:
-        request = self._call.request
+    async def _checkpoints(self) -> tuple[Checkpoint, ...]:
+        """Claim the partitions, and return the checkpoints of those that the member owns."""
+        call = self._call
+        request = call.request
+        who = Committer(request.group, request.member, request.instance or "", request.generation, in_transaction=True)
+        claimed: Future[Mapping[Unit, CursorOwnership | int]] = Future()
+        with call.context.node.driver.while_connected(call.session):
+            commits = call.context.services.classic_commits
+            commits.ownerships(call.session, who, list(self._wanted), PATIENCE_S, claimed.resolve)
+            ownerships = await claimed
         checkpoints = []
         for (topic, partition, slice_), (name, place) in self._wanted.items():
             ownership = ownerships[topic, partition, slice_]
             if isinstance(ownership, int):
-                self._codes[name, partition] = _code_of(ownership)
+                self.codes[name, partition] = _code_of(ownership)
                 continue
             checkpoints.append(
                 Checkpoint(
@@ -132,27 +156,7 @@ class _Staging:
                     beyond=True,
                 )
             )  # fmt: skip
-        if not checkpoints:
-            self._answer()
-            return
-        message = OpenTransaction(
-            request.name, request.producer_id, request.producer_epoch, OPEN_ONE, (), tuple(checkpoints), 0, PATIENCE_MS
-        )
-        self._call.context.services.transactions.transactions.begin(message, self._opened)
-
-    def _opened(self, error: int, _text: str) -> None:
-        """Finish the request. The remaining offsets were all staged, or none was."""
-        if error == CONSUMER_FENCED and self._attempts < MOVES_MAX:  # the coordinator's view of the owner was stale
-            commits = self._call.context.services.classic_commits
-            commits.refresh_owners(self._call.request.group, list(self._wanted), self.begin)
-            return
-        code = _code_of(error) if error in _OF_GROUPS else code_in_transaction(error, self._call.version, _FENCED_SINCE)
-        for name, place in self._wanted.values():
-            self._codes.setdefault((name, place.partition), code)
-        self._answer()
-
-    def _answer(self) -> None:
-        self._call.answer(Response(0, results_in_order(self._call.request.topics, self._codes)))
+        return tuple(checkpoints)
 
 
 def _code_of(error: int) -> Code:

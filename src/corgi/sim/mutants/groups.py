@@ -13,10 +13,10 @@ from corgi.base.ids import GroupId, Offset, TopicId
 from corgi.broker.consumers.assignment import Unit
 from corgi.broker.consumers.coordinator import Coordinator
 from corgi.broker.consumers.group import ConsumerGroup, Member
+from corgi.broker.transactions import transactions as transaction_requests
 from corgi.broker.transactions.decisions import Decisions
 from corgi.broker.transactions.in_doubt import InDoubt
 from corgi.broker.transactions.record_format import TransactionState
-from corgi.broker.transactions.transactions import Transactions as Deciders
 from corgi.client.core.progress import Progress, Range
 from corgi.sim.mutants.mutant import PLAIN, Mutant
 from corgi.state import rules
@@ -84,18 +84,12 @@ def commit_on_one_participant() -> tuple[object, str, Callable[..., Any]]:
     mark = Decisions.mark
 
     def torn(
-        self: Decisions,
-        groups: tuple[GroupId, ...],
-        found: TransactionState,
-        commit: bool,
-        patience_s: float,
-        then: Any,
-    ) -> None:
+        self: Decisions, groups: tuple[GroupId, ...], record: TransactionState, commit: bool, patience_s: float
+    ) -> Any:
         if not commit or len(groups) < 2:
-            mark(self, groups, found, commit, patience_s, then)
-            return
-        mark(self, groups[:1], found, True, patience_s, lambda *_: None)
-        mark(self, groups[1:], found, False, patience_s, then)
+            return mark(self, groups, record, commit, patience_s)
+        _ = mark(self, groups[:1], record, True, patience_s)
+        return mark(self, groups[1:], record, False, patience_s)
 
     return Decisions, "mark", torn
 
@@ -117,15 +111,12 @@ def read_past_the_last_stable_offset() -> tuple[object, str, Callable[..., Any]]
 
 
 def decide_for_zombies() -> tuple[object, str, Callable[..., Any]]:
-    known = Deciders.known
+    mismatch = transaction_requests._mismatch
 
-    def unfenced(self: Deciders, message: Any, call: Any) -> Any:
-        found = self._decisions.get(message.name)
-        if found is not None:
-            message = msgspec.structs.replace(message, producer_epoch=found.epoch)
-        return known(self, message, call)
+    def unfenced(record: TransactionState, message: Any) -> Any:
+        return mismatch(record, msgspec.structs.replace(message, producer_epoch=record.epoch))
 
-    return Deciders, "known", unfenced
+    return transaction_requests, "_mismatch", unfenced
 
 
 def open_for_zombies() -> tuple[object, str, Callable[..., Any]]:

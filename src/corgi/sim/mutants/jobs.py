@@ -8,6 +8,7 @@ from typing import Any
 
 import msgspec
 
+from corgi.base.ids import Offset
 from corgi.base.queue_controls import NO_CONTROLS
 from corgi.broker.key_index.index import KeyIndex
 from corgi.broker.queues.dispatch import priorities
@@ -18,6 +19,7 @@ from corgi.broker.queues.steering.cancellation import Cancellations
 from corgi.client.consume.leases.queue_partition import QueuePartition
 from corgi.sim.clients.queue_features import JOBS
 from corgi.sim.mutants.mutant import PLAIN, Mutant
+from corgi.wire.queue_messages import PurgeQueuesReply
 
 Patch = tuple[object, str, Callable[..., Any]]
 OPTIONS = replace(PLAIN, queues=True, queue_features=(JOBS,), background=False, short=True, nodes=3, faults=("kill",))
@@ -43,7 +45,10 @@ def ignore_expiry() -> Patch:
 
 
 def purge_nothing() -> Patch:
-    return Management, "_purge_messages", lambda _self, _work, _message, done, _answer: done(0, 0, False)
+    async def idle(self: Management, consumers: Any, message: Any) -> PurgeQueuesReply:
+        return PurgeQueuesReply(0, before=Offset(0))
+
+    return Management, "_purge_messages", idle
 
 
 def release_cancelled_jobs_at_once() -> Patch:
@@ -58,19 +63,20 @@ def release_cancelled_jobs_at_once() -> Patch:
 
 
 def call_every_job_unstarted() -> Patch:
-    stop_worker = Cancellations._stop_worker
+    cancel = Cancellations.cancel
 
-    def wrong(self: Cancellations, work: Any, offset: Any, progress: Any, reply: Any) -> None:
-        stop_worker(self, work, offset, progress._replace(started=False, running=False), reply)
+    async def wrong(self: Cancellations, client: Any, message: Any) -> Any:
+        reply = await cancel(self, client, message)
+        return msgspec.structs.replace(reply, started=False, running=False)
 
-    return Cancellations, "_stop_worker", wrong
+    return Cancellations, "cancel", wrong
 
 
 def count_settled_messages() -> Patch:
     count = Management.count
 
-    def wrong(self: Management, client: Any, correlation: int, message: Any) -> None:
-        count(self, client, correlation, msgspec.structs.replace(message, group="a group that has settled nothing"))
+    async def wrong(self: Management, client: Any, message: Any) -> Any:
+        return await count(self, client, msgspec.structs.replace(message, group="a group that has settled nothing"))
 
     return Management, "count", wrong
 

@@ -15,6 +15,7 @@ from corgi.sim.mutants.mutant import Mutant
 from corgi.sim.run import Options
 from corgi.state.dedup import Claim, DedupIds
 from corgi.state.settled import NO_WAIT
+from corgi.wire.steering_messages import CancelJobReply
 
 Patch = tuple[object, str, Callable[..., Any]]
 YEAR_MS = 365 * 86_400_000
@@ -53,10 +54,10 @@ def run_the_later_jobs_too() -> Patch:
 
 
 def cancel_without_settling() -> Patch:
-    def idle(self: Cancellations, work: Any, message: Any, reply: Any, *, reported: bool) -> None:
-        reply(0, "", False, False)
+    async def idle(self: Cancellations, client: Any, message: Any) -> CancelJobReply:
+        return CancelJobReply(0, "", False, False)
 
-    return Cancellations, "_settle", idle
+    return Cancellations, "cancel", idle
 
 
 def sweep_live_ids() -> Patch:

@@ -36,6 +36,7 @@ from corgi.broker.queues.settlement.settlements import settlement_batch
 from corgi.broker.queues.transitions import State, Verdict, transition
 from corgi.broker.queues.workers import Worker
 from corgi.broker.service.bounds import timeout_s
+from corgi.broker.service.futures import Future
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.service import Service
@@ -203,8 +204,8 @@ class Settling(Service):
             work.dispatch.withheld.end_settling(message.done)
             reply(error, text, stale=tuple(sorted(stale)))
 
-        def revoked(unconfirmed: set[int]) -> None:
-            stale.update(unconfirmed)
+        def revoked(unconfirmed: Future[set[int]]) -> None:
+            stale.update(unconfirmed.result())
             purge = msgspec.structs.replace(message, done=tuple([at for at in message.done if at not in stale]))
             if part.ended or not purge.done:
                 ended(NOT_LEADER if part.ended else OK)
@@ -214,7 +215,7 @@ class Settling(Service):
 
         work.require_reports()
         work.dispatch.withheld.begin_settling(message.done)
-        self._revocations.revoke(work, frozenset(message.done), revoked)
+        self._revocations.revoke(work, frozenset(message.done)).when_done(revoked)
 
     def _results(self, part: Partition, message: SettleMessages, payload: memoryview) -> Appends:
         appends: Appends = []

@@ -6,7 +6,6 @@ later, so no attempt and no lease is overwritten.
 
 from __future__ import annotations
 
-from functools import partial
 from itertools import islice
 
 from corgi.base import levels, settled_by
@@ -18,8 +17,8 @@ from corgi.broker.access.permissions import (
     consumes,
 )
 from corgi.broker.queues import rules
-from corgi.broker.queues.led_partitions import LedPartitions, Reply, replier
-from corgi.broker.queues.partition import GroupConsumers, Partition
+from corgi.broker.queues.led_partitions import LedPartitions
+from corgi.broker.queues.partition import GroupConsumers
 from corgi.broker.queues.sessions import index_of
 from corgi.broker.queues.steering.cancellation import job_over
 from corgi.broker.service.host import ServiceHost
@@ -43,52 +42,42 @@ class Backoffs(Service):
         feature=Feature(levels.STEERED_JOBS, "running a job now"),
         audit=rules.audit_expedite,
     )
-    def expedite(self, client: ClientSession, correlation: int, message: ExpediteJobs) -> None:
-        reply = replier(client, correlation, ExpediteJobsReply)
-
-        def go(part: Partition) -> None:
+    async def expedite(self, client: ClientSession, message: ExpediteJobs) -> ExpediteJobsReply:
+        async with self._led.leading(message.topic, message.partition) as part:
             index_of(part)
-            self._led.after_barrier(part, partial(self._expedite, part, message, reply), reply)
-
-        self._led.with_partition(message.topic, message.partition, go, reply)
-
-    def _expedite(self, part: Partition, message: ExpediteJobs, reply: Reply) -> None:
-        work = self._led.view_of(part, message.group)
-        dispatch = work.dispatch
-        if not message.onward and (message.first >= part.log.end or dispatch.is_gone(message.first)):
-            raise job_over(message.first)
-        work.require_holders()
-        end = part.log.end if message.onward else message.first + 1
-        attempts, resume = _waiting(work, max(message.first, part.log.start), end)
-        if not attempts:
-            reply(OK, "", 0, resume)
-            return
-
-        def written(error: int, text: str) -> None:
-            if not (error or part.ended):
-                dispatch.rechecks.end_backoffs(attempts)
-                if message.onward and resume < 0:
-                    dispatch.rechecks.resume_waiting()  # it drops the timers of the ended backoffs
-                work.schedule()
-            reply(error, text, len(attempts), resume)
-
-        settlement = Settlement(
-            tries=tuple([(offset, NO_WAIT, count) for offset, count in attempts.items()]),
-            by=f"{settled_by.RUN_NOW}:{message.by}",
-            why=tuple([(offset, settled_by.NO_ATTEMPT) for offset in attempts]),
-            resets=dispatch.settled.resets,
-        )
-        self._led.write_settlement(part, message.group, settlement, written)
+            await self._led.barrier(part)
+            consumers = self._led.view_of(part, message.group)
+            dispatch = consumers.dispatch
+            if not message.onward and (message.first >= part.log.end or dispatch.is_gone(message.first)):
+                raise job_over(message.first)
+            consumers.require_holders()
+            end = part.log.end if message.onward else message.first + 1
+            attempts, resume = _waiting(consumers, max(message.first, part.log.start), end)
+            if not attempts:
+                return ExpediteJobsReply(OK, "", 0, resume)
+            settlement = Settlement(
+                tries=tuple([(offset, NO_WAIT, count) for offset, count in attempts.items()]),
+                by=f"{settled_by.RUN_NOW}:{message.by}",
+                why=tuple([(offset, settled_by.NO_ATTEMPT) for offset in attempts]),
+                resets=dispatch.settled.resets,
+            )
+            await self._led.write(part, message.group, settlement)
+            dispatch.rechecks.end_backoffs(attempts)
+            if message.onward and resume < 0:
+                dispatch.rechecks.resume_waiting()  # it drops the timers of the ended backoffs
+            consumers.schedule()
+            return ExpediteJobsReply(OK, "", len(attempts), resume)
 
 
-def _waiting(work: GroupConsumers, first: int, end: int) -> tuple[dict[Offset, int], int]:
+def _waiting(consumers: GroupConsumers, first: int, end: int) -> tuple[dict[Offset, int], Offset]:
     """Return the attempts of the next jobs that are in a backoff, and the offset at which to continue, or -1."""
-    runs = work.dispatch.settled.tries.runs_in(first, end)
+    runs = consumers.dispatch.settled.tries.runs_in(first, end)
     entries = ((Offset(offset), tried) for low, high, tried in runs for offset in range(low, high))
-    now_ms, leased, retrying = work.elapsed_ms(), work.dispatch.in_flight.leased, work.part.retrying
-    attempts = {
-        offset: tried.attempts
-        for offset, tried in islice(entries, EXPEDITED_MAX)
-        if tried.not_before_ms > now_ms and not (tried.holder or offset in leased or (work.name, offset) in retrying)
-    }
-    return attempts, next((offset for offset, _ in entries), -1)
+    now_ms = consumers.elapsed_ms()
+    leased = consumers.dispatch.in_flight.leased
+    attempts = {}
+    for offset, tried in islice(entries, EXPEDITED_MAX):
+        in_flight = tried.holder or offset in leased or (consumers.name, offset) in consumers.part.retrying
+        if tried.not_before_ms > now_ms and not in_flight:
+            attempts[offset] = tried.attempts
+    return attempts, next((offset for offset, _ in entries), Offset(-1))

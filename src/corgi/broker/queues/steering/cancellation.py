@@ -14,14 +14,14 @@ Invariant: a job that is reported as not running never starts afterwards.
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from functools import partial
+from collections.abc import Iterator
+from contextlib import contextmanager
 from hashlib import blake2b
 from typing import NamedTuple
 
 from corgi.base import levels, settled_by
 from corgi.base.command import CommandKind, encode_data
-from corgi.base.errors import CHECKPOINT_MOVED, OK, CorgiError
+from corgi.base.errors import OK, CorgiError
 from corgi.base.ids import CHECKPOINTS, Offset
 from corgi.base.ports import ClientSession
 from corgi.broker.access.declarations import Feature, handles
@@ -30,7 +30,7 @@ from corgi.broker.access.permissions import (
 )
 from corgi.broker.queues import rules
 from corgi.broker.queues.cancellation_marks import write_mark
-from corgi.broker.queues.led_partitions import LedPartitions, Reply, replier
+from corgi.broker.queues.led_partitions import LedPartitions
 from corgi.broker.queues.partition import GroupConsumers, Partition
 from corgi.broker.queues.revocations import Revocations
 from corgi.broker.queues.sessions import index_of
@@ -38,11 +38,11 @@ from corgi.broker.queues.settlement.settlements import SUBMIT_S, settlement_batc
 from corgi.broker.queues.workers import Worker
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.service import Service
+from corgi.broker.service.waits import write
 from corgi.state import dedup
 from corgi.state.commands import guard_producer_at
 from corgi.state.data_records import data_record
 from corgi.state.dedup import Claim
-from corgi.state.outcomes import Outcome
 from corgi.state.settled import SettledKey, Settlement
 from corgi.wire.steering_messages import CancelJob, CancelJobReply
 
@@ -54,7 +54,9 @@ class _Progress(NamedTuple):
     running: bool
 
 
-_NEW, _TRIED, _RUNNING = _Progress(False, False), _Progress(True, False), _Progress(True, True)
+_NEW = _Progress(started=False, running=False)
+_TRIED = _Progress(started=True, running=False)
+_RUNNING = _Progress(started=True, running=True)
 
 
 class Cancellations(Service):
@@ -72,94 +74,93 @@ class Cancellations(Service):
         feature=Feature(levels.STEERED_JOBS, "cancelling a job"),
         audit=rules.audit_cancel,
     )
-    def cancel(self, client: ClientSession, correlation: int, message: CancelJob) -> None:
-        reply = replier(client, correlation, CancelJobReply)
-
-        def go(part: Partition) -> None:
-            index_of(part)
-            self._host.require_level(self._host.groups[part.group].level, levels.STEERED_JOBS, "cancelling a job")
-            self._led.after_barrier(part, partial(self._begin, part, message, reply), reply)
-
-        self._led.with_partition(message.topic, message.partition, go, reply)
-
-    def _begin(self, part: Partition, message: CancelJob, reply: Reply) -> None:
+    async def cancel(self, client: ClientSession, message: CancelJob) -> CancelJobReply:
         offset = message.offset
+        async with self._led.leading(message.topic, message.partition) as part:
+            index_of(part)
+            await self._led.barrier(part)
+            progress = self._earlier_answer(part, message)
+            if progress is None and not part.log.start <= offset < part.log.end:
+                raise job_over(offset)
+            consumers = self._led.consumers_of(part, message.group)
+            consumers.require_holders()
+            if (consumers, offset) in self._withheld:
+                raise CorgiError("unsettled", "the job is being cancelled")
+            if progress is not None:
+                await self._stop_worker(consumers, offset)
+                return CancelJobReply(OK, "", *progress)
+            if consumers.dispatch.is_gone(offset):
+                raise job_over(offset)
+            with self._withholding(consumers, offset):
+                progress = await self._revoke(consumers, offset)
+                await self._settle(consumers, message, progress)
+                await self._stop_worker(consumers, offset)
+            return CancelJobReply(OK, "", *progress)
+
+    def _earlier_answer(self, part: Partition, message: CancelJob) -> _Progress | None:
+        """Return the recorded answer, if the client repeats its request."""
         claimed = self._host.groups[part.group].machine.dedup_ids
-        earlier = [one for one in (_NEW, _TRIED, _RUNNING) if claimed.find(_claim(message, one).id) is not None]
-        if not earlier and not part.log.start <= offset < part.log.end:
-            raise job_over(offset)
-        work = self._led.consumers_of(part, message.group)
-        work.require_holders()
-        if (work, offset) in self._withheld:
-            raise CorgiError("unsettled", "the job is being cancelled")
-        if earlier:
-            self._stop_worker(work, offset, earlier[0], reply)
-            return
-        if work.dispatch.is_gone(offset):
-            raise job_over(offset)
+        for progress in (_NEW, _TRIED, _RUNNING):
+            if claimed.find(_claim(message, progress).id) is not None:
+                return progress
+        return None
 
-        def end(error: int, text: str, *progress: object) -> None:
-            self._withheld.discard((work, offset))
-            work.dispatch.withheld.end_settling([offset])
-            reply(error, text, *progress)
+    @contextmanager
+    def _withholding(self, consumers: GroupConsumers, offset: Offset) -> Iterator[None]:
+        self._withheld.add((consumers, offset))
+        consumers.dispatch.withheld.begin_settling([offset])
+        try:
+            yield
+        finally:
+            self._withheld.discard((consumers, offset))
+            consumers.dispatch.withheld.end_settling([offset])
 
-        self._withheld.add((work, offset))
-        work.dispatch.withheld.begin_settling([offset])
-        worker = work.dispatch.in_flight.taker_of(offset)
-        reported = isinstance(worker, Worker) and offset in worker.started
-        settle = partial(self._settle, work, message, end, reported=reported)
-        self._revocations.revoke(work, () if reported else (offset,), lambda _: self._resume(work, settle, end))
+    async def _revoke(self, consumers: GroupConsumers, offset: Offset) -> _Progress:
+        """Take the job back unless its worker has reported the start, and return how far it had come."""
+        worker = consumers.dispatch.in_flight.taker_of(offset)
+        if isinstance(worker, Worker) and offset in worker.started:
+            return _RUNNING
+        await self._revocations.revoke(consumers, (offset,))
+        return _progress_of(consumers, offset)
 
-    def _settle(self, work: GroupConsumers, message: CancelJob, reply: Reply, *, reported: bool) -> None:
-        part, offset = work.part, message.offset
-        progress = (
-            _RUNNING if reported and offset in work.dispatch.in_flight.leased else _progress_of(work, offset, reported)
-        )
-
-        def applied(outcome: Outcome) -> None:
-            if outcome.error == CHECKPOINT_MOVED:  # its consumer has settled it first
-                reply(job_over(offset).kind.number, job_over(offset).message)
-            elif outcome.error:
-                reply(outcome.error, outcome.detail)
-            else:
-                self._resume(work, partial(self._stop_worker, work, offset, progress, reply), reply)
-
+    async def _settle(self, consumers: GroupConsumers, message: CancelJob, progress: _Progress) -> None:
+        part = consumers.part
+        offset = message.offset
         settlement = Settlement(
             ((offset, offset + 1),),
             once=True,
             by=f"{settled_by.CANCEL}:{message.by}",
-            resets=work.dispatch.settled.resets,
+            resets=consumers.dispatch.settled.resets,
         )
-        key = SettledKey(work.name, message.topic, message.partition)
+        key = SettledKey(consumers.name, message.topic, message.partition)
         append = CHECKPOINTS, int(part.group), settlement_batch(self._host, part.group, key, settlement)
         has_space = len(self._host.groups[part.group].machine.dedup_ids) < dedup.IDS_MAX - 1  # and for a mark
         records = [data_record(_claim(message, progress))] if has_space else []
-        if isinstance(worker := work.dispatch.in_flight.taker_of(offset), Worker) and worker.attachment.lends:
+        worker = consumers.dispatch.in_flight.taker_of(offset)
+        if isinstance(worker, Worker) and worker.attachment.lends:
             write_mark(worker, offset)
         body = encode_data([append], [guard_producer_at(0, 0)], records)
-        self._host.submit(part.group, CommandKind.DATA, body, applied, timeout_s=SUBMIT_S, fence=part.ballot)
+        try:
+            await write(self._host, part.group, CommandKind.DATA, body, timeout_s=SUBMIT_S, fence=part.ballot)
+        except CorgiError as error:
+            if error.code == "checkpoint-moved":  # its consumer has settled it first
+                raise job_over(offset) from None
+            raise
 
-    def _stop_worker(self, work: GroupConsumers, offset: Offset, progress: _Progress, reply: Reply) -> None:
-        """Let the key of a settled job continue, or notify the worker that holds the job. Then reply."""
-        dispatch = work.dispatch
-        dispatch.settled = self._led.settled(work.part, work.name)
+    async def _stop_worker(self, consumers: GroupConsumers, offset: Offset) -> None:
+        """Let the key of a settled job continue, or notify the worker that holds the job."""
+        dispatch = consumers.dispatch
+        dispatch.settled = self._led.settled(consumers.part, consumers.name)
         worker = dispatch.in_flight.taker_of(offset)
         if worker is None:
-            dispatch.returns.done([offset], work.part.client)
-            work.schedule()
-        answer = partial(reply, OK, "", *progress)
+            dispatch.returns.done([offset], consumers.part.client)
+            consumers.schedule()
         if not isinstance(worker, Worker):
-            answer()
             return
         worker.cancelled.add(offset)
         if worker.attachment.lends and offset in worker.started:
-            answer()  # a lender cannot stop its consumer, and one with a token would lose the job by attaching again
-        else:
-            self._revocations.revoke(work, (offset,), lambda _: self._resume(work, answer, reply))
-
-    def _resume(self, work: GroupConsumers, then: Callable[[], None], reply: Reply) -> None:
-        """Call ``then`` if this node has led the partition without interruption."""
-        self._led.resume(work.part, then, reply)
+            return  # a lender cannot stop its consumer, and one with a token would lose the job by attaching again
+        await self._revocations.revoke(consumers, (offset,))
 
 
 def job_over(offset: int) -> CorgiError:
@@ -167,12 +168,12 @@ def job_over(offset: int) -> CorgiError:
     return CorgiError("job-over", f"the job at offset {offset} is already settled, or is not stored")
 
 
-def _progress_of(work: GroupConsumers, offset: Offset, reported: bool) -> _Progress:
+def _progress_of(consumers: GroupConsumers, offset: Offset) -> _Progress:
     """Judge a job after the revocation. Raises CorgiError "unsettled" while a timed lease begins or ends."""
-    taker = work.dispatch.in_flight.taker_of(offset)
+    taker = consumers.dispatch.in_flight.taker_of(offset)
     if taker is None:
-        return _TRIED if reported or offset in work.dispatch.settled.tries else _NEW
-    if isinstance(taker, Worker) or offset in work.timed.leases:
+        return _TRIED if offset in consumers.dispatch.settled.tries else _NEW
+    if isinstance(taker, Worker) or offset in consumers.timed.leases:
         return _RUNNING
     raise CorgiError("unsettled", "the job's lease is being written")
 

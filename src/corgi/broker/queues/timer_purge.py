@@ -1,0 +1,81 @@
+"""Cancelling the timers of a topic in one Paxos group, for a purge."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import NamedTuple
+
+from corgi.base.command import CommandKind, encode_data
+from corgi.base.errors import UNSETTLED, CorgiError, error_from_number
+from corgi.base.ids import DELAY, Offset
+from corgi.base.origin_headers import is_named
+from corgi.broker.queues.partition import Partition
+from corgi.broker.queues.settlement.settlements import SUBMIT_S
+from corgi.broker.service.futures import Future
+from corgi.broker.service.host import ServiceHost
+from corgi.broker.service.waits import stepwise
+from corgi.state.commands import guard_timers_at
+from corgi.state.outcomes import Outcome
+from corgi.state.timers import encode_ended
+
+CANCELLED_TOGETHER = 500  # timers in one command
+CANCELLED_MAX = 20_000  # timers in one request
+TIMERS_PER_STEP = 500
+
+
+class _Timer(NamedTuple):
+    id: bytes
+    offset: Offset
+
+
+async def purge_timers(host: ServiceHost, part: Partition, before: int) -> tuple[int, bool]:
+    """Cancel the timers below the offset ``before`` in `__delay`. Return their number, and whether any are left.
+
+    Call it within ``LedPartitions.leading``.
+    """
+    timers: list[_Timer] = []
+    await stepwise(host, _collect(host, part, before, timers))
+    more = len(timers) >= CANCELLED_MAX
+    cancelled = 0
+    for first in range(0, len(timers), CANCELLED_TOGETHER):
+        group = host.groups[part.group]
+        if not group.held:
+            raise CorgiError("not-leader", "another node leads the partition")
+        pending = group.machine.timers.by_id
+        batch = [timer for timer in timers[first : first + CANCELLED_TOGETHER] if timer.id in pending]
+        if not batch:
+            continue
+        if await _cancel(host, part, batch):
+            cancelled += len(batch)
+        else:
+            more = True  # the next request finds the others
+    return cancelled, more
+
+
+def _collect(host: ServiceHost, part: Partition, before: int, timers: list[_Timer]) -> Iterator[None]:
+    """Add the timers that are due first to ``timers``."""
+    frozen = host.groups[part.group].machine.timers.by_id.freeze()
+    for seen, key in enumerate(frozen.in_order((part.log.topic,))):
+        if key is not None:
+            id_, timer = frozen.decode(key)
+            if timer.offset < before:
+                timers.append(_Timer(id_, timer.offset))
+        if len(timers) >= CANCELLED_MAX:
+            return
+        if key is None or not seen % TIMERS_PER_STEP:
+            yield
+
+
+async def _cancel(host: ServiceHost, part: Partition, timers: list[_Timer]) -> bool:
+    """Cancel these timers, and return True. If one of them has fired, none is cancelled."""
+    ended = encode_ended([timer.id for timer in timers], host.wall_ms(), cancelled=True)
+    named = [timer for timer in timers if is_named(timer.id)]
+    guards = [guard_timers_at(named)] if named else []  # a name may have been used again
+    body = encode_data([(DELAY, int(part.group), ended)], guards)
+    applied: Future[Outcome] = Future()
+    host.submit(part.group, CommandKind.DATA, body, applied.resolve, timeout_s=SUBMIT_S, fence=part.ballot)
+    outcome = await applied
+    error = outcome.appends[0].error if outcome.appends else outcome.error
+    if error and error != UNSETTLED:
+        raise error_from_number(error, outcome.detail)
+    return not error

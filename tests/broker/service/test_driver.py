@@ -1,0 +1,279 @@
+"""The driver of coroutines: order, conditions, scopes and shared operations."""
+
+from __future__ import annotations
+
+import pytest
+
+from corgi.base.errors import TIMEOUT, CorgiError, InvariantError
+from corgi.broker.service.driver import CoroutineDriver
+from corgi.broker.service.futures import Future, all_done
+from corgi.broker.service.replies import WithPayload, answer, failure_reply
+from corgi.broker.service.scopes import NODE, Kind, Scope, Scopes, Subject
+from corgi.broker.service.shared_operations import SharedOperations
+from corgi.broker.service.steps import STEPS_PER_TURN, Steps
+from corgi.broker.service.waits import error_number_of, failure_of, stepwise
+from corgi.wire.messages import ErrorReply, InitProducerReply
+from corgi.wire.steering_messages import CancelJobReply
+
+
+class Client:
+    def __init__(self):
+        self.closed = False
+        self.replies = []
+
+    def reply(self, correlation, response, payload=()):
+        self.replies.append((correlation, response, payload))
+
+    def fail(self, error):
+        self.closed = True
+
+
+class Host:
+    """The parts of a node that the driver needs."""
+
+    def __init__(self):
+        self.clock = self
+        self.calls = []
+        self.bugs = []
+        self.events = []
+        self.scopes = Scopes(self)
+        self.scopes.admit = self.bugs.append
+        self.driver = CoroutineDriver(self.calls.append, self.scopes)
+        self.steps = Steps(self.calls.append, self.scopes)
+        self.scope = Scope(self.scopes, Subject(Kind.REQUEST, "Example"))
+
+    def now(self):
+        return 0.0
+
+    def count(self, name, by=1): ...
+
+    def note(self, name, group, detail=""): ...
+
+    def start(self, coroutine, client=None):
+        self.scopes.current = (self.scope, client)
+        future = self.driver.start(coroutine)
+        self.scopes.current = NODE
+        return future
+
+    def end_iteration(self):
+        calls = self.calls[:]
+        self.calls.clear()
+        for call in calls:
+            call()
+
+    async def wait(self, future):
+        try:
+            value = await future
+            self.events.append("continued")
+            return value
+        finally:
+            self.events.append("cleaned up")
+
+
+@pytest.fixture
+def host():
+    return Host()
+
+
+def test_coroutine_continues_inside_the_completing_call(host):
+    future = Future()
+    routine = host.start(host.wait(future))
+    assert not routine.done
+    assert routine.name == "Host.wait"
+    future.resolve(7)
+    assert routine.result() == 7
+    assert not host.driver.unfinished
+
+
+def test_first_result_of_a_future_counts():
+    future = Future()
+    future.finish(TIMEOUT, "late")
+    future.resolve(None)
+    with pytest.raises(CorgiError, match="late"):
+        future.result()
+
+
+def test_completed_waits_need_no_stack(host):
+    async def repeat():
+        for _ in range(5_000):
+            await all_done([])
+        return "done"
+
+    assert host.start(repeat()).result() == "done"
+
+
+def test_owner_is_restored_after_a_wait(host):
+    client = Client()
+    future = Future()
+    wakes = []
+    host.scope.wake = lambda: wakes.append(True)
+
+    async def owner_afterwards():
+        await future
+        return host.scopes.current
+
+    routine = host.start(owner_afterwards(), client)
+    wakes.clear()
+    future.resolve(None)
+    assert routine.result() == (host.scope, client)
+    assert host.scopes.current is NODE
+    assert wakes
+
+
+@pytest.mark.parametrize("outcome", ["value", "error"])
+def test_ended_condition_leaves_its_block(host, outcome):
+    future = Future()
+    errors = [None]
+
+    async def request():
+        with host.driver.only_while(lambda: errors[0]), host.driver.only_while(lambda: None):
+            try:
+                await host.wait(future)
+            except Exception:  # noqa: BLE001 - it must not intercept the interruption
+                host.events.append("intercepted")
+
+    routine = host.start(failure_of(request()))
+    errors[0] = CorgiError("not-leader")
+    if outcome == "value":
+        future.resolve(None)
+    else:
+        future.finish(TIMEOUT)
+    assert routine.result().code == "not-leader"
+    assert host.events == ["cleaned up"]
+
+
+def test_condition_does_not_apply_after_its_block(host):
+    future = Future()
+
+    async def request():
+        with host.driver.only_while(lambda: CorgiError("not-leader")):
+            pass
+        return await future
+
+    routine = host.start(request())
+    future.resolve(1)
+    assert routine.result() == 1
+
+
+def test_disconnect_stops_a_read_at_once_and_not_a_write(host):
+    client = Client()
+    read = Future()
+    write = Future()
+
+    async def reading():
+        with host.driver.while_connected(client):
+            await host.wait(read)
+
+    host.start(reading(), client)
+    writing = host.start(host.wait(write), client)
+    client.closed = True
+    host.driver.client_closed(client)
+    assert host.events == ["cleaned up"]
+    read.resolve(None)
+    write.resolve("written")
+    assert writing.result() == "written"
+    assert host.events == ["cleaned up", "continued", "cleaned up"]
+    assert host.start(reading(), client).done
+    assert not host.driver.unfinished
+    assert not host.driver._connected
+
+
+@pytest.mark.parametrize("bug", [KeyError("oops"), InvariantError("oops")])
+def test_bug_closes_its_connection_and_releases_those_that_wait(host, bug):
+    client = Client()
+    other = Client()
+    future = Future()
+    failing = host.start(failure_of(host.wait(future)), client)
+    waiting = host.start(error_number_of(failing), other)
+    future.fail(bug)
+    assert host.bugs == [bug]
+    assert client.closed
+    assert not other.closed
+    assert waiting.result() == TIMEOUT
+
+
+def test_bug_without_a_scope_stops_the_node(host):
+    future = Future()
+    host.driver.spawn(host.wait(future))
+    with pytest.raises(KeyError):
+        future.fail(KeyError())
+
+
+def test_failed_scope_stops_its_coroutines_except_for_other_clients(host):
+    client = Client()
+    background = host.start(host.wait(Future()))
+    own = host.start(host.wait(Future()), client)
+    unrelated = host.start(host.wait(Future()), Client())
+    host.scopes.failed((host.scope, client), KeyError())
+    after_the_failure = host.start(host.wait(Future()))
+    host.end_iteration()
+    assert [routine.done for routine in (background, own, unrelated, after_the_failure)] == [True, True, False, False]
+    assert host.events == ["cleaned up", "cleaned up"]
+
+
+def test_foreign_awaitable_is_a_bug(host):
+    class Foreign:
+        def __await__(self):
+            yield "not a future"
+
+    host.start(host.wait(Foreign()))
+    assert [type(bug) for bug in host.bugs] == [InvariantError]
+    assert host.events == ["cleaned up"]
+
+
+def test_all_done_waits_for_all_and_raises_the_earliest_error():
+    futures = [Future(), Future(), Future()]
+    joined = all_done(futures)
+    futures[2].fail(CorgiError("disk-full"))
+    futures[0].fail(CorgiError("timeout"))
+    assert not joined.done
+    futures[1].resolve(None)
+    assert joined.error.code == "disk-full"
+
+
+def test_shared_operation_runs_once_for_concurrent_callers(host):
+    operations = SharedOperations(host.driver)
+    future = Future()
+    first = operations.join("key", host.wait, future)
+    assert operations.join("key", host.wait, Future()) is first
+    running_afterwards = []
+    first.when_done(lambda _: running_afterwards.append("key" in operations))
+    future.resolve(None)
+    assert running_afterwards == [False]
+
+
+def test_operation_from_before_a_clear_leaves_its_successor(host):
+    operations = SharedOperations(host.driver)
+    future = Future()
+    operations.join("key", host.wait, future)
+    operations.clear()
+    successor = operations.join("key", host.wait, Future())
+    future.resolve(None)
+    assert operations["key"] is successor
+
+
+def test_exception_in_steps_reaches_the_coroutine(host):
+    def job():
+        yield from range(STEPS_PER_TURN + 1)
+        raise CorgiError("timeout")
+
+    routine = host.start(error_number_of(stepwise(host, job())))
+    assert not routine.done
+    host.end_iteration()
+    assert routine.result() == TIMEOUT
+
+
+def test_answer_sends_replies_and_errors_while_connected(host):
+    client = Client()
+    futures = [Future(), Future(), Future()]
+    for correlation, future in enumerate(futures):
+        host.start(answer(client, correlation, future, failure_reply(CancelJobReply)), client)
+    futures[0].resolve(WithPayload(CancelJobReply(0), [b"data"]))
+    futures[1].finish(TIMEOUT, "late")
+    client.closed = True
+    futures[2].resolve(CancelJobReply(0))
+    assert client.replies == [(0, CancelJobReply(0), [b"data"]), (1, CancelJobReply(TIMEOUT, "late"), ())]
+
+
+def test_reply_without_error_fields_fails_as_error_reply():
+    assert failure_reply(InitProducerReply) is ErrorReply
