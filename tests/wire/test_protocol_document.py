@@ -116,8 +116,9 @@ def test_no_message_is_described_that_does_not_exist() -> None:
 
 
 def test_stated_range_of_requests_is_the_real_one() -> None:
-    assert f"types {min(REQUESTS)} to {max(REQUESTS)} are requests" in TEXT
-    assert f"types {min(REQUESTS)}-{max(REQUESTS)} are requests" in m.__doc__
+    assert all(1 <= number <= 112 or 256 <= number <= 383 for number in REQUESTS)
+    assert "types 1 to 112 and 256 to 383 are requests" in TEXT
+    assert "Types 1-112 and 256-383 are requests" in m.__doc__
 
 
 def test_the_errors_are_those_of_the_code() -> None:

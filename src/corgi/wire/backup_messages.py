@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from enum import IntEnum
-from typing import Any, ClassVar
+from typing import ClassVar
 
 from corgi.base.ids import GroupId, NodeId, Slot
 from corgi.base.limits import GROUPS_MAX
-from corgi.wire.messages import WireMessage
+from corgi.wire.messages import WireMessage, WireRequest
 from corgi.wire.ranges import I64, TIMEOUT_MS_MAX, check_range
 
 PAUSE_MS = 80  # leaves 20 ms of a 100 ms budget for late timers and for the write itself
@@ -16,12 +15,16 @@ PAUSE_MS_MAX = 5_000
 READ_SLOTS_MAX = 1024
 
 
-class TakeCut(WireMessage, frozen=True, array_like=True, gc=False):
+class TakeCut(WireRequest, frozen=True, array_like=True, gc=False):
     """Takes a consistent cut of all durable Paxos groups. Each attempt pauses writes for at most ``pause_ms``."""
 
     TYPE: ClassVar[int] = 48
     timeout_ms: int = 30_000
     pause_ms: int = PAUSE_MS
+
+    def check(self) -> None:
+        check_range("pause_ms", self.pause_ms, 1, PAUSE_MS_MAX)
+        _check_timeout(self)
 
 
 class CutPart(WireMessage, frozen=True, array_like=True, gc=False):
@@ -57,7 +60,7 @@ class CutAccess(IntEnum):
     RELEASE = 3  # discard all groups of the cut on this node
 
 
-class ReadCut(WireMessage, frozen=True, array_like=True, gc=False):
+class ReadCut(WireRequest, frozen=True, array_like=True, gc=False):
     """Reads from one Paxos group of a cut, on the node that the cut names for it. ``access`` is a CutAccess."""
 
     TYPE: ClassVar[int] = 49
@@ -66,6 +69,15 @@ class ReadCut(WireMessage, frozen=True, array_like=True, gc=False):
     access: int
     offset: int = 0
     slots: tuple[Slot, ...] = ()
+
+    def check(self) -> None:
+        check_range("cut", self.cut, 1, I64)
+        check_range("group", self.group, 0, GROUPS_MAX - 1)
+        check_range("access", self.access, min(CutAccess), max(CutAccess))
+        check_range("offset", self.offset, 0, I64)
+        check_range("the number of slots", len(self.slots), int(self.access == CutAccess.VALUES), READ_SLOTS_MAX)
+        for slot in self.slots:
+            check_range("slot", slot, 1, I64)
 
 
 class ReadCutReply(WireMessage, frozen=True, array_like=True, gc=False):
@@ -81,11 +93,14 @@ class ReadCutReply(WireMessage, frozen=True, array_like=True, gc=False):
     lengths: tuple[int, ...] = ()
 
 
-class ResumeRestored(WireMessage, frozen=True, array_like=True, gc=False):
+class ResumeRestored(WireRequest, frozen=True, array_like=True, gc=False):
     """Resumes retention and timers, which are paused in a restored cluster."""
 
     TYPE: ClassVar[int] = 107
     timeout_ms: int = 10_000
+
+    def check(self) -> None:
+        _check_timeout(self)
 
 
 class ResumeRestoredReply(WireMessage, frozen=True, array_like=True, gc=False):
@@ -94,27 +109,5 @@ class ResumeRestoredReply(WireMessage, frozen=True, array_like=True, gc=False):
     message: str = ""
 
 
-def _timeout(message: TakeCut | ResumeRestored) -> None:
+def _check_timeout(message: TakeCut | ResumeRestored) -> None:
     check_range("timeout_ms", message.timeout_ms, 1, TIMEOUT_MS_MAX)
-
-
-def _take(message: TakeCut) -> None:
-    check_range("pause_ms", message.pause_ms, 1, PAUSE_MS_MAX)
-    _timeout(message)
-
-
-def _read(message: ReadCut) -> None:
-    check_range("cut", message.cut, 1, I64)
-    check_range("group", message.group, 0, GROUPS_MAX - 1)
-    check_range("access", message.access, min(CutAccess), max(CutAccess))
-    check_range("offset", message.offset, 0, I64)
-    check_range("the number of slots", len(message.slots), int(message.access == CutAccess.VALUES), READ_SLOTS_MAX)
-    for slot in message.slots:
-        check_range("slot", slot, 1, I64)
-
-
-BACKUP_CHECKS: dict[type[WireMessage], Callable[[Any], None]] = {
-    TakeCut: _take,
-    ReadCut: _read,
-    ResumeRestored: _timeout,
-}

@@ -1,77 +1,63 @@
-"""The registry of all native protocol messages by frame type."""
+"""All messages of the native protocol by type, as found in the modules of ``wire`` whose names end in "messages".
+
+Invariant: no two messages have the same type, and every request that is answered has a reply.
+"""
 
 from __future__ import annotations
 
-from corgi.wire import backup_messages as b
-from corgi.wire import delay_messages as d
-from corgi.wire import group_messages as g
-from corgi.wire import messages as m
-from corgi.wire import node_messages as n
-from corgi.wire import queue_messages as q
-from corgi.wire import steering_messages as s
-from corgi.wire import trace_messages as r
-from corgi.wire import transaction_messages as t
-from corgi.wire import user_messages as u
-from corgi.wire.dedup_messages import PublishOnce, PublishOnceReply
-from corgi.wire.job_state_messages import ReadJobState, ReadJobStateReply, WriteJobState
-from corgi.wire.lookup_messages import LookUpKey, LookUpKeyReply
-from corgi.wire.mirror_messages import DescribeMirror, DescribeMirrorReply, WriteMirror, WriteMirrorReply
-from corgi.wire.poll_messages import EndPoll, EndPollReply, Poll, PollReply
-from corgi.wire.schedule_messages import ChangeSchedule, ChangeScheduleReply, ListSchedules, ListSchedulesReply
-from corgi.wire.spool_messages import Spool, SpoolReply
-from corgi.wire.store_messages import ChangeStore, ChangeStoreReply, DescribeStore, DescribeStoreReply
-from corgi.wire.tls_messages import DescribeTls, DescribeTlsReply
+import importlib
+import pkgutil
+from collections.abc import Iterable, Iterator
 
-REQUESTS: dict[int, type[m.WireMessage]] = {
-    kind.TYPE: kind
-    for kind in (
-        m.Hello, m.Produce, m.Fetch, m.Subscribe, m.Credit, m.Unsubscribe, m.Metadata, m.CreateTopic, m.AlterTopic,
-        m.DeleteTopic, m.ListOffsets, m.DeleteRecords, m.InitProducer, m.Status, m.RaiseLevel,
-        m.Ping,
-        g.GroupHeartbeat, g.Commit, g.Cursors, g.ListGroups, g.DescribeGroup, g.DeleteGroup, g.ResetGroup, g.Sessions,
-        t.InitTransactions, t.OpenTransaction, t.EndTransaction, t.Prepare, t.Settle, t.Watch, t.ListTransactions,
-        t.Atomic, t.Transact,
-        q.Work, q.SettleMessages, q.StopWork, q.StillWorking, q.FindQueues,
-        q.FindHotQueues, q.CountQueues, q.PurgeQueues, q.ControlQueues, Poll, EndPoll,
-        s.ListJobs, s.CancelJob, s.ExpediteJobs, s.FireTimers,
-        d.PublishLater, d.CancelTimer, d.ListTimers, Spool,
-        LookUpKey, PublishOnce, ChangeSchedule, ListSchedules,
-        b.TakeCut, b.ReadCut, b.ResumeRestored, DescribeStore, ChangeStore,
-        r.FindTogether, r.FindMessages, r.TraceMessages, r.RecordTrace, r.ReadEvents,
-        n.ListNodes, n.InviteNode, n.JoinCluster, n.DrainNode, n.RemoveNode, n.SetReplicas, n.PauseMoves,
-        n.ConfigureCluster, n.SetGroups,
-        DescribeTls,
-        WriteMirror, DescribeMirror, ReadJobState, WriteJobState,
-        u.Login, u.WhoAmI, u.ChangeUsers, u.ListUsers, u.ListTokens, u.ListDenials, u.ReadUsers, u.CopyUsers,
-    )
-}  # fmt: skip
-REPLIES: dict[int, type[m.WireMessage]] = {
-    kind.TYPE: kind
-    for kind in (
-        m.HelloReply, m.ProduceReply, m.FetchReply, m.SubscribeReply, m.UnsubscribeReply, m.MetadataReply,
-        m.TopicReply, m.ListOffsetsReply, m.InitProducerReply, m.StatusReply, m.RaiseLevelReply, m.Pong,
-        m.Deliver, m.SubscriptionEnded,
-        m.DeleteRecordsReply, m.LeaderChanged, m.TopicsChanged, m.ErrorReply,
-        g.GroupHeartbeatReply, g.CommitReply, g.CursorsReply, g.ListGroupsReply, g.DescribeGroupReply,
-        g.DeleteGroupReply, g.ResetGroupReply, g.SessionsReply, g.GroupChanged,
-        t.InitTransactionsReply, t.OpenTransactionReply, t.EndTransactionReply, t.PrepareReply, t.SettleReply,
-        t.WatchReply, t.ListTransactionsReply, t.AtomicReply, t.TransactReply, t.CheckBack,
-        q.WorkReply, q.SettleMessagesReply, q.StopWorkReply, q.StillWorkingReply, q.FindQueuesReply, q.Taken,
-        q.WorkEnded, q.FindHotQueuesReply, q.CountQueuesReply, q.PurgeQueuesReply, q.ControlQueuesReply,
-        PollReply, EndPollReply, s.ListJobsReply, s.CancelJobReply, s.ExpediteJobsReply, s.FireTimersReply,
-        d.PublishLaterReply, d.CancelTimerReply, d.ListTimersReply, SpoolReply,
-        LookUpKeyReply, PublishOnceReply, ChangeScheduleReply, ListSchedulesReply,
-        b.TakeCutReply, b.ReadCutReply, b.ResumeRestoredReply, DescribeStoreReply, ChangeStoreReply,
-        r.FindTogetherReply, r.FindMessagesReply, r.TraceMessagesReply, r.RecordTraceReply, r.ReadEventsReply,
-        n.ListNodesReply, n.JoinClusterReply, n.NodesReply,
-        DescribeTlsReply,
-        WriteMirrorReply, DescribeMirrorReply, ReadJobStateReply,
-        u.LoginReply, u.WhoAmIReply, u.ChangeUsersReply, u.ListUsersReply, u.ListTokensReply, u.ListDenialsReply,
-        u.ReadUsersReply, u.Throttled,
-    )
-}  # fmt: skip
+from corgi import wire
+from corgi.base.errors import InvariantError
+from corgi.wire.frame import EXTENDED, TYPE_MAX
+from corgi.wire.messages import NO_REPLY, REPLY_OFFSET, USUAL_REPLY, WireMessage, WireRequest
+
+Requests = dict[int, type[WireRequest]]
+Replies = dict[int, type[WireMessage]]  # and pushes
 
 
-def reply_of(request: type[m.WireMessage]) -> type[m.WireMessage]:
+def reply_of(request: type[WireRequest]) -> type[WireMessage]:
     """Return the class of a request's reply."""
-    return REPLIES[request.TYPE + 128]
+    return REPLIES[_reply_type(request)]
+
+
+def by_type(messages: Iterable[type[WireMessage]]) -> tuple[Requests, Replies]:
+    """Index message classes. Raises InvariantError for a type that is taken or out of range, or a missing reply."""
+    requests: Requests = {}
+    replies: Replies = {}
+    for message in sorted(messages, key=lambda message: message.TYPE):
+        if taken := requests.get(message.TYPE) or replies.get(message.TYPE):
+            raise InvariantError(f"{taken.__name__} and {message.__name__} both have the type {message.TYPE}")
+        is_request_type = not message.TYPE & REPLY_OFFSET
+        if message.TYPE == EXTENDED or message.TYPE > TYPE_MAX or is_request_type != issubclass(message, WireRequest):
+            raise InvariantError(f"{message.__name__} cannot have the type {message.TYPE}")
+        if issubclass(message, WireRequest):
+            requests[message.TYPE] = message
+        else:
+            replies[message.TYPE] = message
+    for request in requests.values():
+        if request.REPLY_TYPE != NO_REPLY and _reply_type(request) not in replies:
+            raise InvariantError(f"{request.__name__} needs a reply with the type {_reply_type(request)}")
+    return requests, replies
+
+
+def _reply_type(request: type[WireRequest]) -> int:
+    if request.REPLY_TYPE == USUAL_REPLY:
+        return request.TYPE + REPLY_OFFSET
+    return request.REPLY_TYPE
+
+
+def _defined_messages() -> Iterator[type[WireMessage]]:
+    """Yield the message classes that have a type. The others are only parts of messages."""
+    names = [module.name for module in pkgutil.iter_modules(wire.__path__) if module.name.endswith("messages")]
+    for name in names:
+        module = importlib.import_module(f"{wire.__name__}.{name}")
+        for value in vars(module).values():
+            is_message = isinstance(value, type) and issubclass(value, WireMessage)
+            if is_message and value.__module__ == module.__name__ and value.TYPE:
+                yield value
+
+
+REQUESTS, REPLIES = by_type(_defined_messages())

@@ -1,6 +1,6 @@
 """The client side of a connection, without I/O: encodes requests and decodes responses and pushes.
 
-It does not track pending requests. The caller matches responses by correlation id.
+The caller tracks pending requests, and matches responses by correlation id.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from corgi.base.errors import CorgiError, error_from_number
 from corgi.base.limits import FRAME_BYTES_MAX
 from corgi.wire.catalog import REPLIES, REQUESTS
 from corgi.wire.codec import Codec
-from corgi.wire.frame import encode_frame
+from corgi.wire.frame import SHORT_TYPE_MAX, encode_frame
 from corgi.wire.messages import NATIVE_VERSION, ErrorReply, Hello, HelloReply, WireMessage
 from corgi.wire.outbox import Outbox
 from corgi.wire.receiver import Receiver, Scratch
@@ -24,7 +24,7 @@ from corgi.wire.receiver import Receiver, Scratch
 VERSION_MIN = 1
 CORRELATION_MAX = 2**32 - 1
 _REPLIES = Codec(REPLIES)
-_UNKNOWN_TYPE = re.compile(r"frame type (\d{1,3}) is not known here|unknown frame type (\d{1,3})")  # up to 0.2.0; later
+_UNKNOWN_TYPE = re.compile(r"frame type (\d{1,3}) is not known here|unknown frame type (\d{1,5})")  # up to 0.2.0; later
 
 
 class Answer(NamedTuple):
@@ -42,11 +42,12 @@ class CallerSession:
     collects in ``outbox``. ``hello`` must be the first request, and ``greeting`` is its response.
     """
 
-    __slots__ = ("_correlation", "_failure", "_receiver", "greeting", "outbox")
+    __slots__ = ("_correlation", "_extended", "_failure", "_receiver", "greeting", "outbox")
 
     def __init__(self, scratch: Scratch) -> None:
         self._receiver = Receiver(scratch, header_bytes_max=FRAME_BYTES_MAX)
         self._correlation = 0
+        self._extended: dict[int, int] = {}  # the types of unanswered requests in extended frames, by correlation id
         self._failure: CorgiError | None = None
         self.greeting: HelloReply | None = None
         self.outbox = Outbox()
@@ -59,6 +60,8 @@ class CallerSession:
         """Queue a request and return its correlation id, which is never 0."""
         self._correlation = correlation = self._correlation % CORRELATION_MAX + 1
         self._put(message, correlation, payload)
+        if message.TYPE > SHORT_TYPE_MAX:
+            self._extended[correlation] = message.TYPE
         return correlation
 
     def send_oneway(self, message: WireMessage, payload: Sequence[Buffer] = ()) -> None:
@@ -88,10 +91,12 @@ class CallerSession:
             if type(message) is HelloReply:
                 self.greeting = message
             elif type(message) is ErrorReply:
-                message = self._explained(message)
+                message = self._explained(message, frame.correlation)
                 if not frame.correlation:
                     self._failure = error_from_number(message.error, message.message)
                     break
+            if self._extended:
+                self._extended.pop(frame.correlation, None)
             answers.append(Answer(frame.correlation, message, frame.payload))
         return answers
 
@@ -100,13 +105,16 @@ class CallerSession:
         """The error that ended the session, or None."""
         return self._failure or self._receiver.failure
 
-    def _explained(self, reply: ErrorReply) -> ErrorReply:
+    def _explained(self, reply: ErrorReply, correlation: int) -> ErrorReply:
         """Name the request that an older node refused. The node knows only its frame type."""
-        found = _UNKNOWN_TYPE.fullmatch(reply.message)
-        request = found and REQUESTS.get(int(found[1] or found[2]))
-        if not request or self.greeting is None:
+        unknown = _UNKNOWN_TYPE.fullmatch(reply.message)
+        if unknown is None or self.greeting is None:
             return reply
-        node, software = self.greeting.node, self.greeting.software
+        request = REQUESTS.get(self._extended.get(correlation) or int(unknown[1] or unknown[2]))
+        if request is None:
+            return reply
+        node = self.greeting.node
+        software = self.greeting.software
         release = f"an older release ({software})" if software else "an older release"
         what = f"node {node} runs {release}, which does not support the {request.__name__} request; upgrade that node"
         return replace(reply, message=what)

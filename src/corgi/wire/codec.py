@@ -8,7 +8,7 @@ from typing import Generic, TypeVar
 import msgspec
 
 from corgi.base.errors import CorgiError
-from corgi.wire.frame import Frame
+from corgi.wire.frame import EXTENDED, EXTENDED_BYTES, SHORT_TYPE_MAX, Frame
 
 M = TypeVar("M", bound=msgspec.Struct)
 
@@ -28,6 +28,8 @@ class Codec(Generic[M]):
         """
         decoder = self._decoders.get(frame.type)
         if decoder is None:
+            if frame.type == EXTENDED and (kind := int.from_bytes(frame.header[:EXTENDED_BYTES])) > SHORT_TYPE_MAX:
+                return self.decode(Frame(kind, frame.correlation, frame.header[EXTENDED_BYTES:], frame.payload))
             raise CorgiError("unsupported-version", f"unknown frame type {frame.type}")
         try:
             return decoder.decode(frame.header)

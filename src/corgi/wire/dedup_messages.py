@@ -8,15 +8,15 @@ from corgi.base.errors import CorgiError
 from corgi.base.ids import TopicId
 from corgi.base.origin_headers import TIMER_NAME_BYTES_MAX
 from corgi.wire.delay_bounds import DUE_MS_MAX
-from corgi.wire.messages import WireMessage
-from corgi.wire.ranges import TIMEOUT_MS_MAX, check_partition, check_range
+from corgi.wire.messages import WireMessage, WireRequest
+from corgi.wire.ranges import TIMEOUT_MS_MAX, check_batches, check_partition, check_range
 
 DEDUP_ID_BYTES_MAX = 256
 WINDOW_MS_MAX = 30 * 86_400_000
 TOKEN_BYTES = 12
 
 
-class PublishOnce(WireMessage, frozen=True, array_like=True, gc=False):
+class PublishOnce(WireRequest, frozen=True, array_like=True, gc=False):
     """Publishes the batch in the payload, now or later. It may be repeated with the same ``token``.
 
     Attributes:
@@ -39,6 +39,21 @@ class PublishOnce(WireMessage, frozen=True, array_like=True, gc=False):
     timeout_ms: int = 10_000
     repeat_until_ms: int = 0  # as in ``PublishLater``
 
+    def check(self) -> None:
+        check_partition(self.topic, self.partition)
+        check_range("the length of the token", len(self.token), TOKEN_BYTES, TOKEN_BYTES)
+        check_range("the length of dedup_id", len(self.dedup_id), 0, DEDUP_ID_BYTES_MAX)
+        check_range("the length of timer_name", len(self.timer_name), 0, TIMER_NAME_BYTES_MAX)
+        check_range("window_ms", self.window_ms, 0, WINDOW_MS_MAX if self.dedup_id else 0)
+        check_range("due_ms", self.due_ms, -1, DUE_MS_MAX)
+        check_range("delay_ms", self.delay_ms, -1, DUE_MS_MAX // 2)
+        check_range("timeout_ms", self.timeout_ms, 1, TIMEOUT_MS_MAX)
+        if self.timer_name and (self.dedup_id or max(self.due_ms, self.delay_ms) < 0):
+            raise CorgiError("invalid-argument", "timer_name needs a delay, and cannot be combined with dedup_id")
+
+    def check_payload(self, payload: memoryview) -> None:
+        check_batches([self.length], payload)
+
 
 class PublishOnceReply(WireMessage, frozen=True, array_like=True, gc=False):
     """The result of the first publish: its ``offset``, or else the ``timer`` id and ``due_ms``."""
@@ -51,16 +66,3 @@ class PublishOnceReply(WireMessage, frozen=True, array_like=True, gc=False):
     timestamp_ms: int = -1
     timer: bytes = b""
     due_ms: int = -1
-
-
-def check_publish_once(message: PublishOnce) -> None:
-    check_partition(message.topic, message.partition)
-    check_range("the length of the token", len(message.token), TOKEN_BYTES, TOKEN_BYTES)
-    check_range("the length of dedup_id", len(message.dedup_id), 0, DEDUP_ID_BYTES_MAX)
-    check_range("the length of timer_name", len(message.timer_name), 0, TIMER_NAME_BYTES_MAX)
-    check_range("window_ms", message.window_ms, 0, WINDOW_MS_MAX if message.dedup_id else 0)
-    check_range("due_ms", message.due_ms, -1, DUE_MS_MAX)
-    check_range("delay_ms", message.delay_ms, -1, DUE_MS_MAX // 2)
-    check_range("timeout_ms", message.timeout_ms, 1, TIMEOUT_MS_MAX)
-    if message.timer_name and (message.dedup_id or max(message.due_ms, message.delay_ms) < 0):
-        raise CorgiError("invalid-argument", "timer_name needs a delay, and cannot be combined with dedup_id")

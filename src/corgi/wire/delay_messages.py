@@ -4,11 +4,14 @@ from __future__ import annotations
 
 from typing import ClassVar
 
+from corgi.base.errors import CorgiError
 from corgi.base.ids import TopicId
-from corgi.wire.messages import WireMessage
+from corgi.wire.delay_bounds import DUE_MS_MAX, ID_BYTES_MAX, LISTED_MAX
+from corgi.wire.messages import WireMessage, WireRequest
+from corgi.wire.ranges import TIMEOUT_MS_MAX, check_batches, check_partition, check_range
 
 
-class PublishLater(WireMessage, frozen=True, array_like=True, gc=False):
+class PublishLater(WireRequest, frozen=True, array_like=True, gc=False):
     """Store the batch in the payload, and publish it to this partition when it is due.
 
     The due time is ``due_ms`` since 1970 or, if that is -1, ``delay_ms`` from now. The client chooses ``id``, and may
@@ -28,6 +31,19 @@ class PublishLater(WireMessage, frozen=True, array_like=True, gc=False):
     not_before_ms: int = 0
     repeat_until_ms: int = 0  # in a late retry: the cluster's time until which it knows the first attempt
 
+    def check(self) -> None:
+        _check_timer_id(self.id)
+        check_partition(self.topic, self.partition)
+        check_range("due_ms", self.due_ms, -1, DUE_MS_MAX)
+        if self.after:
+            _check_timer_id(self.after)
+        check_range("not_before_ms", self.not_before_ms, 0, DUE_MS_MAX)
+        check_range("delay_ms", self.delay_ms, 0, DUE_MS_MAX // 2)
+        check_range("timeout_ms", self.timeout_ms, 1, TIMEOUT_MS_MAX)
+
+    def check_payload(self, payload: memoryview) -> None:
+        check_batches([self.length], payload)
+
 
 class PublishLaterReply(WireMessage, frozen=True, array_like=True, gc=False):
     """``due_ms`` is the time at which the message will be published."""
@@ -38,7 +54,7 @@ class PublishLaterReply(WireMessage, frozen=True, array_like=True, gc=False):
     due_ms: int = -1
 
 
-class CancelTimer(WireMessage, frozen=True, array_like=True, gc=False):
+class CancelTimer(WireRequest, frozen=True, array_like=True, gc=False):
     """Cancel a timer. Fails with "timer-over" if it has fired, or was cancelled more than a minute ago.
 
     A name can be used again, so a named timer takes two requests. One with ``find`` changes nothing and returns the
@@ -55,6 +71,12 @@ class CancelTimer(WireMessage, frozen=True, array_like=True, gc=False):
     offset: int = -1
     audited: bool = False
 
+    def check(self) -> None:
+        _check_timer_id(self.id)
+        check_range("offset", self.offset, -1, 2**63 - 1)
+        check_partition(self.topic, self.partition)
+        check_range("timeout_ms", self.timeout_ms, 1, TIMEOUT_MS_MAX)
+
 
 class CancelTimerReply(WireMessage, frozen=True, array_like=True, gc=False):
     TYPE: ClassVar[int] = 168
@@ -63,7 +85,7 @@ class CancelTimerReply(WireMessage, frozen=True, array_like=True, gc=False):
     offset: int = -1
 
 
-class ListTimers(WireMessage, frozen=True, array_like=True, gc=False):
+class ListTimers(WireRequest, frozen=True, array_like=True, gc=False):
     """List the next ``most`` timers of these topics (None: of all topics). The read is linearizable.
 
     ``after`` requests a page: it is empty for the first one, and otherwise the ``position`` of the last timer seen.
@@ -74,6 +96,11 @@ class ListTimers(WireMessage, frozen=True, array_like=True, gc=False):
     most: int = 100
     timeout_ms: int = 10_000
     after: bytes | None = None
+
+    def check(self) -> None:
+        check_range("limit", self.most, 1, LISTED_MAX)
+        check_range("the length of after", len(self.after or b""), 0, 2 * ID_BYTES_MAX)
+        check_range("timeout_ms", self.timeout_ms, 1, TIMEOUT_MS_MAX)
 
 
 class TimerInfo(WireMessage, frozen=True, array_like=True, gc=False):
@@ -92,3 +119,8 @@ class ListTimersReply(WireMessage, frozen=True, array_like=True, gc=False):
     message: str = ""
     total: int = 0
     timers: tuple[TimerInfo, ...] = ()
+
+
+def _check_timer_id(id_: bytes) -> None:
+    if not 1 <= len(id_) <= ID_BYTES_MAX:
+        raise CorgiError("invalid-argument", f"a timer id must have 1 to {ID_BYTES_MAX} bytes, not {len(id_)}")

@@ -4,6 +4,9 @@
     header (msgpack) | payload (raw)
 
 ``correlation`` is 0 in frames that are neither requests nor responses: pushes and peer messages.
+
+A message whose type is above 255 travels in a frame of the type ``EXTENDED``, whose header begins with that type as a
+u16. To a release that does not know this form it is one more unknown type, which it refuses without disconnecting.
 """
 
 from __future__ import annotations
@@ -16,10 +19,14 @@ import msgspec
 FRAME = struct.Struct(">IIIBBH")
 FRAME_BYTES = FRAME.size  # 16
 LENGTH_BYTES = 4
+EXTENDED = 127  # the frame type of all messages above SHORT_TYPE_MAX
+EXTENDED_BYTES = 2  # of the type at the start of its header
+SHORT_TYPE_MAX = 255
+TYPE_MAX = 2**16 - 1
 
 assert FRAME_BYTES == 16
 
-_encoder = msgspec.msgpack.Encoder()
+encode_header = msgspec.msgpack.Encoder().encode
 
 
 class Frame(NamedTuple):
@@ -33,6 +40,9 @@ class Frame(NamedTuple):
 
 def encode_frame(kind: int, message: msgspec.Struct, correlation: int, payload_bytes: int) -> bytes:
     """Encode a frame's prefix and header. Its payload of ``payload_bytes`` bytes is sent separately."""
-    header = _encoder.encode(message)
+    header = encode_header(message)
+    if kind > SHORT_TYPE_MAX:
+        header = kind.to_bytes(EXTENDED_BYTES) + header
+        kind = EXTENDED
     size = len(header)
     return FRAME.pack(FRAME_BYTES - LENGTH_BYTES + size + payload_bytes, correlation, size, kind, 0, 0) + header

@@ -7,15 +7,30 @@ from __future__ import annotations
 
 from typing import ClassVar
 
+from corgi.base.errors import CorgiError
 from corgi.base.ids import NodeId, Offset, TopicId
 from corgi.base.trace_records import CommitDetail
-from corgi.wire.messages import WireMessage
+from corgi.wire.group_bounds import (
+    ENTRIES_MAX,
+    METADATA_CHARS_MAX,
+    NAME_CHARS_MAX,
+    RANGES_MAX,
+    RESULTS_MAX,
+    SESSION_MS_MAX,
+    SESSION_MS_MIN,
+    SLICES_MAX,
+    TOPICS_MAX,
+    UNITS_MAX,
+)
+from corgi.wire.messages import WireMessage, WireRequest
+from corgi.wire.ranges import I64, TIMEOUT_MS_MAX, check_batches, check_partition, check_range, check_text
+from corgi.wire.trace_bounds import check_commit_detail
 
 Ranges = tuple[tuple[int, int], ...]  # [start, end) of the completed ranges above a checkpoint
 Unit = tuple[TopicId, int, int]  # topic, partition, slice
 
 
-class GroupHeartbeat(WireMessage, frozen=True, array_like=True, gc=False):
+class GroupHeartbeat(WireRequest, frozen=True, array_like=True, gc=False):
     """Joins a group, keeps the membership alive, changes the subscription, or leaves.
 
     Attributes:
@@ -38,6 +53,23 @@ class GroupHeartbeat(WireMessage, frozen=True, array_like=True, gc=False):
     rebalance_ms: int = 30_000
     owned: tuple[tuple[TopicId, int, int, int], ...] | None = None
     leave: bool = False
+
+    def check(self) -> None:
+        _check_group(self.group)
+        _check_name("member", self.member)
+        _check_count("topics", len(self.topics), TOPICS_MAX)
+        for text in (*self.topics, self.client):
+            check_text("a name", text)
+        if len(self.instance) > NAME_CHARS_MAX:
+            raise CorgiError("invalid-argument", f"an instance id may have at most {NAME_CHARS_MAX} characters")
+        check_range("epoch", self.epoch, 0, I64)
+        check_range("slices", self.slices, 1, SLICES_MAX)
+        check_range("session_ms", self.session_ms, SESSION_MS_MIN, SESSION_MS_MAX)
+        check_range("rebalance_ms", self.rebalance_ms, 0, SESSION_MS_MAX)
+        _check_count("units", len(self.owned or ()), UNITS_MAX)
+        for topic, partition, number, epoch in self.owned or ():
+            _check_unit(topic, partition, number)
+            check_range("owner epoch", epoch, 0, I64)
 
 
 class Assigned(WireMessage, frozen=True, array_like=True, gc=False):
@@ -81,7 +113,7 @@ class CommitEntry(WireMessage, frozen=True, array_like=True, gc=False):
     detail: CommitDetail | None = None  # for traces
 
 
-class Commit(WireMessage, frozen=True, array_like=True, gc=False):
+class Commit(WireRequest, frozen=True, array_like=True, gc=False):
     """Commits checkpoints, optionally together with result batches.
 
     Without results, each checkpoint succeeds or fails independently. With results (topic, partition, batch length in
@@ -95,6 +127,36 @@ class Commit(WireMessage, frozen=True, array_like=True, gc=False):
     entries: tuple[CommitEntry, ...]
     results: tuple[tuple[TopicId, int, int], ...] = ()
 
+    def check(self) -> None:
+        _check_group(self.group)
+        if len(self.member) > NAME_CHARS_MAX:
+            raise CorgiError("invalid-argument", f"a member id may have at most {NAME_CHARS_MAX} characters")
+        check_range("timeout_ms", self.timeout_ms, 1, TIMEOUT_MS_MAX)
+        if not self.entries:
+            raise CorgiError("invalid-argument", "a Commit must have at least one checkpoint")
+        _check_count("checkpoints", len(self.entries), ENTRIES_MAX)
+        _check_count("results", len(self.results), RESULTS_MAX)
+        for entry in self.entries:
+            _check_unit(entry.topic, entry.partition, entry.slice)
+            check_range("owner epoch", entry.owner_epoch, 0, I64)
+            check_range("version", entry.version, 0 if self.results else -1, I64)
+            check_range("offset", entry.offset, 0, I64)
+            _check_count("ranges", len(entry.ranges), RANGES_MAX)
+            below: int = entry.offset
+            for first, end in entry.ranges:
+                if not below < first < end <= I64:
+                    raise CorgiError("invalid-argument", "ranges must be sorted, disjoint and above the offset")
+                below = end
+            if len(entry.metadata) > METADATA_CHARS_MAX:
+                raise CorgiError("invalid-argument", f"metadata may have at most {METADATA_CHARS_MAX} characters")
+            if entry.detail is not None:
+                check_commit_detail(entry.detail)
+
+    def check_payload(self, payload: memoryview) -> None:
+        for topic, partition, _ in self.results:
+            check_partition(topic, partition)
+        check_batches([length for _, _, length in self.results], payload)
+
 
 class CommitReply(WireMessage, frozen=True, array_like=True, gc=False):
     """An error number per checkpoint, and (error, offset, timestamp ms) per result. Offset -1 marks a duplicate."""
@@ -105,13 +167,20 @@ class CommitReply(WireMessage, frozen=True, array_like=True, gc=False):
     message: str = ""
 
 
-class Cursors(WireMessage, frozen=True, array_like=True, gc=False):
+class Cursors(WireRequest, frozen=True, array_like=True, gc=False):
     """Reads a group's cursors, linearizably. ``units`` None selects all."""
 
     TYPE: ClassVar[int] = 17
     group: str
     units: tuple[Unit, ...] | None = None
     timeout_ms: int = 10_000
+
+    def check(self) -> None:
+        _check_group(self.group)
+        check_range("timeout_ms", self.timeout_ms, 1, TIMEOUT_MS_MAX)
+        _check_count("units", len(self.units or ()), UNITS_MAX)
+        for unit in self.units or ():
+            _check_unit(*unit)
 
 
 class CursorInfo(WireMessage, frozen=True, array_like=True, gc=False):
@@ -138,11 +207,14 @@ class CursorsReply(WireMessage, frozen=True, array_like=True, gc=False):
     cursors: tuple[CursorInfo, ...] = ()
 
 
-class ListGroups(WireMessage, frozen=True, array_like=True, gc=False):
+class ListGroups(WireRequest, frozen=True, array_like=True, gc=False):
     """Lists all consumer groups, linearizably."""
 
     TYPE: ClassVar[int] = 18
     timeout_ms: int = 10_000
+
+    def check(self) -> None:
+        check_range("timeout_ms", self.timeout_ms, 1, TIMEOUT_MS_MAX)
 
 
 class GroupSummary(WireMessage, frozen=True, array_like=True, gc=False):
@@ -163,10 +235,13 @@ class ListGroupsReply(WireMessage, frozen=True, array_like=True, gc=False):
     groups: tuple[GroupSummary, ...] = ()
 
 
-class DescribeGroup(WireMessage, frozen=True, array_like=True, gc=False):
+class DescribeGroup(WireRequest, frozen=True, array_like=True, gc=False):
     TYPE: ClassVar[int] = 19
     group: str
     timeout_ms: int = 10_000
+
+    def check(self) -> None:
+        _check_group_request(self)
 
 
 class MemberInfo(WireMessage, frozen=True, array_like=True, gc=False):
@@ -208,12 +283,15 @@ class DescribeGroupReply(WireMessage, frozen=True, array_like=True, gc=False):
     settled: tuple[SettledInfo, ...] = ()
 
 
-class DeleteGroup(WireMessage, frozen=True, array_like=True, gc=False):
+class DeleteGroup(WireRequest, frozen=True, array_like=True, gc=False):
     """Deletes a group that has no members, along with its cursors."""
 
     TYPE: ClassVar[int] = 20
     group: str
     timeout_ms: int = 10_000
+
+    def check(self) -> None:
+        _check_group_request(self)
 
 
 class DeleteGroupReply(WireMessage, frozen=True, array_like=True, gc=False):
@@ -222,7 +300,7 @@ class DeleteGroupReply(WireMessage, frozen=True, array_like=True, gc=False):
     message: str = ""
 
 
-class ResetGroup(WireMessage, frozen=True, array_like=True, gc=False):
+class ResetGroup(WireRequest, frozen=True, array_like=True, gc=False):
     """Sets the checkpoints of all slices of each (topic, partition) to an offset.
 
     Members lose those units first and get them back after the reset. A classic group must be empty, because its members
@@ -234,6 +312,13 @@ class ResetGroup(WireMessage, frozen=True, array_like=True, gc=False):
     offsets: tuple[tuple[TopicId, int, Offset], ...]
     timeout_ms: int = 10_000
 
+    def check(self) -> None:
+        _check_group_request(self)
+        _check_count("offsets", len(self.offsets), ENTRIES_MAX)
+        for topic, partition, offset in self.offsets:
+            check_partition(topic, partition)
+            check_range("offset", offset, 0, I64)
+
 
 class ResetGroupReply(WireMessage, frozen=True, array_like=True, gc=False):
     TYPE: ClassVar[int] = 149
@@ -241,11 +326,14 @@ class ResetGroupReply(WireMessage, frozen=True, array_like=True, gc=False):
     message: str = ""
 
 
-class Sessions(WireMessage, frozen=True, array_like=True, gc=False):
+class Sessions(WireRequest, frozen=True, array_like=True, gc=False):
     """Lists this node's delivery sessions for one consumer group, or all of them if ``group`` is empty."""
 
     TYPE: ClassVar[int] = 22
     group: str = ""
+
+    def check(self) -> None:
+        check_text("group", self.group)
 
 
 class SessionInfo(WireMessage, frozen=True, array_like=True, gc=False):
@@ -276,3 +364,29 @@ class GroupChanged(WireMessage, frozen=True, array_like=True, gc=False):
     TYPE: ClassVar[int] = 244
     group: str
     member: str
+
+
+def _check_group_request(message: DescribeGroup | DeleteGroup | ResetGroup) -> None:
+    _check_group(message.group)
+    check_range("timeout_ms", message.timeout_ms, 1, TIMEOUT_MS_MAX)
+
+
+def _check_group(name: str) -> None:
+    _check_name("group", name)
+
+
+def _check_name(what: str, name: str) -> None:
+    if not 1 <= len(name) <= NAME_CHARS_MAX:
+        raise CorgiError(
+            "invalid-argument", f"a {what} needs a name of 1 to {NAME_CHARS_MAX} characters, not {len(name)}"
+        )
+
+
+def _check_unit(topic: int, partition: int, number: int) -> None:
+    check_partition(topic, partition)
+    check_range("slice", number, 0, SLICES_MAX - 1)
+
+
+def _check_count(what: str, count: int, maximum: int) -> None:
+    if count > maximum:
+        raise CorgiError("invalid-argument", f"a request may have at most {maximum} {what}, not {count}")

@@ -6,13 +6,13 @@ from typing import ClassVar
 
 from corgi.base.ids import TopicId
 from corgi.base.mirrors import ENTRIES_MAX
-from corgi.wire.messages import WireMessage
+from corgi.wire.messages import WireMessage, WireRequest
 from corgi.wire.ranges import TIMEOUT_MS_MAX, check_partition, check_range
 
 PARTITIONS_MAX = 20_000  # of one Paxos group
 
 
-class ReadJobState(WireMessage, frozen=True, array_like=True, gc=False):
+class ReadJobState(WireRequest, frozen=True, array_like=True, gc=False):
     """Reads the changes of job state in one Paxos group since the reply with ``token``, or the rest of them.
 
     Attributes:
@@ -27,6 +27,14 @@ class ReadJobState(WireMessage, frozen=True, array_like=True, gc=False):
     token: int = 0
     confirm: bool = False
     timeout_ms: int = 10_000
+
+    def check(self) -> None:
+        check_range("timeout_ms", self.timeout_ms, 0, TIMEOUT_MS_MAX)
+        check_range("group", self.group, 0, 2**16 - 1)
+        check_range("number of partitions", len(self.partitions), 0, PARTITIONS_MAX)
+        check_range("number of fresh partitions", len(self.fresh), 0, len(self.partitions))
+        for topic, partition in self.partitions:
+            check_partition(topic, partition)
 
 
 class ReadJobStateReply(WireMessage, frozen=True, array_like=True, gc=False):
@@ -49,27 +57,19 @@ class ReadJobStateReply(WireMessage, frozen=True, array_like=True, gc=False):
     topics_version: int = 0
 
 
-class WriteJobState(WireMessage, frozen=True, array_like=True, gc=False):
+class WriteJobState(WireRequest, frozen=True, array_like=True, gc=False):
     """Changes mirrored partitions of one Paxos group. The payload is a msgpack list with a ``JobEntry`` for each."""
 
     TYPE: ClassVar[int] = 93
+    REPLY_TYPE: ClassVar[int] = 218  # WriteMirrorReply
     partitions: tuple[tuple[TopicId, int], ...]
     timeout_ms: int = 10_000
 
+    def check(self) -> None:
+        check_range("timeout_ms", self.timeout_ms, 0, TIMEOUT_MS_MAX)
+        check_range("number of partitions", len(self.partitions), 1, ENTRIES_MAX)
+        for topic, partition in self.partitions:
+            check_partition(topic, partition)
 
-def check_read_job_state(message: ReadJobState) -> None:
-    """Raise CorgiError "invalid-argument" for an invalid request."""
-    check_range("timeout_ms", message.timeout_ms, 0, TIMEOUT_MS_MAX)
-    check_range("group", message.group, 0, 2**16 - 1)
-    check_range("number of partitions", len(message.partitions), 0, PARTITIONS_MAX)
-    check_range("number of fresh partitions", len(message.fresh), 0, len(message.partitions))
-    for topic, partition in message.partitions:
-        check_partition(topic, partition)
-
-
-def check_write_job_state(message: WriteJobState) -> None:
-    """Raise CorgiError "invalid-argument" for an invalid request."""
-    check_range("timeout_ms", message.timeout_ms, 0, TIMEOUT_MS_MAX)
-    check_range("number of partitions", len(message.partitions), 1, ENTRIES_MAX)
-    for topic, partition in message.partitions:
-        check_partition(topic, partition)
+    def check_payload(self, payload: memoryview) -> None:
+        """Accept any payload, because the handler decodes it."""

@@ -7,7 +7,7 @@ from typing import ClassVar
 import msgspec
 
 from corgi.base.ids import TopicId
-from corgi.wire.messages import WireMessage
+from corgi.wire.messages import WireMessage, WireRequest
 from corgi.wire.queue_bounds import KEY_BYTES_MAX
 from corgi.wire.ranges import I64, TIMEOUT_MS_MAX, check_partition, check_range
 
@@ -15,7 +15,7 @@ HISTORY_MAX = 10_000  # messages in one reply
 WAIT_MS_MAX = 30_000
 
 
-class LookUpKey(WireMessage, frozen=True, array_like=True, gc=False):
+class LookUpKey(WireRequest, frozen=True, array_like=True, gc=False):
     """Reads committed messages of a key with offsets above ``after``. The read is linearizable.
 
     Attributes:
@@ -32,6 +32,14 @@ class LookUpKey(WireMessage, frozen=True, array_like=True, gc=False):
     wait_ms: int = 0
     timeout_ms: int = 10_000
 
+    def check(self) -> None:
+        check_partition(self.topic, self.partition)
+        check_range("the length of the key", len(self.key), 0, KEY_BYTES_MAX)
+        check_range("after", self.after, -1, I64 - 1)
+        check_range("limit", self.limit, 0, HISTORY_MAX)
+        check_range("wait_ms", self.wait_ms, 0, WAIT_MS_MAX)
+        check_range("timeout_ms", self.timeout_ms, 1, TIMEOUT_MS_MAX)
+
 
 class KeyRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
     offset: int
@@ -47,12 +55,3 @@ class LookUpKeyReply(WireMessage, frozen=True, array_like=True, gc=False):
     error: int
     message: str = ""
     more: bool = False
-
-
-def check_lookup(message: LookUpKey) -> None:
-    check_partition(message.topic, message.partition)
-    check_range("the length of the key", len(message.key), 0, KEY_BYTES_MAX)
-    check_range("after", message.after, -1, I64 - 1)
-    check_range("limit", message.limit, 0, HISTORY_MAX)
-    check_range("wait_ms", message.wait_ms, 0, WAIT_MS_MAX)
-    check_range("timeout_ms", message.timeout_ms, 1, TIMEOUT_MS_MAX)

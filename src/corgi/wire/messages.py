@@ -1,8 +1,8 @@
 """Requests, responses and pushes between a client and a node. Each is a msgpack array in the frame header.
 
-Frame types 1-112 are requests, 128 + n is the response to request n, 240-254 are pushes, and 255 is an error. Request
-112 shares the response to ChangeUsers. Record batches follow the header as raw payload, in the order in which it lists
-them. New fields may only be appended and need a default. A reader skips fields that it does not know.
+Types 1-112 and 256-383 are requests, 128 + n is the response to request n, 240-254 are pushes, and 255 is an error.
+Record batches follow the header as raw payload, in the order in which it lists them. New fields may only be appended
+and need a default. A reader skips fields that it does not know.
 """
 
 from __future__ import annotations
@@ -11,11 +11,21 @@ from typing import ClassVar
 
 import msgspec
 
+from corgi.base.batch import HEADER_BYTES
+from corgi.base.errors import CorgiError
 from corgi.base.ids import NodeId, Offset, TopicId
 from corgi.base.impairments import Impairment
+from corgi.base.limits import FRAME_BYTES_MAX, PARTITIONS_MAX
+from corgi.wire.ranges import I64, TIMEOUT_MS_MAX, U32, check_partition, check_range, check_text
 
 NATIVE_VERSION = 2
 LIMITS_VERSION = 2  # the first version whose clients know the too-many-* errors
+REPLY_OFFSET = 128  # between the types of a request and of its reply
+USUAL_REPLY = 0
+NO_REPLY = -1
+CREDIT_MAX = 2**40  # bytes; far above any real window
+CONFIG_KEYS_MAX = 64
+ACKS_MAX = 2
 
 
 class WireMessage(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -24,7 +34,29 @@ class WireMessage(msgspec.Struct, frozen=True, array_like=True, gc=False):
     TYPE: ClassVar[int] = 0
 
 
-class Hello(WireMessage, frozen=True, array_like=True, gc=False):
+class WireRequest(WireMessage, frozen=True, array_like=True, gc=False):
+    """Base class of requests. ``catalog`` finds them in the modules of ``wire`` whose names end in "messages".
+
+    A node calls both checks before anything else sees the request, so the broker can trust its fields. It still checks
+    whether topics and offsets exist and whether batches are intact.
+
+    Attributes:
+        REPLY_TYPE: The type of the reply, if that is not ``TYPE + REPLY_OFFSET``.
+    """
+
+    REPLY_TYPE: ClassVar[int] = USUAL_REPLY
+
+    def check(self) -> None:
+        """Raise CorgiError "invalid-argument", naming the field, if a field is out of bounds."""
+
+    def check_payload(self, payload: memoryview) -> None:
+        """Raise CorgiError "malformed-frame" unless the payload is what the fields announce: by default, empty."""
+        if payload:
+            name = type(self).__name__
+            raise CorgiError("malformed-frame", f"a {name} must have no payload, but has {len(payload)} bytes")
+
+
+class Hello(WireRequest, frozen=True, array_like=True, gc=False):
     """A client's first frame. ``cluster`` is the expected cluster id, or empty for any."""
 
     TYPE: ClassVar[int] = 1
@@ -45,7 +77,7 @@ class HelloReply(WireMessage, frozen=True, array_like=True, gc=False):
     incarnation: str | None = ""
 
 
-class Produce(WireMessage, frozen=True, array_like=True, gc=False):
+class Produce(WireRequest, frozen=True, array_like=True, gc=False):
     """Appends batches.
 
     Attributes:
@@ -60,6 +92,26 @@ class Produce(WireMessage, frozen=True, array_like=True, gc=False):
     batches: tuple[tuple[TopicId, int, int], ...]
     placed: bool = False
 
+    def check(self) -> None:
+        if not 0 <= self.acks <= ACKS_MAX:
+            check_range("acks", self.acks, 0, ACKS_MAX)
+        if not 0 <= self.timeout_ms <= TIMEOUT_MS_MAX:
+            check_range("timeout_ms", self.timeout_ms, 0, TIMEOUT_MS_MAX)
+
+    def check_payload(self, payload: memoryview) -> None:
+        total = 0
+        for topic, partition, length in self.batches:
+            if not (0 <= topic <= U32 and 0 <= partition < PARTITIONS_MAX and length >= HEADER_BYTES):
+                check_partition(topic, partition)
+                raise CorgiError("malformed-frame", f"a batch has {length} bytes; the minimum is {HEADER_BYTES}")
+            total += length
+        if total != len(payload):
+            raise CorgiError(
+                "malformed-frame", f"the batch lengths total {total} bytes, but the payload has {len(payload)}"
+            )
+        if not total:
+            raise CorgiError("invalid-argument", "a Produce must have at least one batch")
+
 
 class ProduceReply(WireMessage, frozen=True, array_like=True, gc=False):
     """For each batch, in order: error number (0 for success), base offset (-1 if unknown) and log time in ms."""
@@ -69,7 +121,7 @@ class ProduceReply(WireMessage, frozen=True, array_like=True, gc=False):
     message: str = ""
 
 
-class Fetch(WireMessage, frozen=True, array_like=True, gc=False):
+class Fetch(WireRequest, frozen=True, array_like=True, gc=False):
     """A long poll, answered when ``bytes_min`` are available or after ``wait_ms``.
 
     Each entry is (topic id, partition, offset, maximum bytes). ``committed`` selects read-committed isolation.
@@ -81,6 +133,15 @@ class Fetch(WireMessage, frozen=True, array_like=True, gc=False):
     bytes_max: int
     partitions: tuple[tuple[TopicId, int, Offset, int], ...]
     committed: bool = True
+
+    def check(self) -> None:
+        check_range("wait_ms", self.wait_ms, 0, TIMEOUT_MS_MAX)
+        check_range("bytes_min", self.bytes_min, 0, FRAME_BYTES_MAX)
+        check_range("bytes_max", self.bytes_max, 0, TIMEOUT_MS_MAX)
+        for topic, partition, offset, wanted in self.partitions:
+            check_partition(topic, partition)
+            check_range("offset", offset, 0, I64)
+            check_range("bytes wanted", wanted, 0, TIMEOUT_MS_MAX)
 
 
 class FetchReply(WireMessage, frozen=True, array_like=True, gc=False):
@@ -96,7 +157,7 @@ class FetchReply(WireMessage, frozen=True, array_like=True, gc=False):
     stable: tuple[Offset, ...] = ()
 
 
-class Subscribe(WireMessage, frozen=True, array_like=True, gc=False):
+class Subscribe(WireRequest, frozen=True, array_like=True, gc=False):
     """Starts pushing a partition from ``offset``, with ``credit`` bytes. The client chooses the ``subscription`` id."""
 
     TYPE: ClassVar[int] = 4
@@ -109,6 +170,12 @@ class Subscribe(WireMessage, frozen=True, array_like=True, gc=False):
     member: str = ""
     committed: bool = True  # read-committed isolation
 
+    def check(self) -> None:
+        check_range("subscription", self.subscription, 0, U32)
+        check_partition(self.topic, self.partition)
+        check_range("offset", self.offset, 0, I64)
+        check_range("credit", self.credit, 0, CREDIT_MAX)
+
 
 class SubscribeReply(WireMessage, frozen=True, array_like=True, gc=False):
     TYPE: ClassVar[int] = 132
@@ -118,23 +185,32 @@ class SubscribeReply(WireMessage, frozen=True, array_like=True, gc=False):
     message: str = ""
 
 
-class Credit(WireMessage, frozen=True, array_like=True, gc=False):
+class Credit(WireRequest, frozen=True, array_like=True, gc=False):
     """Grants more bytes of credit, as (subscription, bytes). Has no response."""
 
     TYPE: ClassVar[int] = 5
+    REPLY_TYPE: ClassVar[int] = NO_REPLY
     grants: tuple[tuple[int, int], ...]
 
+    def check(self) -> None:
+        for subscription, grant in self.grants:
+            check_range("subscription", subscription, 0, U32)
+            check_range("credit", grant, 0, CREDIT_MAX)
 
-class Unsubscribe(WireMessage, frozen=True, array_like=True, gc=False):
+
+class Unsubscribe(WireRequest, frozen=True, array_like=True, gc=False):
     TYPE: ClassVar[int] = 6
     subscription: int
+
+    def check(self) -> None:
+        check_range("subscription", self.subscription, 0, U32)
 
 
 class UnsubscribeReply(WireMessage, frozen=True, array_like=True, gc=False):
     TYPE: ClassVar[int] = 134
 
 
-class Metadata(WireMessage, frozen=True, array_like=True, gc=False):
+class Metadata(WireRequest, frozen=True, array_like=True, gc=False):
     """Requests cluster metadata.
 
     Attributes:
@@ -147,6 +223,10 @@ class Metadata(WireMessage, frozen=True, array_like=True, gc=False):
     topics: tuple[str, ...] | None = None
     watch: bool = False
     confirm: bool = False
+
+    def check(self) -> None:
+        for name in self.topics or ():
+            check_text("topic name", name)
 
 
 class NodeInfo(WireMessage, frozen=True, array_like=True, gc=False):
@@ -191,7 +271,7 @@ class MetadataReply(WireMessage, frozen=True, array_like=True, gc=False):
     level: int = 0  # the active feature level; 0 if not reported
 
 
-class CreateTopic(WireMessage, frozen=True, array_like=True, gc=False):
+class CreateTopic(WireRequest, frozen=True, array_like=True, gc=False):
     """``config`` holds settings such as "retention_ms" and "cleanup", as text. Unknown keys are rejected."""
 
     TYPE: ClassVar[int] = 8
@@ -202,24 +282,44 @@ class CreateTopic(WireMessage, frozen=True, array_like=True, gc=False):
     anchor: int = -1
     timeout_ms: int = 10_000
 
+    def check(self) -> None:
+        check_text("topic name", self.name)
+        check_text("colocate_with", self.colocate_with)
+        check_range("partitions", self.partitions, 1, PARTITIONS_MAX)
+        check_range("anchor", self.anchor, -1, U32)
+        check_range("timeout_ms", self.timeout_ms, 0, TIMEOUT_MS_MAX)
+        _check_config(self.config)
 
-class AlterTopic(WireMessage, frozen=True, array_like=True, gc=False):
+
+class AlterTopic(WireRequest, frozen=True, array_like=True, gc=False):
     """``partitions`` 0 keeps the count, which never shrinks. A config value of None restores the default."""
 
     TYPE: ClassVar[int] = 9
+    REPLY_TYPE: ClassVar[int] = 136  # TopicReply
     name: str
     partitions: int = 0
     config: dict[str, str | None] = msgspec.field(default_factory=dict)
     timeout_ms: int = 10_000
 
+    def check(self) -> None:
+        check_text("topic name", self.name)
+        check_range("partitions", self.partitions, 0, PARTITIONS_MAX)
+        check_range("timeout_ms", self.timeout_ms, 0, TIMEOUT_MS_MAX)
+        _check_config(self.config)
 
-class DeleteTopic(WireMessage, frozen=True, array_like=True, gc=False):
+
+class DeleteTopic(WireRequest, frozen=True, array_like=True, gc=False):
     """With ``copy``, only the topic with that id is deleted, and only while it follows a mirror."""
 
     TYPE: ClassVar[int] = 10
+    REPLY_TYPE: ClassVar[int] = 136  # TopicReply
     name: str
     timeout_ms: int = 10_000
     copy: int = 0
+
+    def check(self) -> None:
+        check_text("topic name", self.name)
+        check_range("timeout_ms", self.timeout_ms, 0, TIMEOUT_MS_MAX)
 
 
 class TopicReply(WireMessage, frozen=True, array_like=True, gc=False):
@@ -231,7 +331,7 @@ class TopicReply(WireMessage, frozen=True, array_like=True, gc=False):
     topic: TopicInfo | None
 
 
-class ListOffsets(WireMessage, frozen=True, array_like=True, gc=False):
+class ListOffsets(WireRequest, frozen=True, array_like=True, gc=False):
     """Looks up an offset per partition: by time in ms, or -1 for the end, -2 the start, -3 the compaction point.
 
     The end is read linearizably.
@@ -240,6 +340,12 @@ class ListOffsets(WireMessage, frozen=True, array_like=True, gc=False):
     TYPE: ClassVar[int] = 11
     partitions: tuple[tuple[TopicId, int, int], ...]
     timeout_ms: int = 10_000
+
+    def check(self) -> None:
+        check_range("timeout_ms", self.timeout_ms, 0, TIMEOUT_MS_MAX)
+        for topic, partition, timestamp in self.partitions:
+            check_partition(topic, partition)
+            check_range("time", timestamp, -3, I64)
 
 
 class ListOffsetsReply(WireMessage, frozen=True, array_like=True, gc=False):
@@ -253,12 +359,18 @@ class ListOffsetsReply(WireMessage, frozen=True, array_like=True, gc=False):
     partitions: tuple[tuple[int, Offset, int], ...]
 
 
-class DeleteRecords(WireMessage, frozen=True, array_like=True, gc=False):
+class DeleteRecords(WireRequest, frozen=True, array_like=True, gc=False):
     """Deletes the records before an offset. Each entry is (topic id, partition, offset); -1 means the end."""
 
     TYPE: ClassVar[int] = 31
     partitions: tuple[tuple[TopicId, int, int], ...]
     timeout_ms: int = 10_000
+
+    def check(self) -> None:
+        check_range("timeout_ms", self.timeout_ms, 0, TIMEOUT_MS_MAX)
+        for topic, partition, offset in self.partitions:
+            check_partition(topic, partition)
+            check_range("offset", offset, -1, I64)
 
 
 class DeleteRecordsReply(WireMessage, frozen=True, array_like=True, gc=False):
@@ -268,7 +380,7 @@ class DeleteRecordsReply(WireMessage, frozen=True, array_like=True, gc=False):
     partitions: tuple[tuple[int, Offset], ...]
 
 
-class InitProducer(WireMessage, frozen=True, array_like=True, gc=False):
+class InitProducer(WireRequest, frozen=True, array_like=True, gc=False):
     """Requests a producer id. ``name`` is a human-readable name of the client."""
 
     TYPE: ClassVar[int] = 12
@@ -281,7 +393,7 @@ class InitProducerReply(WireMessage, frozen=True, array_like=True, gc=False):
     producer_epoch: int
 
 
-class Status(WireMessage, frozen=True, array_like=True, gc=False):
+class Status(WireRequest, frozen=True, array_like=True, gc=False):
     """Requests the node's status and metrics."""
 
     TYPE: ClassVar[int] = 13
@@ -325,7 +437,7 @@ class StatusReply(WireMessage, frozen=True, array_like=True, gc=False):
     set_aside: tuple[SetAside, ...] = ()  # after unexpected exceptions
 
 
-class RaiseLevel(WireMessage, frozen=True, array_like=True, gc=False):
+class RaiseLevel(WireRequest, frozen=True, array_like=True, gc=False):
     """Raises the feature level to the highest that all members support, ignoring the nodes in ``gone``."""
 
     TYPE: ClassVar[int] = 32
@@ -339,7 +451,7 @@ class RaiseLevelReply(WireMessage, frozen=True, array_like=True, gc=False):
     level: int
 
 
-class Ping(WireMessage, frozen=True, array_like=True, gc=False):
+class Ping(WireRequest, frozen=True, array_like=True, gc=False):
     TYPE: ClassVar[int] = 14
 
 
@@ -389,3 +501,10 @@ class ErrorReply(WireMessage, frozen=True, array_like=True, gc=False):
     TYPE: ClassVar[int] = 255
     error: int
     message: str = ""
+
+
+def _check_config(config: dict[str, str] | dict[str, str | None]) -> None:
+    check_range("number of configuration keys", len(config), 0, CONFIG_KEYS_MAX)
+    for key, value in config.items():
+        check_text("configuration key", key)
+        check_text("configuration value", value or "")

@@ -9,18 +9,32 @@ import msgspec
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset, TopicId
 from corgi.base.mirrors import CURSORS_MAX, ENTRIES_MAX, REPORT_BYTES_MAX, CopiedCursor, MirrorEntry, MirrorReport
-from corgi.wire.messages import WireMessage
+from corgi.wire.messages import WireMessage, WireRequest
 from corgi.wire.ranges import TIMEOUT_MS_MAX, check_partition, check_range, check_text
 
 GROUPS_MAX = 256  # consumer groups per DescribeMirror
 
 
-class WriteMirror(WireMessage, frozen=True, array_like=True, gc=False):
+class WriteMirror(WireRequest, frozen=True, array_like=True, gc=False):
     """Changes mirrored partitions of one Paxos group. The payload has the batches of the entries, in order."""
 
     TYPE: ClassVar[int] = 90
     entries: tuple[MirrorEntry, ...]
     timeout_ms: int = 10_000
+
+    def check(self) -> None:
+        check_range("timeout_ms", self.timeout_ms, 0, TIMEOUT_MS_MAX)
+        check_range("number of entries", len(self.entries), 1, ENTRIES_MAX)
+        check_range("number of cursors", sum(len(entry.cursors) for entry in self.entries), 0, CURSORS_MAX)
+        for entry in self.entries:
+            check_partition(entry.topic, entry.partition)
+            if entry.report is not None:
+                check_range("size of a report", len(msgspec.msgpack.encode(entry.report)), 0, REPORT_BYTES_MAX)
+
+    def check_payload(self, payload: memoryview) -> None:
+        total = sum(entry.length for entry in self.entries)
+        if total != len(payload):
+            raise CorgiError("malformed-frame", f"the entries name {total} bytes, but the payload has {len(payload)}")
 
 
 class WriteMirrorReply(WireMessage, frozen=True, array_like=True, gc=False):
@@ -32,7 +46,7 @@ class WriteMirrorReply(WireMessage, frozen=True, array_like=True, gc=False):
     results: tuple[tuple[int, Offset], ...] = ()
 
 
-class DescribeMirror(WireMessage, frozen=True, array_like=True, gc=False):
+class DescribeMirror(WireRequest, frozen=True, array_like=True, gc=False):
     """Reads mirrored partitions of one Paxos group linearizably, with the cursors of the consumer groups ``groups``."""
 
     TYPE: ClassVar[int] = 91
@@ -41,6 +55,15 @@ class DescribeMirror(WireMessage, frozen=True, array_like=True, gc=False):
     timeout_ms: int = 10_000
     reports: bool = False
     handovers: bool = False
+
+    def check(self) -> None:
+        check_range("timeout_ms", self.timeout_ms, 0, TIMEOUT_MS_MAX)
+        check_range("number of partitions", len(self.partitions), 1, ENTRIES_MAX)
+        check_range("number of consumer groups", len(self.groups), 0, GROUPS_MAX)
+        for topic, partition in self.partitions:
+            check_partition(topic, partition)
+        for name in self.groups:
+            check_text("group name", name)
 
 
 class MirrorInfo(WireMessage, frozen=True, array_like=True, gc=False):
@@ -112,28 +135,3 @@ class DescribeMirrorReply(WireMessage, frozen=True, array_like=True, gc=False):
     message: str = ""
     partitions: tuple[MirrorInfo, ...] = ()
     handovers: tuple[HandoverInfo, ...] = ()
-
-
-def check_write_mirror(message: WriteMirror, payload: memoryview) -> None:
-    """Raise CorgiError "invalid-argument" or "malformed-frame" for an invalid request."""
-    check_range("timeout_ms", message.timeout_ms, 0, TIMEOUT_MS_MAX)
-    check_range("number of entries", len(message.entries), 1, ENTRIES_MAX)
-    check_range("number of cursors", sum(len(entry.cursors) for entry in message.entries), 0, CURSORS_MAX)
-    for entry in message.entries:
-        check_partition(entry.topic, entry.partition)
-        if entry.report is not None:
-            check_range("size of a report", len(msgspec.msgpack.encode(entry.report)), 0, REPORT_BYTES_MAX)
-    total = sum(entry.length for entry in message.entries)
-    if total != len(payload):
-        raise CorgiError("malformed-frame", f"the entries name {total} bytes, but the payload has {len(payload)}")
-
-
-def check_describe_mirror(message: DescribeMirror) -> None:
-    """Raise CorgiError "invalid-argument" for an invalid request."""
-    check_range("timeout_ms", message.timeout_ms, 0, TIMEOUT_MS_MAX)
-    check_range("number of partitions", len(message.partitions), 1, ENTRIES_MAX)
-    check_range("number of consumer groups", len(message.groups), 0, GROUPS_MAX)
-    for topic, partition in message.partitions:
-        check_partition(topic, partition)
-    for name in message.groups:
-        check_text("group name", name)

@@ -2,22 +2,31 @@
 
 from __future__ import annotations
 
-from typing import ClassVar
+from typing import Any, ClassVar
 
 import msgspec
 
+from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId, NodeId
-from corgi.wire.messages import WireMessage
+from corgi.base.limits import GROUPS_MAX, NODES_MAX
+from corgi.base.replica_sets import REPLICAS_MAX
+from corgi.wire.messages import WireMessage, WireRequest
+from corgi.wire.node_bounds import HOST_MAX, LISTENERS_MAX, VALID_MS_MAX
+from corgi.wire.ranges import TIMEOUT_MS_MAX, check_range, check_text
 
 HostPort = tuple[str, int]  # host, port
 
 
-class ListNodes(WireMessage, frozen=True, array_like=True, gc=False):
+class ListNodes(WireRequest, frozen=True, array_like=True, gc=False):
     """Lists the nodes and the placement of groups, linearizably. ``drain`` plans as if those nodes were leaving."""
 
     TYPE: ClassVar[int] = 50
     timeout_ms: int = 10_000
     drain: tuple[NodeId, ...] = ()
+
+    def check(self) -> None:
+        check_range("nodes to drain", len(self.drain), 0, NODES_MAX)
+        _check_timeout(self)
 
 
 class ClusterNode(WireMessage, frozen=True, array_like=True, gc=False):
@@ -71,7 +80,7 @@ class ListNodesReply(WireMessage, frozen=True, array_like=True, gc=False):
     transfers: tuple[ReplicaMove, ...] = ()
 
 
-class InviteNode(WireMessage, frozen=True, array_like=True, gc=False):
+class InviteNode(WireRequest, frozen=True, array_like=True, gc=False):
     """Registers a join token by its SHA-256 in hex, valid for ``count`` joins within ``valid_ms``.
 
     The node ``replaces`` is drained and removed once the new one has joined.
@@ -84,8 +93,16 @@ class InviteNode(WireMessage, frozen=True, array_like=True, gc=False):
     count: int = 1
     replaces: NodeId = NodeId(0)
 
+    def check(self) -> None:
+        if len(self.digest) != 64 or not set(self.digest) <= set("0123456789abcdef"):
+            raise CorgiError("invalid-argument", "the digest of a join token must be a SHA-256 of 64 hex digits")
+        check_range("valid_ms", self.valid_ms, 1, VALID_MS_MAX)
+        check_range("replaces", self.replaces, 0, 65535)
+        check_range("count", self.count, 1, 1 if self.replaces else NODES_MAX)
+        _check_timeout(self)
 
-class JoinCluster(WireMessage, frozen=True, array_like=True, gc=False):
+
+class JoinCluster(WireRequest, frozen=True, array_like=True, gc=False):
     """Adds a node to the cluster.
 
     Attributes:
@@ -104,6 +121,16 @@ class JoinCluster(WireMessage, frozen=True, array_like=True, gc=False):
     label: str = ""
     kafka: dict[str, HostPort] = msgspec.field(default_factory=dict)
     timeout_ms: int = 10_000
+
+    def check(self) -> None:
+        for host, port in (self.place, self.advertised, *self.kafka.values()):
+            check_range("port", port, 1, 65535)
+            check_range("the length of a host name", len(host), 1, HOST_MAX)
+        check_range("listeners", len(self.kafka), 0, LISTENERS_MAX)
+        check_range("the length of an incarnation", len(self.incarnation), 16, 16)
+        for text in (self.word, self.label, *self.kafka):
+            check_text("a name", text)
+        _check_timeout(self)
 
 
 class KnownNode(WireMessage, frozen=True, array_like=True, gc=False):
@@ -135,54 +162,80 @@ class JoinClusterReply(WireMessage, frozen=True, array_like=True, gc=False):
     incarnation: str = ""
 
 
-class DrainNode(WireMessage, frozen=True, array_like=True, gc=False):
+class DrainNode(WireRequest, frozen=True, array_like=True, gc=False):
     """Moves all replicas off a node. ``stay`` cancels the drain; ``force`` allows under-replicated groups."""
 
     TYPE: ClassVar[int] = 53
+    REPLY_TYPE: ClassVar[int] = 179  # NodesReply
     node: NodeId
     stay: bool = False
     timeout_ms: int = 10_000
     force: bool = False
 
+    def check(self) -> None:
+        _check_node(self)
 
-class RemoveNode(WireMessage, frozen=True, array_like=True, gc=False):
+
+class RemoveNode(WireRequest, frozen=True, array_like=True, gc=False):
     """Removes a node that hosts no replicas. Its id is never reused."""
 
     TYPE: ClassVar[int] = 54
+    REPLY_TYPE: ClassVar[int] = 179  # NodesReply
     node: NodeId
     timeout_ms: int = 10_000
 
+    def check(self) -> None:
+        _check_node(self)
 
-class SetReplicas(WireMessage, frozen=True, array_like=True, gc=False):
+
+class SetReplicas(WireRequest, frozen=True, array_like=True, gc=False):
     """Sets the replication factor. If the cluster has fewer nodes, all of them are used."""
 
     TYPE: ClassVar[int] = 55
+    REPLY_TYPE: ClassVar[int] = 179  # NodesReply
     replicas: int
     timeout_ms: int = 10_000
 
+    def check(self) -> None:
+        check_range("replicas", self.replicas, 1, REPLICAS_MAX - 1)
+        _check_timeout(self)
 
-class SetGroups(WireMessage, frozen=True, array_like=True, gc=False):
+
+class SetGroups(WireRequest, frozen=True, array_like=True, gc=False):
     """Adds Paxos groups, until ``groups`` of them store ordinary topics."""
 
     TYPE: ClassVar[int] = 81
+    REPLY_TYPE: ClassVar[int] = 179  # NodesReply
     groups: int
     timeout_ms: int = 10_000
 
+    def check(self) -> None:
+        check_range("groups", self.groups, 1, GROUPS_MAX)
+        _check_timeout(self)
 
-class PauseMoves(WireMessage, frozen=True, array_like=True, gc=False):
+
+class PauseMoves(WireRequest, frozen=True, array_like=True, gc=False):
     """Pauses or resumes the start of replica moves."""
 
     TYPE: ClassVar[int] = 56
+    REPLY_TYPE: ClassVar[int] = 179  # NodesReply
     paused: bool
     timeout_ms: int = 10_000
 
+    def check(self) -> None:
+        _check_timeout(self)
 
-class ConfigureCluster(WireMessage, frozen=True, array_like=True, gc=False):
+
+class ConfigureCluster(WireRequest, frozen=True, array_like=True, gc=False):
     """Changes cluster settings. None selects a setting's default."""
 
     TYPE: ClassVar[int] = 80
+    REPLY_TYPE: ClassVar[int] = 179  # NodesReply
     changes: dict[str, str | None]
     timeout_ms: int = 10_000
+
+    def check(self) -> None:
+        _check_timeout(self)
 
 
 class NodesReply(WireMessage, frozen=True, array_like=True, gc=False):
@@ -191,3 +244,12 @@ class NodesReply(WireMessage, frozen=True, array_like=True, gc=False):
     TYPE: ClassVar[int] = 179
     error: int
     message: str = ""
+
+
+def _check_timeout(message: Any) -> None:
+    check_range("timeout_ms", message.timeout_ms, 1, TIMEOUT_MS_MAX)
+
+
+def _check_node(message: Any) -> None:
+    check_range("node", message.node, 1, 65535)
+    _check_timeout(message)

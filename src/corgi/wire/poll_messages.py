@@ -6,14 +6,14 @@ from typing import ClassVar
 
 from corgi.base.ids import Offset, TopicId
 from corgi.wire.group_bounds import NAME_CHARS_MAX
-from corgi.wire.messages import WireMessage
+from corgi.wire.messages import WireMessage, WireRequest
 from corgi.wire.queue_bounds import LEASE_MS_MAX
 from corgi.wire.ranges import I64, TIMEOUT_MS_MAX, check_partition, check_range
 
 POLLED_MAX = 500  # messages of one poll
 
 
-class Poll(WireMessage, frozen=True, array_like=True, gc=False):
+class Poll(WireRequest, frozen=True, array_like=True, gc=False):
     """Leases messages of a partition. Several may have the same key, and are then in order.
 
     Attributes:
@@ -38,6 +38,13 @@ class Poll(WireMessage, frozen=True, array_like=True, gc=False):
     unordered: bool = False
     attempts: int = 0
 
+    def check(self) -> None:
+        _check_call(self)
+        check_range("limit", self.limit, 0, POLLED_MAX)
+        check_range("attempts", self.attempts, 0, I64)
+        check_range("lease_ms", self.lease_ms, 0, LEASE_MS_MAX)
+        check_range("wait_ms", self.wait_ms, 0, TIMEOUT_MS_MAX)
+
 
 class PollReply(WireMessage, frozen=True, array_like=True, gc=False):
     """The payload has batches of these ``lengths``. Only the records in ``leased``, as (offset, attempt), count."""
@@ -50,7 +57,7 @@ class PollReply(WireMessage, frozen=True, array_like=True, gc=False):
     resets: int = 0
 
 
-class EndPoll(WireMessage, frozen=True, array_like=True, gc=False):
+class EndPoll(WireRequest, frozen=True, array_like=True, gc=False):
     """Ends a waiting poll. The leases of ``holder``, unless that is empty, end too and count as no attempt."""
 
     TYPE: ClassVar[int] = 71
@@ -60,6 +67,9 @@ class EndPoll(WireMessage, frozen=True, array_like=True, gc=False):
     call: int
     holder: str = ""
 
+    def check(self) -> None:
+        _check_call(self)
+
 
 class EndPollReply(WireMessage, frozen=True, array_like=True, gc=False):
     TYPE: ClassVar[int] = 199
@@ -67,16 +77,8 @@ class EndPollReply(WireMessage, frozen=True, array_like=True, gc=False):
     message: str = ""
 
 
-def check_end_poll(message: EndPoll | Poll) -> None:
+def _check_call(message: EndPoll | Poll) -> None:
     check_partition(message.topic, message.partition)
     check_range("the length of a consumer group's name", len(message.group), 1, NAME_CHARS_MAX)
     check_range("the length of a holder's name", len(message.holder), int(isinstance(message, Poll)), NAME_CHARS_MAX)
     check_range("call", message.call, 0, I64)
-
-
-def check_poll(message: Poll) -> None:
-    check_end_poll(message)
-    check_range("limit", message.limit, 0, POLLED_MAX)
-    check_range("attempts", message.attempts, 0, I64)
-    check_range("lease_ms", message.lease_ms, 0, LEASE_MS_MAX)
-    check_range("wait_ms", message.wait_ms, 0, TIMEOUT_MS_MAX)

@@ -8,12 +8,26 @@ from __future__ import annotations
 
 from typing import ClassVar
 
+from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset, TopicId
-from corgi.base.queue_controls import ControlChange, Controls
-from corgi.wire.messages import WireMessage
+from corgi.base.queue_controls import ControlChange, Controls, check_change
+from corgi.wire.group_bounds import NAME_CHARS_MAX
+from corgi.wire.messages import WireMessage, WireRequest
+from corgi.wire.queue_bounds import (
+    FOUND_MAX,
+    HOT_MAX,
+    KEY_BYTES_MAX,
+    NUMBERS_MAX,
+    ROOM_MAX,
+    SESSION_MS_MAX,
+    SESSION_MS_MIN,
+    SETTLED_MAX,
+    TOKEN_BYTES_MAX,
+)
+from corgi.wire.ranges import I64, TIMEOUT_MS_MAX, U32, check_batches, check_partition, check_range
 
 
-class Work(WireMessage, frozen=True, array_like=True, gc=False):
+class Work(WireRequest, frozen=True, array_like=True, gc=False):
     """Attaches a worker to a partition for a consumer group, until StopWork.
 
     Attributes:
@@ -53,6 +67,21 @@ class Work(WireMessage, frozen=True, array_like=True, gc=False):
     sleeps: bool = False
     withdrawn: bool | None = None
 
+    def check(self) -> None:
+        check_range("number", self.number, 0, U32)
+        check_partition(self.topic, self.partition)
+        _check_group(self.group)
+        _check_group(self.worker)
+        _check_group(self.session or self.worker)
+        _check_key(self.queue)
+        check_range("room", self.room, 0, ROOM_MAX)
+        check_range("messages held", len(self.held), 0, ROOM_MAX)
+        check_range("messages named", len(self.named), 0, ROOM_MAX)
+        for _, key, _ in self.named:
+            _check_key(key)
+        check_range("session_ms", self.session_ms, SESSION_MS_MIN, SESSION_MS_MAX)
+        check_range("start", self.start, -1, I64)
+
 
 class WorkReply(WireMessage, frozen=True, array_like=True, gc=False):
     """The node was certain to lead in ``term`` at ``led_before_ms`` before the request arrived.
@@ -74,7 +103,7 @@ class WorkReply(WireMessage, frozen=True, array_like=True, gc=False):
     cancelled: tuple[Offset, ...] = ()
 
 
-class SettleMessages(WireMessage, frozen=True, array_like=True, gc=False):
+class SettleMessages(WireRequest, frozen=True, array_like=True, gc=False):
     """Reports the results of messages.
 
     Attributes:
@@ -126,6 +155,27 @@ class SettleMessages(WireMessage, frozen=True, array_like=True, gc=False):
     history: str = ""
     postponed: tuple[Offset, ...] = ()
 
+    def check(self) -> None:
+        check_partition(self.topic, self.partition)
+        _check_group(self.group)
+        entries = (self.done, self.again, self.reopened, self.dead, self.extended)
+        check_range("messages settled", sum(map(len, entries)), 1, SETTLED_MAX)
+        check_range("resets", self.resets, -1, U32)
+        check_range("attempts_max", self.attempts_max, 0, U32)
+        if (self.dead or self.extended or self.attempts_max) and (self.results or self.reopened):
+            raise CorgiError(
+                "invalid-argument", "a request with receipts can neither store results nor reopen messages"
+            )
+        check_range("timeout_ms", self.timeout_ms, 1, TIMEOUT_MS_MAX)
+        check_range("reasons", len(self.reasons), 0, SETTLED_MAX)  # the leader validates each entry
+        check_range("messages postponed", len(self.postponed), 0, SETTLED_MAX)
+        check_range("attempts", len(self.attempts), 0, SETTLED_MAX)
+        check_range("the length of a token", len(self.token or b""), 0, TOKEN_BYTES_MAX)
+        check_range("the length of a worker's name", len(self.worker), 0, NAME_CHARS_MAX)
+
+    def check_payload(self, payload: memoryview) -> None:
+        check_batches([length for _, _, length in self.results], payload)
+
 
 class SettleMessagesReply(WireMessage, frozen=True, array_like=True, gc=False):
     """``stored`` has the offset of each result, and ``timestamp_ms`` their common timestamp.
@@ -143,18 +193,21 @@ class SettleMessagesReply(WireMessage, frozen=True, array_like=True, gc=False):
     stale: tuple[int, ...] | None = None
 
 
-class StopWork(WireMessage, frozen=True, array_like=True, gc=False):
+class StopWork(WireRequest, frozen=True, array_like=True, gc=False):
     """Detaches these workers. Their unsettled messages are redelivered to others."""
 
     TYPE: ClassVar[int] = 36
     numbers: tuple[int, ...]
+
+    def check(self) -> None:
+        _check_numbers(self)
 
 
 class StopWorkReply(WireMessage, frozen=True, array_like=True, gc=False):
     TYPE: ClassVar[int] = 164
 
 
-class StillWorking(WireMessage, frozen=True, array_like=True, gc=False):
+class StillWorking(WireRequest, frozen=True, array_like=True, gc=False):
     """A heartbeat for the workers in ``numbers``.
 
     Attributes:
@@ -176,6 +229,13 @@ class StillWorking(WireMessage, frozen=True, array_like=True, gc=False):
     dated: bool = False
     ages: tuple[tuple[int, Offset, int], ...] = ()
 
+    def check(self) -> None:
+        _check_numbers(self)
+        check_range("numbers", len(self.whole) + len(self.asleep), 0, NUMBERS_MAX)
+        check_range("ages", len(self.ages), 0, ROOM_MAX)
+        check_range("messages begun", len(self.begun), 0, NUMBERS_MAX)
+        check_range("messages started", sum([1 + len(offsets) for _, offsets in self.started]), 0, 2 * ROOM_MAX)
+
 
 class StillWorkingReply(WireMessage, frozen=True, array_like=True, gc=False):
     """``ended`` lists the attachments that this node no longer serves. ``led_before_ms`` is as in WorkReply."""
@@ -185,7 +245,7 @@ class StillWorkingReply(WireMessage, frozen=True, array_like=True, gc=False):
     led_before_ms: int = 0
 
 
-class FindQueues(WireMessage, frozen=True, array_like=True, gc=False):
+class FindQueues(WireRequest, frozen=True, array_like=True, gc=False):
     """Lists a partition's longest queues for a consumer group, or describes the single ``queue``.
 
     With ``after``, it lists a page of all queues instead: empty for the first, and then the reply's ``resume``.
@@ -202,6 +262,14 @@ class FindQueues(WireMessage, frozen=True, array_like=True, gc=False):
     budget_ms: int = 0
     after: bytes | None = None
     stored: bool = False
+
+    def check(self) -> None:
+        check_partition(self.topic, self.partition)
+        _check_group(self.group)
+        _check_key(self.queue)
+        check_range("queues wanted", self.most, 1, FOUND_MAX)
+        check_range("budget_ms", self.budget_ms, 0, TIMEOUT_MS_MAX)
+        check_range("timeout_ms", self.timeout_ms, 1, TIMEOUT_MS_MAX)
 
 
 class QueueInfo(WireMessage, frozen=True, array_like=True, gc=False):
@@ -235,13 +303,17 @@ class FindQueuesReply(WireMessage, frozen=True, array_like=True, gc=False):
     resume: bytes | None = None  # only in a page; empty in the last one
 
 
-class FindHotQueues(WireMessage, frozen=True, array_like=True, gc=False):
+class FindHotQueues(WireRequest, frozen=True, array_like=True, gc=False):
     """Lists the queues of a partition that received the most messages in the last few seconds."""
 
     TYPE: ClassVar[int] = 42
     topic: TopicId
     partition: int
     most: int = 20
+
+    def check(self) -> None:
+        check_partition(self.topic, self.partition)
+        check_range("queues wanted", self.most, 1, HOT_MAX)
 
 
 class HotQueue(WireMessage, frozen=True, array_like=True, gc=False):
@@ -263,7 +335,7 @@ class FindHotQueuesReply(WireMessage, frozen=True, array_like=True, gc=False):
     found: tuple[HotQueue, ...] = ()
 
 
-class CountQueues(WireMessage, frozen=True, array_like=True, gc=False):
+class CountQueues(WireRequest, frozen=True, array_like=True, gc=False):
     """Asks for a consumer group's counts and controls in a partition. ``paused_keys``: include the paused keys.
 
     ``list_from``: unless it is -1, also list the unsettled offsets from there on.
@@ -275,6 +347,9 @@ class CountQueues(WireMessage, frozen=True, array_like=True, gc=False):
     group: str
     paused_keys: bool = False
     list_from: int = -1
+
+    def check(self) -> None:
+        _check_consumers(self)
 
 
 class CountQueuesReply(WireMessage, frozen=True, array_like=True, gc=False):
@@ -295,7 +370,7 @@ class CountQueuesReply(WireMessage, frozen=True, array_like=True, gc=False):
     more: bool = False
 
 
-class PurgeQueues(WireMessage, frozen=True, array_like=True, gc=False):
+class PurgeQueues(WireRequest, frozen=True, array_like=True, gc=False):
     """Settles a partition's messages that are not in flight, for a consumer group.
 
     Attributes:
@@ -315,6 +390,11 @@ class PurgeQueues(WireMessage, frozen=True, array_like=True, gc=False):
     by: str = ""
     leased: bool = False
 
+    def check(self) -> None:
+        _check_consumers(self)
+        check_range("before", self.before, -1, I64)
+        check_range("the length of a client's name", len(self.by), 0, NAME_CHARS_MAX)
+
 
 class PurgeQueuesReply(WireMessage, frozen=True, array_like=True, gc=False):
     """``count`` messages or timers were purged. If ``more`` is set, repeat the request with ``before``."""
@@ -327,7 +407,7 @@ class PurgeQueuesReply(WireMessage, frozen=True, array_like=True, gc=False):
     more: bool = False
 
 
-class ControlQueues(WireMessage, frozen=True, array_like=True, gc=False):
+class ControlQueues(WireRequest, frozen=True, array_like=True, gc=False):
     """Changes a consumer group's pauses or limits in a partition. ``by`` is the client's name, for traces."""
 
     TYPE: ClassVar[int] = 59
@@ -336,6 +416,11 @@ class ControlQueues(WireMessage, frozen=True, array_like=True, gc=False):
     group: str
     change: ControlChange
     by: str = ""
+
+    def check(self) -> None:
+        _check_consumers(self)
+        check_change(self.change)
+        check_range("the length of a client's name", len(self.by), 0, NAME_CHARS_MAX)
 
 
 class ControlQueuesReply(WireMessage, frozen=True, array_like=True, gc=False):
@@ -381,3 +466,22 @@ class WorkEnded(WireMessage, frozen=True, array_like=True, gc=False):
     timed_out: bool = False
     revoked: bool = False
     cancelled: tuple[Offset, ...] = ()
+
+
+def _check_group(name: str) -> None:
+    if not 1 <= len(name) <= NAME_CHARS_MAX:
+        raise CorgiError("invalid-argument", f"a consumer group needs a name of 1 to {NAME_CHARS_MAX} characters")
+
+
+def _check_key(key: bytes | None) -> None:
+    if key is not None and len(key) > KEY_BYTES_MAX:
+        raise CorgiError("invalid-argument", f"a queue's key may have at most {KEY_BYTES_MAX} bytes")
+
+
+def _check_numbers(message: StopWork | StillWorking) -> None:
+    check_range("numbers", len(message.numbers), 0, NUMBERS_MAX)
+
+
+def _check_consumers(message: CountQueues | PurgeQueues | ControlQueues) -> None:
+    check_partition(message.topic, message.partition)
+    _check_group(message.group)

@@ -1,7 +1,10 @@
-"""Range checks for request fields. Each raises "invalid-argument" with the field's name."""
+"""The checks that requests share. Those of a field raise CorgiError "invalid-argument" with the field's name."""
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
+from corgi.base.batch import HEADER_BYTES
 from corgi.base.errors import CorgiError
 from corgi.base.limits import PARTITIONS_MAX
 
@@ -24,3 +27,16 @@ def check_range(name: str, value: int, minimum: int, maximum: int) -> None:
 def check_text(name: str, value: str) -> None:
     if len(value) > NAME_BYTES_MAX:
         raise CorgiError("invalid-argument", f"{name} has {len(value)} characters; the limit is {NAME_BYTES_MAX}")
+
+
+def check_batches(lengths: Iterable[int], payload: memoryview) -> None:
+    """Raise "malformed-frame" unless the batch lengths match the payload."""
+    total = 0
+    for length in lengths:
+        if length < HEADER_BYTES:
+            raise CorgiError("malformed-frame", f"a batch has {length} bytes; the minimum is {HEADER_BYTES}")
+        total += length
+    if total != len(payload):
+        raise CorgiError(
+            "malformed-frame", f"the batch lengths total {total} bytes, but the payload has {len(payload)}"
+        )

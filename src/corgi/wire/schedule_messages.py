@@ -8,8 +8,8 @@ from corgi.base.directory import Owner
 from corgi.base.errors import CorgiError
 from corgi.base.ids import TopicId
 from corgi.base.limits import KIB
-from corgi.wire.messages import WireMessage
-from corgi.wire.ranges import TIMEOUT_MS_MAX, check_partition, check_range
+from corgi.wire.messages import WireMessage, WireRequest
+from corgi.wire.ranges import TIMEOUT_MS_MAX, check_batches, check_partition, check_range
 
 NAME_CHARACTERS_MAX = 200
 MESSAGE_BYTES_MAX = 64 * KIB
@@ -18,7 +18,7 @@ LISTED_MAX = 10_000
 MISSED = ("once", "all", "skip")
 
 
-class ChangeSchedule(WireMessage, frozen=True, array_like=True, gc=False):
+class ChangeSchedule(WireRequest, frozen=True, array_like=True, gc=False):
     """Creates or replaces a schedule whose message is the batch in the payload. With ``length`` 0, deletes it."""
 
     TYPE: ClassVar[int] = 109
@@ -31,6 +31,22 @@ class ChangeSchedule(WireMessage, frozen=True, array_like=True, gc=False):
     missed: str = "once"
     timeout_ms: int = 10_000
 
+    def check(self) -> None:
+        check_partition(self.topic, self.partition)
+        check_schedule_name(self.name)
+        check_range("timeout_ms", self.timeout_ms, 1, TIMEOUT_MS_MAX)
+        if self.length > MESSAGE_BYTES_MAX:
+            text = f"a scheduled message may have at most {MESSAGE_BYTES_MAX} bytes, not {self.length}"
+            raise CorgiError("record-too-large", text, hint="schedule a reference to the data")
+        if self.missed not in MISSED:
+            raise CorgiError("invalid-argument", f"missed must be once, all or skip, not {self.missed[:40]!r}")
+
+    def check_payload(self, payload: memoryview) -> None:
+        if self.length:
+            check_batches([self.length], payload)
+        else:
+            super().check_payload(payload)
+
 
 class ChangeScheduleReply(WireMessage, frozen=True, array_like=True, gc=False):
     TYPE: ClassVar[int] = 237
@@ -38,7 +54,7 @@ class ChangeScheduleReply(WireMessage, frozen=True, array_like=True, gc=False):
     message: str = ""
 
 
-class ListSchedules(WireMessage, frozen=True, array_like=True, gc=False):
+class ListSchedules(WireRequest, frozen=True, array_like=True, gc=False):
     """Lists the schedules of these topics (None: all) that fire next. The read is linearizable."""
 
     TYPE: ClassVar[int] = 110
@@ -46,6 +62,12 @@ class ListSchedules(WireMessage, frozen=True, array_like=True, gc=False):
     name: str = ""
     limit: int = 1_000
     timeout_ms: int = 10_000
+
+    def check(self) -> None:
+        check_range("limit", self.limit, 1, LISTED_MAX)
+        check_range("timeout_ms", self.timeout_ms, 1, TIMEOUT_MS_MAX)
+        if self.name:
+            check_schedule_name(self.name)
 
 
 class ScheduleInfo(WireMessage, frozen=True, array_like=True, gc=False):
@@ -82,21 +104,3 @@ def check_schedule_name(name: object) -> None:
         shown = name[:NAME_CHARACTERS_MAX] if isinstance(name, str) else name
         text = f"a schedule's name must have 1 to {NAME_CHARACTERS_MAX} printable characters, not {shown!r}"
         raise CorgiError("invalid-argument", text)
-
-
-def check_change_schedule(message: ChangeSchedule) -> None:
-    check_partition(message.topic, message.partition)
-    check_schedule_name(message.name)
-    check_range("timeout_ms", message.timeout_ms, 1, TIMEOUT_MS_MAX)
-    if message.length > MESSAGE_BYTES_MAX:
-        text = f"a scheduled message may have at most {MESSAGE_BYTES_MAX} bytes, not {message.length}"
-        raise CorgiError("record-too-large", text, hint="schedule a reference to the data")
-    if message.missed not in MISSED:
-        raise CorgiError("invalid-argument", f"missed must be once, all or skip, not {message.missed[:40]!r}")
-
-
-def check_list_schedules(message: ListSchedules) -> None:
-    check_range("limit", message.limit, 1, LISTED_MAX)
-    check_range("timeout_ms", message.timeout_ms, 1, TIMEOUT_MS_MAX)
-    if message.name:
-        check_schedule_name(message.name)

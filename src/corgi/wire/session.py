@@ -17,7 +17,6 @@ from corgi.base.ids import NodeId
 from corgi.base.limits import FRAME_BYTES_MAX
 from corgi.base.ports import Message
 from corgi.base.tuples import new
-from corgi.wire.bounds import check_request
 from corgi.wire.catalog import REQUESTS
 from corgi.wire.codec import Codec
 from corgi.wire.frame import Frame, encode_frame
@@ -94,7 +93,8 @@ class ServerSession:
         try:
             message = _REQUESTS.decode(frame)
             kind = type(message)
-            check_request(message, frame.payload)
+            message.check_payload(frame.payload)
+            message.check()
             if kind is Hello:
                 raise CorgiError("malformed-frame", "received a second Hello")
         except CorgiError as error:

@@ -5,10 +5,10 @@ from __future__ import annotations
 from typing import ClassVar
 
 from corgi.base.ids import Offset, TopicId
-from corgi.wire.messages import WireMessage
+from corgi.wire.messages import ACKS_MAX, Produce, WireMessage, WireRequest
 
 
-class Spool(WireMessage, frozen=True, array_like=True, gc=False):
+class Spool(WireRequest, frozen=True, array_like=True, gc=False):
     """Stores batches on this node's disk until they can be appended to their partitions.
 
     The batches must come from idempotent producers and belong to one Paxos group. The fields are as in Produce.
@@ -17,6 +17,9 @@ class Spool(WireMessage, frozen=True, array_like=True, gc=False):
     TYPE: ClassVar[int] = 47
     batches: tuple[tuple[TopicId, int, int], ...]
     placed: bool = False
+
+    def check_payload(self, payload: memoryview) -> None:
+        Produce(ACKS_MAX, 0, self.batches).check_payload(payload)
 
 
 class SpoolReply(WireMessage, frozen=True, array_like=True, gc=False):

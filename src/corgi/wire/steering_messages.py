@@ -2,20 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import Any, ClassVar
+from typing import ClassVar
 
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset, TopicId
 from corgi.wire.group_bounds import NAME_CHARS_MAX
-from corgi.wire.messages import WireMessage
+from corgi.wire.messages import WireMessage, WireRequest
 from corgi.wire.queue_bounds import FOUND_MAX, TOKEN_BYTES_MAX
 from corgi.wire.ranges import I64, check_partition, check_range
 
 LISTED_STATES = ("ready", "running", "retrying")
 
 
-class ListJobs(WireMessage, frozen=True, array_like=True, gc=False):
+class ListJobs(WireRequest, frozen=True, array_like=True, gc=False):
     """Lists a consumer group's jobs in one of ``LISTED_STATES``, from the offset ``first`` on."""
 
     TYPE: ClassVar[int] = 72
@@ -25,6 +24,12 @@ class ListJobs(WireMessage, frozen=True, array_like=True, gc=False):
     state: str
     first: Offset = Offset(0)
     limit: int = 100
+
+    def check(self) -> None:
+        _check_jobs(self, self.first)
+        check_range("limit", self.limit, 1, FOUND_MAX)
+        if self.state not in LISTED_STATES:
+            raise CorgiError("invalid-argument", f"the state must be one of {', '.join(LISTED_STATES)}")
 
 
 class JobInfo(WireMessage, frozen=True, array_like=True, gc=False):
@@ -56,7 +61,7 @@ class ListJobsReply(WireMessage, frozen=True, array_like=True, gc=False):
     resume: Offset = Offset(-1)
 
 
-class CancelJob(WireMessage, frozen=True, array_like=True, gc=False):
+class CancelJob(WireRequest, frozen=True, array_like=True, gc=False):
     """Settles one job, and has its worker stop it. A request with the same ``token`` gets the same answer."""
 
     TYPE: ClassVar[int] = 73
@@ -66,6 +71,10 @@ class CancelJob(WireMessage, frozen=True, array_like=True, gc=False):
     offset: Offset
     token: bytes
     by: str = ""
+
+    def check(self) -> None:
+        _check_jobs(self, self.offset, self.by)
+        check_range("the length of a token", len(self.token), 1, TOKEN_BYTES_MAX)
 
 
 class CancelJobReply(WireMessage, frozen=True, array_like=True, gc=False):
@@ -78,7 +87,7 @@ class CancelJobReply(WireMessage, frozen=True, array_like=True, gc=False):
     running: bool = False
 
 
-class ExpediteJobs(WireMessage, frozen=True, array_like=True, gc=False):
+class ExpediteJobs(WireRequest, frozen=True, array_like=True, gc=False):
     """Ends the backoff of the job at ``first`` or, with ``onward``, of the next jobs from there on."""
 
     TYPE: ClassVar[int] = 74
@@ -88,6 +97,9 @@ class ExpediteJobs(WireMessage, frozen=True, array_like=True, gc=False):
     first: Offset
     onward: bool = False
     by: str = ""
+
+    def check(self) -> None:
+        _check_jobs(self, self.first, self.by)
 
 
 class ExpediteJobsReply(WireMessage, frozen=True, array_like=True, gc=False):
@@ -100,7 +112,7 @@ class ExpediteJobsReply(WireMessage, frozen=True, array_like=True, gc=False):
     resume: Offset = Offset(-1)
 
 
-class FireTimers(WireMessage, frozen=True, array_like=True, gc=False):
+class FireTimers(WireRequest, frozen=True, array_like=True, gc=False):
     """Publishes the timer ``id`` now or, without one, the topic's timers in the partition's Paxos group.
 
     ``before`` is as in PurgeQueues: a request with -1 only returns the value for the next ones.
@@ -111,6 +123,11 @@ class FireTimers(WireMessage, frozen=True, array_like=True, gc=False):
     partition: int
     id: bytes | None = None
     before: Offset = Offset(-1)
+
+    def check(self) -> None:
+        check_partition(self.topic, self.partition)
+        check_range("the length of a timer's id", len(self.id or b""), 0, TOKEN_BYTES_MAX)
+        check_range("before", self.before, -1, I64)
 
 
 class FireTimersReply(WireMessage, frozen=True, array_like=True, gc=False):
@@ -129,29 +146,3 @@ def _check_jobs(message: ListJobs | CancelJob | ExpediteJobs, offset: int, by: s
     check_range("the length of a consumer group's name", len(message.group), 1, NAME_CHARS_MAX)
     check_range("the offset", offset, 0, I64)
     check_range("the length of a client's name", len(by), 0, NAME_CHARS_MAX)
-
-
-def _check_list(message: ListJobs) -> None:
-    _check_jobs(message, message.first)
-    check_range("limit", message.limit, 1, FOUND_MAX)
-    if message.state not in LISTED_STATES:
-        raise CorgiError("invalid-argument", f"the state must be one of {', '.join(LISTED_STATES)}")
-
-
-def _check_cancel(message: CancelJob) -> None:
-    _check_jobs(message, message.offset, message.by)
-    check_range("the length of a token", len(message.token), 1, TOKEN_BYTES_MAX)
-
-
-def _check_fire(message: FireTimers) -> None:
-    check_partition(message.topic, message.partition)
-    check_range("the length of a timer's id", len(message.id or b""), 0, TOKEN_BYTES_MAX)
-    check_range("before", message.before, -1, I64)
-
-
-STEERING_CHECKS: dict[type[WireMessage], Callable[[Any], None]] = {
-    ListJobs: _check_list,
-    CancelJob: _check_cancel,
-    ExpediteJobs: lambda message: _check_jobs(message, message.first, message.by),
-    FireTimers: _check_fire,
-}

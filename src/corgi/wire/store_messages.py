@@ -3,22 +3,21 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable
 from enum import IntEnum
-from typing import Any, ClassVar
+from typing import ClassVar
 
 from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId, NodeId, Slot
 from corgi.base.limits import GROUPS_MAX
 from corgi.base.objects import FIRST_OBJECT, LOCATION_PATTERN
-from corgi.wire.messages import WireMessage
+from corgi.wire.messages import WireMessage, WireRequest
 from corgi.wire.ranges import I64, check_range
 
 OBJECTS_LISTED_MAX = 200
 LOCATION_MAX = 1_024  # characters
 
 
-class DescribeStore(WireMessage, frozen=True, array_like=True, gc=False):
+class DescribeStore(WireRequest, frozen=True, array_like=True, gc=False):
     """Reports on a Paxos group's objects. A new ``ticket`` other than 0 also starts to verify them.
 
     Later requests with that ticket report the progress. With ``checksums``, the verification reads every object.
@@ -28,6 +27,10 @@ class DescribeStore(WireMessage, frozen=True, array_like=True, gc=False):
     group: GroupId
     ticket: int = 0
     checksums: bool = False
+
+    def check(self) -> None:
+        check_range("group", self.group, 0, GROUPS_MAX - 1)
+        check_range("ticket", self.ticket, 0, I64)
 
 
 class BadObject(WireMessage, frozen=True, array_like=True, gc=False):
@@ -80,7 +83,7 @@ class StoreAction(IntEnum):
     CANCEL_MOVE = 5  # have them move to where the objects of this group are
 
 
-class ChangeStore(WireMessage, frozen=True, array_like=True, gc=False):
+class ChangeStore(WireRequest, frozen=True, array_like=True, gc=False):
     """Carries out an operator's decision about a Paxos group's objects. Since feature level 6."""
 
     TYPE: ClassVar[int] = 67
@@ -90,6 +93,16 @@ class ChangeStore(WireMessage, frozen=True, array_like=True, gc=False):
     ticket: int = 0
     objects: tuple[Slot, ...] = ()
     location: str = ""
+
+    def check(self) -> None:
+        check_range("group", self.group, 0, GROUPS_MAX - 1)
+        check_range("action", self.action, min(StoreAction), max(StoreAction))
+        check_range("ticket", self.ticket, 0, I64)
+        check_range("the number of objects", len(self.objects), 0, OBJECTS_LISTED_MAX)
+        for slot in self.objects:
+            check_range("object", slot, FIRST_OBJECT, I64)
+        if self.action == StoreAction.MOVE:
+            check_location(self.location)
 
 
 class ChangeStoreReply(WireMessage, frozen=True, array_like=True, gc=False):
@@ -103,22 +116,3 @@ def check_location(location: str) -> None:
     if not (0 < len(location) <= LOCATION_MAX and location.isprintable() and re.match(LOCATION_PATTERN, location)):
         forms = "an absolute path, s3://BUCKET/PREFIX, gs://BUCKET/PREFIX or az://CONTAINER/PREFIX"
         raise CorgiError("invalid-argument", f"a location must be {forms}, not {location[:100]!r}")
-
-
-def _describe(message: DescribeStore) -> None:
-    check_range("group", message.group, 0, GROUPS_MAX - 1)
-    check_range("ticket", message.ticket, 0, I64)
-
-
-def _change(message: ChangeStore) -> None:
-    check_range("group", message.group, 0, GROUPS_MAX - 1)
-    check_range("action", message.action, min(StoreAction), max(StoreAction))
-    check_range("ticket", message.ticket, 0, I64)
-    check_range("the number of objects", len(message.objects), 0, OBJECTS_LISTED_MAX)
-    for slot in message.objects:
-        check_range("object", slot, FIRST_OBJECT, I64)
-    if message.action == StoreAction.MOVE:
-        check_location(message.location)
-
-
-STORE_CHECKS: dict[type[WireMessage], Callable[[Any], None]] = {DescribeStore: _describe, ChangeStore: _change}

@@ -5,10 +5,10 @@ from __future__ import annotations
 from typing import ClassVar
 
 from corgi.base.ids import NodeId
-from corgi.wire.messages import WireMessage
+from corgi.wire.messages import WireMessage, WireRequest
 
 
-class DescribeTls(WireMessage, frozen=True, array_like=True, gc=False):
+class DescribeTls(WireRequest, frozen=True, array_like=True, gc=False):
     """Asks the receiving node for its TLS mode, its certificate and its remaining plaintext connections."""
 
     TYPE: ClassVar[int] = 45

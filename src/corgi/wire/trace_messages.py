@@ -2,23 +2,38 @@
 
 from __future__ import annotations
 
+from itertools import pairwise
 from typing import ClassVar
 
-from corgi.base.ids import Offset, TopicId
-from corgi.base.trace_records import CommitDetail, FailedAttempt
-from corgi.wire.messages import WireMessage
+from corgi.base.errors import CorgiError
+from corgi.base.ids import CHECKPOINTS, Offset, TopicId
+from corgi.base.trace_records import FAILURES_MAX, CommitDetail, FailedAttempt
+from corgi.wire.messages import WireMessage, WireRequest
+from corgi.wire.ranges import I64, TIMEOUT_MS_MAX, check_partition, check_range, check_text
+from corgi.wire.trace_bounds import (
+    FOUND_MAX,
+    NAME_CHARACTERS_MAX,
+    SLICES_MAX,
+    TRACED_MAX,
+    check_commit_detail,
+    check_failures,
+)
 
 HeaderFilter = tuple[str, bytes]  # a header name, and bytes that its value contains
 EventRecord = tuple[int, bytes, bytes | None]  # the timestamp, key and value of a record in `__checkpoints`
 
 
-class FindTogether(WireMessage, frozen=True, array_like=True, gc=False):
+class FindTogether(WireRequest, frozen=True, array_like=True, gc=False):
     """Find the batches that were stored atomically with a message. The SDK of 0.2.0 assembles traces with it."""
 
     TYPE: ClassVar[int] = 43
     topic: TopicId
     partition: int
     offset: Offset
+
+    def check(self) -> None:
+        check_partition(self.topic, self.partition)
+        check_range("offset", self.offset, 0, I64 - 1)
 
 
 class FindTogetherReply(WireMessage, frozen=True, array_like=True, gc=False):
@@ -35,7 +50,7 @@ class FindTogetherReply(WireMessage, frozen=True, array_like=True, gc=False):
     by: str = ""
 
 
-class FindMessages(WireMessage, frozen=True, array_like=True, gc=False):
+class FindMessages(WireRequest, frozen=True, array_like=True, gc=False):
     """Find the last ``limit`` matching messages of a partition with ``since_ms <= timestamp < until_ms``.
 
     ``until_ms`` -1 means no end. ``before`` continues a search from the ``resume`` of the previous reply. With
@@ -55,6 +70,16 @@ class FindMessages(WireMessage, frozen=True, array_like=True, gc=False):
     timers: bool = False
     timer: bytes | None = None
     timeout_ms: int = 10_000
+
+    def check(self) -> None:
+        check_partition(self.topic, self.partition)
+        check_range("limit", self.limit, 1, FOUND_MAX)
+        check_range("since_ms", self.since_ms, 0, I64)
+        check_range("until_ms", self.until_ms, -1, I64)
+        check_range("before", self.before, -1, I64)
+        check_range("timeout_ms", self.timeout_ms, 1, TIMEOUT_MS_MAX)
+        if self.header is not None:
+            check_text("a header name", self.header[0])
 
 
 class EventInfo(WireMessage, frozen=True, array_like=True, gc=False):
@@ -107,7 +132,7 @@ class FindMessagesReply(WireMessage, frozen=True, array_like=True, gc=False):
     resume: int = -1
 
 
-class TraceMessages(WireMessage, frozen=True, array_like=True, gc=False):
+class TraceMessages(WireRequest, frozen=True, array_like=True, gc=False):
     """Assemble the traces of messages of one partition. ``offsets`` are in ascending order."""
 
     TYPE: ClassVar[int] = 61
@@ -115,6 +140,15 @@ class TraceMessages(WireMessage, frozen=True, array_like=True, gc=False):
     partition: int
     offsets: tuple[Offset, ...]
     timeout_ms: int = 10_000
+
+    def check(self) -> None:
+        check_partition(self.topic, self.partition)
+        check_range("the number of offsets", len(self.offsets), 1, TRACED_MAX)
+        check_range("timeout_ms", self.timeout_ms, 1, TIMEOUT_MS_MAX)
+        for offset in self.offsets:
+            check_range("offset", offset, 0, I64 - 1)
+        if any(left >= right for left, right in pairwise(self.offsets)):
+            raise CorgiError("invalid-argument", "offsets must be in ascending order")
 
 
 class TraceMessagesReply(WireMessage, frozen=True, array_like=True, gc=False):
@@ -126,7 +160,7 @@ class TraceMessagesReply(WireMessage, frozen=True, array_like=True, gc=False):
     traces: tuple[TraceInfo, ...] = ()
 
 
-class RecordTrace(WireMessage, frozen=True, array_like=True, gc=False):
+class RecordTrace(WireRequest, frozen=True, array_like=True, gc=False):
     """Record failed attempts, or the detail of a commit made by a transaction. ``id`` identifies repeated requests."""
 
     TYPE: ClassVar[int] = 62
@@ -140,6 +174,18 @@ class RecordTrace(WireMessage, frozen=True, array_like=True, gc=False):
     slice: int = 0
     timeout_ms: int = 10_000
 
+    def check(self) -> None:
+        check_partition(self.topic, self.partition)
+        check_range("the length of id", len(self.id), 1, NAME_CHARACTERS_MAX)
+        check_range("the length of group", len(self.group), 1, NAME_CHARACTERS_MAX)
+        check_range("the length of by", len(self.by), 0, NAME_CHARACTERS_MAX)
+        check_range("slice", self.slice, 0, SLICES_MAX - 1)
+        check_range("the number of failures", len(self.failures), 0, FAILURES_MAX)
+        check_range("timeout_ms", self.timeout_ms, 1, TIMEOUT_MS_MAX)
+        check_failures(self.failures)
+        if self.commit is not None:
+            check_commit_detail(self.commit)
+
 
 class RecordTraceReply(WireMessage, frozen=True, array_like=True, gc=False):
     TYPE: ClassVar[int] = 190
@@ -147,7 +193,7 @@ class RecordTraceReply(WireMessage, frozen=True, array_like=True, gc=False):
     message: str = ""
 
 
-class ReadEvents(WireMessage, frozen=True, array_like=True, gc=False):
+class ReadEvents(WireRequest, frozen=True, array_like=True, gc=False):
     """Read the records that the user may see in one partition of `__checkpoints`.
 
     ``cursor`` is that of the previous reply. Without a valid one, reading starts at ``since_ms``, or at the end if that
@@ -159,6 +205,10 @@ class ReadEvents(WireMessage, frozen=True, array_like=True, gc=False):
     since_ms: int = 0
     cursor: bytes = b""
     follow: bool = False
+
+    def check(self) -> None:
+        check_partition(CHECKPOINTS, self.partition)
+        check_range("since_ms", self.since_ms, -1, I64)
 
 
 class ReadEventsReply(WireMessage, frozen=True, array_like=True, gc=False):

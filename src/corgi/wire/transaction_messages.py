@@ -7,12 +7,26 @@ from __future__ import annotations
 
 from typing import ClassVar
 
+from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset, TopicId
+from corgi.wire.group_bounds import METADATA_CHARS_MAX, NAME_CHARS_MAX, RANGES_MAX, SLICES_MAX
 from corgi.wire.group_messages import Ranges
-from corgi.wire.messages import WireMessage
+from corgi.wire.messages import WireMessage, WireRequest
+from corgi.wire.ranges import I64, TIMEOUT_MS_MAX, check_batches, check_partition, check_range
+from corgi.wire.transaction_bounds import (
+    BATCHES_MAX,
+    CHECK_LIMIT_MAX,
+    CHECK_MS_MAX,
+    CHECK_MS_MIN,
+    CHECKPOINTS_MAX,
+    EPOCH_MAX,
+    LIFE_MS_MAX,
+    PARTITIONS_MAX,
+    WATCHED_MAX,
+)
 
 
-class InitTransactions(WireMessage, frozen=True, array_like=True, gc=False):
+class InitTransactions(WireRequest, frozen=True, array_like=True, gc=False):
     """Takes over a transactional name. ``client`` is a human-readable name of the client.
 
     Before the response, the previous producer's open transaction is aborted and it is fenced in every Paxos group.
@@ -22,6 +36,10 @@ class InitTransactions(WireMessage, frozen=True, array_like=True, gc=False):
     name: str
     timeout_ms: int = 10_000
     client: str = ""
+
+    def check(self) -> None:
+        _check_name("transactional name", self.name)
+        _check_timeout(self.timeout_ms)
 
 
 class InitTransactionsReply(WireMessage, frozen=True, array_like=True, gc=False):
@@ -60,7 +78,7 @@ class Checkpoint(WireMessage, frozen=True, array_like=True, gc=False):
     beyond: bool = False
 
 
-class OpenTransaction(WireMessage, frozen=True, array_like=True, gc=False):
+class OpenTransaction(WireRequest, frozen=True, array_like=True, gc=False):
     """Begins transaction ``number``, or adds partitions and checkpoints to it.
 
     After the response, these partitions accept its batches and these checkpoints are locked. The transaction is aborted
@@ -77,6 +95,14 @@ class OpenTransaction(WireMessage, frozen=True, array_like=True, gc=False):
     life_ms: int = 60_000
     timeout_ms: int = 10_000
 
+    def check(self) -> None:
+        _check_producer(self)
+        check_range("life_ms", self.life_ms, 1, LIFE_MS_MAX)
+        _check_count("partitions", len(self.partitions), PARTITIONS_MAX)
+        for topic, partition in self.partitions:
+            check_partition(topic, partition)
+        _check_checkpoints(self.checkpoints)
+
 
 class OpenTransactionReply(WireMessage, frozen=True, array_like=True, gc=False):
     TYPE: ClassVar[int] = 152
@@ -84,7 +110,7 @@ class OpenTransactionReply(WireMessage, frozen=True, array_like=True, gc=False):
     message: str = ""
 
 
-class EndTransaction(WireMessage, frozen=True, array_like=True, gc=False):
+class EndTransaction(WireRequest, frozen=True, array_like=True, gc=False):
     """Commits or aborts a transaction. Idempotent; answered once the result is applied in every partition."""
 
     TYPE: ClassVar[int] = 25
@@ -95,6 +121,9 @@ class EndTransaction(WireMessage, frozen=True, array_like=True, gc=False):
     commit: bool
     timeout_ms: int = 10_000
 
+    def check(self) -> None:
+        _check_producer(self)
+
 
 class EndTransactionReply(WireMessage, frozen=True, array_like=True, gc=False):
     TYPE: ClassVar[int] = 153
@@ -102,7 +131,7 @@ class EndTransactionReply(WireMessage, frozen=True, array_like=True, gc=False):
     message: str = ""
 
 
-class Prepare(WireMessage, frozen=True, array_like=True, gc=False):
+class Prepare(WireRequest, frozen=True, array_like=True, gc=False):
     """Stores the batch in the payload for a partition, invisible until it is settled. The client chooses ``id``.
 
     While it is unsettled, ``producer`` receives a CheckBack every ``check_ms``, up to ``check_limit`` times.
@@ -118,6 +147,17 @@ class Prepare(WireMessage, frozen=True, array_like=True, gc=False):
     check_limit: int = 15
     timeout_ms: int = 10_000
 
+    def check(self) -> None:
+        _check_name("prepared message", self.id)
+        _check_name("producer", self.producer)
+        check_partition(self.topic, self.partition)
+        check_range("check_ms", self.check_ms, CHECK_MS_MIN, CHECK_MS_MAX)
+        check_range("check_limit", self.check_limit, 0, CHECK_LIMIT_MAX)
+        _check_timeout(self.timeout_ms)
+
+    def check_payload(self, payload: memoryview) -> None:
+        check_batches([self.length], payload)
+
 
 class PrepareReply(WireMessage, frozen=True, array_like=True, gc=False):
     TYPE: ClassVar[int] = 154
@@ -125,7 +165,7 @@ class PrepareReply(WireMessage, frozen=True, array_like=True, gc=False):
     message: str = ""
 
 
-class Settle(WireMessage, frozen=True, array_like=True, gc=False):
+class Settle(WireRequest, frozen=True, array_like=True, gc=False):
     """Commits a prepared message to its partition, or rolls it back. May be repeated for a minute."""
 
     TYPE: ClassVar[int] = 27
@@ -134,6 +174,11 @@ class Settle(WireMessage, frozen=True, array_like=True, gc=False):
     partition: int
     commit: bool
     timeout_ms: int = 10_000
+
+    def check(self) -> None:
+        _check_name("prepared message", self.id)
+        check_partition(self.topic, self.partition)
+        _check_timeout(self.timeout_ms)
 
 
 class SettleReply(WireMessage, frozen=True, array_like=True, gc=False):
@@ -146,22 +191,30 @@ class SettleReply(WireMessage, frozen=True, array_like=True, gc=False):
     timestamp_ms: int = -1
 
 
-class Watch(WireMessage, frozen=True, array_like=True, gc=False):
+class Watch(WireRequest, frozen=True, array_like=True, gc=False):
     """Sets the producers whose CheckBack pushes this connection receives, replacing any earlier list."""
 
     TYPE: ClassVar[int] = 28
     producers: tuple[str, ...]
+
+    def check(self) -> None:
+        _check_count("producers", len(self.producers), WATCHED_MAX)
+        for name in self.producers:
+            _check_name("producer", name)
 
 
 class WatchReply(WireMessage, frozen=True, array_like=True, gc=False):
     TYPE: ClassVar[int] = 156
 
 
-class ListTransactions(WireMessage, frozen=True, array_like=True, gc=False):
+class ListTransactions(WireRequest, frozen=True, array_like=True, gc=False):
     """Lists the open transactions and prepared messages, linearizably."""
 
     TYPE: ClassVar[int] = 29
     timeout_ms: int = 10_000
+
+    def check(self) -> None:
+        _check_timeout(self.timeout_ms)
 
 
 class TransactionInfo(WireMessage, frozen=True, array_like=True, gc=False):
@@ -189,7 +242,7 @@ class ListTransactionsReply(WireMessage, frozen=True, array_like=True, gc=False)
     transactions: tuple[TransactionInfo, ...] = ()
 
 
-class Atomic(WireMessage, frozen=True, array_like=True, gc=False):
+class Atomic(WireRequest, frozen=True, array_like=True, gc=False):
     """Applies batches (topic, partition, length) and checkpoints atomically, as one command in one Paxos group.
 
     Batches of an idempotent producer may be resent, and checkpoints name their expected versions. If ``producer_id``
@@ -203,6 +256,20 @@ class Atomic(WireMessage, frozen=True, array_like=True, gc=False):
     producer_id: int = -1
     producer_epoch: int = -1
 
+    def check(self) -> None:
+        _check_timeout(self.timeout_ms)
+        if not self.batches and not self.checkpoints:
+            raise CorgiError("invalid-argument", "an Atomic needs at least one batch or checkpoint")
+        _check_count("batches", len(self.batches), BATCHES_MAX)
+        for topic, partition, _ in self.batches:
+            check_partition(topic, partition)
+        check_range("producer id", self.producer_id, -1, I64)
+        check_range("producer epoch", self.producer_epoch, -1, EPOCH_MAX)
+        _check_checkpoints(self.checkpoints)
+
+    def check_payload(self, payload: memoryview) -> None:
+        check_batches([length for _, _, length in self.batches], payload)
+
 
 class AtomicReply(WireMessage, frozen=True, array_like=True, gc=False):
     """The offset of each batch (-1 if stored by an earlier attempt), and their common timestamp."""
@@ -214,7 +281,7 @@ class AtomicReply(WireMessage, frozen=True, array_like=True, gc=False):
     timestamp_ms: int = -1
 
 
-class Transact(WireMessage, frozen=True, array_like=True, gc=False):
+class Transact(WireRequest, frozen=True, array_like=True, gc=False):
     """Runs all of transaction ``number`` in one request, across any Paxos groups.
 
     It holds at most one batch (topic, partition, length) per partition, plus checkpoints. The transaction is committed
@@ -230,6 +297,21 @@ class Transact(WireMessage, frozen=True, array_like=True, gc=False):
     checkpoints: tuple[Checkpoint, ...] = ()
     life_ms: int = 60_000
     timeout_ms: int = 10_000
+
+    def check(self) -> None:
+        _check_producer(self)
+        check_range("life_ms", self.life_ms, 1, LIFE_MS_MAX)
+        if not self.batches and not self.checkpoints:
+            raise CorgiError("invalid-argument", "a transaction needs at least one batch or checkpoint")
+        _check_count("batches", len(self.batches), BATCHES_MAX)
+        for topic, partition, _ in self.batches:
+            check_partition(topic, partition)
+        if len({batch[:2] for batch in self.batches}) < len(self.batches):
+            raise CorgiError("invalid-argument", "a Transact may have only one batch per partition")
+        _check_checkpoints(self.checkpoints)
+
+    def check_payload(self, payload: memoryview) -> None:
+        check_batches([length for _, _, length in self.batches], payload)
 
 
 class TransactReply(WireMessage, frozen=True, array_like=True, gc=False):
@@ -256,3 +338,47 @@ class CheckBack(WireMessage, frozen=True, array_like=True, gc=False):
     partition: int
     age_ms: int
     round: int
+
+
+def _check_producer(message: OpenTransaction | EndTransaction | Transact) -> None:
+    _check_name("transactional name", message.name)
+    check_range("producer id", message.producer_id, 0, I64)
+    check_range("producer epoch", message.producer_epoch, 0, EPOCH_MAX)
+    check_range("number", message.number, 0, I64)
+    _check_timeout(message.timeout_ms)
+
+
+def _check_checkpoints(checkpoints: tuple[Checkpoint, ...]) -> None:
+    _check_count("checkpoints", len(checkpoints), CHECKPOINTS_MAX)
+    for one in checkpoints:
+        _check_name("group", one.group)
+        check_partition(one.topic, one.partition)
+        check_range("slice", one.slice, 0, SLICES_MAX - 1)
+        check_range("owner epoch", one.owner_epoch, 0, I64)
+        check_range("version", one.version, -1, I64)
+        check_range("offset", one.offset, 0, I64)
+        check_range("leader epoch", one.leader_epoch, -1, 2**31 - 1)
+        if len(one.member) > NAME_CHARS_MAX or len(one.metadata) > METADATA_CHARS_MAX:
+            raise CorgiError("invalid-argument", "the member id or the metadata of a checkpoint is too long")
+        _check_count("ranges", len(one.ranges), RANGES_MAX)
+        below: int = one.offset
+        for first, end in one.ranges:
+            if not below < first < end <= I64:
+                raise CorgiError("invalid-argument", "ranges must be sorted, disjoint and above the offset")
+            below = end
+
+
+def _check_name(what: str, name: str) -> None:
+    if not 1 <= len(name) <= NAME_CHARS_MAX:
+        raise CorgiError(
+            "invalid-argument", f"a {what} needs a name of 1 to {NAME_CHARS_MAX} characters, not {len(name)}"
+        )
+
+
+def _check_timeout(timeout_ms: int) -> None:
+    check_range("timeout_ms", timeout_ms, 1, TIMEOUT_MS_MAX)
+
+
+def _check_count(what: str, count: int, maximum: int) -> None:
+    if count > maximum:
+        raise CorgiError("invalid-argument", f"a request may have at most {maximum} {what}, not {count}")

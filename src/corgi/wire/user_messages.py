@@ -7,12 +7,12 @@ from typing import ClassVar
 import msgspec
 
 from corgi.base.directory import Edit, Followed, Removal, RuleRecord, TokenRecord, UserCopy, UserRecord
-from corgi.wire.messages import WireMessage
+from corgi.wire.messages import WireMessage, WireRequest
 
 SCRAM, TOKEN, CERTIFICATE = "SCRAM", "TOKEN", "EXTERNAL"  # login mechanisms
 
 
-class Login(WireMessage, frozen=True, array_like=True, gc=False):
+class Login(WireRequest, frozen=True, array_like=True, gc=False):
     """One step of a login. It must precede all other requests of the connection."""
 
     TYPE: ClassVar[int] = 44
@@ -32,7 +32,7 @@ class LoginReply(WireMessage, frozen=True, array_like=True, gc=False):
     data: bytes = b""
 
 
-class WhoAmI(WireMessage, frozen=True, array_like=True, gc=False):
+class WhoAmI(WireRequest, frozen=True, array_like=True, gc=False):
     """Requests the identity and permissions of this connection."""
 
     TYPE: ClassVar[int] = 101
@@ -50,7 +50,7 @@ class WhoAmIReply(WireMessage, frozen=True, array_like=True, gc=False):
     token: TokenRecord | None = None
 
 
-class ChangeUsers(WireMessage, frozen=True, array_like=True, gc=False):
+class ChangeUsers(WireRequest, frozen=True, array_like=True, gc=False):
     """Applies edits atomically or, with ``import_files``, imports the node's configured users and rules.
 
     The expiry of a new token is given in ``expires_ms`` as a duration.
@@ -71,7 +71,7 @@ class ChangeUsersReply(WireMessage, frozen=True, array_like=True, gc=False):
     tokens: tuple[TokenRecord, ...] = ()
 
 
-class ListUsers(WireMessage, frozen=True, array_like=True, gc=False):
+class ListUsers(WireRequest, frozen=True, array_like=True, gc=False):
     """Lists the users and rules that apply on this node, or only those of ``user``."""
 
     TYPE: ClassVar[int] = 103
@@ -98,7 +98,7 @@ class ListUsersReply(WireMessage, frozen=True, array_like=True, gc=False):
     rules: tuple[RuleRecord, ...]
 
 
-class ReadUsers(WireMessage, frozen=True, array_like=True, gc=False):
+class ReadUsers(WireRequest, frozen=True, array_like=True, gc=False):
     """Reads the users that apply on this node with their credentials, unless the directory has version ``known``."""
 
     TYPE: ClassVar[int] = 106
@@ -118,15 +118,16 @@ class ReadUsersReply(WireMessage, frozen=True, array_like=True):
     token_users: tuple[str, ...] = ()
 
 
-class CopyUsers(WireMessage, frozen=True, array_like=True, gc=False):
+class CopyUsers(WireRequest, frozen=True, array_like=True, gc=False):
     """Applies changes from another cluster's directory atomically. The reply is a ChangeUsersReply."""
 
     TYPE: ClassVar[int] = 112
+    REPLY_TYPE: ClassVar[int] = 230  # ChangeUsersReply
     copy: UserCopy
     timeout_ms: int = 10_000
 
 
-class ListTokens(WireMessage, frozen=True, array_like=True, gc=False):
+class ListTokens(WireRequest, frozen=True, array_like=True, gc=False):
     """Lists the unexpired tokens of ``user``, or all that the caller may see."""
 
     TYPE: ClassVar[int] = 104
@@ -140,7 +141,7 @@ class ListTokensReply(WireMessage, frozen=True, array_like=True, gc=False):
     tokens: tuple[TokenRecord, ...]
 
 
-class ListDenials(WireMessage, frozen=True, array_like=True, gc=False):
+class ListDenials(WireRequest, frozen=True, array_like=True, gc=False):
     """Lists this node's recent denials and failed logins."""
 
     TYPE: ClassVar[int] = 105

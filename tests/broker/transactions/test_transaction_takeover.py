@@ -7,6 +7,7 @@ from transaction_fixture import Caller, TransactionFixture, code, end_of, opened
 
 from corgi.base.ids import NodeId
 from corgi.broker.service.futures import Future
+from corgi.broker.service.waits import error_number_of
 from corgi.broker.transactions.record_format import Phase
 from corgi.broker.transactions.transactions import LAST_ONE
 from corgi.state.fingerprint import fingerprint
@@ -112,7 +113,8 @@ def test_lagging_node_ends_the_currently_open_transaction() -> None:
     assert code(caller.call(again)) == "ok"
     told: list[int] = []
     ended = t.EndTransaction("p", who.producer_id, who.producer_epoch, LAST_ONE, commit=False)
-    late.transactions.decide(ended, lambda error, _: told.append(error))
+    decided = late.decisions._host.driver.start(error_number_of(late.transactions.decide(ended)))
+    decided.when_done(lambda error: told.append(error.result()))
     world.cluster.filter = lambda *_: True
     world.cluster.run(1.0)
     assert told == [0]

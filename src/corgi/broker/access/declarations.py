@@ -17,9 +17,9 @@ from corgi.base.levels import Level
 from corgi.broker.access.check import Check, Narrowed
 from corgi.broker.access.entries import Entry, NameOf
 from corgi.wire.catalog import reply_of
-from corgi.wire.messages import WireMessage
+from corgi.wire.messages import WireMessage, WireRequest
 
-M = TypeVar("M", bound=WireMessage)
+M = TypeVar("M", bound=WireRequest)
 Method = TypeVar("Method", bound=Callable[..., Any])
 
 Permission = Callable[[Check, M, memoryview], Narrowed | None]
@@ -42,7 +42,7 @@ class Feature(NamedTuple):
 class Declaration:
     """The arguments of ``handles``. ``filters`` has the filter of each type of reply or push."""
 
-    request: type[WireMessage]
+    request: type[WireRequest]
     permission: Permission[Any] | None
     feature: Feature | None
     audit: AuditRule[Any] | None

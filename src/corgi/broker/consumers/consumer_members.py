@@ -28,7 +28,7 @@ from corgi.broker.consumers.share_groups import ShareGroups
 from corgi.broker.consumers.terms import Term, Terms
 from corgi.broker.consumers.topic_patterns import TopicPatterns
 from corgi.broker.service.host import ServiceHost
-from corgi.wire.group_bounds import GROUP_CHECKS, SESSION_MS_MAX, TOPICS_MAX
+from corgi.wire.group_bounds import SESSION_MS_MAX, TOPICS_MAX
 from corgi.wire.group_messages import GroupHeartbeat, GroupHeartbeatReply
 from corgi.wire.messages import ErrorReply
 
@@ -239,7 +239,7 @@ class ConsumerMembers:
             else:
                 call.done(self._result(message, reply, epochs, changes))
 
-        GROUP_CHECKS[GroupHeartbeat](message)
+        message.check()
         call.ask(message, replied)
 
     def _result(

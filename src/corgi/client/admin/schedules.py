@@ -113,7 +113,7 @@ class Schedules:
         batch = encode_batch([(key, value, header_list(headers or ()), 0)])
         partition = route.keyed[name.encode() if key is None else key]
         request = s.ChangeSchedule(route.topic, partition, name, len(batch), cron, zone, missed)
-        s.check_change_schedule(request)
+        request.check()
         await ask_for(self._shell, request, s.ChangeScheduleReply, group=int(route.groups[partition]), payload=(batch,))
         found = await self._find(topic, name, s.LISTED_MAX)
         for moved in [one for one in found if one.partition != partition]:  # its key has changed

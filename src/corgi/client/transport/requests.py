@@ -14,7 +14,7 @@ from corgi.client.core.routing import TopicRoute
 from corgi.client.transport.shell import Shell
 from corgi.wire.catalog import REQUESTS
 from corgi.wire.codec import Codec
-from corgi.wire.frame import FRAME_BYTES, Frame, encode_frame
+from corgi.wire.frame import Frame, encode_header
 from corgi.wire.messages import (
     Metadata,
     MetadataReply,
@@ -44,7 +44,7 @@ async def ask(
     """
     shell.check_loop()
     try:
-        header = memoryview(encode_frame(message.TYPE, message, 0, 0))[FRAME_BYTES:]
+        header = memoryview(encode_header(message))
         _ = _REQUESTS.decode(Frame(message.TYPE, 0, header, header[:0]))
     except (OverflowError, TypeError, UnicodeEncodeError) as error:
         raise CorgiError("invalid-argument", f"the request cannot be encoded: {error}") from None
