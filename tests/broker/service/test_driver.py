@@ -10,8 +10,9 @@ from corgi.broker.service.futures import Future, all_done
 from corgi.broker.service.replies import WithPayload, answer, failure_reply
 from corgi.broker.service.scopes import NODE, Kind, Scope, Scopes, Subject
 from corgi.broker.service.shared_operations import SharedOperations
+from corgi.broker.service.sleeps import POLL_S, Sleeps
 from corgi.broker.service.steps import STEPS_PER_TURN, Steps
-from corgi.broker.service.waits import error_number_of, failure_of, stepwise
+from corgi.broker.service.waits import Deadline, error_number_of, failure_of, stepwise
 from corgi.wire.messages import ErrorReply, InitProducerReply
 from corgi.wire.steering_messages import CancelJobReply
 
@@ -33,6 +34,7 @@ class Host:
 
     def __init__(self):
         self.clock = self
+        self.time = 0.0
         self.calls = []
         self.bugs = []
         self.events = []
@@ -43,7 +45,7 @@ class Host:
         self.scope = Scope(self.scopes, Subject(Kind.REQUEST, "Example"))
 
     def now(self):
-        return 0.0
+        return self.time
 
     def count(self, name, by=1): ...
 
@@ -277,3 +279,25 @@ def test_answer_sends_replies_and_errors_while_connected(host):
 
 def test_reply_without_error_fields_fails_as_error_reply():
     assert failure_reply(InitProducerReply) is ErrorReply
+
+
+def test_sleeps_end_in_the_order_of_their_times(host):
+    sleeps = Sleeps(host)
+    for name, seconds in (("late", 2.0), ("first", 1.0), ("second", 1.0)):
+        sleeps.sleep(seconds).when_done(lambda _, name=name: host.events.append(name))
+    assert sleeps.next_deadline() == 1.0
+    sleeps.advance(1.0)
+    assert host.events == ["first", "second"]
+    assert sleeps.next_deadline() == 2.0
+
+
+def test_polling_ends_with_its_condition_or_its_deadline(host):
+    sleeps = Sleeps(host)
+    met = host.start(sleeps.until(lambda: host.time > 0, Deadline(host, 10.0)))
+    never_met = host.start(sleeps.until(lambda: False, Deadline(host, 1.0)))
+    host.time = POLL_S
+    sleeps.advance(host.time)
+    assert (met.done, never_met.done) == (True, False)
+    host.time = 1.0
+    sleeps.advance(host.time)
+    assert never_met.done

@@ -84,6 +84,7 @@ from corgi.broker.service.producer_names import PRODUCER_NAME, ProducerNameLog
 from corgi.broker.service.queries import Queries
 from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.service import Service
+from corgi.broker.service.sleeps import Sleeps
 from corgi.broker.spool.spools import Spools
 from corgi.broker.storage.disk_space import DiskSpace
 from corgi.broker.topics.administration import OPENED, Administration
@@ -152,6 +153,7 @@ class Services:
         self.memory = MemoryLimit(node.detector, node.note)
         self.router = PartitionRouter(node, self.memory)
         self.barriers = Barriers(node)
+        self.sleeps = Sleeps(node)
         self.users = Users(node, node.send)
         self.answers = Answers(node, node.send, KINDS)
         self.queries = Queries(node, node.send, self.answers)
@@ -275,6 +277,7 @@ class Services:
             self.metadata,
             self.router,
             self.barriers,
+            self.sleeps,
             self.queries,
             self.liveness,
             self.delivering,

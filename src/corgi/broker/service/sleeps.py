@@ -1,0 +1,49 @@
+"""Timers for coroutines (``driver``)."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from heapq import heappop, heappush
+from typing import NamedTuple
+
+from corgi.broker.service.futures import Future
+from corgi.broker.service.host import ServiceHost
+from corgi.broker.service.service import Service
+from corgi.broker.service.waits import Deadline
+
+POLL_S = 0.05
+
+
+class _Sleep(NamedTuple):
+    until: float
+    number: int  # keeps sleeps with the same end in order
+    ended: Future[None]
+
+
+class Sleeps(Service):
+    """A sleep is kept until its end even if its coroutine is stopped, so it should be short."""
+
+    def __init__(self, host: ServiceHost) -> None:
+        self._clock = host.clock
+        self._heap: list[_Sleep] = []
+        self._count = 0
+
+    def sleep(self, seconds: float) -> Future[None]:
+        """Wait for at least this long."""
+        self._count += 1
+        sleep = _Sleep(self._clock.now() + seconds, self._count, Future())
+        heappush(self._heap, sleep)
+        self.wake()
+        return sleep.ended
+
+    async def until(self, condition: Callable[[], bool], deadline: Deadline) -> None:
+        """Check a condition every POLL_S, until it holds or the deadline has passed."""
+        while not (condition() or deadline.passed):
+            await self.sleep(POLL_S)
+
+    def next_deadline(self) -> float | None:
+        return self._heap[0].until if self._heap else None
+
+    def advance(self, now: float) -> None:
+        while self._heap and self._heap[0].until <= now:
+            heappop(self._heap).ended.resolve(None)
