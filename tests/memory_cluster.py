@@ -226,9 +226,9 @@ class Cluster:
         clock = WrongClock(self.clock, self.wrong_ms[member]) if member in self.wrong_ms else self.clock
         node = Node(options, clock, random.Random(self.random.random()), wal, Link(self, member))
         wal.node = node
-        node.levels.note = lambda level, gone: self.levels.update({member: (level, gone)})
+        node.membership.levels.note = lambda level, gone: self.levels.update({member: (level, gone)})
         found = snapshots or {}
-        node.snapshots.restore(list(found), lambda name: memoryview(found[name]), lambda *_: None)
+        node.storage.snapshots.restore(list(found), lambda name: memoryview(found[name]), lambda *_: None)
         for record in old:
             node.recover(record)
         old = [record for record in old if not isinstance(record, Hole)]
@@ -364,7 +364,7 @@ class Cluster:
 
     def raise_level(self) -> None:
         """Activate the newest feature level without the usual wait."""
-        self.nodes[min(self.nodes)].levels.raise_now(())
+        self.nodes[min(self.nodes)].membership.levels.raise_now(())
         self.run(3.0)
         assert all(group.level == levels.NEWEST for node in self.nodes.values() for group in node.groups)
 

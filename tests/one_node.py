@@ -209,7 +209,6 @@ class OneNode:
             read_cached=lambda _group, _slot: None,
             in_memory=self.value_in_memory,
         )
-        self.snapshots = SimpleNamespace(gauges=dict)
         self.cold: set[tuple[int, int]] = set()
         self.reads: list[tuple[tuple[int, int], Callable[[bytes | CorgiError], None]]] = []
         self.submitted: list[tuple[GroupId, int, bytes, Callable[[Outcome], None], Callable[[], None] | None]] = []
@@ -238,18 +237,22 @@ class OneNode:
         self.meta: Any = self.groups[0].machine
         self.incarnations: dict[NodeId, bytes] = {}
         self.set_changes: list[tuple[GroupId, tuple[NodeId, ...]]] = []
-        self.replica_sets = SimpleNamespace(change=lambda *change: self.set_changes.append(change))
-        self.loads = GroupLoads(self, bool)  # type: ignore[arg-type]
-        self.roster = SimpleNamespace(preferred_of=Members(self.options.members).preferred)
-        self.repairs = SimpleNamespace(wanted=0, lost=[], lost_ranges=list)
         self.disk_space = SimpleNamespace(is_full=lambda _: False, full=False)
         self.recorded_level = self.options.level
-        self.levels = FeatureLevels(self, self, None, bool)  # type: ignore[arg-type]
+        self.storage = SimpleNamespace(
+            snapshots=SimpleNamespace(gauges=dict), repairs=SimpleNamespace(wanted=0, lost=[], lost_ranges=list)
+        )
+        self.membership = SimpleNamespace(
+            replica_sets=SimpleNamespace(change=lambda *change: self.set_changes.append(change)),
+            loads=GroupLoads(self, bool),  # type: ignore[arg-type]
+            roster=SimpleNamespace(preferred_of=Members(self.options.members).preferred),
+            levels=FeatureLevels(self, self, None, bool),  # type: ignore[arg-type]
+        )
         self.detector = FailureDetector(self.options.node, self.options.members, SUSPICION_S, self)
-        self.progress = Progress(self, self.detector, list)  # type: ignore[arg-type]
+        self.election = SimpleNamespace(progress=Progress(self, self.detector, list))  # type: ignore[arg-type]
         self.random = random.Random(1)
         self.scopes = Scopes(self)
-        self.stopped_groups = SimpleNamespace(causes={})
+        self.recovery = SimpleNamespace(stopped_groups=SimpleNamespace(causes={}))
         self.steps = Steps(self.later, self.scopes)
         self.driver = CoroutineDriver(self.later, self.scopes)
         self.services = Services(self)  # type: ignore[arg-type]

@@ -1,4 +1,4 @@
-"""Taking jobs, and comparing the job state of the two clusters of a ``World``."""
+"""Taking jobs, and comparing the job state of the two clusters of a ``MirrorFixture``."""
 
 from contextlib import suppress
 

@@ -61,7 +61,7 @@ def test_promise_in_flight_from_a_lost_disk_elects_nobody() -> None:
     cluster.run(3.0)
 
     lost = cluster.nodes[LOST]
-    assert lost.identity.state == "recovering", "the fresh ballot may be below one that the lost disk promised"
+    assert lost.recovery.identity.state == "recovering", "the fresh ballot may be below one that the lost disk promised"
     assert not records_of(cluster.wals[LOST], RecordKind.ACCEPT)
 
     cluster.filter = lambda *_: True
@@ -69,7 +69,9 @@ def test_promise_in_flight_from_a_lost_disk_elects_nobody() -> None:
     cluster.cut = {way for other in (LEADER, CALM, FAR) for way in ((PAUSED, other), (other, PAUSED))}
     cluster.connect(PAUSED, LOST)
     cluster.run(3.0)
-    assert lost.identity.state == "voting", "the leader was notified of the higher ballot, which it had never seen"
+    assert lost.recovery.identity.state == "voting", (
+        "the leader was notified of the higher ballot, which it had never seen"
+    )
     assert lost.groups[0].replica.acceptor.promised > promise.ballot
 
     far = stopped(cluster, FAR)

@@ -44,7 +44,7 @@ def cluster_of(nodes: int, founders: int) -> Cluster:
 
 def change(cluster: Cluster, *numbers: int, leader: NodeId | None = None) -> None:
     node = cluster.nodes[leader or cluster.leader()]
-    node.replica_sets.change(G, nodes_of(*numbers))
+    node.membership.replica_sets.change(G, nodes_of(*numbers))
     node.flush()
 
 
@@ -417,8 +417,8 @@ def test_only_current_voters_vouch_for_a_disk() -> None:
     cluster.cut |= {pair for other in nodes_of(4, 5) for pair in ((NodeId(1), other), (other, NodeId(1)))}
     node = cluster.start(NodeId(1))
     cluster.run(2.0)
-    assert not node.identity.voting
+    assert not node.recovery.identity.voting
     for other in nodes_of(4, 5):
         cluster.heal(NodeId(1), other)
     cluster.run(2.0)
-    assert node.identity.voting
+    assert node.recovery.identity.voting

@@ -336,14 +336,14 @@ def test_a_wiped_disk_does_not_vote_until_it_recovered() -> None:
     cluster.incarnations[a] = b"new incarnation!"
     cluster.start(a, wiped=True)
     cluster.run(2.0)
-    assert cluster.nodes[a].identity.state == "recovering"
+    assert cluster.nodes[a].recovery.identity.state == "recovering"
     out = push(cluster, leader, batch(7, 1))
     cluster.run(1.0)
     assert out == [], "the wiped node must not make a majority"
     assert not records_of(cluster.wals[a], RecordKind.ACCEPT)
     cluster.start(b)
     cluster.run(3.0)
-    assert cluster.nodes[a].identity.state == "voting"
+    assert cluster.nodes[a].recovery.identity.state == "voting"
     assert out[0].error == 0
     assert len(cluster.prefixes()) == 1
 
@@ -361,7 +361,7 @@ def test_node_in_doubt_never_leads_and_recovers(state: str, lost: type) -> None:
     cluster.filter = lambda _, to, message: not (to == a and type(message) is lost)
     node = cluster.start(a, wiped=True)
     cluster.run(0.5)
-    assert node.identity.state == state
+    assert node.recovery.identity.state == state
     cluster.log.clear()
     for group in node.groups:
         ballot = group.replica.ballot
@@ -375,13 +375,13 @@ def test_node_in_doubt_never_leads_and_recovers(state: str, lost: type) -> None:
     cluster.run(2.0)
     cluster.heal(a, b)
     cluster.run(2.0)
-    assert node.identity.state == state
+    assert node.recovery.identity.state == state
     assert not [message for sender, _, message in cluster.log if sender == a and isinstance(message, Prepare | Accept)]
     assert not records_of(cluster.wals[a], RecordKind.PROMISE)
     cluster.filter = lambda *_: True
     cluster.heal(a, leader)
     cluster.run(3.0)
-    assert node.identity.state == "voting"
+    assert node.recovery.identity.state == "voting"
     assert outcome
     assert len(cluster.prefixes()) == 1
 
@@ -399,7 +399,7 @@ def test_an_old_disk_put_back_is_noticed() -> None:
     cluster.settle()
     assert cluster.nodes[a].counters["recoveries"] == 1
     cluster.run(3.0)
-    assert cluster.nodes[a].identity.state == "voting"
+    assert cluster.nodes[a].recovery.identity.state == "voting"
     assert len(cluster.prefixes()) == 1
 
 

@@ -82,15 +82,15 @@ class FakeNode(Witness):
         self, node_options: NodeOptions, clock: Any, chance: Any, wal: Any, network: Any, snaps: Any, _store: Any
     ) -> None:
         super().__init__()
-        self.snapshots = SimpleNamespace(restore=lambda *_: 1, port=snaps)
+        self.storage = SimpleNamespace(snapshots=SimpleNamespace(restore=lambda *_: 1, port=snaps))
         self.options = node_options
         self.clock = clock
         self.wal = wal
         self.network = network
-        self.identity = FakeIdentity()
+        self.recovery = SimpleNamespace(identity=FakeIdentity())
         self.scopes = SimpleNamespace()
-        self.levels = SimpleNamespace(note=None)
-        self.roster = SimpleNamespace(met=None, gone=None, note_founders=None)
+        roster = SimpleNamespace(met=None, gone=None, note_founders=None)
+        self.membership = SimpleNamespace(levels=SimpleNamespace(note=None), roster=roster)
         self.detector = SimpleNamespace(peers={})
         opens = SimpleNamespace(open=lambda *_: None)
         self.services = SimpleNamespace(spools=opens, key_indexes=opens, node_requests=SimpleNamespace(), users=Mock())

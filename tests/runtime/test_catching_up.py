@@ -37,8 +37,10 @@ async def test_a_lost_disk_recovers_by_snapshot_and_backfill(tmp_path: Path) -> 
         await driver.start(nodes.addresses)
         await eventually(lambda: nodes.counted(3, "snapshot_installs") >= 1)
         node = driver.node
-        await eventually(lambda: nodes.applied(3) == nodes.applied(1) and node.identity.voting)
-        await eventually(lambda: not (node.values.counting or node.groups[0].slots.missing or node.repairs.wanted))
+        await eventually(lambda: nodes.applied(3) == nodes.applied(1) and node.recovery.identity.voting)
+        await eventually(
+            lambda: not (node.values.counting or node.groups[0].slots.missing or node.storage.repairs.wanted)
+        )
         logs = {n: nodes.drivers[n].node.groups[0].machine.partitions for n in (1, 3)}
         assert {key: (log.start, log.end, log.count) for key, log in logs[1].items()} == {
             key: (log.start, log.end, log.count) for key, log in logs[3].items()

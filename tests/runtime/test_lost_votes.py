@@ -79,17 +79,17 @@ async def test_lost_votes_are_accepted_explicitly_and_then_reported(tmp_path: Pa
     hit = await lose_a_record(tmp_path)
     async with alone(tmp_path) as (driver, _):
         node = driver.node
-        assert node.identity.state == "recovering"
-        assert not node.identity.given_up
+        assert node.recovery.identity.state == "recovering"
+        assert not node.recovery.identity.given_up
     async with alone(tmp_path, accept=True) as (driver, server):
         node = driver.node
-        (loss,) = node.identity.given_up
+        (loss,) = node.recovery.identity.given_up
         assert loss.startswith("the log is damaged in segment ")
         assert ("loss-accepted", 0, loss) in [event[1:] for event in node.events]
-        assert node.identity.voting
+        assert node.recovery.identity.voting
         behind, whole = node.groups[hit], node.groups[1 - hit]
         assert behind.machine.applied < behind.replica.prefix
-        await eventually(lambda: node.repairs.lost == [(behind.id, behind.machine.applied + 1)])
+        await eventually(lambda: node.storage.repairs.lost == [(behind.id, behind.machine.applied + 1)])
         await eventually(lambda: whole.replica.leading)
         before = whole.machine.applied
         async with corgi.connect(server) as mq:
@@ -97,8 +97,8 @@ async def test_lost_votes_are_accepted_explicitly_and_then_reported(tmp_path: Pa
             await mq.publish("t", b"more", partition=part[1])
         assert whole.machine.applied > before
     async with alone(tmp_path) as (driver, _):
-        assert driver.node.identity.voting, "an accepted loss causes no further doubt"
-        assert driver.node.identity.given_up == [loss]
+        assert driver.node.recovery.identity.voting, "an accepted loss causes no further doubt"
+        assert driver.node.recovery.identity.given_up == [loss]
         assert driver.node.counters["losses_accepted"] == 1
 
 
@@ -106,8 +106,8 @@ async def test_accepting_a_loss_does_nothing_without_one(tmp_path: Path) -> None
     async with alone(tmp_path, bootstrap=True):
         pass
     async with alone(tmp_path, accept=True) as (driver, _):
-        assert driver.node.identity.voting
-        assert not driver.node.identity.given_up
+        assert driver.node.recovery.identity.voting
+        assert not driver.node.recovery.identity.given_up
 
 
 def test_lost_votes_are_not_accepted_where_others_know_them(tmp_path: Path) -> None:

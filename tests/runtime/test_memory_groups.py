@@ -122,37 +122,37 @@ async def test_a_kill_loses_nothing(tmp_path: Path) -> None:
     async with alone(tmp_path) as (driver, server):
         assert await ends(server, "quick") == [MESSAGES // 2] * 2
         await publish(server, "quick", MESSAGES, 2)
-        assert not driver.node.identity.unsynced_votes.reason
+        assert not driver.node.recovery.identity.unsynced_votes.reason
 
 
 async def test_a_clean_stop_is_no_power_loss(tmp_path: Path) -> None:
     await make(tmp_path)
     assert json.loads((tmp_path / "node.json").read_text())["clean"]
     async with alone(tmp_path, kernel="another life") as (driver, server):
-        assert not driver.node.identity.unsynced_votes.reason
+        assert not driver.node.recovery.identity.unsynced_votes.reason
         await publish(server, "quick", MESSAGES, 2)
 
 
 async def test_power_loss_stalls_only_memory_groups(tmp_path: Path) -> None:
     await make(tmp_path, kill=True)
     async with alone(tmp_path, kernel="another life", kill=True) as (driver, server):
-        assert driver.node.identity.voting
-        assert driver.node.identity.unsynced_votes.reason == "the computer lost its power"
+        assert driver.node.recovery.identity.voting
+        assert driver.node.recovery.identity.unsynced_votes.reason == "the computer lost its power"
         await publish(server, "sure", MESSAGES, 2)
         roles = [group.replica.role for group in driver.node.groups]
         assert roles == ["leader"] * GROUPS + ["recovering"] * MEMORY_GROUPS
         assert any(name == "memory-in-doubt" for _, name, _, _ in driver.node.events)
     async with alone(tmp_path, kernel="another life", kill=True) as (driver, _):
-        assert driver.node.identity.unsynced_votes.reason, "the doubt survives a restart"
+        assert driver.node.recovery.identity.unsynced_votes.reason, "the doubt survives a restart"
     async with alone(tmp_path, kernel="another life", accept="memory", kill=True) as (driver, server):
         await publish(server, "quick", MESSAGES, 2)
-        (loss,) = driver.node.identity.given_up
+        (loss,) = driver.node.recovery.identity.given_up
         assert "the computer lost its power" in loss
         assert driver.node.counters["lossy_restarts"] == MEMORY_GROUPS
-        await eventually(lambda: not driver.node.identity.unsynced_votes.reason)
+        await eventually(lambda: not driver.node.recovery.identity.unsynced_votes.reason)
     async with alone(tmp_path, kernel="another life") as (driver, server):
-        assert not driver.node.identity.unsynced_votes.reason, "the doubt is resolved permanently"
-        assert driver.node.identity.given_up == [loss]
+        assert not driver.node.recovery.identity.unsynced_votes.reason, "the doubt is resolved permanently"
+        assert driver.node.recovery.identity.given_up == [loss]
         assert await ends(server, "quick") == [MESSAGES // 2 + 1] * 2
 
 
@@ -174,7 +174,7 @@ async def test_stalled_memory_groups_block_nothing_else(tmp_path: Path) -> None:
                     found += 1
                 if found == MESSAGES + 2:
                     break
-        assert driver.node.identity.unsynced_votes.reason
+        assert driver.node.recovery.identity.unsynced_votes.reason
         with pytest.raises(CorgiError):
             await mq.groups.list(timeout="200ms")  # the blocked groups may hold checkpoints
 
@@ -295,12 +295,12 @@ async def test_damage_on_a_single_node_needs_one_acceptance_for_all_groups(
     async with alone(tmp_path) as (driver, _):
         assert {group.replica.role for group in driver.node.groups} == {"recovering"}
     async with alone(tmp_path, accept="votes") as (driver, server):
-        await eventually(lambda: not driver.node.identity.unsynced_votes.reason)
-        assert driver.node.identity.voting
+        await eventually(lambda: not driver.node.recovery.identity.unsynced_votes.reason)
+        assert driver.node.recovery.identity.voting
         await publish(server, "quick", MESSAGES, 2)
     async with alone(tmp_path) as (driver, server):
-        assert driver.node.identity.voting
-        assert not driver.node.identity.unsynced_votes.reason
+        assert driver.node.recovery.identity.voting
+        assert not driver.node.recovery.identity.unsynced_votes.reason
         assert await ends(server, "quick") == [MESSAGES // 2 + 1] * 2
 
 
@@ -330,17 +330,17 @@ async def test_log_space_pinned_by_a_stalled_group_is_reported(tmp_path: Path, l
         alone(tmp_path, kernel="another life", kill=True) as (driver, server),
         corgi.connect(server) as mq,
     ):
-        snapshots = driver.node.snapshots
-        assert driver.node.identity.unsynced_votes.reason
-        assert snapshots.held_in_doubt(driver.node.identity.recovers) == 0
+        snapshots = driver.node.storage.snapshots
+        assert driver.node.recovery.identity.unsynced_votes.reason
+        assert snapshots.held_in_doubt(driver.node.recovery.identity.recovers) == 0
         for _ in range(8 * SEGMENT_BYTES // len(LARGE)):
             await mq.publish("sure", LARGE, partition=0)
         durable = driver.node.groups[:GROUPS]
         await eventually(lambda: min(snapshots.first_segment(group.id) for group in durable) > 4)
         if lost:
-            assert snapshots.held_in_doubt(driver.node.identity.recovers) >= 4 * SEGMENT_BYTES
+            assert snapshots.held_in_doubt(driver.node.recovery.identity.recovers) >= 4 * SEGMENT_BYTES
         else:
             await eventually(lambda: min(snapshots.first_segment(group.id) for group in driver.node.groups) > 4)
-            assert snapshots.held_in_doubt(driver.node.identity.recovers) == 0
+            assert snapshots.held_in_doubt(driver.node.recovery.identity.recovers) == 0
     async with alone(tmp_path, kernel="another life", accept="memory") as (driver, _):
         await eventually(lambda: driver.node.status().counters["memory_log_bytes_held"] == 0)

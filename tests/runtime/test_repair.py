@@ -92,17 +92,19 @@ async def test_deleted_segment_is_fetched_again(tmp_path: Path, newest: bool) ->
     An old segment that a snapshot covers held only values.
     """
     async with trio(tmp_path, 120, 8000) as nodes:
-        await eventually(lambda: all(name is not None for name in nodes.drivers[2].node.snapshots.durable))
+        await eventually(lambda: all(name is not None for name in nodes.drivers[2].node.storage.snapshots.durable))
         segment = nodes.drivers[2].disk.segment if newest else 1
         assert nodes.drivers[2].disk.segment >= 4
         await nodes.stop(2)
         segment_path(nodes.wal(2), segment).unlink()
         await nodes.start(2)
-        identity = nodes.drivers[2].node.identity
+        identity = nodes.drivers[2].node.recovery.identity
         assert not identity.voting
         await eventually(lambda: identity.voting and nodes.applied(2) == nodes.applied(3))
         node = nodes.drivers[2].node
-        await eventually(lambda: not (node.values.counting or node.groups[0].slots.missing or node.repairs.wanted))
+        await eventually(
+            lambda: not (node.values.counting or node.groups[0].slots.missing or node.storage.repairs.wanted)
+        )
         assert nodes.counted(2, "log_holes") == nodes.counted(2, "recoveries") == newest
         last = nodes.applied(3)
         live = [slot for slot in map(Slot, range(1, last + 1)) if nodes.drivers[2].node.groups[0].slots.count(slot)]
@@ -111,7 +113,7 @@ async def test_deleted_segment_is_fetched_again(tmp_path: Path, newest: bool) ->
             assert await nodes.value(2, slot) == await nodes.value(3, slot)
         await nodes.stop(2)
         await nodes.start(2)
-        await eventually(lambda: nodes.drivers[2].node.identity.voting)
+        await eventually(lambda: nodes.drivers[2].node.recovery.identity.voting)
         assert nodes.counted(2, "recoveries") == 0, "the recovery recorded after the hole resolves it"
         await eventually(lambda: nodes.applied(2) >= last)
         await nodes.stop(1)
@@ -123,7 +125,7 @@ async def test_deleted_log_is_treated_as_a_replaced_disk(tmp_path: Path) -> None
         await nodes.stop(2)
         shutil.rmtree(nodes.wal(2))
         await nodes.start(2)
-        identity = nodes.drivers[2].node.identity
+        identity = nodes.drivers[2].node.recovery.identity
         assert not identity.voting
         await eventually(lambda: identity.voting and nodes.applied(2) == nodes.applied(3))
         await eventually(lambda: not nodes.folders[2].recovering)
@@ -172,5 +174,5 @@ async def test_data_lost_everywhere_is_reported_exactly(tmp_path: Path, monkeypa
             assert leader.counters["values_lost"] == 1
         position, length = places[2]
         flip(nodes.wal(2), position + length - 9)
-        await eventually(lambda: all(not driver.node.repairs.wanted for driver in nodes.drivers.values()))
+        await eventually(lambda: all(not driver.node.storage.repairs.wanted for driver in nodes.drivers.values()))
         assert await everything(nodes, 60) == list(range(60))

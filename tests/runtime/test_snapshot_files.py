@@ -45,12 +45,12 @@ async def node(path: Path, *, new: bool = False, **changes: int) -> AsyncIterato
 
 async def fill(driver: Driver, first: int = 0) -> int:
     """Publish records of 4 KiB until both groups have a new snapshot. Return the number of the next record."""
-    before = list(driver.node.snapshots.durable)
+    before = list(driver.node.storage.snapshots.durable)
     async with corgi.connect(f"{HOST}:{driver.port}") as mq:
         if not first:
             await mq.topics.create("t", partitions=2)
         number = first
-        while any(name == old for name, old in zip(driver.node.snapshots.durable, before, strict=True)):
+        while any(name == old for name, old in zip(driver.node.storage.snapshots.durable, before, strict=True)):
             await mq.publish("t", number.to_bytes(4, "big") * KIB, key=str(number).encode())
             number += 1
     return number
@@ -73,7 +73,7 @@ async def test_a_node_begins_from_its_snapshots(tmp_path: Path) -> None:
     names = sorted((tmp_path / "snapshots").iterdir())
     assert [path.suffix for path in names] == [".snap"] * GROUPS
     async with node(tmp_path) as driver:
-        assert all(name is not None and name.first_segment > 1 for name in driver.node.snapshots.durable)
+        assert all(name is not None and name.first_segment > 1 for name in driver.node.storage.snapshots.durable)
         assert await read(driver, count) == set(range(count))
         more = await fill(driver, count)
         assert await read(driver, more) == set(range(more))
@@ -188,11 +188,11 @@ async def test_many_small_values_are_not_left_to_the_next_start(tmp_path: Path) 
             for number in range(400):
                 await mq.publish("t", b"small", key=str(number).encode())
         assert driver.disk.segment == 1
-        done = [driver.node.snapshots.work.done(group.id) for group in driver.node.groups]
+        done = [driver.node.storage.snapshots.work.done(group.id) for group in driver.node.groups]
         assert sum(done) > 1_200
-        await eventually(lambda: not driver.node.snapshots.work.due(1, [1] * GROUPS))
+        await eventually(lambda: not driver.node.storage.snapshots.work.due(1, [1] * GROUPS))
         driver.disk.abort()
     async with node(tmp_path / "node", restart_work_max=300) as driver:
-        left = [driver.node.snapshots.work.done(group.id) for group in driver.node.groups]
+        left = [driver.node.storage.snapshots.work.done(group.id) for group in driver.node.groups]
         assert sum(left) <= 400
         assert await read(driver, 400) == {int.from_bytes(b"smal", "big")}

@@ -28,7 +28,7 @@ def write_for(scene: Moves, seconds: float) -> float:
 
 
 def figures(scene: Moves) -> GroupLoad:
-    (load,) = {scene.node(node).loads.of(BUSY) for node in scene.cluster.up()}
+    (load,) = {scene.node(node).membership.loads.of(BUSY) for node in scene.cluster.up()}
     return load
 
 
@@ -90,7 +90,7 @@ def test_configured_cluster_separates_two_busy_leaders_once() -> None:
     def leaders() -> list[int]:
         return [group.replica.leader for group in scene.node(1).groups]
 
-    assert scene.node(1).roster.preferred(scene.node(1).groups[BUSY]) == 1 == leaders()[0]
+    assert scene.node(1).membership.roster.preferred(scene.node(1).groups[BUSY]) == 1 == leaders()[0]
     write_both()
     balanced, view = leaders(), scene.cluster.recorded()
     assert balanced[0] != balanced[BUSY]

@@ -66,8 +66,8 @@ def test_a_lone_replica_does_not_add_a_node_that_has_just_dropped_its_copy() -> 
     scene.move(BUSY, 1)
 
     def announce(*learners: int) -> None:
-        scene.node(1).announcements._learners = lambda group: learners * (group.id == BUSY)
-        scene.call(1, scene.node(1).announcements.refresh)
+        scene.node(1).membership.announcements._learners = lambda group: learners * (group.id == BUSY)
+        scene.call(1, scene.node(1).membership.announcements.refresh)
         scene.run(0.0001)
 
     announce(2)
@@ -79,9 +79,9 @@ def test_a_lone_replica_does_not_add_a_node_that_has_just_dropped_its_copy() -> 
     for learners in ((), (2,)):  # before and after the leader wants the node again
         announce(*learners)
         with suppress(CorgiError):
-            scene.node(1).replica_sets.change(BUSY, (1, 2))
+            scene.node(1).membership.replica_sets.change(BUSY, (1, 2))
         assert scene.node(1).groups[BUSY].replica.proposing, "no change was proposed"
-    del scene.node(1).announcements._learners
+    del scene.node(1).membership.announcements._learners
     scene.move(BUSY, 1, 2)
     assert scene.try_write(1) == errors.OK
 
@@ -139,7 +139,7 @@ def old_disk_votes() -> bool:
     scene.part(1, 4, 5)
     scene.cluster.start(1)
     scene.world.run(scene.world.now + 1.0)
-    if scene.node(1).identity.voting:
+    if scene.node(1).recovery.identity.voting:
         return True
     scene.cluster.network.unblock_all()
     scene.until(lambda: scene.cluster.trusted(1) and scene.equal())
@@ -311,10 +311,11 @@ def test_removed_leader_hands_over_to_an_eligible_replica() -> None:
     scene.move(BUSY, 1, 2, 3, 4)
     leader = scene.node(1).groups[BUSY].replica.leader
     first, *others = [node for node in (1, 2, 3, 4) if node != leader]
-    scene.node(first).leadership.__class__ = Barred
-    scene.node(leader).replica_sets._abstains = lambda _: False  # as if it were barred after the change was admitted
+    scene.node(first).election.leadership.__class__ = Barred
+    # As if it were barred after the change was admitted.
+    scene.node(leader).membership.replica_sets._abstains = lambda _: False
     scene.run(0.1)
-    scene.call(leader, partial(scene.node(leader).replica_sets.change, BUSY, (first, *others)))
+    scene.call(leader, partial(scene.node(leader).membership.replica_sets.change, BUSY, (first, *others)))
     scene.run(0.05)
     assert any(scene.node(node).groups[BUSY].replica.leading for node in others)
 
@@ -347,9 +348,9 @@ def test_write_at_a_non_replica_triggers_a_takeover() -> None:
 def test_remote_outcome_waits_for_its_metadata() -> None:
     scene, told = Moves(4), []
     leader = scene.node(scene.node(1).groups[0].replica.leader)
-    send, leader.meta_sync._send = leader.meta_sync._send, lambda *_: None
+    send, leader.membership.meta_sync._send = leader.membership.meta_sync._send, lambda *_: None
     scene.record(placement_change(BUSY, GroupPlacement((1, 2, 3))))
-    leader.meta_sync._send = send
+    leader.membership.meta_sync._send = send
     scene.call(4, partial(scene.node(4).submit, 0, CommandKind.BARRIER, b"", told.append, timeout_s=1.0))
     scene.run(0.1)
     assert [outcome.error for outcome in told] == [errors.OK]
@@ -364,7 +365,7 @@ def test_removed_replica_cannot_rejoin_until_it_has_caught_up() -> None:
     while not scene.node(4).groups[BUSY].absent:
         scene.run(0.001)
     with pytest.raises(CorgiError, match="not caught up"):
-        leader.replica_sets.change(BUSY, (1, 2, 3, 4))
+        leader.membership.replica_sets.change(BUSY, (1, 2, 3, 4))
 
 
 def test_healthy_replica_stays_while_another_cannot_vote() -> None:
@@ -375,12 +376,12 @@ def test_healthy_replica_stays_while_another_cannot_vote() -> None:
     scene.cluster.kill(wiped)
     scene.cluster.wipe(wiped)
     scene.cluster.start(wiped)
-    scene.node(wiped).identity._request_rejoins = lambda: None
+    scene.node(wiped).recovery.identity._request_rejoins = lambda: None
     scene.run(0.2)
     scene.record(placement_change(BUSY, GroupPlacement((1, 2, 3))))
     scene.run(1.0)
     assert 4 in scene.holders(BUSY)
-    del scene.node(wiped).identity._request_rejoins
+    del scene.node(wiped).recovery.identity._request_rejoins
     scene.until(lambda: 4 not in scene.holders(BUSY))
 
 

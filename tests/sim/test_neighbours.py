@@ -132,8 +132,8 @@ def test_removed_node_is_refused_and_an_unknown_one_is_not_yet_a_member() -> Non
     process.call(process.node.client_request, spread, 1, RemoveNode(gone), memoryview(b""))
     spread.run(1.0)
     with pytest.raises(CorgiError, match="does not know node 4 as a member"):
-        process.node.roster.knocked(gone, ("", 0))
-    process.node.roster.knocked(NodeId(6), ("", 0))
+        process.node.membership.roster.knocked(gone, ("", 0))
+    process.node.membership.roster.knocked(NodeId(6), ("", 0))
     spread.run(1.0)
     assert set(process.node.detector.peers) - set(process.node.options.members) == {6}
 

@@ -49,7 +49,7 @@ class Growing(Moves):
         self.group = group
         self.write(1, 5, trim=False)
         self.move(group, 1)
-        self.node(1).replica_sets._check = not_yet
+        self.node(1).membership.replica_sets._check = not_yet
         self.plan(1, 2)
         self.run(2.0)
         assert self.holders(group) == {1, 2}
@@ -58,7 +58,7 @@ class Growing(Moves):
         self.record(placement_change(self.group, GroupPlacement(nodes)))
 
     def allow_change(self) -> None:
-        del self.node(1).replica_sets._check
+        del self.node(1).membership.replica_sets._check
 
     def promise_only(self) -> None:
         """Let node 2 promise, while node 1 proposes nothing."""
@@ -92,7 +92,7 @@ def test_plan_that_changes_during_the_proposal_leaves_the_group_writable(promise
 
     def stall_and_propose(value: bytes) -> bool:
         disk.stuck_until = scene.world.now + 0.25
-        scene.node(1).announcements._learners = lambda _: ()
+        scene.node(1).membership.announcements._learners = lambda _: ()
         return propose(value)
 
     replica.change_set = stall_and_propose
@@ -118,14 +118,14 @@ def test_promise_survives_a_power_loss(writes: int) -> None:
     announced = scene.node(1).groups[BUSY].announced
     scene.promise_only()
     scene.node(1).groups[BUSY].replica.prepare_fresh_ballot = lambda: None
-    scene.node(1).replica_sets._check = not_yet
+    scene.node(1).membership.replica_sets._check = not_yet
     scene.write(1, writes, trim=True)
     scene.run(1.0)
     scene.restart(2)
     scene.run(0.5)
     stale = Announce((replace(announced, learners=()),), 0)
-    scene.node(1).announcements._check_at = inf
-    scene.call(2, lambda: scene.node(2).migration.on_announce(1, stale))
+    scene.node(1).membership.announcements._check_at = inf
+    scene.call(2, lambda: scene.node(2).membership.migration.on_announce(1, stale))
     scene.run(1.0)
     assert not scene.node(2).counters.get("groups_given_up")
 
@@ -136,7 +136,7 @@ def test_abandoned_change_releases_the_copy() -> None:
     scene.plan(1)
     scene.until(lambda: scene.holders(BUSY) == {1})
     assert scene.try_write(1) == errors.OK
-    assert not scene.node(2).promised_copies.records()
+    assert not scene.node(2).membership.promised_copies.records()
 
 
 def test_restarted_learner_of_a_memory_group_starts_over() -> None:
@@ -154,4 +154,4 @@ def test_older_level_records_no_promise(promises: bool) -> None:
     scene = Growing()
     scene.allow_change()
     scene.until(lambda: scene.voters() == {1, 2})
-    assert not scene.node(2).promised_copies.records()
+    assert not scene.node(2).membership.promised_copies.records()

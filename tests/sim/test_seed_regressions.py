@@ -540,7 +540,7 @@ def test_moved_value_positions_reach_the_next_snapshot(kind: RecordKind) -> None
     node.groups[0].slots.hold(Slot(3), 1)
     record = LogRecord(kind, GroupId(0), Ballot(0), Slot(3), Slot(0), b"value")
     record.position = Position(70_000)
-    assert not node.snapshots._moved[0]
+    assert not node.storage.snapshots._moved[0]
     node.recover(record)
     assert node.groups[0].slots.position(Slot(3)) == 70_000
-    assert node.snapshots._moved[0], "the next snapshot is rewritten"
+    assert node.storage.snapshots._moved[0], "the next snapshot is rewritten"

@@ -98,7 +98,7 @@ def test_refetched_segment_survives_a_restart() -> None:
     scene = Scene()
     scene.write(1, 200, trim=False)
     node = scene.cluster.process_of(NodeId(3)).node
-    first = node.snapshots.first_segment(BUSY)
+    first = node.storage.snapshots.first_segment(BUSY)
     covered = node.values.covered[BUSY]
     positions = [node.groups[BUSY].slots.position(Slot(slot)) for slot in range(1, covered + 1)]
     old = [position // node.values.space.segment_bytes for position in positions if position >= 0]
@@ -111,7 +111,7 @@ def test_refetched_segment_survives_a_restart() -> None:
         scene.run(1.0 if life else 0.05)
         scene.until(lambda: scene.equal() and not scene.missing(3))
         node = scene.cluster.process_of(NodeId(3)).node
-        assert not node.repairs.wanted
+        assert not node.storage.repairs.wanted
         assert ("repaired_values" in node.counters) == (life == 0), "nothing has to be fetched twice"
         scene.cluster.kill(NodeId(3))
         scene.run(0.2)
@@ -369,7 +369,7 @@ def test_damaged_unreferenced_value_is_no_loss() -> None:
     for node in (1, 2):
         values = scene.cluster.process_of(NodeId(node)).node.values
         assert not values.is_local(BUSY, slot)
-        assert scene.cluster.process_of(NodeId(node)).node.repairs.wanted == 0
+        assert scene.cluster.process_of(NodeId(node)).node.storage.repairs.wanted == 0
     scene.cluster.start(NodeId(3))
     scene.until(lambda: scene.equal() and not scene.missing(3))
     assert scene.stored(3) == scene.stored(1)
@@ -387,8 +387,8 @@ def test_vote_overtaken_by_a_snapshot_still_repairs_a_peer(restarted: bool) -> N
     scene.cluster.kill(NodeId(3))
     scene.write(1, 200, trim=True)
     scene.cluster.kill(NodeId(2))
-    offer, one.catch_up.absent = one.catch_up.absent, lambda *_: None
-    repairs = one.repairs
+    offer, one.storage.catch_up.absent = one.storage.catch_up.absent, lambda *_: None
+    repairs = one.storage.repairs
     answers = repairs.on_read_slot, repairs.on_read_slots
     repairs.on_read_slot = repairs.on_read_slots = lambda *_: None
     scene.cluster.start(NodeId(3))
@@ -397,10 +397,10 @@ def test_vote_overtaken_by_a_snapshot_still_repairs_a_peer(restarted: bool) -> N
     votes = three.groups[BUSY].replica.acceptor.votes
     voted = [slot for slot in votes if slot <= one.values.covered[BUSY] and one.groups[BUSY].slots.count(slot)]
     assert len(voted) > 10
-    one.catch_up.absent = offer
+    one.storage.catch_up.absent = offer
     scene.until(lambda: three.values.covered[BUSY] >= max(voted))
     lie = {vote.position // three.values.space.segment_bytes for vote in three.values.faulty[BUSY].values()}
-    assert min(lie) >= three.snapshots.first_segment(BUSY), "a restart finds them again"
+    assert min(lie) >= three.storage.snapshots.first_segment(BUSY), "a restart finds them again"
     if restarted:
         scene.cluster.kill(NodeId(3))
         scene.run(0.2)
@@ -412,6 +412,8 @@ def test_vote_overtaken_by_a_snapshot_still_repairs_a_peer(restarted: bool) -> N
     repairs.on_read_slot, repairs.on_read_slots = answers
     if restarted:
         scene.cluster.start(NodeId(3))
-    scene.until(lambda: scene.log(3).end == scene.log(1).end and not scene.missing(3) and not one.repairs.wanted)
+    scene.until(
+        lambda: scene.log(3).end == scene.log(1).end and not scene.missing(3) and not one.storage.repairs.wanted
+    )
     assert scene.stored(1) == scene.stored(3)
     assert scene.stored(3)[-1] == 300

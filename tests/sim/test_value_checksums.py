@@ -64,7 +64,7 @@ def test_losing_vote_is_not_served_after_an_installation() -> None:
     scene = Outvoted()
     scene.damage_both_copies()
     scene.cluster.network.blocked.clear()
-    scene.until(lambda: bool(scene.node(scene.old).repairs.lost))
+    scene.until(lambda: bool(scene.node(scene.old).storage.repairs.lost))
     assert {scene.outcome(number) for number in scene.cluster.members} == {"record-lost"}
 
 
@@ -87,5 +87,5 @@ def test_scrubber_supplies_a_missing_checksum() -> None:
     table = node.groups[BUSY].slots
     checksum = table.checksum(slot)
     table.identify(slot, NO_CHECKSUM)
-    node.scrubber._rate, node.scrubber.next_at = 2**20, 0.0  # the scene does not scrub
+    node.storage.scrubber._rate, node.storage.scrubber.next_at = 2**20, 0.0  # the scene does not scrub
     scene.until(lambda: table.checksum(slot) == checksum)

@@ -46,12 +46,12 @@ class Survivor:
         wal = cast("Wal", SimpleNamespace(segment_bytes=segment_bytes, segments=lambda: segments))
         options = _options(identity, members)
         self.node = Node(options, MonotonicClock(), system_random(), wal, cast("Network", SimpleNamespace()))
-        first = self.node.snapshots.restore(self._snapshot_names(), self._snapshot, lambda *_: None)
+        first = self.node.storage.snapshots.restore(self._snapshot_names(), self._snapshot, lambda *_: None)
         scan = Scan(LogIdentity(options.cluster, self.id), segment_bytes=segment_bytes, first_segment=first)
         for record in scan.records(open_segments(path / WAL, first)) if segments else ():
             self.damaged |= isinstance(record, Hole) and not record.lazy
             self.node.recover(record)
-        self.node.apply_queue.flush()
+        self.node.replication.apply_queue.flush()
 
     def group(self, number: GroupId) -> Group | None:
         """Return this node's replica of a Paxos group, if it has anything of it."""

@@ -81,7 +81,7 @@ class ReadReplicas:
 
     def _can_serve(self, peer: NodeId, group: GroupId) -> bool:
         node, detector = self._node, self._node.detector
-        if not detector.linked(peer) or not node.progress.is_fit(peer):
+        if not detector.linked(peer) or not node.election.progress.is_fit(peer):
             return False
         view = detector.peers[peer]
         lead = view.leads.get(group)
@@ -102,7 +102,7 @@ class ReadReplicas:
         chosen = max(hosted.replica.prefix, 0 if lead is None else lead.prefix)
         lag = self._observe(group, node.options.node, hosted.machine.applied, chosen)
         is_behind = node.clock.now() - lag.waiting_since > LAG_MAX_S
-        return leader if is_behind or node.progress.is_impaired else HERE
+        return leader if is_behind or node.election.progress.is_impaired else HERE
 
     def _observe(self, group: GroupId, replica: NodeId, reached: int, chosen: int) -> _Lag:
         lag = self._lags.setdefault((group, replica), _Lag())

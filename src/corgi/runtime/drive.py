@@ -236,7 +236,7 @@ class Driver:
 
     async def wait_until_founded(self, timeout_s: float = FOUNDING_S) -> None:
         """In a new cluster, wait until all features are active. That needs a majority; a timeout is not an error."""
-        await self._wait_while(lambda: self.node.levels.founding, timeout_s)
+        await self._wait_while(lambda: self.node.membership.levels.founding, timeout_s)
 
     async def _wait_while(self, condition: Callable[[], bool], timeout_s: float) -> None:
         deadline = self._loop.time() + timeout_s
@@ -388,14 +388,14 @@ class Driver:
         )  # fmt: skip
         survive_bugs(self.node.scopes)
         self._timer = NodeTimer(self.node, self._clock, self._timed)
-        self.node.identity.recovered = self._recovered
-        self.node.levels.note = self._level_noted
-        self.node.levels.acquired = self.peers.gate.acquire
-        self.node.roster.located = lambda peer, address: self.peers.learn_address(peer, "record", address)
-        self.node.roster.met = self.peers.add_peer
-        self.node.roster.gone = self.peers.forget
-        self.peers.knocked = lambda peer, address: self._deliver(self.node.roster.knocked, peer, address)
-        self.peers.introduced = lambda hello: self._own(self.node.roster.introduced, hello)
+        self.node.recovery.identity.recovered = self._recovered
+        self.node.membership.levels.note = self._level_noted
+        self.node.membership.levels.acquired = self.peers.gate.acquire
+        self.node.membership.roster.located = lambda peer, address: self.peers.learn_address(peer, "record", address)
+        self.node.membership.roster.met = self.peers.add_peer
+        self.node.membership.roster.gone = self.peers.forget
+        self.peers.knocked = lambda peer, address: self._deliver(self.node.membership.roster.knocked, peer, address)
+        self.peers.introduced = lambda hello: self._own(self.node.membership.roster.introduced, hello)
         self.peers.displaced = self._fail
         self.peers.names = NodeNames(options, lambda: self.node.meta.nodes.view)
         self.node.services.node_requests.describe_tls = self.describe_tls
@@ -403,9 +403,9 @@ class Driver:
         self._publish_certificate()
         self.client_limit.peers = self.node.detector.peers
         if self._note_founders is not None:
-            self.node.roster.note_founders = self._note_founders
+            self.node.membership.roster.note_founders = self._note_founders
         if self._notes is not None:
-            self.node.identity.unsynced_votes.recovered = self._notes.memory_recovered
+            self.node.recovery.identity.unsynced_votes.recovered = self._notes.memory_recovered
         self._open_users()
         try:
             await self._recover()

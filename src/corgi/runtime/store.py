@@ -109,4 +109,4 @@ def restore(node: Node, files: SnapshotFiles) -> int:
     def damaged(name: SnapshotName, error: CorgiError) -> None:
         logger.error("ignoring the snapshot %s: %s", stem(name), error)
 
-    return node.snapshots.restore(files.names(), files.content, damaged)
+    return node.storage.snapshots.restore(files.names(), files.content, damaged)

@@ -37,13 +37,13 @@ async def _watch(driver: Driver) -> None:
         began_at, used_before_s = times[0]
         now, used_s = time.monotonic(), time.process_time()
         times.append((now, used_s))
-        driver.node.progress.machine = MachineReading(
+        driver.node.election.progress.machine = MachineReading(
             cpu_share=(used_s - used_before_s) / (now - began_at),
             out_of_files=_is_out_of_files(),
             unresolved=driver.peers.unresolved(),
             output=logs.output_gauges(),
         )
-        kafka_clients.take_reading(stranded=driver.node.progress.strands_clients)
+        kafka_clients.take_reading(stranded=driver.node.election.progress.strands_clients)
         if driver.node.detector.neighbours:
             driver.disk.check_if_idle()
 

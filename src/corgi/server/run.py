@@ -224,7 +224,11 @@ class _NodeProcess:
             if self._supervisor is not None:
                 stack.callback(asyncio.create_task(self._stop_when_told(self._supervisor)).cancel)
             await driver.wait_for_incarnation()
-            if driver.peers.gate.found.is_set() and driver.node.levels.founding and await majority_listens(config):
+            if (
+                driver.peers.gate.found.is_set()
+                and driver.node.membership.levels.founding
+                and await majority_listens(config)
+            ):
                 await driver.wait_until_founded()
             if driver.failure is None and not self._stop.is_set() and not driver.must_rejoin.is_set():
                 self._report_ready()

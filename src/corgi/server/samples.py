@@ -49,7 +49,7 @@ def samples(driver: Driver) -> Iterator[Sample]:
         for name, value in driver.node.requests.gauges_of(service).items():
             yield Sample(name, value)
     node = driver.node
-    for name, value in (node.snapshots.gauges() | node.backups.gauges() | node.timekeeper.gauges()).items():
+    for name, value in (node.storage.snapshots.gauges() | node.backups.gauges() | node.timekeeper.gauges()).items():
         yield Sample(name.removesuffix("_s") + "_seconds" if name.endswith("_s") else name, value)
     for peer, connected, silent_s, offset_ms in driver.node.peer_status():
         label = (("peer", str(peer)),)
@@ -60,7 +60,7 @@ def samples(driver: Driver) -> Iterator[Sample]:
 
 def _node(driver: Driver) -> Iterator[Sample]:
     statistics = driver.statistics()
-    yield Sample("voting", float(driver.node.identity.voting and driver.node.disk_space.any))
+    yield Sample("voting", float(driver.node.recovery.identity.voting and driver.node.disk_space.any))
     yield Sample("loop_turns", statistics.turns, counter=True)
     yield Sample("loop_lag_seconds", statistics.lag_s)
     yield Sample("loop_lag_max_seconds", statistics.lag_max_s)
@@ -82,7 +82,7 @@ def _node(driver: Driver) -> Iterator[Sample]:
 
 
 def _progress(driver: Driver) -> Iterator[Sample]:
-    progress = driver.node.progress
+    progress = driver.node.election.progress
     causes = Counter(impairment.cause for impairment in progress.vitals.impairments)
     for cause in Cause:
         yield Sample("impairments", causes[cause], (("cause", cause.value),))
@@ -109,7 +109,7 @@ def _groups(driver: Driver) -> Iterator[Sample]:
 
 def _internal_errors(driver: Driver) -> Iterator[Sample]:
     node = driver.node
-    entries = set_aside(node.scopes, node.groups, node.stopped_groups.causes)
+    entries = set_aside(node.scopes, node.groups, node.recovery.stopped_groups.causes)
     for kind in Kind:
         label = (("scope", kind.value),)
         yield Sample("internal_errors", node.scopes.totals[kind], label, counter=True)
@@ -118,10 +118,10 @@ def _internal_errors(driver: Driver) -> Iterator[Sample]:
 
 def _damage(driver: Driver) -> Iterator[Sample]:
     node = driver.node
-    yield Sample("values_missing", node.repairs.wanted)
-    yield Sample("values_lost", len(node.repairs.lost))
-    yield Sample("scrub_segment", node.scrubber.segment)
-    passed_at = node.scrubber.passed_at
+    yield Sample("values_missing", node.storage.repairs.wanted)
+    yield Sample("values_lost", len(node.storage.repairs.lost))
+    yield Sample("scrub_segment", node.storage.scrubber.segment)
+    passed_at = node.storage.scrubber.passed_at
     yield Sample("scrub_pass_age_seconds", -1.0 if passed_at is None else node.clock.now() - passed_at)
 
 

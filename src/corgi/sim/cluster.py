@@ -208,7 +208,7 @@ class Cluster:
         if process is None or process.paused:
             return False
         own = [group for group in process.node.groups if group.replica.votes or not group.absent]
-        return process.node.identity.voting and all(group.replica.role != "recovering" for group in own)
+        return process.node.recovery.identity.voting and all(group.replica.role != "recovering" for group in own)
 
     def recorded(self) -> View:
         """Return the newest membership view that any node was seen to have."""
@@ -303,7 +303,7 @@ class Cluster:
         self.world.note("cluster", f"start node {node} boot {computer.boot} recovering {computer.recovering}")
         computer.accepts_loss = False
         process = computer.process = Process(self, computer, options)
-        process.node.levels.acquired = partial(self._acquire, process)
+        process.node.membership.levels.acquired = partial(self._acquire, process)
         if process.start():
             self.network.process_up(process)
 
@@ -537,7 +537,7 @@ class Cluster:
         """Check that no missing value waits for a reader to request it."""
         for node in self.members:
             process = self.process_of(node)
-            if process is not None and (neglected := process.node.repairs.neglected()):
+            if process is not None and (neglected := process.node.storage.repairs.neglected()):
                 self.findings.violate("stuck", f"node {node} does not fetch the values {neglected[:10]}")
 
     def describe(self) -> list[str]:

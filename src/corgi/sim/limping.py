@@ -126,6 +126,6 @@ class Limp:
 
     def _report(self, node: NodeId, reading: MachineReading) -> None:
         if (process := self._cluster.process_of(node)) is not None:
-            progress = process.node.progress
+            progress = process.node.election.progress
             progress.machine = reading
             self._undo.append(lambda: setattr(progress, "machine", MachineReading()))

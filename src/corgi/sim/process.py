@@ -179,11 +179,11 @@ class Process:
             self._watch(group)
         self.node.group_added = self._watch
         self.node.scopes.admit = admit_injected
-        self.node.roster.met = lambda peer, _: cluster.network.cut(self.id, peer)  # it was refused until now
-        self.node.identity.recovered = self._recovered
-        self.node.identity.unsynced_votes.recovered = self._memory_recovered
-        self.node.levels.note = self._level_noted
-        elapsed = self.node._elapsed
+        self.node.membership.roster.met = lambda peer, _: cluster.network.cut(self.id, peer)  # it was refused until now
+        self.node.recovery.identity.recovered = self._recovered
+        self.node.recovery.identity.unsynced_votes.recovered = self._memory_recovered
+        self.node.membership.levels.note = self._level_noted
+        elapsed = self.node.replication.elapsed
         setattr(elapsed, "value", cluster.elapsed_time.creating(elapsed.value))  # noqa: B010 - it changes nothing
 
     def _watch(self, group: Group) -> None:
@@ -197,7 +197,9 @@ class Process:
     def start(self) -> bool:
         """Recover from the disk and start the node. Return False if that fails."""
         try:
-            first_segment = self.node.snapshots.restore(self.snapshots.names(), self.snapshots.content, self._damaged)
+            first_segment = self.node.storage.snapshots.restore(
+                self.snapshots.names(), self.snapshots.content, self._damaged
+            )
             covered = [ALL_SLOTS if group.absent else group.replica.prefix for group in self.node.groups]
             covered += [Slot(0)] * GROUPS_MAX  # the log may mention further groups
             self.cluster.count("snapshot_restarts", any(covered))
@@ -290,7 +292,7 @@ class Process:
     def knocked(self, peer: NodeId) -> None:
         """Handle a connection from a node that is unknown here. Simulated links need no address."""
         with suppress(CorgiError):  # it was removed
-            self.node.roster.knocked(peer, ("", 0))
+            self.node.membership.roster.knocked(peer, ("", 0))
 
     def synced(self, records: Sequence[LogRecord]) -> None:
         """Report records as durable."""
@@ -375,7 +377,7 @@ class Process:
                 note(self.name, (sender, part.TYPE, part, len(content)))
                 if isinstance(part, Accepted):
                     self.cluster.ledger.votes.heard(sender, part)
-                elif isinstance(part, Rejoined) and self.node.identity.recovers(part.group):
+                elif isinstance(part, Rejoined) and self.node.recovery.identity.recovers(part.group):
                     self.cluster.ledger.granted(self.id, part)
             return self.node.peer_message(sender, message, payload)
         if call == "log_synced":  # it was recorded when it happened
@@ -406,13 +408,13 @@ class Process:
     def _check_services(self) -> None:
         """Poll all services, which the node does not, and report one whose work or deadline it does not know."""
         self.cluster.findings.tally.judged["forgotten-work"] += 1
-        for name in self.node.agenda.forgotten():
+        for name in self.node.requests.agenda.forgotten():
             self.cluster.findings.violate("forgotten-work", f"node {self.id}: {name} was not woken", Focus(self.id))
 
     def check_heartbeat(self) -> None:
         """Check all entries, and report a Paxos group that was skipped although it has changed or has timers."""
-        self.cluster.ledger.messages.beaten(self, self.node.lead_table.changes(0)[1])
-        for group in self.node.lead_table.forgotten():
+        self.cluster.ledger.messages.beaten(self, self.node.heartbeats.table.changes(0)[1])
+        for group in self.node.heartbeats.table.forgotten():
             text = f"node {self.id}: group {group} rests, but has changed"
             self.cluster.findings.violate("forgotten-work", text, Focus(self.id, group))
 
@@ -428,7 +430,7 @@ class Process:
         """Report a deadline that stays in the past, or endless work, which would make a real node spin."""
         self._hurried += 1
         if self._hurried >= (WORKING_TURNS if deadline == self._armed_at else RESTLESS_TURNS):
-            owner, ago_s = self.node.agenda.owner_of(deadline), self._armed_at - deadline
+            owner, ago_s = self.node.requests.agenda.owner_of(deadline), self._armed_at - deadline
             text = f"node {self.id}: {self._hurried} turns with an expired deadline of {owner}, {ago_s:.3f} s ago"
             self.cluster.findings.violate("restless", text, Focus(self.id))
 

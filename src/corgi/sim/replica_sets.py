@@ -58,7 +58,7 @@ class SetChanges:
         else:
             return
         try:
-            process.node.replica_sets.change(group, nodes)
+            process.node.membership.replica_sets.change(group, nodes)
             self._cluster.count("set_changes_asked")
         except CorgiError as error:
             self._cluster.count(f"set_changes_refused {error.code}")

@@ -69,7 +69,7 @@ def test_term_is_recorded_once_the_level_allows_it() -> None:
     rounds(2, one)
     groups = world.cluster.nodes[world.any()].groups
     assert not any(group.machine.cursors.coordinators.by_home for group in groups)
-    world.cluster.nodes[world.any()].levels.raise_now(())
+    world.cluster.nodes[world.any()].membership.levels.raise_now(())
     for _ in range(20):
         rounds(1, one)
         world.cluster.run(0.2)
@@ -84,7 +84,7 @@ def test_paxos_group_below_the_level_is_fenced_later() -> None:
     for machine in behind:
         machine.level = levels.Level(levels.FENCED_CLAIMS - 1)
     for node in world.cluster.nodes.values():
-        node.levels._check_at = float("inf")
+        node.membership.levels._check_at = float("inf")
     one = Member(world, "one")
     rounds(2, one)
     assert len(one.held) == PARTITIONS
@@ -126,7 +126,7 @@ def test_coordinator_overtakes_the_terms_of_lost_ballots(lost_ballots: int) -> N
     log[kept:] = [Hole(0, 0, 0, "damaged"), *(record for record in log[kept:] if record.group != world.home)]
     cluster.accept_lost_votes = True
     restart()
-    assert cluster.nodes[node].identity.given_up
+    assert cluster.nodes[node].recovery.identity.given_up
     two = Member(world, "two")
     rounds(2 + lost_ballots, two)
     assert len(two.held) == PARTITIONS

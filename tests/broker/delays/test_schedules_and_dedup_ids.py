@@ -83,7 +83,7 @@ def test_a_replica_restores_both_tables_from_a_snapshot_and_uses_them(monkeypatc
         world.ask(once(dedup_id=b"%d" % number, window_ms=9 * HOUR_MS), BATCH)
     world.run(1.5, step=0.025)
     for member in (first, third):
-        world.nodes[member].snapshots.demand(GROUP)
+        world.nodes[member].storage.snapshots.demand(GROUP)
     world.run(2.0, step=0.025)
     for member in (first, third):
         world.heal(behind, member)

@@ -29,7 +29,7 @@ def heartbeats(cluster: Cluster, sender: NodeId = ONE, to: NodeId = TWO) -> list
 
 def assert_tables_agree(cluster: Cluster) -> None:
     for sender, node in cluster.nodes.items():
-        entries = {lead.group: lead for lead in node.lead_table.changes(0)[1]}
+        entries = {lead.group: lead for lead in node.heartbeats.table.changes(0)[1]}
         assert len(entries) == GROUPS
         for peer in cluster.nodes.keys() - {sender}:
             assert cluster.nodes[peer].detector.peers[sender].leads == entries
@@ -89,7 +89,7 @@ def test_release_without_versions_always_gets_all_entries(cluster: Cluster, monk
 
     def as_earlier_release(sender, to, frame, payload) -> None:
         if sender == TWO and isinstance(frame, Heartbeat):
-            frame = replace(frame, leads=cluster.nodes[TWO].lead_table.changes(0)[1], version=0, since=0, known=0)
+            frame = replace(frame, leads=cluster.nodes[TWO].heartbeats.table.changes(0)[1], version=0, since=0, known=0)
         post(sender, to, frame, payload)
 
     monkeypatch.setattr(cluster, "post", as_earlier_release)

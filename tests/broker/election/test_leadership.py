@@ -62,7 +62,7 @@ def test_writes_continue_while_the_leaders_disk_pauses(monkeypatch: pytest.Monke
     wal, since = cluster.wals[ONE], cluster.clock.time
     wal.held = True
     if not hands_over:  # like a node of an earlier release
-        monkeypatch.setattr(cluster.nodes[ONE].leadership, "check", lambda _: None)
+        monkeypatch.setattr(cluster.nodes[ONE].election.leadership, "check", lambda _: None)
     monkeypatch.setattr(wal, "unsynced_age", lambda: cluster.clock.time - since)
     for member in (ONE, TWO):
         out = cluster.submit(member, encode_batch([(None, b"v", (), 1)]))

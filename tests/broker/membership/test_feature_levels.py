@@ -19,7 +19,7 @@ RELEASE_0_2 = 4
 
 
 def noted(cluster: Cluster) -> list[int]:
-    return [cluster.nodes[node].levels.noted if node in cluster.nodes else 0 for node in cluster.members]
+    return [cluster.nodes[node].membership.levels.noted if node in cluster.nodes else 0 for node in cluster.members]
 
 
 def applied(cluster: Cluster) -> set[int]:
@@ -42,7 +42,7 @@ def test_a_node_of_the_old_release_holds_the_level_back_and_is_named() -> None:
     cluster.run(10.0)
     assert applied(cluster) == {levels.FIRST}
     with pytest.raises(CorgiError, match="node 3 runs a release") as refused:
-        cluster.nodes[ONE].levels.raise_now(())
+        cluster.nodes[ONE].membership.levels.raise_now(())
     assert refused.value.code == "unsupported-version"
     assert not any(isinstance(message, FeatureLevel) and to == THREE for _, to, message in cluster.log)
 
@@ -53,8 +53,8 @@ def test_permanently_lost_member_is_not_awaited() -> None:
     cluster.kill(THREE)
     cluster.run(1.0)
     with pytest.raises(CorgiError, match="node 3"):
-        cluster.nodes[ONE].levels.raise_now(())
-    cluster.nodes[ONE].levels.raise_now((THREE,))
+        cluster.nodes[ONE].membership.levels.raise_now(())
+    cluster.nodes[ONE].membership.levels.raise_now((THREE,))
     cluster.run(3.0)
     assert noted(cluster) == [levels.NEWEST, levels.NEWEST, 0]
     assert applied(cluster) == {levels.NEWEST}
@@ -68,7 +68,7 @@ def test_no_group_rises_before_every_member_has_noted_the_level() -> None:
     cluster = Cluster()
     cluster.run(1.0)
     cluster.filter = lambda _, to, message: not (isinstance(message, FeatureLevel) and to == THREE)
-    cluster.nodes[ONE].levels.raise_now(())
+    cluster.nodes[ONE].membership.levels.raise_now(())
     cluster.run(5.0)
     assert noted(cluster) == [levels.NEWEST, levels.NEWEST, levels.FIRST]
     assert applied(cluster) == {levels.FIRST}
@@ -84,7 +84,7 @@ def test_lost_level_announcement_is_repeated() -> None:
     cluster = Cluster()
     cluster.run(1.0)
     cluster.filter = lambda _, to, message: not (isinstance(message, FeatureLevel) and to == ONE)
-    cluster.nodes[ONE].levels.raise_now(())
+    cluster.nodes[ONE].membership.levels.raise_now(())
     cluster.run(2.0)
     assert noted(cluster) == [levels.NEWEST] * 3
     cluster.filter = lambda *_: True
@@ -95,7 +95,7 @@ def test_lost_level_announcement_is_repeated() -> None:
 def test_failed_level_write_is_retried() -> None:
     cluster = Cluster(nodes=1)
     cluster.run(1.0)
-    levels_of_one = cluster.nodes[ONE].levels
+    levels_of_one = cluster.nodes[ONE].membership.levels
     note = levels_of_one.note
 
     def full(*_: object) -> None:
@@ -113,7 +113,7 @@ def test_failed_level_write_is_retried() -> None:
 def test_node_stops_at_an_unknown_level(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = Cluster(nodes=1)
     cluster.run(1.0)
-    cluster.nodes[ONE].levels.raise_now(())
+    cluster.nodes[ONE].membership.levels.raise_now(())
     newest = levels.NEWEST
     monkeypatch.setattr(levels, "NEWEST", levels.FIRST)
     with pytest.raises(CorgiError, match=f"is at feature level {newest}") as stopped:
@@ -143,7 +143,7 @@ def test_a_member_named_as_gone_for_one_level_is_awaited_for_the_next() -> None:
     cluster = at_level_2(Cluster(rise_after_s=2.0, versions={THREE: RELEASE_0_2}), gone=(THREE,))
     cluster.run(10.0)
     assert noted(cluster) == [2] * 3
-    assert cluster.nodes[ONE].levels.gauges()["feature_level_rises_in_s"] == -1
+    assert cluster.nodes[ONE].membership.levels.gauges()["feature_level_rises_in_s"] == -1
 
 
 def test_a_cluster_at_level_2_rises_to_the_newest() -> None:
@@ -159,10 +159,10 @@ def test_a_node_that_hosts_no_group_learns_the_level_of_each() -> None:
     outsider = cluster.nodes[NodeId(4)]
     cluster.run(3.0)
     assert not any(group.held for group in outsider.groups)
-    assert outsider.levels.gauges()["feature_level"] == 2
-    outsider.levels.raise_now(())
+    assert outsider.membership.levels.gauges()["feature_level"] == 2
+    outsider.membership.levels.raise_now(())
     cluster.run(3.0)
-    assert outsider.levels.gauges()["feature_level"] == outsider.meta.level == levels.NEWEST
+    assert outsider.membership.levels.gauges()["feature_level"] == outsider.meta.level == levels.NEWEST
 
 
 def bootstrapped(*members: NodeId) -> Cluster:
@@ -179,10 +179,10 @@ def bootstrapped(*members: NodeId) -> Cluster:
 @pytest.mark.parametrize("members", [(ONE, TWO, THREE), (ONE, THREE)])
 def test_a_new_cluster_has_all_features_as_soon_as_it_has_a_majority(members: tuple[NodeId, ...]) -> None:
     cluster = bootstrapped(*members)
-    assert cluster.nodes[ONE].levels.founding
+    assert cluster.nodes[ONE].membership.levels.founding
     cluster.run(0.8)
     assert applied(cluster) == {levels.NEWEST}
-    assert not cluster.nodes[ONE].levels.founding
+    assert not cluster.nodes[ONE].membership.levels.founding
 
 
 def test_a_missing_level_names_the_remedy_unless_it_is_being_activated() -> None:

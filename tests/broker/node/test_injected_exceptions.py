@@ -92,7 +92,7 @@ def broken(*hooks: Hook) -> Iterator[None]:
 
 def hooks_by_service(node):
     hooks = [(name, hook) for name, hooks in node.requests.hooks.items() for hook in hooks]
-    hooks += [(name, hook) for name, by_rank in node.agenda.hooks.items() for hook in by_rank.values()]
+    hooks += [(name, hook) for name, by_rank in node.requests.agenda.hooks.items() for hook in by_rank.values()]
     hooks += [("periodic", hook) for hook in node.maintenance.periodic]
     hooks.append(("flush", node.maintenance.step))
     by_service = {}
@@ -120,8 +120,8 @@ def trigger(node, name):
             node.maintenance._check_at = 0.0
             node.advance()
         case _:
-            node.agenda.patrol_at = 0.0
-            node.agenda.ready.update(node.agenda.hooks["next_deadline"])
+            node.requests.agenda.patrol_at = 0.0
+            node.requests.agenda.ready.update(node.requests.agenda.hooks["next_deadline"])
             node.services.compaction.has_steps = True
             getattr(node, name)()
 

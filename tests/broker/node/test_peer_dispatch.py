@@ -15,13 +15,15 @@ OTHER_CONNECTIONS = {m.Heartbeat, m.HeartbeatReply, m.PeerHello, m.Knock}
 
 def test_every_data_message_has_a_handler() -> None:
     node = Cluster(groups=1).nodes[NodeId(1)]
-    assert {*node.dispatch._handlers, m.Round} == set(m.PEER_TYPES.values()) - OTHER_CONNECTIONS
+    assert {*node.peer_events.dispatch._handlers, m.Round} == set(m.PEER_TYPES.values()) - OTHER_CONNECTIONS
 
 
 def test_two_parts_cannot_register_for_one_type() -> None:
     node = Cluster(groups=1).nodes[NodeId(1)]
     with pytest.raises(InvariantError, match="only one part"):
-        PeerDispatch(node, node.local_groups, node.identity.unsynced_votes, (node.repairs, node.repairs))
+        PeerDispatch(
+            node, node.local_groups, node.recovery.identity.unsynced_votes, (node.storage.repairs, node.storage.repairs)
+        )
 
 
 @pytest.mark.parametrize("group", [GroupId(-1), GroupId(99)])
@@ -29,4 +31,4 @@ def test_message_for_unknown_group_is_malformed(group: GroupId) -> None:
     node = Cluster(groups=1).nodes[NodeId(1)]
     for message in m.Commit(group, Ballot(1), Slot(1)), m.ReadSlot(group, Slot(1)), m.Rejoin(group, 1):
         with pytest.raises(CorgiError, match="does not exist"):
-            node.dispatch.received(NodeId(2), message, memoryview(b""))
+            node.peer_events.dispatch.received(NodeId(2), message, memoryview(b""))

@@ -115,7 +115,7 @@ async def test_unresolved_name_is_reported(virtual_cluster) -> None:
 
 async def test_blocked_log_output_is_a_warning(virtual_cluster) -> None:
     mq = await connect(virtual_cluster)
-    node_of(virtual_cluster, 2).progress.machine = MachineReading(output={"output_blocked": 1.0})
+    node_of(virtual_cluster, 2).election.progress.machine = MachineReading(output={"output_blocked": 1.0})
     assert "node 2" in (await findings(mq))["log-output-blocked"]
 
 
@@ -136,7 +136,11 @@ async def test_sound_node_does_not_rest_when_the_links_of_a_peer_recover_one_by_
     await publish_for(mq, 1)
     virtual_cluster.nodes.network.repair(NodeId(1), NodeId(3))
     await publish_for(mq, 2)
-    assert [node_of(virtual_cluster, number).progress.vitals.resting for number in (1, 2, 3)] == [True, False, False]
+    assert [node_of(virtual_cluster, number).election.progress.vitals.resting for number in (1, 2, 3)] == [
+        True,
+        False,
+        False,
+    ]
 
 
 async def test_stall_ends_when_the_peer_goes_back_to_an_older_release(virtual_cluster, monkeypatch) -> None:
@@ -144,7 +148,7 @@ async def test_stall_ends_when_the_peer_goes_back_to_an_older_release(virtual_cl
     network = virtual_cluster.nodes.network
     network.defects[1, 2] = DROPS_LARGE_PACKETS
     await publish_for(mq, 1.5)
-    progress = node_of(virtual_cluster, 1).progress
+    progress = node_of(virtual_cluster, 1).election.progress
     assert progress.vitals.impairments
     beat = network.beat
 
@@ -218,12 +222,16 @@ async def test_only_the_impaired_node_strands_clients(virtual_cluster, kind: str
     network.options = replace(network.options, break_after_max=1e6)  # silent links stay connected
     limp(virtual_cluster, kind)
     await publish_for(mq, 2.5)
-    assert [node_of(virtual_cluster, node).progress.strands_clients for node in (1, 2, 3)] == [True, False, False]
+    assert [node_of(virtual_cluster, node).election.progress.strands_clients for node in (1, 2, 3)] == [
+        True,
+        False,
+        False,
+    ]
 
 
 async def test_shortage_of_descriptors_is_not_reported_as_a_full_disk(virtual_cluster) -> None:
     mq = await connect(virtual_cluster)
-    node_of(virtual_cluster, 2).progress.machine = MachineReading(out_of_files=True)
+    node_of(virtual_cluster, 2).election.progress.machine = MachineReading(out_of_files=True)
     await asyncio.sleep(1)
     replies = await mq.status()
     for reply in replies:
@@ -247,4 +255,4 @@ async def test_survivor_of_two_crashes_keeps_its_clients(virtual_cluster) -> Non
     for node in (2, 3):
         virtual_cluster.nodes.kill(NodeId(node))
     await asyncio.sleep(2)
-    assert not node_of(virtual_cluster, 1).progress.strands_clients
+    assert not node_of(virtual_cluster, 1).election.progress.strands_clients

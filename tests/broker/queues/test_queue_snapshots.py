@@ -29,7 +29,7 @@ def test_a_replica_that_installed_a_snapshot_delivers_what_cleanup_has_left(monk
     world.done(*[offset for offset in range(330) if offset not in stuck])
     world.run(3.5, step=0.025)
     for member in (first, third):
-        world.nodes[member].snapshots.demand(GROUP)
+        world.nodes[member].storage.snapshots.demand(GROUP)
     world.run(2.0, step=0.025)
     for member in (first, third):
         world.heal(behind, member)
@@ -64,7 +64,7 @@ def test_controls_survive_a_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
         world.ask(ControlQueues(TOPIC, 0, "app", ControlChange(paused=True, key=key, rate="5/s")))
     world.run(3.5, step=0.025)
     for member in (first, third):
-        world.nodes[member].snapshots.demand(GROUP)
+        world.nodes[member].storage.snapshots.demand(GROUP)
     world.run(2.0, step=0.025)
     for member in (first, third):
         world.heal(behind, member)

@@ -50,7 +50,7 @@ def test_isolated_leader_attaches_no_worker() -> None:
 def test_queue_topic_creation_waits_for_the_feature_level() -> None:
     world, client = Cluster(nodes=3, groups=1, rise_after_s=0.5), Connection()
     node = world.nodes[NodeId(1)]
-    while node.levels.noted < levels.QUEUES:
+    while node.membership.levels.noted < levels.QUEUES:
         world.run(0.005)
     assert node.groups[0].machine.level < levels.QUEUES
     message = CreateTopic("inbox", 1, {"queues": "true"}, "", -1, 5000)

@@ -19,7 +19,7 @@ def test_promises_and_open_votes_are_rewritten_after_lost_records() -> None:
     node, wal = cluster.nodes[TWO], cluster.wals[TWO]
     acceptor, slot = node.groups[G].replica.acceptor, Slot(node.groups[G].replica.prefix + 2)
     acceptor.votes[slot] = Vote(acceptor.promised, b"value", durable=True)
-    node.identity.reaffirm()
+    node.recovery.identity.reaffirm()
     wal.sync()
     assert votes_on(wal)[-1] == (acceptor.promised, slot)
     assert [record.kind for record in wal.durable[-4:]] == [
@@ -41,7 +41,7 @@ def test_rewrite_waits_for_the_value_of_every_open_vote() -> None:
     node = cluster.nodes[TWO]
     acceptor, slot = node.groups[G].replica.acceptor, Slot(node.groups[G].replica.prefix + 2)
     acceptor.votes[slot] = Vote(acceptor.promised, None, durable=True)
-    node.identity.reaffirm()
+    node.recovery.identity.reaffirm()
     cluster.run(2.5)
     assert "reaffirmed" not in node.counters
     acceptor.forget_chosen(slot)
@@ -59,7 +59,7 @@ def replaced(cluster: Cluster) -> tuple[list[LogRecord], list[LogRecord]]:
     cluster.incarnations[TWO] = b"n" * 16
     cluster.start(TWO, wiped=True, recovering=True)
     cluster.run(3.0)
-    assert cluster.nodes[TWO].identity.voting
+    assert cluster.nodes[TWO].recovery.identity.voting
     return before
 
 
@@ -79,7 +79,7 @@ def test_node_with_an_old_disk_casts_no_doubt_on_a_newer_one() -> None:
         restart(cluster, *order)
         cluster.run(4.0)
         assert [cluster.nodes[member].counters.get("recoveries", 0) for member in (ONE, TWO, THREE)] == [1, 0, 0]
-        assert all(node.identity.voting for node in cluster.nodes.values())
+        assert all(node.recovery.identity.voting for node in cluster.nodes.values())
 
 
 def test_votes_reveal_a_peers_newer_disk() -> None:
@@ -91,7 +91,7 @@ def test_votes_reveal_a_peers_newer_disk() -> None:
     cluster.kill(TWO)
     cluster.start(TWO)
     cluster.run(2.0)
-    assert cluster.nodes[TWO].identity.voting
+    assert cluster.nodes[TWO].recovery.identity.voting
     assert "recoveries" not in cluster.nodes[TWO].counters
 
 
@@ -101,11 +101,11 @@ def test_replaced_disk_is_detected_by_nodes_that_start_with_it() -> None:
     cluster.wals[TWO].durable, cluster.incarnations[TWO] = list(old), bytes([TWO]) * 16
     restart(cluster, TWO, ONE)
     cluster.run(2.0)
-    assert [cluster.nodes[member].identity.voting for member in (ONE, TWO)] == [True, False]
+    assert [cluster.nodes[member].recovery.identity.voting for member in (ONE, TWO)] == [True, False]
     cluster.start(THREE)
     cluster.run(4.0)
     assert [cluster.nodes[member].counters.get("recoveries", 0) for member in (ONE, TWO, THREE)] == [0, 1, 0]
-    assert all(node.identity.voting for node in cluster.nodes.values())
+    assert all(node.recovery.identity.voting for node in cluster.nodes.values())
 
 
 def know_other_disks(cluster: Cluster, *members: NodeId) -> None:
@@ -113,7 +113,7 @@ def know_other_disks(cluster: Cluster, *members: NodeId) -> None:
     for one in members:
         for other in members:
             if one != other:
-                cluster.nodes[one].identity.peer_disks.of[other].incarnation = b"x" * 16
+                cluster.nodes[one].recovery.identity.peer_disks.of[other].incarnation = b"x" * 16
 
 
 def test_mutual_disk_mismatch_does_not_deadlock() -> None:
@@ -122,9 +122,9 @@ def test_mutual_disk_mismatch_does_not_deadlock() -> None:
     restart(cluster, THREE, ONE, TWO)
     know_other_disks(cluster, ONE, TWO)
     cluster.run(3.0)
-    assert [cluster.nodes[member].identity.voting for member in (ONE, TWO, THREE)] == [False, False, True]
+    assert [cluster.nodes[member].recovery.identity.voting for member in (ONE, TWO, THREE)] == [False, False, True]
     cluster.run(6.0)
-    assert all(node.identity.voting for node in cluster.nodes.values())
+    assert all(node.recovery.identity.voting for node in cluster.nodes.values())
 
 
 def test_node_with_the_older_disk_recovers() -> None:
@@ -135,10 +135,11 @@ def test_node_with_the_older_disk_recovers() -> None:
         cluster.kill(member)
         cluster.start(member)
     know_other_disks(cluster, ONE, TWO)
-    cluster.nodes[THREE].identity.peer_disks.of[TWO].incarnation = b""  # node 3 never learned which disk it has
+    disks = cluster.nodes[THREE].recovery.identity.peer_disks
+    disks.of[TWO].incarnation = b""  # node 3 never learned which disk it has
     cluster.run(12.0)
     assert [cluster.nodes[member].counters.get("recoveries", 0) for member in (ONE, TWO)] == [0, 1]
-    assert all(node.identity.voting for node in cluster.nodes.values())
+    assert all(node.recovery.identity.voting for node in cluster.nodes.values())
 
 
 def test_recovering_group_does_not_wait_for_a_damaged_vote() -> None:
@@ -148,8 +149,8 @@ def test_recovering_group_does_not_wait_for_a_damaged_vote() -> None:
     node = cluster.nodes[TWO]
     acceptor = node.groups[1].replica.acceptor
     acceptor.votes[Slot(node.groups[1].replica.prefix + 2)] = Vote(acceptor.promised, None, durable=True)
-    node.identity.reaffirm()
+    node.recovery.identity.reaffirm()
     assert "reaffirmed" not in node.counters
     acceptor.voting = False
-    node.identity.reaffirm()
+    node.recovery.identity.reaffirm()
     assert node.counters["reaffirmed"] == 1

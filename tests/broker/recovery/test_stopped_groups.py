@@ -100,10 +100,10 @@ async def test_stopped_group_retains_a_bounded_log(virtual_cluster, has_snapshot
     node = node_of(virtual_cluster, 1)
     await mq.publish(topic, b"first")
     if has_snapshot:
-        node.snapshots.demand(GROUP)
-        await eventually(lambda: node.snapshots.durable[GROUP])
+        node.storage.snapshots.demand(GROUP)
+        await eventually(lambda: node.storage.snapshots.durable[GROUP])
     await mq.publish(topic, b"second")
-    assert (node.snapshots.durable[GROUP] is not None) == has_snapshot
+    assert (node.storage.snapshots.durable[GROUP] is not None) == has_snapshot
     with pytest.MonkeyPatch.context() as patch:
         poison(patch)
         await stop_everywhere(await connect(virtual_cluster), virtual_cluster, topic)
@@ -114,7 +114,7 @@ async def test_stopped_group_retains_a_bounded_log(virtual_cluster, has_snapshot
             await asyncio.sleep(0.1)
             most_segments = max(most_segments, len(node.wal.segments()))
         assert most_segments < 20
-        assert node.snapshots.durable[GROUP].slot < stopped_at
+        assert node.storage.snapshots.durable[GROUP].slot < stopped_at
         await restart_all(virtual_cluster)
         assert node_of(virtual_cluster, 1).groups[GROUP].stopped_at == stopped_at
     await restart_all(virtual_cluster)
@@ -128,4 +128,4 @@ async def test_metadata_group_stops_the_node(virtual_cluster, monkeypatch):
     with monkeypatch.context() as patch:
         patch.setattr(node.groups[0].machine, "apply", raise_injected)
         with pytest.raises(InjectedError):
-            node.applier.apply(0, node.groups[0].machine.applied + 1, b"")
+            node.replication.applier.apply(0, node.groups[0].machine.applied + 1, b"")

@@ -87,7 +87,7 @@ def test_members_with_lost_disks_continue_with_the_others(lost: int) -> None:
     made.run(5.0)
     assert all(node.groups[MEMORY].replica.acceptor.voting for node in made.nodes.values())
     for node in replaced:
-        (loss,) = made.nodes[node].identity.given_up
+        (loss,) = made.nodes[node].recovery.identity.given_up
         assert "the disk was replaced" in loss
     assert put(made, first, b"after")
     assert len(made.prefixes(MEMORY)) == 1
@@ -95,7 +95,7 @@ def test_members_with_lost_disks_continue_with_the_others(lost: int) -> None:
 
 def snapshot_of(made: Cluster, group: Group) -> dict[SnapshotName, bytes]:
     capture = Capture(group.machine)
-    pieces = made.nodes[NodeId(1)].snapshots._pieces(group, capture, group.machine.level, None)
+    pieces = made.nodes[NodeId(1)].storage.snapshots._pieces(group, capture, group.machine.level, None)
     content = b"".join(bytes(chunk) for piece in pieces if piece is not None for chunk in piece)
     capture.end()
     return {SnapshotName(group.id, group.machine.applied, 1): content}
@@ -186,7 +186,7 @@ def test_replaced_members_old_memory_group_state_is_discarded(longer: bool, cras
     if crash:
         made.filter = lambda _sender, _to, message: type(message).__name__ != "Rejoined"
         made.run(1.0)
-        assert made.nodes[a].identity.unsynced_votes.suspects
+        assert made.nodes[a].recovery.identity.unsynced_votes.suspects
         made.filter = lambda *_: True
         made.kill(a)
         made.start(a, snapshots=snapshot)
@@ -217,7 +217,7 @@ def test_disk_keeps_its_state_until_the_others_no_longer_need_it() -> None:
     made.run(0.5)
     made.kill(a)
     made.kill(c)
-    made.nodes[b].identity.peer_disks.of[c].incarnation = b"another one"
+    made.nodes[b].recovery.identity.peer_disks.of[c].incarnation = b"another one"
     made.start(c)
     made.run(2.0)
     assert not made.nodes[c].groups[MEMORY].replica.acceptor.voting
@@ -248,7 +248,7 @@ def test_another_node_leads_memory_groups_while_their_leader_is_in_doubt() -> No
     made.start(two)
     made.run(2.0)
     assert put(made, two, b"behind")
-    assert [made.nodes[node].identity.unsynced_votes.bars for node in members] == [False] * 3
+    assert [made.nodes[node].recovery.identity.unsynced_votes.bars for node in members] == [False] * 3
     made.run(6.0)
     assert made.leader(MEMORY) == two, "it has recovered, and the interim leader has handed over"
 
@@ -306,8 +306,8 @@ def test_a_leader_does_not_reuse_the_ballot_of_its_lost_disk_after_its_durable_g
         made.start(node)
     replace_disk(made, leader)
     made.run(3.0)
-    assert made.nodes[leader].identity.voting
-    assert made.nodes[leader].identity.recovers(MEMORY)
+    assert made.nodes[leader].recovery.identity.voting
+    assert made.nodes[leader].recovery.identity.recovers(MEMORY)
     made.accepting.update(made.members)
     made.kill(leader)
     acceptor = made.start(leader).groups[MEMORY].replica.acceptor

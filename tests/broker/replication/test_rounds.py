@@ -121,7 +121,7 @@ def test_waiting_values_are_bounded(cluster: Watched) -> None:
     _, spare = cluster.followers()
     for _ in range(20):
         cluster.write(1, size=SMALL_ACCEPT_BYTES // 2)
-        waiting = cluster.nodes[LEADER].rounds.waiting.get(spare)
+        waiting = cluster.nodes[LEADER].replication.rounds.waiting.get(spare)
         assert waiting is None or waiting.bytes < ROUND_BYTES_MAX
     assert any(to == spare for _, to, _ in cluster.frames)
     assert any(sender == spare for sender, _, _ in cluster.frames), "its votes keep the leader's window open"

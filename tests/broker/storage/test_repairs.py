@@ -27,7 +27,7 @@ def cluster_with_a_missing_value(*, covered: Slot) -> Cluster:
     node.values.tail.discard(G, S)
     node.values.covered[G] = covered
     node.values.absent(G, S)
-    assert node.repairs.wanted == 1
+    assert node.storage.repairs.wanted == 1
     return cluster
 
 
@@ -39,7 +39,7 @@ def test_value_missing_at_startup_is_requested() -> None:
     cluster = cluster_with_a_missing_value(covered=Slot(0))
     cluster.run(0.3)
     assert asked(cluster)
-    assert cluster.nodes[TWO].repairs.wanted == 0
+    assert cluster.nodes[TWO].storage.repairs.wanted == 0
 
 
 def test_value_superseded_by_a_snapshot_is_no_longer_missing() -> None:
@@ -47,8 +47,8 @@ def test_value_superseded_by_a_snapshot_is_no_longer_missing() -> None:
     cluster = cluster_with_a_missing_value(covered=S)
     cluster.run(0.3)
     assert not asked(cluster)
-    assert cluster.nodes[TWO].repairs.wanted == 0
-    assert cluster.nodes[TWO].repairs.lost == []
+    assert cluster.nodes[TWO].storage.repairs.wanted == 0
+    assert cluster.nodes[TWO].storage.repairs.lost == []
 
 
 def test_snapshot_is_not_offered_to_a_peer_that_may_hold_a_missing_value() -> None:
@@ -61,26 +61,26 @@ def test_snapshot_is_not_offered_to_a_peer_that_may_hold_a_missing_value() -> No
     cluster.filter = lambda _, to, message: to != TWO
     node = cluster.nodes[TWO]
     applied = node.groups[G].machine.applied
-    node.snapshots.durable[G] = SnapshotName(G, Slot(applied + 10), 1)
+    node.storage.snapshots.durable[G] = SnapshotName(G, Slot(applied + 10), 1)
     freed, damaged = Slot(applied + 1), Slot(applied + 5)
     node.values.tables[G].hold(damaged, 1)
 
     def offered(peer: NodeId) -> bool:
         cluster.log.clear()
-        node.installs.offer(peer, G, freed)
+        node.recovery.installs.offer(peer, G, freed)
         cluster.run(0.0)
         return any(isinstance(message, SnapshotOffer) for _, _, message in cluster.log)
 
     assert offered(ONE)
     node.values.absent(G, damaged)
     assert not offered(ONE)
-    node.repairs.on_slot_read(ONE, SlotRead(G, damaged, found=False), memoryview(b""))
+    node.storage.repairs.on_slot_read(ONE, SlotRead(G, damaged, found=False), memoryview(b""))
     assert offered(ONE)
     assert not offered(THREE)
     for peer in (THREE, ONE, THREE):
-        node.repairs.on_slot_read(peer, SlotRead(G, damaged, found=False), memoryview(b""))
+        node.storage.repairs.on_slot_read(peer, SlotRead(G, damaged, found=False), memoryview(b""))
     assert offered(THREE)
-    assert node.repairs.lost == [(G, damaged)]
+    assert node.storage.repairs.lost == [(G, damaged)]
 
 
 def test_adjacent_missing_values_share_a_request() -> None:
@@ -105,7 +105,7 @@ def test_adjacent_missing_values_share_a_request() -> None:
     assert not asked(cluster), "no value is requested individually"
     stored = cluster.wals[TWO].bytes
     assert {slot: stored[node.values.tables[G].position(slot)] for slot in slots} == values
-    assert node.repairs.wanted == 0
+    assert node.storage.repairs.wanted == 0
 
 
 class _Missing:
@@ -142,7 +142,7 @@ class _Missing:
     def answer(self, peer: NodeId, slots: tuple[Slot, ...]) -> None:
         values = [self.values[slot] for slot in slots]
         told = SlotsRead(G, slots, tuple(len(value) for value in values))
-        self.node.repairs.on_slots_read(peer, told, memoryview(b"".join(values)))
+        self.node.storage.repairs.on_slots_read(peer, told, memoryview(b"".join(values)))
 
 
 def test_slow_transfer_is_not_requested_again() -> None:
@@ -203,7 +203,7 @@ def test_repair_reply_size_is_bounded() -> None:
     for slot in slots:
         node.values.tail.put(G, slot, bytes(100 * KIB))
     cluster.posted.clear()
-    node.repairs.on_read_slots(ONE, ReadSlots(G, slots, (Ballot(0),) * 5), node.groups[G])
+    node.storage.repairs.on_read_slots(ONE, ReadSlots(G, slots, (Ballot(0),) * 5), node.groups[G])
     answers = [message for _, _, message, _ in cluster.posted if isinstance(message, SlotsRead)]
     assert [message.slots for message in answers] == [slots[:3]]
 
@@ -215,13 +215,13 @@ def test_repair_reply_size_is_bounded() -> None:
 def test_malformed_range_request_is_refused(message: ReadSlots) -> None:
     node = Cluster(groups=1).nodes[TWO]
     with pytest.raises(CorgiError, match="malformed-frame"):
-        node.repairs.on_read_slots(ONE, message, node.groups[G])
+        node.storage.repairs.on_read_slots(ONE, message, node.groups[G])
 
 
 @pytest.mark.parametrize("message", [SlotsRead(G, (S,), ()), SlotsRead(G, (S, S), (1, 2)), SlotsRead(G, (S,), (5,))])
 def test_malformed_range_reply_is_refused(message: SlotsRead) -> None:
     with pytest.raises(CorgiError, match="malformed-frame"):
-        Cluster(groups=1).nodes[TWO].repairs.on_slots_read(ONE, message, memoryview(b"four"))
+        Cluster(groups=1).nodes[TWO].storage.repairs.on_slots_read(ONE, message, memoryview(b"four"))
 
 
 def test_votes_in_one_ballot_prove_nothing() -> None:
@@ -234,11 +234,11 @@ def test_votes_in_one_ballot_prove_nothing() -> None:
     node.values.tail.discard(G, S)
     node.values.tables[G].hold(S, 1)
     node.values.faulty[G][S] = Faulty(Position(0), len(value), Ballot(7), proven=False)
-    node.repairs.want(G, S)
-    node.repairs.on_slot_read(ONE, SlotRead(G, S, True, Ballot(7)), memoryview(value))
-    assert node.repairs.wanted == 1
-    node.repairs.on_slot_read(THREE, SlotRead(G, S, True, Ballot(0)), memoryview(other))
-    assert node.repairs.wanted == 0
+    node.storage.repairs.want(G, S)
+    node.storage.repairs.on_slot_read(ONE, SlotRead(G, S, True, Ballot(7)), memoryview(value))
+    assert node.storage.repairs.wanted == 1
+    node.storage.repairs.on_slot_read(THREE, SlotRead(G, S, True, Ballot(0)), memoryview(other))
+    assert node.storage.repairs.wanted == 0
     assert node.values.in_memory(G, S) == other
 
 
@@ -246,7 +246,7 @@ def test_votes_in_one_ballot_prove_nothing() -> None:
 def test_a_value_is_lost_only_after_two_rounds_of_denials(repaired_meanwhile: bool) -> None:
     """The first peer may obtain the value between its own denial and that of the last peer."""
     missing = _Missing(1)
-    [slot], cluster, repairs = missing.slots, missing.cluster, missing.node.repairs
+    [slot], cluster, repairs = missing.slots, missing.cluster, missing.node.storage.repairs
     missing.lose()
     outcomes: list[object] = []
     repairs.want(G, slot, outcomes.append)

@@ -54,13 +54,14 @@ class NodeContext:
         self.started = False
         self.stopping = False
         self.stopped = False
+        self.turns_ended = 0  # commands submitted under the same number leave together
         self.flush_again = False  # there is work that only another ``flush`` does
         self.counters: dict[str, float] = {}
         self.events: deque[tuple[float, str, int, str]] = deque(maxlen=EVENTS_MAX)
         self.scopes = Scopes(self, self._topic_name)
         self.driver = CoroutineDriver(self.later, self.scopes)
-        self._later: list[tuple[Owner, Callable[[], None]]] = []
-        self._wake = clock.now()
+        self.later_calls: list[tuple[Owner, Callable[[], None]]] = []  # see ``later``
+        self.tick_at = clock.now()  # see ``wake_at``
 
     def log_ms(self) -> int:
         """Return the time for the header of a value, or 0 for none."""
@@ -68,12 +69,12 @@ class NodeContext:
 
     def later(self, call: Callable[[], None]) -> None:
         """Run ``call`` at the end of this event loop iteration, in the caller's scope."""
-        self._later.append((self.scopes.current, call))
+        self.later_calls.append((self.scopes.current, call))
 
     def wake_at(self, when: float) -> None:
         """Run the timers of the Paxos groups no later than ``when`` (monotonic seconds)."""
-        if when < self._wake:
-            self._wake = when
+        if when < self.tick_at:
+            self.tick_at = when
 
     def require_level(self, active: Level, needed: Level, feature: str) -> None:
         """Raise the errors of ``levels.require`` unless the ``active`` level of a group allows the feature."""

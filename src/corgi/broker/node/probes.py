@@ -24,16 +24,16 @@ def unready_reasons(node: Node) -> list[str]:
         return ["the node is stopping"]
     if node.counters.get("awaits_founding"):
         return ["the node is waiting for the other members, to found the cluster or to rejoin it"]
-    if blocked := why_blocked(node.options.node, node.progress.vitals.impairments):
+    if blocked := why_blocked(node.options.node, node.election.progress.vitals.impairments):
         return [f"the node {blocked}"]
     groups = _groups_in_use(node)
     if not _has_majority(node, groups):
         return ["the node cannot reach a majority"]
-    if not node.identity.voting:
+    if not node.recovery.identity.voting:
         return ["the node is recovering from its peers and does not vote yet"]
-    if node.levels.founding:
+    if node.membership.levels.founding:
         return ["the new cluster is activating its feature level"]
-    lacking = node.backfill.lacking()
+    lacking = node.recovery.backfill.lacking()
     behind = [g.id for g in groups if g.id in lacking or _newest(node, g) - g.machine.applied > LAG_SLOTS_MAX]
     return [f"the node is catching up in Paxos group {', '.join(map(str, behind))}"] if behind else []
 
@@ -48,7 +48,7 @@ def unsafe_to_stop_reasons(node: Node) -> list[str]:
 
     own = node.options.node
     replicas: dict[int, Sequence[int]] = {group.id: group.replica.replicas for group in groups}
-    reasons = stop_blockers({own}, replicas, trouble, node.progress.impairments())
+    reasons = stop_blockers({own}, replicas, trouble, node.election.progress.impairments())
     left_s = node.counters.get("tls_expires_at_s", math.inf) - node.wall_ms() / 1000
     return reasons + certificate_blockers(own, left_s, rejected=bool(node.counters.get("tls_files_rejected")))
 
@@ -69,7 +69,9 @@ def _groups_in_use(node: Node) -> list[Group]:
 def _has_majority(node: Node, groups: Sequence[Group]) -> bool:
     linked = set(filter(node.detector.linked, node.detector.peers))
     linked -= {
-        impairment.peer for impairment in node.progress.vitals.impairments if impairment.cause == Cause.LINK_SILENT
+        impairment.peer
+        for impairment in node.election.progress.vitals.impairments
+        if impairment.cause == Cause.LINK_SILENT
     }
     if not groups:
         return bool(linked)

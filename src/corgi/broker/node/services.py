@@ -31,12 +31,8 @@ from corgi.broker.groups.object_stores import ObjectStores
 from corgi.broker.groups.values import Values
 from corgi.broker.key_index.lookups import KeyLookups
 from corgi.broker.key_index.service import KeyIndexes
-from corgi.broker.membership.feature_levels import FeatureLevels
-from corgi.broker.membership.loads import GroupLoads
 from corgi.broker.membership.moves import ReplicaMover
-from corgi.broker.membership.replica_sets import ReplicaSets
 from corgi.broker.membership.requests import MembershipRequests
-from corgi.broker.membership.roster import Roster
 from corgi.broker.messages.fetch import Fetches
 from corgi.broker.messages.job_reads import JobReads
 from corgi.broker.messages.job_writes import JobWrites
@@ -45,6 +41,7 @@ from corgi.broker.messages.produce import Produces
 from corgi.broker.messages.producer_expiry import ProducerExpiry
 from corgi.broker.messages.producer_requests import ProducerRequests
 from corgi.broker.messages.subscriptions import Subscriptions
+from corgi.broker.node.parts import MembershipParts
 from corgi.broker.node.supervised_peers import SupervisedPeers
 from corgi.broker.node.supervisor import Supervisor
 from corgi.broker.node_requests import NodeRequests
@@ -131,10 +128,7 @@ class NodeParts(ServiceHost, Protocol):
     disk_space: DiskSpace
     values: Values
     object_stores: ObjectStores
-    levels: FeatureLevels
-    loads: GroupLoads
-    replica_sets: ReplicaSets
-    roster: Roster
+    membership: MembershipParts
     incarnations: dict[NodeId, bytes]
 
     def send(self, peer: NodeId, message: PeerMessage, payload: Buffer = b"") -> None: ...
@@ -159,7 +153,9 @@ class Services:
         self.queries = Queries(node, node.send, self.answers)
         self.producer_names = ProducerNameLog(node, self.queries)
         producers = NewProducers(node, self.queries)
-        self.administration = Administration(node, self.queries, node.options.memory_groups, lambda: node.levels.noted)
+        self.administration = Administration(
+            node, self.queries, node.options.memory_groups, lambda: node.membership.levels.noted
+        )
         self.compaction = Compaction(node, node.values.read)
         self.reclaiming = Reclaiming(node, node.values.read)
         self.chunking = Chunking(
@@ -186,7 +182,7 @@ class Services:
         self.administration.when_opened = self.coordinator.topics_changed
         self.classic = ClassicGroups(node, self.terms)
         self.classic_commits = ClassicCommits(node, self.router, self.queries, self.classic)
-        self.group_configs = configs = GroupConfigs(node, self.queries, lambda: node.levels.noted)
+        self.group_configs = configs = GroupConfigs(node, self.queries, lambda: node.membership.levels.noted)
         self.share_groups = ShareGroups(node, self.terms, self.classic, configs)
         self.consumer_members = ConsumerMembers(node, self.terms, self.classic, self.share_groups, configs)
         self.share_offsets = ShareOffsets(node, self.router, self.queries, self.share_groups, configs)
@@ -232,18 +228,20 @@ class Services:
         offsets = OffsetQueries(node, self.router, self.queries, self.barriers, self.time_lookups)
         self.movers = ReplicaMover(
             node,
-            node.replica_sets.change,
+            node.membership.replica_sets.change,
             node.linked,
             lambda peer: node.disk_space.is_full(peer) or peer in self.memory.full_nodes,
             lambda: self.spools.gauges()["spool_bytes"] > 0,
-            node.loads,
+            node.membership.loads,
         )
-        self.node_requests = NodeRequests(node.status, node.levels.raise_now)
-        membership = MembershipRequests(node, self.barriers, self.movers, node.incarnations, lambda: node.levels.noted)
+        self.node_requests = NodeRequests(node.status, node.membership.levels.raise_now)
+        membership = MembershipRequests(
+            node, self.barriers, self.movers, node.incarnations, lambda: node.membership.levels.noted
+        )
         self.administration.check_memory = self.memory.check
         self.administration.groups_for = membership.groups_for
-        self.administration.load_of = node.loads.of
-        self.administration.preferred_leader = node.roster.preferred_of
+        self.administration.load_of = node.membership.loads.of
+        self.administration.preferred_leader = node.membership.roster.preferred_of
         self.traces = Traces(
             node, self.router, self.barriers, self.producer_names, node.values.read, node.values.in_memory,
             self._holders,
@@ -328,7 +326,7 @@ class Services:
             self.shares,
             self.group_configs,
             self.share_groups,
-            DelayRequests(node, self.router, self.queries, lambda: node.levels.noted),
+            DelayRequests(node, self.router, self.queries, lambda: node.membership.levels.noted),
             self.release,
             EarlyRelease(node, self.router, self.delivering),
             self.deduplication,

@@ -7,18 +7,13 @@ from typing import Protocol
 from corgi.base.ids import NodeId
 from corgi.broker.groups.group import Group
 from corgi.broker.groups.values import Values
-from corgi.broker.membership.feature_levels import FeatureLevels
 from corgi.broker.node.internal_errors import LISTED_MAX, set_aside
+from corgi.broker.node.parts import ElectionParts, MembershipParts, RecoveryParts, StorageParts
 from corgi.broker.node.services import Services
 from corgi.broker.options import NodeOptions
 from corgi.broker.peers.failure_detector import FailureDetector
-from corgi.broker.peers.progress import Progress
-from corgi.broker.recovery.identity import Identity
-from corgi.broker.recovery.stopped_groups import StoppedGroups
 from corgi.broker.service.scopes import Scopes
 from corgi.broker.storage.disk_space import DiskSpace
-from corgi.broker.storage.repair import Repairs
-from corgi.broker.storage.snapshots import Snapshotter
 from corgi.broker.time.timekeeper import Timekeeper
 from corgi.state.catalog import Catalog
 from corgi.wire.messages import GroupStatus, StatusReply
@@ -32,17 +27,15 @@ class StatusSource(Protocol):
     meta: Catalog
     counters: dict[str, float]
     detector: FailureDetector
-    progress: Progress
     disk_space: DiskSpace
     timekeeper: Timekeeper
-    levels: FeatureLevels
-    repairs: Repairs
     values: Values
-    snapshots: Snapshotter
-    identity: Identity
+    storage: StorageParts
+    recovery: RecoveryParts
+    membership: MembershipParts
+    election: ElectionParts
     services: Services
     scopes: Scopes
-    stopped_groups: StoppedGroups
 
     def peer_status(self) -> list[tuple[NodeId, bool, float, float]]: ...
 
@@ -54,9 +47,12 @@ def status_reply(node: StatusSource, uptime_s: float, counters: dict[str, float]
     process = {"process_id": float(options.process_id)} if options.process_id else {}
     disk = {
         "disk_full": float(node.disk_space.full),
-        "disk_new": float(options.recovering and not node.identity.voting),
+        "disk_new": float(options.recovering and not node.recovery.identity.voting),
     }
-    damage = {"values_missing": float(node.repairs.wanted), "values_lost": float(len(node.repairs.lost))}
+    damage = {
+        "values_missing": float(node.storage.repairs.wanted),
+        "values_lost": float(len(node.storage.repairs.lost)),
+    }
     damage["values_counting"] = float(node.values.counting)  # until then, values_to_come is too low
     memory = memory_gauges(node)
     needed = [group for group in groups if memory.get("memory_topics") or not options.is_memory(group.group)]
@@ -71,10 +67,10 @@ def status_reply(node: StatusSource, uptime_s: float, counters: dict[str, float]
         {
             **node.counters,
             **counters,
-            **node.levels.gauges(),
+            **node.membership.levels.gauges(),
             **node.timekeeper.gauges(),
-            **node.snapshots.gauges(),
-            **node.progress.gauges(),
+            **node.storage.snapshots.gauges(),
+            **node.election.progress.gauges(),
             **damage,
             **memory,
             **node.services.memory.counters(),
@@ -83,9 +79,9 @@ def status_reply(node: StatusSource, uptime_s: float, counters: dict[str, float]
             **process,
             "loop_late_share": node.detector.stalls.own_share,
         },
-        tuple(node.repairs.lost_ranges(node.services.object_storage.declared_lost())),
-        tuple(node.progress.impairments()),
-        tuple(set_aside(node.scopes, node.groups, node.stopped_groups.causes)[:LISTED_MAX]),
+        tuple(node.storage.repairs.lost_ranges(node.services.object_storage.declared_lost())),
+        tuple(node.election.progress.impairments()),
+        tuple(set_aside(node.scopes, node.groups, node.recovery.stopped_groups.causes)[:LISTED_MAX]),
     )
 
 
@@ -117,8 +113,10 @@ def memory_gauges(node: StatusSource) -> dict[str, float]:
         return {}
     return {
         "memory_groups": float(options.memory_groups),
-        "memory_groups_in_doubt": float(sum(node.groups[g].held and node.identity.recovers(g) for g in options.memory)),
-        "memory_log_bytes_held": float(node.snapshots.held_in_doubt(node.identity.recovers)),
+        "memory_groups_in_doubt": float(
+            sum(node.groups[g].held and node.recovery.identity.recovers(g) for g in options.memory)
+        ),
+        "memory_log_bytes_held": float(node.storage.snapshots.held_in_doubt(node.recovery.identity.recovers)),
         "memory_topics": float(sum(options.is_memory(topic.first) for topic in topics.by_id.values())),
     }
 

@@ -63,7 +63,7 @@ class Exceptions(Scenario):
             self._trap_command(node)
         elif self.chance.random() < IN_HOOK_SHARE:
             hooks = [hook for hooks in node.requests.hooks.values() for hook in hooks]
-            hooks += [hook for by_rank in node.agenda.hooks.values() for hook in by_rank.values()]
+            hooks += [hook for by_rank in node.requests.agenda.hooks.values() for hook in by_rank.values()]
             hook = self.chance.choice([*hooks, *node.maintenance.periodic, *node.requests.handlers.values()])
             self._trap(node, hook, "call", skipped=0)
         else:

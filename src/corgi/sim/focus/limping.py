@@ -149,7 +149,7 @@ class Limping(Scenario):
         if not self._leaders or self._leaders[-1][1] != leaders:
             self._leaders.append((self.world.now, leaders))
         if self.world.now > self._began_at + SETTLED_AFTER_S:
-            self._reported.update(*[node.progress.impairments() for node in nodes])
+            self._reported.update(*[node.election.progress.impairments() for node in nodes])
 
     def verify(self) -> None:
         since = self._began_at + (0.0 if self._everywhere else SETTLED_AFTER_S)

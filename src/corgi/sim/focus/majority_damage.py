@@ -93,7 +93,7 @@ class MajorityDamage(Scenario):
             self._write(self.chance.choice(others))
             await asyncio.sleep(WRITE_S)
         for process in filter(None, map(self.cluster.process_of, others)):
-            process.call(process.node.snapshots.demand, self._group)
+            process.call(process.node.storage.snapshots.demand, self._group)
         await asyncio.sleep(PROBE_S)
         for slot in (*range(first, first + LOOKALIKES), *self._last_chunk(others[0])):
             self._damage(Slot(slot), others)
