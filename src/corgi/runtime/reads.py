@@ -14,7 +14,6 @@ import asyncio
 import os
 import queue
 import threading
-import time
 from collections import OrderedDict, deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
@@ -25,7 +24,7 @@ from corgi.base.errors import CorgiError
 from corgi.base.ids import Position
 from corgi.base.limits import KIB, MIB
 from corgi.runtime import platform
-from corgi.runtime.client_limit import FILES_RETRY_S, NO_FILES
+from corgi.runtime.file_shortage import despite_shortage
 from corgi.runtime.page_cache import CachedSegments
 from corgi.runtime.segments import segment_path
 
@@ -315,14 +314,8 @@ class _Files:
 
     def _descriptor(self, number: int) -> int:
         """Open a segment. If descriptors are exhausted, wait instead of reporting corruption. Raises OSError."""
-        while True:
-            try:
-                return os.open(segment_path(self._folder, number), os.O_RDONLY)
-            except OSError as error:
-                if error.errno not in NO_FILES or self._given_up():
-                    raise
-            self.close()
-            time.sleep(FILES_RETRY_S)
+        path = segment_path(self._folder, number)
+        return despite_shortage(partial(os.open, path, os.O_RDONLY), self._given_up, self.close)
 
     def close(self) -> None:
         while self._open:
