@@ -105,7 +105,7 @@ async def test_many_slow_large_requests_use_little_memory(broker: Broker, sent: 
 
 
 async def test_idle_connections_cost_little(broker: Broker) -> None:
-    """Measures Python memory, including the test's own client sockets. benchmarks/kafka.py measures the process."""
+    """Measures Python memory, including the test's own client sockets."""
     host, _, port = broker.kafka_servers.partition(":")
     driver = broker._driver
     assert driver is not None
