@@ -15,10 +15,13 @@ from corgi.base.ids import Ballot, GroupId, NodeId, Slot
 from corgi.base.limits import MIB, NODES_MAX
 from corgi.broker.options import NodeOptions
 from corgi.paxos.messages import PEER_VERSION, Accept, Commit, Gossip, Heartbeat, HeartbeatReply, PeerHello, PeerMessage
+from corgi.runtime import peer_dialer
 from corgi.runtime import peers as peers_module
 from corgi.runtime.handshake import BEAT, DATA, check_hello, make_hello
 from corgi.runtime.net import Listener
-from corgi.runtime.peers import SILENT_WATCHES, PeerEnd, Peers
+from corgi.runtime.peer_dialer import PeerDialer
+from corgi.runtime.peer_end import PeerEnd
+from corgi.runtime.peers import SILENT_WATCHES, Peers
 from corgi.runtime.platform import raise_file_limit
 from corgi.runtime.turn import Turn
 from corgi.wire.frame import encode_frame
@@ -247,7 +250,7 @@ REFUSALS = [
 async def test_mismatched_peer_is_refused_and_logged_once(
     other: NodeOptions, code: str, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(peers_module, "REFUSED_RETRY_S", 0.005)
+    monkeypatch.setattr(peer_dialer, "REFUSED_RETRY_S", 0.005)
     caplog.set_level(logging.WARNING)
     one, two = Machine(options(1, (1, 2))), Machine(other)
     try:
@@ -427,11 +430,11 @@ async def test_unreachable_address_is_redialled(monkeypatch: pytest.MonkeyPatch)
     one, two = Machine(options(1, (1, 2))), Machine(options(2, (1, 2)))
     attempts = []
 
-    async def reach(*arguments: object, real=Peers._reach) -> object:
+    async def reach(*arguments: object, real=PeerDialer._reach) -> object:
         attempts.append(await real(*arguments))
         return attempts[-1]
 
-    monkeypatch.setattr(Peers, "_reach", reach)
+    monkeypatch.setattr(PeerDialer, "_reach", reach)
     try:
         one.peers.start({NodeId(2): (HOST, port)})
         await eventually(lambda: len(attempts) >= 4)

@@ -34,7 +34,7 @@ from corgi.chaos.process_faults import leaking_descriptors, resolve, unread_outp
 from corgi.runtime import drive, preparer
 from corgi.runtime.clock import MonotonicClock
 from corgi.runtime.disk import DiskOptions
-from corgi.runtime.peers import Peers
+from corgi.runtime.peer_dialer import PeerDialer
 from corgi.runtime.segments import make_segment
 from corgi.runtime.syncer import Done, Syncer, Written, best_syncer
 from corgi.server import logs
@@ -163,7 +163,7 @@ def main(arguments: list[str]) -> int:
         mock.patch.object(drive, "MonotonicClock", partial(WrongClock, faults)),
         mock.patch.object(socket, "getaddrinfo", faults.getaddrinfo),
     ):
-        Peers.follows_moves = UNIT_COMMAND in arguments  # with proxies, a node's real address would bypass them
+        PeerDialer.follows_moves = UNIT_COMMAND in arguments  # a node's real address would bypass the proxies
         if UNIT_COMMAND in arguments:
             sys.argv[1:] = arguments[arguments.index(UNIT_COMMAND) + 1 :]
             with mock.patch("corgi.server.run.run_node", run):

@@ -391,7 +391,8 @@ class Driver:
         self.node.recovery.identity.recovered = self._recovered
         self.node.membership.levels.note = self._level_noted
         self.node.membership.levels.acquired = self.peers.gate.acquire
-        self.node.membership.roster.located = lambda peer, address: self.peers.learn_address(peer, "record", address)
+        dialer = self.peers.dialer
+        self.node.membership.roster.located = lambda peer, address: dialer.learn_address(peer, "record", address)
         self.node.membership.roster.met = self.peers.add_peer
         self.node.membership.roster.gone = self.peers.forget
         self.peers.knocked = lambda peer, address: self._deliver(self.node.membership.roster.knocked, peer, address)

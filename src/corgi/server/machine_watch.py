@@ -40,7 +40,7 @@ async def _watch(driver: Driver) -> None:
         driver.node.election.progress.machine = MachineReading(
             cpu_share=(used_s - used_before_s) / (now - began_at),
             out_of_files=_is_out_of_files(),
-            unresolved=driver.peers.unresolved(),
+            unresolved=driver.peers.dialer.unresolved(),
             output=logs.output_gauges(),
         )
         kafka_clients.take_reading(stranded=driver.node.election.progress.strands_clients)

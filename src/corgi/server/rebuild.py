@@ -21,7 +21,8 @@ from corgi.broker.options import NodeOptions
 from corgi.paxos.founding import Founding
 from corgi.runtime.folder import holds_node, lock_folder
 from corgi.runtime.founding import is_earlier_release
-from corgi.runtime.peers import PeerEvents, Peers
+from corgi.runtime.peer_end import PeerEvents
+from corgi.runtime.peers import Peers
 from corgi.runtime.tls import NodeTls
 from corgi.runtime.turn import Turn
 from corgi.server.assemble import certificate_name, peer_addresses
@@ -102,7 +103,7 @@ def _check_stopped(config: ServerConfig, survivor: NodeOptions, view: View) -> N
         turn, founding = Turn(asyncio.get_running_loop(), lambda: None), Founding(node, b"", FoundingState())
         peers = Peers(cast("PeerEvents", None), turn, Scratch(), options, founding)  # it establishes no link
         peers.tls, peers.names = tls, NodeNames(options, lambda: view)
-        answer = await peers.ask(peer, addresses[peer])
+        answer = await peers.dialer.ask(peer, addresses[peer])
         await peers.close()
         if isinstance(answer, CorgiError):
             return is_earlier_release(answer)
