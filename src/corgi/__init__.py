@@ -17,6 +17,7 @@ _CLIENT_ONLY = check_installation(os.path.dirname(os.path.dirname(__file__)))
 _NAMES = {
     "corgi.base.errors": ("CorgiError",),
     "corgi.client.admin.dead_letters": ("Backlog", "DeadLetter", "DeadLetters", "Resolution"),
+    "corgi.client.admin.generated_settings": ("TopicSettings",),
     "corgi.client.admin.groups": (
         "GroupDelivery",
         "GroupDescription",
@@ -33,7 +34,7 @@ _NAMES = {
     "corgi.client.admin.queues": ("QueueDescription", "QueueList", "QueueRate", "QueueRates"),
     "corgi.client.admin.schedules": ("Missed", "Schedule"),
     "corgi.client.admin.stop_check": ("StopCheck",),
-    "corgi.client.admin.topics": ("Fetched", "TopicSettings"),
+    "corgi.client.admin.topics": ("Fetched",),
     "corgi.client.admin.users": ("AuditEntry", "Denial", "Identity", "Permission", "Token", "TokenInfo", "UserInfo"),
     "corgi.client.arguments": ("Duration",),
     "corgi.client.codecs": ("Codec",),

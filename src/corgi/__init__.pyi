@@ -2,6 +2,7 @@
 
 from corgi.base.errors import CorgiError
 from corgi.client.admin.dead_letters import Backlog, DeadLetter, DeadLetters, Resolution
+from corgi.client.admin.generated_settings import TopicSettings
 from corgi.client.admin.groups import (
     GroupDelivery,
     GroupDescription,
@@ -18,7 +19,7 @@ from corgi.client.admin.queue_controls import QueueControls, QueueStats
 from corgi.client.admin.queues import QueueDescription, QueueList, QueueRate, QueueRates
 from corgi.client.admin.schedules import Missed, Schedule
 from corgi.client.admin.stop_check import StopCheck
-from corgi.client.admin.topics import Fetched, TopicSettings
+from corgi.client.admin.topics import Fetched
 from corgi.client.admin.users import AuditEntry, Denial, Identity, Permission, Token, TokenInfo, UserInfo
 from corgi.client.arguments import Duration
 from corgi.client.blocking import corgi as sync

@@ -12,11 +12,14 @@ from hypothesis import strategies as st
 from corgi.base import dead_letters as d
 from corgi.base import records
 from corgi.base.errors import CorgiError
+from corgi.base.letter_topics import route_letter
 from corgi.base.levels import Level
 from corgi.base.limits import BATCH_BYTES_MAX, MIB
 from corgi.base.murmur2 import partition_of
 from corgi.base.records import RecordFields, decode_batch, encode_batch
-from corgi.state.settings import batch_bytes_max, check_letter_limit, check_level, check_settings, check_topic_name
+from corgi.base.topic_names import check_topic_name
+from corgi.base.topic_settings import ParsedSettings
+from corgi.state.settings import check_letter_limit, check_level, check_settings
 
 ORIGIN = d.Origin("t" * 249, 9_999, 2**62)
 LONGEST_ERROR = "\N{DOG}" * 5_000
@@ -124,9 +127,9 @@ def test_many_letters_are_packed_in_order() -> None:
 
 def test_a_letter_adapts_to_a_topic_that_an_operator_created() -> None:
     keyless = letter_of(None, b"v")
-    assert d.route_letter(keyless, 5, 8, {}) == (5, keyless)
-    assert d.route_letter(keyless, 5, 8, {"cleanup": "compact"}) == (5, letter_of(b"", b"v"))
-    assert d.route_letter(letter_of(b"k", b"v"), 5, 3, {"queues": "true"})[0] == partition_of(b"k", 3)
+    assert route_letter(keyless, 5, 8, ParsedSettings.of({})) == (5, keyless)
+    assert route_letter(keyless, 5, 8, ParsedSettings.of({"cleanup": "compact"})) == (5, letter_of(b"", b"v"))
+    assert route_letter(letter_of(b"k", b"v"), 5, 3, ParsedSettings.of({"queues": "true"}))[0] == partition_of(b"k", 3)
 
 
 def test_only_letter_topics_at_level_3_get_the_larger_limit() -> None:
@@ -134,8 +137,8 @@ def test_only_letter_topics_at_level_3_get_the_larger_limit() -> None:
     check_settings(config)
     check_level(config, Level(3))
     check_letter_limit("t.dead.g", config)
-    assert batch_bytes_max(config) == d.LETTER_BYTES_MAX
-    with pytest.raises(CorgiError, match="until the cluster is upgraded"):
+    assert ParsedSettings.of(config).max_batch_bytes == d.LETTER_BYTES_MAX
+    with pytest.raises(CorgiError, match="feature level 3 is required"):
         check_level(config, Level(2))
     with pytest.raises(CorgiError, match="except for dead letters"):
         check_letter_limit("t", config)

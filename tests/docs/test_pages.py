@@ -16,7 +16,7 @@ from corgi.base.impairments import Cause
 from corgi.base.levels import PEER_VERSIONS
 from corgi.cli import connection_options
 from corgi.cli.exit_codes import INTERRUPTED, TERMINATED, Exit
-from corgi.client.admin.topics import TopicSettings
+from corgi.client.admin.generated_settings import TopicSettings
 from corgi.client.core.options import ACKS
 from corgi.mirror.copier import Totals
 from corgi.mirror.metrics import MirrorMetrics

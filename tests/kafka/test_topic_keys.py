@@ -13,9 +13,10 @@ import pytest
 from corgi.base import levels
 from corgi.base.errors import CorgiError
 from corgi.base.levels import Level
+from corgi.base.topic_settings import KAFKA_HINTS, ParsedSettings
 from corgi.kafka.topic_config import TopicKeys
 from corgi.kafka.topic_keys import APPLIED, INT64, KAFKA_KEYS, Treatment
-from corgi.state.settings import KAFKA_HINTS, check_compatible, check_level, check_settings, local_retention
+from corgi.state.settings import check_compatible, check_level, check_settings
 
 DEFAULTS = json.loads((Path(__file__).parent / "kafka_4_4_topic_defaults.json").read_text(encoding="utf-8"))
 KEYS = TopicKeys(3)
@@ -112,7 +113,7 @@ def test_the_maximum_compaction_lag_is_not_below_the_minimum() -> None:
 def test_local_retention_applies_only_with_remote_storage() -> None:
     def limits(wanted: dict[str, str], **own: str) -> tuple[int, int]:
         changed = own | KEYS.settings(wanted, levels.NEWEST)
-        return local_retention({key: value for key, value in changed.items() if value is not None})
+        return ParsedSettings.of({key: value for key, value in changed.items() if value is not None}).local_retention
 
     enabled = {"remote.storage.enable": "True", "local.retention.ms": "5", "local.retention.bytes": "-2"}
     assert limits(enabled) == (5, -1)

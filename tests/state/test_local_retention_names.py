@@ -5,10 +5,10 @@ import itertools
 import pytest
 
 from corgi.base import mirrors
+from corgi.base.topic_settings import KAFKA_HINTS, KAFKA_LOCAL_RETENTION, ParsedSettings
 from corgi.kafka.topic_config import TopicKeys, resets_except
 from corgi.kafka.topic_keys import APPLIED
 from corgi.state.local_retention import changed_settings
-from corgi.state.settings import KAFKA_HINTS, KAFKA_LOCAL_RETENTION, local_retention, uses_object_storage
 
 KEYS = TopicKeys(3)
 BY_KAFKA = {"remote.storage.enable": "true", "local.retention.ms": "1000"}
@@ -29,7 +29,7 @@ def test_latest_change_wins(start):
         config = start
         for changes, limit in steps:
             config = changed_settings(config, changes)
-            assert local_retention(config) == (limit, -1)
+            assert ParsedSettings.of(config).local_retention == (limit, -1)
             assert not config.keys() >= {"local_retention_ms", "local.retention.ms"}
             assert {one.key: one.value for one in KEYS.entries_for(config)}["local.retention.ms"] == str(limit)
 
@@ -45,28 +45,28 @@ def test_latest_change_wins(start):
     ],
 )
 def test_either_name_turns_object_storage_off(start, changes):
-    assert not uses_object_storage(changed_settings(start, changes))
+    assert not ParsedSettings.of(changed_settings(start, changes)).uses_object_storage
 
 
 @pytest.mark.parametrize("start", TURNED_ON)
 @pytest.mark.parametrize("value", [None, "-2"])
 def test_kafka_name_removes_the_limit(start, value):
-    assert local_retention(changed_settings(start, {"local.retention.ms": value})) == (-1, -1)
+    assert ParsedSettings.of(changed_settings(start, {"local.retention.ms": value})).local_retention == (-1, -1)
 
 
 @pytest.mark.parametrize("start", TURNED_ON)
 @pytest.mark.parametrize("changes", [{"retention_ms": "9"}, {"remote.storage.enable": "true"}])
 def test_other_changes_keep_the_limit_under_one_name(start, changes):
     config = changed_settings(start, changes)
-    assert local_retention(config) == (1000, -1)
+    assert ParsedSettings.of(config).local_retention == (1000, -1)
     assert "7" not in config.values()
 
 
 def test_kafka_limit_waits_for_remote_storage():
     config = changed_settings(BY_KAFKA, KEYS.settings({"remote.storage.enable": "false"}))
     config = changed_settings(config, {"local.retention.bytes": "5"})
-    assert local_retention(config) == (-1, -1)
-    assert local_retention(changed_settings(config, {"remote.storage.enable": "true"})) == (1000, 5)
+    assert ParsedSettings.of(config).local_retention == (-1, -1)
+    assert ParsedSettings.of(changed_settings(config, {"remote.storage.enable": "true"})).local_retention == (1000, 5)
 
 
 def test_copy_keeps_both_names_of_its_source():

@@ -1,15 +1,30 @@
-"""The validation of topic settings at each boundary, and what their accessors return."""
+"""The validation of topic settings at each boundary, and their parsed form."""
 
+import dataclasses
+
+import msgspec
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+from tools import sdk_settings
 
-from corgi.base import letter_topics, levels
+from corgi.base import levels
 from corgi.base.batch import HEADER_BYTES
 from corgi.base.dead_letters import LARGE_LETTER_BYTES_MAX, LETTER_BYTES_MAX
 from corgi.base.errors import CorgiError
-from corgi.base.job_headers import PRIORITIES_MAX
-from corgi.base.limits import BATCH_BYTES_DEFAULT, BATCH_BYTES_MAX, LARGE_BATCH_BYTES_MAX, PARTITIONS_MAX
+from corgi.base.ids import TopicId
+from corgi.base.limits import (
+    BATCH_BYTES_DEFAULT,
+    BATCH_BYTES_MAX,
+    LARGE_BATCH_BYTES_MAX,
+    PARTITIONS_MAX,
+    PRIORITIES_MAX,
+)
 from corgi.base.replica_sets import REPLICAS_MAX
+from corgi.base.topic_settings import DEFAULTS, TABLE, ParsedSettings
 from corgi.state import settings
+from corgi.state.index import PartitionLog
+from corgi.state.topics import Topic
 
 INT64_MAX = 2**63 - 1
 QUEUES = {"queues": "true"}
@@ -160,19 +175,19 @@ def test_only_dead_letters_may_have_their_batch_limit(size):
 
 
 @pytest.mark.parametrize(
-    ("accessor", "config", "expected"),
+    ("attribute", "config", "expected"),
     [
-        ("batch_bytes_max", {"max_batch_bytes": str(HEADER_BYTES)}, HEADER_BYTES),
-        ("batch_bytes_max", {"max_batch_bytes": str(HEADER_BYTES - 1)}, BATCH_BYTES_DEFAULT),
-        ("batch_bytes_max", {"max_batch_bytes": str(LARGE_BATCH_BYTES_MAX)}, LARGE_BATCH_BYTES_MAX),
+        ("max_batch_bytes", {"max_batch_bytes": str(HEADER_BYTES)}, HEADER_BYTES),
+        ("max_batch_bytes", {"max_batch_bytes": str(HEADER_BYTES - 1)}, BATCH_BYTES_DEFAULT),
+        ("max_batch_bytes", {"max_batch_bytes": str(LARGE_BATCH_BYTES_MAX)}, LARGE_BATCH_BYTES_MAX),
         ("retention", {"retention_ms": "1", "retention_bytes": "0"}, (1, -1)),
         ("retention", {"retention_bytes": "1", "cleanup": "compact,delete"}, (-1, 1)),
         ("retention", {"retention_ms": "1", "cleanup": "compact"}, (-1, -1)),
         ("queue_limits", {"queue_messages_max": "1", "queue_age_ms": "0"}, (1, -1)),
-        ("cleanup_groups", SETTLED | {"cleanup_groups": "a, b"}, ("a", "b")),
-        ("cleanup_groups", {"cleanup_groups": "a"}, ()),
+        ("settling_groups", SETTLED | {"cleanup_groups": "a, b"}, ("a", "b")),
+        ("settling_groups", {"cleanup_groups": "a"}, ()),
         ("priorities", {}, 1),
-        ("own_replicas", {}, 0),
+        ("replicas", {}, 0),
         ("delete_retention_ms", {}, 86_400_000),
         ("delete_retention_ms", {"delete_retention_ms": "0"}, 0),
         ("min_compaction_lag_ms", {}, 0),
@@ -184,11 +199,55 @@ def test_only_dead_letters_may_have_their_batch_limit(size):
         ("min_cleanable_dirty_ratio", {"min_cleanable_dirty_ratio": "0"}, 0),
     ],
 )
-def test_accessor(accessor, config, expected):
-    module = letter_topics if accessor == "cleanup_groups" else settings
-    assert getattr(module, accessor)(config) == expected
+def test_attribute(attribute, config, expected):
+    assert getattr(ParsedSettings.of(config), attribute) == expected
 
 
 def test_redrive_applies_only_to_the_declared_groups():
-    assert [settings.redrive_of(SETTLED | REDRIVE, group) for group in ("g", "other")] == [("dead", 3), ("", 0)]
-    assert settings.redrive_of(SETTLED, "g") == ("", 0)
+    assert [ParsedSettings.of(SETTLED | REDRIVE).redrive_of(group) for group in ("g", "other")] == [
+        ("dead", 3),
+        ("", 0),
+    ]
+    assert ParsedSettings.of(SETTLED).redrive_of("g") == ("", 0)
+
+
+@given(st.dictionaries(st.sampled_from([*TABLE, "label.a", "of_a_later_release"]), st.text("01-.,[tru", max_size=5)))
+def test_any_stored_text_can_be_parsed(config):
+    assert ParsedSettings.of(config).max_batch_bytes >= HEADER_BYTES
+
+
+def test_stated_default_equals_no_setting():
+    stated = {key: row.default_text for key, row in TABLE.items() if row.default_text}
+    assert {"retention_ms", "cleanup", "queues", "min_cleanable_dirty_ratio"} <= stated.keys()
+    assert ParsedSettings.of(stated) == DEFAULTS
+
+
+def test_partitions_share_their_topics_frozen_settings():
+    topic = Topic("t", TopicId(20), 2, 0, 1, {"retention_ms": "007"}, 1)
+    encoded = msgspec.msgpack.encode(topic)
+    log = PartitionLog(topic.topic, 0)
+    log.configure(dict(topic.config))
+    assert log.settings is topic.settings
+    assert log.settings.retention_ms == 7
+    assert msgspec.msgpack.encode(topic) == encoded
+    with pytest.raises(dataclasses.FrozenInstanceError):
+        log.settings.retention_ms = 8
+
+
+@pytest.mark.parametrize(
+    ("key", "value", "code"),
+    [
+        ("replicas", "3", "invalid-argument"),
+        ("durability", "memory", "invalid-argument"),
+        ("queues", "true", "invalid-argument"),
+        ("priorities", "2", "invalid-argument"),
+        ("queues", "false", ""),
+        ("delays", "true", ""),
+    ],
+)
+def test_fixed_setting_cannot_change(key, value, code):
+    assert code_of(settings.check_fixed, "t", DEFAULTS, ParsedSettings.of({key: value})) == code
+
+
+def test_settings_of_the_sdk_are_current():
+    assert sdk_settings.PATH.read_text(encoding="utf-8") == sdk_settings.source(), "run: make docs ARGS=--write"

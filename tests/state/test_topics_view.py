@@ -14,11 +14,13 @@ from corgi.base.command import CommandKind, encode_data
 from corgi.base.errors import CorgiError
 from corgi.base.ids import EVENTS, META, GroupId, Offset, TopicId
 from corgi.base.records import encode_batch
+from corgi.base.topic_names import check_topic_name
+from corgi.base.topic_settings import ParsedSettings
 from corgi.state.commands import guard_topic_absent, guard_topic_at
 from corgi.state.fingerprint import fingerprint
 from corgi.state.machine import Outcome
 from corgi.state.rules import MALFORMED, UNSUPPORTED
-from corgi.state.settings import batch_bytes_max, check_settings, check_topic_name
+from corgi.state.settings import check_settings
 from corgi.state.topics import Topic, TopicRecord, Topics, default_anchor, encode_topic_record
 
 DATA = CommandKind.DATA
@@ -275,8 +277,10 @@ def test_unknown_setting_error_lists_the_known_ones() -> None:
 
 
 def test_a_stored_setting_that_is_not_understood_means_the_default() -> None:
-    assert batch_bytes_max({"max_batch_bytes": "many"}) == batch_bytes_max({}) == 2**20
-    assert batch_bytes_max({"max_batch_bytes": "100"}) == 100
+    assert (
+        ParsedSettings.of({"max_batch_bytes": "many"}).max_batch_bytes == ParsedSettings.of({}).max_batch_bytes == 2**20
+    )
+    assert ParsedSettings.of({"max_batch_bytes": "100"}).max_batch_bytes == 100
 
 
 STEP = st.tuples(st.sampled_from("abc"), st.sampled_from(["create", "alter", "delete"]), st.integers(1, 3))

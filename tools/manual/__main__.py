@@ -4,7 +4,7 @@ import argparse
 import sys
 from pathlib import Path
 
-from tools import forwarders
+from tools import forwarders, sdk_settings
 from tools.manual.pages import write
 from tools.manual.site import ROOT, run_generator, stage
 
@@ -16,7 +16,7 @@ def main() -> int:
     parser.add_argument("--write", action="store_true", help="only update the generated references and source files")
     arguments = parser.parse_args()
     if arguments.write:
-        for path in forwarders.write() + write(ROOT / "docs"):
+        for path in sdk_settings.write() + forwarders.write() + write(ROOT / "docs"):
             print(f"Updated {path.relative_to(ROOT)}")
         return 0
     stage(arguments.out)

@@ -14,6 +14,7 @@ from cyclopts import App, Argument
 import corgi
 from corgi import integration
 from corgi.base.errors import BY_CODE
+from corgi.base.topic_settings import PUBLIC
 from corgi.cli.main import COMMANDS, build
 from corgi.client.core.options import ClientOptions
 from corgi.client.transport.shell import Shell
@@ -24,6 +25,7 @@ from corgi.server.metric_catalog import SECTIONS
 from tools.manual.http_reference import http
 from tools.manual.markdown import escape, table
 from tools.manual.sdk_reference import describe
+from tools.sdk_settings import description_of
 
 ENTRY_POINTS = ("connect", "connect_sync", "embedded")
 INTEGRATIONS = ("corgi.contrib.sqlalchemy.Database", "corgi.contrib.otel.traced", "corgi.contrib.otel.trace_headers")
@@ -140,6 +142,16 @@ def errors() -> str:
     return table(("Code", "Number", "Retryable", "Meaning", "Hint"), rows)
 
 
+def topic_settings() -> str:
+    """Return the table of the topic settings that users can set."""
+    rows = []
+    for key, row in PUBLIC.items():
+        default = f"`{row.default_text}`" if row.default_text else ""
+        description = description_of(row).replace("``", "`")
+        rows.append((f"`{key}`", default, row.values.describe(), str(row.level), description))
+    return table(("Setting", "Default", "Value", "Feature level", "Description"), rows)
+
+
 def kafka_topic_keys() -> str:
     """Return a table of Kafka's topic keys for each treatment. Corgi's own keys are among the honoured ones."""
     rows: dict[Treatment, list[list[str]]] = {treatment: [] for treatment in Treatment}
@@ -162,6 +174,7 @@ GENERATORS: dict[str, Callable[[], str]] = {
     **{name: partial(configuration, struct) for name, struct in NESTED.items()},
     "metrics": metrics,
     "errors": errors,
+    "topic_settings": topic_settings,
     "kafka_topic_keys": kafka_topic_keys,
     "http": http,
 }

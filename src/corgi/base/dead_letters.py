@@ -19,7 +19,6 @@ from corgi.base.batch import HEADER_BYTES
 from corgi.base.command import Buffer
 from corgi.base.errors import CorgiError
 from corgi.base.limits import BATCH_BYTES_DEFAULT, BATCH_BYTES_MAX, KIB, LARGE_BATCH_BYTES_MAX, TOPIC_NAME_MAX
-from corgi.base.murmur2 import partition_of
 from corgi.base.records import DECODED_BYTES_MAX, RECORD_OVERHEAD_MAX, Header, RecordFields, encode_batch, iter_batch
 
 ATTEMPT = "corgi-attempt"
@@ -156,22 +155,6 @@ def letter_bytes_max(source: str, batch_bytes: int) -> int:
     """
     usual_max = LETTER_BYTES_MAX if holds_letters(source) else BATCH_BYTES_MAX
     return LETTER_BYTES_MAX if batch_bytes <= usual_max else LARGE_LETTER_BYTES_MAX
-
-
-def route_letter(
-    fields: RecordFields, partition: int, partitions: int, config: Mapping[str, str]
-) -> tuple[int, RecordFields]:
-    """Return the partition and the record to write to a dead-letter topic with these partitions and settings.
-
-    A letter normally keeps its partition number. An operator may have created the topic with queues, which decide the
-    partition by key, or with compaction. Both need a key, so a missing key becomes the empty key.
-    """
-    key, value, headers, timestamp = fields
-    queues = config.get("queues") == "true"
-    if key is None and (queues or "compact" in config.get("cleanup", "")):
-        key = b""
-    target = partition_of(key or b"", partitions) if queues else partition % partitions
-    return target, (key, value, headers, timestamp)
 
 
 def _derived_name(topic: str, kind: str, group: str) -> str:

@@ -25,10 +25,6 @@ COMPLETE = "complete"
 CORGI_CLUSTER = "corgi-"  # precedes the cluster ID in the setting ``mirror_origin``
 
 
-def is_frozen(config: Mapping[str, str]) -> bool:
-    return config.get(FREEZE) == FROZEN
-
-
 def is_pending(config: Mapping[str, str]) -> bool:
     """Return whether this is a promoted topic whose source topic may still accept writes."""
     return config.get(mirrors.STATE) == mirrors.PROMOTED and config.get(HANDOVER) == PENDING

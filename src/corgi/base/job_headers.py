@@ -8,20 +8,15 @@ Both are decimal text, and stay on the message. If a header is repeated, the las
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 
 from corgi.base.errors import CorgiError
 from corgi.base.records import Header
+from corgi.base.topic_settings import ParsedSettings
 
 PRIORITY = "corgi-priority"
 EXPIRES_AT = "corgi-expires-at"
-PRIORITIES_MAX = 16
 _DIGITS_MAX = 15  # enough for any representable date
-
-
-def accepts_keyless(config: Mapping[str, str]) -> bool:
-    """Return whether a topic with queues accepts messages without a key. By default, only one with priorities does."""
-    return config.get("keyless", "false" if config.get("priorities", "1") == "1" else "true") == "true"
 
 
 def priority_of(headers: Iterable[Header]) -> int:
@@ -47,10 +42,10 @@ def check_job_headers(headers: Iterable[Header], priorities: int) -> None:
             raise CorgiError("invalid-record", f"the header {name} must be {what}, not {(value or b'')[:40]!r}")
 
 
-def check_job_options(topic: str, config: Mapping[str, str], priority: int | None, *, expires: bool) -> None:
+def check_job_options(topic: str, settings: ParsedSettings, priority: int | None, *, expires: bool) -> None:
     """Raise CorgiError "invalid-argument" if a topic with these settings has no such priority, or no expiry."""
-    priorities = int(config.get("priorities", "1"))
-    if expires and config.get("queues") != "true":
+    priorities = settings.priorities
+    if expires and not settings.queues:
         raise CorgiError("invalid-argument", f"expires needs a topic with queues, and {topic!r} has none")
     if priority and priorities == 1:
         hint = "create the topic with queues=True and priorities=N"

@@ -10,13 +10,13 @@ The SDK, the console and the metrics all use these rules, so that their counts a
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from functools import lru_cache
 from typing import NamedTuple
 
-import msgspec
-
 from corgi.base.dead_letters import dead_topic, holds_letters, owners_of
+from corgi.base.murmur2 import partition_of
 from corgi.base.offset_ranges import Range, Ranges, committed, difference
+from corgi.base.records import RecordFields
+from corgi.base.topic_settings import ParsedSettings
 
 Config = Mapping[str, str]
 
@@ -35,7 +35,7 @@ def letter_topics(name: str, configs: Mapping[str, Config], groups: Collection[s
 
     ``configs`` has the settings of all topics. ``groups`` is needed for names that contain a consumer group's hash.
     """
-    for group in cleanup_groups(configs[name]):
+    for group in ParsedSettings.of(configs[name]).settling_groups:
         if target := _usable_redrive_topic(name, group, configs):
             yield LetterTopic(name, group, target, redrive=True)
     if holds_letters(name):
@@ -45,9 +45,19 @@ def letter_topics(name: str, configs: Mapping[str, Config], groups: Collection[s
                 yield LetterTopic(source, group, name, redrive=False)
 
 
-def redrive_topic(config: Config, group: str) -> str:
-    """Return the name of the topic that takes the place of a consumer group's dead-letter topic, or ""."""
-    return config["redrive_topic"] if "redrive_topic" in config and group in cleanup_groups(config) else ""
+def route_letter(
+    fields: RecordFields, partition: int, partitions: int, settings: ParsedSettings
+) -> tuple[int, RecordFields]:
+    """Return the partition and the record to write to a dead-letter topic with these partitions and settings.
+
+    A letter normally keeps its partition number. An operator may have created the topic with queues, which decide the
+    partition by key, or with compaction. Both need a key, so a missing key becomes the empty key.
+    """
+    key, value, headers, timestamp = fields
+    if key is None and (settings.queues or settings.compacted):
+        key = b""
+    target = partition_of(key or b"", partitions) if settings.queues else partition % partitions
+    return target, (key, value, headers, timestamp)
 
 
 def unresolved(start: int, end: int, offset: int, ranges: Sequence[Range]) -> Ranges:
@@ -55,22 +65,6 @@ def unresolved(start: int, end: int, offset: int, ranges: Sequence[Range]) -> Ra
     return difference(((start, end),), committed(max(offset, 0), ranges))
 
 
-def cleanup_groups(config: Config) -> tuple[str, ...]:
-    """Return the consumer groups declared for ``cleanup=settled``. The result is empty for any other policy."""
-    return group_names(config.get("cleanup_groups", "")) if config.get("cleanup") == "settled" else ()
-
-
-@lru_cache(maxsize=256)
-def group_names(text: str) -> tuple[str, ...]:
-    """Parse names separated by commas, or a JSON array, which can hold any name. Return () for invalid JSON."""
-    if not text.startswith("["):
-        return tuple([name.strip() for name in text.split(",")])
-    try:
-        return msgspec.json.decode(text, type=tuple[str, ...])
-    except (msgspec.DecodeError, UnicodeError):
-        return ()
-
-
 def _usable_redrive_topic(source: str, group: str, configs: Mapping[str, Config]) -> str:
-    name = redrive_topic(configs[source], group)
-    return name if configs.get(name, {}).get("queues") == "true" else ""
+    name, _ = ParsedSettings.of(configs[source]).redrive_of(group)
+    return name if ParsedSettings.of(configs.get(name, {})).queues else ""

@@ -51,6 +51,7 @@ MEMORY_GROUPS_MAX = 64
 FOUNDERS_MAX = 9  # nodes that bootstrap a cluster; each initially hosts every Paxos group
 NODES_MAX = 200  # each pair of nodes uses two connections
 PARTITIONS_MAX = 10_000  # per topic
+PRIORITIES_MAX = 16  # of a topic with queues
 TOPIC_NAME_MAX = 249  # characters, as in Kafka
 PRODUCER_WINDOW = 5  # batches remembered per idempotent producer and partition (KIP-98)
 LINK_BYTES_S = 32 * MIB  # assumed throughput of a slow peer link, for estimating transit time

@@ -146,16 +146,6 @@ class MirrorEntry(msgspec.Struct, frozen=True, array_like=True, gc=False):
     report: MirrorReport | None = None
 
 
-def is_following(config: Mapping[str, str]) -> bool:
-    """Return whether only a mirror may write to the topic with these settings."""
-    return config.get(STATE) == FOLLOWING
-
-
-def follows_jobs(config: Mapping[str, str]) -> bool:
-    """Return whether the topic is the standby of another Corgi cluster, which decides what happens to its jobs."""
-    return is_following(config) and config.get(SOURCE, "").startswith(CORGI_SCHEMES)
-
-
 def join_selection(include: str, exclude: str) -> str:
     """Return the regular expression for the names that match ``include``, and not ``exclude`` unless that is ""."""
     return f"{_EXCLUDE_START}{exclude}{_EXCLUDE_END}{include})" if exclude else include

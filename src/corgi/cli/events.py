@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Annotated, Any, cast
 from cyclopts import Parameter
 
 from corgi.base.errors import CorgiError
+from corgi.base.topic_settings import ParsedSettings
 from corgi.cli.connection import ClusterOption, connected, run
 from corgi.cli.exit_codes import Exit
 from corgi.cli.output import OutputOption, print_json
@@ -68,7 +69,7 @@ def events(
     async def work() -> None:
         nonlocal shown
         async with connected(cluster) as mq:
-            if topic is not None and (await mq.topics.describe(topic)).config.get("queues") != "true":
+            if topic is not None and not ParsedSettings.of((await mq.topics.describe(topic)).config).queues:
                 say(f"{topic} has no queues: except in share groups, its only events are failed and dead")
             found = mq.events(topic, kinds=cast("Any", kind), start=cast("Any", begin), follow=not until_end)
             async for place, event in found:

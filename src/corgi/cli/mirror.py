@@ -208,13 +208,12 @@ def status(*, lenient: Switch = False, cluster: ClusterOption = None, output: Ou
     """
     import msgspec
 
-    from corgi.base.handover import FREEZE
     from corgi.cli.mirror_status import print_frozen, print_status
     from corgi.client.admin.mirrors import frozen_topics
 
     async def work() -> tuple[list[MirroredTopic], dict[str, str]]:
         async with connected(cluster) as mq:
-            return await mq.mirrors(), {info.name: info.config[FREEZE] for info in await frozen_topics(mq._shell)}
+            return await mq.mirrors(), {info.name: info.settings.freeze for info in await frozen_topics(mq._shell)}
 
     topics, frozen = run(work())
     if output == "json":

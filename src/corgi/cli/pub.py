@@ -16,6 +16,7 @@ from cyclopts import Parameter
 
 from corgi.base.errors import CorgiError
 from corgi.base.job_headers import check_job_options
+from corgi.base.topic_settings import ParsedSettings
 from corgi.cli.connection import ClusterOption, connected, run
 from corgi.cli.exit_codes import Exit
 from corgi.cli.input_csv import CsvFormat
@@ -141,7 +142,10 @@ def pub(
             csv = None if key_column is None else CsvFormat(key_column, separator)
             if priority is not None or expires is not None:
                 check_job_options(
-                    topic, (await mq.topics.describe(topic)).config, priority, expires=expires is not None
+                    topic,
+                    ParsedSettings.of((await mq.topics.describe(topic)).config),
+                    priority,
+                    expires=expires is not None,
                 )
             await publisher.run(mq, read_chunks(file, csv=csv))
 

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, NamedTuple, Protocol
 from corgi.base.ids import FIRST_USER_TOPIC, GroupId, LeaderEpoch, NodeId, TopicId
 from corgi.base.levels import Level
 from corgi.base.limits import LARGE_BATCH_BYTES_MAX, MIB
+from corgi.base.topic_settings import ParsedSettings
 from corgi.broker.service.host import replicas_of
 from corgi.broker.topics.metadata import META_GROUP
 from corgi.kafka.errors import Code
@@ -20,7 +21,6 @@ from corgi.kafka.fetch_sessions import FetchSessions
 from corgi.kafka.read_replicas import ReadReplicas
 from corgi.kafka.response_cache import ResponseCache
 from corgi.kafka.topic_config import TopicKeys
-from corgi.state.settings import own_replicas
 from corgi.state.topics import Topic
 
 if TYPE_CHECKING:
@@ -139,7 +139,7 @@ class KafkaContext:
 
     def topic_keys(self, config: Mapping[str, str]) -> TopicKeys:
         """Return the Kafka configuration keys of a topic with these settings."""
-        return self._topic_keys(own_replicas(config) or self.replication())
+        return self._topic_keys(ParsedSettings.of(config).replicas or self.replication())
 
     def lead(self, group: GroupId, alive: frozenset[NodeId]) -> Lead:
         """Return the leader, or the replica that will take over; any replica accepts writes.

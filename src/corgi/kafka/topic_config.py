@@ -15,10 +15,20 @@ from typing import NamedTuple
 from corgi.base import levels
 from corgi.base.errors import CorgiError
 from corgi.base.levels import Level
+from corgi.base.setting_values import UNLIMITED
+from corgi.base.topic_settings import (
+    APPEND_TIME,
+    CREATE_TIME,
+    KAFKA_HINTS,
+    KAFKA_LOCAL_RETENTION,
+    KAFKA_REMOTE,
+    LOCAL_RETENTION,
+    TABLE,
+    ParsedSettings,
+)
 from corgi.kafka.topic_keys import (
     APPLIED,
     CLEANUP,
-    CLEANUP_GROUPS,
     DIRTY_RATIO,
     FIXED,
     INT64,
@@ -28,21 +38,7 @@ from corgi.kafka.topic_keys import (
     Treatment,
     is_whole,
 )
-from corgi.state.settings import (
-    APPEND_TIME,
-    CREATE_TIME,
-    KAFKA_HINTS,
-    KAFKA_LOCAL_RETENTION,
-    KAFKA_REMOTE,
-    LOCAL_RETENTION,
-    TIME_SETTINGS,
-    UNLIMITED,
-    check_settings,
-    has_queues,
-    in_memory,
-    local_retention,
-    offloads,
-)
+from corgi.state.settings import check_settings
 
 
 class Source(IntEnum):
@@ -81,6 +77,7 @@ DURABILITY = "corgi.durability"
 QUEUES = "corgi.queues"
 _OWN = {DURABILITY: "durability", QUEUES: "queues"}  # keys that Kafka does not have
 _LAZY = {"flush.messages": INT64, "flush.ms": "1000"}  # as reported for durability=memory
+_UNSTORED_DEFAULTS = Level(3)  # for settings of this level or later, the default value means "unset"
 _BY_SETTING = {applied.setting: key for key, applied in APPLIED.items()}
 _TIMESTAMP_TYPES = {one.lower(): one for one in (CREATE_TIME, APPEND_TIME)}
 
@@ -120,7 +117,7 @@ class TopicKeys:
                     default=applied.default,
                 )
             )
-        lazy = in_memory(config)
+        lazy = ParsedSettings.of(config).in_memory
         for key, fixed in self._fixed.items():
             value, what = fixed.default, fixed.what
             if lazy and key in _LAZY:
@@ -134,7 +131,7 @@ class TopicKeys:
         what = "fsync or memory: whether an acknowledged write is synced to disk; chosen when the topic is created"
         found.append(ConfigEntry(DURABILITY, actual, read_only=True, source=source, kind=Kind.STRING, what=what))
         source = Source.TOPIC if "queues" in config else Source.DEFAULT
-        actual = "true" if has_queues(config) else "false"
+        actual = "true" if ParsedSettings.of(config).queues else "false"
         what = "whether all records with one key are a queue; chosen when the topic is created"
         found.append(ConfigEntry(QUEUES, actual, read_only=True, source=source, kind=Kind.BOOLEAN, what=what))
         return sorted(found, key=lambda one: one.key)
@@ -154,7 +151,7 @@ class TopicKeys:
                 found |= {key: value} if value is None or level > levels.FIRST else {}
             elif applied is not None:
                 text = None if value is None else _normalised(key, value)
-                if text == applied.default and (key == CLEANUP_GROUPS or applied.setting in TIME_SETTINGS):
+                if text == applied.default and TABLE[applied.setting].level >= _UNSTORED_DEFAULTS:
                     text = None  # tools send back the default that they were shown, at every feature level
                 found.update(_checked(key, applied.setting, text))
             elif key in _OWN:
@@ -177,9 +174,9 @@ class TopicKeys:
 
 def _with_kafka_tiering(config: Mapping[str, str]) -> Mapping[str, str]:
     """Return settings in which Corgi's own local retention appears under Kafka's keys."""
-    if not offloads(config):
+    if not ParsedSettings.of(config).offloads:
         return config
-    limits = zip(KAFKA_LOCAL_RETENTION, local_retention(config), strict=True)
+    limits = zip(KAFKA_LOCAL_RETENTION, ParsedSettings.of(config).local_retention, strict=True)
     own = {key: str(limit) for key, limit in limits if limit != UNLIMITED}
     if KAFKA_REMOTE in config:
         return {**config, **own}

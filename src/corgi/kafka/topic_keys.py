@@ -1,6 +1,7 @@
 """Every topic configuration key of Kafka 4.4, and what Corgi does with it. The reference is generated from this table.
 
-- An *honoured* key is stored as a Corgi setting, and has the same effect as in Kafka.
+- An *honoured* key is stored as a Corgi setting, and has the same effect as in Kafka. These keys are declared with
+  their settings, in ``base/topic_settings``.
 - A *harmless* key tunes something that Corgi does not have. It is accepted, and has no effect.
 - A *refused* key asks for a behaviour that Corgi lacks. Only a value that holds anyway is accepted.
 """
@@ -11,8 +12,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from enum import IntEnum, StrEnum
 
-from corgi.base.limits import BATCH_BYTES_DEFAULT, LARGE_BATCH_BYTES_MAX, MIB, SEGMENT_BYTES
-from corgi.state.settings import DELETE_RETENTION_MS_DEFAULT, DIRTY_RATIO_DEFAULT, KAFKA_REMOTE, UNLIMITED
+from corgi.base.limits import SEGMENT_BYTES
+from corgi.base.topic_settings import TABLE
 
 
 class Treatment(StrEnum):
@@ -68,7 +69,7 @@ DIRTY_RATIO = "min.cleanable.dirty.ratio"
 MIN_ISR = "min.insync.replicas"
 TIMESTAMP_TYPE = "message.timestamp.type"
 INT64 = str(2**63 - 1)
-_NO_LIMIT = str(UNLIMITED)
+_CORGI = "corgi."
 _AS_PRODUCED = "batches are stored as produced"
 _LAYOUT = "Corgi has its own file layout"
 _WHEN_DUE = "batches are uploaded when they exceed the local retention"
@@ -88,48 +89,23 @@ def _only(value: str, kind: Kind, what: str) -> Fixed:
     return Fixed(value, kind, what, _one_of(value), Treatment.REFUSED)
 
 
+def _applied() -> dict[str, Applied]:
+    """Return the keys in the table of topic settings: Kafka's own, then Corgi's, each in alphabetical order."""
+    rows = {}
+    for setting in TABLE.values():
+        if key := setting.kafka:
+            default = setting.default_text if key.default is None else key.default
+            rows[key.name] = Applied(setting.key, default, Kind[key.kind], key.broker_key, key.what)
+    return {name: rows[name] for name in sorted(rows, key=lambda name: (name.startswith(_CORGI), name))}
+
+
+APPLIED = _applied()
 _boolean = _one_of("true", "false")
 _codec = _one_of("producer", "uncompressed", "gzip", "snappy", "lz4", "zstd")
 
 # fmt: off
 KAFKA_KEYS: dict[str, Applied | Fixed] = {
-    CLEANUP: Applied(
-        "cleanup", "delete", Kind.LIST, "log.cleanup.policy", "delete, compact, both, or settled; not an empty list"),
-    "delete.retention.ms": Applied(
-        "delete_retention_ms", str(DELETE_RETENTION_MS_DEFAULT), Kind.LONG, "log.cleaner.delete.retention.ms",
-        "how long tombstones are retained"),
-    "local.retention.bytes": Applied(
-        "local.retention.bytes", "-2", Kind.LONG, "", "with remote.storage.enable, how many bytes stay on the disks"),
-    "local.retention.ms": Applied(
-        "local.retention.ms", "-2", Kind.LONG, "", "with remote.storage.enable, how long records stay on the disks"),
-    "max.compaction.lag.ms": Applied(
-        "max_compaction_lag_ms", INT64, Kind.LONG, "log.cleaner.max.compaction.lag.ms",
-        "the age of an uncompacted record at which compaction starts, whatever the dirty ratio"),
-    "max.message.bytes": Applied(
-        "max_batch_bytes", str(BATCH_BYTES_DEFAULT), Kind.INT, "message.max.bytes",
-        f"the maximum size of a batch, up to {LARGE_BATCH_BYTES_MAX // MIB} MiB"),
-    "message.timestamp.after.max.ms": Applied(
-        "timestamp_after_max_ms", INT64, Kind.LONG, "log.message.timestamp.after.max.ms",
-        "how far a producer's timestamp may be in the future"),
-    "message.timestamp.before.max.ms": Applied(
-        "timestamp_before_max_ms", INT64, Kind.LONG, "log.message.timestamp.before.max.ms",
-        "how far a producer's timestamp may be in the past"),
-    TIMESTAMP_TYPE: Applied(
-        "timestamp_type", "CreateTime", Kind.STRING, "log.message.timestamp.type",
-        "CreateTime keeps the producer's timestamps, and LogAppendTime replaces them with the leader's"),
-    DIRTY_RATIO: Applied(
-        "min_cleanable_dirty_ratio", str(DIRTY_RATIO_DEFAULT), Kind.DOUBLE, "log.cleaner.min.cleanable.ratio",
-        "the share of uncompacted bytes at which compaction starts"),
-    "min.compaction.lag.ms": Applied(
-        "min_compaction_lag_ms", "0", Kind.LONG, "log.cleaner.min.compaction.lag.ms",
-        "the minimum age of a compacted record"),
-    "remote.log.copy.disable": Applied(
-        "remote.log.copy.disable", "false", Kind.BOOLEAN, "", "whether uploads to object storage are stopped"),
-    KAFKA_REMOTE: Applied(
-        KAFKA_REMOTE, "false", Kind.BOOLEAN, "", "whether old records move to the nodes' object_store"),
-    "retention.bytes": Applied(
-        "retention_bytes", _NO_LIMIT, Kind.LONG, "log.retention.bytes", "how many bytes of a partition are retained"),
-    "retention.ms": Applied("retention_ms", _NO_LIMIT, Kind.LONG, "log.retention.ms", "how long records are retained"),
+    **{key: row for key, row in APPLIED.items() if not key.startswith(_CORGI)},
 
     "compression.gzip.level": Fixed("-1", Kind.INT, _AS_PRODUCED),
     "compression.lz4.level": Fixed("9", Kind.INT, _AS_PRODUCED),
@@ -169,24 +145,10 @@ FORMER_KEYS: dict[str, Applied | Fixed] = {
     "message.timestamp.difference.max.ms": _only(
         INT64, Kind.LONG, "set message.timestamp.before.max.ms and message.timestamp.after.max.ms instead"),
 }
-
-# Keys that only Corgi has.
-CORGI_KEYS: dict[str, Applied | Fixed] = {
-    CLEANUP_GROUPS: Applied(
-        "cleanup_groups", "", Kind.LIST, "",
-        "the groups that must settle a record before cleanup.policy=settled deletes it"),
-    "corgi.delays": Applied(
-        "delays", "false", Kind.BOOLEAN, "", "whether the headers corgi-deliver-at and corgi-delay-ms delay a record"),
-    "corgi.queue.age.ms": Applied(
-        "queue_age_ms", _NO_LIMIT, Kind.LONG, "", "the maximum time that a message waits in a queue"),
-    "corgi.queue.dead.letters": Applied(
-        "queue_dead_letters", "false", Kind.BOOLEAN, "",
-        "whether messages that exceed a queue's limits are dead-lettered"),
-    "corgi.queue.messages.max": Applied(
-        "queue_messages_max", _NO_LIMIT, Kind.LONG, "", "the maximum number of waiting messages in a queue"),
-}
 # fmt: on
 
+# Keys that only Corgi has.
+CORGI_KEYS: dict[str, Applied | Fixed] = {key: row for key, row in APPLIED.items() if key.startswith(_CORGI)}
+
 KEYS = KAFKA_KEYS | FORMER_KEYS | CORGI_KEYS
-APPLIED = {key: row for key, row in KEYS.items() if isinstance(row, Applied)}
 FIXED = {key: row for key, row in KEYS.items() if isinstance(row, Fixed)}

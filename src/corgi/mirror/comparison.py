@@ -46,8 +46,8 @@ async def compare_topics(
     present = await target.topics()
     by_address: dict[str, list[TopicInfo]] = {}
     for name, info in sorted(present.items()):
-        if wanted.has_topic(name) and info.config.get(mirrors.STATE) == mirrors.PROMOTED:
-            by_address.setdefault(info.config.get(mirrors.SOURCE, ""), []).append(info)
+        if wanted.has_topic(name) and info.settings.mirror == mirrors.PROMOTED:
+            by_address.setdefault(info.settings.mirror_source, []).append(info)
     if not by_address:
         raise CorgiError("unknown-topic", "no promoted topic is selected", hint="see: corgi mirror status")
     found = []
@@ -64,7 +64,7 @@ def _without_copy(
 ) -> list[SourceTopic]:
     """Return the topics that the mirror would have copied, such as a dead-letter topic from after the promotion."""
     origins = {topic.origin for topic in topics.values()}
-    selections = {Selection.of(copy.config) for copy in copies if copy.config.get(mirrors.ORIGIN) in origins}
+    selections = {Selection.of(copy.config) for copy in copies if copy.settings.mirror_origin in origins}
     return [
         topic
         for name, topic in sorted(topics.items())
@@ -77,7 +77,7 @@ def _without_copy(
 async def _promoted(
     source: Source, topic: SourceTopic | None, copy: TopicInfo, promoted_at: Mapping[Place, int]
 ) -> Compared:
-    if topic is None or topic.origin != copy.config.get(mirrors.ORIGIN):
+    if topic is None or topic.origin != copy.settings.mirror_origin:
         return Compared(copy.name, source.address, frozen=False, problem=GONE)
     if (copy.name, 0) not in promoted_at:
         return Compared(copy.name, source.address, _is_frozen(source, topic), problem=UNRECORDED)

@@ -15,7 +15,6 @@ from dataclasses import dataclass
 from operator import attrgetter
 
 from corgi.base.errors import CorgiError
-from corgi.base.letter_topics import cleanup_groups
 from corgi.base.limits import KIB, MIB
 from corgi.mirror.batches import has_batch
 from corgi.mirror.pace import Pace, monotonic
@@ -130,7 +129,7 @@ class Copier:
         return writes
 
     def _out_of_range(self, one: Partition, bounds: Bounds, began: float, now: float) -> Writes:
-        if one.end and one.end < bounds.start and not cleanup_groups(one.target.config):
+        if one.end and one.end < bounds.start and not one.target.settings.settling_groups:
             offsets = f"{one.end} to {bounds.start - 1} of {one.source.name}/{one.number}"
             self._warn(f"the source deleted the offsets {offsets} before they were copied")
         return [(one, write) for write in one.out_of_range(bounds, began, now)]

@@ -37,7 +37,6 @@ from corgi.mirror.source import (
     SourceTopic,
 )
 from corgi.mirror.user_directory import UserDirectory
-from corgi.state.settings import in_memory, is_available
 from corgi.wire.group_messages import Cursors, CursorsReply
 from corgi.wire.messages import (
     AlterTopic,
@@ -77,13 +76,13 @@ class CorgiSource:
         return self._shell.core.routing.history
 
     def freeze_of(self, topic: SourceTopic) -> tuple[str, str]:
-        config = self._info(topic).config
-        return config.get(handover.FREEZE, ""), config.get(handover.FREEZE_FOR, "")
+        settings = self._info(topic).settings
+        return settings.freeze, settings.freeze_for
 
     async def freeze(self, topic: SourceTopic, stage: str, successor: str) -> None:
         if not await self.job_feed(0).has_level(levels.HANDOVERS):
             raise levels.not_active("freezing a topic", levels.HANDOVERS)
-        if mirrors.is_following(self._info(topic).config):
+        if self._info(topic).settings.is_following:
             raise CorgiError("topic-mirrored", "the source's topic is itself a copy")
         self.check_same([topic])
         settings: dict[str, str | None] = {handover.FREEZE: stage, handover.FREEZE_FOR: successor}
@@ -98,7 +97,7 @@ class CorgiSource:
         return {(names[topic], partition): one for (topic, partition), one in found.items()}
 
     async def spooling_nodes(self, topics: Sequence[SourceTopic]) -> dict[int, int | None]:
-        if not any(is_available(self._info(topic).config) for topic in topics):
+        if not any(self._info(topic).settings.is_available for topic in topics):
             return {}
         found: dict[int, int | None] = dict.fromkeys(node.node for node in await linked_nodes(self._mq))
         found |= {reply.node: round(reply.counters.get("spool_messages", 0)) for reply in await self._mq.status()}
@@ -151,7 +150,7 @@ class CorgiSource:
                 handover.CORGI_CLUSTER + reply.cluster,  # its Kafka listener is another source, with other topic IDs
                 _topic_id(info.topic, reply.incarnation),
                 tuple(
-                    [Leader(group, reply.groups[group].term if in_memory(info.config) else 0) for group in info.groups]
+                    [Leader(group, reply.groups[group].term if info.settings.in_memory else 0) for group in info.groups]
                 ),
             )
             for name, info in self._infos.items()
@@ -216,7 +215,7 @@ class CorgiSource:
         found = {}
         for one in positions:
             info = self._infos.get(one.topic.name)
-            found[one.place] = bool(info and in_memory(info.config) and one.epoch >= 0 and await self._lost_end(one))
+            found[one.place] = bool(info and info.settings.in_memory and one.epoch >= 0 and await self._lost_end(one))
         return found
 
     async def groups(self) -> Groups:

@@ -13,9 +13,9 @@ from typing import NamedTuple
 import msgspec
 
 from corgi.base import mirrors
+from corgi.base.topic_settings import LABEL, ParsedSettings
 from corgi.kafka.topic_keys import APPLIED
 from corgi.mirror.source import Settings
-from corgi.state.settings import LABEL
 
 OVERRIDDEN = f"{LABEL}mirror_overrides"  # a JSON array of Kafka's configuration keys
 _decode_keys = msgspec.json.Decoder(set[str]).decode
@@ -54,7 +54,7 @@ def final_settings(name: str, config: Mapping[str, str], source: Settings) -> Fi
 
 def _overridden(config: Mapping[str, str]) -> set[str] | None:
     """Return the overridden configuration keys, or None if they are unknown."""
-    if config.get(mirrors.SOURCE, "").startswith(mirrors.CORGI_SCHEMES):
+    if ParsedSettings.of(config).mirror_source.startswith(mirrors.CORGI_SCHEMES):
         return set()
     try:
         return _decode_keys(config.get(OVERRIDDEN, ""))

@@ -15,7 +15,7 @@ from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
 from typing import NamedTuple
 
-from corgi.base import handover, mirrors
+from corgi.base import handover
 from corgi.base.errors import CorgiError
 from corgi.base.formatting import plural
 from corgi.base.levels import HANDOVERS, not_active
@@ -113,7 +113,7 @@ class Freezing:
         try:
             await self._forget_taken(self._source, freezer)
             present = await self._target.topics()
-            following = [name for name, info in present.items() if mirrors.is_following(info.config)]
+            following = [name for name, info in present.items() if info.settings.is_following]
             errors = await _for_each(
                 [self._touched[name] for name in following if name in self._touched], freezer.unfreeze
             )
@@ -188,7 +188,7 @@ async def freeze_after_promotion(
     for copy in copies:
         await target.alter(copy.name, 0, {handover.HANDOVER: handover.PENDING})
     names, warnings = {copy.name for copy in copies}, []
-    for address in sorted({copy.config.get(mirrors.SOURCE, "") for copy in copies}):
+    for address in sorted({copy.settings.mirror_source for copy in copies}):
         pending = [copy for name, copy in (await target.topics()).items() if name in names]
         try:
             async with open_source(address) as source:
@@ -216,7 +216,7 @@ async def complete_handovers(
         for copy in copies
         if handover.is_pending(copy.config)
         and copy.name in topics
-        and topics[copy.name].origin == copy.config.get(mirrors.ORIGIN)
+        and topics[copy.name].origin == copy.settings.mirror_origin
     ]
     freezer = source.freezer
     if freezer is None:

@@ -7,10 +7,10 @@ from collections.abc import Callable, Mapping, Sequence
 from corgi.base import mirrors
 from corgi.base.errors import CorgiError
 from corgi.base.ids import TopicId
+from corgi.base.topic_settings import ParsedSettings
 from corgi.mirror.plan import Selection
 from corgi.mirror.source import JobSource
 from corgi.mirror.target import Target
-from corgi.state.settings import has_queues
 from corgi.wire.messages import TopicInfo
 
 _KEYS = (mirrors.OWN_GROUPS, mirrors.PRIMARY_GROUPS)
@@ -46,7 +46,9 @@ class GroupLabels:
             has_selection = sets_selection or copy.config.get(mirrors.GROUPS) == self._selection.groups
             if not (self._known and has_selection):
                 return {key: copy.config[key] for key in copy.config.keys() & _KEYS}
-        primary = [name for name, kind in self._unselected.items() if has_queues(settings) or kind == "share"]
+        primary = [
+            name for name, kind in self._unselected.items() if ParsedSettings.of(settings).queues or kind == "share"
+        ]
         own = () if copy is None else self._own.get(copy.topic, ())
         return mirrors.group_labels(own, primary)
 

@@ -12,9 +12,9 @@ from math import inf
 from typing import NamedTuple
 
 from corgi.base.dead_letters import holds_letters
+from corgi.base.topic_settings import ParsedSettings
 from corgi.mirror.pace import monotonic
 from corgi.mirror.source import Place
-from corgi.state.settings import has_queues
 
 UNOBSERVED_S = 15.0  # a stall begins again after this, because the whole source may have been unreachable
 
@@ -48,4 +48,4 @@ class Holds:
 
 def carries_jobs(name: str, config: Mapping[str, str]) -> bool:
     """Return whether a topic has queues, dead letters or retries."""
-    return has_queues(config) or holds_letters(name)
+    return ParsedSettings.of(config).queues or holds_letters(name)

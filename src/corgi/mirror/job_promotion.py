@@ -17,7 +17,6 @@ from corgi.mirror.pace import Pace
 from corgi.mirror.plan import Selection
 from corgi.mirror.source import JobSource
 from corgi.mirror.target import Target
-from corgi.state.settings import has_queues
 from corgi.wire.messages import TopicInfo
 from corgi.wire.mirror_messages import MirrorInfo
 
@@ -112,7 +111,7 @@ class JobPromotion:
             await check_own_groups(self._target, numbered, Selection.of(copy.config))
 
     async def _has_copied_jobs(self) -> bool:
-        queues = [copy for _, copy in self._topics if has_queues(copy.config)]
+        queues = [copy for _, copy in self._topics if copy.settings.queues]
         found = await self._target.describe([(copy, number) for copy in queues for number in range(len(copy.groups))])
         return any(one.jobs_behind_ms >= 0 for one in found.values())
 

@@ -11,12 +11,10 @@ from math import inf
 from typing import NamedTuple
 
 from corgi.base.errors import CorgiError
-from corgi.base.letter_topics import cleanup_groups
 from corgi.base.mirrors import PROBLEM_CHARACTERS_MAX, MirrorEntry
 from corgi.mirror.batches import Run, UncopyableError, empty_batch, prepare
 from corgi.mirror.source import Bounds, Fetched, Leader, Position, SourceTopic
 from corgi.mirror.target import Write
-from corgi.state.settings import compacted, delete_retention_ms
 from corgi.wire.messages import TopicInfo
 from corgi.wire.mirror_messages import MirrorInfo
 
@@ -76,7 +74,7 @@ class Partition:
         self.forget()
         self.end, self._start, self._epoch, self.stopped = info.end, info.start, info.epoch, info.stopped
         self._complete_at, self._report_at, self._problem = now - info.behind_ms / 1000, 0.0, info.problem
-        self._start_is_job_state = bool(info.jobs_round and cleanup_groups(self.target.config))
+        self._start_is_job_state = bool(info.jobs_round and self.target.settings.settling_groups)
         # An earlier mirror may have crossed gaps without reaching the check.
         self._doubtful = 0 < info.end < info.source_end and self._may_miss_tombstones(now)
 
@@ -190,5 +188,5 @@ class Partition:
         Such a tombstone was written, or first compacted, after the copy was last complete or began. The source keeps it
         for delete.retention.ms from then on.
         """
-        config = self.target.config
-        return compacted(config) and (now - self._complete_at) * 1000 > delete_retention_ms(config)
+        settings = self.target.settings
+        return settings.compacted and (now - self._complete_at) * 1000 > settings.delete_retention_ms

@@ -10,8 +10,9 @@ from typing import Literal
 from corgi.base import mirrors
 from corgi.base.errors import CorgiError
 from corgi.base.mirrors import EVERYTHING
+from corgi.base.topic_names import check_topic_name
 from corgi.mirror.source import Settings, SourceTopic
-from corgi.state.settings import check_compatible, check_partition_count, check_topic_name
+from corgi.state.settings import check_compatible, check_partition_count
 from corgi.wire.messages import TopicInfo
 
 RECREATED = "the source topic was recreated or restored, so its offsets no longer match the copy"
@@ -97,12 +98,12 @@ def plan_topic(source: SourceTopic, target: TopicInfo | None, settings: Settings
 
 def relation(source: SourceTopic, target: TopicInfo) -> tuple[Action, str]:
     """Return whether the target topic is a copy of the source topic that can be continued, and why not."""
-    if mirrors.STATE not in target.config:
+    if not target.settings.mirror:
         return "skip", "this cluster has a topic of that name that is not a copy"
-    cluster, _, topic_id = target.config.get(mirrors.ORIGIN, "").rpartition("/")
+    cluster, _, topic_id = target.settings.mirror_origin.rpartition("/")
     if cluster != source.cluster:
-        return "skip", f"this cluster's topic is a copy from another cluster ({target.config.get(mirrors.SOURCE)})"
-    if not mirrors.is_following(target.config):
+        return "skip", f"this cluster's topic is a copy from another cluster ({target.settings.mirror_source})"
+    if not target.settings.is_following:
         return "promoted", ""
     if topic_id and source.id and topic_id != source.id:
         return "stop", RECREATED

@@ -124,12 +124,12 @@ async def promote_topics(
     "promotion-refused" before any topic is promoted, or "unknown-topic" if none is selected.
     """
     selected = [info for name, info in sorted((await target.topics()).items()) if wanted.has_topic(name)]
-    if not any(mirrors.STATE in info.config for info in selected):
+    if not any(info.settings.mirror for info in selected):
         raise CorgiError("unknown-topic", "no mirrored topic is selected", hint="see: corgi mirror status")
     by_address: dict[str, list[TopicInfo]] = {}
     for info in selected:
-        if mirrors.is_following(info.config):
-            by_address.setdefault(info.config.get(mirrors.SOURCE, ""), []).append(info)
+        if info.settings.is_following:
+            by_address.setdefault(info.settings.mirror_source, []).append(info)
     result = Promotion([info.name for topics in by_address.values() for info in topics])
     async with AsyncExitStack() as stack:
         promoters = {
@@ -150,7 +150,7 @@ async def promote_topics(
                 await promoter.abandon()
             raise
     if freeze:
-        earlier = [info for info in selected if info.config.get(mirrors.STATE) == mirrors.PROMOTED]
+        earlier = [info for info in selected if info.settings.mirror == mirrors.PROMOTED]
         frozen, warnings = await freeze_after_promotion(target, earlier, open_source, say)
         result.frozen += frozen
         result.warnings += warnings
@@ -251,7 +251,7 @@ class _Promoter:
             for place, bounds in self._bounds.items()
             if copies[place].start < bounds.start <= copies[place].end
         ]
-        if not self._jobs_copied and mirrors.follows_jobs(self._topics[0].config):
+        if not self._jobs_copied and self._topics[0].settings.follows_jobs:
             result.warnings.append(unverified_jobs(list(copies.values())))
 
     async def _open(self, name: str, changes: Mapping[str, str | None]) -> None:

@@ -16,7 +16,6 @@ import asyncio
 from collections.abc import Callable, Mapping
 from math import inf
 
-from corgi.base import mirrors
 from corgi.mirror.holds import Holds, carries_jobs
 from corgi.mirror.pace import monotonic
 from corgi.mirror.plan import plan_topic, relation
@@ -72,7 +71,7 @@ async def await_results(
         await asyncio.sleep(min(PAUSE_S_MIN + (now - began) / 4, PAUSE_S_MAX))
         if any(lacking == ends[place] for place, lacking in lags.items()):  # it may have been created or promoted
             present = await target.topics()
-        lagging = {name for name, _ in lags if name not in present or mirrors.is_following(present[name].config)}
+        lagging = {name for name, _ in lags if name not in present or present[name].settings.is_following}
         ends = {place: end for place, end in ends.items() if place[0] in lagging}
 
 

@@ -13,6 +13,7 @@ from math import inf
 from corgi.base import handover, mirrors
 from corgi.base.errors import CorgiError
 from corgi.base.ids import TopicId
+from corgi.base.topic_settings import ParsedSettings
 from corgi.mirror.copier import Copier, Totals
 from corgi.mirror.coverage import Copy, Coverage, ObservedSource, TopicPass
 from corgi.mirror.freezing import REFUSALS, complete_handovers
@@ -27,7 +28,6 @@ from corgi.mirror.source import Settings, Source, SourceTopic
 from corgi.mirror.target import Target
 from corgi.mirror.tombstones import TombstoneChecks
 from corgi.mirror.users import follow_users
-from corgi.state.settings import has_queues
 from corgi.wire.messages import TopicInfo
 
 REPEAT_S = 60.0  # before the same warning is given again
@@ -104,7 +104,7 @@ class Mirror:
         for name, settings in (await self._source.settings(unknown, self._target.replicas)).items():
             self._settings[name, topics[name].id] = settings
         if self._group_labels is not None:
-            copies = [info for name, info in present.items() if name in topics and mirrors.is_following(info.config)]
+            copies = [info for name, info in present.items() if name in topics and info.settings.is_following]
             await self._group_labels.refresh(copies)
         return [
             plan_topic(
@@ -142,7 +142,7 @@ class Mirror:
         if self._group_labels is not None:
             labels = self._group_labels.of(settings.values, copy, sets_selection=not self._started)
             settings = settings._replace(values=settings.values | labels)
-        if self._jobs is None or not has_queues(settings.values):
+        if self._jobs is None or not ParsedSettings.of(settings.values).queues:
             return settings
         refused = self._jobs.refused
         if refused is None:
@@ -223,7 +223,7 @@ class Mirror:
             self._warn(f"{name} is promoted, but cannot be frozen in the source: {error.message}")
         origins = {topic.origin for topic in self._listed.values()}
         for copy in copies:
-            if handover.is_pending(copy.config) and copy.config.get(mirrors.ORIGIN) not in origins:
+            if handover.is_pending(copy.config) and copy.settings.mirror_origin not in origins:
                 self._warn(f"{copy.name} is not frozen in the source, because {REPLACED}", inf)
         self._is_freezing = any(error.code not in REFUSALS for error in errors.values())
 
@@ -232,8 +232,8 @@ class Mirror:
         source, deleted = self._source.jobs, False
         for name, copy in self._present.items():
             topic = self._listed.get(name)
-            is_listed = topic is not None and topic.origin == copy.config.get(mirrors.ORIGIN)
-            if is_listed or not (self._selection.has_topic(name) and mirrors.is_following(copy.config)):
+            is_listed = topic is not None and topic.origin == copy.settings.mirror_origin
+            if is_listed or not (self._selection.has_topic(name) and copy.settings.is_following):
                 continue
             try:
                 if source is not None and await source.has_deleted(copy):
@@ -266,9 +266,9 @@ class Mirror:
         for name in filter(self._selection.has_topic, self._listed.keys() - {plan.source.name for plan in plans}):
             found.missing[name] = "the source has not returned its settings"
         for name in sorted(filter(self._selection.has_topic, self._present.keys() - self._listed.keys())):
-            config = self._present[name].config
-            same_cluster = source_cluster and config.get(mirrors.ORIGIN, "").startswith(f"{source_cluster}/")
-            if mirrors.is_following(config) and (same_cluster or config.get(mirrors.SOURCE) == self._source.address):
+            settings = self._present[name].settings
+            same_cluster = source_cluster and settings.mirror_origin.startswith(f"{source_cluster}/")
+            if settings.is_following and (same_cluster or settings.mirror_source == self._source.address):
                 self._warn(f"the source no longer lists the topic {name}; its copy is kept", inf)
                 found.copies.append(Copy(self._present[name], gone=True))
         return found

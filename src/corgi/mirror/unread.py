@@ -11,16 +11,16 @@ import asyncio
 from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 
-from corgi.base import mirrors
 from corgi.base.batch import HEADER_BYTES, LENGTH_OVERHEAD, BatchHeader, parse_header
 from corgi.base.errors import CorgiError, error_from_number
 from corgi.base.ids import Offset
 from corgi.base.limits import MIB
+from corgi.base.setting_values import UNLIMITED
+from corgi.base.topic_settings import ParsedSettings
 from corgi.client.core.links import Answer
 from corgi.client.core.requests import PendingRequest
 from corgi.client.transport.requests import ask_for
 from corgi.client.transport.shell import Shell
-from corgi.state.settings import UNLIMITED, retention
 from corgi.wire.messages import Fetch, FetchReply, ListOffsets, ListOffsetsReply
 from corgi.wire.mirror_messages import MirrorInfo
 
@@ -44,8 +44,8 @@ class UnreadMessages:
 
     async def endangered(self, config: Mapping[str, str]) -> dict[str, str]:
         """Return each consumer group that would lose messages under these settings, with the setting at fault."""
-        age_ms, size = retention(config)
-        alike = mirrors.follows_jobs(config)
+        age_ms, size = ParsedSettings.of(config).retention
+        alike = ParsedSettings.of(config).follows_jobs
         cursors = sorted(
             (max(one.offset, self._copy.start), one.group) for one in self._copy.cursors if one.offset >= 0
         )

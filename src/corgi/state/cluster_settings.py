@@ -8,10 +8,11 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import NamedTuple
 
-from corgi.base import mirrors
 from corgi.base.dead_letters import holds_letters
 from corgi.base.errors import CorgiError
-from corgi.state.settings import UNLIMITED, check_settings, has_queues
+from corgi.base.setting_values import UNLIMITED
+from corgi.base.topic_settings import ParsedSettings
+from corgi.state.settings import check_settings
 
 TRANSACTION_TIMEOUT = "transaction_timeout_max_ms"
 TRANSACTION_TIMEOUT_MS_MAX = 12 * 3600 * 1000  # well below the expiry of an idle producer
@@ -67,7 +68,8 @@ def topic_defaults(stored: Mapping[str, str], name: str, config: Mapping[str, st
     Queues, dead letters and retries are unfinished work, and a compacted topic is state. They get none, and
     neither does a mirrored topic, which has the settings of its source.
     """
-    if mirrors.STATE in config or has_queues(config) or holds_letters(name) or config.get("cleanup") == "compact":
+    settings = ParsedSettings.of(config)
+    if settings.mirror or settings.queues or holds_letters(name) or settings.cleanup == "compact":
         return {}
     return {key: stored[key] for key in RETENTION if key in stored}
 

@@ -43,7 +43,6 @@ from corgi.base.records import OpenBatch
 from corgi.state.group_state import GroupState
 from corgi.state.index import Change, Cleaned, Entry, PartitionLog, chunk_change
 from corgi.state.partition_transactions import PartitionTransactions
-from corgi.state.settings import compacted, delete_retention_ms, has_queues
 
 KEY_OVERHEAD_BYTES = 180  # per key in a dictionary: the bytes object, the offset, and the table entry
 SHARDS = 128  # dictionaries, so that resizing or freeing one takes under a millisecond
@@ -105,7 +104,7 @@ def apply_compacted(state: GroupState, value: Buffer, at: int, end: int) -> Verd
     if batch_at != end:
         return _MALFORMED
     log = state.partitions.get((TopicId(topic), partition))
-    if log is None or log.cleaned.commands != before or not compacted(log.config):
+    if log is None or log.cleaned.commands != before or not log.settings.compacted:
         return errors.UNSETTLED, "the partition has changed since it was read"
     verdict = _check(state, log, Offset(done_to), Offset(horizon))
     if verdict[0]:
@@ -136,7 +135,7 @@ def _check(state: GroupState, log: PartitionLog, done_to: Offset, horizon: Offse
     if done_to and not cleaned.to <= done_to <= log.end:
         return errors.INVALID_ARGUMENT, "the compaction pass ends outside the partition"
     if horizon and (
-        horizon != cleaned.horizon or state.elapsed_ms < cleaned.horizon_ms + delete_retention_ms(log.config)
+        horizon != cleaned.horizon or state.elapsed_ms < cleaned.horizon_ms + log.settings.delete_retention_ms
     ):
         return errors.INVALID_ARGUMENT, "tombstones were dropped before they expired"
     return _DONE
@@ -239,7 +238,7 @@ def restart_incomplete(state: GroupState) -> None:
     pass. A topic that is not compacted now is included, because it may be compacted later.
     """
     for log in state.partitions.values():
-        if log.topic >= FIRST_USER_TOPIC and not has_queues(log.config) and _may_be_incomplete(log):
+        if log.topic >= FIRST_USER_TOPIC and not log.settings.queues and _may_be_incomplete(log):
             state.touch(log)
             log.cleaned = Cleaned(log.cleaned.commands + 1)
 
@@ -257,7 +256,7 @@ def horizon_due(log: PartitionLog, elapsed_ms: int, level: Level = levels.NEWEST
     cleaned = log.cleaned
     if level < levels.COMPACTED_TRANSACTIONS and _may_be_incomplete(log):
         return Offset(0)
-    if cleaned.horizon and elapsed_ms >= cleaned.horizon_ms + delete_retention_ms(log.config):
+    if cleaned.horizon and elapsed_ms >= cleaned.horizon_ms + log.settings.delete_retention_ms:
         return cleaned.horizon
     return Offset(0)
 

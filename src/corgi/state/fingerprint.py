@@ -31,6 +31,8 @@ _PROCESS_LOCAL = frozenset(
     | {"_families", "eventful", "partitions_by_group", "was_change"}
 )
 _COMPARED_SEPARATELY = frozenset({"digest"})  # covers everything applied, including rejected commands
+_DERIVED = frozenset({"settings"})  # parsed from ``config``
+_OMITTED = _PROCESS_LOCAL | _COMPARED_SEPARATELY | _DERIVED
 _IN_ORDER = frozenset({"by_producer", "open"})  # dictionaries whose order is significant
 
 _encode = msgspec.msgpack.Encoder(order="deterministic").encode
@@ -68,9 +70,7 @@ def _plain(thing: object) -> object:
         case dict():
             return [(key, _plain(value)) for key, value in sorted(thing.items())]
     names = vars(thing) if hasattr(thing, "__dict__") else type(thing).__slots__  # type: ignore[attr-defined]
-    return {
-        name: _field(name, getattr(thing, name)) for name in names if name not in _PROCESS_LOCAL | _COMPARED_SEPARATELY
-    }
+    return {name: _field(name, getattr(thing, name)) for name in names if name not in _OMITTED}
 
 
 def _field(name: str, value: object) -> object:

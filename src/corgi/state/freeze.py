@@ -11,6 +11,7 @@ from collections.abc import Mapping
 from corgi.base import handover
 from corgi.base.errors import CorgiError
 from corgi.base.ids import TopicId
+from corgi.base.topic_settings import ParsedSettings
 from corgi.state.index import PartitionLog
 
 Partitions = Mapping[tuple[TopicId, int], PartitionLog]
@@ -31,5 +32,5 @@ def check_frozen_change(
     if successor and wanted and successor != wanted:
         raise CorgiError("topic-frozen", f"{name!r} is being handed over to another cluster")
     differs = any(config.get(key) != value for key, value in changes.items() if key not in handover.SETTINGS)
-    if handover.is_frozen(config) and (differs or grows):
+    if ParsedSettings.of(config).is_frozen and (differs or grows):
         raise CorgiError("topic-frozen", f"{name!r} is frozen, because it was handed over to another cluster")

@@ -53,7 +53,6 @@ from corgi.state.producer_names import ProducerNames
 from corgi.state.producers import Producer, judge
 from corgi.state.retry_horizon import RetryHorizon
 from corgi.state.schedules import Schedules
-from corgi.state.settings import offloads, uses_append_time
 from corgi.state.settled import SettledKey, SettledSets, is_standby
 from corgi.state.store_ownership import NO_STORE_STATE
 from corgi.state.stored_objects import NO_OBJECTS
@@ -146,7 +145,7 @@ class GroupState:
                 log = PartitionLog(topic, group)
                 log.batch_bytes_max = BATCH_BYTES_MAX
                 if topic == DELAY:
-                    log.config = TIMERS_CONFIG
+                    log.configure(TIMERS_CONFIG)
                 self.partitions[topic, group] = log
 
     def append(self, value: Buffer, topic: TopicId, partition: int, at: int, length: int) -> AppendResult:
@@ -187,7 +186,7 @@ class GroupState:
                 return refused
         if not log.moved:
             self.moved(log)
-            self.eventful |= "queues" in log.config
+            self.eventful |= log.settings.queues
         time_ms = newest_ms if newest_ms >= 0 else self.index_time(newest_ms)
         base_offset = log.append(self.applied, at, length, count, time_ms, self.epoch)
         if producer is not None:
@@ -342,7 +341,7 @@ class GroupState:
             log = self.partitions.setdefault(key, PartitionLog(*key))
             log.become(frozen)
             if key[0] == DELAY:
-                log.config = TIMERS_CONFIG
+                log.configure(TIMERS_CONFIG)
             self.moved(log)
             if key[0] >= FIRST_USER_TOPIC:
                 self.held.setdefault(key[0], []).append(key[1])
@@ -390,11 +389,11 @@ class GroupState:
         self._opened[topic] = None
         held = self.held.get(topic)
         log = self.partitions.get((topic, held[0])) if held else None
-        if log is not None and uses_append_time(log.config):
+        if log is not None and log.settings.uses_append_time:
             self.append_time_topics.add(topic)
         else:
             self.append_time_topics.discard(topic)
-        if log is not None and offloads(log.config):
+        if log is not None and log.settings.offloads:
             self.tiered_topics.add(topic)
         else:
             self.tiered_topics.discard(topic)

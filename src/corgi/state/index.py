@@ -18,7 +18,6 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
-from corgi.base import handover
 from corgi.base.batch import PREFIX
 from corgi.base.chunks import Directory
 from corgi.base.command import Buffer
@@ -26,6 +25,7 @@ from corgi.base.errors import NOT_LEADER, UNKNOWN_TOPIC
 from corgi.base.ids import LeaderEpoch, Offset, Slot, TopicId
 from corgi.base.limits import BATCH_BYTES_DEFAULT
 from corgi.base.objects import is_object
+from corgi.base.topic_settings import DEFAULTS, ParsedSettings
 from corgi.base.tuples import new
 from corgi.state.blocks import BLOCK_BATCHES, Assembly, Block, ChunkFacts, Dropped, Replaced, objects_in
 from corgi.state.mirror_state import MirrorState
@@ -183,6 +183,7 @@ class PartitionLog:
     Attributes:
         open: False once the partition is closed, which is permanent and frees its index.
         epoch: The leader epoch of the last batch, or 0.
+        settings: ``config``, parsed. Change both with ``configure``.
         version: The version of `__meta` from which the partition's settings come.
         time_bounds: What lookups by time have learned in this process. It is not replicated.
         mirror: Set for as long as only a mirror may append.
@@ -215,6 +216,7 @@ class PartitionLog:
         "promoted_at",
         "remote_bytes",
         "remote_end",
+        "settings",
         "start",
         "time_bounds",
         "topic",
@@ -232,6 +234,7 @@ class PartitionLog:
         self.end = Offset(0)
         self.epoch = LeaderEpoch(0)
         self.config: dict[str, str] = {}
+        self.settings = DEFAULTS
         self.version = 0
         self.batch_bytes_max = BATCH_BYTES_DEFAULT
         self.count = 0
@@ -625,8 +628,9 @@ class PartitionLog:
     def configure(self, config: dict[str, str]) -> None:
         """Adopt the topic's settings."""
         self.config = config
-        self.frozen = handover.is_frozen(config)
-        self.delivers = handover.FREEZE not in config
+        self.settings = ParsedSettings.of(config)
+        self.frozen = self.settings.is_frozen
+        self.delivers = not self.settings.freeze
 
     def become(self, frozen: FrozenLog) -> None:
         """Adopt the state in ``frozen``, which must not be used afterwards."""

@@ -26,7 +26,6 @@ from corgi.base.job_state import (
     Reclaimed,
     Retries,
 )
-from corgi.base.letter_topics import cleanup_groups
 from corgi.base.mirrors import OFFSET_MAX
 from corgi.base.origin_headers import timer_name
 from corgi.state.dedup import CapturedIds, DedupIds
@@ -66,7 +65,7 @@ def capture(state: GroupState, places: Collection[Place]) -> JobVersion:
     by_partition = state.settled.by_partition
     sets = {place: by_partition[place].copy() for place in places if place in by_partition}
     logs = [(place, state.partitions[place]) for place in places]
-    reclaimed = {place: Reclaimed(log.cleaned.to, log.start) for place, log in logs if cleanup_groups(log.config)}
+    reclaimed = {place: Reclaimed(log.cleaned.to, log.start) for place, log in logs if log.settings.settling_groups}
     timers, schedules = state.timers.by_id.freeze(), state.schedules.by_key.copy()
     return JobVersion(state.elapsed_ms, sets, reclaimed, timers, schedules, state.dedup_ids.freeze())
 

@@ -11,10 +11,10 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from corgi.base import mirrors
-from corgi.state.settings import KAFKA_LOCAL_RETENTION, KAFKA_REMOTE, LOCAL_RETENTION, UNLIMITED, stated_local_retention
+from corgi.base.setting_values import UNLIMITED
+from corgi.base.topic_settings import KAFKA_LOCAL_RETENTION, KAFKA_REMOTE, LOCAL_RETENTION, NO_LIMITS, ParsedSettings
 
 _NAMES = tuple(zip(LOCAL_RETENTION, KAFKA_LOCAL_RETENTION, strict=True))
-_NO_LIMITS = (UNLIMITED, UNLIMITED)
 
 
 def changed_settings(config: Mapping[str, str], changes: Mapping[str, str | None]) -> dict[str, str]:
@@ -25,7 +25,7 @@ def changed_settings(config: Mapping[str, str], changes: Mapping[str, str | None
     if mirrors.STATE in changes:
         return _merged(config, changes)
     result = _merged(_without_overridden(config), changes)
-    uses_own_names = KAFKA_REMOTE not in result and stated_local_retention(result) != _NO_LIMITS
+    uses_own_names = KAFKA_REMOTE not in result and ParsedSettings.of(result).stated_local_retention != NO_LIMITS
     for own, kafka in _NAMES:
         if own in changes and kafka not in changes and KAFKA_REMOTE in result:
             result.pop(kafka, None)
@@ -33,10 +33,10 @@ def changed_settings(config: Mapping[str, str], changes: Mapping[str, str | None
             result.pop(own, None)
             if uses_own_names:  # the Kafka name would have no effect
                 stated = {KAFKA_REMOTE: "true", kafka: result.pop(kafka, "")}
-                if (limit := max(stated_local_retention(stated))) != UNLIMITED:
+                if (limit := max(ParsedSettings.of(stated).stated_local_retention)) != UNLIMITED:
                     result[own] = str(limit)
     changes_own_names = KAFKA_REMOTE not in changes and not changes.keys().isdisjoint(LOCAL_RETENTION)
-    if changes_own_names and stated_local_retention(result) == _NO_LIMITS:
+    if changes_own_names and ParsedSettings.of(result).stated_local_retention == NO_LIMITS:
         result.pop(KAFKA_REMOTE, None)
     return _without_overridden(result)
 

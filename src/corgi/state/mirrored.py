@@ -20,7 +20,6 @@ from corgi.base.command import Buffer
 from corgi.base.dead_letters import LARGE_LETTER_BYTES_MAX
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset, TopicId
-from corgi.base.letter_topics import cleanup_groups
 from corgi.base.mirrors import OFFSET_MAX, CopiedCursor, MirrorEntry
 from corgi.state.cursors import CursorKey, check_ranges
 from corgi.state.group_state import GroupState
@@ -146,7 +145,7 @@ def _start_is_job_state(log: PartitionLog, mirror: MirrorState) -> bool:
 
     An entry that reports a problem moves it nevertheless. Only mirrors of release 0.5.0 send a start with one.
     """
-    return bool(mirror.jobs.round and cleanup_groups(log.config))
+    return bool(mirror.jobs.round and log.settings.settling_groups)
 
 
 def follow_start(state: GroupState, log: PartitionLog, source_start: int) -> None:
@@ -180,7 +179,7 @@ def _observed(mirror: MirrorState, entry: MirrorEntry, log: PartitionLog, end_be
         seen = seen._replace(open_end=-1, open_ms=0)
     # What the source had deleted before the first copy is no loss, and neither are settled messages.
     resumed = min(entry.source_start, log.end)
-    if resumed > end_before and (end_before or mirror.source_end == 0) and not cleanup_groups(log.config):
+    if resumed > end_before and (end_before or mirror.source_end == 0) and not log.settings.settling_groups:
         seen = seen._replace(skipped=seen.skipped + resumed - end_before, last_skipped=(end_before, resumed))
     if entry.report is not None:
         seen = seen._replace(report=entry.report, report_ms=now_ms)

@@ -20,7 +20,6 @@ from corgi.state.blocks import ChunkFacts
 from corgi.state.chunking import chunkable_count
 from corgi.state.group_state import GroupState
 from corgi.state.index import Change, ChunkSummary, PartitionLog
-from corgi.state.settings import removes_records
 from corgi.state.store_ownership import Ownership, StoreState
 
 Verdict = tuple[int, str]
@@ -146,7 +145,7 @@ def apply_offloaded(state: GroupState, body: Buffer) -> Verdict:
 
 def _matching_entries(log: PartitionLog, command: Offloaded) -> int:
     """Return how many entries the object replaces, or 0 if they are not the ones that it was made from."""
-    if log.topic < FIRST_USER_TOPIC or removes_records(log.config) or not 0 < command.end - command.first < 2**32:
+    if log.topic < FIRST_USER_TOPIC or log.settings.removes_records or not 0 < command.end - command.first < 2**32:
         return 0
     first, last = log.find(command.first), log.find(Offset(command.end - 1))
     if last >= chunkable_count(log) or log.entry(first).base_offset != command.first:

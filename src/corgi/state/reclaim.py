@@ -23,7 +23,6 @@ from typing import NamedTuple
 from corgi.base import errors, levels
 from corgi.base.command import Buffer
 from corgi.base.ids import CHECKPOINTS, Offset, TopicId
-from corgi.base.letter_topics import cleanup_groups
 from corgi.state.commands import decode_log_start
 from corgi.state.compaction import CHANGES_MAX, replacement
 from corgi.state.group_state import GroupState
@@ -101,7 +100,7 @@ def declared_sets(state: GroupState, log: PartitionLog) -> list[Settled]:
     started to consume the partition.
     """
     sets = state.settled.by_partition.get((log.topic, log.partition), {})
-    names = cleanup_groups(log.config)
+    names = awaited_groups(log)
     return [sets[name] for name in names] if all(name in sets for name in names) else []
 
 
@@ -200,7 +199,7 @@ def _decode_changes(value: Buffer, at: int, end: int, count: int) -> list[tuple[
 
 def _check(state: GroupState, log: PartitionLog, value: Buffer, changes: list[tuple[Change, int]]) -> Verdict:
     """Check that each change replaces a stored batch and removes only settled offsets."""
-    if log.topic != CHECKPOINTS and not cleanup_groups(log.config):
+    if log.topic != CHECKPOINTS and not log.settings.settling_groups:
         return errors.UNSETTLED, "the topic no longer has cleanup=settled"
     sets = declared_sets(state, log)
     settled = SettledByAll(sets) if sets else None
@@ -218,3 +217,8 @@ def _check(state: GroupState, log: PartitionLog, value: Buffer, changes: list[tu
         if removed and (settled is None or removed & ~settled.bits(entry.base_offset, entry.records)):
             return errors.UNSETTLED, "a message is no longer settled by every declared consumer group"
     return _DONE
+
+
+def awaited_groups(log: PartitionLog) -> tuple[str, ...]:
+    """Return the consumer groups that must settle a message before it is deleted."""
+    return log.settings.settling_groups

@@ -12,11 +12,11 @@ from collections.abc import Callable
 from corgi.base import errors, levels
 from corgi.base.command import Buffer, CommandKind, Data, Item, decode_data, writer_of
 from corgi.base.errors import CorgiError
-from corgi.base.handover import DRAINING, FREEZE, is_frozen
+from corgi.base.handover import DRAINING
 from corgi.base.ids import FIRST_USER_TOPIC, LeaderEpoch, Offset, TopicId
 from corgi.base.levels import Level
 from corgi.base.limits import PARTITIONS_MAX
-from corgi.base.mirrors import is_following
+from corgi.base.topic_settings import ParsedSettings
 from corgi.state.backups import decode_barrier
 from corgi.state.commands import (
     GuardKind,
@@ -45,7 +45,6 @@ from corgi.state.index import MirrorState, PartitionLog
 from corgi.state.legacy_log_time import set_time_back
 from corgi.state.outcomes import AppendResult
 from corgi.state.reclaim import apply_trim_settled
-from corgi.state.settings import batch_bytes_max, has_queues
 from corgi.state.transaction_rules import apply_open
 
 UNSUPPORTED = errors.BY_CODE["unsupported-version"].number
@@ -262,10 +261,10 @@ def _open(state: GroupState, body: Buffer) -> Verdict:
         return errors.UNSETTLED, "the opening is older than a closing"
     state.work += len(present)
     was_dormant = any(log is not None and log.dormant for log in present)
-    if was_dormant and not (is_following(wanted.config) or is_frozen(wanted.config)):
+    settings = ParsedSettings.of(wanted.config)
+    if was_dormant and not (settings.is_following or settings.is_frozen):
         state.timers.renewed = True
         state.schedules.resumed(topic)
-    bytes_max = batch_bytes_max(wanted.config)
     for partition, log in zip(wanted.partitions, present, strict=True):
         if log is None:
             log = state.partitions[topic, partition] = PartitionLog(topic, partition)
@@ -276,18 +275,20 @@ def _open(state: GroupState, body: Buffer) -> Verdict:
             state.touch(log)
         log.version = wanted.version
         _configure(state, log, wanted.config)
-        log.batch_bytes_max = bytes_max
+        log.batch_bytes_max = settings.max_batch_bytes
     state.opened(topic)
     return _DONE
 
 
 def _configure(state: GroupState, log: PartitionLog, config: dict[str, str]) -> None:
     """Give a partition its topic's settings, which may promote it, freeze it or undo that."""
-    freeze = config.get(FREEZE)
-    if freeze != log.config.get(FREEZE) and (log.frozen or freeze != DRAINING):
-        state.settled.changed.restarted[log.topic, log.partition] = None
+    freeze_before = log.settings.freeze
+    was_frozen = log.frozen
     log.configure(config)
-    if is_following(config):
+    freeze = log.settings.freeze
+    if freeze != freeze_before and (was_frozen or freeze != DRAINING):
+        state.settled.changed.restarted[log.topic, log.partition] = None
+    if log.settings.is_following:
         log.mirror = log.mirror or MirrorState({})
     elif log.mirror is not None:
         log.mirror = None
@@ -377,7 +378,7 @@ def _log_start(state: GroupState, body: Buffer) -> Verdict:
 
 def starts_in_gaps(log: PartitionLog, level: levels.Level) -> bool:
     """Return whether a log start in a gap of the offsets stays there. Otherwise it moves on to the next batch."""
-    return level >= levels.EXACT_STARTS and log.topic >= FIRST_USER_TOPIC and not has_queues(log.config)
+    return level >= levels.EXACT_STARTS and log.topic >= FIRST_USER_TOPIC and not log.settings.queues
 
 
 def _log_time(state: GroupState, body: Buffer) -> Verdict:

@@ -27,7 +27,6 @@ from corgi.base import levels, settled_by
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset, TopicId
 from corgi.base.levels import Level
-from corgi.base.mirrors import follows_jobs
 from corgi.base.offset_ranges import Range, contains, difference, ranges_of, union
 from corgi.base.queue_controls import NO_CONTROLS, ControlChange, Controls, changed_controls
 from corgi.base.records import encode_batch
@@ -36,7 +35,6 @@ from corgi.state.cursors import NAME_MAX, SETTLEMENT, CheckpointKey
 from corgi.state.index import PartitionLog
 from corgi.state.retry_table import NO_RETRIES, RetryTable, Run, Try, is_member
 from corgi.state.session_table import updated_sessions
-from corgi.state.settings import compacted
 
 __all__ = ["Settled", "SettledKey", "SettledSets", "Settlement", "Try", "ranges_of"]
 
@@ -288,7 +286,7 @@ def tries_max(level: Level) -> int:
 
 def is_standby(log: PartitionLog, level: Level) -> bool:
     """Return whether a mirror copies settled sets into the partition, from another cluster."""
-    return log.mirror is not None and level >= levels.STANDBY_JOBS and follows_jobs(log.config)
+    return log.mirror is not None and level >= levels.STANDBY_JOBS and log.settings.follows_jobs
 
 
 def can_reopen(settled: Settled, offset: int, log: PartitionLog) -> bool:
@@ -375,7 +373,7 @@ class SettledSets:
         settlement = _as_applied(value, level)
         if log is None:
             raise CorgiError("partition-not-open")
-        if compacted(log.config):
+        if log.settings.compacted:
             raise CorgiError("invalid-argument", "messages of compacted topics cannot be settled individually")
         raises_floor = present is not None or level >= levels.LARGE_RETRY_TABLES  # level 2 leaves that of a new set
         if present is None:

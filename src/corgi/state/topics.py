@@ -14,6 +14,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator, Sequence
+from functools import cached_property
 from itertools import cycle, islice
 
 import crc32c
@@ -28,15 +29,10 @@ from corgi.base.ids import AUDIT, AUDIT_NAME, FIRST_USER_TOPIC, SYSTEM_TOPIC_NAM
 from corgi.base.levels import Level
 from corgi.base.limits import GROUPS_MAX
 from corgi.base.records import decode_batch, encode_batch
+from corgi.base.topic_names import check_topic_name
+from corgi.base.topic_settings import ParsedSettings
 from corgi.state.commands import Unsigned32
-from corgi.state.settings import (
-    check_level,
-    check_partition_count,
-    check_settings,
-    check_topic_name,
-    in_memory,
-    own_replicas,
-)
+from corgi.state.settings import check_level, check_partition_count, check_settings
 
 TOPIC_ID_END = 2**32
 _ANCHOR_END = 2**31
@@ -64,7 +60,7 @@ class TopicRecord(msgspec.Struct, frozen=True, array_like=True):
 Family = tuple[int, int, int]  # anchor, groups, first
 
 
-class Topic(msgspec.Struct, frozen=True):
+class Topic(msgspec.Struct, frozen=True, dict=True):
     """One topic. ``version`` is the offset in `__meta/0` of its last change.
 
     Its partitions rotate over ``groups`` Paxos groups, starting with group ``first``; both are fixed at creation.
@@ -85,6 +81,11 @@ class Topic(msgspec.Struct, frozen=True):
     first: int = 0
     source: str | None = None
     placed: tuple[GroupId, ...] | msgspec.UnsetType = msgspec.UNSET
+
+    @cached_property
+    def settings(self) -> ParsedSettings:
+        """``config``, parsed."""
+        return ParsedSettings.of(self.config)
 
     @property
     def family(self) -> Family:
@@ -292,7 +293,7 @@ def _changed(
         raise CorgiError("unknown-topic", f"the topic {name!r} does not have the id {record.topic}")
     if (record.anchor, record.groups, record.first) != (present.anchor, present.groups, present.first):
         raise CorgiError("invalid-argument", "the Paxos groups of a topic cannot be changed")
-    if in_memory(record.config) != in_memory(present.config):
+    if ParsedSettings.of(record.config).in_memory != present.settings.in_memory:
         raise CorgiError("invalid-argument", f"the durability of {name!r} cannot be changed after its creation")
     if record.partitions < present.partitions:
         raise CorgiError(
@@ -309,7 +310,8 @@ def _created(name: str, present: Topic | None, record: TopicRecord, offset: Offs
         raise CorgiError(
             "invalid-argument", f"anchor {record.anchor} with {record.groups} Paxos groups is out of range"
         )
-    if (in_memory(record.config) or own_replicas(record.config) > 0) != (record.first > 0):
+    settings = ParsedSettings.of(record.config)
+    if (settings.in_memory or settings.replicas > 0) != (record.first > 0):
         raise CorgiError("invalid-argument", "the topic's Paxos groups do not match its durability and replicas")
     topic = created_id(offset)
     if topic >= TOPIC_ID_END:

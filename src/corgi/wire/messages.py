@@ -16,6 +16,7 @@ from corgi.base.errors import CorgiError
 from corgi.base.ids import NodeId, Offset, TopicId
 from corgi.base.impairments import Impairment
 from corgi.base.limits import FRAME_BYTES_MAX, PARTITIONS_MAX
+from corgi.base.topic_settings import ParsedSettings
 from corgi.wire.ranges import I64, TIMEOUT_MS_MAX, U32, check_partition, check_range, check_text
 
 NATIVE_VERSION = 2
@@ -254,6 +255,11 @@ class TopicInfo(WireMessage, frozen=True, array_like=True, gc=False):
     config: dict[str, str]
     error: int = 0
     open: bool = True
+
+    @property
+    def settings(self) -> ParsedSettings:
+        """``config``, parsed."""
+        return ParsedSettings.of(self.config)
 
 
 class MetadataReply(WireMessage, frozen=True, array_like=True, gc=False):

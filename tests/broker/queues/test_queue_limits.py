@@ -7,8 +7,9 @@ from tests.broker.queues.queue_cluster import GROUP, TOPIC, QueueCluster
 
 from corgi.base.errors import CorgiError
 from corgi.base.ids import NodeId, Offset
+from corgi.base.topic_settings import ParsedSettings
 from corgi.broker.queues.settlement import dead_letters, limits
-from corgi.state.settings import check_compatible, queue_limits
+from corgi.state.settings import check_compatible
 from corgi.wire.messages import AlterTopic, CreateTopic
 from corgi.wire.queue_messages import SettleMessages
 
@@ -158,7 +159,7 @@ def test_limits_require_a_queue_topic() -> None:
         check_compatible({"queue_age_ms": "1"})
     check_compatible({"queue_age_ms": "-1"})
     check_compatible({"queue_age_ms": "1", "queues": "true"})
-    assert queue_limits({"queue_messages_max": "7"}) == (7, -1)
+    assert ParsedSettings.of({"queue_messages_max": "7"}).queue_limits == (7, -1)
 
 
 def test_limits_survive_a_snapshot() -> None:

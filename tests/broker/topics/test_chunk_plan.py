@@ -16,7 +16,7 @@ KIB, MIB = 2**10, 2**20
 
 def log_of(*lengths, records=1, **config):
     log = PartitionLog(TopicId(16), 0)
-    log.config = config
+    log.configure(config)
     for length in lengths:
         log.append(Slot(log.count + 1), 0, length, records, 0, 1)
     return log

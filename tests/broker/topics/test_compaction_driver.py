@@ -169,7 +169,7 @@ def test_log_start_may_move_during_a_pass() -> None:
 def log_of(config: dict[str, str], cleaned: Cleaned = Cleaned(), topic: int = 16) -> PartitionLog:  # noqa: B008
     """Return a log of ten batches, each of three records and 100 bytes, a second apart, the newest at 10 s."""
     log = PartitionLog(TopicId(topic), 0)
-    log.config = config
+    log.configure(config)
     log.cleaned = cleaned
     for i in range(10):
         log.append(Slot(1 + i), 0, 100, 3, 1000 * (1 + i), LeaderEpoch(1))

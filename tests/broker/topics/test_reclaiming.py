@@ -14,8 +14,8 @@ from corgi.base.batch import ATTRIBUTE_CONTROL, parse_header
 from corgi.base.command import CommandKind, encode_append, encode_data
 from corgi.base.errors import BY_NUMBER
 from corgi.base.ids import CHECKPOINTS, GroupId, NodeId, Offset, Slot, TopicId
-from corgi.base.letter_topics import cleanup_groups
 from corgi.base.records import decode_batch, encode_batch, restamped
+from corgi.base.topic_settings import ParsedSettings
 from corgi.broker.topics.reclaim_pass import without_settled
 from corgi.state.commands import encode_log_start
 from corgi.state.fingerprint import fingerprint
@@ -349,6 +349,6 @@ def test_invalid_settings_are_refused(config: dict[str, str], complaint: str) ->
 def test_any_group_name_can_be_declared_from_level_three_on() -> None:
     config = SETTLED | {"cleanup_groups": '["a,b", " c"]'}
     check_settings(config)
-    assert cleanup_groups(config) == ("a,b", " c")
+    assert ParsedSettings.of(config).settling_groups == ("a,b", " c")
     with pytest.raises(errors.CorgiError, match="feature level 3"):
         check_level(config, levels.QUEUES)

@@ -15,7 +15,7 @@ from one_node import OneNode, produce_of
 def log_of(config: dict[str, str], topic: int = 16) -> PartitionLog:
     """Return a log of ten batches, each of three records and 100 bytes, a second apart, the newest at 10 s."""
     log = PartitionLog(TopicId(topic), 0)
-    log.config = config
+    log.configure(config)
     for i in range(10):
         log.append(Slot(1 + i), 0, 100, 3, 1000 * (1 + i), LeaderEpoch(1))
     return log

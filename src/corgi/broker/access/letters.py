@@ -14,7 +14,6 @@ from corgi.base.errors import CorgiError
 from corgi.base.limits import BATCH_BYTES_MAX
 from corgi.base.records import RecordFields, encode_batch, read_batch, restamped
 from corgi.broker.service.host import ServiceHost
-from corgi.state.settings import batch_bytes_max
 from corgi.state.topics import Topic
 from corgi.wire.messages import AlterTopic, CreateTopic
 
@@ -82,7 +81,7 @@ def marked(batch: Buffer, topic: Topic) -> bytes:
         for one in read_batch(batch, checked=True)
     ]
     encoded = None if header.attributes & ATTRIBUTE_CODEC else encode_batch(records)
-    if encoded is None or len(encoded) > batch_bytes_max(topic.config):
+    if encoded is None or len(encoded) > topic.settings.max_batch_bytes:
         encoded = encode_batch(records, codec="zstd")
     producer = header.producer_id, header.producer_epoch, header.base_sequence
     return bytes(restamped(encoded, *producer, transactional=bool(header.attributes & ATTRIBUTE_TRANSACTIONAL)))

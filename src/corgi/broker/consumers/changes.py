@@ -29,7 +29,6 @@ from corgi.broker.service.tasks import NoClient
 from corgi.state.commands import Owner
 from corgi.state.cursors import CheckpointRecord, Cursor, CursorKey, encode_checkpoint
 from corgi.state.outcomes import Outcome
-from corgi.state.settings import has_queues
 from corgi.state.settled import SettledKey, Settlement, encode_settlement
 
 COMMANDS_COST = 3  # step cost of the two commands per unit
@@ -144,7 +143,7 @@ class GroupChanges:
         subscribing = {key.topic for _, key, _ in places.cursors()}
         for number, topic, partition, offset in offsets:
             found = self._router.topics.by_id.get(topic)
-            if topic in settling or (topic not in subscribing and found is not None and has_queues(found.config)):
+            if topic in settling or (topic not in subscribing and found is not None and found.settings.queues):
                 sets.append((number, SettledKey(name, topic, partition), offset))
             if topic in subscribing or topic not in settling:
                 units += [(number, (topic, partition, slice_), offset) for slice_ in range(max(group.slices, 1))]

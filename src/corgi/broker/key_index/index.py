@@ -22,7 +22,6 @@ from corgi.broker.key_index.memtable import Memtable
 from corgi.broker.key_index.names import KEYLESS, with_priority
 from corgi.broker.key_index.runs import Run
 from corgi.state.index import PartitionLog
-from corgi.state.settings import priorities
 
 UNREADABLE = 0  # the hash of a message whose batch is damaged on every replica
 NOT_WANTED = Offset(2**63 - 1)
@@ -55,7 +54,7 @@ class KeyIndex:
     ) -> None:
         """The memtable begins at ``start``, or after the last run if that is later."""
         self.log = log
-        self.priorities = priorities(log.config)
+        self.priorities = log.settings.priorities
         self.runs = list(runs)
         first = Offset(max(start, runs[-1].end if runs else 0))
         self.tail = Memtable(first, log.epoch_at(Offset(first - 1)))

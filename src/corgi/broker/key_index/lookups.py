@@ -35,7 +35,6 @@ from corgi.broker.service.tasks import WAIT, Steps, Task
 from corgi.delivery.committed import readable_end
 from corgi.state.index import PartitionLog
 from corgi.state.outcomes import Outcome
-from corgi.state.settings import compacted, has_queues
 from corgi.wire.lookup_messages import KeyRecord, LookUpKey, LookUpKeyReply
 
 LOOKUPS_PER_CLIENT = 20_000
@@ -103,7 +102,7 @@ class KeyLookups(Service):
     @handles(LookUpKey, permission=on_topic(Operation.READ), messaging=True)
     def look_up(self, client: ClientSession, correlation: int, message: LookUpKey) -> None:
         group, log = self._router.to_read(message.topic, message.partition)
-        if not (has_queues(log.config) or compacted(log.config)):
+        if not (log.settings.queues or log.settings.compacted):
             text = "reading by key needs a topic with cleanup=compact or queues=true"
             raise CorgiError("invalid-argument", text)
         if len(self._by_client.get(client, ())) >= LOOKUPS_PER_CLIENT or self._count >= LOOKUPS_MAX:

@@ -6,7 +6,7 @@ of the name are replaced with the message's priority, so each key has one queue 
 
 from __future__ import annotations
 
-from corgi.base.job_headers import PRIORITIES_MAX
+from corgi.base.limits import PRIORITIES_MAX
 
 _PRIORITY_SHIFT = 16  # the low bits select a shard of the dispatcher's table, and the high bits must stay uniform
 PRIORITY_MASK = (PRIORITIES_MAX - 1) << _PRIORITY_SHIFT

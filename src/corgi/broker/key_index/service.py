@@ -23,7 +23,6 @@ from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.service import Service
 from corgi.broker.service.tasks import WAIT, Steps, Task
 from corgi.state.index import PartitionLog
-from corgi.state.settings import has_queues
 from corgi.state.settled import Settled
 
 SOON_S = 0.01
@@ -84,7 +83,7 @@ class KeyIndexes(Service):
         for group in self._host.groups:
             trusted = not self._host.options.is_memory(group.id)  # a memory topic may reuse the offsets it has lost
             for partition, log in group.machine.partitions.items() if group.held else ():
-                if has_queues(log.config):
+                if log.settings.queues:
                     runs = self._usable(log, found.get(partition, [])) if trusted else []
                     index = self._start(group.id, log, runs).index
                     index.wanted = index.tail.first  # also what has left the disks while this node was down
@@ -140,7 +139,7 @@ class KeyIndexes(Service):
     def _drop(self, indexer: Indexer, deleted: Sequence[Run]) -> None:
         index = indexer.index
         del self.indexers[index.log]
-        if not (index.log.open and has_queues(index.log.config)):
+        if not (index.log.open and index.log.settings.queues):
             self._looked_up_at.pop(index.log, None)
         indexer.close()
         index.replace(list(deleted))
@@ -170,7 +169,7 @@ class KeyIndexes(Service):
             self._drop(indexer, indexer.index.runs)
             indexer = None
         if indexer is None:
-            if has_queues(log.config):
+            if log.settings.queues:
                 self.of(group, log)
         elif log in self._looked_up_at:
             indexer.wake()
@@ -249,7 +248,7 @@ class KeyIndexes(Service):
         log = indexer.index.log
         if self.indexers.get(log) is indexer:
             now = self._host.clock.now()
-            unused = not has_queues(log.config) and now - self._looked_up_at.setdefault(log, now) > UNUSED_S
+            unused = not log.settings.queues and now - self._looked_up_at.setdefault(log, now) > UNUSED_S
             if unused or not log.open:
                 self._drop(indexer, indexer.index.runs)
             else:

@@ -13,7 +13,7 @@ import crc32c
 import msgspec
 
 from corgi.auth.access import Kind, Operation
-from corgi.base import errors, handover, levels, mirrors
+from corgi.base import errors, levels, mirrors
 from corgi.base.batch import CRC_FROM
 from corgi.base.command import CommandKind
 from corgi.base.errors import CorgiError
@@ -21,6 +21,7 @@ from corgi.base.ids import GroupId, TopicId
 from corgi.base.limits import COMMAND_BYTES_MAX, HEADER_BYTES_MAX
 from corgi.base.mirrors import BATCHES_MAX, OFFSET_MAX, REPORT_BYTES_MAX, CopiedCursor, Finding, MirrorReport
 from corgi.base.ports import ClientSession
+from corgi.base.topic_settings import ParsedSettings
 from corgi.broker.access.declarations import handles
 from corgi.broker.messages import rules
 from corgi.broker.service.barriers import Barriers
@@ -114,7 +115,7 @@ class Mirrors(Service):
         self._barriers.confirm(client, (group,), timeout_s(message.timeout_ms), confirmed)
 
     def gauges(self) -> dict[str, float]:
-        return {"frozen_topics": sum([handover.FREEZE in topic.config for topic in self._router.topics.by_id.values()])}
+        return {"frozen_topics": sum([topic.settings.freeze != "" for topic in self._router.topics.by_id.values()])}
 
     def _handovers(self, state: GroupState, logs: Iterable[PartitionLog]) -> tuple[HandoverInfo, ...]:
         unfinished, elapsed_ms = state.transactions.unfinished(), self._host.elapsed_ms(state.group)
@@ -204,7 +205,7 @@ def _with_own_groups(report: MirrorReport, info: MirrorInfo, config: Mapping[str
         is_own = group.name in info.own_groups or mirrors.lists_group(config, mirrors.OWN_GROUPS, group.name)
         return Finding(group.name, "left-alone", OWN_PROGRESS) if is_own else group
 
-    if report.groups is None or not mirrors.follows_jobs(config):
+    if report.groups is None or not ParsedSettings.of(config).follows_jobs:
         return report
     return msgspec.structs.replace(report, groups=tuple(map(corrected, report.groups)))
 

@@ -13,15 +13,14 @@ from typing import NamedTuple
 
 from corgi.base.dead_letters import bookkeeper
 from corgi.base.ids import FIRST_USER_TOPIC, TopicId
-from corgi.base.letter_topics import LetterTopic, cleanup_groups, letter_topics, unresolved
-from corgi.base.mirrors import follows_jobs
+from corgi.base.letter_topics import LetterTopic, letter_topics, unresolved
+from corgi.base.topic_settings import ParsedSettings
 from corgi.broker.queues.led_partitions import LedPartitions
 from corgi.broker.queues.partition import GroupConsumers
 from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.service.standby import is_primary_group
 from corgi.state.cursors import CursorKey
 from corgi.state.index import PartitionLog
-from corgi.state.settings import has_queues
 from corgi.state.settled import Settled, SettledKey
 from corgi.state.topics import Topic
 
@@ -140,12 +139,12 @@ class JobCensus:
     def _counts_here(self, name: str, config: Mapping[str, str], own: Collection[str] = ()) -> bool:
         """Return False for the jobs that a standby leaves to its primary."""
         if name == NO_GROUP:
-            return not follows_jobs(config)
+            return not ParsedSettings.of(config).follows_jobs
         return not is_primary_group(name, config, self._host.meta.level, own)
 
     def _consumers_of(self, group: PaxosGroup, topic: Topic, log: PartitionLog) -> list[str]:
-        if has_queues(topic.config):
-            return sorted({*self._groups.get(log.topic, ()), *cleanup_groups(topic.config)}) or [NO_GROUP]
+        if topic.settings.queues:
+            return sorted({*self._groups.get(log.topic, ()), *topic.settings.settling_groups}) or [NO_GROUP]
         shares = group.machine.settled.by_partition.get((log.topic, log.partition), ()) if group.held else ()
         return sorted(shares)
 

@@ -34,7 +34,6 @@ from corgi.broker.service.service import Service
 from corgi.broker.service.standby import is_primary_group_in, refusal_of
 from corgi.broker.service.steps import STEP
 from corgi.state.outcomes import Outcome
-from corgi.state.settings import compacted, has_queues
 from corgi.state.settled import RANGES_MAX, Changes, Settled, SettledKey, Settlement, tries_max
 
 BEGIN_S = 5.0  # for the barrier with which a new leader starts
@@ -138,7 +137,7 @@ class LedPartitions(Service):
 
     def _partition(self, topic: TopicId, partition: int) -> Partition:
         number, log = self._router.to_read(topic, partition)
-        if topic < FIRST_USER_TOPIC or compacted(log.config):
+        if topic < FIRST_USER_TOPIC or log.settings.compacted:
             raise CorgiError("invalid-argument", "messages of this topic cannot be settled individually")
         group = self._host.groups[number]
         if group.machine.level < levels.QUEUES:
@@ -150,8 +149,8 @@ class LedPartitions(Service):
             raise CorgiError("not-leader", f"the partition is led by node {leader}")
         part = self.partitions.get((topic, partition))
         if part is None:
-            index = self._indexes.of(number, log) if has_queues(log.config) else None
-            if self._host.scopes.is_set_aside(DISPATCHER, log) or (index is None and has_queues(log.config)):
+            index = self._indexes.of(number, log) if log.settings.queues else None
+            if self._host.scopes.is_set_aside(DISPATCHER, log) or (index is None and log.settings.queues):
                 raise CorgiError("unsettled", "the partition's dispatcher is being rebuilt")
             part = self.partitions[topic, partition] = Partition(number, log, group.replica.ballot, index, self._shared)
             self.wake()

@@ -42,7 +42,6 @@ from corgi.broker.service.service import Service
 from corgi.delivery.limits import FRAME_BATCHES
 from corgi.delivery.turns import Turn
 from corgi.state.outcomes import Outcome
-from corgi.state.settings import redrive_of
 from corgi.state.settled import LOCKS_FACTOR, SettledKey, Settlement
 from corgi.wire.poll_messages import EndPoll, EndPollReply, Poll, PollReply
 
@@ -286,7 +285,7 @@ class _Poll:
         """Return after how many attempts a message is dead-lettered, or 0. By default, that needs a redrive topic."""
         if self.request.attempts:
             return self.request.attempts
-        name, attempts = redrive_of(self.at.part.log.config, self.at.name)
+        name, attempts = self.at.part.log.settings.redrive_of(self.at.name)
         return 0 if self._polls.host.meta.topics.get(name) is None else attempts
 
     def _held(self) -> list[Offset]:

@@ -21,7 +21,6 @@ from typing import Any, Protocol, cast
 from corgi.base import settled_by
 from corgi.base.command import CommandKind
 from corgi.base.errors import CONSUMER_FENCED, NOT_LEADER, OK, CorgiError
-from corgi.base.letter_topics import cleanup_groups
 from corgi.base.ports import ClientSession
 from corgi.broker.access.declarations import handles
 from corgi.broker.access.permissions import (
@@ -409,7 +408,7 @@ class WorkerSessions(Service):
             cancelled.update(worker.to_cancel())
             held = [offset for offset in worker.attachment.delegated if offset not in cancelled]
             log = worker.at.part.log
-            first = 0 if cleanup_groups(log.config) else log.start  # what retention has deleted may still be running
+            first = 0 if log.settings.settling_groups else log.start  # what retention has deleted may still be running
             done = tuple([offset for offset in held if offset >= first and settled.has(offset)])
             tries = tuple([(offset, tried.attempts) for offset in held if (tried := settled.tries.get(offset))])
             if done or tries:

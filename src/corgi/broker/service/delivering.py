@@ -47,7 +47,7 @@ class DeliveryService(Service):
                 pushes.appended(log)
             if polls.by_partition or polls.watchlists.by_log:
                 polls.appended(log)
-            if "queues" in log.config or "cleanup" in log.config:  # plain topics do not pay for the call
+            if log.settings.queues or log.settings.cleanup != "delete":  # plain topics do not pay for the call
                 self.when_appended(group.id, log)
 
     def client_closed(self, client: ClientSession) -> None:

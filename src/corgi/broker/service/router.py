@@ -7,27 +7,18 @@ clients retry. "unknown-topic" is only for ids that were deleted or can never ha
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable
 from typing import NamedTuple, Protocol
 
 from corgi.base.dead_letters import source_of
 from corgi.base.errors import CorgiError
 from corgi.base.ids import FIRST_USER_TOPIC, GroupId, NodeId, TopicId
-from corgi.base.job_headers import accepts_keyless
-from corgi.base.mirrors import is_following
 from corgi.base.murmur2 import KeyedPartitions
+from corgi.base.setting_values import UNLIMITED
+from corgi.base.topic_settings import ParsedSettings
 from corgi.broker.service.host import ServiceHost, log_in, replicas_of
 from corgi.broker.service.service import Service
 from corgi.state.index import PartitionLog
-from corgi.state.settings import (
-    UNLIMITED,
-    batch_bytes_max,
-    compacted,
-    has_delays,
-    has_queues,
-    priorities,
-    timestamp_bounds,
-)
 from corgi.state.topics import Topics
 
 IDS_AHEAD_MAX = 100_000  # an id this far above the known ones cannot be a topic that is merely new
@@ -166,7 +157,7 @@ class PartitionRouter(Service):
                 )
             return self._route_by_log(group, log)
         queues = self._queues.setdefault(topic, KeyedPartitions(found.partitions))
-        route = self._route(group, partition, found.config, queues)
+        route = self._route(group, partition, found.settings, queues)
         if len(self._routes) >= ROUTES_MAX:
             self._routes.clear()
         self._routes[topic, partition] = route
@@ -186,19 +177,25 @@ class PartitionRouter(Service):
 
     def _route_by_log(self, group: GroupId, log: PartitionLog) -> PartitionRoute:
         """Return the route to an open partition that this node's view of `__meta` does not have yet."""
-        return self._route(group, log.partition, log.config, _UnknownPartitions(0))
+        return self._route(group, log.partition, log.settings, _UnknownPartitions(0))
 
     def _route(
-        self, group: GroupId, partition: int, config: Mapping[str, str], queues: KeyedPartitions
+        self, group: GroupId, partition: int, settings: ParsedSettings, queues: KeyedPartitions
     ) -> PartitionRoute:
         date_ms = self._host.timekeeper.date_ms
-        delays = date_ms if has_delays(config) else None
-        bounds = timestamp_bounds(config)
-        timestamps = None if bounds == (UNLIMITED, UNLIMITED) else TimestampBounds(*bounds, date_ms)
+        bounds = settings.timestamp_bounds
         return PartitionRoute(
-            group, batch_bytes_max(config), compacted(config), queues if has_queues(config) else None, partition,
-            delays, priorities(config), accepts_keyless(config), timestamps, mirrored=is_following(config),
-        )  # fmt: skip
+            group=group,
+            bytes_max=settings.max_batch_bytes,
+            keyed=settings.compacted,
+            queues=queues if settings.queues else None,
+            partition=partition,
+            delays=date_ms if settings.delays else None,
+            priorities=settings.priorities,
+            keyless=settings.accepts_keyless,
+            timestamps=None if bounds == (UNLIMITED, UNLIMITED) else TimestampBounds(*bounds, date_ms),
+            mirrored=settings.is_following,
+        )
 
 
 class _UnknownPartitions(KeyedPartitions):

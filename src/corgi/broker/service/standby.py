@@ -13,6 +13,7 @@ from functools import lru_cache
 from corgi.base import levels, mirrors
 from corgi.base.errors import CorgiError
 from corgi.base.levels import STANDBY_OWN_GROUPS
+from corgi.base.topic_settings import ParsedSettings
 from corgi.broker.service.host import PaxosGroup
 from corgi.broker.service.patterns import compile_pattern
 from corgi.state.index import PartitionLog
@@ -36,13 +37,14 @@ def is_primary_group(group: str, config: Mapping[str, str], level: levels.Level,
 
     ``own`` has the partition's own consumer groups, if this node knows them. A label has those of the whole topic.
     """
-    if level < levels.STANDBY_JOBS or not mirrors.follows_jobs(config):
+    settings = ParsedSettings.of(config)
+    if level < levels.STANDBY_JOBS or not settings.follows_jobs:
         return False
     if level < STANDBY_OWN_GROUPS:
         return True
     if group in own or mirrors.lists_group(config, mirrors.OWN_GROUPS, group):
         return False
-    match = _match(config.get(mirrors.GROUPS, mirrors.EVERYTHING), group)
+    match = _match(settings.mirror_groups, group)
     if match is _Match.NEITHER:
         return mirrors.lists_group(config, mirrors.PRIMARY_GROUPS, group)
     return match is _Match.SELECTED

@@ -14,9 +14,9 @@ from corgi.base.errors import CorgiError
 from corgi.base.job_headers import check_job_headers
 from corgi.base.murmur2 import KeyedPartitions
 from corgi.base.records import iter_batch, read_batch
+from corgi.base.setting_values import UNLIMITED
 from corgi.broker.service.delay_headers import check_undelayed
 from corgi.broker.service.router import PartitionRoute, TimestampBounds
-from corgi.state.settings import UNLIMITED
 
 NO_TIMESTAMP = -1
 

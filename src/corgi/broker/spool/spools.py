@@ -13,7 +13,6 @@ from itertools import groupby
 
 from corgi.base.batch import check_batch
 from corgi.base.errors import CorgiError
-from corgi.base.handover import is_frozen
 from corgi.base.ids import GroupId, Offset, TopicId
 from corgi.base.limits import MIB
 from corgi.base.ports import ClientSession, SpoolFiles, SpoolName
@@ -26,7 +25,6 @@ from corgi.broker.service.service import Service
 from corgi.broker.service.validation import check_writable
 from corgi.broker.spool.group_spool import GroupSpool, Result
 from corgi.log.spool import Entry
-from corgi.state.settings import is_available
 from corgi.state.spooled import may_be_spooled
 from corgi.wire.messages import ErrorReply
 from corgi.wire.spool_messages import Spool, SpoolReply
@@ -128,9 +126,9 @@ class Spools(Service):
             raise CorgiError("invalid-argument", text)
         route = self._router.to_publish(topic, partition)
         found = self._router.topics.by_id.get(topic)
-        if found is None or not is_available(found.config) or route.group >= len(self._host.groups):
+        if found is None or not found.settings.is_available or route.group >= len(self._host.groups):
             raise CorgiError("unsettled", f"topic {topic} is not known to have availability=available on this node")
-        if is_frozen(found.config):  # other writes are refused when they are applied, but this is acknowledged before
+        if found.settings.is_frozen:  # other writes are refused when they are applied, but this is acknowledged before
             raise CorgiError("topic-frozen")
         check_writable(route, batch, placed=placed)
         return route.group

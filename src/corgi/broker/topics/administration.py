@@ -22,7 +22,8 @@ from corgi.base.dead_letters import source_of
 from corgi.base.errors import BY_NUMBER, CorgiError
 from corgi.base.ids import AUDIT, AUDIT_NAME, META, SYSTEM_TOPIC_NAMES, GroupId, NodeId, TopicId
 from corgi.base.levels import Level
-from corgi.base.mirrors import is_following
+from corgi.base.topic_names import check_topic_name
+from corgi.base.topic_settings import ParsedSettings
 from corgi.base.wake import Wake
 from corgi.broker.service.answers import QueryKind
 from corgi.broker.service.fence import Unfenced
@@ -40,17 +41,12 @@ from corgi.state.outcomes import Outcome
 from corgi.state.settings import (
     check_compatible,
     check_copy_change,
+    check_fixed,
     check_letter_limit,
     check_level,
     check_mirror_change,
     check_partition_count,
     check_settings,
-    check_topic_name,
-    has_queues,
-    in_memory,
-    own_replicas,
-    priorities,
-    uses_object_storage,
 )
 from corgi.state.topics import (
     Topic,
@@ -203,7 +199,7 @@ class Administration(Service):
                 raise CorgiError(
                     "invalid-argument", f"anchor must be -1 (automatic) or 0 to {ANCHOR_MAX}, not {message.anchor}"
                 )
-            if message.colocate_with and own_replicas(message.config):
+            if message.colocate_with and ParsedSettings.of(message.config).replicas:
                 raise CorgiError("invalid-argument", "colocate_with determines the replicas; set only one of the two")
             if message.colocate_with and message.anchor != -1:
                 raise CorgiError("invalid-argument", "colocate_with determines the anchor; set only one of the two")
@@ -316,9 +312,9 @@ class Administration(Service):
 
     def _check_object_store(self, before: Mapping[str, str], after: Mapping[str, str]) -> None:
         """Refuse to turn object storage on without a store. A mirror's copy has its source's settings in any case."""
-        turns_on = uses_object_storage(after) and not uses_object_storage(before)
+        turns_on = ParsedSettings.of(after).uses_object_storage and not ParsedSettings.of(before).uses_object_storage
         is_recorded = not self._host.meta.nodes.view.settings.keys().isdisjoint((STORE_LOCATION, STORE_TARGET))
-        if turns_on and not (self._host.options.object_store or is_recorded or is_following(after)):
+        if turns_on and not (self._host.options.object_store or is_recorded or ParsedSettings.of(after).is_following):
             text = "object storage needs the setting object_store in the configuration of every node"
             raise CorgiError("invalid-argument", f"{text}, and node {self._host.options.node} does not have it")
 
@@ -328,15 +324,15 @@ class Administration(Service):
     def _try_create(self, request: _Request, message: CreateTopic) -> None:
         groups, first = self._groups, 0
         config = self._defaults(message.name, message.config) | changed_settings({}, message.config)
-        if in_memory(message.config):
+        if ParsedSettings.of(message.config).in_memory:
             groups, first = self._memory_groups, groups
             if not groups:
                 what = "this cluster has no memory groups, which durability=memory needs"
                 hint = "memory_groups is fixed when the cluster is bootstrapped"
                 request.done(errors.INVALID_ARGUMENT, f"{what}; {hint}", None)
                 return
-        elif own_replicas(config) and self._topics.get(message.name) is None:
-            found = self._first_group_with_replicas(request, own_replicas(config))
+        elif ParsedSettings.of(config).replicas and self._topics.get(message.name) is None:
+            found = self._first_group_with_replicas(request, ParsedSettings.of(config).replicas)
             if found is None:
                 return
             first = found
@@ -359,7 +355,7 @@ class Administration(Service):
         source = source_of(message.name, self._topics.by_name) if self._host.meta.level >= levels.OWNERS else None
         record = TopicRecord(0, message.partitions, anchor, groups, config, first, source)
         record = self._placed(record, balance=message.anchor < 0)
-        if in_memory(config):
+        if ParsedSettings.of(config).in_memory:
             self._when_memory_groups_respond(request, lambda: self._submit(request, message.name, record, guards, None))
         else:
             self._submit(request, message.name, record, guards, None)
@@ -444,24 +440,12 @@ class Administration(Service):
             self._check_level(message.config)
             check_copy_change(topic.name, topic.config, message.config, grows=partitions > topic.partitions)
             check_frozen_change(topic.name, topic.config, message.config, grows=partitions > topic.partitions)
-            if in_memory(config) != in_memory(topic.config):
-                what = f"the durability of {topic.name!r} cannot be changed after its creation"
-                raise CorgiError("invalid-argument", what)
-            if own_replicas(config) != own_replicas(topic.config):
-                what = f"the replica count of {topic.name!r} cannot be changed after its creation"
-                raise CorgiError("invalid-argument", f"{what}; to change the default: corgi cluster replicas")
-            if has_queues(config) != has_queues(topic.config):
-                raise CorgiError(
-                    "invalid-argument", f"the queues setting of {topic.name!r} cannot be changed after its creation"
-                )
-            if priorities(config) != priorities(topic.config):
-                what = f"the priorities of {topic.name!r} cannot be changed after its creation"
-                raise CorgiError("invalid-argument", what)
+            check_fixed(topic.name, topic.settings, ParsedSettings.of(config))
             check_compatible(config)
             self._check_object_store(topic.config, config)
             check_letter_limit(topic.name, config)
             check_mirror_change(topic.name, topic.config, config)
-            if has_queues(config) and partitions != topic.partitions:
+            if ParsedSettings.of(config).queues and partitions != topic.partitions:
                 what = f"{topic.name!r} must keep its {topic.partitions} partitions, because its queues would move"
                 raise CorgiError("invalid-argument", what)
             if partitions < topic.partitions:
@@ -480,7 +464,7 @@ class Administration(Service):
 
     def _try_delete(self, request: _Request, message: DeleteTopic) -> None:
         topic = self._found(request, message.name)
-        if topic is not None and message.copy and (topic.topic != message.copy or not is_following(topic.config)):
+        if topic is not None and message.copy and (topic.topic != message.copy or not topic.settings.is_following):
             request.done(errors.MIRROR_FENCED, f"{topic.name!r} was promoted or replaced", None)
         elif topic is not None:
             guard = guard_topic_at(topic.name, topic.topic, topic.version)
@@ -640,7 +624,7 @@ def _colocation_error(beside: Topic, message: CreateTopic) -> str:
     if beside.partitions != message.partitions:
         has = f"{beside.name!r} has {beside.partitions} partitions"
         return f"{has}; a colocated topic needs as many, not {message.partitions}"
-    if in_memory(beside.config) != in_memory(message.config):
+    if beside.settings.in_memory != ParsedSettings.of(message.config).in_memory:
         return f"{beside.name!r} has a different durability; a colocated topic needs the same"
     return ""
 

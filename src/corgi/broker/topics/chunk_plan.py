@@ -16,12 +16,11 @@ from typing import NamedTuple
 
 from corgi.base.chunks import SPAN_MAX
 from corgi.base.ids import Offset
-from corgi.base.letter_topics import cleanup_groups
 from corgi.base.limits import KIB
+from corgi.base.setting_values import UNLIMITED
 from corgi.broker.options import NodeOptions
 from corgi.state.chunking import ENTRIES_MAX, chunkable_count
 from corgi.state.index import PartitionLog
-from corgi.state.settings import UNLIMITED, retention
 
 TINY_BYTES = 2 * KIB  # the average batch of a run that is due at once is smaller
 SKIPPED_MAX = 256  # entries that one call passes over
@@ -134,8 +133,8 @@ def _run(log: PartitionLog, i: int, stop: int, *, closed: bool) -> Run:
 
 
 def _is_due_at_once(log: PartitionLog, run: Run, chunk_bytes: int) -> bool:
-    age_ms, size = retention(log.config)
+    age_ms, size = log.settings.retention
     is_brief = (age_ms != UNLIMITED and age_ms <= BRIEF_MS) or (
         size != UNLIMITED and size <= BRIEF_CHUNKS * chunk_bytes
     )
-    return run.size < run.entries * TINY_BYTES and not is_brief and not cleanup_groups(log.config)
+    return run.size < run.entries * TINY_BYTES and not is_brief and not log.settings.settling_groups

@@ -48,7 +48,6 @@ from corgi.state.compaction import (
 )
 from corgi.state.index import Entry, PartitionLog
 from corgi.state.outcomes import Outcome
-from corgi.state.settings import compacted, max_compaction_lag_ms, min_cleanable_dirty_ratio, min_compaction_lag_ms
 from corgi.state.timeline import UNKNOWN, Timeline
 
 PARTITIONS_PER_LOOK = 200
@@ -369,7 +368,7 @@ class Compaction(Service):
 def _compactable(group: PaxosGroup) -> list[PartitionLog]:
     """Return the partitions for which a pass can become due without a further command."""
     logs = group.machine.partitions.values()
-    return [log for log in logs if log.count > 1 and "cleanup" in log.config and compacted(log.config)]
+    return [log for log in logs if log.count > 1 and log.settings.compacted]
 
 
 def due(
@@ -381,7 +380,7 @@ def due(
     level: Level = levels.NEWEST,
 ) -> Work | None:
     """Return the pass that a partition needs, or None. Lags count by the date, and tombstones by elapsed time."""
-    if not log.open or log.count < 2 or not compacted(log.config):
+    if not log.open or log.count < 2 or not log.settings.compacted:
         return None
     if log.topic < FIRST_USER_TOPIC:
         if log.topic != DELAY:
@@ -390,7 +389,7 @@ def due(
     cleaned = log.cleaned
     # The last batch that a read-committed reader can see stays, because it takes such a reader to the end.
     until = log.find(readable_end(log, committed=True)) - 1
-    lag_ms = min_compaction_lag_ms(log.config)
+    lag_ms = log.settings.min_compaction_lag_ms
     if lag_ms:
         until = min(until, log.find_since(now_ms - lag_ms + 1, now_ms, timeline))
     first = log.find(cleaned.to)
@@ -399,9 +398,9 @@ def due(
         return None
     to = max(cleaned.to, log.entry(until).base_offset)
     dirty_bytes = log.bytes_from(first, until)
-    ratio = min_cleanable_dirty_ratio(log.config)
+    ratio = log.settings.min_cleanable_dirty_ratio
     worthwhile = dirty_bytes >= max(bytes_min, ratio * (dirty_bytes + log.bytes_from(0, first)))
-    overdue_ms = now_ms - max_compaction_lag_ms(log.config)
+    overdue_ms = now_ms - log.settings.max_compaction_lag_ms
     overdue = overdue_ms >= 0 and (
         log.find_since(overdue_ms + 1, now_ms, timeline) > first or log.first_timestamp(first) <= overdue_ms
     )

@@ -10,10 +10,10 @@ from typing import NamedTuple
 
 from corgi.base.chunks import SPAN_MAX
 from corgi.base.ids import Offset
+from corgi.base.setting_values import UNLIMITED
 from corgi.broker.topics.chunk_plan import Run
 from corgi.state.chunking import ENTRIES_MAX, chunkable_count
 from corgi.state.index import PartitionLog
-from corgi.state.settings import UNLIMITED, local_retention
 from corgi.state.timeline import Timeline
 
 PATIENCE_S_MIN = 5.0
@@ -30,7 +30,7 @@ class Due(NamedTuple):
 
 def due_batches(log: PartitionLog, now_ms: int, timeline: Timeline, object_bytes: int) -> Due | None:
     """Return the batches that exceed the local retention, if there are any."""
-    age_ms, bytes_max = local_retention(log.config)
+    age_ms, bytes_max = log.settings.local_retention
     first, limit = log.find(log.remote_end), chunkable_count(log)
     if first >= limit:
         return None
@@ -45,7 +45,7 @@ def due_batches(log: PartitionLog, now_ms: int, timeline: Timeline, object_bytes
 
 def patience_s(log: PartitionLog) -> float:
     """Return how long due batches wait for an object to fill."""
-    age_ms, _ = local_retention(log.config)
+    age_ms, _ = log.settings.local_retention
     if age_ms == UNLIMITED:
         return PATIENCE_BY_SIZE_S
     return min(max(age_ms / 1000, PATIENCE_S_MIN), PATIENCE_S_MAX)

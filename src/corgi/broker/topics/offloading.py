@@ -33,7 +33,6 @@ from corgi.broker.topics.offload_plan import Due, due_batches, patience_s
 from corgi.state.index import PartitionLog
 from corgi.state.offloading import OUTDATED, Offloaded, encode_offloaded, may_use_objects
 from corgi.state.outcomes import Outcome
-from corgi.state.settings import offloads
 
 CHECK_S = 1.0
 UPLOADS_MAX = 2  # of one node at a time
@@ -171,7 +170,7 @@ class Offloading(Service):
 
     def _plan(self, group: PaxosGroup, log: PartitionLog, now: float) -> None:
         now_ms, size = self._host.timekeeper.settled_ms(), self._host.options.object_bytes
-        due = due_batches(log, now_ms, group.machine.timeline, size) if log.open and offloads(log.config) else None
+        due = due_batches(log, now_ms, group.machine.timeline, size) if log.open and log.settings.offloads else None
         if due is None:
             self._backlogs.pop(log, None)
         elif log in self._backlogs:

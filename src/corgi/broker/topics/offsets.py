@@ -33,7 +33,6 @@ from corgi.broker.service.steps import for_client
 from corgi.broker.topics.compaction import dirty_ratio
 from corgi.broker.topics.time_lookups import TimeLookups
 from corgi.state.index import PartitionLog
-from corgi.state.settings import compacted
 from corgi.wire.messages import ListOffsets, ListOffsetsReply
 
 END = -1
@@ -73,7 +72,7 @@ def _find(log: PartitionLog, timestamp: int) -> tuple[Offset, int]:
     if timestamp == START:
         return log.start, NO_TIME
     if timestamp == COMPACTED:
-        return log.cleaned.to, round(1000 * dirty_ratio(log)) if compacted(log.config) else NO_TIME
+        return log.cleaned.to, round(1000 * dirty_ratio(log)) if log.settings.compacted else NO_TIME
     if timestamp != END:  # nodes of release 0.3.0 ask for the first batch that may have the record
         i = log.find_time(timestamp)
         if i < log.count:

@@ -33,7 +33,6 @@ from corgi.state.compaction import CHANGES_MAX, COMMAND_BYTES, ENTRIES_MAX
 from corgi.state.index import Entry, PartitionLog
 from corgi.state.partition_transactions import PartitionTransactions
 from corgi.state.reclaim import Rewrite, SettledByAll, decided_end, declared_sets, encode_reclaim
-from corgi.state.settings import min_cleanable_dirty_ratio
 from corgi.state.settled import FULL, PIECE, PIECE_BITS
 
 SPARSE = 4  # a value or a range of offsets is sparse if less than one part in this many is live
@@ -169,7 +168,7 @@ class ReclaimPass:
         if not unsettled and not markers:
             yield from self._add(Rewrite(entry.base_offset, settled_bits, b""))
             return
-        kept_share = 1 - min_cleanable_dirty_ratio(self._log.config)
+        kept_share = 1 - self._log.settings.min_cleanable_dirty_ratio
         if self._drop_only or unsettled > kept_share * entry.records:
             return
         batch = yield from self._read(entry)
@@ -190,7 +189,7 @@ class ReclaimPass:
         assert self._value[1] is not None
         rewrite = ChunkRewrite(entry, self._value[1])
         bitmap = settled_bits.to_bytes((entry.records + 7) // 8, "little")
-        kept_share, kept_bytes = 1 - min_cleanable_dirty_ratio(self._log.config), 0
+        kept_share, kept_bytes = 1 - self._log.settings.min_cleanable_dirty_ratio, 0
         while (batch := rewrite.batch) is not None:
             data, bits = rewrite.data, _bits_at(bitmap, batch.base_offset - entry.base_offset, batch.records)
             rest: Buffer | None = None

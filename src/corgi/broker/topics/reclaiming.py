@@ -19,7 +19,6 @@ from corgi.base import errors, levels
 from corgi.base.command import Buffer, CommandKind
 from corgi.base.errors import CorgiError
 from corgi.base.ids import CHECKPOINTS, Ballot, GroupId, Offset, Slot, TopicId
-from corgi.base.letter_topics import cleanup_groups
 from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.service.service import Service
 from corgi.broker.service.steps import STEP
@@ -29,7 +28,6 @@ from corgi.state.commands import PARTITIONS_PER_COMMAND, encode_log_start
 from corgi.state.index import PartitionLog
 from corgi.state.outcomes import Outcome
 from corgi.state.reclaim import settled_start
-from corgi.state.settings import min_compaction_lag_ms
 from corgi.state.settled import is_standby
 
 SUBMIT_TIMEOUT_S = 10.0
@@ -138,7 +136,7 @@ class Reclaiming(Service):
         starts: list[tuple[TopicId, int, Offset]] = []
         for count, key in enumerate(list(machine.settled.by_partition), 1):
             log = machine.partitions.get(key)
-            if log is not None and log.count and cleanup_groups(log.config):
+            if log is not None and log.count and log.settings.settling_groups:
                 start = yield from self._log_start(term, log)
                 if start is None:
                     term.stale = True
@@ -184,7 +182,7 @@ class Reclaiming(Service):
         """
         if log.mirror is not None and is_standby(log, term.group.level):
             return Offset(min(log.mirror.jobs.reclaimed, log.end))
-        lag_ms = min_compaction_lag_ms(log.config)
+        lag_ms = log.settings.min_compaction_lag_ms
         if not lag_ms:
             return log.end
         now_ms = self._host.timekeeper.confirmed_ms()

@@ -21,7 +21,6 @@ from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.service.scopes import Kind, Scope, Subject
 from corgi.state.commands import PARTITIONS_PER_COMMAND, encode_partition_close, encode_partition_open
 from corgi.state.outcomes import Outcome
-from corgi.state.settings import uses_append_time
 from corgi.state.topics import Topic, Topics
 
 COMMANDS_IN_FLIGHT = 8  # per Paxos group
@@ -58,7 +57,7 @@ class PartitionReconciler:
             if group.replica.leading:
                 self._of(group).to_check.update(ids)
         for topic in filter(None, map(self._topics().by_id.get, ids)):
-            if uses_append_time(topic.config):
+            if topic.settings.uses_append_time:
                 self._expect_append_time(topic)
 
     def _expect_append_time(self, topic: Topic) -> None:

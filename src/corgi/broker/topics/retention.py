@@ -23,11 +23,12 @@ from functools import partial
 from math import inf
 from typing import NamedTuple
 
-from corgi.base import levels, mirrors
+from corgi.base import levels
 from corgi.base.command import CommandKind
 from corgi.base.ids import CHECKPOINTS, DELAY, EVENTS, FIRST_USER_TOPIC, META, GroupId, Offset, TopicId
 from corgi.base.limits import MIB
 from corgi.base.objects import is_object
+from corgi.base.setting_values import UNLIMITED
 from corgi.broker.service.boundaries import Boundaries
 from corgi.broker.service.changes import revision_of
 from corgi.broker.service.host import PaxosGroup, ServiceHost
@@ -36,7 +37,6 @@ from corgi.state.commands import PARTITIONS_PER_COMMAND, encode_log_start
 from corgi.state.index import PartitionLog
 from corgi.state.outcomes import Outcome
 from corgi.state.rules import starts_in_gaps
-from corgi.state.settings import UNLIMITED, has_queues, retention
 from corgi.state.timeline import UNKNOWN, Timeline
 
 PARTITIONS_PER_LOOK = 500
@@ -173,9 +173,9 @@ class Retention(Service):
         if log.mirror is not None:
             return start
         start = self._within_chunk(group, log, start, now_ms)
-        if start <= log.start or log.topic < FIRST_USER_TOPIC or has_queues(log.config):
+        if start <= log.start or log.topic < FIRST_USER_TOPIC or log.settings.queues:
             return start
-        if mirrors.STATE in log.config:  # a mirror ends gaps with empty batches, which have no age of their own
+        if log.settings.mirror:  # a mirror ends gaps with empty batches, which have no age of their own
             start = self._boundaries.after_messages(group, log, start)
         start = log.before_gap(start)
         if start > log.start and not starts_in_gaps(log, group.machine.level) and _is_gap_in_use(group, log, start):
@@ -186,7 +186,7 @@ class Retention(Service):
         i = log.find(start)
         if i == log.count or not log.entry(i).chunk or is_object(log.entry(i).slot):  # an object is deleted whole
             return start
-        retention_ms, retention_bytes = retention(log.config)
+        retention_ms, retention_bytes = retention_of(log)
         if retention_ms != UNLIMITED:
             start = max(start, self._boundaries.since(group, log, now_ms - retention_ms, now_ms))
         if retention_bytes != UNLIMITED and log.bytes > retention_bytes:
@@ -224,7 +224,7 @@ def quiet_until_ms(log: PartitionLog, now_ms: int) -> float:
     """
     if log.topic < FIRST_USER_TOPIC or not log.count:
         return inf
-    retention_ms, retention_bytes = retention(log.config)
+    retention_ms, retention_bytes = retention_of(log)
     is_too_large = retention_bytes != UNLIMITED and log.bytes > retention_bytes
     if is_too_large or aged_by_slot(log, now_ms) or log.first_timestamp(0) > now_ms:
         return -inf
@@ -251,7 +251,7 @@ def due(log: PartitionLog, now_ms: int, timeline: Timeline = UNKNOWN, trace_byte
     if log.topic < FIRST_USER_TOPIC:  # their effect is in the state; batches are kept only for observers
         retention_ms, retention_bytes = UNLIMITED, system_bytes(log.topic, trace_bytes)
     else:
-        retention_ms, retention_bytes = retention(log.config)
+        retention_ms, retention_bytes = retention_of(log)
     start = log.start
     if retention_ms != UNLIMITED:
         i = log.find_since(now_ms - retention_ms, now_ms, timeline)
@@ -259,3 +259,8 @@ def due(log: PartitionLog, now_ms: int, timeline: Timeline = UNKNOWN, trace_byte
     if retention_bytes != UNLIMITED and log.bytes > retention_bytes:
         start = max(start, log.excess(retention_bytes))
     return start
+
+
+def retention_of(log: PartitionLog) -> tuple[int, int]:
+    """Return the age in ms and the size in bytes that this service enforces. Each may be UNLIMITED."""
+    return log.settings.retention

@@ -21,7 +21,6 @@ from corgi.broker.trace.outcomes import Outcome, outcomes_of
 from corgi.broker.trace.provenance import Source, provenance_of, source_of
 from corgi.broker.trace.timeline import Timeline
 from corgi.state.index import PartitionLog
-from corgi.state.settings import priorities
 from corgi.state.settled import Settlement
 from corgi.state.trace_notes import DetailedCheckpoint, HistoryRecord, TraceNote, read_history_batch
 from corgi.wire.trace_messages import EventInfo, RecordInfo, TraceInfo
@@ -154,7 +153,7 @@ class Assembly:
         if (source := source_of(origin)) is not None:
             made = self._made(source, offset - batch.entry.base_offset, record.timestamp, origin.node)
             return _Message(record, (made,), None, slot)
-        priority = priority_of(record.headers) if priorities(self._log.config) > 1 else None
+        priority = priority_of(record.headers) if self._log.settings.priorities > 1 else None
         details = (describe_origin(record.headers), "" if priority is None else f"priority {priority}")
         text = ", ".join(filter(None, details))
         events = [EventInfo(record.timestamp, "published", text=text, node=origin.node)]

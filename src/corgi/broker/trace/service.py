@@ -38,7 +38,6 @@ from corgi.delivery.ports import ReadValue
 from corgi.state.cursors import CursorKey
 from corgi.state.index import PartitionLog
 from corgi.state.outcomes import Outcome
-from corgi.state.settings import has_queues
 from corgi.state.trace_notes import TraceNote, encode_note
 from corgi.wire import trace_messages as t
 from corgi.wire.trace_bounds import FOUND_MAX
@@ -119,7 +118,7 @@ class Traces(Service):
 
             if request.timers or request.timer is not None:
                 run(find_timers(group, request))
-            elif request.key is not None and request.before < 0 and has_queues(log.config):
+            elif request.key is not None and request.before < 0 and log.settings.queues:
                 self._search_key(group.id, log, request.key, limit, searched)
             else:
                 run(find_messages(group, log, request))

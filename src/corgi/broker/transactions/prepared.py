@@ -20,7 +20,6 @@ from corgi.auth.access import Kind, Operation
 from corgi.base.batch import check_batch
 from corgi.base.command import CommandKind, encode_data
 from corgi.base.errors import OK, CorgiError
-from corgi.base.handover import FREEZE
 from corgi.base.ids import TRANSACTIONS, GroupId, Offset, TopicId
 from corgi.base.limits import REMEMBERED_MS
 from corgi.base.ports import ClientSession
@@ -131,7 +130,7 @@ class Prepared:
         """Return whether the topic is draining or frozen, so that a commit could be refused later (ADR 51)."""
         known = log_in(self._host.groups[group], message.topic, message.partition)
         found = known or self._router.topics.by_id.get(message.topic)
-        return found is not None and FREEZE in found.config
+        return found is not None and found.settings.freeze != ""
 
     @handles(t.Settle, permission=on_topic(Operation.WRITE), messaging=True)  # and see ``_check_settling``
     def settle(self, client: ClientSession, message: t.Settle) -> Awaitable[t.SettleReply]:

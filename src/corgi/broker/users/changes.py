@@ -23,6 +23,7 @@ from corgi.base.command import CommandKind
 from corgi.base.directory import UNCHANGED, Edit, Owner, RuleRecord, TokenRecord, UserCopy, mechanism_of
 from corgi.base.errors import BY_NUMBER, OK, CorgiError
 from corgi.base.ids import GroupId
+from corgi.base.topic_names import check_topic_name
 from corgi.broker.access.authority import Authority, Caller
 from corgi.broker.access.entries import Entry
 from corgi.broker.service.bounds import check_range
@@ -33,7 +34,6 @@ from corgi.broker.users.audit import audit_batch, entry_of
 from corgi.broker.users.copy import DirectoryCopy
 from corgi.state.directory import Change, encode_change
 from corgi.state.outcomes import Outcome
-from corgi.state.settings import check_topic_name
 
 META_GROUP = GroupId(0)
 SPREAD_S = 1.0

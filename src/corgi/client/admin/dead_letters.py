@@ -27,6 +27,7 @@ from corgi.base.job_headers import EXPIRES_AT
 from corgi.base.letter_topics import unresolved
 from corgi.base.limits import TOPIC_NAME_MAX
 from corgi.base.records import RecordFields, encode_batch
+from corgi.base.topic_settings import ParsedSettings
 from corgi.client.admin.error_patterns import error_kind, error_pattern
 from corgi.client.admin.groups import Groups
 from corgi.client.admin.queues import Queues
@@ -234,7 +235,7 @@ class DeadLetters:
     async def retry(self, select: Selection | None = None) -> Resolution:
         """Have only this group handle the original messages again. Letters whose original is gone remain."""
         config = (await route_of(self._shell, self._topic)).info.config
-        if config.get("cleanup") == "settled" and config.get("cleanup_groups") == self._group:
+        if ParsedSettings.of(config).cleanup == "settled" and config.get("cleanup_groups") == self._group:
             return await self.replay(select)  # the originals are deleted, and no other group depends on the topic
         if await self._redriven() is not None:
             text = f"the letters of {self._topic!r} are in its redrive topic, and other consumer groups read it too"
@@ -333,7 +334,7 @@ class DeadLetters:
 
     async def _republish(self, chunk: Sequence[DeadLetter], tx: Atomic, *, trust: bool) -> list[DeadLetter]:
         route, dead = await route_of(self._shell, self._topic), await route_of(self._shell, self._dead_topic)
-        two_phases = not any(one.queues or one.info.config.get("durability") == "memory" for one in (route, dead))
+        two_phases = not any(one.queues or one.info.settings.in_memory for one in (route, dead))
         stored = await self._originals([letter for letter in chunk if letter.unverified or _omitted(letter)])
         failed = []
         for letter in chunk:
@@ -427,7 +428,7 @@ def _to_move(
     chunk: Sequence[DeadLetter], chosen: Sequence[DeadLetter], ranges_left: int, dead: TopicRoute
 ) -> list[DeadLetter]:
     """Return the other letters of the chunk, if resolving only the chosen ones would take too many ranges."""
-    if len(chosen) == len(chunk) or "compact" in dead.info.config.get("cleanup", ""):
+    if len(chosen) == len(chunk) or dead.info.settings.compacted:
         return []  # under compaction, a moved letter would replace a newer one with the same key
     offsets = {letter.offset for letter in chosen}
     if sum(offset - 1 not in offsets for offset in offsets) <= ranges_left:

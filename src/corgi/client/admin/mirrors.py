@@ -13,6 +13,7 @@ from corgi.base.formatting import plural
 from corgi.base.ids import TopicId
 from corgi.base.letter_topics import letter_topics
 from corgi.base.mirrors import Finding, MirrorOverview
+from corgi.base.topic_settings import ParsedSettings
 from corgi.client.transport.requests import ask_for
 from corgi.client.transport.shell import Shell
 from corgi.wire.messages import AlterTopic, Metadata, MetadataReply, TopicInfo, TopicReply
@@ -89,7 +90,7 @@ class MirroredTopic(msgspec.Struct, frozen=True):
 async def mirrored_topics(shell: Shell) -> list[MirroredTopic]:
     """Return all topics that are or were mirrored, or that a mirror has selected, sorted by name."""
     topics = (await ask_for(shell, Metadata(None, confirm=True), MetadataReply)).topics
-    wanted = [(info, p) for info in topics if mirrors.is_following(info.config) for p in range(len(info.groups))]
+    wanted = [(info, p) for info in topics if info.settings.is_following for p in range(len(info.groups))]
     found: dict[tuple[TopicId, int], MirrorInfo] = {}
     while wanted:  # a reply has room for only so many reports
         some = await describe_partitions(shell, wanted, reports=True)
@@ -102,7 +103,7 @@ async def mirrored_topics(shell: Shell) -> list[MirroredTopic]:
 async def frozen_topics(shell: Shell) -> list[TopicInfo]:
     """Return the topics that a promotion in another cluster has frozen or is draining, sorted by name."""
     topics = (await ask_for(shell, Metadata(None, confirm=True), MetadataReply)).topics
-    return sorted((info for info in topics if handover.FREEZE in info.config), key=lambda info: info.name)
+    return sorted((info for info in topics if info.settings.freeze), key=lambda info: info.name)
 
 
 async def unfreeze(shell: Shell, name: str) -> None:
@@ -143,7 +144,7 @@ def summarize(topics: Sequence[TopicInfo], found: Partitions) -> list[MirroredTo
     """Calculate the status from the cluster's topics and its mirrored partitions."""
     oldest_first = sorted(found.values(), key=lambda one: -one.report_ms)
     overviews = {one.report.mirror: one for one in oldest_first if one.report and one.report.overview}
-    sources = {info.topic: info.config.get(mirrors.SOURCE, "") for info in topics}
+    sources = {info.topic: info.settings.mirror_source for info in topics}
     shown: dict[tuple[str, str], MirroredTopic] = {}
     for info in topics:
         if info.name.startswith(mirrors.PLACEHOLDER):
@@ -159,7 +160,7 @@ def summarize(topics: Sequence[TopicInfo], found: Partitions) -> list[MirroredTo
         shown |= {(one.name, source): _missing(one, source) for one in holder.report.overview.topics}
     blocked = dict(_blocked_letter_topics(topics, found))
     for info in topics:
-        if mirrors.STATE in info.config:
+        if info.settings.mirror:
             partitions = [found[info.topic, p] for p in range(len(info.groups)) if (info.topic, p) in found]
             topic = summary(info, partitions)
             if topic.state != "promoted":
@@ -181,8 +182,8 @@ def consumer_groups(topics: Iterable[MirroredTopic]) -> list[MirroredGroup]:
 
 def summary(info: TopicInfo, partitions: Sequence[MirrorInfo]) -> MirroredTopic:
     """Combine the states of a topic's partitions."""
-    topic = MirroredTopic(info.name, info.config.get(mirrors.SOURCE, ""), "promoted", len(info.groups))
-    if not mirrors.is_following(info.config):
+    topic = MirroredTopic(info.name, info.settings.mirror_source, "promoted", len(info.groups))
+    if not info.settings.is_following:
         notes = (_PENDING,) if handover.is_pending(info.config) else ()
         return msgspec.structs.replace(topic, protected=True, healthy=True, notes=notes)
     silent = [one for one in partitions if not 0 <= one.silent_ms < STALLED_S * 1000]
@@ -217,7 +218,7 @@ def _blocked_letter_topics(topics: Sequence[TopicInfo], found: Partitions) -> It
     configs = {info.name: info.config for info in topics}
     for name in configs if running else ():
         for letters in letter_topics(name, configs, groups):
-            if (letters.source, letters.group) in running and mirrors.is_following(configs[letters.name]):
+            if (letters.source, letters.group) in running and ParsedSettings.of(configs[letters.name]).is_following:
                 what = f"the consumer group {letters.group} runs here, but cannot write its dead letters to a copy"
                 yield letters.name, f"{what}; run: corgi mirror promote --topics {letters.name}"
 
@@ -298,7 +299,7 @@ def _job_problem(info: TopicInfo, partitions: Sequence[MirrorInfo]) -> str:
 
 def _lacks_jobs(info: TopicInfo, partitions: Sequence[MirrorInfo]) -> bool:
     """Only a topic with queues is known to have job state."""
-    needs_jobs = mirrors.follows_jobs(info.config) and info.config.get("queues") == "true"
+    needs_jobs = info.settings.follows_jobs and info.settings.queues
     return needs_jobs and any(one.jobs_behind_ms < 0 for one in partitions)
 
 

@@ -15,7 +15,6 @@ from corgi.base import dead_letters as letters
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset
 from corgi.base.job_headers import EXPIRES_AT
-from corgi.base.letter_topics import redrive_topic
 from corgi.client.admin.topics import Topics
 from corgi.client.core.routing import TopicRoute
 from corgi.client.messages import Message
@@ -32,7 +31,7 @@ _NOT_REPLAYED = letters.OWN | {EXPIRES_AT}
 async def redrive_route(shell: Shell, source: str, group: str) -> TopicRoute | None:
     """Return the topic that holds a consumer group's dead letters in place of its dead-letter topic, if any."""
     try:
-        name = redrive_topic((await route_of(shell, source)).info.config, group)
+        name = (await route_of(shell, source)).info.settings.redrive_of(group)[0]
         if not name:
             return None
         route = await route_of(shell, name)

@@ -109,7 +109,7 @@ class Schedules:
         route = await route_of(self._shell, topic_name(topic))
         if priority is not None:
             headers = job_headers(headers, priority, None)
-            check_job_options(topic, route.info.config, priority, expires=False)
+            check_job_options(topic, route.info.settings, priority, expires=False)
         batch = encode_batch([(key, value, header_list(headers or ()), 0)])
         partition = route.keyed[name.encode() if key is None else key]
         request = s.ChangeSchedule(route.topic, partition, name, len(batch), cron, zone, missed)

@@ -15,6 +15,7 @@ from typing import Any
 from corgi.base import dead_letters as letters
 from corgi.base.errors import CorgiError, error_from_number
 from corgi.base.ids import Offset, TopicId
+from corgi.base.letter_topics import route_letter
 from corgi.base.limits import BATCH_BYTES_MAX
 from corgi.base.records import RecordFields, iter_batch
 from corgi.client.admin.topics import Topics
@@ -71,7 +72,7 @@ class DeadLetterWriter:
             if route.batch_bytes_max < BATCH_BYTES_MAX and not letters.fits(fields, route.batch_bytes_max):
                 await self._topics.alter(topic, max_batch_bytes=BATCH_BYTES_MAX)
             route = await route_of(self._shell, topic)
-        return result_in(route, *letters.route_letter(fields, message.partition, route.partitions, route.info.config))
+        return result_in(route, *route_letter(fields, message.partition, route.partitions, route.info.settings))
 
     async def publish(self, message: Delivered[Any], topic: str, result: Result) -> None:
         """Store a placed record in a batch of its own. Raises CorgiError."""

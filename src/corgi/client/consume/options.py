@@ -8,6 +8,7 @@ from typing import Any, Final, Literal, TypedDict, cast
 
 from corgi.base.dead_letters import retry_topic
 from corgi.base.errors import CorgiError
+from corgi.base.topic_settings import ParsedSettings
 from corgi.client.arguments import (
     NAME_MAX,
     Duration,
@@ -212,6 +213,6 @@ def _member_names(group: str, instance: str, mode: str) -> tuple[str, str]:
 
 def check_queues(config: dict[str, str], topic: str) -> None:
     """Raise "invalid-argument" unless the topic has queues."""
-    if config.get("queues") != "true":
+    if not ParsedSettings.of(config).queues:
         hint = "queues can only be enabled when a topic is created: queues=True"
         raise CorgiError("invalid-argument", f"the topic {topic!r} has no queues", hint=hint)

@@ -13,16 +13,12 @@ from zlib import crc32
 from corgi.base.errors import UNKNOWN_PARTITION, UNKNOWN_TOPIC, CorgiError
 from corgi.base.ids import NodeId, TopicId
 from corgi.base.incarnation import history_id, same_history
-from corgi.base.job_headers import accepts_keyless
-from corgi.base.limits import BATCH_BYTES_DEFAULT
 from corgi.base.murmur2 import KeyedPartitions
 from corgi.client.core.links import Address, Link
 from corgi.wire.messages import GroupInfo, MetadataReply, TopicInfo
 
 NO_NODE = NodeId(0)
 NEAR_S = 0.002  # response times below this are treated as equal
-_MAX_BATCH_BYTES = "max_batch_bytes"
-_CLEANUP = "cleanup"
 
 
 def replaced_error(incarnation: str | None) -> CorgiError:
@@ -46,13 +42,12 @@ class TopicRoute:
         self.groups = info.groups
         self.partitions = len(info.groups)
         self.keyed = KeyedPartitions(self.partitions)
-        self.queues = info.config.get("queues") == "true"
-        self.available = info.config.get("availability") == "available"
-        self.needs_key = not accepts_keyless(info.config) if self.queues else "compact" in info.config.get(_CLEANUP, "")
-        text = info.config.get("priorities", "")
-        self.priorities = int(text) if text.isdecimal() else 1
-        text = info.config.get(_MAX_BATCH_BYTES, "")
-        self.batch_bytes_max = int(text) if text.isdecimal() else BATCH_BYTES_DEFAULT
+        settings = info.settings
+        self.queues = settings.queues
+        self.available = settings.is_available
+        self.needs_key = not settings.accepts_keyless if settings.queues else settings.compacted
+        self.priorities = settings.priorities
+        self.batch_bytes_max = settings.max_batch_bytes
 
     def keyless(self) -> CorgiError:
         """Return the error for a record without a key. A node would reject its whole batch."""

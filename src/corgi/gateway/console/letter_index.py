@@ -17,8 +17,8 @@ from typing import NamedTuple
 from corgi import Backlog, Corgi, DeadLetter, DeadLetters, Message, TopicDescription
 from corgi.base import dead_letters
 from corgi.base.errors import CorgiError
-from corgi.base.letter_topics import redrive_topic
 from corgi.base.limits import KIB
+from corgi.base.topic_settings import ParsedSettings
 
 PATTERNS_MAX = 100  # further patterns are counted together
 LETTERS_MAX = 2_000_000
@@ -41,8 +41,8 @@ class Source(NamedTuple):
     async def letter_topic(self, mq: Corgi) -> TopicDescription:
         """Describe the topic that holds the letters: the redrive topic if it is in use, or the dead-letter topic."""
         try:
-            name = redrive_topic((await mq.topics.describe(self.topic)).config, self.group)
-            if name and (topic := await mq.topics.describe(name)).config.get("queues") == "true":
+            name = ParsedSettings.of((await mq.topics.describe(self.topic)).config).redrive_of(self.group)[0]
+            if name and ParsedSettings.of((topic := await mq.topics.describe(name)).config).queues:
                 return topic
         except CorgiError as error:
             if error.code != "unknown-topic":

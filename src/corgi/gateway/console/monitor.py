@@ -14,7 +14,8 @@ from typing import Any, NamedTuple, TypeVar
 
 from corgi import Corgi, DeadLetters, GroupSummary, Resolution, TopicDescription
 from corgi.base.errors import CorgiError
-from corgi.base.letter_topics import LetterTopic, cleanup_groups, letter_topics
+from corgi.base.letter_topics import LetterTopic, letter_topics
+from corgi.base.topic_settings import ParsedSettings
 from corgi.gateway.callers import Credentials
 from corgi.gateway.console.feed import Feed
 from corgi.gateway.console.lag import UNITS_MAX, GroupLag
@@ -217,10 +218,10 @@ def _unlisted_redrive_topics(configs: Mapping[str, Mapping[str, str]], found: li
     """Return the redrive topics that are named but not listed. They are deleted, or hidden from the caller."""
     sources = {(one.source, one.group) for one in found}
     return [
-        LetterTopic(name, group, config["redrive_topic"], redrive=True)
+        LetterTopic(name, group, settings.redrive_topic, redrive=True)
         for name, config in configs.items()
-        if "redrive_topic" in config
-        for group in cleanup_groups(config)
+        if (settings := ParsedSettings.of(config)).redrive_topic
+        for group in settings.settling_groups
         if (name, group) not in sources
     ]
 

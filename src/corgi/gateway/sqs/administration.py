@@ -10,6 +10,7 @@ from corgi import Corgi
 from corgi._internal import count_messages
 from corgi.base.errors import CorgiError
 from corgi.base.limits import MIB
+from corgi.base.topic_settings import ParsedSettings
 from corgi.gateway.sqs import shapes
 from corgi.gateway.sqs.attributes import COUNTS, NAMES, attributes_of, changed, settings_for
 from corgi.gateway.sqs.errors import SqsError, invalid, missing, within
@@ -98,7 +99,7 @@ async def list_dead_letter_source_queues(call: Call, request: shapes.Listing) ->
 
 async def sources_of(mq: Corgi, queue: Queue) -> list[Queue]:
     """Return the queues whose dead-letter queue this is."""
-    return [one for one in await all_queues(mq) if one.config.get("redrive_topic") == queue.name]
+    return [one for one in await all_queues(mq) if ParsedSettings.of(one.config).redrive_topic == queue.name]
 
 
 def _page(call: Call, request: shapes.Listing, queues: Sequence[Queue], member: str) -> dict[str, Any]:

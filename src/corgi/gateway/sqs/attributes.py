@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from corgi.base.errors import CorgiError
+from corgi.base.topic_settings import ParsedSettings
 from corgi.gateway.bodies import decode_json
 from corgi.gateway.sqs.errors import SqsError, invalid
 from corgi.gateway.sqs.queues import ATTRIBUTE, NUMBERS, Call, Queue, find_queue, name_in_arn
@@ -39,7 +40,8 @@ NAMES = frozenset({
 def attributes_of(call: Call, queue: Queue) -> dict[str, str]:
     """Return all attributes except the counts."""
     found = {name: str(queue.number(name)) for name in NUMBERS}
-    retention_ms = int(queue.config.get("retention_ms", "-1"))
+    settings = ParsedSettings.of(queue.config)
+    retention_ms = settings.retention_ms
     found["MessageRetentionPeriod"] = str(
         retention_ms // 1000 if retention_ms > 0 else NUMBERS["MessageRetentionPeriod"][1]
     )
@@ -48,8 +50,8 @@ def attributes_of(call: Call, queue: Queue) -> dict[str, str]:
     found |= {"QueueArn": call.arn_of(queue.name), _MANAGED_ENCRYPTION: str(encrypted).lower()}
     if queue.fifo:
         found |= {"FifoQueue": "true"} | {name: queue.attribute(name, words[0]) for name, words in _OF_FIFO.items()}
-    if target := queue.config.get("redrive_topic"):
-        receives = int(queue.config["redrive_attempts"])
+    if target := settings.redrive_topic:
+        receives = settings.redrive_attempts
         found["RedrivePolicy"] = _json({"deadLetterTargetArn": call.arn_of(target), "maxReceiveCount": receives})
     if allowed := queue.attribute("RedriveAllowPolicy"):
         permission, *sources = allowed.split(" ")

@@ -14,11 +14,12 @@ from corgi.auth.access import Kind, Operation
 from corgi.base.errors import OK, CorgiError
 from corgi.base.limits import PARTITIONS_MAX
 from corgi.base.ports import Message
+from corgi.base.topic_names import check_topic_name
+from corgi.base.topic_settings import ParsedSettings
 from corgi.kafka.api import Api, Call, bodies
 from corgi.kafka.codec import NO_UUID, Body, Int8, Int16, Int32, Since, Tag, Uuid
 from corgi.kafka.errors import Code, code_of
 from corgi.kafka.results import ResultCollector, failure_of, repeated, timeout_of, too_many, with_topics
-from corgi.state.settings import check_topic_name, own_replicas
 from corgi.wire.messages import CreateTopic, TopicReply
 
 _FLEXIBLE = 5
@@ -179,7 +180,14 @@ def _result(call: Call[Request], name: str, uuid: bytes, partitions: int, settin
         for entry in call.context.topic_keys(settings).entries_for(settings)
     ]
     return Result(
-        name, uuid, OK, None, 0, partitions, own_replicas(settings) or call.context.replication(), tuple(configs)
+        name,
+        uuid,
+        OK,
+        None,
+        0,
+        partitions,
+        ParsedSettings.of(settings).replicas or call.context.replication(),
+        tuple(configs),
     )
 
 

@@ -20,6 +20,7 @@ from corgi.auth.access import CLUSTER_NAME, Kind, Operation
 from corgi.base.errors import INVALID_TOPIC_NAME, OK, TOPIC_EXISTS, UNKNOWN_TOPIC, CorgiError
 from corgi.base.ids import CHECKPOINTS, RESERVED_NAMES, SYSTEM_TOPIC_NAMES, GroupId
 from corgi.base.ports import Message
+from corgi.base.topic_names import check_topic_name
 from corgi.broker.service.host import awaits_topics
 from corgi.kafka.acls import NOT_ASKED
 from corgi.kafka.api import Api, Call
@@ -27,7 +28,6 @@ from corgi.kafka.codec import NO_UUID, Body, NullSince, Since, Until, Uuid, read
 from corgi.kafka.context import KafkaContext
 from corgi.kafka.errors import Code, code_of
 from corgi.kafka.primitives import Reader, put_count, put_text
-from corgi.state.settings import check_topic_name
 from corgi.state.topics import Topic
 from corgi.wire.messages import CreateTopic, TopicInfo, TopicReply
 

@@ -43,7 +43,6 @@ from corgi.kafka.context import KafkaContext
 from corgi.kafka.errors import Code, code_of
 from corgi.kafka.hints import Hints
 from corgi.kafka.primitives import Reader, put_count, put_text
-from corgi.state.settings import uses_append_time
 from corgi.state.topics import Topic
 from corgi.wire.messages import Produce, ProduceReply
 
@@ -241,7 +240,7 @@ def handle(call: Call[Request]) -> None:
             result = _Result(partition, group, error)
             results.append(result)
             if not error and topic is not None and batch is not None:
-                batches.append(_Batch(name, topic.topic, partition, batch, result, uses_append_time(topic.config)))
+                batches.append(_Batch(name, topic.topic, partition, batch, result, topic.settings.uses_append_time))
         topics.append((name, results))
     pending = _Pending(call, topics)
     for at in range(0, len(batches), REQUEST_BATCHES_MAX):
@@ -263,7 +262,7 @@ def _handle_single(call: Call[Request]) -> bool:
         return False
 
     def answered(reply: Message, _payload: Sequence[Buffer]) -> None:
-        append_time = uses_append_time(topic.config)
+        append_time = topic.settings.uses_append_time
         if type(reply) is not ProduceReply or reply.results[0][0]:
             result = _Result(partition, group, Code.NONE)
             pending = _Pending(call, [(name, [result])])

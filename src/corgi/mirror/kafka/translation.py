@@ -6,6 +6,7 @@ from collections.abc import Iterable, Mapping
 
 from corgi.auth.access import Kind, Operation
 from corgi.base.errors import CorgiError
+from corgi.base.topic_settings import KAFKA_HINTS, KAFKA_REMOTE
 from corgi.kafka import acls
 from corgi.kafka.apis.describe_acls import Resource
 from corgi.kafka.apis.describe_configs import Config
@@ -13,7 +14,6 @@ from corgi.kafka.topic_config import Source as ConfigSource
 from corgi.kafka.topic_config import TopicKeys
 from corgi.kafka.topic_keys import APPLIED, KEYS, Treatment
 from corgi.mirror.source import Acl, Settings
-from corgi.state.settings import KAFKA_HINTS, KAFKA_REMOTE
 
 
 def translate_settings(configs: Iterable[Config], overrides: Mapping[str, str], replicas: int) -> Settings:

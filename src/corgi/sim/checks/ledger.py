@@ -20,7 +20,6 @@ from corgi.sim.checks.findings import Findings, Focus, focus_of, show
 from corgi.sim.checks.messages import MessageChecks
 from corgi.sim.checks.observed import ObservedProcess
 from corgi.sim.checks.votes import Votes
-from corgi.state.settings import has_delays
 from corgi.wire.messages import Produce, ProduceReply, WireMessage
 
 _ACCEPT, _NODE, _PROMISE, _STATE = RecordKind.ACCEPT, RecordKind.NODE, RecordKind.PROMISE, RecordKind.STATE
@@ -304,7 +303,7 @@ class Ledger:
                 groups = [one for one in process.node.groups if one.held and process.remote_until[one.id] <= turn]
                 found = (group.machine.partitions.get((topic, partition)) for group in groups)
                 logs = [log for log in found if log is not None]
-                if offset < 0 and any(has_delays(log.config) for log in logs):
+                if offset < 0 and any(log.settings.delays for log in logs):
                     self._tally.excuse("early-answer", "partly delayed batch")
                     continue
                 ends = [log.end for log in logs]

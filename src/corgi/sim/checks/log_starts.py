@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, NamedTuple, TypeAlias
 from corgi.base.command import Buffer, CommandKind, iter_commands
 from corgi.base.errors import NOT_LEADER, UNSETTLED
 from corgi.base.ids import FIRST_USER_TOPIC, GroupId, NodeId, Offset, Slot, TopicId
-from corgi.base.letter_topics import cleanup_groups
+from corgi.base.setting_values import UNLIMITED
 from corgi.broker.topics.retention import system_bytes
 from corgi.sim.checks.chunks import Chunks
 from corgi.sim.checks.findings import Findings
@@ -23,7 +23,6 @@ from corgi.sim.checks.true_time import Deadline, Kind
 from corgi.sim.world import true_s
 from corgi.state.commands import decode_log_start
 from corgi.state.rules import starts_in_gaps
-from corgi.state.settings import UNLIMITED, retention
 
 if TYPE_CHECKING:
     from corgi.state.index import Entry, PartitionLog
@@ -136,7 +135,7 @@ class LogStarts:
             known.pop()  # the group lost votes and chose other values
         before = known[-1][1] if known else BEGINNING
         known.append((slot, log.start))
-        if move.kind == CommandKind.TRIM_SETTLED and cleanup_groups(log.config) and log.start >= before:
+        if move.kind == CommandKind.TRIM_SETTLED and log.settings.settling_groups and log.start >= before:
             return  # ``queue_ledger`` checks what cleanup deletes
         compacted_too = log.cleaned.commands != move.compactions  # the same value may have made a hole at the start
         if log.start < before or log.start < move.start or (log.start > move.start and not compacted_too):
@@ -149,7 +148,7 @@ class LogStarts:
     def _unjustified(self, group: GroupId, move: _Move) -> bool:
         """Return whether neither a request nor retention justifies the move."""
         log = move.log
-        age_ms, size = retention(log.config)
+        age_ms, size = log.settings.retention
         if log.topic < FIRST_USER_TOPIC:
             age_ms, size = UNLIMITED, system_bytes(log.topic)
         asked = move.wanted <= self._asked.get((log.topic, log.partition), 0)

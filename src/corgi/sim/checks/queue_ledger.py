@@ -13,13 +13,12 @@ from typing import TYPE_CHECKING, NamedTuple
 from corgi.base.batch import parse_header
 from corgi.base.command import Buffer, CommandKind, decode_data, iter_commands
 from corgi.base.ids import GroupId, Offset, Slot, TopicId
-from corgi.base.letter_topics import cleanup_groups
 from corgi.base.records import read_batch
+from corgi.base.setting_values import UNLIMITED
 from corgi.sim.checks.findings import Findings
 from corgi.sim.checks.log_starts import expiry
 from corgi.sim.checks.true_time import Periods, TrueTime
 from corgi.state import settled
-from corgi.state.settings import UNLIMITED, has_queues, keeps_expired, queue_limits, retention
 from corgi.state.settled import Settled
 
 if TYPE_CHECKING:
@@ -102,7 +101,7 @@ class QueueLedger:
             opened -= closed
             self._read_closing(closed, value)
         for key, log in machine.partitions.items():
-            if not has_queues(log.config):
+            if not log.settings.queues:
                 continue
             opened.add(key)
             record = self.partitions[key]
@@ -123,25 +122,25 @@ class QueueLedger:
                 record.overtakes += any(
                     offset < log.start and not one.has(offset) and not before.get(group, one).has(offset)
                     for group, one in record.settled.items()
-                    if group in (cleanup_groups(log.config) or before)
+                    if group in (log.settings.settling_groups or before)
                     for offset in deleted
                 )
                 self._check_deleted(log, deleted, (before, record.settled))
-            if queue_limits(log.config) != (UNLIMITED, UNLIMITED):
+            if log.settings.queue_limits != (UNLIMITED, UNLIMITED):
                 self._note_limits(record, log, before)
 
     def _note_retention(
         self, record: PartitionRecord, log: PartitionLog, deleted: set[int], before: Mapping[str, Settled]
     ) -> None:
         """Record the messages that retention took from each group. ``log_starts`` checks that they were due."""
-        if retention(log.config) != (UNLIMITED, UNLIMITED):
+        if log.settings.retention != (UNLIMITED, UNLIMITED):
             for group in record.settled:
-                done = Settled() if keeps_expired(log.config) else before.get(group, Settled())
+                done = Settled() if log.settings.queue_dead_letters else before.get(group, Settled())
                 record.expired |= {(group, at) for at in deleted if at < log.start and not done.has(at)}
 
     def _note_limits(self, record: PartitionRecord, log: PartitionLog, before: Mapping[str, Settled]) -> None:
         """Record which of the messages that this value settled were beyond a limit of their queue."""
-        record.limits = queue_limits(log.config)
+        record.limits = log.settings.queue_limits
         for group, one in record.settled.items():
             if (old := before.get(group, Settled())) is not one:
                 fresh = [at for at in old.open_in(record.start, record.end) if one.has(at) and at in record.messages]
@@ -182,8 +181,8 @@ class QueueLedger:
 
     def _check_deleted(self, log: PartitionLog, deleted: set[int], states: Sequence[dict[str, Settled]]) -> None:
         """``states`` are the settled sets before and after the value, which may hold several commands."""
-        by_retention = log.start if retention(log.config) != (UNLIMITED, UNLIMITED) else 0
-        for group in cleanup_groups(log.config):
+        by_retention = log.start if log.settings.retention != (UNLIMITED, UNLIMITED) else 0
+        for group in log.settings.settling_groups:
             for offset in sorted(deleted):
                 unsettled = not any(group in sets and sets[group].has(offset) for sets in states)
                 if self._tally.fails("deleted-unsettled", unsettled, "retention" if offset < by_retention else ""):

@@ -8,7 +8,8 @@ from math import inf
 
 from corgi.base.errors import CorgiError
 from corgi.base.ids import TopicId
-from corgi.client.admin.topics import Topics, TopicSettings
+from corgi.client.admin.generated_settings import TopicSettings
+from corgi.client.admin.topics import Topics
 from corgi.client.core.queue_workers import WorkerSpec
 from corgi.history.model import EXACTLY_ONCE
 from corgi.sim.checks.queue_leases import LeaseCheck

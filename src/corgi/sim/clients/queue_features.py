@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection
 from random import Random
 
-from corgi.client.admin.topics import TopicSettings
+from corgi.client.admin.generated_settings import TopicSettings
 from corgi.sim.world import World
 
 RETENTION = "retention"  # by size or age, short enough to overtake slow workers

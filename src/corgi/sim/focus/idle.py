@@ -18,8 +18,8 @@ from corgi.base.errors import CorgiError
 from corgi.base.ids import TopicId
 from corgi.base.limits import CLOCK_HOLD_S, CLOCK_STEP_MS
 from corgi.base.records import encode_batch, restamped
+from corgi.client.admin.generated_settings import TopicSettings
 from corgi.client.admin.schedules import Schedules
-from corgi.client.admin.topics import TopicSettings
 from corgi.client.consume.api import ConsumerApi
 from corgi.client.transport.requests import ask_for
 from corgi.sim.checks.true_time import AGREE_S, Deadline, Kind

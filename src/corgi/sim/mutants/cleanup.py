@@ -2,20 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from dataclasses import replace
 
-from corgi.base.letter_topics import cleanup_groups
 from corgi.sim.clients.queue_features import SETTLED, SHARES
 from corgi.sim.mutants.mutant import PLAIN, Mutant
 from corgi.state import reclaim
+from corgi.state.index import PartitionLog
 
 
 def wait_for_the_first_group_only() -> tuple[object, str, Callable[..., tuple[str, ...]]]:
-    def first(config: Mapping[str, str]) -> tuple[str, ...]:
-        return cleanup_groups(config)[:1]
+    def first(log: PartitionLog) -> tuple[str, ...]:
+        return log.settings.settling_groups[:1]
 
-    return reclaim, "cleanup_groups", first
+    return reclaim, "awaited_groups", first
 
 
 def treat_every_message_as_settled() -> tuple[object, str, Callable[..., int]]:

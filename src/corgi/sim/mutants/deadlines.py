@@ -11,6 +11,7 @@ import msgspec
 
 from corgi.base.errors import CorgiError
 from corgi.base.limits import CLOCK_SKEW_MS_MAX
+from corgi.base.setting_values import UNLIMITED
 from corgi.broker.delays import requests, scheduler
 from corgi.broker.delays.requests import DelayRequests
 from corgi.broker.queues.settlement.leasing import Leasing, Terms
@@ -20,8 +21,8 @@ from corgi.broker.topics import retention
 from corgi.sim.clients.queue_features import LIMITS, RETENTION
 from corgi.sim.mutants.mutant import PLAIN, Mutant
 from corgi.sim.run import Options
-from corgi.state import settings
 from corgi.state.dedup import Claim, DedupIds
+from corgi.state.index import PartitionLog
 from corgi.state.timers import encode_timer
 
 Patch = tuple[object, str, Callable[..., Any]]
@@ -83,11 +84,11 @@ def refuse_writes_while_a_clock_is_wrong() -> Patch:
 
 
 def retain_for_a_tenth() -> Patch:
-    def brief(config: Any) -> tuple[int, int]:
-        age_ms, size = settings.retention(config)
-        return age_ms if age_ms == settings.UNLIMITED else age_ms // 10, size
+    def brief(log: PartitionLog) -> tuple[int, int]:
+        age_ms, size = log.settings.retention
+        return age_ms if age_ms == UNLIMITED else age_ms // 10, size
 
-    return retention, "retention", brief
+    return retention, "retention_of", brief
 
 
 def expire_one_message_too_many() -> Patch:

@@ -23,6 +23,7 @@ from corgi.base.batch import parse_header
 from corgi.base.command import Buffer, CommandKind, encode_data
 from corgi.base.errors import BY_CODE, BY_NUMBER, NOT_LEADER, OK, RECORD_TOO_LARGE, TOPIC_EXISTS, UNSETTLED, CorgiError
 from corgi.base.ids import CHECKPOINTS, GroupId, Offset, TopicId
+from corgi.base.letter_topics import route_letter
 from corgi.base.limits import BATCH_BYTES_MAX, MIB
 from corgi.base.records import RecordFields, iter_batch
 from corgi.broker.queues.partition import Partition
@@ -34,7 +35,6 @@ from corgi.state.commands import guard_producer_at
 from corgi.state.data_records import data_record
 from corgi.state.index import Entry, PartitionLog
 from corgi.state.outcomes import Outcome
-from corgi.state.settings import batch_bytes_max, has_queues, in_memory, redrive_of
 from corgi.state.settled import SettledKey, Settlement, Try, encode_settlement, ranges_of
 from corgi.state.topics import Topic
 from corgi.wire.messages import AlterTopic, CreateTopic, TopicInfo
@@ -127,18 +127,18 @@ class DeadLetterTopics:
         topic = self._host.meta.topics.get(name)
         if topic is None:
             config = {"max_batch_bytes": str(BATCH_BYTES_MAX)}
-            if in_memory(source.config):
+            if source.settings.in_memory:
                 config["durability"] = "memory"
             self._request(CreateTopic(name, source.partitions, config, source.name, timeout_ms=TOPIC_CHANGE_MS))
             return None
-        if topic.partitions <= partition and not has_queues(topic.config):
+        if topic.partitions <= partition and not topic.settings.queues:
             self._request(AlterTopic(name, source.partitions, timeout_ms=TOPIC_CHANGE_MS))
             return None
         return topic
 
     def accepts(self, topic: Topic, batch_bytes: int) -> bool:
         """Return whether the topic takes a batch of this size. If not, start raising its limit."""
-        if batch_bytes <= batch_bytes_max(topic.config):
+        if batch_bytes <= topic.settings.max_batch_bytes:
             return True
         config: dict[str, str | None] = {"max_batch_bytes": str(d.limit_for(batch_bytes))}
         self._request(AlterTopic(topic.name, config=config, timeout_ms=TOPIC_CHANGE_MS))
@@ -193,7 +193,7 @@ class DeadLetters:
 
     def redrive_topic(self, part: Partition, group: str) -> Topic | None:
         """Return the topic that takes the place of the consumer group's dead-letter topic, if it is set and exists."""
-        return self._host.meta.topics.get(redrive_of(part.log.config, group)[0])
+        return self._host.meta.topics.get(part.log.settings.redrive_of(group)[0])
 
     def _continue(self, job: _Job) -> None:
         self._host.steps.run(self._next_command(job))
@@ -265,7 +265,7 @@ class DeadLetters:
         if self._host.meta.level < levels.LARGE_DEAD_LETTERS:
             bytes_max = BATCH_BYTES_MAX
         routed = [
-            (*d.route_letter(one.fields, job.key.partition, topic.partitions, topic.config), one.stored)
+            (*route_letter(one.fields, job.key.partition, topic.partitions, topic.settings), one.stored)
             for one in letters
             if one.fields is not None
         ]

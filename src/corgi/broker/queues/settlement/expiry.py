@@ -18,7 +18,6 @@ from corgi.broker.queues.led_partitions import LedPartitions
 from corgi.broker.queues.partition import GroupConsumers
 from corgi.broker.queues.settlement.dead_letters import DeadLetters
 from corgi.broker.service.host import ServiceHost
-from corgi.state.settings import keeps_expired
 from corgi.state.settled import Settlement, ranges_of
 
 COMMAND_MESSAGES_MAX = 2_000
@@ -43,7 +42,7 @@ class Expiry:
             return
         self._writing.add(work)
         offsets = expired[:COMMAND_MESSAGES_MAX]
-        if keeps_expired(work.part.log.config):
+        if work.part.log.settings.queue_dead_letters:
             tries = work.dispatch.settled.tries
             self._letters.bury(work.part, work.name, offsets, tries, partial(self._buried, work, offsets), REASON)
         else:

@@ -18,7 +18,7 @@ from itertools import filterfalse, islice
 from corgi.base import settled_by
 from corgi.base.errors import BY_CODE, BY_NUMBER
 from corgi.base.ids import GroupId, Offset, TopicId
-from corgi.base.letter_topics import cleanup_groups
+from corgi.base.setting_values import UNLIMITED
 from corgi.broker.key_index.census import open_counts, open_offsets
 from corgi.broker.key_index.names import is_keyless
 from corgi.broker.queues.led_partitions import LedPartitions
@@ -31,7 +31,6 @@ from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.service import Service
 from corgi.state.index import PartitionLog
-from corgi.state.settings import UNLIMITED, has_queues, keeps_expired, queue_limits
 from corgi.state.settled import Settled, Settlement, ranges_of
 
 CHECK_S = 1.0
@@ -100,10 +99,10 @@ class Limits(Service):
         part = self._led.partitions.get((log.topic, log.partition))
         if part is not None:
             part.deleting_to = Offset(0)
-        if start <= log.start or not has_queues(log.config) or group.id in self._disk_full():
+        if start <= log.start or not log.settings.queues or group.id in self._disk_full():
             return start
         sets = group.machine.settled.by_partition.get((log.topic, log.partition), {})
-        if keeps_expired(log.config):
+        if log.settings.queue_dead_letters:
             first = min([one.next_open(log.start) for name, one in sets.items() if _is_owed(log, name)], default=start)
             if first < start:
                 self._overdue[log], start = start, first
@@ -128,9 +127,9 @@ class Limits(Service):
     def topics_changed(self, names: Collection[str]) -> None:
         for name in names:
             topic = self._router.topics.get(name)
-            if topic is None or not has_queues(topic.config):
+            if topic is None or not topic.settings.queues:
                 self._limited.pop(name, None)
-            elif keeps_expired(topic.config) or queue_limits(topic.config) != (UNLIMITED, UNLIMITED):
+            elif topic.settings.queue_dead_letters or topic.settings.queue_limits != (UNLIMITED, UNLIMITED):
                 self._limited[name] = topic.topic
             else:
                 self._limited.pop(name, None)
@@ -167,7 +166,7 @@ class Limits(Service):
 
     def _check(self, part: Partition) -> None:
         log, machine = part.log, self._host.groups[part.group].machine
-        length_max, age_ms = queue_limits(log.config)
+        length_max, age_ms = log.settings.queue_limits
         young = Offset(0)
         if age_ms != UNLIMITED:
             now_ms = self._settled_ms()
@@ -202,7 +201,7 @@ class Limits(Service):
         if dispatch.settled.next_open(first) >= end:
             return
         held = dispatch.in_flight.before(end)
-        if keeps_expired(work.part.log.config):
+        if work.part.log.settings.queue_dead_letters:
             busy = frozenset(held)
             old = (Offset(at) for at in dispatch.settled.open_in(first, end) if at not in busy)
             self._checks[work].letters.extend(islice(old, LETTERS_MAX))
@@ -225,7 +224,7 @@ class Limits(Service):
         log, dispatch, index = work.part.log, work.dispatch, index_of(work.part)
         first, end = Offset(max(dispatch.settled.floor, dispatch.withheld.too_old, log.start)), index.tail.end
         waiting = dispatch.settled.count_open(first, end)
-        keep = keeps_expired(log.config)
+        keep = log.settings.queue_dead_letters
         budget = LETTERS_MAX if keep else COMMAND_MESSAGES_MAX * COMMANDS_MAX
         too_long = (yield from self._too_long(work, first, end, length_max, budget)) if waiting > length_max else []
         chosen: list[Offset] = []
@@ -338,5 +337,5 @@ class Limits(Service):
 
 def _is_owed(log: PartitionLog, group: str) -> bool:
     """Return whether a group is meant to receive every message. With cleanup="settled", only declared groups are."""
-    declared = cleanup_groups(log.config)
+    declared = log.settings.settling_groups
     return not declared or group in declared

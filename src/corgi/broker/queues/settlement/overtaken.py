@@ -9,7 +9,6 @@ from __future__ import annotations
 from functools import partial
 
 from corgi.base import settled_by
-from corgi.base.letter_topics import cleanup_groups
 from corgi.broker.queues.led_partitions import LedPartitions
 from corgi.broker.queues.settlement.settlements import submit_settlement
 from corgi.broker.service.host import PaxosGroup, ServiceHost
@@ -55,7 +54,7 @@ class OvertakenGroups(Service):
         if is_primary_group_in(group, log, key.group):
             return  # the primary accounts for its unsettled messages
         count = settled.count_open(first, end)
-        declared = cleanup_groups(topic.config)
+        declared = topic.settings.settling_groups
         if not declared or key.group in declared:
             self._host.count("queue_messages_lost_to_retention", count)
             self._warn(group, key, f"{count} messages of {topic.name}/{key.partition} before offset {end}")

@@ -19,7 +19,6 @@ from corgi.base import settled_by
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset
 from corgi.base.incarnation import foreign_receipt, history_id
-from corgi.base.letter_topics import cleanup_groups
 from corgi.base.mirrors import primary_topic_id
 from corgi.broker.options import NodeOptions
 from corgi.broker.queues.dispatch.timed_leases import TimedLease, holder_number
@@ -186,7 +185,7 @@ class _Receipts:
         run = dispatch.in_flight.in_queue_with(offset)
         if any(map(dispatch.withheld.is_settling, run)):
             raise CorgiError("unsettled", "the message is being cancelled or purged")
-        first = 0 if cleanup_groups(log.config) else log.start  # what retention has deleted counts as settled
+        first = 0 if log.settings.settling_groups else log.start  # what retention has deleted counts as settled
         return any(at >= first and dispatch.settled.has(at) for at in run)
 
     def is_held(self, offset: Offset) -> bool:

@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Unpack
 
-from corgi.client.admin.topics import Fetched, TopicSettings, _Messages
+from corgi.client.admin.generated_settings import TopicSettings
+from corgi.client.admin.topics import Fetched, _Messages
 from corgi.client.admin.topics import Topics as AsyncTopics
 from corgi.client.arguments import Duration, Time
 from corgi.client.blocking.loop_thread import LoopThread

@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator, Callable
 
 from corgi import DeadLetter, Resolution
 from corgi.base.errors import CorgiError
+from corgi.base.topic_settings import ParsedSettings
 from corgi.gateway import problems
 from corgi.gateway.console.downloads import as_csv
 from corgi.gateway.console.formats import count, message_url
@@ -80,7 +81,7 @@ async def resolve(visit: Visit) -> Result:
     source, action, monitor = _source(visit), visit.query["action"], visit.monitor
     if action not in ("retry", "replay", "drop"):
         raise CorgiError("invalid-argument", "the action must be retry, replay or drop")
-    if action == "retry" and (await visit.mq.topics.describe(source.topic)).config.get("queues") != "true":
+    if action == "retry" and not ParsedSettings.of((await visit.mq.topics.describe(source.topic)).config).queues:
         action = "replay"
     if visit.form is None:
         return await _ask(visit, source, action)

@@ -9,6 +9,7 @@ from msgspec.structs import asdict
 
 from corgi import Corgi, QueueDescription
 from corgi._internal import checked_stats
+from corgi.base.topic_settings import ParsedSettings
 from corgi.gateway.console.formats import count, text_of, url
 from corgi.gateway.console.pages.topics import consumers_of
 from corgi.gateway.console.visit import Redirect, Result, View, Visit, confirm, page
@@ -25,7 +26,9 @@ async def queues(visit: Visit) -> Result:
         await visit.load(monitor.topics, monitor.groups)
         part = visit.query["q"].strip().lower()
         known = monitor.topics.value or {}
-        shown = visit.slice([n for n, one in known.items() if one.config.get("queues") == "true" and part in n.lower()])
+        shown = visit.slice(
+            [n for n, one in known.items() if ParsedSettings.of(one.config).queues and part in n.lower()]
+        )
         pairs = [(name, user) for name in shown.rows for user in consumers_of(visit, name) or [""]]
         feeds = {pair: monitor.feed(("stats", pair), partial(_stats, *pair)) for pair in pairs[:100] if pair[1]}
         await asyncio.gather(*[feed.get(0.1) for feed in feeds.values()])

@@ -13,7 +13,7 @@ from corgi import Message, TopicDescription, TopicSettings
 from corgi._internal import as_datetime, seconds_in
 from corgi.base import dead_letters
 from corgi.base.errors import CorgiError
-from corgi.base.letter_topics import cleanup_groups
+from corgi.base.topic_settings import PUBLIC, ParsedSettings
 from corgi.gateway.console.decoding import Search
 from corgi.gateway.console.downloads import as_csv
 from corgi.gateway.console.formats import count, iso, message_url, url
@@ -23,7 +23,7 @@ from corgi.gateway.console.visit import Download, Redirect, Result, View, Visit,
 MESSAGES = 25  # per page
 CSV_MESSAGES_MAX, CSV_STEPS_MAX, CSV_STEP_MESSAGES = 10_000, 600, 500
 FILTERS = ("key", "header", "text", "since", "until", "partition")
-FIXED_SETTINGS = ("replicas", "queues", "durability", "priorities")
+FIXED_SETTINGS = tuple(name for name, row in PUBLIC.items() if row.fixed)
 SETTINGS = tuple(name for name in TopicSettings.__annotations__ if name not in FIXED_SETTINGS)
 
 
@@ -149,7 +149,7 @@ def consumers_of(visit: Visit, name: str) -> list[str]:
             and any(u.topic == name for u in lags[group.name].description.units)
         )
     ]
-    return list(dict.fromkeys([*active, *(cleanup_groups(topic.config) if topic else ())]))
+    return list(dict.fromkeys([*active, *(ParsedSettings.of(topic.config).settling_groups if topic else ())]))
 
 
 def time_of(text: str, name: str) -> datetime:
