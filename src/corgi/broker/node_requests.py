@@ -9,10 +9,7 @@ from corgi.base.ids import NodeId
 from corgi.base.ports import ClientSession
 from corgi.broker.access.declarations import handles
 from corgi.broker.access.entries import Entry, NameOf, detail
-from corgi.broker.access.permissions import (
-    logged_in,
-    on_cluster,
-)
+from corgi.broker.access.permissions import logged_in, on_cluster
 from corgi.broker.service.service import Service
 from corgi.wire.messages import Ping, Pong, RaiseLevel, RaiseLevelReply, Status, StatusReply
 from corgi.wire.tls_messages import DescribeTls, DescribeTlsReply

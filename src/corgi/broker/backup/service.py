@@ -16,9 +16,7 @@ from corgi.base.errors import CorgiError
 from corgi.base.ids import NodeId
 from corgi.base.ports import ClientSession
 from corgi.broker.access.declarations import Feature, handles
-from corgi.broker.access.permissions import (
-    admin_only,
-)
+from corgi.broker.access.permissions import admin_only
 from corgi.broker.backup.barriers import CutBarriers
 from corgi.broker.backup.coordinator import CutCoordinator
 from corgi.broker.backup.exports import Export, Exports, Found

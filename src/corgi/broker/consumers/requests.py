@@ -16,10 +16,7 @@ from corgi.base.errors import BY_NUMBER, OK, CorgiError
 from corgi.base.ids import GroupId
 from corgi.base.ports import ClientSession
 from corgi.broker.access.declarations import handles
-from corgi.broker.access.permissions import (
-    logged_in,
-    on_group,
-)
+from corgi.broker.access.permissions import logged_in, on_group
 from corgi.broker.consumers import rules
 from corgi.broker.consumers.changes import GroupChanges
 from corgi.broker.consumers.classic.group import State

@@ -18,9 +18,7 @@ from corgi.base.errors import BY_NUMBER, OK, CorgiError, error_from_number
 from corgi.base.ids import GroupId, Offset
 from corgi.base.ports import ClientSession
 from corgi.broker.access.declarations import handles
-from corgi.broker.access.permissions import (
-    on_topic,
-)
+from corgi.broker.access.permissions import on_topic
 from corgi.broker.key_index.index import KeyIndex
 from corgi.broker.key_index.indexer import RECORD_COST
 from corgi.broker.key_index.key_search import KeySearch, LastBatch

@@ -14,9 +14,7 @@ from corgi.base.errors import NOT_LEADER, OFFSET_OUT_OF_RANGE, TIMEOUT, CorgiErr
 from corgi.base.ids import GroupId, Offset, TopicId
 from corgi.base.ports import ClientSession
 from corgi.broker.access.declarations import handles
-from corgi.broker.access.permissions import (
-    on_partitions,
-)
+from corgi.broker.access.permissions import on_partitions
 from corgi.broker.service.barriers import Barriers
 from corgi.broker.service.bounds import INT64_MAX, REQUEST_PARTITIONS_MAX, TIMEOUT_MS_MAX, check_count, check_range
 from corgi.broker.service.host import ServiceHost

@@ -4,9 +4,7 @@ from __future__ import annotations
 
 from corgi.base.ports import ClientSession
 from corgi.broker.access.declarations import handles
-from corgi.broker.access.permissions import (
-    logged_in,
-)
+from corgi.broker.access.permissions import logged_in
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.new_producers import NewProducers
 from corgi.broker.service.producer_names import ProducerNameLog

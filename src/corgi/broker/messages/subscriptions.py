@@ -10,9 +10,7 @@ from corgi.base.errors import BY_NUMBER, NOT_LEADER, OFFSET_OUT_OF_RANGE, OK, UN
 from corgi.base.ids import GroupId, Offset
 from corgi.base.ports import ClientSession
 from corgi.broker.access.declarations import handles
-from corgi.broker.access.permissions import (
-    logged_in,
-)
+from corgi.broker.access.permissions import logged_in
 from corgi.broker.messages import rules
 from corgi.broker.service.barriers import Barrier, Barriers
 from corgi.broker.service.bounds import INT64_MAX, UINT32_MAX, check_range

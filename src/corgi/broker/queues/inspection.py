@@ -10,9 +10,7 @@ from corgi.base.errors import OK, CorgiError
 from corgi.base.limits import MIB
 from corgi.base.ports import ClientSession
 from corgi.broker.access.declarations import handles
-from corgi.broker.access.permissions import (
-    consumes,
-)
+from corgi.broker.access.permissions import consumes
 from corgi.broker.key_index.service import KeyIndexes
 from corgi.broker.queues.led_partitions import LedPartitions
 from corgi.broker.queues.listing import Lister, Listing

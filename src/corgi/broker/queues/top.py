@@ -18,9 +18,7 @@ from corgi.base.errors import OK
 from corgi.base.ids import Offset
 from corgi.base.ports import ClientSession
 from corgi.broker.access.declarations import handles
-from corgi.broker.access.permissions import (
-    on_topic,
-)
+from corgi.broker.access.permissions import on_topic
 from corgi.broker.key_index.index import UNREADABLE, KeyIndex
 from corgi.broker.key_index.names import is_keyless
 from corgi.broker.queues.led_partitions import LedPartitions

@@ -10,9 +10,7 @@ from corgi.base.ids import GroupId
 from corgi.base.ports import ClientSession
 from corgi.base.wake import Wake
 from corgi.broker.access.declarations import handles
-from corgi.broker.access.permissions import (
-    logged_in,
-)
+from corgi.broker.access.permissions import logged_in
 from corgi.broker.service.bounds import timeout_s
 from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.service.new_producers import NewProducers

@@ -14,9 +14,7 @@ from corgi.base.errors import OK
 from corgi.base.ids import Offset
 from corgi.base.ports import ClientSession
 from corgi.broker.access.declarations import handles
-from corgi.broker.access.permissions import (
-    consumes,
-)
+from corgi.broker.access.permissions import consumes
 from corgi.broker.queues.led_partitions import LedPartitions
 from corgi.broker.queues.partition import GroupConsumers
 from corgi.broker.queues.sessions import index_of
