@@ -38,7 +38,15 @@ class Try(NamedTuple):
         return not self.not_before_ms
 
 
-Run = tuple[int, int, Try]  # the first offset, the offset after the last, and the entry that they share
+class Run(NamedTuple):
+    """The offsets from ``first`` to before ``end``, and the entry that they share."""
+
+    first: int
+    end: int
+    tried: Try
+
+
+RunFields = tuple[int, int, Try]  # a ``Run``, or a plain tuple where it is only unpacked
 
 
 def is_member(holder: int) -> bool:
@@ -62,7 +70,7 @@ class _Page(NamedTuple):
     def at(self, row: int) -> Try:
         return Try(self.times[row], self.attempts[row], self.holders.get(self.firsts[row], 0))
 
-    def runs(self) -> Iterator[Run]:
+    def runs(self) -> Iterator[RunFields]:
         holders = map(self.holders.get, self.firsts, repeat(0))
         return zip(self.firsts, self.ends, map(Try, self.times, self.attempts, holders), strict=True)
 
@@ -92,9 +100,9 @@ class _Page(NamedTuple):
         firsts, ends = self.firsts, self.ends
         remains: list[Run] = []
         if ends[high - 1] > end:
-            remains.append((end, ends[high - 1], self.at(high - 1)))
+            remains.append(Run(end, ends[high - 1], self.at(high - 1)))
         if firsts[low] < first:
-            remains.append((firsts[low], first, self.at(low)))
+            remains.append(Run(firsts[low], first, self.at(low)))
         removed = sum(ends[low:high]) - sum(firsts[low:high])
         if self.holders:
             for offset in firsts[low:high]:
@@ -102,7 +110,7 @@ class _Page(NamedTuple):
         del firsts[low:high], ends[low:high], self.times[low:high], self.attempts[low:high]
         for run in remains:
             self.insert(low, *run)
-            removed -= run[1] - run[0]
+            removed -= run.end - run.first
         return removed
 
 
@@ -125,14 +133,18 @@ class RetryTable(Mapping[int, Try]):
                 yield from range(first, end)
 
     def __getitem__(self, offset: int) -> Try:
-        found = self._locate(offset)
-        if found is None:
+        location = self._locate(offset)
+        if location is None:
             raise KeyError(offset)
-        return found[0].at(found[1])
+        page, row = location
+        return page.at(row)
 
     def get(self, offset: int, default: None = None, /) -> Try | None:  # type: ignore[override]
-        found = self._locate(offset)
-        return default if found is None else found[0].at(found[1])
+        location = self._locate(offset)
+        if location is None:
+            return default
+        page, row = location
+        return page.at(row)
 
     def __contains__(self, offset: object) -> bool:
         return bool(self._count) and isinstance(offset, int) and self._locate(offset) is not None
@@ -163,7 +175,7 @@ class RetryTable(Mapping[int, Try]):
         for number in range(max(bisect_right(self._firsts, first) - 1, 0), bisect_left(self._firsts, end)):
             page = self._pages[number]
             for row in range(bisect_right(page.ends, first), bisect_left(page.firsts, end)):
-                yield max(page.firsts[row], first), min(page.ends[row], end), page.at(row)
+                yield Run(max(page.firsts[row], first), min(page.ends[row], end), page.at(row))
 
     def among(self, offsets: Sequence[int]) -> dict[int, Try]:
         """Return the entries of these ascending offsets, with one search for each range of them."""
@@ -190,7 +202,7 @@ class RetryTable(Mapping[int, Try]):
             for first in sorted(page.holders):
                 row = bisect_left(page.firsts, first)
                 if page.times[row] > now_ms:
-                    yield first, page.ends[row], page.at(row)
+                    yield Run(first, page.ends[row], page.at(row))
 
     def locks(self, now_ms: int) -> Iterator[tuple[int, Try]]:
         """Yield ``leases`` message by message."""
@@ -205,7 +217,7 @@ class RetryTable(Mapping[int, Try]):
         """Return a table with these entries added or replaced."""
         return self.with_runs((offset, offset + 1, tried) for offset, tried in entries)
 
-    def with_runs(self, runs: Iterable[Run]) -> RetryTable:
+    def with_runs(self, runs: Iterable[RunFields]) -> RetryTable:
         """Return a table with these runs, which replace the entries that they overlap."""
         draft = _Draft(self._pages, self._firsts, self._count)
         for first, end, tried in runs:

@@ -33,7 +33,7 @@ from corgi.base.records import encode_batch
 from corgi.state.commands import Natural
 from corgi.state.cursors import NAME_MAX, SETTLEMENT, CheckpointKey
 from corgi.state.index import PartitionLog
-from corgi.state.retry_table import NO_RETRIES, RetryTable, Run, Try, is_member
+from corgi.state.retry_table import NO_RETRIES, RetryTable, RunFields, Try, is_member
 from corgi.state.session_table import updated_sessions
 
 __all__ = ["Settled", "SettledKey", "SettledSets", "Settlement", "Try", "ranges_of"]
@@ -504,7 +504,7 @@ def _with_cancelled_leases(before: RetryTable, after: Settled, settlement: Settl
     table = after.tries
     if settled_by.is_cancellation(settlement.by):
         runs = [run for first, end in settlement.done for run in before.runs_in(first, end)]
-        return table.with_runs([run for run in runs if run[2].holder and run[2].not_before_ms > elapsed_ms])
+        return table.with_runs([run for run in runs if run.tried.holder and run.tried.not_before_ms > elapsed_ms])
     if settlement.leased and (renewed := _renewed_after_cancellation(after, settlement)):
         table = table.with_runs(renewed)
     ended = [at for at, _, _ in settlement.tries if after.has(at)]
@@ -514,14 +514,14 @@ def _with_cancelled_leases(before: RetryTable, after: Settled, settlement: Settl
     return table.without(ranges_of(ended)) if ended else table
 
 
-def _renewed_after_cancellation(after: Settled, settlement: Settlement) -> list[Run]:
+def _renewed_after_cancellation(after: Settled, settlement: Settlement) -> list[RunFields]:
     """Return the leases in a settlement whose messages are settled, but still in the retry table."""
     open_from = after.open_from()
-    renewed: list[Run] = []
+    renewed: list[RunFields] = []
     for first, end, until_ms, attempt in settlement.leased:
         if first < open_from:
             lease = Try(until_ms, attempt, settlement.holder)
-            stale = [run for run in after.tries.runs_in(first, end) if run[2] != lease]
+            stale = [run for run in after.tries.runs_in(first, end) if run.tried != lease]
             renewed += [(start, stop, lease) for start, stop, _ in stale if after.has(start)]
     return renewed
 
@@ -603,9 +603,9 @@ def _is_postponed(tried: Try, level: Level) -> bool:
     return level >= levels.STEERED_JOBS and tried.not_before_ms > NO_WAIT and not tried.holder
 
 
-def _open_runs(settled: Settled, entries: Sequence[Leased], holder: int, end: Offset) -> list[Run]:
+def _open_runs(settled: Settled, entries: Sequence[Leased], holder: int, end: Offset) -> list[RunFields]:
     """Return the parts of these entries that are unsettled and before ``end``."""
-    runs: list[Run] = []
+    runs: list[RunFields] = []
     open_from = settled.open_from() if entries else 0
     for first, stop, when, attempts in entries:
         tried = Try(when, attempts, holder)
@@ -616,8 +616,8 @@ def _open_runs(settled: Settled, entries: Sequence[Leased], holder: int, end: Of
     return runs
 
 
-def _runs_without(runs: Iterable[Run], ranges: Sequence[Range]) -> list[Run]:
-    kept: list[Run] = []
+def _runs_without(runs: Iterable[RunFields], ranges: Sequence[Range]) -> list[RunFields]:
+    kept: list[RunFields] = []
     for first, end, tried in runs:
         overlapping = ranges[bisect_right(ranges, first, key=itemgetter(1)) : bisect_left(ranges, (end,))]
         kept += [(*part, tried) for part in difference([(first, end)], overlapping)]

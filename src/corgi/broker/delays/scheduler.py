@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from functools import partial
 from heapq import heapify, heappop, heappush
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 from corgi.base.command import CommandKind, encode_data
 from corgi.base.cron import next_time_ms
@@ -34,7 +34,15 @@ IN_FLIGHT_MAX = 200
 BROKEN_RETRY_MS = 60_000  # for a schedule whose time zone this node does not know
 SUSPENDED_NOTE_S = 60.0  # between log lines about suspended schedules
 
-_Key = tuple[GroupId, ScheduleKey]
+
+class _Key(NamedTuple):
+    group: GroupId
+    schedule: ScheduleKey
+
+
+class _Due(NamedTuple):
+    time_ms: int
+    key: _Key
 
 
 class Owners(Protocol):
@@ -56,7 +64,7 @@ class Scheduler(Service):
         self._owners = owners
         self._noted_at = float("-inf")
         self._due: dict[_Key, int] = {}
-        self.heap: list[tuple[int, _Key]] = []
+        self.heap: list[_Due] = []
         self._in_flight: set[_Key] = set()
 
     def changed(self, group: PaxosGroup) -> None:
@@ -64,20 +72,20 @@ class Scheduler(Service):
         schedules = group.machine.schedules
         changed, schedules.changed = schedules.changed, {}
         for key in changed:
-            self._plan((group.id, key))
+            self._plan(_Key(group.id, key))
 
     def leader_changed(self, group: PaxosGroup) -> None:
         if group.held and group.replica.leading:
             for key in group.machine.schedules.by_key:
-                self._plan((group.id, key))
+                self._plan(_Key(group.id, key))
 
     def due_ms(self) -> int | None:
         """Return the date at which ``fire_due`` must be called."""
-        return self.heap[0][0] if self.heap and len(self._in_flight) < IN_FLIGHT_MAX else None
+        return self.heap[0].time_ms if self.heap and len(self._in_flight) < IN_FLIGHT_MAX else None
 
     def fire_due(self, now_ms: int) -> None:
         for _ in range(min(FIRED_PER_TURN, IN_FLIGHT_MAX - len(self._in_flight))):
-            if not self.heap or self.heap[0][0] > now_ms:
+            if not self.heap or self.heap[0].time_ms > now_ms:
                 return
             at_ms, key = heappop(self.heap)
             if self._due.get(key) == at_ms:
@@ -89,7 +97,7 @@ class Scheduler(Service):
 
     def _set_aside(self, key: _Key, error: Exception) -> None:
         """Plan one schedule again after a backoff. It stays due in the log, as during an outage."""
-        topic, name = key[1]
+        topic, name = key.schedule
         self._in_flight.discard(key)
         subject = Subject(Kind.TOPIC, f"schedule {name!r}", topic=topic)
         Scope(self._host.scopes, subject, restart=partial(self._plan, key)).fail(error)
@@ -103,8 +111,8 @@ class Scheduler(Service):
         return {"schedules": sum([len(group.machine.schedules.by_key) for group in self._host.groups if group.held])}
 
     def _led(self, key: _Key) -> Schedule | None:
-        group = self._host.groups[key[0]]
-        schedule = group.machine.schedules.by_key.get(key[1]) if group.held and group.replica.leading else None
+        group = self._host.groups[key.group]
+        schedule = group.machine.schedules.by_key.get(key.schedule) if group.held and group.replica.leading else None
         if schedule is None or schedule.next_ms < 0:
             return None
         return None if group.machine.partitions[schedule.topic, schedule.partition].dormant else schedule
@@ -116,15 +124,15 @@ class Scheduler(Service):
         at_ms = max(schedule.next_ms, not_before_ms)
         if self._due.get(key) != at_ms:
             self._due[key] = at_ms
-            heappush(self.heap, (at_ms, key))
+            heappush(self.heap, _Due(at_ms, key))
             self.wake()
         if len(self.heap) > 2 * len(self._due) + 100 or len(self._due) > 2 * self.gauges()["schedules"] + 100:
             self._due = {one: time_ms for one, time_ms in self._due.items() if self._led(one) is not None}
-            self.heap = [(time_ms, one) for one, time_ms in self._due.items()]
+            self.heap = [_Due(time_ms, planned) for planned, time_ms in self._due.items()]
             heapify(self.heap)
 
     def _fire(self, key: _Key, now_ms: int) -> None:
-        schedule, group = self._led(key), self._host.groups[key[0]]
+        schedule, group = self._led(key), self._host.groups[key.group]
         if schedule is None or not group.held:
             return
         if schedule.next_ms > now_ms or group.machine.backups.paused:

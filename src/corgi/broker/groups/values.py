@@ -120,7 +120,7 @@ class Values:
         self.tail.drop(group)
         self._chosen[group] = Slot(0)
         for held in (self._placed, self._unplaced):
-            for key in [key for key in held if key[0] == group]:
+            for key in [(owner, slot) for owner, slot in held if owner == group]:
                 del held[key]
 
     def chosen(self, group: GroupId, slot: Slot, value: Buffer) -> None:
@@ -275,13 +275,13 @@ class Values:
         """
         self._chosen[group] = max(slot, known or slot)
         for held in (self._placed, self._unplaced):
-            for key in [key for key in held if key[0] == group and key[1] <= slot]:
+            for key in [(owner, number) for owner, number in held if owner == group and number <= slot]:
                 del held[key]
         for gone in [gone for gone in self.faulty[group] if gone <= slot]:
             del self.faulty[group][gone]
         self._pinned.pop(group, None)
-        self.replaced = [one for one in self.replaced if one[0] != group]
-        self.uncounted = deque(part for part in self.uncounted if part[0] != group)
+        self.replaced = [(owner, last, parts) for owner, last, parts in self.replaced if owner != group]
+        self.uncounted = deque((owner, part, sign) for owner, part, sign in self.uncounted if owner != group)
         self.uncounted.extend((group, part, 1) for part in index)
         self._unheld = sum(1 for _, _, sign in self.uncounted if sign > 0)
         self.tables[group].release_all()
@@ -338,7 +338,7 @@ class Values:
 
     def unplaced(self, group: GroupId, last: Slot) -> bool:
         """Return whether a chosen value up to slot ``last`` is not on disk yet."""
-        return any(key[0] == group and key[1] <= last for key in self._unplaced)
+        return any(owner == group and slot <= last for owner, slot in self._unplaced)
 
     def is_being_written(self, group: GroupId, slot: Slot) -> bool:
         """Return whether a chosen value is held in memory until it reaches the disk."""

@@ -17,6 +17,8 @@ from __future__ import annotations
 from math import inf
 from typing import Protocol, runtime_checkable
 
+import msgspec
+
 from corgi.base import levels
 from corgi.base.batch import HEADER_BYTES, BatchHeader, check_batch, parse_header
 from corgi.base.command import CommandKind, encode_append, encode_data
@@ -119,6 +121,15 @@ class _Request:
     def appended(self, outcome: Outcome, at: int) -> None:
         """Receive the outcome of a request with one small batch."""
         self.produces.appended(self, outcome, at)
+
+
+class _Command(msgspec.Struct):
+    """The batches of a request that one command will carry, with their indexes and total size."""
+
+    group: GroupId
+    indexes: list[int]
+    appends: list[_Append]
+    size: int = 0
 
 
 class _Part:
@@ -278,11 +289,12 @@ class Produces(Service):
         """Validate each batch, and submit the valid ones to their groups."""
         commands = self._split(request, payload)
         request.waiting = len(commands) + 1
-        for group, indexes, appends in commands:
-            if request.divided and indexes[0] in request.divided:
-                self._submit_divided(request, indexes[0], group, patience_s)
+        for command in commands:
+            if request.divided and command.indexes[0] in request.divided:
+                self._submit_divided(request, command.indexes[0], command.group, patience_s)
             else:
-                self._submit_part(_Part(request, indexes), group, encode_data(appends), patience_s)
+                part = _Part(request, command.indexes)
+                self._submit_part(part, command.group, encode_data(command.appends), patience_s)
         self.part_done(request)  # replies now if no batch was submitted
 
     def _submit_one(self, request: _Request, batch: memoryview, patience_s: float) -> None:
@@ -315,10 +327,10 @@ class Produces(Service):
             fence=Unfenced.REQUEST,
         )
 
-    def _split(self, request: _Request, payload: memoryview) -> list[tuple[GroupId, list[int], list[_Append]]]:
-        """Return (group, indexes, batches) for each command, keeping the request's order within each group."""
-        commands: list[tuple[GroupId, list[int], list[_Append]]] = []
-        open_commands: dict[GroupId, tuple[list[int], list[_Append], list[int]]] = {}
+    def _split(self, request: _Request, payload: memoryview) -> list[_Command]:
+        """Divide a request into commands, keeping the request's order within each group."""
+        commands: list[_Command] = []
+        open_commands: dict[GroupId, _Command] = {}
         at = 0
         for i, (topic, partition, length) in enumerate(request.message.batches):
             batch = payload[at : at + length]
@@ -327,16 +339,16 @@ class Produces(Service):
             if group is None:
                 continue
             if request.divided and i in request.divided:
-                commands.append((group, [i], []))
+                commands.append(_Command(group, [i], []))
                 open_commands.pop(group, None)  # later batches must follow it
                 continue
             command = open_commands.get(group)
-            if command is None or command[2][0] + length > COMMAND_FILL_MAX:
-                open_commands[group] = command = ([], [], [0])
-                commands.append((group, command[0], command[1]))
-            command[0].append(i)
-            command[1].append((topic, partition, batch))
-            command[2][0] += length
+            if command is None or command.size + length > COMMAND_FILL_MAX:
+                open_commands[group] = command = _Command(group, [], [])
+                commands.append(command)
+            command.indexes.append(i)
+            command.appends.append((topic, partition, batch))
+            command.size += length
         return commands
 
     def _admit(self, request: _Request, i: int, topic: TopicId, partition: int, batch: memoryview) -> GroupId | None:

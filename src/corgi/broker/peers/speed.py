@@ -39,7 +39,8 @@ class Speedometer:
         self._written = 0
         self._synced_at = now
         self._means_s = (0.0, 0.0)  # of the last two windows with syncs, so that one long sync does not count
-        self._suspected: tuple[Cause | None, float] = (None, now)  # and since when
+        self._suspected: Cause | None = None
+        self._suspected_since = now
 
     def measure(self, now: float, late_s: float, syncs: tuple[int, float], written: int, cpu_share: float) -> None:
         """End the window if it is due. ``late_s``, the number and time of ``syncs``, and ``written`` are totals."""
@@ -65,9 +66,10 @@ class Speedometer:
     def slowness(self, now: float, others: Sequence[Speed], majority: int) -> Cause | None:
         """Return what has made this node slower than a ``majority`` of ``others`` for STEADY_S, if anything."""
         cause = self._compare(others, majority)
-        if cause != self._suspected[0]:
-            self._suspected = (cause, now)
-        return cause if now >= self._suspected[1] + STEADY_S else None
+        if cause != self._suspected:
+            self._suspected = cause
+            self._suspected_since = now
+        return cause if now >= self._suspected_since + STEADY_S else None
 
     def _compare(self, others: Sequence[Speed], majority: int) -> Cause | None:
         own = self.speed

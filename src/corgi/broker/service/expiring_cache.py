@@ -24,8 +24,11 @@ class ExpiringCache(Generic[K, V]):
         self._entries: OrderedDict[K, tuple[float, V]] = OrderedDict()
 
     def get(self, key: K) -> V | None:
-        found = self._entries.get(key)
-        return found[1] if found is not None and self._clock.now() < found[0] else None
+        entry = self._entries.get(key)
+        if entry is None:
+            return None
+        expires_at, value = entry
+        return value if self._clock.now() < expires_at else None
 
     def put(self, key: K, value: V) -> None:
         self._entries[key] = self._clock.now() + self._life_s, value

@@ -27,6 +27,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Iterable
 from functools import partial
+from typing import NamedTuple
 
 from corgi.base.command import Buffer, check_value
 from corgi.base.errors import CorgiError
@@ -62,7 +63,12 @@ CHOSEN = Ballot(0)  # in a reply: the value is the slot's chosen one, not just a
 RANGES_MAX = 100  # lost values that are reported with their offsets
 NOTES_MAX = 100  # values that are logged individually
 
-_Key = tuple[GroupId, Slot]
+
+class _Key(NamedTuple):
+    """The identity of a value."""
+
+    group: GroupId
+    slot: Slot
 
 
 class _MissingValue:
@@ -126,8 +132,9 @@ class Repairs:
 
     def drop(self, group: GroupId) -> None:
         """Cancel the repairs of a group that is no longer hosted here."""
-        for key, want in [item for item in self._wants.items() if item[0][0] == group]:
-            self._settle(key, want)
+        for key, want in list(self._wants.items()):
+            if key.group == group:
+                self._settle(key, want)
 
     @property
     def wanted(self) -> int:
@@ -146,7 +153,7 @@ class Repairs:
     @property
     def recoverable_groups(self) -> set[GroupId]:
         """The groups with missing values that a member may still have."""
-        return {key[0] for key, want in self._wants.items() if not want.lost}
+        return {key.group for key, want in self._wants.items() if not want.lost}
 
     def neglected(self) -> list[tuple[GroupId, Slot]]:
         """Return the faulty values that are neither requested nor being written. There should be none."""
@@ -156,7 +163,7 @@ class Repairs:
     def may_fetch_from(self, peer: NodeId, group: GroupId, last: Slot) -> bool:
         """Return whether a value up to slot ``last`` is missing here that this peer may still supply."""
         return any(
-            key[0] == group and key[1] <= last and not want.lost and peer not in want.denied
+            key.group == group and key.slot <= last and not want.lost and peer not in want.denied
             for key, want in self._wants.items()
         )
 
@@ -186,7 +193,7 @@ class Repairs:
         """
         if done is None and not self._ctx.started:
             return  # the scan may still find a copy, and ``start`` requests the rest
-        key = (group, slot)
+        key = _Key(group, slot)
         want = self._wants.get(key)
         if want is None:
             want = self._wants[key] = _MissingValue(self._ctx.clock.now())
@@ -324,7 +331,7 @@ class Repairs:
         self._pump(self._ctx.clock.now())
 
     def _take(self, sender: NodeId, message: SlotRead, payload: memoryview) -> None:
-        key = (message.group, message.slot)
+        key = _Key(message.group, message.slot)
         self._answered[sender] = self._ctx.clock.now()
         want = self._wants.get(key)
         if want is None:
@@ -344,15 +351,15 @@ class Repairs:
 
     def _reread(self, key: _Key) -> None:
         """Read a value from the local disk again, since no peer has it and the read error may have been transient."""
-        group, slot = self._ctx.groups[key[0]], key[1]
-        faulty = group.values.faulty[key[0]].get(slot)
+        group, slot = self._ctx.groups[key.group], key.slot
+        faulty = group.values.faulty[key.group].get(slot)
         if faulty is None or faulty.position < 0 or not faulty.proven:
             return
 
         def read(found: bytes | CorgiError) -> None:
             want = self._wants.get(key)
             sound = isinstance(found, bytes) and self._sound(key, found, faulty)
-            if want is not None and sound and group.values.faulty[key[0]].get(slot) == faulty:
+            if want is not None and sound and group.values.faulty[key.group].get(slot) == faulty:
                 assert isinstance(found, bytes)
                 group.values.restored(*key, faulty.position, faulty.length)
                 self._restored(key, want, found)
@@ -381,13 +388,13 @@ class Repairs:
             if values.forget_unneeded(*key):
                 self._settle(key, want)
                 continue
-            peer = self._next_peer(key[0], want)
+            peer = self._next_peer(key.group, want)
             if peer:
                 want.asked, want.at = peer, now
-                want.length = values.faulty[key[0]][key[1]].length or UNKNOWN_BYTES
+                want.length = values.faulty[key.group][key.slot].length or UNKNOWN_BYTES
                 size += want.length
                 self._asking[key] = want
-                requests.setdefault((peer, key[0]), []).append(key[1])
+                requests.setdefault((peer, key.group), []).append(key.slot)
             else:
                 self._rest(key, want, now)
         for (peer, group), slots in requests.items():
@@ -401,7 +408,7 @@ class Repairs:
             size, first = 0, at
             limit = REQUEST_VALUES_MAX if peer in self._batching else 1
             while at < len(slots) and at - first < limit and size < REQUEST_BYTES:
-                size += self._asking[group, slots[at]].length
+                size += self._asking[_Key(group, slots[at])].length
                 at += 1
             asked = tuple(slots[first:at])
             ballots = tuple([faulty[slot].ballot for slot in asked])
@@ -425,7 +432,7 @@ class Repairs:
         return NodeId(0)
 
     def _rest(self, key: _Key, want: _MissingValue, now: float) -> None:
-        members = self._members(key[0])
+        members = self._members(key.group)
         denied = want.denied.issuperset(members)
         reading = self._reads_own_vote(key, want)
         if key not in self._wants:
@@ -453,7 +460,7 @@ class Repairs:
 
     def _fail_waiters(self, key: _Key, want: _MissingValue) -> None:
         """Fail the readers that wait for a value."""
-        what = f"the value of slot {key[1]} of group {key[0]} is damaged"
+        what = f"the value of slot {key.slot} of group {key.group} is damaged"
         if want.lost:
             error = CorgiError("record-lost", f"{what} on every node")
         else:
@@ -469,7 +476,7 @@ class Repairs:
     # -- restoring ------------------------------------------------------------------------------------------------
 
     def _has_checksum(self, key: _Key) -> bool:
-        return self._values.tables[key[0]].checksum(key[1]) != NO_CHECKSUM
+        return self._values.tables[key.group].checksum(key.slot) != NO_CHECKSUM
 
     def _sound(self, key: _Key, value: Buffer, faulty: Faulty) -> bool:
         """Return whether a value is intact, and agrees with the slot's checksum and length as far as they are known."""
@@ -483,13 +490,13 @@ class Repairs:
 
     def _reads_own_vote(self, key: _Key, want: _MissingValue) -> bool:
         """Start reading this node's vote in the slot. Return False if there is none, or it has been read."""
-        faulty = self._values.faulty[key[0]][key[1]]
+        faulty = self._values.faulty[key.group][key.slot]
         if faulty.proven or want.own_vote == faulty:
             return False
 
         def read(found: bytes | CorgiError) -> None:
             want.own_vote = faulty
-            current = self._wants.get(key) is want and self._values.faulty[key[0]].get(key[1]) == faulty
+            current = self._wants.get(key) is want and self._values.faulty[key.group].get(key.slot) == faulty
             if not current or isinstance(found, CorgiError) or not self._sound(key, found, faulty):
                 return
             if self._has_checksum(key):
@@ -508,12 +515,14 @@ class Repairs:
 
     def _restore_by_guess(self, key: _Key, want: _MissingValue) -> bool:
         """Use the highest vote, if there is one to guess from. Every member must have answered."""
-        faulty = self._values.faulty[key[0]][key[1]]
+        faulty = self._values.faulty[key.group][key.slot]
         value = None if want.guess is None else want.guess.value(faulty.length)
         if value is None:
             return False
         self._ctx.count("guessed_values")
-        self._ctx.note("loss-accepted", key[0], f"slot {key[1]} was restored from a vote that may not have been chosen")
+        self._ctx.note(
+            "loss-accepted", key.group, f"slot {key.slot} was restored from a vote that may not have been chosen"
+        )
         self._restore(key, want, faulty, value)
         return True
 
@@ -522,7 +531,7 @@ class Repairs:
 
         It is the chosen value if it matches the length and checksum in the header of the damaged record.
         """
-        group = self._ctx.groups[key[0]]
+        group = self._ctx.groups[key.group]
 
         def written(error: CorgiError | None) -> None:
             if key not in self._wants:
@@ -544,7 +553,7 @@ class Repairs:
             written(CorgiError("record-damaged"))
 
     def _restored(self, key: _Key, want: _MissingValue, value: bytes) -> None:
-        self._snapshots.moved(key[0])  # the last snapshot may list it as missing
+        self._snapshots.moved(key.group)  # the last snapshot may list it as missing
         self._finish(key)
         self._ctx.count("repaired_values")
         self._ctx.count("repaired_bytes", len(value))
@@ -556,7 +565,7 @@ class Repairs:
 
     def _restore(self, key: _Key, want: _MissingValue, faulty: Faulty, value: bytes) -> None:
         """Serve a fetched value from memory immediately, and write it to disk."""
-        group = self._ctx.groups[key[0]]
+        group = self._ctx.groups[key.group]
         group.values.fetched(*key, value)
         self._restored(key, want, value)
 
@@ -567,7 +576,7 @@ class Repairs:
                 self._ctx.count("repaired_in_place")
                 group.values.restored(*key, faulty.position, len(value))
             else:
-                record = LogRecord(RecordKind.LEARNED, key[0], Ballot(0), key[1], group.replica.prefix, value)
+                record = LogRecord(RecordKind.LEARNED, key.group, Ballot(0), key.slot, group.replica.prefix, value)
                 self._ctx.wal.append(record)
 
         self._in_place(faulty, value, written)
@@ -602,8 +611,8 @@ class Repairs:
             self._ctx.network.send(peer, SlotRead(group, slot, True, ballot), value)
 
     def _note(self, name: str, key: _Key) -> None:
-        if not self._ctx.groups[key[0]].held:
+        if not self._ctx.groups[key.group].held:
             return  # not damage: the group is being copied to this node
         self._notes += 1
         if self._notes <= NOTES_MAX or name == "value-lost":
-            self._ctx.note(name, key[0], f"slot {key[1]}")
+            self._ctx.note(name, key.group, f"slot {key.slot}")

@@ -102,7 +102,8 @@ class Offloading(Service):
         self._checking = False
         self._budget_from = 0.0  # when the bytes uploaded so far are paid for
         self._lowest_backlog: int | None = None
-        self._sizes = (0, 0)  # the local and remote bytes of the led partitions that use object storage
+        self._local_bytes = 0  # of the led partitions that use object storage
+        self._remote_bytes = 0
 
     def next_deadline(self) -> float | None:
         """The checks run with the patrols."""
@@ -129,8 +130,8 @@ class Offloading(Service):
         now = self._host.clock.now()
         overdue = [now - self._start_at(log, one) for log, one in self._backlogs.items()]
         return {
-            "tiered_local_bytes": self._sizes[0],
-            "tiered_remote_bytes": self._sizes[1],
+            "tiered_local_bytes": self._local_bytes,
+            "tiered_remote_bytes": self._remote_bytes,
             "upload_lag_bytes": self._backlog_bytes,
             "upload_lag_seconds": round(max([0.0, *overdue]), 1),
         }
@@ -164,7 +165,9 @@ class Offloading(Service):
                 if not number % (STEP // 8):
                     yield
         self._backlogs = {log: backlog for log, backlog in self._backlogs.items() if log in seen}
-        self._sizes, self._checking = (local, remote), False
+        self._local_bytes = local
+        self._remote_bytes = remote
+        self._checking = False
         size = self._backlog_bytes
         self._lowest_backlog = min(size, self._lowest_backlog or size) if size else None
 

@@ -99,7 +99,8 @@ class ReclaimPass:
         self._end_before(self._end)
         self._rewrites: list[Rewrite] = []
         self._size = 0
-        self._value: tuple[Slot, Buffer | None] = (Slot(0), None)
+        self._value_slot = Slot(0)
+        self._value: Buffer | None = None
         self._atomic: list[range] | None = None  # where the commands with results are in that value
         self.unfinished = drop_only
 
@@ -186,8 +187,8 @@ class ReclaimPass:
 
     def _reclaim_chunk(self, entry: Entry, settled_bits: int) -> Requests:
         """Rewrite the chunk that was just read, if enough of it is settled."""
-        assert self._value[1] is not None
-        rewrite = ChunkRewrite(entry, self._value[1])
+        assert self._value is not None
+        rewrite = ChunkRewrite(entry, self._value)
         bitmap = settled_bits.to_bytes((entry.records + 7) // 8, "little")
         kept_share, kept_bytes = 1 - self._log.settings.min_cleanable_dirty_ratio, 0
         while (batch := rewrite.batch) is not None:
@@ -246,13 +247,13 @@ class ReclaimPass:
 
     def _whole(self, entry: Entry) -> bytes:
         """Return the batch or the chunk that was just read."""
-        value = self._value[1]
+        value = self._value
         assert value is not None
         return chunk_at(value, entry.at, entry.length) if entry.chunk else bytes(entry.data(value))
 
     def _links_results(self, entry: Entry) -> bool:
         """Return whether this is a settlement stored atomically with results. Traces find those by their command."""
-        value = self._value[1]
+        value = self._value
         if self._log.topic != CHECKPOINTS or value is None:
             return False
         if self._atomic is None:
@@ -271,10 +272,11 @@ class ReclaimPass:
 
     def _read(self, entry: Entry) -> Generator[Request, Buffer | None, Buffer | None]:
         """Return the stored batch. If it cannot be read, return None and leave it to a later pass."""
-        if self._value[0] != entry.slot:
-            self._value = (entry.slot, (yield Read(entry.slot)))
+        if self._value_slot != entry.slot:
+            self._value = yield Read(entry.slot)
+            self._value_slot = entry.slot
             self._atomic = None
-        value = self._value[1]
+        value = self._value
         if value is None:
             self.unfinished = True
             return None

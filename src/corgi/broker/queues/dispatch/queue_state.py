@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from array import array
 from bisect import bisect_left
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 from corgi.base.ids import Offset
 
@@ -101,13 +101,21 @@ class Queue:
 Flight = Queue | Run  # what a message in flight belongs to
 
 
+class _Shard(NamedTuple):
+    """The columns of some packed queues, sorted by name."""
+
+    names: array[int]
+    states: array[int]
+    times: array[int]
+
+
 class QueueTable:
     """Queues without a reader and without messages in flight, in sorted arrays. Only the head of each is kept."""
 
     __slots__ = ("_shards", "count", "singles_before", "waiting")
 
     def __init__(self) -> None:
-        self._shards: dict[int, tuple[array[int], array[int], array[int]]] = {}  # names, packed states, times
+        self._shards: dict[int, _Shard] = {}
         self.count = 0
         self.waiting = 0  # how many of them wait for a time
         self.singles_before = 0  # the table has never had a single at or after this offset
@@ -121,7 +129,7 @@ class QueueTable:
             state |= _MORE
         shard = self._shards.get(queue.name % SHARDS)
         if shard is None:
-            shard = self._shards[queue.name % SHARDS] = array("q"), array("q"), array("q")
+            shard = self._shards[queue.name % SHARDS] = _Shard(array("q"), array("q"), array("q"))
         names, states, times = shard
         i = bisect_left(names, queue.name)
         names.insert(i, queue.name)
@@ -175,7 +183,7 @@ class QueueTable:
         The head is NO_OFFSET if it has not been looked up.
         """
         columns = self._shards.get(shard)
-        if columns is None or not any(columns[2]):
+        if columns is None or not any(columns.times):
             return []
         waiting = [(state, name) for name, state, until in zip(*columns, strict=True) if until]
         return sorted([(state >> _OFFSET_SHIFT if state & _HEAD else NO_OFFSET, name) for state, name in waiting])

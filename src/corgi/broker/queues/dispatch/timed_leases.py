@@ -12,6 +12,7 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field, replace
 from heapq import heapify, heappop, heappush
 from itertools import count, groupby
+from typing import NamedTuple
 
 from xxhash import xxh3_64_intdigest
 
@@ -47,6 +48,14 @@ class TimedLease:
     client: object = None
     started_ms: int | None = None
     offsets: set[Offset] = field(default_factory=set, init=False)
+
+
+class _Deadline(NamedTuple):
+    """An entry of the heap. ``serial`` orders those with the same time."""
+
+    time_ms: int
+    serial: int
+    lease: TimedLease
 
 
 def holder_number(worker: str) -> int:
@@ -87,7 +96,7 @@ class TimedLeases:
         self.expired_heads: dict[Offset, None] = {}
         self._by_consumer: dict[int, dict[TimedLease, None]] = {}
         self._count = 0  # of the lease objects
-        self._deadlines: list[tuple[int, int, TimedLease]] = []  # a heap; entries may be stale
+        self._deadlines: list[_Deadline] = []  # a heap; entries may be stale
         self._serial = count()
         # A holder's expired leases are restored with its others. They may precede those in a queue, and a repeated
         # poll must not return the later messages without them.
@@ -152,8 +161,8 @@ class TimedLeases:
     def due(self, now_ms: int, limit: int) -> list[Offset]:
         """Return messages whose leases have expired, fewer than twice ``limit``. Each is returned at least once."""
         found: set[Offset] = set()
-        while self._deadlines and self._deadlines[0][0] <= now_ms and len(found) < limit:
-            lease = heappop(self._deadlines)[2]
+        while self._deadlines and self._deadlines[0].time_ms <= now_ms and len(found) < limit:
+            lease = heappop(self._deadlines).lease
             if lease.until_ms <= now_ms:
                 if len(lease.offsets) > limit:
                     self.put(sorted(lease.offsets)[limit:], replace(lease))
@@ -188,6 +197,6 @@ class TimedLeases:
     def _check_at(self, time_ms: int, lease: TimedLease) -> None:
         if len(self._deadlines) > 2 * self._count + STALE_MAX:
             live = [one for leases in self._by_consumer.values() for one in leases]
-            self._deadlines = [(one.until_ms, next(self._serial), one) for one in live]
+            self._deadlines = [_Deadline(one.until_ms, next(self._serial), one) for one in live]
             heapify(self._deadlines)
-        heappush(self._deadlines, (time_ms, next(self._serial), lease))
+        heappush(self._deadlines, _Deadline(time_ms, next(self._serial), lease))
