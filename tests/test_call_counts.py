@@ -20,6 +20,7 @@ import corgi
 from corgi.base import levels
 from corgi.base.ids import NodeId, Offset
 from corgi.base.records import encode_batch
+from corgi.base.settlements import Cause
 from corgi.broker.node.node import Node
 from corgi.client.consume.subscription import messages_of
 from corgi.client.core.subscriber import Delivery
@@ -185,7 +186,7 @@ def test_calls_per_job() -> None:
             node.client_request(session, 1, m.Produce(2, 1000, ((topic, 0, len(batch)),)), memoryview(batch))  # type: ignore[arg-type]
             node.flush()
             cluster.settle()
-            done = q.SettleMessages(topic, 0, "app", (Offset(number),), patient=True)  # type: ignore[arg-type]
+            done = q.SettleMessages(topic, 0, "app", (Offset(number),), patient=True, cause=Cause.CONSUMER)  # type: ignore[arg-type]
             node.client_request(session, 2, done, memoryview(b""))
             node.flush()
     assert session.pushed == MANY

@@ -11,6 +11,7 @@ from corgi.base.command import CommandKind, encode_command, encode_data, encode_
 from corgi.base.errors import BY_CODE, CorgiError
 from corgi.base.ids import CHECKPOINTS, GroupId, Offset, Slot, TopicId, make_origin
 from corgi.base.records import encode_batch
+from corgi.base.settlements import Cause
 from corgi.state.commands import encode_feature_level, encode_partition_open
 from corgi.state.fingerprint import fingerprint
 from corgi.state.machine import Machine
@@ -143,6 +144,50 @@ def test_a_lock_names_its_holder_from_level_4_on_also_in_snapshots(level: levels
     tries = restorer.state.settled.by_partition[INBOX, 0]["app"].tries
     assert tries == {5: Try(0, 1), 6: Try(9000, 1, holder)}
     assert [len(row) for _, row in tries.rows()] == [2, 2 + bool(holder)]
+
+
+def with_cancelled_leases(level: levels.Level = levels.SETTLEMENT_FIELDS) -> Applied:
+    group = Applied()
+    group.apply(CommandKind.FEATURE_LEVEL, encode_feature_level(level))
+    group.settle(Settlement(joined=(("gateway", 10_000),)))
+    for offset in (3, 4):
+        group.settle(Settlement(((offset, offset + 1),), cause=Cause.CANCELLATION, cancelled=((offset, 77),)))
+    return group
+
+
+def test_cancelled_leases_are_in_snapshots_and_fingerprints() -> None:
+    group = with_cancelled_leases()
+    restorer = Restorer(GroupId(1), 2)
+    capture = Capture(group.machine)
+    for kind, buffers in capture.sections():
+        restorer.take(kind, b"".join(map(bytes, buffers)))
+    capture.end()
+    restorer.finish()
+    settled = restorer.state.settled.find(KEY)
+    assert settled.cancelled == {3: 77, 4: 77}
+    before = fingerprint(restorer.state)
+    restorer.state.settled.put(KEY, settled._replace(cancelled={3: 77}))
+    assert fingerprint(restorer.state) != before
+
+
+def test_cancelled_leases_need_level_6() -> None:
+    assert not with_cancelled_leases(levels.STEERED_JOBS).machine.settled.find(KEY).cancelled
+
+
+@pytest.mark.parametrize(
+    ("settlement", "remaining"),
+    [
+        (Settlement(((0, 9),)), [3, 4]),
+        (Settlement(reopened=(3,)), [4]),
+        (Settlement(((5, 6),), cause=Cause.CANCELLATION, cancelled=((5, 77),), cancelled_over=(4,)), [3, 5]),
+        (Settlement(reset=0, cause=Cause.RESET), []),
+        (Settlement(left=("gateway",)), []),
+    ],
+)
+def test_cancelled_leases_end(settlement: Settlement, remaining: list[int]) -> None:
+    group = with_cancelled_leases()
+    assert group.settle(settlement) == 0
+    assert list(group.machine.settled.find(KEY).cancelled) == remaining
 
 
 def test_a_conditional_settlement_needs_every_lock() -> None:

@@ -260,7 +260,7 @@ async def check_level_5(mq, prefix):
     assert await values_by_key(mq, f"{prefix}-chunked") == {"": [b"%d" % number for number in range(70)]}
 
 
-# Level 6: an ownership record, and an object with a table of its blocks, and both sides of a handover
+# Level 6: an ownership record, an object with a table of blocks, both sides of a handover, and causes of settlements
 
 BLOCKS = [bytes([number]) * 400_000 for number in range(3)] + [b"local"]
 
@@ -279,6 +279,47 @@ async def write_level_6(mq, prefix):
     await mq.topics.alter(f"{prefix}-tiered", local_retention_ms=0)
     await eventually(is_uploaded)
     await _write_handover(mq, prefix)
+    await _write_settlements(mq, prefix)
+
+
+async def _write_settlements(mq, prefix):
+    """Store a purge, a postponement, and a cancelled lease of a session that never leaves."""
+    from corgi.client.transport.requests import ask_for, route_of
+    from corgi.wire.queue_messages import StillWorking, StillWorkingReply, Work, WorkReply
+
+    topic = f"{prefix}-causes"
+    await mq.topics.create(topic, partitions=1, queues=True)
+    await mq.publish(topic, b"job", key="purged")
+    assert await mq.queues.purge(topic, "purged", group=GROUP) == 1
+    await mq.publish(topic, b"job", key="postponed")
+    async with mq.receiver(topic, group=GROUP) as receiver:
+        [job] = await receiver.receive()
+        await job.postpone("1h")
+    await mq.publish(topic, b"job", key="cancelled")
+    route = await route_of(mq._shell, topic)
+    lender = Work(**_lender_fields(route, prefix))
+    await ask_for(mq._shell, lender, WorkReply, group=route.groups[0])
+    await ask_for(
+        mq._shell, StillWorking((), started=((lender.number, (2,)),)), StillWorkingReply, group=route.groups[0]
+    )
+    assert (await mq.jobs.cancel(f"{topic}/0@2", group=GROUP)).running
+
+
+def _lender_fields(route, prefix):
+    """Return an attach request that claims the third job. The SDK does not know this worker, so it never stops it."""
+    return {
+        "number": 1_000_000 + PREFIXES.index(prefix), "topic": route.topic, "partition": 0, "group": GROUP,
+        "worker": "lender", "room": 0, "queue": None, "held": (2,), "session_ms": 3_600_000, "unordered": True,
+        "delegated": True,
+    }  # fmt: skip
+
+
+async def _check_settlements(mq, prefix):
+    topic = f"{prefix}-causes"
+    events = mq.events(topic, kinds=("purged", "postponed", "cancelled"), start="earliest", follow=False)
+    assert [(place.offset, event.kind) async for place, event in events] == [
+        (0, "purged"), (1, "postponed"), (2, "cancelled")
+    ]  # fmt: skip
 
 
 async def _write_handover(mq, prefix):
@@ -321,6 +362,7 @@ async def check_level_6(mq, prefix):
     from corgi.client.admin.object_store import verify_store
 
     await _check_handover(mq, prefix)
+    await _check_settlements(mq, prefix)
     assert await values_by_key(mq, f"{prefix}-tiered") == {"": BLOCKS}
     reports = await verify_store(mq._shell, checksums=True, progress=lambda *_: None)
     assert {(one.standing, one.bad) for one in reports.values() if one.remote_bytes} == {("owned", ())}

@@ -45,7 +45,6 @@ ERROR_CHARACTERS_MAX = 1_000
 TRACEBACK_BYTES_MAX = 8 * KIB
 COPY_WINDOW_MS = 86_400_000  # for which the deduplication ID of a copy into or out of a redrive topic is remembered
 
-_BEFORE_TRACEBACK = "\0traceback\0"
 _GAP = "\n  […]\n".encode()
 _KEY_COPY_BYTES_MAX = 32 * KIB  # the longest key that a wrapped or omitted letter repeats
 _HEADER_OVERHEAD_MAX = 10  # two varint lengths
@@ -171,11 +170,10 @@ def _derived_name(topic: str, kind: str, group: str) -> str:
 
 
 def letter(
-    fields: RecordFields, origin: Origin, attempt: int, error: str, extra: Sequence[Header] = ()
+    fields: RecordFields, origin: Origin, attempt: int, error: str, extra: Sequence[Header] = (), traceback: str = ""
 ) -> RecordFields:
-    """Return the dead letter of a message. ``error`` may come from ``with_traceback``, and both parts are bounded."""
+    """Return the dead letter of a message. ``error`` and ``traceback`` are cut to their limits."""
     key, value, headers, timestamp = fields
-    error, traceback = split_traceback(error)
     if traceback:
         extra = [*extra, (TRACEBACK, bounded_traceback(traceback).encode())]
     kept = [header for header in headers if header[0] not in OWN]
@@ -191,18 +189,6 @@ def letter(
     if first and first != "/".join(map(str, origin)).encode():
         kept.append((FIRST_ORIGIN, first))
     return key, value, kept + added, timestamp
-
-
-def with_traceback(error: str, traceback: str) -> str:
-    """Return the reason for a dead letter as ``letter`` and ``SettleMessages.dead`` take it."""
-    error = error[:ERROR_CHARACTERS_MAX].replace(_BEFORE_TRACEBACK, " ")
-    return f"{error}{_BEFORE_TRACEBACK}{traceback}" if traceback else error
-
-
-def split_traceback(reason: str) -> tuple[str, str]:
-    """Return the error and the traceback, which may be empty, of a result of ``with_traceback``."""
-    error, _, traceback = reason.partition(_BEFORE_TRACEBACK)
-    return error, traceback
 
 
 def bounded_traceback(text: str) -> str:

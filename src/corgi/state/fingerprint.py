@@ -46,9 +46,17 @@ def fingerprint(state: GroupState) -> str:
 def _plain(thing: object) -> object:
     """Convert ``thing`` recursively to types that can be encoded."""
     match thing:
-        case Settled(floor, pieces, tries, workers, controls, resets):
+        case Settled(floor, pieces, tries, workers, controls, resets, cancelled):
             bits = [(number, piece.to_bytes(PIECE // 8, "little")) for number, piece in sorted(pieces.items())]
-            return floor, bits, list(tries.rows()), sorted(workers.items()), controls, resets
+            return (
+                floor,
+                bits,
+                list(tries.rows()),
+                sorted(workers.items()),
+                controls,
+                resets,
+                *sorted(cancelled.items()),
+            )
         case Directory():
             return [_plain(part) for part in msgspec.structs.astuple(thing)]
         case View():

@@ -2,7 +2,7 @@
 
 Any queue may stall while the others continue, so a group's progress is a set of offsets and not one position: all
 offsets below ``floor``, plus one bit per offset above it, in pieces of 65,536. Each set also holds the group's retry
-table, its controls, and the workers that may have messages in flight.
+table, its controls, the workers that may have messages in flight, and which of their leases are cancelled.
 
 Sets and their pieces are replaced, never changed, because snapshots and rolled-back commands keep the old ones.
 
@@ -23,13 +23,14 @@ from typing import Annotated, Any, NamedTuple
 import msgspec
 from msgspec import Meta
 
-from corgi.base import levels, settled_by
+from corgi.base import legacy_settlements, levels
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset, TopicId
 from corgi.base.levels import Level
 from corgi.base.offset_ranges import Range, contains, difference, ranges_of, union
 from corgi.base.queue_controls import NO_CONTROLS, ControlChange, Controls, changed_controls
 from corgi.base.records import encode_batch
+from corgi.base.settlements import Cause
 from corgi.state.commands import Natural
 from corgi.state.cursors import NAME_MAX, SETTLEMENT, CheckpointKey
 from corgi.state.index import PartitionLog
@@ -55,6 +56,7 @@ NO_WAIT = 1  # that of any other message that may be delivered at once
 RANGES_MAX = 10_000  # in one settlement
 NOTHING: Mapping[Any, Any] = MappingProxyType({})
 LEVEL_4_FIELDS = 15  # of a settlement; the later ones are written only if they are used
+LEVEL_5_FIELDS = 17
 
 Leased = tuple[int, int, int, int]  # the first offset of a run, its end, the deadline and the number of the attempt
 
@@ -69,7 +71,8 @@ class Settled(NamedTuple):
     """The progress of a consumer group in one partition.
 
     ``workers`` maps each session that may have messages in flight to its session timeout in ms. ``resets`` counts
-    the resets from feature level 4 on.
+    the resets from feature level 4 on. ``cancelled`` maps each job that was cancelled under a session lease to the
+    holder number of its worker (level 6). An entry can outlast its lease, until the next cancellation.
     """
 
     floor: Offset = Offset(0)
@@ -78,6 +81,7 @@ class Settled(NamedTuple):
     workers: Mapping[str, int] = NOTHING
     controls: Controls = NO_CONTROLS
     resets: int = 0
+    cancelled: Mapping[int, int] = NOTHING
 
     def has(self, offset: int) -> bool:
         """Return whether this offset is settled."""
@@ -156,7 +160,7 @@ class Settlement(msgspec.Struct, frozen=True, array_like=True, gc=False):
         start: Where the group starts if it has no set yet; -1 means the log start.
         once: Refuse the whole settlement if any offset in ``done`` is already settled.
         given: ``leased``, message by message, as it is stored below level 5.
-        by: Who settled, for traces.
+        by: The name of the client that settled, for traces.
         why: (offset, reason) for failed attempts and dead letters, for traces.
         reset: If not -1, settle everything below this offset, reopen the rest and clear the retry table (level 3).
         controls: A change of the group's pauses or limits (level 3).
@@ -165,6 +169,12 @@ class Settlement(msgspec.Struct, frozen=True, array_like=True, gc=False):
         resets: If not -1, refuse the whole settlement unless the group has been reset this often (level 4).
         shift_ms: Stored deadlines are dates, which traces show. Adding this gives elapsed time (level 5).
         leased: (first, end, deadline, attempt) of runs of messages with timed leases (level 5).
+        cause: A ``Cause``. Below level 6, it is stored only in ``by``; see ``base/legacy_settlements``.
+        verdicts: (offset, ``Verdict``) of the entries in ``tries`` that count no attempt: RELEASE or POSTPONE. Below
+            level 6, they are stored only in ``why``.
+        exact_by: Only in the stored form: the client's name, if ``by`` or ``why`` is in its old form (level 6).
+        cancelled: (offset, holder) of the session leases that this settlement cancels (level 6).
+        cancelled_over: Offsets whose cancelled session leases have ended (level 6).
     """
 
     done: tuple[tuple[Natural, Natural], ...] = ()
@@ -184,6 +194,11 @@ class Settlement(msgspec.Struct, frozen=True, array_like=True, gc=False):
     resets: int = -1
     shift_ms: int = 0
     leased: tuple[tuple[Natural, Natural, Natural, Natural], ...] = ()
+    cause: int = Cause.CONSUMER
+    verdicts: tuple[tuple[Natural, int], ...] = ()
+    exact_by: str | None = None
+    cancelled: tuple[tuple[Natural, Natural], ...] = ()
+    cancelled_over: tuple[Natural, ...] = ()
 
     @property
     def has_deadlines(self) -> bool:
@@ -218,13 +233,18 @@ _encode = msgspec.msgpack.Encoder().encode
 _settlement = msgspec.msgpack.Decoder(Settlement).decode
 
 
-def encode_settlement(key: SettledKey, settlement: Settlement | None, timestamp_ms: int) -> bytes:
+def encode_settlement(
+    key: SettledKey, settlement: Settlement | None, timestamp_ms: int, level: Level = levels.NEWEST
+) -> bytes:
     """Return the batch to append to `__checkpoints/i`, where i is the partition's Paxos group. None deletes the set."""
     name = _encode(CheckpointKey(SETTLEMENT, *key, 0))
     value = None
     if settlement is not None:
-        fields = msgspec.structs.astuple(settlement)
-        value = _encode(fields if settlement.shift_ms or settlement.leased else fields[:LEVEL_4_FIELDS])
+        stored = legacy_settlements.encode_record(settlement)
+        fields = msgspec.structs.astuple(stored)
+        if stored.exact_by is None or level < levels.SETTLEMENT_FIELDS:
+            fields = fields[: LEVEL_5_FIELDS if stored.shift_ms or stored.leased else LEVEL_4_FIELDS]
+        value = _encode(fields)
     return encode_batch([(name, value, (), timestamp_ms)])
 
 
@@ -248,7 +268,7 @@ def read_settlement(value: bytes) -> Settlement | None:
         settlement: Settlement = _settlement(value)
     except (msgspec.DecodeError, UnicodeDecodeError):
         return None
-    return settlement
+    return legacy_settlements.decode_record(settlement)
 
 
 def _as_applied(value: bytes, level: Level) -> Settlement:
@@ -365,10 +385,7 @@ class SettledSets:
         """Return the set that results from a record. Raises CorgiError, identically on every replica."""
         present = self.find(key)
         if value is None:
-            if present is not None and present.workers:
-                self.changed.occupied[key] = None
-                raise CorgiError("group-not-empty", f"consumer group {key.group!r} still has workers")
-            self.changed.reset[key] = None
+            self._stage_deletion(key, present)
             return None
         settlement = _as_applied(value, level)
         if log is None:
@@ -393,9 +410,17 @@ class SettledSets:
         after = settle(present, settlement, log.end, level)
         if present.tries and level >= levels.STEERED_JOBS:
             after = after._replace(tries=_with_cancelled_leases(present.tries, after, settlement, elapsed_ms))
+        if (present.cancelled or settlement.cancelled) and level >= levels.SETTLEMENT_FIELDS:
+            after = _with_cancelled_sessions(after, settlement)
         if settlement.reopened:
             self.changed.reopened.append((key, settlement.reopened))
         return after._replace(tries=after.tries.updated(locks)) if locks else after
+
+    def _stage_deletion(self, key: SettledKey, present: Settled | None) -> None:
+        if present is not None and present.workers:
+            self.changed.occupied[key] = None
+            raise CorgiError("group-not-empty", f"consumer group {key.group!r} still has workers")
+        self.changed.reset[key] = None
 
     def _prepare(self, key: SettledKey, present: Settled, settlement: Settlement, log: PartitionLog) -> Settled:
         """Apply the rules that level 3 added: controls, resets, and forgetting deleted messages."""
@@ -438,7 +463,7 @@ def settle(settled: Settled, settlement: Settlement, end: Offset, level: Level =
     deadlines = len(settlement.tries) + len(settlement.given) + len(settlement.leased)
     if max(len(settlement.done), deadlines, len(settlement.reopened)) > RANGES_MAX:
         raise CorgiError("invalid-argument", f"a settlement can have at most {RANGES_MAX} ranges")
-    floor, pieces, tries, workers, controls, resets = settled
+    floor, pieces, tries, workers, controls, resets, cancelled = settled
     if settlement.done or settlement.reopened:
         changed = dict(pieces)
         _add_done(settled, settlement, changed, end)
@@ -452,7 +477,7 @@ def settle(settled: Settled, settlement: Settlement, end: Offset, level: Level =
         if len(present) > limit:
             raise CorgiError("overloaded", f"at most {limit} clients of a group can consume one partition")
         workers = present or NOTHING
-    return Settled(floor, pieces, tries, workers, controls, resets)
+    return Settled(floor, pieces, tries, workers, controls, resets, cancelled)
 
 
 def assigned(settled: Settled, first: int, end: int, bits: int | None) -> Settled:
@@ -485,7 +510,7 @@ def _deleted_locks(tries: RetryTable, settlement: Settlement, start: Offset, ela
     """Return the share locks on deleted messages that outlast a settlement. A new leader has to wait for them."""
     if settlement.reset >= 0 or next(iter(tries), start) >= start:
         return []
-    done = () if settlement.by == settled_by.RETENTION else settlement.done
+    done = () if settlement.cause == Cause.RETENTION else settlement.done
     released = {at for at, _, _ in settlement.tries}
     renewed = {at: until for at, until, _ in _by_offset(lease_runs(settlement))}
     return [
@@ -502,7 +527,7 @@ def _with_cancelled_leases(before: RetryTable, after: Settled, settlement: Settl
     expires is dropped below the floor.
     """
     table = after.tries
-    if settled_by.is_cancellation(settlement.by):
+    if settlement.cause == Cause.CANCELLATION:
         runs = [run for first, end in settlement.done for run in before.runs_in(first, end)]
         return table.with_runs([run for run in runs if run.tried.holder and run.tried.not_before_ms > elapsed_ms])
     if settlement.leased and (renewed := _renewed_after_cancellation(after, settlement)):
@@ -512,6 +537,19 @@ def _with_cancelled_leases(before: RetryTable, after: Settled, settlement: Settl
         below = table.runs_in(0, after.floor)
         ended += [at for first, end, lease in below if lease.not_before_ms <= elapsed_ms for at in range(first, end)]
     return table.without(ranges_of(ended)) if ended else table
+
+
+def _with_cancelled_sessions(settled: Settled, settlement: Settlement) -> Settled:
+    """Return the set with its cancelled session leases brought up to date. A job that may run again has none."""
+    if settlement.reset >= 0 or not settled.workers:
+        return settled._replace(cancelled=NOTHING)
+    if not (settlement.cancelled or settlement.cancelled_over or settlement.reopened):
+        return settled
+    cancelled = dict(settled.cancelled)
+    for offset in (*settlement.cancelled_over, *settlement.reopened):
+        cancelled.pop(offset, None)
+    cancelled.update(settlement.cancelled)
+    return settled._replace(cancelled=cancelled or NOTHING)
 
 
 def _renewed_after_cancellation(after: Settled, settlement: Settlement) -> list[RunFields]:

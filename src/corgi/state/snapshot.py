@@ -174,6 +174,12 @@ class _Settled(msgspec.Struct, frozen=True, array_like=True):
     resets: int = 0  # in the first section; since levels.FENCED_WRITES
 
 
+class _SettledWithCancelled(_Settled, frozen=True, array_like=True):
+    """A part with ``Settled.cancelled``, since levels.SETTLEMENT_FIELDS. Every part decodes as this type."""
+
+    cancelled: Sequence[tuple[int, int]] = ()
+
+
 class _Transactions(msgspec.Struct, frozen=True, array_like=True):
     """``aborted`` has an entry for every partition that ever had a transaction, possibly split across sections."""
 
@@ -342,6 +348,9 @@ def _settled_sections(key: SettledKey, settled: Settled) -> Iterator[Section]:
         yield SectionKind.SETTLED, [_encode(_Settled(key, settled.floor, section, resets=settled.resets))]
     for first in range(0, len(workers), PIECE):
         yield SectionKind.SETTLED, [_encode(_Settled(key, settled.floor, (), (), workers[first : first + PIECE]))]
+    cancelled = iter(settled.cancelled.items())
+    while leases := list(islice(cancelled, PIECE)):
+        yield SectionKind.SETTLED, [_encode(_SettledWithCancelled(key, settled.floor, (), cancelled=leases))]
     if settled.controls != NO_CONTROLS:
         keys = settled.controls.paused_keys
         for first in range(0, max(len(keys), 1), PAUSED_KEYS):
@@ -521,7 +530,7 @@ class Restorer:
     def _take_coordinators(self, terms: list[CoordinatorTerm]) -> None:
         self.state.cursors.coordinators.record(terms)
 
-    def _take_settled(self, section: _Settled) -> None:
+    def _take_settled(self, section: _SettledWithCancelled) -> None:
         present = self.state.settled.find(section.key) or Settled(Offset(section.floor), resets=section.resets)
         pieces, tries, workers = dict(present.pieces), present.tries.updated(section.tries), dict(present.workers)
         pieces.update({number: int.from_bytes(bits, "little") if bits else FULL for number, bits in section.pieces})
@@ -530,7 +539,9 @@ class Restorer:
         if section.controls is not None:
             keys = controls.paused_keys + section.controls.paused_keys
             controls = msgspec.structs.replace(section.controls, paused_keys=keys)
-        self.state.settled.put(section.key, Settled(present.floor, pieces, tries, workers, controls, present.resets))
+        cancelled = {**present.cancelled, **dict(section.cancelled)} if section.cancelled else present.cancelled
+        settled = Settled(present.floor, pieces, tries, workers, controls, present.resets, cancelled)
+        self.state.settled.put(section.key, settled)
 
     def _take_timers(self, section: TimerSection) -> None:
         section.restore(self.state.timers)
@@ -631,7 +642,7 @@ _TAKERS: dict[SectionKind, tuple[Any, Callable[[Restorer, Any], None]]] = {
     SectionKind.TIMERS: (TimerSection, Restorer._take_timers),
     SectionKind.DEDUP_IDS: (DedupSection, Restorer._take_dedup_ids),
     SectionKind.SCHEDULES: (list[Schedule], Restorer._take_schedules),
-    SectionKind.SETTLED: (_Settled, Restorer._take_settled),
+    SectionKind.SETTLED: (_SettledWithCancelled, Restorer._take_settled),
     SectionKind.CONSUMER_GROUPS: (list[tuple[str, StoredGroup]], Restorer._take_groups),
     SectionKind.PRODUCER_NAMES: (list[tuple[bytes, str]], Restorer._take_producer_names),
     SectionKind.TRANSACTIONS: (_Transactions, Restorer._take_transactions),

@@ -10,6 +10,7 @@ from typing import NamedTuple
 
 import msgspec
 
+from corgi.base import legacy_settlements
 from corgi.base.command import Buffer
 from corgi.base.records import encode_batch, read_batch
 from corgi.base.trace_records import CommitDetail, FailedAttempt
@@ -69,7 +70,7 @@ def read_history(timestamp: int, key: bytes | None, value: bytes | None) -> Hist
         if value is None:
             return HistoryRecord(timestamp, decoded, None)
         if decoded.kind == SETTLEMENT:
-            return HistoryRecord(timestamp, decoded, _decode_settlement(value))
+            return HistoryRecord(timestamp, decoded, legacy_settlements.decode_record(_decode_settlement(value)))
         if decoded.kind == TRACE_NOTE:
             return HistoryRecord(timestamp, decoded, _decode_note(value))
         return HistoryRecord(timestamp, decoded, _decode_checkpoint(value))

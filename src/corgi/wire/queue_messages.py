@@ -11,6 +11,7 @@ from typing import ClassVar
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset, TopicId
 from corgi.base.queue_controls import ControlChange, Controls, check_change
+from corgi.base.settlements import Cause
 from corgi.wire.group_bounds import NAME_CHARS_MAX
 from corgi.wire.messages import WireMessage, WireRequest
 from corgi.wire.queue_bounds import (
@@ -119,8 +120,7 @@ class SettleMessages(WireRequest, frozen=True, array_like=True, gc=False):
         attempts: (offset, number of the attempt that failed) of messages in ``again``. An attempt counts only once.
         token: Random bytes that identify a call with ``reopened``, so that a repeated request reopens nothing.
         resets: ``WorkReply.resets`` of the deliveries. The request is refused if the group has been reset since.
-        dead: (offset, reason) of messages that the leader shall move to the dead-letter topic. From release 0.5.0,
-            a reason may continue with NUL, "traceback", NUL and a traceback.
+        dead: (offset, reason) of messages that the leader shall move to the dead-letter topic.
         extended: (offset, ms) of messages whose lease shall end after that time, whatever becomes of their worker.
         attempts_max: If not 0, the request is made with receipts, and this is their limit of attempts. It then names
             the ``holder``, and ``attempts`` has an entry for each message.
@@ -130,6 +130,9 @@ class SettleMessages(WireRequest, frozen=True, array_like=True, gc=False):
         history: The ``history_id`` in the receipts. The request is refused if the cluster has another. Receipts of
             release 0.4.0 have none, and settle only the messages that their ``holder`` still has.
         postponed: The offsets in ``again`` whose attempt does not count. It needs feature level 5.
+        cause: ``Cause.CONSUMER``, or ``Cause.PURGE`` for a request that has only ``done``. None: the request is in the
+            form of ``base/legacy_settlements``, which clients send below feature level 6.
+        tracebacks: (offset, traceback) for the dead letters of messages in ``dead``.
     """
 
     TYPE: ClassVar[int] = 35
@@ -154,6 +157,8 @@ class SettleMessages(WireRequest, frozen=True, array_like=True, gc=False):
     patient: bool = False
     history: str = ""
     postponed: tuple[Offset, ...] = ()
+    cause: int | None = None
+    tracebacks: tuple[tuple[Offset, str], ...] = ()
 
     def check(self) -> None:
         check_partition(self.topic, self.partition)
@@ -172,6 +177,12 @@ class SettleMessages(WireRequest, frozen=True, array_like=True, gc=False):
         check_range("attempts", len(self.attempts), 0, SETTLED_MAX)
         check_range("the length of a token", len(self.token or b""), 0, TOKEN_BYTES_MAX)
         check_range("the length of a worker's name", len(self.worker), 0, NAME_CHARS_MAX)
+        check_range("tracebacks", len(self.tracebacks), 0, len(self.dead))
+        if self.cause == Cause.PURGE:
+            if any(entries[1:]) or self.results or self.attempts_max:
+                raise CorgiError("invalid-argument", "a purge can only settle the messages in `done`")
+        elif self.cause not in (None, Cause.CONSUMER):
+            raise CorgiError("invalid-argument", f"a client cannot settle messages with the cause {self.cause}")
 
     def check_payload(self, payload: memoryview) -> None:
         check_batches([length for _, _, length in self.results], payload)

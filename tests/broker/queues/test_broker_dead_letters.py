@@ -9,11 +9,11 @@ import pytest
 from tests.broker.queues.share_cluster import Member, ShareCluster
 
 from corgi.base import dead_letters as d
-from corgi.base import settled_by
 from corgi.base.batch import HEADER_BYTES
 from corgi.base.errors import CorgiError
 from corgi.base.limits import BATCH_BYTES_DEFAULT, BATCH_BYTES_MAX, MIB
 from corgi.base.records import Record, encode_batch, sign
+from corgi.base.settlements import Cause
 from corgi.broker.queues.settlement import dead_letters
 from corgi.broker.queues.shares.sessions import REJECT
 from corgi.wire.messages import AlterTopic, CreateTopic, DeleteTopic
@@ -155,4 +155,4 @@ def test_a_deleted_message_is_not_recorded_as_a_dead_letter(monkeypatch: pytest.
     monkeypatch.setattr(dead_letters, "_entry_of", lambda log, offset: None if offset == 1 else entry_of(log, offset))
     monkeypatch.setattr(dead_letters, "encode_settlement", lambda *args: written.append(args[1]) or encode(*args))
     assert [letter.value for letter in reject_all(world)] == [b"first", b"third"]
-    assert [(one.done, one.by) for one in written if not one.why] == [(((1, 2),), settled_by.RETENTION)]
+    assert [(one.done, one.cause) for one in written if not one.why] == [(((1, 2),), Cause.RETENTION)]

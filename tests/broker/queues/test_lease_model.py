@@ -9,11 +9,12 @@ import pytest
 from share_cluster import TOPIC, Member, ShareCluster
 
 from corgi.base.incarnation import history_id
+from corgi.base.settlements import Verdict
 from corgi.broker.election.leadership import Leadership
 from corgi.broker.queues.dispatch import timed_leases
 from corgi.broker.queues.dispatch.timed_leases import TimedLease, TimedLeases, holder_number, member_number
 from corgi.broker.queues.shares.sessions import ACCEPT, REJECT, RELEASE, RENEW
-from corgi.broker.queues.transitions import TRANSITIONS, Fate, State, Verdict, transition
+from corgi.broker.queues.transitions import TRANSITIONS, Fate, State, transition
 from corgi.state.retry_table import NO_RETRIES
 from corgi.wire.poll_messages import Poll
 from corgi.wire.queue_messages import SettleMessages

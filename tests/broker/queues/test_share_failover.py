@@ -5,8 +5,9 @@ from __future__ import annotations
 import pytest
 from share_cluster import GROUP, TOPIC, Member, ShareCluster
 
-from corgi.base import levels, settled_by
+from corgi.base import levels
 from corgi.base.ids import Offset, TopicId
+from corgi.base.settlements import Cause
 from corgi.broker.queues.shares.sessions import ACCEPT, RELEASE, RENEW, REPEATS_MAX
 from corgi.broker.service.group_settings import ATTEMPTS
 from corgi.wire.messages import DeleteRecords
@@ -225,7 +226,7 @@ def test_purges_and_limits_spare_the_locks_of_an_earlier_leader(how: str) -> Non
     if how == "all queues":
         world.ask(PurgeQueues(TOPIC, 0, "app", before=Offset(4)))
     elif how == "one queue":
-        world.ask(SettleMessages(TOPIC, 0, "app", tuple(map(Offset, range(4))), worker=f"{settled_by.PURGE}:cli"))
+        world.ask(SettleMessages(TOPIC, 0, "app", tuple(map(Offset, range(4))), worker="cli", cause=Cause.PURGE))
     else:
         world.run(2.5, 0.05)
     assert world.left() == [0, 2]

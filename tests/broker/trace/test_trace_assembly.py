@@ -5,11 +5,12 @@ from __future__ import annotations
 import pytest
 from trace_world import TraceWorld
 
-from corgi.base import dead_letters, errors, levels, settled_by
+from corgi.base import dead_letters, errors, levels
 from corgi.base.command import CommandKind, encode_append
 from corgi.base.ids import Offset
 from corgi.base.murmur2 import slice_of
 from corgi.base.records import encode_batch, restamped
+from corgi.base.settlements import Cause
 from corgi.base.trace_records import DEAD, CommitDetail, FailedAttempt
 from corgi.broker.trace import assembly, timeline
 from corgi.state.transaction_rules import encode_marker, encode_transaction_open
@@ -35,19 +36,19 @@ def test_attempts_and_their_outcome(world: TraceWorld) -> None:
 
 
 @pytest.mark.parametrize(
-    ("by", "kind"),
-    [(settled_by.LIMITS, "expired"), (settled_by.RETENTION, "expired"), ("purge:ops", "purged"), ("reset", "skipped")],
+    ("cause", "kind"),
+    [(Cause.LIMITS, "expired"), (Cause.RETENTION, "expired"), (Cause.PURGE, "purged"), (Cause.RESET, "skipped")],
 )
-def test_a_settlement_by_the_broker_counts_only_for_open_messages(world: TraceWorld, by: str, kind: str) -> None:
+def test_a_settlement_by_the_broker_counts_only_for_open_messages(world: TraceWorld, cause: Cause, kind: str) -> None:
     world.settle(done=((1, 2),), by="worker")
-    world.settle(done=((0, 3),), by=by)
+    world.settle(done=((0, 3),), cause=cause)
     assert [world.kinds(offset) for offset in range(4)] == [[kind], ["done"], [kind], []]
 
 
 def test_an_expiry_is_not_claimed_for_a_message_that_deleted_history_may_have_settled(world: TraceWorld) -> None:
     world.settle(done=((1, 2),), by="worker")
     world.settle(tries=((2, 0, 1),), by="worker")
-    world.settle(done=((0, 3),), by=settled_by.LIMITS)
+    world.settle(done=((0, 3),), cause=Cause.LIMITS)
     world.delete_history(keep=2)
     assert world.kinds(1) == ["unknown", "unknown"]
     assert world.kinds(2) == ["unknown", "failed", "expired"]
@@ -199,9 +200,9 @@ def test_a_node_without_the_partition_refers_to_the_leader(world: TraceWorld) ->
 
 def test_a_reset_of_a_queue_group_skips_or_reopens(world: TraceWorld) -> None:
     world.settle(done=((0, 1), (5, 6)), by="worker")
-    world.settle(by=settled_by.RESET, reset=3)
+    world.settle(cause=Cause.RESET, reset=3)
     assert [world.kinds(offset) for offset in (0, 2, 5, 6)] == [["done"], ["skipped"], ["done", "reopened"], []]
-    world.settle(by=settled_by.RESET, reset=1_000)
+    world.settle(cause=Cause.RESET, reset=1_000)
     world.publish(b"later")
     assert (world.kinds(6), world.kinds(10)) == (["skipped"], [])
 

@@ -7,15 +7,17 @@ import contextlib
 from functools import partial
 
 import pytest
-from steering_support import G, fail_over, jobs_in, topic_with
+from steering_support import G, Worker, fail_over, jobs_in, topic_with
 
 import corgi
 from corgi import Verdict
 from corgi._internal import LeaseTerms, Lender, open_lender, settler_of
+from corgi.base import levels
 from corgi.broker.queues.steering.cancellation import Cancellations
 from corgi.broker.service.futures import Future
 from corgi.client.transport.requests import route_of
 from corgi.integration import PollTerms, poll_leases
+from corgi.state import dedup
 from waiting import PATIENCE_S, eventually
 
 pytestmark = [pytest.mark.long, pytest.mark.virtual_cluster(nodes=3)]
@@ -61,8 +63,8 @@ async def test_stream_blocks_its_key_until_its_lease_ends(mq, name, virtual_clus
         assert await next_offsets(mq, name, 5, lender) == [1]
 
 
-async def test_stream_blocks_its_key_if_leader_and_operator_die_after_the_write(mq, name, virtual_cluster, monkeypatch):
-    await topic_with(mq, name, *JOBS)
+def hang_after_the_write(monkeypatch):
+    """Stop cancellations before they notify the worker. Return a list that grows with each."""
     written = []
 
     async def hang(*_):
@@ -70,6 +72,12 @@ async def test_stream_blocks_its_key_if_leader_and_operator_die_after_the_write(
         await Future()
 
     monkeypatch.setattr(Cancellations, "_stop_worker", hang)
+    return written
+
+
+async def test_stream_blocks_its_key_if_leader_and_operator_die_after_the_write(mq, name, virtual_cluster, monkeypatch):
+    await topic_with(mq, name, *JOBS)
+    written = hang_after_the_write(monkeypatch)
     async with stream_with_job(mq, name) as (lender, _):
         call = asyncio.create_task(mq.jobs.cancel(f"{name}/0@0", **G))
         await eventually(lambda: written)
@@ -77,6 +85,57 @@ async def test_stream_blocks_its_key_if_leader_and_operator_die_after_the_write(
         await fail_over(virtual_cluster, mq, name)
         assert await next_offsets(mq, name, 20, lender) == []
         assert [job.cancelled for job in await jobs_in(mq, name, "running")] == [True]
+
+
+async def test_stream_blocks_its_key_although_the_deduplication_table_is_full(mq, name, virtual_cluster, monkeypatch):
+    await topic_with(mq, name, *JOBS)
+    monkeypatch.setattr(dedup, "IDS_MAX", 0)
+    async with stream_with_job(mq, name) as (lender, leased):
+        assert (await mq.jobs.cancel(f"{name}/0@0", **G)).running
+        await fail_over(virtual_cluster, mq, name)
+        assert await next_offsets(mq, name, 20, lender) == []
+        assert await mq.leases.settle(name, [Verdict(leased.receipt, "ack")]) == [None]
+        assert await next_offsets(mq, name, 5, lender) == [1]
+
+
+async def test_cancellation_from_before_level_6_outlasts_a_failover(mq, name, virtual_cluster, monkeypatch):
+    await topic_with(mq, name, *JOBS)
+    async with stream_with_job(mq, name) as (lender, _):
+        with monkeypatch.context() as patch:
+            patch.setattr(levels, "SETTLEMENT_FIELDS", levels.NEWEST + 1)
+            assert (await mq.jobs.cancel(f"{name}/0@0", **G)).running
+            await asyncio.sleep(1)
+        await fail_over(virtual_cluster, mq, name)
+        assert await next_offsets(mq, name, 20, lender) == []
+
+
+async def test_next_leader_cancels_the_handler_without_the_operator(mq, name, virtual_cluster, monkeypatch):
+    await topic_with(mq, name, ("a", b"hang"))
+    worker = Worker(mq, name)
+    await worker.logs((0, 1))
+    await asyncio.sleep(1)
+    written = hang_after_the_write(monkeypatch)
+    async with corgi.connect(virtual_cluster.servers) as operator:
+        call = asyncio.create_task(operator.jobs.cancel(f"{name}/0@0", **G))
+        await eventually(lambda: written)
+        call.cancel()
+    await fail_over(virtual_cluster, mq, name)
+    await worker.logs((0, "cancelled"))
+    await worker.stop()
+
+
+async def test_cancellation_removes_only_the_leases_that_have_ended(mq, name, virtual_cluster):
+    await topic_with(mq, name, ("a", b"ends"), ("b", b"runs"), ("c", b"runs"))
+    async with mq.receiver(name, **G) as receiver:
+        jobs = await receiver.receive(3)
+        await asyncio.sleep(1)
+        for offset in (0, 1):
+            await mq.jobs.cancel(f"{name}/0@{offset}", **G)
+        await jobs[0].release()
+        await mq.jobs.cancel(f"{name}/0@2", **G)
+        node = virtual_cluster.nodes.process_of((await mq.topics.describe(name)).partitions[0].leader).node
+        [settled] = [settled for group in node.groups for _, settled in group.machine.settled.items()]
+        assert list(settled.cancelled) == [1, 2]
 
 
 async def test_stream_that_cannot_claim_its_job_keeps_it(mq, name):

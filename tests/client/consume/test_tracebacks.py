@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 import corgi
 from corgi.base import dead_letters
-from corgi.base.dead_letters import TRACEBACK_BYTES_MAX, Origin, bounded_traceback, with_traceback
+from corgi.base.dead_letters import TRACEBACK_BYTES_MAX, Origin, bounded_traceback
 from corgi.client.consume.leases.receipts import parse_receipt
 from corgi.client.consume.retry_policy import reason_text
 from corgi.client.consume.tracebacks import traceback_in
@@ -146,6 +146,7 @@ async def test_a_node_of_an_earlier_release_gets_no_traceback(mq, name) -> None:
     await mq.publish(name, b"{}", key="ada")
     [leased] = await mq.leases.receive(name, group="g", wait="1s")
     receipt = str(msgspec.structs.replace(parse_receipt(leased.receipt), history=""))
+    mq._shell.core.routing.level = 4
     await mq.leases.settle(name, [corgi.Verdict(receipt, "reject", reason=raised(look_up_customer))])
     [letter] = await letters_of(mq, name)
     assert (letter.error, letter.traceback) == ("KeyError: 'id'", "")
@@ -176,8 +177,8 @@ def test_a_bounded_traceback_is_valid_text(text: str, copies: int) -> None:
 
 def test_a_letter_bounds_its_parts_and_replaces_an_earlier_traceback() -> None:
     origin = Origin("orders", 0, 0)
-    first = dead_letters.letter((None, b"v", [], 0), origin, 1, with_traceback("e" * 5_000, "t" * 50_000))
+    first = dead_letters.letter((None, b"v", [], 0), origin, 1, "e" * 5_000, traceback="t" * 50_000)
     sizes = {name: len(value or b"") for name, value in first[2]}
     assert (sizes["corgi-error"], sizes["corgi-traceback"]) == (1_000, TRACEBACK_BYTES_MAX)
-    second = dead_letters.letter(first, origin, 1, with_traceback("a\0traceback\0b", ""))
+    second = dead_letters.letter(first, origin, 1, "a b")
     assert (dict(second[2])["corgi-error"], "corgi-traceback" in dict(second[2])) == (b"a b", False)

@@ -9,10 +9,11 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from itertools import chain
 
-from corgi.base import errors, levels, settled_by
+from corgi.base import errors, levels
 from corgi.base.command import CommandKind, encode_data
 from corgi.base.errors import CorgiError
 from corgi.base.ids import CHECKPOINTS, GroupId, Offset, TopicId
+from corgi.base.settlements import Cause
 from corgi.broker.consumers.assignment import Unit
 from corgi.broker.consumers.classic.groups import ClassicGroups
 from corgi.broker.consumers.coordinator import Coordinator
@@ -176,8 +177,9 @@ class GroupChanges:
 
         def reset_set(one: tuple[GroupId, SettledKey, Offset]) -> int:
             number, key, offset = one
-            settlement = Settlement(by=settled_by.RESET, reset=offset)
-            self._append(number, encode_settlement(key, settlement, self._host.wall_ms()), count, timeout_s)
+            settlement = Settlement(cause=Cause.RESET, reset=offset)
+            batch = encode_settlement(key, settlement, self._host.wall_ms(), self._host.meta.level)
+            self._append(number, batch, count, timeout_s)
             return COMMANDS_COST
 
         self._host.steps.run(chain(in_steps(units, begin), in_steps(sets, reset_set)))

@@ -117,6 +117,6 @@ class ShareOffsets:
     def _write(
         self, number: GroupId, key: SettledKey, settlement: Settlement | None, then: Callable[[Outcome], None]
     ) -> None:
-        batch = encode_settlement(key, settlement, self._host.wall_ms())
+        batch = encode_settlement(key, settlement, self._host.wall_ms(), self._host.meta.level)
         body = encode_data([(CHECKPOINTS, int(number), batch)])
         self._host.submit(number, CommandKind.DATA, body, then, timeout_s=CONFIRM_S, fence=Unfenced.REQUEST)

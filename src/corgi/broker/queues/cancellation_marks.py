@@ -1,4 +1,6 @@
-"""Marks in the log for the cancelled jobs that a lender holds, such as an HTTP stream.
+"""Marks in the log for the cancelled jobs that a lender holds, such as an HTTP stream, below feature level 6.
+
+From that level on, ``Settled.cancelled`` records them, and marks are only read until the earlier ones have expired.
 
 A new leader releases a lender's settled messages, because their consumer has acknowledged them through another
 connection. A cancelled job is settled too, but may still run. Its mark tells the two apart.

@@ -11,11 +11,12 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from functools import partial
 
-from corgi.base import levels, settled_by
+from corgi.base import levels
 from corgi.base.command import CommandKind
 from corgi.base.errors import BY_NUMBER, NOT_LEADER, CorgiError
 from corgi.base.ids import FIRST_USER_TOPIC, GroupId, Offset, TopicId
 from corgi.base.limits import MIB
+from corgi.base.settlements import Cause
 from corgi.broker.key_index.index import KeyIndex
 from corgi.broker.key_index.runs import DamagedRun
 from corgi.broker.key_index.service import KeyIndexes
@@ -408,7 +409,9 @@ class LedPartitions(Service):
                     dispatch.scanner.skipped.extend(ranges)
                     work.part.timed[work] = None
 
-            self.write_settlement(work.part, work.name, Settlement(tuple(ranges), by=settled_by.SKIPPED), written)
+            self.write_settlement(
+                work.part, work.name, Settlement(tuple(ranges), cause=Cause.NOTHING_TO_DELIVER), written
+            )
         due_ms = dispatch.next_ms
         if gone or (due_ms is not None and due_ms <= self.steady_ms()):
             work.schedule()

@@ -12,11 +12,12 @@ from itertools import islice
 
 import msgspec
 
-from corgi.base import levels, settled_by
+from corgi.base import levels
 from corgi.base.errors import OK, CorgiError
 from corgi.base.ids import DELAY, Offset
 from corgi.base.ports import ClientSession
 from corgi.base.queue_controls import check_change
+from corgi.base.settlements import Cause
 from corgi.broker.access.declarations import Feature, handles
 from corgi.broker.access.permissions import (
     consumes,
@@ -77,7 +78,7 @@ class Management(Service):
                 raise CorgiError("unsettled", "this node does not know the topic yet")
             change = msgspec.structs.replace(message.change, partitions=topic.partitions)
             check_change(change)
-            settlement = Settlement(by=settled_by.worker_label(message.by), controls=change)
+            settlement = Settlement(by=message.by, controls=change)
             await self._led.write(part, message.group, settlement)
             consumers = part.works.get(message.group)
             if consumers is not None and message.change.paused:
@@ -126,7 +127,7 @@ class Management(Service):
         _, end = ranges[-1]
         running = [offset for offset in staying if part.log.start <= offset < end and not settled.has(offset)]
         count = settled.count_open(part.log.start, end) - len(running)
-        settlement = Settlement(tuple(ranges), by=f"{settled_by.PURGE}:{message.by}")
+        settlement = Settlement(tuple(ranges), by=message.by, cause=Cause.PURGE)
         try:
             await self._led.write(part, consumers.name, settlement)
         finally:  # a write that has timed out may have been applied

@@ -15,13 +15,14 @@ from functools import partial
 from heapq import heappop, heappush
 from itertools import count, islice
 
-from corgi.base import levels, settled_by
+from corgi.base import levels
 from corgi.base.command import CommandKind
 from corgi.base.errors import BY_NUMBER, OK, UNSETTLED, CorgiError
 from corgi.base.ids import Offset
 from corgi.base.limits import MIB
 from corgi.base.ports import ClientSession
 from corgi.base.queue_controls import CONCURRENCY_MAX, ControlChange
+from corgi.base.settlements import LEASE_EXPIRED
 from corgi.broker.access.declarations import Feature, handles
 from corgi.broker.access.permissions import (
     consumes,
@@ -255,7 +256,7 @@ class _Poll:
         fewest_queues = not dispatch.keys_unordered  # a lease blocks its key for all other consumers
         leasing, attempts_max = self._polls.leasing, self._attempts_max()
         while len(taken) < limit and (more := dispatch.delivery.take(self, limit - len(taken), fewest_queues)):
-            taken += leasing.without_exhausted(work, self, sorted(more), attempts_max, settled_by.LEASE_EXPIRED)
+            taken += leasing.without_exhausted(work, self, sorted(more), attempts_max, LEASE_EXPIRED)
             if not (taken and dispatch.ready_count):
                 break
         return sorted([*self._heads, *taken])
@@ -276,7 +277,7 @@ class _Poll:
             elif not work.dispatch.delivery.may_redeliver(offset):
                 continue
             elif is_exhausted(lease.attempt, self._attempts_max()):
-                leasing.bury_leased(work, {offset: settled_by.LEASE_EXPIRED})
+                leasing.bury_leased(work, {offset: LEASE_EXPIRED})
             else:
                 found[offset] = lease
         return found

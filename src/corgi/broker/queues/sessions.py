@@ -18,10 +18,10 @@ from functools import partial
 from math import ceil, inf
 from typing import Any, Protocol, cast
 
-from corgi.base import settled_by
 from corgi.base.command import CommandKind
 from corgi.base.errors import CONSUMER_FENCED, NOT_LEADER, OK, CorgiError
 from corgi.base.ports import ClientSession
+from corgi.base.settlements import Verdict
 from corgi.broker.access.declarations import handles
 from corgi.broker.access.permissions import (
     consumes,
@@ -33,7 +33,7 @@ from corgi.broker.queues.heartbeat_barriers import HeartbeatBarriers, Tenure
 from corgi.broker.queues.led_partitions import BEGIN_S, CHECK_S, REQUEST_WEIGHT, LedPartitions
 from corgi.broker.queues.partition import GroupConsumers, Partition
 from corgi.broker.queues.revocations import Revocations
-from corgi.broker.queues.transitions import State, Verdict, transition
+from corgi.broker.queues.transitions import State, transition
 from corgi.broker.queues.workers import Attachment, Worker
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.service import Service
@@ -309,8 +309,10 @@ class WorkerSessions(Service):
             self._remove(worker)
 
         if again:
-            why = tuple([(at, GONE if at in started else settled_by.NO_ATTEMPT) for at, _, _ in again])
-            self._led.write_settlement(work.part, work.name, Settlement(tries=tuple(again), why=why), noted)
+            why = tuple([(offset, GONE) for offset, _, _ in again if offset in started])
+            verdicts = tuple([(offset, Verdict.RELEASE) for offset, _, _ in again if offset not in started])
+            settlement = Settlement(tries=tuple(again), why=why, verdicts=verdicts)
+            self._led.write_settlement(work.part, work.name, settlement, noted)
         else:
             noted()
 
@@ -405,6 +407,7 @@ class WorkerSessions(Service):
             settled = self._led.settled(worker.at.part, worker.at.name)
             occupying = {*worker.out, *worker.at.dispatch.handover.unnamed(worker)}
             cancelled = {offset for offset in occupying if settled.has(offset) and is_marked(worker, offset)}
+            cancelled.update(occupying.intersection(worker.cancelled_in(settled)))
             cancelled.update(worker.to_cancel())
             held = [offset for offset in worker.attachment.delegated if offset not in cancelled]
             log = worker.at.part.log

@@ -9,6 +9,7 @@ from __future__ import annotations
 from enum import Enum, auto
 from typing import NamedTuple
 
+from corgi.base.settlements import Verdict
 from corgi.state.settled import NO_WAIT, SUSPECT
 
 
@@ -16,16 +17,6 @@ class State(Enum):
     RESERVED = auto()  # a session lease on a message that has not started, as far as the leader knows
     STARTED = auto()  # a session lease on a message that has started
     TIMED = auto()
-
-
-class Verdict(Enum):
-    ACKNOWLEDGE = auto()
-    FAIL = auto()
-    REJECT = auto()
-    RELEASE = auto()  # the consumer did not handle the message
-    POSTPONE = auto()  # the consumer wants to handle it later, and the attempt does not count
-    EXTEND = auto()  # grant or renew a timed lease
-    LAPSE = auto()  # the deadline has passed, or the consumer is gone
 
 
 class Fate(Enum):

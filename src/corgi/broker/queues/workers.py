@@ -11,11 +11,13 @@ from corgi.base.limits import MIB
 from corgi.base.ports import ClientSession
 from corgi.broker.queues.dispatch.dispatcher import RUN_MAX
 from corgi.broker.queues.dispatch.queue_state import Flight
+from corgi.broker.queues.dispatch.timed_leases import holder_number
 from corgi.broker.queues.partition import GroupConsumers
 from corgi.broker.queues.storage.reading import pick
 from corgi.broker.service.scopes import scoped
 from corgi.delivery.limits import FRAME_BATCHES
 from corgi.delivery.turns import Turn
+from corgi.state.settled import Settled
 from corgi.wire.queue_bounds import ROOM_MAX, SLEEP_SESSIONS_MAX
 from corgi.wire.queue_messages import Taken, WorkEnded
 
@@ -121,8 +123,16 @@ class Worker:
 
     def to_cancel(self) -> tuple[Offset, ...]:
         """Return the cancelled messages that it has not released yet."""
-        self.cancelled = {at for at in self.cancelled if at in self.out and self.at.dispatch.settled.has(at)}
+        settled = self.at.dispatch.settled
+        if settled.cancelled:
+            self.cancelled.update(self.cancelled_in(settled))
+        self.cancelled = {offset for offset in self.cancelled if offset in self.out and settled.has(offset)}
         return tuple(sorted(self.cancelled))
+
+    def cancelled_in(self, settled: Settled) -> list[Offset]:
+        """Return the jobs that the log says were cancelled while it held them, also under earlier leaders."""
+        number = holder_number(self.name)
+        return [Offset(offset) for offset, holder in settled.cancelled.items() if holder == number]
 
     def refill(self, acknowledged: Sequence[Offset], *, is_last: bool) -> None:
         """Replace these messages now, so that the worker has work while their acknowledgement is written.

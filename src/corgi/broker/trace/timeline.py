@@ -15,10 +15,10 @@ from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from operator import itemgetter
 
-from corgi.base import settled_by
 from corgi.base.murmur2 import slice_of
 from corgi.base.offset_ranges import contains
 from corgi.base.queue_controls import Controls
+from corgi.base.settlements import BROKER_NAMES, Cause, Verdict, retry_kind, settled_kind, shown_name
 from corgi.base.trace_records import DEAD, DROPPED, CommitDetail, FailedAttempt
 from corgi.broker.trace.outcomes import Outcome
 from corgi.state.settled import Settlement, lease_runs
@@ -27,13 +27,14 @@ from corgi.wire.trace_messages import EventInfo, RecordInfo
 
 EVENTS_MAX = 1_000  # of one message; the oldest are omitted
 PASSED = "the committed offset moved past the message; no acknowledgement is recorded"
-_EXPLANATIONS = {
-    settled_by.LIMITS: "its queue exceeded queue_messages_max or queue_age_ms",
-    settled_by.RETENTION: "retention deleted it before it was acknowledged",
-    settled_by.EXPIRY: "no worker received it before its expiry time",
-    settled_by.SKIPPED: "there was nothing to deliver",
-    settled_by.RESET: "the consumer group was reset past the message",
+_EXPLANATIONS: dict[int, str] = {
+    Cause.LIMITS: "its queue exceeded queue_messages_max or queue_age_ms",
+    Cause.RETENTION: "retention deleted it before it was acknowledged",
+    Cause.EXPIRY: "no worker received it before its expiry time",
+    Cause.NOTHING_TO_DELIVER: "there was nothing to deliver",
+    Cause.RESET: "the consumer group was reset past the message",
 }
+_RESET = BROKER_NAMES[Cause.RESET]
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _NO_OUTCOME = Outcome()
 
@@ -75,39 +76,44 @@ class Timeline:
         self._groups[record.key.group] = _Group()
 
     def settlement(self, record: HistoryRecord, body: Settlement, outcome: Outcome | None) -> None:
-        name, time, offset = record.key.group, record.timestamp, self.offset
+        name = record.key.group
+        time = record.timestamp
+        offset = self.offset
+        by = shown_name(body.cause, body.by)
+        verdict = next((verdict for at, verdict in body.verdicts if at == offset), Verdict.FAIL)
         why = next((text for at, text in body.why if at == offset), None)
         if offset < body.reset or contains(body.done, offset):
             self._settled(record, body, why, outcome or _NO_OUTCOME)
         elif body.reset >= 0:
             if self._group(name).settled:
-                self._add(EventInfo(time, "reopened", name, body.by))
+                self._add(EventInfo(time, "reopened", name, by))
             self._groups[name] = _Group(settled=False)
         if offset in body.reopened:
-            self._open(EventInfo(time, "reopened", name, body.by))
+            self._open(EventInfo(time, "reopened", name, by))
         for at, not_before_ms, attempt in body.tries:
-            if at == offset and (kind := settled_by.retry_kind(body.by, why or "")):
+            if at == offset and (kind := retry_kind(body.cause, verdict)):
                 again = not_before_ms if not_before_ms > time else 0
                 details = (attempt, why or "") if kind == "failed" else (0, "")
-                self._attempt(EventInfo(time, kind, name, settled_by.name_of(body.by), *details, again))
+                self._attempt(EventInfo(time, kind, name, by, *details, again))
         for first, end, _, attempt in lease_runs(body):
-            if first <= offset < end and body.by != settled_by.TIMED_LEASE:
-                self._attempt(EventInfo(time, "given", name, body.by, attempt))
+            if first <= offset < end and body.cause != Cause.TIMED_LEASE:
+                self._attempt(EventInfo(time, "given", name, by, attempt))
 
     def _settled(self, record: HistoryRecord, body: Settlement, why: str | None, outcome: Outcome) -> None:
         name, time, group = record.key.group, record.timestamp, self._group(record.key.group)
-        kind, places = settled_by.kind_of(body.by), tuple(outcome.places)
+        by = shown_name(body.cause, body.by)
+        places = tuple(outcome.places)
         if why is not None:
-            event = EventInfo(time, "dead", name, body.by, text=why, places=places)
+            event = EventInfo(time, "dead", name, by, text=why, places=places)
         else:
-            by = settled_by.name_of(body.by)
-            event = EventInfo(time, kind, name, by, text=_EXPLANATIONS.get(body.by, ""), places=places)
+            explanation = _EXPLANATIONS.get(body.cause, "")
+            event = EventInfo(time, settled_kind(body.cause), name, by, text=explanation, places=places)
         if group.settled:  # only a consumer that still had the message when the broker settled it adds anything
             if event.kind in ("done", "dead") and group.last is not None and group.last.kind not in ("done", "dead"):
                 self._settle(event)
         elif group.settled is None and not self.complete and event.kind in ("expired", "skipped"):
             text = f"unknown: {event.kind} at this time, unless it was settled before the history starts"
-            self._settle(EventInfo(time, "unknown", name, body.by, text=text))
+            self._settle(EventInfo(time, "unknown", name, by, text=text))
         else:
             self._settle(event)
 
@@ -124,7 +130,7 @@ class Timeline:
             self._handled(record, body.member, detail, outcome or _NO_OUTCOME)
         elif not (self.offset < body.offset or contains(body.ranges, self.offset)):
             if group.settled and body.reset:
-                self._open(EventInfo(time, "reopened", name, body.member or settled_by.RESET))
+                self._open(EventInfo(time, "reopened", name, body.member or _RESET))
             group.settled, group.last = False, None
         elif group.settled:
             return
@@ -142,7 +148,7 @@ class Timeline:
         name, time = record.key.group, record.timestamp
         moved = body.reset and not body.beyond  # Kafka commits always have ``reset``
         if moved and not body.member:
-            self._settle(EventInfo(time, "skipped", name, settled_by.RESET, text=_EXPLANATIONS[settled_by.RESET]))
+            self._settle(EventInfo(time, "skipped", name, _RESET, text=_EXPLANATIONS[Cause.RESET]))
         elif moved and body.detail is not None:
             self._settle(EventInfo(time, "skipped", name, body.member, text="the consumer started after the message"))
         elif advanced and body.detail is None and body.member and not moved and self.record is not None:

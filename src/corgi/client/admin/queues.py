@@ -10,10 +10,11 @@ from typing import Unpack
 
 import msgspec
 
-from corgi.base import settled_by
+from corgi.base import legacy_settlements
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset
 from corgi.base.queue_controls import ControlChange
+from corgi.base.settlements import Cause
 from corgi.client.admin.queue_controls import GroupQueues, QueueControls, QueueLimits, QueueStats, change_of
 from corgi.client.arguments import OFFSET_MAX, between, group_name, topic_name
 from corgi.client.consume.options import check_queues
@@ -299,14 +300,14 @@ class Queues:
         """
         end = OFFSET_MAX if until is None else between(until, "until", 0, OFFSET_MAX)
         route, partition, name = await self._queue(topic, key)
-        by = f"{settled_by.PURGE}:{self._shell.process_name}"[:NAME_CHARS_MAX]
+        by = self._shell.process_name[:NAME_CHARS_MAX]
         count, last, kept = 0, set[int](), set[int]()
         while True:
             reply = await self._find(route, partition, group, FOUND_MAX, name, stored=False)
             offsets = tuple([at for info in reply.found for at in info.offsets if at not in last and at <= end])
             if not offsets:
                 return count
-            request = SettleMessages(route.topic, partition, group_name(group), offsets, worker=by)
+            request = SettleMessages(route.topic, partition, group_name(group), offsets, worker=by, cause=Cause.PURGE)
             stale = (await self._settle(route, request)).stale or ()
             count += len(offsets) - len(stale)
             kept.update(stale)
@@ -333,7 +334,14 @@ class Queues:
             try:
                 token = self._shell.token().encode()
                 message = SettleMessages(
-                    route.topic, partition, group_name(group), (), reopened=some, worker=by, token=token
+                    route.topic,
+                    partition,
+                    group_name(group),
+                    (),
+                    reopened=some,
+                    worker=by,
+                    token=token,
+                    cause=Cause.CONSUMER,
                 )
                 refused += (await self._settle(route, message)).refused
             except CorgiError as error:
@@ -413,6 +421,7 @@ class Queues:
         return route, route.keyed[name], name
 
     async def _settle(self, route: TopicRoute, message: SettleMessages) -> SettleMessagesReply:
+        message = legacy_settlements.encode_request(message, self._shell.core.routing.level, NAME_CHARS_MAX)
         return await ask_for(self._shell, message, SettleMessagesReply, group=int(route.groups[message.partition]))
 
     async def _hot(self, route: TopicRoute, limit: int) -> Sequence[FindHotQueuesReply]:

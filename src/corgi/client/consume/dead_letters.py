@@ -45,8 +45,9 @@ class DeadLetterWriter:
     def dead_letter(self, message: Delivered[Any], reason: str) -> tuple[str, RecordFields]:
         """Return the dead-letter topic and the record for it."""
         origin = self._origin(message)
-        reason = letters.with_traceback(reason, traceback_in(reason))
-        fields = letters.letter(_stored_fields(message), origin, message.attempt, reason)
+        fields = letters.letter(
+            _stored_fields(message), origin, message.attempt, reason, traceback=traceback_in(reason)
+        )
         return letters.dead_topic(origin.topic, self._group), fields
 
     def retry_record(self, message: Delivered[Any], reason: str, delay_s: float) -> tuple[str, RecordFields]:

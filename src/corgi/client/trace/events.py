@@ -9,9 +9,9 @@ from heapq import heapify, heappop, heappush
 from itertools import repeat
 from typing import Literal, cast, get_args
 
-from corgi.base import settled_by
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset
+from corgi.base.settlements import Cause, Verdict, retry_kind, settled_kind, shown_name
 from corgi.base.trace_records import DEAD, FailedAttempt
 from corgi.client.admin.topics import Topics
 from corgi.client.arguments import OFFSET_MAX, topic_name
@@ -135,8 +135,12 @@ def _failure_events(
 def _settlement_events(
     record: HistoryRecord, body: Settlement, kinds: Collection[EventKind]
 ) -> Iterator[tuple[int, TraceEvent]]:
-    time, group, reasons = record.timestamp, record.key.group, dict(body.why)
-    kind, by = cast("Kind", settled_by.kind_of(body.by)), settled_by.name_of(body.by)
+    time = record.timestamp
+    group = record.key.group
+    reasons = dict(body.why)
+    verdicts = dict(body.verdicts)
+    kind = cast("Kind", settled_kind(body.cause))
+    by = shown_name(body.cause, body.by)
     exact = kind in ("done", "purged", "cancelled")  # the broker's own ranges may span settled messages
     for first, end in body.done if reasons or (exact and kind in kinds) else ():
         for offset in range(first, end):
@@ -146,14 +150,14 @@ def _settlement_events(
                 yield offset, TraceEvent(time, kind, group, by)
     for offset in body.reopened:
         yield offset, TraceEvent(time, "reopened", group, by)
-    if body.by != settled_by.TIMED_LEASE:
+    if body.cause != Cause.TIMED_LEASE:
         for offset, _, attempt in body.given:
             yield offset, TraceEvent(time, "given", group, by, attempt)
         for first, end, _, attempt in body.leased:
             yield from zip(range(first, end), repeat(TraceEvent(time, "given", group, by, attempt)))
     for offset, not_before_ms, attempt in body.tries:
         reason = reasons.get(offset, "")
-        if retry_kind := settled_by.retry_kind(body.by, reason):
+        if entry_kind := retry_kind(body.cause, verdicts.get(offset, Verdict.FAIL)):
             again = not_before_ms if not_before_ms > time else 0
-            details = (attempt, reason) if retry_kind == "failed" else (0, "")
-            yield offset, TraceEvent(time, cast("Kind", retry_kind), group, by, *details, again)
+            details = (attempt, reason) if entry_kind == "failed" else (0, "")
+            yield offset, TraceEvent(time, cast("Kind", entry_kind), group, by, *details, again)

@@ -10,7 +10,9 @@ from typing import NamedTuple
 
 import msgspec
 
+from corgi.base import legacy_settlements
 from corgi.base.queue_controls import ControlChange
+from corgi.base.settlements import Cause
 from corgi.base.trace_records import CommitDetail, FailedAttempt
 from corgi.client.messages import Message
 
@@ -61,6 +63,9 @@ class Settlement(msgspec.Struct, frozen=True, array_like=True, gc=False):
     resets: int = -1
     shift_ms: int = 0
     leased: tuple[tuple[int, int, int, int], ...] = ()  # the first offset, the end, the deadline and the attempt
+    cause: int = Cause.CONSUMER
+    verdicts: tuple[tuple[int, int], ...] = ()
+    exact_by: str | None = None
 
 
 class TraceNote(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -91,7 +96,7 @@ def read_history(message: Message[bytes]) -> HistoryRecord | None:
     try:
         key, value = _decode_key(message.key or b""), message.value or b""
         if key.kind == SETTLEMENT:
-            return HistoryRecord(message.timestamp, key, _decode_settlement(value))
+            return HistoryRecord(message.timestamp, key, legacy_settlements.decode_record(_decode_settlement(value)))
         if key.kind == TRACE_NOTE:
             return HistoryRecord(message.timestamp, key, _decode_note(value))
         return HistoryRecord(message.timestamp, key, _decode_checkpoint(value))

@@ -6,11 +6,12 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 
+from corgi.base.settlements import Verdict
 from corgi.broker.queues import transitions
 from corgi.broker.queues.dispatch.timed_leases import TimedLeases
 from corgi.broker.queues.sessions import WorkerSessions
 from corgi.broker.queues.settlement.leasing import Grant, Leasing
-from corgi.broker.queues.transitions import State, Verdict
+from corgi.broker.queues.transitions import State
 from corgi.client.consume.leases.queue_partition import QueuePartition
 from corgi.sim.mutants.mutant import Mutant
 from corgi.sim.run import Options

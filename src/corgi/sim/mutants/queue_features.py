@@ -6,13 +6,13 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 
-from corgi.base import settled_by
 from corgi.base.ids import Offset
 from corgi.broker.key_index import memtable
 from corgi.broker.key_index.index import KeyIndex
 from corgi.broker.queues.dispatch.scanner import Scanner
 from corgi.broker.queues.settlement.limits import Limits
 from corgi.broker.queues.settlement.overtaken import OvertakenGroups
+from corgi.broker.trace import timeline
 from corgi.sim.clients import queue_features as features
 from corgi.sim.mutants.mutant import PLAIN, Mutant
 from corgi.sim.run import Options
@@ -62,7 +62,7 @@ def treat_holes_as_empty() -> Patch:
 
 
 def trace_expiry_as_done() -> Patch:
-    return settled_by, "kind_of", lambda _: "done"
+    return timeline, "settled_kind", lambda _: "done"
 
 
 def _with(*names: str, faults: tuple[str, ...] = ("kill",)) -> Options:

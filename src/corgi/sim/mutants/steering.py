@@ -6,10 +6,11 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 
+from corgi.base.settlements import Verdict
 from corgi.broker.queues.dispatch.rechecks import Rechecks
 from corgi.broker.queues.steering import backoffs
 from corgi.broker.queues.steering.cancellation import Cancellations
-from corgi.broker.queues.transitions import Fate, State, Transition, Verdict
+from corgi.broker.queues.transitions import Fate, State, Transition
 from corgi.sim.mutants.leases import charge
 from corgi.sim.mutants.mutant import Mutant
 from corgi.sim.run import Options

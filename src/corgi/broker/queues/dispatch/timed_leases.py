@@ -16,9 +16,9 @@ from typing import NamedTuple
 
 from xxhash import xxh3_64_intdigest
 
-from corgi.base import settled_by
 from corgi.base.ids import NodeId, Offset
 from corgi.base.ports import ClientSession
+from corgi.base.settlements import LEASE_EXPIRED
 from corgi.broker.queues.dispatch.queue_state import NO_OFFSET, Flight, Queue
 from corgi.broker.service.tasks import NoClient
 from corgi.state.retry_table import HOLDER_NODE_BITS, RetryTable, is_member
@@ -43,7 +43,7 @@ class TimedLease:
     attempt: int
     until_ms: int
     attempts_max: int = 0
-    dead_reason: str = settled_by.LEASE_EXPIRED
+    dead_reason: str = LEASE_EXPIRED
     member: str = ""
     client: object = None
     started_ms: int | None = None

@@ -18,7 +18,7 @@ from itertools import groupby
 from typing import NamedTuple, Protocol
 
 from corgi.base import dead_letters as d
-from corgi.base import levels, settled_by
+from corgi.base import levels
 from corgi.base.batch import parse_header
 from corgi.base.command import Buffer, CommandKind, encode_data
 from corgi.base.errors import BY_CODE, BY_NUMBER, NOT_LEADER, OK, RECORD_TOO_LARGE, TOPIC_EXISTS, UNSETTLED, CorgiError
@@ -26,6 +26,7 @@ from corgi.base.ids import CHECKPOINTS, GroupId, Offset, TopicId
 from corgi.base.letter_topics import route_letter
 from corgi.base.limits import BATCH_BYTES_MAX, MIB
 from corgi.base.records import RecordFields, iter_batch
+from corgi.base.settlements import Cause
 from corgi.broker.queues.partition import Partition
 from corgi.broker.service.fence import Unfenced
 from corgi.broker.service.host import ServiceHost
@@ -35,7 +36,7 @@ from corgi.state.commands import guard_producer_at
 from corgi.state.data_records import data_record
 from corgi.state.index import Entry, PartitionLog
 from corgi.state.outcomes import Outcome
-from corgi.state.settled import SettledKey, Settlement, Try, encode_settlement, ranges_of
+from corgi.state.settled import NOTHING, SettledKey, Settlement, Try, encode_settlement, ranges_of
 from corgi.state.topics import Topic
 from corgi.wire.messages import AlterTopic, CreateTopic, TopicInfo
 from corgi.wire.queue_bounds import REASON_MAX
@@ -77,6 +78,7 @@ class _Job:
         tries: Mapping[int, Try],
         done: Callable[[int], None],
         reasons: Mapping[Offset, str],
+        tracebacks: Mapping[Offset, str],
         by: str,
         keep_deleted: bool,
         target: Topic | None,
@@ -86,6 +88,7 @@ class _Job:
         self.tries = tries
         self.done = done
         self.reasons = reasons
+        self.tracebacks = tracebacks
         self.keep_deleted = keep_deleted
         self.by = by
         self.target = target
@@ -178,6 +181,7 @@ class DeadLetters:
         by: str = "",
         *,
         keep_deleted: bool = False,
+        tracebacks: Mapping[Offset, str] = NOTHING,
     ) -> None:
         """Store dead letters for these messages and settle them, in as many commands as it takes.
 
@@ -189,7 +193,7 @@ class DeadLetters:
         """
         reasons = dict.fromkeys(offsets, why.decode()) if isinstance(why, bytes) else why
         target = self.redrive_topic(part, group)
-        self._continue(_Job(part, group, offsets, tries, done, reasons, by, keep_deleted, target))
+        self._continue(_Job(part, group, offsets, tries, done, reasons, tracebacks, by, keep_deleted, target))
 
     def redrive_topic(self, part: Partition, group: str) -> Topic | None:
         """Return the topic that takes the place of the consumer group's dead-letter topic, if it is set and exists."""
@@ -241,12 +245,13 @@ class DeadLetters:
             by_group.setdefault(topic.group_of(append[1]), []).append(append)
         offsets = [one.offset for one in letters]
         if letters[0].fields is None:  # without a reason, so that their traces claim no dead letter
-            settlement = Settlement(ranges_of(offsets), once=True, by=settled_by.RETENTION)
+            settlement = Settlement(ranges_of(offsets), once=True, cause=Cause.RETENTION)
         else:
-            why = tuple([(offset, d.split_traceback(job.reasons[offset])[0][:REASON_MAX]) for offset in offsets])
+            why = tuple([(offset, job.reasons[offset][:REASON_MAX]) for offset in offsets])
             settlement = Settlement(ranges_of(offsets), once=True, by=job.by, why=why)
         home = job.part.group
-        record = (CHECKPOINTS, int(home), encode_settlement(job.key, settlement, self._host.wall_ms()))
+        batch = encode_settlement(job.key, settlement, self._host.wall_ms(), self._host.meta.level)
+        record = (CHECKPOINTS, int(home), batch)
         last = home, [*by_group.pop(home, []), record]
         self._submit(job, deque([*by_group.items(), last]), [self._claim(job, offsets[0])] if job.claims else [])
 
@@ -352,7 +357,8 @@ def _add_letters(job: _Job, source: Topic, entry: Entry, value: Buffer | CorgiEr
         position, fields = found[offset]
         tried = job.tries.get(offset)
         origin = d.Origin(source.name, job.key.partition, offset)
-        letter = d.letter(fields, origin, 0 if tried is None else tried.attempts, job.reasons[offset])
+        attempts = 0 if tried is None else tried.attempts
+        letter = d.letter(fields, origin, attempts, job.reasons[offset], traceback=job.tracebacks.get(offset, ""))
         job.add(_Letter(offset, letter, d.StoredRecord(batch, position)))
     return True
 

@@ -11,9 +11,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from functools import partial
 
-from corgi.base import settled_by
 from corgi.base.errors import BY_NUMBER, CHECKPOINT_MOVED
 from corgi.base.ids import Offset
+from corgi.base.settlements import Cause
 from corgi.broker.queues.led_partitions import LedPartitions
 from corgi.broker.queues.partition import GroupConsumers
 from corgi.broker.queues.settlement.dead_letters import DeadLetters
@@ -56,7 +56,7 @@ class Expiry:
             self._written(work, offsets, error)
 
     def _drop(self, work: GroupConsumers, offsets: Sequence[Offset]) -> None:
-        settlement = Settlement(ranges_of(offsets), by=settled_by.EXPIRY)
+        settlement = Settlement(ranges_of(offsets), cause=Cause.EXPIRY)
         self._led.write_settlement(work.part, work.name, settlement, partial(self._written, work, offsets))
 
     def _written(self, work: GroupConsumers, offsets: Sequence[Offset], error: int, _text: str = "") -> None:

@@ -14,21 +14,21 @@ from dataclasses import replace
 from functools import partial
 from typing import NamedTuple
 
-from corgi.base import settled_by
 from corgi.base.errors import BY_NUMBER, CHECKPOINT_MOVED, OK, UNSETTLED
 from corgi.base.ids import Offset
 from corgi.base.offset_ranges import ranges_of
+from corgi.base.settlements import LEASE_EXPIRED, Cause, Verdict
 from corgi.broker.queues.dispatch.queue_state import Taker
 from corgi.broker.queues.dispatch.timed_leases import TimedLease, consumer_of, holder_number
 from corgi.broker.queues.led_partitions import Answer, LedPartitions
 from corgi.broker.queues.partition import GroupConsumers
 from corgi.broker.queues.settlement.dead_letters import DeadLetters
-from corgi.broker.queues.transitions import Fate, State, Verdict, is_exhausted, transition
+from corgi.broker.queues.transitions import Fate, State, is_exhausted, transition
 from corgi.broker.queues.workers import Worker
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.service import Service
 from corgi.state.retry_table import is_member
-from corgi.state.settled import RANGES_MAX, SUSPECT, Leased, Settlement, Try
+from corgi.state.settled import NOTHING, RANGES_MAX, SUSPECT, Leased, Settlement, Try
 from corgi.wire.queue_bounds import REASON_MAX
 
 EXPIRIES_AT_ONCE = 500  # for each consumer group and tick
@@ -43,7 +43,7 @@ class Terms(NamedTuple):
     holder: int
     duration_ms: int
     attempts_max: int = 0
-    dead_reason: str = settled_by.LEASE_EXPIRED
+    dead_reason: str = LEASE_EXPIRED
     member: str = ""
 
 
@@ -63,7 +63,7 @@ class Ending(NamedTuple):
     delay_ms: int = 0
 
 
-RELEASED = Ending(Verdict.RELEASE, settled_by.NO_ATTEMPT)
+RELEASED = Ending(Verdict.RELEASE)
 
 
 def _ignore(_error: int, _text: str) -> None:
@@ -129,7 +129,7 @@ class Leasing(Service):
                 self.cancel(work, grant, locked=False)
             then(error, text)
 
-        settlement = Settlement(leased=grant.runs[:RANGES_MAX], by=settled_by.TIMED_LEASE, holder=holder)
+        settlement = Settlement(leased=grant.runs[:RANGES_MAX], cause=Cause.TIMED_LEASE, holder=holder)
         self._led.write_settlement(work.part, work.name, settlement, written)
 
     @staticmethod
@@ -147,7 +147,10 @@ class Leasing(Service):
         """Return leased messages to their queues. The later messages of those queues get their attempts back."""
         timed, now_ms = work.timed, work.elapsed_ms()
         ended: dict[Offset, TimedLease] = {}
-        heads, tries, why = [], [], []
+        heads = []
+        tries = []
+        why = []
+        verdicts = []
         for head in sorted(endings):
             if head not in timed.leases:
                 continue
@@ -158,7 +161,12 @@ class Leasing(Service):
                 ended[offset] = lease
                 result = transition(State.TIMED, ending.verdict, lease.attempt)
                 tries.append(result.entry(offset, now_ms + ending.delay_ms))
-                why.append((offset, ending.reason[:REASON_MAX]))
+                if len(tries) > RANGES_MAX:
+                    continue
+                if ending.verdict in (Verdict.RELEASE, Verdict.POSTPONE):
+                    verdicts.append((offset, ending.verdict))
+                else:
+                    why.append((offset, ending.reason[:REASON_MAX]))
             timed.end(run)
 
         def written(error: int, text: str) -> None:
@@ -169,7 +177,7 @@ class Leasing(Service):
                 _restore(work, ended if error else {})
             then(error, text)
 
-        settlement = Settlement(tries=tuple(tries[:RANGES_MAX]), by=by, why=tuple(why[:RANGES_MAX]))
+        settlement = Settlement(tries=tuple(tries[:RANGES_MAX]), by=by, why=tuple(why), verdicts=tuple(verdicts))
         self._led.write_settlement(work.part, work.name, settlement, written)
 
     def lapse(self, work: GroupConsumers, heads: Iterable[Offset], reason: str, by: str = "") -> None:
@@ -249,6 +257,7 @@ class Leasing(Service):
         holder: str = "",
         then: Answer = _ignore,
         patience_s: float = 0.0,
+        tracebacks: Mapping[Offset, str] = NOTHING,
     ) -> None:
         """Dead-letter messages. An empty ``holder`` stands for that of their timed leases.
 
@@ -277,7 +286,7 @@ class Leasing(Service):
 
         write = partial(
             self._letters.bury, work.part, work.name, list(attempts), tries, written, reasons, by,
-            keep_deleted=bool(holder),
+            keep_deleted=bool(holder), tracebacks=tracebacks,
         )  # fmt: skip
         write()
 
@@ -323,7 +332,7 @@ class Leasing(Service):
         if locks := sum([is_member(lease.holder) for lease in heads.values()]):
             self._host.count("share_locks_over", locks)
         self._host.count("queue_leases_expired", len(heads) - locks)
-        self.lapse(work, heads, settled_by.LEASE_EXPIRED)
+        self.lapse(work, heads, LEASE_EXPIRED)
 
 
 def _next_attempt(attempts: int) -> int:

@@ -15,10 +15,10 @@ from collections.abc import Callable, Collection, Container, Generator, Iterable
 from functools import partial
 from itertools import filterfalse, islice
 
-from corgi.base import settled_by
 from corgi.base.errors import BY_CODE, BY_NUMBER
 from corgi.base.ids import GroupId, Offset, TopicId
 from corgi.base.setting_values import UNLIMITED
+from corgi.base.settlements import Cause
 from corgi.broker.key_index.census import open_counts, open_offsets
 from corgi.broker.key_index.names import is_keyless
 from corgi.broker.queues.led_partitions import LedPartitions
@@ -325,7 +325,7 @@ class Limits(Service):
     # -- settling -----------------------------------------------------------------------------------------------------
 
     def _settle(self, work: GroupConsumers, ranges: Iterable[tuple[int, int]], count: int) -> None:
-        settlement = Settlement(tuple(ranges), by=settled_by.LIMITS)
+        settlement = Settlement(tuple(ranges), cause=Cause.LIMITS)
         self._led.write_settlement(work.part, work.name, settlement, partial(self._settled, work, count))
 
     def _settled(self, work: GroupConsumers, count: int, error: int, _text: str) -> None:

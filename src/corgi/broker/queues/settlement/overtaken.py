@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from functools import partial
 
-from corgi.base import settled_by
+from corgi.base.settlements import Cause
 from corgi.broker.queues.led_partitions import LedPartitions
 from corgi.broker.queues.settlement.settlements import submit_settlement
 from corgi.broker.service.host import PaxosGroup, ServiceHost
@@ -58,7 +58,7 @@ class OvertakenGroups(Service):
         if not declared or key.group in declared:
             self._host.count("queue_messages_lost_to_retention", count)
             self._warn(group, key, f"{count} messages of {topic.name}/{key.partition} before offset {end}")
-        settlement = Settlement(((settled.next_open(first), end),), by=settled_by.RETENTION)
+        settlement = Settlement(((settled.next_open(first), end),), cause=Cause.RETENTION)
         had_retries = next(iter(settled.tries), end) < end
         submit_settlement(self._host, group.id, key, settlement, partial(self._settled, key, had_retries))
 

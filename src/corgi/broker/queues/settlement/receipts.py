@@ -15,17 +15,17 @@ from functools import partial
 
 from msgspec.structs import replace
 
-from corgi.base import settled_by
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset
 from corgi.base.incarnation import foreign_receipt, history_id
 from corgi.base.mirrors import primary_topic_id
+from corgi.base.settlements import Verdict
 from corgi.broker.options import NodeOptions
 from corgi.broker.queues.dispatch.timed_leases import TimedLease, holder_number
 from corgi.broker.queues.led_partitions import Answer
 from corgi.broker.queues.partition import GroupConsumers
 from corgi.broker.queues.settlement.leasing import Ending, Grant, Leasing, Terms
-from corgi.broker.queues.transitions import State, Verdict, transition
+from corgi.broker.queues.transitions import State, transition
 from corgi.broker.queues.workers import Worker
 from corgi.broker.service.host import ServiceHost
 from corgi.state.index import PartitionLog
@@ -68,7 +68,7 @@ class Receipts:
         stale.update(gone, [at for at, _ in message.extended if not (receipts.is_current(at) or receipts.is_late(at))])
         if work.absent and any(offset in stale for offset, _ in message.extended):
             raise CorgiError("unsettled", "the new leader is waiting for the workers to report their messages")
-        by, reasons = settled_by.worker_label(message.worker), dict(message.reasons)
+        reasons = dict(message.reasons)
         if blocking := [at for at in gone if receipts.is_timed(at) and at not in cancelled]:
             self._leasing.drop(work, blocking)
             work.wake_consumers()
@@ -78,10 +78,11 @@ class Receipts:
         if again := {at: min(max(ms, 0), DELAY_MS_MAX) for at, ms in message.again if receipts.is_timed(at)}:
             verdicts = dict.fromkeys(message.postponed, Verdict.POSTPONE)
             endings = {at: Ending(verdicts.get(at, Verdict.FAIL), reasons.get(at, ""), ms) for at, ms in again.items()}
-            writes.append(partial(self._leasing.end, work, endings, by))
+            writes.append(partial(self._leasing.end, work, endings, message.worker))
         if dead := {offset: reason for offset, reason in message.dead if offset not in stale}:
             attempts = {offset: receipts.attempts.get(offset, 0) for offset in dead}
-            writes.append(partial(self._leasing.bury, work, attempts, dead, by, message.holder))
+            bury = partial(self._leasing.bury, work, attempts, dead, message.worker, message.holder)
+            writes.append(partial(bury, tracebacks=dict(message.tracebacks)))
         ordinary = replace(
             message,
             done=tuple([offset for offset in message.done if offset not in stale]),

@@ -29,6 +29,7 @@ def submit_settlement(
 def settlement_batch(host: ServiceHost, group: GroupId, key: SettledKey, settlement: Settlement) -> bytes:
     """Return the batch for `__checkpoints`. The deadlines of ``settlement`` are in the group's elapsed time."""
     date_ms = host.wall_ms()
+    level = host.groups[group].level
     if settlement.has_deadlines:
-        settlement = stored_form(settlement, host.groups[group].level, host.elapsed_ms(group) - date_ms)
-    return encode_settlement(key, settlement, date_ms)
+        settlement = stored_form(settlement, level, host.elapsed_ms(group) - date_ms)
+    return encode_settlement(key, settlement, date_ms, level)

@@ -17,14 +17,14 @@ from typing import Protocol, cast
 
 import msgspec
 
-from corgi.base import levels, settled_by
+from corgi.base import legacy_settlements, levels
 from corgi.base.batch import check_batch
 from corgi.base.command import Buffer, CommandKind, encode_data
 from corgi.base.errors import BY_CODE, BY_NUMBER, CHECKPOINT_MOVED, NOT_LEADER, OK, CorgiError
 from corgi.base.ids import CHECKPOINTS, Offset, TopicId
 from corgi.base.limits import COMMAND_BYTES_MAX
 from corgi.base.ports import ClientSession
-from corgi.base.settled_by import worker_label
+from corgi.base.settlements import Cause, Verdict
 from corgi.broker.access.declarations import handles
 from corgi.broker.queues import rules
 from corgi.broker.queues.led_partitions import LedPartitions
@@ -33,7 +33,7 @@ from corgi.broker.queues.revocations import Revocations
 from corgi.broker.queues.sessions import index_of
 from corgi.broker.queues.settlement.receipts import Receipts, lacks_history
 from corgi.broker.queues.settlement.settlements import settlement_batch
-from corgi.broker.queues.transitions import State, Verdict, transition
+from corgi.broker.queues.transitions import State, transition
 from corgi.broker.queues.workers import Worker
 from corgi.broker.service.bounds import timeout_s
 from corgi.broker.service.futures import Future
@@ -114,10 +114,8 @@ class Settling(Service):
     def settle(self, client: ClientSession, correlation: int, message: SettleMessages, payload: memoryview) -> None:
         """Reply once the settlement has been applied."""
         self._heard(client)
-        if message.postponed:
-            reasons = dict(message.reasons) | dict.fromkeys(message.postponed, settled_by.POSTPONED)
-            again = tuple([(at, reasons[at]) for at, _ in message.again if at in reasons])
-            message = msgspec.structs.replace(message, reasons=again)
+        if message.cause is None:
+            message = legacy_settlements.decode_request(message)
 
         def reply(
             error: int,
@@ -138,7 +136,7 @@ class Settling(Service):
                 self._host.require_level(self._host.groups[part.group].level, levels.STEERED_JOBS, "postponing a job")
             if message.attempts_max or message.dead or message.extended:
                 self._settle_receipts(part, client, message, reply)
-            elif _is_purge(message):
+            elif message.cause == Cause.PURGE:
                 self._purge(self._led.consumers_of(part, message.group), message, reply)
             else:
                 self._settle(part, client, message, self._results(part, message, payload), reply)
@@ -261,9 +259,11 @@ class Settling(Service):
             self._retries(part, message, settled, now_ms),
             message.reopened,
             once=bool(appends),
-            by=worker_label(message.worker),
+            by=message.worker,
             why=message.reasons,
             resets=message.resets,
+            cause=message.cause or Cause.CONSUMER,
+            verdicts=_postponements(message) if message.postponed else (),
         )
 
         worker = _acknowledging(part, client, message)
@@ -396,9 +396,10 @@ class Settling(Service):
         work.wake_consumers()
 
 
-def _is_purge(message: SettleMessages) -> bool:
-    only_settles = not (message.again or message.results or message.reopened)
-    return only_settles and settled_by.kind_of(message.worker) == "purged"
+def _postponements(message: SettleMessages) -> tuple[tuple[Offset, Verdict], ...]:
+    """Return the ``Settlement.verdicts`` of a request."""
+    postponed = frozenset(message.postponed)
+    return tuple([(offset, Verdict.POSTPONE) for offset, _ in message.again if offset in postponed])
 
 
 def _last_offset(message: SettleMessages) -> int:

@@ -24,6 +24,7 @@ from typing import cast
 from corgi.base.errors import BY_NUMBER, INVALID_ARGUMENT, NOT_LEADER, OK, CorgiError
 from corgi.base.ids import GroupId, Offset
 from corgi.base.ports import ClientSession
+from corgi.base.settlements import Verdict
 from corgi.broker.queues.led_partitions import LedPartitions
 from corgi.broker.queues.partition import GroupConsumers, Partition
 from corgi.broker.queues.settlement.leasing import Ending, Grant, Leasing
@@ -45,7 +46,7 @@ from corgi.broker.queues.shares.sessions import (
     ShareRequest,
     ShareSession,
 )
-from corgi.broker.queues.transitions import Fate, State, Transition, Verdict, transition
+from corgi.broker.queues.transitions import Fate, State, Transition, transition
 from corgi.broker.service.group_settings import LOCKS_MAX, SETTINGS, ShareSettings
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.service import Service

@@ -8,10 +8,11 @@ from __future__ import annotations
 
 from itertools import islice
 
-from corgi.base import levels, settled_by
+from corgi.base import levels
 from corgi.base.errors import OK
 from corgi.base.ids import Offset
 from corgi.base.ports import ClientSession
+from corgi.base.settlements import Cause, Verdict
 from corgi.broker.access.declarations import Feature, handles
 from corgi.broker.access.permissions import (
     consumes,
@@ -57,8 +58,9 @@ class Backoffs(Service):
                 return ExpediteJobsReply(OK, "", 0, resume)
             settlement = Settlement(
                 tries=tuple([(offset, NO_WAIT, count) for offset, count in attempts.items()]),
-                by=f"{settled_by.RUN_NOW}:{message.by}",
-                why=tuple([(offset, settled_by.NO_ATTEMPT) for offset in attempts]),
+                by=message.by,
+                cause=Cause.RUN_NOW,
+                verdicts=tuple([(offset, Verdict.RELEASE) for offset in attempts]),
                 resets=dispatch.settled.resets,
             )
             await self._led.write(part, message.group, settlement)

@@ -6,8 +6,8 @@
    client whose leader dies before it repeats the handshake with the next leader.
 
 The job stays in flight until its consumer releases it or its lease lapses, and so its key stays blocked. For a new
-leader, a timed lease stays in the retry table (``state/settled``), and a lender's job is marked
-(``cancellation_marks``).
+leader, a timed lease stays in the retry table (``state/settled``), and a session lease is recorded as cancelled
+(``cancelled_leases``).
 
 Invariant: a job that is reported as not running never starts afterwards.
 """
@@ -19,22 +19,23 @@ from contextlib import contextmanager
 from hashlib import blake2b
 from typing import NamedTuple
 
-from corgi.base import levels, settled_by
+from corgi.base import levels
 from corgi.base.command import CommandKind, encode_data
 from corgi.base.errors import OK, CorgiError
 from corgi.base.ids import CHECKPOINTS, Offset
 from corgi.base.ports import ClientSession
+from corgi.base.settlements import Cause
 from corgi.broker.access.declarations import Feature, handles
 from corgi.broker.access.permissions import (
     consumes,
 )
 from corgi.broker.queues import rules
-from corgi.broker.queues.cancellation_marks import write_mark
 from corgi.broker.queues.led_partitions import LedPartitions
 from corgi.broker.queues.partition import GroupConsumers, Partition
 from corgi.broker.queues.revocations import Revocations
 from corgi.broker.queues.sessions import index_of
 from corgi.broker.queues.settlement.settlements import SUBMIT_S, settlement_batch
+from corgi.broker.queues.steering.cancelled_leases import record_lease
 from corgi.broker.queues.workers import Worker
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.service import Service
@@ -129,16 +130,15 @@ class Cancellations(Service):
         settlement = Settlement(
             ((offset, offset + 1),),
             once=True,
-            by=f"{settled_by.CANCEL}:{message.by}",
+            by=message.by,
+            cause=Cause.CANCELLATION,
             resets=consumers.dispatch.settled.resets,
         )
+        settlement = record_lease(consumers, offset, settlement)
         key = SettledKey(consumers.name, message.topic, message.partition)
         append = CHECKPOINTS, int(part.group), settlement_batch(self._host, part.group, key, settlement)
         has_space = len(self._host.groups[part.group].machine.dedup_ids) < dedup.IDS_MAX - 1  # and for a mark
         records = [data_record(_claim(message, progress))] if has_space else []
-        worker = consumers.dispatch.in_flight.taker_of(offset)
-        if isinstance(worker, Worker) and worker.attachment.lends:
-            write_mark(worker, offset)
         body = encode_data([append], [guard_producer_at(0, 0)], records)
         try:
             await write(self._host, part.group, CommandKind.DATA, body, timeout_s=SUBMIT_S, fence=part.ballot)

@@ -17,9 +17,9 @@ from collections.abc import Awaitable, Iterator, Sequence
 from itertools import islice, zip_longest
 from typing import Literal, NamedTuple, Protocol
 
-from corgi.base import settled_by
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset
+from corgi.base.settlements import LEASE_EXPIRED
 from corgi.client.consume.delivered import message_fields
 from corgi.client.consume.leases.held_messages import REPORTED, RESERVED, STARTED, HeldMessages, QueueMessage
 from corgi.client.consume.leases.polls import no_leader
@@ -211,7 +211,7 @@ class Lender:
         return str(receipt_of(message, self.terms.attempts, message.held.work.resets))
 
     async def _settle_expired(self, messages: list[QueueMessage], action: Literal["retry", "reject"]) -> None:
-        verdicts = [Verdict(self._receipt(message), action, 0, settled_by.LEASE_EXPIRED) for message in messages]
+        verdicts = [Verdict(self._receipt(message), action, 0, LEASE_EXPIRED) for message in messages]
         with contextlib.suppress(CorgiError):
             await self.settle(self.topic, verdicts, as_worker=True)
 

@@ -14,9 +14,11 @@ import threading
 from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Any, NamedTuple, Protocol, cast
 
+from corgi.base import legacy_settlements
 from corgi.base.errors import CorgiError, error_from_number
 from corgi.base.ids import Offset, TopicId
 from corgi.base.records import encode_batch
+from corgi.base.settlements import Cause
 from corgi.client.consume.delivered import Delivered, Result, Settler
 from corgi.client.consume.leases.held_messages import RESERVED, STARTED, HeldMessages, Lane, QueueMessage
 from corgi.client.core.links import Answer
@@ -334,7 +336,9 @@ class QueuePartition(HeldMessages):
             tuple([(*target, len(batch)) for target, batch in zip(records, batches, strict=True)]),
             worker=self._worker_name(),
             reasons=() if dead_reason is None else ((offset, dead_reason[:REASON_MAX]),), resets=self.work.resets,
+            cause=Cause.CONSUMER,
         )  # fmt: skip
+        request = legacy_settlements.encode_request(request, self._shell.core.routing.level, NAME_CHARS_MAX)
         number = self.work.number
         try:
             await ask_for(
@@ -404,8 +408,9 @@ class QueuePartition(HeldMessages):
             reasons=tuple([(offset, retry.reason) for offset, retry in retries.items()]),
             attempts=tuple([(offset, retry.attempt) for offset, retry in retries.items()]), resets=self.work.resets,
             patient=not (self.watchers or self.open),
-            postponed=tuple([offset for offset, retry in retries.items() if retry.postponed]),
+            postponed=tuple([offset for offset, retry in retries.items() if retry.postponed]), cause=Cause.CONSUMER,
         )  # fmt: skip
+        request = legacy_settlements.encode_request(request, self._shell.core.routing.level, NAME_CHARS_MAX)
 
         def answered(_: PendingRequest, answer: Answer, __: memoryview) -> None:
             offsets, self._in_flight = self._in_flight, frozenset()

@@ -14,11 +14,13 @@ from typing import Annotated, Any, Literal, NamedTuple
 import msgspec
 from msgspec import Meta
 
-from corgi.base.dead_letters import ERROR_CHARACTERS_MAX, TRACEBACK_BYTES_MAX, with_traceback
+from corgi.base import legacy_settlements
+from corgi.base.dead_letters import ERROR_CHARACTERS_MAX, TRACEBACK_BYTES_MAX
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset, TopicId
 from corgi.base.incarnation import HISTORY_BYTES, foreign_receipt
 from corgi.base.limits import HEADER_BYTES_MAX, MIB
+from corgi.base.settlements import Cause
 from corgi.client.arguments import NAME_MAX, Duration, seconds
 from corgi.client.consume.delivered import Delivered
 from corgi.client.consume.retry_policy import (
@@ -215,6 +217,7 @@ async def _send(shell: Shell, route: TopicRoute, entries: list[_Entry], *, as_wo
     def having(action: str) -> list[tuple[Offset, _Entry]]:
         return [(offset, entry) for offset, entry in latest.items() if entry.action == action]
 
+    dead = {offset: reason_text(entry.verdict.reason) for offset, entry in having("dead")}
     request = SettleMessages(
         TopicId(first.topic_id),
         first.partition,
@@ -226,12 +229,15 @@ async def _send(shell: Shell, route: TopicRoute, entries: list[_Entry], *, as_wo
         holder=first.holder,
         attempts=tuple([(offset, entry.receipt.attempt) for offset, entry in latest.items()]),
         resets=first.resets,
-        dead=tuple([(offset, _dead_reason(entry)) for offset, entry in having("dead")]),
+        dead=tuple([(offset, reason[:ERROR_CHARACTERS_MAX] or "rejected") for offset, reason in dead.items()]),
         extended=tuple([(offset, entry.after_ms) for offset, entry in having("extend")]),
         attempts_max=0 if as_worker else first.attempts,
         polled=first.polled,
         history=first.history,
+        cause=Cause.CONSUMER,
+        tracebacks=tuple([(offset, traceback_in(reason)) for offset, reason in dead.items() if traceback_in(reason)]),
     )
+    request = legacy_settlements.encode_request(request, shell.core.routing.level, NAME_MAX)
     try:
         reply = await ask_for(shell, request, SettleMessagesReply, group=route.groups[first.partition])
     except CorgiError as error:
@@ -239,12 +245,6 @@ async def _send(shell: Shell, route: TopicRoute, entries: list[_Entry], *, as_wo
             raise outdated_node() from None
         raise
     return [_outcome(reply, entry.receipt.offset) for entry in entries]
-
-
-def _dead_reason(entry: _Entry) -> str:
-    """A node of release 0.4.0, whose receipts name no history, would store a traceback as part of the error."""
-    reason = reason_text(entry.verdict.reason)
-    return with_traceback(reason or "rejected", traceback_in(reason) if entry.receipt.history else "")
 
 
 def outdated_node() -> CorgiError:

@@ -1,0 +1,41 @@
+"""How a cancellation records the session lease of a job that a worker still holds.
+
+A new leader learns from ``Settled.cancelled`` that the worker must be told, and that a lender's job is still running
+although it is settled. The leader does not write when such a lease ends. Each cancellation removes the entries of the
+leases that have ended, so there are never more entries than jobs that were in flight together.
+"""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from corgi.base import levels
+from corgi.base.ids import Offset
+from corgi.broker.queues.cancellation_marks import write_mark
+from corgi.broker.queues.dispatch.timed_leases import holder_number
+from corgi.broker.queues.partition import GroupConsumers
+from corgi.broker.queues.workers import Worker
+from corgi.state.settled import Settlement
+
+
+def record_lease(consumers: GroupConsumers, offset: Offset, cancellation: Settlement) -> Settlement:
+    """Return the settlement with the job's session lease. Below level 6, write a lender's mark instead."""
+    part = consumers.part
+    worker = consumers.dispatch.in_flight.taker_of(offset)
+    if not isinstance(worker, Worker):
+        return cancellation
+    if part.shared.host.groups[part.group].level < levels.SETTLEMENT_FIELDS:
+        if worker.attachment.lends:
+            write_mark(worker, offset)
+        return cancellation
+    lease = (offset, holder_number(worker.name))
+    return replace(cancellation, cancelled=(lease,), cancelled_over=_ended_leases(consumers))
+
+
+def _ended_leases(consumers: GroupConsumers) -> tuple[int, ...]:
+    dispatch = consumers.dispatch
+    if consumers.absent or dispatch.blocked:  # not every holder is known
+        return ()
+    return tuple(
+        [offset for offset in dispatch.settled.cancelled if dispatch.in_flight.taker_of(Offset(offset)) is None]
+    )
