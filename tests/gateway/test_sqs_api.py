@@ -26,6 +26,7 @@ from corgi.gateway.limits import BODY_BYTES_MAX
 from corgi.gateway.sqs import moves, sending
 from corgi.gateway.sqs.endpoint import ACTIONS
 from corgi.gateway.sqs.keys import GatewayKey, add_key
+from corgi.gateway.sqs.records import without_scope
 from waiting import PATIENCE_S, eventually_sync
 
 pytestmark = pytest.mark.long
@@ -542,6 +543,11 @@ def test_deduplication(site: Site, other: Any, scope: str, expected: list[str]) 
     got = queue.expect(len(expected))
     assert (bodies(got), queue.counts()[0]) == (expected, 0)
     assert (got[0]["MessageId"], got[0]["Attributes"]["MessageDeduplicationId"]) == (first["MessageId"], id_)
+
+
+@pytest.mark.parametrize(("stored", "shown"), [("order 17", "order 17"), (f"{'0f' * 16} order-17", "order-17")])
+def test_only_a_scope_is_removed_from_a_deduplication_id(stored: str, shown: str) -> None:
+    assert without_scope(stored) == shown
 
 
 def test_a_failed_send_fails_the_rest_of_its_group(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -32,6 +32,7 @@ _NAME = re.compile(r"(?!aws\.|amazon\.|corgi-)(?=.{1,256}\Z)[\w-]+(\.[\w-]+)*", 
 _TYPE = re.compile(r"(String|Number|Binary)(\.[^\x00-\x1f\ufffe\uffff]{1,249})?")
 _NUMBER = re.compile(r"[+-]?(\d{1,200}(\.\d{0,200})?|\.\d{1,200})([eE][+-]?\d{1,3})?", re.ASCII)
 _ORIGIN = re.compile(rb"(.*)/(\d{1,19})/(\d{1,19})")
+_SCOPE = re.compile(r"\A[0-9a-f]{32} ")
 _TRACE_HEADER = re.compile(r"[ -~]{1,1024}")
 _PLAIN = bytes([9, 10, 13, *range(32, 128)])
 
@@ -75,6 +76,11 @@ def uuid_of(data: bytes) -> str:
 def stored_id(topic: str, partition: int, offset: int, mark: bytes | int) -> str:
     """Return the MessageId of a position. ``mark`` is the message's deduplication ID, or else its timestamp."""
     return uuid_of(f"{topic}/{partition}/{offset}/{mark!r}".encode())
+
+
+def without_scope(dedup_id: str) -> str:
+    """Remove the hash of the message group from a deduplication ID. An ID from the SDK may contain other spaces."""
+    return _SCOPE.sub("", dedup_id)
 
 
 def sequence_number(offset: int) -> str:
@@ -185,7 +191,7 @@ class Reader:
         }
         if self._fifo:
             found["SequenceNumber"] = sequence_number(message.offset)
-            found["MessageDeduplicationId"] = _lenient(headers.get(DEDUP_ID)).rpartition(" ")[2]
+            found["MessageDeduplicationId"] = without_scope(_lenient(headers.get(DEDUP_ID)))
         everything = "All" in self._system
         return {name: value for name, value in found.items() if value and (everything or name in self._system)}
 
