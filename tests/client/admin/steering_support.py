@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 
+from corgi.broker.queues.steering.cancellation import Cancellations
+from corgi.broker.service.futures import Future
 from waiting import eventually
 
 G = {"group": "g"}
@@ -65,3 +67,15 @@ async def kinds_of(mq, topic, offset):
 
 async def fail_over(cluster, mq, topic):
     cluster.nodes.kill((await mq.topics.describe(topic)).partitions[0].leader)
+
+
+def hang_after_the_write(monkeypatch):
+    """Stop cancellations before they notify the worker. Return a list that grows with each."""
+    written = []
+
+    async def hang(*_):
+        written.append(True)
+        await Future()
+
+    monkeypatch.setattr(Cancellations, "_stop_worker", hang)
+    return written

@@ -7,14 +7,13 @@ import contextlib
 from functools import partial
 
 import pytest
-from steering_support import G, Worker, fail_over, jobs_in, topic_with
+from steering_support import G, Worker, fail_over, hang_after_the_write, jobs_in, topic_with
 
 import corgi
 from corgi import Verdict
 from corgi._internal import LeaseTerms, Lender, open_lender, settler_of
 from corgi.base import levels
 from corgi.broker.queues.steering.cancellation import Cancellations
-from corgi.broker.service.futures import Future
 from corgi.client.transport.requests import route_of
 from corgi.integration import PollTerms, poll_leases
 from corgi.state import dedup
@@ -61,18 +60,6 @@ async def test_stream_blocks_its_key_until_its_lease_ends(mq, name, virtual_clus
         else:
             assert await mq.leases.settle(name, [Verdict(leased.receipt, ending)]) == [None]
         assert await next_offsets(mq, name, 5, lender) == [1]
-
-
-def hang_after_the_write(monkeypatch):
-    """Stop cancellations before they notify the worker. Return a list that grows with each."""
-    written = []
-
-    async def hang(*_):
-        written.append(True)
-        await Future()
-
-    monkeypatch.setattr(Cancellations, "_stop_worker", hang)
-    return written
 
 
 async def test_stream_blocks_its_key_if_leader_and_operator_die_after_the_write(mq, name, virtual_cluster, monkeypatch):

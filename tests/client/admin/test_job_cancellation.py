@@ -8,12 +8,11 @@ from concurrent.futures import ThreadPoolExecutor
 
 import msgspec
 import pytest
-from steering_support import G, Worker, fail_over, jobs_in, kinds_of, offsets_in, topic_with
+from steering_support import G, Worker, fail_over, hang_after_the_write, jobs_in, kinds_of, offsets_in, topic_with
 
 import corgi
 from corgi import Cancellation, Verdict
 from corgi.broker.queues.sessions import WorkerSessions
-from corgi.broker.queues.steering.cancellation import Cancellations
 from corgi.integration import PollTerms, poll_leases
 from waiting import PATIENCE_S, eventually, eventually_sync
 
@@ -100,10 +99,10 @@ async def test_key_stays_blocked_across_a_failover(mq, name, virtual_cluster):
 @pytest.mark.parametrize(("offset", "expected"), [(0, RUNNING), (1, NEW)])
 async def test_leader_dies_between_the_write_and_the_reply(mq, name, virtual_cluster, monkeypatch, offset, expected):
     await topic_with(mq, name, ("a", b"hang"), ("a", b"prefetched"))
-    worker, written = Worker(mq, name), []
+    worker = Worker(mq, name)
     await worker.logs((0, 1))
     with monkeypatch.context() as patch:
-        patch.setattr(Cancellations, "_stop_worker", lambda *_: written.append(True))
+        written = hang_after_the_write(patch)
         call = asyncio.create_task(mq.jobs.cancel(f"{name}/0@{offset}", **G))
         await eventually(lambda: written)
     await fail_over(virtual_cluster, mq, name)

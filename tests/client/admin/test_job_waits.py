@@ -235,8 +235,11 @@ async def test_running_worker_learns_that_the_level_was_raised(mq, name, virtual
 
 
 async def test_steering_needs_its_feature_level(mq, name, monkeypatch):
-    monkeypatch.setattr(levels, "STEERED_JOBS", levels.NEWEST + 1)
     await topic_with(mq, name, ("a", b"job"))
+    require = levels.require
+    level_4 = levels.Level(4)
+    monkeypatch.setattr(levels, "require", lambda _active, _recorded, *feature: require(level_4, level_4, *feature))
+    monkeypatch.setattr(levels, "STEERED_JOBS", levels.NEWEST + 1)  # for the client's own check
     for steer in (mq.jobs.cancel, mq.jobs.run_now):
         with pytest.raises(corgi.CorgiError, match="corgi cluster level"):
             await steer(f"{name}/0@0", **G)
