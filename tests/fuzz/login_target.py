@@ -50,6 +50,7 @@ def streams() -> list[bytes]:
 def log_in(data: bytes) -> None:
     node, port, session = OneNode(groups=1), Stranger(), ServerSession(b"c" * 16, NodeId(1))
     users = node.services.users
+    users.declarations = node.requests.declarations
     users.dispatch = node.requests.received
     users.authority.configure(Security(native="required", first_admin=UserRecord("admin", admin=True)))
     guard, receiver = users.guard(port), Receiver(_SCRATCH)  # type: ignore[arg-type]
