@@ -7,35 +7,39 @@ from types import SimpleNamespace
 import pytest
 
 from corgi.broker.objects.jobs import Jobs
-from corgi.broker.objects.requests import _answer
+from corgi.broker.service.driver import CoroutineDriver
+from corgi.broker.service.scopes import Scopes
 
 
 @pytest.mark.parametrize("branches", [0, 3])
 @pytest.mark.parametrize("is_deposed", [False, True])
-def test_request_gets_exactly_one_answer(branches, is_deposed) -> None:
-    turns, answers, closed = [], [], []
-    lead = SimpleNamespace(is_held=True)
-    jobs = Jobs(turns.append, lambda: lead.is_held)
-    steward = SimpleNamespace(claim=SimpleNamespace(jobs=jobs, group=SimpleNamespace(id=0)))
+def test_request_gets_an_answer(branches, is_deposed) -> None:
+    turns = []
+    closed = []
+    host = SimpleNamespace(later=turns.append, is_leading=True)
+    host.driver = CoroutineDriver(host.later, Scopes(host))
+    jobs = Jobs(host, lambda: host.is_leading)
 
-    def request():
+    async def branch():
+        await jobs.pause()
+
+    async def request():
         try:
-            yield from jobs.together([jobs.pause() for _ in range(branches)])
-            yield from jobs.pause()
+            await jobs.together([branch() for _ in range(branches)])
+            await jobs.pause()
         finally:
             closed.append(True)
         return "done"
 
-    _answer(steward, request(), answers.append)
+    answer = jobs.start(request())
     turns.pop()()
-    lead.is_held = not is_deposed
+    host.is_leading = not is_deposed
     while turns:
         turns.pop(0)()
 
-    (answer,) = answers
     assert closed == [True]
+    assert not host.driver.unfinished
     if is_deposed:
-        assert answer.code == "not-leader"
-        assert answer.retryable
+        assert answer.error.code == "not-leader"
     else:
-        assert answer == "done"
+        assert answer.result() == "done"

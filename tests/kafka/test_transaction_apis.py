@@ -11,7 +11,7 @@ from transactional_producer import COMMIT_OFFSETS, Producer
 
 from corgi.base import levels
 from corgi.base.command import CommandKind
-from corgi.base.errors import NOT_LEADER
+from corgi.base.errors import NOT_LEADER, CorgiError
 from corgi.base.ids import TopicId
 from corgi.broker.consumers.classic.commits import ClassicCommits
 from corgi.kafka.apis import describe_transactions, offset_fetch
@@ -163,8 +163,8 @@ def test_offset_is_unstable_until_its_transaction_ends(world: KafkaNode) -> None
 
 
 def test_moved_coordinator_marks_stable_offsets_as_unstable(world: KafkaNode, monkeypatch: pytest.MonkeyPatch) -> None:
-    def refuse(self, client, name, units, patience_s, done, *member):
-        done(NOT_LEADER, {})
+    async def refuse(*_):
+        raise CorgiError("not-leader")
 
     world.node.create("a", 1)
     monkeypatch.setattr(ClassicCommits, "fetch", refuse)
@@ -192,8 +192,8 @@ def test_a_moved_coordinator_is_reported_with_the_code_that_every_client_retries
     producer = Producer(world)
     assert producer.add_offsets("readers") == 0
 
-    def moved(_self, _session, _who, units, _patience_s, done):
-        done(dict.fromkeys(units, NOT_LEADER))
+    async def moved(_self, _session, _who, units, _patience_s):
+        return dict.fromkeys(units, NOT_LEADER)
 
     with monkeypatch.context() as patch:
         patch.setattr(ClassicCommits, "ownerships", moved)

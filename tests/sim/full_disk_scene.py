@@ -57,12 +57,6 @@ class FullScene(Scene):
         for _ in range(batches):
             self.until(lambda: self.try_write(node) == errors.OK)
 
-    def alter(self, node: int, config: dict[str, str | None]) -> list[tuple[int, str]]:
+    def alter(self, node: int, config: dict[str, str | None]) -> list[tuple]:
         """Request a change of the topic's settings. Return a list that will receive the response."""
-        told: list[tuple[int, str]] = []
-        services = self.cluster.process_of(NodeId(node)).node.services
-        message = AlterTopic("busy", 0, config)
-        self.call(
-            node, lambda: services.administration.alter(message, lambda error, text, _: told.append((error, text)))
-        )
-        return told
+        return self.administer(node, AlterTopic("busy", 0, config))

@@ -45,9 +45,7 @@ class Moves(FullScene):
         self.submit(self.cluster.up()[0], 0, CommandKind.DATA, body)
 
     def create(self, node: int, name: str, anchor: int = -1, **config: str):
-        told = []
-        message = CreateTopic(name, 1, config, anchor=anchor)
-        self.call(node, lambda: self.node(node).services.administration.create(message, lambda *a: told.append(a)))
+        told = self.administer(node, CreateTopic(name, 1, config, anchor=anchor))
         self.until(lambda: bool(told))
         return told[0]
 

@@ -15,7 +15,8 @@ from corgi.state.commands import encode_log_start
 from corgi.state.fingerprint import fingerprint
 from corgi.state.index import PartitionLog
 from corgi.state.outcomes import Outcome
-from corgi.wire.messages import CreateTopic, DeleteRecords
+from corgi.wire.messages import AlterTopic, CreateTopic, DeleteRecords
+from coroutines import administer
 
 GROUPS = 8
 BUSY = GroupId(3)
@@ -40,12 +41,9 @@ class Scene:
         self.cluster = Cluster(self.world, options)
         self.cluster.start_all()
         self.run(1.0)
-        done: list[int] = []
-        services = self.cluster.process_of(NodeId(1)).node.services
-        message = CreateTopic("busy", 1, config or {}, anchor=BUSY)
-        self.call(1, lambda: services.administration.create(message, lambda error, *_: done.append(error)))
-        self.until(lambda: bool(done))
-        assert done == [0]
+        replies = self.administer(1, CreateTopic("busy", 1, config or {}, anchor=BUSY))
+        self.until(lambda: bool(replies))
+        assert replies[0][0] == 0
         self.until(lambda: self.cluster.coverage["incarnations_acquired"] == 3)  # group 0 is idle from here on
         self.number = 0
 
@@ -62,6 +60,10 @@ class Scene:
         process = self.cluster.process_of(NodeId(node))
         assert process is not None
         process.call(call)
+
+    def administer(self, node: int, message: CreateTopic | AlterTopic) -> list[tuple]:
+        """Start a change of a topic. Return the list that receives the fields of the reply."""
+        return administer(self.cluster.process_of(NodeId(node)), message)
 
     def submit(self, node: int, group: GroupId, kind: CommandKind, body: bytes) -> None:
         """Submit a command and wait until it has been applied."""

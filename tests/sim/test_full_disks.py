@@ -70,11 +70,9 @@ def test_a_topic_that_is_deleted_frees_a_full_cluster_and_none_is_created_meanwh
     scene = full_scene()
     scene.write_until_full()
     scene.run(3.0)
-    told: list[int] = []
-    administration = scene.cluster.process_of(NodeId(1)).node.services.administration
-    scene.call(1, lambda: administration.create(CreateTopic("more", 1), lambda error, *_: told.append(error)))
+    told = scene.administer(1, CreateTopic("more", 1))
     scene.until(lambda: bool(told))
-    assert told == [errors.DISK_FULL]
+    assert told[0][0] == errors.DISK_FULL
 
 
 def test_one_full_disk_does_not_stop_the_cluster() -> None:

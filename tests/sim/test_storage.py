@@ -279,8 +279,17 @@ def test_retention_by_age_empties_a_quiet_partition() -> None:
     assert scene.stored(2) == [21]
 
 
+def create_lasting(scene: Scene) -> int:
+    """Create a topic without retention in the busy Paxos group, and return its ID."""
+    replies = scene.administer(1, CreateTopic("lasting", 1, {}, anchor=BUSY))
+    scene.until(lambda: bool(replies))
+    [(_, _, info)] = replies
+    return info.topic
+
+
 def test_small_values_are_moved_a_few_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
-    move, in_flight, topics = SegmentRewriter._move, [], []
+    move = SegmentRewriter._move
+    in_flight = []
 
     def counting(rewriter: SegmentRewriter, *place: int) -> None:
         move(rewriter, *place)
@@ -289,13 +298,9 @@ def test_small_values_are_moved_a_few_at_a_time(monkeypatch: pytest.MonkeyPatch)
     monkeypatch.setattr(SegmentRewriter, "_move", counting)
     monkeypatch.setattr(segment_rewriting, "IN_FLIGHT_VALUES", 3)
     scene = Scene(config={"retention_bytes": str(20 * 2048)})
-    create = scene.cluster.process_of(NodeId(1)).node.services.administration.create
-    scene.call(
-        1, lambda: create(CreateTopic("lasting", 1, {}, anchor=BUSY), lambda *told: topics.append(told[2].topic))
-    )
-    scene.until(lambda: bool(topics))
+    lasting = create_lasting(scene)
     for _ in range(12):
-        scene.submit(1, BUSY, CommandKind.DATA, encode_data([(topics[0], 0, encode_batch([(None, b"small", (), 1)]))]))
+        scene.submit(1, BUSY, CommandKind.DATA, encode_data([(lasting, 0, encode_batch([(None, b"small", (), 1)]))]))
     scene.write(1, 150, trim=False)
     scene.until(lambda: all(min(one.disk.segments) > 2 for one in scene.cluster.computers.values()))
     assert max(in_flight) == 3
@@ -304,12 +309,7 @@ def test_small_values_are_moved_a_few_at_a_time(monkeypatch: pytest.MonkeyPatch)
 def test_sparse_segments_are_rewritten_and_survive_a_restart() -> None:
     """A few long-lived batches among many short-lived ones outlast freed segments, restarts and snapshot installs."""
     scene = Scene(config={"retention_bytes": str(20 * 2048)})
-    done: list[object] = []
-    services = scene.cluster.process_of(NodeId(1)).node.services
-    message = CreateTopic("lasting", 1, {}, anchor=BUSY)
-    scene.call(1, lambda: services.administration.create(message, lambda *told: done.append(told[2].topic)))
-    scene.until(lambda: bool(done))
-    lasting = done[0]
+    lasting = create_lasting(scene)
     for number in range(12):
         batch = encode_batch([(None, b"lasting %d" % number, (), 1)])
         scene.submit(1, BUSY, CommandKind.DATA, encode_data([(lasting, 0, batch)]))

@@ -9,10 +9,13 @@ Both are decimal text, and stay on the message. If a header is repeated, the las
 from __future__ import annotations
 
 from collections.abc import Iterable
+from typing import TYPE_CHECKING
 
 from corgi.base.errors import CorgiError
 from corgi.base.records import Header
-from corgi.base.topic_settings import ParsedSettings
+
+if TYPE_CHECKING:  # the command line loads this module for its help, and the settings are slow to import
+    from corgi.base.topic_settings import ParsedSettings
 
 PRIORITY = "corgi-priority"
 EXPIRES_AT = "corgi-expires-at"

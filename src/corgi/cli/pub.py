@@ -16,7 +16,6 @@ from cyclopts import Parameter
 
 from corgi.base.errors import CorgiError
 from corgi.base.job_headers import check_job_options
-from corgi.base.topic_settings import ParsedSettings
 from corgi.cli.connection import ClusterOption, connected, run
 from corgi.cli.exit_codes import Exit
 from corgi.cli.input_csv import CsvFormat
@@ -141,12 +140,10 @@ def pub(
         async with connected(cluster, compression=compression) as mq:
             csv = None if key_column is None else CsvFormat(key_column, separator)
             if priority is not None or expires is not None:
-                check_job_options(
-                    topic,
-                    ParsedSettings.of((await mq.topics.describe(topic)).config),
-                    priority,
-                    expires=expires is not None,
-                )
+                from corgi.base.topic_settings import ParsedSettings
+
+                settings = ParsedSettings.of((await mq.topics.describe(topic)).config)
+                check_job_options(topic, settings, priority, expires=expires is not None)
             await publisher.run(mq, read_chunks(file, csv=csv))
 
     if file in STDIN and sys.stdin is not None and sys.stdin.isatty():

@@ -8,18 +8,18 @@ handlers, and those of the hot paths, finish with ``call.answer`` or ``call.answ
 from __future__ import annotations
 
 import struct
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any, Generic, Protocol, TypeVar
 
 from corgi.auth.access import CLUSTER_NAME, OPERATIONS, Kind, Operation
 from corgi.base.command import Buffer
-from corgi.base.errors import CorgiError, InvariantError, error_from_number
+from corgi.base.errors import CorgiError, error_from_number
 from corgi.base.ports import ClientSession, Message
 from corgi.broker.access.authority import Caller
+from corgi.broker.service import waits
 from corgi.broker.service.futures import Future
 from corgi.broker.service.scopes import is_refusal
-from corgi.broker.service.steps import for_client
 from corgi.kafka.acls import REFUSALS
 from corgi.kafka.codec import Body, read_body, write_body
 from corgi.kafka.context import KafkaContext
@@ -93,7 +93,7 @@ class Api(Generic[R]):
     versions: tuple[int, int]
     flexible: int
     read: Callable[[Reader, int], R]
-    handle: Callable[[Call[R]], Awaitable[Body] | None]
+    handle: Callable[[Call[R]], Awaitable[Body | bytes] | None]
     floor: int | None = None
     plain_header: bool = False
     quiet: Callable[[R], bool] | None = None
@@ -196,16 +196,19 @@ class Call(Generic[R]):
             self.ask(message, lambda response, _payload: reply.resolve(response))
             return await reply
 
-    async def answer_from(self, handler: Awaitable[Body]) -> None:
-        """Respond with the result of a handler that is a coroutine."""
+    async def answer_from(self, handler: Awaitable[Body | bytes]) -> None:
+        """Respond with the result of a handler that is a coroutine: a body, or its encoding."""
         try:
             response = await handler
         except CorgiError as error:
             if not is_refusal(error):
                 raise
             self.close(error)
-        else:
+            return
+        if isinstance(response, Body):
             self.answer(response)
+        else:
+            self.answer_bytes((response,), len(response))
 
     def answer(self, body: Body) -> None:
         """Respond, after the responses to earlier requests. Only the first call has an effect."""
@@ -226,37 +229,23 @@ class Call(Generic[R]):
             self.buffers = [head, *buffers]
         self.session.answered(self)
 
-    def in_steps(self, things: Iterable[T], do: Callable[[T], int | None], then: Callable[[], None]) -> None:
-        """Run ``broker.service.steps.for_client``: at once for a few items, otherwise over several iterations."""
-        self.context.node.steps.run(self._steps(things, do, then))
+    async def for_each(self, items: Iterable[T], do: Callable[[T], int | None]) -> None:
+        """Call ``do`` for each item, in steps. The coroutine stops if the client disconnects."""
+        await waits.for_each(self.context.node, self.session, items, do)
 
-    def _steps(self, things: Iterable[T], do: Callable[[T], int | None], then: Callable[[], None]) -> Iterator[None]:
-        try:
-            yield from for_client(self.session, things, do, then)
-        except InvariantError:
-            raise
-        except CorgiError as error:
-            self.close(error)
-
-    def when_leaders_alive(self, then: Callable[[], None]) -> None:
-        """Call ``then`` once the known leaders have proved to be alive, or at once if they just did for this client."""
+    async def check_leaders(self) -> None:
+        """Wait until the known leaders have proved to be alive, unless they just did for this client."""
         context = self.context
-
-        def confirmed() -> None:
-            self.session.leaders_checked_at = context.node.clock.now()
-            try:
-                then()
-            except InvariantError:
-                raise
-            except CorgiError as error:
-                self.close(error)
-
-        if context.node.clock.now() - self.session.leaders_checked_at < LIVENESS_VALID_S:
-            then()
-        else:
-            alive = context.alive()
-            leaders = {context.lead(group.id, alive).leader for group in context.node.groups}
-            context.services.liveness.wait(self.session, leaders & alive, context.node.scopes.bind(confirmed))
+        node = context.node
+        if node.clock.now() - self.session.leaders_checked_at < LIVENESS_VALID_S:
+            return
+        alive = context.alive()
+        leaders = {context.lead(group.id, alive).leader for group in node.groups}
+        checked: Future[None] = Future()
+        with node.driver.while_connected(self.session):
+            context.services.liveness.wait(self.session, leaders & alive, checked.finish)
+            await checked
+        self.session.leaders_checked_at = node.clock.now()
 
     def close(self, error: CorgiError) -> None:
         """Close the connection, for errors that the protocol has no response for."""

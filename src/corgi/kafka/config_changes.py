@@ -3,17 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from dataclasses import dataclass
 
 from corgi.auth.access import CLUSTER_NAME, Kind, Operation
 from corgi.base.errors import CorgiError
-from corgi.base.ports import Message
 from corgi.broker.consumers.records import check_group_name
+from corgi.broker.service import waits
 from corgi.broker.service.group_settings import SETTINGS, check_setting
 from corgi.kafka.api import AnyCall
 from corgi.kafka.broker_config import CLUSTER_KEYS, cluster_changes
 from corgi.kafka.codec import Body, Int8, Int16, Int32
 from corgi.kafka.errors import Code, code_of, group_config_code_of
-from corgi.kafka.results import ResultCollector, failure_of, repeated, too_many, with_topics
+from corgi.kafka.results import confirm_topics, failure_of, repeated, results_of, too_many
 from corgi.state.settings import check_copy_change
 from corgi.state.topics import Topic
 from corgi.wire.messages import AlterTopic
@@ -37,121 +38,101 @@ class Response(Body, frozen=True):
     results: tuple[Result, ...]
 
 
-def change(
+async def change(
     call: AnyCall,
     resources: list[tuple[int, str]],
     settings: Callable[[int, Topic], Settings],
     named: Callable[[int, Iterable[str]], Settings],
     *,
     validate_only: bool,
-) -> None:
+) -> Response:
     """Change the configuration of each (type, name) resource.
 
     ``settings`` returns the changes for a topic given the resource's index. ``named`` returns those for a group or a
     broker, given also the keys that it has. Both raise CorgiError "invalid-argument" for an invalid change.
     """
-    with_topics(call, lambda error: _Changes(call, resources, settings, named, validate_only).begin(error))
+    if (excess := too_many(len(resources))) is not None:
+        return Response(0, tuple([Result(Code.POLICY_VIOLATION, excess.message, *resource) for resource in resources]))
+    unconfirmed = await confirm_topics(call)
+    changes = _Changes(call, resources, settings, named, validate_only, unconfirmed, repeated(resources))
+    return Response(0, await results_of(call, range(len(resources)), changes.apply))
 
 
+@dataclass(slots=True)
 class _Changes:
-    def __init__(
-        self,
-        call: AnyCall,
-        resources: list[tuple[int, str]],
-        settings: Callable[[int, Topic], Settings],
-        named: Callable[[int, Iterable[str]], Settings],
-        validate_only: bool,
-    ) -> None:
-        self._named = named
-        self._call = call
-        self._resources = resources
-        self._settings = settings
-        self._validate_only = validate_only
-        self._several: ResultCollector[Result] = ResultCollector(
-            len(resources), lambda results: call.answer(Response(0, results))
-        )
+    """One request. ``unconfirmed`` is the error of its barrier, and ``twice`` has the resources that it repeats."""
 
-    def begin(self, unconfirmed: int) -> None:
-        excess = too_many(len(self._resources))
-        twice = repeated(self._resources)
-        for i, (kind, name) in enumerate(self._resources):
-            if excess is not None:
-                self._set_result(i, Code.POLICY_VIOLATION, excess.message)
-            elif (kind, name) in twice:
-                self._set_result(i, Code.INVALID_REQUEST, "the request names this resource twice")
-            elif refused := self._refusal(kind, name):
-                self._set_result(i, refused, "you may not alter this configuration")
-            elif kind == BROKER:
-                self._change_cluster(i, name)
-            elif kind == GROUP:
-                self._change_group(i, name)
-            elif kind != TOPIC:
-                self._set_result(i, Code.INVALID_REQUEST, f"resources of type {kind} have no configuration in Corgi")
-            elif unconfirmed:
-                self._set_result(i, code_of(unconfirmed), "the topics could not be confirmed")
-            else:
-                self._change(i, name)
-        self._several.started()
+    call: AnyCall
+    resources: list[tuple[int, str]]
+    settings: Callable[[int, Topic], Settings]
+    named: Callable[[int, Iterable[str]], Settings]
+    validate_only: bool
+    unconfirmed: int
+    twice: set[object]
+
+    async def apply(self, i: int) -> Result:
+        kind, name = self.resources[i]
+        code, why = await self._change(i, kind, name)
+        return Result(code, why or None, kind, name)
+
+    async def _change(self, i: int, kind: int, name: str) -> tuple[Code, str]:
+        if (kind, name) in self.twice:
+            return Code.INVALID_REQUEST, "the request names this resource twice"
+        if refused := self._refusal(kind, name):
+            return refused, "you may not alter this configuration"
+        if kind == BROKER:
+            return await self._change_cluster(i, name)
+        if kind == GROUP:
+            return await self._change_group(i, name)
+        if kind != TOPIC:
+            return Code.INVALID_REQUEST, f"resources of type {kind} have no configuration in Corgi"
+        if self.unconfirmed:
+            return code_of(self.unconfirmed), "the topics could not be confirmed"
+        return await self._change_topic(i, name)
 
     def _refusal(self, kind: int, name: str) -> Code:
         if kind == BROKER:
-            return self._call.refusal(Operation.ALTER_CONFIGS, Kind.CLUSTER, CLUSTER_NAME)
+            return self.call.refusal(Operation.ALTER_CONFIGS, Kind.CLUSTER, CLUSTER_NAME)
         if kind == GROUP:
-            return self._call.refusal(Operation.ALTER_CONFIGS, Kind.GROUP, name)
-        return self._call.refusal(Operation.ALTER_CONFIGS, Kind.TOPIC, name) if kind == TOPIC else Code.NONE
+            return self.call.refusal(Operation.ALTER_CONFIGS, Kind.GROUP, name)
+        return self.call.refusal(Operation.ALTER_CONFIGS, Kind.TOPIC, name) if kind == TOPIC else Code.NONE
 
-    def _change_cluster(self, i: int, broker: str) -> None:
+    async def _change_cluster(self, i: int, broker: str) -> tuple[Code, str]:
         try:
-            changes = cluster_changes(broker, self._named(i, CLUSTER_KEYS))
+            changes = cluster_changes(broker, self.named(i, CLUSTER_KEYS))
         except CorgiError as error:
-            self._set_result(i, Code.INVALID_CONFIG, error.message)
-            return
-        if self._validate_only:
-            self._set_result(i, Code.NONE, "")
-        else:
-            self._call.ask(
-                ConfigureCluster(changes, TIMEOUT_MS), lambda reply, _: self._set_result(i, *failure_of(reply))
-            )
+            return Code.INVALID_CONFIG, error.message
+        if self.validate_only:
+            return Code.NONE, ""
+        return failure_of(await self.call.reply_to(ConfigureCluster(changes, TIMEOUT_MS)))
 
-    def _change_group(self, i: int, name: str) -> None:
+    async def _change_group(self, i: int, name: str) -> tuple[Code, str]:
         try:
             check_group_name(name)
         except CorgiError as error:
-            self._set_result(i, Code.INVALID_GROUP_ID, error.message)
-            return
+            return Code.INVALID_GROUP_ID, error.message
         try:
-            changes = self._named(i, SETTINGS)
+            changes = self.named(i, SETTINGS)
             for key, value in changes.items():
                 check_setting(key, SETTINGS[key].default if value is None and key in SETTINGS else value or "")
         except CorgiError as error:
-            self._set_result(i, Code.INVALID_CONFIG, error.message)
-            return
+            return Code.INVALID_CONFIG, error.message
+        configs = self.call.context.services.group_configs
+        failure = await waits.failure_of(configs.configure(name, changes, validate_only=self.validate_only))
+        if failure is None:
+            return Code.NONE, ""
+        return group_config_code_of(failure.kind.number), failure.message
 
-        def done(error: int, text: str) -> None:
-            self._set_result(i, group_config_code_of(error), text)
-
-        self._call.context.services.group_configs.configure(name, changes, done, validate_only=self._validate_only)
-
-    def _change(self, i: int, name: str) -> None:
-        topic = self._call.context.topic(name)
+    async def _change_topic(self, i: int, name: str) -> tuple[Code, str]:
+        topic = self.call.context.topic(name)
         if topic is None:
-            self._set_result(i, Code.UNKNOWN_TOPIC_OR_PARTITION, f"there is no topic {name!r}")
-            return
+            return Code.UNKNOWN_TOPIC_OR_PARTITION, f"there is no topic {name!r}"
         try:
-            settings = self._settings(i, topic)
+            settings = self.settings(i, topic)
             check_copy_change(name, topic.config, settings, grows=False)
         except CorgiError as error:
             code = Code.POLICY_VIOLATION if error.code == "topic-mirrored" else Code.INVALID_CONFIG
-            self._set_result(i, code, error.message)
-            return
-        if self._validate_only or all(topic.config.get(key) == value for key, value in settings.items()):
-            self._set_result(i, Code.NONE, "")
-            return
-
-        def altered(reply: Message, _payload: object) -> None:
-            self._set_result(i, *failure_of(reply))
-
-        self._call.ask(AlterTopic(name, config=settings, timeout_ms=TIMEOUT_MS), altered)
-
-    def _set_result(self, i: int, code: Code, why: str) -> None:
-        self._several.set(i, Result(code, why or None, *self._resources[i]))
+            return code, error.message
+        if self.validate_only or all(topic.config.get(key) == value for key, value in settings.items()):
+            return Code.NONE, ""
+        return failure_of(await self.call.reply_to(AlterTopic(name, config=settings, timeout_ms=TIMEOUT_MS)))

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from functools import partial
-from typing import Generic, TypeVar
+from collections.abc import Callable, Coroutine, Iterable, Sequence
+from typing import Any, TypeVar
 
 from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId
 from corgi.base.ports import Message
+from corgi.broker.service import waits
+from corgi.broker.service.futures import Future, all_done
+from corgi.broker.service.steps import in_steps
 from corgi.kafka.api import AnyCall, error_of
 from corgi.kafka.errors import Code, code_of
 from corgi.wire.messages import TopicReply
@@ -18,33 +20,38 @@ META = GroupId(0)
 CONFIRM_S = 10.0
 TIMEOUT_MS_MAX = 600_000
 RESOURCES_MAX = 10_000  # resources in one admin request
+RESOURCE_COST = 4  # starting the work for one counts as this many items of a step
 
+T = TypeVar("T")
 R = TypeVar("R")
 
 
-class ResultCollector(Generic[R]):
-    """Collects results by index, and calls ``done`` once with all of them after ``started``."""
+async def results_of(
+    call: AnyCall,
+    resources: Iterable[T],
+    compute: Callable[[T], Coroutine[Any, None, R]],
+    failed: Callable[[T, CorgiError], R] | None = None,
+) -> tuple[R, ...]:
+    """Run ``compute`` for all resources concurrently, and return the results in order.
 
-    __slots__ = ("_done", "_results", "_waiting")
+    ``failed`` makes the result for a CorgiError. Without it, the error is raised.
+    """
+    node = call.context.node
+    started: list[tuple[T, Future[R]]] = []
 
-    def __init__(self, count: int, done: Callable[[tuple[R, ...]], None]) -> None:
-        self._results: list[R | None] = [None] * count
-        self._waiting = count + 1
-        self._done = done
+    def start(resource: T) -> int:
+        started.append((resource, node.driver.start(compute(resource))))
+        return RESOURCE_COST
 
-    def set(self, i: int, result: R) -> None:
-        assert self._results[i] is None, "one result each"
-        self._results[i] = result
-        self._ended()
-
-    def started(self) -> None:
-        """Signal that all operations have been started."""
-        self._ended()
-
-    def _ended(self) -> None:
-        self._waiting -= 1
-        if not self._waiting:
-            self._done(tuple([result for result in self._results if result is not None]))
+    await waits.stepwise(node, in_steps(resources, start))
+    await waits.failure_of(all_done([future for _, future in started if not future.done]))
+    results = []
+    for resource, future in started:
+        if failed is not None and isinstance(future.error, CorgiError):
+            results.append(failed(resource, future.error))
+        else:
+            results.append(future.result())
+    return tuple(results)
 
 
 def timeout_of(timeout_ms: int) -> int:
@@ -52,13 +59,10 @@ def timeout_of(timeout_ms: int) -> int:
     return min(max(timeout_ms, 1), TIMEOUT_MS_MAX)
 
 
-def with_topics(call: AnyCall, then: Callable[[int], None]) -> None:
-    """Call ``then`` with 0 once this node knows all topics created before the request, or with an error number."""
-
-    def confirmed(errors: dict[GroupId, int]) -> None:
-        then(errors.get(META, 0))
-
-    call.context.services.barriers.confirm(call.session, (META,), CONFIRM_S, confirmed)
+async def confirm_topics(call: AnyCall, timeout_s: float = CONFIRM_S) -> int:
+    """Return 0 once this node knows all topics created before the request, or an error number."""
+    errors = await call.context.services.barriers.passed(call.session, (META,), timeout_s)
+    return errors.get(META, 0)
 
 
 def failure_of(reply: Message) -> tuple[Code, str]:
@@ -82,23 +86,3 @@ def repeated(names: Sequence[object]) -> set[object]:
     """Return the names that occur more than once."""
     seen: set[object] = set()
     return {name for name in names if name in seen or seen.add(name)}  # type: ignore[func-returns-value]
-
-
-def with_each(
-    names: Sequence[str],
-    ask: Callable[[str, Callable[[R], None]], None],
-    refuse: Callable[[str, str], R],
-    done: Callable[[tuple[R, ...]], None],
-) -> None:
-    """Call ``ask`` for each name, then ``done`` with all results.
-
-    ``refuse`` makes the results if there are too many.
-    """
-    collector: ResultCollector[R] = ResultCollector(len(names), done)
-    excess = too_many(len(names))
-    for place, name in enumerate(names):
-        if excess is not None:
-            collector.set(place, refuse(name, excess.message))
-        else:
-            ask(name, partial(collector.set, place))
-    collector.started()

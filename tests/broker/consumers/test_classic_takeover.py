@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Any
 
 import pytest
@@ -18,6 +19,7 @@ from corgi.broker.consumers.protocol import encode_assignment, encode_subscripti
 from corgi.state.coordinators import kept_in
 from corgi.wire import group_messages as g
 from corgi.wire import messages as m
+from coroutines import start, without_error
 from fake_connection import Connection
 from memory_cluster import Cluster
 
@@ -68,20 +70,27 @@ class ClassicFixture:
         request = Join(
             member, instance, "c", "/h", 5_000, 10_000, "consumer", (("range", encode_subscription(["t"])),), takes_ids
         )
-        self.cluster.nodes[self.home].services.classic.join(self.client, group, request, answers.append)
+        node = self.cluster.nodes[self.home]
+        start(
+            node,
+            node.services.classic.join(self.client, group, request),
+            answers.append,
+            partial(Joined, member=member),
+        )
         return answers
 
     def ask_sync(self, member: str, generation: int, shares: dict[str, list[int]]) -> list[Synced]:
         answers: list[Synced] = []
         given = {name: encode_assignment([("t", number) for number in numbers]) for name, numbers in shares.items()}
         request = Sync(member, "", generation, "consumer", "range", given)
-        self.cluster.nodes[self.home].services.classic.sync(self.client, GROUP, request, answers.append)
+        node = self.cluster.nodes[self.home]
+        start(node, node.services.classic.sync(self.client, GROUP, request), answers.append, Synced)
         return answers
 
     def beat(self, member: str, generation: int) -> str:
         answers: list[int] = []
-        classic = self.cluster.nodes[self.home].services.classic
-        classic.heartbeat(self.client, GROUP, (member, ""), generation, answers.append)
+        node = self.cluster.nodes[self.home]
+        start(node, node.services.classic.heartbeat(self.client, GROUP, (member, ""), generation), answers.append)
         return code(self.wait(answers))
 
     def stable(self) -> tuple[str, str, int]:
@@ -101,16 +110,17 @@ class ClassicFixture:
         *, at: NodeId | None = None,
     ) -> str:  # fmt: skip
         answers: list[list[int]] = []
-        commits = self.cluster.nodes[at or self.home].services.classic_commits
+        node = self.cluster.nodes[at or self.home]
         entry = Entry(self.topic, partition, offset, epoch, metadata)
-        commits.commit(self.client, Committer(GROUP, member, "", generation), [entry], 3.0, answers.append)
+        who = Committer(GROUP, member, "", generation)
+        start(node, node.services.classic_commits.commit(self.client, who, [entry], 3.0), answers.append)
         return code(self.wait(answers)[0])
 
     def fetch(self) -> dict[int, Found]:
         answers: list[Any] = []
-        self.cluster.nodes[self.home].services.classic_commits.fetch(
-            self.client, GROUP, None, 3.0, lambda error, found: answers.append((error, found))
-        )
+        node = self.cluster.nodes[self.home]
+        fetching = node.services.classic_commits.fetch(self.client, GROUP, None, 3.0)
+        start(node, without_error(fetching), answers.append, lambda error: (error, {}))
         error, found = self.wait(answers)
         assert not error, code(error)
         return {partition: one for (_, partition), one in found.items()}
@@ -216,9 +226,8 @@ def test_topic_deleted_during_a_commit_is_reported(world: ClassicFixture) -> Non
     held = Entry(world.topic, 0, 1, -1, "")
     claimed = [Entry(other, number, 0, -1, "") for number in range(4)]
     node.client_request(world.client, 0, m.DeleteTopic("t"), memoryview(b""))
-    node.services.classic_commits.commit(
-        world.client, Committer(GROUP, leader, "", generation), [held, *claimed], 3.0, answers.append
-    )
+    who = Committer(GROUP, leader, "", generation)
+    start(node, node.services.classic_commits.commit(world.client, who, [held, *claimed], 3.0), answers.append)
     assert [code(error) for error in world.wait(answers)] == ["unknown-topic", "", "", "", ""]
 
 
@@ -276,9 +285,10 @@ def test_deposed_coordinator_commits_nothing(world: ClassicFixture) -> None:
             world.cluster.partition(old, other)
     answers: list[list[int]] = []
     commits = world.cluster.nodes[old].services.classic_commits
-    commits.commit(
-        world.client, Committer(GROUP, leader, "", generation), [Entry(world.topic, 0, 9, -1, "")], 30.0, answers.append
+    commit = commits.commit(
+        world.client, Committer(GROUP, leader, "", generation), [Entry(world.topic, 0, 9, -1, "")], 30.0
     )
+    start(world.cluster.nodes[old], commit, answers.append)
     world.cluster.nodes[old].flush()
     node = next(number for number in world.cluster.members if number != old)
     for group in range(4):

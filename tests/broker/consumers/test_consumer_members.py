@@ -16,7 +16,7 @@ from corgi.base.command import CommandKind, encode_data
 from corgi.base.errors import BY_NUMBER
 from corgi.base.ids import NodeId
 from corgi.base.records import encode_batch
-from corgi.broker.consumers.classic.commits import Committer, Entry, Found
+from corgi.broker.consumers.classic.commits import Committer, Entry
 from corgi.broker.consumers.classic.member import Join, Joined
 from corgi.broker.consumers.consumer_members import (
     INTERVAL_MS,
@@ -28,7 +28,9 @@ from corgi.broker.consumers.consumer_members import (
     ConsumerHeartbeatResult,
 )
 from corgi.broker.service.fence import Unfenced
+from corgi.broker.service.futures import Future
 from corgi.wire import group_messages as g
+from coroutines import start, without_error
 from effort import cases
 from fake_connection import Connection
 
@@ -121,31 +123,38 @@ class KafkaMember:
     def commit(self, partition: int, epoch: int | None = None) -> str:
         who = Committer(GROUP, self.name, self.instance or "", self.epoch if epoch is None else epoch)
         entry = Entry(self.world.topic, partition, max(self.held.get(partition, 0), 0), -1, "")
-        errors = self._at_coordinator(
-            lambda node, done: self.world.cluster.nodes[node].services.classic_commits.commit(
-                self._connection(node), who, [entry], 2.0, done
-            )
-        )
+
+        def commit(number: NodeId, done: Any) -> None:
+            node = self.world.cluster.nodes[number]
+            start(node, node.services.classic_commits.commit(self._connection(number), who, [entry], 2.0), done)
+
+        errors = self._at_coordinator(commit)
         return code(errors[0]) if errors else "timeout"
 
     def committed(self, partition: int) -> int:
         """Return the committed offset, or -1 if there is none or no coordinator responds."""
         unit = self.world.topic, partition
 
-        def fetch(node: NodeId, done: Any) -> None:
-            def told(error: int, found: dict[Any, Found]) -> None:
-                done((error, found))
-
-            commits = self.world.cluster.nodes[node].services.classic_commits
-            commits.fetch(self._connection(node), GROUP, [unit], 2.0, told, self.name, self.epoch)
+        def fetch(number: NodeId, done: Any) -> None:
+            node = self.world.cluster.nodes[number]
+            commits = node.services.classic_commits
+            fetching = commits.fetch(self._connection(number), GROUP, [unit], 2.0, self.name, self.epoch)
+            start(node, without_error(fetching), done, lambda error: (error, {}))
 
         told = self._at_coordinator(fetch)
         return told[1][unit].offset if told and unit in told[1] else -1
 
     def _heartbeat(self, node: NodeId, beat: ConsumerHeartbeat, done: Any) -> None:
         connection = self._connection(node)
-        members = self.world.cluster.nodes[node].services.consumer_members
-        members.heartbeat(connection, GROUP, beat, connection.ask, done)
+        coordinator = self.world.cluster.nodes[node]
+
+        async def ask(message: Any) -> Any:
+            reply = Future()
+            connection.ask(message, reply.resolve)
+            return await reply
+
+        heartbeat = coordinator.services.consumer_members.heartbeat(connection, GROUP, beat, ask)
+        start(coordinator, heartbeat, done, ConsumerHeartbeatResult)
 
     def _connection(self, node: NodeId) -> Any:
         return self.connections.setdefault(node, Asking(self.world, node))
@@ -306,11 +315,9 @@ def test_kinds_do_not_mix_but_an_empty_group_may_change_its_kind(world: Consumer
 
 def _join(world: ConsumerFixture, node: NodeId, done: Any) -> None:
     request = Join("", "", "client", "host", 6_000, 6_000, "consumer", (("range", b""),), takes_ids=False)
-
-    def told(joined: Joined) -> None:
-        done(joined)
-
-    world.cluster.nodes[node].services.classic.join(Asking(world, node), GROUP, request, told)
+    coordinator = world.cluster.nodes[node]
+    joining = coordinator.services.classic.join(Asking(world, node), GROUP, request)
+    start(coordinator, joining, done, lambda error: Joined(error, ""))
 
 
 @pytest.mark.parametrize("seed", range(cases(4)))

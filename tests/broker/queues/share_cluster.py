@@ -16,6 +16,7 @@ from corgi.broker.queues.shares.sessions import (
 )
 from corgi.state.settled import Settled, SettledKey
 from corgi.wire.messages import CreateTopic, Produce
+from coroutines import start
 from fake_connection import Connection
 from memory_cluster import Cluster
 
@@ -104,8 +105,8 @@ class ShareCluster(Cluster):
     def configure(self, settings: dict[str, str | None], group: str = "app") -> str:
         """Change a group's settings; return the error code, if any."""
         errors: list[int] = []
-        configs = self.nodes[self.leader()].services.group_configs
-        configs.configure(group, settings, lambda error, _: errors.append(error))
+        node = self.nodes[self.leader()]
+        start(node, node.services.group_configs.configure(group, settings), errors.append)
         self.run(0.1)
         return BY_NUMBER[errors[0]].code if errors[0] else ""
 

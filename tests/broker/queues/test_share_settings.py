@@ -14,6 +14,8 @@ from corgi.broker.queues.shares.acquisition import response_limit
 from corgi.broker.queues.shares.sessions import ACCEPT, REJECT, RENEW, Acknowledgements, RequestedPartition
 from corgi.broker.queues.storage.reading import Picked
 from corgi.broker.service.group_settings import ATTEMPTS, LOCKS_MAX, RENEW_ENABLED, START
+from corgi.broker.service.waits import error_number_of
+from coroutines import start
 
 
 def world_with(count: int, **settings: str) -> ShareCluster:
@@ -154,7 +156,7 @@ def test_a_change_waits_for_a_new_cluster_to_reach_its_feature_level(monkeypatch
     node, errors = world.nodes[world.leader()], list[int]()
     with monkeypatch.context() as patched:
         patched.setattr(node.groups[0].machine, "level", Level(2))
-        node.services.group_configs.configure("app", {LOCKS_MAX: "5"}, lambda error, _: errors.append(error))
+        start(node, error_number_of(node.services.group_configs.configure("app", {LOCKS_MAX: "5"})), errors.append)
         world.run(0.2)
         assert errors == []
     world.run(0.2)

@@ -7,6 +7,7 @@ import pytest
 from corgi.base.errors import TIMEOUT, CorgiError, InvariantError
 from corgi.broker.service.driver import CoroutineDriver
 from corgi.broker.service.futures import Future, all_done
+from corgi.broker.service.limiter import Limiter
 from corgi.broker.service.replies import WithPayload, answer, failure_reply
 from corgi.broker.service.scopes import NODE, Kind, Scope, Scopes, Subject
 from corgi.broker.service.shared_operations import SharedOperations
@@ -56,6 +57,9 @@ class Host:
         future = self.driver.start(coroutine)
         self.scopes.current = NODE
         return future
+
+    def later(self, call):
+        self.calls.append(call)
 
     def end_iteration(self):
         calls = self.calls[:]
@@ -301,3 +305,32 @@ def test_polling_ends_with_its_condition_or_its_deadline(host):
     host.time = 1.0
     sleeps.advance(host.time)
     assert never_met.done
+
+
+def test_event_ends_a_sleep_early(host):
+    event = Sleeps(host).at_most(Future(), 10.0)
+    routine = host.start(host.wait(event))
+    event.finish()
+    assert routine.done
+
+
+@pytest.mark.parametrize("stopped", ["while waiting", "when chosen"])
+def test_stopped_coroutine_passes_on_its_turn_in_a_limiter(host, stopped):
+    limiter = Limiter(host, 1)
+    future = Future()
+
+    async def enter(name):
+        async with limiter:
+            host.events.append(name)
+            await future
+
+    _, second, third = [host.start(enter(name)) for name in ("first", "second", "third")]
+    if stopped == "while waiting":
+        second.stop()
+    future.finish()
+    second.stop()
+    assert host.events == ["first"]
+    host.end_iteration()
+    assert host.events == ["first", "third"]
+    assert third.done
+    assert host.start(enter("fourth")).done

@@ -5,10 +5,14 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
+from msgspec.structs import astuple
+
 from corgi.base import errors
 from corgi.base.command import Buffer, CommandKind, encode_command, encode_value
 from corgi.base.ids import FIRST_USER_TOPIC, GroupId, NodeId, Slot, make_origin
+from corgi.broker.service.driver import CoroutineDriver
 from corgi.broker.service.scopes import Scopes
+from corgi.broker.service.sleeps import Sleeps
 from corgi.broker.topics.administration import Administration
 from corgi.state.machine import Machine, Outcome
 from corgi.wire.messages import AlterTopic, CreateTopic, DeleteTopic, TopicInfo
@@ -72,7 +76,10 @@ class Node:
         self.waiting: dict[tuple[int, int], Submitted] = {}
         self.frozen: set[int] = set()  # groups whose chosen values this node does not apply
         self.scopes = Scopes(self)
-        self.administration = Administration(self, None)  # type: ignore[arg-type] # all groups are local
+        self.driver = CoroutineDriver(lambda call: call(), self.scopes)
+        self.sleeps = Sleeps(self)
+        self.administration = Administration(self, None, self.sleeps)  # type: ignore[arg-type] # all groups are local
+        self.services = (self.administration, self.sleeps)
 
     def submit(
         self,
@@ -143,7 +150,7 @@ class AdministrationFixture:
 
     def due(self) -> bool:
         """Advance time to the next deadline. Return False if there is none."""
-        deadlines = [node.administration.next_deadline() for node in self.nodes]
+        deadlines = [service.next_deadline() for node in self.nodes for service in node.services]
         deadlines += [submitted.deadline for submitted in self.submitted]
         times = [deadline for deadline in deadlines if deadline is not None]
         if not times:
@@ -158,7 +165,8 @@ class AdministrationFixture:
             submitted.node.waiting.pop((submitted.group, submitted.counter))
             submitted.fail(errors.TIMEOUT)
         for node in self.nodes:
-            node.administration.advance(self.clock.seconds)
+            for service in node.services:
+                service.advance(self.clock.seconds)
 
     def settle(self, seconds: float = 1.0) -> None:
         """Run both nodes for ``seconds`` of virtual time."""
@@ -166,7 +174,7 @@ class AdministrationFixture:
         for _ in range(10_000):
             while self.turn():
                 pass
-            deadlines = [node.administration.next_deadline() for node in self.nodes]
+            deadlines = [service.next_deadline() for node in self.nodes for service in node.services]
             times = [deadline for deadline in deadlines if deadline is not None and deadline <= end]
             self.clock.seconds = max(self.clock.seconds, min(times)) if times else end
             self.tick()
@@ -223,10 +231,7 @@ class Answers:
 
 def ask(node: Node, message: CreateTopic | AlterTopic | DeleteTopic) -> Answers:
     answers = Answers()
-    if isinstance(message, CreateTopic):
-        node.administration.create(message, answers)
-    elif isinstance(message, AlterTopic):
-        node.administration.alter(message, answers)
-    else:
-        node.administration.delete(message, answers)
+    operations = {CreateTopic: "create", AlterTopic: "alter", DeleteTopic: "delete"}
+    request = node.driver.start(getattr(node.administration, operations[type(message)])(message))
+    request.when_done(lambda _: answers(*astuple(request.result())))
     return answers

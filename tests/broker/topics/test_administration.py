@@ -247,7 +247,7 @@ def test_nothing_is_kept_of_deleted_topics(world: AdministrationFixture) -> None
         world.settle()
     for node in world.nodes:
         assert node.administration._infos == {}
-        assert node.administration._waiting == {}
+        assert node.administration._propagation._changes == {}
         assert not any(group.machine.held for group in node.groups)
 
 

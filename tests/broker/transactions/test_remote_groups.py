@@ -131,7 +131,7 @@ def test_setting_and_cancelling_a_timer_may_be_repeated(world: DrainedFixture) -
 def test_settings_of_a_share_group_are_followed(world: DrainedFixture) -> None:
     groups = world.node.services.group_configs
     for attempts in (7, 9):
-        groups.configure("app", {ATTEMPTS: str(attempts)}, lambda *_: None)
+        world.node.driver.spawn(groups.configure("app", {ATTEMPTS: str(attempts)}))
         world.cluster.run(1.1, step=0.02)
         groups.share_settings("app")
         world.cluster.run(0.05)

@@ -22,12 +22,13 @@ from corgi.broker.backup.coordinator import CutCoordinator
 from corgi.broker.backup.exports import Export, Exports, Found
 from corgi.broker.groups.context import NodeContext
 from corgi.broker.replication.submitter import Submitter
-from corgi.broker.service.all_of import AllOf
 from corgi.broker.service.bounds import timeout_s
 from corgi.broker.service.fence import Unfenced
+from corgi.broker.service.futures import Future, all_done
 from corgi.broker.service.peer_handlers import PeerHandlers
 from corgi.broker.service.service import Service
 from corgi.paxos.messages import CutReply, CutRequest
+from corgi.state.outcomes import Outcome
 from corgi.wire.backup_messages import (
     CutAccess,
     ReadCut,
@@ -169,20 +170,24 @@ class Backups(Service):
         feature=Feature(levels.BACKUPS, "backups"),
         audit=lambda *_: ("resume-restored", "", ""),
     )
-    def _resume(self, client: ClientSession, correlation: int, message: ResumeRestored) -> None:
-        def done(error: int, text: str) -> None:
-            if not client.closed:
-                client.reply(correlation, ResumeRestoredReply(error, text))
-
-        groups = self._ctx.options.durable
-        outcomes, patience_s = AllOf(len(groups), done), timeout_s(message.timeout_ms)
-        for group in groups:
+    async def _resume(self, client: ClientSession, message: ResumeRestored) -> ResumeRestoredReply:
+        patience_s = timeout_s(message.timeout_ms)
+        commands = []
+        for group in self._ctx.options.durable:
+            command: Future[None] = Future()
+            commands.append(command)
             self._submitter.submit(
                 group,
                 CommandKind.RESUME,
                 b"",
-                outcomes.ended,
+                partial(_finish, command),
                 timeout_s=patience_s,
                 frees_space=True,
                 fence=Unfenced.REQUEST,
             )
+        await all_done(commands)
+        return ResumeRestoredReply(0, "")
+
+
+def _finish(command: Future[None], outcome: Outcome) -> None:
+    command.finish(outcome.error, outcome.detail)

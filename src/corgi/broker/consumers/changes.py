@@ -6,10 +6,12 @@ under that epoch. A concurrent claim makes the change fail, so a unit is never l
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from functools import partial
 from itertools import chain
+from typing import Any, NamedTuple
 
-from corgi.base import errors, levels
+from corgi.base import levels
 from corgi.base.command import CommandKind, encode_data
 from corgi.base.errors import CorgiError
 from corgi.base.ids import CHECKPOINTS, GroupId, Offset, TopicId
@@ -17,31 +19,43 @@ from corgi.base.settlements import Cause
 from corgi.broker.consumers.assignment import Unit
 from corgi.broker.consumers.classic.groups import ClassicGroups
 from corgi.broker.consumers.coordinator import Coordinator
+from corgi.broker.consumers.group import ConsumerGroup
 from corgi.broker.consumers.owners import SUBMIT_TIMEOUT_S
 from corgi.broker.consumers.queries import GroupProgress
 from corgi.broker.consumers.terms import Term, Terms
-from corgi.broker.service.all_of import AllOf, Done
 from corgi.broker.service.fence import Unfenced
+from corgi.broker.service.futures import Future, all_done
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.standby import check_own_group
 from corgi.broker.service.steps import in_steps
 from corgi.broker.service.tasks import NoClient
+from corgi.broker.service.waits import barrier, stepwise, write
 from corgi.state.commands import Owner
-from corgi.state.cursors import CheckpointRecord, Cursor, CursorKey, encode_checkpoint
+from corgi.state.cursors import CheckpointRecord, CursorKey, encode_checkpoint
 from corgi.state.outcomes import Outcome
 from corgi.state.settled import SettledKey, Settlement, encode_settlement
 
 COMMANDS_COST = 3  # step cost of the two commands per unit
 
 
-def _retriable(done: Done) -> Done:
-    """Make fencing errors retryable, since they may come from a late claim of an earlier coordinator."""
+class _Move(NamedTuple):
+    """The change of one cursor, under a new owner epoch. A ``record`` of None deletes the cursor."""
 
-    def on_result(error: int, text: str) -> None:
-        done(errors.UNSETTLED if error == errors.CONSUMER_FENCED else error, text)
+    group: GroupId
+    key: CursorKey
+    owner_epoch: int
+    record: CheckpointRecord | None
 
-    return on_result
+
+async def _all_applied(commands: Iterable[Future[Any]]) -> None:
+    """Wait for commands. A fencing error is retryable, since an earlier coordinator's late claim may cause it."""
+    try:
+        await all_done(commands)
+    except CorgiError as error:
+        if error.code == "consumer-fenced":
+            raise CorgiError("unsettled", error.message) from None
+        raise
 
 
 class GroupChanges:
@@ -56,38 +70,25 @@ class GroupChanges:
         self._coordinator = coordinator
         self._classic = classic
 
-    def delete(self, name: str, timeout_s: float, done: Done) -> None:
-        """Delete a group that has no members, along with its cursors. Raises "not-leader"."""
-        self._with_progress(name, lambda places: self._delete(name, places, timeout_s, done), done)
+    async def delete_if_unused(self, name: str, version: int) -> bool:
+        """Delete this version of a group's record and return True, unless the group has members or progress."""
+        await self._terms.attend(name, NoClient())
+        places = await self._coordinator.query_progress(None, name)
+        term = self._terms.begun(name)
+        group = term.groups.get(name)
+        coordinated = term.classic.get(name)
+        native = name in term.saving or (group is not None and (group.members or group.unsaved))
+        if places or native or (coordinated is not None and (coordinated.occupied or coordinated.busy)):
+            return False
+        await self._forget(term, name, version, SUBMIT_TIMEOUT_S)
+        return True
 
-    def delete_if_unused(self, name: str, version: int, deleted: Callable[[], None]) -> None:
-        """Delete this version of a group's record, unless the group has members or progress. Raises "not-leader"."""
+    async def delete(self, name: str, timeout_s: float) -> None:
+        """Delete a group that has no members, along with its cursors.
 
-        def delete(places: GroupProgress) -> None:
-            term = self._terms.begun(name)
-            group, coordinated = term.groups.get(name), term.classic.get(name)
-            native = name in term.saving or (group is not None and (group.members or group.unsaved))
-            if not (places or native or (coordinated is not None and (coordinated.occupied or coordinated.busy))):
-                self._forget(term, name, version, SUBMIT_TIMEOUT_S, lambda error, _: None if error else deleted())
-
-        self._terms.attend(
-            name, NoClient(), lambda _: self._with_progress(name, delete, lambda *_: None), lambda _: None
-        )
-
-    def reset(self, name: str, offsets: tuple[tuple[TopicId, int, Offset], ...], timeout_s: float, done: Done) -> None:
-        """Set a group's checkpoints. Owners lose the units and get them back afterwards.
-
-        Raises "not-leader", or an error for an unknown partition.
+        Raises the errors of ``Coordinator.group``, and "group-not-empty".
         """
-        wanted = [(self._router.to_write(*place[:2]).group, *place) for place in offsets]
-        self._with_progress(name, lambda places: self._reset(name, places, wanted, timeout_s, done), done)
-
-    def _with_progress(self, name: str, then: Callable[[GroupProgress], None], done: Done) -> None:
-        """Look up the group's cursors and call ``then``. Any error that it raises is passed to ``done``."""
-        self._coordinator.query_progress(None, name, then, lambda error: done(error.kind.number, error.message))
-
-    def _delete(self, name: str, places: GroupProgress, timeout_s: float, done: Done) -> None:
-        """Raises the errors of ``Coordinator.group``, and "group-not-empty"."""
+        places = await self._coordinator.query_progress(None, name)
         group = self._coordinator.group(name, places)
         term = self._terms.of(name)
         if group.members:
@@ -98,42 +99,29 @@ class GroupChanges:
         if group.unsaved or name in term.saving or (coordinated is not None and coordinated.busy):
             raise CorgiError("unsettled", f"the last member of {name!r} has just left")
         version = self._terms.version(term, name)  # any later join changes the version
-        left = places.cursors()
         settled = places.settled()
         self._check_own(settled)
+        commands: list[Future[Any]] = [barrier(self._host, term.group, timeout_s=timeout_s)]
+        for number, key in settled:
+            commands.append(self._append(number, encode_settlement(key, None, self._host.wall_ms()), timeout_s))
+        moves = [_Move(number, key, cursor.owner_epoch + 1, None) for number, key, cursor in places.cursors()]
+        await stepwise(self._host, in_steps(moves, partial(self._move, term, commands, timeout_s)))
+        await _all_applied(commands)
+        term.owners.ended(name)
+        await self._forget(term, name, version, timeout_s)
 
-        def emptied(error: int, text: str) -> None:
-            if error:
-                done(error, text)
-            else:
-                term.owners.ended(name)
-                self._forget(term, name, version, timeout_s, done)
+    async def reset(self, name: str, wanted: Iterable[tuple[TopicId, int, Offset]], timeout_s: float) -> None:
+        """Set a group's checkpoints. Owners lose the units and get them back afterwards.
 
-        count = AllOf(2 * len(left) + len(settled) + 1, _retriable(emptied))
-
-        def end(one: tuple[GroupId, CursorKey, Cursor]) -> int:
-            number, key, cursor = one
-            owner = Owner(name, key.topic, key.partition, key.slice, cursor.owner_epoch + 1, "")
-            term.owners.claim(number, owner, timeout_s, count.add_result)
-            batch = encode_checkpoint(key, None, self._host.wall_ms())
-            self._append(number, batch, count, timeout_s)
-            return COMMANDS_COST
-
-        self._host.submit(term.group, CommandKind.BARRIER, b"", count.ended, timeout_s=timeout_s)
-        for where, queues in settled:
-            self._append(where, encode_settlement(queues, None, self._host.wall_ms()), count, timeout_s)
-        self._host.steps.run(in_steps(left, end))
-
-    def _reset(
-        self,
-        name: str,
-        places: GroupProgress,
-        offsets: Sequence[tuple[GroupId, TopicId, int, Offset]],
-        timeout_s: float,
-        done: Done,
-    ) -> None:
-        """Raises the errors of ``Coordinator.group``, "group-not-empty" or "unsettled"."""
-        group, term = self._coordinator.group(name, places), self._terms.of(name)
+        Raises the errors of ``Coordinator.group``, "group-not-empty", "unsettled", or one for an unknown partition.
+        """
+        offsets = [
+            (self._router.to_write(topic, partition).group, topic, partition, offset)
+            for topic, partition, offset in wanted
+        ]
+        places = await self._coordinator.query_progress(None, name)
+        group = self._coordinator.group(name, places)
+        term = self._terms.of(name)
         coordinated = self._classic.find(term, name)
         if coordinated is not None and coordinated.occupied:
             text = f"the consumer group {name!r} has Kafka clients as members, which would not notice a reset"
@@ -154,35 +142,38 @@ class GroupChanges:
                 self._host.require_level(lowest, levels.LARGE_RETRY_TABLES, "resetting a consumer group of queues")
             sets = []
         self._check_own([(number, key) for number, key, _ in sets])
-        if not group.bar([unit for _, unit, _ in units]):
+        barred = [unit for _, unit, _ in units]
+        if not group.bar(barred):
             raise CorgiError("unsettled", f"partitions of {name!r} are being assigned")
-        release = self._coordinator.hold(group)
+        commands: list[Future[Any]] = []
+        with self._coordinator.holding(group):
+            try:
+                moves = _reset_moves(group, places, units)
+                resetting = chain(
+                    in_steps(moves, partial(self._move, term, commands, timeout_s)),
+                    in_steps(sets, partial(self._reset_set, commands, timeout_s)),
+                )
+                await stepwise(self._host, resetting)
+                await _all_applied(commands)
+            finally:
+                group.unbar(barred)
 
-        def ended(error: int, text: str) -> None:
-            group.unbar([unit for _, unit, _ in units])
-            release()
-            done(error, text)
+    def _move(self, term: Term, commands: list[Future[Any]], timeout_s: float, move: _Move) -> int:
+        """Revoke a unit and write its checkpoint, and add both to ``commands``. Return the cost in a step."""
+        key = move.key
+        owner = Owner(key.group, key.topic, key.partition, key.slice, move.owner_epoch, "")
+        commands.append(self._host.driver.start(term.owners.claim(move.group, owner, timeout_s)))
+        commands.append(self._append(move.group, encode_checkpoint(key, move.record, self._host.wall_ms()), timeout_s))
+        return COMMANDS_COST
 
-        count = AllOf(2 * len(units) + len(sets), _retriable(ended))
-        epochs = {key: cursor.owner_epoch for _, key, cursor in places.cursors()}
-
-        def begin(one: tuple[GroupId, Unit, Offset]) -> int:
-            number, unit, offset = one
-            key = CursorKey(name, *unit)
-            epoch = max(epochs.get(key, 0), group.owner_epoch(unit)) + 1
-            term.owners.claim(number, Owner(name, *unit, epoch, ""), timeout_s, count.add_result)
-            record = CheckpointRecord(epoch, "", offset, (), "", True)
-            self._append(number, encode_checkpoint(key, record, self._host.wall_ms()), count, timeout_s)
-            return COMMANDS_COST
-
-        def reset_set(one: tuple[GroupId, SettledKey, Offset]) -> int:
-            number, key, offset = one
-            settlement = Settlement(cause=Cause.RESET, reset=offset)
-            batch = encode_settlement(key, settlement, self._host.wall_ms(), self._host.meta.level)
-            self._append(number, batch, count, timeout_s)
-            return COMMANDS_COST
-
-        self._host.steps.run(chain(in_steps(units, begin), in_steps(sets, reset_set)))
+    def _reset_set(
+        self, commands: list[Future[Any]], timeout_s: float, reset: tuple[GroupId, SettledKey, Offset]
+    ) -> int:
+        number, key, offset = reset
+        settlement = Settlement(cause=Cause.RESET, reset=offset)
+        batch = encode_settlement(key, settlement, self._host.wall_ms(), self._host.meta.level)
+        commands.append(self._append(number, batch, timeout_s))
+        return COMMANDS_COST
 
     def _check_own(self, sets: Sequence[tuple[GroupId, SettledKey]]) -> None:
         """Raise "topic-mirrored" if a mirror copies one of these settled sets."""
@@ -190,17 +181,23 @@ class GroupChanges:
             if (topic := self._router.topics.by_id.get(key.topic)) is not None:
                 check_own_group(self._host.groups[number], key, topic.config)
 
-    def _append(self, number: GroupId, batch: bytes, count: AllOf, timeout_s: float) -> None:
+    def _append(self, number: GroupId, batch: bytes, timeout_s: float) -> Future[Outcome]:
         body = encode_data([(CHECKPOINTS, int(number), batch)])
-        self._host.submit(number, CommandKind.DATA, body, count.ended, timeout_s=timeout_s, fence=Unfenced.REQUEST)
+        return write(self._host, number, CommandKind.DATA, body, timeout_s=timeout_s, fence=Unfenced.REQUEST)
 
-    def _forget(self, term: Term, name: str, version: int, timeout_s: float, done: Done) -> None:
-        def decided(outcome: Outcome) -> None:
-            group = term.groups.get(name)
-            if not outcome.error and group is not None and not group.members:
-                del term.groups[name]  # if a member has joined since, the record is written again
-            if not outcome.error:
-                self._classic.drop(term, name)
-            done(outcome.error, outcome.detail)
+    async def _forget(self, term: Term, name: str, version: int, timeout_s: float) -> None:
+        await self._terms.write(term, name, None, version, timeout_s)
+        group = term.groups.get(name)
+        if group is not None and not group.members:
+            del term.groups[name]  # if a member has joined since, the record is written again
+        self._classic.drop(term, name)
 
-        self._terms.write(term, name, None, version, decided, timeout_s)
+
+def _reset_moves(
+    group: ConsumerGroup, places: GroupProgress, units: Iterable[tuple[GroupId, Unit, Offset]]
+) -> Iterator[_Move]:
+    epochs = {key: cursor.owner_epoch for _, key, cursor in places.cursors()}
+    for number, unit, offset in units:
+        key = CursorKey(group.name, *unit)
+        epoch = max(epochs.get(key, 0), group.owner_epoch(unit)) + 1
+        yield _Move(number, key, epoch, CheckpointRecord(epoch, "", offset, (), "", True))

@@ -10,16 +10,15 @@ coordinator, a new matching topic is an ordinary change of subscription.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from typing import NamedTuple
+from collections.abc import Callable, Coroutine, Sequence
+from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
-from corgi.base.errors import BY_NUMBER, OK, CorgiError
+from corgi.base.errors import BY_NUMBER, OK, CorgiError, error_from_number
 from corgi.base.ids import TopicId
 from corgi.base.ports import ClientSession, Message
 from corgi.broker.consumers.assignment import RANGE, Unit
-from corgi.broker.consumers.classic.groups import ClassicGroups
 from corgi.broker.consumers.group import CLOSED_GRACE_S, ConsumerGroup, KafkaHeartbeat, Member
 from corgi.broker.consumers.group_configs import GroupConfigs
 from corgi.broker.consumers.member_epochs import NO_OWNER_EPOCH, MemberEpochs
@@ -27,6 +26,7 @@ from corgi.broker.consumers.records import StoredMember
 from corgi.broker.consumers.share_groups import ShareGroups
 from corgi.broker.consumers.terms import Term, Terms
 from corgi.broker.consumers.topic_patterns import TopicPatterns
+from corgi.broker.service.futures import Future
 from corgi.broker.service.host import ServiceHost
 from corgi.wire.group_bounds import SESSION_MS_MAX, TOPICS_MAX
 from corgi.wire.group_messages import GroupHeartbeat, GroupHeartbeatReply
@@ -38,7 +38,10 @@ REBALANCING_INTERVAL_MS = 200  # so that partitions are not left idle while they
 REBALANCING_HEARTBEATS_PER_S = 200  # ... unless the whole group would then send more heartbeats than this
 assert 2 * INTERVAL_MS < 1000 * CLOSED_GRACE_S, "a member that loses its connection must be back in time"
 
-JOINS, LEAVES, PAUSES = 0, -1, -2  # special epochs; a static member pauses when its process is being replaced
+# Special epochs.
+JOINS = 0
+LEAVES = -1
+PAUSES = -2  # a static member pauses when its process is being replaced
 
 _GROUP_FULL = ("too-many-members", "too-many-partitions")
 
@@ -73,77 +76,66 @@ class ConsumerHeartbeatResult(NamedTuple):
     assignment: Sequence[Unit] | None = None
 
 
-Ask = Callable[[GroupHeartbeat, Callable[[Message], None]], None]
+Ask = Callable[[GroupHeartbeat], Coroutine[Any, None, Message]]
 """Sends a native heartbeat to this node, as any client would."""
 
 
 class _Call(NamedTuple):
-    """One heartbeat in progress. ``retry`` starts it again."""
+    """One attempt at a heartbeat. If the topics must be scanned for its pattern first, it waits for ``scanned``."""
 
     group: str
     request: ConsumerHeartbeat
     ask: Ask
-    done: Callable[[ConsumerHeartbeatResult], None]
-    retry: Callable[[], None]
+    scanned: Future[None]
 
 
 class ConsumerMembers:
     """Translates KIP-848 heartbeats."""
 
-    def __init__(
-        self, host: ServiceHost, terms: Terms, classic: ClassicGroups, shares: ShareGroups, configs: GroupConfigs
-    ) -> None:
+    def __init__(self, host: ServiceHost, terms: Terms, shares: ShareGroups, configs: GroupConfigs) -> None:
         self._host = host
         self._terms = terms
-        self._classic = classic
         self._shares = shares
         self._configs = configs
         self._patterns = TopicPatterns(host)
 
-    def heartbeat(
-        self,
-        client: ClientSession,
-        name: str,
-        request: ConsumerHeartbeat,
-        ask: Ask,
-        done: Callable[[ConsumerHeartbeatResult], None],
-    ) -> None:
-        """Pass the coordinator's answer to ``done``. Errors are Corgi's error numbers."""
+    async def heartbeat(
+        self, client: ClientSession, name: str, request: ConsumerHeartbeat, ask: Ask
+    ) -> ConsumerHeartbeatResult:
+        """Return the coordinator's answer. Raises CorgiError."""
+        while True:
+            term = await self._terms.attend(name, client)
+            call = _Call(name, request, ask, Future())
+            result = await self._dispatch(term, call)
+            if result is not None:
+                return result
+            with self._host.driver.while_connected(client):
+                await call.scanned
 
-        def retry() -> None:
-            if not client.closed:
-                self.heartbeat(client, name, request, ask, done)
-
-        def go(term: Term) -> None:
-            try:
-                self._dispatch(term, _Call(name, request, ask, done, retry))
-            except CorgiError as error:
-                done(ConsumerHeartbeatResult(error.kind.number, error.message))
-
-        self._classic.at(client, name, go, lambda error: done(ConsumerHeartbeatResult(error)))
-
-    def _dispatch(self, term: Term, call: _Call) -> None:
+    async def _dispatch(self, term: Term, call: _Call) -> ConsumerHeartbeatResult | None:
+        """Return None if the call must be repeated after a scan."""
         request = call.request
         group = term.groups.get(call.group)
         member = None if group is None else group.members.get(request.member)
         if request.epoch < JOINS:
             if group is not None and member is not None:
                 self._leave(group, member, call)
-            call.done(ConsumerHeartbeatResult(OK, "", request.member, request.epoch))
-        elif request.epoch == JOINS:
-            self._join(group, member, call)
-        elif group is None or member is None:
+            return ConsumerHeartbeatResult(OK, "", request.member, request.epoch)
+        if request.epoch == JOINS:
+            return await self._join(group, member, call)
+        if group is None or member is None:
             raise CorgiError("unknown-member", f"{request.member!r} is not a member of {call.group!r}")
-        else:
-            self._stay(term, group, member, call)
+        return await self._stay(term, group, member, call)
 
     def _leave(self, group: ConsumerGroup, member: Member, call: _Call) -> None:
         if call.request.epoch == PAUSES and member.stored.instance:
             group.pause(call.request.member, self._host.clock.now())
         else:
-            call.ask(GroupHeartbeat(group.name, call.request.member, 0, (), leave=True), lambda _: None)
+            self._host.driver.spawn(call.ask(GroupHeartbeat(group.name, call.request.member, 0, (), leave=True)))
 
-    def _join(self, group: ConsumerGroup | None, member: Member | None, call: _Call) -> None:
+    async def _join(
+        self, group: ConsumerGroup | None, member: Member | None, call: _Call
+    ) -> ConsumerHeartbeatResult | None:
         request = call.request
         if request.topics is None and request.pattern is None:
             raise CorgiError("invalid-argument", "a member that joins must name its topics or a pattern")
@@ -154,15 +146,19 @@ class ConsumerMembers:
             group.check_instance(name, request.instance or "")
         defaults = StoredMember(name, request.instance or "", request.client, (), SESSION_MS, SESSION_MS)
         message = self._translate(call, defaults)
-        if message is not None:
-            previous_epoch = 0 if member is None or member.epochs is None else member.epochs.epoch
-            self._send(call, message, MemberEpochs(previous_epoch, {}, request.host), None)
+        if message is None:
+            return None
+        previous_epoch = 0 if member is None or member.epochs is None else member.epochs.epoch
+        return await self._send(call, message, MemberEpochs(previous_epoch, {}, request.host), None)
 
-    def _stay(self, term: Term, group: ConsumerGroup, member: Member, call: _Call) -> None:
-        request, stored = call.request, member.stored
+    async def _stay(
+        self, term: Term, group: ConsumerGroup, member: Member, call: _Call
+    ) -> ConsumerHeartbeatResult | None:
+        request = call.request
+        stored = member.stored
         message = self._translate(call, stored)
         if message is None:
-            return
+            return None
         owned = None if request.owned is None else [(topic, partition, 0) for topic, partition in request.owned]
         epochs = member.epochs
         if epochs is None:  # it joined an earlier coordinator, and holds at most the units that its cursors name
@@ -173,7 +169,7 @@ class ConsumerMembers:
         known = epochs is member.epochs and epochs.changes == epochs.known
         message = replace(message, epoch=serial, owned=None if known else tuple([(*unit, 0) for unit in epochs.held]))
         only_matches_changed = message.pattern and (message.pattern, message.named) == (stored.pattern, stored.named)
-        self._send(call, message, epochs, stored.topics if only_matches_changed else None)
+        return await self._send(call, message, epochs, stored.topics if only_matches_changed else None)
 
     def _translate(self, call: _Call, before: StoredMember) -> KafkaHeartbeat | None:
         """Return the native heartbeat for a joining member, or None if the call is retried after a pattern scan."""
@@ -183,7 +179,7 @@ class ConsumerMembers:
         topics = named
         if pattern:
             self._configs.require_level_3(call.group, "subscribing by pattern")
-            matches = self._patterns.matches(pattern, call.retry)
+            matches = self._patterns.matches(pattern, call.scanned.finish)
             if matches is None:
                 return None
             topics = tuple(sorted({*named, *filter(request.may_describe, matches)}))
@@ -224,23 +220,19 @@ class ConsumerMembers:
         self._host.count("group_pattern_matches_refused")
         return topics
 
-    def _send(
+    async def _send(
         self, call: _Call, message: KafkaHeartbeat, epochs: MemberEpochs, fallback: tuple[str, ...] | None
-    ) -> None:
+    ) -> ConsumerHeartbeatResult:
         """Send the native heartbeat. If the group is too large for its topics, try again with ``fallback``."""
         changes = epochs.changes
-
-        def replied(reply: Message) -> None:
-            assert isinstance(reply, GroupHeartbeatReply | ErrorReply)
-            if reply.error and fallback is not None and BY_NUMBER[reply.error].code in _GROUP_FULL:
-                self._send(call, replace(message, topics=self._keep_topics(fallback)), epochs, None)
-            elif isinstance(reply, ErrorReply) or reply.error:
-                call.done(ConsumerHeartbeatResult(reply.error, reply.message))
-            else:
-                call.done(self._result(message, reply, epochs, changes))
-
         message.check()
-        call.ask(message, replied)
+        reply = await call.ask(message)
+        assert isinstance(reply, GroupHeartbeatReply | ErrorReply)
+        if reply.error and fallback is not None and BY_NUMBER[reply.error].code in _GROUP_FULL:
+            return await self._send(call, replace(message, topics=self._keep_topics(fallback)), epochs, None)
+        if isinstance(reply, ErrorReply) or reply.error:
+            raise error_from_number(reply.error, reply.message)
+        return self._result(message, reply, epochs, changes)
 
     def _result(
         self, message: KafkaHeartbeat, reply: GroupHeartbeatReply, epochs: MemberEpochs, changes: int
@@ -249,7 +241,7 @@ class ConsumerMembers:
         group = None if term is None else term.groups.get(message.group)
         member = None if group is None else group.members.get(message.member)
         if group is None or member is None:
-            return ConsumerHeartbeatResult(CorgiError("unknown-member").kind.number)
+            raise CorgiError("unknown-member")
         member.epochs = epochs
         epochs.known = changes
         units = None

@@ -8,18 +8,18 @@ record writes name its ballot, and its claims its term.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping
-from functools import partial
+from collections.abc import Collection, Iterator, Mapping
+from contextlib import contextmanager
 
 from msgspec.structs import replace
 
 from corgi.base import errors
-from corgi.base.errors import NOT_LEADER, OK, CorgiError, error_from_number
+from corgi.base.errors import OK, CorgiError
 from corgi.base.ids import GroupId, TopicId
 from corgi.base.ports import ClientSession
 from corgi.broker.consumers.assignment import Unit
 from corgi.broker.consumers.group import INTERVAL_MS_MAX, PATROL_S, Claim, ConsumerGroup
-from corgi.broker.consumers.owners import SUBMIT_TIMEOUT_S
+from corgi.broker.consumers.owners import SUBMIT_TIMEOUT_S, cursor_queries
 from corgi.broker.consumers.queries import (
     CURSORS,
     OPEN,
@@ -27,18 +27,17 @@ from corgi.broker.consumers.queries import (
     CursorsOf,
     GroupProgress,
     Partition,
-    PartitionCursors,
     Partitions,
-    SettledIn,
 )
 from corgi.broker.consumers.records import StoredGroup, decode_record, encode_members
 from corgi.broker.consumers.terms import Records, Term, Terms
+from corgi.broker.service.futures import Future
 from corgi.broker.service.host import ServiceHost, log_in
-from corgi.broker.service.queries import Queries, QueryResults
+from corgi.broker.service.queries import Queries
 from corgi.broker.service.service import Service
+from corgi.broker.service.waits import error_number_of
 from corgi.state.commands import Owner
-from corgi.state.cursors import NEW
-from corgi.state.outcomes import Outcome
+from corgi.state.cursors import NEW, Cursor
 from corgi.state.topics import Topics
 from corgi.wire.group_messages import Assigned, GroupChanged, GroupHeartbeat, GroupHeartbeatReply
 
@@ -68,14 +67,30 @@ class Coordinator(Service):
 
     # -- requests -------------------------------------------------------------------------------------------------
 
-    def heartbeat(self, client: ClientSession, correlation: int, message: GroupHeartbeat) -> None:
-        """Reply with GroupHeartbeatReply. Raises CorgiError "not-leader", "invalid-argument", or a group limit."""
-        self._terms.attend(
-            message.group,
-            client,
-            lambda term: self._heard(term, client, correlation, message),
-            lambda error: _refuse(client, correlation, error),
-        )
+    async def heartbeat(self, client: ClientSession, message: GroupHeartbeat) -> GroupHeartbeatReply:
+        """Raises CorgiError "not-leader", "invalid-argument", "unknown-member", or a group limit."""
+        name = message.group
+        term = await self._terms.attend(name, client)
+        if message.leave:
+            self._leave(term, message)
+            return GroupHeartbeatReply(OK, "")
+        group, changed = self._heard(term, client, message)
+        epoch = 0 if changed else message.epoch
+        if changed:
+            group = await self._wait_in(term.joining, term, client, name)
+        while not self._can_answer(group, message.member, epoch):
+            group = await self._wait_in(term.asking, term, client, name)
+        member = group.members.get(message.member)
+        if member is None:
+            raise CorgiError("unknown-member")
+        missing = tuple(topic for topic in member.stored.topics if self._topics.get(topic) is None)
+        interval_ms = min(member.stored.session_ms // 3, INTERVAL_MS_MAX)
+        serial = member.serial
+        assignment = None
+        if epoch != serial:
+            with self._host.driver.only_while(term.refusal):
+                assignment = await self._assignment(term, name, dict(member.shown))
+        return GroupHeartbeatReply(OK, "", serial, interval_ms, assignment, missing)
 
     def find(self, name: str) -> ConsumerGroup | None:
         """Return the group if it has members or a record. Raises "not-leader" if another node coordinates it."""
@@ -93,55 +108,37 @@ class Coordinator(Service):
             group = self._new(self._terms.begun(name), name, None)
         return group
 
-    def hold(self, group: ConsumerGroup) -> Callable[[], None]:
-        """Keep a group from ``group`` during a change, so that a joining member meets it. Return the release."""
-        term, name = self._terms.begun(group.name), group.name
+    @contextmanager
+    def holding(self, group: ConsumerGroup) -> Iterator[None]:
+        """Keep a group from ``group`` during a change, so that a joining member meets it."""
+        name = group.name
+        term = self._terms.begun(name)
         temporary = name not in term.groups
         term.groups[name] = group
         self._mark(term, name)
-
-        def release() -> None:
+        try:
+            yield
+        finally:
             self.touch(name)
             unused = not (group.members or group.epoch or group.unsaved or name in term.saving)
             if temporary and unused and term.groups.get(name) is group:
                 del term.groups[name]
 
-        return release
-
-    def query_progress(
-        self,
-        client: ClientSession | None,
-        name: str,
-        then: Callable[[GroupProgress], None],
-        refuse: Callable[[CorgiError], None],
-    ) -> None:
-        """Pass ``then`` the group's cursors and settled sets, and the state of the partitions that it is assigned.
+    async def query_progress(self, client: ClientSession | None, name: str) -> GroupProgress:
+        """Return the group's cursors and settled sets, and the state of the partitions that it is assigned.
 
         Each Paxos group's leader answers from its applied state, so a stalled Paxos group does not block the query.
-        ``refuse`` receives any CorgiError from the query or from ``then``. Raises "not-leader" or "overloaded".
+        Raises "not-leader", "overloaded", or the error of a Paxos group.
         """
-        group, topics = self.find(name), self._topics
-        shared: dict[GroupId, dict[Partition, None]] = {}
-        for topic, partition, _ in () if group is None else group.units:
-            if topic in topics.by_id:
-                shared.setdefault(topics.group_of(topic, partition), {})[topic, partition] = None
-        queries = self._queries
-        everywhere = queries.everywhere()
-
-        def with_cursors(cursors: QueryResults[PartitionCursors]) -> None:
-            done = partial(on_result, cursors)
-            queries.ask(client, SETTLED, dict.fromkeys(everywhere, name), QUERY_S, done, current=False)
-
-        def on_result(cursors: QueryResults[PartitionCursors], settled: QueryResults[SettledIn]) -> None:
-            try:
-                cursors.check()
-                settled.check()
-                then(GroupProgress(cursors, settled))
-            except CorgiError as error:
-                refuse(error)
-
-        asked = {number: CursorsOf(name, tuple(shared.get(number, ())), elsewhere=True) for number in everywhere}
-        queries.ask(client, CURSORS, asked, QUERY_S, with_cursors, current=False)
+        group = self.find(name)
+        assigned = cursor_queries(self._topics, name, () if group is None else group.units)
+        everywhere = self._queries.everywhere()
+        asked = {number: replace(assigned.get(number, CursorsOf(name, ())), elsewhere=True) for number in everywhere}
+        cursors = await self._queries.query(client, CURSORS, asked, QUERY_S, current=False)
+        settled = await self._queries.query(client, SETTLED, dict.fromkeys(everywhere, name), QUERY_S, current=False)
+        cursors.check()
+        settled.check()
+        return GroupProgress(cursors, settled)
 
     def touch(self, name: str) -> None:
         """Schedule the group to be driven, after a change made elsewhere."""
@@ -226,13 +223,9 @@ class Coordinator(Service):
     # -- terms ---------------------------------------------------------------------------------------------------
 
     def _ended(self, term: Term) -> None:
-        error = CorgiError("not-leader", "the coordinator has changed")
-        for joining in term.joining.values():
-            for client, correlation, _ in joining:
-                _refuse(client, correlation, error)
-        for asking in term.asking.values():
-            for client, correlation, _, _ in asking:
-                _refuse(client, correlation, error)
+        for heartbeats in (*term.joining.values(), *term.asking.values()):
+            for heartbeat in heartbeats:
+                heartbeat.fail(CorgiError("not-leader", "the coordinator has changed"))
 
     def _load(self, term: Term, records: Records) -> None:
         self.wake()
@@ -257,14 +250,15 @@ class Coordinator(Service):
 
     # -- members --------------------------------------------------------------------------------------------------
 
-    def _heard(self, term: Term, client: ClientSession, correlation: int, message: GroupHeartbeat) -> None:
+    def _leave(self, term: Term, message: GroupHeartbeat) -> None:
+        group = self._group(term, message.group)
+        if group is not None and group.remove(message.member):
+            self._mark(term, message.group)
+
+    def _heard(self, term: Term, client: ClientSession, message: GroupHeartbeat) -> tuple[ConsumerGroup, bool]:
+        """Apply a heartbeat. Return the group, and whether its record must be saved before the reply."""
         name = message.group
         group = self._group(term, name)
-        if message.leave:
-            if group is not None and group.remove(message.member):
-                self._mark(term, name)
-            client.reply(correlation, GroupHeartbeatReply(OK, ""))
-            return
         known = group is not None and message.member in group.members
         if not known and message.epoch:
             raise CorgiError("unknown-member", f"{message.member!r} is no longer a member of {name!r}")
@@ -292,10 +286,7 @@ class Coordinator(Service):
         self._clients.setdefault(client, {})[name] = None
         if group.busy:
             self._mark(term, name)
-        if changed:
-            term.joining.setdefault(name, []).append((client, correlation, message.member))
-        else:
-            self._answer(term, group, client, correlation, message.member, message.epoch)
+        return group, changed
 
     def _check_limits(self, term: Term, group: ConsumerGroup, message: GroupHeartbeat, *, known: bool) -> None:
         """Raise "too-many-members", "too-many-groups" or "too-many-partitions" if the heartbeat exceeds a limit."""
@@ -315,77 +306,49 @@ class Coordinator(Service):
             text = f"a consumer group may consume at most {UNITS_MAX} partitions or slices, not {units}"
             raise CorgiError("too-many-partitions", text)
 
-    def _answer(
-        self, term: Term, group: ConsumerGroup, client: ClientSession, correlation: int, name: str, epoch: int
-    ) -> None:
-        if client.closed:
-            return
+    def _can_answer(self, group: ConsumerGroup, name: str, epoch: int) -> bool:
         member = group.members.get(name)
-        owes = member is not None and not epoch and group.owes(member, self._host.clock.now())
-        if owes or not group.seen_through:  # a new coordinator must not report an empty assignment too early
-            term.asking.setdefault(group.name, []).append((client, correlation, name, epoch))
-            return
-        if member is None:
-            _refuse(client, correlation, CorgiError("unknown-member"))
-            return
-        missing = tuple(topic for topic in member.stored.topics if self._topics.get(topic) is None)
-        interval_ms = min(member.stored.session_ms // 3, INTERVAL_MS_MAX)
-        reply = GroupHeartbeatReply(OK, "", member.serial, interval_ms, None, missing)
-        if epoch == member.serial:
-            client.reply(correlation, reply)
-            return
+        if member is not None and not epoch and group.owes(member, self._host.clock.now()):
+            return False
+        return group.seen_through  # a new coordinator must not report an empty assignment too early
 
-        def on_result(assignment: tuple[Assigned, ...], error: int) -> None:
-            if term.ended or error:
-                _refuse(client, correlation, error_from_number(error or NOT_LEADER))
-            elif not client.closed:
-                client.reply(correlation, replace(reply, assignment=assignment))
+    async def _wait_in(
+        self, waiting: dict[str, list[Future[ConsumerGroup]]], term: Term, client: ClientSession, name: str
+    ) -> ConsumerGroup:
+        """Wait in ``term.joining`` or ``term.asking``. The group may have been replaced afterwards."""
+        released: Future[ConsumerGroup] = Future()
+        with self._host.driver.while_connected(client), self._host.driver.only_while(term.refusal):
+            waiting.setdefault(name, []).append(released)
+            return await released
 
-        self._assignment(term, group.name, dict(member.shown), on_result)
+    async def _assignment(self, term: Term, name: str, shown: Mapping[Unit, int]) -> tuple[Assigned, ...]:
+        """Return the member's units with their checkpoints. ``shown`` has the owner epochs."""
+        cursors = await self._cursors(term, name, shown, current=False)
+        if any(cursor.owner_epoch < shown[unit] for unit, cursor in cursors.items()):
+            cursors = await self._cursors(term, name, shown, current=True)  # a node had not applied the claim yet
+        assigned = []
+        for (topic, partition, slice_), cursor in cursors.items():
+            assigned.append(
+                Assigned(
+                    self._topics.by_id[topic].name, topic, partition, slice_, cursor.owner_epoch, cursor.version,
+                    cursor.offset, cursor.ranges, cursor.metadata,
+                )
+            )  # fmt: skip
+        return tuple(assigned)
 
-    def _assignment(
-        self,
-        term: Term,
-        name: str,
-        shown: Mapping[Unit, int],
-        then: Callable[[tuple[Assigned, ...], int], None],
-        *,
-        current: bool = False,
-    ) -> None:
-        """Pass ``then`` the member's units with their checkpoints, or an error number.
-
-        ``shown`` has the owner epochs.
-        """
-        topics = self._topics
-        asked: dict[GroupId, dict[Partition, None]] = {}
-        for topic, partition, _ in shown:
-            if topic in topics.by_id:
-                asked.setdefault(topics.group_of(topic, partition), {})[topic, partition] = None
-
-        def on_result(found: QueryResults[PartitionCursors]) -> None:
-            if found.errors:
-                self._terms.probe(term, found.errors)
-                then((), found.error)
-                return
-            partitions = {(one.topic, one.partition): one.cursors for one in found.all()}
-            assigned: list[Assigned] = []
-            for unit, owner_epoch in shown.items():
-                topic, cursor = topics.by_id.get(unit[0]), partitions.get(unit[:2], {}).get(unit[2], NEW)
-                if topic is None:
-                    continue
-                if cursor.owner_epoch < owner_epoch and not current:  # that node has not applied the claim yet
-                    self._assignment(term, name, shown, then, current=True)
-                    return
-                assigned.append(
-                    Assigned(
-                        topic.name, *unit, cursor.owner_epoch, cursor.version, cursor.offset, cursor.ranges,
-                        cursor.metadata,
-                    )
-                )  # fmt: skip
-            then(tuple(assigned), OK)
-
-        queries = {number: CursorsOf(name, tuple(some)) for number, some in asked.items()}
-        self._queries.ask(None, CURSORS, queries, QUERY_S, on_result, current=current)
+    async def _cursors(self, term: Term, name: str, units: Collection[Unit], *, current: bool) -> dict[Unit, Cursor]:
+        """Return the cursors of those units whose topics exist."""
+        asked = cursor_queries(self._topics, name, units)
+        results = await self._queries.query(None, CURSORS, asked, QUERY_S, current=current)
+        if results.errors:
+            self._terms.probe(term, results.errors)
+            results.check()
+        partitions = {(row.topic, row.partition): row.cursors for row in results.all()}
+        return {
+            (topic, partition, slice_): partitions.get((topic, partition), {}).get(slice_, NEW)
+            for topic, partition, slice_ in units
+            if topic in self._topics.by_id
+        }
 
     # -- driving --------------------------------------------------------------------------------------------------
 
@@ -393,12 +356,12 @@ class Coordinator(Service):
         group = term.groups.get(name)
         if group is None:
             return
-        if group.unsaved:
-            self._save(term, group)
+        if group.unsaved and name not in term.saving:
+            self._host.driver.spawn(self._save(term, group))
         if self._plans(term, group, until):
             return
         for claim in group.claims(self._host.clock.now()):
-            self._claim(term, group, claim)
+            self._host.driver.spawn(self._claim(term, group, claim))
         for member in group.show():
             if member.session is not None and not member.session.closed:
                 member.session.push(GroupChanged(name, member.stored.member), ())
@@ -408,8 +371,8 @@ class Coordinator(Service):
             self._answer_waiting(term, group)
 
     def _answer_waiting(self, term: Term, group: ConsumerGroup) -> None:
-        for waiting in term.asking.pop(group.name, ()):
-            self._answer(term, group, *waiting)
+        for heartbeat in term.asking.pop(group.name, ()):
+            heartbeat.resolve(group)
 
     def _plans(self, term: Term, group: ConsumerGroup, until: float) -> bool:
         """Continue planning. Return True if planning is pending or has used up this iteration."""
@@ -434,7 +397,7 @@ class Coordinator(Service):
         wanted: set[TopicId] = set().union(*subscriptions.values()) if subscriptions else set()
         key = (frozenset(wanted), group.slices)
         if group.units_of != key and group.units_asked != key:
-            self._query_units(term, group, key)
+            self._host.driver.spawn(self._query_units(term, group, key))
         if group.units_of == key:
             group.planned_at = self._host.clock.now()
             group.plan(subscriptions)
@@ -446,82 +409,75 @@ class Coordinator(Service):
             for name, member in group.members.items()
         }
 
-    def _query_units(self, term: Term, group: ConsumerGroup, key: tuple[frozenset[TopicId], int]) -> None:
+    async def _query_units(self, term: Term, group: ConsumerGroup, key: tuple[frozenset[TopicId], int]) -> None:
         """Find the units of the open partitions of these topics: locally if possible, otherwise from their leaders."""
-        topics, slices = self._topics, range(max(group.slices, 1))
+        topics = self._topics
+        slices = range(max(group.slices, 1))
+        wanted, _ = key
         known: list[Partition] = []
         asked: dict[GroupId, list[Partition]] = {}
-        for topic in sorted(key[0]):
+        for topic in sorted(wanted):
             for partition in range(topics.by_id[topic].partitions):
-                place, number = (topic, partition), topics.group_of(topic, partition)
+                number = topics.group_of(topic, partition)
                 if number in term.unseen:
                     continue
-                here = log_in(self._host.groups[number], *place) is not None
-                (known if here else asked.setdefault(number, [])).append(place)
+                if log_in(self._host.groups[number], topic, partition) is None:
+                    asked.setdefault(number, []).append((topic, partition))
+                else:
+                    known.append((topic, partition))
+        group.units_asked = key
+        queries = {number: Partitions(tuple(partitions)) for number, partitions in asked.items()}
+        results = await self._queries.query(None, OPEN, queries, QUERY_S, current=False)
+        if group.units_asked is not key:
+            return  # the topics have changed in the meantime
+        group.units_asked = None
+        if results.errors:
+            self._terms.probe(term, results.errors)
+            return  # retried at the group's next check
+        group.units_of = key
+        opened = sorted([*known, *(place for row in results.all() for place in row.partitions)])
+        group.set_units([(*place, number) for place in opened for number in slices])
+        if len(opened) < len(known) + sum(map(len, asked.values())):
+            group.units_again_at = self._host.clock.now() + UNITS_AGAIN_S
+        self._mark(term, group.name)
 
-        def on_result(found: QueryResults[Partitions]) -> None:
-            if group.units_asked is not key:
-                return  # the topics have changed in the meantime
-            group.units_asked = None
-            if found.errors:
-                self._terms.probe(term, found.errors)
-                return  # retried at the group's next check
-            group.units_of = key
-            there = sorted([*known, *(place for one in found.all() for place in one.partitions)])
-            group.set_units([(*place, number) for place in there for number in slices])
-            if len(there) < len(known) + sum(map(len, asked.values())):
-                group.units_again_at = self._host.clock.now() + UNITS_AGAIN_S
+    async def _claim(self, term: Term, group: ConsumerGroup, claim: Claim) -> None:
+        topic, partition, slice_ = claim.unit
+        owner = Owner(group.name, topic, partition, slice_, claim.owner_epoch, claim.member)
+        self._host.count("group_claims")
+        number = self._topics.group_of(topic, partition)
+        error = await error_number_of(term.owners.claim(number, owner, SUBMIT_TIMEOUT_S))
+        known = error in (OK, errors.CONSUMER_FENCED)
+        group.claimed(claim.unit, known=known)
+        if known:
             self._mark(term, group.name)
 
-        group.units_asked = key
-        queries = {number: Partitions(tuple(some)) for number, some in asked.items()}
-        self._queries.ask(None, OPEN, queries, QUERY_S, on_result, current=False)
-
-    def _claim(self, term: Term, group: ConsumerGroup, claim: Claim) -> None:
-        def ended(error: int) -> None:
-            known = error in (OK, errors.CONSUMER_FENCED)
-            group.claimed(claim.unit, known=known)
-            if known:
-                self._mark(term, group.name)
-
-        number = self._topics.group_of(claim.unit[0], claim.unit[1])
-        owner = Owner(group.name, *claim.unit, claim.owner_epoch, claim.member)
-        term.owners.claim(number, owner, SUBMIT_TIMEOUT_S, ended)
-        self._host.count("group_claims")
-
-    def _save(self, term: Term, group: ConsumerGroup) -> None:
+    async def _save(self, term: Term, group: ConsumerGroup) -> None:
         """Write the group's record. Only one write per group is in flight."""
         name = group.name
-        if name in term.saving:
-            return
-        term.saving.add(name)
-        (roster, members), epoch = group.roster(), group.epoch + 1
+        roster, members = group.roster()
+        epoch = group.epoch + 1
         body = encode_members(StoredGroup(max(group.slices, 1), epoch, members))
-        joining = term.joining.pop(name, [])
-
-        def decided(outcome: Outcome) -> None:
+        covered = len(term.joining.get(name, ()))  # later heartbeats wait for the next write
+        term.saving.add(name)
+        try:
+            with self._host.driver.only_while(term.refusal):
+                written = self._terms.write(term, name, body, self._terms.version(term, name), SUBMIT_TIMEOUT_S)
+                error = await error_number_of(written)
+        finally:
             term.saving.discard(name)
-            if term.ended:
-                for client, correlation, _ in joining:
-                    _refuse(client, correlation, CorgiError("not-leader"))
-                return
-            if outcome.error:
-                term.joining.setdefault(name, [])[:0] = joining
-                if outcome.error == errors.UNSETTLED:
-                    self._mark(term, name)  # the record has changed in the meantime
-                return  # otherwise advance() retries
-            group.saved(roster, members, epoch)
-            self._mark(term, name)
-            for client, correlation, member in joining:
-                self._answer(term, group, client, correlation, member, 0)
-
-        self._terms.write(term, name, body, self._terms.version(term, name), decided, SUBMIT_TIMEOUT_S)
+        if error == errors.UNSETTLED:
+            self._mark(term, name)  # the record has changed in the meantime
+        if error:
+            return  # ``advance`` retries
+        group.saved(roster, members, epoch)
+        self._mark(term, name)
+        joining = term.joining.pop(name, [])
+        if joining[covered:]:
+            term.joining[name] = joining[covered:]
+        for heartbeat in joining[:covered]:
+            heartbeat.resolve(group)
 
     @property
     def _topics(self) -> Topics:
         return self._host.meta.topics
-
-
-def _refuse(client: ClientSession, correlation: int, error: CorgiError) -> None:
-    if not client.closed:
-        client.reply(correlation, GroupHeartbeatReply(error.kind.number, error.message))

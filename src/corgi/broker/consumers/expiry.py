@@ -5,10 +5,6 @@ Only the group's record is deleted, and only if it has not changed between two s
 
 from __future__ import annotations
 
-from contextlib import suppress
-from functools import partial
-
-from corgi.base.errors import CorgiError
 from corgi.broker.consumers.changes import GroupChanges
 from corgi.broker.consumers.records import StoredClassic, StoredGroup, decode_record
 from corgi.broker.consumers.terms import Terms
@@ -33,7 +29,7 @@ class GroupExpiry(Service):
     def advance(self, now: float) -> None:
         if self._unchanged and now >= self._check_at:
             self._check_at = now + CHECK_S
-            self._check(*self._unchanged.pop())
+            self._host.driver.spawn(self._check(*self._unchanged.pop()))
         elif now >= self._scan_at and not self._unchanged:
             self._scan_at = now + SCAN_S
             self._scan()
@@ -48,8 +44,9 @@ class GroupExpiry(Service):
         self._unchanged = [(name, *record) for name, record in records if self._versions.get(name) == record.version]
         self._versions = {name: record.version for name, record in records}
 
-    def _check(self, name: str, version: int, body: bytes) -> None:
+    async def _check(self, name: str, version: int, body: bytes) -> None:
+        """Delete a group that is unused. After an error, the next scan tries again."""
         stored = decode_record(body)
-        if isinstance(stored, StoredGroup | StoredClassic) and not stored.members:
-            with suppress(CorgiError):  # the next scan tries again
-                self._changes.delete_if_unused(name, version, partial(self._host.count, "groups_expired"))
+        is_empty = isinstance(stored, StoredGroup | StoredClassic) and not stored.members
+        if is_empty and await self._changes.delete_if_unused(name, version):
+            self._host.count("groups_expired")

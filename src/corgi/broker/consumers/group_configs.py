@@ -8,12 +8,12 @@ own, in the same Paxos group (``records.settings_key``).
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
-from functools import partial
 from math import inf
+from typing import NamedTuple
 
 from corgi.base import levels
 from corgi.base.command import Buffer, CommandKind, encode_data
-from corgi.base.errors import OK, UNSETTLED, CorgiError
+from corgi.base.errors import OK, TIMEOUT, CorgiError
 from corgi.base.ids import GROUPS, GroupId, TopicId
 from corgi.base.levels import Level
 from corgi.base.ports import ClientSession
@@ -33,8 +33,9 @@ from corgi.broker.service.group_settings import (
     timing_of,
 )
 from corgi.broker.service.host import ServiceHost
-from corgi.broker.service.queries import Queries, QueryResults
-from corgi.broker.service.service import Service
+from corgi.broker.service.queries import Queries
+from corgi.broker.service.sleeps import Sleeps
+from corgi.broker.service.waits import Deadline, error_number_of, failure_of, write
 from corgi.state.commands import guard_group_at
 from corgi.state.consumer_groups import ABSENT, encode_group
 from corgi.state.coordinators import kept_in
@@ -49,22 +50,24 @@ StoredSettings = Mapping[str, Mapping[str, str]]  # by group, then by Kafka's ke
 Changes = Mapping[str, str | None]  # None restores the default
 
 
-class GroupConfigs(Service):
+class _Cached(NamedTuple):
+    version: int  # of the record
+    settings: ShareSettings
+
+
+class GroupConfigs:
     """Reads and changes group settings, on any node.
 
     ``target_level`` returns the feature level that the cluster has, or is being raised to.
     """
 
-    def __init__(self, host: ServiceHost, queries: Queries, target_level: Callable[[], Level]) -> None:
+    def __init__(self, host: ServiceHost, queries: Queries, sleeps: Sleeps, target_level: Callable[[], Level]) -> None:
         self._host = host
         self._queries = queries
         self._target_level = target_level
-        self._cached: ExpiringCache[str, tuple[int, ShareSettings]] = ExpiringCache(
-            host.clock, inf
-        )  # with the record's version
+        self._cached: ExpiringCache[str, _Cached] = ExpiringCache(host.clock, inf)
         self._requested: ExpiringCache[str, bool] = ExpiringCache(host.clock, REFRESH_S)
-        self._retries: list[Callable[[], None]] = []
-        self._retry_at = 0.0
+        self._sleeps = sleeps
 
     def share_settings(self, name: str) -> ShareSettings:
         """Return a share group's settings as far as this node knows them. Call ``load`` first."""
@@ -72,10 +75,10 @@ class GroupConfigs(Service):
         cached = self._cached.get(name)
         if not home.held:
             if not self._requested.get(name):
-                self.load(name, lambda _: None)
-        elif cached is None or cached[0] != home.machine.consumer_groups.version(name):
+                self._host.driver.spawn(self._query_settings(name))
+        elif cached is None or cached.version != home.machine.consumer_groups.version(name):
             return self._cache(name, next(iter(SHARES.rows(home, [name]))))
-        return _DEFAULTS if cached is None else cached[1]
+        return _DEFAULTS if cached is None else cached.settings
 
     def consumer_timing(self, name: str) -> MemberTiming:
         """Return a consumer group's timing. Only for its coordinator, which hosts the record."""
@@ -88,87 +91,44 @@ class GroupConfigs(Service):
             self.share_settings(name)  # cache them now, in case the Paxos group moves away
             then(OK)
             return
+        loading = self._host.driver.start(error_number_of(self._query_settings(name)))
+        loading.when_done(lambda loaded: then(TIMEOUT if loaded.error else loaded.result()))
 
-        def answered(error: int, record: ShareRecord | None) -> None:
-            if not error:
-                self._cache(name, record)
-            then(error)
-
+    async def _query_settings(self, name: str) -> None:
         self._requested.put(name, True)
-        self._queries.ask_one(SHARES, self._home(name), [name], SUBMIT_TIMEOUT_S, answered, current=False)
+        record = await self._queries.query_one(SHARES, self._home(name), [name], SUBMIT_TIMEOUT_S, current=False)
+        self._cache(name, record)
 
-    def describe(
-        self, client: ClientSession | None, names: Iterable[str], then: Callable[[int, StoredSettings], None]
-    ) -> None:
-        """Call ``then`` with an error number or 0, and the settings of these groups. Raises CorgiError "overloaded"."""
+    async def describe(self, client: ClientSession | None, names: Iterable[str]) -> tuple[int, StoredSettings]:
+        """Return an error number or 0, and the settings of these groups. Raises CorgiError "overloaded"."""
         groups = list(names)
         keys: dict[GroupId, list[str]] = {}
         for name in groups:
             keys.setdefault(self._home(name), []).extend((name, settings_key(name)))
+        results = await self._queries.query(client, SHARES, keys, SUBMIT_TIMEOUT_S)
+        rows = {row.name: row.settings or {} for row in results.all()}
+        merged = {name: rows.get(name, {}) | rows.get(settings_key(name), {}) for name in groups}
+        return results.error, {name: settings for name, settings in merged.items() if settings}
 
-        def answered(found: QueryResults[ShareRecord]) -> None:
-            rows = {row.name: row.settings or {} for row in found.all()}
-            merged = {name: rows.get(name, {}) | rows.get(settings_key(name), {}) for name in groups}
-            then(found.error, {name: settings for name, settings in merged.items() if settings})
-
-        self._queries.ask(client, SHARES, keys, SUBMIT_TIMEOUT_S, answered)
-
-    def configure(
-        self, name: str, changes: Changes, done: Callable[[int, str], None], *, validate_only: bool = False
-    ) -> None:
-        """Apply all of the changes or none. ``done`` receives an error number or 0, and a message.
+    async def configure(self, name: str, changes: Changes, *, validate_only: bool = False) -> None:
+        """Apply all of the changes or none.
 
         Retries while another change gets in first, or while the cluster is being raised to the level that is needed.
         """
-        deadline = self._host.clock.now() + RETRY_FOR_S
+        check_group_name(name)
+        deadline = Deadline(self._host, RETRY_FOR_S)
+        while (failure := await failure_of(self._attempt(name, changes, validate_only=validate_only))) is not None:
+            if failure.code != "unsettled" or deadline.passed:
+                raise failure
+            await self._sleeps.sleep(RETRY_S)
 
-        def ended(error: int, text: str) -> None:
-            if error == UNSETTLED and self._host.clock.now() < deadline:
-                self._retries.append(attempt)
-                self.wake()
-            else:
-                done(error, text)
-
-        attempt = partial(self._attempt, name, changes, ended, validate_only=validate_only)
-        attempt()
-
-    def advance(self, now: float) -> None:
-        if self._retries and now >= self._retry_at:
-            self._retry_at = now + RETRY_S
-            retries, self._retries = self._retries, []
-            for attempt in retries:
-                attempt()
-
-    def next_deadline(self) -> float | None:
-        return self._retry_at if self._retries else None
-
-    def _attempt(self, name: str, changes: Changes, done: Callable[[int, str], None], *, validate_only: bool) -> None:
+    async def _attempt(self, name: str, changes: Changes, *, validate_only: bool) -> None:
         home = self._home(name)
-
-        def answered(found: QueryResults[ShareRecord]) -> None:
-            try:
-                found.check()
-                body = self._command(name, changes, {row.name: row for row in found.all()})
-            except CorgiError as error:
-                done(error.kind.number, error.message)
-                return
-            if validate_only or body is None:
-                done(OK, "")
-                return
-            self._host.submit(
-                home,
-                CommandKind.DATA,
-                body,
-                lambda end: done(end.error, end.detail),
-                timeout_s=SUBMIT_TIMEOUT_S,
-                fence=Unfenced.GUARDED,
-            )
-
-        try:
-            check_group_name(name)
-            self._queries.ask(None, SHARES, {home: [name, settings_key(name)]}, SUBMIT_TIMEOUT_S, answered)
-        except CorgiError as error:
-            done(error.kind.number, error.message)
+        results = await self._queries.query(None, SHARES, {home: [name, settings_key(name)]}, SUBMIT_TIMEOUT_S)
+        results.check()
+        body = self._command(name, changes, {row.name: row for row in results.all()})
+        if body is not None and not validate_only:
+            await write(self._host, home, CommandKind.DATA, body, timeout_s=SUBMIT_TIMEOUT_S, fence=Unfenced.GUARDED)
 
     def require_level_3(self, name: str, feature: str) -> None:
         """Raise "unsupported-version" unless the group may use ``feature``; "unsettled" if it soon may."""
@@ -201,9 +161,12 @@ class GroupConfigs(Service):
         return stored
 
     def _cache(self, name: str, record: ShareRecord | None) -> ShareSettings:
-        cached = (ABSENT, _DEFAULTS) if record is None else (record.version, settings_of(record.settings or {}))
+        if record is None:
+            cached = _Cached(ABSENT, _DEFAULTS)
+        else:
+            cached = _Cached(record.version, settings_of(record.settings or {}))
         self._cached.put(name, cached)
-        return cached[1]
+        return cached.settings
 
     def _home(self, name: str) -> GroupId:
         return kept_in(name, self._host.options.groups)

@@ -9,10 +9,11 @@ from __future__ import annotations
 
 from corgi.base.ids import GroupId
 from corgi.broker.consumers.owners import QUERY_S, Owners
-from corgi.broker.consumers.queries import HELD, Held, NamesOf
+from corgi.broker.consumers.queries import HELD, NamesOf
 from corgi.broker.service.host import ServiceHost
-from corgi.broker.service.queries import Queries, QueryResults
+from corgi.broker.service.queries import Queries
 from corgi.broker.service.steps import in_steps
+from corgi.broker.service.waits import stepwise
 
 ROUND_S = 1.0  # time to poll every leader once ...
 CURSOR_S = 0.000_2  # ... plus this much per cursor reported, which keeps polling to 2 % of a core
@@ -41,14 +42,11 @@ class LateClaims:
         self._next_at = now + apart_s
         for _ in range(1 + late):
             self._next = (self._next + 1) % len(everywhere)
-            self._compare(everywhere[self._next])
+            self._host.driver.spawn(self._compare(everywhere[self._next]))
 
-    def _compare(self, number: GroupId) -> None:
+    async def _compare(self, number: GroupId) -> None:
         adopt = self._owners.adopter()
-
-        def on_result(found: QueryResults[Held]) -> None:
-            rows = list(found.all())
-            self._next_at += sum(len(held.units) for held in rows) * CURSOR_S
-            self._host.steps.run(in_steps(rows, adopt))
-
-        self._queries.ask(None, HELD, {number: self._question}, QUERY_S, on_result, current=False)
+        results = await self._queries.query(None, HELD, {number: self._question}, QUERY_S, current=False)
+        rows = list(results.all())
+        self._next_at += sum(len(held.units) for held in rows) * CURSOR_S
+        await stepwise(self._host, in_steps(rows, adopt))

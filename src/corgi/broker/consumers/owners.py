@@ -9,23 +9,23 @@ Invariant: an answer never overwrites anything learned after its query was sent.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 
 from msgspec.structs import replace
 
 from corgi.base.command import CommandKind
-from corgi.base.errors import CONSUMER_FENCED, TIMEOUT
+from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId, TopicId
 from corgi.broker.consumers.assignment import Unit
-from corgi.broker.consumers.queries import CURSORS, CursorsOf, Held, Partition, PartitionCursors
+from corgi.broker.consumers.queries import CURSORS, CursorsOf, Held, Partition
 from corgi.broker.consumers.term_fence import TermFence
 from corgi.broker.service.fence import Unfenced
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.queries import QueryResults
 from corgi.broker.service.steps import in_steps
+from corgi.broker.service.waits import write
 from corgi.state.commands import Owner, encode_owner
 from corgi.state.cursors import NEW, Cursor
-from corgi.state.outcomes import Outcome
 from corgi.state.topics import Topics
 
 SUBMIT_TIMEOUT_S = 5.0
@@ -54,7 +54,8 @@ class Owners:
 
     def reader(self, name: str) -> Callable[[Unit], Cursor]:
         """Return a fast lookup of a unit's cursor, valid for the rest of the term."""
-        known, topics = self._by_group.setdefault(name, {}), self._topics
+        known = self._by_group.setdefault(name, {})
+        topics = self._topics
 
         def cursor_of(unit: Unit) -> Cursor:
             return known.get(unit, NEW) if unit[0] in topics.by_id else NEW
@@ -84,7 +85,8 @@ class Owners:
 
     def prune(self, in_use: Collection[str]) -> None:
         """Forget deleted topics, and the groups without cursors that are not ``in_use``."""
-        self._changed, self._pruned = {}, self._changes
+        self._changed = {}
+        self._pruned = self._changes
         topics = self._topics.by_id
         for name, known in list(self._by_group.items()):
             for unit in [unit for unit in known if unit[0] not in topics]:
@@ -106,43 +108,36 @@ class Owners:
 
     # -- claims and queries --------------------------------------------------------------------------------------------
 
-    def claim(self, number: GroupId, wanted: Owner, timeout_s: float, then: Callable[[int], None]) -> None:
-        """Claim a unit for a member, and pass ``then`` an error number or 0.
+    async def claim(self, number: GroupId, wanted: Owner, timeout_s: float) -> None:
+        """Claim a unit for a member.
 
-        After "consumer-fenced", the winner is known here. After "not-leader", a later term has begun.
+        Raises:
+            CorgiError: After "consumer-fenced", the winner is known here. After "not-leader", a later term has begun.
         """
-        name, unit = wanted.group, (TopicId(wanted.topic), wanted.partition, wanted.slice)
-
-        def decided(outcome: Outcome) -> None:
-            if outcome.error == CONSUMER_FENCED:
-                self.refresh(name, (unit,), lambda known: then(CONSUMER_FENCED if known else TIMEOUT))
-                return
-            if not outcome.error and wanted.owner_epoch >= self.get(name, unit).owner_epoch:
-                self._learn(name, unit, Cursor(wanted.owner_epoch, wanted.member))
-            then(outcome.error)
-
+        name = wanted.group
+        unit = (TopicId(wanted.topic), wanted.partition, wanted.slice)
         body = encode_owner(replace(wanted, term=self._fence.term))
-        self._host.submit(number, CommandKind.OWNER, body, decided, timeout_s=timeout_s, fence=Unfenced.GUARDED)
+        try:
+            await write(self._host, number, CommandKind.OWNER, body, timeout_s=timeout_s, fence=Unfenced.GUARDED)
+        except CorgiError as error:
+            if error.code == "consumer-fenced" and not await self.refresh(name, (unit,)):
+                raise CorgiError("timeout") from None
+            raise
+        if wanted.owner_epoch >= self.get(name, unit).owner_epoch:
+            self._learn(name, unit, Cursor(wanted.owner_epoch, wanted.member))
 
-    def refresh(self, name: str, units: Collection[Unit], then: Callable[[bool], None]) -> None:
-        """Query the owners of these units, and pass ``then`` whether all are now known."""
-        topics, begun = self._topics, self._changes
-        asked: dict[GroupId, dict[Partition, None]] = {}
-        for topic, partition, _ in units:
-            if topic in topics.by_id:
-                asked.setdefault(topics.group_of(topic, partition), {})[topic, partition] = None
-
-        def on_result(found: QueryResults[PartitionCursors]) -> None:
-            partitions = {(one.topic, one.partition): one.cursors for one in found.all()}
-            for unit in units:
-                cursors = partitions.get(unit[:2])
-                if cursors is not None and self._changed.get((name, unit), self._pruned) <= begun:
-                    cursor = cursors.get(unit[2])
-                    self._put(name, unit, None if cursor is None else Cursor(cursor.owner_epoch, cursor.member))
-            then(not found.errors)
-
-        queries = {number: CursorsOf(name, tuple(some)) for number, some in asked.items()}
-        self._fence.ask(CURSORS, queries, QUERY_S, on_result)
+    async def refresh(self, name: str, units: Collection[Unit]) -> bool:
+        """Query the owners of these units, and return whether all are now known."""
+        begun = self._changes
+        results = await self._fence.query(CURSORS, cursor_queries(self._topics, name, units), QUERY_S)
+        partitions = {(row.topic, row.partition): row.cursors for row in results.all()}
+        for unit in units:
+            topic, partition, slice_ = unit
+            cursors = partitions.get((topic, partition))
+            if cursors is not None and self._changed.get((name, unit), self._pruned) <= begun:
+                cursor = cursors.get(slice_)
+                self._put(name, unit, None if cursor is None else Cursor(cursor.owner_epoch, cursor.member))
+        return not results.errors
 
     def adopter(self) -> Callable[[Held], int]:
         """Return a function that adopts the later owners in the answer to a query sent now, and returns its cost."""
@@ -161,3 +156,12 @@ class Owners:
     @property
     def _topics(self) -> Topics:
         return self._host.meta.topics
+
+
+def cursor_queries(topics: Topics, name: str, units: Iterable[Unit]) -> dict[GroupId, CursorsOf]:
+    """Return the queries for a consumer group's cursors in these units, leaving out deleted topics."""
+    by_group: dict[GroupId, dict[Partition, None]] = {}
+    for topic, partition, _ in units:
+        if topic in topics.by_id:
+            by_group.setdefault(topics.group_of(topic, partition), {})[topic, partition] = None
+    return {number: CursorsOf(name, tuple(partitions)) for number, partitions in by_group.items()}

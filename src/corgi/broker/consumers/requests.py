@@ -7,12 +7,12 @@ distinguish it from a malformed request.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Collection, Iterable
 
 from msgspec.structs import replace
 
 from corgi.auth.access import Operation
-from corgi.base.errors import BY_NUMBER, OK, CorgiError
+from corgi.base.errors import OK, CorgiError
 from corgi.base.ids import GroupId
 from corgi.base.ports import ClientSession
 from corgi.broker.access.declarations import handles
@@ -42,7 +42,7 @@ from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.queries import Queries, QueryResults
 from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.service import Service
-from corgi.broker.service.steps import for_client
+from corgi.broker.service.waits import for_each
 from corgi.delivery.pushes import Pushes
 from corgi.delivery.session import DeliverySession
 from corgi.state.coordinators import kept_in
@@ -76,74 +76,43 @@ class GroupRequests(Service):
 
     @handles(g.GroupHeartbeat, permission=rules.may_join, messaging=True)
     @handles(KafkaHeartbeat)  # sent only by this node's Kafka API, which has checked the client
-    def heartbeat(self, client: ClientSession, correlation: int, message: g.GroupHeartbeat) -> None:
-        try:
-            self._coordinator.heartbeat(client, correlation, message)
-        except CorgiError as error:
-            client.reply(correlation, g.GroupHeartbeatReply(error.kind.number, error.message))
+    async def heartbeat(self, client: ClientSession, message: g.GroupHeartbeat) -> g.GroupHeartbeatReply:
+        return await self._coordinator.heartbeat(client, message)
 
     @handles(g.Cursors, permission=rules.may_read_cursors, reply_filter=rules.visible_cursors)
-    def cursors(self, client: ClientSession, correlation: int, message: g.Cursors) -> None:
-        """Raises CorgiError "overloaded"."""
+    async def cursors(self, client: ClientSession, message: g.Cursors) -> g.CursorsReply:
         patience_s = timeout_s(message.timeout_ms)
-
-        def on_result(found: QueryResults[PartitionCursors]) -> None:
-            if found.error:
-                client.reply(correlation, g.CursorsReply(found.error, BY_NUMBER[found.error].meaning))
-                return
-            units = _units(found) if message.units is None else message.units
-            self._infos(client, found, units, lambda infos: client.reply(correlation, g.CursorsReply(OK, "", infos)))
-
         if message.units is None:
-            self._queries.ask_all(client, CURSORS, CursorsOf(message.group, elsewhere=True), patience_s, on_result)
-            return
-        try:
-            asked = self._by_group(message.units)
-        except CorgiError as error:
-            client.reply(correlation, g.CursorsReply(error.kind.number, error.message))
-            return
-        queries = {number: CursorsOf(message.group, tuple(some)) for number, some in asked.items()}
-        self._queries.ask(client, CURSORS, queries, patience_s, on_result)
+            everything = CursorsOf(message.group, elsewhere=True)
+            results = await self._queries.query_all(client, CURSORS, everything, patience_s)
+        else:
+            by_group = self._by_group(message.units)
+            asked = {number: CursorsOf(message.group, tuple(partitions)) for number, partitions in by_group.items()}
+            results = await self._queries.query(client, CURSORS, asked, patience_s)
+        results.check()
+        units = _units(results) if message.units is None else message.units
+        return g.CursorsReply(OK, "", await self._infos(client, results, units))
 
     def _by_group(self, units: Iterable[g.Unit]) -> dict[GroupId, dict[Partition, None]]:
         """Group the units' partitions by Paxos group. Raises CorgiError if one does not exist."""
-        found: dict[GroupId, dict[Partition, None]] = {}
+        by_group: dict[GroupId, dict[Partition, None]] = {}
         for topic, partition, _ in units:
-            found.setdefault(self._router.to_write(topic, partition).group, {})[topic, partition] = None
-        return found
+            by_group.setdefault(self._router.to_write(topic, partition).group, {})[topic, partition] = None
+        return by_group
 
     @handles(g.ListGroups, permission=logged_in, reply_filter=rules.visible_groups)
-    def list_groups(self, client: ClientSession, correlation: int, message: g.ListGroups) -> None:
-        """Raises CorgiError "overloaded"."""
-
-        def on_result(found: QueryResults[Named]) -> None:
-            if found.error:
-                client.reply(correlation, g.ListGroupsReply(found.error, BY_NUMBER[found.error].meaning))
-                return
-            self._summaries(client, found, lambda them: client.reply(correlation, g.ListGroupsReply(OK, "", them)))
-
+    async def list_groups(self, client: ClientSession, message: g.ListGroups) -> g.ListGroupsReply:
         names = NamesOf(self._host.options.groups)
-        self._queries.ask_all(client, NAMES, names, timeout_s(message.timeout_ms), on_result)
+        results = await self._queries.query_all(client, NAMES, names, timeout_s(message.timeout_ms))
+        results.check()
+        return g.ListGroupsReply(OK, "", await self._summaries(client, results))
 
     @handles(g.DescribeGroup, permission=on_group(Operation.DESCRIBE), reply_filter=rules.visible_description)
-    def describe(self, client: ClientSession, correlation: int, message: g.DescribeGroup) -> None:
+    async def describe(self, client: ClientSession, message: g.DescribeGroup) -> g.DescribeGroupReply:
         """Describe a group from the leaders' applied state, without waiting for stalled Paxos groups."""
-        name = message.group
-
-        def refuse(error: CorgiError) -> None:
-            client.reply(correlation, g.DescribeGroupReply(error.kind.number, error.message))
-
-        def on_result(places: GroupProgress) -> None:
-            described, units = self._describe(name, places)
-            cursors = places.partitions
-            self._infos(
-                client, cursors, units, lambda infos: client.reply(correlation, replace(described, cursors=infos))
-            )
-
-        try:
-            self._coordinator.query_progress(client, name, on_result, refuse)
-        except CorgiError as error:
-            refuse(error)
+        places = await self._coordinator.query_progress(client, message.group)
+        described, units = self._describe(message.group, places)
+        return replace(described, cursors=await self._infos(client, places.partitions, units))
 
     def _describe(self, name: str, places: GroupProgress) -> tuple[g.DescribeGroupReply, Collection[g.Unit]]:
         """Return the description without cursors, and the units whose cursors must be added."""
@@ -192,98 +161,86 @@ class GroupRequests(Service):
             )
             for member in group.members.values()
         ]  # fmt: skip
-        state = "empty" if not group.members else "stable" if group.state is State.STABLE else "rebalancing"
+        if not group.members:
+            state = "empty"
+        elif group.state is State.STABLE:
+            state = "stable"
+        else:
+            state = "rebalancing"
         return g.DescribeGroupReply(OK, "", state, group.generation, 1, tuple(members), kind="classic")
 
     @handles(g.DeleteGroup, permission=on_group(Operation.DELETE), audit=rules.audit_delete)
-    def delete(self, client: ClientSession, correlation: int, message: g.DeleteGroup) -> None:
-        def done(error: int, text: str) -> None:
-            if not client.closed:
-                client.reply(correlation, g.DeleteGroupReply(error, text))
-
-        try:
-            self.changes.delete(message.group, timeout_s(message.timeout_ms), done)
-        except CorgiError as error:
-            done(error.kind.number, error.message)
+    async def delete(self, client: ClientSession, message: g.DeleteGroup) -> g.DeleteGroupReply:
+        await self.changes.delete(message.group, timeout_s(message.timeout_ms))
+        return g.DeleteGroupReply(OK, "")
 
     @handles(g.ResetGroup, permission=rules.may_reset, audit=rules.audit_reset)
-    def reset(self, client: ClientSession, correlation: int, message: g.ResetGroup) -> None:
-        def done(error: int, text: str) -> None:
-            if not client.closed:
-                client.reply(correlation, g.ResetGroupReply(error, text))
-
-        try:
-            if not message.offsets:
-                raise CorgiError("invalid-argument", "a reset must name at least one partition")
-            self.changes.reset(message.group, message.offsets, timeout_s(message.timeout_ms), done)
-        except CorgiError as error:
-            done(error.kind.number, error.message)
+    async def reset(self, client: ClientSession, message: g.ResetGroup) -> g.ResetGroupReply:
+        if not message.offsets:
+            raise CorgiError("invalid-argument", "a reset must name at least one partition")
+        await self.changes.reset(message.group, message.offsets, timeout_s(message.timeout_ms))
+        return g.ResetGroupReply(OK, "")
 
     @handles(g.Sessions, permission=logged_in, reply_filter=rules.visible_sessions)
-    def sessions(self, client: ClientSession, correlation: int, message: g.Sessions) -> None:
+    async def sessions(self, client: ClientSession, message: g.Sessions) -> g.SessionsReply:
         """List this node's delivery sessions."""
-        found: list[g.SessionInfo] = []
+        infos: list[g.SessionInfo] = []
 
         def add(session: DeliverySession) -> None:
             if message.group and session.consumer_group != message.group:
                 return
-            s = session.statistics()
-            found.append(
+            statistics = session.statistics()
+            infos.append(
                 g.SessionInfo(
-                    session.consumer_group, session.member, session.log.topic, session.log.partition, s.mode, s.offset,
-                    s.behind, s.credit, s.batches, s.bytes, s.switches,
+                    session.consumer_group, session.member, session.log.topic, session.log.partition, statistics.mode,
+                    statistics.offset, statistics.behind, statistics.credit, statistics.batches, statistics.bytes,
+                    statistics.switches,
                 )
             )  # fmt: skip
 
-        def end() -> None:
-            client.reply(correlation, g.SessionsReply(self._host.options.node, tuple(found)))
+        await for_each(self._host, client, list(self._pushes.sessions()), add)
+        return g.SessionsReply(self._host.options.node, tuple(infos))
 
-        self._host.steps.run(for_client(client, list(self._pushes.sessions()), add, end))
-
-    def _infos(
-        self,
-        client: ClientSession,
-        results: QueryResults[PartitionCursors],
-        units: Collection[g.Unit],
-        then: Callable[[tuple[g.CursorInfo, ...]], None],
-    ) -> None:
-        """Pass ``then`` the cursors of these units, leaving out deleted partitions."""
+    async def _infos(
+        self, client: ClientSession, results: QueryResults[PartitionCursors], units: Collection[g.Unit]
+    ) -> tuple[g.CursorInfo, ...]:
+        """Return the cursors of these units, leaving out deleted partitions."""
         infos: list[g.CursorInfo] = []
-        partitions = {(one.topic, one.partition): one for one in results.all()}
+        partitions = {(row.topic, row.partition): row for row in results.all()}
 
         def add(unit: g.Unit) -> None:
-            found = partitions.get(unit[:2])
-            if found is None or not self._router.exists(found.topic):
+            partition = partitions.get(unit[:2])
+            if partition is None or not self._router.exists(partition.topic):
                 return
-            cursor = found.cursors.get(unit[2], NEW)
+            cursor = partition.cursors.get(unit[2], NEW)
             infos.append(
                 g.CursorInfo(
                     *unit, cursor.owner_epoch, cursor.member, cursor.version, cursor.offset, cursor.ranges,
-                    cursor.metadata, cursor.log_time_ms, found.start, found.end,
+                    cursor.metadata, cursor.log_time_ms, partition.start, partition.end,
                 )
             )  # fmt: skip
 
-        self._host.steps.run(for_client(client, sorted(units), add, lambda: then(tuple(infos))))
+        await for_each(self._host, client, sorted(units), add)
+        return tuple(infos)
 
-    def _summaries(
-        self, client: ClientSession, results: QueryResults[Named], then: Callable[[tuple[g.GroupSummary, ...]], None]
-    ) -> None:
+    async def _summaries(self, client: ClientSession, results: QueryResults[Named]) -> tuple[g.GroupSummary, ...]:
         """Summarise all groups, including those that have only cursors or settled sets."""
-        found: dict[str, g.GroupSummary] = {}
+        summaries: dict[str, g.GroupSummary] = {}
         settling: dict[str, set[str]] = {}  # by group: the topics whose messages it settles individually
         workers: dict[str, set[str]] = {}  # by group: the workers that may have messages in flight
         by_id = self._router.topics.by_id
-        for one in results.all():
-            if one.settles is not None:
-                names = [by_id[topic].name for topic in one.settles.topics if topic in by_id]
-                settling.setdefault(one.name, set()).update(names)
-                workers.setdefault(one.name, set()).update(one.settles.workers)
+        for row in results.all():
+            if row.settles is not None:
+                names = [by_id[topic].name for topic in row.settles.topics if topic in by_id]
+                settling.setdefault(row.name, set()).update(names)
+                workers.setdefault(row.name, set()).update(row.settles.workers)
 
-        def add(one: Named) -> None:
-            name, recorded = one.name, one.recorded
+        def add(row: Named) -> None:
+            name = row.name
+            recorded = row.recorded
             leader = self._host.groups[kept_in(name, self._host.options.groups)].replica.route()
             if recorded is not None and recorded.kind in ("native", "classic"):
-                found[name] = g.GroupSummary(
+                summaries[name] = g.GroupSummary(
                     name, recorded.members, recorded.topics, recorded.slices, leader, recorded.kind
                 )
                 return
@@ -293,18 +250,17 @@ class GroupRequests(Service):
                 kind = "share"
             members = len(workers.get(name, ())) if shares is None else len(shares.members)
             topics = tuple(sorted(settling.get(name, ())))
-            found.setdefault(name, g.GroupSummary(name, members, topics, 1, leader, kind))
+            summaries.setdefault(name, g.GroupSummary(name, members, topics, 1, leader, kind))
 
-        by_record = sorted(results.all(), key=lambda one: one.recorded is None)
-        self._host.steps.run(
-            for_client(client, by_record, add, lambda: then(tuple([found[name] for name in sorted(found)])))
-        )
+        by_record = sorted(results.all(), key=lambda row: row.recorded is None)
+        await for_each(self._host, client, by_record, add)
+        return tuple([summaries[name] for name in sorted(summaries)])
 
 
 def _units(results: QueryResults[PartitionCursors]) -> list[g.Unit]:
     """Return the units that have a cursor."""
-    return [(one.topic, one.partition, slice_) for one in results.all() for slice_ in one.cursors]
+    return [(row.topic, row.partition, slice_) for row in results.all() for slice_ in row.cursors]
 
 
-def _settled_info(one: SettledIn) -> g.SettledInfo:
-    return g.SettledInfo(one.topic, one.partition, one.done_to, one.left, one.start, one.end, one.workers)
+def _settled_info(row: SettledIn) -> g.SettledInfo:
+    return g.SettledInfo(row.topic, row.partition, row.done_to, row.left, row.start, row.end, row.workers)

@@ -7,7 +7,7 @@ the meantime.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from math import inf
 from typing import NamedTuple
 
@@ -78,21 +78,16 @@ class ShareGroups(Service):
 
     def __init__(self, host: ServiceHost, terms: Terms, classic: ClassicGroups, configs: GroupConfigs) -> None:
         self._host = host
+        self._terms = terms
         self._classic = classic
         self._configs = configs
         self._groups: dict[str, ShareGroup] = {}
         self._check_at = 0.0
         terms.when_ended.append(self._term_ended)
 
-    def heartbeat(
-        self, client: ClientSession, name: str, request: ShareHeartbeat, done: Callable[[ShareHeartbeatResult], None]
-    ) -> None:
-        """Pass the coordinator's answer to ``done``. Errors are Corgi's error numbers."""
-
-        def go(term: Term) -> None:
-            done(self._heartbeat(term, name, request))
-
-        self._classic.at(client, name, go, lambda error: done(ShareHeartbeatResult(error)))
+    async def heartbeat(self, client: ClientSession, name: str, request: ShareHeartbeat) -> ShareHeartbeatResult:
+        """Return the coordinator's answer. Raises CorgiError if this node is not the coordinator."""
+        return self._heartbeat(await self._terms.attend(name, client), name, request)
 
     def find(self, name: str) -> ShareGroup | None:
         """Return the group if it has members."""

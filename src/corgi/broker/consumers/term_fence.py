@@ -5,19 +5,19 @@ Invariant: from feature level 5, a term reads owners only from Paxos groups that
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
-from functools import partial
+from collections.abc import Mapping
 from typing import TypeVar
 
-from corgi.base import errors
 from corgi.base.command import CommandKind
+from corgi.base.errors import NOT_LEADER, OK
 from corgi.base.ids import GroupId
 from corgi.broker.service.answers import QueryKind
 from corgi.broker.service.fence import Unfenced
+from corgi.broker.service.futures import Future
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.queries import Queries, QueryResults
+from corgi.broker.service.waits import submit
 from corgi.state.commands import CoordinatorTerm, encode_coordinator_term
-from corgi.state.outcomes import Outcome
 from corgi.state.rules import UNSUPPORTED
 
 Q = TypeVar("Q")
@@ -48,56 +48,40 @@ class TermFence:
         """Whether no claim of an earlier term can change what this one has read."""
         return self.term is not None and not self.too_old
 
-    def ask(
-        self,
-        kind: QueryKind[Q, R],
-        asked: Mapping[GroupId, Q],
-        timeout_s: float,
-        done: Callable[[QueryResults[R]], None],
-        *,
-        topics: bool = False,
-    ) -> None:
-        """Like ``Queries.ask``, after recording the term. A Paxos group that fails to record it is not queried."""
-        waiting = set() if self.term is None else asked.keys() - self._recorded - self.too_old
-        failed: dict[GroupId, int] = {}
+    async def query(
+        self, kind: QueryKind[Q, R], asked: Mapping[GroupId, Q], timeout_s: float, *, topics: bool = False
+    ) -> QueryResults[R]:
+        """Like ``Queries.query``, after recording the term. A Paxos group that fails to record it is not queried."""
+        recordings: dict[GroupId, Future[int]] = {}
+        if self.term is not None:
+            body = encode_coordinator_term(self.term)
+            for number in sorted(asked.keys() - self._recorded - self.too_old):
+                recordings[number] = self._host.driver.start(self._record(number, body, timeout_s))
+        errors: dict[GroupId, int] = {}
+        for number, recording in recordings.items():
+            if error := await recording:
+                errors[number] = error
+        left = {number: question for number, question in asked.items() if number not in errors}
+        results = await self._queries.query(None, kind, left, timeout_s, topics=topics)
+        results.errors.update(errors)
+        return results
 
-        def answered(found: QueryResults[R]) -> None:
-            found.errors.update(failed)
-            done(found)
-
-        def query() -> None:
-            left = {number: question for number, question in asked.items() if number not in failed}
-            self._queries.ask(None, kind, left, timeout_s, answered, topics=topics)
-
-        def decided(number: GroupId, outcome: Outcome) -> None:
-            waiting.remove(number)
-            if error := self._note(number, outcome.error):
-                failed[number] = error
-            if not waiting:
-                query()
-
-        if self.term is None or not waiting:
-            query()
-            return
-        body = encode_coordinator_term(self.term)
-        for number in sorted(waiting):
-            self._host.submit(
-                number,
-                CommandKind.COORDINATOR,
-                body,
-                partial(decided, number),
-                timeout_s=timeout_s,
-                frees_space=True,  # like a barrier, so that consumers can still read from full disks
-                fence=Unfenced.GUARDED,
-            )
-
-    def _note(self, number: GroupId, error: int) -> int:
-        """Note the outcome of recording the term. Return the error that prevents a query, or 0."""
-        if error == UNSUPPORTED:
+    async def _record(self, number: GroupId, body: bytes, timeout_s: float) -> int:
+        """Record the term in a Paxos group. Return the error that prevents a query, or 0."""
+        outcome = await submit(
+            self._host,
+            number,
+            CommandKind.COORDINATOR,
+            body,
+            timeout_s=timeout_s,
+            frees_space=True,  # like a barrier, so that consumers can still read from full disks
+            fence=Unfenced.GUARDED,
+        )
+        if outcome.error == UNSUPPORTED:
             self.too_old.add(number)
-            return errors.OK
-        if error == errors.NOT_LEADER:
+            return OK
+        if outcome.error == NOT_LEADER:
             self.deposed = True
-        elif not error:
+        elif not outcome.error:
             self._recorded.add(number)
-        return error
+        return outcome.error

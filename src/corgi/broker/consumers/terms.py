@@ -13,7 +13,6 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Collection, Iterator, Mapping
-from functools import partial
 from typing import NamedTuple
 
 from corgi.base import levels
@@ -31,11 +30,12 @@ from corgi.broker.consumers.queries import HELD, Held, NamesOf
 from corgi.broker.consumers.records import Stored, check_group_name, decode_record
 from corgi.broker.consumers.term_fence import TermFence
 from corgi.broker.service.barriers import memory_in_use
+from corgi.broker.service.futures import Future
 from corgi.broker.service.host import PaxosGroup, ServiceHost, awaits_topics
 from corgi.broker.service.queries import Queries, QueryResults
-from corgi.broker.service.scopes import Owner
 from corgi.broker.service.service import Service
 from corgi.broker.service.steps import STEP
+from corgi.broker.service.waits import barrier, stepwise, write
 from corgi.state.commands import CoordinatorTerm, guard_group_at
 from corgi.state.consumer_groups import encode_group
 from corgi.state.coordinators import kept_in
@@ -55,17 +55,7 @@ class Waiting(NamedTuple):
     """A request that arrived before the term had begun."""
 
     client: ClientSession
-    go: Callable[[Term], None]
-    refuse: Callable[[CorgiError], None]
-    owner: Owner
-
-    def resume(self, term: Term) -> None:
-        if self.client.closed:
-            return
-        try:
-            self.go(term)
-        except CorgiError as error:
-            self.refuse(error)
+    turn: Future[None]
 
 
 class Term:
@@ -90,9 +80,13 @@ class Term:
         self.classic: dict[str, CoordinatedGroup] = {}
         self.saving: set[str] = set()
         self.dirty: dict[str, None] = {}
-        self.asking: dict[str, list[tuple[ClientSession, int, str, int]]] = {}  # answered once owners are known
-        self.joining: dict[str, list[tuple[ClientSession, int, str]]] = {}  # answered once the record is saved
+        self.asking: dict[str, list[Future[ConsumerGroup]]] = {}  # heartbeats that wait until the owners are known
+        self.joining: dict[str, list[Future[ConsumerGroup]]] = {}  # heartbeats that wait until the record is saved
         self.serial = max(ballot << 24, last_serial)
+
+    def refusal(self) -> CorgiError | None:
+        """Return the error for a request whose term has ended. It is a condition for ``CoroutineDriver.only_while``."""
+        return CorgiError("not-leader", "the coordinator has changed") if self.ended else None
 
     def check_all_seen(self, name: str) -> None:
         """Raise "no-quorum" if the consumer group may have cursors in a stalled Paxos group."""
@@ -174,7 +168,7 @@ class Terms(Service):
                 self._host.submit(number, CommandKind.BARRIER, b"", lambda _: None, timeout_s=1.0)
             raise CorgiError("not-leader", f"consumer group {name!r} is coordinated by node {group.replica.route()}")
         term = self.current[number] = self._new(group)
-        self._begin(term)
+        self._host.driver.start(self._begin(term)).when_done(lambda _: self._end_unless_begun(term))
         return term
 
     def begun(self, name: str) -> Term:
@@ -188,40 +182,32 @@ class Terms(Service):
         """Return the current term for this group, if there is one."""
         return self.current.get(kept_in(name, self._host.options.groups))
 
-    def attend(
-        self,
-        name: str,
-        client: ClientSession,
-        go: Callable[[Term], None],
-        refuse: Callable[[CorgiError], None],
-    ) -> None:
-        """Call ``go`` once the term has begun and earlier requests are done.
-
-        If ``go`` runs at once, its exceptions propagate; otherwise they go to ``refuse``. Raises like ``of``, and
-        "overloaded".
-        """
+    async def attend(self, name: str, client: ClientSession) -> Term:
+        """Return the term once it has begun, after earlier requests. Raises like ``of``, and "overloaded"."""
         term = self.of(name)
         if term.begun and not term.waiting:
-            go(term)
-            return
+            return term
         if len(term.waiting) >= WAITING_MAX:
             raise CorgiError("overloaded", "too many consumers are waiting for their coordinator")
-        term.waiting.append(Waiting(client, go, refuse, self._host.scopes.current))
+        waiting = Waiting(client, Future())
+        with self._host.driver.while_connected(client), self._host.driver.only_while(term.refusal):
+            term.waiting.append(waiting)
+            await waiting.turn
+        return term
 
     def probe(self, term: Term, groups: Collection[GroupId]) -> None:
-        """Check whether Paxos groups that failed to answer are stalled.
-
-        If so, end the term; the next one skips them.
-        """
-
-        def on_result(found: QueryResults[Held]) -> None:
-            term.probing = False
-            if found.errors:
-                self._end(term)
-
+        """End the term if Paxos groups that failed to answer are stalled. The next term skips them."""
         if not term.probing:
-            term.probing = True
-            self._ask(term, {*groups} - term.unseen, SUBMIT_TIMEOUT_S, on_result)
+            self._host.driver.spawn(self._probe(term, groups))
+
+    async def _probe(self, term: Term, groups: Collection[GroupId]) -> None:
+        term.probing = True
+        try:
+            results = await self._query_owners(term, {*groups} - term.unseen, SUBMIT_TIMEOUT_S)
+        finally:
+            term.probing = False
+        if results.errors:
+            self._end(term)
 
     # -- records --------------------------------------------------------------------------------------------------
 
@@ -229,19 +215,11 @@ class Terms(Service):
         """Return the version of the group's record."""
         return self._host.groups[term.group].machine.consumer_groups.version(name)
 
-    def write(
-        self,
-        term: Term,
-        name: str,
-        body: bytes | None,
-        version: int,
-        done: Callable[[Outcome], None],
-        timeout_s: float,
-    ) -> None:
+    def write(self, term: Term, name: str, body: bytes | None, version: int, timeout_s: float) -> Future[Outcome]:
         """Replace the group's record if it still has ``version``. A body of None deletes it."""
         batch = encode_group(name, body, self._host.wall_ms())
         command = encode_data([(GROUPS, int(term.group), batch)], [guard_group_at(name, version)])
-        self._host.submit(term.group, CommandKind.DATA, command, done, timeout_s=timeout_s, fence=Ballot(term.ballot))
+        return write(self._host, term.group, CommandKind.DATA, command, timeout_s=timeout_s, fence=Ballot(term.ballot))
 
     # -- events --------------------------------------------------------------------------------------------------------
 
@@ -258,7 +236,7 @@ class Terms(Service):
             elif term.unseen and self._host.clock.now() >= term.recheck_at:
                 term.recheck_at = self._host.clock.now() + UNSEEN_RETRY_S
                 for number in term.unseen:
-                    self._ask(term, (number,), SUBMIT_TIMEOUT_S, partial(self._seen, term))
+                    self._host.driver.spawn(self._end_if_recovered(term, number))
 
     def discard(self) -> None:
         """End all terms. The members find their coordinator again, as after a change of leader."""
@@ -273,7 +251,8 @@ class Terms(Service):
     # -- life cycle ----------------------------------------------------------------------------------------------------
 
     def _new(self, group: PaxosGroup) -> Term:
-        host, ballot = self._host, int(group.replica.ballot)
+        host = self._host
+        ballot = int(group.replica.ballot)
         self._started += 1
         named = CoordinatorTerm(host.options.groups, group.id, ballot, self._started)
         fence = TermFence(host, self._queries, named if group.level >= levels.FENCED_CLAIMS else None)
@@ -290,34 +269,31 @@ class Terms(Service):
         too_old = (term.group,) if term.fence.term is None else term.fence.too_old
         return any(self._host.groups[number].level >= levels.FENCED_CLAIMS for number in too_old)
 
-    def _begin(self, term: Term) -> None:
-        def on_result(found: QueryResults[Held]) -> None:
-            if term.group in found.errors or (found.errors and awaits_topics(self._host)):
-                self._end(term)
-            elif len(self._host.options.durable) > len(durable):  # this node has just learned of more Paxos groups
-                self._begin(term)
-            else:
-                self._begin_in_memory(term, found)
+    async def _begin(self, term: Term) -> None:
+        """Read the owners in all Paxos groups. If this returns before the term has begun, the term is ended."""
+        while True:
+            groups = list(self._host.options.durable)
+            durable = await self._query_owners(term, groups, SUBMIT_TIMEOUT_S, topics=True)
+            if term.group in durable.errors or (durable.errors and awaits_topics(self._host)):
+                return
+            if len(self._host.options.durable) <= len(groups):  # or this node has just learned of more Paxos groups
+                break
+        # Only now is it known whether the memory groups hold topics.
+        memory = await self._query_owners(term, memory_in_use(self._host), MEMORY_PATIENCE_S)
+        term.unseen.update(durable.errors, memory.errors)
+        await stepwise(self._host, self._load(term, durable, memory))
 
-        durable = list(self._host.options.durable)
-        self._ask(term, durable, SUBMIT_TIMEOUT_S, on_result, topics=True)
+    def _end_unless_begun(self, term: Term) -> None:
+        if not term.begun or term.waiting:
+            self._end(term)
 
-    def _begin_in_memory(self, term: Term, durable: QueryResults[Held]) -> None:
-        """Query the memory groups, now that it is known whether they hold topics."""
-
-        def on_result(found: QueryResults[Held]) -> None:
-            term.unseen.update(durable.errors, found.errors)
-            self._host.steps.run(self._begun(term, durable, found))
-
-        self._ask(term, memory_in_use(self._host), MEMORY_PATIENCE_S, on_result)
-
-    def _begun(self, term: Term, *results: QueryResults[Held]) -> Iterator[None]:
+    def _load(self, term: Term, *results: QueryResults[Held]) -> Iterator[None]:
         """Load the owners and records, then resume the waiting requests.
 
         There may be thousands, so it runs in steps.
         """
-        for found in results:
-            yield from term.owners.load(found)
+        for result in results:
+            yield from term.owners.load(result)
         kept = self._host.groups[term.group].machine.consumer_groups.by_name
         for _ in range(len(kept) * GROUP_COST // STEP):
             yield
@@ -329,34 +305,26 @@ class Terms(Service):
         for begun in self.when_begun:
             begun(term, records)
         while term.waiting and not term.ended:
-            waiting = term.waiting.popleft()
-            self._host.scopes.call_as(waiting.owner, waiting.resume, term)
+            term.waiting.popleft().turn.resolve(None)
             if not len(term.waiting) % RESUMED_PER_STEP:
                 yield
 
-    def _seen(self, term: Term, found: QueryResults[Held]) -> None:
-        if not found.errors:
+    async def _end_if_recovered(self, term: Term, number: GroupId) -> None:
+        results = await self._query_owners(term, (number,), SUBMIT_TIMEOUT_S)
+        if not results.errors:
             self._end(term)
 
-    def _ask(
-        self,
-        term: Term,
-        groups: Collection[GroupId],
-        patience_s: float,
-        then: Callable[[QueryResults[Held]], None],
-        *,
-        topics: bool = False,
-    ) -> None:
-        """Query the owners in these Paxos groups, and call ``then`` unless the term has ended."""
-
-        def on_result(found: QueryResults[Held]) -> None:
-            if term.fence.deposed and not term.ended:
-                self._end(term)
-            if not term.ended:
-                then(found)
-
+    async def _query_owners(
+        self, term: Term, groups: Collection[GroupId], patience_s: float, *, topics: bool = False
+    ) -> QueryResults[Held]:
+        """Query the owners in these Paxos groups. Raises "not-leader" if the term has ended."""
         query = NamesOf(self._host.options.groups, (term.group,))
-        term.fence.ask(HELD, dict.fromkeys(groups, query), patience_s, on_result, topics=topics)
+        results = await term.fence.query(HELD, dict.fromkeys(groups, query), patience_s, topics=topics)
+        if term.fence.deposed:
+            self._end(term)
+        if (refusal := term.refusal()) is not None:
+            raise refusal
+        return results
 
     def _end(self, term: Term) -> None:
         if term.ended:
@@ -364,25 +332,20 @@ class Terms(Service):
         del self.current[term.group]
         self._last_serials[term.group] = term.serial
         term.ended = True
-        error = CorgiError("not-leader", "the coordinator has changed")
         for waiting in term.waiting:
-            self._host.scopes.call_as(waiting.owner, waiting.refuse, error)
+            waiting.turn.resolve(None)
         for callback in self.when_ended:
             self._host.scopes.bind(callback)(term)  # the others must run even if it fails
         if term.fence.deposed:
-            self._overtake_lost_term(term)
+            self._host.driver.spawn(self._overtake_lost_term(term))
 
-    def _overtake_lost_term(self, term: Term) -> None:
+    async def _overtake_lost_term(self, term: Term) -> None:
         """Move to the next ballot if a refused term's ballot still leads.
 
         The later term then has no coordinator: its ballot was forgotten in an accepted loss of votes.
         """
-        replica, ballot = self._host.groups[term.group].replica, Ballot(term.ballot)
-
-        def confirmed(outcome: Outcome) -> None:
-            if not outcome.error and replica.ballot == ballot:
-                replica.prepare_fresh_ballot()
-
-        self._host.submit(
-            term.group, CommandKind.BARRIER, b"", confirmed, timeout_s=SUBMIT_TIMEOUT_S, frees_space=True, fence=ballot
-        )
+        replica = self._host.groups[term.group].replica
+        ballot = Ballot(term.ballot)
+        await barrier(self._host, term.group, timeout_s=SUBMIT_TIMEOUT_S, frees_space=True, fence=ballot)
+        if replica.ballot == ballot:
+            replica.prepare_fresh_ballot()

@@ -2,21 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Awaitable, Iterator
 from hashlib import blake2b
 
 from corgi.auth.access import Operation
 from corgi.base import levels
 from corgi.base.command import CommandKind, encode_data
-from corgi.base.errors import BY_CODE, OK, UNSETTLED
-from corgi.base.ids import DELAY
+from corgi.base.errors import BY_CODE, OK, UNSETTLED, CorgiError, error_from_number
+from corgi.base.ids import DELAY, GroupId
 from corgi.base.origin_headers import named_timer_id
 from corgi.base.ports import ClientSession
 from corgi.broker.access.declarations import Feature, handles
-from corgi.broker.access.permissions import (
-    on_topic,
-)
-from corgi.broker.delays.requests import TIMER, TimerStatus, check_repeatable, meaning, reply
+from corgi.broker.access.permissions import on_topic
+from corgi.broker.delays.requests import TIMER, check_repeatable
 from corgi.broker.service.answers import QueryKind
 from corgi.broker.service.bounds import timeout_s
 from corgi.broker.service.dates import required
@@ -26,9 +24,9 @@ from corgi.broker.service.queries import Queries
 from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.service import Service
 from corgi.broker.service.validation import check_plain_batch, check_writable
+from corgi.broker.service.waits import submit
 from corgi.state.data_records import data_record
 from corgi.state.dedup import ID_BYTES, Claim, Published, portable_key
-from corgi.state.outcomes import Outcome
 from corgi.state.timers import encode_timer
 from corgi.wire.dedup_messages import PublishOnce, PublishOnceReply
 
@@ -49,8 +47,9 @@ class Deduplication(Service):
         feature=Feature(levels.DATA_RECORDS, "deduplication"),
         messaging=True,
     )
-    def publish(self, client: ClientSession, correlation: int, message: PublishOnce, payload: memoryview) -> None:
-        route, now_ms = self._router.to_publish(message.topic, message.partition), self._host.wall_ms()
+    def publish(self, client: ClientSession, message: PublishOnce, payload: memoryview) -> Awaitable[PublishOnceReply]:
+        route = self._router.to_publish(message.topic, message.partition)
+        now_ms = self._host.wall_ms()
         due_ms = message.due_ms
         if due_ms < 0 <= message.delay_ms:
             due_ms = required(self._host.timekeeper.date_ms()) + message.delay_ms
@@ -59,41 +58,38 @@ class Deduplication(Service):
         check_writable(route.due_at(due_ms), payload, later=due_ms >= 0)
         claim = Claim(_table_id(message), message.token, message.window_ms, due_ms, _portable_key(message))
         named = named_timer_id(message.topic, message.timer_name) if message.timer_name else b""
-        wait_s = timeout_s(message.timeout_ms)
-
-        def answer(error: int, first: Published | None, detail: str = "") -> None:
-            if first is None:  # without an error it has expired or fired meanwhile, and a retry will succeed
-                error = error or UNSETTLED
-                reply(client, correlation, PublishOnceReply(error, detail or meaning(error)))
-                return
-            duplicate = first.token != message.token
-            self._host.count("messages_deduplicated", duplicate)
-            timer = b"" if first.due_ms < 0 else named or first.token
-            result = PublishOnceReply(OK, "", duplicate, first.offset, first.timestamp_ms, timer, first.due_ms)
-            reply(client, correlation, result)
-
-        def pending(error: int, timer: TimerStatus | None) -> None:
-            answer(error, None if timer is None or timer.due_ms is None else Published(b"", -1, -1, timer.due_ms))
-
-        def applied(outcome: Outcome) -> None:
-            if outcome.error == DUPLICATE:
-                is_portable = self._host.groups[route.group].level >= levels.STANDBY_JOBS
-                keys = claim.id + (claim.portable if is_portable else b"")
-                self._queries.ask_one(PUBLISHED, route.group, keys, wait_s, answer)
-            elif outcome.error == UNSETTLED and named and outcome.appends:
-                self._queries.ask_one(TIMER, route.group, named, wait_s, pending)
-            elif outcome.error:
-                answer(outcome.error, None, outcome.detail)
-            else:
-                offset = outcome.appends[0].base_offset if due_ms < 0 else -1
-                answer(OK, Published(message.token, outcome.timestamp_ms, offset, due_ms))
-
         if due_ms < 0:
             body = encode_data([(message.topic, message.partition, payload)], records=[data_record(claim)])
         else:
             timer = encode_timer(named or message.token, due_ms, message.topic, message.partition, payload, now_ms)
             body = encode_data([(DELAY, int(route.group), timer)], records=[data_record(claim)])
-        self._host.submit(route.group, CommandKind.DATA, body, applied, timeout_s=wait_s, fence=Unfenced.REQUEST)
+        return self._publish(route.group, message, body, claim, named)
+
+    async def _publish(
+        self, group: GroupId, message: PublishOnce, body: bytes, claim: Claim, named: bytes
+    ) -> PublishOnceReply:
+        wait_s = timeout_s(message.timeout_ms)
+        outcome = await submit(self._host, group, CommandKind.DATA, body, timeout_s=wait_s, fence=Unfenced.REQUEST)
+        first: Published | None = None
+        if outcome.error == DUPLICATE:
+            is_portable = self._host.groups[group].level >= levels.STANDBY_JOBS
+            keys = claim.id + (claim.portable if is_portable else b"")
+            first = await self._queries.query_one(PUBLISHED, group, keys, wait_s)
+        elif outcome.error == UNSETTLED and named and outcome.appends:
+            pending = await self._queries.query_one(TIMER, group, named, wait_s)
+            if pending is not None and pending.due_ms is not None:
+                first = Published(b"", -1, -1, pending.due_ms)
+        elif outcome.error:
+            raise error_from_number(outcome.error, outcome.detail)
+        else:
+            offset = outcome.appends[0].base_offset if claim.due_ms < 0 else -1
+            first = Published(message.token, outcome.timestamp_ms, offset, claim.due_ms)
+        if first is None:  # it has expired or fired meanwhile, and a retry will succeed
+            raise CorgiError("unsettled")
+        duplicate = first.token != message.token
+        self._host.count("messages_deduplicated", duplicate)
+        timer = b"" if first.due_ms < 0 else named or first.token
+        return PublishOnceReply(OK, "", duplicate, first.offset, first.timestamp_ms, timer, first.due_ms)
 
     def gauges(self) -> dict[str, float]:
         return {"dedup_ids": sum([len(group.machine.dedup_ids) for group in self._host.groups if group.held])}

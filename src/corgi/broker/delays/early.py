@@ -9,35 +9,32 @@ Invariant: a request has one command in flight, with the timers that are due fir
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Awaitable
 from functools import partial
 
 from corgi.auth.access import Operation
 from corgi.base.batch import parse_header
 from corgi.base.command import Buffer, CommandKind, encode_data
-from corgi.base.errors import OK, UNSETTLED, CorgiError, error_from_number
+from corgi.base.errors import OK, CorgiError
 from corgi.base.ids import DELAY, Offset
 from corgi.base.origin_headers import is_named
 from corgi.base.ports import ClientSession
 from corgi.base.records import encode_batch, read_batch
 from corgi.broker.access.declarations import handles
-from corgi.broker.access.permissions import (
-    on_topic,
-)
+from corgi.broker.access.permissions import on_topic
 from corgi.broker.delays import rules
 from corgi.broker.delays.batches import Batches
 from corgi.broker.delays.release import COMMAND_BYTES, SUBMIT_TIMEOUT_S, TIMERS_PER_COMMAND, WHOLE
-from corgi.broker.delays.requests import reply
 from corgi.broker.service.delivering import DeliveryService
 from corgi.broker.service.fence import Unfenced
 from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.service import Service
-from corgi.broker.service.tasks import WAIT, Steps, Task
+from corgi.broker.service.tasks import WAIT, Steps, Task, run_task
 from corgi.broker.service.timer_messages import TimerMessages
 from corgi.broker.service.validation import check_not_mirrored
+from corgi.broker.service.waits import barrier, write
 from corgi.state.commands import guard_timers_at
-from corgi.state.outcomes import Outcome
 from corgi.state.timer_table import NamedTimer
 from corgi.state.timers import encode_ended
 from corgi.wire.steering_messages import FireTimers, FireTimersReply
@@ -55,53 +52,54 @@ class EarlyRelease(Service):
         self._delivering = delivering
 
     @handles(FireTimers, permission=on_topic(Operation.WRITE), audit=rules.audit_fire)
-    def fire(self, client: ClientSession, correlation: int, message: FireTimers) -> None:
+    def fire(self, client: ClientSession, message: FireTimers) -> Awaitable[FireTimersReply]:
         """Raises CorgiError if the request is refused before anything is proposed."""
         place = self._router.to_write(message.topic, message.partition)
         check_not_mirrored(place)
-        answer = partial(reply, client, correlation)
+        return self._fire(self._host.groups[place.group], message)
 
-        def failed(error: Exception) -> None:
-            if not isinstance(error, CorgiError):
-                raise error
-            answer(FireTimersReply(error.kind.number, error.message))
-
-        steps = partial(self._fire, self._host.groups[place.group], message, answer)
-        Task(steps, self._delivering.schedule.wake, self._host.scopes.bind(failed))
-
-    def _fire(
-        self, group: PaxosGroup, message: FireTimers, answer: Callable[[FireTimersReply], None], task: Task
-    ) -> Steps[None]:
-        if error := (yield from self._submit(group, CommandKind.BARRIER, b"", task)):
-            raise error
-        if message.before < 0:
-            if message.id is not None and not _named(group, message):
-                raise CorgiError("timer-over")
-            answer(FireTimersReply(OK, "", 0, group.machine.partitions[DELAY, int(group.id)].end, more=True))
-            return
-        timers = deque((yield from _find(group, message)))
-        count, more = 0, len(timers) >= FIRED_MAX
-        while timers:
-            body, fired = yield from self._command(group, timers, task)
-            error = (yield from self._submit(group, CommandKind.DATA, body, task)) if fired else None
-            if error is None:
-                count += fired
-            elif error.kind.number == UNSETTLED and count:  # one of them has ended; the next request finds the others
-                more = True
-                break
-            else:
-                raise error
+    async def _fire(self, group: PaxosGroup, message: FireTimers) -> FireTimersReply:
+        with self._host.driver.only_while(partial(_refusal, group)):
+            await barrier(self._host, group.id, timeout_s=SUBMIT_TIMEOUT_S)
+            if message.before < 0:
+                if message.id is not None and not _named(group, message):
+                    raise CorgiError("timer-over")
+                return FireTimersReply(OK, "", 0, group.machine.partitions[DELAY, int(group.id)].end, more=True)
+            count, more = await self._fire_all(group, message)
         if message.id is not None and group.machine.timers.history.cancelled(message.id):
             raise CorgiError("timer-over", "the delayed message was cancelled")
-        answer(FireTimersReply(OK, "", count, message.before, more))
+        return FireTimersReply(OK, "", count, message.before, more)
+
+    async def _fire_all(self, group: PaxosGroup, message: FireTimers) -> tuple[int, bool]:
+        """Return the number of fired timers, and whether any are left."""
+        wake = self._delivering.schedule.wake
+        timers = deque(await run_task(lambda _: _find(group, message), wake))
+        more = len(timers) >= FIRED_MAX
+        count = 0
+        while timers:
+            body, fired = await run_task(partial(self._command, group, timers), wake)
+            if not fired:
+                continue
+            try:
+                await write(
+                    self._host, group.id, CommandKind.DATA, body, timeout_s=SUBMIT_TIMEOUT_S, fence=Unfenced.GUARDED
+                )
+            except CorgiError as error:
+                if error.code == "unsettled" and count:  # one of them has ended; the next request finds the others
+                    return count, True
+                raise
+            count += fired
+        return count, more
 
     def _command(self, group: PaxosGroup, timers: deque[NamedTimer], task: Task) -> Steps[tuple[bytes, int]]:
         """Remove the next timers, and return the command that fires those that are pending, and their number."""
         now_ms = self._host.wall_ms()
-        batches, messages = Batches(now_ms), TimerMessages(group, self._delivering.values, task)
+        batches = Batches(now_ms)
+        messages = TimerMessages(group, self._delivering.values, task)
         fired: list[tuple[bytes, Offset]] = []
         while timers and len(fired) < TIMERS_PER_COMMAND and batches.size < COMMAND_BYTES:
-            _check_leader(group)
+            if (refusal := _refusal(group)) is not None:
+                raise refusal
             id_, timer = timers[0]
             log = group.machine.partitions.get((timer.topic, timer.partition))
             if log is None or group.machine.timers.by_id.get(id_) != timer:
@@ -126,24 +124,11 @@ class EarlyRelease(Service):
         guards = [guard_timers_at(named)] if named else WHOLE
         return encode_data([*batches.take(), (DELAY, int(group.id), ended)], guards), len(fired)
 
-    def _submit(self, group: PaxosGroup, kind: CommandKind, body: bytes, task: Task) -> Steps[CorgiError | None]:
-        """Return the error of a command. Raises "not-leader" unless this node leads afterwards."""
-        outcomes: list[Outcome] = []
 
-        def decided(outcome: Outcome) -> None:
-            outcomes.append(outcome)
-            task.wake()
-
-        self._host.submit(group.id, kind, body, decided, timeout_s=SUBMIT_TIMEOUT_S, fence=Unfenced.GUARDED)
-        while not outcomes:
-            yield WAIT
-        _check_leader(group)
-        return error_from_number(outcomes[0].error, outcomes[0].detail) if outcomes[0].error else None
-
-
-def _check_leader(group: PaxosGroup) -> None:
-    if not (group.held and group.replica.leading):
-        raise CorgiError("not-leader", "another node leads the partition")
+def _refusal(group: PaxosGroup) -> CorgiError | None:
+    if group.held and group.replica.leading:
+        return None
+    return CorgiError("not-leader", "another node leads the partition")
 
 
 def _named(group: PaxosGroup, message: FireTimers) -> list[NamedTimer]:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from functools import partial
 from hashlib import blake2b
 from heapq import merge
@@ -13,27 +13,27 @@ import msgspec
 from corgi.auth.access import Operation
 from corgi.base import levels, mirrors
 from corgi.base.command import CommandKind, encode_append, encode_data
-from corgi.base.errors import BY_CODE, BY_NUMBER, OK, UNSETTLED, CorgiError
+from corgi.base.errors import BY_CODE, OK, UNSETTLED, CorgiError, error_from_number
 from corgi.base.ids import DELAY, GroupId, Offset, TopicId
 from corgi.base.levels import Level
 from corgi.base.limits import CLOCK_SKEW_MS_MAX
 from corgi.base.origin_headers import is_named, named_timer_id, timer_name
-from corgi.base.ports import ClientSession, Message
+from corgi.base.ports import ClientSession
 from corgi.broker.access.declarations import handles
-from corgi.broker.access.permissions import (
-    on_topic,
-)
+from corgi.broker.access.permissions import on_topic
 from corgi.broker.delays import rules
 from corgi.broker.service.answers import QueryKind
 from corgi.broker.service.bounds import GATHERED_BYTES_MAX, timeout_s
 from corgi.broker.service.dates import required
 from corgi.broker.service.fence import Unfenced
+from corgi.broker.service.futures import Future
 from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.service.permissions import is_restricted
-from corgi.broker.service.queries import Queries, QueryResults
+from corgi.broker.service.queries import Queries
 from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.service import Service
 from corgi.broker.service.validation import check_not_mirrored, check_plain_batch, check_writable
+from corgi.broker.service.waits import submit
 from corgi.state.commands import guard_timers_at
 from corgi.state.data_records import data_record
 from corgi.state.dedup import ID_BYTES, TOKEN_BYTES, Claim
@@ -42,21 +42,17 @@ from corgi.state.timer_table import id_of
 from corgi.state.timers import encode_ended, encode_timer
 from corgi.wire import delay_messages as d
 
-_OVER = BY_CODE["timer-over"].number
 _DUPLICATE = BY_CODE["duplicate"].number
 _CLAIMS_FULL = BY_CODE["too-many-dedup-ids"].number
 
 
-class _AppendCallback:
-    """Passes the outcome of one append to a callback, as an error number and its detail."""
+class _Append(Future[None]):
+    """The result of one append to a shared command."""
 
-    __slots__ = ("_then",)
-
-    def __init__(self, then: Callable[[int, str], None]) -> None:
-        self._then = then
+    __slots__ = ()
 
     def appended(self, outcome: Outcome, at: int) -> None:
-        self._then(outcome.appends[at].error if outcome.appends else outcome.error, outcome.detail)
+        self.finish(outcome.appends[at].error if outcome.appends else outcome.error, outcome.detail)
 
 
 class DelayRequests(Service):
@@ -73,8 +69,8 @@ class DelayRequests(Service):
 
     @handles(d.PublishLater, permission=on_topic(Operation.WRITE), messaging=True)
     def publish_later(
-        self, client: ClientSession, correlation: int, message: d.PublishLater, payload: memoryview
-    ) -> None:
+        self, client: ClientSession, message: d.PublishLater, payload: memoryview
+    ) -> Awaitable[d.PublishLaterReply]:
         """Start a timer. Raises CorgiError if the request is refused before anything is proposed."""
         check_plain_batch(payload)
         if is_named(message.id):
@@ -92,55 +88,52 @@ class DelayRequests(Service):
         if due_ms < message.not_before_ms <= due_ms + CLOCK_SKEW_MS_MAX:  # a faster clock timed the previous message
             due_ms = message.not_before_ms
         after = message.after if self._host.groups[place.group].level >= levels.ORDERED_TIMERS else b""
-
-        def applied(error: int, detail: str) -> None:
-            if error == UNSETTLED:  # an earlier attempt was stored, and may have been published since
-                self._queries.ask_one(TIMER, place.group, message.id, timeout_s(message.timeout_ms), answered)
-            else:
-                reply(client, correlation, d.PublishLaterReply(error, detail or meaning(error), due_ms))
-
-        def answered(error: int, timer: TimerStatus | None) -> None:
-            stored_ms = due_ms if timer is None or timer.due_ms is None else timer.due_ms
-            reply(client, correlation, d.PublishLaterReply(error, meaning(error), stored_ms))
-
         batch = encode_timer(message.id, due_ms, message.topic, message.partition, payload, now_ms, after)
-        self._write(place.group, batch, applied, message.timeout_ms)
+        return self._start(place.group, message, batch, due_ms)
+
+    async def _start(self, group: GroupId, message: d.PublishLater, batch: bytes, due_ms: int) -> d.PublishLaterReply:
+        wait_s = timeout_s(message.timeout_ms)
+        try:
+            await self._write(group, batch, wait_s)
+        except CorgiError as error:
+            if error.code != "unsettled":
+                raise
+            # An earlier attempt was stored, and may have been published since.
+            timer = await self._queries.query_one(TIMER, group, message.id, wait_s)
+            if timer is not None and timer.due_ms is not None:
+                due_ms = timer.due_ms
+        return d.PublishLaterReply(OK, "", due_ms)
 
     @handles(d.CancelTimer, permission=on_topic(Operation.WRITE), audit=rules.audit_cancel, messaging=True)
-    def cancel(self, client: ClientSession, correlation: int, message: d.CancelTimer) -> None:
+    def cancel(self, client: ClientSession, message: d.CancelTimer) -> Awaitable[d.CancelTimerReply]:
         """Cancel a timer. Raises CorgiError if the request is refused before anything is proposed."""
         place = self._router.to_write(message.topic, message.partition)
         check_not_mirrored(place)
-        if is_named(message.id):
-            self._cancel_named(client, correlation, self._with_own_id(message), place.group)
-            return
+        if not is_named(message.id):
+            return self._cancel_unnamed(client, message, place.group)
+        message = self._with_own_id(message)
+        if not message.id.startswith(named_timer_id(message.topic, b"")):
+            raise CorgiError("timer-over", "the timer belongs to another topic")
+        self._host.require_level(self._host.groups[place.group].level, levels.DATA_RECORDS, "named timers")
+        return self._cancel_named(message, place.group)
 
-        def applied(error: int, _detail: str) -> None:
-            if error == UNSETTLED:
-                self._queries.ask_one(TIMER, place.group, message.id, timeout_s(message.timeout_ms), answered)
-            else:
-                answer(error)
-
-        def answered(error: int, timer: TimerStatus | None) -> None:
-            answer(error or (OK if timer is not None and timer.cancelled else _OVER))
-
-        def answer(error: int) -> None:
-            reply(client, correlation, d.CancelTimerReply(error, meaning(error)))
-
-        def write() -> None:
-            batch = encode_ended([message.id], self._host.wall_ms(), cancelled=True)
-            self._write(place.group, batch, applied, message.timeout_ms)
-
-        def check_topic(error: int, timer: TimerStatus | None) -> None:
-            if error or (timer is not None and timer.topic not in (None, message.topic)):
-                answer(error or _OVER)
-            else:
-                write()
-
+    async def _cancel_unnamed(
+        self, client: ClientSession, message: d.CancelTimer, group: GroupId
+    ) -> d.CancelTimerReply:
+        wait_s = timeout_s(message.timeout_ms)
         if is_restricted(client):  # only ``message.topic`` has been authorized
-            self._queries.ask_one(TIMER, place.group, message.id, timeout_s(message.timeout_ms), check_topic)
-        else:
-            write()
+            timer = await self._queries.query_one(TIMER, group, message.id, wait_s)
+            if timer is not None and timer.topic not in (None, message.topic):
+                raise CorgiError("timer-over")
+        try:
+            await self._write(group, encode_ended([message.id], self._host.wall_ms(), cancelled=True), wait_s)
+        except CorgiError as error:
+            if error.code != "unsettled":
+                raise
+            timer = await self._queries.query_one(TIMER, group, message.id, wait_s)
+            if timer is None or not timer.cancelled:
+                raise CorgiError("timer-over") from None
+        return d.CancelTimerReply(OK, "")
 
     def _with_own_id(self, message: d.CancelTimer) -> d.CancelTimer:
         """Translate the id of a named timer that was started in the primary, before this topic was promoted."""
@@ -150,66 +143,53 @@ class DelayRequests(Service):
             return message
         return msgspec.structs.replace(message, id=named_timer_id(message.topic, name))
 
-    def _cancel_named(self, client: ClientSession, correlation: int, message: d.CancelTimer, group: GroupId) -> None:
+    async def _cancel_named(self, message: d.CancelTimer, group: GroupId) -> d.CancelTimerReply:
         """Cancel the timer at one offset only. A claim remembers that for a minute, for repeated requests."""
-        if not message.id.startswith(named_timer_id(message.topic, b"")):
-            raise CorgiError("timer-over", "the timer belongs to another topic")
-        self._host.require_level(self._host.groups[group].level, levels.DATA_RECORDS, "named timers")
+        offset = Offset(message.offset)
+        if message.find or offset < 0:
+            timer = await self._queries.query_one(TIMER, group, message.id, timeout_s(message.timeout_ms))
+            if timer is None or timer.offset is None:
+                raise CorgiError("timer-over")
+            offset = timer.offset
+        if message.find:
+            return d.CancelTimerReply(OK, "", offset)
+        outcome = await self._end_named(message, group, offset, claim=True)
+        if outcome.error == _CLAIMS_FULL:
+            outcome = await self._end_named(message, group, offset, claim=False)
+        if outcome.error == UNSETTLED:
+            raise CorgiError("timer-over")
+        if outcome.error not in (OK, _DUPLICATE):
+            raise error_from_number(outcome.error)
+        return d.CancelTimerReply(OK, "")
+
+    def _end_named(self, message: d.CancelTimer, group: GroupId, offset: Offset, *, claim: bool) -> Future[Outcome]:
+        ended = encode_ended([message.id], self._host.wall_ms(), cancelled=True)
+        claim_id = blake2b(b"cancel/%d/%b" % (offset, message.id), digest_size=ID_BYTES).digest()
+        records = [data_record(Claim(claim_id, bytes(TOKEN_BYTES), 0))] if claim else []
+        body = encode_data([(DELAY, int(group), ended)], [guard_timers_at([(message.id, offset)])], records)
         wait_s = timeout_s(message.timeout_ms)
+        return submit(self._host, group, CommandKind.DATA, body, timeout_s=wait_s, fence=Unfenced.REQUEST)
 
-        def answer(error: int, offset: int = -1) -> None:
-            reply(client, correlation, d.CancelTimerReply(error, meaning(error), offset))
-
-        def found(error: int, timer: TimerStatus | None) -> None:
-            if error or timer is None or timer.offset is None:
-                answer(error or _OVER)
-            elif message.find:
-                answer(OK, timer.offset)
-            else:
-                write(timer.offset, claim=True)
-
-        def write(offset: int, *, claim: bool) -> None:
-            def applied(outcome: Outcome) -> None:
-                if outcome.error == _CLAIMS_FULL and claim:
-                    write(offset, claim=False)
-                else:
-                    answer({_DUPLICATE: OK, UNSETTLED: _OVER}.get(outcome.error, outcome.error))
-
-            ended = encode_ended([message.id], self._host.wall_ms(), cancelled=True)
-            claim_id = blake2b(b"cancel/%d/%b" % (offset, message.id), digest_size=ID_BYTES).digest()
-            records = [data_record(Claim(claim_id, bytes(TOKEN_BYTES), 0))] if claim else []
-            body = encode_data([(DELAY, int(group), ended)], [guard_timers_at([(message.id, Offset(offset))])], records)
-            self._host.submit(group, CommandKind.DATA, body, applied, timeout_s=wait_s, fence=Unfenced.REQUEST)
-
-        if message.find or message.offset < 0:
-            self._queries.ask_one(TIMER, group, message.id, wait_s, found)
-        else:
-            write(message.offset, claim=True)
-
-    def _write(self, group: GroupId, batch: bytes, then: Callable[[int, str], None], timeout_ms: int) -> None:
+    def _write(self, group: GroupId, batch: bytes, wait_s: float) -> Future[None]:
         """Append a batch to `__delay`. Small batches share a command."""
-        waiting, wait_s = _AppendCallback(then), timeout_s(timeout_ms)
+        append = _Append()
         if len(batch) <= GATHERED_BYTES_MAX:
-            self._host.append(group, DELAY, int(group), memoryview(batch), waiting, timeout_s=wait_s)
+            self._host.append(group, DELAY, int(group), memoryview(batch), append, timeout_s=wait_s)
         else:
             body = encode_append(DELAY, int(group), batch)
-            done = partial(waiting.appended, at=0)
+            done = partial(append.appended, at=0)
             self._host.submit(group, CommandKind.DATA, body, done, timeout_s=wait_s, fence=Unfenced.REQUEST)
+        return append
 
     @handles(d.ListTimers, permission=rules.may_list)
-    def list_timers(self, client: ClientSession, correlation: int, message: d.ListTimers) -> None:
-        """List the next timers of all Paxos groups. Raises CorgiError "overloaded"."""
-
-        def answered(found: QueryResults[TimerPage]) -> None:
-            if found.errors:
-                reply(client, correlation, d.ListTimersReply(found.error, meaning(found.error)))
-                return
-            first = islice(merge(*[some.first for some in found.all()], key=_order), message.most)
-            total = sum(some.total for some in found.all())
-            reply(client, correlation, d.ListTimersReply(OK, "", total, tuple(first)))
-
+    async def list_timers(self, client: ClientSession, message: d.ListTimers) -> d.ListTimersReply:
+        """List the next timers of all Paxos groups."""
         query = TimerQuery(message.most, message.topics, message.after)
-        self._queries.ask_all(client, TIMERS, query, timeout_s(message.timeout_ms), answered)
+        pages = await self._queries.query_all(client, TIMERS, query, timeout_s(message.timeout_ms))
+        pages.check()
+        first = islice(merge(*[page.first for page in pages.all()], key=_order), message.most)
+        total = sum(page.total for page in pages.all())
+        return d.ListTimersReply(OK, "", total, tuple(first))
 
 
 class TimerQuery(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -278,12 +258,3 @@ def check_repeatable(host: ServiceHost, group: GroupId, until_ms: int) -> None:
     found = host.groups[group]
     if until_ms and max(host.wall_ms(), found.machine.log_time_ms if found.held else 0) > until_ms + CLOCK_SKEW_MS_MAX:
         raise CorgiError("timer-over", "the cluster would no longer recognise this retry")
-
-
-def meaning(error: int) -> str:
-    return BY_NUMBER[error].meaning if error else ""
-
-
-def reply(client: ClientSession, correlation: int, message: Message) -> None:
-    if not client.closed:
-        client.reply(correlation, message)

@@ -17,23 +17,20 @@ from corgi.base.ids import TopicId
 from corgi.base.ports import ClientSession
 from corgi.base.records import read_batch
 from corgi.broker.access.declarations import Feature, handles
-from corgi.broker.access.permissions import (
-    on_topic,
-)
+from corgi.broker.access.permissions import on_topic
 from corgi.broker.delays import rules
-from corgi.broker.delays.requests import meaning, reply
 from corgi.broker.delays.scheduler import Owners, scheduled_batch
 from corgi.broker.service.answers import QueryKind
 from corgi.broker.service.bounds import timeout_s
 from corgi.broker.service.dates import required
 from corgi.broker.service.fence import Unfenced
 from corgi.broker.service.host import PaxosGroup, ServiceHost
-from corgi.broker.service.queries import Queries, QueryResults
+from corgi.broker.service.queries import Queries
 from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.service import Service
 from corgi.broker.service.validation import check_not_mirrored, check_plain_batch, check_writable
+from corgi.broker.service.waits import write
 from corgi.state.data_records import data_record
-from corgi.state.outcomes import Outcome
 from corgi.state.schedules import Deleted, Missed, Schedule
 from corgi.wire import schedule_messages as s
 
@@ -53,7 +50,9 @@ class ScheduleRequests(Service):
         feature=Feature(levels.DATA_RECORDS, "schedules"),
         audit=rules.audit_schedule,
     )
-    def change(self, client: ClientSession, correlation: int, message: s.ChangeSchedule, payload: memoryview) -> None:
+    async def change(
+        self, client: ClientSession, message: s.ChangeSchedule, payload: memoryview
+    ) -> s.ChangeScheduleReply:
         find_route = self._router.to_publish if payload else self._router.to_write
         route = find_route(message.topic, message.partition)
         check_not_mirrored(route)
@@ -64,45 +63,38 @@ class ScheduleRequests(Service):
             if header.attributes or len(read_batch(payload, checked=True)) != 1:
                 raise CorgiError("invalid-argument", "a schedule needs an uncompressed batch of one message")
             date_ms = required(self._host.timekeeper.date_ms())
-            next_ms, batch = first_time_ms(message.cron, message.zone, date_ms), bytes(payload)
+            next_ms = first_time_ms(message.cron, message.zone, date_ms)
+            batch = bytes(payload)
             check_writable(route.due_at(next_ms), memoryview(scheduled_batch(message.name, batch, next_ms)))
             missed = cast("Missed", message.missed)
             record = Schedule(
                 message.topic, message.name, message.partition, message.cron, message.zone, missed, batch, next_ms,
                 owner=self._owners.owner_for(client) if level >= levels.OWNERS else None,
             )  # fmt: skip
-
-        def applied(outcome: Outcome) -> None:
-            reply(client, correlation, s.ChangeScheduleReply(outcome.error, outcome.detail or meaning(outcome.error)))
-
-        body = encode_data([], records=[data_record(record)])
-        wait_s = timeout_s(message.timeout_ms)
-        self._host.submit(
+        await write(
+            self._host,
             route.group,
             CommandKind.DATA,
-            body,
-            applied,
-            timeout_s=wait_s,
+            encode_data([], records=[data_record(record)]),
+            timeout_s=timeout_s(message.timeout_ms),
             frees_space=not payload,
             fence=Unfenced.REQUEST,
         )
+        return s.ChangeScheduleReply(OK, "")
 
     @handles(s.ListSchedules, permission=rules.may_list, reply_filter=rules.visible_schedules)
-    def list_schedules(self, client: ClientSession, correlation: int, message: s.ListSchedules) -> None:
-        def answered(found: QueryResults[s.ScheduleInfo]) -> None:
-            first = () if found.errors else tuple(map(self._judged, nsmallest(message.limit, found.all(), key=_order)))
-            reply(client, correlation, s.ListSchedulesReply(found.error, meaning(found.error), first))
-
+    async def list_schedules(self, client: ClientSession, message: s.ListSchedules) -> s.ListSchedulesReply:
         try:
             self._host.require_level(self._host.groups[0].level, levels.DATA_RECORDS, "schedules")
         except CorgiError as error:
             if error.retryable:  # the level is being activated, and another group may have a schedule already
                 raise
-            # There are none, and older peers cannot be asked.
-            reply(client, correlation, s.ListSchedulesReply(OK))
-            return
+            return s.ListSchedulesReply(OK)  # there are none, and older peers cannot be asked
         query = ScheduleQuery(message.topics, message.name, message.limit)
-        self._queries.ask_all(client, SCHEDULES, query, timeout_s(message.timeout_ms), answered)
+        schedules = await self._queries.query_all(client, SCHEDULES, query, timeout_s(message.timeout_ms))
+        schedules.check()
+        first = nsmallest(message.limit, schedules.all(), key=_order)
+        return s.ListSchedulesReply(OK, "", tuple(map(self._judged, first)))
 
     def _judged(self, info: s.ScheduleInfo) -> s.ScheduleInfo:
         why = "" if info.owner is None else self._owners.why_suspended(info.owner, info.topic)

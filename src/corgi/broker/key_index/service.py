@@ -12,6 +12,7 @@ from collections.abc import Callable, Collection, Sequence
 from functools import partial
 from itertools import count
 
+from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId, Offset
 from corgi.base.ports import DerivedFiles
 from corgi.broker.key_index.index import KeyIndex
@@ -21,7 +22,7 @@ from corgi.broker.key_index.runs import DamagedRun, Run
 from corgi.broker.service.delivering import DeliveryService
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.service import Service
-from corgi.broker.service.tasks import WAIT, Steps, Task
+from corgi.broker.service.tasks import WAIT, Steps, Task, run_task
 from corgi.state.index import PartitionLog
 from corgi.state.settled import Settled
 
@@ -182,36 +183,36 @@ class KeyIndexes(Service):
 
     # -- searching ----------------------------------------------------------------------------------------------------
 
-    def search(
-        self, group: GroupId, log: PartitionLog, key: bytes, limit: int, done: Callable[[list[Offset]], None]
-    ) -> None:
-        """Call ``done`` with the newest ``limit`` offsets of a key, ascending, once the index covers the whole log.
+    async def search(self, group: GroupId, log: PartitionLog, key: bytes, limit: int) -> list[Offset]:
+        """Return the newest ``limit`` offsets of a key, ascending, once the index covers the whole log.
 
-        If the partition is deleted or moved away first, ``done`` receives no offsets.
+        If the partition is deleted or moved away first, the result is empty.
         """
-        end = log.end
         self.of(group, log)  # an index that lags catches up before the search starts
-
-        def steps(task: Task) -> Steps[None]:
-            found: list[int] | None = None
-            while found is None and log.open:
-                index = self.of(group, log)
-                if index is None or index.awaits(0, end):
-                    self.wake_soon(task)
-                    yield WAIT
-                    continue
-                try:
-                    found = yield from _newest(index, index.names_of_key(key), end, limit)
-                except DamagedRun as error:
-                    self.failed(index, error)
-                if self.of(group, log) is not index:
-                    found = None
-            done([Offset(offset) for offset in found or () if offset >= log.start])
-
-        def failed(error: Exception) -> None:
+        steps = partial(self._search, group, log, key, log.end, limit)
+        try:
+            return await run_task(steps, self._environment.wake, urgent=True)
+        except Exception as error:  # noqa: BLE001 - passed to the scope
             self._host.scopes.work_failed("key search", log, error)
+            raise CorgiError("timeout", "the search by key has failed; the node's log has the cause") from None
 
-        Task(steps, self._environment.wake, failed, urgent=True)
+    def _search(
+        self, group: GroupId, log: PartitionLog, key: bytes, end: Offset, limit: int, task: Task
+    ) -> Steps[list[Offset]]:
+        offsets: list[int] | None = None
+        while offsets is None and log.open:
+            index = self.of(group, log)
+            if index is None or index.awaits(0, end):
+                self.wake_soon(task)
+                yield WAIT
+                continue
+            try:
+                offsets = yield from _newest(index, index.names_of_key(key), end, limit)
+            except DamagedRun as error:
+                self.failed(index, error)
+            if self.of(group, log) is not index:
+                offsets = None
+        return [Offset(offset) for offset in offsets or () if offset >= log.start]
 
     def wake_soon(self, task: Task) -> None:
         """Wake a task that is waiting for an index to catch up."""

@@ -25,17 +25,14 @@ from msgspec.structs import replace
 from corgi.auth.access import Operation
 from corgi.base import errors, levels
 from corgi.base.command import CommandKind, encode_data
-from corgi.base.errors import BY_NUMBER, CorgiError
+from corgi.base.errors import CorgiError, error_from_number
 from corgi.base.ids import META, GroupId, NodeId
 from corgi.base.levels import Level
 from corgi.base.limits import GROUPS_MAX
 from corgi.base.node_names import NAME_MAX
 from corgi.base.ports import ClientSession
 from corgi.broker.access.declarations import handles
-from corgi.broker.access.permissions import (
-    logged_in,
-    on_cluster,
-)
+from corgi.broker.access.permissions import logged_in, on_cluster
 from corgi.broker.membership import rules
 from corgi.broker.membership.explanations import explained
 from corgi.broker.membership.move_plan import Plan
@@ -46,8 +43,11 @@ from corgi.broker.service.barriers import Barriers
 from corgi.broker.service.bounds import timeout_s
 from corgi.broker.service.dates import required
 from corgi.broker.service.fence import Unfenced
+from corgi.broker.service.futures import Future
 from corgi.broker.service.host import ServiceHost, replicas_of
 from corgi.broker.service.service import Service
+from corgi.broker.service.sleeps import Sleeps
+from corgi.broker.service.waits import Deadline, failure_of, write
 from corgi.state.cluster_settings import check_cluster_settings, effective
 from corgi.state.nodes import (
     Change,
@@ -84,11 +84,9 @@ from corgi.wire.node_messages import (
 )
 
 META_GROUP = GroupId(0)
-RISING_CHECK_S = 0.05
 RECEIPT_MS = 3_600_000  # how long a join can be repeated with its used token
 ROUNDS_MAX = 8  # attempts at a change that conflicts with concurrent ones
 
-Then = Callable[[int, str], None]  # receives an error number (0 for success) and a message
 Make = Callable[[View], list[Change]]  # computes changes from the current view; raises CorgiError
 
 
@@ -107,22 +105,13 @@ class MembershipRequests(Service):
     ``rising_to`` returns the recorded feature level.
     """
 
-    __slots__ = (
-        "_barriers",
-        "_check_at",
-        "_host",
-        "_incarnations",
-        "_movers",
-        "_names",
-        "_own",
-        "_rising",
-        "_rising_to",
-    )
+    __slots__ = ("_barriers", "_host", "_incarnations", "_movers", "_names", "_own", "_rising_to", "_sleeps")
 
     def __init__(
         self,
         host: ServiceHost,
         barriers: Barriers,
+        sleeps: Sleeps,
         movers: ReplicaMover,
         incarnations: Mapping[NodeId, bytes],
         rising_to: Callable[[], Level],
@@ -131,8 +120,7 @@ class MembershipRequests(Service):
         self._barriers = barriers
         self._incarnations = incarnations
         self._rising_to = rising_to
-        self._rising: list[tuple[float, Callable[[], None]]] = []  # requests that wait for the level, by deadline
-        self._check_at = 0.0
+        self._sleeps = sleeps
         self._movers = movers
         self._names = NodeNames(host.options, lambda: self._view)
         own = host.options.node
@@ -146,25 +134,17 @@ class MembershipRequests(Service):
     # -- requests -------------------------------------------------------------------------------------------------
 
     @handles(ListNodes, permission=on_cluster(Operation.DESCRIBE))
-    def _list(self, client: ClientSession, correlation: int, message: ListNodes) -> None:
-        def confirmed(failed: dict[GroupId, int]) -> None:
-            if failed:
-                client.reply(
-                    correlation,
-                    ListNodesReply(next(iter(failed.values())), "the cluster's metadata log did not respond"),
-                )
-            else:
-                self._movers.plan(self._recorded(self._view), partial(planned, self._view), message.drain)
-
-        def planned(view: View, plan: Plan) -> None:
-            if not client.closed:
-                listed = explained(self._listed(view, plan), plan, self._movers.loads.of)
-                client.reply(correlation, replace(listed, settings=effective(view.settings)))
-
-        self._barriers.confirm(client, (META_GROUP,), timeout_s(message.timeout_ms), confirmed)
+    async def _list(self, client: ClientSession, message: ListNodes) -> ListNodesReply:
+        await self._catch_up(client, timeout_s(message.timeout_ms))
+        view = self._view
+        planned: Future[Plan] = Future()
+        self._movers.plan(self._recorded(view), planned.resolve, message.drain)
+        plan = await planned
+        listed = explained(self._listed(view, plan), plan, self._movers.loads.of)
+        return replace(listed, settings=effective(view.settings))
 
     @handles(InviteNode, permission=on_cluster(Operation.ALTER), audit=rules.audit_invite)
-    def _invite(self, client: ClientSession, correlation: int, message: InviteNode) -> None:
+    async def _invite(self, client: ClientSession, message: InviteNode) -> NodesReply:
         until_ms = self._date_ms() + message.valid_ms
 
         def make(view: View) -> list[Change]:
@@ -174,48 +154,46 @@ class MembershipRequests(Service):
                 _known(self._recorded(view), message.replaces)
             return [*over, invite_change(message.digest, Invite(until_ms, message.count, message.replaces))]
 
-        self._change(client, message.timeout_ms, make, _answer(client, correlation))
+        await self._change(client, message.timeout_ms, make)
+        return NodesReply(errors.OK, "")
 
     @handles(JoinCluster, permission=logged_in, before_login=True)  # its join token authenticates it
-    def _join(self, client: ClientSession, correlation: int, message: JoinCluster) -> None:
-        digest = hashlib.sha256(message.word.encode()).hexdigest()
-        record = NodeRecord(*message.place, message.advertised, message.incarnation, message.label, message.kafka)
-
-        receipt = _receipt_key(digest, message.incarnation)
+    async def _join(self, client: ClientSession, message: JoinCluster) -> JoinClusterReply:
         name = self._joining_name(client)
+        await self._change(client, message.timeout_ms, partial(self._joining, message, name))
+        node = self._node_of(self._view, message.incarnation)
+        return self._welcome(node) if node else JoinClusterReply(errors.OK, "")
 
-        def make(view: View) -> list[Change]:
-            invite = self._valid(view, digest)
-            if repeated := self._node_of(view, message.incarnation):
-                if invite is None and self._valid(view, receipt) is None:
-                    raise _invalid_token_error()
-                if name or self._names.explicit_name_of(repeated):
-                    self._names.check(repeated, name)
-                return []
-            if invite is None:
+    def _joining(self, message: JoinCluster, name: str, view: View) -> list[Change]:
+        """Return the changes that consume a join token and record the node, or none for a repeated request."""
+        digest = hashlib.sha256(message.word.encode()).hexdigest()
+        receipt = _receipt_key(digest, message.incarnation)
+        record = NodeRecord(*message.place, message.advertised, message.incarnation, message.label, message.kafka)
+        invite = self._valid(view, digest)
+        if repeated := self._node_of(view, message.incarnation):
+            if invite is None and self._valid(view, receipt) is None:
                 raise _invalid_token_error()
-            self._names.check_joining(name)
-            known = self._recorded(view)
-            for other, one in known.items():
-                if (one.host, one.port) == message.place and other != invite.replaces:
-                    what = f"node {other} has the address {one.host}:{one.port}; change it or replace that node"
-                    raise CorgiError("invalid-argument", f"{what}: corgi node replace {other}")
-            node = NodeId(1 + max(view.highest, *known))
-            left = replace(invite, count=invite.count - 1) if invite.count > 1 else None
-            repeatable = Invite(self._date_ms() + RECEIPT_MS)
-            changes = [invite_change(digest, left), invite_change(receipt, repeatable), *self._founders(view)]
-            named = [name_change(node, name)] if name else []
-            old = known.get(invite.replaces)
-            if old is None:
-                return [*changes, node_change(node, record), *named]
-            goes = node_change(invite.replaces, replace(old, leaving=True, replaced=True))
-            return [*changes, goes, node_change(node, replace(record, label=record.label or old.label)), *named]
-
-        def then(error: int, text: str) -> None:
-            node = self._node_of(self._view, message.incarnation)
-            client.reply(correlation, self._welcome(node) if node and not error else JoinClusterReply(error, text))
-
-        self._change(client, message.timeout_ms, make, then)
+            if name or self._names.explicit_name_of(repeated):
+                self._names.check(repeated, name)
+            return []
+        if invite is None:
+            raise _invalid_token_error()
+        self._names.check_joining(name)
+        known = self._recorded(view)
+        for other, existing in known.items():
+            if (existing.host, existing.port) == message.place and other != invite.replaces:
+                what = f"node {other} has the address {existing.host}:{existing.port}; change it or replace that node"
+                raise CorgiError("invalid-argument", f"{what}: corgi node replace {other}")
+        node = NodeId(1 + max(view.highest, *known))
+        left = replace(invite, count=invite.count - 1) if invite.count > 1 else None
+        repeatable = Invite(self._date_ms() + RECEIPT_MS)
+        changes = [invite_change(digest, left), invite_change(receipt, repeatable), *self._founders(view)]
+        named = [name_change(node, name)] if name else []
+        old = known.get(invite.replaces)
+        if old is None:
+            return [*changes, node_change(node, record), *named]
+        goes = node_change(invite.replaces, replace(old, leaving=True, replaced=True))
+        return [*changes, goes, node_change(node, replace(record, label=record.label or old.label)), *named]
 
     def _joining_name(self, client: ClientSession) -> str:
         """Return the certificate name to bind to a joining node, or "". Raises CorgiError if one is needed."""
@@ -237,7 +215,7 @@ class MembershipRequests(Service):
         return required(self._host.timekeeper.date_ms())
 
     @handles(DrainNode, permission=on_cluster(Operation.ALTER), audit=rules.audit_drain)
-    def _drain(self, client: ClientSession, correlation: int, message: DrainNode) -> None:
+    async def _drain(self, client: ClientSession, message: DrainNode) -> NodesReply:
         def make(view: View) -> list[Change]:
             known = self._recorded(view)
             record = _known(known, message.node)
@@ -250,10 +228,11 @@ class MembershipRequests(Service):
             changed = replace(record, leaving=not message.stay, replaced=record.replaced and not message.stay)
             return [*self._founders(view), node_change(message.node, changed)]
 
-        self._change(client, message.timeout_ms, make, _answer(client, correlation))
+        await self._change(client, message.timeout_ms, make)
+        return NodesReply(errors.OK, "")
 
     @handles(RemoveNode, permission=on_cluster(Operation.ALTER), audit=rules.audit_remove)
-    def _remove(self, client: ClientSession, correlation: int, message: RemoveNode) -> None:
+    async def _remove(self, client: ClientSession, message: RemoveNode) -> NodesReply:
         def make(view: View) -> list[Change]:
             if view.is_removed(message.node):
                 return []  # a repeated request: the reply may have been lost with the node
@@ -267,17 +246,19 @@ class MembershipRequests(Service):
                 raise CorgiError("unsettled", f"Paxos group {unknown[0]} has no leader, and may still need the node")
             return [node_change(message.node, None)]
 
-        self._change(client, message.timeout_ms, make, _answer(client, correlation))
+        await self._change(client, message.timeout_ms, make)
+        return NodesReply(errors.OK, "")
 
     @handles(SetReplicas, permission=on_cluster(Operation.ALTER), audit=rules.audit_set_replicas)
-    def _set_replicas(self, client: ClientSession, correlation: int, message: SetReplicas) -> None:
+    async def _set_replicas(self, client: ClientSession, message: SetReplicas) -> NodesReply:
         def make(view: View) -> list[Change]:
             return [*self._founders(view), policy_change(replace(view.policy, replicas=message.replicas))]
 
-        self._change(client, message.timeout_ms, make, _answer(client, correlation))
+        await self._change(client, message.timeout_ms, make)
+        return NodesReply(errors.OK, "")
 
     @handles(SetGroups, permission=on_cluster(Operation.ALTER), audit=rules.audit_set_groups)
-    def _set_groups(self, client: ClientSession, correlation: int, message: SetGroups) -> None:
+    async def _set_groups(self, client: ClientSession, message: SetGroups) -> NodesReply:
         def make(view: View) -> list[Change]:
             levels.require(self._host.meta.level, self._rising_to(), levels.ADDED_GROUPS, "adding Paxos groups")
             options = self._host.options
@@ -293,24 +274,27 @@ class MembershipRequests(Service):
             replicas = min(self._movers.replicas, len(self._staying(view)))
             return self._new_groups(view, message.groups - present, replicas, fixed=False)
 
-        self._change(client, message.timeout_ms, make, _answer(client, correlation))
+        await self._change(client, message.timeout_ms, make)
+        return NodesReply(errors.OK, "")
 
     @handles(PauseMoves, permission=on_cluster(Operation.ALTER), audit=rules.audit_pause)
-    def _pause(self, client: ClientSession, correlation: int, message: PauseMoves) -> None:
+    async def _pause(self, client: ClientSession, message: PauseMoves) -> NodesReply:
         def make(view: View) -> list[Change]:
             return [policy_change(replace(view.policy, paused=message.paused))]
 
-        self._change(client, message.timeout_ms, make, _answer(client, correlation))
+        await self._change(client, message.timeout_ms, make)
+        return NodesReply(errors.OK, "")
 
     @handles(ConfigureCluster, permission=on_cluster(Operation.ALTER_CONFIGS), audit=rules.audit_configure)
-    def _configure(self, client: ClientSession, correlation: int, message: ConfigureCluster) -> None:
+    async def _configure(self, client: ClientSession, message: ConfigureCluster) -> NodesReply:
         def make(view: View) -> list[Change]:
             levels.require(self._host.meta.level, self._rising_to(), levels.CLUSTER_SETTINGS, "cluster settings")
             check_cluster_settings(message.changes)
             merged = {**view.settings, **message.changes}
             return [settings_change({key: value for key, value in sorted(merged.items()) if value is not None})]
 
-        self._change(client, message.timeout_ms, make, _answer(client, correlation))
+        await self._change(client, message.timeout_ms, make)
+        return NodesReply(errors.OK, "")
 
     def groups_for(self, replicas: int) -> tuple[int, bytes]:
         """Return the first Paxos group for topics with this many replicas, and the `__meta` batch that creates the
@@ -364,92 +348,58 @@ class MembershipRequests(Service):
 
     # -- recording changes ---------------------------------------------------------------------------------------------
 
-    def _change(self, client: ClientSession, timeout_ms: int, make: Make, then: Then) -> None:
+    async def _change(self, client: ClientSession, timeout_ms: int, make: Make) -> None:
         """Record the changes that ``make`` computes from the current view, and retry if the view changes meanwhile."""
-        until = self._host.clock.now() + timeout_s(timeout_ms)
-        if not self._has_required_level:
-            if self._rising_to() < levels.REPLICA_SETS:
-                raise _level_too_low_error()
-            if not self._rising:
-                self._check_at = self._host.clock.now() + RISING_CHECK_S
-            self._rising.append((until, partial(self._decide, client, until, make, then)))
-            return
-        self._decide(client, until, make, then)
+        deadline = Deadline(self._host, timeout_s(timeout_ms))
+        if not self._has_required_level() and self._rising_to() < levels.REPLICA_SETS:
+            raise _level_too_low_error()
+        await self._sleeps.until(self._has_required_level, deadline)  # a new cluster needs about a second
+        await self._catch_up(client, deadline.remaining_s)
+        for attempt in range(1, ROUNDS_MAX + 1):
+            changes = make(self._view)
+            if not changes:
+                return
+            failure = await failure_of(self._write(changes, deadline.remaining_s))
+            if failure is None:
+                return
+            if failure.code != "unsettled" or attempt >= ROUNDS_MAX:  # else the other change is applied here by now
+                raise failure
 
-    @property
     def _has_required_level(self) -> bool:
         return self._host.meta.level >= levels.REPLICA_SETS
 
-    def next_deadline(self) -> float | None:
-        return self._check_at if self._rising else None
+    async def _catch_up(self, client: ClientSession, patience_s: float) -> None:
+        failed = await self._barriers.passed(client, (META_GROUP,), patience_s)
+        if failed:
+            raise error_from_number(failed[META_GROUP], "the cluster's metadata log did not respond")
+
+    def _write(self, changes: list[Change], patience_s: float) -> Future[Outcome]:
+        batch = encode_changes([unchanged_since(self._view), *changes], self._host.wall_ms())
+        body = encode_data([(META, 0, batch)])
+        kind = CommandKind.DATA
+        return write(self._host, META_GROUP, kind, body, timeout_s=patience_s, frees_space=True, fence=Unfenced.GUARDED)
 
     def advance(self, now: float) -> None:
-        """Register this node, and resume the requests that wait for a new cluster to reach its feature level.
+        """Register this node. After a failure, a later patrol tries again."""
+        if self._own is not None and self._host.options.node in self._view.nodes:
+            self._host.driver.spawn(self._register(self._own))
 
-        That takes about a second.
-        """
-        if self._own is not None and now >= self._check_at and self._host.options.node in self._view.nodes:
-            self._register(self._own)
-        if not self._rising or now < self._check_at:
-            return
-        self._check_at = now + RISING_CHECK_S
-        rising, self._rising = self._rising, []
-        for until, decide in rising:
-            if self._has_required_level or now >= until:
-                decide()  # also after the deadline, to report the error
-            else:
-                self._rising.append((until, decide))
-
-    def _register(self, own: NodeRecord) -> None:
+    async def _register(self, own: NodeRecord) -> None:
         """Update this node's record with the addresses and label that it was started with, once per process."""
-
-        def decided(outcome: Outcome) -> None:
-            if outcome.error == errors.UNSETTLED and self._view is not view and node in self._view.nodes:
-                self._register(own)  # another change came first
-            elif outcome.error:
-                self._own, self._check_at = own, self._host.clock.now() + RISING_CHECK_S
-
+        node = self._host.options.node
         self._own = None
-        node, view = self._host.options.node, self._view
-        old = view.nodes[node]
-        new = replace(old, host=own.host, port=own.port, advertised=own.advertised, kafka=own.kafka)
-        new = replace(new, label=own.label or old.label)
-        if new != old:
-            self._submit([node_change(node, new)], SUBMIT_S, decided)
-
-    def _submit(self, changes: list[Change], patience_s: float, decided: Callable[[Outcome], None]) -> None:
-        body = encode_data([(META, 0, encode_changes([unchanged_since(self._view), *changes], self._host.wall_ms()))])
-        self._host.submit(
-            META_GROUP, CommandKind.DATA, body, decided, timeout_s=patience_s, frees_space=True, fence=Unfenced.GUARDED
-        )
-
-    def _decide(self, client: ClientSession, until: float, make: Make, then: Then) -> None:
-        rounds = 0
-
-        def attempt(failed: dict[GroupId, int]) -> None:
-            left_s = max(until - self._host.clock.now(), 0.001)
-            if failed:
-                then(next(iter(failed.values())), "the cluster's metadata log did not respond")
+        while node in (view := self._view).nodes:
+            old = view.nodes[node]
+            new = replace(old, host=own.host, port=own.port, advertised=own.advertised, kafka=own.kafka)
+            new = replace(new, label=own.label or old.label)
+            if new == old:
                 return
-            try:
-                changes = make(self._view)
-            except CorgiError as error:
-                then(error.kind.number, error.message)
+            failure = await failure_of(self._write([node_change(node, new)], SUBMIT_S))
+            if failure is None:
                 return
-            if not changes:
-                then(errors.OK, "")
-                return
-            self._submit(changes, left_s, decided)
-
-        def decided(outcome: Outcome) -> None:
-            nonlocal rounds
-            rounds += 1
-            if outcome.error == errors.UNSETTLED and rounds < ROUNDS_MAX:
-                attempt({})  # the conflicting change is applied here by now
-                return
-            then(outcome.error, "" if not outcome.error else outcome.detail or BY_NUMBER[outcome.error].meaning)
-
-        self._barriers.confirm(client, (META_GROUP,), max(until - self._host.clock.now(), 0.001), attempt)
+            if failure.code != "unsettled" or self._view is view:  # else another change came first
+                break
+        self._own = own
 
     def _founders(self, view: View) -> list[Change]:
         """Return the changes that record the configured nodes, if no node is recorded yet."""
@@ -533,11 +483,3 @@ def _level_too_low_error() -> CorgiError:
 
 def _invalid_token_error() -> CorgiError:
     return CorgiError("authentication-failed", "the join token is unknown, already used or expired")
-
-
-def _answer(client: ClientSession, correlation: int) -> Then:
-    def then(error: int, text: str) -> None:
-        if not client.closed:
-            client.reply(correlation, NodesReply(error, text))
-
-    return then

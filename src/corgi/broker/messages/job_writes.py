@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Awaitable
 from typing import Protocol
 
 import msgspec
 from msgspec.structs import replace
 
 from corgi.auth.access import Kind, Operation
-from corgi.base import errors, job_state, levels
+from corgi.base import job_state, levels
 from corgi.base.command import CommandKind
 from corgi.base.directory import Owner
 from corgi.base.errors import CorgiError
@@ -21,6 +22,7 @@ from corgi.base.queue_controls import check_controls
 from corgi.base.records import encode_batch, read_batch
 from corgi.broker.access.declarations import handles
 from corgi.broker.messages import rules
+from corgi.broker.messages.mirrors import reply_to_write
 from corgi.broker.service.bounds import timeout_s
 from corgi.broker.service.fence import Unfenced
 from corgi.broker.service.host import ServiceHost
@@ -28,8 +30,8 @@ from corgi.broker.service.permissions import is_restricted, permits
 from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.service import Service
 from corgi.broker.service.validation import check_plain_batch
+from corgi.broker.service.waits import submit
 from corgi.state.copied_jobs import encode_copied_jobs
-from corgi.state.outcomes import Outcome
 from corgi.state.timers import timer_record
 from corgi.wire.job_state_messages import WriteJobState
 from corgi.wire.mirror_messages import WriteMirrorReply
@@ -54,7 +56,7 @@ class JobWrites(Service):
         self._owners = owners
 
     @handles(WriteJobState, permission=rules.may_write_job_state, messaging=True)
-    def write(self, client: ClientSession, correlation: int, message: WriteJobState, payload: memoryview) -> None:
+    def write(self, client: ClientSession, message: WriteJobState, payload: memoryview) -> Awaitable[WriteMirrorReply]:
         """Raises CorgiError if the request as a whole is refused."""
         entries = _decoded(message, payload)
         groups = {self._router.to_write(*place).group for place in message.partitions}
@@ -69,21 +71,16 @@ class JobWrites(Service):
         if any(batches):
             self._router.to_publish(*message.partitions[0])
         stored = [self._stored(client, entry, len(batch)) for entry, batch in zip(entries, batches, strict=True)]
-
-        def applied(outcome: Outcome) -> None:
-            if not client.closed:
-                error = errors.OK if outcome.appends else outcome.error
-                client.reply(correlation, WriteMirrorReply(error, outcome.detail, outcome.appends))
-
-        self._host.submit(
+        command = submit(
+            self._host,
             group,
             CommandKind.COPIED_JOBS,
             encode_copied_jobs(stored, batches),
-            applied,
             timeout_s=timeout_s(message.timeout_ms),
             frees_space=not any(batches),  # settlements must get through on a full disk
             fence=Unfenced.GUARDED,
         )
+        return reply_to_write(command)
 
     def _timer_batch(self, entry: JobEntry) -> bytes:
         """Return the entry's timers as a batch for `__delay`, or no bytes if it has none."""

@@ -7,7 +7,7 @@ delays do not apply: the source has accepted the messages.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 
 import crc32c
 import msgspec
@@ -31,6 +31,7 @@ from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.permissions import is_restricted, permits
 from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.service import Service
+from corgi.broker.service.waits import submit
 from corgi.state.group_state import GroupState
 from corgi.state.index import MirrorState, PartitionLog
 from corgi.state.mirrored import cursor_name, encode_mirrored, place_batches
@@ -71,48 +72,43 @@ class Mirrors(Service):
         self._barriers = barriers
 
     @handles(WriteMirror, permission=rules.may_write_mirror, messaging=True)
-    def write(self, client: ClientSession, correlation: int, message: WriteMirror, payload: memoryview) -> None:
+    def write(self, client: ClientSession, message: WriteMirror, payload: memoryview) -> Awaitable[WriteMirrorReply]:
         """Raises CorgiError if the request as a whole is refused."""
         group = self._group_of((TopicId(entry.topic), entry.partition) for entry in message.entries)
         self._host.require_level(self._host.groups[group].level, levels.MIRRORS, "mirrored topics")
         _check_batches(message, payload)
         if payload:
             self._router.to_publish(TopicId(message.entries[0].topic), message.entries[0].partition)
-
-        def applied(outcome: Outcome) -> None:
-            if not client.closed:
-                error = errors.OK if outcome.appends else outcome.error
-                client.reply(correlation, WriteMirrorReply(error, outcome.detail, outcome.appends))
-
-        self._host.submit(
+        command = submit(
+            self._host,
             group,
             CommandKind.MIRRORED,
             encode_mirrored(message.entries, payload, self._host.groups[group].level),
-            applied,
             timeout_s=timeout_s(message.timeout_ms),
             frees_space=not payload,  # a new log start must get through on a full disk
             fence=Unfenced.GUARDED,
         )
+        return reply_to_write(command)
 
     @handles(DescribeMirror, permission=rules.may_describe_mirror)
-    def describe(self, client: ClientSession, correlation: int, message: DescribeMirror) -> None:
+    def describe(self, client: ClientSession, message: DescribeMirror) -> Awaitable[DescribeMirrorReply]:
         """Raises CorgiError if the request as a whole is refused."""
-        group = self._group_of(message.partitions)
+        return self._describe(client, message, self._group_of(message.partitions))
 
-        def confirmed(failed: dict[GroupId, int]) -> None:
-            if failed or not self._host.groups[group].held:
-                client.reply(correlation, DescribeMirrorReply(failed.get(group, errors.NOT_LEADER)))
-                return
-            state, now_ms, names = self._host.groups[group].machine, self._host.wall_ms(), set(message.groups)
-            logs = [log for key in message.partitions if (log := state.partitions.get(key)) is not None]
-            found = [_info(state, log, log.mirror, names, now_ms) for log in logs if log.mirror is not None]
-            _add_own_groups(client, state, found)
-            if message.reports:
-                _add_reports(client, state, found)
-            handovers = self._handovers(state, logs) if message.handovers else ()
-            client.reply(correlation, DescribeMirrorReply(errors.OK, "", tuple(found), handovers))
-
-        self._barriers.confirm(client, (group,), timeout_s(message.timeout_ms), confirmed)
+    async def _describe(self, client: ClientSession, message: DescribeMirror, group: GroupId) -> DescribeMirrorReply:
+        await self._barriers.current(client, group, timeout_s(message.timeout_ms))
+        if not self._host.groups[group].held:
+            raise CorgiError("not-leader")
+        state = self._host.groups[group].machine
+        now_ms = self._host.wall_ms()
+        names = set(message.groups)
+        logs = [log for key in message.partitions if (log := state.partitions.get(key)) is not None]
+        infos = [_info(state, log, log.mirror, names, now_ms) for log in logs if log.mirror is not None]
+        _add_own_groups(client, state, infos)
+        if message.reports:
+            _add_reports(client, state, infos)
+        handovers = self._handovers(state, logs) if message.handovers else ()
+        return DescribeMirrorReply(errors.OK, "", tuple(infos), handovers)
 
     def gauges(self) -> dict[str, float]:
         return {"frozen_topics": sum([topic.settings.freeze != "" for topic in self._router.topics.by_id.values()])}
@@ -139,6 +135,13 @@ class Mirrors(Service):
         if len(groups) != 1:
             raise CorgiError("invalid-argument", "the partitions of a mirror's request must be in one Paxos group")
         return groups.pop()
+
+
+async def reply_to_write(command: Awaitable[Outcome]) -> WriteMirrorReply:
+    """Return the reply to a mirror's write. A command that was applied has a result for each entry instead."""
+    outcome = await command
+    error = errors.OK if outcome.appends else outcome.error
+    return WriteMirrorReply(error, outcome.detail, outcome.appends)
 
 
 def _check_batches(message: WriteMirror, payload: memoryview) -> None:

@@ -84,13 +84,14 @@ from corgi.broker.service.service import Service
 from corgi.broker.service.sleeps import Sleeps
 from corgi.broker.spool.spools import Spools
 from corgi.broker.storage.disk_space import DiskSpace
-from corgi.broker.topics.administration import OPENED, Administration
+from corgi.broker.topics.administration import Administration
 from corgi.broker.topics.chunking import Chunking
 from corgi.broker.topics.compaction import Compaction
 from corgi.broker.topics.deletions import Deletions
 from corgi.broker.topics.metadata import MetadataQueries
 from corgi.broker.topics.offloading import Offloading
 from corgi.broker.topics.offsets import PLACES, OffsetQueries
+from corgi.broker.topics.propagation import OPENED
 from corgi.broker.topics.reclaiming import Reclaiming
 from corgi.broker.topics.requests import TopicRequests
 from corgi.broker.topics.retention import Retention
@@ -154,7 +155,7 @@ class Services:
         self.producer_names = ProducerNameLog(node, self.queries)
         producers = NewProducers(node, self.queries)
         self.administration = Administration(
-            node, self.queries, node.options.memory_groups, lambda: node.membership.levels.noted
+            node, self.queries, self.sleeps, node.options.memory_groups, lambda: node.membership.levels.noted
         )
         self.compaction = Compaction(node, node.values.read)
         self.reclaiming = Reclaiming(node, node.values.read)
@@ -181,10 +182,11 @@ class Services:
         self.coordinator = Coordinator(node, self.queries, self.terms)
         self.administration.when_opened = self.coordinator.topics_changed
         self.classic = ClassicGroups(node, self.terms)
-        self.classic_commits = ClassicCommits(node, self.router, self.queries, self.classic)
-        self.group_configs = configs = GroupConfigs(node, self.queries, lambda: node.membership.levels.noted)
+        self.classic_commits = ClassicCommits(node, self.router, self.queries, self.terms, self.classic)
+        configs = GroupConfigs(node, self.queries, self.sleeps, lambda: node.membership.levels.noted)
+        self.group_configs = configs
         self.share_groups = ShareGroups(node, self.terms, self.classic, configs)
-        self.consumer_members = ConsumerMembers(node, self.terms, self.classic, self.share_groups, configs)
+        self.consumer_members = ConsumerMembers(node, self.terms, self.share_groups, configs)
         self.share_offsets = ShareOffsets(node, self.router, self.queries, self.share_groups, configs)
         self.groups = GroupRequests(
             node,
@@ -236,7 +238,7 @@ class Services:
         )
         self.node_requests = NodeRequests(node.status, node.membership.levels.raise_now)
         membership = MembershipRequests(
-            node, self.barriers, self.movers, node.incarnations, lambda: node.membership.levels.noted
+            node, self.barriers, self.sleeps, self.movers, node.incarnations, lambda: node.membership.levels.noted
         )
         self.administration.check_memory = self.memory.check
         self.administration.groups_for = membership.groups_for
@@ -324,7 +326,6 @@ class Services:
             self.limits,
             self.hot_queues,
             self.shares,
-            self.group_configs,
             self.share_groups,
             DelayRequests(node, self.router, self.queries, lambda: node.membership.levels.noted),
             self.release,

@@ -17,7 +17,6 @@ from corgi.broker.groups.object_downloads import Fault, Harm, fault_of
 from corgi.broker.objects import inventory
 from corgi.broker.objects.claim import Claim
 from corgi.broker.objects.evidence import Standing, name_in
-from corgi.broker.objects.jobs import Job
 from corgi.state.store_ownership import LOST_MAX
 
 RECHECKED_MAX = 16  # at a time
@@ -41,26 +40,26 @@ class Audit:
         self._cache = cache
         self._checksums = checksums
 
-    def run(self) -> Job[dict[str, Listed]]:
+    async def run(self) -> dict[str, Listed]:
         """Compare, and return the listing."""
         claim = self._claim
         group = claim.group.id
         location = claim.ownership.location
-        yield from self._prove()
+        await self._prove()
         declared = claim.machine.store.lost
-        sizes = yield from inventory.referenced(claim)
+        sizes = await inventory.referenced(claim)
         self.total = len(sizes)
         prefixes = [claim.prefix, *[one.name for one in claim.machine.objects.prefixes]]
-        present = yield from inventory.listed(claim, claim.store, prefixes)
-        suspects = {*(yield from inventory.lacking(claim, sizes, present))}
+        present = await inventory.listed(claim, claim.store, prefixes)
+        suspects = {*(await inventory.lacking(claim, sizes, present))}
         suspects.update([slot for one, slot in self._cache.troubles if one == group and slot in sizes])
         suspects.update(declared & sizes.keys())
         doubtful = sorted(sizes if self._checksums else suspects)
         self.checked = self.total - len(doubtful)
-        faults = yield from self._read(doubtful)
+        faults = await self._read(doubtful)
         if faults:
-            yield from self._prove()
-        still = yield from inventory.referenced(claim)
+            await self._prove()
+        still = await inventory.referenced(claim)
         if claim.ownership.location != location:
             raise CorgiError("unsettled", "the objects have just got another location")
         for one, slot in list(self._cache.troubles):
@@ -69,10 +68,11 @@ class Audit:
         for slot in sorted(faults.keys() & still.keys()):
             self._cache.failed(group, slot, faults[slot])
         if recovered := {slot for slot in declared if slot not in faults or slot not in still}:
-            yield from claim.alone(self._change_losses(added=(), removed=recovered))
+            async with claim.alone:
+                await self._change_losses(added=(), removed=recovered)
         return present
 
-    def recheck(self) -> Job[None]:
+    async def recheck(self) -> None:
         """Look for a few objects that were missing or unreadable, in turns. Damage needs a whole read."""
         claim, troubles = self._claim, self._cache.troubles
         group = claim.group.id
@@ -83,7 +83,7 @@ class Audit:
         )
         slots = list(islice(absent, RECHECKED_MAX))
         names = [name_in(claim.machine, slot) for slot in slots]
-        answers = yield from claim.jobs.together([claim.store.get(name, Span(0, 1)) for name in names])
+        answers = await claim.jobs.together([claim.store.get(name, Span(0, 1)) for name in names])
         for slot, name, answer in zip(slots, names, answers, strict=True):
             trouble = troubles.pop((group, slot), None)
             if trouble is not None and not isinstance(answer, bytes):  # its backoff stays, or readers would starve
@@ -93,31 +93,32 @@ class Audit:
         self.ended = True
         self.error = result.message if isinstance(result, CorgiError) else ""
 
-    def accept_loss(self, slots: list[Slot]) -> Job[None]:
+    async def accept_loss(self, slots: list[Slot]) -> None:
         """Declare those of these objects lost that are missing or damaged now."""
-        yield from self._claim.prove()
-        needed = yield from inventory.referenced(self._claim)
-        faults = yield from self._read([slot for slot in slots if slot in needed])
-        yield from self._claim.prove()
+        await self._claim.prove()
+        needed = await inventory.referenced(self._claim)
+        faults = await self._read([slot for slot in slots if slot in needed])
+        await self._claim.prove()
         for fault in faults.values():
             if fault.harm is Harm.UNREADABLE:
                 raise CorgiError("store-unusable", fault.text)
-        yield from self._claim.alone(self._change_losses(added=faults.keys(), removed=()))
+        async with self._claim.alone:
+            await self._change_losses(added=faults.keys(), removed=())
 
-    def _prove(self) -> Job[None]:
+    async def _prove(self) -> None:
         """A displaced cluster may read, and needs to know what the new owner has deleted."""
         try:
-            yield from self._claim.prove()
+            await self._claim.prove()
         except CorgiError as error:
             if error.code != "store-unusable" or self._claim.standing is not Standing.DISPLACED:
                 raise
 
-    def _read(self, slots: list[Slot]) -> Job[dict[Slot, Fault]]:
+    async def _read(self, slots: list[Slot]) -> dict[Slot, Fault]:
         claim = self._claim
         faults: dict[Slot, Fault] = {}
         unreadable = 0
         for batch in inventory.in_batches(slots):
-            results = yield from claim.jobs.together([inventory.read_whole(claim, claim.store, slot) for slot in batch])
+            results = await claim.jobs.together([inventory.read_whole(claim, claim.store, slot) for slot in batch])
             self.checked += len(batch)
             for slot, result in zip(batch, results, strict=True):
                 if not isinstance(result, Fault):
@@ -129,9 +130,9 @@ class Audit:
                     raise CorgiError("backup-store-failed", result.text)
         return faults
 
-    def _change_losses(self, *, added: Collection[Slot], removed: Collection[Slot]) -> Job[None]:
+    async def _change_losses(self, *, added: Collection[Slot], removed: Collection[Slot]) -> None:
         lost = self._claim.machine.store.lost.union(added).difference(removed)
         if len(lost) > LOST_MAX:
             what = f"at most {LOST_MAX} objects of a Paxos group can be declared lost; trim their topics instead"
             raise CorgiError("invalid-argument", what)
-        yield from self._claim.commit(self._claim.ownership, lost=tuple(sorted(lost)))
+        await self._claim.commit(self._claim.ownership, lost=tuple(sorted(lost)))

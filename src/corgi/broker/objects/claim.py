@@ -13,22 +13,19 @@ Invariant: the jobs that change the claim run one at a time.
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from functools import partial
-from typing import TypeVar
-
 from corgi.base import levels
 from corgi.base.command import CommandKind
-from corgi.base.errors import CorgiError, error_from_number
+from corgi.base.errors import CorgiError
 from corgi.base.ids import NodeId, Slot
 from corgi.base.objects import Span, marker_of, record_of
 from corgi.broker.groups.object_stores import ObjectStores
 from corgi.broker.objects import evidence
 from corgi.broker.objects.evidence import EXPLANATIONS, Record, Standing, cluster_prefix, own_prefix
-from corgi.broker.objects.jobs import Job, Jobs, Requests
+from corgi.broker.objects.jobs import Jobs, Requests
 from corgi.broker.service.host import PaxosGroup, ServiceHost
+from corgi.broker.service.limiter import Limiter
+from corgi.broker.service.waits import write
 from corgi.state.offloading import OwnershipChange, encode_change
-from corgi.state.outcomes import Outcome
 from corgi.state.store_ownership import NO_RECORD, Ownership
 
 ROUND_S = 60.0  # of uploads and deletions after one renewal
@@ -40,13 +37,12 @@ COMMIT_S = 10.0
 TOKENS_MAX = 16
 TAIL_BYTES = 16  # of an upload that are read back
 
-T = TypeVar("T")
-
 
 class Claim:
-    """Its jobs raise CorgiError, and end silently with the term.
+    """Its coroutines run as ``jobs``, which end with the term. They raise CorgiError.
 
     Attributes:
+        alone: The block for a change of the claim, which one job enters at a time.
         problem: Why the store cannot be used, or "".
         retry_at: No background work begins before this time.
         check_at: When the record should be read again.
@@ -56,7 +52,8 @@ class Claim:
         self.group = group
         self.machine = group.machine
         self.ballot = group.replica.ballot
-        self.jobs = Jobs(host.later, lambda: self.current)
+        self.jobs = Jobs(host, lambda: self.current)
+        self.alone = Limiter(host, 1)
         self.standing = Standing.UNKNOWN
         self.problem = ""
         self._lacks_marker = False
@@ -66,7 +63,6 @@ class Claim:
         self._backoff_s = 0.0
         self._round_until = 0.0
         self._sharing: set[NodeId] = set()  # the replicas whose markers were seen in this round
-        self._turns: list[Callable[[None], None]] | None = None  # the waiting jobs, while one changes the claim
 
     @property
     def current(self) -> bool:
@@ -103,10 +99,10 @@ class Claim:
 
     # -- proofs -------------------------------------------------------------------------------------------------------
 
-    def prove(self) -> Job[Record]:
+    async def prove(self) -> Record:
         """Check that the store is this group's, and that no other copy of the cluster owns it."""
         ownership = self.ownership
-        standing, record = yield from evidence.examine(self.store, self._host.options, self.machine)
+        standing, record = await evidence.examine(self.store, self._host.options, self.machine)
         if (ownership.location, ownership.prefix) != (self.ownership.location, self.ownership.prefix):
             raise CorgiError("unsettled", "the objects have just got another location")
         self.check_at = self._host.clock.now() + CHECK_S
@@ -117,110 +113,94 @@ class Claim:
             raise CorgiError("store-unusable", self.problem)
         return record
 
-    def check(self) -> Job[None]:
+    async def check(self) -> None:
         """Run the periodic check, whose success clears ``problem``. So it also looks for a marker that was missing."""
-        yield from self.prove()
+        await self.prove()
         if self._lacks_marker:
-            yield from self.check_markers(self.ownership.location)
+            await self.check_markers(self.ownership.location)
 
-    def prove_for_change(self) -> Job[None]:
+    async def prove_for_change(self) -> None:
         """Like ``prove``, before objects are added or deleted. It renews the record if no round is open."""
         if self._in_round:
-            yield from self.prove()
+            await self.prove()
         else:
-            yield from self.alone(self._open_round())
+            async with self.alone:
+                await self._open_round()
 
-    def prepare_uploads(self) -> Job[None]:
+    async def prepare_uploads(self) -> None:
         """Make ``may_upload`` true. A folder that the replicas do not share must not get the only copy."""
-        yield from self.prove()
-        sharing = yield from self.check_markers(self.ownership.location)
+        await self.prove()
+        sharing = await self.check_markers(self.ownership.location)
         if not evidence.has_evidence(self.machine):
-            yield from self._ask_others()
-        yield from self.prove_for_change()
+            await self._ask_others()
+        await self.prove_for_change()
         self._sharing = sharing
 
-    def check_markers(self, location: str) -> Job[set[NodeId]]:
+    async def check_markers(self, location: str) -> set[NodeId]:
         """Return the replicas, all of which must have stored their marker in a location."""
         store = Requests(self._stores.at(location))
         replicas = self.group.replica.replicas
         self._lacks_marker = False
         for node in replicas:
-            if (yield from store.get(marker_of(cluster_prefix(self._host.options), node))) is None:
+            if (await store.get(marker_of(cluster_prefix(self._host.options), node))) is None:
                 self._lacks_marker = location == self.ownership.location
                 what = f"node {node} does not use the same object_store, or has not reached it yet"
                 raise CorgiError("store-unusable", what)
         return set(replicas)
 
-    def _ask_others(self) -> Job[None]:
+    async def _ask_others(self) -> None:
         """Stand in for ``prove`` while this group has no evidence of its own."""
         location = self.ownership.location
-        yield from self.check_markers(location)
+        await self.check_markers(location)
         machines = [group.machine for group in self._host.groups if group.held]
         others = [machine for machine in machines if machine.store.ownership.location == location]
-        yield from evidence.check_place(self.store, self.location, self._host.options, others)
+        await evidence.check_place(self.store, self.location, self._host.options, others)
 
-    def upload(self, name: str, content: bytes) -> Job[None]:
+    async def upload(self, name: str, content: bytes) -> None:
         """Store an object, and prove that it is in this group's store.
 
         The object is looked for after the proof, because a mount may come back between the upload and the proof.
         """
         store = self.store
         has_evidence = evidence.has_evidence(self.machine)
-        yield from store.put(name, content)
+        await store.put(name, content)
         if has_evidence:
-            yield from self.prove()
+            await self.prove()
         else:
-            yield from self._ask_others()
-        tail = yield from store.get(name, Span(len(content) - TAIL_BYTES, len(content)))
+            await self._ask_others()
+        tail = await store.get(name, Span(len(content) - TAIL_BYTES, len(content)))
         if tail != content[-TAIL_BYTES:]:
             raise CorgiError("store-unusable", f"{self.location} does not have the object that it has just accepted")
 
-    def ended(self, result: object) -> None:
+    def ended(self, failure: CorgiError | None) -> None:
         """Record the result of a job that used the store. A failure ends the round."""
-        if not isinstance(result, CorgiError):
+        if failure is None:
             self.problem = ""
             self._backoff_s = self.retry_at = 0.0
             return
         self._round_until = self.check_at = 0.0
         self._backoff_s = min(max(2 * self._backoff_s, BACKOFF_S), BACKOFF_MAX_S)
         self.retry_at = self._host.clock.now() + self._backoff_s
-        if result.code == "store-unusable" and self.standing is Standing.OWNED and self._backoff_s < MARKERS_S:
+        if failure.code == "store-unusable" and self.standing is Standing.OWNED and self._backoff_s < MARKERS_S:
             return  # the replicas may just be storing their markers
-        if result.code in ("store-unusable", "backup-store-failed"):  # the log's failures have findings of their own
-            self.problem = result.message
+        if failure.code in ("store-unusable", "backup-store-failed"):  # the log's failures have findings of their own
+            self.problem = failure.message
             if self.standing is not Standing.DISPLACED:
                 self._stores.on_failure()
-        if result.code == "backup-store-failed" and self.standing is not Standing.DISPLACED:
+        if failure.code == "backup-store-failed" and self.standing is not Standing.DISPLACED:
             self.standing = Standing.FAILING
 
     # -- changes ------------------------------------------------------------------------------------------------------
 
-    def alone(self, job: Job[T]) -> Job[T]:
-        """Run a job that changes the claim, after the earlier ones."""
-        if self._turns is None:
-            self._turns = []
-        else:
-            yield self._turns.append
-        try:
-            return (yield from job)
-        finally:
-            if self._turns:
-                self._host.later(partial(self._turns.pop(0), None))
-            else:
-                self._turns = None
-
-    def commit(
+    async def commit(
         self, ownership: Ownership, *, last: Slot | None = None, lost: tuple[Slot, ...] | None = None
-    ) -> Job[None]:
+    ) -> None:
         """Commit a changed ``self.ownership``. The other arguments are those of ``OwnershipChange``."""
         body = encode_change(OwnershipChange(ownership._replace(version=ownership.version + 1), last, lost))
-        outcome: Outcome = yield lambda done: self._host.submit(
-            self.group.id, CommandKind.OWNERSHIP, body, done, timeout_s=COMMIT_S, frees_space=True, fence=self.ballot
-        )
-        if outcome.error:
-            raise error_from_number(outcome.error)
+        kind = CommandKind.OWNERSHIP
+        await write(self._host, self.group.id, kind, body, timeout_s=COMMIT_S, frees_space=True, fence=self.ballot)
 
-    def write_record(self, store: Requests, old: Record) -> Job[Record]:
+    async def write_record(self, store: Requests, old: Record) -> Record:
         """Commit a new token, and then replace this record with it."""
         ownership = self.ownership
         new = Record.of(ownership.version + 1, f"{self._host.random.getrandbits(128):032x}")
@@ -229,37 +209,37 @@ class Claim:
             oldest = next(token for token in tokens[1:] if token != old.token)
             tokens = tuple([token for token in tokens if token != oldest])
         adopted_to = self.machine.objects.last if ownership.tokens == (NO_RECORD,) else ownership.adopted_to
-        yield from self.commit(ownership._replace(tokens=tokens, adopted_to=adopted_to))
+        await self.commit(ownership._replace(tokens=tokens, adopted_to=adopted_to))
         assert new.content is not None
-        if not (yield from store.replace(record_of(self.prefix, self.group.id), old.content, new.content)):
+        if not (await store.replace(record_of(self.prefix, self.group.id), old.content, new.content)):
             raise CorgiError("unsettled", "the ownership record has changed meanwhile")
         return new
 
-    def take_over(self) -> Job[None]:
+    async def take_over(self) -> None:
         """Make the store this group's, whatever its record says."""
-        yield from self._renew((yield from evidence.read_record(self.store, self._host.options, self.machine)))
+        await self._renew(await evidence.read_record(self.store, self._host.options, self.machine))
 
-    def detach(self, prefix: str) -> Job[None]:
+    async def detach(self, prefix: str) -> None:
         """Give new objects a folder and a record of their own, and never delete the present ones."""
         if self.ownership.prefix != prefix:
-            yield from self.commit(self.ownership._replace(tokens=(NO_RECORD,), prefix=prefix))
+            await self.commit(self.ownership._replace(tokens=(NO_RECORD,), prefix=prefix))
         self._round_until = 0.0
-        yield from self._open_round()
+        await self._open_round()
 
-    def _open_round(self) -> Job[None]:
-        record = yield from self.prove()
+    async def _open_round(self) -> None:
+        record = await self.prove()
         if self.has_records and not self._in_round:
-            yield from self._renew(record)
+            await self._renew(record)
         self._sharing = set()
         self._round_until = self._host.clock.now() + ROUND_S
 
-    def _renew(self, old: Record) -> Job[None]:
+    async def _renew(self, old: Record) -> None:
         is_first = not evidence.has_evidence(self.machine)
-        new = yield from self.write_record(self.store, old)
+        new = await self.write_record(self.store, old)
         if is_first:  # it must be in the store that the others know, because it is all that later proofs rest on
-            yield from self._ask_others()
-            if new != (yield from evidence.read_record(self.store, self._host.options, self.machine)):
+            await self._ask_others()
+            if new != (await evidence.read_record(self.store, self._host.options, self.machine)):
                 raise CorgiError("store-unusable", f"{self.location} does not have the record that it has accepted")
         unseen = [token for token in self.ownership.tokens[1:] if token not in (old.token, new.token)]
-        yield from self.commit(self.ownership._replace(tokens=(new.token, *unseen)))
-        yield from self.prove()
+        await self.commit(self.ownership._replace(tokens=(new.token, *unseen)))
+        await self.prove()

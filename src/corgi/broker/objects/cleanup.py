@@ -21,7 +21,6 @@ from corgi.base.objects import Listed, epoch_of, slot_in, was_owned
 from corgi.broker.objects.claim import Claim
 from corgi.broker.objects.evidence import name_in
 from corgi.broker.objects.inventory import NAMES_PER_STEP, referenced
-from corgi.broker.objects.jobs import Job
 from corgi.broker.service.host import ServiceHost
 from corgi.state.blocks import Dropped
 
@@ -71,11 +70,11 @@ class Cleanup:
         self._discarded.append(name)
         self._queue(name)
 
-    def delete(self) -> Job[None]:
+    async def delete(self) -> None:
         """Delete the next queued objects. One that fails goes to the end of the queue."""
         claim = self._claim
         names = list(islice(self.queued, PROVEN_DELETIONS))  # before the proof, which covers only earlier decisions
-        yield from claim.prove_for_change()
+        await claim.prove_for_change()
         owned = self._owned_prefixes()
         for name in [name for name in names if _prefix_of(name) not in owned]:  # those of an original
             names.remove(name)
@@ -85,7 +84,7 @@ class Cleanup:
         deleted = 0
         for first in range(0, len(names), DELETIONS_MAX):
             some = names[first : first + DELETIONS_MAX]
-            results = yield from claim.jobs.together(map(store.delete, some))
+            results = await claim.jobs.together(map(store.delete, some))
             for name, result in zip(some, results, strict=True):
                 del self.queued[name]
                 if result is None:
@@ -99,15 +98,15 @@ class Cleanup:
         if failure is not None and not deleted:
             raise failure
 
-    def sweep(self, present: dict[str, Listed]) -> Job[None]:
+    async def sweep(self, present: dict[str, Listed]) -> None:
         """Queue the orphans in a listing. It also renews the record, so that no snapshot of an idle group owns it."""
         claim = self._claim
         if self.is_held or not claim.has_records:
             return
-        yield from claim.prove_for_change()
+        await claim.prove_for_change()
         machine = claim.machine
         decided_to = machine.objects.decided_to(machine.epoch)
-        needed = yield from referenced(claim, self._withheld(claim.group.id))
+        needed = await referenced(claim, self._withheld(claim.group.id))
         owned = self._owned_prefixes()
         old_ms = self._host.timekeeper.confirmed_ms() - ORPHAN_HOLDS * self._host.options.object_hold_s * 1000
         for count, one in enumerate(present.values(), 1):
@@ -117,7 +116,7 @@ class Cleanup:
                 self._host.count("objects_swept")
                 self._queue(one.name)
             if not count % NAMES_PER_STEP:
-                yield from claim.jobs.pause()
+                await claim.jobs.pause()
 
     def _owned_prefixes(self) -> set[str]:
         return {self._claim.prefix, *[one.name for one in self._claim.machine.objects.prefixes if one.adopted]}

@@ -15,7 +15,7 @@ from typing import NamedTuple
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset, Slot
 from corgi.base.objects import is_object, name_of, record_of
-from corgi.broker.objects.jobs import Job, Requests
+from corgi.broker.objects.jobs import Requests
 from corgi.broker.options import NodeOptions
 from corgi.state.machine import Machine
 from corgi.state.store_ownership import NO_RECORD
@@ -82,39 +82,39 @@ def has_evidence(machine: Machine) -> bool:
     return machine.store.ownership.has_record or bool(_witnesses(machine))
 
 
-def read_record(store: Requests, options: NodeOptions, machine: Machine) -> Job[Record]:
-    return Record.decode((yield from store.get(record_of(own_prefix(options, machine), machine.group))))
+async def read_record(store: Requests, options: NodeOptions, machine: Machine) -> Record:
+    return Record.decode(await store.get(record_of(own_prefix(options, machine), machine.group)))
 
 
-def examine(store: Requests, options: NodeOptions, machine: Machine) -> Job[tuple[Standing, Record]]:
+async def examine(store: Requests, options: NodeOptions, machine: Machine) -> tuple[Standing, Record]:
     """Compare a store with the group's state. Raises the errors of the store."""
     before = machine.store.ownership
-    record = yield from read_record(store, options, machine)
+    record = await read_record(store, options, machine)
     if record.token not in (*before.tokens, *machine.store.ownership.tokens):  # it may be renewed during the read
         if record.content is None:
             return Standing.EMPTY, record
         return Standing.STALE if record.version < before.version else Standing.DISPLACED, record
-    if record.content is None and not (yield from has_objects(store, machine)):
+    if record.content is None and not (await has_objects(store, machine)):
         return Standing.EMPTY, record
     return Standing.OWNED, record
 
 
-def check_place(store: Requests, location: str, options: NodeOptions, machines: Iterable[Machine]) -> Job[None]:
+async def check_place(store: Requests, location: str, options: NodeOptions, machines: Iterable[Machine]) -> None:
     """Raise CorgiError unless one of a few Paxos groups recognises the store, or none of them has evidence."""
     standing = Standing.OWNED
     for machine in islice(filter(has_evidence, machines), GROUPS_ASKED):
-        standing, _ = yield from examine(store, options, machine)
+        standing, _ = await examine(store, options, machine)
         if standing in (Standing.OWNED, Standing.DISPLACED):  # a follower may not know the newest record yet
             return
     if standing is not Standing.OWNED:
         raise CorgiError("store-unusable", f"{location} {EXPLANATIONS[standing]}")
 
 
-def has_objects(store: Requests, machine: Machine) -> Job[bool]:
+async def has_objects(store: Requests, machine: Machine) -> bool:
     """Return False if the group refers to objects, and the store has none of those that are looked for."""
     witnesses = _witnesses(machine)
     for slot in witnesses:
-        if (yield from store.has(name_in(machine, slot))):
+        if await store.has(name_in(machine, slot)):
             return True
     return not witnesses
 

@@ -10,35 +10,35 @@ from corgi.base.objects import Listed, folder_of, is_intact
 from corgi.broker.groups.object_downloads import Fault, fault_of
 from corgi.broker.objects.claim import Claim
 from corgi.broker.objects.evidence import name_in
-from corgi.broker.objects.jobs import Job, Requests
+from corgi.broker.objects.jobs import Requests
 from corgi.state.blocks import Dropped, objects_in
 
 NAMES_PER_STEP = 1_000
 TRANSFERS_MAX = 4  # whole objects at a time
 
 
-def referenced(claim: Claim, withheld: Iterable[Dropped] = ()) -> Job[dict[Slot, int]]:
+async def referenced(claim: Claim, withheld: Iterable[Dropped] = ()) -> dict[Slot, int]:
     """Return each object that the indexes refer to at the call, and a size that it exceeds."""
     parts = [part for log in claim.machine.partitions.values() if log.remote_bytes for part in log.held()]
     sizes: dict[Slot, int] = {}
     for part in [*parts, *withheld]:
         sizes.update({slot: part.block.places[j] + part.block.lengths[j] for slot, j in objects_in(part)})
-        yield from claim.jobs.pause()
+        await claim.jobs.pause()
     return sizes
 
 
-def listed(claim: Claim, store: Requests, prefixes: Iterable[str]) -> Job[dict[str, Listed]]:
+async def listed(claim: Claim, store: Requests, prefixes: Iterable[str]) -> dict[str, Listed]:
     """Return what the group's folders under these prefixes hold, by name."""
     found: dict[str, Listed] = {}
     for prefix in dict.fromkeys(prefixes):
-        listing = yield from store.listing(folder_of(prefix, claim.group.id))
+        listing = await store.listing(folder_of(prefix, claim.group.id))
         for first in range(0, len(listing), NAMES_PER_STEP):
             found.update({one.name: one for one in listing[first : first + NAMES_PER_STEP]})
-            yield from claim.jobs.pause()
+            await claim.jobs.pause()
     return found
 
 
-def lacking(claim: Claim, sizes: dict[Slot, int], present: dict[str, Listed]) -> Job[list[Slot]]:
+async def lacking(claim: Claim, sizes: dict[Slot, int], present: dict[str, Listed]) -> list[Slot]:
     """Return the objects that a listing lacks, or that are too small in it."""
     slots: list[Slot] = []
     for count, (slot, size) in enumerate(sizes.items(), 1):
@@ -46,15 +46,15 @@ def lacking(claim: Claim, sizes: dict[Slot, int], present: dict[str, Listed]) ->
         if one is None or one.size <= size:
             slots.append(slot)
         if not count % NAMES_PER_STEP:
-            yield from claim.jobs.pause()
+            await claim.jobs.pause()
     return slots
 
 
-def read_whole(claim: Claim, store: Requests, slot: Slot) -> Job[bytes | Fault]:
+async def read_whole(claim: Claim, store: Requests, slot: Slot) -> bytes | Fault:
     """Download an object, and verify its checksum."""
     name = name_in(claim.machine, slot)
     try:
-        content = yield from store.get(name)
+        content = await store.get(name)
     except CorgiError as error:
         return fault_of(name, error)
     return content if content is not None and is_intact(content, claim.group.id, slot) else fault_of(name, content)

@@ -1,99 +1,91 @@
-"""Work that waits for the object store or for the log several times, written as a generator.
-
-A job yields a function that starts the awaited work and takes a callback. The callback's argument becomes the value of
-the ``yield``, or is raised there if it is a CorgiError.
-"""
+"""Coroutines that work on the object store, and the store's requests as awaitables."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator, Iterable
+from collections.abc import Callable, Coroutine, Iterable
+from contextlib import closing
 from functools import partial
 from typing import Any, TypeVar
 
 from corgi.base.errors import CorgiError
 from corgi.base.objects import Listed, ObjectStore, Span
+from corgi.broker.service.futures import Future, all_done
+from corgi.broker.service.host import ServiceHost
+from corgi.broker.service.waits import end_of_iteration, failure_of
 
 T = TypeVar("T")
-Wait = Callable[[Callable[[Any], None]], None]
-Job = Generator[Wait, Any, T]
 
 
 class Jobs:
-    """Runs jobs for as long as ``is_alive`` holds. After that, each is closed at its next step, without a result."""
+    """Runs coroutines for as long as ``is_alive`` holds. After that, each ends at its next wait, with "not-leader"."""
 
-    def __init__(self, later: Callable[[Callable[[], None]], None], is_alive: Callable[[], bool]) -> None:
-        self._later = later
+    def __init__(self, host: ServiceHost, is_alive: Callable[[], bool]) -> None:
+        self._host = host
         self._is_alive = is_alive
 
-    def start(
-        self, job: Job[T], done: Callable[[T | CorgiError], None], closed: Callable[[], None] = lambda: None
-    ) -> None:
-        """``done`` receives the result of the job, or the CorgiError that it raised. Otherwise ``closed`` is called."""
+    def start(self, job: Coroutine[Any, None, T]) -> Future[T]:
+        """Run a job, from the end of this event loop iteration."""
+        return self._host.driver.start(self._while_alive(job))
 
-        def resume(result: object) -> None:
-            if not self._is_alive():
-                job.close()
-                closed()
-                return
-            try:
-                wait = job.throw(result.copy()) if isinstance(result, CorgiError) else job.send(result)
-            except StopIteration as end:
-                done(end.value)
-            except CorgiError as error:
-                done(error.copy())
-            else:
-                wait(resume)
+    def spawn(self, job: Coroutine[Any, None, None]) -> None:
+        """Start a job that nothing awaits."""
+        _ = self.start(job)
 
-        self._later(partial(resume, None))
-
-    def pause(self) -> Job[None]:
+    def pause(self) -> Future[None]:
         """Continue in the next iteration of the event loop."""
-        yield lambda resume: self._later(partial(resume, None))
+        return end_of_iteration(self._host)
 
-    def together(self, jobs: Iterable[Job[T]]) -> Job[list[T | CorgiError]]:
-        """Run jobs at the same time, and return their results in order."""
-        listed = list(jobs)
-        results: dict[int, T | CorgiError] = {}
+    async def together(self, jobs: Iterable[Coroutine[Any, None, T]]) -> list[T | CorgiError]:
+        """Run jobs at the same time, and return their results or errors in order."""
+        futures = [self.start(job) for job in jobs]
+        await failure_of(all_done(futures))
+        return [future.error if isinstance(future.error, CorgiError) else future.result() for future in futures]
 
-        def wait(resume: Callable[[None], None]) -> None:
-            def ended(number: int, result: T | CorgiError) -> None:
-                results[number] = result
-                if len(results) == len(listed):
-                    resume(None)
+    async def _while_alive(self, job: Coroutine[Any, None, T]) -> T:
+        with closing(job), self._host.driver.only_while(self._refusal):
+            await self.pause()
+            return await job
 
-            for number, job in enumerate(listed):
-                lost = CorgiError("not-leader", "the job was closed")
-                self.start(job, partial(ended, number), partial(ended, number, lost))
-
-        if listed:
-            yield wait
-        return [results[number] for number in range(len(listed))]
+    def _refusal(self) -> CorgiError | None:
+        if self._is_alive():
+            return None
+        return CorgiError("not-leader", "the leader of the Paxos group has changed")
 
 
 class Requests:
-    """An ``ObjectStore`` for jobs. Every method raises CorgiError."""
+    """An ``ObjectStore`` for coroutines. Every method raises CorgiError."""
 
     def __init__(self, store: ObjectStore) -> None:
         self._store = store
 
-    def put(self, name: str, content: bytes) -> Job[None]:
-        yield partial(self._store.put, name, content)
+    async def put(self, name: str, content: bytes) -> None:
+        await _result_of(partial(self._store.put, name, content))
 
-    def get(self, name: str, span: Span | None = None) -> Job[bytes | None]:
-        content: bytes | None = yield partial(self._store.get, name, span)
+    async def get(self, name: str, span: Span | None = None) -> bytes | None:
+        content: bytes | None = await _result_of(partial(self._store.get, name, span))
         return content
 
-    def has(self, name: str) -> Job[bool]:
+    async def has(self, name: str) -> bool:
         """Return whether an object that is not empty exists."""
-        return (yield from self.get(name, Span(0, 1))) is not None
+        return await self.get(name, Span(0, 1)) is not None
 
-    def replace(self, name: str, old: bytes | None, new: bytes) -> Job[bool]:
-        replaced: bool = yield partial(self._store.replace, name, old, new)
+    async def replace(self, name: str, old: bytes | None, new: bytes) -> bool:
+        replaced: bool = await _result_of(partial(self._store.replace, name, old, new))
         return replaced
 
-    def listing(self, folder: str) -> Job[list[Listed]]:
-        found: list[Listed] = yield partial(self._store.list, folder)
-        return found
+    async def listing(self, folder: str) -> list[Listed]:
+        listed: list[Listed] = await _result_of(partial(self._store.list, folder))
+        return listed
 
-    def delete(self, name: str) -> Job[None]:
-        yield partial(self._store.delete, name)
+    async def delete(self, name: str) -> None:
+        await _result_of(partial(self._store.delete, name))
+
+
+async def _result_of(request: Callable[[Callable[[Any], None]], None]) -> Any:
+    """Send a request whose callback receives a result or a CorgiError."""
+    answered: Future[Any] = Future()
+    request(answered.resolve)
+    result = await answered
+    if isinstance(result, CorgiError):
+        raise result.copy()
+    return result

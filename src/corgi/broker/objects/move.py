@@ -18,7 +18,7 @@ from corgi.broker.groups.object_downloads import Fault, Harm
 from corgi.broker.groups.object_stores import ObjectStores
 from corgi.broker.objects import evidence, inventory
 from corgi.broker.objects.claim import Claim
-from corgi.broker.objects.jobs import Job, Requests
+from corgi.broker.objects.jobs import Requests
 from corgi.broker.service.host import ServiceHost
 from corgi.state.blocks import Dropped
 from corgi.state.store_ownership import NO_RECORD
@@ -50,45 +50,46 @@ class Move:
         self._store = Requests(stores.at(self.target))
         self._name = stores.resolve(self.target)
 
-    def run(self) -> Job[None]:
+    async def run(self) -> None:
         claim = self._claim
-        yield from claim.check_markers(self.target)
-        yield from self._target_record()
-        yield from self._prove()
+        await claim.check_markers(self.target)
+        await self._target_record()
+        await self._prove()
         if evidence.has_evidence(claim.machine):
-            yield from check_distinct(self._host, self._stores, claim, self.target)
+            await check_distinct(self._host, self._stores, claim, self.target)
         for passes in range(2 * PASSES_MAX):
             last = claim.machine.objects.last
-            slots = yield from self._uncopied()
+            slots = await self._uncopied()
             if not slots and last == claim.machine.objects.last:
-                yield from claim.alone(self._switch(last))
+                async with claim.alone:
+                    await self._switch(last)
                 return
             self.closing = len(slots) <= LAST_PASS_OBJECTS or passes >= PASSES_MAX
-            yield from self._copy_all(slots)
+            await self._copy_all(slots)
         raise CorgiError("store-unusable", f"{self._name} does not list the objects that were copied to it")
 
-    def _prove(self) -> Job[None]:
+    async def _prove(self) -> None:
         """Check that this cluster owns its objects. A target with the current record shows that, without the source."""
         claim = self._claim
-        record = yield from evidence.read_record(self._store, self._host.options, claim.machine)
+        record = await evidence.read_record(self._store, self._host.options, claim.machine)
         is_known = record.token != NO_RECORD and record.token in claim.ownership.tokens
         if not is_known and evidence.has_evidence(claim.machine):
-            yield from claim.prove_for_change()
+            await claim.prove_for_change()
 
-    def _target_record(self) -> Job[evidence.Record]:
+    async def _target_record(self) -> evidence.Record:
         """Return the record at the target, if it is absent or one of this cluster's own."""
-        record = yield from evidence.read_record(self._store, self._host.options, self._claim.machine)
+        record = await evidence.read_record(self._store, self._host.options, self._claim.machine)
         ownership = self._claim.ownership
         if record.token not in (NO_RECORD, *ownership.tokens, *ownership.left_behind):
             what = f"{self._name} has the ownership record of another copy of this cluster; choose an empty location"
             raise CorgiError("store-unusable", what)
         return record
 
-    def _uncopied(self) -> Job[list[Slot]]:
+    async def _uncopied(self) -> list[Slot]:
         claim = self._claim
-        sizes = yield from inventory.referenced(claim, self._withheld(claim.group.id))
-        present = yield from inventory.listed(claim, self._store, [one.name for one in claim.machine.objects.prefixes])
-        absent = {*(yield from inventory.lacking(claim, sizes, present))} - claim.machine.store.lost
+        sizes = await inventory.referenced(claim, self._withheld(claim.group.id))
+        present = await inventory.listed(claim, self._store, [one.name for one in claim.machine.objects.prefixes])
+        absent = {*(await inventory.lacking(claim, sizes, present))} - claim.machine.store.lost
         copied_to = self._copied_to
         return sorted(absent.union([slot for slot in sizes if slot > copied_to]))
 
@@ -97,43 +98,44 @@ class Move:
         ownership = self._claim.ownership
         return ownership.copied_to if ownership.copied_at == self._name else Slot(0)
 
-    def _copy_all(self, slots: list[Slot]) -> Job[None]:
+    async def _copy_all(self, slots: list[Slot]) -> None:
         self.remaining = len(slots)
         for count, batch in enumerate(inventory.in_batches(slots), 1):
             self._check_wanted()
-            results = yield from self._claim.jobs.together(map(self._copy, batch))
+            results = await self._claim.jobs.together(map(self._copy, batch))
             for slot, result in zip(batch, results, strict=True):
-                if result is not None and slot in (yield from inventory.referenced(self._claim)):
+                if result is not None and slot in (await inventory.referenced(self._claim)):
                     raise result
             self.remaining -= len(batch)
             if not count % RECORDED_BATCHES or not self.remaining:
-                yield from self._claim.alone(self._record(batch[-1]))
+                async with self._claim.alone:
+                    await self._record(batch[-1])
 
-    def _copy(self, slot: Slot) -> Job[None]:
+    async def _copy(self, slot: Slot) -> None:
         claim = self._claim
-        if isinstance((yield from inventory.read_whole(claim, self._store, slot)), bytes):
+        if isinstance((await inventory.read_whole(claim, self._store, slot)), bytes):
             return
-        content = yield from inventory.read_whole(claim, claim.store, slot)
+        content = await inventory.read_whole(claim, claim.store, slot)
         if isinstance(content, bytes):
-            yield from self._store.put(evidence.name_in(claim.machine, slot), content)
+            await self._store.put(evidence.name_in(claim.machine, slot), content)
             self._host.count("objects_moved")
-            content = yield from inventory.read_whole(claim, self._store, slot)
+            content = await inventory.read_whole(claim, self._store, slot)
         elif content.harm is not Harm.UNREADABLE and slot in claim.machine.store.lost:
             return
         if isinstance(content, Fault):
             raise CorgiError("store-unusable", content.text)
 
-    def _record(self, slot: Slot) -> Job[None]:
+    async def _record(self, slot: Slot) -> None:
         copied_to = max(slot, self._copied_to)
-        yield from self._claim.commit(self._claim.ownership._replace(copied_to=copied_to, copied_at=self._name))
+        await self._claim.commit(self._claim.ownership._replace(copied_to=copied_to, copied_at=self._name))
 
-    def _switch(self, last: Slot) -> Job[None]:
+    async def _switch(self, last: Slot) -> None:
         """The target's record must be found with the objects, in case the target has been unmounted meanwhile."""
         claim = self._claim
         self._check_wanted()
-        yield from claim.check_markers(self.target)
-        new = yield from claim.write_record(self._store, (yield from self._target_record()))
-        if not (yield from evidence.has_objects(self._store, claim.machine)):
+        await claim.check_markers(self.target)
+        new = await claim.write_record(self._store, (await self._target_record()))
+        if not (await evidence.has_objects(self._store, claim.machine)):
             raise CorgiError("store-unusable", f"{self._name} no longer has the objects that were copied to it")
         ownership = claim.ownership
         left = [token for token in (*ownership.left_behind, *ownership.tokens) if token not in (new.token, NO_RECORD)]
@@ -145,14 +147,14 @@ class Move:
             moved_in=self._host.meta.nodes.view.version,
             left_behind=tuple(left[-LEFT_BEHIND_MAX:]),
         )
-        yield from claim.commit(moved, last=last)
+        await claim.commit(moved, last=last)
 
     def _check_wanted(self) -> None:
         if self._stores.target != self.target:
             raise CorgiError("unsettled", "the move has got another target")
 
 
-def check_distinct(host: ServiceHost, stores: ObjectStores, claim: Claim, target: str) -> Job[None]:
+async def check_distinct(host: ServiceHost, stores: ObjectStores, claim: Claim, target: str) -> None:
     """Refuse a target that is the present store under another name, or is nested with it.
 
     The operator would delete the old location afterwards, and with it the only copy.
@@ -162,9 +164,9 @@ def check_distinct(host: ServiceHost, stores: ObjectStores, claim: Claim, target
     if claim.location and not is_same:
         probe = f"{folder_of(claim.prefix, claim.group.id)}/probe-{host.random.getrandbits(64):016x}"
         store = Requests(stores.at(target))
-        yield from store.put(probe, b"?")
-        (found,) = yield from claim.jobs.together([claim.store.has(probe)])  # the old store may be gone
-        yield from store.delete(probe)
+        await store.put(probe, b"?")
+        (found,) = await claim.jobs.together([claim.store.has(probe)])  # the old store may be gone
+        await store.delete(probe)
         is_same = found is True
     if is_same:
         what = f"{stores.resolve(target)} is the same store as {claim.location}, or one is inside the other"

@@ -14,8 +14,9 @@ from corgi.base.ids import NodeId
 from corgi.base.objects import Reach, marker_of
 from corgi.broker.groups.object_stores import ObjectStores
 from corgi.broker.objects.evidence import check_place, cluster_prefix, has_evidence
-from corgi.broker.objects.jobs import Job, Jobs, Requests
+from corgi.broker.objects.jobs import Jobs, Requests
 from corgi.broker.peers.store_reach import StoreReach
+from corgi.broker.service.futures import Future
 from corgi.broker.service.host import ServiceHost
 from corgi.state.machine import Machine
 from corgi.state.offloading import may_use_objects, uses_objects
@@ -34,7 +35,7 @@ class Probe:
         self._host = host
         self._stores = stores
         self._reach = reach
-        self._jobs = Jobs(host.later, lambda: True)
+        self._jobs = Jobs(host, lambda: True)
         self._watch = host.changes.watch()
         self._probe_at = 0.0
         self._probed: dict[str, bool] = {}  # whether each location had evidence
@@ -61,7 +62,7 @@ class Probe:
             self._running = True
             self._probed = proven
             self._probe_at = now + (UNPROVEN_PROBE_S if self._awaits_uploads(places) else PROBE_S)
-            self._jobs.start(self._probe(places), self._ended)
+            self._jobs.start(self._probe(places)).when_done(self._ended)
 
     def _awaits_uploads(self, places: dict[str, list[Machine]]) -> bool:
         is_in_use = any(uses_objects(machine) for machines in places.values() for machine in machines)
@@ -82,9 +83,9 @@ class Probe:
             places.setdefault(target, [])
         return places
 
-    def _probe(self, places: dict[str, list[Machine]]) -> Job[str]:
+    async def _probe(self, places: dict[str, list[Machine]]) -> str:
         """Return the first problem of a location that is in use. A move reports the problems of its target."""
-        results = yield from self._jobs.together([self._visit(*place) for place in places.items()])
+        results = await self._jobs.together([self._visit(*place) for place in places.items()])
         for machines, result in zip(places.values(), results, strict=True):
             if isinstance(result, CorgiError):
                 self.soon()
@@ -92,19 +93,19 @@ class Probe:
                     return result.message
         return ""
 
-    def _visit(self, location: str, machines: list[Machine]) -> Job[None]:
+    async def _visit(self, location: str, machines: list[Machine]) -> None:
         store = Requests(self._stores.at(location))
         options = self._host.options
-        yield from check_place(store, location, options, machines)
+        await check_place(store, location, options, machines)
         marker = marker_of(cluster_prefix(options), options.node)
-        if (yield from store.get(marker)) is None:
-            yield from store.put(marker, b"")
+        if (await store.get(marker)) is None:
+            await store.put(marker, b"")
             self.soon()  # to find it there, together with the evidence
 
-    def _ended(self, result: str | CorgiError) -> None:
+    def _ended(self, probe: Future[str]) -> None:
         now = self._host.clock.now()
         self._running = False
-        self.problem = result.message if isinstance(result, CorgiError) else result
+        self.problem = probe.error.message if isinstance(probe.error, CorgiError) else probe.result()
         self.succeeded_at = None if self.problem else now
         self._report(now)
 

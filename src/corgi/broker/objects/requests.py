@@ -2,31 +2,27 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from functools import partial
+from collections.abc import Awaitable, Coroutine
 from itertools import islice
+from typing import Any, TypeVar
 
 from corgi.base import levels
-from corgi.base.errors import OK, CorgiError, error_from_number
+from corgi.base.errors import OK, CorgiError
 from corgi.base.ids import GroupId, Slot
 from corgi.base.objects import marker_of
 from corgi.base.ports import ClientSession
 from corgi.broker.access.declarations import handles
-from corgi.broker.access.permissions import (
-    admin_only,
-)
+from corgi.broker.access.permissions import admin_only
 from corgi.broker.groups.object_downloads import Harm
 from corgi.broker.objects import inventory, rules
 from corgi.broker.objects.audit import Audit
 from corgi.broker.objects.evidence import cluster_prefix, name_in
-from corgi.broker.objects.jobs import Job, Requests
+from corgi.broker.objects.jobs import Requests
 from corgi.broker.objects.move import check_distinct
 from corgi.broker.objects.service import ObjectStorage
 from corgi.broker.objects.steward import Steward
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.service import Service
-from corgi.state.outcomes import Outcome
-from corgi.wire.messages import WireMessage
 from corgi.wire.store_messages import (
     OBJECTS_LISTED_MAX,
     BadObject,
@@ -38,6 +34,8 @@ from corgi.wire.store_messages import (
 )
 
 AUDITS_MAX = 4  # of one Paxos group; finished ones make way
+
+T = TypeVar("T")
 
 
 class StoreRequests(Service):
@@ -60,10 +58,10 @@ class StoreRequests(Service):
     # -- describing ---------------------------------------------------------------------------------------------------
 
     @handles(DescribeStore, permission=admin_only)  # the store has the old messages of all topics
-    def _describe(self, client: ClientSession, correlation: int, message: DescribeStore) -> None:
+    def _describe(self, client: ClientSession, message: DescribeStore) -> Awaitable[DescribeStoreReply]:
         steward = self._steward(message.group)
         audit = self._audit(steward, message) if message.ticket else None
-        _answer(steward, self._description(steward, audit), partial(_reply, client, correlation, DescribeStoreReply))
+        return _as_job(steward, self._description(steward, audit))
 
     def _audit(self, steward: Steward, message: DescribeStore) -> Audit:
         audits = steward.audits
@@ -74,16 +72,16 @@ class StoreRequests(Service):
                     raise CorgiError("overloaded", f"{AUDITS_MAX} verifications of the object store are running")
                 del audits[oldest]
             audit = audits[message.ticket] = Audit(steward.claim, self._storage.cache, checksums=message.checksums)
-            steward.claim.jobs.start(audit.run(), audit.finish)
+            steward.claim.jobs.start(audit.run()).when_done(lambda ended: audit.finish(ended.error))
         return audits[message.ticket]
 
-    def _description(self, steward: Steward, audit: Audit | None) -> Job[DescribeStoreReply]:
+    async def _description(self, steward: Steward, audit: Audit | None) -> DescribeStoreReply:
         claim = steward.claim
         has_ended = audit is not None and audit.ended  # before the results are collected
         harms = dict.fromkeys(sorted(claim.machine.store.lost), "lost")
         troubles = steward.troubles()
         harms = {slot: str(troubles[slot].fault.harm) for slot in sorted(troubles.keys() - harms.keys())} | harms
-        bad = yield from self._bad_objects(steward, dict(islice(harms.items(), OBJECTS_LISTED_MAX)))
+        bad = await self._bad_objects(steward, dict(islice(harms.items(), OBJECTS_LISTED_MAX)))
         unreadable = [trouble.fault.text for trouble in troubles.values() if trouble.fault.harm is Harm.UNREADABLE]
         probe = self._storage.probe
         of_peers = [f"node {node} cannot use the store; its log has the cause" for node in probe.failing_peers]
@@ -107,7 +105,7 @@ class StoreRequests(Service):
             verify_problem="" if audit is None else audit.error,
         )
 
-    def _bad_objects(self, steward: Steward, harms: dict[Slot, str]) -> Job[list[BadObject]]:
+    async def _bad_objects(self, steward: Steward, harms: dict[Slot, str]) -> list[BadObject]:
         machine = steward.claim.machine
         bad: list[BadObject] = []
         for log in [log for log in machine.partitions.values() if log.remote_bytes] if harms else ():
@@ -116,83 +114,75 @@ class StoreRequests(Service):
                 place = topic.name if topic else "", log.partition, max(entry.base_offset, log.start)
                 last = entry.end_offset - 1
                 bad.append(BadObject(entry.slot, name_in(machine, entry.slot), harms[entry.slot], *place, last))
-            yield from steward.claim.jobs.pause()
+            await steward.claim.jobs.pause()
         return bad
 
     # -- changing -----------------------------------------------------------------------------------------------------
 
     @handles(ChangeStore, permission=admin_only, audit=rules.audit_change)
-    def _change(self, client: ClientSession, correlation: int, message: ChangeStore) -> None:
+    def _change(self, client: ClientSession, message: ChangeStore) -> Awaitable[ChangeStoreReply]:
         steward = self._steward(message.group)
         self._host.require_level(steward.claim.group.level, levels.OWNED_STORE, "changes to the object store")
         if not cluster_prefix(self._host.options):
             raise CorgiError("store-unusable", "an embedded broker has no object store")
-        _answer(steward, self._changed(steward, message), partial(_reply, client, correlation, ChangeStoreReply))
+        return _as_job(steward, self._changed(steward, message))
 
-    def _changed(self, steward: Steward, message: ChangeStore) -> Job[ChangeStoreReply]:
+    async def _changed(self, steward: Steward, message: ChangeStore) -> ChangeStoreReply:
         claim = steward.claim
         match message.action:
             case StoreAction.MOVE:
-                yield from self._move(steward, message.location)
+                await self._move(steward, message.location)
                 return ChangeStoreReply(OK)
             case StoreAction.CANCEL_MOVE:
-                yield from self._record_target(claim.ownership.location)
+                await self._record_target(claim.ownership.location)
                 return ChangeStoreReply(OK)
             case StoreAction.TAKE_OVER:
                 if not message.force:
-                    yield from self._check_complete(steward)
-                yield from claim.alone(claim.take_over())
+                    await self._check_complete(steward)
+                async with claim.alone:
+                    await claim.take_over()
             case StoreAction.DETACH:
                 prefix = f"{cluster_prefix(self._host.options)}-{message.ticket:016x}"
-                yield from claim.alone(claim.detach(prefix))
+                async with claim.alone:
+                    await claim.detach(prefix)
             case StoreAction.ACCEPT_LOSS:
-                yield from Audit(claim, self._storage.cache).accept_loss(list(message.objects))
+                await Audit(claim, self._storage.cache).accept_loss(list(message.objects))
         claim.ended(None)
         self._storage.probe.soon()
         steward.sweep_at = 0.0
         return ChangeStoreReply(OK)
 
-    def _check_complete(self, steward: Steward) -> Job[None]:
+    async def _check_complete(self, steward: Steward) -> None:
         """Refuse a store that lacks a marker or an object, so that no wrong mount or old copy is taken over."""
         claim = steward.claim
         try:
-            yield from claim.check_markers(claim.ownership.location)
-            sizes = yield from inventory.referenced(claim)
-            present = yield from inventory.listed(
-                claim, claim.store, [one.name for one in claim.machine.objects.prefixes]
-            )
-            absent = {*(yield from inventory.lacking(claim, sizes, present))} - claim.machine.store.lost
-            if count := len(absent.intersection((yield from inventory.referenced(claim)))):
+            await claim.check_markers(claim.ownership.location)
+            sizes = await inventory.referenced(claim)
+            present = await inventory.listed(claim, claim.store, [one.name for one in claim.machine.objects.prefixes])
+            absent = {*(await inventory.lacking(claim, sizes, present))} - claim.machine.store.lost
+            if count := len(absent.intersection(await inventory.referenced(claim))):
                 raise CorgiError("store-unusable", f"it lacks {count} objects of Paxos group {claim.group.id}")
         except CorgiError as error:
             remedy = "check its mount, or use --force if what it lacks is permanently gone"
             raise CorgiError("store-unusable", f"{claim.location}: {error.message}; {remedy}") from None
 
-    def _move(self, steward: Steward, target: str) -> Job[None]:
+    async def _move(self, steward: Steward, target: str) -> None:
         """Check that this node can use the target, and then record it."""
         options, stores = self._host.options, self._storage.stores
         if target not in (stores.target, steward.claim.ownership.location):
-            yield from check_distinct(self._host, stores, steward.claim, target)
-        yield from Requests(stores.at(target)).put(marker_of(cluster_prefix(options), options.node), b"")
-        yield from self._record_target(target)
+            await check_distinct(self._host, stores, steward.claim, target)
+        await Requests(stores.at(target)).put(marker_of(cluster_prefix(options), options.node), b"")
+        await self._record_target(target)
 
-    def _record_target(self, target: str) -> Job[None]:
-        outcome: Outcome = yield partial(self._storage.location.move_to, target)
-        if outcome.error:
-            raise error_from_number(outcome.error)
+    async def _record_target(self, target: str) -> None:
+        await self._storage.location.move_to(target)
 
 
-def _answer(steward: Steward, job: Job[WireMessage], reply: Callable[[WireMessage | CorgiError], None]) -> None:
-    deposed = CorgiError("not-leader", f"the leader of Paxos group {steward.claim.group.id} has changed")
-    steward.claim.jobs.start(job, reply, partial(reply, deposed))
-
-
-def _reply(
-    client: ClientSession, correlation: int, kind: Callable[[int, str], WireMessage], result: WireMessage | CorgiError
-) -> None:
-    if isinstance(result, CorgiError):
-        is_store_error = result.code == "backup-store-failed"
-        error = CorgiError("store-unusable", result.message) if is_store_error else result
-        result = kind(error.kind.number, error.message)
-    if not client.closed:
-        client.reply(correlation, result)
+async def _as_job(steward: Steward, request: Coroutine[Any, None, T]) -> T:
+    """Run a request for as long as this node leads the Paxos group."""
+    try:
+        return await steward.claim.jobs.start(request)
+    except CorgiError as error:
+        if error.code == "backup-store-failed":
+            raise CorgiError("store-unusable", error.message) from None
+        raise

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from functools import partial
+from collections.abc import Awaitable, Callable
 from math import inf
 
 from corgi.base.errors import CorgiError
@@ -15,9 +14,9 @@ from corgi.broker.objects.audit import Audit
 from corgi.broker.objects.claim import Claim
 from corgi.broker.objects.cleanup import Cleanup
 from corgi.broker.objects.evidence import cluster_prefix, has_evidence
-from corgi.broker.objects.jobs import Job
 from corgi.broker.objects.move import Move
 from corgi.broker.service.host import ServiceHost
+from corgi.broker.service.waits import failure_of
 
 FIRST_SWEEP_S = 5.0  # after a node has become the leader
 SWEEP_S = 3_600.0
@@ -70,12 +69,12 @@ class Steward:
 
     def upload(self, name: str, content: bytes, done: Callable[[CorgiError | None], None]) -> None:
         """Store an object. ``done`` is not called if the term ends first."""
+        self.claim.jobs.spawn(self._upload(name, content, done))
 
-        def ended(error: CorgiError | None) -> None:
-            self.claim.ended(error)
-            done(error)
-
-        self.claim.jobs.start(self.claim.upload(name, content), ended)
+    async def _upload(self, name: str, content: bytes, done: Callable[[CorgiError | None], None]) -> None:
+        failure = await failure_of(self.claim.upload(name, content))
+        self.claim.ended(failure)
+        done(failure)
 
     def advance(self, now: float) -> None:
         claim = self.claim
@@ -85,52 +84,61 @@ class Steward:
             self._run("check", claim.check)
         if now >= self._recheck_at and self._values.objects.troubles:
             self._recheck_at = inf
-            claim.jobs.start(Audit(claim, self._values.objects).recheck(), self._rechecked)
+            claim.jobs.spawn(self._recheck())
 
-    def _rechecked(self, _result: object) -> None:
-        self._recheck_at = self._host.clock.now() + RECHECK_S
+    async def _recheck(self) -> None:
+        try:
+            await Audit(self.claim, self._values.objects).recheck()
+        finally:
+            self._recheck_at = self._host.clock.now() + RECHECK_S
 
     def start_move(self, now: float) -> None:
         if self.move is None and self.must_move and now >= self._move_at:
             self.move = Move(self._host, self._stores, self.claim, self._values.withheld)
-            self.claim.jobs.start(self.move.run(), self._moved)
+            self.claim.jobs.spawn(self._run_move(self.move))
+
+    async def _run_move(self, move: Move) -> None:
+        failure = await failure_of(move.run())
+        self.move = None
+        self._move_at = self._host.clock.now() + MOVE_RETRY_S
+        if failure is None:
+            self.move_problem = ""
+            self.claim.ended(None)
+            self._host.note("objects-moved", self.claim.group.id, self.claim.location)
+        else:
+            self.move_problem = failure.message
 
     def start_sweep(self, now: float) -> None:
         has_uploaded = self.claim.machine.objects.last or self.claim.ownership.has_record
         if has_uploaded and now >= max(self.sweep_at, self.claim.retry_at):
             self.sweeping = True
-            self.claim.jobs.start(self._sweep(), self._swept)
+            self.claim.jobs.spawn(self._run_sweep())
 
-    def _run(self, kind: str, make: Callable[[], Job[object]]) -> None:
+    async def _run_sweep(self) -> None:
+        failure = await failure_of(self._sweep())
+        self.sweeping = False
+        if failure is None:
+            self.sweep_at = self._host.clock.now() + SWEEP_S
+        else:
+            self.sweep_at = self._host.clock.now() + SWEEP_RETRY_S
+            self.claim.ended(failure)
+
+    async def _sweep(self) -> None:
+        present = await Audit(self.claim, self._values.objects).run()
+        await self.cleanup.sweep(present)
+
+    def _run(self, kind: str, job: Callable[[], Awaitable[object]]) -> None:
         if kind not in self._running and self._host.clock.now() >= self.claim.retry_at:
             self._running.add(kind)
-            self.claim.jobs.start(make(), partial(self._ended, kind))
+            running = self.claim.jobs.start(self._record_result(job))
+            running.when_done(lambda _: self._running.remove(kind))
 
-    def _ended(self, kind: str, result: object) -> None:
-        self._running.remove(kind)
-        self.claim.ended(result)
+    async def _record_result(self, job: Callable[[], Awaitable[object]]) -> None:
+        self.claim.ended(await failure_of(job()))
 
-    def _delete_all(self) -> Job[None]:
-        yield from self.cleanup.delete()
+    async def _delete_all(self) -> None:
+        await self.cleanup.delete()
         left = len(self.cleanup.queued) + 1
         while 0 < len(self.cleanup.queued) < left:
             left = len(self.cleanup.queued)
-            yield from self.cleanup.delete()
-
-    def _sweep(self) -> Job[None]:
-        present = yield from Audit(self.claim, self._values.objects).run()
-        yield from self.cleanup.sweep(present)
-
-    def _swept(self, error: CorgiError | None) -> None:
-        self.sweeping = False
-        self.sweep_at = self._host.clock.now() + (SWEEP_S if error is None else SWEEP_RETRY_S)
-        if error is not None:
-            self.claim.ended(error)
-
-    def _moved(self, error: CorgiError | None) -> None:
-        self.move = None
-        self.move_problem = "" if error is None else error.message
-        self._move_at = self._host.clock.now() + MOVE_RETRY_S
-        if error is None:
-            self.claim.ended(None)
-            self._host.note("objects-moved", self.claim.group.id, self.claim.location)
+            await self.cleanup.delete()

@@ -19,9 +19,7 @@ from corgi.base.ports import ClientSession
 from corgi.base.queue_controls import check_change
 from corgi.base.settlements import Cause
 from corgi.broker.access.declarations import Feature, handles
-from corgi.broker.access.permissions import (
-    consumes,
-)
+from corgi.broker.access.permissions import consumes
 from corgi.broker.queues import rules
 from corgi.broker.queues.job_counts import count_delayed, count_unsettled
 from corgi.broker.queues.led_partitions import LedPartitions

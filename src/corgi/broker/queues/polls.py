@@ -24,9 +24,7 @@ from corgi.base.ports import ClientSession
 from corgi.base.queue_controls import CONCURRENCY_MAX, ControlChange
 from corgi.base.settlements import LEASE_EXPIRED
 from corgi.broker.access.declarations import Feature, handles
-from corgi.broker.access.permissions import (
-    consumes,
-)
+from corgi.broker.access.permissions import consumes
 from corgi.broker.queues.dispatch.dispatcher import RUN_MAX
 from corgi.broker.queues.dispatch.queue_state import Flight
 from corgi.broker.queues.dispatch.timed_leases import TimedLease, holder_number

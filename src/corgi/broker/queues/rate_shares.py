@@ -8,7 +8,6 @@ to the limit wherever the messages are. Until the first answer, and while a grou
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from functools import partial
 
 import msgspec
 
@@ -18,7 +17,7 @@ from corgi.broker.queues.led_partitions import LedPartitions
 from corgi.broker.queues.partition import GroupConsumers
 from corgi.broker.service.answers import QueryKind
 from corgi.broker.service.host import PaxosGroup, ServiceHost
-from corgi.broker.service.queries import Queries, QueryResults
+from corgi.broker.service.queries import Queries
 from corgi.state.settled import Settled, SettledKey
 
 CHECK_S = 0.2
@@ -76,26 +75,24 @@ class RateShares:
                     sharing.setdefault((part.log.topic, work.name), []).append(work)
         for key, works in sharing.items():
             if key not in self._asking:
-                self._ask(*key, works)
+                self._host.driver.spawn(self._share(*key, works))
 
-    def _ask(self, topic_id: TopicId, group: str, works: list[GroupConsumers]) -> None:
+    async def _share(self, topic_id: TopicId, group: str, dispatched: list[GroupConsumers]) -> None:
         topic = self._host.meta.topics.by_id.get(topic_id)
         if topic is None:
             return
         hosted: dict[GroupId, list[int]] = {}
         for partition in range(topic.partitions):
             hosted.setdefault(topic.group_of(partition), []).append(partition)
-        questions = {number: BacklogQuery(topic_id, group, tuple(some)) for number, some in hosted.items()}
+        questions = {number: BacklogQuery(topic_id, group, tuple(partitions)) for number, partitions in hosted.items()}
         self._asking.add((topic_id, group))
-        self._queries.ask(None, BACKLOGS, questions, TIMEOUT_S, partial(self._answered, (topic_id, group), works))
-
-    def _answered(
-        self, key: tuple[TopicId, str], works: list[GroupConsumers], found: QueryResults[tuple[int, int]]
-    ) -> None:
-        self._asking.discard(key)
-        controls = works[0].dispatch.throttle.controls
+        try:
+            results = await self._queries.query(None, BACKLOGS, questions, TIMEOUT_S)
+        finally:
+            self._asking.discard((topic_id, group))
+        controls = dispatched[0].dispatch.throttle.controls
         if controls.rate:
-            backlogs = {} if found.errors else dict(found.all())
+            backlogs = {} if results.errors else dict(results.all())
             shares = shares_of(backlogs, controls.partitions, 1000 / interval_ms(controls.rate))
-            for work in works:
-                work.dispatch.throttle.share_rate(shares[work.part.log.partition])
+            for consumers in dispatched:
+                consumers.dispatch.throttle.share_rate(shares[consumers.part.log.partition])

@@ -23,10 +23,7 @@ from corgi.base.errors import CONSUMER_FENCED, NOT_LEADER, OK, CorgiError
 from corgi.base.ports import ClientSession
 from corgi.base.settlements import Verdict
 from corgi.broker.access.declarations import handles
-from corgi.broker.access.permissions import (
-    consumes,
-    logged_in,
-)
+from corgi.broker.access.permissions import consumes, logged_in
 from corgi.broker.key_index.index import KeyIndex
 from corgi.broker.queues.cancellation_marks import is_marked
 from corgi.broker.queues.heartbeat_barriers import HeartbeatBarriers, Tenure

@@ -11,11 +11,9 @@ from corgi.base.ids import DELAY, Offset
 from corgi.base.origin_headers import is_named
 from corgi.broker.queues.partition import Partition
 from corgi.broker.queues.settlement.settlements import SUBMIT_S
-from corgi.broker.service.futures import Future
 from corgi.broker.service.host import ServiceHost
-from corgi.broker.service.waits import stepwise
+from corgi.broker.service.waits import stepwise, submit
 from corgi.state.commands import guard_timers_at
-from corgi.state.outcomes import Outcome
 from corgi.state.timers import encode_ended
 
 CANCELLED_TOGETHER = 500  # timers in one command
@@ -72,9 +70,7 @@ async def _cancel(host: ServiceHost, part: Partition, timers: list[_Timer]) -> b
     named = [timer for timer in timers if is_named(timer.id)]
     guards = [guard_timers_at(named)] if named else []  # a name may have been used again
     body = encode_data([(DELAY, int(part.group), ended)], guards)
-    applied: Future[Outcome] = Future()
-    host.submit(part.group, CommandKind.DATA, body, applied.resolve, timeout_s=SUBMIT_S, fence=part.ballot)
-    outcome = await applied
+    outcome = await submit(host, part.group, CommandKind.DATA, body, timeout_s=SUBMIT_S, fence=part.ballot)
     error = outcome.appends[0].error if outcome.appends else outcome.error
     if error and error != UNSETTLED:
         raise error_from_number(error, outcome.detail)

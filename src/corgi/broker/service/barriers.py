@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection
 
 from corgi.base.command import CommandKind
-from corgi.base.errors import NOT_LEADER, CorgiError
+from corgi.base.errors import NOT_LEADER, CorgiError, error_from_number
 from corgi.base.ids import GroupId
 from corgi.base.ports import ClientSession
 from corgi.broker.service.futures import Future
@@ -94,6 +94,12 @@ class Barriers(Service):
         with self._host.driver.while_connected(client):
             self.confirm(client, groups, timeout_s, errors.resolve)
             return await errors
+
+    async def current(self, client: ClientSession, group: GroupId, timeout_s: float) -> None:
+        """Like ``passed``, for one Paxos group. Raises its error."""
+        errors = await self.passed(client, (group,), timeout_s)
+        if errors:
+            raise error_from_number(errors[group])
 
     def client_closed(self, client: ClientSession) -> None:
         for barrier in list(self._by_client.get(client, ())):

@@ -5,7 +5,7 @@ Nothing waits for the record. A name never delays a message, and a message is va
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 
 from corgi.base import levels
 from corgi.base.ids import EVENTS, GroupId
@@ -42,11 +42,10 @@ class ProducerNameLog:
             batch = encode_name(producer_id, epoch, name, self._host.wall_ms())
             self._host.append(GROUP, EVENTS, int(GROUP), memoryview(batch), self, timeout_s=PATIENCE_S)
 
-    def find(self, producer_id: int, epoch: int, then: Callable[[str], None]) -> None:
-        """Call ``then`` with the name, or with "" if it is unknown."""
-        self._queries.ask_one(
-            PRODUCER_NAME, GROUP, (producer_id, epoch), FIND_S, lambda _, name: then(name or ""), current=False
-        )
+    async def find(self, producer_id: int, epoch: int) -> str:
+        """Return the name, or "" if it is unknown or cannot be read."""
+        names = await self._queries.query(None, PRODUCER_NAME, {GROUP: (producer_id, epoch)}, FIND_S, current=False)
+        return next(iter(names.all()), "")
 
     def appended(self, outcome: Outcome, at: int) -> None:
         """Count a name that could not be stored."""

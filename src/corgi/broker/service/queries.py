@@ -254,55 +254,6 @@ class Queries(Service):
         for group, question in asked.items():
             self._begin(_Sent(asking, kind, group, question, deadline, current=current))
 
-    def ask_one(
-        self,
-        kind: QueryKind[Q, R],
-        group: GroupId,
-        question: Q,
-        timeout_s: float,
-        done: Callable[[int, R | None], None],
-        *,
-        current: bool = True,
-    ) -> None:
-        """Query one group for one row. ``done`` receives an error number or 0, and the row if there is one."""
-
-        def on_results(found: QueryResults[R]) -> None:
-            done(found.error, next(iter(found.all()), None))
-
-        self.ask(None, kind, {group: question}, timeout_s, on_results, current=current)
-
-    def ask_all(
-        self,
-        client: ClientSession | None,
-        kind: QueryKind[Q, R],
-        question: Q,
-        timeout_s: float,
-        done: Callable[[QueryResults[R]], None],
-    ) -> None:
-        """Like ``ask`` with ``topics``, for every group that may hold data."""
-        host = self._host
-        until = host.clock.now() + timeout_s
-
-        def on_results(found: QueryResults[R]) -> None:
-            used = [group for group in self.everywhere() if group not in durable]  # certain only now
-            if found.errors or not used:
-                done(found)
-                return
-            left_s = max(until - host.clock.now(), 0.001)
-            try:
-                self.ask(client, kind, dict.fromkeys(used, question), left_s, partial(joined, found))
-            except CorgiError as error:
-                found.errors[used[0]] = error.kind.number
-                done(found)
-
-        def joined(found: QueryResults[R], more: QueryResults[R]) -> None:
-            found.rows.update(more.rows)
-            found.errors.update(more.errors)
-            done(found)
-
-        durable = list(host.options.durable)
-        self.ask(client, kind, dict.fromkeys(durable, question), timeout_s, on_results, topics=True)
-
     def everywhere(self) -> list[GroupId]:
         """Return every group that may hold data, as far as this node knows."""
         host = self._host

@@ -30,11 +30,15 @@ class Sleeps(Service):
 
     def sleep(self, seconds: float) -> Future[None]:
         """Wait for at least this long."""
+        return self.at_most(Future(), seconds)
+
+    def at_most(self, event: Future[None], seconds: float) -> Future[None]:
+        """Complete ``event`` after this time unless that has happened, and return it."""
         self._count += 1
-        sleep = _Sleep(self._clock.now() + seconds, self._count, Future())
-        heappush(self._heap, sleep)
+        heappush(self._heap, _Sleep(self._clock.now() + seconds, self._count, event))
         self.wake()
-        return sleep.ended
+        event.when_done(lambda _: self.wake())  # the deadline may be obsolete
+        return event
 
     async def until(self, condition: Callable[[], bool], deadline: Deadline) -> None:
         """Check a condition every POLL_S, until it holds or the deadline has passed."""
@@ -42,6 +46,8 @@ class Sleeps(Service):
             await self.sleep(POLL_S)
 
     def next_deadline(self) -> float | None:
+        while self._heap and self._heap[0].ended.done:
+            heappop(self._heap)
         return self._heap[0].until if self._heap else None
 
     def advance(self, now: float) -> None:

@@ -12,7 +12,6 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import TypeVar
 
-from corgi.base.ports import ClientSession
 from corgi.broker.service.scopes import Owner, Scopes
 
 STEPS_PER_TURN = 8
@@ -101,14 +100,3 @@ def in_parts(items: Sequence[T], do: Callable[[int, Sequence[T]], None]) -> Iter
         for _ in range(PART // STEP if first else 0):
             yield
         do(first, items[first : first + PART])
-
-
-def for_client(
-    client: ClientSession, items: Iterable[T], do: Callable[[T], int | None], then: Callable[[], None]
-) -> Iterator[None]:
-    """Like ``in_steps``, followed by ``then``. Stop early if the client disconnects."""
-    for _ in in_steps(items, do):
-        yield
-        if client.closed:
-            return
-    then()

@@ -94,12 +94,12 @@ class Task:
         return True
 
 
-def run_task(steps: Callable[[Task], Steps[T]], wake: Callable[[Job], None]) -> Future[T]:
+def run_task(steps: Callable[[Task], Steps[T]], wake: Callable[[Job], None], *, urgent: bool = False) -> Future[T]:
     """Start a task for a coroutine. The future has what ``steps`` returns or raises."""
     future: Future[T] = Future()
 
     def reporting(task: Task) -> Steps[None]:
         future.resolve((yield from steps(task)))
 
-    Task(reporting, wake, future.fail)
+    Task(reporting, wake, future.fail, urgent=urgent)
     return future

@@ -2,17 +2,38 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Iterator
-from typing import cast
+from collections.abc import Awaitable, Callable, Iterable, Iterator
+from itertools import takewhile
+from typing import TypeVar, cast
 
 from corgi.base.command import Buffer, CommandKind
 from corgi.base.errors import OK, CorgiError, error_from_number
 from corgi.base.ids import GroupId
+from corgi.base.ports import ClientSession
 from corgi.broker.service.fence import Fence
 from corgi.broker.service.futures import Future
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.scopes import is_refusal
+from corgi.broker.service.steps import in_steps
 from corgi.state.outcomes import Outcome
+
+T = TypeVar("T")
+
+
+def submit(
+    host: ServiceHost,
+    group: GroupId,
+    kind: CommandKind,
+    body: Buffer,
+    *,
+    timeout_s: float,
+    frees_space: bool = False,
+    fence: Fence = None,
+) -> Future[Outcome]:
+    """Like ``write``, but the future has the outcome even if that is an error, for a command with several results."""
+    future: Future[Outcome] = Future()
+    host.submit(group, kind, body, future.resolve, timeout_s=timeout_s, frees_space=frees_space, fence=fence)
+    return future
 
 
 def write(
@@ -45,11 +66,30 @@ def barrier(
     return write(host, group, CommandKind.BARRIER, b"", timeout_s=timeout_s, frees_space=frees_space, fence=fence)
 
 
-def stepwise(host: ServiceHost, job: Iterator[object]) -> Future[None]:
-    """Run a long job in steps (``steps``). The future fails with any exception that the job raises."""
+def end_of_iteration(host: ServiceHost) -> Future[None]:
+    """Let the other events of this event loop iteration run first."""
     future: Future[None] = Future()
-    host.steps.run(_reporting(job, future))
+    host.later(future.finish)
     return future
+
+
+def stepwise(host: ServiceHost, job: Iterator[object], *, in_order_for: object = None) -> Future[None]:
+    """Run a long job in steps (``steps``). The future fails with any exception that the job raises.
+
+    Jobs with the same ``in_order_for`` run one after the other.
+    """
+    future: Future[None] = Future()
+    if in_order_for is None:
+        host.steps.run(_reporting(job, future))
+    else:
+        host.steps.run_serially(in_order_for, _reporting(job, future))
+    return future
+
+
+async def for_each(host: ServiceHost, client: ClientSession, items: Iterable[T], do: Callable[[T], int | None]) -> None:
+    """Call ``do`` for each item, in steps (``steps.in_steps``). The coroutine is stopped if the client disconnects."""
+    with host.driver.while_connected(client):
+        await stepwise(host, takewhile(lambda _: not client.closed, in_steps(items, do)))
 
 
 def _reporting(job: Iterator[object], future: Future[None]) -> Iterator[object]:
@@ -70,6 +110,16 @@ async def failure_of(operation: Awaitable[object]) -> CorgiError | None:
             raise
         return cast("CorgiError", error)
     return None
+
+
+async def result_or(operation: Awaitable[T], failed: Callable[[CorgiError], T]) -> T:
+    """Return the result of an operation, or what ``failed`` makes from its error. A bug is still raised."""
+    try:
+        return await operation
+    except CorgiError as error:
+        if not is_refusal(error):
+            raise
+        return failed(error)
 
 
 async def error_number_of(operation: Awaitable[object]) -> int:

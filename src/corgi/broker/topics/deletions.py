@@ -7,6 +7,7 @@ without effect. The reply has the log start after the command was applied.
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import dataclass
 
 from corgi.auth.access import Operation
 from corgi.base.command import CommandKind
@@ -14,14 +15,14 @@ from corgi.base.errors import OFFSET_OUT_OF_RANGE, OK, UNKNOWN_TOPIC, CorgiError
 from corgi.base.ids import FIRST_USER_TOPIC, GroupId, Offset, TopicId
 from corgi.base.ports import ClientSession
 from corgi.broker.access.declarations import handles
-from corgi.broker.access.permissions import (
-    on_partitions,
-)
+from corgi.broker.access.permissions import on_partitions
 from corgi.broker.service.bounds import INT64_MAX, REQUEST_PARTITIONS_MAX, check_count, check_range, timeout_s
 from corgi.broker.service.fence import Unfenced
+from corgi.broker.service.futures import Future
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.service import Service
+from corgi.broker.service.waits import Deadline, submit
 from corgi.broker.topics import rules
 from corgi.broker.topics.offsets import END, START, Answer, OffsetQueries, Wanted
 from corgi.state.commands import PARTITIONS_PER_COMMAND, encode_log_start
@@ -29,6 +30,17 @@ from corgi.state.outcomes import Outcome
 from corgi.wire.messages import DeleteRecords, DeleteRecordsReply
 
 NO_OFFSET = Offset(-1)
+
+
+@dataclass(slots=True)
+class _Deletion:
+    """The part of a request for one partition. ``is_needed`` is false if the log starts at ``start`` or later."""
+
+    topic: TopicId
+    partition: int
+    start: Offset
+    error: int = OK
+    is_needed: bool = False
 
 
 class Deletions(Service):
@@ -42,98 +54,69 @@ class Deletions(Service):
         self._offsets = offsets
 
     @handles(DeleteRecords, permission=on_partitions(Operation.DELETE), audit=rules.audit_delete_records)
-    def received(self, client: ClientSession, correlation: int, message: DeleteRecords) -> None:
-        """Start a deletion. Raises CorgiError "invalid-argument" or "overloaded"."""
-        wait_s = timeout_s(message.timeout_ms)
+    async def received(self, client: ClientSession, message: DeleteRecords) -> DeleteRecordsReply:
+        """Raises CorgiError "invalid-argument" or "overloaded"."""
+        deadline = Deadline(self._host, timeout_s(message.timeout_ms))
         check_count("partitions", len(message.partitions), REQUEST_PARTITIONS_MAX)
         wanted: list[Wanted] = []
         for topic, partition, offset in message.partitions:
             check_range("offset", offset, END, INT64_MAX)
             if topic >= FIRST_USER_TOPIC:
                 wanted += [(topic, partition, END), (topic, partition, START)]
-        deletion = _Deletion(self._host, self._router, self._offsets, client, correlation, message, wait_s)
-        self._offsets.find(client, wanted, wait_s, deletion.begin)
+        bounds = await self._offsets.find(client, wanted, deadline.remaining_s)
+        deletions = [_planned(*requested, bounds) for requested in message.partitions]
+        await self._move_starts([deletion for deletion in deletions if deletion.is_needed], deadline)
+        wanted = [(deletion.topic, deletion.partition, START) for deletion in deletions if not deletion.error]
+        starts = await self._offsets.find(None, wanted, deadline.remaining_s)
+        return DeleteRecordsReply(tuple([_result(deletion, starts) for deletion in deletions]))
 
-
-class _Deletion:
-    """One request."""
-
-    def __init__(
-        self,
-        host: ServiceHost,
-        router: PartitionRouter,
-        offsets: OffsetQueries,
-        client: ClientSession,
-        correlation: int,
-        message: DeleteRecords,
-        wait_s: float,
-    ) -> None:
-        self._host = host
-        self._router = router
-        self._offsets = offsets
-        self._client = client
-        self._correlation = correlation
-        self._wanted = message.partitions
-        self._until = host.clock.now() + wait_s
-        self._errors = [OK] * len(message.partitions)
-        self._least = [NO_OFFSET] * len(message.partitions)  # lower bounds for the reply, because a replica may lag
-        self._waiting = 1
-
-    def _left_s(self) -> float:
-        return max(self._until - self._host.clock.now(), 0.001)
-
-    def begin(self, found: Mapping[Wanted, Answer]) -> None:
-        """Propose the new log starts, given the partitions' current start and end offsets."""
-        starts: dict[GroupId, list[tuple[int, tuple[TopicId, int, Offset]]]] = {}
-        for i, (topic, partition, offset) in enumerate(self._wanted):
-            error, end, _ = found.get((topic, partition, END), (UNKNOWN_TOPIC, NO_OFFSET, 0))
-            self._errors[i] = error or (OFFSET_OUT_OF_RANGE if offset > end else OK)
-            start = self._least[i] = end if offset == END else Offset(offset)
-            if self._errors[i] or start <= found[topic, partition, START][1]:
-                continue
+    async def _move_starts(self, deletions: list[_Deletion], deadline: Deadline) -> None:
+        """Write the new log starts, and record the errors."""
+        by_group: dict[GroupId, list[_Deletion]] = {}
+        for deletion in deletions:
             try:
-                group = self._router.to_write(topic, partition).group
+                group = self._router.to_write(deletion.topic, deletion.partition).group
             except CorgiError as gone:
-                self._errors[i] = gone.kind.number
+                deletion.error = gone.kind.number
             else:
-                starts.setdefault(group, []).append((i, (topic, partition, start)))
-        for group, wanted in starts.items():
-            for at in range(0, len(wanted), PARTITIONS_PER_COMMAND):
-                part = wanted[at : at + PARTITIONS_PER_COMMAND]
-                self._submit(group, [i for i, _ in part], [start for _, start in part])
-        self._ended()
+                by_group.setdefault(group, []).append(deletion)
+        commands = []
+        for group, of_group in by_group.items():
+            for first in range(0, len(of_group), PARTITIONS_PER_COMMAND):
+                batch = of_group[first : first + PARTITIONS_PER_COMMAND]
+                commands.append((batch, self._submit(group, batch, deadline)))
+        for batch, command in commands:
+            outcome = await command
+            for deletion in batch:
+                deletion.error = outcome.error
 
-    def _submit(self, group: GroupId, indexes: list[int], starts: list[tuple[TopicId, int, Offset]]) -> None:
-        def applied(outcome: Outcome) -> None:
-            for i in indexes:
-                self._errors[i] = outcome.error
-            self._ended()
-
-        self._waiting += 1
-        body = encode_log_start(starts)
-        self._host.submit(
+    def _submit(self, group: GroupId, deletions: list[_Deletion], deadline: Deadline) -> Future[Outcome]:
+        body = encode_log_start([(deletion.topic, deletion.partition, deletion.start) for deletion in deletions])
+        return submit(
+            self._host,
             group,
             CommandKind.LOG_START,
             body,
-            applied,
-            timeout_s=self._left_s(),
+            timeout_s=deadline.remaining_s,
             frees_space=True,
             fence=Unfenced.REQUEST,
         )
 
-    def _ended(self) -> None:
-        self._waiting -= 1
-        if self._waiting or self._client.closed:
-            return
-        places = zip(self._errors, self._wanted, strict=True)
-        done = [(topic, partition, START) for error, (topic, partition, _) in places if not error]
-        self._offsets.find(None, done, self._left_s(), self._answer)
 
-    def _answer(self, found: Mapping[Wanted, Answer]) -> None:
-        if self._client.closed:
-            return
-        results = []
-        for failed, least, (topic, partition, _) in zip(self._errors, self._least, self._wanted, strict=True):
-            error, start = (failed, NO_OFFSET) if failed else found[topic, partition, START][:2]
-            results.append((error, NO_OFFSET if error else max(start, least)))
-        self._client.reply(self._correlation, DeleteRecordsReply(tuple(results)))
+def _planned(topic: TopicId, partition: int, offset: int, bounds: Mapping[Wanted, Answer]) -> _Deletion:
+    end = bounds.get((topic, partition, END), Answer(UNKNOWN_TOPIC))
+    if end.error:
+        return _Deletion(topic, partition, NO_OFFSET, end.error)
+    if offset > end.offset:
+        return _Deletion(topic, partition, NO_OFFSET, OFFSET_OUT_OF_RANGE)
+    start = end.offset if offset == END else Offset(offset)
+    return _Deletion(topic, partition, start, is_needed=start > bounds[topic, partition, START].offset)
+
+
+def _result(deletion: _Deletion, starts: Mapping[Wanted, Answer]) -> tuple[int, Offset]:
+    if deletion.error:
+        return deletion.error, NO_OFFSET
+    start = starts[deletion.topic, deletion.partition, START]
+    if start.error:
+        return start.error, NO_OFFSET
+    return OK, max(start.offset, deletion.start)  # a replica may lag

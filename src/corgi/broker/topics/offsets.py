@@ -9,8 +9,9 @@ A lookup by time reads records, so only a replica answers it, like a fetch. It i
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
+from typing import NamedTuple
 
 import msgspec
 
@@ -19,19 +20,18 @@ from corgi.base.errors import NOT_LEADER, OK, PARTITION_NOT_OPEN, CorgiError
 from corgi.base.ids import GroupId, Offset, TopicId
 from corgi.base.ports import ClientSession
 from corgi.broker.access.declarations import handles
-from corgi.broker.access.permissions import (
-    on_partitions,
-)
+from corgi.broker.access.permissions import on_partitions
 from corgi.broker.service.answers import QueryKind
 from corgi.broker.service.barriers import Barriers
 from corgi.broker.service.bounds import INT64_MAX, REQUEST_PARTITIONS_MAX, check_count, check_range, timeout_s
+from corgi.broker.service.futures import Future
 from corgi.broker.service.host import PaxosGroup, ServiceHost
-from corgi.broker.service.queries import Queries, QueryResults
+from corgi.broker.service.queries import Queries
 from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.service import Service
-from corgi.broker.service.steps import for_client
+from corgi.broker.service.waits import Deadline, for_each
 from corgi.broker.topics.compaction import dirty_ratio
-from corgi.broker.topics.time_lookups import TimeLookups
+from corgi.broker.topics.time_lookups import Found, TimeLookups
 from corgi.state.index import PartitionLog
 from corgi.wire.messages import ListOffsets, ListOffsetsReply
 
@@ -43,7 +43,12 @@ NO_OFFSET = Offset(-1)
 NO_TIME = -1
 
 Wanted = tuple[TopicId, int, int]  # topic, partition, and a timestamp or one of the constants above
-Answer = tuple[int, Offset, int]  # error, offset, time
+
+
+class Answer(NamedTuple):
+    error: int
+    offset: Offset = NO_OFFSET
+    time_ms: int = NO_TIME
 
 
 class OffsetQuery(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -104,115 +109,99 @@ class OffsetQueries(Service):
         self._queries = queries
 
     @handles(ListOffsets, permission=on_partitions(Operation.DESCRIBE))
-    def received(self, client: ClientSession, correlation: int, message: ListOffsets) -> None:
+    async def received(self, client: ClientSession, message: ListOffsets) -> ListOffsetsReply:
         """Answer a ListOffsets request. Raises CorgiError "invalid-argument" or "overloaded"."""
         wait_s = timeout_s(message.timeout_ms)
         check_count("partitions", len(message.partitions), REQUEST_PARTITIONS_MAX)
         for _, _, timestamp in message.partitions:
             check_range("time", timestamp, COMPACTED, INT64_MAX)
-
         distinct = dict.fromkeys(message.partitions)
-        found: dict[Wanted, Answer] = {}
+        times = [(topic, partition, time_ms) for topic, partition, time_ms in distinct if time_ms >= 0]
+        others = [(topic, partition, time_ms) for topic, partition, time_ms in distinct if time_ms < 0]
+        if not times:
+            answers = await self.find(client, others, wait_s)
+        else:
+            searches = self._host.driver.start(self._find_times(client, times, wait_s))
+            answers = await self.find(client, others, wait_s)
+            answers.update(await searches)
+        for topic, partition, time_ms in times:  # a search may have begun after the end was read
+            offset = answers[topic, partition, time_ms].offset
+            end = answers.get((topic, partition, END))
+            if end is not None and not end.error and end.offset < offset:
+                answers[topic, partition, END] = Answer(OK, offset)
+        return ListOffsetsReply(tuple([answers[wanted] for wanted in message.partitions]))
 
-        def collect(some: Mapping[Wanted, Answer]) -> None:
-            found.update(some)
-            if len(found) == len(distinct):
-                for one in times:  # a search may have begun after the end was read
-                    error, end, _ = found.get((*one[:2], END), found[one])
-                    if not error and end < found[one][1]:
-                        found[*one[:2], END] = OK, found[one][1], NO_TIME
-                client.reply(correlation, ListOffsetsReply(tuple([found[wanted] for wanted in message.partitions])))
-
-        times = [one for one in distinct if one[2] >= 0]
-        if times:
-            self._find_times(client, times, wait_s, collect)
-        if not times or len(times) < len(distinct):
-            self.find(client, [one for one in distinct if one[2] < 0], wait_s, collect)
-
-    def _find_times(
-        self,
-        client: ClientSession,
-        wanted: Sequence[Wanted],
-        wait_s: float,
-        then: Callable[[Mapping[Wanted, Answer]], None],
-    ) -> None:
-        """Pass the result of each lookup by time to ``then``. Raises CorgiError "overloaded"."""
+    async def _find_times(
+        self, client: ClientSession, lookups: Sequence[Wanted], wait_s: float
+    ) -> dict[Wanted, Answer]:
+        """Return the result of each lookup by time. Raises CorgiError "overloaded"."""
         deadline = self._host.clock.now() + wait_s
+        answers: dict[Wanted, Answer] = {}
         groups: dict[Wanted, GroupId] = {}
-
-        def answer(one: Wanted, found: Answer) -> None:
-            then({one: found})
-
-        def search(errors: Mapping[GroupId, int], one: Wanted) -> None:
-            error = errors.get(groups[one], OK)
-            if not error:
-                try:
-                    group, log = self._router.to_read(*one[:2])
-                except CorgiError as refusal:
-                    error = refusal.kind.number
-                else:
-                    self._time_lookups.find(client, group, log, one[2], deadline, partial(answer, one))
-                    return
-            answer(one, (error, NO_OFFSET, NO_TIME))
-
-        def confirmed(errors: Mapping[GroupId, int]) -> None:
-            self._host.steps.run(for_client(client, groups, partial(search, errors), lambda: None))
-
-        for one in wanted:
+        for wanted in lookups:
             try:
-                group = self._router.group_to_read(*one[:2])
+                group = self._router.group_to_read(*wanted[:2])
             except CorgiError as error:
-                answer(one, (error.kind.number, NO_OFFSET, NO_TIME))
+                answers[wanted] = Answer(error.kind.number)
                 continue
             if self._host.groups[group].held:
-                groups[one] = group
+                groups[wanted] = group
             else:
-                answer(one, (NOT_LEADER, NO_OFFSET, NO_TIME))
-        self._barriers.confirm(client, dict.fromkeys(groups.values()), wait_s, confirmed)
+                answers[wanted] = Answer(NOT_LEADER)
+        searches: dict[Wanted, Future[Found]] = {}
+        with self._host.driver.while_connected(client):
+            errors = await self._barriers.passed(client, dict.fromkeys(groups.values()), wait_s)
+            for wanted, group in groups.items():
+                if group in errors:
+                    answers[wanted] = Answer(errors[group])
+                else:
+                    searches[wanted] = Future()
+            await for_each(self._host, client, searches.items(), partial(self._search, client, deadline))
+            for wanted, search in searches.items():
+                answers[wanted] = Answer(*await search)
+        return answers
 
-    def find(
-        self,
-        client: ClientSession | None,
-        wanted: Sequence[Wanted],
-        wait_s: float,
-        then: Callable[[Mapping[Wanted, Answer]], None],
-    ) -> None:
-        """Look up ends, starts or compaction points, and pass them to ``then``. Raises CorgiError "overloaded"."""
-        until = self._host.clock.now() + wait_s
-        found: dict[Wanted, Answer] = {}
+    def _search(self, client: ClientSession, deadline: float, search: tuple[Wanted, Future[Found]]) -> None:
+        (topic, partition, time_ms), result = search
+        try:
+            group, log = self._router.to_read(topic, partition)
+        except CorgiError as refusal:
+            result.resolve(Found(refusal.kind.number))
+        else:
+            self._time_lookups.find(client, group, log, time_ms, deadline, result.resolve)
+
+    async def find(
+        self, client: ClientSession | None, lookups: Sequence[Wanted], wait_s: float
+    ) -> dict[Wanted, Answer]:
+        """Look up ends, starts or compaction points. Raises CorgiError "overloaded"."""
+        deadline = Deadline(self._host, wait_s)
+        answers: dict[Wanted, Answer] = {}
         certain: dict[GroupId, list[Wanted]] = {}
         moving: dict[GroupId, list[Wanted]] = {}
-        for one in dict.fromkeys(wanted):
+        for wanted in dict.fromkeys(lookups):
+            topic, partition, kind = wanted
             try:
-                group = self._router.group_to_read(one[0], one[1])
+                group = self._router.group_to_read(topic, partition)
             except CorgiError as error:
-                found[one] = error.kind.number, NO_OFFSET, NO_TIME
+                answers[wanted] = Answer(error.kind.number)
                 continue
-            (moving if one[2] in MOVES_UP else certain).setdefault(group, []).append(one)
-
-        def collect(asked: Mapping[GroupId, list[Wanted]], results: QueryResults[OffsetResult]) -> None:
-            found.update({one.wanted: self._known(one) for one in results.all()})
-            for group, error in results.errors.items():
-                found.update(dict.fromkeys(asked[group], (error, NO_OFFSET, NO_TIME)))
-
-        def with_moving(results: QueryResults[OffsetResult]) -> None:
-            collect(moving, results)
-            left_s = max(until - self._host.clock.now(), 0.001)
-            self._queries.ask(client, PLACES, _asked(certain), left_s, with_all)
-
-        def with_all(results: QueryResults[OffsetResult]) -> None:
-            collect(certain, results)
-            then(found)
-
-        self._queries.ask(client, PLACES, _asked(moving), wait_s, with_moving, current=False)
+            (moving if kind in MOVES_UP else certain).setdefault(group, []).append(wanted)
+        for asked, current in ((moving, False), (certain, True)):
+            if not asked:
+                continue
+            results = await self._queries.query(client, PLACES, _asked(asked), deadline.remaining_s, current=current)
+            answers.update({result.wanted: self._known(result) for result in results.all()})
+            for group, number in results.errors.items():
+                answers.update(dict.fromkeys(asked[group], Answer(number)))
+        return answers
 
     def _known(self, result: OffsetResult) -> Answer:
         """Return a lookup's answer, or an error if the topic has been deleted since."""
         try:
             self._router.group_to_read(*result.wanted[:2])
         except CorgiError as gone:
-            return gone.kind.number, NO_OFFSET, NO_TIME
-        return result.error, result.offset, result.time_ms
+            return Answer(gone.kind.number)
+        return Answer(result.error, result.offset, result.time_ms)
 
 
 def _asked(wanted: Mapping[GroupId, list[Wanted]]) -> dict[GroupId, OffsetQuery]:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Awaitable
 
 from corgi.base.limits import PARTITIONS_MAX
 from corgi.base.ports import ClientSession
@@ -11,7 +11,7 @@ from corgi.broker.service.bounds import check_range, timeout_s
 from corgi.broker.service.service import Service
 from corgi.broker.topics import rules
 from corgi.broker.topics.administration import Administration
-from corgi.wire.messages import AlterTopic, CreateTopic, DeleteTopic, TopicInfo, TopicReply
+from corgi.wire.messages import AlterTopic, CreateTopic, DeleteTopic, TopicReply
 
 
 class TopicRequests(Service):
@@ -23,26 +23,18 @@ class TopicRequests(Service):
         self._administration = administration
 
     @handles(CreateTopic, permission=rules.may_create, audit=rules.audit_create)
-    def create(self, client: ClientSession, correlation: int, message: CreateTopic) -> None:
+    def create(self, client: ClientSession, message: CreateTopic) -> Awaitable[TopicReply]:
         timeout_s(message.timeout_ms)
         check_range("partitions", message.partitions, 1, PARTITIONS_MAX)
-        self._administration.create(message, _answer(client, correlation))
+        return self._administration.create(message)
 
     @handles(AlterTopic, permission=rules.may_alter, audit=rules.audit_alter)
-    def alter(self, client: ClientSession, correlation: int, message: AlterTopic) -> None:
+    def alter(self, client: ClientSession, message: AlterTopic) -> Awaitable[TopicReply]:
         timeout_s(message.timeout_ms)
         check_range("partitions", message.partitions, 0, PARTITIONS_MAX)
-        self._administration.alter(message, _answer(client, correlation))
+        return self._administration.alter(message)
 
     @handles(DeleteTopic, permission=rules.may_delete, audit=rules.audit_delete)
-    def delete(self, client: ClientSession, correlation: int, message: DeleteTopic) -> None:
+    def delete(self, client: ClientSession, message: DeleteTopic) -> Awaitable[TopicReply]:
         timeout_s(message.timeout_ms)
-        self._administration.delete(message, _answer(client, correlation))
-
-
-def _answer(client: ClientSession, correlation: int) -> Callable[[int, str, TopicInfo | None], None]:
-    def done(error: int, message: str, topic: TopicInfo | None) -> None:
-        if not client.closed:
-            client.reply(correlation, TopicReply(error, message, topic))
-
-    return done
+        return self._administration.delete(message)

@@ -2,22 +2,23 @@
 
 from __future__ import annotations
 
+from collections.abc import Awaitable
+from functools import partial
+
 from corgi.auth.access import Operation
 from corgi.base.batch import parse_header
-from corgi.base.errors import BY_NUMBER, OK, CorgiError
+from corgi.base.errors import OK, CorgiError
 from corgi.base.ids import CHECKPOINTS, Offset, Slot, TopicId
 from corgi.base.ports import ClientSession
 from corgi.broker.access.declarations import handles
-from corgi.broker.access.permissions import (
-    on_topic,
-)
+from corgi.broker.access.permissions import on_topic
 from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.service.producer_names import ProducerNameLog
 from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.service import Service
 from corgi.broker.trace import rules
 from corgi.broker.trace.assembly import Producer, producer_of
-from corgi.broker.trace.jobs import Job, Runner, StoredBatch, read_one
+from corgi.broker.trace.jobs import Job, StoredBatch, check_open, read_one, run_job
 from corgi.broker.trace.links import appends_with
 from corgi.broker.trace.provenance import find_result, provenance_of, source_of
 from corgi.delivery.ports import ReadValue
@@ -39,29 +40,17 @@ class FindTogetherService(Service):
         self._read = read
 
     @handles(FindTogether, permission=on_topic(Operation.READ), reply_filter=rules.visible_together)
-    def find(self, client: ClientSession, correlation: int, message: FindTogether) -> None:
+    def find(self, client: ClientSession, message: FindTogether) -> Awaitable[FindTogetherReply]:
         """Raises CorgiError "unknown-topic", "unknown-partition", "offset-out-of-range"."""
         number, log = self._router.to_read(message.topic, message.partition)
         if not log.start <= message.offset < log.end or log.find(message.offset) >= log.count:
             raise CorgiError("offset-out-of-range", f"the partition has messages {log.start} to {log.end}")
+        return self._find(self._host.groups[number], log, message.offset)
 
-        def check() -> None:
-            if not log.open:
-                raise CorgiError(BY_NUMBER[log.why_ended[0]].code, log.why_ended[1])
-
-        def reply(answer: FindTogetherReply) -> None:
-            if not client.closed:
-                client.reply(correlation, answer)
-
-        def done(result: tuple[Found, int, Producer] | CorgiError) -> None:
-            if isinstance(result, CorgiError):
-                reply(FindTogetherReply(result.kind.number, result.message))
-            else:
-                places, node, producer = result
-                self._names.find(*producer, lambda by: reply(FindTogetherReply(OK, "", places, node, by)))
-
-        group = self._host.groups[number]
-        Runner(self._host.steps, self._read, group, _together(group, log, message.offset), check, done).start()
+    async def _find(self, group: PaxosGroup, log: PartitionLog, offset: Offset) -> FindTogetherReply:
+        job = _together(group, log, offset)
+        places, node, producer = await run_job(self._host.steps, self._read, group, job, partial(check_open, log))
+        return FindTogetherReply(OK, "", places, node, await self._names.find(*producer))
 
 
 def _together(group: PaxosGroup, log: PartitionLog, offset: Offset) -> Job[tuple[Found, int, Producer]]:

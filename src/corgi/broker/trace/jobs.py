@@ -13,10 +13,11 @@ from typing import Generic, NamedTuple, TypeVar
 from corgi.base.chunks import Provenance
 from corgi.base.command import Buffer
 from corgi.base.compiled_codec import DecodedRecord
-from corgi.base.errors import CorgiError, InvariantError
+from corgi.base.errors import CorgiError, error_from_number
 from corgi.base.ids import Offset, Slot
 from corgi.base.limits import MIB
 from corgi.base.records import iter_batch
+from corgi.broker.service.futures import Future
 from corgi.broker.service.host import PaxosGroup
 from corgi.broker.service.steps import Steps
 from corgi.delivery.ports import ReadValue
@@ -70,24 +71,23 @@ class StoredBatch(NamedTuple):
             yield record.offset + shift, record
 
 
-class Runner(Generic[T]):
-    """Runs one job, and passes its result or its error to ``done``. ``check`` aborts the job by raising."""
+def run_job(steps: Steps, read: ReadValue, group: PaxosGroup, job: Job[T], check: Callable[[], None]) -> Future[T]:
+    """Run a job for a coroutine. ``check`` is called before each step, and aborts the job by raising."""
+    runner = _Runner(steps, read, group, job, check)
+    runner.start()
+    return runner.result
 
+
+class _Runner(Generic[T]):
     def __init__(
-        self,
-        steps: Steps,
-        read: ReadValue,
-        group: PaxosGroup,
-        job: Job[T],
-        check: Callable[[], None],
-        done: Callable[[T | CorgiError], None],
+        self, steps: Steps, read: ReadValue, group: PaxosGroup, job: Job[T], check: Callable[[], None]
     ) -> None:
+        self.result: Future[T] = Future()
         self._steps = steps
         self._read = read
         self._group = group
         self._job = job
         self._check = check
-        self._done = done
         self._values: Values | None = None
         self._missing = 0
 
@@ -96,17 +96,16 @@ class Runner(Generic[T]):
 
     def _run(self) -> Iterator[None]:
         while True:
-            values, self._values = self._values, None
+            values = self._values
+            self._values = None
             try:
                 self._check()
                 slots = next(self._job) if values is None else self._job.send(values)
             except StopIteration as stop:
-                self._done(stop.value)
+                self.result.resolve(stop.value)
                 return
-            except InvariantError:
-                raise
-            except CorgiError as error:
-                self._done(error)
+            except Exception as error:  # noqa: BLE001 - raised again in the coroutine
+                self.result.fail(error)
                 return
             if slots is not None and not self._fetch(slots):
                 return
@@ -129,6 +128,12 @@ class Runner(Generic[T]):
         self._missing -= 1
         if not self._missing:
             self.start()
+
+
+def check_open(log: PartitionLog) -> None:
+    """Raise CorgiError if the partition was deleted, or has moved away."""
+    if not log.open:
+        raise error_from_number(*log.why_ended)
 
 
 def entry_of(log: PartitionLog, offset: int) -> Entry | None:

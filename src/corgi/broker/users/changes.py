@@ -6,7 +6,8 @@ not confirm within SPREAD_S is not waited for.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, nullcontext
 from math import ceil
 
 from msgspec.structs import replace
@@ -21,7 +22,7 @@ from corgi.base import directory as limits
 from corgi.base import levels
 from corgi.base.command import CommandKind
 from corgi.base.directory import UNCHANGED, Edit, Owner, RuleRecord, TokenRecord, UserCopy, mechanism_of
-from corgi.base.errors import BY_NUMBER, OK, CorgiError
+from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId
 from corgi.base.topic_names import check_topic_name
 from corgi.broker.access.authority import Authority, Caller
@@ -29,7 +30,9 @@ from corgi.broker.access.entries import Entry
 from corgi.broker.service.bounds import check_range
 from corgi.broker.service.dates import required
 from corgi.broker.service.fence import Unfenced
+from corgi.broker.service.futures import Future
 from corgi.broker.service.host import ServiceHost
+from corgi.broker.service.waits import write
 from corgi.broker.users.audit import audit_batch, entry_of
 from corgi.broker.users.copy import DirectoryCopy
 from corgi.state.directory import Change, encode_change
@@ -46,8 +49,6 @@ BYTES_PER_S_MIN = 1_024
 QUOTA_MAX = 2**40
 VERSION_MAX = 2**62
 
-Done = Callable[[int, str], None]  # error number and message
-
 
 class Changes:
     """Submits changes on behalf of callers."""
@@ -56,10 +57,10 @@ class Changes:
         self._host = host
         self._authority = authority
         self._copy = copy
-        self._seeding = False
+        self._seeding: Future[None] | None = None
 
-    def submit(self, caller: Caller, request: str, edits: Sequence[Edit], timeout_s: float, done: Done) -> list[Edit]:
-        """Apply edits atomically, and return them as submitted. If this raises CorgiError, nothing was changed."""
+    def submit(self, caller: Caller, request: str, edits: Sequence[Edit], timeout_s: float) -> Future[list[Edit]]:
+        """Apply edits atomically. The future has them as submitted. If this raises CorgiError, nothing was changed."""
         check_range("number of edits", len(edits), 1, EDITS_MAX)
         check_range("number of token edits", sum(edit.token is not None for edit in edits), 0, TOKEN_EDITS_MAX)
         if not all(self._is_own_token(caller, edit) for edit in edits):
@@ -73,16 +74,24 @@ class Changes:
         owners = [Edit("update-user", edit.token.user) for edit in edits if edit.token and edit.token.user in users]
         change = Change((*owners, *edits), keep_admin=self._needs_admin())  # ``owners`` fail if one was just removed
         level = self._host.groups[META_GROUP].level
-        if ended := [edit.user for edit in edits if edit.action == "end-sessions"]:
+        if any(edit.action == "end-sessions" for edit in edits):
             self._host.require_level(level, levels.OWNERS, "ending sessions")
-            done = self._sparing(caller, done) if caller.principal.user in ended else done
         if level >= levels.OWNERS:
-            done = self._after_removals([edit.user for edit in edits if edit.action == "add-user"], done)
             change = replace(change, session=Owner(caller.principal.user, caller.connected_at))
-        self._submit(caller, change, list(map(entry_of, audited)), timeout_s, done)
+        written = self._submit(caller, change, list(map(entry_of, audited)), timeout_s)
+        return self._host.driver.start(self._complete(caller, edits, written, has_owners=level >= levels.OWNERS))
+
+    async def _complete(
+        self, caller: Caller, edits: list[Edit], written: Future[None], *, has_owners: bool
+    ) -> list[Edit]:
+        ends_own = any(edit.action == "end-sessions" and edit.user == caller.principal.user for edit in edits)
+        with self._sparing(caller) if ends_own else nullcontext():
+            await written
+            if has_owners:
+                await self._outlast_removals([edit.user for edit in edits if edit.action == "add-user"])
         return edits
 
-    def import_files(self, caller: Caller, request: str, timeout_s: float, done: Done) -> None:
+    def import_files(self, caller: Caller, request: str, timeout_s: float) -> Future[None]:
         """Copy this node's configured users and rules into the directory. Raises CorgiError."""
         self.authorize(caller, request)
         policy = self._authority.policy
@@ -105,9 +114,9 @@ class Changes:
             restricts_anonymous=policy.restricts_anonymous,
         )
         entry = ("import-users", "", f"{len(rules)} rules and the users {', '.join([user.name for user in users])}")
-        self._submit(caller, change, [entry], timeout_s, done)
+        return self._submit(caller, change, [entry], timeout_s)
 
-    def copy(self, caller: Caller, copy: UserCopy, timeout_s: float, done: Done) -> None:
+    def copy(self, caller: Caller, copy: UserCopy, timeout_s: float) -> Future[None]:
         """Apply changes from the cluster that this one is a standby of. Raises CorgiError."""
         self._host.require_level(self._host.groups[META_GROUP].level, levels.COPIED_USERS, "copying users")
         _validate_copy(copy)
@@ -128,9 +137,8 @@ class Changes:
             for action, subject, detail in map(entry_of, edits)
         ]
         session = Owner(caller.principal.user, caller.connected_at)
-        self._submit(
-            caller, Change(keep_admin=self._needs_admin(), session=session, copy=copy), entries, timeout_s, done
-        )
+        change = Change(keep_admin=self._needs_admin(), session=session, copy=copy)
+        return self._submit(caller, change, entries, timeout_s)
 
     def audit(self, caller: Caller, entry: Entry) -> None:
         """Record a change that is not one of the directory, if the cluster has users."""
@@ -148,15 +156,13 @@ class Changes:
 
     def seed(self) -> None:
         """Copy the first administrator into an empty directory, so that nodes that join later know it."""
-        admin, meta = self._authority.policy.files.first_admin, self._host.groups[META_GROUP]
-        if admin is None or self._seeding or not meta.replica.leading or meta.level < levels.USERS:
+        admin = self._authority.policy.files.first_admin
+        meta = self._host.groups[META_GROUP]
+        if admin is None or not meta.replica.leading or meta.level < levels.USERS:
             return
-        self._seeding = True
-
-        def done(_error: int, _message: str) -> None:
-            self._seeding = False
-
-        self._submit(None, Change(), [("add-user", admin.name, "the first administrator")], SUBMIT_S, done)
+        if self._seeding is None or self._seeding.done:
+            entry = ("add-user", admin.name, "the first administrator")
+            self._seeding = self._submit(None, Change(), [entry], SUBMIT_S)
 
     def authorize(self, caller: Caller, request: str) -> None:
         """Raise CorgiError "permission-denied" unless the caller may manage users."""
@@ -227,34 +233,30 @@ class Changes:
             token = replace(token, expires_ms=min(expires_ms, parent.expires_ms), parent=parent.id)
         return replace(edit, token=token)
 
-    def _after_removals(self, added: Sequence[str], done: Done) -> Done:
-        """Report added users only after the second in which their names were freed.
+    async def _outlast_removals(self, added: Sequence[str]) -> None:
+        """Wait for the end of the second in which the names of added users were freed.
 
         A certificate's time is in whole seconds, so one from that second could be the former user's.
         """
-
-        def report(error: int, message: str) -> None:
+        while True:
             users = self._authority.directory.users
             since_ms = max([users[name].since for name in added if name in users], default=0)
             wait_s = ceil(since_ms / 1000) - self._host.wall_ms() / 1000
-            if error or not 0 < wait_s <= 1:
-                done(error, message)
-            else:
-                self._authority.after(wait_s, lambda: report(error, message))
+            if not 0 < wait_s <= 1:
+                return
+            elapsed: Future[None] = Future()
+            self._authority.after(wait_s, elapsed.finish)
+            await elapsed
 
-        return report
-
-    def _sparing(self, caller: Caller, done: Done) -> Done:
+    @contextmanager
+    def _sparing(self, caller: Caller) -> Iterator[None]:
         """Keep the caller's connection open while it ends the other sessions of its own user."""
         caller.spared = True
-
-        def spared(error: int, message: str) -> None:
+        try:
+            yield
+            caller.connected_at = self._authority.directory.version
+        finally:
             caller.spared = False
-            if not error:
-                caller.connected_at = self._authority.directory.version
-            done(error, message)
-
-        return spared
 
     def _needs_admin(self) -> bool:
         """Return whether the cluster depends on the administrators of the directory."""
@@ -262,25 +264,24 @@ class Changes:
         enforced = policy.files.native == "required" or bool(policy.files.mechanisms) or policy.directory.imported
         return enforced and policy.access.superusers.isdisjoint(policy.file_users)
 
-    def _submit(
-        self, caller: Caller | None, change: Change, entries: list[Entry], timeout_s: float, done: Done
-    ) -> None:
-        host, authority = self._host, self._authority
+    def _submit(self, caller: Caller | None, change: Change, entries: list[Entry], timeout_s: float) -> Future[None]:
+        host = self._host
+        authority = self._authority
         host.require_level(host.groups[META_GROUP].level, levels.USERS, "users")
         if not authority.directory.version:
-            secret, admin = authority.random_bytes(SECRET_BYTES), authority.policy.files.first_admin
-            change = replace(change, secret=secret, first_admin=admin)
-
-        def applied(outcome: Outcome) -> None:
-            if outcome.error:
-                done(outcome.error, outcome.detail or BY_NUMBER[outcome.error].meaning)
-            else:
-                self._copy.spread(int(outcome.detail), SPREAD_S, lambda: done(OK, ""))
-
+            secret = authority.random_bytes(SECRET_BYTES)
+            change = replace(change, secret=secret, first_admin=authority.policy.files.first_admin)
         body = encode_change(change, audit_batch(caller, entries, host.wall_ms()))
-        host.submit(
-            META_GROUP, CommandKind.USERS, body, applied, timeout_s=timeout_s, frees_space=True, fence=Unfenced.REQUEST
+        return host.driver.start(self._write(body, timeout_s))
+
+    async def _write(self, body: bytes, timeout_s: float) -> None:
+        kind = CommandKind.USERS
+        outcome = await write(
+            self._host, META_GROUP, kind, body, timeout_s=timeout_s, frees_space=True, fence=Unfenced.REQUEST
         )
+        enforced: Future[None] = Future()
+        self._copy.spread(int(outcome.detail), SPREAD_S, enforced.finish)
+        await enforced
 
     def _audited(self, outcome: Outcome) -> None:
         if outcome.error:

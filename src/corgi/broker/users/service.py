@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 
 from msgspec.structs import replace
@@ -10,17 +10,13 @@ from msgspec.structs import replace
 from corgi.auth.access import ANYBODY, CLUSTER_NAME, Kind, Operation
 from corgi.auth.policy import record_of
 from corgi.base.certificate_times import CertificateTimes
-from corgi.base.directory import Directory, Owner, TokenRecord, UserRecord
-from corgi.base.errors import CorgiError
+from corgi.base.directory import Directory, Edit, Owner, TokenRecord, UserRecord
+from corgi.base.errors import OK, CorgiError
 from corgi.base.ids import TopicId
 from corgi.base.ports import ClientSession
 from corgi.broker.access.authority import Authority, Caller, Principal
 from corgi.broker.access.declarations import Declarations, handles
-from corgi.broker.access.permissions import (
-    admin_only,
-    logged_in,
-    on_cluster,
-)
+from corgi.broker.access.permissions import admin_only, logged_in, on_cluster
 from corgi.broker.service.bounds import timeout_s
 from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.service.service import Service
@@ -149,21 +145,14 @@ class Users(Service):
         client.reply(correlation, reply)
 
     @handles(u.ChangeUsers, permission=logged_in)  # the handler decides: everybody may manage their own tokens
-    def _change(self, client: ClientSession, correlation: int, message: u.ChangeUsers) -> None:
-        caller, wait_s = self._caller(client), timeout_s(message.timeout_ms)
-        tokens: list[TokenRecord] = []
-
-        def done(error: int, text: str) -> None:
-            if not client.closed:
-                client.reply(correlation, u.ChangeUsersReply(error, text, () if error else tuple(tokens)))
-
+    def _change(self, client: ClientSession, message: u.ChangeUsers) -> Awaitable[u.ChangeUsersReply]:
+        caller = self._caller(client)
+        wait_s = timeout_s(message.timeout_ms)
         if message.import_files and message.edits:
             raise CorgiError("invalid-argument", "an import takes no edits")
         if message.import_files:
-            self.changes.import_files(caller, "ChangeUsers", wait_s, done)
-            return
-        edits = self.changes.submit(caller, "ChangeUsers", message.edits, wait_s, done)
-        tokens += [_public(edit.token) for edit in edits if edit.token is not None and edit.action == "create-token"]
+            return _reply_after(self.changes.import_files(caller, "ChangeUsers", wait_s))
+        return _reply_after(self.changes.submit(caller, "ChangeUsers", message.edits, wait_s))
 
     @handles(u.ListUsers, permission=on_cluster(Operation.DESCRIBE))
     def _list_users(self, client: ClientSession, correlation: int, message: u.ListUsers) -> None:
@@ -210,12 +199,8 @@ class Users(Service):
         client.reply(correlation, reply)
 
     @handles(u.CopyUsers, permission=admin_only)
-    def _copy_users(self, client: ClientSession, correlation: int, message: u.CopyUsers) -> None:
-        def done(error: int, text: str) -> None:
-            if not client.closed:
-                client.reply(correlation, u.ChangeUsersReply(error, text))
-
-        self.changes.copy(self._caller(client), message.copy, timeout_s(message.timeout_ms), done)
+    def _copy_users(self, client: ClientSession, message: u.CopyUsers) -> Awaitable[u.ChangeUsersReply]:
+        return _reply_after(self.changes.copy(self._caller(client), message.copy, timeout_s(message.timeout_ms)))
 
     @handles(u.ListTokens, permission=logged_in)  # the handler decides: everybody may list their own tokens
     def _list_tokens(self, client: ClientSession, correlation: int, message: u.ListTokens) -> None:
@@ -240,6 +225,13 @@ class _Unguarded:
     def fail(self, error: CorgiError) -> None: ...
 
     def throttle(self, wait_s: float) -> None: ...
+
+
+async def _reply_after(change: Awaitable[list[Edit] | None]) -> u.ChangeUsersReply:
+    """Wait for a change of the directory, and return its reply, with the tokens that it has created."""
+    edits = await change or ()
+    tokens = [_public(edit.token) for edit in edits if edit.token is not None and edit.action == "create-token"]
+    return u.ChangeUsersReply(OK, "", tuple(tokens))
 
 
 def _public(token: TokenRecord) -> TokenRecord:

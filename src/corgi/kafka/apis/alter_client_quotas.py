@@ -12,7 +12,7 @@ from corgi.kafka.apis.create_acls import refusal_for_changes, submit
 from corgi.kafka.apis.describe_client_quotas import BYTE_RATES, USER, Entity
 from corgi.kafka.codec import Body, Float64, Int16, Int32
 from corgi.kafka.errors import Code
-from corgi.kafka.results import too_many
+from corgi.kafka.results import results_of, too_many
 
 _FLEXIBLE = 1
 
@@ -44,28 +44,25 @@ class Response(Body, frozen=True):
     results: tuple[Result, ...]
 
 
-def handle(call: Call[Request]) -> None:
+async def handle(call: Call[Request]) -> Response:
     entries = call.request.entries
-    refusal, excess = refusal_for_changes(call), too_many(len(entries))
+    refusal = refusal_for_changes(call)
+    excess = too_many(len(entries))
     if refusal is None and excess is not None:
         refusal = Code.POLICY_VIOLATION, excess.message
-    results: dict[int, Result] = {}
+    if refusal is not None:
+        return Response(0, tuple([Result(*refusal, entry.entity) for entry in entries]))
+    return Response(0, await results_of(call, entries, partial(_change, call)))
 
-    def done(index: int, code: Code, text: str | None) -> None:
-        results[index] = Result(code, text, entries[index].entity)
-        if len(results) == len(entries):
-            call.answer(Response(0, tuple([results[one] for one in range(len(entries))])))
 
-    for index, entry in enumerate(entries):
-        edit = refusal or _edit(call, entry)
-        if not isinstance(edit, Edit):
-            done(index, *edit)
-        elif call.request.validate_only:
-            done(index, Code.NONE, None)
-        else:
-            submit(call, [edit], partial(done, index))
-    if not entries:
-        call.answer(Response(0, ()))
+async def _change(call: Call[Request], entry: Entry) -> Result:
+    edit = _edit(call, entry)
+    if not isinstance(edit, Edit):
+        return Result(*edit, entry.entity)
+    if call.request.validate_only:
+        return Result(Code.NONE, None, entry.entity)
+    code, text = await submit(call, [edit])
+    return Result(code, text, entry.entity)
 
 
 def _edit(call: Call[Request], entry: Entry) -> Edit | tuple[Code, str]:

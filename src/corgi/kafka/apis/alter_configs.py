@@ -32,7 +32,7 @@ class Request(Body, frozen=True):
     validate_only: bool
 
 
-def handle(call: Call[Request]) -> None:
+async def handle(call: Call[Request]) -> Response:
     """Respond once the changes are in effect everywhere."""
     resources = call.request.resources
 
@@ -45,8 +45,8 @@ def handle(call: Call[Request]) -> None:
     def values(i: int, keys: Iterable[str]) -> Settings:
         return {**dict.fromkeys(keys), **{config.name: config.value for config in resources[i].configs}}
 
-    named = [(one.kind, one.name) for one in resources]
-    change(call, named, settings, values, validate_only=call.request.validate_only)
+    named = [(resource.kind, resource.name) for resource in resources]
+    return await change(call, named, settings, values, validate_only=call.request.validate_only)
 
 
 API = Api(33, "AlterConfigs", (0, 2), _FLEXIBLE, bodies(Request, _FLEXIBLE), handle)

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 from corgi.auth.access import Kind, Operation
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset, TopicId
 from corgi.kafka.api import Api, Call, bodies
 from corgi.kafka.codec import Body, Int16, Int32, Int64, Uuid
 from corgi.kafka.errors import Code, share_group_code_of
-from corgi.kafka.results import ResultCollector, too_many
+from corgi.kafka.results import results_of, too_many
 
 
 class RequestPartition(Body, frozen=True):
@@ -45,42 +47,35 @@ class Response(Body, frozen=True):
     topics: tuple[Topic, ...] = ()
 
 
-def handle(call: Call[Request]) -> None:
+async def handle(call: Call[Request]) -> Response:
     """Respond once all offsets are in the log."""
-    request, context = call.request, call.context
+    request = call.request
     places = [(topic.name, place) for topic in request.topics for place in topic.partitions]
     refused = call.refusal(Operation.READ, Kind.GROUP, request.group)
     excess = too_many(len(places))
     if refused or excess is not None:
-        call.answer(Response(0, refused or Code.POLICY_VIOLATION, None if excess is None else excess.message))
-        return
+        return Response(0, refused or Code.POLICY_VIOLATION, None if excess is None else excess.message)
+    results = await results_of(call, places, partial(_reset, call), _failed)
+    by_topic: dict[str, list[Partition]] = {}
+    for (name, _), result in zip(places, results, strict=True):
+        by_topic.setdefault(name, []).append(result)
+    return Response(topics=tuple([_topic(call, name, partitions) for name, partitions in by_topic.items()]))
 
-    def answer(results: tuple[Partition, ...]) -> None:
-        topics: dict[str, list[Partition]] = {}
-        for (name, _), one in zip(places, results, strict=True):
-            topics.setdefault(name, []).append(one)
-        call.answer(Response(topics=tuple([_topic(call, name, some) for name, some in topics.items()])))
 
-    collector: ResultCollector[Partition] = ResultCollector(len(places), answer)
+async def _reset(call: Call[Request], wanted: tuple[str, RequestPartition]) -> Partition:
+    name, place = wanted
+    topic = call.context.topic_with(name, place.partition)
+    refused = call.refusal(Operation.READ, Kind.TOPIC, name)
+    if topic is None or refused:
+        return Partition(place.partition, refused or Code.UNKNOWN_TOPIC_OR_PARTITION)
+    start = Offset(max(place.start, 0))
+    await call.context.services.share_offsets.reset(call.request.group, TopicId(topic.topic), place.partition, start)
+    return Partition(place.partition, Code.NONE)
 
-    def reset(at: int, name: str, place: RequestPartition) -> None:
-        def done(error: int, text: str) -> None:
-            collector.set(at, Partition(place.partition, share_group_code_of(error), text or None))
 
-        topic = context.topic_with(name, place.partition)
-        no = call.refusal(Operation.READ, Kind.TOPIC, name)
-        if topic is None or no:
-            collector.set(at, Partition(place.partition, no or Code.UNKNOWN_TOPIC_OR_PARTITION))
-            return
-        try:
-            start = Offset(max(place.start, 0))
-            context.services.share_offsets.reset(request.group, TopicId(topic.topic), place.partition, start, done)
-        except CorgiError as error:
-            done(error.kind.number, error.message)
-
-    for at, (name, place) in enumerate(places):
-        reset(at, name, place)
-    collector.started()
+def _failed(wanted: tuple[str, RequestPartition], error: CorgiError) -> Partition:
+    _, place = wanted
+    return Partition(place.partition, share_group_code_of(error.kind.number), error.message)
 
 
 def _topic(call: Call[Request], name: str, partitions: list[Partition]) -> Topic:

@@ -15,7 +15,7 @@ from corgi.kafka.apis.create_acls import refusal_for_changes, submit
 from corgi.kafka.apis.describe_user_scram_credentials import MECHANISMS
 from corgi.kafka.codec import Body, Int8, Int16, Int32
 from corgi.kafka.errors import Code
-from corgi.kafka.results import too_many
+from corgi.kafka.results import results_of, too_many
 
 IN_FILE = "the user is in the configuration file; to manage it at run time, first run: corgi user import"
 _NAMES = {number: name for name, number in MECHANISMS.items() if name in HASHES}
@@ -51,29 +51,26 @@ class Response(Body, frozen=True):
     results: tuple[Result, ...]
 
 
-def handle(call: Call[Request]) -> None:
+async def handle(call: Call[Request]) -> Response:
     wanted: dict[str, list[Deletion | Upsertion]] = {}
     changes: tuple[Deletion | Upsertion, ...] = (*call.request.deletions, *call.request.upsertions)
     for change in changes:
         wanted.setdefault(change.name, []).append(change)
-    refusal, excess = refusal_for_changes(call), too_many(len(changes))
+    refusal = refusal_for_changes(call)
+    excess = too_many(len(changes))
     if refusal is None and excess is not None:
         refusal = Code.POLICY_VIOLATION, excess.message
-    results: dict[str, Result] = {}
+    if refusal is not None:
+        return Response(0, tuple([Result(name, *refusal) for name in wanted]))
+    return Response(0, await results_of(call, wanted.items(), partial(_change, call)))
 
-    def done(name: str, code: Code, text: str | None) -> None:
-        results[name] = Result(name, code, text)
-        if len(results) == len(wanted):
-            call.answer(Response(0, tuple([results[one] for one in wanted])))
 
-    for name, own in wanted.items():
-        edit = refusal or _edit(call, name, own)
-        if isinstance(edit, Edit):
-            submit(call, [edit], partial(done, name))
-        else:
-            done(name, *edit)
-    if not wanted:
-        call.answer(Response(0, ()))
+async def _change(call: Call[Request], user: tuple[str, list[Deletion | Upsertion]]) -> Result:
+    name, changes = user
+    edit = _edit(call, name, changes)
+    if not isinstance(edit, Edit):
+        return Result(name, *edit)
+    return Result(name, *await submit(call, [edit]))
 
 
 def _edit(call: Call[Request], name: str, changes: list[Deletion | Upsertion]) -> Edit | tuple[Code, str]:

@@ -6,20 +6,20 @@ then use DescribeGroups.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from functools import partial
 from typing import Annotated
 
 from corgi.auth.access import Kind, Operation
+from corgi.base.errors import CorgiError
 from corgi.base.ids import TopicId
 from corgi.broker.consumers.assignment import UNIFORM, Unit
 from corgi.broker.consumers.group import ConsumerGroup, Member
-from corgi.broker.consumers.terms import Term
 from corgi.kafka.acls import NOT_ASKED
 from corgi.kafka.api import Api, Call, bodies
 from corgi.kafka.codec import Body, Int8, Int16, Int32, Since, Uuid
 from corgi.kafka.errors import Code, group_code_of
-from corgi.kafka.results import with_each
+from corgi.kafka.results import results_of, too_many
 
 _STATES = {"empty": "Empty", "stable": "Stable", "rebalancing": "Reconciling"}
 _OF_THIS_PROTOCOL = 1
@@ -71,31 +71,26 @@ class Response(Body, frozen=True):
     groups: tuple[Group, ...]
 
 
-def handle(call: Call[Request]) -> None:
+async def handle(call: Call[Request]) -> Response:
     """Respond once all groups are described. Clients send this to each group's coordinator."""
-    with_each(
-        call.request.groups,
-        partial(_describe, call),
-        lambda name, why: Group(Code.POLICY_VIOLATION, why, name),
-        lambda groups: call.answer(Response(0, groups)),
-    )
+    names = call.request.groups
+    if (excess := too_many(len(names))) is not None:
+        return Response(0, tuple([Group(Code.POLICY_VIOLATION, excess.message, name) for name in names]))
+    return Response(0, await results_of(call, names, partial(_describe, call), _failed))
 
 
-def _describe(call: Call[Request], name: str, done: Callable[[Group], None]) -> None:
-    services = call.context.services
+def _failed(name: str, error: CorgiError) -> Group:
+    return Group(group_code_of(error.kind.number), None, name)
+
+
+async def _describe(call: Call[Request], name: str) -> Group:
     refused = call.refusal(Operation.DESCRIBE, Kind.GROUP, name)
     if refused:
-        done(Group(refused, None, name))
-        return
-
-    def go(term: Term) -> None:
-        if name not in term.groups or name in term.classic:
-            text = f"there is no native or KIP-848 consumer group {name!r}"
-            done(Group(Code.GROUP_ID_NOT_FOUND, text, name, "Dead"))
-            return
-        done(_group(call, term.groups[name]))
-
-    services.classic.at(call.session, name, go, lambda error: done(Group(group_code_of(error), None, name)))
+        return Group(refused, None, name)
+    term = await call.context.services.terms.attend(name, call.session)
+    if name not in term.groups or name in term.classic:
+        return Group(Code.GROUP_ID_NOT_FOUND, f"there is no native or KIP-848 consumer group {name!r}", name, "Dead")
+    return _group(call, term.groups[name])
 
 
 def _group(call: Call[Request], group: ConsumerGroup) -> Group:

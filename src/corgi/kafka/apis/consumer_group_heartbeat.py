@@ -13,6 +13,7 @@ from corgi.base.errors import BY_CODE, CorgiError
 from corgi.broker.consumers.assignment import ASSIGNORS
 from corgi.broker.consumers.consumer_members import INTERVAL_MS, ConsumerHeartbeat, ConsumerHeartbeatResult
 from corgi.broker.service.patterns import compile_pattern
+from corgi.broker.service.waits import result_or
 from corgi.kafka.api import Api, Call, bodies
 from corgi.kafka.codec import Body, Int16, Int32, Since, Uuid
 from corgi.kafka.errors import Code, consumer_group_code_of
@@ -50,41 +51,32 @@ class Response(Body, frozen=True):
     assignment: Assignment | None = None
 
 
-def handle(call: Call[Request]) -> None:
-    if call.request.pattern:  # compiling takes milliseconds at worst, so only a few are compiled per iteration
-        call.in_steps((), lambda _: None, partial(_handle, call))
-    else:
-        _handle(call)
-
-
-def _handle(call: Call[Request]) -> None:
+async def handle(call: Call[Request]) -> Response:
     request = call.request
+    if request.pattern:  # compiling takes milliseconds at worst, so only a few are compiled per iteration
+        await call.for_each((), lambda _: None)
     refused = _refusal(call)
     if refused is not None:
-        call.answer(refused)
-        return
-
-    def heard(result: ConsumerHeartbeatResult) -> None:
-        code = consumer_group_code_of(result.error)
-        if result.error == BY_CODE["unsupported-version"].number:  # the cluster is below feature level 3
-            code = Code.INVALID_REGULAR_EXPRESSION if request.pattern else Code.UNSUPPORTED_ASSIGNOR
-        assignment = None if result.assignment is None else _assignment(call, result)
-        call.answer(
-            Response(0, code, result.text or None, result.member or None, result.epoch, result.interval_ms, assignment)
-        )
-
+        return refused
     owned = None
     if request.owned is not None:
-        known = [(call.context.topic_of(one.topic_id), one.partitions) for one in request.owned]
-        owned = [(topic.topic, at) for topic, partitions in known if topic is not None for at in partitions]
-    beat = ConsumerHeartbeat(
+        known = [(call.context.topic_of(topic.topic_id), topic.partitions) for topic in request.owned]
+        owned = [(topic.topic, number) for topic, partitions in known if topic is not None for number in partitions]
+    heartbeat = ConsumerHeartbeat(
         request.member, request.epoch, request.instance, request.rebalance_ms, request.topics, owned, call.client_id,
         call.host, request.pattern, request.assignor, partial(call.may, Operation.DESCRIBE, Kind.TOPIC),
     )  # fmt: skip
     members = call.context.services.consumer_members
-    members.heartbeat(
-        call.session, request.group, beat, lambda message, then: call.ask(message, lambda reply, _: then(reply)), heard
-    )
+    result = await result_or(members.heartbeat(call.session, request.group, heartbeat, call.reply_to), _failed)
+    code = consumer_group_code_of(result.error)
+    if result.error == BY_CODE["unsupported-version"].number:  # the cluster is below feature level 3
+        code = Code.INVALID_REGULAR_EXPRESSION if request.pattern else Code.UNSUPPORTED_ASSIGNOR
+    assignment = None if result.assignment is None else _assignment(call, result)
+    return Response(0, code, result.text or None, result.member or None, result.epoch, result.interval_ms, assignment)
+
+
+def _failed(error: CorgiError) -> ConsumerHeartbeatResult:
+    return ConsumerHeartbeatResult(error.kind.number, error.message)
 
 
 def _refusal(call: Call[Request]) -> Response | None:

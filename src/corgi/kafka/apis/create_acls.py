@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-
 from corgi.auth.access import CLUSTER_NAME, Kind, Operation
 from corgi.base.directory import Edit
 from corgi.base.errors import CorgiError
+from corgi.broker.service.waits import failure_of
 from corgi.kafka.acls import CHANGE_TIMEOUT_S, Entry, change_code, record_from
 from corgi.kafka.api import AnyCall, Api, Call, bodies
 from corgi.kafka.codec import Body, Int8, Int16, Int32
@@ -49,42 +48,40 @@ def refusal_for_changes(call: AnyCall) -> tuple[Code, str] | None:
     return (refused, "you may not alter the cluster") if refused else None
 
 
-def submit(call: AnyCall, edits: list[Edit], then: Callable[[Code, str | None], None]) -> None:
-    """Apply edits atomically, and pass the result to ``then``."""
-
-    def done(error: int, text: str) -> None:
-        then(change_code(error), text or None)
-
-    try:
-        call.context.services.users.changes.submit(call.session.caller, call.api.name, edits, CHANGE_TIMEOUT_S, done)
-    except CorgiError as error:
-        done(error.kind.number, error.message)
+async def submit(call: AnyCall, edits: list[Edit]) -> tuple[Code, str | None]:
+    """Apply edits atomically, and return the code and the message."""
+    failure = await failure_of(_apply(call, edits))
+    if failure is None:
+        return Code.NONE, None
+    return change_code(failure.kind.number), failure.message
 
 
-def handle(call: Call[Request]) -> None:
+async def _apply(call: AnyCall, edits: list[Edit]) -> None:
+    await call.context.services.users.changes.submit(call.session.caller, call.api.name, edits, CHANGE_TIMEOUT_S)
+
+
+async def handle(call: Call[Request]) -> Response:
     """Create the valid rules together, and report each invalid one."""
-    wanted, refusal = call.request.rules, refusal_for_changes(call)
+    rules = call.request.rules
+    refusal = refusal_for_changes(call)
     if refusal is not None:
-        call.answer(Response(0, (Result(*refusal),) * len(wanted)))
-        return
-    records, invalid = [], {}
-    for at, one in enumerate(wanted):
+        return Response(0, (Result(*refusal),) * len(rules))
+    records = []
+    invalid = {}
+    for i, rule in enumerate(rules):
+        entry = Entry(
+            rule.resource, rule.name, rule.pattern, rule.principal, rule.host, rule.operation, rule.permission
+        )
         try:
-            record = record_from(
-                Entry(one.resource, one.name, one.pattern, one.principal, one.host, one.operation, one.permission)
-            )
+            record = record_from(entry)
             call.context.services.users.changes.validate(Edit("grant", rules=(record,)))
             records.append(record)
         except CorgiError as error:
-            invalid[at] = Result(Code.INVALID_REQUEST, error.message)
-
-    def answer(code: Code, text: str | None) -> None:
-        call.answer(Response(0, tuple([invalid.get(at) or Result(code, text) for at in range(len(wanted))])))
-
+            invalid[i] = Result(Code.INVALID_REQUEST, error.message)
+    result = Result(Code.NONE, None)
     if records:
-        submit(call, [Edit("grant", rules=tuple(records))], answer)
-    else:
-        answer(Code.NONE, None)
+        result = Result(*await submit(call, [Edit("grant", rules=tuple(records))]))
+    return Response(0, tuple([invalid.get(i, result) for i in range(len(rules))]))
 
 
 API = Api(30, "CreateAcls", (1, 3), _FLEXIBLE, bodies(Request, _FLEXIBLE), handle)

@@ -6,14 +6,15 @@ because a partition is hosted wherever its Paxos group is.
 
 from __future__ import annotations
 
+from functools import partial
+
 from corgi.auth.access import Kind, Operation
 from corgi.base.errors import CorgiError
 from corgi.base.limits import PARTITIONS_MAX
-from corgi.base.ports import Message
 from corgi.kafka.api import Api, Call, bodies
 from corgi.kafka.codec import Body, Int16, Int32
 from corgi.kafka.errors import Code, code_of
-from corgi.kafka.results import ResultCollector, failure_of, repeated, timeout_of, too_many, with_topics
+from corgi.kafka.results import confirm_topics, failure_of, repeated, results_of, timeout_of, too_many
 from corgi.state.settings import check_copy_change
 from corgi.wire.messages import AlterTopic
 
@@ -47,30 +48,27 @@ class Response(Body, frozen=True):
     results: tuple[Result, ...]
 
 
-def handle(call: Call[Request]) -> None:
+async def handle(call: Call[Request]) -> Response:
     """Respond once the new partitions accept writes."""
-    with_topics(call, lambda error: _grow(call, error))
-
-
-def _grow(call: Call[Request], unconfirmed: int) -> None:
     topics = call.request.topics
-    collector: ResultCollector[Result] = ResultCollector(len(topics), lambda results: call.answer(Response(0, results)))
-    excess = too_many(len(topics))
+    if (excess := too_many(len(topics))) is not None:
+        return Response(0, tuple([Result(topic.name, Code.POLICY_VIOLATION, excess.message) for topic in topics]))
+    unconfirmed = await confirm_topics(call)
     twice = repeated([topic.name for topic in topics])
-    for i, topic in enumerate(topics):
-        if excess is not None:
-            collector.set(i, Result(topic.name, Code.POLICY_VIOLATION, excess.message))
-        elif topic.name in twice:
-            collector.set(i, Result(topic.name, Code.INVALID_REQUEST, "the request names this topic twice"))
-        elif unconfirmed:
-            collector.set(i, Result(topic.name, code_of(unconfirmed), "the topics could not be confirmed"))
-        else:
-            code, why = _validate(call, topic)
-            if code or call.request.validate_only:
-                collector.set(i, Result(topic.name, code, why))
-            else:
-                _ask(call, collector, i, topic)
-    collector.started()
+    return Response(0, await results_of(call, topics, partial(_grow, call, twice, unconfirmed)))
+
+
+async def _grow(call: Call[Request], twice: set[object], unconfirmed: int, topic: Wanted) -> Result:
+    if topic.name in twice:
+        return Result(topic.name, Code.INVALID_REQUEST, "the request names this topic twice")
+    if unconfirmed:
+        return Result(topic.name, code_of(unconfirmed), "the topics could not be confirmed")
+    code, why = _validate(call, topic)
+    if code or call.request.validate_only:
+        return Result(topic.name, code, why)
+    reply = await call.reply_to(AlterTopic(topic.name, topic.count, timeout_ms=timeout_of(call.request.timeout_ms)))
+    code, why = failure_of(reply)
+    return Result(topic.name, code, why or None)
 
 
 def _validate(call: Call[Request], topic: Wanted) -> tuple[Code, str | None]:
@@ -95,14 +93,6 @@ def _validate(call: Call[Request], topic: Wanted) -> tuple[Code, str | None]:
             if not one.nodes or len(set(one.nodes)) < len(one.nodes) or not set(one.nodes) <= members:
                 return Code.INVALID_REPLICA_ASSIGNMENT, "an assignment names no nodes, unknown ones, or one twice"
     return Code.NONE, None
-
-
-def _ask(call: Call[Request], collector: ResultCollector[Result], i: int, topic: Wanted) -> None:
-    def altered(reply: Message, _payload: object) -> None:
-        code, why = failure_of(reply)
-        collector.set(i, Result(topic.name, code, why or None))
-
-    call.ask(AlterTopic(topic.name, topic.count, timeout_ms=timeout_of(call.request.timeout_ms)), altered)
 
 
 API = Api(37, "CreatePartitions", (0, 3), _FLEXIBLE, bodies(Request, _FLEXIBLE), handle)

@@ -8,18 +8,18 @@ topic id from version 7 on.
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Annotated
 
 from corgi.auth.access import Kind, Operation
 from corgi.base.errors import OK, CorgiError
 from corgi.base.limits import PARTITIONS_MAX
-from corgi.base.ports import Message
 from corgi.base.topic_names import check_topic_name
 from corgi.base.topic_settings import ParsedSettings
 from corgi.kafka.api import Api, Call, bodies
 from corgi.kafka.codec import NO_UUID, Body, Int8, Int16, Int32, Since, Tag, Uuid
 from corgi.kafka.errors import Code, code_of
-from corgi.kafka.results import ResultCollector, failure_of, repeated, timeout_of, too_many, with_topics
+from corgi.kafka.results import confirm_topics, failure_of, repeated, results_of, timeout_of, too_many
 from corgi.wire.messages import CreateTopic, TopicReply
 
 _FLEXIBLE = 5
@@ -80,50 +80,38 @@ class _RefusedError(Exception):
         self.why = why
 
 
-def handle(call: Call[Request]) -> None:
+async def handle(call: Call[Request]) -> Response:
     """Respond once every topic accepts writes or has failed."""
     topics = call.request.topics
-    collector: ResultCollector[Result] = ResultCollector(len(topics), lambda results: call.answer(Response(0, results)))
-    excess = too_many(len(topics))
+    if (excess := too_many(len(topics))) is not None:
+        results = [Result(topic.name, NO_UUID, Code.POLICY_VIOLATION, excess.message) for topic in topics]
+        return Response(0, tuple(results))
     twice = repeated([topic.name for topic in topics])
-    for i, topic in enumerate(topics):
-        try:
-            if excess is not None:
-                raise _RefusedError(Code.POLICY_VIOLATION, excess.message)
-            if topic.name in twice:
-                raise _RefusedError(Code.INVALID_REQUEST, "the request names this topic twice")
-            _begin(call, topic, collector, i)
-        except _RefusedError as refused:
-            collector.set(i, Result(topic.name, NO_UUID, refused.code, refused.why))
-    collector.started()
+    return Response(0, await results_of(call, topics, partial(_create, call, twice)))
 
 
-def _begin(call: Call[Request], topic: Wanted, collector: ResultCollector[Result], i: int) -> None:
-    if refused := call.refusal(Operation.CREATE, Kind.TOPIC, topic.name, or_cluster=True):
-        raise _RefusedError(refused, f"you may not create the topic {topic.name!r}")
-    partitions = _partitions(call, topic)
-    settings = _settings(call, topic)
-
-    def created(reply: Message, _payload: object) -> None:
-        code, why = failure_of(reply)
-        if code or not isinstance(reply, TopicReply) or reply.topic is None:
-            collector.set(i, Result(topic.name, NO_UUID, code, why or None))
-        else:
-            uuid = call.context.uuid_of(reply.topic.topic)
-            collector.set(i, _result(call, topic.name, uuid, len(reply.topic.groups), reply.topic.config))
-
-    def confirmed(error: int) -> None:
-        if error:
-            collector.set(i, Result(topic.name, NO_UUID, code_of(error), "the topics could not be confirmed"))
-        elif call.context.topic(topic.name) is not None:
-            collector.set(i, Result(topic.name, NO_UUID, Code.TOPIC_ALREADY_EXISTS, f"{topic.name!r} already exists"))
-        else:
-            collector.set(i, _result(call, topic.name, NO_UUID, partitions, settings))
-
+async def _create(call: Call[Request], twice: set[object], topic: Wanted) -> Result:
+    name = topic.name
+    if name in twice:
+        return Result(name, NO_UUID, Code.INVALID_REQUEST, "the request names this topic twice")
+    if refused := call.refusal(Operation.CREATE, Kind.TOPIC, name, or_cluster=True):
+        return Result(name, NO_UUID, refused, f"you may not create the topic {name!r}")
+    try:
+        partitions = _partitions(call, topic)
+        settings = _settings(call, topic)
+    except _RefusedError as error:
+        return Result(name, NO_UUID, error.code, error.why)
     if call.request.validate_only:
-        with_topics(call, confirmed)
-    else:
-        call.ask(CreateTopic(topic.name, partitions, settings, timeout_ms=timeout_of(call.request.timeout_ms)), created)
+        if unconfirmed := await confirm_topics(call):
+            return Result(name, NO_UUID, code_of(unconfirmed), "the topics could not be confirmed")
+        if call.context.topic(name) is not None:
+            return Result(name, NO_UUID, Code.TOPIC_ALREADY_EXISTS, f"{name!r} already exists")
+        return _result(call, name, NO_UUID, partitions, settings)
+    reply = await call.reply_to(CreateTopic(name, partitions, settings, timeout_ms=timeout_of(call.request.timeout_ms)))
+    code, why = failure_of(reply)
+    if code or not isinstance(reply, TopicReply) or reply.topic is None:
+        return Result(name, NO_UUID, code, why or None)
+    return _result(call, name, call.context.uuid_of(reply.topic.topic), len(reply.topic.groups), reply.topic.config)
 
 
 def _partitions(call: Call[Request], topic: Wanted) -> int:

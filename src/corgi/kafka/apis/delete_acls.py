@@ -52,38 +52,34 @@ class Response(Body, frozen=True):
     results: tuple[Result, ...]
 
 
-def handle(call: Call[Request]) -> None:
-    refusal, policy = refusal_for_changes(call), call.context.authority.policy
+async def handle(call: Call[Request]) -> Response:
+    refusal = refusal_for_changes(call)
+    policy = call.context.authority.policy
     if refusal is None and len(call.request.filters) > FILTERS_MAX:
         refusal = Code.POLICY_VIOLATION, f"a request may have at most {FILTERS_MAX} filters"
     if refusal is not None:
-        call.answer(Response(0, (Result(*refusal),) * len(call.request.filters)))
-        return
+        return Response(0, (Result(*refusal),) * len(call.request.filters))
     filters = [
-        acls.Filter(one.resource, one.name, one.pattern, one.principal, one.host, one.operation, one.permission)
-        for one in call.request.filters
+        acls.Filter(f.resource, f.name, f.pattern, f.principal, f.host, f.operation, f.permission)
+        for f in call.request.filters
     ]
     entries = {rule: acls.entry_of(rule) for rule in policy.access.rules}
-    matched = [[rule for rule, entry in entries.items() if one.sound and one.takes(entry)] for one in filters]
-
-    def answer(code: Code, text: str | None) -> None:
-        results = []
-        for one, rules in zip(filters, matched, strict=True):
-            verdicts = [
-                (Code.POLICY_VIOLATION, IN_FILE) if rule in policy.file_rules else (code, text) for rule in rules
-            ]
-            matches = tuple(
-                [Match(error, why, *entries[rule]) for (error, why), rule in zip(verdicts, rules, strict=True)]
-            )
-            unsound = Result(Code.INVALID_REQUEST, "the filter has an unknown type or operation")
-            results.append(Result(Code.NONE, None, matches) if one.sound else unsound)
-        call.answer(Response(0, tuple(results)))
-
-    gone = {record_of(rule): None for rules in matched for rule in rules if rule not in policy.file_rules}
-    if gone:
-        submit(call, [Edit("revoke", rules=tuple(gone))], answer)
-    else:
-        answer(Code.NONE, None)
+    matched = [[rule for rule, entry in entries.items() if f.sound and f.takes(entry)] for f in filters]
+    revoked = {record_of(rule): None for rules in matched for rule in rules if rule not in policy.file_rules}
+    verdict: tuple[Code, str | None] = (Code.NONE, None)
+    if revoked:
+        verdict = await submit(call, [Edit("revoke", rules=tuple(revoked))])
+    results = []
+    for rule_filter, rules in zip(filters, matched, strict=True):
+        if not rule_filter.sound:
+            results.append(Result(Code.INVALID_REQUEST, "the filter has an unknown type or operation"))
+            continue
+        matches = []
+        for rule in rules:
+            code, why = (Code.POLICY_VIOLATION, IN_FILE) if rule in policy.file_rules else verdict
+            matches.append(Match(code, why, *entries[rule]))
+        results.append(Result(Code.NONE, None, tuple(matches)))
+    return Response(0, tuple(results))
 
 
 API = Api(31, "DeleteAcls", (1, 3), _FLEXIBLE, bodies(Request, _FLEXIBLE), handle)

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from functools import partial
 
 from corgi.auth.access import Kind, Operation
 from corgi.base.errors import CorgiError
-from corgi.broker.consumers.terms import Term
 from corgi.kafka.api import Api, Call, bodies
 from corgi.kafka.codec import Body, Int16, Int32
 from corgi.kafka.errors import Code, group_code_of
+from corgi.kafka.results import results_of
 
 PATIENCE_S = 10.0
 GROUPS_MAX = 10_000
@@ -30,36 +30,26 @@ class Response(Body, frozen=True):
     results: tuple[Deleted, ...] = ()
 
 
-def handle(call: Call[Request]) -> None:
+async def handle(call: Call[Request]) -> Response:
     """Respond once every deletion has succeeded or failed."""
     names = call.request.groups
     if len(names) > GROUPS_MAX:
-        call.close(CorgiError("invalid-argument", f"a request names at most {GROUPS_MAX} groups"))
-        return
-    results: dict[int, Deleted] = {}
-
-    def ended(place: int, code: Code) -> None:
-        results[place] = Deleted(names[place], code)
-        if len(results) == len(names):
-            call.answer(Response(0, tuple([results[i] for i in range(len(names))])))
-
-    if not names:
-        call.answer(Response())
-    for place, name in enumerate(names):
-        _delete(call, name, lambda code, place=place: ended(place, code))  # type: ignore[misc]
+        raise CorgiError("invalid-argument", f"a request names at most {GROUPS_MAX} groups")
+    return Response(0, await results_of(call, names, partial(_delete, call), _failed))
 
 
-def _delete(call: Call[Request], name: str, done: Callable[[Code], None]) -> None:
+async def _delete(call: Call[Request], name: str) -> Deleted:
     services = call.context.services
     refused = call.refusal(Operation.DELETE, Kind.GROUP, name)
     if refused:
-        done(refused)
-        return
+        return Deleted(name, refused)
+    await services.terms.attend(name, call.session)
+    await services.groups.changes.delete(name, PATIENCE_S)
+    return Deleted(name, Code.NONE)
 
-    def go(_: Term) -> None:
-        services.groups.changes.delete(name, PATIENCE_S, lambda error, _text: done(group_code_of(error)))
 
-    services.classic.at(call.session, name, go, lambda error: done(group_code_of(error)))
+def _failed(name: str, error: CorgiError) -> Deleted:
+    return Deleted(name, group_code_of(error.kind.number))
 
 
 API = Api(42, "DeleteGroups", (0, 2), _FLEXIBLE, bodies(Request, _FLEXIBLE), handle)

@@ -7,12 +7,11 @@ from __future__ import annotations
 
 from corgi.auth.access import Kind, Operation
 from corgi.base.ids import Offset, TopicId
-from corgi.base.ports import Message
 from corgi.broker.service.bounds import REQUEST_PARTITIONS_MAX
 from corgi.kafka.api import Api, Call, bodies, error_of
 from corgi.kafka.codec import Body, Int16, Int32, Int64
 from corgi.kafka.errors import Code, code_of
-from corgi.kafka.results import timeout_of, with_topics
+from corgi.kafka.results import confirm_topics, timeout_of
 from corgi.wire.messages import DeleteRecords, DeleteRecordsReply
 
 _FLEXIBLE = 2
@@ -50,62 +49,58 @@ class Response(Body, frozen=True):
     topics: tuple[Results, ...]
 
 
-def handle(call: Call[Request]) -> None:
+async def handle(call: Call[Request]) -> Response:
     """Respond once the log starts have moved."""
     topics = call.request.topics
     if sum(len(topic.partitions) for topic in topics) > REQUEST_PARTITIONS_MAX:
-        _answer(call, {}, Code.POLICY_VIOLATION)
-    elif any(call.context.topic(topic.name) is None for topic in topics):
-        with_topics(call, lambda error: _ask(call, code_of(error) or Code.UNKNOWN_TOPIC_OR_PARTITION))
-    else:
-        _ask(call, Code.UNKNOWN_TOPIC_OR_PARTITION)
+        return _response(call.request, {}, Code.POLICY_VIOLATION)
+    unconfirmed = 0
+    if any(call.context.topic(topic.name) is None for topic in topics):
+        unconfirmed = await confirm_topics(call)
+    return _response(call.request, await _delete(call), code_of(unconfirmed) or Code.UNKNOWN_TOPIC_OR_PARTITION)
 
 
-def _ask(call: Call[Request], missing: Code) -> None:
+async def _delete(call: Call[Request]) -> dict[tuple[int, int], Result]:
+    """Return the results for the known topics, by their positions in the request."""
     places: dict[tuple[int, int], tuple[TopicId, int, int]] = {}
-    found: dict[tuple[int, int], Result] = {}
+    results: dict[tuple[int, int], Result] = {}
     for i, topic in enumerate(call.request.topics):
         refused = call.refusal(Operation.DELETE, Kind.TOPIC, topic.name)
         for j, place in enumerate(topic.partitions):
             if refused:
-                found[i, j] = Result(place.partition, _NO_OFFSET, refused)
+                results[i, j] = Result(place.partition, _NO_OFFSET, refused)
                 continue
             if call.context.topic(topic.name) is None:
                 continue
             known = call.context.topic_with(topic.name, place.partition)
             if place.offset < _NO_OFFSET:
-                found[i, j] = Result(place.partition, _NO_OFFSET, Code.OFFSET_OUT_OF_RANGE)
+                results[i, j] = Result(place.partition, _NO_OFFSET, Code.OFFSET_OUT_OF_RANGE)
             elif known is None:
-                found[i, j] = Result(place.partition, _NO_OFFSET, Code.UNKNOWN_TOPIC_OR_PARTITION)
+                results[i, j] = Result(place.partition, _NO_OFFSET, Code.UNKNOWN_TOPIC_OR_PARTITION)
             else:
                 places[i, j] = (known.topic, place.partition, place.offset)
     if not places:
-        _answer(call, found, missing)
-        return
-
-    def deleted(reply: Message, _payload: object) -> None:
-        failure = error_of(reply)
-        results: tuple[tuple[int, Offset], ...] = ()
-        if isinstance(reply, DeleteRecordsReply):
-            results = reply.partitions
-        elif failure is not None:
-            results = ((failure.kind.number, Offset(_NO_OFFSET)),) * len(places)
-        for (key, (_, partition, _)), (error, start) in zip(places.items(), results, strict=True):
-            found[key] = Result(partition, start, code_of(error))
-        _answer(call, found, missing)
-
-    call.ask(DeleteRecords(tuple(places.values()), timeout_of(call.request.timeout_ms)), deleted)
+        return results
+    reply = await call.reply_to(DeleteRecords(tuple(places.values()), timeout_of(call.request.timeout_ms)))
+    starts: tuple[tuple[int, Offset], ...] = ()
+    if isinstance(reply, DeleteRecordsReply):
+        starts = reply.partitions
+    elif (failure := error_of(reply)) is not None:
+        starts = ((failure.kind.number, Offset(_NO_OFFSET)),) * len(places)
+    for (key, (_, partition, _)), (error, start) in zip(places.items(), starts, strict=True):
+        results[key] = Result(partition, start, code_of(error))
+    return results
 
 
-def _answer(call: Call[Request], found: dict[tuple[int, int], Result], otherwise: Code) -> None:
-    results = []
-    for i, topic in enumerate(call.request.topics):
+def _response(request: Request, results: dict[tuple[int, int], Result], otherwise: Code) -> Response:
+    topics = []
+    for i, topic in enumerate(request.topics):
         entries = [
-            found.get((i, j)) or Result(place.partition, _NO_OFFSET, otherwise)
+            results.get((i, j)) or Result(place.partition, _NO_OFFSET, otherwise)
             for j, place in enumerate(topic.partitions)
         ]
-        results.append(Results(topic.name, tuple(entries)))
-    call.answer(Response(0, tuple(results)))
+        topics.append(Results(topic.name, tuple(entries)))
+    return Response(0, tuple(topics))
 
 
 API = Api(21, "DeleteRecords", (0, 2), _FLEXIBLE, bodies(Request, _FLEXIBLE), handle)

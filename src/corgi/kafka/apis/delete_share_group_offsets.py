@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 from corgi.auth.access import Kind, Operation
-from corgi.base.errors import CorgiError
 from corgi.base.ids import TopicId
+from corgi.broker.service.waits import failure_of
 from corgi.kafka.api import Api, Call, bodies
 from corgi.kafka.codec import Body, Int16, Int32, Uuid
 from corgi.kafka.errors import Code, share_group_code_of
-from corgi.kafka.results import ResultCollector, too_many
+from corgi.kafka.results import results_of, too_many
 
 
 class RequestTopic(Body, frozen=True):
@@ -34,45 +36,28 @@ class Response(Body, frozen=True):
     topics: tuple[Topic, ...] = ()
 
 
-def handle(call: Call[Request]) -> None:
+async def handle(call: Call[Request]) -> Response:
     """Respond once all deletions are in the log."""
     request = call.request
     refused = call.refusal(Operation.DELETE, Kind.GROUP, request.group)
     excess = too_many(len(request.topics))
     if refused or excess is not None:
-        call.answer(Response(0, refused or Code.POLICY_VIOLATION, None if excess is None else excess.message))
-        return
-    collector: ResultCollector[Topic] = ResultCollector(
-        len(request.topics), lambda topics: call.answer(Response(topics=tuple(topics)))
-    )
-    for at, asked in enumerate(request.topics):
-        _delete(call, at, asked.name, collector)
-    collector.started()
+        return Response(0, refused or Code.POLICY_VIOLATION, None if excess is None else excess.message)
+    names = [topic.name for topic in request.topics]
+    return Response(topics=await results_of(call, names, partial(_delete, call)))
 
 
-def _delete(call: Call[Request], at: int, name: str, collector: ResultCollector[Topic]) -> None:
+async def _delete(call: Call[Request], name: str) -> Topic:
     topic = call.context.topic(name)
-    no = call.refusal(Operation.READ, Kind.TOPIC, name)
-    if topic is None or no:
-        collector.set(at, Topic(name, error=no or Code.UNKNOWN_TOPIC_OR_PARTITION))
-        return
+    refused = call.refusal(Operation.READ, Kind.TOPIC, name)
+    if topic is None or refused:
+        return Topic(name, error=refused or Code.UNKNOWN_TOPIC_OR_PARTITION)
     number = TopicId(topic.topic)
-
-    def done(results: tuple[tuple[int, str], ...]) -> None:
-        error, text = max(results)
-        collector.set(at, Topic(name, call.context.uuid_of(number), share_group_code_of(error), text or None))
-
-    parts: ResultCollector[tuple[int, str]] = ResultCollector(topic.partitions, done)
-    for partition in range(topic.partitions):
-
-        def on_result(error: int, text: str, partition: int = partition) -> None:
-            parts.set(partition, (error, text))
-
-        try:
-            call.context.services.share_offsets.reset(call.request.group, number, partition, None, on_result)
-        except CorgiError as error:
-            on_result(error.kind.number, error.message)
-    parts.started()
+    reset = partial(call.context.services.share_offsets.reset, call.request.group, number)
+    failures = await results_of(call, range(topic.partitions), lambda partition: failure_of(reset(partition, None)))
+    for failure in filter(None, failures):
+        return Topic(name, call.context.uuid_of(number), share_group_code_of(failure.kind.number), failure.message)
+    return Topic(name, call.context.uuid_of(number), Code.NONE)
 
 
 API = Api(92, "DeleteShareGroupOffsets", (0, 0), 0, bodies(Request, 0), handle)

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Annotated
 
 from corgi.auth.access import Kind, Operation
-from corgi.base.ports import Message
 from corgi.kafka.api import Api, Call, bodies
 from corgi.kafka.codec import NO_UUID, Body, Int16, Int32, NullSince, Since, Until, Uuid
 from corgi.kafka.errors import Code, code_of
-from corgi.kafka.results import ResultCollector, failure_of, repeated, timeout_of, too_many, with_topics
+from corgi.kafka.results import confirm_topics, failure_of, repeated, results_of, timeout_of, too_many
 from corgi.wire.messages import DeleteTopic
 
 _FLEXIBLE = 4
@@ -38,53 +38,44 @@ class Response(Body, frozen=True):
     results: tuple[Result, ...]
 
 
-def handle(call: Call[Request]) -> None:
+async def handle(call: Call[Request]) -> Response:
     """Respond once the topics are deleted everywhere."""
     topics = call.request.topics or tuple([Wanted(name) for name in call.request.names])
+    if (excess := too_many(len(topics))) is not None:
+        results = [Result(topic.name, topic.topic_id, Code.POLICY_VIOLATION, excess.message) for topic in topics]
+        return Response(0, tuple(results))
+    unconfirmed = 0
     if any(topic.topic_id != NO_UUID and call.context.topic_of(topic.topic_id) is None for topic in topics):
-        with_topics(call, lambda error: _delete(call, topics, error))
-    else:
-        _delete(call, topics, 0)
-
-
-def _delete(call: Call[Request], topics: tuple[Wanted, ...], unconfirmed: int) -> None:
-    collector: ResultCollector[Result] = ResultCollector(len(topics), lambda results: call.answer(Response(0, results)))
-    excess = too_many(len(topics))
+        unconfirmed = await confirm_topics(call)
     twice = repeated([topic.name if topic.topic_id == NO_UUID else topic.topic_id for topic in topics])
-    for i, topic in enumerate(topics):
-        name, uuid = topic.name, topic.topic_id
-        if excess is not None:
-            collector.set(i, Result(name, uuid, Code.POLICY_VIOLATION, excess.message))
-        elif (name is None) == (uuid == NO_UUID) or (name or uuid) in twice:
-            collector.set(i, Result(name, uuid, Code.INVALID_REQUEST, "name each topic once, by name or by id"))
-        elif name is None:
-            found = call.context.topic_of(uuid)
-            if found is not None and call.refusal(Operation.DESCRIBE, Kind.TOPIC, found.name):
-                collector.set(i, Result(None, uuid, Code.TOPIC_AUTHORIZATION_FAILED, "you may not describe this topic"))
-            elif found is not None:
-                _ask(call, collector, i, found.name, uuid)
-            elif unconfirmed:
-                collector.set(i, Result(None, uuid, code_of(unconfirmed), "the topics could not be confirmed"))
-            else:
-                collector.set(i, Result(None, uuid, Code.UNKNOWN_TOPIC_ID, "no topic has this id"))
-        else:
-            known = call.context.topic(name)
-            _ask(call, collector, i, name, NO_UUID if known is None else call.context.uuid_of(known.topic))
-    collector.started()
+    return Response(0, await results_of(call, topics, partial(_find_and_delete, call, twice, unconfirmed)))
 
 
-def _ask(call: Call[Request], collector: ResultCollector[Result], i: int, name: str, uuid: bytes) -> None:
+async def _find_and_delete(call: Call[Request], twice: set[object], unconfirmed: int, wanted: Wanted) -> Result:
+    name = wanted.name
+    uuid = wanted.topic_id
+    if (name is None) == (uuid == NO_UUID) or (name or uuid) in twice:
+        return Result(name, uuid, Code.INVALID_REQUEST, "name each topic once, by name or by id")
+    if name is not None:
+        topic = call.context.topic(name)
+        return await _delete(call, name, NO_UUID if topic is None else call.context.uuid_of(topic.topic))
+    topic = call.context.topic_of(uuid)
+    if topic is None and unconfirmed:
+        return Result(None, uuid, code_of(unconfirmed), "the topics could not be confirmed")
+    if topic is None:
+        return Result(None, uuid, Code.UNKNOWN_TOPIC_ID, "no topic has this id")
+    if call.refusal(Operation.DESCRIBE, Kind.TOPIC, topic.name):
+        return Result(None, uuid, Code.TOPIC_AUTHORIZATION_FAILED, "you may not describe this topic")
+    return await _delete(call, topic.name, uuid)
+
+
+async def _delete(call: Call[Request], name: str, uuid: bytes) -> Result:
     refused = call.refusal(Operation.DELETE, Kind.TOPIC, name)
     if refused:
         seen = call.may(Operation.DESCRIBE, Kind.TOPIC, name)
-        collector.set(i, Result(name, uuid if seen else NO_UUID, refused, f"you may not delete the topic {name!r}"))
-        return
-
-    def deleted(reply: Message, _payload: object) -> None:
-        code, why = failure_of(reply)
-        collector.set(i, Result(name, uuid, code, why or None))
-
-    call.ask(DeleteTopic(name, timeout_of(call.request.timeout_ms)), deleted)
+        return Result(name, uuid if seen else NO_UUID, refused, f"you may not delete the topic {name!r}")
+    code, why = failure_of(await call.reply_to(DeleteTopic(name, timeout_of(call.request.timeout_ms))))
+    return Result(name, uuid, code, why or None)
 
 
 API = Api(20, "DeleteTopics", (1, 6), _FLEXIBLE, bodies(Request, _FLEXIBLE), handle)

@@ -16,7 +16,7 @@ from corgi.kafka.api import Api, Call, bodies
 from corgi.kafka.broker_config import broker_entries, cluster_entries
 from corgi.kafka.codec import Body, Int8, Int16, Int32, Repeated, Since
 from corgi.kafka.errors import Code, code_of
-from corgi.kafka.results import RESOURCES_MAX, too_many, with_topics
+from corgi.kafka.results import confirm_topics, too_many
 from corgi.kafka.topic_config import ConfigEntry, Source
 from corgi.kafka.topic_keys import Kind as ValueKind
 
@@ -66,33 +66,20 @@ class Response(Body, frozen=True):
     results: tuple[Result, ...]
 
 
-def handle(call: Call[Request]) -> None:
+async def handle(call: Call[Request]) -> Response:
     """Respond once the topics and groups are confirmed."""
-    names = [one.name for one in call.request.resources[:RESOURCES_MAX] if one.kind == GROUP]
-
-    def on_result(unconfirmed: int, stored: StoredSettings) -> None:
-        if unconfirmed or not any(one.kind == TOPIC or not one.name for one in call.request.resources):
-            _answer(call, unconfirmed, stored)
-        else:
-            with_topics(call, lambda error: _answer(call, error, stored))
-
-    call.context.services.group_configs.describe(call.session, names, on_result)
-
-
-def _answer(call: Call[Request], unconfirmed: int, stored: StoredSettings) -> None:
     resources = call.request.resources
-    excess = too_many(len(resources))
-    if excess is not None:
-        refused = [Result(Code.POLICY_VIOLATION, excess.message, one.kind, one.name) for one in resources]
-        call.answer(Response(0, tuple(refused)))
-        return
+    if (excess := too_many(len(resources))) is not None:
+        refused = [Result(Code.POLICY_VIOLATION, excess.message, wanted.kind, wanted.name) for wanted in resources]
+        return Response(0, tuple(refused))
+    names = [wanted.name for wanted in resources if wanted.kind == GROUP]
+    unconfirmed, stored = await call.context.services.group_configs.describe(call.session, names)
+    if not unconfirmed and any(wanted.kind == TOPIC or not wanted.name for wanted in resources):
+        unconfirmed = await confirm_topics(call)
     results: list[Result] = []
     alike: _Alike = {}
-    call.in_steps(
-        resources,
-        lambda one: results.append(_result(call, one, unconfirmed, alike, stored)),
-        lambda: call.answer(Response(0, tuple(results))),
-    )
+    await call.for_each(resources, lambda wanted: results.append(_result(call, wanted, unconfirmed, alike, stored)))
+    return Response(0, tuple(results))
 
 
 _Alike = dict[tuple[frozenset[tuple[str, str]], tuple[str, ...] | None], tuple[Config, ...]]

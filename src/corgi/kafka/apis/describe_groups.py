@@ -6,7 +6,7 @@ is reported with the protocol "corgi", and its assignments are encoded like thos
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from functools import partial
 from typing import Annotated
 
 import msgspec
@@ -15,12 +15,12 @@ from corgi.auth.access import Kind, Operation
 from corgi.base.errors import CorgiError
 from corgi.broker.consumers.group import ConsumerGroup
 from corgi.broker.consumers.protocol import TYPE, encode_assignment, encode_subscription
-from corgi.broker.consumers.queries import GroupProgress
-from corgi.broker.consumers.terms import CoordinatedGroup, Term
+from corgi.broker.consumers.terms import CoordinatedGroup
 from corgi.kafka.acls import NOT_ASKED
 from corgi.kafka.api import Api, Call, bodies
 from corgi.kafka.codec import Body, Int16, Int32, Since
 from corgi.kafka.errors import Code, group_code_of
+from corgi.kafka.results import results_of
 
 GROUPS_MAX = 10_000
 _FLEXIBLE = 5
@@ -57,59 +57,38 @@ class Response(Body, frozen=True):
     groups: tuple[Group, ...] = ()
 
 
-def handle(call: Call[Request]) -> None:
+async def handle(call: Call[Request]) -> Response:
     """Respond once all groups are described."""
     names = call.request.groups
     if len(names) > GROUPS_MAX:
-        call.close(CorgiError("invalid-argument", f"a request names at most {GROUPS_MAX} groups"))
-        return
-    results: dict[int, Group] = {}
-
-    def known(place: int, group: Group) -> None:
+        raise CorgiError("invalid-argument", f"a request names at most {GROUPS_MAX} groups")
+    groups = list(await results_of(call, names, partial(_describe, call), partial(_failed, call)))
+    for i, group in enumerate(groups):
         if call.request.operations and group.error != Code.GROUP_AUTHORIZATION_FAILED:
-            group = msgspec.structs.replace(group, operations=call.operations(Kind.GROUP, group.group))
-        results[place] = group
-        if len(results) == len(names):
-            call.answer(Response(0, tuple([results[i] for i in range(len(names))])))
-
-    if not names:
-        call.answer(Response())
-    for place, name in enumerate(names):
-        _describe(call, name, lambda group, place=place: known(place, group))  # type: ignore[misc]
+            groups[i] = msgspec.structs.replace(group, operations=call.operations(Kind.GROUP, group.group))
+    return Response(0, tuple(groups))
 
 
-def _describe(call: Call[Request], name: str, done: Callable[[Group], None]) -> None:
+async def _describe(call: Call[Request], name: str) -> Group:
     services = call.context.services
     refused = call.refusal(Operation.DESCRIBE, Kind.GROUP, name)
     if refused:
-        done(Group(refused, None, name))
-        return
+        return Group(refused, None, name)
+    term = await services.terms.attend(name, call.session)
+    coordinated = services.classic.find(term, name)
+    if coordinated is not None:
+        return _classic(coordinated)
+    native = services.coordinator.find(name)
+    if native is None:
+        native = services.coordinator.group(name, await services.coordinator.query_progress(None, name))
+    return _native(call, native)
 
-    def go(term: Term) -> None:
-        coordinated = services.classic.find(term, name)
-        if coordinated is not None:
-            done(_classic(coordinated))
-            return
-        native = services.coordinator.find(name)
-        if native is not None:
-            done(_native(call, native))
-        else:
-            services.coordinator.query_progress(None, name, on_result, refuse)
 
-    def on_result(places: GroupProgress) -> None:
-        done(_native(call, services.coordinator.group(name, places)))
-
-    def refuse(error: CorgiError) -> None:
-        if error.code == "unknown-group":
-            missing = call.version >= _MISSING_SINCE
-            done(Group(Code.GROUP_ID_NOT_FOUND if missing else Code.NONE, error.message, name, "Dead"))
-        else:
-            failed(error.kind.number)
-
-    def failed(error: int) -> None:
-        done(Group(group_code_of(error), None, name))
-
-    services.classic.at(call.session, name, go, failed)
+def _failed(call: Call[Request], name: str, error: CorgiError) -> Group:
+    if error.code != "unknown-group":
+        return Group(group_code_of(error.kind.number), None, name)
+    code = Code.GROUP_ID_NOT_FOUND if call.version >= _MISSING_SINCE else Code.NONE
+    return Group(code, error.message, name, "Dead")
 
 
 def _classic(coordinated: CoordinatedGroup) -> Group:

@@ -55,31 +55,29 @@ class Response(Body, frozen=True):
     folders: tuple[Folder, ...] = ()
 
 
-def handle(call: Call[Request]) -> None:
+async def handle(call: Call[Request]) -> Response:
     """Respond once every partition has been measured."""
-    context, wanted = call.context, call.request.topics
+    context = call.context
+    wanted = call.request.topics
     refused = call.refusal(Operation.DESCRIBE, Kind.CLUSTER, CLUSTER_NAME)
     if refused:
-        call.answer(Response(0, refused))
-        return
+        return Response(0, refused)
     found: list[tuple[TopicState, range | tuple[int, ...]]]
     if wanted is None:
         found = [(topic, range(topic.partitions)) for topic in context.services.router.topics.by_name.values()]
     else:
         if sum(len(topic.partitions) for topic in wanted) > PARTITIONS_MAX:
-            call.answer(Response(0, Code.POLICY_VIOLATION))
-            return
+            return Response(0, Code.POLICY_VIOLATION)
         found = [(topic, one.partitions) for one in wanted if (topic := context.topic(one.name)) is not None]
     results: list[Topic] = []
 
-    def add(one: tuple[TopicState, range | tuple[int, ...]]) -> int:
-        results.append(_describe(call, *one))
-        return len(one[1])
+    def add(entry: tuple[TopicState, range | tuple[int, ...]]) -> int:
+        topic, partitions = entry
+        results.append(_describe(call, topic, partitions))
+        return len(partitions)
 
-    def end() -> None:
-        call.answer(Response(0, Code.NONE, (Folder(Code.NONE, f"corgi-{context.node.options.node}", tuple(results)),)))
-
-    call.in_steps(found, add, end)
+    await call.for_each(found, add)
+    return Response(0, Code.NONE, (Folder(Code.NONE, f"corgi-{context.node.options.node}", tuple(results)),))
 
 
 def _describe(call: Call[Request], topic: TopicState, partitions: range | tuple[int, ...]) -> Topic:

@@ -55,27 +55,23 @@ class Response(Body, frozen=True):
     topics: tuple[Answers, ...]
 
 
-def handle(call: Call[Request]) -> None:
+async def handle(call: Call[Request]) -> Response:
     """Respond after a barrier in the Paxos groups of the partitions."""
     topics = call.request.topics
     if sum(len(topic.partitions) for topic in topics) > PARTITIONS_MAX:
-        call.close(CorgiError("invalid-argument", f"a request names at most {PARTITIONS_MAX} partitions"))
-        return
+        raise CorgiError("invalid-argument", f"a request names at most {PARTITIONS_MAX} partitions")
     places = call.context.services.router
     groups: dict[GroupId, None] = {}
     for _, partition, topic in known(call.context, topics):
         if topic is not None:
             groups[places.topics.by_id[topic].group_of(partition)] = None
-
-    def confirmed(errors: dict[GroupId, int]) -> None:
-        left = [PRODUCERS_MAX]
-        answers = [
-            Answers(topic.name, tuple([_describe(call, one, errors, left) for one in known(call.context, (topic,))]))
-            for topic in topics
-        ]
-        call.answer(Response(0, tuple(answers)))
-
-    call.context.services.barriers.confirm(call.session, groups, CONFIRM_S, confirmed)
+    errors = await call.context.services.barriers.passed(call.session, groups, CONFIRM_S)
+    left = [PRODUCERS_MAX]
+    answers = [
+        Answers(topic.name, tuple([_describe(call, place, errors, left) for place in known(call.context, (topic,))]))
+        for topic in topics
+    ]
+    return Response(0, tuple(answers))
 
 
 def _describe(

@@ -48,7 +48,7 @@ class Response(Body, frozen=True):
     coordinators: Annotated[tuple[Coordinator, ...], Since(4)] = ()
 
 
-def handle(call: Call[Request]) -> None:
+async def handle(call: Call[Request]) -> Response:
     """Respond with the known leaders, once they are confirmed to be alive.
 
     Responses are sent in order, so an earlier long poll on the connection is completed at once. Otherwise:
@@ -59,19 +59,15 @@ def handle(call: Call[Request]) -> None:
     4. The client considers the new coordinator dead and asks again after its next poll, in an endless loop.
     """
     call.context.services.fetches.answer_now(call.session)
-    call.when_leaders_alive(lambda: _respond(call))
-
-
-def _respond(call: Call[Request]) -> None:
+    await call.check_leaders()
     if call.version >= 4:
         results = []
         for key in call.request.keys:
             error, (node, (host, port)) = _find(call, key)
             results.append(Coordinator(key, node, host, port, error))
-        call.answer(Response(coordinators=tuple(results)))
-        return
+        return Response(coordinators=tuple(results))
     error, (node, (host, port)) = _find(call, call.request.key)
-    call.answer(Response(0, error, None, node, host, port))
+    return Response(0, error, None, node, host, port)
 
 
 def _find(call: Call[Request], key: str) -> tuple[Code, tuple[NodeId, Address]]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Annotated
 
 from corgi.auth.access import Kind, Operation
+from corgi.broker.service.waits import result_or
 from corgi.kafka.api import Api, Call, bodies
 from corgi.kafka.codec import Body, Int16, Int32, Since
 from corgi.kafka.errors import group_code_of
@@ -24,19 +25,15 @@ class Response(Body, frozen=True):
     error: Int16 = 0
 
 
-def handle(call: Call[Request]) -> None:
+async def handle(call: Call[Request]) -> Response:
     """Respond at once, unless the coordinator's term is still starting."""
     request = call.request
     refused = call.refusal(Operation.READ, Kind.GROUP, request.group)
     if refused:
-        call.answer(Response(0, refused))
-        return
-
-    def on_result(error: int) -> None:
-        call.answer(Response(0, group_code_of(error)))
-
+        return Response(0, refused)
     who = (request.member, request.instance or "")
-    call.context.services.classic.heartbeat(call.session, request.group, who, request.generation, on_result)
+    answered = call.context.services.classic.heartbeat(call.session, request.group, who, request.generation)
+    return Response(0, group_code_of(await result_or(answered, lambda error: error.kind.number)))
 
 
 API = Api(12, "Heartbeat", (0, 4), _FLEXIBLE, bodies(Request, _FLEXIBLE), handle)

@@ -37,7 +37,7 @@ class Request(Body, frozen=True):
     validate_only: bool
 
 
-def handle(call: Call[Request]) -> None:
+async def handle(call: Call[Request]) -> Response:
     """Respond once the changes are in effect everywhere."""
     resources = call.request.resources
 
@@ -55,8 +55,8 @@ def handle(call: Call[Request]) -> None:
                 raise CorgiError("invalid-argument", f"{config.name} is not a list")
         return {config.name: None if config.operation == DELETE else config.value for config in resources[i].configs}
 
-    named = [(one.kind, one.name) for one in resources]
-    change(call, named, settings, values, validate_only=call.request.validate_only)
+    named = [(resource.kind, resource.name) for resource in resources]
+    return await change(call, named, settings, values, validate_only=call.request.validate_only)
 
 
 def _value(config: Config, topic: Topic) -> str | None:

@@ -11,6 +11,7 @@ from typing import Annotated
 
 from corgi.auth.access import Kind, Operation
 from corgi.broker.consumers.classic.member import Join, Joined
+from corgi.broker.service.waits import result_or
 from corgi.kafka.api import Api, Call, bodies
 from corgi.kafka.codec import Body, Int16, Int32, NullSince, Since
 from corgi.kafka.errors import group_code_of
@@ -53,32 +54,27 @@ class Response(Body, frozen=True):
     members: tuple[Member, ...] = ()
 
 
-def handle(call: Call[Request]) -> None:
+async def handle(call: Call[Request]) -> Response:
     """Respond when the rebalance completes."""
-    said = call.request
-    refused = call.refusal(Operation.READ, Kind.GROUP, said.group)
+    request = call.request
+    refused = call.refusal(Operation.READ, Kind.GROUP, request.group)
     if refused:
-        call.answer(Response(0, refused, member=said.member))
-        return
-
-    def joined(result: Joined) -> None:
-        null = None if call.version >= 7 else ""
-        members = tuple([Member(name, instance or None, metadata) for name, instance, metadata in result.members])
-        call.answer(
-            Response(
-                0, group_code_of(result.error), result.generation, result.protocol_type or None,
-                result.protocol or null, result.leader, result.skip_assignment, result.member, members,
-            )
-        )  # fmt: skip
-
-    rebalance_ms = said.session_ms if said.rebalance_ms < 0 else said.rebalance_ms
-    request = Join(
-        said.member, said.instance or "", call.client_id, call.host,
-        said.session_ms, rebalance_ms, said.protocol_type,
-        tuple([(protocol.name, protocol.metadata) for protocol in said.protocols]),
+        return Response(0, refused, member=request.member)
+    rebalance_ms = request.session_ms if request.rebalance_ms < 0 else request.rebalance_ms
+    join = Join(
+        request.member, request.instance or "", call.client_id, call.host,
+        request.session_ms, rebalance_ms, request.protocol_type,
+        tuple([(protocol.name, protocol.metadata) for protocol in request.protocols]),
         takes_ids=call.version >= _IDS_SINCE, skips=call.version >= _SKIPS_SINCE,
     )  # fmt: skip
-    call.context.services.classic.join(call.session, said.group, request, joined)
+    joining = call.context.services.classic.join(call.session, request.group, join)
+    result = await result_or(joining, lambda error: Joined(error.kind.number, join.member))
+    null = None if call.version >= 7 else ""
+    members = tuple([Member(name, instance or None, metadata) for name, instance, metadata in result.members])
+    return Response(
+        0, group_code_of(result.error), result.generation, result.protocol_type or None,
+        result.protocol or null, result.leader, result.skip_assignment, result.member, members,
+    )  # fmt: skip
 
 
 API = Api(11, "JoinGroup", (0, 9), _FLEXIBLE, bodies(Request, _FLEXIBLE), handle)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Annotated
 
 from corgi.auth.access import Kind, Operation
+from corgi.broker.service.waits import result_or
 from corgi.kafka.api import Api, Call, bodies
 from corgi.kafka.codec import Body, Int16, Int32, Since, Until
 from corgi.kafka.errors import Code, group_code_of
@@ -37,26 +38,27 @@ class Response(Body, frozen=True):
     members: Annotated[tuple[Left, ...], Since(3)] = ()
 
 
-def handle(call: Call[Request]) -> None:
+async def handle(call: Call[Request]) -> Response:
     """Respond at once. The other members learn of the change through their heartbeats."""
     request = call.request
     refused = call.refusal(Operation.READ, Kind.GROUP, request.group)
     if refused:
-        call.answer(Response(0, refused))
-        return
+        return Response(0, refused)
+    return await result_or(_leave(call), lambda error: Response(0, group_code_of(error.kind.number)))
+
+
+async def _leave(call: Call[Request]) -> Response:
+    request = call.request
     leaving = request.members if call.version >= _BATCH_SINCE else (Leaving(request.member),)
-
-    def left(error: int, errors: list[int]) -> None:
-        if error or call.version < _BATCH_SINCE:
-            call.answer(Response(0, group_code_of(error or next(iter(errors), 0))))
-            return
-        results = [
-            Left(one.member, one.instance, group_code_of(number)) for one, number in zip(leaving, errors, strict=True)
-        ]
-        call.answer(Response(0, Code.NONE, tuple(results)))
-
-    who = [(one.member, one.instance or "") for one in leaving]
-    call.context.services.classic.leave(call.session, request.group, who, left)
+    identities = [(member.member, member.instance or "") for member in leaving]
+    errors = await call.context.services.classic.leave(call.session, request.group, identities)
+    if call.version < _BATCH_SINCE:
+        return Response(0, group_code_of(errors[0]))
+    results = [
+        Left(member.member, member.instance, group_code_of(error))
+        for member, error in zip(leaving, errors, strict=True)
+    ]
+    return Response(0, Code.NONE, tuple(results))
 
 
 API = Api(13, "LeaveGroup", (0, 5), _FLEXIBLE, bodies(Request, _FLEXIBLE), handle)

@@ -8,11 +8,12 @@ There is no tiered storage: -4 (earliest local) is the start, and -5 (latest tie
 
 from __future__ import annotations
 
-from typing import Annotated
+from typing import Annotated, NamedTuple
 
 from corgi.auth.access import Kind, Operation
 from corgi.base.errors import OK, CorgiError
 from corgi.base.ids import GroupId, Offset
+from corgi.broker.service.futures import Future
 from corgi.broker.topics import time_lookups
 from corgi.broker.topics.time_lookups import Found
 from corgi.delivery.committed import readable_end
@@ -66,27 +67,31 @@ class Response(Body, frozen=True):
     topics: tuple[Answers, ...] = ()
 
 
-def handle(call: Call[Request]) -> None:
+async def handle(call: Call[Request]) -> Response:
     """Respond once the ends are confirmed, and the batches for timestamp lookups are read."""
     topics = call.request.topics
     if sum(len(topic.partitions) for topic in topics) > PARTITIONS_MAX:
-        call.close(CorgiError("invalid-argument", f"a request names at most {PARTITIONS_MAX} partitions"))
-        return
+        raise CorgiError("invalid-argument", f"a request names at most {PARTITIONS_MAX} partitions")
     groups: dict[GroupId, None] = {}
     for topic in topics:
         for place in topic.partitions:
             found = call.context.topic_with(topic.name, place.partition)
             if found is not None and place.timestamp not in _BY_THE_LOG:
                 groups[found.group_of(place.partition)] = None
+    errors = await call.context.services.barriers.passed(call.session, groups, CONFIRM_S)
+    return await _Query(call, errors).run()
 
-    def confirmed(errors: dict[GroupId, int]) -> None:
-        _Query(call, errors).begin()
 
-    call.context.services.barriers.confirm(call.session, groups, CONFIRM_S, confirmed)
+class _Search(NamedTuple):
+    """A lookup by timestamp that is in progress."""
+
+    partition: int
+    log: PartitionLog
+    result: Future[Found]
 
 
 class _Query:
-    """A request after its barrier. It may still have to read batches."""
+    """A request after its barrier. It may still have to read batches. Keys are positions in the request."""
 
     def __init__(self, call: Call[Request], errors: dict[GroupId, int]) -> None:
         self._call = call
@@ -96,16 +101,23 @@ class _Query:
             for i, topic in enumerate(call.request.topics)
             for j, place in enumerate(topic.partitions)
         }
-        self._waiting = 1
+        self._searches: dict[tuple[int, int], _Search] = {}
         self._deadline = call.context.node.clock.now() + SEARCH_S
 
-    def begin(self) -> None:
+    async def run(self) -> Response:
+        call = self._call
+        topics = call.request.topics
         places = [
-            ((i, j), topic.name, place)
-            for i, topic in enumerate(self._call.request.topics)
-            for j, place in enumerate(topic.partitions)
+            ((i, j), topic.name, place) for i, topic in enumerate(topics) for j, place in enumerate(topic.partitions)
         ]
-        self._call.in_steps(places, lambda one: self._resolve(*one), self._done)
+        await call.for_each(places, lambda place: self._resolve(*place))
+        with call.context.node.driver.while_connected(call.session):
+            for key, search in self._searches.items():
+                self._answers[key] = self._answer_of(search, await search.result)
+        results = []
+        for i, topic in enumerate(topics):
+            results.append(Answers(topic.name, tuple([self._answers[i, j] for j in range(len(topic.partitions))])))
+        return Response(0, tuple(results))
 
     def _resolve(self, key: tuple[int, int], name: str, place: RequestPartition) -> None:
         context = self._call.context
@@ -144,27 +156,17 @@ class _Query:
         """Look up an offset by timestamp, or find the newest record."""
         if place.timestamp < NEWEST:
             return
-
-        def found(result: Found) -> None:
-            if result.error:
-                self._answers[key] = Answer(place.partition, reading_code_of(result.error))
-            elif result.time_ms >= 0 and result.offset < self._end(log):
-                epoch = log.epoch_at(result.offset)
-                self._answers[key] = Answer(place.partition, OK, result.time_ms, result.offset, epoch)
-            self._done()
-
-        self._waiting += 1
+        search = self._searches[key] = _Search(place.partition, log, Future())
         time_ms = time_lookups.NEWEST if place.timestamp == NEWEST else place.timestamp
-        self._call.context.services.time_lookups.find(self._call.session, group, log, time_ms, self._deadline, found)
+        lookups = self._call.context.services.time_lookups
+        lookups.find(self._call.session, group, log, time_ms, self._deadline, search.result.resolve)
 
-    def _done(self) -> None:
-        self._waiting -= 1
-        if self._waiting or self._call.session.closed:
-            return
-        results = []
-        for i, topic in enumerate(self._call.request.topics):
-            results.append(Answers(topic.name, tuple([self._answers[i, j] for j in range(len(topic.partitions))])))
-        self._call.answer(Response(0, tuple(results)))
+    def _answer_of(self, search: _Search, result: Found) -> Answer:
+        if result.error:
+            return Answer(search.partition, reading_code_of(result.error))
+        if result.time_ms >= 0 and result.offset < self._end(search.log):
+            return Answer(search.partition, OK, result.time_ms, result.offset, search.log.epoch_at(result.offset))
+        return Answer(search.partition, Code.NONE)
 
 
 def _epoch(log: PartitionLog, offset: int) -> int:

@@ -18,8 +18,7 @@ import msgspec
 
 from corgi.auth.access import CLUSTER_NAME, Kind, Operation
 from corgi.base.errors import INVALID_TOPIC_NAME, OK, TOPIC_EXISTS, UNKNOWN_TOPIC, CorgiError
-from corgi.base.ids import CHECKPOINTS, RESERVED_NAMES, SYSTEM_TOPIC_NAMES, GroupId
-from corgi.base.ports import Message
+from corgi.base.ids import CHECKPOINTS, RESERVED_NAMES, SYSTEM_TOPIC_NAMES
 from corgi.base.topic_names import check_topic_name
 from corgi.broker.service.host import awaits_topics
 from corgi.kafka.acls import NOT_ASKED
@@ -28,6 +27,7 @@ from corgi.kafka.codec import NO_UUID, Body, NullSince, Since, Until, Uuid, read
 from corgi.kafka.context import KafkaContext
 from corgi.kafka.errors import Code, code_of
 from corgi.kafka.primitives import Reader, put_count, put_text
+from corgi.kafka.results import confirm_topics, results_of
 from corgi.state.topics import Topic
 from corgi.wire.messages import CreateTopic, TopicInfo, TopicReply
 
@@ -38,7 +38,6 @@ PARTITIONS_PER_TOPIC = 16  # this many partitions cost as much as one more topic
 OFFSETS = "__consumer_offsets"  # Kafka's name for the topic of committed offsets
 _CHECKPOINTS = SYSTEM_TOPIC_NAMES[CHECKPOINTS]
 _FLEXIBLE = 9
-_META = GroupId(0)
 _INT16, _INT32 = struct.Struct(">h"), struct.Struct(">i")
 _PARTITION = struct.Struct(">hi")
 
@@ -63,23 +62,16 @@ def stamp_of(context: KafkaContext) -> tuple[int, object]:
     return context.services.router.topics.end, (alive, context.just_died(), leads, addresses)
 
 
-def handle(call: Call[memoryview]) -> None:
+async def handle(call: Call[memoryview]) -> bytes:
     """Name only leaders confirmed to be alive: the client may have noticed a failure before this node did."""
-    call.when_leaders_alive(lambda: _respond(call))
-
-
-def _respond(call: Call[memoryview]) -> None:
-    """Respond from the cache, or build the response."""
-    key = _key(call)
-    found = call.context.metadata.get(stamp_of(call.context), key)
-    if found is not None:
-        call.answer_bytes((found,), len(found))
-        return
+    await call.check_leaders()
+    cached = call.context.metadata.get(stamp_of(call.context), _key(call))
+    if cached is not None:
+        return cached
     request = read_body(Request, call.version, Reader(call.request), flexible=call.version >= _FLEXIBLE)
     if request.topics is not None and len(request.topics) > TOPICS_MAX:
-        call.close(CorgiError("invalid-argument", f"a request names at most {TOPICS_MAX} topics"))
-        return
-    _Query(call, request).begin()
+        raise CorgiError("invalid-argument", f"a request names at most {TOPICS_MAX} topics")
+    return await _Query(call, request).run()
 
 
 def _key(call: Call[memoryview]) -> tuple[str, str, int, bytes]:
@@ -96,26 +88,17 @@ class _Query:
         self._call = call
         self._context = call.context
         self._request = request
-        self._creating = 0
         self._uncreated: set[str] = set()  # the client may not create these
 
-    def begin(self) -> None:
-        known = not self._missing() and all(self._context.topic_of(one.topic_id) for one in self._by_id())
-        if known and not awaits_topics(self._context.node):
-            self._answer()
-            return
-        # The topic may just have been created through another node.
-        self._context.services.barriers.confirm(self._call.session, (_META,), CONFIRM_S, self._confirmed)
-
-    def _confirmed(self, errors: dict[GroupId, int]) -> None:
-        missing = self._missing()
-        if errors:
-            self._answer(errors[_META])
-        elif missing and self._request.create and self._context.options.create_topics:
-            self._uncreated = {name for name in missing if not self._may_create(name)}
-            self._create([name for name in missing if name not in self._uncreated])
-        else:
-            self._answer()
+    async def run(self) -> bytes:
+        context = self._context
+        known = not self._missing() and all(context.topic_of(wanted.topic_id) for wanted in self._by_id())
+        error = OK
+        if not known or awaits_topics(context.node):  # the topic may just have been created through another node
+            error = await confirm_topics(self._call, CONFIRM_S)
+            if not error and self._request.create and context.options.create_topics:
+                error = await self._create_missing()
+        return await self._response(error)
 
     def _by_id(self) -> list[Wanted]:
         return [wanted for wanted in self._request.topics or () if wanted.name is None]
@@ -136,39 +119,37 @@ class _Query:
             for kind, named in ((Kind.CLUSTER, CLUSTER_NAME), (Kind.TOPIC, name))
         )
 
-    def _create(self, names: list[str]) -> None:
-        self._creating = len(names)
-        if not names:
-            self._answer()
+    async def _create_missing(self) -> int:
+        """Create the missing topics that the client may create. Return the first error number, or 0."""
+        missing = self._missing()
+        self._uncreated = {name for name in missing if not self._may_create(name)}
+        errors = await results_of(self._call, [name for name in missing if name not in self._uncreated], self._create)
+        return next(filter(None, errors), OK)
+
+    async def _create(self, name: str) -> int:
         partitions = self._context.options.partitions
-        for name in names:
-            self._call.ask(CreateTopic(name, partitions, timeout_ms=CREATE_TIMEOUT_MS), self._created)
+        reply = await self._call.reply_to(CreateTopic(name, partitions, timeout_ms=CREATE_TIMEOUT_MS))
+        if isinstance(reply, TopicReply) and reply.error != TOPIC_EXISTS:
+            return reply.error
+        return OK
 
-    def _created(self, reply: Message, _payload: object) -> None:
-        error = reply.error if isinstance(reply, TopicReply) and reply.error not in (OK, TOPIC_EXISTS) else OK
-        self._creating -= 1
-        if not self._creating:
-            self._answer(error)
-
-    def _answer(self, error: int = OK) -> None:
+    async def _response(self, error: int) -> bytes:
         """Build the response. ``error`` says why the existence of unknown topics could not be confirmed."""
-        call, context, wanted = self._call, self._context, self._request.topics
+        call = self._call
+        context = self._context
+        topics = self._request.topics
         stamp = stamp_of(context)
         answer = _Answer(context, call.version, stamp[1])
-
-        def end() -> None:
-            operations = call.cluster_operations() if self._request.cluster_operations else NOT_ASKED
-            body = answer.encoded(call.session.listener, operations)
-            if answer.lasting:
-                key = _key(call)
-                context.metadata.put(stamp, key, body, len(key[3]))
-            call.answer_bytes((body,), len(body))
-
-        if wanted is None or (not wanted and call.version == 0):
+        if topics is None or (not topics and call.version == 0):
             known = context.services.router.topics.by_name
-            call.in_steps(list(known), lambda name: self._add_known(answer, known.get(name)), end)
+            await call.for_each(list(known), lambda name: self._add_known(answer, known.get(name)))
         else:
-            call.in_steps(wanted, lambda one: self._add(answer, one, error), end)
+            await call.for_each(topics, lambda wanted: self._add(answer, wanted, error))
+        operations = call.cluster_operations() if self._request.cluster_operations else NOT_ASKED
+        body = answer.encoded(call.session.listener, operations)
+        if answer.lasting:
+            context.metadata.put(stamp, _key(call), body, len(call.request))
+        return body
 
     def _add_known(self, answer: _Answer, topic: Topic | None) -> int:
         """Add a topic to a response for all topics, unless it was just deleted or the client may not describe it."""

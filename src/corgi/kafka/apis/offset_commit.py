@@ -8,14 +8,15 @@ until the group or the topic is deleted.
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from functools import partial
 from typing import Annotated, Protocol
 
 from corgi.auth.access import Kind, Operation
 from corgi.base.errors import CorgiError
 from corgi.base.ids import TopicId
 from corgi.broker.consumers.classic.commits import Committer, Entry
+from corgi.broker.service.futures import Future
 from corgi.broker.service.steps import in_parts
+from corgi.broker.service.waits import stepwise
 from corgi.kafka.api import Api, Call, bodies
 from corgi.kafka.codec import Body, Int16, Int32, Int64, Since, Until
 from corgi.kafka.errors import Code, group_code_of
@@ -88,13 +89,12 @@ def results_in_order(topics: Iterable[RequestTopic], codes: Mapping[tuple[str, i
     )
 
 
-def handle(call: Call[Request]) -> None:
+async def handle(call: Call[Request]) -> Response:
     """Respond once the offsets are applied."""
     request = call.request
     places = [(topic.name, place) for topic in request.topics for place in topic.partitions]
     if len(places) > PARTITIONS_MAX:
-        call.close(CorgiError("invalid-argument", f"a request names at most {PARTITIONS_MAX} partitions"))
-        return
+        raise CorgiError("invalid-argument", f"a request names at most {PARTITIONS_MAX} partitions")
     no_group = call.refusal(Operation.READ, Kind.GROUP, request.group)
     codes: dict[tuple[str, int], int] = {}
     entries: list[Entry] = []
@@ -111,24 +111,20 @@ def handle(call: Call[Request]) -> None:
         )
 
     if no_group:
-        call.answer(Response(0, results_in_order(request.topics, codes)))
-        return
+        return Response(0, results_in_order(request.topics, codes))
     who = Committer(request.group, request.member, request.instance or "", request.generation)
-    left = len(entries)
+    node = call.context.node
+    commits: list[Future[list[int]]] = []
 
-    def done(first: int, errors: list[int]) -> None:
-        nonlocal left
-        for at, error in zip(asked[first : first + len(errors)], errors, strict=True):
-            codes[at] = group_code_of(error)
-        left -= len(errors)
-        if not left:
-            call.answer(Response(0, results_in_order(request.topics, codes)))
+    def start_commit(_first: int, part: Sequence[Entry]) -> None:
+        commits.append(node.driver.start(node.services.classic_commits.commit(call.session, who, part, PATIENCE_S)))
 
-    def commit(first: int, some: Sequence[Entry]) -> None:
-        services.classic_commits.commit(call.session, who, some, PATIENCE_S, partial(done, first))
-
-    services = call.context.services
-    call.context.node.steps.run_serially(call.session, in_parts(entries, commit))
+    await stepwise(node, in_parts(entries, start_commit), in_order_for=call.session)
+    errors: list[int] = []
+    for commit in commits:
+        errors += await commit
+    codes.update(zip(asked, map(group_code_of, errors), strict=True))
+    return Response(0, results_in_order(request.topics, codes))
 
 
 API = Api(8, "OffsetCommit", (2, 9), _FLEXIBLE, bodies(Request, _FLEXIBLE), handle)

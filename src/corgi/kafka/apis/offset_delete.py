@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from corgi.auth.access import Kind, Operation
-from corgi.base.errors import BY_CODE, OK, CorgiError
+from corgi.base.errors import BY_CODE, CorgiError
 from corgi.broker.consumers.classic.commits import Committer
 from corgi.kafka.api import NEVER, Api, Call, bodies
 from corgi.kafka.codec import Body, Int16, Int32
@@ -45,16 +45,14 @@ class Response(Body, frozen=True):
     topics: tuple[DeletedTopic, ...] = ()
 
 
-def handle(call: Call[Request]) -> None:
+async def handle(call: Call[Request]) -> Response:
     """Respond once the offsets are deleted."""
     request = call.request
     if sum(len(topic.partitions) for topic in request.topics) > PARTITIONS_MAX:
-        call.close(CorgiError("invalid-argument", f"a request names at most {PARTITIONS_MAX} partitions"))
-        return
+        raise CorgiError("invalid-argument", f"a request names at most {PARTITIONS_MAX} partitions")
     refused = call.refusal(Operation.DELETE, Kind.GROUP, request.group)
     if refused:
-        call.answer(Response(refused))
-        return
+        return Response(refused)
     units = {}
     codes: dict[tuple[str, int], Code] = {}
     for topic in request.topics:
@@ -65,21 +63,17 @@ def handle(call: Call[Request]) -> None:
                 codes[topic.name, place.partition] = refused or Code.UNKNOWN_TOPIC_OR_PARTITION
             else:
                 units[topic.name, place.partition] = (found.topic, place.partition, 0)
-
-    def done(errors: list[int]) -> None:
-        codes.update({at: _code(error) for at, error in zip(units, errors, strict=True)})
-        whole = next((error for error in errors if group_code_of(error) in _OF_THE_GROUP), OK)
-        topics = [
-            DeletedTopic(
-                topic.name,
-                tuple([Deleted(one.partition, codes[topic.name, one.partition]) for one in topic.partitions]),
-            )
-            for topic in request.topics
-        ]
-        call.answer(Response(group_code_of(whole), 0, () if whole else tuple(topics)))
-
     who = Committer(request.group, "", "", -1)
-    call.context.services.classic_commits.forget(call.session, who, list(units.values()), PATIENCE_S, done)
+    errors = await call.context.services.classic_commits.forget(call.session, who, list(units.values()), PATIENCE_S)
+    for error in errors:
+        if group_code_of(error) in _OF_THE_GROUP:
+            return Response(group_code_of(error), 0, ())
+    codes.update(zip(units, map(_code, errors), strict=True))
+    topics = []
+    for topic in request.topics:
+        partitions = [Deleted(place.partition, codes[topic.name, place.partition]) for place in topic.partitions]
+        topics.append(DeletedTopic(topic.name, tuple(partitions)))
+    return Response(Code.NONE, 0, tuple(topics))
 
 
 def _code(error: int) -> Code:

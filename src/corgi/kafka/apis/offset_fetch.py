@@ -7,16 +7,18 @@ UNSTABLE_OFFSET_COMMIT. For a native group that splits partitions into slices, t
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from functools import partial
 from typing import Annotated
 
 from corgi.auth.access import Kind, Operation
 from corgi.base.errors import CorgiError
 from corgi.base.ids import TopicId
 from corgi.broker.consumers.classic.commits import Found
+from corgi.broker.service.waits import error_number_of
 from corgi.kafka.api import Api, Call, bodies
 from corgi.kafka.codec import Body, Int16, Int32, Int64, NullSince, Since, Until
 from corgi.kafka.errors import Code, offset_fetch_code_of
+from corgi.kafka.results import results_of
 
 PATIENCE_S = 5.0
 PARTITIONS_MAX = 10_000
@@ -71,39 +73,24 @@ class Response(Body, frozen=True):
     groups: Annotated[tuple[GroupOffsets, ...], Since(8)] = ()
 
 
-def handle(call: Call[Request]) -> None:
+async def handle(call: Call[Request]) -> Response:
     """Respond once all groups are read."""
     request = call.request
     groups = request.groups if call.version >= _GROUPS_SINCE else (Group(request.group, topics=request.topics),)
     if sum(len(topic.partitions) for group in groups for topic in group.topics or ()) > PARTITIONS_MAX:
-        call.close(CorgiError("invalid-argument", f"a request names at most {PARTITIONS_MAX} partitions"))
-        return
-    results: dict[int, GroupOffsets] = {}
-
-    def read(place: int, group: GroupOffsets) -> None:
-        results[place] = group
-        if len(results) == len(groups):
-            _answer(call, [results[i] for i in range(len(groups))])
-
-    if not groups:
-        _answer(call, [])
-    for place, group in enumerate(groups):
-        _read(call, group, lambda found, place=place: read(place, found))  # type: ignore[misc]
-
-
-def _answer(call: Call[Request], results: list[GroupOffsets]) -> None:
+        raise CorgiError("invalid-argument", f"a request names at most {PARTITIONS_MAX} partitions")
+    results = await results_of(call, groups, partial(_read, call))
     if call.version >= _GROUPS_SINCE:
-        call.answer(Response(groups=tuple(results)))
-    else:
-        call.answer(Response(0, results[0].topics, results[0].error))
+        return Response(groups=results)
+    [result] = results
+    return Response(0, result.topics, result.error)
 
 
-def _read(call: Call[Request], group: Group, done: Callable[[GroupOffsets], None]) -> None:
+async def _read(call: Call[Request], group: Group) -> GroupOffsets:
     context = call.context
     refused = call.refusal(Operation.DESCRIBE, Kind.GROUP, group.group)
     if refused:
-        done(GroupOffsets(group.group, _refused(group, refused), refused))
-        return
+        return GroupOffsets(group.group, _refused(group, refused), refused)
     units = None
     if group.topics is not None:
         units = [
@@ -113,17 +100,17 @@ def _read(call: Call[Request], group: Group, done: Callable[[GroupOffsets], None
             for partition in topic.partitions
             if 0 <= partition < found.partitions
         ]
-
-    def fetched(error: int, found: dict[tuple[TopicId, int], Found]) -> None:
-        code = offset_fetch_code_of(error)
-        if group.topics is not None:
-            topics = [_topic(call, topic, found, code) for topic in group.topics]
-        else:
-            topics = _all(call, found)
-        done(GroupOffsets(group.group, tuple(topics), code))
-
-    who = group.member or "", group.member_epoch
-    context.services.classic_commits.fetch(call.session, group.group, units, PATIENCE_S, fetched, *who)
+    commits = context.services.classic_commits
+    fetch = commits.fetch(call.session, group.group, units, PATIENCE_S, group.member or "", group.member_epoch)
+    fetching = context.node.driver.start(fetch)
+    error = await error_number_of(fetching)
+    offsets = {} if error else fetching.result()
+    code = offset_fetch_code_of(error)
+    if group.topics is None:
+        topics = _all(call, offsets)
+    else:
+        topics = [_topic(call, topic, offsets, code) for topic in group.topics]
+    return GroupOffsets(group.group, tuple(topics), code)
 
 
 def _refused(group: Group, code: Code) -> tuple[TopicOffsets, ...]:

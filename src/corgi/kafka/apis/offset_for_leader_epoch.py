@@ -60,27 +60,23 @@ class Response(Body, frozen=True):
     topics: tuple[Answers, ...] = ()
 
 
-def handle(call: Call[Request]) -> None:
+async def handle(call: Call[Request]) -> Response:
     """Respond after a barrier in the Paxos groups of the partitions."""
     topics = call.request.topics
     if sum(len(topic.partitions) for topic in topics) > PARTITIONS_MAX:
-        call.close(CorgiError("invalid-argument", f"a request names at most {PARTITIONS_MAX} partitions"))
-        return
+        raise CorgiError("invalid-argument", f"a request names at most {PARTITIONS_MAX} partitions")
     groups: dict[GroupId, None] = {}
     for topic in topics:
         for place in topic.partitions:
             found = call.context.topic_with(topic.name, place.partition)
             if found is not None:
                 groups[found.group_of(place.partition)] = None
-
-    def confirmed(errors: dict[GroupId, int]) -> None:
-        results = [
-            Answers(topic.name, tuple([_result(call, topic.name, place, errors) for place in topic.partitions]))
-            for topic in topics
-        ]
-        call.answer(Response(0, tuple(results)))
-
-    call.context.services.barriers.confirm(call.session, groups, CONFIRM_S, confirmed)
+    errors = await call.context.services.barriers.passed(call.session, groups, CONFIRM_S)
+    results = [
+        Answers(topic.name, tuple([_result(call, topic.name, place, errors) for place in topic.partitions]))
+        for topic in topics
+    ]
+    return Response(0, tuple(results))
 
 
 def _result(call: Call[Request], name: str, place: RequestPartition, errors: dict[GroupId, int]) -> Answer:

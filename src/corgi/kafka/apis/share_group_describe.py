@@ -2,17 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from functools import partial
 
 from corgi.auth.access import Kind, Operation
+from corgi.base.errors import CorgiError
 from corgi.broker.consumers.share_groups import ShareMember
-from corgi.broker.consumers.terms import Term
 from corgi.kafka.acls import NOT_ASKED
 from corgi.kafka.api import Api, Call, bodies
 from corgi.kafka.codec import Body, Int16, Int32, Uuid
 from corgi.kafka.errors import Code, share_group_code_of
-from corgi.kafka.results import with_each
+from corgi.kafka.results import results_of, too_many
 
 ASSIGNOR = "all"  # every member has every partition of its topics
 
@@ -59,39 +58,32 @@ class Response(Body, frozen=True):
     groups: tuple[Group, ...]
 
 
-def handle(call: Call[Request]) -> None:
+async def handle(call: Call[Request]) -> Response:
     """Respond once all groups are described. Clients send this to each group's coordinator."""
-    with_each(
-        call.request.groups,
-        partial(_describe, call),
-        lambda name, why: Group(Code.POLICY_VIOLATION, why, name),
-        lambda groups: call.answer(Response(0, groups)),
-    )
+    names = call.request.groups
+    if (excess := too_many(len(names))) is not None:
+        return Response(0, tuple([Group(Code.POLICY_VIOLATION, excess.message, name) for name in names]))
+    return Response(0, await results_of(call, names, partial(_describe, call), _failed))
 
 
-def _describe(call: Call[Request], name: str, done: Callable[[Group], None]) -> None:
-    services = call.context.services
+def _failed(name: str, error: CorgiError) -> Group:
+    return Group(share_group_code_of(error.kind.number), None, name)
+
+
+async def _describe(call: Call[Request], name: str) -> Group:
     refused = call.refusal(Operation.DESCRIBE, Kind.GROUP, name)
     if refused:
-        done(Group(refused, None, name))
-        return
+        return Group(refused, None, name)
+    services = call.context.services
     operations = call.operations(Kind.GROUP, name) if call.request.operations else NOT_ASKED
-
-    def go(_: Term) -> None:
-        group = services.share_groups.find(name)
-        if group is not None:
-            members = tuple([_member(call, one) for _, one in sorted(group.members.items())])
-            done(Group(0, None, name, "Stable", group.epoch, group.epoch, ASSIGNOR, members, operations))
-        else:
-            services.share_offsets.query_exists(name, without_members)
-
-    def without_members(known: bool) -> None:
-        if known:
-            done(Group(0, None, name, "Empty", operations=operations))
-        else:
-            done(Group(Code.GROUP_ID_NOT_FOUND, f"there is no share group {name!r}", name, "Dead"))
-
-    services.classic.at(call.session, name, go, lambda error: done(Group(share_group_code_of(error), None, name)))
+    await services.terms.attend(name, call.session)
+    group = services.share_groups.find(name)
+    if group is not None:
+        members = tuple([_member(call, member) for _, member in sorted(group.members.items())])
+        return Group(0, None, name, "Stable", group.epoch, group.epoch, ASSIGNOR, members, operations)
+    if await services.share_offsets.exists(name):
+        return Group(0, None, name, "Empty", operations=operations)
+    return Group(Code.GROUP_ID_NOT_FOUND, f"there is no share group {name!r}", name, "Dead")
 
 
 def _member(call: Call[Request], member: ShareMember) -> Member:

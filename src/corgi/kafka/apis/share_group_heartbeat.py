@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from corgi.auth.access import Kind, Operation
 from corgi.broker.consumers.share_groups import DEFAULT_INTERVAL_MS, ShareHeartbeat, ShareHeartbeatResult
+from corgi.broker.service.waits import result_or
 from corgi.kafka.api import Api, Call, bodies
 from corgi.kafka.codec import Body, Int16, Int32, Uuid
 from corgi.kafka.errors import share_group_code_of
@@ -36,33 +37,22 @@ class Response(Body, frozen=True):
     assignment: Assignment | None = None
 
 
-def handle(call: Call[Request]) -> None:
+async def handle(call: Call[Request]) -> Response:
     request = call.request
     refused = call.refusal(Operation.READ, Kind.GROUP, request.group)
     for topic in request.topics or ():
         refused = refused or call.refusal(Operation.DESCRIBE, Kind.TOPIC, topic)
     if refused:
-        call.answer(Response(error=refused))
-        return
-
-    def heard(result: ShareHeartbeatResult) -> None:
-        assignment = None
-        if result.assignment is not None:
-            assignment = Assignment(
-                tuple(
-                    [
-                        Assigned(call.context.uuid_of(topic), tuple(range(partitions)))
-                        for topic, partitions in result.assignment
-                    ]
-                )
-            )
-        code = share_group_code_of(result.error)
-        call.answer(
-            Response(0, code, result.text or None, request.member, result.epoch, result.interval_ms, assignment)
-        )
-
-    beat = ShareHeartbeat(request.member, request.epoch, request.topics, call.client_id, call.host)
-    call.context.services.share_groups.heartbeat(call.session, request.group, beat, heard)
+        return Response(error=refused)
+    heartbeat = ShareHeartbeat(request.member, request.epoch, request.topics, call.client_id, call.host)
+    answered = call.context.services.share_groups.heartbeat(call.session, request.group, heartbeat)
+    result = await result_or(answered, lambda error: ShareHeartbeatResult(error.kind.number))
+    assignment = None
+    if result.assignment is not None:
+        topics = [Assigned(call.context.uuid_of(topic), tuple(range(count))) for topic, count in result.assignment]
+        assignment = Assignment(tuple(topics))
+    code = share_group_code_of(result.error)
+    return Response(0, code, result.text or None, request.member, result.epoch, result.interval_ms, assignment)
 
 
 API = Api(76, "ShareGroupHeartbeat", (1, 1), 0, bodies(Request, 0), handle)

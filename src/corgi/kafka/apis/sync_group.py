@@ -6,6 +6,7 @@ from typing import Annotated
 
 from corgi.auth.access import Kind, Operation
 from corgi.broker.consumers.classic.member import Sync, Synced
+from corgi.broker.service.waits import result_or
 from corgi.kafka.api import Api, Call, bodies
 from corgi.kafka.codec import Body, Int16, Int32, Since
 from corgi.kafka.errors import group_code_of
@@ -36,23 +37,25 @@ class Response(Body, frozen=True):
     assignment: bytes = b""
 
 
-def handle(call: Call[Request]) -> None:
+async def handle(call: Call[Request]) -> Response:
     """Respond once the assignments are in the group's record and their partitions are claimed."""
-    said = call.request
-    refused = call.refusal(Operation.READ, Kind.GROUP, said.group)
+    request = call.request
+    refused = call.refusal(Operation.READ, Kind.GROUP, request.group)
     if refused:
-        call.answer(Response(0, refused))
-        return
-
-    def synced(result: Synced) -> None:
-        error = group_code_of(result.error)
-        call.answer(Response(0, error, result.protocol_type or None, result.protocol or None, result.assignment))
-
-    assignments = {one.member: one.assignment for one in said.assignments}
-    request = Sync(
-        said.member, said.instance or "", said.generation, said.protocol_type or "", said.protocol or "", assignments
+        return Response(0, refused)
+    assignments = {entry.member: entry.assignment for entry in request.assignments}
+    sync = Sync(
+        request.member,
+        request.instance or "",
+        request.generation,
+        request.protocol_type or "",
+        request.protocol or "",
+        assignments,
     )
-    call.context.services.classic.sync(call.session, said.group, request, synced)
+    syncing = call.context.services.classic.sync(call.session, request.group, sync)
+    result = await result_or(syncing, lambda error: Synced(error.kind.number))
+    code = group_code_of(result.error)
+    return Response(0, code, result.protocol_type or None, result.protocol or None, result.assignment)
 
 
 API = Api(14, "SyncGroup", (0, 5), _FLEXIBLE, bodies(Request, _FLEXIBLE), handle)

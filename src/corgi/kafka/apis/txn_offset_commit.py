@@ -8,15 +8,13 @@ result is INVALID_TXN_STATE, so that a late request does not join the next trans
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from typing import Annotated
 
 from corgi.auth.access import Kind, Operation
 from corgi.base.errors import BY_CODE, CONSUMER_FENCED, OK, CorgiError
 from corgi.base.ids import Offset, TopicId
 from corgi.broker.consumers.assignment import Unit
-from corgi.broker.consumers.classic.commits import MOVES_MAX, Committer, CursorOwnership
-from corgi.broker.service.futures import Future
+from corgi.broker.consumers.classic.commits import MOVES_MAX, Committer
 from corgi.broker.service.waits import error_number_of
 from corgi.broker.transactions.transactions import OPEN_ONE
 from corgi.kafka.api import NEVER, Api, Call, bodies
@@ -125,9 +123,8 @@ class _Staging:
             error = await error_number_of(services.transactions.transactions.begin(message))
             if error != CONSUMER_FENCED or attempt >= MOVES_MAX:
                 break
-            refreshed: Future[None] = Future()  # the coordinator's view of the owner was stale
-            services.classic_commits.refresh_owners(request.group, list(self._wanted), refreshed.finish)
-            await refreshed
+            # The coordinator's view of the owner was stale.
+            await services.classic_commits.refresh_owners(request.group, list(self._wanted))
         code = _code_of(error) if error in _OF_GROUPS else code_in_transaction(error, self._call.version, _FENCED_SINCE)
         for name, place in self._wanted.values():
             self.codes.setdefault((name, place.partition), code)
@@ -137,11 +134,8 @@ class _Staging:
         call = self._call
         request = call.request
         who = Committer(request.group, request.member, request.instance or "", request.generation, in_transaction=True)
-        claimed: Future[Mapping[Unit, CursorOwnership | int]] = Future()
-        with call.context.node.driver.while_connected(call.session):
-            commits = call.context.services.classic_commits
-            commits.ownerships(call.session, who, list(self._wanted), PATIENCE_S, claimed.resolve)
-            ownerships = await claimed
+        commits = call.context.services.classic_commits
+        ownerships = await commits.ownerships(call.session, who, list(self._wanted), PATIENCE_S)
         checkpoints = []
         for (topic, partition, slice_), (name, place) in self._wanted.items():
             ownership = ownerships[topic, partition, slice_]

@@ -8,6 +8,7 @@ the assignments within a generation, and verify that earlier generations are fen
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from random import Random
 from typing import Any
 
@@ -21,7 +22,7 @@ from corgi.history.model import FAILED, NEVER, OK, OPEN, UNKNOWN, Call, Checkpoi
 from corgi.sim.clients.client import RECONNECT_S, Client, values_of
 from corgi.sim.clients.context import RunContext, Topic
 from corgi.sim.clients.producers import PlainProducer
-from corgi.sim.clients.sessions import SimSession
+from corgi.sim.clients.sessions import SimSession, awaiting
 from corgi.wire.messages import Fetch, FetchReply, WireMessage
 
 GROUP = "classic"
@@ -187,7 +188,7 @@ class ClassicMember(Client):
         if what == "leave" and self._member:
             who, client = [(self._member, self.instance)], self.session
             client.consult(
-                lambda node, _: node.services.classic.leave(client, GROUP, who, lambda *_: None), lambda _: None
+                lambda node, _: node.driver.spawn(node.services.classic.leave(client, GROUP, who)), lambda _: None
             )
         elif what == "vanish":
             self.session.vanish()
@@ -243,7 +244,8 @@ class ClassicMember(Client):
         protocols = ((PROTOCOL, encode_subscription([TOPIC])),)
         request = Join(self._member, self.instance, self.name, "host", SESSION_MS, REBALANCE_MS, TYPE, protocols)
         client = self._client()
-        self._consult(lambda node, done: node.services.classic.join(client, GROUP, request, done), self._joined)
+        refused = partial(Joined, member=request.member)
+        self._consult(awaiting(lambda node: node.services.classic.join(client, GROUP, request), refused), self._joined)
 
     def _joined(self, reply: Joined) -> None:
         if reply.error == Fault.MEMBER_ID_REQUIRED:
@@ -264,7 +266,7 @@ class ClassicMember(Client):
         assignments = {member: encode_assignment(share) for member, share in shares.items()}
         request = Sync(self._member, self.instance, self.generation, TYPE, PROTOCOL, assignments)
         client = self._client()
-        self._consult(lambda node, done: node.services.classic.sync(client, GROUP, request, done), self._synced)
+        self._consult(awaiting(lambda node: node.services.classic.sync(client, GROUP, request), Synced), self._synced)
 
     def _synced(self, reply: Synced) -> None:
         if not self._fault(reply.error):
@@ -278,7 +280,7 @@ class ClassicMember(Client):
         who, client = (self._member, self.instance), self._client()
         generation = self.generation
         self._consult(
-            lambda node, done: node.services.classic.heartbeat(client, GROUP, who, generation, done), self._beaten
+            awaiting(lambda node: node.services.classic.heartbeat(client, GROUP, who, generation), int), self._beaten
         )
 
     def _beaten(self, error: int) -> None:
@@ -307,10 +309,10 @@ class ClassicMember(Client):
         units = [(topic, number) for number in self.positions]
         places = {number: self._note(number, "read") for number in self.positions}
 
-        def ask(node: Node, done: Callable[[Any], None]) -> None:
-            node.services.classic_commits.fetch(client, GROUP, units, PATIENCE_S, lambda *reply: done(reply))
+        async def fetch(node: Node) -> tuple[int, dict[tuple[TopicId, int], Found]]:
+            return errors.OK, await node.services.classic_commits.fetch(client, GROUP, units, PATIENCE_S)
 
-        self._consult(ask, lambda reply: self._looked_up(places, *reply))
+        self._consult(awaiting(fetch, lambda error: (error, {})), lambda reply: self._looked_up(places, *reply))
 
     def _looked_up(self, places: dict[int, int], error: int, found: dict[tuple[TopicId, int], Found]) -> None:
         if self._fault(error) or any(one.unstable for one in found.values()):
@@ -332,10 +334,10 @@ class ClassicMember(Client):
         places = [(entry, self._note(entry.partition, "write", entry.offset)) for entry in entries]
         latest = {number: self.group.latest(number) for number in self.positions}
         client = self._client()
-
-        def ask(node: Node, done: Callable[[Any], None]) -> None:
-            node.services.classic_commits.commit(client, who, entries, PATIENCE_S, done)
-
+        ask = awaiting(
+            lambda node: node.services.classic_commits.commit(client, who, entries, PATIENCE_S),
+            lambda error: [error] * len(entries),
+        )
         self._consult(ask, lambda found: self._committed(who.generation, places, latest, found))
 
     def _committed(

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from math import log
 from random import Random
 from typing import TYPE_CHECKING, Any, Protocol
@@ -12,6 +12,7 @@ from corgi.base.errors import CorgiError
 from corgi.base.ids import NodeId
 from corgi.base.ports import Message
 from corgi.broker.node.node import Node
+from corgi.broker.service.waits import result_or
 from corgi.sim.process import Process
 from corgi.sim.world import World
 from corgi.wire.messages import WireMessage
@@ -220,3 +221,14 @@ class Connections:
         for session in self.sessions:
             if session._process is process and session.open:
                 session.broken(delay)
+
+
+def awaiting(
+    operation: Callable[[Node], Awaitable[Any]], failed: Callable[[int], Any]
+) -> Callable[[Node, Callable[[Any], None]], None]:
+    """Adapt a coroutine of a service for ``SimSession.consult``. ``failed`` makes the answer from an error number."""
+
+    async def run(node: Node, done: Callable[[Any], None]) -> None:
+        done(await result_or(operation(node), lambda error: failed(error.kind.number)))
+
+    return lambda node, done: node.driver.spawn(run(node, done))

@@ -29,6 +29,7 @@ from corgi.sim.checks.queues import FULL_TABLE, MessageId, QueueHistory
 from corgi.sim.checks.true_time import Deadline, Kind
 from corgi.sim.clients.client import Client
 from corgi.sim.clients.queue_context import SHARE_GROUP, QueueContext
+from corgi.sim.clients.sessions import awaiting
 from corgi.state.settled import Settled, Try
 
 LOCK_S = 3.0
@@ -279,12 +280,8 @@ class ShareMember(Client):
                 self.group.configured = True
 
         self._asking = True
-        session.consult(
-            lambda node, done: node.services.group_configs.configure(
-                SHARE_GROUP, settings, lambda error, _text: done(error)
-            ),
-            self._only(reply),
-        )
+        configure = awaiting(lambda node: node.services.group_configs.configure(SHARE_GROUP, settings), int)
+        session.consult(configure, self._only(reply))
 
     def _ask(self) -> None:
         """Acknowledge most of the held messages and fetch more."""

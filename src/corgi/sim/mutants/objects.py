@@ -12,21 +12,21 @@ from corgi.broker.objects import evidence
 from corgi.broker.objects.claim import Claim
 from corgi.broker.objects.cleanup import Cleanup
 from corgi.broker.objects.evidence import Standing
-from corgi.broker.objects.jobs import Job, Requests
+from corgi.broker.objects.jobs import Requests
 from corgi.broker.objects.move import Move
 from corgi.sim.mutants.mutant import PLAIN, Mutant
 
 Patch = tuple[object, str, Callable[..., Any] | property]
 
 
-def _nothing(*_: object) -> Job[None]:
-    yield from ()
+async def _nothing(*_: object) -> None:
+    """Replace a job."""
 
 
 def commit_failed_uploads() -> Patch:
-    def careless(self: Claim, name: str, content: bytes) -> Job[None]:
+    async def careless(self: Claim, name: str, content: bytes) -> None:
         try:
-            yield from self.store.put(name, content)
+            await self.store.put(name, content)
         except CorgiError:
             return
 
@@ -42,17 +42,17 @@ def commit_without_proof() -> Patch:
 
 
 def skip_reading_back() -> Patch:
-    def hasty(self: Claim, name: str, content: bytes) -> Job[None]:
-        yield from self.store.put(name, content)
-        yield from self.prove()
+    async def hasty(self: Claim, name: str, content: bytes) -> None:
+        await self.store.put(name, content)
+        await self.prove()
 
     return Claim, "upload", hasty
 
 
 def delete_without_proof() -> Patch:
-    def unproven(self: Cleanup) -> Job[None]:
+    async def unproven(self: Cleanup) -> None:
         for name in list(self.queued):
-            yield from self._claim.store.delete(name)
+            await self._claim.store.delete(name)
             self.queued.pop(name, None)
 
     return Cleanup, "delete", unproven
@@ -61,8 +61,8 @@ def delete_without_proof() -> Patch:
 def _trusting(wrong: Standing) -> Patch:
     examine = evidence.examine
 
-    def trusting(store: Requests, *arguments: Any) -> Job[tuple[Standing, evidence.Record]]:
-        standing, record = yield from examine(store, *arguments)
+    async def trusting(store: Requests, *arguments: Any) -> tuple[Standing, evidence.Record]:
+        standing, record = await examine(store, *arguments)
         return Standing.OWNED if standing is wrong else standing, record
 
     return evidence, "examine", trusting
@@ -77,9 +77,10 @@ def call_missing_lost() -> Patch:
 
 
 def switch_after_one_pass() -> Patch:
-    def hasty(self: Move) -> Job[None]:
-        yield from self._copy_all((yield from self._uncopied()))
-        yield from self._claim.alone(self._switch(self._claim.machine.objects.last))
+    async def hasty(self: Move) -> None:
+        await self._copy_all(await self._uncopied())
+        async with self._claim.alone:
+            await self._switch(self._claim.machine.objects.last)
 
     return Move, "run", hasty
 

@@ -9,6 +9,7 @@ from typing import Any
 import msgspec
 import pytest
 
+from corgi.base import levels
 from corgi.base.errors import NOT_LEADER, CorgiError
 from corgi.base.ids import NodeId, Offset, TopicId
 from corgi.base.records import encode_batch
@@ -38,6 +39,7 @@ class Shell:
         self.renewed: list[Any] = []
         self.stood_still = False
         self.sibling = None
+        self.routing = SimpleNamespace(level=levels.NEWEST)
         self.precise_time = self.loop.time
         self.isolation = Isolation()
         self.begun_ones: list[tuple[int, Any]] = []

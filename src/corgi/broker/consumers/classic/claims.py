@@ -18,6 +18,7 @@ from corgi.broker.consumers.assignment import Unit
 from corgi.broker.consumers.classic.member import NEVER
 from corgi.broker.consumers.owners import SUBMIT_TIMEOUT_S, Owners
 from corgi.broker.service.host import ServiceHost
+from corgi.broker.service.waits import error_number_of
 from corgi.state.commands import Owner
 from corgi.state.cursors import Cursor
 
@@ -85,9 +86,9 @@ class Claims:
     def submit(self, limit: int) -> None:
         """Submit up to ``limit`` queued claims."""
         for _ in range(min(limit, len(self._queue))):
-            self._claim(self._queue.popleft())
+            self._host.driver.spawn(self._claim(self._queue.popleft()))
 
-    def _claim(self, unit: Unit) -> None:
+    async def _claim(self, unit: Unit) -> None:
         member = self.left.get(unit)
         if member is None:
             return
@@ -103,16 +104,14 @@ class Claims:
             del self.left[unit]
             return
         begun = self._round
-
-        def ended(error: int) -> None:
-            if begun == self._round:
-                self._in_flight -= 1
-                self._decided(unit, error)
-                self._changed()
-
         self._in_flight += 1
-        self._owners.claim(number, Owner(self._name, *unit, epoch, member), SUBMIT_TIMEOUT_S, ended)
         self._host.count("group_claims")
+        owner = Owner(self._name, *unit, epoch, member)
+        error = await error_number_of(self._owners.claim(number, owner, SUBMIT_TIMEOUT_S))
+        if begun == self._round:
+            self._in_flight -= 1
+            self._decided(unit, error)
+            self._changed()
 
     def _decided(self, unit: Unit, error: int) -> None:
         if error == CONSUMER_FENCED:  # the current owner is known now, so retry

@@ -9,11 +9,20 @@ then has no owner. Unlike native checkpoints, these offsets may move backwards.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from functools import partial
 from typing import NamedTuple
 
 from corgi.base.command import CommandKind, encode_data
-from corgi.base.errors import BY_CODE, BY_NUMBER, CONSUMER_FENCED, NOT_LEADER, OFFSET_OUT_OF_RANGE, OK, CorgiError
+from corgi.base.errors import (
+    BY_CODE,
+    BY_NUMBER,
+    CONSUMER_FENCED,
+    NOT_LEADER,
+    OFFSET_OUT_OF_RANGE,
+    OK,
+    CorgiError,
+    InvariantError,
+    error_from_number,
+)
 from corgi.base.ids import CHECKPOINTS, GroupId, TopicId
 from corgi.base.ports import ClientSession
 from corgi.broker.consumers.assignment import Unit
@@ -23,16 +32,15 @@ from corgi.broker.consumers.classic.member import Fault
 from corgi.broker.consumers.group import ConsumerGroup
 from corgi.broker.consumers.protocol import TYPE, partitions_assigned, topics_wanted
 from corgi.broker.consumers.queries import CURSORS, CursorsOf, Partition, PartitionCursors
-from corgi.broker.consumers.terms import CoordinatedGroup, Term
-from corgi.broker.service.all_of import AllOf
+from corgi.broker.consumers.terms import CoordinatedGroup, Term, Terms
 from corgi.broker.service.fence import Unfenced
+from corgi.broker.service.futures import Future
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.queries import Queries, QueryResults
 from corgi.broker.service.router import PartitionRouter
-from corgi.broker.service.steps import for_client
+from corgi.broker.service.waits import error_number_of, for_each, submit
 from corgi.state.commands import Owner
 from corgi.state.cursors import METADATA_MAX, NEW, CheckpointRecord, Cursor, CursorKey, encode_checkpoint
-from corgi.state.outcomes import Outcome
 
 ATTEMPTS_MAX = 3  # attempts at a claim that races with another
 MOVES_MAX = 2  # attempts at a commit whose cursor turns out to have another owner
@@ -79,13 +87,17 @@ class Found(NamedTuple):
     unstable: bool
 
 
-OnOwnerships = Callable[[Mapping[Unit, CursorOwnership | int]], None]
+Ownerships = dict[Unit, CursorOwnership | int]  # or an error number
+RecordOf = Callable[[int, CursorOwnership], CheckpointRecord | None]  # by an entry's index; None deletes it
 
 
 class ClassicCommits:
     """Commits and fetches offsets for Kafka's protocol."""
 
-    def __init__(self, host: ServiceHost, router: PartitionRouter, queries: Queries, groups: ClassicGroups) -> None:
+    def __init__(
+        self, host: ServiceHost, router: PartitionRouter, queries: Queries, terms: Terms, groups: ClassicGroups
+    ) -> None:
+        self._terms = terms
         self._host = host
         self._router = router
         self._queries = queries
@@ -93,17 +105,12 @@ class ClassicCommits:
 
     # -- committing ----------------------------------------------------------------------------------------------------
 
-    def commit(
-        self,
-        client: ClientSession,
-        who: Committer,
-        entries: Sequence[Entry],
-        patience_s: float,
-        done: Callable[[list[int]], None],
-    ) -> None:
-        """Commit offsets. ``done`` receives an error number for each entry."""
+    async def commit(
+        self, client: ClientSession, who: Committer, entries: Sequence[Entry], patience_s: float
+    ) -> list[int]:
+        """Commit offsets, and return an error number for each entry."""
         errors = [_fault(entry) for entry in entries]
-        places = {(one.topic, one.partition, 0): place for place, one in enumerate(entries) if not errors[place]}
+        places = {(entry.topic, entry.partition, 0): i for i, entry in enumerate(entries) if not errors[i]}
 
         def record_of(place: int, ownership: CursorOwnership) -> CheckpointRecord:
             entry = entries[place]
@@ -112,80 +119,70 @@ class ClassicCommits:
                 leader_epoch=max(entry.leader_epoch, -1), beyond=True,
             )  # fmt: skip
 
-        self._move(client, who, places, errors, record_of, patience_s, done)
+        return await self._move(client, who, places, errors, record_of, patience_s)
 
-    def forget(
-        self,
-        client: ClientSession,
-        who: Committer,
-        units: Sequence[Unit],
-        patience_s: float,
-        done: Callable[[list[int]], None],
-    ) -> None:
-        """Delete cursors. ``done`` receives an error number for each unit: "unknown-member" if its topic is in use."""
+    async def forget(
+        self, client: ClientSession, who: Committer, units: Sequence[Unit], patience_s: float
+    ) -> list[int]:
+        """Delete cursors, and return an error number for each unit: "unknown-member" if its topic is in use."""
         who = who._replace(deleting=True)
         places = {unit: place for place, unit in enumerate(units)}
-        self._move(client, who, places, [OK] * len(units), lambda place, ownership: None, patience_s, done)
+        return await self._move(client, who, places, [OK] * len(units), lambda place, ownership: None, patience_s)
 
-    def _move(
+    async def _move(
         self,
         client: ClientSession,
         who: Committer,
         places: Mapping[Unit, int],
         errors: list[int],
-        record_of: Callable[[int, CursorOwnership], CheckpointRecord | None],
+        record_of: RecordOf,
         patience_s: float,
-        done: Callable[[list[int]], None],
-        attempts: int = MOVES_MAX,
-    ) -> None:
-        """Append a record for each unit (None deletes the cursor), and store failures in ``errors`` at its index."""
-
-        def on_result(ownerships: Mapping[Unit, CursorOwnership | int]) -> None:
-            appends: dict[GroupId, list[tuple[int, bytes]]] = {}
-            ending: list[Unit] = []
-            now_ms = self._host.wall_ms()
-            for unit, place in places.items():
-                ownership = ownerships[unit]
-                if isinstance(ownership, int):
-                    errors[place] = ownership
-                    continue
-                try:
-                    group = self._router.to_write(unit[0], unit[1]).group
-                except CorgiError as error:  # the topic was deleted while other units were claimed
-                    errors[place] = error.kind.number
-                    continue
-                record = record_of(place, ownership)
-                if record is None:
-                    ending.append(unit)
-                batch = encode_checkpoint(CursorKey(who.group, *unit), record, now_ms)
-                appends.setdefault(group, []).append((place, batch))
-            self._append(appends, errors, patience_s, lambda: appended(ending))
-
-        def appended(ending: list[Unit]) -> None:
+    ) -> list[int]:
+        """Append a record for each unit, and store failures in ``errors`` at its index."""
+        for attempt in range(1, MOVES_MAX + 1):
+            ownerships = await self.ownerships(client, who, list(places), patience_s)
+            appends, deleted = self._appends(who.group, places, ownerships, errors, record_of)
+            await self._append(appends, errors, patience_s)
             owners = self._groups.owners(who.group)
             if owners is not None:
-                owners.ended(who.group, [unit for unit in ending if not errors[places[unit]]])
-            fenced = {unit: place for unit, place in places.items() if errors[place] == CONSUMER_FENCED}
-            if not fenced or attempts <= 1:
-                done(self._client_errors(who, errors))
-                return
+                owners.ended(who.group, [unit for unit in deleted if not errors[places[unit]]])
+            places = {unit: place for unit, place in places.items() if errors[place] == CONSUMER_FENCED}
+            if not places or attempt == MOVES_MAX:
+                break
+            await self.refresh_owners(who.group, list(places))
+            for place in places.values():
+                errors[place] = OK
+        return self._client_errors(who, errors)
 
-            def again() -> None:
-                for place in fenced.values():
-                    errors[place] = OK
-                self._move(client, who, fenced, errors, record_of, patience_s, done, attempts - 1)
+    def _appends(
+        self, name: str, places: Mapping[Unit, int], ownerships: Ownerships, errors: list[int], record_of: RecordOf
+    ) -> tuple[dict[GroupId, list[tuple[int, bytes]]], list[Unit]]:
+        """Return each Paxos group's batches with their indexes in ``errors``, and the units that they delete."""
+        appends: dict[GroupId, list[tuple[int, bytes]]] = {}
+        deleted: list[Unit] = []
+        now_ms = self._host.wall_ms()
+        for unit, place in places.items():
+            topic, partition, _ = unit
+            ownership = ownerships[unit]
+            if isinstance(ownership, int):
+                errors[place] = ownership
+                continue
+            try:
+                group = self._router.to_write(topic, partition).group
+            except CorgiError as error:  # the topic was deleted while other units were claimed
+                errors[place] = error.kind.number
+                continue
+            record = record_of(place, ownership)
+            if record is None:
+                deleted.append(unit)
+            appends.setdefault(group, []).append((place, encode_checkpoint(CursorKey(name, *unit), record, now_ms)))
+        return appends, deleted
 
-            self.refresh_owners(who.group, list(fenced), again)
-
-        self.ownerships(client, who, list(places), patience_s, on_result)
-
-    def refresh_owners(self, name: str, units: Sequence[Unit], then: Callable[[], None]) -> None:
-        """Query the owners of cursors that turned out to differ from this node's view, then call ``then``."""
+    async def refresh_owners(self, name: str, units: Sequence[Unit]) -> None:
+        """Query the owners of cursors that turned out to differ from this node's view."""
         owners = self._groups.owners(name)
-        if owners is None:
-            then()  # no longer the coordinator; the caller's next step reports that
-        else:
-            owners.refresh(name, units, lambda _: then())
+        if owners is not None:  # otherwise this node is no longer the coordinator, which the caller's next step reports
+            await owners.refresh(name, units)
 
     def _client_errors(self, who: Committer, errors: list[int]) -> list[int]:
         """Give a KIP-848 member that races with a reassignment the same error as it would get afterwards."""
@@ -193,30 +190,45 @@ class ClassicCommits:
             return errors
         return [UNKNOWN_MEMBER if error == CONSUMER_FENCED else error for error in errors]
 
-    def ownerships(
-        self, client: ClientSession, who: Committer, units: Sequence[Unit], patience_s: float, done: OnOwnerships
-    ) -> None:
-        """Pass ``done`` a CursorOwnership or an error number for each unit, claiming units where necessary.
+    async def ownerships(
+        self, client: ClientSession, who: Committer, units: Sequence[Unit], patience_s: float
+    ) -> Ownerships:
+        """Return a CursorOwnership or an error number for each unit, claiming units where necessary.
 
         All units fail together with "not-leader", "unknown-member", "instance-fenced", "generation-over",
         "member-epoch-over" or "rebalancing".
         """
+        try:
+            resolver = self._resolver(await self._terms.attend(who.group, client), who)
+        except InvariantError:
+            raise
+        except CorgiError as error:
+            return dict.fromkeys(units, error.kind.number)
+        for attempt in range(1, ATTEMPTS_MAX + 1):
+            claims = self._claim(resolver, units, patience_s)
+            if not claims:
+                break
+            units = []
+            for unit, claim in claims.items():
+                number = await error_number_of(claim)
+                if number in (OK, CONSUMER_FENCED) and attempt < ATTEMPTS_MAX:
+                    units.append(unit)
+                else:
+                    resolver.ownerships[unit] = number or CONSUMER_FENCED
+            if resolver.term.ended:
+                resolver.ownerships.update(dict.fromkeys(units, NOT_LEADER))
+                break
+        return resolver.ownerships
 
-        def refused(error: int) -> None:
-            done(dict.fromkeys(units, error))
-
-        def go(term: Term) -> None:
-            coordinated = self._groups.find(term, who.group)
-            native = term.groups.get(who.group) if coordinated is None and who.member else None
-            if native is not None:
-                native.check_member(who.member, who.generation)
-            fault = self._check_committer(term, coordinated, who) if native is None else OK
-            if fault:
-                refused(fault)
-            else:
-                self._claim(_Ownerships(who, term, coordinated, native, done), list(units), patience_s)
-
-        self._groups.at(client, who.group, go, refused)
+    def _resolver(self, term: Term, who: Committer) -> _Resolver:
+        """Raises CorgiError if the committer may commit nothing."""
+        coordinated = self._groups.find(term, who.group)
+        native = term.groups.get(who.group) if coordinated is None and who.member else None
+        if native is not None:
+            native.check_member(who.member, who.generation)
+        elif fault := self._check_committer(term, coordinated, who):
+            raise error_from_number(fault)
+        return _Resolver(who, term, coordinated, native)
 
     def _check_committer(self, term: Term, coordinated: CoordinatedGroup | None, who: Committer) -> int:
         if coordinated is not None and who.deleting:
@@ -236,51 +248,32 @@ class ClassicCommits:
             return Fault.INCONSISTENT_PROTOCOL
         return OK
 
-    def _claim(self, ownerships: _Ownerships, units: list[Unit], patience_s: float) -> None:
-        """Resolve the ownership of each unit. Claim those that the committer does not own, then resolve those again."""
-        ownerships.attempts += 1
-        owners, name = ownerships.term.owners, ownerships.who.group
-        claims: list[tuple[Unit, GroupId, int]] = []
-        in_use = self._topics_in_use(ownerships.term, name) if ownerships.who.deleting else ()
+    def _claim(self, resolver: _Resolver, units: Sequence[Unit], patience_s: float) -> dict[Unit, Future[None]]:
+        """Resolve the ownership of each unit, and start the claims of those that the committer does not own."""
+        owners = resolver.term.owners
+        name = resolver.who.group
+        claims: dict[Unit, Future[None]] = {}
+        in_use = self._topics_in_use(resolver.term, name) if resolver.who.deleting else ()
         for unit in units:
-            if unit[0] in in_use:  # checked before each claim, because a member may have subscribed since the last
-                ownerships.found[unit] = UNKNOWN_MEMBER
+            topic, partition, _ = unit
+            if topic in in_use:  # checked before each claim, because a member may have subscribed since the last
+                resolver.ownerships[unit] = UNKNOWN_MEMBER
                 continue
             try:
-                group = self._router.to_write(unit[0], unit[1]).group
-                epoch = ownerships.resolve(unit, owners.get(name, unit))
+                group = self._router.to_write(topic, partition).group
+                epoch = resolver.resolve(unit, owners.get(name, unit))
             except CorgiError as error:
-                ownerships.found[unit] = error.kind.number
+                resolver.ownerships[unit] = error.kind.number
                 continue
             if epoch:
-                claims.append((unit, group, epoch))
-        if not claims:
-            ownerships.done(ownerships.found)
-            return
-        left = len(claims)
-        again: list[Unit] = []
-
-        def ended(unit: Unit, error: int) -> None:
-            nonlocal left
-            if error in (OK, CONSUMER_FENCED) and ownerships.attempts < ATTEMPTS_MAX:
-                again.append(unit)
-            else:
-                ownerships.found[unit] = error or CONSUMER_FENCED
-            left -= 1
-            if left:
-                return
-            if ownerships.term.ended:
-                ownerships.found.update(dict.fromkeys(again, NOT_LEADER))
-                again.clear()
-            self._claim(ownerships, again, patience_s)
-
-        for unit, group, epoch in claims:
-            owner = Owner(name, *unit, epoch, ownerships.who.member)
-            owners.claim(group, owner, patience_s, partial(ended, unit))
+                owner = Owner(name, *unit, epoch, resolver.who.member)
+                claims[unit] = self._host.driver.start(owners.claim(group, owner, patience_s))
+        return claims
 
     def _topics_in_use(self, term: Term, name: str) -> set[TopicId]:
         """Return the topics to which a member of the group subscribes, or of which it still has a partition."""
-        coordinated, native = term.classic.get(name), term.groups.get(name)
+        coordinated = term.classic.get(name)
+        native = term.groups.get(name)
         names: set[str] = set()
         held: set[TopicId] = set()
         for classic in () if coordinated is None else coordinated.group.members.values():
@@ -291,68 +284,51 @@ class ClassicCommits:
             held.update([topic for topic, _, _ in member.shown])
         return held | {found.topic for one in names if (found := self._router.topics.get(one)) is not None}
 
-    def _append(
-        self,
-        appends: Mapping[GroupId, list[tuple[int, bytes]]],
-        errors: list[int],
-        patience_s: float,
-        done: Callable[[], None],
+    async def _append(
+        self, appends: Mapping[GroupId, list[tuple[int, bytes]]], errors: list[int], patience_s: float
     ) -> None:
-        parts = [
-            (group, batches[at : at + ENTRIES_PER_COMMAND])
-            for group, batches in appends.items()
-            for at in range(0, len(batches), ENTRIES_PER_COMMAND)
-        ]
-        count = AllOf(len(parts), lambda error, text: done())
-        for group, batches in parts:
-
-            def applied(outcome: Outcome, batches: list[tuple[int, bytes]] = batches) -> None:
-                for i, (place, _) in enumerate(batches):
-                    errors[place] = outcome.appends[i].error if outcome.appends else outcome.error
-                count.ended(outcome)
-
-            body = encode_data([(CHECKPOINTS, int(group), batch) for _, batch in batches])
-            self._host.submit(group, CommandKind.DATA, body, applied, timeout_s=patience_s, fence=Unfenced.GUARDED)
+        commands = []
+        for group, of_group in appends.items():
+            for first in range(0, len(of_group), ENTRIES_PER_COMMAND):
+                batches = of_group[first : first + ENTRIES_PER_COMMAND]
+                body = encode_data([(CHECKPOINTS, int(group), batch) for _, batch in batches])
+                command = submit(
+                    self._host, group, CommandKind.DATA, body, timeout_s=patience_s, fence=Unfenced.GUARDED
+                )
+                commands.append((command, batches))
+        for command, batches in commands:
+            outcome = await command
+            for i, (place, _) in enumerate(batches):
+                errors[place] = outcome.appends[i].error if outcome.appends else outcome.error
 
     # -- reading --------------------------------------------------------------------------------------------------
 
-    def fetch(
+    async def fetch(
         self,
         client: ClientSession,
         name: str,
         units: Sequence[tuple[TopicId, int]] | None,
         patience_s: float,
-        done: Callable[[int, dict[tuple[TopicId, int], Found]], None],
         member: str = "",
         epoch: int = -1,
-    ) -> None:
+    ) -> dict[Partition, Found]:
         """Fetch the committed offsets of these partitions (None for all), confirmed through the log.
 
         Partitions that do not exist are left out. If the client gives its ``member`` and ``epoch``, the request may
         fail with "unknown-member" or "member-epoch-over".
         """
-
-        def refused(error: int) -> None:
-            done(error, {})
-
-        def go(term: Term) -> None:
-            native = term.groups.get(name) if member and epoch >= 0 else None
-            if native is not None:
-                native.check_member(member, epoch)
-
-            def on_result(found: QueryResults[PartitionCursors]) -> None:
-                if found.errors or term.ended:
-                    done(found.error or NOT_LEADER, {})
-                else:
-                    self._find(client, term, name, found, lambda them: done(OK, them))
-
+        term = await self._terms.attend(name, client)
+        native = term.groups.get(name) if member and epoch >= 0 else None
+        if native is not None:
+            native.check_member(member, epoch)
+        with self._host.driver.only_while(term.refusal):
             if units is None:
-                self._queries.ask_all(client, CURSORS, CursorsOf(name, elsewhere=True), patience_s, on_result)
+                results = await self._queries.query_all(client, CURSORS, CursorsOf(name, elsewhere=True), patience_s)
             else:
                 asked = {group: CursorsOf(name, tuple(some)) for group, some in self._by_group(units).items()}
-                self._queries.ask(client, CURSORS, asked, patience_s, on_result)
-
-        self._groups.at(client, name, go, refused)
+                results = await self._queries.query(client, CURSORS, asked, patience_s)
+        results.check()
+        return await self._checkpoints(client, term, name, results)
 
     def _by_group(self, units: Iterable[Partition]) -> dict[GroupId, dict[Partition, None]]:
         """Group the existing partitions by Paxos group. Raises CorgiError for one that this node may not know yet."""
@@ -365,47 +341,36 @@ class ClassicCommits:
                     raise
         return groups
 
-    def _find(
-        self,
-        client: ClientSession,
-        term: Term,
-        name: str,
-        results: QueryResults[PartitionCursors],
-        then: Callable[[dict[Partition, Found]], None],
-    ) -> None:
+    async def _checkpoints(
+        self, client: ClientSession, term: Term, name: str, results: QueryResults[PartitionCursors]
+    ) -> dict[Partition, Found]:
         coordinated = self._groups.find(term, name)
-        left = coordinated.claims.left if coordinated is not None else {}
-        found: dict[Partition, Found] = {}
+        unclaimed = coordinated.claims.left if coordinated is not None else {}
+        checkpoints: dict[Partition, Found] = {}
 
-        def add(one: PartitionCursors) -> None:
-            if self._router.exists(one.topic):
-                moving = one.held or any((one.topic, one.partition, slice_) in left for slice_ in one.cursors)
-                checkpoint = _of_slices(one.cursors or {0: NEW}, unstable=bool(moving))
+        def add(row: PartitionCursors) -> None:
+            if self._router.exists(row.topic):
+                moving = row.held or any((row.topic, row.partition, slice_) in unclaimed for slice_ in row.cursors)
+                checkpoint = _of_slices(row.cursors or {0: NEW}, unstable=bool(moving))
                 if checkpoint.offset >= 0 or checkpoint.unstable:  # the first commit may be under way
-                    found[one.topic, one.partition] = checkpoint
+                    checkpoints[row.topic, row.partition] = checkpoint
 
-        self._host.steps.run(for_client(client, results.all(), add, lambda: then(found)))
+        await for_each(self._host, client, results.all(), add)
+        return checkpoints
 
 
-class _Ownerships:
-    """The state of one ``ownerships`` call."""
+class _Resolver:
+    """Decides which units a committer owns, and collects the results in ``ownerships``."""
 
     def __init__(
-        self,
-        who: Committer,
-        term: Term,
-        coordinated: CoordinatedGroup | None,
-        native: ConsumerGroup | None,
-        done: OnOwnerships,
+        self, who: Committer, term: Term, coordinated: CoordinatedGroup | None, native: ConsumerGroup | None
     ) -> None:
         """``native`` is the group if ``who`` is a KIP-848 member."""
         self.who = who
         self.term = term
         self.coordinated = coordinated
         self.native = native
-        self.done = done
-        self.attempts = 0
-        self.found: dict[Unit, CursorOwnership | int] = {}
+        self.ownerships: Ownerships = {}
 
     def resolve(self, unit: Unit, cursor: Cursor) -> int:
         """Return the epoch with which to claim the unit, or 0 if no claim is needed.
@@ -415,15 +380,15 @@ class _Ownerships:
         who = self.who
         if self.native is not None:
             self.native.check_move(who.member, who.generation, unit, cursor)
-            self.found[unit] = CursorOwnership(cursor.owner_epoch, cursor.member)
+            self.ownerships[unit] = CursorOwnership(cursor.owner_epoch, cursor.member)
             return 0
         if who.member:
             if owns(cursor, who.member, who.generation):
-                self.found[unit] = CursorOwnership(cursor.owner_epoch, cursor.member)
+                self.ownerships[unit] = CursorOwnership(cursor.owner_epoch, cursor.member)
                 return 0
             return claim_epoch(cursor, who.generation)
         if not cursor.member or who.in_transaction:  # an old transactional client keeps the current owner
-            self.found[unit] = CursorOwnership(cursor.owner_epoch, cursor.member)
+            self.ownerships[unit] = CursorOwnership(cursor.owner_epoch, cursor.member)
             return 0
         generation = (
             self.coordinated.group.generation if self.coordinated is not None else generation_of(cursor.owner_epoch)

@@ -8,28 +8,30 @@ are sent to find the new coordinator.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from heapq import heappop, heappush
 
-from corgi.base.errors import NOT_LEADER, OK, UNSETTLED, CorgiError
+from corgi.base.errors import NOT_LEADER, UNSETTLED, CorgiError
 from corgi.base.ports import ClientSession
 from corgi.broker.consumers.assignment import Unit
 from corgi.broker.consumers.classic.claims import RETRY_S, Claims, generation_of
 from corgi.broker.consumers.classic.group import ClassicGroup
-from corgi.broker.consumers.classic.member import NEVER, Fault, Join, Joined, OnJoined, OnSynced, Sync, Synced
+from corgi.broker.consumers.classic.member import NEVER, Fault, Join, Joined, Sync, Synced
 from corgi.broker.consumers.coordinator import GROUPS_MAX
 from corgi.broker.consumers.owners import SUBMIT_TIMEOUT_S, Owners
 from corgi.broker.consumers.protocol import TYPE, empty_assignment, partitions_assigned
 from corgi.broker.consumers.records import StoredClassic, decode_record
 from corgi.broker.consumers.terms import CoordinatedGroup, Records, Term, Terms
+from corgi.broker.service.futures import Future
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.service import Service
+from corgi.broker.service.waits import error_number_of
 from corgi.state.consumer_groups import ABSENT
-from corgi.state.outcomes import Outcome
 
 NAME_MAX = 249
 CLIENT_MAX = 200  # characters of the client id that are used in a member id
-SESSION_MS_MIN, SESSION_MS_MAX = 500, 3_600_000
+SESSION_MS_MIN = 500
+SESSION_MS_MAX = 3_600_000
 CLAIMS_PER_TURN = 250
 TURN_S = 0.002
 
@@ -50,63 +52,43 @@ class ClassicGroups(Service):
 
     # -- requests -------------------------------------------------------------------------------------------------
 
-    def join(self, client: ClientSession, name: str, request: Join, done: OnJoined) -> None:
-        def go(term: Term) -> None:
-            _check(request)
-            coordinated = self.find(term, name)
-            if coordinated is None:
-                if request.member:
-                    raise CorgiError("unknown-member", f"{request.member!r} is not a member of {name!r}")
-                coordinated = self._new(term, name)
-            coordinated.group.join(request, self._member_name(request), done, self._host.clock.now())
-            self._mark(coordinated)
+    async def join(self, client: ClientSession, name: str, request: Join) -> Joined:
+        """Wait for the rebalance. Like the other requests, it raises CorgiError for a refusal outside the group."""
+        term = await self._terms.attend(name, client)
+        _check(request)
+        coordinated = self.find(term, name)
+        if coordinated is None:
+            if request.member:
+                raise CorgiError("unknown-member", f"{request.member!r} is not a member of {name!r}")
+            coordinated = self._new(term, name)
+        joined: Future[Joined] = Future()
+        coordinated.group.join(request, self._member_name(request), joined.resolve, self._host.clock.now())
+        self._mark(coordinated)
+        with self._host.driver.while_connected(client):
+            return await joined
 
-        self.at(client, name, go, lambda error: done(Joined(error, request.member)))
+    async def sync(self, client: ClientSession, name: str, request: Sync) -> Synced:
+        coordinated = self._with_members(await self._terms.attend(name, client), name)
+        synced: Future[Synced] = Future()
+        coordinated.group.sync(request, synced.resolve, self._host.clock.now())
+        self._mark(coordinated)
+        with self._host.driver.while_connected(client):
+            return await synced
 
-    def sync(self, client: ClientSession, name: str, request: Sync, done: OnSynced) -> None:
-        def go(term: Term) -> None:
-            coordinated = self._with_members(term, name)
-            coordinated.group.sync(request, done, self._host.clock.now())
-            self._mark(coordinated)
+    async def heartbeat(self, client: ClientSession, name: str, who: Identity, generation: int) -> int:
+        """Return the group's error number for the member, or 0."""
+        coordinated = self._with_members(await self._terms.attend(name, client), name)
+        return coordinated.group.heartbeat(*who, generation, self._host.clock.now())
 
-        self.at(client, name, go, lambda error: done(Synced(error)))
-
-    def heartbeat(
-        self, client: ClientSession, name: str, who: Identity, generation: int, done: Callable[[int], None]
-    ) -> None:
-        def go(term: Term) -> None:
-            coordinated = self._with_members(term, name)
-            done(coordinated.group.heartbeat(*who, generation, self._host.clock.now()))
-
-        self.at(client, name, go, done)
-
-    def leave(
-        self, client: ClientSession, name: str, who: Sequence[Identity], done: Callable[[int, list[int]], None]
-    ) -> None:
-        """Remove members. ``done`` receives an error for the whole request, and one for each member."""
-
-        def go(term: Term) -> None:
-            coordinated = self.find(term, name)
-            if coordinated is None:
-                done(OK, [Fault.UNKNOWN_MEMBER] * len(who))
-                return
-            now = self._host.clock.now()
-            errors = [coordinated.group.leave(*one, now) for one in who]
-            self._mark(coordinated)
-            done(OK, errors)
-
-        self.at(client, name, go, lambda error: done(error, []))
-
-    def at(self, client: ClientSession, name: str, go: Callable[[Term], None], refuse: Callable[[int], None]) -> None:
-        """Call ``go`` once this node's term as the group's coordinator has begun; otherwise call ``refuse``."""
-
-        def on_result(error: CorgiError) -> None:
-            refuse(error.kind.number)
-
-        try:
-            self._terms.attend(name, client, go, on_result)
-        except CorgiError as error:
-            on_result(error)
+    async def leave(self, client: ClientSession, name: str, members: Sequence[Identity]) -> list[int]:
+        """Remove members, and return an error number or 0 for each."""
+        coordinated = self.find(await self._terms.attend(name, client), name)
+        if coordinated is None:
+            return [Fault.UNKNOWN_MEMBER] * len(members)
+        now = self._host.clock.now()
+        errors = [coordinated.group.leave(*member, now) for member in members]
+        self._mark(coordinated)
+        return errors
 
     def find(self, term: Term, name: str) -> CoordinatedGroup | None:
         """Return the group if it is a classic one."""
@@ -240,7 +222,7 @@ class ClassicGroups(Service):
         if now >= coordinated.retry_at:
             coordinated.retry_at = NEVER
         if group.unsaved and not coordinated.saving and coordinated.retry_at == NEVER:
-            self._save(coordinated)
+            self._host.driver.spawn(self._save(coordinated))
         if not group.settling or group.unsaved:
             coordinated.claiming = False
         elif not coordinated.claiming:
@@ -284,21 +266,21 @@ class ClassicGroups(Service):
                     found.append(((topic.topic, partition, 0), member.name))
         return found
 
-    def _save(self, coordinated: CoordinatedGroup) -> None:
+    async def _save(self, coordinated: CoordinatedGroup) -> None:
         """Write the record. Only one write per group is in flight."""
-        coordinated.saving = True
+        term = coordinated.term
         revision, body = coordinated.group.record()
-
-        def decided(outcome: Outcome) -> None:
+        version = self._terms.version(term, coordinated.name)
+        coordinated.saving = True
+        try:
+            error = await error_number_of(self._terms.write(term, coordinated.name, body, version, SUBMIT_TIMEOUT_S))
+        finally:
             coordinated.saving = False
-            if not outcome.error:
-                coordinated.group.saved(revision)
-            elif outcome.error != UNSETTLED:  # otherwise the record has changed; retry at once
-                coordinated.retry_at = self._host.clock.now() + RETRY_S
-            self._mark(coordinated)
-
-        version = self._terms.version(coordinated.term, coordinated.name)
-        self._terms.write(coordinated.term, coordinated.name, body, version, decided, SUBMIT_TIMEOUT_S)
+        if not error:
+            coordinated.group.saved(revision)
+        elif error != UNSETTLED:  # otherwise the record has changed; retry at once
+            coordinated.retry_at = self._host.clock.now() + RETRY_S
+        self._mark(coordinated)
 
 
 def _check(request: Join) -> None:

@@ -38,7 +38,7 @@ from corgi.state.index import Entry, PartitionLog
 from corgi.state.outcomes import Outcome
 from corgi.state.settled import NOTHING, SettledKey, Settlement, Try, encode_settlement, ranges_of
 from corgi.state.topics import Topic
-from corgi.wire.messages import AlterTopic, CreateTopic, TopicInfo
+from corgi.wire.messages import AlterTopic, CreateTopic, TopicReply
 from corgi.wire.queue_bounds import REASON_MAX
 
 EXPIRED = b"expired: its queue was beyond queue_messages_max or queue_age_ms"
@@ -50,13 +50,12 @@ DUPLICATE = BY_CODE["duplicate"].number
 
 _ATOMIC = [guard_producer_at(0, 0)]
 _Append = tuple[TopicId, int, Buffer]
-_TopicChanged = Callable[[int, str, TopicInfo | None], None]
 
 
 class TopicAdministration(Protocol):
-    def create(self, message: CreateTopic, done: _TopicChanged) -> None: ...
+    async def create(self, message: CreateTopic) -> TopicReply: ...
 
-    def alter(self, message: AlterTopic, done: _TopicChanged) -> None: ...
+    async def alter(self, message: AlterTopic) -> TopicReply: ...
 
 
 class _Letter(NamedTuple):
@@ -148,18 +147,20 @@ class DeadLetterTopics:
         return False
 
     def _request(self, message: CreateTopic | AlterTopic) -> None:
-        def decided(error: int, text: str, _topic: TopicInfo | None) -> None:
-            self._changing.discard(message.name)
-            if error and error != TOPIC_EXISTS and not BY_NUMBER[error].retryable:
-                self._host.note("dead-letters-refused", GroupId(0), f"{message.name}: {text}")
+        if message.name not in self._changing:
+            self._host.driver.spawn(self._change(message))
 
-        if message.name in self._changing:
-            return
+    async def _change(self, message: CreateTopic | AlterTopic) -> None:
         self._changing.add(message.name)
-        if isinstance(message, CreateTopic):
-            self._administration.create(message, decided)
-        else:
-            self._administration.alter(message, decided)
+        try:
+            if isinstance(message, CreateTopic):
+                reply = await self._administration.create(message)
+            else:
+                reply = await self._administration.alter(message)
+        finally:
+            self._changing.discard(message.name)
+        if reply.error and reply.error != TOPIC_EXISTS and not BY_NUMBER[reply.error].retryable:
+            self._host.note("dead-letters-refused", GroupId(0), f"{message.name}: {reply.message}")
 
 
 class DeadLetters:

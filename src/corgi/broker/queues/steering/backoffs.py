@@ -14,9 +14,7 @@ from corgi.base.ids import Offset
 from corgi.base.ports import ClientSession
 from corgi.base.settlements import Cause, Verdict
 from corgi.broker.access.declarations import Feature, handles
-from corgi.broker.access.permissions import (
-    consumes,
-)
+from corgi.broker.access.permissions import consumes
 from corgi.broker.queues import rules
 from corgi.broker.queues.led_partitions import LedPartitions
 from corgi.broker.queues.partition import GroupConsumers
