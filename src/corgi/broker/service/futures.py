@@ -22,7 +22,7 @@ class Future(Generic[T]):
         self.done = False
         self.error: Exception | None = None
         self._value: T | None = None
-        self._callbacks: list[Callable[[Future[T]], None]] = []
+        self._callbacks: list[Callable[[Future[T]], object]] = []
 
     def resolve(self, value: T) -> None:
         if not self.done:
@@ -41,7 +41,7 @@ class Future(Generic[T]):
         else:
             self.resolve(None)
 
-    def when_done(self, callback: Callable[[Future[T]], None]) -> None:
+    def when_done(self, callback: Callable[[Future[T]], object]) -> None:
         """Call ``callback`` with this future once it is done, which may be now."""
         if self.done:
             callback(self)
