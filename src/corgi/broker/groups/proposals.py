@@ -111,6 +111,10 @@ class Proposals:
     def __len__(self) -> int:
         return len(self._unsettled)
 
+    def counters(self) -> list[int]:
+        """Return the counters of the commands that have no outcome yet."""
+        return list(self._unsettled)
+
     @property
     def queued(self) -> bool:
         return self.queue.waiting > 0
