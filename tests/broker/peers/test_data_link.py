@@ -126,3 +126,37 @@ def test_slow_link_is_probed_rarely() -> None:
     wire.link.end_test()
     assert not wire.link.needs_probe()
     assert wire.run(5).needs_probe()
+
+
+@pytest.mark.parametrize(
+    ("bytes_per_s", "queue_s", "stalls"),
+    [(20_000, 0.3, True), (500_000, 0.3, True), (20_000, 0.1, False), (2 * MOVING_BYTES, 0.3, False)],
+)
+def test_standing_queue_stalls_a_slow_link(bytes_per_s: int, queue_s: float, stalls: bool) -> None:
+    """Each message arrives within the patience, but a write that needs several trips would take seconds."""
+    wire = Wire(bytes_per_s)
+    verdicts = []
+    for _ in range(100):
+        wire.queued = wire.received + int(queue_s * bytes_per_s)
+        verdicts.append(wire.run(BEAT_S).stalled)
+    assert not any(verdicts[:25])
+    assert set(verdicts[35:]) == {stalls}
+
+
+def test_probe_does_not_restart_the_measurement_of_a_standing_queue() -> None:
+    wire = Wire(20_000)
+    wire.queued = 6000
+    wire.run(2 * BEAT_S).begin_test(0)
+    for _ in range(50):
+        wire.queued = wire.received + 6000
+        assert not wire.run(BEAT_S).needs_probe()
+
+
+@pytest.mark.parametrize("burst_s", [0.3, 0.5, 0.7])
+def test_bursts_that_drain_are_no_stall(burst_s: float) -> None:
+    wire = Wire(20_000)
+    for _ in range(5):
+        wire.queued += int(burst_s * wire.bytes_per_s)
+        for _ in range(40):
+            wire.queued = max(wire.queued, wire.received + 1000)
+            assert not wire.run(BEAT_S).stalled

@@ -1,10 +1,14 @@
 """The progress of the data connection to one peer, measured by the byte counts in the peer's heartbeats.
 
-Heartbeats have their own connection, so they may arrive while data does not. A link is *stalled* once it has delivered
-neither what was queued nor MOVING_BYTES within the patience. That ends only when it delivers PROBE_BYTES_MIN in time,
-because a link that drops large packets still delivers small ones. A link is *proven* when it has been twice as fast as
-the stalled ones: it has delivered half of what they did, in a quarter of the time. A long round trip adds to that time,
-but never so much that a link as slow as the stalled ones would pass.
+Heartbeats have their own connection, so they may arrive while data does not. A link is *stalled* once it has neither
+caught up nor delivered MOVING_BYTES within the patience. It has caught up when its queue is empty, or takes no longer
+than the suspicion time. A standing queue thus counts even if each message arrives within the patience, because one
+write may cross the link many times. A stall ends only when the link delivers PROBE_BYTES_MIN in time, because a link
+that drops large packets still delivers small ones.
+
+A link is *proven* when it has been twice as fast as the stalled ones: it has delivered half of what they did, in a
+quarter of the time. A long round trip adds to that time, but never so much that a link as slow as the stalled ones
+would pass.
 
 Time counts only while heartbeats arrive and the peer is reading, so a pause of either process is not held against the
 link.
@@ -55,7 +59,7 @@ class DataLink:
     def forget(self) -> None:
         """Drop the verdict. A peer of an older release reports no counts, so nothing else could end its stall."""
         self.stalled = False
-        self.stalled_bytes = 0  # what it had delivered when it stalled
+        self.stalled_bytes = 0  # what it delivered within the patience when it stalled
         self.reset()
 
     def reset(self) -> None:
@@ -63,7 +67,7 @@ class DataLink:
         self.congested = False  # messages wait in a queue, although it may be moving
         self._received = 0  # the peer's latest count
         self._start = 0  # its count when the current measurement began
-        self._target = 0  # the bytes that had been queued then
+        self._target = 0  # the bytes that had been queued then, or when it last reached its target
         self._waited_s = 0.0  # the age of the measurement
         self._behind_s = 0.0  # since a measurement last reached its target
         self._frozen_s = 0.0  # since the count last rose, while data was waiting
@@ -94,6 +98,7 @@ class DataLink:
         elapsed_s = min(gap_s, self._suspicion_s)
         patience_s = max(STALL_PATIENCE * self._suspicion_s, STALL_TRIPS * trip_s)
         delivered = received >= self._target
+        caught_up = delivered and (received == queued or not self.congested)
         moved = received - self._start
         self._waited_s += elapsed_s
         self._behind_s = 0.0 if delivered else self._behind_s + elapsed_s
@@ -103,14 +108,17 @@ class DataLink:
         if self._waited_s <= patience_s:
             is_timely = self._waited_s <= patience_s / 4 + SLOW_START_TRIPS * trip_s
             is_faster = moved * patience_s >= PROVEN_RATIO_MIN * self._rival_bytes * self._waited_s
-            self._judge(moved, is_quick=is_timely and is_faster)
+            self._judge(moved, caught_up=caught_up, is_quick=is_timely and is_faster)
             if self._start < self._probe_end == self._target <= received:
                 self._pause_left_s = 0.0 if self.proven else max(PROBE_PAUSE_S, self._waited_s / PROBE_SHARE_MAX)
-        if delivered or moved >= MOVING_BYTES:
+        if caught_up or moved >= MOVING_BYTES:
             self._measure_to(queued)
-        elif self._waited_s > patience_s and not self.stalled:
+            return
+        if delivered:  # but late, so the measurement continues with the messages that were queued meanwhile
+            self._target = queued
+        if (delivered or self.congested) and self._waited_s > patience_s and not self.stalled:
             self.stalled = True
-            self.stalled_bytes = moved
+            self.stalled_bytes = int(moved * patience_s / self._waited_s)
             self.proven = False
 
     def begin_test(self, stalled_bytes: int) -> None:
@@ -126,16 +134,17 @@ class DataLink:
 
     def needs_probe(self) -> bool:
         """Return whether the link is unproven and free for a probe. A queue of real messages tests it as well."""
-        return not self.proven and not self._behind_s and self._pause_left_s <= 0
+        has_queue = self._behind_s or self._waited_s
+        return not self.proven and not has_queue and self._pause_left_s <= 0
 
     def probe_sent(self, queued: int) -> None:
         self._probe_end = queued
         self._pause_left_s = PROBE_PAUSE_S
         self._measure_to(queued)
 
-    def _judge(self, moved: int, *, is_quick: bool) -> None:
+    def _judge(self, moved: int, *, caught_up: bool, is_quick: bool) -> None:
         """Draw the conclusions from a measurement that has not exceeded the patience."""
-        if moved >= MOVING_BYTES or (moved >= PROBE_BYTES_MIN and self._received >= self._target):
+        if moved >= MOVING_BYTES or (moved >= PROBE_BYTES_MIN and caught_up):
             self.stalled = False
         if is_quick and 0 < self.proof_bytes <= moved and not self.stalled:
             self.proven = True
