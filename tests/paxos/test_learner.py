@@ -25,6 +25,7 @@ class LearnerFixture:
         self.asked: list[tuple[NodeId, int, int]] = []
         self.writes = False
         self.room = True
+        self.unlinked: set[NodeId] = set()
         self.active: set[int] = set()
         self.acceptor = Acceptor(G, ME, self)  # type: ignore[arg-type]
         self.learner = Learner(G, self.acceptor, self)  # type: ignore[arg-type]
@@ -35,6 +36,9 @@ class LearnerFixture:
     def send(self, peer: NodeId, message: Any, _: Buffer = b"") -> None:
         if isinstance(message, Learn):
             self.asked.append((peer, message.first, message.last))
+
+    def linked(self, peer: NodeId) -> bool:
+        return peer not in self.unlinked
 
     def writes_copies(self) -> bool:
         return self.writes
@@ -103,6 +107,18 @@ def test_request_is_repeated_with_backoff(world: LearnerFixture) -> None:
         if len(world.asked) > before:
             times.append(round((world.time - 100.0) / LEARN_RETRY_S))
     assert times == [1, 3, 7]
+
+
+def test_request_to_unreachable_peer_gives_way_to_a_reachable_one(world: LearnerFixture) -> None:
+    """A stalled link stays connected, and its late Accepts still name its node as a source."""
+    world.learner.request(LEADER, Slot(3))
+    world.learner.request(OTHER, Slot(3))
+    world.unlinked.add(LEADER)
+    world.learner.request(LEADER, Slot(3))
+    assert world.asked == [(LEADER, 1, 3)]
+    world.learner.request(OTHER, Slot(3))
+    world.learner.request(LEADER, Slot(3))
+    assert world.asked == [(LEADER, 1, 3), (OTHER, 1, 3)]
 
 
 def test_duplicate_reply_triggers_no_request(world: LearnerFixture) -> None:

@@ -130,7 +130,7 @@ class Learner:
         self.known = max(self.known, index)
         self.host.active.add(self.group)
         now = self.host.now()
-        if (self._asked is not None and now < self._ask_again_at) or self.host.writes_copies():
+        if self._awaits_reply(now, source) or self.host.writes_copies():
             return
         self._repeats = self._repeats + 1 if source == self._asked else 0
         self._asked = source
@@ -141,6 +141,12 @@ class Learner:
         last = first if lean else self._gap_end(first, Slot(min(index, first + LEARN_SLOTS_MAX)))
         far = self.known - self.prefix >= self.far_slots and now >= self.no_snapshot_until
         self.host.send(source, Learn(self.group, first, last, lean, far))
+
+    def _awaits_reply(self, now: float, source: NodeId) -> bool:
+        """Return whether the outstanding request is a better prospect than a new one to ``source``."""
+        if self._asked is None or now >= self._ask_again_at:
+            return False
+        return self.host.linked(self._asked) or not self.host.linked(source)
 
     def _gap_end(self, first: Slot, last: Slot) -> Slot:
         """Return the last slot of the gap that starts at ``first``. Local votes cover the slots just after it."""
