@@ -206,6 +206,17 @@ def test_heartbeats_use_a_separate_link_that_a_block_stops() -> None:
     assert links.b.told().count("heartbeat") == 1
 
 
+def test_heartbeat_of_a_dead_process_does_not_follow_the_connection_of_its_successor() -> None:
+    """Its high number would make the receiver ignore the successor's heartbeats. The runtime closes the old link."""
+    links = Links()
+    links.network.slow[A] = 1.0
+    links.network.beat(links.a, B, Heartbeat(1, 0, 0, 0, ()))  # type: ignore[arg-type]
+    links.network.process_down(links.a)  # type: ignore[arg-type]
+    links.network.process_up(Listener(A, links.world))  # type: ignore[arg-type]
+    links.after(2.0)
+    assert links.b.told() == ["peer_connected", "peer_lost", "peer_connected"]
+
+
 def disk_with(*writes: bytes) -> SimDisk:
     """Return a disk with unsynced writes of one sector each."""
     disk = SimDisk(Random(3), LogIdentity(bytes(16), A), 64 * 1024)

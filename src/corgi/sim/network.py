@@ -198,7 +198,7 @@ class SimNetwork:
         if self.options.drop and self.chance.random() < self.options.drop:
             self.dropped += 1
             return
-        self._carry_beat(target, source, message)
+        self._carry_beat(process, target, message)
 
     # ---- process lifecycle
 
@@ -236,7 +236,7 @@ class SimNetwork:
         for beat in self._beats_held.pop((source, target), ()):
             receiver = self.processes.get(target)
             if receiver is not None:
-                self._carry_beat(receiver, source, beat)
+                self._carry_beat(self.processes[source], receiver, beat)
 
     def unblock_all(self) -> None:
         for source, target in sorted(self.blocked):
@@ -329,11 +329,18 @@ class SimNetwork:
             self.world.at(arrival + self._delay(source), self._deliver, end, message, payload)
         self.world.at(arrival, self._arrive, end, message, payload)
 
-    def _carry_beat(self, target: Process, source: NodeId, message: Heartbeat | Gossip) -> None:
+    def _carry_beat(self, sender: Process, target: Process, message: Heartbeat | Gossip) -> None:
+        self.world.after(self._delay(sender.id), self._deliver_beat, sender, target, message)
+
+    def _deliver_beat(self, sender: Process, target: Process, message: Heartbeat | Gossip) -> None:
+        """Deliver it, unless the sender's successor has connected. The runtime never has links to both processes."""
+        connection = self._open_connection(target, sender.id)
+        if connection is not None and connection.ends[sender.id].process is not sender:
+            return
         if isinstance(message, Heartbeat):
-            self.world.after(self._delay(source), target.fact, "heartbeat", source, message)
+            target.fact("heartbeat", sender.id, message)
         else:
-            self.world.after(self._delay(source), target.fact, "peer_message", source, message, memoryview(b""))
+            target.fact("peer_message", sender.id, message, memoryview(b""))
 
     def _arrive(self, end: End, message: PeerMessage, payload: Buffer) -> None:
         _leave(end, payload)
