@@ -159,10 +159,29 @@ def test_an_idle_partition_is_reported_now_and_then() -> None:
 
 def test_an_offset_out_of_range_is_judged_by_the_current_bounds() -> None:
     overtaken = partition(5)
-    [write] = overtaken.out_of_range(Bounds(7, 9, 9), 0.0, 0.0)
+    [write] = overtaken.out_of_range(Bounds(7, 7, 7), 0.0, 0.0)
     assert (write.entry.source_start, write.entry.stop, overtaken.position[2:]) == (7, False, (7, -1))
     assert "truncated" in partition(5).out_of_range(Bounds(0, 4, 4), 0.0, 0.0)[0].entry.problem
     assert partition(5).out_of_range(Bounds(5, 5, 5), 0.0, 0.0) == []
+
+
+def test_overtaken_copy_continues_with_the_batch_that_contains_the_start() -> None:
+    batch = bytearray(encode_batch([(b"k", b"deleted", (), 1000), (b"k", b"kept", (), 1000)]))
+    HEADER.pack_into(batch, 0, *parse_header(batch)._replace(base_offset=6))
+    bounds = Bounds(7, 8, 8)
+    overtaken = partition(5)
+    writes = overtaken.out_of_range(bounds, 0.0, 0.0)
+    assert overtaken.position[2:] == (7, -1)
+    writes += overtaken.fetched(Fetched(bounds, bytes(batch)), 0.0, 0.0)
+    assert [write.entry.problem for write in writes] == [""]
+    assert (writes[0].entry.source_start, writes[0].records, overtaken.end) == (7, 2, 8)
+
+
+def test_overtaken_copy_is_verified_at_its_own_end_after_a_reload() -> None:
+    overtaken = partition(5)
+    overtaken.out_of_range(Bounds(7, 9, 9), 0.0, 0.0)
+    overtaken.load(MirrorInfo(TopicId(16), 0, Offset(0), Offset(5), 0, 5, 0, 0, "", False, 0), 0.0)
+    assert overtaken.position[2:] == (5, 0)
 
 
 def test_an_empty_copy_waits_for_the_batch_that_contains_the_start() -> None:

@@ -54,7 +54,7 @@ class Partition:
         self._doubtful = False  # it may have missed a tombstone
         self._was_open = False  # the last entry showed an open transaction
         self._epoch = -1
-        self._first = 0  # where an empty copy begins to read
+        self._first = 0  # the source's start, if the copy ends before it
         self._start = 0
         self._start_is_job_state = False
         self._complete_at = 0.0
@@ -67,7 +67,7 @@ class Partition:
 
     @property
     def position(self) -> Position:
-        return Position(self.source, self.number, self.end or self._first, self._epoch)
+        return Position(self.source, self.number, max(self.end or 0, self._first), self._epoch)
 
     def load(self, info: MirrorInfo, now: float) -> None:
         """Continue from the target's state."""
@@ -82,6 +82,7 @@ class Partition:
         if self.held is not None:
             self.held, self.retry_at = None, 0.0
         self.end = self.verified = None
+        self._first = 0
         self.generation += 1
 
     def fetched(self, fetched: Fetched, began: float, now: float) -> list[Write]:
@@ -90,7 +91,7 @@ class Partition:
         if self.held is not None:
             return []
         _, stable, source_end = fetched.bounds
-        onward = self._first if not self.end and source_end == self._first else fetched.onward
+        onward = self._first if self.end < self._first == source_end else fetched.onward
         try:
             runs, has_gaps = prepare(fetched.records, fetched.aborted, self.end, self._epoch, onward)
         except UncopyableError as error:
@@ -140,14 +141,17 @@ class Partition:
         """Return the writes after the source has refused ``position``, given its current offsets.
 
         If the source has deleted the next messages, the copy continues at the source's start. It follows that start
-        anyway, so it is the same as if it had copied them first.
+        anyway, so it is the same as if it had copied them first. The start may be inside a batch, which is copied
+        whole, so the end of the copy does not move until that batch arrives.
         """
         offset = self.position.offset
         if not self.end:
             self._first = bounds.start
         elif offset < bounds.start:
             self._epoch, self._complete_at, self._doubtful = -1, began, False  # nothing of the earlier copy remains
-            return self.fetched(Fetched(bounds, onward=bounds.start), began, now)
+            self._first = bounds.start
+            if bounds.start == bounds.end:
+                return self.fetched(Fetched(bounds), began, now)
         elif offset > bounds.end:
             return self.stop(TRUNCATED.format(offset))
         return []
