@@ -13,6 +13,7 @@ from asyncio.subprocess import PIPE
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 import pytest
 from disk_fixture import (
@@ -583,3 +584,33 @@ async def test_idle_check_shows_a_hung_disk_and_loses_nothing(tmp_path: Path, mo
     again = DiskLogFixture(tmp_path, options)
     assert again.recover() == [1, 2]
     await again.log.close()
+
+
+async def test_segments_are_opened_and_closed_off_the_event_loop(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    threads: list[threading.Thread] = []
+    descriptors: set[int] = set()
+    real_open = os.open
+    real_close = os.close
+
+    def watched_open(*arguments: Any) -> int:
+        threads.append(threading.current_thread())
+        descriptor = real_open(*arguments)
+        descriptors.add(descriptor)
+        return descriptor
+
+    def watched_close(descriptor: int) -> None:
+        threads.append(threading.current_thread())
+        descriptors.discard(descriptor)
+        real_close(descriptor)
+
+    async with running(tmp_path) as world:
+        monkeypatch.setattr(os, "open", watched_open)
+        monkeypatch.setattr(os, "close", watched_close)
+        world.append(*range(1, 61), size=8000)
+        await world.until_released(60)
+        assert world.log.segment > 5
+        assert threading.current_thread() not in threads
+        await eventually(lambda: len(descriptors) <= 1 + SMALL.segments_ahead)
+    assert not descriptors

@@ -27,7 +27,6 @@ from corgi.log.record import DATA_FROM, LogIdentity
 from corgi.log.recovery import Scan
 from corgi.log.writer import BATCH_BYTES_MAX, CLOSE_AFTER_S, Journal, LogEnd, WriteBatch
 from corgi.runtime import platform
-from corgi.runtime.client_limit import FILES_RETRY_S, NO_FILES
 from corgi.runtime.durable import UNFINISHED, make_folder, sync_folder
 from corgi.runtime.eviction import RUN_BYTES_MIN, Evictor
 from corgi.runtime.preparer import FillOptions, Preparer
@@ -406,9 +405,7 @@ class DiskLog:
             self._syncer.close()
         self._preparer.close()
         self._reads.close()
-        if self._fd >= 0:
-            os.close(self._fd)
-            self._fd = -1
+        self._fd = -1
         self._closed = True
 
     def _schedule_flush(self) -> None:
@@ -445,19 +442,13 @@ class DiskLog:
         if not self._preparer.admit(batch.segment, batch.offset, end):
             self._preparer.wait(lambda: self._write(batch))
             return
-        try:
-            fd = self._fd if batch.segment == self._fd_segment else self._open(batch.segment)
-        except OSError as error:
-            if error.errno in NO_FILES:
-                self._loop.call_later(FILES_RETRY_S, self._write, batch)
-            else:
-                self._fail(_disk_failed(error))
-            return
+        if batch.segment != self._fd_segment:
+            self._enter(batch.segment)
         self._written_at = time.monotonic()
         self._writes += 1
         written = partial(self._written, batch) if batch.early else None
         self._syncer.write(
-            fd, batch.buffers, batch.offset, partial(self._synced, batch), sync=batch.sync, written=written
+            self._fd, batch.buffers, batch.offset, partial(self._synced, batch), sync=batch.sync, written=written
         )
 
     def _written(self, batch: WriteBatch) -> None:
@@ -506,14 +497,11 @@ class DiskLog:
         if self._closing is not None and not self._closing.done():
             self._closing.set_result(None)
 
-    def _open(self, segment: int) -> int:
-        """Replace the descriptor of the current segment. Raises OSError."""
-        if self._fd >= 0:
-            os.close(self._fd)
-            self._fd, self._fd_segment = -1, 0
-        self._fd = os.open(segment_path(self._folder, segment), os.O_RDWR)
+    def _enter(self, segment: int) -> None:
+        """Switch to the descriptor of this segment. No write is in flight."""
+        self._preparer.release(segment - 1)
+        self._fd = self._preparer.descriptor(segment)
         self._fd_segment = segment
-        return self._fd
 
     def _repair(self, end: LogEnd) -> None:
         """Make the data that recovery relied on durable, and zero a torn tail.

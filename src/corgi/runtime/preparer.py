@@ -5,11 +5,15 @@ file system metadata; syncing zero-filled space does not (ADR 2). A background f
 of the writer filled, and pauses while the log is busy, since they share the disk. It must never overwrite log data:
 each chunk starts after everything given to the writer, and a write that would overlap the chunk in progress waits for
 it (``admit`` and ``wait``).
+
+The writer's descriptors are opened and closed in the same thread, so that entering a segment cannot block the event
+loop or fail for lack of descriptors.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import errno
 import logging
 import os
@@ -74,6 +78,7 @@ class Preparer:
         self._on_full = on_full
         self._on_failed = on_failed
         self._thread = ThreadPoolExecutor(1, "corgi-prepare")
+        self._descriptors: dict[int, int] = {}  # for the writer, by segment
         self._making = 0
         self._retry: asyncio.TimerHandle | None = None
         self._fill: asyncio.TimerHandle | None = None
@@ -93,6 +98,7 @@ class Preparer:
         for number in {segment, *ahead}:
             path = segment_path(self._folder, number)
             if path.exists():
+                self._open(number)
                 self._filled[number] = first_hole(path, offset if number == segment else DATA_FROM)
         self._schedule(self._options.idle_pause_s)
 
@@ -106,8 +112,18 @@ class Preparer:
         """Create a segment synchronously and return its salt. Raises OSError."""
         salt = int.from_bytes(os.urandom(8), "big")
         make_segment(self._folder, self._identity, number, self._segment_bytes, salt)
+        self._open(number)
         self.made += 1
         return salt
+
+    def descriptor(self, number: int) -> int:
+        """Return the writer's descriptor of a segment that was created here or given to ``begin``."""
+        return self._descriptors[number]
+
+    def release(self, number: int) -> None:
+        """Close the descriptor of a segment that the writer has left, in the background."""
+        if not self._closed:
+            self._thread.submit(self._close, number)
 
     def delete(self, numbers: Sequence[int]) -> None:
         """Delete segments in the background. A failure only wastes their space until the next start."""
@@ -142,6 +158,18 @@ class Preparer:
             if timer is not None:
                 timer.cancel()
         self._thread.shutdown(cancel_futures=True)
+        for number in list(self._descriptors):
+            self._close(number)
+
+    def _open(self, number: int) -> None:
+        self._close(number)  # a segment that is created again is another file
+        self._descriptors[number] = os.open(segment_path(self._folder, number), os.O_RDWR)
+
+    def _close(self, number: int) -> None:
+        descriptor = self._descriptors.pop(number, None)
+        if descriptor is not None:
+            with contextlib.suppress(OSError):  # only a sync says whether data is durable
+                os.close(descriptor)
 
     def _start_making(self) -> None:
         self._retry = None
