@@ -13,6 +13,7 @@ from corgi.broker.service.scopes import NODE, Kind, Scope, Scopes, Subject
 from corgi.broker.service.shared_operations import SharedOperations
 from corgi.broker.service.sleeps import POLL_S, Sleeps
 from corgi.broker.service.steps import STEPS_PER_TURN, Steps
+from corgi.broker.service.tasks import run_task
 from corgi.broker.service.waits import Deadline, error_number_of, failure_of, stepwise
 from corgi.wire.messages import ErrorReply, InitProducerReply
 from corgi.wire.steering_messages import CancelJobReply
@@ -267,6 +268,20 @@ def test_exception_in_steps_reaches_the_coroutine(host):
     assert not routine.done
     host.end_iteration()
     assert routine.result() == TIMEOUT
+
+
+def test_exception_that_must_stop_the_node_escapes_from_a_finished_task(host):
+    def steps(_task):
+        yield from ()
+
+    async def request():
+        await run_task(steps, tasks.append)
+        raise ValueError("after the task")
+
+    tasks = []
+    host.driver.spawn(request())  # without a scope
+    with pytest.raises(ValueError, match="after the task"):
+        tasks[0].run(None)
 
 
 def test_answer_sends_replies_and_errors_while_connected(host):

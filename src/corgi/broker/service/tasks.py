@@ -101,5 +101,10 @@ def run_task(steps: Callable[[Task], Steps[T]], wake: Callable[[Job], None], *, 
     def reporting(task: Task) -> Steps[None]:
         future.resolve((yield from steps(task)))
 
-    Task(reporting, wake, future.fail, urgent=urgent)
+    def failed(error: Exception) -> None:
+        if future.done:  # the coroutine has continued, and its scope could not contain this exception
+            raise error
+        future.fail(error)
+
+    Task(reporting, wake, failed, urgent=urgent)
     return future
