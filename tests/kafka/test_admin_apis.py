@@ -7,7 +7,7 @@ import uuid
 from typing import Any
 
 import pytest
-from kafka_world import KafkaClient, KafkaNode, fields_of, nested, request, versions
+from kafka_world import KafkaClient, KafkaNode, encoded, fields_of, nested, request, versions
 
 from corgi.base import errors, levels
 from corgi.base.records import encode_batch
@@ -454,3 +454,11 @@ def test_cluster_wide_retention_is_the_default_of_new_topics(world: KafkaNode, c
 def test_a_refused_broker_key_names_its_remedy(client: KafkaClient, key: str, broker: str, remedy: str) -> None:
     error, message = set_default(client, key, "0", broker)
     assert (error, remedy in message) == (40, True), message
+
+
+def test_all_topics_of_a_request_are_created_after_a_disconnect(world: KafkaNode, client: KafkaClient) -> None:
+    names = {f"t{number}" for number in range(250)}  # more than are started in one event loop iteration
+    client.send(CREATE, 4, encoded(create(4, *[{"name": name, "partitions": 1} for name in names])))
+    client.close(errors.CorgiError("timeout"))
+    world.node.wait(1.0)
+    assert len(world.node.meta.topics.by_name) == len(names)

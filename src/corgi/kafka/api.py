@@ -190,10 +190,13 @@ class Call(Generic[R]):
         self.session.ask(message, payload, then)
 
     async def reply_to(self, message: Message) -> Message:
-        """Send a native request to the node, and return its reply. The coroutine stops if the client disconnects."""
+        """Send a native request to the node, and return its reply. The coroutine stops if the client disconnects.
+
+        The request is sent in any case, so that a disconnect does not drop the later writes of a long request.
+        """
         reply: Future[Message] = Future()
+        self.ask(message, lambda response, _payload: reply.resolve(response))
         with self.context.node.driver.while_connected(self.session):
-            self.ask(message, lambda response, _payload: reply.resolve(response))
             return await reply
 
     async def answer_from(self, handler: Awaitable[Body | bytes]) -> None:
