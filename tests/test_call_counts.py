@@ -14,6 +14,7 @@ from pathlib import Path
 from types import FrameType
 from typing import Any
 
+import pytest
 from benchmarks.client_encode import connected
 
 import corgi
@@ -27,6 +28,9 @@ from corgi.client.core.subscriber import Delivery
 from corgi.paxos.messages import Heartbeat
 from corgi.wire import messages as m
 from corgi.wire import queue_messages as q
+from corgi.wire.dedup_messages import PublishOnce
+from corgi.wire.delay_messages import PublishLater
+from corgi.wire.transaction_messages import Atomic
 from memory_cluster import Cluster
 from one_node import a_batch
 
@@ -146,6 +150,26 @@ def test_calls_per_batched_request() -> None:
             cluster.settle()
     assert len(session.told) == 10 * MANY
     assert work.calls / MANY / 10 < 32.5
+
+
+@pytest.mark.parametrize(("kind", "calls_max"), [("delayed", 81), ("deduplicated", 99), ("atomic", 56)])
+def test_calls_per_batched_request_of_other_publishes(kind: str, calls_max: int) -> None:
+    cluster, node, topic, session = three_nodes(delays="true")
+    batch = a_batch(b"x" * 100)
+    work = Work()
+    with work.counted():
+        for number in range(MANY):
+            token = b"a%011d" % number
+            requests = {
+                "delayed": PublishLater(token, topic, 0, len(batch), delay_ms=100_000),
+                "deduplicated": PublishOnce(token, topic, 0, len(batch), dedup_id=token, window_ms=1_000),
+                "atomic": Atomic(1_000, ((topic, 0, len(batch)),)),
+            }
+            node.client_request(session, number, requests[kind], memoryview(batch))
+        node.flush()
+        cluster.settle()
+    assert [reply.error for reply in session.told] == [0] * MANY
+    assert work.calls / MANY < calls_max
 
 
 def test_calls_per_delivered_message() -> None:

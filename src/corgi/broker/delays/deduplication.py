@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Iterator
+from collections.abc import Iterator
 from hashlib import blake2b
 
 from corgi.auth.access import Operation
@@ -21,12 +21,13 @@ from corgi.broker.service.dates import required
 from corgi.broker.service.fence import Unfenced
 from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.service.queries import Queries
+from corgi.broker.service.replies import answer
 from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.service import Service
 from corgi.broker.service.validation import check_plain_batch, check_writable
-from corgi.broker.service.waits import submit
 from corgi.state.data_records import data_record
 from corgi.state.dedup import ID_BYTES, Claim, Published, portable_key
+from corgi.state.outcomes import Outcome
 from corgi.state.timers import encode_timer
 from corgi.wire.dedup_messages import PublishOnce, PublishOnceReply
 
@@ -47,7 +48,7 @@ class Deduplication(Service):
         feature=Feature(levels.DATA_RECORDS, "deduplication"),
         messaging=True,
     )
-    def publish(self, client: ClientSession, message: PublishOnce, payload: memoryview) -> Awaitable[PublishOnceReply]:
+    def publish(self, client: ClientSession, correlation: int, message: PublishOnce, payload: memoryview) -> None:
         route = self._router.to_publish(message.topic, message.partition)
         now_ms = self._host.wall_ms()
         due_ms = message.due_ms
@@ -63,13 +64,24 @@ class Deduplication(Service):
         else:
             timer = encode_timer(named or message.token, due_ms, message.topic, message.partition, payload, now_ms)
             body = encode_data([(DELAY, int(route.group), timer)], records=[data_record(claim)])
-        return self._publish(route.group, message, body, claim, named)
 
-    async def _publish(
-        self, group: GroupId, message: PublishOnce, body: bytes, claim: Claim, named: bytes
-    ) -> PublishOnceReply:
+        def applied(outcome: Outcome) -> None:  # a hot path, so only a refusal starts a coroutine
+            if outcome.error:
+                reply = self._after_refusal(route.group, message, claim, named, outcome)
+                self._host.driver.spawn(answer(client, correlation, reply, PublishOnceReply))
+            elif not client.closed:
+                offset = outcome.appends[0].base_offset if due_ms < 0 else -1
+                published = Published(message.token, outcome.timestamp_ms, offset, due_ms)
+                client.reply(correlation, self._reply(message, named, published))
+
         wait_s = timeout_s(message.timeout_ms)
-        outcome = await submit(self._host, group, CommandKind.DATA, body, timeout_s=wait_s, fence=Unfenced.REQUEST)
+        self._host.submit(route.group, CommandKind.DATA, body, applied, timeout_s=wait_s, fence=Unfenced.REQUEST)
+
+    async def _after_refusal(
+        self, group: GroupId, message: PublishOnce, claim: Claim, named: bytes, outcome: Outcome
+    ) -> PublishOnceReply:
+        """Return the result of the first publish, or raise the error of the command."""
+        wait_s = timeout_s(message.timeout_ms)
         first: Published | None = None
         if outcome.error == DUPLICATE:
             is_portable = self._host.groups[group].level >= levels.STANDBY_JOBS
@@ -79,13 +91,13 @@ class Deduplication(Service):
             pending = await self._queries.query_one(TIMER, group, named, wait_s)
             if pending is not None and pending.due_ms is not None:
                 first = Published(b"", -1, -1, pending.due_ms)
-        elif outcome.error:
-            raise error_from_number(outcome.error, outcome.detail)
         else:
-            offset = outcome.appends[0].base_offset if claim.due_ms < 0 else -1
-            first = Published(message.token, outcome.timestamp_ms, offset, claim.due_ms)
+            raise error_from_number(outcome.error, outcome.detail)
         if first is None:  # it has expired or fired meanwhile, and a retry will succeed
             raise CorgiError("unsettled")
+        return self._reply(message, named, first)
+
+    def _reply(self, message: PublishOnce, named: bytes, first: Published) -> PublishOnceReply:
         duplicate = first.token != message.token
         self._host.count("messages_deduplicated", duplicate)
         timer = b"" if first.due_ms < 0 else named or first.token

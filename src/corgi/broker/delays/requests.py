@@ -30,6 +30,7 @@ from corgi.broker.service.futures import Future
 from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.service.permissions import is_restricted
 from corgi.broker.service.queries import Queries
+from corgi.broker.service.replies import answer
 from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.service import Service
 from corgi.broker.service.validation import check_not_mirrored, check_plain_batch, check_writable
@@ -46,13 +47,16 @@ _DUPLICATE = BY_CODE["duplicate"].number
 _CLAIMS_FULL = BY_CODE["too-many-dedup-ids"].number
 
 
-class _Append(Future[None]):
-    """The result of one append to a shared command."""
+class _AppendCallback:
+    """Passes the outcome of one append to a callback, as an error number and its detail."""
 
-    __slots__ = ()
+    __slots__ = ("_then",)
+
+    def __init__(self, then: Callable[[int, str], None]) -> None:
+        self._then = then
 
     def appended(self, outcome: Outcome, at: int) -> None:
-        self.finish(outcome.appends[at].error if outcome.appends else outcome.error, outcome.detail)
+        self._then(outcome.appends[at].error if outcome.appends else outcome.error, outcome.detail)
 
 
 class DelayRequests(Service):
@@ -69,8 +73,8 @@ class DelayRequests(Service):
 
     @handles(d.PublishLater, permission=on_topic(Operation.WRITE), messaging=True)
     def publish_later(
-        self, client: ClientSession, message: d.PublishLater, payload: memoryview
-    ) -> Awaitable[d.PublishLaterReply]:
+        self, client: ClientSession, correlation: int, message: d.PublishLater, payload: memoryview
+    ) -> None:
         """Start a timer. Raises CorgiError if the request is refused before anything is proposed."""
         check_plain_batch(payload)
         if is_named(message.id):
@@ -89,19 +93,25 @@ class DelayRequests(Service):
             due_ms = message.not_before_ms
         after = message.after if self._host.groups[place.group].level >= levels.ORDERED_TIMERS else b""
         batch = encode_timer(message.id, due_ms, message.topic, message.partition, payload, now_ms, after)
-        return self._start(place.group, message, batch, due_ms)
 
-    async def _start(self, group: GroupId, message: d.PublishLater, batch: bytes, due_ms: int) -> d.PublishLaterReply:
-        wait_s = timeout_s(message.timeout_ms)
-        try:
-            await self._write(group, batch, wait_s)
-        except CorgiError as error:
-            if error.code != "unsettled":
-                raise
-            # An earlier attempt was stored, and may have been published since.
-            timer = await self._queries.query_one(TIMER, group, message.id, wait_s)
-            if timer is not None and timer.due_ms is not None:
-                due_ms = timer.due_ms
+        def applied(error: int, detail: str) -> None:  # a hot path, so only a failure starts a coroutine
+            if error:
+                reply = self._after_failure(place.group, message, due_ms, error_from_number(error, detail))
+                self._host.driver.spawn(answer(client, correlation, reply, d.PublishLaterReply))
+            elif not client.closed:
+                client.reply(correlation, d.PublishLaterReply(OK, "", due_ms))
+
+        self._write(place.group, batch, timeout_s(message.timeout_ms), applied)
+
+    async def _after_failure(
+        self, group: GroupId, message: d.PublishLater, due_ms: int, error: CorgiError
+    ) -> d.PublishLaterReply:
+        if error.code != "unsettled":
+            raise error
+        # An earlier attempt was stored, and may have been published since.
+        timer = await self._queries.query_one(TIMER, group, message.id, timeout_s(message.timeout_ms))
+        if timer is not None and timer.due_ms is not None:
+            due_ms = timer.due_ms
         return d.PublishLaterReply(OK, "", due_ms)
 
     @handles(d.CancelTimer, permission=on_topic(Operation.WRITE), audit=rules.audit_cancel, messaging=True)
@@ -125,8 +135,10 @@ class DelayRequests(Service):
             timer = await self._queries.query_one(TIMER, group, message.id, wait_s)
             if timer is not None and timer.topic not in (None, message.topic):
                 raise CorgiError("timer-over")
+        written: Future[None] = Future()
+        self._write(group, encode_ended([message.id], self._host.wall_ms(), cancelled=True), wait_s, written.finish)
         try:
-            await self._write(group, encode_ended([message.id], self._host.wall_ms(), cancelled=True), wait_s)
+            await written
         except CorgiError as error:
             if error.code != "unsettled":
                 raise
@@ -170,16 +182,15 @@ class DelayRequests(Service):
         wait_s = timeout_s(message.timeout_ms)
         return submit(self._host, group, CommandKind.DATA, body, timeout_s=wait_s, fence=Unfenced.REQUEST)
 
-    def _write(self, group: GroupId, batch: bytes, wait_s: float) -> Future[None]:
+    def _write(self, group: GroupId, batch: bytes, wait_s: float, then: Callable[[int, str], None]) -> None:
         """Append a batch to `__delay`. Small batches share a command."""
-        append = _Append()
+        append = _AppendCallback(then)
         if len(batch) <= GATHERED_BYTES_MAX:
             self._host.append(group, DELAY, int(group), memoryview(batch), append, timeout_s=wait_s)
         else:
             body = encode_append(DELAY, int(group), batch)
             done = partial(append.appended, at=0)
             self._host.submit(group, CommandKind.DATA, body, done, timeout_s=wait_s, fence=Unfenced.REQUEST)
-        return append
 
     @handles(d.ListTimers, permission=rules.may_list)
     async def list_timers(self, client: ClientSession, message: d.ListTimers) -> d.ListTimersReply:

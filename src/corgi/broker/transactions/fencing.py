@@ -64,10 +64,8 @@ class Fencing:
         self._highest.put(producer, max(groups))
 
     async def admit(self, producer: Producer, group: GroupId, remaining_s: float) -> None:
-        """Wait until ``group`` covers a producer whose name is unknown. Raises the error that prevents it."""
+        """Have ``group`` cover a producer whose name is unknown. Raises the error that prevents it."""
         producer_id, epoch = producer
-        if producer_id < 0 or self.covers(producer, (group,)):
-            return
         homes = map(GroupId, range(self._host.options.groups))
         results = await self._queries.query(None, NAMES, dict.fromkeys(homes, producer_id), remaining_s)
         named = next(iter(results.all()), None)

@@ -11,14 +11,14 @@ on the record alone is sent only after a barrier.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Iterable
+from collections.abc import Iterable
 
 import msgspec
 
 from corgi.base import levels
 from corgi.base.batch import check_batch
 from corgi.base.command import CommandKind, encode_data
-from corgi.base.errors import OK, Code, CorgiError
+from corgi.base.errors import BY_NUMBER, OK, Code, CorgiError
 from corgi.base.ids import CHECKPOINTS, GroupId, TopicId
 from corgi.base.limits import COMMAND_BYTES_MAX
 from corgi.base.ports import ClientSession
@@ -29,18 +29,20 @@ from corgi.broker.service.futures import Future, all_done
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.new_producers import NewProducers
 from corgi.broker.service.producer_names import ProducerNameLog
+from corgi.broker.service.replies import answer
 from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.validation import check_writable
 from corgi.broker.service.waits import write
 from corgi.broker.transactions import rules
 from corgi.broker.transactions.attempts import Attempts
 from corgi.broker.transactions.decisions import Decisions
-from corgi.broker.transactions.fencing import Fencing
+from corgi.broker.transactions.fencing import Fencing, Producer
 from corgi.broker.transactions.queries import Unfinished
 from corgi.broker.transactions.record_format import Phase, TransactionState
 from corgi.broker.transactions.records import unless_overtaken
 from corgi.state.commands import CursorGuard, guard_cursor_at, guard_producer_at
 from corgi.state.cursors import CheckpointRecord, CursorKey, encode_checkpoint
+from corgi.state.outcomes import Outcome
 from corgi.state.transaction_rules import EPOCH_MAX, StagedCheckpoint, encode_transaction_open
 from corgi.wire import transaction_messages as t
 
@@ -269,7 +271,7 @@ class Transactions:
     # -- one command --------------------------------------------------------------------------------------------------
 
     @handles(t.Atomic, permission=rules.may_transact, messaging=True)
-    def atomic(self, client: ClientSession, message: t.Atomic, payload: memoryview) -> Awaitable[t.AtomicReply]:
+    def atomic(self, client: ClientSession, correlation: int, message: t.Atomic, payload: memoryview) -> None:
         """Commit a transaction in one Paxos group as one command. If this raises CorgiError, nothing was written."""
         remaining_s = timeout_s(message.timeout_ms)
         groups: dict[GroupId, None] = {}
@@ -300,13 +302,25 @@ class Transactions:
             text = f"the transaction has {len(body)} bytes, and the limit is {COMMAND_BYTES_MAX}"
             raise CorgiError("record-too-large", text)
         [group] = groups
-        return self._write_atomic(message, group, body, remaining_s)
+        producer = (message.producer_id, max(message.producer_epoch, 0))
 
-    async def _write_atomic(self, message: t.Atomic, group: GroupId, body: bytes, remaining_s: float) -> t.AtomicReply:
-        await self.fencing.admit((message.producer_id, max(message.producer_epoch, 0)), group, remaining_s)
+        def applied(outcome: Outcome) -> None:
+            if not client.closed:
+                client.reply(correlation, _atomic_reply(message, outcome))
+
+        if message.producer_id < 0 or self.fencing.covers(producer, groups):  # a hot path, without a coroutine
+            self._host.submit(group, CommandKind.DATA, body, applied, timeout_s=remaining_s, fence=Unfenced.REQUEST)
+        else:
+            reply = self._admit_and_write(message, producer, group, body)
+            self._host.driver.spawn(answer(client, correlation, reply, t.AtomicReply))
+
+    async def _admit_and_write(
+        self, message: t.Atomic, producer: Producer, group: GroupId, body: bytes
+    ) -> t.AtomicReply:
+        remaining_s = timeout_s(message.timeout_ms)
+        await self.fencing.admit(producer, group, remaining_s)
         outcome = await write(self._host, group, CommandKind.DATA, body, timeout_s=remaining_s, fence=Unfenced.REQUEST)
-        offsets = tuple([result.base_offset for result in outcome.appends[: len(message.batches)]])
-        return t.AtomicReply(OK, "", offsets, outcome.timestamp_ms)
+        return _atomic_reply(message, outcome)
 
     def _checkpoint(self, checkpoint: t.Checkpoint) -> bytes:
         if checkpoint.version < 0:
@@ -353,6 +367,13 @@ def checkpoints_by_group(
         group = router.to_write(checkpoint.topic, checkpoint.partition).group
         by_group.setdefault(group, []).append(StagedCheckpoint(*msgspec.structs.astuple(checkpoint)))
     return by_group
+
+
+def _atomic_reply(message: t.Atomic, outcome: Outcome) -> t.AtomicReply:
+    if outcome.error:
+        return t.AtomicReply(outcome.error, outcome.detail or BY_NUMBER[outcome.error].meaning)
+    offsets = tuple([result.base_offset for result in outcome.appends[: len(message.batches)]])
+    return t.AtomicReply(OK, "", offsets, outcome.timestamp_ms)
 
 
 def _mismatch(record: TransactionState, message: Request) -> CorgiError | None:

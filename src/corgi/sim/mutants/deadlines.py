@@ -36,10 +36,10 @@ def note_a_later_time() -> Patch:
 def add_delays_to_the_own_clock() -> Patch:
     publish_later = DelayRequests.publish_later
 
-    def trusting(self: DelayRequests, client: Any, message: Any, payload: memoryview) -> Any:
+    def trusting(self: DelayRequests, client: Any, correlation: int, message: Any, payload: memoryview) -> None:
         if message.due_ms < 0:
             message = msgspec.structs.replace(message, due_ms=self._host.clock.wall_ms() + message.delay_ms)
-        return publish_later(self, client, message, payload)
+        publish_later(self, client, correlation, message, payload)
 
     return DelayRequests, "publish_later", trusting
 
