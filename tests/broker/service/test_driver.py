@@ -349,3 +349,29 @@ def test_stopped_coroutine_passes_on_its_turn_in_a_limiter(host, stopped):
     assert host.events == ["first", "third"]
     assert third.done
     assert host.start(enter("fourth")).done
+
+
+def test_operation_fails_after_its_time_limit(host):
+    sleeps = Sleeps(host)
+    late = sleeps.within(Future(), 2.0)
+    prompt = sleeps.within(Future(), 1.0)
+    prompt.resolve("value")
+    assert sleeps.next_deadline() == 2.0
+    sleeps.advance(2.0)
+    assert (prompt.result(), late.error.code) == ("value", "timeout")
+
+
+def test_steps_of_coroutines_are_bounded_and_take_turns(host):
+    async def job(name):
+        for _ in range(3 * STEPS_PER_TURN):
+            await host.steps.next_step()
+            host.events.append(name)
+
+    jobs = [host.start(job("a")), host.start(job("b"))]
+    assert host.events == ["a"] * STEPS_PER_TURN
+    host.events.clear()
+    host.end_iteration()
+    assert host.events == ["a", "b"] * (STEPS_PER_TURN // 2)
+    for _ in range(4):
+        host.end_iteration()
+    assert all(routine.done for routine in jobs)

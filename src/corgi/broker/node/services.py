@@ -158,7 +158,7 @@ class Services:
             node, self.queries, self.sleeps, node.options.memory_groups, lambda: node.membership.levels.noted
         )
         self.compaction = Compaction(node, node.values.read)
-        self.reclaiming = Reclaiming(node, node.values.read)
+        self.reclaiming = Reclaiming(node, self.sleeps, node.values.read)
         self.chunking = Chunking(
             node,
             node.values.read_many,
@@ -168,7 +168,9 @@ class Services:
         )
         self.compaction.is_chunked = self.chunking.is_copying
         self.object_storage = ObjectStorage(node, node.object_stores, node.values, node.detector.store_reach)
-        self.offloading = Offloading(node, self.object_storage, node.values, provenances, self.chunking.is_copying)
+        self.offloading = Offloading(
+            node, self.sleeps, self.object_storage, node.values, provenances, self.chunking.is_copying
+        )
         self.liveness = LivenessChecks(node, node.detector, node.heartbeat_soon)
         object_reads = ObjectReads(node.values.objects, node.clock)
         self.delivering = DeliveryService(node, node.values.read, node.values.read_cached, object_reads)

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from math import inf
 
-from corgi.base.errors import CorgiError
 from corgi.base.ids import Slot
 from corgi.broker.groups.object_cache import Trouble
 from corgi.broker.groups.object_stores import ObjectStores
@@ -67,14 +66,12 @@ class Steward:
             self._run("uploads", self.claim.prepare_uploads)
         return self.claim.may_upload
 
-    def upload(self, name: str, content: bytes, done: Callable[[CorgiError | None], None]) -> None:
-        """Store an object. ``done`` is not called if the term ends first."""
-        self.claim.jobs.spawn(self._upload(name, content, done))
-
-    async def _upload(self, name: str, content: bytes, done: Callable[[CorgiError | None], None]) -> None:
+    async def upload(self, name: str, content: bytes) -> None:
+        """Store an object, from a job of the claim. Raises CorgiError."""
         failure = await failure_of(self.claim.upload(name, content))
         self.claim.ended(failure)
-        done(failure)
+        if failure is not None:
+            raise failure
 
     def advance(self, now: float) -> None:
         claim = self.claim

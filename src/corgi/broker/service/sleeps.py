@@ -4,14 +4,17 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from heapq import heappop, heappush
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
 
+from corgi.base.errors import CorgiError
 from corgi.broker.service.futures import Future
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.service import Service
 from corgi.broker.service.waits import Deadline
 
 POLL_S = 0.05
+
+T = TypeVar("T")
 
 
 class _Sleep(NamedTuple):
@@ -39,6 +42,13 @@ class Sleeps(Service):
         self.wake()
         event.when_done(lambda _: self.wake())  # the deadline may be obsolete
         return event
+
+    def within(self, operation: Future[T], seconds: float) -> Future[T]:
+        """Fail ``operation`` with "timeout" unless it is done after this time, and return it."""
+        timer = self.sleep(seconds)
+        timer.when_done(lambda _: operation.fail(CorgiError("timeout")))
+        operation.when_done(lambda _: timer.finish())
+        return operation
 
     async def until(self, condition: Callable[[], bool], deadline: Deadline) -> None:
         """Check a condition every POLL_S, until it holds or the deadline has passed."""

@@ -12,6 +12,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import TypeVar
 
+from corgi.broker.service.futures import Future
 from corgi.broker.service.scopes import Owner, Scopes
 
 STEPS_PER_TURN = 8
@@ -25,7 +26,7 @@ _END = object()
 class Steps:
     """The queue of a node's long-running jobs. ``later`` schedules a call for the end of the iteration."""
 
-    __slots__ = ("_called", "_later", "_left", "_scopes", "_serial_jobs", "_waiting")
+    __slots__ = ("_called", "_continuing", "_later", "_left", "_scopes", "_serial_jobs", "_waiting")
 
     def __init__(self, later: Callable[[Callable[[], None]], None], scopes: Scopes) -> None:
         self._later = later
@@ -33,6 +34,7 @@ class Steps:
         self._waiting: deque[tuple[Owner, Iterator[object]]] = deque()
         self._left = STEPS_PER_TURN
         self._called = False  # a continuation is scheduled
+        self._continuing = False  # the queued jobs are being advanced
         self._serial_jobs: dict[object, deque[Iterator[object]]] = {}
 
     def run(self, work: Iterator[object]) -> None:
@@ -45,6 +47,17 @@ class Steps:
             if self._waiting:
                 break
         self._waiting.append((self._scopes.current, work))
+
+    def next_step(self) -> Future[None]:
+        """Wait until a coroutine may take a step. It takes turns with the queued jobs."""
+        self._call()
+        turn: Future[None] = Future()
+        if self._left and not (self._waiting or self._continuing):
+            self._left -= 1
+            turn.resolve(None)
+        else:
+            self._waiting.append((self._scopes.current, _granting(turn)))
+        return turn
 
     def run_serially(self, owner: object, work: Iterator[object]) -> None:
         """Like ``run``, but after the earlier jobs with the same ``owner``."""
@@ -71,17 +84,26 @@ class Steps:
         """Advance the queued jobs at the end of an iteration."""
         self._called = False
         self._left = STEPS_PER_TURN
-        for _ in range(STEPS_PER_TURN):
-            if not self._waiting:
-                return
-            owner, work = self._waiting.popleft()
-            self._scopes.call_as(owner, self._step, work)
+        self._continuing = True
+        try:
+            for _ in range(STEPS_PER_TURN):
+                if not self._waiting:
+                    return
+                owner, work = self._waiting.popleft()
+                self._scopes.call_as(owner, self._step, work)
+        finally:
+            self._continuing = False
         if self._waiting:
             self._call()
 
     def _step(self, work: Iterator[object]) -> None:
         if next(work, _END) is not _END:
             self._waiting.append((self._scopes.current, work))
+
+
+def _granting(turn: Future[None]) -> Iterator[None]:
+    turn.resolve(None)
+    yield from ()
 
 
 def in_steps(items: Iterable[T], do: Callable[[T], int | None]) -> Iterator[None]:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable, Iterator
+from collections.abc import Awaitable, Callable, Generator, Iterable, Iterator
 from itertools import takewhile
 from typing import TypeVar, cast
 
@@ -84,6 +84,16 @@ def stepwise(host: ServiceHost, job: Iterator[object], *, in_order_for: object =
     else:
         host.steps.run_serially(in_order_for, _reporting(job, future))
     return future
+
+
+async def in_turns(host: ServiceHost, job: Generator[object, None, T]) -> T:
+    """Return the result of a long job. Unlike in ``stepwise``, the conditions are checked before each of its steps."""
+    while True:
+        await host.steps.next_step()
+        try:
+            next(job)
+        except StopIteration as end:
+            return cast("T", end.value)
 
 
 async def for_each(host: ServiceHost, client: ClientSession, items: Iterable[T], do: Callable[[T], int | None]) -> None:

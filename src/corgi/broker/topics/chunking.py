@@ -12,23 +12,24 @@ Invariant: one pass runs at a time, with one read or command outstanding, and wi
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator, Iterator, Sequence
-from functools import partial
-from typing import NamedTuple, TypeAlias
+from collections.abc import Callable, Generator, Iterator
+from typing import NamedTuple
 
 from corgi.base import levels
-from corgi.base.command import Buffer, CommandKind
+from corgi.base.command import CommandKind
 from corgi.base.errors import CorgiError
 from corgi.base.ids import FIRST_USER_TOPIC, Ballot, GroupId, Slot
 from corgi.broker.service.changes import revision_of
+from corgi.broker.service.futures import Future
 from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.service.service import Service
 from corgi.broker.service.steps import STEP, STEPS_PER_TURN
-from corgi.broker.topics.chunk_pass import Copy, Provenances, Steps, copy_runs
+from corgi.broker.service.waits import submit
+from corgi.broker.topics.chunk_pass import Copy, Provenances, copy_runs
 from corgi.broker.topics.chunk_plan import Progress, Run, next_run
+from corgi.broker.topics.copying import ReadMany, run_copying
 from corgi.state.chunking import encode_chunked
 from corgi.state.index import PartitionLog
-from corgi.state.outcomes import Outcome
 
 PASS_CHUNKS = 8  # the runs of one pass are as large as this many chunks
 PASS_ENTRIES = 16_384
@@ -37,10 +38,6 @@ SUBMIT_TIMEOUT_S = 10.0
 STEPS_PER_CHUNK = 16  # this many steps are charged like the bytes of one chunk
 BURST_S = 0.002  # how much unused byte budget is saved up
 
-_END = object()
-
-Values: TypeAlias = "list[Buffer | CorgiError]"
-ReadMany: TypeAlias = "Callable[[GroupId, Sequence[Slot], Callable[[Values], None]], None]"
 CHUNKING = "chunking"  # the name of a partition's scope
 
 
@@ -69,6 +66,9 @@ class _Term:
     @property
     def current(self) -> bool:
         return self.group.replica.leading and self.group.replica.ballot == self.ballot and not self.discarded
+
+    def refusal(self) -> CorgiError | None:
+        return None if self.current else CorgiError("not-leader")
 
 
 class _Due(NamedTuple):
@@ -101,7 +101,7 @@ class Chunking(Service):
         self._due: dict[PartitionLog, _Due] = {}
         self._copies: list[Copy] = []  # of the running pass
         self._copying: _Term | None = None  # the term of the latest pass
-        self._work: Iterator[None] | None = None  # its steps, unless it waits for a read or a command
+        self._turn: Future[None] | None = None  # its next step, unless it waits for a read or a command
         self._checking = False
         self._check_at = 0.0
         self._budget_from = 0.0  # when the bytes copied so far are paid for
@@ -115,7 +115,7 @@ class Chunking(Service):
         return any(copy.log is log for copy in self._copies)
 
     def next_deadline(self) -> float | None:
-        has_work = self._work is not None or (self._due and not self._copies)
+        has_work = self._turn is not None or (self._due and not self._copies)
         return max(self._budget_from, self._host.clock.now()) if has_work else None
 
     def advance(self, now: float) -> None:
@@ -128,12 +128,10 @@ class Chunking(Service):
         if self._due and not self._copies and now >= self._budget_from:
             self._start_pass()
         for _ in range(STEPS_PER_TURN):
-            work = self._work
-            if work is None or now < self._budget_from:
+            if self._turn is None or now < self._budget_from:
                 break
             self._spend(self._host.options.chunking_bytes // STEPS_PER_CHUNK)
-            if next(work, _END) is _END and self._work is work:
-                self._work = None
+            self._grant_turn()
 
     def discard(self) -> None:
         for term in filter(None, [*self._terms.values(), self._copying]):
@@ -142,7 +140,7 @@ class Chunking(Service):
         self._watch.reset()
         self._due.clear()
         self._copies = []
-        self._work = None
+        self._grant_turn()
         self._checking = False
 
     def gauges(self) -> dict[str, float]:
@@ -174,9 +172,12 @@ class Chunking(Service):
 
     def _check(self, terms: list[_Term], now: float) -> Iterator[None]:
         for term in terms:
-            term.stale, term.slot = False, term.group.machine.applied
+            term.stale = False
+            term.slot = term.group.machine.applied
             logs = [log for log in term.group.machine.partitions.values() if log.topic >= FIRST_USER_TOPIC]
-            known, term.progress, backlog = term.progress, dict(term.progress), 0
+            known = term.progress
+            term.progress = dict(known)
+            backlog = 0
             for count, log in enumerate(logs, 1):
                 progress = term.progress.get(log)
                 if progress is not None and progress.final[0] == revision_of(log):
@@ -244,71 +245,71 @@ class Chunking(Service):
             run = False if progress is None else next_run(log, progress, self._host.options)
             if isinstance(run, Run):  # planned again, because the index may have changed
                 self._copies.append(Copy(log, run))
-                size, entries = size + run.size, entries + run.entries
+                size += run.size
+                entries += run.entries
         if self._copies:
             self._copying = term
-            steps = copy_runs(term.group, self._copies, self._provenances)
-            self._work = self._drive(term, steps, None)
+            self._host.driver.spawn(self._run_pass(term, self._copies))
 
-    def _drive(self, term: _Term, steps: Steps, values: Values | None) -> Iterator[None]:
-        """Run the pass until it has to wait for a read. ``values`` answer the previous one."""
-        while term.current:
-            try:
-                slots = next(steps) if values is None else steps.send(values)
-            except StopIteration:
-                break
-            except Exception as error:  # noqa: BLE001 - the next leader would copy the same batches, and stop too
-                self._host.scopes.work_failed(CHUNKING, self._copies[0].log, error)
-                for copy in self._copies:
-                    copy.unreadable_end = copy.run.end
-                break
-            values = None
-            if slots is not None:
-                self._read_many(term.group.id, slots, partial(self._resume, term, steps))
-                return
-            yield
-        self._propose(term)
+    async def _run_pass(self, term: _Term, copies: list[Copy]) -> None:
+        """Copy the runs, and propose one chunk after the other. ``copies`` keeps those that are left."""
+        try:
+            with self._host.driver.only_while(term.refusal):
+                await self._copy(term, copies)
+                while copies:
+                    is_written = bool(copies[0].chunk) and await self._propose(term, copies[0])
+                    copy = copies.pop(0)
+                    if is_written and copy.log in term.progress:
+                        self._written(term, copy)
+                    else:
+                        self._give_up(term, copy)
+        finally:
+            while copies:
+                self._give_up(term, copies.pop())
 
-    def _resume(self, term: _Term, steps: Steps, values: Values) -> None:
-        if not term.discarded:
-            self._work = self._drive(term, steps, values)
+    async def _copy(self, term: _Term, copies: list[Copy]) -> None:
+        steps = copy_runs(term.group, copies, self._provenances)
+        try:
+            await run_copying(steps, term.group.id, self._read_many, self._next_turn)
+        except Exception as error:  # noqa: BLE001 - the next leader would copy the same batches, and stop too
+            self._host.scopes.work_failed(CHUNKING, copies[0].log, error)
+            for copy in copies:
+                copy.unreadable_end = copy.run.end
 
-    def _propose(self, term: _Term) -> None:
-        """Propose the next chunk of the pass."""
-        while self._copies and not (self._copies[0].chunk and term.current):
-            self._give_up(term, self._copies.pop(0))
-        if self._copies:
-            copy = self._copies[0]
-            body = encode_chunked(copy.log.topic, copy.log.partition, copy.version, copy.chunk)
-            self._spend(len(body))
-            done = partial(self._proposed, term)
-            self._host.submit(
-                term.group.id, CommandKind.CHUNKED, body, done, timeout_s=SUBMIT_TIMEOUT_S, fence=term.ballot
-            )
+    def _next_turn(self) -> Future[None]:
+        self._turn = Future()
+        return self._turn
 
-    def _proposed(self, term: _Term, outcome: Outcome) -> None:
-        if term.discarded:
-            return
-        copy = self._copies.pop(0)
-        progress = term.progress.get(copy.log)
-        if outcome.error or progress is None:
-            self._give_up(term, copy)
-        else:
-            self._host.count("chunks_written")
-            self._host.count("chunk_bytes", len(copy.chunk))
-            if copy.run.closed:
-                progress.position = copy.run.end
-            if progress.version == copy.version:
-                progress.version += 1
-            self._plan(term, copy.log)
-        self._propose(term)
+    def _grant_turn(self) -> None:
+        turn = self._turn
+        self._turn = None
+        if turn is not None:
+            turn.finish()
+
+    async def _propose(self, term: _Term, copy: Copy) -> bool:
+        body = encode_chunked(copy.log.topic, copy.log.partition, copy.version, copy.chunk)
+        self._spend(len(body))
+        kind = CommandKind.CHUNKED
+        outcome = await submit(self._host, term.group.id, kind, body, timeout_s=SUBMIT_TIMEOUT_S, fence=term.ballot)
+        return not outcome.error
+
+    def _written(self, term: _Term, copy: Copy) -> None:
+        self._host.count("chunks_written")
+        self._host.count("chunk_bytes", len(copy.chunk))
+        progress = term.progress[copy.log]
+        if copy.run.closed:
+            progress.position = copy.run.end
+        if progress.version == copy.version:
+            progress.version += 1
+        self._plan(term, copy.log)
 
     def _give_up(self, term: _Term, copy: Copy) -> None:
         """Count a run that failed. Unreadable batches are passed over, until the partition is checked again."""
         self._host.count("chunks_given_up")
         progress = term.progress.get(copy.log)
         if progress is not None and copy.unreadable_end is not None:
-            progress.position, progress.version = copy.unreadable_end, -1
+            progress.position = copy.unreadable_end
+            progress.version = -1
 
     def _spend(self, size: int) -> None:
         growth = sum([term.backlog - (term.allowed or 0) for term in self._terms.values()])

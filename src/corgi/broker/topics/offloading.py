@@ -11,12 +11,11 @@ that it is in the cluster's own store (ADR 48).
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from functools import partial
 
 from corgi.base import levels
 from corgi.base.chunks import directory_of
 from corgi.base.command import CommandKind
-from corgi.base.errors import CorgiError
+from corgi.base.errors import CorgiError, error_from_number
 from corgi.base.ids import GroupId, Slot
 from corgi.base.limits import MIB
 from corgi.base.object_blocks import BLOCKS_PER_OBJECT, encode_table
@@ -26,13 +25,14 @@ from corgi.broker.objects.service import ObjectStorage
 from corgi.broker.objects.steward import Steward
 from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.service.service import Service
+from corgi.broker.service.sleeps import Sleeps
 from corgi.broker.service.steps import STEP
-from corgi.broker.topics import chunking
-from corgi.broker.topics.chunk_pass import Copy, Provenances, Steps, copy_runs
+from corgi.broker.service.waits import failure_of, in_turns, submit
+from corgi.broker.topics.chunk_pass import Copy, Provenances, copy_runs
+from corgi.broker.topics.copying import run_copying
 from corgi.broker.topics.offload_plan import Due, due_batches, patience_s
 from corgi.state.index import PartitionLog
 from corgi.state.offloading import OUTDATED, Offloaded, encode_offloaded, may_use_objects
-from corgi.state.outcomes import Outcome
 
 CHECK_S = 1.0
 UPLOADS_MAX = 2  # of one node at a time
@@ -55,9 +55,9 @@ class _Backlog:
 
 
 class _Upload:
-    """One object on its way. ``resume`` continues it at ``resume_at``, after a wait."""
+    """One object on its way."""
 
-    __slots__ = ("copy", "group", "location", "prefix", "resume", "resume_at", "slot", "steward")
+    __slots__ = ("copy", "group", "location", "prefix", "slot", "steward")
 
     def __init__(self, steward: Steward, copy: Copy, slot: Slot) -> None:
         self.steward = steward
@@ -66,16 +66,13 @@ class _Upload:
         self.location = steward.claim.ownership.location
         self.copy = copy
         self.slot = slot
-        self.resume: Callable[[], None] | None = None
-        self.resume_at = 0.0
 
     @property
     def name(self) -> str:
         return name_of(self.prefix, self.group.id, self.slot)
 
-    @property
-    def current(self) -> bool:
-        return self.steward.claim.current and self.copy.log.open
+    def refusal(self) -> CorgiError | None:
+        return None if self.copy.log.open else CorgiError("partition-not-open")
 
 
 class Offloading(Service):
@@ -84,12 +81,14 @@ class Offloading(Service):
     def __init__(
         self,
         host: ServiceHost,
+        sleeps: Sleeps,
         storage: ObjectStorage,
         values: Values,
         provenances: Provenances,
         is_chunked: Callable[[PartitionLog], bool],
     ) -> None:
         self._host = host
+        self._sleeps = sleeps
         self._storage = storage
         self._values = values
         self._provenances = provenances
@@ -107,16 +106,14 @@ class Offloading(Service):
 
     def next_deadline(self) -> float | None:
         """The checks run with the patrols."""
-        if not (self._backlogs or self._uploads):
-            return None
-        times = [upload.resume_at for upload in self._uploads.values() if upload.resume is not None]
         if self._backlogs and self._budget_from > self._host.clock.now():
-            times.append(self._budget_from)
-        return min(times, default=None)
+            return self._budget_from
+        return None
 
     def advance(self, now: float) -> None:
         if now >= self._check_at and not self._checking:
-            self._check_at, self._checking = now + CHECK_S, True
+            self._check_at = now + CHECK_S
+            self._checking = True
             self._host.steps.run(self._check(now))
         if self._backlogs or self._uploads:
             self._continue(now)
@@ -155,7 +152,8 @@ class Offloading(Service):
         local = remote = 0
         for group in led:
             for number, log in enumerate(_tiered_logs(group), 1):
-                local, remote = local + log.bytes - log.remote_bytes, remote + log.remote_bytes
+                local += log.bytes - log.remote_bytes
+                remote += log.remote_bytes
                 try:
                     if not self._host.scopes.is_set_aside(UPLOAD, log):
                         self._plan(group, log, now)
@@ -172,7 +170,8 @@ class Offloading(Service):
         self._lowest_backlog = min(size, self._lowest_backlog or size) if size else None
 
     def _plan(self, group: PaxosGroup, log: PartitionLog, now: float) -> None:
-        now_ms, size = self._host.timekeeper.settled_ms(), self._host.options.object_bytes
+        now_ms = self._host.timekeeper.settled_ms()
+        size = self._host.options.object_bytes
         due = due_batches(log, now_ms, group.machine.timeline, size) if log.open and log.settings.offloads else None
         if due is None:
             self._backlogs.pop(log, None)
@@ -191,11 +190,7 @@ class Offloading(Service):
     # -- uploads ------------------------------------------------------------------------------------------------------
 
     def _continue(self, now: float) -> None:
-        self._uploads = {group: one for group, one in self._uploads.items() if one.steward.claim.current}
-        for upload in [one for one in self._uploads.values() if one.resume is not None and now >= one.resume_at]:
-            resume, upload.resume = upload.resume, None
-            if resume is not None:
-                resume()
+        self._uploads = {group: upload for group, upload in self._uploads.items() if upload.steward.claim.current}
         if len(self._uploads) >= UPLOADS_MAX or now < self._budget_from:
             return
         for log, backlog in self._backlogs.items():
@@ -217,7 +212,8 @@ class Offloading(Service):
         return object_slot(steward.claim.machine.epoch, first + self._serial)
 
     def _start(self, steward: Steward, log: PartitionLog, backlog: _Backlog, now: float) -> None:
-        group, options = backlog.group, self._host.options
+        group = backlog.group
+        options = self._host.options
         self._plan(group, log, now)  # the index may have changed
         if log not in self._backlogs or not self._is_due(log, backlog, now):
             return
@@ -225,86 +221,78 @@ class Offloading(Service):
         growth = max(self._backlog_bytes - (self._lowest_backlog or 0), 0)
         self._budget_from = now + backlog.due.run.size / (options.offload_bytes_per_s * (1 + growth / GROWTH_BYTES))
         upload = self._uploads[group.id] = _Upload(steward, Copy(log, backlog.due.run), self._next_slot(steward))
-        self._read(upload, copy_runs(group, [upload.copy], self._provenances), None)
+        steward.claim.jobs.spawn(self._offload(upload))
 
-    def _read(self, upload: _Upload, steps: Steps, values: chunking.Values | None) -> None:
-        self._host.steps.run(self._copy(upload, steps, values))
+    async def _offload(self, upload: _Upload) -> None:
+        """Upload an object and commit it. As a job of the steward's claim, this ends with the term."""
+        failure = await failure_of(self._upload_and_commit(upload))
+        self._end(upload, failed=failure is not None)
 
-    def _copy(self, upload: _Upload, steps: Steps, values: chunking.Values | None) -> Iterator[None]:
-        """Copy batches until a read has to be waited for. ``values`` answer the previous one."""
-        copy, group = upload.copy, upload.group
-        while upload.current:
-            try:
-                slots = next(steps) if values is None else steps.send(values)
-            except StopIteration:
-                break
-            except Exception as error:  # noqa: BLE001 - the next leader would copy the same batches, and stop too
-                self._host.scopes.work_failed(UPLOAD, copy.log, error)
-                break
-            values = None
-            if slots is not None:
-                self._values.read_many(group.id, slots, partial(self._read, upload, steps))
-                return
-            yield
-        directory = directory_of(copy.chunk) if copy.chunk and upload.current else None
+    async def _upload_and_commit(self, upload: _Upload) -> None:
+        with self._host.driver.only_while(upload.refusal):
+            content, command = await self._encode(upload)
+        try:
+            await upload.steward.upload(upload.name, content)
+            self._host.count("object_uploads")
+            self._host.count("object_uploaded_bytes", len(content))
+            del content  # the commit may take long
+            await self._await_chunking(upload)
+        except CorgiError:
+            upload.steward.cleanup.discard(upload.name)
+            raise
+        outcome = await submit(
+            self._host,
+            upload.group.id,
+            CommandKind.OFFLOADED,
+            encode_offloaded(command),
+            timeout_s=COMMIT_S,
+            frees_space=True,
+            fence=upload.steward.claim.ballot,
+        )
+        if (outcome.error, outcome.detail) == OUTDATED:
+            upload.steward.cleanup.discard(upload.name)
+        if outcome.error:  # after any other error it may still be applied, so only a sweep can delete it
+            raise error_from_number(outcome.error, outcome.detail)
+
+    async def _encode(self, upload: _Upload) -> tuple[bytes, Offloaded]:
+        """Copy the batches, and return the object and the command that commits it."""
+        copy = upload.copy
+        group = upload.group
+        log = copy.log
+        steps = copy_runs(group, [copy], self._provenances)
+        try:
+            await run_copying(steps, group.id, self._values.read_many, self._host.steps.next_step)
+        except Exception as error:  # noqa: BLE001 - the next leader would copy the same batches, and stop too
+            self._host.scopes.work_failed(UPLOAD, log, error)
+        directory = directory_of(copy.chunk) if copy.chunk else None
         if directory is None:
-            self._end(upload, failed=True)
-            return
-        yield
+            raise CorgiError("unsettled", "the batches could not be copied")
+        await self._host.steps.next_step()
         table = b""
         if group.level >= levels.OBJECT_BLOCKS:
             block_bytes = self._host.options.object_bytes // BLOCKS_PER_OBJECT
-            table = yield from encode_table(group.id, upload.slot, copy.chunk, directory, block_bytes)
-        log, run, origin = copy.log, copy.run, Slot(max(1, *directory.slots))
+            table = await in_turns(self._host, encode_table(group.id, upload.slot, copy.chunk, directory, block_bytes))
+        origin = Slot(max(1, *directory.slots))
         times = directory.times[0], directory.times[-1]
-        batches = log.topic, log.partition, run.first, run.end, run.size
+        batches = log.topic, log.partition, copy.run.first, copy.run.end, copy.run.size
         command = Offloaded(*batches, origin, *times, upload.slot, upload.prefix, len(table), upload.location)
         content = encode_object(group.id, upload.slot, log.topic, log.partition, copy.chunk, table)
         copy.chunk = b""
-        self._put(upload, content, command)
+        return content, command
 
-    def _put(self, upload: _Upload, content: bytes, command: Offloaded) -> None:
-        def stored(error: CorgiError | None) -> None:
-            if error is None:
-                self._host.count("object_uploads")
-                self._host.count("object_uploaded_bytes", size)
-                self._commit(upload, command)
-            else:
-                self._discard(upload)
-
-        size = len(content)
-        upload.steward.upload(upload.name, content, stored)
-
-    def _commit(self, upload: _Upload, command: Offloaded) -> None:
-        def applied(outcome: Outcome) -> None:
-            if (outcome.error, outcome.detail) == OUTDATED:
-                self._discard(upload)
-                return
-            self._end(upload, failed=bool(outcome.error))  # it may still be applied, so only a sweep can delete it
-
-        if not upload.current:
-            self._discard(upload)
-        elif self._is_chunked(upload.copy.log):
-            self._later(upload, partial(self._commit, upload, command), CHECK_S / 50)
-        else:
-            self._host.submit(
-                upload.group.id, CommandKind.OFFLOADED, encode_offloaded(command), applied,
-                timeout_s=COMMIT_S, frees_space=True, fence=upload.steward.claim.ballot,
-            )  # fmt: skip
-
-    def _later(self, upload: _Upload, resume: Callable[[], None], delay_s: float) -> None:
-        upload.resume, upload.resume_at = resume, self._host.clock.now() + delay_s
-
-    def _discard(self, upload: _Upload) -> None:
-        """End an upload that is certain never to be committed."""
-        upload.steward.cleanup.discard(upload.name)
-        self._end(upload, failed=True)
+    async def _await_chunking(self, upload: _Upload) -> None:
+        """Wait until no batches of the partition are being merged. Raises CorgiError if the partition is closed."""
+        while (refusal := upload.refusal()) is None and self._is_chunked(upload.copy.log):
+            await self._sleeps.sleep(CHECK_S / 50)
+        if refusal is not None:
+            raise refusal
 
     def _end(self, upload: _Upload, *, failed: bool) -> None:
-        if self._uploads.get(upload.group.id) is not upload:  # its term has ended
+        if self._uploads.get(upload.group.id) is not upload:  # the service was discarded
             return
         del self._uploads[upload.group.id]
-        log, now = upload.copy.log, self._host.clock.now()
+        log = upload.copy.log
+        now = self._host.clock.now()
         if failed:
             self._host.count("object_uploads_given_up")
         if (backlog := self._backlogs.get(log)) is not None:

@@ -11,18 +11,21 @@ Invariant: one pass runs at a time, with one read or command outstanding. It rea
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Generator, Iterator
+from collections.abc import Generator
 from functools import partial
-from typing import NamedTuple
 
-from corgi.base import errors, levels
+from corgi.base import levels
 from corgi.base.command import Buffer, CommandKind
-from corgi.base.errors import CorgiError
+from corgi.base.errors import CorgiError, error_from_number
 from corgi.base.ids import CHECKPOINTS, Ballot, GroupId, Offset, Slot, TopicId
+from corgi.broker.service.futures import Future
 from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.service.service import Service
+from corgi.broker.service.shared_operations import SharedOperations
+from corgi.broker.service.sleeps import Sleeps
 from corgi.broker.service.steps import STEP
-from corgi.broker.topics.reclaim_pass import Progress, Propose, Read, ReclaimPass, Requests, first_cancelled
+from corgi.broker.service.waits import failure_of, in_turns, submit
+from corgi.broker.topics.reclaim_pass import Progress, Propose, Read, ReclaimPass, first_cancelled
 from corgi.delivery.ports import ReadValue
 from corgi.state.commands import PARTITIONS_PER_COMMAND, encode_log_start
 from corgi.state.index import PartitionLog
@@ -34,6 +37,8 @@ SUBMIT_TIMEOUT_S = 10.0
 READ_TIMEOUT_S = 60.0  # a damaged value has to be fetched from a peer
 BURST_S = 0.25  # how much unused byte budget is saved up
 CLEANUP = "cleanup pass"  # the name of a partition's scope
+
+_LogStart = tuple[TopicId, int, Offset]  # topic, partition and offset
 
 
 class _Term:
@@ -54,27 +59,26 @@ class _Term:
     def current(self) -> bool:
         return self.group.replica.leading and self.group.replica.ballot == self.ballot
 
-
-class _Running(NamedTuple):
-    term: _Term
-    log: PartitionLog
-    plan: ReclaimPass
-    requests: Requests
+    def refusal(self, log: PartitionLog | None = None) -> CorgiError | None:
+        """Return an error once the term has ended, or ``log`` is closed."""
+        if self.current and (log is None or log.open):
+            return None
+        return CorgiError("not-leader")
 
 
 class Reclaiming(Service):
     """Schedules trims and passes, and performs their reads and proposals."""
 
-    def __init__(self, host: ServiceHost, read: ReadValue) -> None:
+    def __init__(self, host: ServiceHost, sleeps: Sleeps, read: ReadValue) -> None:
         self._host = host
+        self._sleeps = sleeps
         self._read = read
         self._terms: dict[GroupId, _Term] = {}
         self._round_at = 0.0
         self._waiting: deque[tuple[_Term, PartitionLog]] = deque()
-        self._running: _Running | None = None
+        self._passes: SharedOperations[None, None] = SharedOperations(host.driver)
+        self._running: PartitionLog | None = None
         self._budget_from = 0.0  # when the bytes read and copied so far are paid for
-        self._resume_at: float | None = None  # the pass waits for its budget
-        self._abandon_at: float | None = None  # the pass waits for a value
 
     @property
     def busy(self) -> bool:
@@ -82,7 +86,7 @@ class Reclaiming(Service):
         return any(term.queued or term.trimming for term in self._terms.values())
 
     def is_at_work(self, log: PartitionLog) -> bool:
-        return self._running is not None and self._running.log is log
+        return self._running is log
 
     def applied(self, group: PaxosGroup) -> None:
         if not group.machine.settled.by_partition or not group.replica.leading:
@@ -103,37 +107,40 @@ class Reclaiming(Service):
     def discard(self) -> None:
         self._terms.clear()
         self._waiting.clear()
-        self._running = self._resume_at = self._abandon_at = None
 
     def next_deadline(self) -> float | None:
-        if not self._terms and self._running is None:
-            return None
-        times = [at for at in (self._resume_at, self._abandon_at) if at is not None]
         if any(term.stale for term in self._terms.values()):
-            times.append(max(self._round_at, self._host.clock.now()))
-        return min(times, default=None)
+            return max(self._round_at, self._host.clock.now())
+        return None
 
     def advance(self, now: float) -> None:
-        if self._running is not None:
-            if self._abandon_at is not None and now >= self._abandon_at:
-                self._abandon(self._running)
-            elif self._resume_at is not None and now >= self._resume_at:
-                self._resume(self._running, None)
         if now >= self._round_at and self._terms:
             self._round_at = now + self._host.options.compaction_interval_s
             self._terms = {number: term for number, term in self._terms.items() if term.current}
             for term in list(self._terms.values()):
                 if term.stale and not term.trimming:
-                    term.stale, term.trimming = False, True
-                    self._host.steps.run(self._round(term))
+                    self._host.driver.spawn(self._round(term))
 
     # -- rounds -------------------------------------------------------------------------------------------------------
 
-    def _round(self, term: _Term) -> Iterator[None]:
+    async def _round(self, term: _Term) -> None:
         """Move the log starts of one Paxos group, and queue its passes unless those of an earlier round are left."""
+        term.stale = False
+        term.trimming = True
+        try:
+            with self._host.driver.only_while(term.refusal):
+                logs, starts = await in_turns(self._host, self._survey(term))
+                trimming = self._host.driver.start(self._trim(term, starts))
+                self._queue_passes(term, logs)
+                await trimming
+        finally:
+            term.trimming = False
+
+    def _survey(self, term: _Term) -> Generator[None, None, tuple[list[PartitionLog], list[_LogStart]]]:
+        """Return the partitions that need a pass, and the log starts that can move."""
         machine = term.group.machine
         logs: list[PartitionLog] = []
-        starts: list[tuple[TopicId, int, Offset]] = []
+        starts: list[_LogStart] = []
         for count, key in enumerate(list(machine.settled.by_partition), 1):
             log = machine.partitions.get(key)
             if log is not None and log.count and log.settings.settling_groups:
@@ -146,17 +153,18 @@ class Reclaiming(Service):
                         starts.append((*key, start))
             if not count % STEP:
                 yield
-        self._trim(term, starts)
+        return logs, starts
+
+    def _queue_passes(self, term: _Term, logs: list[PartitionLog]) -> None:
         if term.queued:
             term.stale = True
-        elif term.current:
-            if logs:
-                logs.append(machine.partitions[CHECKPOINTS, int(term.group.id)])
-            term.progress = {log: term.progress.get(log) or Progress() for log in logs}
-            term.queued = len(logs)
-            self._waiting.extend((term, log) for log in logs)
-            if self._running is None and self._next_pass():
-                yield from self._drive(None)
+            return
+        if logs:
+            logs.append(term.group.machine.partitions[CHECKPOINTS, int(term.group.id)])
+        term.progress = {log: term.progress.get(log) or Progress() for log in logs}
+        term.queued = len(logs)
+        self._waiting.extend((term, log) for log in logs)
+        _ = self._passes.join(None, self._run_passes)
 
     def _log_start(self, term: _Term, log: PartitionLog) -> Generator[None, None, Offset | None]:
         """Return where the partition's log may start, or None if its cleanup is set aside."""
@@ -189,129 +197,96 @@ class Reclaiming(Service):
         first = log.find_since(now_ms - lag_ms + 1, now_ms, term.group.machine.timeline)
         return log.entry(first).base_offset if first < log.count else log.end
 
-    def _trim(self, term: _Term, starts: list[tuple[TopicId, int, Offset]]) -> None:
+    async def _trim(self, term: _Term, starts: list[_LogStart]) -> None:
         """Propose the new log starts, one command after the other."""
-        if not starts or not term.current:
-            term.trimming = False
-            return
+        with self._host.driver.only_while(term.refusal):
+            for first in range(0, len(starts), PARTITIONS_PER_COMMAND):
+                body = encode_log_start(starts[first : first + PARTITIONS_PER_COMMAND])
+                outcome = await self._submit(term, CommandKind.TRIM_SETTLED, body, frees_space=True)
+                term.stale |= bool(outcome.error)
 
-        def applied(outcome: Outcome) -> None:
-            term.stale |= bool(outcome.error)
-            self._trim(term, starts[PARTITIONS_PER_COMMAND:])
-
-        body = encode_log_start(starts[:PARTITIONS_PER_COMMAND])
+    def _submit(self, term: _Term, kind: CommandKind, body: Buffer, *, frees_space: bool) -> Future[Outcome]:
         self._host.count("reclaim_commands")
-        self._host.submit(
-            term.group.id,
-            CommandKind.TRIM_SETTLED,
-            body,
-            applied,
-            timeout_s=SUBMIT_TIMEOUT_S,
-            frees_space=True,
-            fence=term.ballot,
+        group = term.group.id
+        return submit(
+            self._host, group, kind, body, timeout_s=SUBMIT_TIMEOUT_S, frees_space=frees_space, fence=term.ballot
         )
 
     # -- passes -------------------------------------------------------------------------------------------------------
 
-    def _next_pass(self) -> bool:
-        """End the running pass, if any, and create the next one. Return whether there is one."""
-        ended, self._running = self._running, None
-        self._resume_at = self._abandon_at = None
-        if ended is not None:
-            ended.term.queued -= 1
-            ended.term.stale |= ended.plan.unfinished
-            if not ended.term.queued:
-                ended.term.disk_full = False
-        if self._waiting:
+    async def _run_passes(self) -> None:
+        while self._waiting:
             term, log = self._waiting.popleft()
-            young, now_ms = self._first_young(term, log), self._host.elapsed_ms(term.group.id)
-            plan = ReclaimPass(term.group, log, term.progress[log], young, elapsed_ms=now_ms, drop_only=term.disk_full)
-            self._running = _Running(term, log, plan, plan.run())
-        return self._running is not None
-
-    def _resume(self, running: _Running, result: Buffer | None) -> None:
-        if running is self._running:
-            self._resume_at = self._abandon_at = None
-            self._host.steps.run(self._drive(result))
-
-    def _abandon(self, running: _Running) -> None:
-        if running is self._running:
-            self._host.count("reclaim_passes_abandoned")
-            running.term.stale = True
-            if self._next_pass():
-                self._host.steps.run(self._drive(None))
-
-    def _drive(self, result: Buffer | None) -> Iterator[None]:
-        """Run passes until one has to wait, or none is left. ``result`` answers the previous request."""
-        work = 0
-        while (running := self._running) is not None:
-            if result is None and self._budget_from > self._host.clock.now():
-                self._resume_at = self._budget_from
-                return
+            self._running = log
             try:
-                request = running.requests.send(result) if running.term.current and running.log.open else None
-            except StopIteration:
-                request = None
-            except Exception as error:  # noqa: BLE001 - the next leader would plan the same pass, and stop too
-                self._host.scopes.work_failed(CLEANUP, running.log, error)
-                running.plan.unfinished, request = True, None
-            result = None
-            if request is None:
-                if not self._next_pass():
-                    return
-                work += 1
-            elif isinstance(request, Propose):
-                self._propose(running, request)
-                return
-            elif isinstance(request, Read):
-                value = self._read_value(running, request.slot)
-                if value is None:
-                    return
-                result = None if isinstance(value, CorgiError) else value
-                work += 1
-            else:
-                work += request
-            for _ in range(work // STEP):
-                yield
-            work %= STEP
+                await failure_of(self._run_pass(term, log))
+            finally:
+                self._running = None
+                term.queued -= 1
+                if not term.queued:
+                    term.disk_full = False
 
-    def _read_value(self, running: _Running, slot: Slot) -> Buffer | CorgiError | None:
-        """Return a result that is available at once. Otherwise return None, and resume the pass when the read ends."""
-
-        def arrived(value: bytes | CorgiError) -> None:
-            self._resume(running, None if isinstance(value, CorgiError) else value)
-
-        group = running.term.group
-        value = self._read(group.id, slot, arrived)
-        if value is None:
-            self._spend(group.slots.length(slot))
-            self._abandon_at = self._host.clock.now() + READ_TIMEOUT_S
-        return value
-
-    def _propose(self, running: _Running, request: Propose) -> None:
-        self._spend(request.copied_bytes)
-        self._host.count("reclaim_commands")
-        self._host.count("reclaim_copied_bytes", request.copied_bytes)
-        self._host.submit(
-            running.term.group.id,
-            CommandKind.RECLAIM,
-            request.body,
-            partial(self._proposed, running),
-            timeout_s=SUBMIT_TIMEOUT_S,
-            frees_space=not request.copied_bytes,
-            fence=running.term.ballot,
-        )
-
-    def _proposed(self, running: _Running, outcome: Outcome) -> None:
-        if not outcome.error:
-            self._resume(running, None)
+    async def _run_pass(self, term: _Term, log: PartitionLog) -> None:
+        with self._host.driver.only_while(partial(term.refusal, log)):
+            await self._host.steps.next_step()
+            young = self._first_young(term, log)
+            now_ms = self._host.elapsed_ms(term.group.id)
+            plan = ReclaimPass(term.group, log, term.progress[log], young, elapsed_ms=now_ms, drop_only=term.disk_full)
+            failure = await failure_of(self._serve(term, log, plan))
+            term.stale |= plan.unfinished or failure is not None
+        if failure is None:
             return
-        term = running.term
-        if outcome.error == errors.DISK_FULL and not term.disk_full:  # dropping whole batches is still possible
+        self._host.count("reclaim_passes_abandoned")
+        if failure.code == "disk-full" and not term.disk_full:  # dropping whole batches is still possible
             term.disk_full = True
             term.queued += 1
-            self._waiting.appendleft((term, running.log))
-        self._abandon(running)
+            self._waiting.appendleft((term, log))
+
+    async def _serve(self, term: _Term, log: PartitionLog, plan: ReclaimPass) -> None:
+        """Perform the reads and commands that a pass asks for. Raises CorgiError if one of them fails."""
+        requests = plan.run()
+        value: Buffer | None = None
+        cost = 0
+        while True:
+            if value is None and (overdrawn_s := self._budget_from - self._host.clock.now()) > 0:
+                await self._sleeps.sleep(overdrawn_s)
+            try:
+                request = requests.send(value)
+            except StopIteration:
+                return
+            except Exception as error:  # noqa: BLE001 - the next leader would plan the same pass, and stop too
+                self._host.scopes.work_failed(CLEANUP, log, error)
+                plan.unfinished = True
+                return
+            value = None
+            if isinstance(request, Propose):
+                await self._propose(term, request)
+                await self._host.steps.next_step()
+            elif isinstance(request, Read):
+                value = await self._read_value(term.group, request.slot)
+                cost += 1
+            else:
+                cost += request
+            for _ in range(cost // STEP):
+                await self._host.steps.next_step()
+            cost %= STEP
+
+    async def _read_value(self, group: PaxosGroup, slot: Slot) -> Buffer | None:
+        """Return a value, or None if it cannot be read. Raises "timeout"."""
+        arrival: Future[Buffer | CorgiError] = Future()
+        value = self._read(group.id, slot, arrival.resolve)
+        if value is None:
+            self._spend(group.slots.length(slot))
+            value = await self._sleeps.within(arrival, READ_TIMEOUT_S)
+            await self._host.steps.next_step()
+        return None if isinstance(value, CorgiError) else value
+
+    async def _propose(self, term: _Term, request: Propose) -> None:
+        self._spend(request.copied_bytes)
+        self._host.count("reclaim_copied_bytes", request.copied_bytes)
+        outcome = await self._submit(term, CommandKind.RECLAIM, request.body, frees_space=not request.copied_bytes)
+        if outcome.error:
+            raise error_from_number(outcome.error, outcome.detail)
 
     def _spend(self, size: int) -> None:
         earliest = self._host.clock.now() - BURST_S
