@@ -256,7 +256,8 @@ class OneNode:
         self.steps = Steps(self.later, self.scopes)
         self.driver = CoroutineDriver(self.later, self.scopes)
         self.services = Services(self)  # type: ignore[arg-type]
-        self.requests = Requests(self.services.registered, self.services.supervisor, self, self.counters)
+        services = self.services
+        self.requests = Requests(services.registered, services.supervisor, self, services.router, self.counters)
         for group in self.groups:
             self.apply(group, [self.command(CommandKind.EPOCH, encode_epoch(self.options.node, Ballot(1)))])
             group.machine.take_appended()

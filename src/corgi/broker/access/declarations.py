@@ -31,11 +31,12 @@ class Feature(NamedTuple):
     """The feature level that a request needs. ``name`` completes "feature level N is required for".
 
     A request with the fields ``topic`` and ``partition`` needs it in that partition's Paxos group, and any other in the
-    cluster's metadata.
+    cluster's metadata. With ``at_leader``, only that group's leader handles the request, so only it judges the level.
     """
 
     level: Level
     name: str
+    at_leader: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -5,25 +5,28 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Iterator
 from typing import Any
 
+from corgi.base.command import CommandKind
+from corgi.base.errors import CorgiError
 from corgi.base.levels import Level
 from corgi.base.ports import ClientSession, Message
 from corgi.broker.access.declarations import Declaration, DeclaredMethod, Feature, declared_methods
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.replies import answer, failure_reply
+from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.service import Service
 from corgi.wire.catalog import reply_of
 
 Handler = Callable[[ClientSession, int, Message, memoryview], None]
 
 
-def handlers_of(service: Service, host: ServiceHost) -> Iterator[tuple[Declaration, Handler]]:
+def handlers_of(service: Service, host: ServiceHost, router: PartitionRouter) -> Iterator[tuple[Declaration, Handler]]:
     """Yield each request that the service or one of its parts declares, with its handler."""
     for owner in (service, *service.handler_parts()):
         for declared in declared_methods(owner):
             handler = _as_handler(getattr(owner, declared.name), declared, host)
             feature = declared.declaration.feature
             if feature is not None:
-                handler = _requiring(feature, handler, host)
+                handler = _requiring(feature, handler, host, router)
             yield declared.declaration, handler
 
 
@@ -49,21 +52,30 @@ def _driven(method: Callable[..., Awaitable[Any]], declared: DeclaredMethod, hos
     return start
 
 
-def _requiring(feature: Feature, handler: Handler, host: ServiceHost) -> Handler:
+def _requiring(feature: Feature, handler: Handler, host: ServiceHost, router: PartitionRouter) -> Handler:
     """Refuse the request below the feature's level. Levels only rise, so the check holds across the handler's waits."""
 
     def checked(client: ClientSession, correlation: int, message: Message, payload: memoryview) -> None:
-        host.require_level(_level_for(message, host), feature.level, feature.name)
+        host.require_level(_level_for(message, feature, host, router), feature.level, feature.name)
         handler(client, correlation, message, payload)
 
     return checked
 
 
-def _level_for(message: Any, host: ServiceHost) -> Level:
-    """Return the level of the Paxos group of the request's partition, or the metadata's if it names no partition."""
+def _level_for(message: Any, feature: Feature, host: ServiceHost, router: PartitionRouter) -> Level:
+    """Return the level of the Paxos group of the request's partition, or the metadata's if it names no partition.
+
+    Clients do not retry "unsupported-version", and a node that lags may not know the level yet. So the router's errors
+    come first, and so does "not-leader" if the request is for the leader.
+    """
     if not (hasattr(message, "topic") and hasattr(message, "partition")):
         return host.meta.level
-    topic = host.meta.topics.by_id.get(message.topic)
-    if topic is not None and (number := topic.group_of(message.partition)) < len(host.groups):
-        return host.groups[number].level
-    return min([group.level for group in host.groups])  # the partition may open before this node knows its topic
+    number = router.group_to_read(message.topic, message.partition)
+    if number >= len(host.groups):
+        raise CorgiError("partition-not-open", f"this node has not started Paxos group {number} yet")
+    group = host.groups[number]
+    if feature.at_leader and group.level < feature.level and not (group.held and group.replica.leading):
+        if group.held and not group.replica.route():  # an idle Paxos group elects a leader only for a command
+            host.submit(number, CommandKind.BARRIER, b"", lambda _: None, timeout_s=1.0)
+        raise CorgiError("not-leader", f"this node does not lead Paxos group {number}")
+    return group.level

@@ -204,7 +204,8 @@ class Node(NodeContext):
         self.services: Services = Services(self)
         services = self.services
         supervisor = services.supervisor
-        self.requests: Requests = Requests((*services.registered, self.backups), supervisor, self, self.counters)
+        registered = (*services.registered, self.backups)
+        self.requests: Requests = Requests(registered, supervisor, self, services.router, self.counters)
         self.timekeeper.on_moved = services.release.wake
         services.users.declarations = self.requests.declarations
         services.users.dispatch = self.requests.received

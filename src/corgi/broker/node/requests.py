@@ -17,6 +17,7 @@ from corgi.broker.node.handlers import handlers_of
 from corgi.broker.node.hooks import Hook, overrides
 from corgi.broker.node.supervisor import Supervisor
 from corgi.broker.service.host import PaxosGroup, ServiceHost
+from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.scopes import Kind, Scope, Subject, is_refusal
 from corgi.broker.service.service import Service
 from corgi.broker.users.guard import Guard
@@ -44,7 +45,12 @@ class Requests:
     """
 
     def __init__(
-        self, services: Sequence[Service], supervisor: Supervisor, host: ServiceHost, counters: dict[str, float]
+        self,
+        services: Sequence[Service],
+        supervisor: Supervisor,
+        host: ServiceHost,
+        router: PartitionRouter,
+        counters: dict[str, float],
     ) -> None:
         """``services`` lists each service before those that build on it. ``counters`` are the node's."""
         self._host = host
@@ -56,7 +62,7 @@ class Requests:
         self.handlers: dict[type, Hook] = {}
         declarations = []
         for service in services:
-            for declaration, handler in handlers_of(service, host):
+            for declaration, handler in handlers_of(service, host, router):
                 scope = supervisor.request_scope(declaration.request.__name__, service)
                 self.handlers[declaration.request] = Hook(scope, handler)
                 declarations.append(declaration)

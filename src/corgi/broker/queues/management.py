@@ -64,7 +64,7 @@ class Management(Service):
     @handles(
         q.ControlQueues,
         permission=consumes,
-        feature=Feature(levels.JOB_QUEUES, "queue controls"),
+        feature=Feature(levels.JOB_QUEUES, "queue controls", at_leader=True),
         audit=rules.audit_control,
     )
     async def control(self, client: ClientSession, message: q.ControlQueues) -> q.ControlQueuesReply:

@@ -62,7 +62,7 @@ class Polls(Service):
         led.when_ended.append(self._ended)
         leasing.when_head_expired.append(self._wake_for_heads)
 
-    @handles(Poll, permission=consumes, feature=Feature(levels.POLLS, "the SQS API"), messaging=True)
+    @handles(Poll, permission=consumes, feature=Feature(levels.POLLS, "the SQS API", at_leader=True), messaging=True)
     def poll(self, client: ClientSession, correlation: int, message: Poll) -> None:
         answer = partial(_reply, client, correlation, PollReply)
 

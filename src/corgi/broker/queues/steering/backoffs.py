@@ -38,7 +38,7 @@ class Backoffs(Service):
     @handles(
         ExpediteJobs,
         permission=consumes,
-        feature=Feature(levels.STEERED_JOBS, "running a job now"),
+        feature=Feature(levels.STEERED_JOBS, "running a job now", at_leader=True),
         audit=rules.audit_expedite,
     )
     async def expedite(self, client: ClientSession, message: ExpediteJobs) -> ExpediteJobsReply:

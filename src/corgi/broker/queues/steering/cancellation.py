@@ -70,7 +70,7 @@ class Cancellations(Service):
     @handles(
         CancelJob,
         permission=consumes,
-        feature=Feature(levels.STEERED_JOBS, "cancelling a job"),
+        feature=Feature(levels.STEERED_JOBS, "cancelling a job", at_leader=True),
         audit=rules.audit_cancel,
     )
     async def cancel(self, client: ClientSession, message: CancelJob) -> CancelJobReply:
