@@ -15,6 +15,7 @@ from corgi.base.ids import NodeId, Offset, TopicId
 from corgi.base.impairments import Impairment
 from corgi.base.mirrors import CopiedCursor, Finding, MirrorEntry, MirrorOverview, MirrorReport
 from corgi.base.records import decode_batch, encode_batch
+from corgi.base.topic_settings import PUBLIC
 from corgi.broker.messages import fetch
 from corgi.broker.service import bounds
 from corgi.delivery import limits as delivery_limits
@@ -209,7 +210,8 @@ def test_the_settings_of_a_topic_are_those_of_the_code() -> None:
         "timestamp_after_max_ms": "0",
         "min_cleanable_dirty_ratio": "0.25",
     }
-    assert set(table) == set(examples)
+    assert set(table) == {*PUBLIC, "label.NAME"}
+    assert set(examples) <= set(table)
     check_settings(examples)
     assert table["max_batch_bytes"][2] == str(limits.BATCH_BYTES_DEFAULT)
     assert table["max_batch_bytes"][1].startswith(f"{HEADER_BYTES} to {limits.LARGE_BATCH_BYTES_MAX}")
